@@ -91,8 +91,10 @@ static_resources:
                               typed_config:
                                 "@type": type.googleapis.com/envoy.extensions.retry.priority.previous_priorities.v3.PreviousPrioritiesConfig
                                 update_frequency: 2
-                            # Envoy also takes `max_interval` as the timeout of a try: keep it above `timeout`.
-                            retry_back_off: { base_interval: 0.01s, max_interval: 30s }
+                            # Just long enough for a change of health to apply. With no daemon left, a request waits for all retries.
+                            retry_back_off: { base_interval: 0.004s, max_interval: 0.004s }
+                          # Always copy this with `retry_policy`, or Envoy also takes `max_interval` as the timeout of a try.
+                          initial_metadata: [{ key: x-envoy-upstream-rq-per-try-timeout-ms, value: "0" }]
                   - name: envoy.filters.http.router
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router

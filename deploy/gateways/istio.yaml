@@ -36,8 +36,10 @@ spec:
                     - name: envoy.retry_host_predicates.previous_hosts
                       typed_config:
                         "@type": type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate
-                  # Envoy also takes `max_interval` as the timeout of a try: keep it above `timeout`.
-                  retry_back_off: { base_interval: 0.01s, max_interval: 30s }
+                  # Just long enough for a change of health to apply. With no pod left, a request waits for all retries.
+                  retry_back_off: { base_interval: 0.004s, max_interval: 0.004s }
+                # Always copy this with `retry_policy`, or Envoy also takes `max_interval` as the timeout of a try.
+                initial_metadata: [{ key: x-envoy-upstream-rq-per-try-timeout-ms, value: "0" }]
     - applyTo: VIRTUAL_HOST
       match: { context: GATEWAY }
       patch:

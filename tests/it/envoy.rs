@@ -1,12 +1,14 @@
 //! A real Envoy in front of one region, configured by deploy/envoy.yaml.
 
-use crate::support::client::Answer;
+use crate::support::client::{Answer, Api};
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::envoy::Envoy;
 use crate::support::patience::hang_or;
+use crate::support::proxies::replaced;
 use crate::support::redis::Redis;
-use crate::support::{HANG, eventually, hold};
+use crate::support::tools::{file, yaml};
+use crate::support::{HANG, eventually, free_address, hold};
 use futures::future::join_all;
 use rustix::process::Signal;
 use std::time::Duration;
@@ -133,6 +135,78 @@ async fn envoy_charges_a_response_when_it_has_ended() {
         retry.abs_diff(asked.limit()["retry_after_ms"].as_u64().expect("a time") / 1_000) <= 60,
         "{asked:?}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn envoy_logs_the_shadow_policies_that_would_deny() {
+    let policies = "policies:
+  - { name: trial, domain: api, match: [ { key: tenant } ], limit: { quota: 0, per: year }, mode: split, shadow: true }";
+    let daemon = Daemon::start(Settings { redis: None, ..Settings::alone("", policies) }).await;
+    let envoy = Envoy::start(daemon.grpc_address()).await;
+    envoy.api().get_with("/hit", &[("x-tenant", "42")]).await.expect("an answer");
+    envoy.api().get("/spared").await.expect("an answer");
+    for line in ["/hit\" 200 - reason=- would_deny=trial\n", "/spared\" 200 - reason=- would_deny=-\n"] {
+        eventually(line, HANG, || async { hold(envoy.log().contains(line), || envoy.log()) }).await;
+    }
+}
+
+/// Envoy's back-off may grow to `max_interval` before each retry.
+#[test]
+fn the_examples_back_off_for_at_most_30_ms_in_all_and_lift_the_timeout_of_a_try() {
+    let envoy = "/static_resources/listeners/0/filter_chains/0/filters/0/typed_config/http_filters/1";
+    for (example, filter) in [("envoy", envoy), ("gateways/istio", "/spec/configPatches/0/patch/value")] {
+        let config = yaml(&file(&format!("deploy/{example}.yaml")));
+        let filter = config.pointer(filter).expect("the filter");
+        let service = &filter["typed_config"]["rate_limit_service"]["grpc_service"];
+        let retries = service["retry_policy"]["num_retries"].as_f64().expect("a number");
+        let interval = service["retry_policy"]["retry_back_off"]["max_interval"].as_str().expect("a time");
+        let seconds: f64 = interval.trim_end_matches('s').parse().expect("seconds");
+        assert!(retries * seconds <= 0.03, "{example}: {retries} times {interval}");
+        let lifted = serde_json::json!([{ "key": "x-envoy-upstream-rq-per-try-timeout-ms", "value": "0" }]);
+        assert_eq!(service["initial_metadata"], lifted, "{example}");
+    }
+}
+
+/// With a back-off that grows, Envoy's timeout would end the request long before its fiftieth retry.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn envoy_waits_for_its_only_daemon_if_that_is_slow_but_not_if_it_is_gone() {
+    let sockets = tempfile::tempdir().expect("a folder");
+    for socket in [Some(sockets.path().join("grpc")), None] {
+        let redis = Redis::start().await;
+        let mut settings = Settings::alone(&redis.url(), POLICIES);
+        let listen = socket.as_ref().map(|path| format!("unix:{}", path.display()));
+        settings.env.extend(listen.map(|listen| ("QUORATE_LISTEN__GRPC".to_owned(), listen)));
+        let mut daemon = Daemon::start(settings).await;
+        let (grpc, admin) = (daemon.grpc_address(), free_address());
+        let envoy = Envoy::start_with(grpc, |config| {
+            let tcp =
+                |port: u16| format!("{{ socket_address: {{ address: 127.0.0.1, port_value: {port} }} }}");
+            let own = tcp(grpc.port());
+            let pipe = socket.as_ref().map(|path| format!("{{ pipe: {{ path: {} }} }}", path.display()));
+            let config = replaced(&config, &own, pipe.as_deref().unwrap_or(&own));
+            let config = replaced(&config, "failure_mode_deny: false", "failure_mode_deny: true");
+            let config = replaced(&config, "num_retries: 7", "num_retries: 50");
+            format!("{config}admin: {{ address: {} }}\n", tcp(admin.port()))
+        })
+        .await;
+        let status =
+            async || envoy.api().get_with("/", &[("x-tenant", "42")]).await.expect("an answer").status;
+        let counted = async |name: &str| {
+            let stats = Api::new(admin).get("/stats").await.expect("Envoy's statistics").text;
+            let prefix = format!("cluster.quorate.{name}: ");
+            let count = stats.lines().find_map(|line| line.strip_prefix(&prefix)).expect("the counter");
+            count.parse::<u64>().expect("a number")
+        };
+
+        redis.cli(&["CLIENT", "PAUSE", "300"]).await;
+        assert_eq!(status().await, 200, "{socket:?}");
+        assert_eq!(counted("upstream_rq_per_try_timeout").await, 0, "{socket:?}");
+
+        daemon.kill();
+        let before = counted("upstream_rq_retry").await;
+        assert_eq!(status().await, 500, "{socket:?}");
+        assert_eq!(counted("upstream_rq_retry").await - before, 50, "{socket:?}");
+    }
 }
 
 /// Waits until `daemon` decides Envoy's requests. Only its own share of a `split` quota shows their cost.
