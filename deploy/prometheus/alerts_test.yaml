@@ -62,8 +62,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: quorate, policy: p, bucket: b }
             exp_annotations:
-              summary: "p: all regions together admitted 900 tokens of one bucket in a minute, more than the limit"
-              description: "Counted from outside, over all regions, for bucket b. A bucket that an operator has reset may do this once."
+              summary: "p: all regions together admitted 900 tokens of one bucket in a minute, more than its bound"
+              description: "A reset can cause this, and so can a setting that serves through faults. `quorate bucket show --policy p b` explains the bucket."
               runbook_url: "docs/runbooks.md#quorateoveradmitted"
 
   - name: a bound that was lowered a moment ago counts as it was
@@ -112,7 +112,7 @@ tests:
           - exp_labels: { severity: page, job: quorate, instance: a:8083 }
             exp_annotations:
               summary: "a:8083 does not answer"
-              description: "The daemon's admin listener cannot be scraped. Its callers get no decisions unless it is only the listener."
+              description: "The daemon's admin listener cannot be scraped. If the daemon is down, its callers get decisions only if they can ask another."
               runbook_url: "docs/runbooks.md#quoratedown"
 
   - name: a region that is not ready
@@ -128,7 +128,7 @@ tests:
           - exp_labels: { severity: page, job: quorate, region: us-east }
             exp_annotations:
               summary: "us-east is not ready"
-              description: "The daemon runs, but cannot enforce its policies. `/readyz` and `quorate status` tell why."
+              description: "Its member or at least half of its daemons are not ready, and may deny requests within the limit. `/readyz` says why."
               runbook_url: "docs/runbooks.md#quoratenotready"
 
   - name: no region leads
@@ -144,7 +144,7 @@ tests:
           - exp_labels: { severity: page, job: quorate }
             exp_annotations:
               summary: "No region leads the pool of quorate"
-              description: "No leases are granted or returned. Regions use their current leases, then only their reserves."
+              description: "No region gets leases, so pooled limits follow their `on_partition`. By default, recent tenants keep up to half of a rate, a sliding limit or a short quota for an hour. New tenants, longer quotas and permits soon have only the reserve."
               runbook_url: "docs/runbooks.md#quoratenoleader"
 
   - name: a line that is cut, and a region that is cut off
@@ -162,7 +162,7 @@ tests:
           - exp_labels: { severity: page, job: quorate, region: us-east }
             exp_annotations:
               summary: "us-east reaches no other region"
-              description: "It uses its leases until they expire, then only its reserves."
+              description: "It gets no leases, so pooled limits follow their `on_partition`. By default, recent tenants keep up to half of a rate, a sliding limit or a short quota for an hour. New tenants, longer quotas and permits soon have only the reserve."
               runbook_url: "docs/runbooks.md#quoratecutoff"
       - { alertname: QuoratePeerUnreachable, eval_time: 3m, exp_alerts: [] }
       - alertname: QuoratePeerUnreachable
@@ -171,17 +171,17 @@ tests:
           - exp_labels: { severity: ticket, job: quorate, region: us-east, peer: eu-west }
             exp_annotations:
               summary: "us-east does not reach eu-west"
-              description: "The link between two regions is down, in at least one direction."
+              description: "The peer's member is down, or the link to it is, in at least one direction."
               runbook_url: "docs/runbooks.md#quoratepeerunreachable"
           - exp_labels: { severity: ticket, job: quorate, region: us-east, peer: ap-south }
             exp_annotations:
               summary: "us-east does not reach ap-south"
-              description: "The link between two regions is down, in at least one direction."
+              description: "The peer's member is down, or the link to it is, in at least one direction."
               runbook_url: "docs/runbooks.md#quoratepeerunreachable"
           - exp_labels: { severity: ticket, job: quorate, region: eu-west, peer: us-east }
             exp_annotations:
               summary: "eu-west does not reach us-east"
-              description: "The link between two regions is down, in at least one direction."
+              description: "The peer's member is down, or the link to it is, in at least one direction."
               runbook_url: "docs/runbooks.md#quoratepeerunreachable"
 
   - name: a leader that changes again and again
@@ -242,15 +242,15 @@ tests:
           - exp_labels: { severity: page, job: quorate, region: us-east }
             exp_annotations:
               summary: "us-east has no Redis"
-              description: "Every decision there is made by `on_store_failure`."
+              description: "Its member or at least half of its daemons decide by `on_store_failure`, which by default denies. Shadow and unlimited policies deny nothing."
               runbook_url: "docs/runbooks.md#quoratestoredetached"
 
-  - name: calls to Redis that fail
+  - name: requests that Redis does not answer, in calls of ten
     interval: 5s
     input_series:
       - { series: 'quorate_store_errors_total{job="quorate",region="us-east",kind="timeout"}', values: "0+1x120 120+10x120" }
-      - { series: 'quorate_store_call_seconds_count{job="quorate",region="us-east",operation="take"}', values: "0+500x240" }
-      - { series: 'quorate_store_call_seconds_count{job="quorate",region="us-east",operation="install"}', values: "0+0x240" }
+      - { series: 'quorate_decision_seconds_count{job="quorate",region="us-east",protocol="grpc",result="allowed"}', values: "0+500x240" }
+      - { series: 'quorate_store_call_seconds_count{job="quorate",region="us-east",operation="take"}', values: "0+50x240" }
     alert_rule_test:
       - { alertname: QuorateStoreErrors, eval_time: 9m, exp_alerts: [] }
       - alertname: QuorateStoreErrors
@@ -258,8 +258,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: quorate, region: us-east }
             exp_annotations:
-              summary: "us-east: 2% of the calls to Redis fail"
-              description: "They time out, or their connections break."
+              summary: "us-east: 2% of the requests get no answer from Redis"
+              description: "Calls time out, or their connections break. `on_store_failure` decides those requests, and by default denies them."
               runbook_url: "docs/runbooks.md#quoratestoreerrors"
 
   - name: calls to Redis that are slow
@@ -295,7 +295,7 @@ tests:
           - exp_labels: { severity: ticket, job: quorate, region: us-east }
             exp_annotations:
               summary: "us-east: Redis has lost its data"
-              description: "It was flushed, or came back without its data. Buckets there started empty."
+              description: "The region's part of each limit counts as spent, so requests within the limit may be denied. The member's log has the cause."
               runbook_url: "docs/runbooks.md#quoratestorelostdata"
 
   - name: a Redis that evicts
@@ -310,7 +310,7 @@ tests:
           - exp_labels: { severity: page, job: quorate, region: us-east }
             exp_annotations:
               summary: "us-east: Redis evicts keys"
-              description: "Each eviction counts as data loss, so buckets there start empty."
+              description: "Each eviction counts as data loss, so requests within the limit may be denied."
               runbook_url: "docs/runbooks.md#quorateredisevicts"
 
   - name: a Redis that fills; one without a limit does not
@@ -343,7 +343,7 @@ tests:
           - exp_labels: { severity: ticket, job: quorate, region: us-east, policy: p, action: deny }
             exp_annotations:
               summary: "p: us-east decides without its Redis (deny, 1/s)"
-              description: "The policy's `on_store_failure` is at work."
+              description: "The policy's `on_store_failure` decides. A shadow policy lets the requests pass, even under `deny`."
               runbook_url: "docs/runbooks.md#quoratefallbacks"
 
   - name: denials for lack of a lease; a used-up limit is none
@@ -363,6 +363,135 @@ tests:
               summary: "p: us-east denies 10% because no lease arrived in time"
               description: "Callers are denied although the limit as a whole may not be used up."
               runbook_url: "docs/runbooks.md#quoratedeniesforlackoflease"
+
+  - name: a change makes a policy deny, a second does not help, and a rollback does
+    interval: 1m
+    input_series:
+      - { series: 'quorate_policies_version{job="quorate",region="us-east"}', values: "6x19 7x9 8x69 9x20" }
+      - { series: 'quorate_policies_version{job="quorate",region="eu-west"}', values: "6x19 7x100" }
+      - { series: 'quorate_policy_changed_timestamp_seconds{job="quorate",region="us-east",policy="p",version="7"}', values: "_x20 1200x9 stale" }
+      - { series: 'quorate_policy_changed_timestamp_seconds{job="quorate",region="eu-west",policy="p",version="7"}', values: "_x20 1200x100" }
+      - { series: 'quorate_policy_changed_timestamp_seconds{job="quorate",region="us-east",policy="p",version="8"}', values: "_x30 1800x69 stale" }
+      - { series: 'quorate_policy_changed_timestamp_seconds{job="quorate",region="us-east",policy="p",version="9"}', values: "_x100 6000x20" }
+      - { series: 'quorate_decisions_total{job="quorate",region="us-east",policy="p",result="allowed",reason="ok"}', values: "0+600x20 12060+60x79 17400+600x19" }
+      - { series: 'quorate_decisions_total{job="quorate",region="us-east",policy="p",result="denied",reason="over_limit"}', values: "0x20 540+540x79 43200x19" }
+    alert_rule_test:
+      - { alertname: QuorateDeniesAfterChange, eval_time: 19m, exp_alerts: [] }
+      - alertname: QuorateDeniesAfterChange
+        eval_time: 27m
+        exp_alerts:
+          - exp_labels: { severity: page, job: quorate, policy: p, version: "7" }
+            exp_annotations:
+              summary: "p denies 90% of its requests as over_limit since version 7 of the policies"
+              description: "It denied few before. `quorate policies history 7` shows the change, and `quorate policies rollback` undoes it."
+              runbook_url: "docs/runbooks.md#quoratedeniesafterchange"
+      - alertname: QuorateDeniesAfterChange
+        eval_time: 99m
+        exp_alerts:
+          - exp_labels: { severity: page, job: quorate, policy: p, version: "7" }
+            exp_annotations:
+              summary: "p denies 90% of its requests as over_limit since version 7 of the policies"
+              description: "It denied few before. `quorate policies history 7` shows the change, and `quorate policies rollback` undoes it."
+              runbook_url: "docs/runbooks.md#quoratedeniesafterchange"
+      - { alertname: QuorateDeniesAfterChange, eval_time: 105m, exp_alerts: [] }
+
+  - name: a new policy denies at once, and a lowered quota only after half an hour and another change
+    interval: 1m
+    input_series:
+      - { series: 'quorate_policies_version{job="quorate",region="us-east"}', values: "6x19 7x19 8x30" }
+      - { series: 'quorate_policy_changed_timestamp_seconds{job="quorate",region="us-east",policy="new",version="7"}', values: "_x20 1200x50" }
+      - { series: 'quorate_policy_changed_timestamp_seconds{job="quorate",region="us-east",policy="quota",version="7"}', values: "_x20 1200x50" }
+      - { series: 'quorate_decisions_total{job="quorate",region="us-east",policy="new",result="allowed",reason="ok"}', values: "_x20 0+60x50" }
+      - { series: 'quorate_decisions_total{job="quorate",region="us-east",policy="new",result="denied",reason="over_limit"}', values: "_x20 0+540x50" }
+      - { series: 'quorate_decisions_total{job="quorate",region="us-east",policy="quota",result="allowed",reason="ok"}', values: "0+600x50 30060+60x19" }
+      - { series: 'quorate_decisions_total{job="quorate",region="us-east",policy="quota",result="denied",reason="over_limit"}', values: "0x50 540+540x19" }
+    alert_rule_test:
+      - { alertname: QuorateDeniesAfterChange, eval_time: 19m, exp_alerts: [] }
+      - alertname: QuorateDeniesAfterChange
+        eval_time: 27m
+        exp_alerts:
+          - exp_labels: { severity: page, job: quorate, policy: new, version: "7" }
+            exp_annotations:
+              summary: "new denies 90% of its requests as over_limit since version 7 of the policies"
+              description: "It denied few before. `quorate policies history 7` shows the change, and `quorate policies rollback` undoes it."
+              runbook_url: "docs/runbooks.md#quoratedeniesafterchange"
+      - alertname: QuorateDeniesAfterChange
+        eval_time: 57m
+        exp_alerts:
+          - exp_labels: { severity: page, job: quorate, policy: new, version: "7" }
+            exp_annotations:
+              summary: "new denies 90% of its requests as over_limit since version 7 of the policies"
+              description: "It denied few before. `quorate policies history 7` shows the change, and `quorate policies rollback` undoes it."
+              runbook_url: "docs/runbooks.md#quoratedeniesafterchange"
+          - exp_labels: { severity: page, job: quorate, policy: quota, version: "7" }
+            exp_annotations:
+              summary: "quota denies 90% of its requests as over_limit since version 7 of the policies"
+              description: "It denied few before. `quorate policies history 7` shows the change, and `quorate policies rollback` undoes it."
+              runbook_url: "docs/runbooks.md#quoratedeniesafterchange"
+
+  - name: an unchanged policy denies once the one that replaced it is removed, at a restart
+    interval: 1m
+    input_series:
+      - { series: 'quorate_policies_version{job="quorate",region="us-east"}', values: "6x16 stale _x2 7x30" }
+      - { series: 'quorate_decisions_total{job="quorate",region="us-east",policy="anonymous",result="allowed",reason="ok"}', values: "0x16 stale _x2 0+60x30" }
+      - { series: 'quorate_decisions_total{job="quorate",region="us-east",policy="anonymous",result="denied",reason="over_limit"}', values: "0x16 stale _x2 0+540x30" }
+    alert_rule_test:
+      - { alertname: QuorateDeniesAfterChange, eval_time: 19m, exp_alerts: [] }
+      - alertname: QuorateDeniesAfterChange
+        eval_time: 27m
+        exp_alerts:
+          - exp_labels: { severity: page, job: quorate, policy: anonymous, version: "7" }
+            exp_annotations:
+              summary: "anonymous denies 90% of its requests as over_limit since version 7 of the policies"
+              description: "It denied few before. `quorate policies history 7` shows the change, and `quorate policies rollback` undoes it."
+              runbook_url: "docs/runbooks.md#quoratedeniesafterchange"
+      - alertname: QuorateDeniesAfterChange
+        eval_time: 50m
+        exp_alerts:
+          - exp_labels: { severity: page, job: quorate, policy: anonymous, version: "7" }
+            exp_annotations:
+              summary: "anonymous denies 90% of its requests as over_limit since version 7 of the policies"
+              description: "It denied few before. `quorate policies history 7` shows the change, and `quorate policies rollback` undoes it."
+              runbook_url: "docs/runbooks.md#quoratedeniesafterchange"
+
+  - name: no change is blamed for an attack before it or long after it, little traffic, a shadow or a lack of leases
+    interval: 1m
+    input_series:
+      - { series: 'quorate_policies_version{job="quorate",region="us-east"}', values: "6x19 7x50" }
+      - { series: 'quorate_policy_changed_timestamp_seconds{job="quorate",region="us-east",policy="logins",version="7"}', values: "_x20 1200x50" }
+      - { series: 'quorate_policy_changed_timestamp_seconds{job="quorate",region="us-east",policy="tightened",version="7"}', values: "_x20 1200x50" }
+      - { series: 'quorate_policy_changed_timestamp_seconds{job="quorate",region="us-east",policy="rare",version="7"}', values: "_x20 1200x50" }
+      - { series: 'quorate_policy_changed_timestamp_seconds{job="quorate",region="us-east",policy="shadow",version="7"}', values: "_x20 1200x50" }
+      - { series: 'quorate_policy_changed_timestamp_seconds{job="quorate",region="us-east",policy="pooled",version="7"}', values: "_x20 1200x50" }
+      - { series: 'quorate_decisions_total{job="quorate",region="us-east",policy="logins",result="allowed",reason="ok"}', values: "0+60x70" }
+      - { series: 'quorate_decisions_total{job="quorate",region="us-east",policy="logins",result="denied",reason="over_limit"}', values: "0+540x70" }
+      - { series: 'quorate_decisions_total{job="quorate",region="us-east",policy="unchanged-logins",result="allowed",reason="ok"}', values: "0+60x70" }
+      - { series: 'quorate_decisions_total{job="quorate",region="us-east",policy="unchanged-logins",result="denied",reason="over_limit"}', values: "0+540x70" }
+      - { series: 'quorate_decisions_total{job="quorate",region="us-east",policy="tightened",result="allowed",reason="ok"}', values: "0+60x70" }
+      - { series: 'quorate_decisions_total{job="quorate",region="us-east",policy="tightened",result="denied",reason="over_limit"}', values: "0x15 540+540x54" }
+      - { series: 'quorate_decisions_total{job="quorate",region="us-east",policy="attacked-later",result="allowed",reason="ok"}', values: "0+60x70" }
+      - { series: 'quorate_decisions_total{job="quorate",region="us-east",policy="attacked-later",result="denied",reason="over_limit"}', values: "0x35 540+540x34" }
+      - { series: 'quorate_decisions_total{job="quorate",region="us-east",policy="rare",result="allowed",reason="ok"}', values: "0+3x70" }
+      - { series: 'quorate_decisions_total{job="quorate",region="us-east",policy="rare",result="denied",reason="over_limit"}', values: "0x20 27+27x49" }
+      - { series: 'quorate_decisions_total{job="quorate",region="us-east",policy="shadow",result="allowed",reason="ok"}', values: "0+60x70" }
+      - { series: 'quorate_decisions_total{job="quorate",region="us-east",policy="shadow",result="allowed",reason="shadow"}', values: "0x20 540+540x49" }
+      - { series: 'quorate_decisions_total{job="quorate",region="us-east",policy="pooled",result="allowed",reason="ok"}', values: "0+60x70" }
+      - { series: 'quorate_decisions_total{job="quorate",region="us-east",policy="pooled",result="denied",reason="no_lease"}', values: "0x20 540+540x49" }
+    alert_rule_test:
+      - { alertname: QuorateDeniesAfterChange, eval_time: 21m, exp_alerts: [] }
+      - { alertname: QuorateDeniesAfterChange, eval_time: 23m, exp_alerts: [] }
+      - { alertname: QuorateDeniesAfterChange, eval_time: 27m, exp_alerts: [] }
+      - { alertname: QuorateDeniesAfterChange, eval_time: 45m, exp_alerts: [] }
+      - { alertname: QuorateDeniesAfterChange, eval_time: 70m, exp_alerts: [] }
+
+  - name: the first policies of a cluster are no change
+    interval: 1m
+    input_series:
+      - { series: 'quorate_policies_version{job="quorate",region="us-east"}', values: "0 1x10" }
+      - { series: 'quorate_policy_changed_timestamp_seconds{job="quorate",region="us-east",policy="logins",version="1"}', values: "_ 60x10" }
+      - { series: 'quorate_decisions_total{job="quorate",region="us-east",policy="logins",result="denied",reason="over_limit"}', values: "_ 0+540x10" }
+    alert_rule_test:
+      - { alertname: QuorateDeniesAfterChange, eval_time: 8m, exp_alerts: [] }
 
   - name: slow decisions; denials that waited are none
     interval: 5s
@@ -401,7 +530,7 @@ tests:
           - exp_labels: { severity: ticket, job: quorate, region: us-east, domain: api }
             exp_annotations:
               summary: "us-east: 1 descriptors a second of domain api match no policy"
-              description: "They are answered by `unmatched`, which lets them through unless it is set."
+              description: "They pass, unless `unmatched` in the region file is `deny`."
               runbook_url: "docs/runbooks.md#quorateunmatched"
 
   - name: a gap in usage
@@ -434,7 +563,7 @@ tests:
           - exp_labels: { severity: ticket, job: quorate }
             exp_annotations:
               summary: "A replica is silent, and may hold usage"
-              description: "New rows are marked until it is back or its gap is ended. `quorate gaps list` names the region."
+              description: "New rows of policies with `allow_and_count` are marked until it is back or its gap is ended. `quorate gaps list` names the region."
               runbook_url: "docs/runbooks.md#quorateusagegapopen"
       - { alertname: QuorateUnconfirmed, eval_time: 10m, exp_alerts: [] }
       - alertname: QuorateUnconfirmed
@@ -478,7 +607,7 @@ tests:
           - exp_labels: { severity: ticket, job: quorate, region: us-east }
             exp_annotations:
               summary: "us-east: counts of usage wait 10m 0s for a report"
-              description: "If its Redis loses its data, that much usage is lost."
+              description: "Counts stay exact, but `used` is that much older, and windows become final later."
               runbook_url: "docs/runbooks.md#quorateusagelags"
 
   - name: a change of policies that a region does not acknowledge
@@ -496,7 +625,7 @@ tests:
           - exp_labels: { severity: ticket, job: quorate }
             exp_annotations:
               summary: "A change of policies of quorate has not settled"
-              description: "A region has not acknowledged it. Until then the smaller of old and new limits is in use."
+              description: "A region has not acknowledged it, and may still use the old limits. No region's share of a limit grows until it has."
               runbook_url: "docs/runbooks.md#quoratepoliciesunsettled"
 
   - name: a change of policies that does not settle
@@ -512,7 +641,7 @@ tests:
           - exp_labels: { severity: ticket, job: quorate }
             exp_annotations:
               summary: "A change of policies of quorate has not settled"
-              description: "A region has not acknowledged it. Until then the smaller of old and new limits is in use."
+              description: "A region has not acknowledged it, and may still use the old limits. No region's share of a limit grows until it has."
               runbook_url: "docs/runbooks.md#quoratepoliciesunsettled"
 
   - name: an ERROR in a log
@@ -562,10 +691,10 @@ tests:
           - exp_labels: { severity: page, job: quorate, region: us-east }
             exp_annotations:
               summary: "us-east has no quorum"
-              description: "It gets no leases, so pooled limits follow their on_partition."
+              description: "It gets no leases, so pooled limits follow their `on_partition`."
               runbook_url: "docs/runbooks.md#quoratenoquorum"
 
-  - name: a region cannot enforce some limits
+  - name: a region decides some limits without Redis
     interval: 5s
     input_series:
       - { series: 'quorate_degraded{cause="enforcement",job="quorate",region="us-east"}', values: "0x20 1x60" }
@@ -576,8 +705,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: quorate, region: us-east }
             exp_annotations:
-              summary: "us-east cannot enforce some limits"
-              description: "Calls to Redis fail, so `on_store_failure` admits or denies the requests."
+              summary: "us-east decides some limits without Redis"
+              description: "Calls to Redis fail, so `on_store_failure` decides, and by default denies. Shadow and unlimited policies deny nothing."
               runbook_url: "docs/runbooks.md#quoratenotenforcing"
 
   - name: a restored cluster denies until its quotas are given back
@@ -611,7 +740,7 @@ tests:
           - exp_labels: { severity: page, job: quorate }
             exp_annotations:
               summary: "the cluster time of quorate is far ahead of most wall clocks"
-              description: "Usage goes to the wrong windows. If the clocks are right, run `quorate clock set-back`."
+              description: "Usage may go to the wrong windows. If the clocks are right, run `quorate clock set-back`."
               runbook_url: "docs/runbooks.md#quoratetimeahead"
       - alertname: QuorateClockOff
         eval_time: 4m
@@ -653,7 +782,7 @@ tests:
           - exp_labels: { severity: ticket, job: quorate, region: us-east, cap: ledgers }
             exp_annotations:
               summary: "us-east has used 87.5% of its cap on ledgers"
-              description: "Beyond the cap, names that are not registered are turned away."
+              description: "At the cap, names that are not registered customers get no new buckets, leases or rows of usage. The cap on customers refuses new registrations."
               runbook_url: "docs/runbooks.md#quoratenearcapacity"
 
   - name: a region has no room for more buckets
@@ -684,12 +813,12 @@ tests:
           - exp_labels: { severity: page, job: quorate, region: us-east }
             exp_annotations:
               summary: "us-east keeps getting its leases too late"
-              description: "No change of leader has helped. Policies with `local` may exceed their limits, and other pooled ones may deny."
+              description: "Policies with `local` may exceed their limits, and other pooled ones may deny."
               runbook_url: "docs/runbooks.md#quorateleaseslate"
           - exp_labels: { severity: page, job: quorate, region: eu-west }
             exp_annotations:
               summary: "eu-west keeps getting its leases too late"
-              description: "No change of leader has helped. Policies with `local` may exceed their limits, and other pooled ones may deny."
+              description: "Policies with `local` may exceed their limits, and other pooled ones may deny."
               runbook_url: "docs/runbooks.md#quorateleaseslate"
       - { alertname: QuorateLeasesLate, eval_time: 9m, exp_alerts: [] }
 
@@ -748,7 +877,7 @@ tests:
           - exp_labels: { severity: page, job: quorate, region: us-east }
             exp_annotations:
               summary: "us-east: the replicas do not hear their member"
-              description: "They get no leases. On a Redis that can fail over, they stop deciding after 30 s."
+              description: "Pooled limits follow their `on_partition`, unless a standby takes over. On a Redis that can fail over, `on_store_failure` decides after 30 s, and by default denies."
               runbook_url: "docs/runbooks.md#quoratememberaway"
 
   - name: a member that restarts keeps its leases

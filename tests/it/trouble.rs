@@ -9,6 +9,7 @@ mod gateways;
 mod lawful;
 pub mod observe;
 pub mod prometheus;
+mod pushes;
 mod quorum;
 mod replicas;
 mod slow;

@@ -36,8 +36,8 @@ groups:
             > 1.1 * max by (job, policy, bucket) (max_over_time(quorate_hot_bucket_bound_tokens[5m]))
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.policy }}: all regions together admitted {{ $value | humanize }} tokens of one bucket in a minute, more than the limit"
-          description: Counted from outside, over all regions, for bucket {{ $labels.bucket }}. A bucket that an operator has reset may do this once.
+          summary: "{{ $labels.policy }}: all regions together admitted {{ $value | humanize }} tokens of one bucket in a minute, more than its bound"
+          description: A reset can cause this, and so can a setting that serves through faults. `quorate bucket show --policy {{ $labels.policy }} {{ $labels.bucket }}` explains the bucket.
           runbook_url: docs/runbooks.md#quorateoveradmitted
 
   - name: quorate-regions
@@ -48,7 +48,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.instance }} does not answer"
-          description: The daemon's admin listener cannot be scraped. Its callers get no decisions unless it is only the listener.
+          description: The daemon's admin listener cannot be scraped. If the daemon is down, its callers get decisions only if they can ask another.
           runbook_url: docs/runbooks.md#quoratedown
       - alert: QuorateNotReady
         # The member, or half of the region's daemons.
@@ -59,7 +59,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.region }} is not ready"
-          description: The daemon runs, but cannot enforce its policies. `/readyz` and `quorate status` tell why.
+          description: Its member or at least half of its daemons are not ready, and may deny requests within the limit. `/readyz` says why.
           runbook_url: docs/runbooks.md#quoratenotready
       - alert: QuorateNoQuorum
         expr: max by (job, region) (quorate_degraded{cause="quorum"}) == 1
@@ -67,7 +67,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.region }} has no quorum"
-          description: It gets no leases, so pooled limits follow their on_partition.
+          description: It gets no leases, so pooled limits follow their `on_partition`.
           runbook_url: docs/runbooks.md#quoratenoquorum
       - alert: QuorateReplicasNotReady
         expr: |
@@ -85,7 +85,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "No region leads the pool of {{ $labels.job }}"
-          description: No leases are granted or returned. Regions use their current leases, then only their reserves.
+          description: No region gets leases, so pooled limits follow their `on_partition`. By default, recent tenants keep up to half of a rate, a sliding limit or a short quota for an hour. New tenants, longer quotas and permits soon have only the reserve.
           runbook_url: docs/runbooks.md#quoratenoleader
       - alert: QuorateCutOff
         expr: max by (job, region) (quorate_peer_reachable) == 0
@@ -93,7 +93,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.region }} reaches no other region"
-          description: It uses its leases until they expire, then only its reserves.
+          description: It gets no leases, so pooled limits follow their `on_partition`. By default, recent tenants keep up to half of a rate, a sliding limit or a short quota for an hour. New tenants, longer quotas and permits soon have only the reserve.
           runbook_url: docs/runbooks.md#quoratecutoff
       - alert: QuoratePeerUnreachable
         expr: min by (job, region, peer) (quorate_peer_reachable) == 0
@@ -101,7 +101,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.region }} does not reach {{ $labels.peer }}"
-          description: The link between two regions is down, in at least one direction.
+          description: The peer's member is down, or the link to it is, in at least one direction.
           runbook_url: docs/runbooks.md#quoratepeerunreachable
       - alert: QuorateLeasesLate
         # A leader that stalls now and then raises the cause with gaps. One that hands over does so too briefly.
@@ -110,7 +110,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.region }} keeps getting its leases too late"
-          description: No change of leader has helped. Policies with `local` may exceed their limits, and other pooled ones may deny.
+          description: Policies with `local` may exceed their limits, and other pooled ones may deny.
           runbook_url: docs/runbooks.md#quorateleaseslate
       - alert: QuorateLeaderFlaps
         expr: max by (job) (increase(quorate_raft_leader_changes_total[15m])) > 4
@@ -141,12 +141,12 @@ groups:
     interval: 2s
     rules:
       - alert: QuorateMemberAway
-        # Its leases end after 12 s. With scrapes up to 15 s apart, this fires before the replicas stop.
+        # The default `liveness` is 12 s. With scrapes up to 15 s apart, this fires before the replicas give up Redis.
         expr: min by (job, region) (quorate_member_silence_seconds > 0 and on (job, instance) quorate_store_attached == 1) > 12
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.region }}: the replicas do not hear their member"
-          description: They get no leases. On a Redis that can fail over, they stop deciding after 30 s.
+          description: Pooled limits follow their `on_partition`, unless a standby takes over. On a Redis that can fail over, `on_store_failure` decides after 30 s, and by default denies.
           runbook_url: docs/runbooks.md#quoratememberaway
 
   - name: quorate-store
@@ -160,17 +160,17 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.region }} has no Redis"
-          description: Every decision there is made by `on_store_failure`.
+          description: Its member or at least half of its daemons decide by `on_store_failure`, which by default denies. Shadow and unlimited policies deny nothing.
           runbook_url: docs/runbooks.md#quoratestoredetached
       - alert: QuorateStoreErrors
         expr: |
           sum by (job, region) (rate(quorate_store_errors_total[5m]))
-            / sum by (job, region) (rate(quorate_store_call_seconds_count[5m])) > 0.01
+            / sum by (job, region) (rate(quorate_decision_seconds_count[5m])) > 0.01
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.region }}: {{ $value | humanizePercentage }} of the calls to Redis fail"
-          description: They time out, or their connections break.
+          summary: "{{ $labels.region }}: {{ $value | humanizePercentage }} of the requests get no answer from Redis"
+          description: Calls time out, or their connections break. `on_store_failure` decides those requests, and by default denies them.
           runbook_url: docs/runbooks.md#quoratestoreerrors
       - alert: QuorateStoreSlow
         expr: histogram_quantile(0.99, sum by (job, region, le) (rate(quorate_store_call_seconds_bucket{operation="take"}[5m]))) > 0.01
@@ -188,7 +188,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.region }}: Redis has lost its data"
-          description: It was flushed, or came back without its data. Buckets there started empty.
+          description: The region's part of each limit counts as spent, so requests within the limit may be denied. The member's log has the cause.
           runbook_url: docs/runbooks.md#quoratestorelostdata
       - alert: QuorateUnconfirmed
         expr: max by (job, region, instance) (quorate_installation_unconfirmed) == 1
@@ -210,7 +210,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.region }}: Redis evicts keys"
-          description: Each eviction counts as data loss, so buckets there start empty.
+          description: Each eviction counts as data loss, so requests within the limit may be denied.
           runbook_url: docs/runbooks.md#quorateredisevicts
       - alert: QuorateRedisFills
         expr: |
@@ -229,8 +229,8 @@ groups:
         for: 30s
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.region }} cannot enforce some limits"
-          description: Calls to Redis fail, so `on_store_failure` admits or denies the requests.
+          summary: "{{ $labels.region }} decides some limits without Redis"
+          description: Calls to Redis fail, so `on_store_failure` decides, and by default denies. Shadow and unlimited policies deny nothing.
           runbook_url: docs/runbooks.md#quoratenotenforcing
       - alert: QuorateFailsOpen
         expr: max by (job, region) (quorate_degraded{cause="fail_open"}) == 1
@@ -247,7 +247,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.region }} has used {{ $value | humanizePercentage }} of its cap on {{ $labels.cap }}"
-          description: Beyond the cap, names that are not registered are turned away.
+          description: At the cap, names that are not registered customers get no new buckets, leases or rows of usage. The cap on customers refuses new registrations.
           runbook_url: docs/runbooks.md#quoratenearcapacity
       - alert: QuorateAtCapacity
         expr: max by (job, region) (quorate_degraded{cause="capacity"}) == 1
@@ -271,7 +271,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "the cluster time of {{ $labels.job }} is far ahead of most wall clocks"
-          description: Usage goes to the wrong windows. If the clocks are right, run `quorate clock set-back`.
+          description: Usage may go to the wrong windows. If the clocks are right, run `quorate clock set-back`.
           runbook_url: docs/runbooks.md#quoratetimeahead
       - alert: QuorateClockOff
         expr: max by (job, region) (abs(quorate_clock_offset_seconds)) > 60
@@ -304,7 +304,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.policy }}: {{ $labels.region }} decides without its Redis ({{ $labels.action }}, {{ $value | humanize }}/s)"
-          description: The policy's `on_store_failure` is at work.
+          description: The policy's `on_store_failure` decides. A shadow policy lets the requests pass, even under `deny`.
           runbook_url: docs/runbooks.md#quoratefallbacks
       - alert: QuorateDeniesForLackOfLease
         expr: |
@@ -316,6 +316,41 @@ groups:
           summary: "{{ $labels.policy }}: {{ $labels.region }} denies {{ $value | humanizePercentage }} because no lease arrived in time"
           description: Callers are denied although the limit as a whole may not be used up.
           runbook_url: docs/runbooks.md#quoratedeniesforlackoflease
+      - alert: QuorateDeniesAfterChange
+        # A policy denies over half of its requests, and over one a second. `version` is the first of these that exists:
+        # 1. that of the running alert, which therefore lasts as long as the denials;
+        # 2. one that added or changed the policy in the last hour, except the cluster's first;
+        # 3. any of the last ten minutes, which may have removed a policy that replaced this one.
+        # A version does not count if the policy denied over a quarter just before it.
+        expr: |
+          (
+            (sum by (job, policy) (rate(quorate_decisions_total{reason="over_limit"}[5m])) > 1)
+              / sum by (job, policy) (rate(quorate_decisions_total[5m])) > 0.5
+          ) * on (job, policy) group_left (version) group by (job, policy, version) (topk by (job, policy) (1,
+            ALERTS{alertname="QuorateDeniesAfterChange"}
+            or on (job, policy) max_over_time((
+              quorate_policy_changed_timestamp_seconds{version!="1"}
+                and abs(time() - quorate_policy_changed_timestamp_seconds) < 120
+                unless on (job, policy)
+                  (sum by (job, policy) (rate(quorate_decisions_total{reason="over_limit"}[5m] offset 2m)) > 0.1)
+                    / sum by (job, policy) (rate(quorate_decisions_total[5m] offset 2m)) > 0.25
+            )[1h:1m])
+            or on (job, policy) max_over_time((
+              time() * group by (job, policy) (quorate_decisions_total{reason="over_limit"})
+                * on (job) group_left (version) count_values by (job) ("version",
+                  max by (job) (quorate_policies_version) > max by (job) (max_over_time(quorate_policies_version[10m] offset 2m) > 0)
+                )
+                unless on (job, policy)
+                  (sum by (job, policy) (rate(quorate_decisions_total{reason="over_limit"}[5m] offset 2m)) > 0.1)
+                    / sum by (job, policy) (rate(quorate_decisions_total[5m] offset 2m)) > 0.25
+            )[10m:1m])
+          ))
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.policy }} denies {{ $value | humanizePercentage }} of its requests as over_limit since version {{ $labels.version }} of the policies"
+          description: It denied few before. `quorate policies history {{ $labels.version }}` shows the change, and `quorate policies rollback` undoes it.
+          runbook_url: docs/runbooks.md#quoratedeniesafterchange
       - alert: QuorateSlow
         expr: histogram_quantile(0.99, sum by (job, region, le) (rate(quorate_decision_seconds_bucket{result="allowed"}[5m]))) > 0.1
         for: 10m
@@ -334,7 +369,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.region }}: {{ $value | humanize }} descriptors a second of domain {{ $labels.domain }} match no policy"
-          description: They are answered by `unmatched`, which lets them through unless it is set.
+          description: They pass, unless `unmatched` in the region file is `deny`.
           runbook_url: docs/runbooks.md#quorateunmatched
       - alert: QuorateUsageLost
         expr: max by (job) (increase(quorate_usage_dropped_total[1h])) > 0
@@ -356,7 +391,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: A replica is silent, and may hold usage
-          description: New rows are marked until it is back or its gap is ended. `quorate gaps list` names the region.
+          description: New rows of policies with `allow_and_count` are marked until it is back or its gap is ended. `quorate gaps list` names the region.
           runbook_url: docs/runbooks.md#quorateusagegapopen
       - alert: QuorateUsageLags
         expr: max by (job, region) (quorate_usage_backlog_seconds) > 300
@@ -364,7 +399,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.region }}: counts of usage wait {{ $value | humanizeDuration }} for a report"
-          description: If its Redis loses its data, that much usage is lost.
+          description: Counts stay exact, but `used` is that much older, and windows become final later.
           runbook_url: docs/runbooks.md#quorateusagelags
       - alert: QuorateGatewayFailing
         expr: max by (job, region) (quorate_gateway_failing) > 0
@@ -393,7 +428,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "A change of policies of {{ $labels.job }} has not settled"
-          description: A region has not acknowledged it. Until then the smaller of old and new limits is in use.
+          description: A region has not acknowledged it, and may still use the old limits. No region's share of a limit grows until it has.
           runbook_url: docs/runbooks.md#quoratepoliciesunsettled
 
   - name: quorate-process

@@ -31,6 +31,9 @@ impl Prometheus {
         };
         let rules: String = file(RULES)
             .replace("backlog_seconds) > 300", "backlog_seconds) > 3")
+            .replace("[1h:1m]", "[120s:2s]")
+            .replace("[10m:1m]", "[60s:2s]")
+            .replace("offset 2m", "offset 6s")
             .lines()
             .map(shorten)
             .collect();
