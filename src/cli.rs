@@ -22,6 +22,7 @@ pub mod client;
 pub mod clock;
 pub mod completions;
 pub mod customers;
+pub mod denials;
 pub mod dev;
 pub mod fail_open;
 pub mod gaps;

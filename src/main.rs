@@ -36,6 +36,7 @@ fn main() -> ExitCode {
         Command::Policies(args) => cli::policies::run(&args),
         Command::Bucket(args) => cli::bucket::run(&args),
         Command::Customers(args) => cli::customers::run(&args),
+        Command::Denials(args) => cli::denials::run(&args),
         Command::Usage(args) => cli::usage::run(&args),
         Command::Region(args) => cli::region::run(&args),
         Command::FailOpen(args) => cli::fail_open::run(&args),

@@ -20,7 +20,8 @@ policies:
   - { name: q, domain: d, match: [ { key: l } ], limit: { rate: 100/s, burst: 300 }, mode: approximate, max_overshoot: 10% }
 ";
 /// Metrics that appear only after their first event, or with a certificate.
-const LAZY_METRICS: [&str; 8] = [
+const LAZY_METRICS: [&str; 9] = [
+    "quorate_policy_changed_timestamp_seconds",
     "quorate_certificate_expiry_timestamp_seconds",
     "quorate_withheld_ratio",
     "quorate_withheld_buckets",

@@ -44,6 +44,8 @@ pub enum Command {
     Bucket(bucket::Args),
     /// Show, change or import customers: their plans, limits and anchors
     Customers(customers::Args),
+    /// Show who was denied and why, and whom shadow policies would have denied
+    Denials(super::denials::Args),
     /// List or export what customers have used
     Usage(usage::Args),
     /// List the buckets whose balance is not their limit less their usage

@@ -1,6 +1,7 @@
 //! `quorate bucket`: shows, resets, tops up or sets one bucket in every region, and lists the paused ones.
 
 use super::client::{self, Admin};
+use super::denials;
 use super::table::{escaped, table};
 use quorate_quota::amount::Tokens;
 use quorate_server::state::{
@@ -27,11 +28,14 @@ pub struct Args {
 /// The subcommand.
 #[derive(Debug, clap::Subcommand)]
 pub enum Action {
-    /// Show a bucket: the pool, and each region's share
+    /// Show a bucket: the pool, each region's share, and its denials
     Show {
-        /// The bucket.
-        #[command(flatten)]
-        bucket: BucketSelector,
+        /// The policy's name
+        #[arg(long, value_name = "NAME")]
+        policy: String,
+        /// The values of the policy's keys, or the bucket's id as metrics and logs have it
+        #[arg(value_name = "KEY=VALUE", required = true)]
+        values: Vec<String>,
         /// Print JSON
         #[arg(long)]
         json: bool,
@@ -112,8 +116,8 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let admin = args.admin.connect()?;
     client::block_on(async {
         match &args.action {
-            Action::Show { bucket, json } => {
-                print(&admin, bucket.request(&admin, "", None)?, *json, view_text).await
+            Action::Show { policy, values, json } => {
+                show(&admin, BucketSelector { policy: policy.clone(), values: values.clone() }, *json).await
             }
             Action::Pauses { json } => {
                 print(&admin, admin.request(Method::GET, "pauses", &[]), *json, pauses_text).await
@@ -133,6 +137,45 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
             }
         }
     })
+}
+
+async fn show(admin: &Admin, bucket: BucketSelector, json: bool) -> anyhow::Result<ExitCode> {
+    let id = match &bucket.values[..] {
+        [id] if !id.contains('=') && id.len() >= 16 && id.bytes().all(|digit| digit.is_ascii_hexdigit()) => {
+            Some(id)
+        }
+        _ => None,
+    };
+    let request = match id {
+        Some(id) => {
+            admin.request(Method::GET, &format!("buckets/{}/{id}", client::segment(&bucket.policy)), &[])
+        }
+        None => bucket.request(admin, "", None)?,
+    };
+    let (text, view): (_, BucketView) = admin.send(request).await?;
+    if json {
+        outln!("{text}");
+        return Ok(ExitCode::SUCCESS);
+    }
+    let which =
+        bucket.values.iter().map(|value| (if id.is_some() { "bucket" } else { "tenant" }, value.as_str()));
+    let report = denials::fetch(admin, &Vec::from_iter(which.chain([("policy", &*bucket.policy)]))).await;
+    let recorded = report.as_ref().ok().and_then(|(_, report)| {
+        report.denials.first().map(|of| &of.what).or_else(|| Some(&report.busiest.first()?.what))
+    });
+    let whose = match view.what.as_ref().or(recorded).filter(|_| id.is_some()) {
+        Some(what) => format!("  it is that of {}\n", escaped(what)),
+        None if id.is_some() => {
+            "  whose it is, is not known: it was neither denied nor among the busiest\n".into()
+        }
+        None => String::new(),
+    };
+    let denials = report.map_or_else(
+        |error| format!("its denials are not known: {error}\n"),
+        |(_, report)| denials::of_some(&report),
+    );
+    out!("bucket {} of {}\n{whose}{}\n{denials}", view.bucket, view.policy, view_text(&view));
+    Ok(ExitCode::SUCCESS)
 }
 
 async fn print<T: DeserializeOwned>(
@@ -195,7 +238,7 @@ fn added_text(
 fn view_text(view: &BucketView) -> String {
     let unit = view.unit.as_ref();
     let tokens = |millionths| amount(unit, millionths);
-    let mut text = format!("bucket {} of {}\n", view.bucket, view.policy);
+    let mut text = String::new();
     if let Some(left) = view.left {
         let _ = writeln!(text, "  {} left in all regions together", tokens(left));
     }
@@ -252,8 +295,9 @@ fn pauses_text(PauseList { pauses }: &PauseList) -> String {
     if pauses.is_empty() {
         return "no bucket is paused\n".into();
     }
-    let row =
-        |PauseState { policy, what, left_ms }: &PauseState| [policy.clone(), what.clone(), seconds(*left_ms)];
+    let row = |PauseState { policy, what, left_ms, .. }: &PauseState| {
+        [policy.clone(), what.clone(), seconds(*left_ms)]
+    };
     table(["POLICY", "BUCKET", "ENDS IN"], pauses.iter().map(row))
 }
 

@@ -10,6 +10,7 @@ mod scheduled;
 mod statement;
 
 use super::client::{self, Admin};
+use super::denials;
 use super::table::{escaped, table};
 use encoding_rs::Encoding;
 use quorate_server::state::{
@@ -177,11 +178,25 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
                         "this daemon keeps only the last hour's denials; upgrade it, or leave out --from and --to"
                     ),
                 };
+                // It may be the value of another key, such as an address.
+                if answer.unknown && !json {
+                    let query = [&range[..], &[("tenant", name)]].concat();
+                    if let Ok((_, report)) = denials::fetch(&admin, &query).await
+                        && !report.denials.is_empty()
+                    {
+                        out!(
+                            "{} is no customer, but other limits know it:\n{}",
+                            escaped(name),
+                            denials::of_some(&report)
+                        );
+                        return Ok(ExitCode::SUCCESS);
+                    }
+                }
                 let described = || activity::describe(&answer, &when) + &history(&answer.history);
                 out!("{}", if *json { text + "\n" } else { described() });
                 if answer.unknown {
                     errln!(
-                        "{} is not registered, and has no usage and no denials {when}; check the spelling",
+                        "{} is not registered, and has no usage and no denials {when}; check the spelling, or ask `quorate denials` about keys that name no customer",
                         escaped(name)
                     );
                     return Ok(ExitCode::FAILURE);

@@ -250,10 +250,12 @@ fn policies(state: &State) -> String {
     if shown.len() > POLICIES_SHOWN {
         shown.sort_by_key(|policy| std::cmp::Reverse(policy.admitted.saturating_add(policy.denied)));
     }
-    for PolicyState { name, mode, limit, admitted, denied, plan_limits, .. } in
+    for PolicyState { name, mode, limit, admitted, denied, would_deny, shadow, plan_limits, .. } in
         shown.into_iter().take(POLICIES_SHOWN)
     {
-        let _ = writeln!(out, "  {name:<24} {mode:<12} {limit:<20} admitted {admitted}, denied {denied}");
+        let denied =
+            if *shadow { format!("in shadow, would deny {would_deny}") } else { format!("denied {denied}") };
+        let _ = writeln!(out, "  {name:<24} {mode:<12} {limit:<20} admitted {admitted}, {denied}");
         for (plan, limit) in plan_limits {
             let _ = writeln!(out, "    plan {plan:<30} {limit}");
         }

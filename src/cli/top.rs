@@ -92,6 +92,8 @@ fn to_table(state: &State, hottest: &[&HotBucket]) -> String {
         "{:<bucket_width$}  {:<policy_width$}  {:>9}  {:>9}",
         "BUCKET", "POLICY", "ADMITTED", "DENIED"
     );
+    let has_shadows = hottest.iter().any(|hot| hot.shadow);
+    out.push_str(if has_shadows { "  WOULD DENY" } else { "" });
     for name in serving(state) {
         let _ = write!(out, "  {name:>24}");
     }
@@ -102,21 +104,31 @@ fn to_table(state: &State, hottest: &[&HotBucket]) -> String {
             Some(unit) => format!("{}/s", unit.millionths(i128::from(milli) * 1_000)),
             None => rate(milli),
         };
+        let (admitted, denied, would_deny) = match hot.shadow {
+            true => (hot.admitted.saturating_add(hot.denied), "-".into(), rate(hot.denied)),
+            false => (hot.admitted, rate(hot.denied), "-".into()),
+        };
         let _ = write!(
             out,
             "{:<bucket_width$}  {:<policy_width$}  {:>9}  {:>9}",
             what(hot),
             hot.policy,
-            rate(hot.admitted),
-            rate(hot.denied)
+            rate(admitted),
+            denied
         );
+        if has_shadows {
+            let _ = write!(out, "  {would_deny:>10}");
+        }
         for name in serving(state) {
             let words = hot.regions.get(name).and_then(|part| {
                 let left = match part.remaining? {
                     u64::MAX => "no limit".to_owned(),
                     left => format!("left {}", amount_text(unit, left)),
                 };
-                Some(format!("{} -{} {left}", rate(part.admitted), rate(part.denied)))
+                Some(match hot.shadow {
+                    true => format!("{} {left}", rate(part.admitted.saturating_add(part.denied))),
+                    false => format!("{} -{} {left}", rate(part.admitted), rate(part.denied)),
+                })
             });
             let words = words.as_deref().unwrap_or("-");
             let _ = write!(out, "  {words:>24}");
@@ -185,6 +197,12 @@ mod tests {
         assert_eq!(lines.len(), 3, "{text}");
         let words: Vec<&str> = lines[2].split_whitespace().skip(1).collect();
         assert_eq!(words, ["tenant-requests", "9.5/s", "0.250/s", "-", "9.5/s", "-0.250/s", "left", "7"]);
+        let shadow = to_table(&state, &[&HotBucket { shadow: true, ..state.hottest[0].clone() }]);
+        let [head, row] = [1, 2].map(|at| Vec::from_iter(shadow.lines().nth(at).unwrap().split_whitespace()));
+        assert_eq!(
+            (&head[2..6], &row[2..5]),
+            (&["ADMITTED", "DENIED", "WOULD", "DENY"][..], &["9.7/s", "-", "0.250/s"][..])
+        );
         let mut free = state.hottest[0].clone();
         free.regions.values_mut().for_each(|part| part.remaining = Some(u64::MAX));
         assert!(to_table(&state, &[&free]).ends_with("9.5/s -0.250/s no limit"));

@@ -8,7 +8,7 @@ mod dated;
 mod differences;
 mod erasure;
 mod fail_open;
-mod history;
+pub(super) mod history;
 mod impact;
 mod known;
 mod money;
@@ -27,7 +27,7 @@ mod subscriptions;
 mod usage;
 
 use super::member::MemberDaemon;
-use super::status::bucket::{bucket_view, find_bucket, parse_bucket_id, policy_id};
+use super::status::bucket::{bucket_view, checked_bucket_id, find_bucket, policy_id};
 use super::status::state::describe;
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -36,12 +36,12 @@ use futures::stream::BoxStream;
 use history::InForce;
 use policies::apply_policies;
 use quorate_server::admin::{
-    AdminSource, ApplyError, BucketError, EndGapsRequest, Feed, GiveBackRequest, PolicyChange, RegionAction,
-    ResetError, ResetRequest, SetBackRequest,
+    AdminSource, ApplyError, BucketError, DenialQuery, EndGapsRequest, Feed, GiveBackRequest, PolicyChange,
+    RegionAction, ResetError, ResetRequest, SetBackRequest,
 };
 use quorate_server::state::{
-    AppliedPolicies, BucketReset, BucketView, GapsEnded, GivenBack, PauseList, PolicyHistory, PolicyVersion,
-    RegionStep, RegionsState, State, TimeSetBack, UpgradeStep, WithholdingState,
+    AppliedPolicies, BucketReset, BucketView, DenialReport, GapsEnded, GivenBack, PauseList, PolicyHistory,
+    PolicyVersion, RegionStep, RegionsState, State, TimeSetBack, UpgradeStep, WithholdingState,
 };
 use regions::{list_regions, step_region};
 use resets::commit_reset;
@@ -118,16 +118,17 @@ impl AdminSource for MemberDaemon {
     ) -> BoxFuture<'a, Result<BucketView, BucketError>> {
         async move {
             let known = policy_id(self, policy)?;
-            let bucket = parse_bucket_id(id).ok_or_else(|| {
-                BucketError::NoMatch(format!("`{id}` is not a bucket id; give 32 hexadecimal digits"))
-            })?;
-            Ok(bucket_view(self, policy, known, bucket).await)
+            Ok(bucket_view(self, policy, known, checked_bucket_id(id)?).await)
         }
         .boxed()
     }
 
     fn pauses(&self) -> PauseList {
         super::status::sharing::pauses(self)
+    }
+
+    fn denials(&self, query: DenialQuery) -> BoxFuture<'_, Result<DenialReport, BucketError>> {
+        super::status::bucket_denials::everywhere(self, query).boxed()
     }
 
     fn feed(&self) -> Arc<Feed> {

@@ -1,26 +1,31 @@
-//! Keeps a member's counts of denials for 14 days. No decision depends on them, and they are no part of the
-//! log.
+//! Keeps a member's counts of denials for 14 days: by customer and minute in the [`History`], and by bucket
+//! and hour in [`buckets`]. No decision depends on them, and they are no part of the log.
 //!
-//! A task moves the limiter's new counts to the [`History`] in memory, and copies its changes to `files`. So
-//! a disk that is slow, full or damaged delays no answer.
+//! A task moves the limiter's new counts there, and copies the changes to `files`. So a disk that is slow,
+//! full or damaged delays no answer.
 
+pub mod buckets;
 mod erasure;
 mod files;
 mod history;
 mod hour;
 
-pub use history::{History, KEPT_MINUTES, RANKED_MINUTES, Span, Spans, Total};
+pub use history::{History, KEPT_MINUTES, RANKED_MINUTES, Span, Spans, Total, split};
 
 use super::member::MemberDaemon;
+use buckets::{Archive, News, Peaks};
 use quorate_limiter::denial_log::{Minute, Tally};
+use quorate_limiter::meter::MeterReading;
+use quorate_quota::amount::Micros;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 const FOLDER: &str = "denials";
+const BUCKETS_FOLDER: &str = "bucket-denials";
 /// A member that is killed loses the counts of this long.
 const SAVE_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after a write that failed.
@@ -28,8 +33,12 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a reader waits for the history, and a stopping member for its disk.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// A member's [`History`], which is locked until it is read from the disk.
-pub struct Denials(Arc<Mutex<History>>);
+pub struct Denials {
+    /// Locked until it is read from the disk.
+    history: Arc<Mutex<History>>,
+    buckets: Arc<Mutex<Archive>>,
+    peaks: std::sync::Mutex<Peaks>,
+}
 
 impl Denials {
     /// Begins to read what earlier daemons left in `data_dir`.
@@ -38,8 +47,29 @@ impl Denials {
         if let Ok(mut unread) = Arc::clone(&history).try_lock_owned() {
             spawn_blocking(move || *unread = files::load(&folder));
         }
-        Self(history)
+        let buckets = Arc::new(Mutex::new(Archive::new(data_dir.join(BUCKETS_FOLDER))));
+        Self { history, buckets, peaks: Default::default() }
     }
+
+    fn peaks(&self) -> MutexGuard<'_, Peaks> {
+        self.peaks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Looks for new peaks in the meter's `reading` of the last `span`.
+pub fn note_demand(daemon: &MemberDaemon, reading: &MeterReading, span: Micros) {
+    let (core, active) = (daemon.core(), daemon.core().active());
+    let now = core.time().now().unwrap_or_else(|| core.time().steady_clock().read());
+    daemon.denials().peaks().add(reading, span, &active, now);
+}
+
+/// Like [`read`], for the denials by bucket.
+pub async fn read_buckets<T: Send + 'static>(
+    daemon: &MemberDaemon,
+    reader: impl FnOnce(&Archive) -> T + Send + 'static,
+) -> Option<T> {
+    let archive = timeout(PATIENCE, lock_buckets(daemon)).await.ok()?;
+    update_buckets(daemon, archive, bucket_news(daemon), |archive| reader(archive)).await
 }
 
 /// Lets `reader` see all denials until now, unless the history is busy for too long.
@@ -65,7 +95,9 @@ pub async fn keep(daemon: Arc<MemberDaemon>, mut stopping: watch::Receiver<bool>
             sleep(PATIENCE).await;
         };
         let failure = tokio::select! {
-            failure = async { save(&daemon).await.or(eraser.step(&daemon).await) } => failure,
+            failure = async {
+                save(&daemon).await.or(save_buckets(&daemon, is_last).await).or(eraser.step(&daemon).await)
+            } => failure,
             () = too_late => return,
         };
         if let Some(error) = failure.as_ref().filter(|_| !is_failing) {
@@ -92,18 +124,53 @@ async fn save(daemon: &MemberDaemon) -> Option<std::io::Error> {
     failures.into_iter().next().map(|(_, error)| error)
 }
 
+async fn save_buckets(daemon: &MemberDaemon, is_stopping: bool) -> Option<std::io::Error> {
+    let (archive, news, now) = (lock_buckets(daemon).await, bucket_news(daemon), minute(daemon));
+    if news.is_empty() && !archive.is_due(now, is_stopping) {
+        return None;
+    }
+    let save =
+        move |archive: &mut Archive| archive.is_due(now, is_stopping).then(|| archive.save(now))?.err();
+    update_buckets(daemon, archive, news, save).await?
+}
+
 /// A step of the wall clock must not expire the history.
-fn minute(daemon: &MemberDaemon) -> Minute {
+pub fn minute(daemon: &MemberDaemon) -> Minute {
     Minute::at(daemon.core().time().steady_clock().read())
 }
 
 async fn lock(daemon: &MemberDaemon) -> OwnedMutexGuard<History> {
-    Arc::clone(&daemon.denials().0).lock_owned().await
+    Arc::clone(&daemon.denials().history).lock_owned().await
+}
+
+async fn lock_buckets(daemon: &MemberDaemon) -> OwnedMutexGuard<Archive> {
+    Arc::clone(&daemon.denials().buckets).lock_owned().await
 }
 
 /// Those of this daemon and its replicas. A standby has some only while it is in charge.
 fn new_counts(daemon: &MemberDaemon) -> Vec<Tally> {
     daemon.serving_core().map(|core| core.denial_log().drain()).unwrap_or_default()
+}
+
+fn bucket_news(daemon: &MemberDaemon) -> News {
+    let denials = daemon.serving_core().map(|core| core.bucket_denials().take()).unwrap_or_default();
+    News { denials, peaks: daemon.denials().peaks().take() }
+}
+
+/// Like [`update`], for the denials by bucket.
+async fn update_buckets<T: Send + 'static>(
+    daemon: &MemberDaemon,
+    mut archive: OwnedMutexGuard<Archive>,
+    news: News,
+    then: impl FnOnce(&mut Archive) -> T + Send + 'static,
+) -> Option<T> {
+    let now = minute(daemon);
+    let erased = erasure::recent(daemon.raft().pool().read().erasures(), now).collect();
+    let work = move || {
+        archive.add(news, &erased, now);
+        then(&mut archive)
+    };
+    spawn_blocking(work).await.ok()
 }
 
 /// Adds the `new` counts, and goes on with `then`. Both run beside the runtime, which also leases.

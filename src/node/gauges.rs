@@ -3,6 +3,7 @@
 //! A background task walks the buckets in batches, so its load does not depend on their number. A scrape only
 //! reads the result of the last complete walk.
 
+use super::admin::history::InForce;
 use super::member::MemberDaemon;
 use quorate_clock as clock;
 use quorate_limiter::active::{ActivePolicies, ActivePolicy};
@@ -29,12 +30,15 @@ const BUCKETS_PER_LOCK: usize = 256;
 const LOCKS_PER_TICK: usize = 8;
 /// A tick reads shards of the demand table until it has seen this many buckets.
 const DEMANDS_PER_TICK: usize = 4_096;
+/// The changes of policies that have a series are the last so many within this time.
+const CHANGES_SHOWN: (usize, Micros) = (100, Micros::seconds(86_400));
+const TICKS_PER_HOUR: u32 = 4 * 3_600;
 
 /// Updates the gauges, and logs changes of the leader.
 pub async fn run(daemon: Arc<MemberDaemon>) {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut number, mut leader) = (0_u32, None);
+    let (mut number, mut leader, mut version) = (0_u32, None, 0);
     let (mut pool, mut overdrafts) = (PoolWalk::begin(), OverdraftWalk::default());
     loop {
         ticks.tick().await;
@@ -46,6 +50,11 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
             daemon.core().metrics().upgrade_unfinished.set(daemon.raft().pool().read().is_upgrading().into());
             super::status::withheld::update_metrics(&daemon);
             super::status::sharing::update_metrics(&daemon);
+        }
+        if std::mem::replace(&mut version, active.version) != active.version
+            || number.is_multiple_of(TICKS_PER_HOUR)
+        {
+            update_changes(&daemon);
         }
         number = number.wrapping_add(1);
         let now = daemon.raft().status().leader;
@@ -59,6 +68,19 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
             leader = now;
         }
     }
+}
+
+/// The walk over the history is slow with many policies, so it runs beside the runtime.
+fn update_changes(daemon: &Arc<MemberDaemon>) {
+    let daemon = Arc::clone(daemon);
+    tokio::task::spawn_blocking(move || {
+        let (in_force, since) = (InForce::read(&daemon), clock::wall() - CHANGES_SHOWN.1);
+        let recent = in_force.last_changes().take_while(|(_, at)| *at > since).take(CHANGES_SHOWN.0);
+        let series = recent.map(|(label, at)| (label, at.to_duration().as_secs_f64())).collect();
+        if daemon.raft().pool().read().version() == in_force.version {
+            daemon.core().metrics().policy_changed.set(series);
+        }
+    });
 }
 
 /// Updates the hot bucket metrics from a meter reading.

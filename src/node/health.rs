@@ -153,6 +153,11 @@ fn upgrade(daemon: &MemberDaemon, status: &RaftStatus) -> Option<String> {
     ))
 }
 
+/// How many peers the region reaches, and one more if it has a leader.
+pub fn contact(status: &RaftStatus) -> usize {
+    status.peers.iter().filter(|peer| peer.reachable).count() + usize::from(!status.is_partitioned())
+}
+
 fn quorum(_: &MemberDaemon, status: &RaftStatus) -> Option<String> {
     if !status.is_partitioned() || status.removed {
         return None;
@@ -246,7 +251,9 @@ fn enforcement(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
         let policies = active.policies().map(|active| &active.policy).filter(|policy| {
             let falls_back =
                 is_store_down || traffic.get(&*policy.name).is_some_and(|rate| rate.fallbacks > 0);
-            falls_back && policy.on_store_failure == action
+            // These never deny, whatever their `on_store_failure`.
+            let is_idle = policy.shadow || policy.limit.amount().is_none();
+            falls_back && !is_idle && policy.on_store_failure == action
         });
         Some(format!("{effect}: {}", list(policies.map(|policy| &policy.name))?))
     };

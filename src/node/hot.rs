@@ -7,9 +7,10 @@ mod bound;
 
 use bound::MinuteBound;
 use quorate_limiter::active::ActivePolicies;
-use quorate_limiter::meter::{BucketReading, MeterReading};
+use quorate_limiter::meter::{BucketReading, MeterReading, rank_hottest};
 use quorate_quota::amount::{Level, Micros, Tokens};
 use quorate_quota::bucket::BucketId;
+use quorate_server::state::DenialReport;
 use quorate_telemetry::Metrics;
 use quorate_telemetry::metrics::{BucketLabel, BucketResult, InvariantCheck};
 use std::collections::HashMap;
@@ -112,6 +113,7 @@ impl Ranking {
         let rank = |r: &Ranked| if r.shown { r.weight.saturating_mul(2) } else { r.weight };
         let mut order: Vec<_> = self.known.iter().map(|(key, ranked)| (rank(ranked), *key)).collect();
         order.sort_unstable_by(|a, b| b.cmp(a));
+        rank_hottest(&mut order, |(weight, (policy, _))| (*policy, [*weight, 0]));
         for (_, key) in order.iter().skip(TRACKED_MAX) {
             self.known.remove(key);
         }
@@ -127,7 +129,8 @@ impl Ranking {
         for ((policy, bucket), ranked) in self.known.iter_mut().filter(|(_, ranked)| ranked.shown) {
             let Some(policy) = active.policy(*policy) else { continue };
             let label = BucketLabel { policy: policy.policy.name.to_string(), bucket: bucket.to_string() };
-            for (result, count) in [("admitted", ranked.admitted), ("denied", ranked.denied)] {
+            let denied = if policy.policy.shadow { DenialReport::WOULD_DENY } else { "denied" };
+            for (result, count) in [("admitted", ranked.admitted), (denied, ranked.denied)] {
                 let BucketLabel { policy, bucket } = label.clone();
                 counts.push((BucketResult { policy, bucket, result }, count.0 as f64 / 1e6));
             }

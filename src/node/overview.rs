@@ -70,9 +70,14 @@ impl Overview {
         data.demand.of(policies, &data.descriptions)
     }
 
-    /// The description of one of this region's busiest buckets; empty for any other bucket.
-    pub fn description(&self, bucket: &str) -> String {
-        self.data().descriptions.get(bucket).cloned().unwrap_or_default()
+    /// The description of a bucket that is among the busiest, here or in another region.
+    pub fn description(&self, bucket: &str) -> Option<String> {
+        let data = self.data();
+        let mut elsewhere = data.peer_reports.values().flat_map(|(_, report)| &report.buckets);
+        data.descriptions
+            .get(bucket)
+            .or_else(|| Some(&elsewhere.find(|hot| hot.bucket == bucket)?.what))
+            .cloned()
     }
 }
 

@@ -2,6 +2,7 @@
 
 pub mod books;
 pub mod bucket;
+pub mod bucket_denials;
 mod cluster;
 pub mod denials;
 mod erasure;

@@ -3,6 +3,7 @@
 mod accessibility;
 mod actions;
 mod customers;
+mod denials;
 mod events;
 mod fixture;
 mod history;

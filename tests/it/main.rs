@@ -65,6 +65,7 @@ mod staying;
 mod stores;
 mod supply;
 mod support;
+mod told;
 mod traces;
 mod trail;
 mod trouble;

@@ -352,7 +352,7 @@ impl Borrower {
         // Each request for a token bucket tells of the demand, by which the pool divides the rate.
         let asks = plan.asks_more || matches!(plan.hold, Holding::Rate(_));
         self.denials.iter_mut().for_each(|denials| denials.has_asked |= asks);
-        let mix = self.shared_demand(context.now).map(|(_, mix)| mix);
+        let mix = self.shared_demand(context.now).map(|(_, mix)| mix.weighted(plan.weight));
         self.refunds.send(|refund| match (self.exchange.request(plan, store, refund, context), mix) {
             (Op::RequestTokens(request, terms), Some(mix)) => {
                 Op::RequestShare(request, Box::new((*terms, mix)))

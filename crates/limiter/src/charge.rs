@@ -34,6 +34,8 @@ pub struct LineCharge<'a> {
     /// Set if the policy keeps usage.
     pub counter: Option<Box<Counter>>,
     pub is_suspended: bool,
+    /// The cost that the charge has dropped, because the request is denied regardless.
+    pub dropped_cost: Tokens,
     /// Set if later requests may share it.
     pub resolved: Option<Arc<Resolved>>,
     /// Set for a quota with `then`, and for its credit, whose charge follows those of its quotas.

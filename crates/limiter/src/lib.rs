@@ -55,7 +55,8 @@ pub use relief::alone;
 pub use state::link::Link;
 pub use state::pool_view::PoolView;
 pub use state::{
-    Core, demand, denial_log, denials, faults, meter, new_buckets, remote_pool, replica_state, room, shares,
+    Core, bucket_denials, demand, denial_log, denials, faults, meter, new_buckets, remote_pool,
+    replica_state, room, shares,
 };
 
 /// Ignores poisoning, so that one request's panic does not fail all later ones.

@@ -22,11 +22,12 @@
 //! | [`estimates`] | the open estimates that the log may not know yet | limiter |
 //! | [`gaps`] | usage that may be lost | both |
 //! | [`ids`] | the source of ids for permits and receipts | limiter |
-//! | [`meter`], [`denial_log`] | counts for the console and for support | limiter |
+//! | [`meter`], [`denial_log`], [`bucket_denials`] | counts for the console and for support | limiter |
 //! | [`replica_state`] | on a member: its replicas' gate | their host |
 //! | [`remote_pool`] | on a replica: the pool's levels | its follower |
 
 pub mod backlog;
+pub mod bucket_denials;
 pub mod counter;
 pub mod debts;
 pub mod deferred_cost;
@@ -57,6 +58,7 @@ pub mod shares;
 pub mod unsent_permits;
 
 use self::backlog::SharedBacklog;
+use self::bucket_denials::BucketDenials;
 use self::demand::{BUCKETS_MAX, BucketDemand, DemandTable};
 use self::denial_log::DenialLog;
 use self::denials::DenialCache;
@@ -130,6 +132,7 @@ pub struct Core {
     metrics: Arc<Metrics>,
     meter: Meter,
     denial_log: DenialLog,
+    bucket_denials: BucketDenials,
 }
 
 impl std::fmt::Debug for Core {
@@ -173,6 +176,7 @@ impl Core {
             metrics,
             meter: Meter::default(),
             denial_log: DenialLog::default(),
+            bucket_denials: BucketDenials::default(),
         }
     }
 
@@ -413,6 +417,12 @@ impl Core {
 
     pub fn denial_log(&self) -> &DenialLog {
         &self.denial_log
+    }
+
+    /// The new denials of each bucket.
+    #[must_use]
+    pub fn bucket_denials(&self) -> &BucketDenials {
+        &self.bucket_denials
     }
 
     pub fn redaction(&self) -> &Redaction {

@@ -74,6 +74,17 @@ impl Mix {
     pub fn parts(&self) -> &[MixPart] {
         &self.0
     }
+
+    /// The same demand, with a claim to `weight` equal parts for each tenant.
+    #[must_use]
+    pub fn weighted(&self, weight: u32) -> Self {
+        let count = |tenants| if let Tenants::Several(count) = tenants { count } else { 1 };
+        let part = |one: &MixPart| MixPart {
+            tenants: Tenants::Several(count(one.tenants).saturating_mul(weight)),
+            ..*one
+        };
+        if weight > 1 { Self(self.0.iter().map(part).collect()) } else { self.clone() }
+    }
 }
 
 impl RegionDemand<'_> {

@@ -132,7 +132,23 @@ impl AdvanceLabel {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Values(Box<[u8]>);
 
+impl std::fmt::Display for Values {
+    /// For people to read, such as `customer=acme, model=large`.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let separators = std::iter::once("").chain(std::iter::repeat(", "));
+        self.entries()
+            .zip(separators)
+            .try_for_each(|((key, value), before)| write!(f, "{before}{key}={value}"))
+    }
+}
+
 impl Values {
+    /// The bytes that they take.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        self.0.len()
+    }
+
     #[must_use]
     pub fn of<'a, V: AsRef<str>>(entries: impl Iterator<Item = (&'a str, V)>) -> Self {
         let pack = |packed, (key, value): (&str, V)| {

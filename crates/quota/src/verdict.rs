@@ -6,7 +6,7 @@ mod per_limit;
 mod reported;
 
 pub use explanation::Explanation;
-pub use headers::{HeaderChoice, HeaderFamilies, HeaderFields, ResetFormat};
+pub use headers::{Header, HeaderChoice, HeaderFamilies, HeaderFields, ResetFormat};
 pub use per_limit::{LimitVerdict, Payment, RETRY_HINT, Reason};
 pub use reported::{ReportedLimit, ReportedQuota};
 
@@ -127,6 +127,30 @@ impl Verdict {
         } else {
             Status::OverLimit
         }
+    }
+
+    /// The cause of a denial that is not the tenant's doing. `None` if any limit denies by right.
+    #[must_use]
+    pub fn fault(&self) -> Option<&'static str> {
+        if self.allowed || self.undecided {
+            return self.undecided.then_some("no_policies");
+        }
+        let is_unmatched = self.descriptors.iter().any(|of| of.limit.is_none() && !of.allowed);
+        let is_ours =
+            !is_unmatched && self.limits.iter().all(|limit| limit.allowed || limit.reason.is_fault());
+        self.binding().filter(|_| is_ours).map(|limit| limit.reason.name())
+    }
+
+    /// The shadow policies that would have denied the request, each once.
+    #[must_use]
+    pub fn would_deny(&self) -> Vec<&str> {
+        let mut policies = Vec::new();
+        for limit in self.limits.iter().filter(|limit| limit.reason == Reason::Shadow) {
+            if !policies.contains(&&*limit.policy) {
+                policies.push(&*limit.policy);
+            }
+        }
+        policies
     }
 
     /// The most restrictive limit: the longest denial, or else the limit with the fewest tokens remaining.

@@ -346,14 +346,17 @@ impl<S: ReplicaLink> Follower<S> {
         {
             self.core.new_buckets().set_stored(stored);
         }
-        let (denials, particulars) =
-            if self.pool.member_is_away() { Default::default() } else { self.core.denial_log().take() };
+        let ((denials, particulars), bucket_denials) = match self.pool.member_is_away() {
+            true => Default::default(),
+            false => (self.core.denial_log().take(), self.core.bucket_denials().take()),
+        };
         let report = Report {
             from: self.identity.id,
             sent_at: shared.now(),
             status: Some(status),
             denials,
             particulars,
+            bucket_denials,
             outcomes: take_outcomes(&self.core),
             unmatched: self.core.metrics().unmatched_requests.take(),
             usage: self.signer.status(&self.store, &self.core),
@@ -368,6 +371,7 @@ impl<S: ReplicaLink> Follower<S> {
                     &self.core.active().customers.book,
                     Minute::now(),
                 );
+                self.core.bucket_denials().merge(report.bucket_denials);
             }
         }
     }

@@ -137,6 +137,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
             &self.core.active().customers.book,
             Minute::now(),
         );
+        roster::add_bucket_denials(self.core, report.bucket_denials);
         if let Some(status) = &report.status {
             self.roster.roll.hear(
                 self.store,

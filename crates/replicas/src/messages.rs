@@ -8,6 +8,7 @@ use super::customers::Recent;
 use super::edition::LaterChanges;
 use bytes::Bytes;
 use quorate_leases::Answers;
+use quorate_limiter::bucket_denials::{Cause, Count};
 use quorate_limiter::cluster_time::Agreed;
 use quorate_limiter::demand::DemandSample;
 use quorate_limiter::denial_log::{Handover, Particulars};
@@ -163,6 +164,9 @@ pub(super) struct Report {
     pub pauses: Vec<(BucketId, Pause)>,
     /// The rest of `denials`.
     pub particulars: Particulars,
+    /// A replica of 0.7.0 leaves it out.
+    #[serde(deserialize_with = "if_present")]
+    pub bucket_denials: Vec<(Cause, Count)>,
 }
 
 /// What a replica knows of usage that the log may lack.

@@ -5,8 +5,10 @@ use super::roll::Roll;
 use quorate_clock as clock;
 use quorate_leases::ReplicaUsage;
 use quorate_limiter::Core;
+use quorate_limiter::bucket_denials::{Cause, Count};
 use quorate_limiter::meter::MeterReading;
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros};
+use quorate_quota::verdict::Reason;
 use quorate_telemetry::metrics::Outcomes;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -143,4 +145,12 @@ pub(super) fn add_outcomes(core: &Core, outcomes: &[(u32, Outcomes)]) {
     for (id, outcomes) in outcomes {
         active.policy(*id).inspect(|policy| policy.metrics.add_outcomes(*outcomes));
     }
+}
+
+pub(super) fn add_bucket_denials(core: &Core, denials: Vec<(Cause, Count)>) {
+    let active = core.active();
+    for (cause, count) in denials.iter().filter(|(cause, _)| cause.reason == Reason::Shadow) {
+        active.policy(cause.policy).inspect(|policy| policy.metrics.add_shadowed(count.requests));
+    }
+    core.bucket_denials().merge(denials);
 }

@@ -7,6 +7,7 @@ mod buckets;
 mod connections;
 mod console;
 mod customers;
+mod denials;
 mod erasure;
 mod events;
 mod fail_open;
@@ -31,6 +32,7 @@ pub use customers::{
     BATCH_MAX, CustomerEdit, CustomerError, CustomerSource, EditAction, Expected, IMPORT_HEADER, TimeRange,
     TopUpRequest, WriteOptions, routes as customer_routes,
 };
+pub use denials::DenialQuery;
 pub use erasure::EraseRequest;
 pub use events::document;
 pub use fail_open::{FAIL_OPEN_MAX, FailOpenRequest, FailOpenSource, routes as fail_open_routes};
@@ -89,6 +91,7 @@ pub fn member_routes(source: Arc<dyn AdminSource>, access: Access) -> Router {
         .route("/v1/regions/{region}", axum::routing::delete(regions::remove))
         .route("/v1/regions/{region}/{action}", axum::routing::post(regions::act))
         .route("/v1/pauses", get(buckets::pauses))
+        .route("/v1/denials", get(denials::list))
         .route("/v1/withheld", get(recovery::withheld))
         .route("/v1/withheld/give-back", axum::routing::post(recovery::give_back))
         .route("/v1/clock/set-back", axum::routing::post(recovery::set_back))

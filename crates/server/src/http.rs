@@ -10,6 +10,7 @@ pub(crate) mod forward_auth;
 pub mod offline;
 mod operations;
 mod path;
+mod reply;
 mod request;
 mod response;
 
@@ -39,10 +40,11 @@ use quorate_quota::verdict::{HeaderChoice, Verdict};
 use quorate_telemetry::metrics::{Protocol, RequestOutcome};
 use quorate_telemetry::trace_span;
 use quorate_telemetry::{Metrics, trace};
+use reply::Reply;
 use request::{DecisionBody, PauseBody, PermitBody, SettleBody, parse, receipt_wanted};
 use response::{
-    answer_response, forward_auth_response, json, paused_json, permit_json, permit_problem, released_json,
-    report_response, settlement_response, too_large, undecided, verdict_head,
+    forward_auth_response, forward_auth_timeout, json, paused_json, permit_json, permit_problem, too_large,
+    undecided,
 };
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr};
@@ -60,6 +62,10 @@ pub(super) const FORWARDED_FIELDS_MAX: usize = 1024;
 /// An oversized body is read and discarded up to this many times its limit. Closing the connection while the
 /// caller still sends would lose the response.
 const DISCARD_FACTOR: usize = 16;
+const USE_POST: &str = "use POST with a JSON body";
+const NOTHING_HERE: &str = "there is nothing here; decisions are at POST /v1/check, /v1/checks and /v1/forward-auth, \
+                            usage is reported to POST /v1/report, /v1/progress or /v1/settle, permits at POST \
+                            /v1/acquire, /v1/renew and /v1/release, and pauses at POST /v1/pause";
 
 /// Serves the connections of the HTTP listener.
 #[derive(Clone, Debug)]
@@ -194,21 +200,6 @@ impl<D: Decide> Endpoints<D> {
                 let span = span(request.headers(), "POST /v1/settle");
                 Box::pin(self.settle(request)).instrument(span).await
             }
-            ("/v1/checks", &Method::POST) => {
-                self.traced_batch(request, Kind::Decisions(Operation::Check), "POST /v1/checks").await
-            }
-            ("/v1/reports", &Method::POST) => {
-                self.traced_batch(request, Kind::Decisions(Operation::Report), "POST /v1/reports").await
-            }
-            ("/v1/acquisitions", &Method::POST) => {
-                self.traced_batch(request, Kind::Decisions(Operation::Acquire), "POST /v1/acquisitions").await
-            }
-            ("/v1/settlements", &Method::POST) => {
-                self.traced_batch(request, Kind::Settlements, "POST /v1/settlements").await
-            }
-            ("/v1/releases", &Method::POST) => {
-                self.traced_batch(request, Kind::Releases, "POST /v1/releases").await
-            }
             ("/v1/progress", &Method::POST) => Box::pin(self.progress(request)).await,
             ("/v1/renew", &Method::POST) => self.renew(request).await,
             ("/v1/release", &Method::POST) => self.release(request).await,
@@ -216,44 +207,32 @@ impl<D: Decide> Endpoints<D> {
             ("/v1/explain", &Method::POST) => Box::pin(self.explain(request)).await,
             (
                 "/v1/check" | "/v1/report" | "/v1/progress" | "/v1/settle" | "/v1/acquire" | "/v1/renew"
-                | "/v1/release" | "/v1/pause" | "/v1/explain" | "/v1/checks" | "/v1/reports"
-                | "/v1/acquisitions" | "/v1/settlements" | "/v1/releases",
+                | "/v1/release" | "/v1/pause" | "/v1/explain",
                 _,
-            ) => {
-                return not_allowed("POST", "use POST with a JSON body");
-            }
+            ) => return not_allowed("POST", USE_POST),
             (openapi::PATH, &Method::GET) => {
                 Ok(json(Response::default(), operations::DOCUMENT.as_bytes().into()))
             }
             (openapi::PATH, _) => return not_allowed("GET", "use GET"),
-            _ => Err(Problem::new(
-                StatusCode::NOT_FOUND,
-                "there is nothing here; decisions are at POST /v1/check, /v1/checks and /v1/forward-auth, usage is reported to POST /v1/report, /v1/progress or /v1/settle, permits at POST /v1/acquire, \
-                 /v1/renew and /v1/release, and pauses at POST /v1/pause",
-            )),
+            (path, method) => match Kind::at(path) {
+                // Boxed, because it would enlarge the future of every request.
+                Some(kind) if method == Method::POST => Box::pin(self.batch(request, kind)).await,
+                Some(_) => return not_allowed("POST", USE_POST),
+                None => Err(Problem::new(StatusCode::NOT_FOUND, NOTHING_HERE)),
+            },
         };
-        result.unwrap_or_else(|problem| self.refuse(&problem, began))
+        result.unwrap_or_else(|problem| {
+            self.count_refusal(&problem, began);
+            problem.response()
+        })
     }
 
-    /// Counts a problem, and renders it.
-    fn refuse(&self, problem: &Problem, began: Instant) -> Response<Full<Bytes>> {
+    fn count_refusal(&self, problem: &Problem, began: Instant) {
         let lost = [StatusCode::NOT_FOUND, StatusCode::CONFLICT].contains(&problem.status());
         if problem.status().is_client_error() && !lost {
             self.metrics.bad_request(Protocol::Http);
             self.metrics.decided(Protocol::Http, RequestOutcome::Refused, began.elapsed());
         }
-        problem.response()
-    }
-
-    /// Boxed, because it would enlarge the future of every request.
-    fn traced_batch(
-        &self,
-        request: http::Request<Incoming>,
-        kind: Kind,
-        name: &'static str,
-    ) -> BoxFuture<'_, Result<Response<Full<Bytes>>, Problem>> {
-        let span = span(request.headers(), name);
-        self.batch(request, kind).instrument(span).boxed()
     }
 
     /// `POST /v1/check`, `/v1/report` and `/v1/acquire`.
@@ -263,66 +242,61 @@ impl<D: Decide> Endpoints<D> {
         operation: Operation,
     ) -> Result<Response<Full<Bytes>>, Problem> {
         let receipt = receipt_wanted(request.uri().query())?;
-        let bytes = self.read_body(request).await?;
+        let bytes = self.read_body(request, BODY_MAX).await?;
         let began = Instant::now();
         let body: DecisionBody<'_> = parse(&bytes)?;
         // Pinned in place, because each wrapper would copy this large future.
         let answer = self.with_timeout(pin!(body.decide(&self.decide, operation, receipt))).await?;
-        self.decided(body.domain(), operation, &answer, began)
+        Ok(self.count_decision(body.domain(), operation, &answer, began)?.response(&self.fields))
     }
 
-    /// Counts a decision, and renders it.
-    fn decided(
+    fn count_decision<'a>(
         &self,
         domain: &str,
         operation: Operation,
-        answer: &Answer,
+        answer: &'a Answer,
         began: Instant,
-    ) -> Result<Response<Full<Bytes>>, Problem> {
+    ) -> Result<Reply<'a>, Problem> {
         let verdict = &answer.verdict;
         record_verdict(domain, verdict);
-        let response = match (operation, &answer.permits) {
-            (Operation::Acquire, _) if verdict.undecided => {
-                return Err(permit_problem(&PermitError::Undecided));
-            }
-            _ if verdict.undecided => return Err(undecided()),
-            (Operation::Report, _) => {
+        match operation {
+            Operation::Acquire if verdict.undecided => Err(permit_problem(&PermitError::Undecided)),
+            _ if verdict.undecided => Err(undecided()),
+            Operation::Report => {
                 self.metrics.decided(Protocol::Http, RequestOutcome::Allowed, began.elapsed());
-                return Ok(report_response(answer, &self.fields));
+                Ok(Reply::Report(answer))
             }
-            (_, Some(permits)) if answer.is_remembered.is_none() => {
-                json(verdict_head(verdict, &self.fields), permit_json(&permits.token, permits.expires))
+            Operation::Check | Operation::Acquire => {
+                self.record_decision(verdict, began);
+                Ok(Reply::Decision(answer))
             }
-            _ => answer_response(answer, &self.fields),
-        };
-        self.record_decision(verdict, began);
-        Ok(response)
+        }
     }
 
     /// `POST /v1/settle`: replaces the estimate of an admitted request with what it cost.
     async fn settle(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
-        let bytes = self.read_body(request).await?;
+        let bytes = self.read_body(request, BODY_MAX).await?;
         let began = Instant::now();
         let body: SettleBody<'_> = parse(&bytes)?;
-        Ok(self.settled(&self.with_timeout(body.settle(&self.decide)).await?, began))
+        let settlement = self.with_timeout(body.settle(&self.decide)).await?;
+        Ok(self.count_settlement(&settlement, began).response(&self.fields))
     }
 
-    /// Counts a settlement, and renders it.
-    fn settled(&self, settlement: &Settlement, began: Instant) -> Response<Full<Bytes>> {
+    fn count_settlement<'a>(&self, settlement: &'a Settlement, began: Instant) -> Reply<'a> {
         self.metrics.decided(Protocol::Http, RequestOutcome::Allowed, began.elapsed());
-        settlement_response(settlement)
+        Reply::Settlement(settlement)
     }
 
     /// `POST /v1/progress`: keeps an estimate open, and notes its cost so far.
     async fn progress(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
-        let bytes = self.read_body(request).await?;
+        let bytes = self.read_body(request, BODY_MAX).await?;
         let open_for = self.with_timeout(parse::<SettleBody<'_>>(&bytes)?.keep_open(&self.decide)).await?;
         Ok(json(Response::default(), response::kept_open_json(open_for)))
     }
 
     async fn envoy_json(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
         let dialect = self.dialect.as_ref().ok_or_else(undecided)?;
-        let bytes = self.read_body(request).await?;
+        let bytes = self.read_body(request, BODY_MAX).await?;
         let began = Instant::now();
         let (verdict, status, body) =
             self.with_timeout(ratelimit::json::decide(dialect, &self.decide, &bytes)).await?;
@@ -333,7 +307,7 @@ impl<D: Decide> Endpoints<D> {
     }
 
     async fn renew(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
-        let bytes = self.read_body(request).await?;
+        let bytes = self.read_body(request, BODY_MAX).await?;
         let PermitBody { lease } = parse(&bytes)?;
         let renewed =
             async { self.decide.renew(lease.as_str()).await.map_err(|error| permit_problem(&error)) };
@@ -342,25 +316,20 @@ impl<D: Decide> Endpoints<D> {
     }
 
     async fn release(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
-        let bytes = self.read_body(request).await?;
-        self.with_timeout(self.released(&parse(&bytes)?)).await
-    }
-
-    /// Releases the permits of a handle, and renders that.
-    async fn released(&self, body: &PermitBody<'_>) -> Result<Response<Full<Bytes>>, Problem> {
-        self.decide.release(body.lease.as_str()).await.map_err(|error| permit_problem(&error))?;
-        Ok(json(Response::default(), released_json()))
+        let bytes = self.read_body(request, BODY_MAX).await?;
+        self.with_timeout(parse::<PermitBody<'_>>(&bytes)?.release(&self.decide)).await?;
+        Ok(Reply::Released.response(&self.fields))
     }
 
     async fn pause(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
-        let bytes = self.read_body(request).await?;
+        let bytes = self.read_body(request, BODY_MAX).await?;
         let paused = parse::<PauseBody<'_>>(&bytes)?.pause(&self.decide)?;
         Ok(json(Response::default(), paused_json(&paused)))
     }
 
     /// `POST /v1/explain`: says why each policy applies to a request, or why not.
     async fn explain(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
-        let bytes = self.read_body(request).await?;
+        let bytes = self.read_body(request, BODY_MAX).await?;
         let reasons = parse::<DecisionBody<'_>>(&bytes)?.explain(&self.decide, Audience::Caller)?;
         Ok(json(Response::default(), response::reasons_json(&reasons)))
     }
@@ -383,7 +352,7 @@ impl<D: Decide> Endpoints<D> {
         let verdict = match self.with_timeout(decided).await {
             Ok(answer) => answer.verdict,
             Err(problem) if problem.status() == StatusCode::SERVICE_UNAVAILABLE => {
-                return Ok(verdict_head(&Verdict::undecided(1), &self.fields));
+                return Ok(forward_auth_timeout());
             }
             Err(problem) => return Err(problem),
         };
@@ -412,11 +381,7 @@ impl<D: Decide> Endpoints<D> {
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, "no decision in time; try again")
     }
 
-    fn read_body(&self, request: http::Request<Incoming>) -> impl Future<Output = Result<Bytes, Problem>> {
-        self.read_up_to(request, BODY_MAX)
-    }
-
-    async fn read_up_to(&self, request: http::Request<Incoming>, limit: usize) -> Result<Bytes, Problem> {
+    async fn read_body(&self, request: http::Request<Incoming>, limit: usize) -> Result<Bytes, Problem> {
         refuse_foreign_pages(request.headers())?;
         let expects_continue = request.headers().contains_key(header::EXPECT);
         let mut body = request.into_body();
@@ -505,6 +470,6 @@ pub async fn read_any<D: Decide>(bytes: &[u8], decide: &D) -> Response<Full<Byte
     };
     decided.map_or_else(
         |problem| problem.response(),
-        |answer| answer_response(&answer, &HeaderChoice::default()),
+        |answer| Reply::Decision(&answer).response(&HeaderChoice::default()),
     )
 }

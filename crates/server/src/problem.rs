@@ -83,24 +83,31 @@ impl Problem {
     /// Renders the HTTP response.
     #[must_use]
     pub fn response(&self) -> Response<Full<Bytes>> {
-        let body = ProblemBody {
+        let text = serde_json::to_vec(&self.body()).unwrap_or_default();
+        let mut response = Response::new(Full::new(Bytes::from(text)));
+        *response.status_mut() = self.status;
+        let json = HeaderValue::from_static(Self::CONTENT_TYPE);
+        response.headers_mut().insert(header::CONTENT_TYPE, json);
+        if let Some(seconds) = self.retry_after() {
+            response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static(seconds));
+        }
+        response
+    }
+
+    pub(super) fn body(&self) -> ProblemBody<'_> {
+        ProblemBody {
             // The problem has no meaning beyond its status code (RFC 9457, section 4.2.1).
             r#type: "about:blank",
             title: self.status.canonical_reason().unwrap_or("Error"),
             status: self.status.as_u16(),
             detail: &self.detail,
             errors: &self.errors,
-        };
-        let text = serde_json::to_vec(&body).unwrap_or_default();
-        let mut response = Response::new(Full::new(Bytes::from(text)));
-        *response.status_mut() = self.status;
-        let json = HeaderValue::from_static(Self::CONTENT_TYPE);
-        response.headers_mut().insert(header::CONTENT_TYPE, json);
-        if self.status == StatusCode::SERVICE_UNAVAILABLE {
-            // One retry per second is enough for every cause of unavailability.
-            response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
-        response
+    }
+
+    /// One retry per second is enough for every cause of unavailability.
+    pub(super) fn retry_after(&self) -> Option<&'static str> {
+        (self.status == StatusCode::SERVICE_UNAVAILABLE).then_some("1")
     }
 }
 

@@ -9,6 +9,7 @@ mod bucket;
 mod clock;
 mod cluster;
 mod customers;
+mod denials;
 mod erasure;
 mod fail_open;
 mod gateway;
@@ -36,6 +37,7 @@ pub use customers::{
     CustomerState, CustomersChanged, CustomersRemoved, DenialCount, Expiring, GapsEnded, QuotaUse,
     ScheduledState, ToppedUp, UsageGap, UsagePage, UsageState,
 };
+pub use denials::{BucketDenials, BucketPeak, DenialReport, DenialSelection, DenialTotal};
 pub use erasure::CustomerErased;
 pub use fail_open::{FailOpenOrder, FailOpenState};
 pub use gateway::GatewayState;
@@ -244,10 +246,12 @@ pub struct PolicyState {
     pub guarantee: String,
     /// A shadow policy counts requests but never denies them.
     pub shadow: bool,
-    /// Requests admitted since the daemon started.
+    /// Requests that the region has admitted since its member started, with those of its replicas.
     pub admitted: u64,
-    /// Requests denied since the daemon started.
+    /// Requests that it has denied.
     pub denied: u64,
+    /// Admitted requests that it would have denied, if the policy were no shadow.
+    pub would_deny: u64,
     /// The matched keys, in order.
     pub keys: Vec<String>,
     /// The whole limit's rate, in micro-tokens per second; `None` if the policy is unlimited.

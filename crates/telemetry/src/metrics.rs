@@ -21,7 +21,7 @@ pub use components::{PoolMetrics, RaftMetrics, StoreMetrics};
 pub use kinds::{Histogram, ReportedFamily, ReportedValue, TokenCounter};
 pub use labels::{
     BucketLabel, BucketResult, CapLabel, CauseLabel, CertificateLabel, InvariantCheck, PolicyLabel, PolicyOf,
-    PolicyPart, Protocol, RegionLabel, RequestOutcome, StoreCall, TenantResult, WaitOutcome,
+    PolicyPart, PolicyVersion, Protocol, RegionLabel, RequestOutcome, StoreCall, TenantResult, WaitOutcome,
 };
 pub use outcomes::Outcomes;
 pub use policy::PolicyMetrics;

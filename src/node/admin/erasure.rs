@@ -10,6 +10,7 @@ use super::resets::spent_by_region;
 use crate::node::denials::KEPT_MINUTES;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::STALE_AFTER;
+use crate::node::status::bucket_denials;
 use futures::future::join_all;
 use quorate_clock as clock;
 use quorate_config::error::excerpt;
@@ -49,17 +50,19 @@ pub(super) async fn erase(
     let keys = customer_keys(&daemon.raft().pool().read());
     let names = ErasedNames::from_iter([&Erasure { customer: id, keys: keys.clone(), at: Micros::ZERO }]);
     let all_denials = TimeRange { from: Some(Minute::now().plus(-KEPT_MINUTES).start()), to: None };
-    let (activity, other_rows, credits) = tokio::join!(
+    let (activity, other_rows, credits, is_recorded) = tokio::join!(
         activity::of(daemon, &name, stored, all_denials),
         other_rows(daemon, id, names.clone()),
         emptied_credits(daemon, (&name, id)),
+        bucket_denials::has_name(daemon, id, keys.clone()),
     );
     let other_rows = other_rows?;
 
     let (rows, money, size) = {
         let pool = daemon.raft().pool();
         let pool = pool.read();
-        if other_rows.is_empty() && !known::has_trace(&pool, id, &names) && !known::has_called(&activity) {
+        let has_called = is_recorded || known::has_called(&activity);
+        if other_rows.is_empty() && !known::has_trace(&pool, id, &names) && !has_called {
             return Err(nothing_known(&name, &activity.incomplete));
         }
         let others = other_rows.iter().filter_map(|bucket| pool.usage().row(*bucket));

@@ -4,9 +4,12 @@ use super::differences::Differences;
 use crate::node::member::MemberDaemon;
 use quorate_config as config;
 use quorate_pool::{GatewayConfig, Trail};
+use quorate_quota::amount::Micros;
 use quorate_quota::policy::Policy;
 use quorate_server::admin::ApplyError;
 use quorate_server::state::{HistoryEntry, PolicyHistory, PolicyVersion, rfc3339};
+use quorate_telemetry::metrics;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The policies in force and their past, copied so that nothing slow happens under the pool's lock.
@@ -62,6 +65,25 @@ impl InForce {
         });
         let history = entries.collect();
         PolicyHistory { version: self.version, oldest_version: self.trail.oldest_version(), history }
+    }
+
+    /// When each policy in force was last added or changed, with the version that did it. Newest first.
+    pub fn last_changes(&self) -> impl Iterator<Item = (metrics::PolicyVersion, Micros)> {
+        let mut unseen = BTreeSet::from_iter(self.policies.iter().map(|policy| Arc::clone(&policy.name)));
+        let mut after = self.policies.clone();
+        self.trail.changes().flat_map(move |change| {
+            let before = change.undo(&after);
+            let differences = Differences::between(&before, &after);
+            let new =
+                differences.added().chain(differences.changed()).filter(|policy| unseen.remove(&policy.name));
+            let label = |policy: &Policy| metrics::PolicyVersion {
+                policy: policy.name.to_string(),
+                version: change.version,
+            };
+            let found = Vec::from_iter(new.map(|policy| (label(policy), change.note.at)));
+            after = before;
+            found
+        })
     }
 
     pub fn describe(&self, version: u64) -> Result<PolicyVersion, ApplyError> {

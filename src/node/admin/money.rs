@@ -70,9 +70,13 @@ pub(super) fn at_stake(accounts: &Accounts, before: &[Arc<Policy>], next: &[Arc<
     for old in before.iter().filter(|old| is_billed(old)) {
         let kept = by_name.get(&*old.name).copied();
         stakes.extend(kept.and_then(|new| other_cost(old, new)));
+        stakes.extend(kept.and_then(|new| other_unit(old, new)));
         stakes.extend(kept.and_then(|new| other_requests((old, new), (before, next))));
         stakes.extend(kept.and_then(|new| lowered_limit(cohorts, old, new)));
-        stakes.extend(unbilled(old, kept, &added_any).filter(|_| with_rows.contains(&*old.name)));
+        let has_customers = old.plans.is_some() && accounts.book.size() > 0;
+        let has_rows = || with_rows.contains(&*old.name);
+        let unenforced = kept.and_then(|new| unenforced(old, new)).filter(|_| has_customers || has_rows());
+        stakes.extend(unenforced.or_else(|| unbilled(old, kept, &added_any).filter(|_| has_rows())));
         if !is_sold(old) {
             continue;
         }
@@ -98,7 +102,21 @@ pub(super) fn at_stake(accounts: &Accounts, before: &[Arc<Policy>], next: &[Arc<
     stakes
 }
 
-/// A policy stops billing some requests, or drops rows, which matters if it has any. `kept` is its next
+/// A policy stops holding some requests to what was bought, which matters if it has customers or rows.
+fn unenforced(old: &Policy, new: &Policy) -> Option<MoneyState> {
+    let effect = if new.domain != old.domain {
+        "has another domain, so today's requests are no longer limited or billed"
+    } else if narrows(old, new) {
+        "matches fewer values, whose requests are no longer limited or billed"
+    } else if new.shadow {
+        "becomes a shadow, which lets customers spend more than they have"
+    } else {
+        return None;
+    };
+    Some(without_sum(old, MoneyState::GIVEN_AWAY, 0, format!("`{}` {effect}", old.name)))
+}
+
+/// A policy stops billing, or drops rows, which matters if it has any. `kept` is its next
 /// version, and an `added` policy may take its place.
 fn unbilled(old: &Policy, kept: Option<&Policy>, added: &[&Policy]) -> Option<MoneyState> {
     let keep = old.keeps_usage?;
@@ -109,13 +127,6 @@ fn unbilled(old: &Policy, kept: Option<&Policy>, added: &[&Policy]) -> Option<Mo
         None => "is removed, so its requests are no longer billed",
         Some(new) if new.keeps_usage.is_none() => {
             "no longer counts usage, so its requests are no longer billed"
-        }
-        Some(new) if new.domain != old.domain => {
-            "has another domain, so today's requests are no longer billed"
-        }
-        Some(new) if narrows(old, new) => "matches fewer values, whose requests are no longer billed",
-        Some(new) if new.shadow && !old.shadow && !old.is_prepaid() => {
-            "becomes a shadow, which lets customers exceed their plans"
         }
         Some(new) if new.keeps_usage < Some(keep) => "keeps usage for less time; export older rows first",
         Some(_) => return None,
@@ -209,6 +220,22 @@ fn lost_top_ups(
     before.stake(old, MoneyState::VOIDED, voided, |sum, customers| {
         format!("loses its top-ups: this voids {sum} of {customers}; add them again afterwards")
     })
+}
+
+/// No bucket changes, but every amount is worth another sum.
+fn other_unit(old: &Policy, new: &Policy) -> Option<MoneyState> {
+    let (was, is) = old.unit().zip(new.unit()).filter(|(was, is)| was != is)?;
+    let [before, after] = [old, new].map(|policy| policy.amount_text(was.per));
+    let text = format!(
+        "`{}` has another unit: every {before} of its limits, balances and usage becomes {after}",
+        old.name
+    );
+    Some(without_sum(
+        old,
+        if is.per > was.per { MoneyState::VOIDED } else { MoneyState::GIVEN_AWAY },
+        0,
+        text,
+    ))
 }
 
 /// Nothing tells what requests will cost instead, so there is no sum to name.

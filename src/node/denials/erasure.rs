@@ -1,10 +1,10 @@
 //! Drops the denials of erased customers, also of those that were erased while this member was down.
 
-use super::{FOLDER, lock, new_counts, save, update};
+use super::{FOLDER, bucket_news, lock, lock_buckets, new_counts, save, update, update_buckets};
 use crate::node::member::MemberDaemon;
 use quorate_limiter::denial_log::{Minute, Tally};
 use quorate_os::durable;
-use quorate_pool::{ErasedNames, Erasures};
+use quorate_pool::{ErasedNames, Erasure, Erasures};
 use quorate_quota::amount::Micros;
 use std::io;
 use std::time::Duration;
@@ -38,6 +38,12 @@ impl Eraser {
         if !daemon.replicas().is_empty() {
             tokio::time::sleep(HANDED_OVER_WITHIN).await;
         }
+        let (archive, erased) = (lock_buckets(daemon).await, names.clone());
+        let erase =
+            update_buckets(daemon, archive, bucket_news(daemon), move |archive| archive.erase(&erased));
+        if let Err(error) = erase.await? {
+            return Some(error);
+        }
         let history = lock(daemon).await;
         update(daemon, history, new_counts(daemon), move |history| history.erase(|id| names.contains(id)))
             .await?;
@@ -51,9 +57,14 @@ impl Eraser {
     }
 }
 
+/// The erasures of whose names replicas may still have counts.
+pub(super) fn recent(erasures: &Erasures, now: Minute) -> impl Iterator<Item = &Erasure> {
+    erasures.since(now.start() - KEPT_BY_REPLICAS)
+}
+
 /// Drops from `tallies` what replicas have counted before an erasure, and hand over only now.
 pub(super) fn drop_late(tallies: &mut [Tally], erasures: &Erasures, now: Minute) {
-    for erasure in erasures.since(now.start() - KEPT_BY_REPLICAS) {
+    for erasure in recent(erasures, now) {
         for tally in tallies.iter_mut().filter(|tally| tally.minute < Minute::at(erasure.at)) {
             tally.by_cause.retain(|(customer, ..), _| *customer != erasure.customer);
             tally.names.remove(&erasure.customer);

@@ -2,6 +2,7 @@
 //!
 //! A file is a series of frames, which add up to the hour. A frame is a length, a CRC-32 and an encoded
 //! [`Hour`]. Damage costs the rest of one file. Appends are not synced, because the log needs the disk more.
+//! The files of the denials by bucket have one frame each.
 
 use super::history::{Change, History, HourNumber};
 use super::hour::Hour;
@@ -20,30 +21,52 @@ const FILE_BYTES_MAX: u64 = 32 << 20;
 /// Reads what can be read: a daemon must start without its denials.
 pub fn load(folder: &Path) -> History {
     let mut history = History::default();
+    for number in numbers(folder) {
+        let (hour, is_compact) = read(&folder.join(name(number)));
+        history.restore(number, hour, is_compact);
+    }
+    history
+}
+
+/// The hours that have a file.
+pub fn numbers(folder: &Path) -> impl Iterator<Item = HourNumber> + use<> {
     let entries = fs::read_dir(folder).inspect_err(|error| {
         if error.kind() != ErrorKind::NotFound {
-            quorate_logging::warn!(folder = %folder.display(), %error, "cannot read earlier denials; starting without them");
+            quorate_logging::warn!(folder = %folder.display(), %error, "cannot read earlier denials; going on without them");
         }
     });
-    for path in entries.into_iter().flatten().flatten().map(|entry| entry.path()) {
-        let Some(number) = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok()) else { continue };
-        if path.ends_with(name(number)) {
-            let (hour, is_compact) = read(&path);
-            history.restore(number, hour, is_compact);
-        } else if path.extension().is_some_and(|extension| extension == "tmp") {
+    entries.into_iter().flatten().flatten().filter_map(|entry| {
+        let path = entry.path();
+        let number = path.file_stem()?.to_str()?.parse().ok()?;
+        if path.extension()? == "tmp" {
             // A daemon was killed while it replaced a file.
             drop(fs::remove_file(&path));
         }
+        path.ends_with(name(number)).then_some(number)
+    })
+}
+
+/// The only frame of an hour's file, if there is such a file.
+pub fn read_whole(folder: &Path, number: HourNumber) -> io::Result<Option<Vec<u8>>> {
+    let mut bytes = Vec::new();
+    match read_into(&folder.join(name(number)), &mut bytes) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.and_then(|_| Ok(Some(unframed(&bytes).ok_or(ErrorKind::InvalidData)?.0.to_vec()))),
     }
-    history
+}
+
+fn read_into(path: &Path, bytes: &mut Vec<u8>) -> io::Result<usize> {
+    File::open(path)?.take(FILE_BYTES_MAX).read_to_end(bytes)
 }
 
 /// The hour, and whether its file is one sound frame.
 fn read(path: &Path) -> (Hour, bool) {
     let mut bytes = Vec::new();
-    let is_read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)).is_ok();
+    let is_read = read_into(path, &mut bytes).is_ok();
     let (mut hour, mut rest, mut frames) = (Hour::default(), &bytes[..], 0);
-    while let Some((more, after)) = unframed(rest) {
+    while let Some((frame, after)) = unframed(rest)
+        && let Some(more) = Hour::decode(frame)
+    {
         hour.append(&more);
         (rest, frames) = (after, frames + 1);
     }
@@ -58,19 +81,24 @@ fn read(path: &Path) -> (Hour, bool) {
 
 /// Makes all the changes that it can, and returns the hours of the others.
 pub fn save(folder: &Path, changes: Vec<(HourNumber, Change)>) -> Vec<(HourNumber, io::Error)> {
-    let make = |number, change| {
-        let path = folder.join(name(number));
-        match change {
-            Change::Append(more) => File::options().append(true).open(path)?.write_all(&framed(&more)),
-            Change::Replace(whole) => {
-                // A `data_dir` that was deleted must not come back.
-                unless(ErrorKind::AlreadyExists, DirBuilder::new().mode(0o700).create(folder))?;
-                durable::replace(&path, &framed(&whole))
-            }
-            Change::Remove => unless(ErrorKind::NotFound, fs::remove_file(path)),
+    let make = |number, change| match change {
+        Change::Append(more) => {
+            File::options().append(true).open(folder.join(name(number)))?.write_all(&framed(&more))
         }
+        Change::Replace(whole) => replace(folder, number, &whole),
+        Change::Remove => remove(folder, number),
     };
     changes.into_iter().filter_map(|(number, change)| Some((number, make(number, change).err()?))).collect()
+}
+
+pub fn replace(folder: &Path, number: HourNumber, frame: &[u8]) -> io::Result<()> {
+    // A `data_dir` that was deleted must not come back.
+    unless(ErrorKind::AlreadyExists, DirBuilder::new().mode(0o700).create(folder))?;
+    durable::replace(&folder.join(name(number)), &framed(frame))
+}
+
+pub fn remove(folder: &Path, number: HourNumber) -> io::Result<()> {
+    unless(ErrorKind::NotFound, fs::remove_file(folder.join(name(number))))
 }
 
 fn unless(harmless: ErrorKind, result: io::Result<()>) -> io::Result<()> {
@@ -87,10 +115,9 @@ fn framed(body: &[u8]) -> Vec<u8> {
 }
 
 /// The first frame and what follows it, unless it is damaged.
-fn unframed(bytes: &[u8]) -> Option<(Hour, &[u8])> {
+fn unframed(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk()?;
     let (sum, rest) = rest.split_first_chunk()?;
     let (body, rest) = rest.split_at_checked(u32::from_le_bytes(*length).try_into().ok()?)?;
-    (crc32fast::hash(body) == u32::from_le_bytes(*sum)).then_some(())?;
-    Some((Hour::decode(body)?, rest))
+    (crc32fast::hash(body) == u32::from_le_bytes(*sum)).then_some((body, rest))
 }

@@ -290,7 +290,7 @@ impl Spans {
 }
 
 /// The hour, and the minute within it.
-fn split(minute: Minute) -> (HourNumber, u8) {
+pub fn split(minute: Minute) -> (HourNumber, u8) {
     (minute.0.div_euclid(HOUR), minute.0.rem_euclid(HOUR).try_into().unwrap_or(0))
 }
 

@@ -141,7 +141,7 @@ impl RecentDemand {
 }
 
 /// Each window of a quota has a bucket of its own, so there the label tells tenants apart, unless it is cut.
-fn tenant_of(policy: &Policy, read: &BucketReading) -> BucketId {
+pub fn tenant_of(policy: &Policy, read: &BucketReading) -> BucketId {
     if policy.window_period().is_none() || read.label.contains('…') {
         return read.bucket;
     }

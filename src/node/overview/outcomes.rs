@@ -9,6 +9,8 @@ use std::collections::{BTreeMap, VecDeque};
 const COUNTED_FOR: Micros = Micros::seconds(60);
 /// Their share is of this span, so that it soon follows the start and the end of a fault.
 const RECENT: Micros = Micros::seconds(10);
+/// After a partition, leases are back within this time.
+const HEALED_AFTER: Micros = Micros::seconds(5);
 
 #[derive(Debug, Default)]
 pub(super) struct RecentOutcomes {
@@ -16,12 +18,19 @@ pub(super) struct RecentOutcomes {
     elapsed: Micros,
     /// Each with the value of `elapsed` at its end, oldest first.
     readings: VecDeque<(Micros, Vec<(u32, Outcomes)>)>,
+    /// The region's [contact](crate::node::health::contact) at the last reading.
+    pub contact: Option<usize>,
+    /// The value of `elapsed` when that last grew.
+    healed_at: Option<Micros>,
 }
 
 impl RecentOutcomes {
     /// Adds the counts, by policy id, of the `time` since the last ones.
-    pub(super) fn add(&mut self, counts: Vec<(u32, Outcomes)>, time: Micros) {
+    pub(super) fn add(&mut self, counts: Vec<(u32, Outcomes)>, time: Micros, contact: usize) {
         self.elapsed += time;
+        if self.contact.replace(contact).is_some_and(|before| before < contact) {
+            self.healed_at = Some(self.elapsed);
+        }
         self.readings.retain(|(end, _)| *end + COUNTED_FOR > self.elapsed);
         self.readings.push_back((self.elapsed, counts));
     }
@@ -33,12 +42,15 @@ impl RecentOutcomes {
         name: impl Fn(u32) -> Option<String>,
     ) {
         let mut sums = BTreeMap::<u32, (u64, Outcomes)>::new();
+        // What a partition has denied says nothing about the leases that the region gets since.
+        let healed_at = self.healed_at.map(|at| at + HEALED_AFTER);
         for (end, counts) in &self.readings {
             for (policy, outcomes) in counts {
                 let (denied, recent) = sums.entry(*policy).or_default();
                 *denied = denied.saturating_add(outcomes.lawful_denied());
                 if *end + RECENT > self.elapsed {
-                    *recent = recent.plus(*outcomes);
+                    let no_lease = if healed_at.is_some_and(|at| *end <= at) { 0 } else { outcomes.no_lease };
+                    *recent = recent.plus(Outcomes { no_lease, ..*outcomes });
                 }
             }
         }
@@ -59,12 +71,25 @@ mod tests {
         let mut outcomes = RecentOutcomes::default();
         let mut after = |seconds, no_lease| {
             let counts = Outcomes { admitted: 1, over_limit: 7, no_lease, ..Outcomes::default() };
-            outcomes.add(vec![(1, counts)], Micros::seconds(seconds));
+            outcomes.add(vec![(1, counts)], Micros::seconds(seconds), 3);
             let mut policies = BTreeMap::new();
             outcomes.fill(&mut policies, |_| Some("p".into()));
             policies.get("p").map(|state| (state.lawful_denied, state.recent.map(|recent| recent.lawful())))
         };
         let seen = [after(1, 0), after(1, 5), after(10, 0), after(50, 0)];
         assert_eq!(seen, [None, Some((5, Some(7))), Some((5, None)), None]);
+    }
+
+    #[test]
+    fn the_denials_of_a_partition_have_no_share_once_it_has_healed() {
+        let mut outcomes = RecentOutcomes::default();
+        let mut after = |seconds, contact| {
+            let counts = Outcomes { no_lease: 5, ..Outcomes::default() };
+            outcomes.add(vec![(1, counts)], Micros::seconds(seconds), contact);
+            let mut policies = BTreeMap::new();
+            outcomes.fill(&mut policies, |_| Some("p".into()));
+            (policies["p"].lawful_denied, policies["p"].recent.map(|recent| recent.no_lease))
+        };
+        assert_eq!([after(1, 0), after(1, 2), after(6, 2)], [(5, Some(5)), (10, None), (15, Some(5))]);
     }
 }

@@ -94,9 +94,15 @@ pub fn report(
 }
 
 impl SmoothedRates {
-    /// Adds each policy's decisions of the `time` that the next report covers.
-    pub fn add_outcomes(&mut self, counts: Vec<(u32, Outcomes)>, time: Micros) {
-        self.outcomes.add(counts, time);
+    /// Adds each policy's decisions of the `time` that the next report covers, with the region's
+    /// [contact](crate::node::health::contact).
+    pub fn add_outcomes(&mut self, counts: Vec<(u32, Outcomes)>, time: Micros, contact: usize) {
+        self.outcomes.add(counts, time, contact);
+    }
+
+    /// Whether the region has more `contact` than at its last report.
+    pub fn has_just_healed(&self, contact: usize) -> bool {
+        self.outcomes.contact.is_some_and(|before| before < contact)
     }
 
     /// The region's requests, from the member's `totals` after this much more `time`, and each replica's

@@ -45,14 +45,27 @@ pub fn find_bucket(
     let known = known.ok_or_else(|| BucketError::NoPolicy(policy.to_owned()))?;
     let values: Vec<(&str, &str)> = values.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
     let bucket = bucket_of(daemon.core().redaction(), &known.policy, &values);
-    let in_window = |name| {
-        let window = daemon.core().time().now().and_then(|now| active.window_at(known, name, now));
-        (window.and_then(|window| known.policy.window_bucket(name, window.start)).unwrap_or(name), window)
-    };
-    bucket.map(in_window).ok_or_else(|| {
+    bucket.map(|name| running_bucket(daemon, known, name)).ok_or_else(|| {
         let keys: Vec<String> = known.policy.matches.iter().map(ToString::to_string).collect();
         BucketError::NoMatch(format!("`{policy}` does not match these values; it wants {}", keys.join(", ")))
     })
+}
+
+/// The bucket with this `name` in its running window, if it has windows and the cluster time is known.
+pub fn running_bucket(
+    daemon: &MemberDaemon,
+    known: &ActivePolicy,
+    name: BucketId,
+) -> (BucketId, Option<Window>) {
+    let window =
+        daemon.core().time().now().and_then(|now| daemon.core().active().window_at(known, name, now));
+    (window.and_then(|window| known.policy.window_bucket(name, window.start)).unwrap_or(name), window)
+}
+
+/// Like [`parse_bucket_id`], for an operator's text.
+pub fn checked_bucket_id(hex: &str) -> Result<BucketId, BucketError> {
+    let error = || BucketError::NoMatch(format!("`{hex}` is not a bucket id; give 32 hexadecimal digits"));
+    parse_bucket_id(hex).ok_or_else(error)
 }
 
 /// Parses a bucket id from hex.
@@ -72,7 +85,7 @@ pub fn parse_bucket_id(hex: &str) -> Option<BucketId> {
 pub async fn bucket_view(daemon: &MemberDaemon, policy: &str, id: u32, bucket: BucketId) -> BucketView {
     let (mut held, tenants) =
         tokio::join!(read_in_all_regions(daemon, policy, bucket), tenants_everywhere(daemon, id, bucket));
-    let status = daemon.raft().status();
+    let (status, what) = (daemon.raft().status(), daemon.overview().description(&bucket.to_string()));
     let pool = daemon.raft().pool();
     let pool = pool.read();
     let raft_time = daemon.raft().applied_at().raft_time(&pool, clock::now());
@@ -131,6 +144,7 @@ pub async fn bucket_view(daemon: &MemberDaemon, policy: &str, id: u32, bucket: B
     let paused_for = sharing::pause_of(daemon, id, bucket, window.map(|window| window.start));
     BucketView {
         policy: policy.to_owned(),
+        what,
         limit: limit.map(size),
         bucket: bucket.to_string(),
         pool_level: balance.as_ref().map(|balance| balance.level.0),

@@ -5,6 +5,7 @@ use super::ledger::{PoolAtTime, ledger_state};
 use super::text::standing;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::{OverviewData, STALE_AFTER};
+use quorate_limiter::meter::rank_hottest;
 use quorate_pool::{Member, MemberPhase, PolicyView, Pool, RegionId};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::Share;
@@ -15,12 +16,11 @@ use quorate_server::state::{
 };
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-/// This many of the busiest buckets are always listed.
-const HOTTEST_SHOWN: usize = 24;
-/// Each policy's busiest buckets are listed too, up to this many.
-const HOTTEST_PER_POLICY: usize = 3;
-/// The limit on all listed buckets.
+/// The most buckets that are listed.
 const HOTTEST_MAX: usize = 64;
+/// Beyond this many, each policy lists only its three hottest.
+const HOTTEST_SHOWN: usize = 24;
+const HOTTEST_PER_POLICY: usize = 3;
 /// The most ledgers that are summed per policy.
 const LEDGERS_MAX: usize = 32;
 
@@ -43,8 +43,8 @@ pub fn describe_cluster(
         pool_at.pool.policies().map(|view| (&*view.policy.name, view)).collect();
     hottest.retain(|hot| policies.contains_key(hot.policy.as_str()));
     for hot in &mut hottest {
-        hot.own =
-            policies.get(hot.policy.as_str()).and_then(|view| own_limit(pool_at.pool, view, &hot.bucket));
+        let Some(view) = policies.get(hot.policy.as_str()) else { continue };
+        (hot.own, hot.shadow) = (own_limit(pool_at.pool, view, &hot.bucket), view.policy.shadow);
     }
     state.traffic = traffic(&reports, &hottest, &policies, pool_at);
     let mut of_policy: HashMap<String, usize> = HashMap::new();
@@ -167,7 +167,7 @@ pub fn present(pool: &Pool) -> impl Iterator<Item = Member> {
     pool.members().filter(|member| member.phase != MemberPhase::Removed)
 }
 
-/// Merges the reported buckets and sorts them by total demand, highest first.
+/// Merges the reported buckets, in the order of [`rank_hottest`].
 fn hottest(reports: &[LatestReport<'_>]) -> Vec<HotBucket> {
     let mut all: HashMap<&str, HotBucket> = HashMap::new();
     for LatestReport { region, report, fresh } in reports {
@@ -186,8 +186,8 @@ fn hottest(reports: &[LatestReport<'_>]) -> Vec<HotBucket> {
         }
     }
     let mut all: Vec<HotBucket> = all.into_values().collect();
-    let busy = |hot: &HotBucket| std::cmp::Reverse(hot.admitted.saturating_add(hot.denied));
-    all.sort_unstable_by(|a, b| busy(a).cmp(&busy(b)).then_with(|| a.bucket.cmp(&b.bucket)));
+    all.sort_unstable_by(|a, b| a.bucket.cmp(&b.bucket));
+    rank_hottest(&mut all, |hot| (hot.policy.clone(), [hot.admitted, hot.denied]));
     all
 }
 

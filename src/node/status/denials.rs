@@ -4,6 +4,7 @@ use super::bucket::ask_peers;
 use super::cluster::present;
 use crate::node::denials::{self, KEPT_MINUTES, RANKED_MINUTES, Span, Spans, Total};
 use crate::node::member::MemberDaemon;
+use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::denial_log::{Detail, Minute};
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::CustomerId;
@@ -105,14 +106,12 @@ pub async fn everywhere(
     let pool = daemon.raft().pool();
     let pool = pool.read();
     let policies: BTreeMap<u32, &Policy> = pool.policies().map(|view| (view.id, &**view.policy)).collect();
-    let stand_in = daemon.core().active().overrides.id;
+    let active = daemon.core().active();
     let mut sums = BTreeMap::<_, (u64, Detail, Option<&Policy>)>::new();
     for (node, denied) in &answers {
         let region = node.strip_suffix(STANDBY_SUFFIX).unwrap_or(node);
         for &Span(minute, minutes, id, reason, count, detail) in &denied.counts {
-            let (policy, nameless) =
-                (policies.get(&id).copied(), if id == stand_in { "(override)" } else { "(removed)" });
-            let name = policy.map_or(nameless, |policy| &policy.name);
+            let (policy, name) = (policies.get(&id).copied(), policy_name(&active, id));
             let sum = sums.entry((Reverse(minute), name, reason, region, minutes)).or_default();
             (sum.0, sum.2) = (sum.0.saturating_add(count), policy);
             sum.1.absorb(&detail);
@@ -136,6 +135,12 @@ pub async fn everywhere(
     let serving = present(&pool).filter(|member| !member.witness);
     let unsure = serving.filter(|member| answers.get(&member.name).is_none_or(|denied| denied.is_incomplete));
     (counts.collect(), unsure.map(|member| member.name.to_string()).collect())
+}
+
+/// What stands for the policy with this `id` in a history.
+pub fn policy_name(active: &ActivePolicies, id: u32) -> &str {
+    let nameless = if id == active.overrides.id { "(override)" } else { "(removed)" };
+    active.policy(id).map_or(nameless, |active| &active.policy.name)
 }
 
 pub fn text(minute: Minute) -> String {

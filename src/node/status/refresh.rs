@@ -2,13 +2,16 @@
 
 use super::books;
 use super::bucket::{parse_bucket_id, read_bucket, read_busiest};
+use super::bucket_denials;
 use super::denials;
 use super::erasure::{erase_events, hide_erased};
 use super::keep_events::EventSaver;
 use super::observe::observe;
 use super::region::report_region;
 use super::state::describe;
+use crate::node::denials::note_demand;
 use crate::node::gauges;
+use crate::node::health::contact;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::history::Sample;
 use crate::node::overview::{OverviewData, STALE_AFTER, now_ms, report};
@@ -119,6 +122,12 @@ async fn answer_query(daemon: &MemberDaemon, query: &[u8]) -> Option<Vec<u8>> {
         StatusQuery::MostDeniedRequests => {
             serde_json::to_vec(&denials::most_requests_here(daemon).await?).ok()
         }
+        StatusQuery::BucketDenials(selection) => {
+            serde_json::to_vec(&bucket_denials::here(daemon, selection).await?).ok()
+        }
+        StatusQuery::RecordsName { customer, keys } => {
+            serde_json::to_vec(&bucket_denials::has_name_here(daemon, CustomerId(customer), keys).await?).ok()
+        }
         StatusQuery::Demand { policies } => serde_json::to_vec(&daemon.overview().demand(&policies)).ok(),
         StatusQuery::Books { buckets } => serde_json::to_vec(&books::answer(daemon, &buckets).await?).ok(),
     }
@@ -129,12 +138,14 @@ async fn measure(daemon: &MemberDaemon, time: Micros) {
     let mut reading: MeterReading = daemon.core().meter().read();
     gauges::update_hot(daemon, &reading);
     hide_erased(daemon, &mut reading);
+    note_demand(daemon, &reading, time);
     let held = read_busiest(daemon, &reading).await;
     let region = report_region(daemon);
     let replicas: Vec<_> = daemon.replicas().iter().map(|replica| replica.per_second).collect();
     let outcomes = daemon.serving_core().map(|core| take_outcomes(&core)).unwrap_or_default();
+    let status = daemon.raft().status();
     let mut data = daemon.overview().data();
-    data.rates.add_outcomes(outcomes, time);
+    data.rates.add_outcomes(outcomes, time, contact(&status));
     let active = daemon.core().active();
     data.demand.add(&reading, time, &active);
     let name = |id: u32| active.policy(id).map(|policy| policy.policy.name.to_string());
@@ -142,7 +153,7 @@ async fn measure(daemon: &MemberDaemon, time: Micros) {
     data.own_report.requests = Some(data.rates.requests(daemon.core().metrics().requests(), time, &replicas));
     let busy = reading.buckets.iter();
     data.descriptions = busy.map(|bucket| (bucket.bucket.to_string(), bucket.label.to_string())).collect();
-    let present: Vec<String> = daemon.raft().status().peers.iter().map(|p| p.region.to_string()).collect();
+    let present: Vec<String> = status.peers.iter().map(|p| p.region.to_string()).collect();
     let OverviewData { own_report, peer_reports, history, .. } = &mut *data;
     peer_reports.retain(|region, _| present.contains(region));
     let mut sample = Sample::new();

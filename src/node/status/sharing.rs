@@ -1,5 +1,6 @@
 //! Shows who takes the limits with `yield` or `fair_by`, and which buckets are paused.
 
+use super::bucket::running_bucket;
 use crate::node::member::MemberDaemon;
 use quorate_limiter::shares::TenantRates;
 use quorate_quota::amount::{MICROS_PER_TOKEN, Micros};
@@ -66,10 +67,11 @@ pub fn pauses(daemon: &MemberDaemon) -> PauseList {
     let (core, active) = (daemon.core(), daemon.core().active());
     let now = core.time().now().unwrap_or(Micros::MAX);
     let running = core.pauses().running(now);
-    let states = running.iter().filter_map(|(_, pause)| {
-        let policy = active.policy(pause.policy)?.policy.name.to_string();
+    let states = running.iter().filter_map(|(name, pause)| {
+        let known = active.policy(pause.policy)?;
         Some(PauseState {
-            policy,
+            policy: known.policy.name.to_string(),
+            bucket: running_bucket(daemon, known, name).0.to_string(),
             what: pause.values.to_string(),
             left_ms: (pause.until - now).ceil_millis(),
         })

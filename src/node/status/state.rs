@@ -5,6 +5,7 @@ use super::ledger::{PoolAtTime, window_state};
 use super::region::{report_region, store_state};
 use super::text::{guarantee_text, on_store_failure};
 use super::withheld::withheld;
+use crate::node::health::contact;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::now_ms;
 use quorate_clock as clock;
@@ -12,6 +13,7 @@ use quorate_pool::{MemberPhase, Pool};
 use quorate_quota::amount::Tokens;
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::Policy;
+use quorate_quota::verdict::Reason;
 use quorate_server::state::{BucketState, PeerState, PolicyState, RaftState, State, UnitState};
 use std::collections::BTreeMap;
 
@@ -95,6 +97,10 @@ pub fn describe(daemon: &MemberDaemon) -> State {
     };
     describe_cluster(daemon, &mut state, mine, &status, &pool_at);
     state.lawful_denials = super::lawful::denials(&state);
+    // The reports are still those of the partition.
+    if daemon.overview().data().rates.has_just_healed(contact(&status)) {
+        state.lawful_denials.retain(|denials| denials.reason != Reason::NoLease.name());
+    }
     state
 }
 
@@ -116,7 +122,8 @@ fn policy_states(daemon: &MemberDaemon, pool: &Pool) -> Vec<PolicyState> {
     pool.policies()
         .map(|view| {
             let policy = view.policy;
-            let counts = active.policy(view.id).map(|a| (a.metrics.admitted(), a.metrics.denied()));
+            let [admitted, denied, would_deny] =
+                active.policy(view.id).map(|active| active.metrics.in_region()).unwrap_or_default();
             let window = now.and_then(|now| policy.window_at(now));
             let running = (pool.limits().schedule(view.id).zip(window))
                 .and_then(|(schedule, window)| schedule.entitled(&policy.limit, policy.scale, window.start));
@@ -128,8 +135,9 @@ fn policy_states(daemon: &MemberDaemon, pool: &Pool) -> Vec<PolicyState> {
                 mode: policy.mode_name().into(),
                 guarantee: guarantee_text(policy),
                 shadow: policy.shadow,
-                admitted: counts.map_or(0, |c| c.0),
-                denied: counts.map_or(0, |c| c.1),
+                admitted,
+                denied,
+                would_deny,
                 keys: policy.matches.iter().map(|m| m.key.to_string()).collect(),
                 rate: view.division.map(|division| division.rate.0),
                 burst: view.division.map(|division| policy.scale.shown(division.burst).0),
@@ -195,7 +203,7 @@ fn busiest_buckets(daemon: &MemberDaemon, pool_at: &PoolAtTime<'_>) -> (Vec<Buck
         Some(BucketState {
             policy: policy.policy.name.to_string(),
             bucket: demand.bucket.to_string(),
-            what: daemon.overview().description(&demand.bucket.to_string()),
+            what: daemon.overview().description(&demand.bucket.to_string()).unwrap_or_default(),
             demand: pool_at.demand(demand.bucket),
             admitted: whole(admitted),
             denied: whole(refused),

@@ -89,7 +89,7 @@ async fn looks_up_buckets_and_changes_nothing_until_that_is_allowed() {
     browser.click(".bucket", "tenant=acme").await;
     browser.shows(".bucket-result button", "Reset", SOON).await;
     browser.click(".bucket-result button", "Reset").await;
-    browser.type_into("dialog [name='key 0']", "acme", false).await;
+    browser.type_into("dialog [name='key 0']", "acme", true).await;
     browser.type_into("dialog input[name=reason]", "their incident is over", false).await;
     browser.press("\u{e007}").await;
     browser.shows(".notice", "The bucket tenant=acme of requests was reset", SOON).await;

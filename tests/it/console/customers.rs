@@ -143,7 +143,18 @@ async fn the_back_office_registers_a_customer_tops_it_up_and_sees_its_usage() {
     browser.shows("h1", HOSTILE, SOON).await;
     browser.shows(".tools", "Allow changes", SOON).await;
     browser.click(".tools button", "Sign out").await;
-    browser.shows("h1", "Sign in", SOON).await;
+
+    // The page of events reads nothing but the stream.
+    sign_in(&browser, "a-token-that-is-rotated").await;
+    browser.shows("h1", HOSTILE, SOON).await;
+    browser.click("nav a", "Events").await;
+    browser.shows("h1", "Events", SOON).await;
+    browser.click(".tools button", "Allow changes").await;
+    browser.click("dialog button", "Allow changes").await;
+    browser.shows(".tools button", "Changes allowed", SOON).await;
+    std::fs::write(folder.path().join("token"), TOKEN).unwrap();
+    browser.shows(".sign-in", "no longer accepts your token", SOON).await;
+    assert!(!browser.texts(".tools").await.concat().contains("Changes allowed"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

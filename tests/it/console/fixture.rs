@@ -3,7 +3,7 @@
 use crate::support::browser::Browser;
 use crate::support::cluster::{Cluster, Plan, REGIONS};
 use crate::support::load::{History, LoadSpec, Steady};
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use serde_json::json;
 use std::time::Duration;
 
@@ -30,6 +30,15 @@ pub async fn edit_policies(browser: &Browser, from: &str, to: &str) {
         editor.dispatchEvent(new Event('input'));
         return editor.value !== before";
     assert_eq!(browser.run(script, json!([from, to])).await, true, "the editor has {from}");
+}
+
+/// Waits until an element that `css` finds has a rate above zero.
+pub async fn shows_rate(browser: &Browser, css: &str) {
+    eventually(&format!("`{css}` shows a rate"), HANG, || async {
+        let rates = browser.texts(css).await;
+        hold(rates.iter().any(|rate| rate.contains('/') && rate != "0/s"), || format!("{rates:?}"))
+    })
+    .await;
 }
 
 /// A cluster with load on it, and a browser.

@@ -16,18 +16,18 @@ use serde_json::{Value, json};
 
 const ENTER: &str = "\u{e007}";
 
-async fn go(browser: &Browser, hash: &str) {
+pub async fn go(browser: &Browser, hash: &str) {
     browser.run("location.hash = arguments[0]", json!([hash])).await;
 }
 
-async fn open_dialog(browser: &Browser, button: &str) {
+pub async fn open_dialog(browser: &Browser, button: &str) {
     closes(browser).await;
     browser.shows("button", button, SOON).await;
     browser.click("button", button).await;
     browser.shows("dialog h2", "", SOON).await;
 }
 
-async fn submit(browser: &Browser, fields: &[(&str, &str)]) {
+pub async fn submit(browser: &Browser, fields: &[(&str, &str)]) {
     for (name, text) in fields {
         browser.type_into(&format!("dialog [name='{name}']"), text, true).await;
     }
@@ -52,7 +52,7 @@ async fn unlock(browser: &Browser, daemon: &Daemon, customer: &str) {
     closes(browser).await;
 }
 
-async fn reads_well(browser: &Browser, page: &str) {
+pub async fn reads_well(browser: &Browser, page: &str) {
     for (width, theme) in [(375, "dark"), (1280, "light")] {
         browser.resize(width, 800).await;
         browser.theme(theme).await;
@@ -194,6 +194,9 @@ async fn a_change_names_its_sum_acts_on_the_name_that_is_shown_and_says_what_hap
     go(&browser, &format!("#/customers/{AWKWARD}")).await;
     browser.shows(credit, "Only registered customers have credit", SOON).await;
 
+    // A domain is money at stake once its policy has usage.
+    spend(&api, ("plan", "Acme"), 1).await;
+    usage(&admin, ("plan", "Acme"), &[1]).await;
     go(&browser, "#/change").await;
     browser.shows(".title", "from version 1", SOON).await;
     edit_policies(&browser, "domain: plan", "domain: plna").await;
@@ -201,7 +204,7 @@ async fn a_change_names_its_sum_acts_on_the_name_that_is_shown_and_says_what_hap
     browser.click("button", "Check").await;
     browser.shows(".change .come", "{ pro: { quota: $0.02 } }", SOON).await;
     open_dialog(&browser, "Apply version 2").await;
-    for stake in ["no longer limits or bills the requests to plan", "balances and usage becomes $0.001"] {
+    for stake in ["plan has another domain", "balances and usage becomes $0.001"] {
         browser.shows("dialog", stake, SOON).await;
     }
     browser.click("dialog button", "Cancel").await;
@@ -221,8 +224,6 @@ async fn a_change_names_its_sum_acts_on_the_name_that_is_shown_and_says_what_hap
     browser.shows(".notice", "version 3 is in force", SOON).await;
 
     // A policy that loses its `usage` for a while has a gap.
-    spend(&api, ("plan", "Acme"), 1).await;
-    usage(&admin, ("plan", "Acme"), &[1]).await;
     for policies in [DOLLARS.replacen(",\n      usage: { keep: 40d }", "", 1).as_str(), DOLLARS] {
         let answer = admin.put_yaml("/v1/policies?max_at_stake=any", policies).await.unwrap();
         assert_eq!(answer.status, 200, "{}", answer.text);

@@ -77,16 +77,6 @@ async fn shows_the_cluster_and_follows_a_partition_without_a_reload() {
     for region in 0..3 {
         fixture.shows_health(region, "Healthy", 2 * SOON).await;
     }
-    // Whether denials outlast a partition is up to chance, so the page is told that some have.
-    let advice = "return import('/console/model.js').then(({ model, changed }) => [1000, 600000].map((ago) => {
-        const denials = [{ region: model.state.region, reason: 'no_lease', detail: 'raise `wait`' }];
-        const { state, events, apartMs } = model;
-        Object.assign(model, { state: { ...state, lawful_denials: denials }, events: [], apartMs: state.now_ms - ago });
-        changed();
-        Object.assign(model, { state, events, apartMs });
-        return document.querySelector('main').innerText.includes('raise wait');
-    }))";
-    assert_eq!(browser.run(advice, json!([])).await, json!([false, true]), "just after it, and much later");
     fixture.no_complaints().await;
 
     // A store fails, then a daemon.

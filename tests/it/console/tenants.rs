@@ -1,11 +1,10 @@
 //! Who takes a shared bucket, and the traffic that amounts alone would hide: pauses, denials and meters.
 
-use super::fixture::{AWKWARD, SOON};
+use super::fixture::{AWKWARD, SOON, shows_rate};
 use crate::support::browser::Browser;
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::load::{History, LoadSpec, Steady};
 use crate::support::redis::Redis;
-use crate::support::{eventually, hold};
 use serde_json::json;
 
 const POLICIES: &str = "
@@ -52,15 +51,20 @@ async fn shows_a_bucket_s_tenants_and_lists_pauses_denied_buckets_and_meters() {
     browser.resize(1280, 800).await;
     browser.click("nav a", "Overview").await;
     browser.shows("[aria-label='Paused buckets']", "provider=p", SOON).await;
-    eventually("the cards count the requests of the pause and of the meter", SOON, || async {
-        let rates = browser.texts(".paused b, [aria-label='Policy meter'] .passes b").await;
-        let is_busy = |rate: &&String| rate.starts_with(|digit: char| ('1'..='9').contains(&digit));
-        hold(rates.iter().filter(is_busy).count() == 2, || format!("{rates:?}"))
-    })
-    .await;
-    browser.shows("[aria-label='Hottest buckets']", "customer=quiet", SOON).await;
-    browser.shows("[aria-label='Hottest buckets'] tbody tr:first-child", AWKWARD, SOON).await;
+    shows_rate(&browser, "[aria-label='Policy provider'] .denials b").await;
+    shows_rate(&browser, "[aria-label='Policy meter'] .now > :first-child b").await;
+    let page = browser.texts("main").await.concat();
+    assert!(!page.contains("over the limit"), "a pause denies within it: {page}");
+    let denying = "[aria-label='Hottest buckets'] tbody tr:nth-child(-n+2)";
+    browser.shows(denying, &format!("{AWKWARD}\town"), SOON).await;
+    for row in ["customer=quiet\tdollars".to_owned(), format!("{AWKWARD}\tmeter")] {
+        browser.shows("[aria-label='Hottest buckets'] tr", &row, SOON).await;
+    }
+    browser.shows("[aria-label='Hottest buckets'] .badge", "paused", SOON).await;
     browser.picture("pauses").await;
+    browser.click("[aria-label='Paused buckets'] a", "provider=p").await;
+    browser.shows("#bucket", "provider=p", SOON).await;
+    browser.shows("[aria-label='When and why it was denied']", "a caller had paused its limit", SOON).await;
 
     browser.run("location.hash = `#/customers/${encodeURIComponent(arguments[0])}`", json!([AWKWARD])).await;
     browser.shows(".last-denial li:first-child", "by provider: a caller had paused", SOON).await;

@@ -1,6 +1,6 @@
 //! Denials within the limit, and requests that match nothing, show in the console and in `status`.
 
-use super::fixture::{HOSTILE, SOON};
+use super::fixture::{HOSTILE, SOON, shows_rate};
 use crate::support::browser::Browser;
 use crate::support::cluster::{Cluster, Plan, REGIONS};
 use crate::support::daemon::{Daemon, Settings, quorate};
@@ -41,7 +41,7 @@ async fn a_cut_off_region_says_that_it_denies_within_the_limit_and_what_serves_t
     browser.resize(1280, 800).await;
     browser.open(&format!("{}/console", alone.admin().url())).await;
     let (api, logins) = ("[aria-label='Policy api']", "[aria-label='Policy logins']");
-    browser.shows(logins, "over the limit", SOON).await;
+    shows_rate(&browser, &format!("{logins} .denials b")).await;
     assert_eq!(
         browser.texts(".denies, [data-banner^=denials]").await,
         Vec::<String>::new(),

@@ -71,3 +71,25 @@ async fn a_shadow_that_stays_one_puts_nothing_at_stake() {
     let answer = daemon.admin().put_yaml("/v1/policies", &shadow.replace("40d", "50d")).await.unwrap();
     assert_eq!(answer.status, 200, "{answer:?}");
 }
+
+#[tokio::test]
+async fn another_unit_is_money_at_stake() {
+    let priced = |per: u32| PLAN.replace("mode:", &format!("unit: {{ symbol: $, per: {per} }}, mode:"));
+    let (_redis, daemon) = start(&priced(100)).await;
+    let answer = daemon.admin().put_yaml("/v1/policies", &priced(100_000)).await.unwrap();
+    assert!(answer.status == 409 && answer.text.contains("every $1.00 of its limits"), "{answer:?}");
+}
+
+#[tokio::test]
+async fn customers_lose_their_limits_only_with_consent_also_without_usage() {
+    let policies = PLAN.replace(" usage: { keep: 40d },", "") + CREDIT;
+    let (_redis, daemon) = start(&policies).await;
+    put(&daemon.admin(), "acme", json!({})).await;
+    for (from, to, effect) in [
+        ("domain: plan", "domain: plans", "`plan` has another domain"),
+        ("mode: strict", "shadow: true, mode: strict", "`credit` becomes a shadow"),
+    ] {
+        let answer = daemon.admin().put_yaml("/v1/policies", &policies.replace(from, to)).await.unwrap();
+        assert!(answer.status == 409 && answer.text.contains(effect), "{effect}: {answer:?}");
+    }
+}

@@ -259,8 +259,11 @@ async fn send(ask: &LoadSpec, region: usize, api: &Api, history: &History) -> bo
     let holds =
         |reason: &&&str| answer.as_ref().is_ok_and(|a| a.text.contains(&format!("\"reason\":\"{reason}\"")));
     // Through Envoy only a header tells an outage from a denial.
-    let is_outage =
-        answer.as_ref().is_ok_and(|a| a.status == 429 && a.headers.contains_key("x-ratelimit-reason"));
+    let is_outage = answer.as_ref().is_ok_and(|a| {
+        a.status == 429
+            && a.text.is_empty()
+            && matches!(a.header("x-ratelimit-reason"), Some("store_unavailable" | "no_policies"))
+    });
     let status = if is_outage { 503 } else { status };
     let reason = REASONS.iter().find(holds).copied().unwrap_or("none");
     let reset_ms = answer

@@ -72,7 +72,11 @@ impl Bucket<'_> {
             Request::Check(cost) | Request::Acquire(cost) | Request::Report(cost) => cost,
             _ => 0,
         };
-        let larger = Tokens::whole(earlier().map(cost).max().unwrap_or(0) - cost(call)).or_zero();
+        // The largest cost of a user that floods, and that of one that does not.
+        let first = earlier().max_by_key(|other| cost(other));
+        let second =
+            earlier().filter(|other| first.is_some_and(|first| who(other) != who(first))).map(cost).max();
+        let larger = Tokens::whole(first.map_or(0, cost) + second.unwrap_or(0) - cost(call)).or_zero();
         let parts = if self.policy.mode == Mode::Split { self.history.regions.len() } else { 1 };
         parts as f64 * marks::lately(limit, larger, Micros::ZERO)
     }

@@ -47,6 +47,7 @@ pub struct Call {
     pub admitted: bool,
     pub retry_after: Option<Micros>,
     pub reason: Option<Reason>,
+    pub max_cost: Option<u64>,
     /// One bucket for all regions would have admitted it, with its rate discounted for drift as theirs is.
     pub is_ideal: bool,
 }
@@ -458,6 +459,7 @@ impl Script {
             admitted: false,
             retry_after: None,
             reason: None,
+            max_cost: None,
             is_ideal,
         });
         let (world, answers) = (Arc::clone(&self.world), self.answers.0.clone());
@@ -479,6 +481,7 @@ impl Script {
             (call.answered, call.admitted) = (Some(at - START), verdict.allowed);
             call.retry_after = verdict.binding().and_then(|limit| limit.retry_after);
             call.reason = verdict.binding().map(|limit| limit.reason);
+            call.max_cost = verdict.binding().and_then(|limit| limit.max_cost);
         }
         let _context = self.runtime.enter();
         if let Some(violation) = self.world.violation() {

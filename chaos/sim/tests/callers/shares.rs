@@ -186,8 +186,23 @@ fn large_live_requests_pass_beside_small_batch() {
     cases.assert_all_met();
 }
 
-/// Tenants in the `floods`' regions ask for 200 times 50 a second each. Another in this `region` asks for a
-/// `cost` at this `period`. Returns the percentages of its requests that pass, and of the rate that is used.
+/// Tenants in the `floods`' regions ask for 50, so many times a second each.
+fn floods_in(
+    regions: &[usize],
+    times: i64,
+    rng: &SimRng,
+    (from, end): (Micros, Micros),
+) -> Vec<(Micros, Sender)> {
+    let mut arrivals = Vec::new();
+    for (region, number) in regions.iter().zip(1..) {
+        let sender = Sender { number, ..live(*region, &format!("flood-{number}"), 0).costing(50).sender };
+        arrivals.extend(random_times(rng, per_second(&[times])[0], from, end).map(|at| (at, sender.clone())));
+    }
+    arrivals
+}
+
+/// Beside floods of 200 requests a second, a tenant in this `region` asks for a `cost` at this `period`.
+/// Returns the percentages of its requests that pass, and of the rate that is used.
 fn large_beside_floods(
     sim: &mut Script,
     floods: &[usize],
@@ -195,17 +210,12 @@ fn large_beside_floods(
     time: Micros,
 ) -> [f64; 2] {
     let rng = SimRng::new(7);
-    let [_, measured] = [s(6), time].map(|time| {
+    let [_, measured] = [s(6).max(period + period), time].map(|time| {
         let (from, end) = (sim.now(), sim.now() + time);
         let sender = live(region, "large", 0).costing(cost).sender;
         let times = std::iter::successors(Some(from), |at| Some(*at + period)).take_while(|at| *at < end);
-        let mut arrivals = Vec::from_iter(times.map(|at| (at, sender.clone())));
-        for (region, number) in floods.iter().zip(1..) {
-            let sender = Sender { number, ..live(*region, &format!("flood-{number}"), 0).costing(50).sender };
-            arrivals
-                .extend(random_times(&rng, per_second(&[200])[0], from, end).map(|at| (at, sender.clone())));
-        }
-        let calls = sim.play_as(arrivals, end);
+        let arrivals = times.map(|at| (at, sender.clone())).chain(floods_in(floods, 200, &rng, (from, end)));
+        let calls = sim.play_as(arrivals.collect(), end);
         let passed = count(calls, |call| call.sender == 0 && call.admitted) as f64;
         let asked = count(calls, |call| call.sender == 0 && call.answered.is_some()) as f64;
         let used = passed * cost as f64 + 50.0 * count(calls, |call| call.sender > 0 && call.admitted) as f64;
@@ -220,9 +230,19 @@ fn thousand(wait: Micros) -> Policy {
 
 #[test]
 fn a_tenant_with_large_costs_gets_what_it_wants_beside_a_flood_of_small_ones() {
+    for (cost, period) in [(400, s(1)), (900, s(2))] {
+        let mut sim = start(&thousand(Micros::ZERO), &apart(1, 80), 1);
+        let [passed, used] = large_beside_floods(&mut sim, &[0], (0, cost, period), s(10));
+        assert!(passed == 100.0 && used >= 95.0, "{cost}: {passed}% pass, {used}% used");
+    }
+}
+
+#[test]
+fn a_cost_that_cannot_be_kept_free_beside_a_flood_is_told_what_can() {
     let mut sim = start(&thousand(Micros::ZERO), &apart(1, 80), 1);
-    let [passed, used] = large_beside_floods(&mut sim, &[0], (0, 400, s(1)), s(10));
-    assert!(passed == 100.0 && used >= 95.0, "{passed}% pass, {used}% used");
+    large_beside_floods(&mut sim, &[0], (0, 1_000, s(3)), s(6));
+    let last = |sender| *sim.calls().iter().rfind(|call| call.sender == sender && call.is_denied()).unwrap();
+    assert_eq!([last(0).max_cost, last(1).max_cost], [Some(950), None]);
 }
 
 #[test]
@@ -234,6 +254,8 @@ fn large_costs_pass_beside_floods_in_any_region() {
             (1, &[0][..], (0, 400, s(1))),
             (1, &[0], (0, 700, s(2))),
             (1, &[0, 0, 0], (0, 400, s(2))),
+            (1, &[0], (0, 850, s(2))),
+            (3, &[1], (1, 850, s(2))),
             (3, &[1], (1, 400, s(1))),
             (3, &[1], (2, 400, s(1))),
             (3, &[0, 1, 2], (2, 400, s(2))),
@@ -246,6 +268,51 @@ fn large_costs_pass_beside_floods_in_any_region() {
             cases
                 .check(passed >= 95.0 && used >= 90.0, format!("{case}: {passed:.0}% pass, {used:.0}% used"));
         }
+    }
+    cases.assert_all_met();
+}
+
+/// The lease that holds one such request has more rate than the tenant uses, which is lost.
+#[test]
+#[ignore = "long"]
+fn a_region_gets_room_for_a_large_cost_although_that_is_more_than_an_equal_part() {
+    let mut cases = Cases::default();
+    for wait in [Micros::ZERO, s(1)] {
+        for (floods, period, least_used) in [(&[0, 1][..], s(2), 70.0), (&[0, 0, 1, 1], s(4), 60.0)] {
+            let mut sim = start(&thousand(wait), &apart(3, 80), 1);
+            let [passed, used] = large_beside_floods(&mut sim, floods, (2, 400, period), s(20));
+            let figures = format!("wait {wait:?}, {floods:?}: {passed:.0}% pass, {used:.0}% used");
+            cases.check(passed == 100.0 && used >= least_used, figures);
+        }
+    }
+    cases.assert_all_met();
+}
+
+#[test]
+#[ignore = "long"]
+fn a_cost_above_half_of_the_burst_passes_after_retries_or_is_told_what_can() {
+    let mut cases = Cases::default();
+    for (floods, cost, must_pass) in [(&[1][..], 600, true), (&[1], 850, true), (&[0, 1, 2], 600, false)] {
+        let (mut sim, rng) = (start(&thousand(s(1)), &apart(3, 80), 1), SimRng::new(7));
+        let mut wait = s(3);
+        let tries = std::iter::repeat_with(|| {
+            let (from, at) = (sim.now(), sim.now() + wait);
+            let mut arrivals = floods_in(floods, 40, &rng, (from, at + s(1)));
+            arrivals.push((at, live(2, "large", 0).costing(cost).sender));
+            let call = *sim.play_as(arrivals, at + s(1)).iter().find(|call| call.sender == 0).unwrap();
+            wait = s(call.retry_after.unwrap_or_default().ceil_seconds() - 1).or_zero();
+            call
+        });
+        let tries = Vec::from_iter(tries.take(8));
+        let is_told = |call: &Call| {
+            call.reason != Some(Reason::OverLimit)
+                || call.max_cost < Some(cost as u64) && call.max_cost.is_some()
+        };
+        let is_met = (!must_pass || admitted(&tries) > 0)
+            && is_told(&tries[0])
+            && (must_pass || tries.iter().all(is_told));
+        let seen = Vec::from_iter(tries.iter().map(|call| (call.reason, call.max_cost)));
+        cases.check(is_met, format!("{floods:?}, {cost}: {seen:?}"));
     }
     cases.assert_all_met();
 }

@@ -27,7 +27,7 @@ mod turns;
 use super::debts;
 use super::outlook::{Advice, IDLE_AFTER, Outlook, SERVED_WITHIN, fitted};
 use super::types::{Chore, Holding, LeasePlan};
-use quorate_pool::{RateView, RegionDemand, Stock, TurnsView, goes_by_rate};
+use quorate_pool::{Mix, RateView, RegionDemand, Stock, TurnsView, goes_by_rate};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::Hold;
 use quorate_quota::lease_times::{TURNS_WITHIN, UNEVEN_FOR};
@@ -86,6 +86,8 @@ struct Planner<'a> {
     burst: Tokens,
     /// The demand to report.
     demand: Rate,
+    /// See [`LeasePlan::weight`].
+    weight: u32,
     /// The tokens that callers spend before a lease request is answered.
     ahead: Tokens,
     fills_slowly: bool,
@@ -104,7 +106,7 @@ struct Planner<'a> {
 
 pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let Some(p) = Planner::new(o) else { return Advice::default() };
-    let (wanted, turn) = (p.plan(), p.turn());
+    let (wanted, turn) = (p.plan().map(|plan| LeasePlan { weight: p.weight, ..plan }), p.turn());
     let plan = wanted.and_then(|plan| p.sparing_kept(plan));
     // Only buckets with new callers are told that their region is heard again.
     let postponed_to = (wanted != plan).then_some(o.s.now + IDLE_AFTER);
@@ -150,25 +152,19 @@ impl<'a> Planner<'a> {
     fn new(o: &'a Outlook<'a>) -> Option<Self> {
         let s = o.s;
         let division = s.pool.division_of(s.policy, s.bucket)?;
-        let view = |demand| {
-            s.pool.rate(
-                s.policy,
-                s.bucket,
-                s.raft_time(),
-                s.region,
-                RegionDemand { rate: demand, mix: o.mix },
-            )
+        let view_of = |rate, mix: Option<&Mix>| {
+            s.pool.rate(s.policy, s.bucket, s.raft_time(), s.region, RegionDemand { rate, mix })
         };
         let is_coarse = division.rate.during(TURNS_WITHIN) < o.largest_cost;
-        let is_scattered = is_coarse && view(Rate::ZERO)?.is_shared;
+        let is_scattered = is_coarse && view_of(Rate::ZERO, o.mix)?.is_shared;
         let fills_slowly = division.rate.during(FILL_MAX).percent(101) < division.burst;
         // A slow bucket's small leases would leave nothing to keep.
         let is_slow = is_scattered || fills_slowly && !s.pool.plans_to_keep(s.policy);
         // Nearly any demand exceeds a slow rate, but it needs that rate only once the tokens are gone.
         let has_tokens = || s.pool.free(s.policy, s.bucket, s.raft_time()) >= o.largest_cost;
         let demand = if is_scattered || is_slow && has_tokens() { Rate::ZERO } else { o.demand };
-        let (view_of, view, ahead) =
-            (view, view(demand)?, Tokens::whole(o.ahead(o.demand.min(division.rate)).floor()));
+        let (view, ahead) =
+            (view_of(demand, o.mix)?, Tokens::whole(o.ahead(o.demand.min(division.rate)).floor()));
         let (rate, burst) = o.exchange.held(s.now);
         let turns = || s.pool.turns(s.policy, s.bucket, s.raft_time(), (s.region, o.largest_cost));
         let turns = view.is_shared.then(turns).flatten();
@@ -186,6 +182,7 @@ impl<'a> Planner<'a> {
             rate,
             burst,
             demand,
+            weight: 1,
             ahead,
             fills_slowly,
             is_slow,
@@ -197,8 +194,10 @@ impl<'a> Planner<'a> {
         if !is_light {
             return Some(planner);
         }
-        let demand = planner.demand_if_light();
-        Some(Self { demand, view: RateView { is_contended: true, ..view_of(demand)? }, ..planner })
+        let (demand, weight) = planner.demand_if_light();
+        let mix = o.mix.map(|mix| mix.weighted(weight));
+        let view = view_of(demand, mix.as_ref())?;
+        Some(Self { demand, weight, view: RateView { is_contended: true, ..view }, ..planner })
     }
 
     /// The plan of the first rule that applies.

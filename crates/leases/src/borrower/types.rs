@@ -152,6 +152,8 @@ pub struct LeasePlan {
     pub hold: Holding,
     /// The demand to report.
     pub demand: Rate,
+    /// Each tenant with that demand counts as so many: see [`Mix::weighted`](quorate_pool::Mix::weighted).
+    pub weight: u32,
     /// The burst to lease, the level of a quota or sliding limit to reach, or the permits to have beyond
     /// those in use.
     pub want: Tokens,
@@ -179,6 +181,7 @@ impl LeasePlan {
     pub fn holding(hold: Holding, largest_cost: Tokens) -> Self {
         let (demand, want, shortfall, waiting, asks_more, serves_waiting, is_urgent) = Default::default();
         Self {
+            weight: 1,
             hold,
             demand,
             want,

@@ -28,7 +28,8 @@ async fn without_store(core: &Core, order: &mut Order<'_>, error: StoreError) {
     deferred::repeat_division(core, order);
     core.metrics().store_error(error.name());
     core.denials().invalidate_all();
-    for line in order.limited().filter(|line| !line.is_idle()) {
+    // A shadow passes every request, whatever its `on_store_failure`.
+    for line in order.limited().filter(|line| !line.is_idle() && !line.policy.policy.shadow) {
         core.meter().fell_back(line.policy.id, &line.matched.bucket);
         line.policy.metrics.fell_back(line.policy.policy.on_store_failure);
     }

@@ -14,7 +14,10 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::redaction::Redaction;
 use quorate_store::maps::{BucketMap, PolicyMap};
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
+use std::cmp::Reverse;
 use std::collections::HashMap;
+use std::hash::Hash;
 use std::sync::{Mutex, MutexGuard};
 
 /// The most buckets that the meter tracks.
@@ -86,9 +89,16 @@ pub struct MatchedEntry<'e> {
     /// The descriptor key.
     pub key: &'e str,
     /// The descriptor value, its group, or a prefix if `shared`.
-    pub value: std::borrow::Cow<'e, str>,
+    pub value: Cow<'e, str>,
     /// All values with this prefix share the bucket.
     pub shared: bool,
+}
+
+impl MatchedEntry<'_> {
+    /// The value for operators: redacted, or a shared prefix with a `*`.
+    pub(crate) fn shown(&self, redaction: &Redaction) -> Cow<'_, str> {
+        if self.shared { format!("{}*", self.value).into() } else { redaction.display(self.key, &self.value) }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -124,7 +134,7 @@ struct Tracked {
 pub struct MeterReading {
     /// Counts by policy id.
     pub policies: HashMap<u32, PolicyReading>,
-    /// The tracked buckets, busiest first.
+    /// The tracked buckets, in the order of [`rank_hottest`].
     pub buckets: Vec<BucketReading>,
     /// By policy id. A replica sends them apart, at the end of its status.
     #[serde(skip)]
@@ -259,26 +269,23 @@ impl Meter {
         for shard in &self.shards {
             lock(shard).read(&mut reading);
         }
-        let busy = |b: &BucketReading| (std::cmp::Reverse(b.admitted + b.denied), b.idle, b.bucket);
-        reading.buckets.sort_unstable_by_key(busy);
+        reading.buckets.sort_unstable_by_key(|of| (of.idle, of.bucket));
+        rank_hottest(&mut reading.buckets, |of| {
+            (of.policy, [of.admitted, of.denied].map(|n| n.0.unsigned_abs()))
+        });
         reading
     }
 
     /// Formats `key=value, key=value`, with long values truncated and redacted values hashed.
     pub(crate) fn describe<'e>(&self, entries: impl Iterator<Item = MatchedEntry<'e>>) -> Box<str> {
         let mut label = String::new();
-        for MatchedEntry { key, value, shared } in entries {
+        for entry in entries {
             if !label.is_empty() {
                 label.push_str(", ");
             }
-            label.push_str(truncate(key, VALUE_BYTES_MAX));
+            label.push_str(truncate(entry.key, VALUE_BYTES_MAX));
             label.push('=');
-            if shared {
-                push_truncated(&mut label, &value, VALUE_BYTES_MAX);
-                label.push('*');
-            } else {
-                push_truncated(&mut label, &self.redaction.display(key, &value), VALUE_BYTES_MAX);
-            }
+            push_truncated(&mut label, &entry.shown(&self.redaction), VALUE_BYTES_MAX);
             if label.len() > LABEL_BYTES_MAX {
                 let whole = label;
                 label = truncate(&whole, LABEL_BYTES_MAX).to_owned();
@@ -371,6 +378,27 @@ impl PolicyReading {
     }
 }
 
+/// Sorts buckets by how much they matter to an operator. `traffic` gives a bucket's policy, and the tokens
+/// that it has admitted and denied.
+///
+/// Tokens of two policies may be of other units, such as requests and micro-dollars. So the policies take
+/// turns: each brings its busiest bucket, then its second, and so on. One that denies counts as busier than
+/// any that does not, and one without traffic comes last.
+pub fn rank_hottest<T, P: Hash + Eq>(buckets: &mut Vec<T>, traffic: impl Fn(&T) -> (P, [u64; 2])) {
+    buckets.sort_by_cached_key(|bucket| {
+        let (_, [admitted, denied]) = traffic(bucket);
+        Reverse((denied > 0, admitted.saturating_add(denied)))
+    });
+    let mut turns = HashMap::<P, usize>::new();
+    let mut placed = Vec::from_iter(buckets.drain(..).map(|bucket| {
+        let (policy, tokens) = traffic(&bucket);
+        let turn = turns.entry(policy).and_modify(|turn| *turn += 1).or_default();
+        ((tokens == [0, 0], *turn), bucket)
+    }));
+    placed.sort_by_key(|(place, _)| *place);
+    buckets.extend(placed.into_iter().map(|(_, bucket)| bucket));
+}
+
 /// Converts an amount over `time` to an amount per second.
 #[must_use]
 pub fn per_second(amount: Tokens, time: Micros) -> Tokens {
@@ -401,6 +429,20 @@ pub(crate) fn truncate(text: &str, max: usize) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn policies_take_turns_among_the_hottest_buckets_and_those_that_deny_come_first() {
+        let mut buckets = Vec::from_iter((1..=40).map(|number| ("dollars", [number * 1_000_000, 0])));
+        buckets.extend([("rate", [0, 0]), ("rate", [30, 0]), ("rate", [10, 15])]);
+        rank_hottest(&mut buckets, |bucket| *bucket);
+        let first = [
+            ("rate", [10, 15]),
+            ("dollars", [40_000_000, 0]),
+            ("dollars", [39_000_000, 0]),
+            ("rate", [30, 0]),
+        ];
+        assert_eq!((&buckets[..4], buckets[42]), (&first[..], ("rate", [0, 0])));
+    }
 
     fn id(n: u32) -> BucketId {
         let mut id = [0; 16];

@@ -78,7 +78,7 @@ pub fn order<'a>(
         && (is_denied(active, &matched, &charges)
             || paused.as_ref().is_some_and(|of| is_stopped(&charges, of)));
     for charge in charges.iter_mut().filter(|charge| is_void && charge.rule == ChargeRule::Fitting) {
-        charge.matched.cost = Tokens::ZERO;
+        charge.dropped_cost = std::mem::take(&mut charge.matched.cost);
     }
     let follows_gateway =
         |c: &LineCharge<'_>| c.is_override() && active.matcher.follows_gateway(request.domain);
@@ -218,6 +218,7 @@ pub fn resolve<'a>(
         refund_age,
         counter,
         is_suspended,
+        dropped_cost: Tokens::ZERO,
         resolved,
         portion: None,
         advance: None,

@@ -1,12 +1,15 @@
-//! Records a verdict in the metrics and the meter. No decision depends on them.
+//! Records a verdict in the metrics, the meter and the counts of denials. No decision depends on them.
 
 use super::sharing;
 use crate::charge::ChargeRule;
+use crate::line::Line;
 use crate::order::Order;
 use crate::state::Core;
+use crate::state::bucket_denials::Cause;
 use crate::state::meter::{Decisions, MeteredCharge};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::matching::Request;
+use quorate_quota::usage::Values;
 use quorate_quota::verdict::{Reason, Verdict};
 
 /// `waited` names the buckets whose leases the request waited for.
@@ -20,18 +23,22 @@ pub fn verdict(
     for (line, limit) in order.lines.iter().zip(&verdict.limits).filter(|(line, _)| !line.is_idle()) {
         let reported = line.rule == ChargeRule::Reported;
         let has_waited = waited.contains(&line.name);
+        let asked = line.scale().shown(line.cost() + line.dropped_cost);
         if reported {
-            line.policy.metrics.reported(line.shown_cost());
+            line.policy.metrics.reported(asked);
         } else {
-            line.policy.metrics.count(limit, line.shown_cost(), verdict.allowed, has_waited);
+            line.policy.metrics.count(limit, asked, verdict.allowed, has_waited);
         }
         if order.is_shared {
             sharing::record(core, line, limit, verdict.allowed);
         }
-        if line.is_override() || line.is_meter() {
+        let (fits, admitted) = (limit.allowed && limit.reason != Reason::Shadow, verdict.allowed);
+        if !fits && !reported {
+            count_denial(core, request, line, limit.reason);
+        }
+        if line.is_override() {
             continue;
         }
-        let (fits, admitted) = (limit.allowed && limit.reason != Reason::Shadow, verdict.allowed);
         if let Some(demand) = &line.demand {
             let charged = line.rule != ChargeRule::Fitting;
             demand.count_verdict(line.shown_cost(), charged || fits, charged || admitted);
@@ -40,7 +47,7 @@ pub fn verdict(
         let metered = MeteredCharge {
             policy: line.policy.id,
             bucket: line.matched.bucket,
-            cost: line.shown_cost(),
+            cost: if fits { line.shown_cost() } else { asked },
             fits: reported || fits,
             admitted: reported || admitted,
             checked: limit.reason != Reason::StoreUnavailable
@@ -53,4 +60,13 @@ pub fn verdict(
         };
         core.meter().count(&metered, line.entries(request, core.redaction()));
     }
+}
+
+fn count_denial(core: &Core, request: &Request<'_>, line: &Line<'_>, reason: Reason) {
+    let values = || {
+        let entries = line.entries(request, core.redaction());
+        Values::of(entries.map(|entry| (entry.key, entry.shown(core.redaction()).into_owned())))
+    };
+    let cause = Cause { policy: line.policy.id, name: Some(line.name), reason };
+    core.bucket_denials().count(cause, line.matched.bucket, values);
 }

@@ -54,15 +54,9 @@ fn verdict_for(policy: &Policy, descriptor: usize, cost: i64, level: i64) -> Lim
 }
 
 fn lines(verdict: &Verdict) -> Vec<String> {
-    let f = verdict.header_fields().unwrap();
-    let mut lines = vec![format!("{}: {}", HeaderFields::POLICY, f.policy)];
-    lines.extend(f.state.map(|state| format!("{}: {state}", HeaderFields::STATE)));
-    lines.push(format!("{}: {}", HeaderFields::X_LIMIT, f.limit));
-    if let Some((remaining, reset)) = f.remaining_and_reset {
-        lines.push(format!("{}: {remaining}", HeaderFields::X_REMAINING));
-        lines.push(format!("{}: {reset}", HeaderFields::X_RESET));
-    }
-    lines.extend(f.retry_after.map(|s| format!("{}: {s}", HeaderFields::RETRY_AFTER)));
+    let mut lines = Vec::new();
+    let add = |header: Header, value: &str| lines.push(format!("{}: {value}", header.name()));
+    HeaderChoice::default().write(verdict, || Micros::ZERO, add);
     lines
 }
 
@@ -367,4 +361,21 @@ proptest! {
         prop_assert_eq!(Some(reset), fields.retry_after);
         prop_assert!(i64::try_from(reset).unwrap() * 1_000_000 >= seconds.max(1));
     }
+}
+
+#[test]
+fn a_denial_names_its_cause_only_if_no_limit_denies_by_right() {
+    let p = policy("p", limit(10, Unit::Second, 10));
+    let cause = |reasons: &[Reason]| {
+        let limit = |&reason: &Reason| {
+            let allowed = matches!(reason, Reason::Ok | Reason::Shadow);
+            LimitVerdict { allowed, reason, ..verdict_for(&p, 0, 1, 0) }
+        };
+        let lines = lines(&Verdict::new(reasons.iter().map(limit).collect(), 1, true));
+        lines.iter().find_map(|line| Some(line.strip_prefix("x-ratelimit-reason: ")?.to_owned()))
+    };
+    let named = Vec::from_iter(Reason::ALL.into_iter().filter_map(|reason| cause(&[Reason::Ok, reason])));
+    assert_eq!(named, ["no_lease", "store_unavailable", "too_many_buckets", "withheld"]);
+    assert_eq!(cause(&[Reason::NoLease, Reason::OverLimit]), None);
+    assert_eq!(lines(&Verdict::undecided(1)), ["x-ratelimit-reason: no_policies"]);
 }

@@ -17,8 +17,9 @@ pub const LEAVE_DEFAULT: Fraction = Fraction::percent(30);
 /// A tenant's use counts for half after this part of the time in which the bucket fills: ln 2 / 2. One that
 /// takes all of the rate then has half of the burst as its recent use.
 const HALF_LIFE_PER_FILL: Fraction = Fraction(346_574);
-/// The most of a bucket that is kept for a large request. A flood that waited for a full one would lose rate.
-const LARGEST_KEPT: Fraction = Fraction::percent(80);
+/// Takes the place of a threshold above the bucket's size. A flood that waited for a full bucket would lose
+/// rate, and still leave too little.
+const THRESHOLD_IF_UNREACHABLE: Fraction = Fraction::percent(80);
 
 /// A policy's `yield`, `fair_by` and `pause_max`. At least one is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,8 +65,8 @@ pub struct Mark {
     /// The most of that which counts. A tenant beyond it keeps this mark for a while.
     room: Fraction,
     half_life: Micros,
-    /// See [`Self::behind`].
-    largest: Tokens,
+    /// See [`Self::above`].
+    threshold: Tokens,
 }
 
 impl Sharing {
@@ -113,7 +114,7 @@ impl Sharing {
         let room = Fraction(next.0.saturating_sub(fixed.0));
         let lately = if self.fair_by.is_some() { lately.or_zero() } else { Tokens::ZERO };
         let recent = Tokens(room.0.into()).mul_div(lately.0, limit.burst().0).0;
-        Mark { fixed, recent, room, half_life: Self::half_life(limit), largest: Tokens::ZERO }
+        Mark { fixed, recent, room, half_life: Self::half_life(limit), threshold: Tokens::ZERO }
     }
 
     /// The time after which what a tenant has taken of this `limit` counts for half.
@@ -129,19 +130,19 @@ impl Mark {
     #[must_use]
     pub fn tokens(self, size: Tokens, cost: Tokens) -> Tokens {
         let own = self.fixed.of_tokens(size) + self.for_tenants().of_tokens(size);
-        let largest = self.largest.min(LARGEST_KEPT.of_tokens(size));
-        // Marks keep their order in the room above the largest cost, without filling it.
-        let squeezed = (size - largest).mul_div((size + own).0, size.0).percent(50);
-        let behind =
-            if cost.is_positive() && cost < largest { largest - cost + own.min(squeezed) } else { own };
-        own.max(behind).min(size - cost).or_zero()
+        let from =
+            if self.threshold <= size { self.threshold } else { THRESHOLD_IF_UNREACHABLE.of_tokens(size) };
+        // Marks keep their order in the room above the threshold, without filling it.
+        let squeezed = (size - from).mul_div((size + own).0, size.0).percent(50);
+        let raised = if cost.is_positive() && cost < from { from - cost + own.min(squeezed) } else { own };
+        own.max(raised).min(size - cost).or_zero()
     }
 
-    /// The same for a request that passes only where one of the `largest` cost would. Otherwise small
-    /// requests take each token before a large one with a lower mark finds enough.
+    /// The same for a request that passes only above this `threshold`, as if it cost that much. Otherwise
+    /// small requests take each token before a large one with a lower mark finds enough.
     #[must_use]
-    pub fn behind(self, largest: Tokens) -> Self {
-        Self { largest, ..self }
+    pub fn above(self, threshold: Tokens) -> Self {
+        Self { threshold, ..self }
     }
 
     /// The part for tenants that have lately taken less.
@@ -204,15 +205,16 @@ mod tests {
     }
 
     #[test]
-    fn behind_a_large_cost_marks_keep_their_order_and_need_no_full_bucket() {
+    fn above_a_threshold_marks_keep_their_order_and_need_no_full_bucket() {
         let fair = Sharing { yields: Vec::new(), ..sharing() };
-        let leaves = |lately, largest| {
-            let mark = fair.mark(Class::LIVE, Tokens::whole(lately), LIMIT).behind(Tokens::whole(largest));
+        let leaves = |lately, threshold| {
+            let mark = fair.mark(Class::LIVE, Tokens::whole(lately), LIMIT).above(Tokens::whole(threshold));
             mark.tokens(LIMIT.burst(), Tokens::whole(5)).floor()
         };
         assert_eq!([0, 30, 60].map(|lately| leaves(lately, 5)), [0, 30, 60]);
         assert_eq!([0, 30, 60].map(|lately| leaves(lately, 40)), [35, 65, 83]);
-        assert_eq!([0, 30, 60].map(|lately| leaves(lately, 100)), [75, 88, 91]);
+        assert_eq!([0, 30, 60].map(|lately| leaves(lately, 95)), [90, 93, 94]);
+        assert_eq!([0, 30, 60].map(|lately| leaves(lately, 105)), [75, 88, 91]);
     }
 
     #[test]

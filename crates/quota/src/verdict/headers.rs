@@ -6,15 +6,59 @@ use crate::amount::Micros;
 use crate::limit::Period;
 use std::sync::Arc;
 
-/// Selects the header fields that report a limit. [`HeaderFields::RETRY_AFTER`] accompanies every temporary
-/// denial regardless.
+/// A header field of an answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Header {
+    /// The quota policy.
+    Policy,
+    /// The remaining quota and its reset time.
+    State,
+    /// The quota policy's tokens.
+    XLimit,
+    /// The remaining whole tokens.
+    XRemaining,
+    /// When more tokens are available, in the chosen [`ResetFormat`].
+    XReset,
+    /// These three have the values of the three before.
+    Limit,
+    Remaining,
+    Reset,
+    /// Seconds until the same request can succeed.
+    RetryAfter,
+    /// See [`Verdict::fault`].
+    Reason,
+}
+
+impl Header {
+    /// In the order of the variants.
+    pub const NAMES: [&str; 10] = [
+        "ratelimit-policy",
+        "ratelimit",
+        "x-ratelimit-limit",
+        "x-ratelimit-remaining",
+        "x-ratelimit-reset",
+        "ratelimit-limit",
+        "ratelimit-remaining",
+        "ratelimit-reset",
+        "retry-after",
+        "x-ratelimit-reason",
+    ];
+
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        Self::NAMES[self as usize]
+    }
+}
+
+/// Selects the header fields that report a limit. [`Header::RetryAfter`] and [`Header::Reason`] are sent
+/// regardless.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeaderFamilies {
-    /// [`HeaderFields::POLICY`] and [`HeaderFields::STATE`].
+    /// [`Header::Policy`] and [`Header::State`].
     pub ratelimit: bool,
-    /// [`HeaderFields::X_LIMIT`], [`HeaderFields::X_REMAINING`] and [`HeaderFields::X_RESET`].
+    /// [`Header::XLimit`], [`Header::XRemaining`] and [`Header::XReset`].
     pub x_ratelimit: bool,
-    /// [`HeaderFields::LIMIT`], [`HeaderFields::REMAINING`] and [`HeaderFields::RESET`].
+    /// [`Header::Limit`], [`Header::Remaining`] and [`Header::Reset`].
     pub ratelimit_limit: bool,
 }
 
@@ -39,7 +83,7 @@ impl Default for HeaderFamilies {
     }
 }
 
-/// How [`HeaderFields::X_RESET`] and [`HeaderFields::RESET`] state their time.
+/// How [`Header::XReset`] and [`Header::Reset`] state their time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ResetFormat {
     /// Seconds from now.
@@ -60,8 +104,33 @@ pub struct HeaderChoice {
 }
 
 impl HeaderChoice {
-    /// The fields of a `verdict`, or `None` if no policy with a limit matched. `wall` reads the time since
-    /// the Unix epoch.
+    /// Calls `write` with each field of a `verdict`. Every value is printable ASCII. `wall` reads the time
+    /// since the Unix epoch.
+    #[inline]
+    pub fn write(&self, verdict: &Verdict, wall: fn() -> Micros, mut write: impl FnMut(Header, &str)) {
+        if let Some(fields) = self.fields(verdict, wall) {
+            if self.families.ratelimit {
+                write(Header::Policy, &fields.policy);
+                fields.state.inspect(|state| write(Header::State, state));
+            }
+            let mut number = |header, number: u64| write(header, itoa::Buffer::new().format(number));
+            let families = [
+                (self.families.x_ratelimit, [Header::XLimit, Header::XRemaining, Header::XReset]),
+                (self.families.ratelimit_limit, [Header::Limit, Header::Remaining, Header::Reset]),
+            ];
+            for (_, [limit, remaining, reset]) in families.into_iter().filter(|(is_chosen, _)| *is_chosen) {
+                number(limit, fields.limit);
+                if let Some((left, seconds)) = fields.remaining_and_reset {
+                    number(remaining, left);
+                    number(reset, seconds);
+                }
+            }
+            fields.retry_after.inspect(|seconds| number(Header::RetryAfter, *seconds));
+        }
+        verdict.fault().inspect(|fault| write(Header::Reason, fault));
+    }
+
+    /// The fields of a `verdict`, or `None` if no policy with a limit matched.
     #[must_use]
     pub fn fields(&self, verdict: &Verdict, wall: fn() -> Micros) -> Option<HeaderFields> {
         let binding = verdict.binding().filter(|limit| !limit.unlimited)?;
@@ -91,39 +160,20 @@ impl HeaderChoice {
 /// values, under the names of the early drafts. `Retry-After` follows RFC 9110, section 10.2.3.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HeaderFields {
-    /// [`Self::POLICY`].
+    /// [`Header::Policy`].
     pub policy: String,
-    /// [`Self::STATE`]. `None` if the count is unknown.
+    /// [`Header::State`]. `None` if the count is unknown.
     pub state: Option<String>,
-    /// [`Self::X_LIMIT`].
+    /// [`Header::XLimit`].
     pub limit: u64,
-    /// [`Self::X_REMAINING`], and [`Self::X_RESET`] in seconds, even if the cost can never fit. `None` if the
+    /// [`Header::XRemaining`], and [`Header::XReset`] in seconds, even if the cost can never fit. `None` if the
     /// count is unknown.
     pub remaining_and_reset: Option<(u64, u64)>,
-    /// [`Self::RETRY_AFTER`], in seconds. `None` omits the field.
+    /// [`Header::RetryAfter`], in seconds. `None` omits the field.
     pub retry_after: Option<u64>,
 }
 
 impl HeaderFields {
-    /// The quota policy.
-    pub const POLICY: &'static str = "ratelimit-policy";
-    /// The remaining quota and its reset time.
-    pub const STATE: &'static str = "ratelimit";
-    /// The quota policy's tokens.
-    pub const X_LIMIT: &'static str = "x-ratelimit-limit";
-    /// The remaining whole tokens.
-    pub const X_REMAINING: &'static str = "x-ratelimit-remaining";
-    /// When more tokens are available, in the chosen [`ResetFormat`].
-    pub const X_RESET: &'static str = "x-ratelimit-reset";
-    /// Like [`Self::X_LIMIT`].
-    pub const LIMIT: &'static str = "ratelimit-limit";
-    /// Like [`Self::X_REMAINING`].
-    pub const REMAINING: &'static str = "ratelimit-remaining";
-    /// Like [`Self::X_RESET`].
-    pub const RESET: &'static str = "ratelimit-reset";
-    /// Seconds until the same request can succeed.
-    pub const RETRY_AFTER: &'static str = "retry-after";
-
     #[must_use]
     pub fn new(limit: &LimitVerdict) -> Self {
         let never = !limit.allowed && limit.retry_after.is_none();

@@ -50,6 +50,12 @@ impl Reason {
         Self::Paused,
     ];
 
+    /// Whether such a denial is Quorate's doing, and the request may be within its limit.
+    #[must_use]
+    pub const fn is_fault(self) -> bool {
+        matches!(self, Self::NoLease | Self::Withheld | Self::StoreUnavailable | Self::TooManyBuckets)
+    }
+
     /// The name in responses and metrics.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -94,6 +100,9 @@ pub struct LimitVerdict {
     pub used: Option<i64>,
     /// The whole tokens of a refund that the bucket had no room for.
     pub not_refunded: u64,
+    /// With `fair_by`, if the cost is more than the region can keep free beside the present floods: the most
+    /// that it can.
+    pub max_cost: Option<u64>,
     /// The descriptor brought its own limit, which holds in this region.
     pub is_override: bool,
     /// The store is down, and `on_store_failure: local` has decided and counted instead.
@@ -209,6 +218,7 @@ impl LimitVerdict {
             is_count_unknown: false,
             used: None,
             not_refunded: 0,
+            max_cost: None,
             is_override: false,
             by_fallback: false,
             reset: Micros::ZERO,

@@ -44,16 +44,15 @@ impl Access {
         }
     }
 
-    /// Checks that the client may look a bucket up. The answer has the bucket's id, which would confirm a
-    /// guess of a redacted value.
+    /// Checks that the client may look a bucket up by the keys that `is_asked` selects. The answer would
+    /// confirm a guess of a redacted value.
     pub(super) fn check_lookup(
         &self,
         peer: IpAddr,
         headers: &HeaderMap,
-        values: &[(String, String)],
+        is_asked: impl Fn(&str) -> bool,
     ) -> Result<(), Problem> {
-        let redacted = values.iter().find(|(key, _)| self.redacted_keys.contains(key.as_str()));
-        let Some((key, _)) = redacted else { return Ok(()) };
+        let Some(key) = self.redacted_keys.iter().find(|key| is_asked(key)) else { return Ok(()) };
         self.check(peer, headers).map_err(|problem| {
             let hint = "give it with --token-file, or under \"Allow changes\" in the console";
             Problem::new(
@@ -93,6 +92,11 @@ impl Access {
     /// Checks that the client may change customers.
     pub(super) fn check_back_office(&self, peer: IpAddr, headers: &HeaderMap) -> Result<(), Problem> {
         if self.is_back_office(headers) { Ok(()) } else { self.check(peer, headers) }
+    }
+
+    /// Whether the client may read what names a tenant.
+    pub(super) fn check_read(&self, peer: IpAddr, headers: &HeaderMap) -> Result<(), Problem> {
+        if self.requires_token() { self.check_back_office(peer, headers) } else { Ok(()) }
     }
 
     pub(super) fn requires_token(&self) -> bool {
@@ -166,8 +170,8 @@ pub(super) async fn check_reading(
     let is_open = matches!(path, "/healthz" | "/readyz" | "/" | "/console")
         || path.starts_with("/console/")
         || ANONYMOUS.contains(&path) && !access.reads_need_token;
-    if access.requires_token() && !is_open {
-        access.check_back_office(peer.ip(), request.headers())?;
+    if !is_open {
+        access.check_read(peer.ip(), request.headers())?;
     }
     Ok(next.run(request).await)
 }

@@ -41,7 +41,7 @@ pub(super) async fn show(
     Query(values): Values,
     headers: HeaderMap,
 ) -> Result<Json<BucketView>, Problem> {
-    admin.access.check_lookup(peer.ip(), &headers, &values)?;
+    admin.access.check_lookup(peer.ip(), &headers, |key| values.iter().any(|(asked, _)| asked == key))?;
     admin.source.bucket(&policy, values).await.map(Json).map_err(|error| bucket_problem(&error))
 }
 

@@ -4,12 +4,14 @@ use super::handler::AdminState;
 use crate::problem::Problem;
 use crate::state::State as DaemonState;
 use axum::body::{Body, Bytes};
-use axum::extract::State;
+use axum::extract::{ConnectInfo, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures::StreamExt as _;
 use serde_json::Value;
 use std::convert::Infallible;
+use std::future::ready;
+use std::net::SocketAddr;
 
 /// The document that the feed publishes: the state without counters, local buckets, events and history.
 /// Events are separate messages, and the rest is in `/v1/state`.
@@ -22,14 +24,17 @@ pub fn document(state: &DaemonState) -> Value {
         }
         let policies = fields.get_mut("policies").and_then(Value::as_array_mut);
         for policy in policies.into_iter().flatten().filter_map(Value::as_object_mut) {
-            policy.remove("admitted");
-            policy.remove("denied");
+            policy.retain(|field, _| !["admitted", "denied", "would_deny"].contains(&field.as_str()));
         }
     }
     document
 }
 
-pub(super) async fn stream(State(admin): State<AdminState>, headers: HeaderMap) -> Result<Response, Problem> {
+pub(super) async fn stream(
+    State(admin): State<AdminState>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    headers: HeaderMap,
+) -> Result<Response, Problem> {
     let feed = admin.source.feed();
     let last = headers.get("last-event-id").and_then(|id| id.to_str().ok());
     let Some(stream) = feed.subscribe(last) else {
@@ -45,6 +50,8 @@ pub(super) async fn stream(State(admin): State<AdminState>, headers: HeaderMap) 
         // Otherwise nginx buffers events until it has a full page.
         (header::HeaderName::from_static("x-accel-buffering"), "no"),
     ];
+    // A stream must not outlive its token.
+    let stream = stream.take_while(move |_| ready(admin.access.check_read(peer.ip(), &headers).is_ok()));
     let body = Body::from_stream(stream.map(Ok::<Bytes, Infallible>));
     Ok((fields, body).into_response())
 }

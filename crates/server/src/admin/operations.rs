@@ -2,6 +2,7 @@
 
 use super::buckets::{Reset, Set};
 use super::customers::{Batch, PAGE_DEFAULT, PAGE_MAX};
+use super::denials::{DenialQuery, ROWS_DEFAULT};
 use super::fail_open::{BeginFailOpen, EndFailOpen};
 use super::recovery::{EndGaps, GiveBack, SetBack};
 
@@ -11,9 +12,9 @@ use super::subscriptions::{Restart, TopUp};
 use crate::openapi::{Document, JSON, Operation};
 use crate::state::{
     AppliedPolicies, AuditPage, BucketReset, BucketView, CustomerActivity, CustomerErased, CustomerMatches,
-    CustomerPage, CustomerState, CustomersChanged, CustomersRemoved, FailOpenState, GapsEnded, GivenBack,
-    PauseList, PolicyHistory, PolicyVersion, Readiness, RegionStep, RegionsState, State, TimeSetBack,
-    ToppedUp, UpgradeStep, UsagePage, WithheldList,
+    CustomerPage, CustomerState, CustomersChanged, CustomersRemoved, DenialReport, FailOpenState, GapsEnded,
+    GivenBack, PauseList, PolicyHistory, PolicyVersion, Readiness, RegionStep, RegionsState, State,
+    TimeSetBack, ToppedUp, UpgradeStep, UsagePage, WithheldList,
 };
 use quorate_config::customers::Fields;
 use schemars::JsonSchema;
@@ -185,11 +186,26 @@ fn buckets(api: &mut Section<'_>) {
     let id = json!({ "type": "string", "pattern": "^[0-9a-fA-F]{32}$" });
     api.read("GET /v1/buckets/{policy}/{id}", "getBucketById", "Show the bucket with an id")
         .parameter(("path", "policy"), name(), "The policy's name.")
-        .parameter(("path", "id"), id, "The `bucket` of another answer.")
+        .parameter(("path", "id"), id.clone(), "The `bucket` of another answer.")
         .answers::<BucketView>(200, "The bucket.")
         .fails(&[INVALID, NO_POLICY]);
     api.read("GET /v1/pauses", "listPauses", "List the buckets that callers have paused")
         .answers::<PauseList>(200, "The pauses.");
+    let rows =
+        json!({ "type": "integer", "minimum": 1, "maximum": DenialQuery::ROWS_MAX, "default": ROWS_DEFAULT });
+    api.read("GET /v1/denials", "listDenials", "List who was denied in the last 14 days, or would have been")
+        .parameter(("query", "policy"), name(), "Only this policy's buckets.")
+        .parameter(
+            ("query", "tenant"),
+            text(),
+            "Only buckets with this value, or this `key=value`. Repeat it for more.",
+        )
+        .parameter(("query", "bucket"), id, "Only the bucket with this id.")
+        .parameter(("query", "from"), text(), "Only the hours that end after this time.")
+        .parameter(("query", "to"), text(), "Only the hours that begin before this time.")
+        .parameter(("query", "limit"), rows, "The most buckets.")
+        .answers::<DenialReport>(200, "The denials of all regions that answer.")
+        .fails(&[INVALID, NO_POLICY]);
     of_bucket(api.change(
         "POST /v1/buckets/{policy}/reset",
         "resetBucket",

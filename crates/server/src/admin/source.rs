@@ -1,9 +1,10 @@
 //! The interface between the admin listener and the daemon.
 
+use super::denials::DenialQuery;
 use super::feed::Feed;
 use crate::state::{
-    AppliedPolicies, BucketReset, BucketView, Degradation, GapsEnded, GivenBack, PauseList, PolicyHistory,
-    PolicyVersion, RegionStep, RegionsState, State as DaemonState, TimeSetBack, UpgradeStep,
+    AppliedPolicies, BucketReset, BucketView, Degradation, DenialReport, GapsEnded, GivenBack, PauseList,
+    PolicyHistory, PolicyVersion, RegionStep, RegionsState, State as DaemonState, TimeSetBack, UpgradeStep,
     WithholdingState,
 };
 use axum::http::{HeaderMap, header};
@@ -93,6 +94,11 @@ pub trait AdminSource: Send + Sync + 'static {
     /// The buckets that are paused.
     fn pauses(&self) -> PauseList {
         PauseList::default()
+    }
+
+    /// The denials of all regions, by bucket.
+    fn denials(&self, _: DenialQuery) -> BoxFuture<'_, Result<DenialReport, BucketError>> {
+        Box::pin(async { Ok(DenialReport::default()) })
     }
 
     /// The feed behind `/v1/events`.

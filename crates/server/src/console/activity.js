@@ -25,7 +25,7 @@ const PAUSE_MS = 10 * MINUTE_MS;
 const STOPS = ["suspended", "paused"];
 
 /** @type {Record<string, string>} */
-const MEANINGS = {
+export const MEANINGS = {
   over_limit: "the cost did not fit its limit",
   yielded: "it left a shared limit to other classes or tenants",
   paused: "a caller had paused its limit",

@@ -1,14 +1,14 @@
 // One bucket in every region.
 
 import { h } from "./dom.js";
-import { api, model, reason } from "./model.js";
+import { api, hottest, model, policyOf, reason } from "./model.js";
 import * as f from "./format.js";
-import { badge, bar, bucketLink, empty, holds, ledgerShares, regionName, silence } from "./parts.js";
+import { badge, bar, bucketLink, bucketName, empty, holds, ledgerShares, regionName, silence } from "./parts.js";
+import { bucketDenials } from "./denials.js";
 import { hotTable } from "./overview.js";
 import { tenantTable } from "./tenants.js";
 import { valuesText } from "./office.js";
-import { pauseSection } from "./pauses.js";
-import { hottest } from "./traffic.js";
+import { pauseSection, pausesOf } from "./pauses.js";
 import { reset } from "./reset.js";
 
 const REFRESH_MS = 2_000;
@@ -16,7 +16,7 @@ const PAUSES_SHOWN = 100;
 const MICRO = 1_000_000;
 let redraw = () => {};
 let chosen = "";
-/** `{ path, policy, view, what, values, error }` of the bucket that is shown. */
+/** `{ path, policy, view, what, values, recorded, error }` of the bucket that is shown. */
 let shown = {};
 let timer;
 /** The keys and values of the buckets that were looked up, by path. */
@@ -30,9 +30,10 @@ export function bucketView(again, policy, id) {
     chosen = policy ?? chosen;
     if (path) load(shown);
   }
-  shown.values = lookedUp.get(path);
-  shown.what = shown.values ? valuesText(shown.values) : shown.what || (model.state.hottest ?? []).find((hot) => hot.policy === policy && hot.bucket === id)?.what;
-  return [h("h1", {}, "Buckets"), form(policy), result(policy, id), !id && [pauseSection(PAUSES_SHOWN), hot()]];
+  const record = id && policyOf(policy) ? bucketDenials(policyOf(policy), id) : undefined;
+  [shown.values, shown.recorded] = [lookedUp.get(path), record?.values];
+  shown.what = shown.values ? valuesText(shown.values) : record?.what || shown.view?.what || pausesOf(policy).find(({ bucket }) => bucket === id)?.what || shown.what;
+  return [h("h1", {}, "Buckets"), form(policy), result(policy, id), shown.view && record?.section, !id && [pauseSection(PAUSES_SHOWN), hot()]];
 }
 
 function bucketPath(policy, id) {
@@ -83,7 +84,7 @@ function form(policy) {
 async function submit(event) {
   event.preventDefault();
   const name = event.target.elements.policy.value;
-  const policy = model.state.policies.find((p) => p.name === name);
+  const policy = policyOf(name);
   const pairs = (policy?.keys ?? []).map((key, i) => [key, event.target.elements[`key ${i}`]?.value ?? ""]);
   const query = new URLSearchParams(pairs);
   const answer = await api(`v1/buckets/${encodeURIComponent(name)}?${query}`).catch(() => undefined);
@@ -111,14 +112,14 @@ function result(policyName, id) {
   if (error) return h("p", { class: "problem", role: "alert" }, error);
   if (!id) return "";
   if (!view) return h("p", { class: "muted" }, "Asking every region…");
-  const policy = model.state.policies.find((p) => p.name === policyName);
+  const policy = policyOf(policyName);
   return h(
     "section",
     { "aria-labelledby": "bucket", class: "bucket-result" },
     h(
       "div",
       { class: "section-head" },
-      h("h2", { id: "bucket" }, what || "Bucket"),
+      h("h2", { id: "bucket" }, bucketName(policyName, { bucket: "Bucket", what })),
       h("span", { class: "muted" }, policyName),
       policy && h("span", { class: `badge mode ${policy.mode}` }, policy.mode),
       view.paused_for_ms && badge("warn", `paused for ${f.duration(view.paused_for_ms)}`),
@@ -132,7 +133,7 @@ function result(policyName, id) {
       view.slides_over_ms && `Each token counts for ${f.duration(view.slides_over_ms)} after its use. `,
       view.books?.added ? `Operators have ${view.books.added < 0 ? "taken from" : "added to"} this window: ${f.tokens(Math.abs(view.books.added), view.unit)}.` : "",
     ),
-    view.books && ledger(view, model.state.policies.find(({ name }) => name === view.policy)),
+    view.books && ledger(view, policy),
     table(view),
     view.tenants && tenantTable(view.tenants, view.unit),
     h("p", { class: "muted small" }, "Refreshed every two seconds. Levels are what each region's own store says."),

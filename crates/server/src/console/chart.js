@@ -1,8 +1,8 @@
 // Charts of recent rates: one stacked layer per region, and the limit as a line.
 
 import { h, s } from "./dom.js";
-import { model, unitOf } from "./model.js";
-import { colour, regionNames, shape } from "./parts.js";
+import { model, policyOf, unitOf } from "./model.js";
+import { colour, deniedTitle, regionNames, shape } from "./parts.js";
 import * as f from "./format.js";
 
 const SPAN_MS = 300_000;
@@ -109,7 +109,8 @@ export function sparkline(policy, limit) {
   const y = (v) => height - (v / top) * height;
   const last = points.length - 1;
   const sum = last >= 0 ? totals([points[last]], regions, 0)[0] : 0;
-  const label = `The last five minutes: ${f.rate(sum, unitOf(policy))} admitted and ${f.rate(denied[last] ?? 0, unitOf(policy))} denied now${limit ? `, limit ${f.rate(limit, unitOf(policy))}` : ""}`;
+  const unit = unitOf(policy);
+  const label = `The last five minutes. Admitted now: ${f.rate(sum, unit)}. ${deniedTitle(policyOf(policy).shadow)}: ${f.rate(denied[last] ?? 0, unit)}.${limit ? ` Limit: ${f.rate(limit, unit)}.` : ""}`;
   return s(
     "svg",
     { class: "spark", viewBox: `0 0 ${width} ${height}`, preserveAspectRatio: "none", role: "img", "aria-label": label },
@@ -130,11 +131,12 @@ export function chart(policy, limit, words) {
   const regions = regionNames();
   const { from, now, points } = series(policy);
   const last = points[points.length - 1];
+  const denied = deniedTitle(policyOf(policy).shadow);
   return h(
     "figure",
     { class: unitOf(policy) ? "chart money" : "chart" },
     panel("Admitted", 0, { regions, from, now, points, limit, words, unit: unitOf(policy), height: 200 }),
-    panel(model.state.policies.find(({ name }) => name === policy)?.shadow ? "Would deny" : "Denied", 1, { regions, from, now, points, unit: unitOf(policy), height: 90 }),
+    panel(denied, 1, { regions, from, now, points, unit: unitOf(policy), height: 90 }),
     h(
       "details",
       { class: "numbers" },
@@ -142,7 +144,7 @@ export function chart(policy, limit, words) {
       h(
         "table",
         {},
-        h("thead", {}, h("tr", {}, h("th", { scope: "col" }, "Region"), h("th", { scope: "col", class: "n" }, "Admitted"), h("th", { scope: "col", class: "n" }, "Denied"))),
+        h("thead", {}, h("tr", {}, h("th", { scope: "col" }, "Region"), h("th", { scope: "col", class: "n" }, "Admitted"), h("th", { scope: "col", class: "n" }, denied))),
         h(
           "tbody",
           {},

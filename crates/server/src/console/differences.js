@@ -9,15 +9,15 @@ import { badge, bound } from "./parts.js";
  * @typedef {import("./office.js").Drawing} Drawing
  * @typedef {import("./money.js").Unit} Unit
  * @typedef {{ name: string, before: string | null, after: string | null, guaranteed_before: string | null, guarantees_after: string | null, impact?: { denied: number, denied_before: number, denied_later: number, text: string } }} Change
- * @typedef {{ version: number, changes?: Change[], large_removal?: string | null, money?: { policy: string, text: string }[], warnings?: string[] }} Plan The answer to a dry run.
+ * @typedef {{ version: number, changes?: Change[], large_removal?: string | null, money?: { text: string }[], warnings?: string[] }} Plan The answer to a dry run.
  */
 
 /**
  * @param {Plan} plan
  * @returns {string[]} What it does to money.
  */
-export function stakesOf({ money: stakes = [], changes = [] }) {
-  return [...stakes.map(({ text }) => text), ...changes.flatMap((change) => billingStakes(change, stakes.some(({ policy }) => policy === change.name)))];
+export function stakesOf({ money: stakes = [] }) {
+  return stakes.map(({ text }) => text);
 }
 
 /**
@@ -37,26 +37,6 @@ export function warningsOf(plan) {
 export function confirmed(plan, reason) {
   const query = new URLSearchParams({ reason, ...(plan.money?.length ? { max_at_stake: "any" } : {}) });
   return { query, headers: { "if-match": `"${plan.version - 1}"` } };
-}
-
-/**
- * @param {Change} change
- * @param {boolean} isTold The daemon names money at stake under this policy.
- * @returns {string[]} What changes bills without moving a balance, so that it has no sum.
- */
-function billingStakes({ name, before, after }, isTold) {
-  const [old, next] = [fields(before), fields(after)];
-  const [was, is] = [unitIn(old), unitIn(next)];
-  const isBilled = !isTold && Boolean(after) && (old.has("customer_key") || old.has("usage"));
-  const stakes = [];
-  if (isBilled && old.get("domain") !== next.get("domain")) {
-    stakes.push(`\`${name}\` moves from the domain \`${old.get("domain")}\` to \`${next.get("domain")}\`: it no longer limits or bills the requests to \`${old.get("domain")}\``);
-  }
-  if (isBilled && !old.has("shadow") && next.has("shadow")) stakes.push(`\`${name}\` becomes a shadow: customers can spend more than they have paid for`);
-  if (was && is && old.get("unit") !== next.get("unit")) {
-    stakes.push(`\`${name}\` has another unit: every ${money(was.per, was)} of its limits, balances and usage becomes ${money(was.per, is)}`);
-  }
-  return stakes;
 }
 
 /**
@@ -112,10 +92,10 @@ export function changeCard(change) {
  * @param {Change} change
  * @returns {Drawing} Whom the new limit would deny, if a dry run has said so.
  */
-export function impactNote({ name, impact }) {
+export function impactNote({ name, after, impact }) {
   if (!impact) return "";
   const isWorse = impact.denied + impact.denied_later > impact.denied_before;
-  return h("p", { class: "note impact" }, isWorse && badge("warn", "denies more"), ` ${name}: ${impact.text}.`);
+  return h("p", { class: "note impact" }, isWorse && badge("warn", fields(after).has("shadow") ? "would deny more" : "denies more"), ` ${name}: ${impact.text}.`);
 }
 
 /**

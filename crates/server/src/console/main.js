@@ -1,13 +1,11 @@
 // The page shell: header, routing, and the banner for a lost connection.
 
 import { announce, closeDialogs, draw, h } from "./dom.js";
-import { model, start, watch, watchEvents } from "./model.js";
+import { hottest, model, start, watch, watchEvents } from "./model.js";
 import * as f from "./format.js";
 import { badge, isAlone, layoutWords, sentence, withholds } from "./parts.js";
 import { notice } from "./notice.js";
 import { overview } from "./overview.js";
-import { followPauses } from "./pauses.js";
-import { isHealing } from "./traffic.js";
 import { policyView } from "./policy.js";
 import { bucketView, leaveBucket } from "./bucket.js";
 import { eventsView } from "./events.js";
@@ -61,7 +59,6 @@ function page() {
     draw(main, h("div", { class: "empty" }, h("p", {}, model.line === "lost" ? `No connection: ${model.why || "the daemon gives no answer"}. Trying again…` : "Connecting…")));
     return;
   }
-  followPauses();
   draw(main, banners(), body());
   fillEditor();
 }
@@ -139,8 +136,7 @@ function banners() {
   }
   const regions = Object.entries(state.regions ?? {});
   for (const { region, reason, detail } of state.lawful_denials ?? []) {
-    if (reason === "no_lease" && isHealing()) banner(`healing-${region}`, "warn", "Recovering", `${region} denied requests within the limit while regions were out of contact. All are in contact again.`);
-    else banner(`denials-${region}-${reason}`, "bad", "Denied within the limit", sentence(detail));
+    banner(`denials-${region}-${reason}`, "bad", "Denied within the limit", sentence(detail));
   }
   contactBanners(banner, regions);
   for (const [name, region] of regions.filter(([, region]) => region.reachable && region.said?.store && region.said.store.kind && !region.said.store.attached)) {
@@ -165,7 +161,7 @@ function banners() {
   }
   const others = regions.filter(([, region]) => region.reachable && !region.me).flatMap(([name, region]) => (region.said?.warnings ?? []).map((text) => `${name}: ${text}`));
   [...(state.warnings ?? []), ...others].forEach((text, at) => banner(`warning-${at}`, "warn", "Warning", sentence(text)));
-  if ((state.hottest ?? []).some((bucket) => bucket.books?.frozen)) {
+  if (hottest().some((bucket) => bucket.books?.frozen)) {
     banner("books", "bad", "Books do not balance", "A bucket is frozen: nothing is lent from it. A person must look: see docs/runbooks.md.");
   }
   return all.length > 0 && h("div", { class: "banners", key: "banners", role: "region", "aria-label": "Warnings" }, all);

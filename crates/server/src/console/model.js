@@ -8,7 +8,7 @@ const BASE = location.pathname.replace(/console\/?$/, "");
 const SILENCE_MS = 4_000;
 /** A stream that is silent for this long is opened again. */
 const DEAD_MS = 20_000;
-/** The delay before reconnecting. */
+/** The least time between two attempts to open the stream. */
 const RETRY_MS = 2_000;
 /** A page that is hidden for this long closes its stream, to free the slot. */
 const HIDDEN_MS = 30_000;
@@ -29,8 +29,6 @@ export const model = {
   /** `{ t, policies: { policy: { region: [admitted, denied] or null } } }`, the oldest first. */
   frames: [],
   step: 3_000,
-  /** The `now_ms` of the last state in which a region was out of reach, or without a quorum. */
-  apartMs: 0,
   /** The admin's or the back office's token, for as long as this page is open. */
   token: "",
   /** The user has allowed changes. */
@@ -56,9 +54,19 @@ export function watchEvents(listener) {
   eventListeners.add(listener);
 }
 
+/** The policy with this name, if there is one. */
+export function policyOf(name) {
+  return model.state.policies.find((policy) => policy.name === name);
+}
+
 /** The `unit` of the policy with this name, if it has one. */
 export function unitOf(name) {
-  return model.state.policies.find((policy) => policy.name === name)?.unit;
+  return policyOf(name)?.unit;
+}
+
+/** The busiest buckets as the daemon ranks them, or those of one policy. */
+export function hottest(policy) {
+  return (model.state.hottest ?? []).filter((hot) => policy === undefined || hot.policy === policy);
 }
 
 export function changed() {
@@ -127,11 +135,13 @@ function connect() {
 
 async function follow(signal) {
   while (!signal.aborted) {
+    const due = performance.now() + RETRY_MS;
     const why = await readStream(signal).catch(() => "");
     if (signal.aborted) return;
     model.why = why;
     if (model.line === "locked") model.line = "lost";
-    await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+    // The daemon ends a stream whose token is no longer valid, and only the next attempt says so.
+    await new Promise((resolve) => setTimeout(resolve, due - performance.now()));
   }
 }
 
@@ -176,7 +186,6 @@ function alive() {
 function heard(state) {
   alive();
   model.state = state;
-  if (Object.values(state.regions ?? {}).some((region) => !region.reachable || region.said?.quorum === false)) model.apartMs = state.now_ms;
   addFrame(state);
   changed();
 }

@@ -8,7 +8,7 @@ import { money } from "./money.js";
 /**
  * @typedef {Node | string | false | null | undefined | unknown[]} Drawing
  * @typedef {import("./money.js").Unit} Unit
- * @typedef {{ name: string, mode: string, customer_key?: string | null, plans?: string[], keeps_usage?: boolean, holds?: string, limit: string, plan_limits?: Record<string, string>, shadow?: boolean, cost?: string | null, unit?: Unit, prepaid?: boolean, keys: string[] }} Policy
+ * @typedef {{ name: string, mode: string, customer_key?: string | null, plans?: string[], keeps_usage?: boolean, holds?: string, limit: string, plan_limits?: Record<string, string>, shadow?: boolean, cost?: string | null, unit?: Unit, prepaid?: boolean, window_end_ms?: number | null, keys: string[] }} Policy
  */
 
 /** The rows of one page. */

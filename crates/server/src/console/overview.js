@@ -2,16 +2,15 @@
 // and customers come first.
 
 import { h } from "./dom.js";
-import { api, model, reason, unitOf } from "./model.js";
+import { api, hottest, model, policyOf, reason, unitOf } from "./model.js";
 import * as f from "./format.js";
-import { badge, bar, bucketLink, busiest, empty, health, isOneRegion, limitRate, limitWords, offeredWords, onPartition, policyLink, regionName, regionNames, runningMode, shares, stale, sums, total, withoutWaiting } from "./parts.js";
+import { badge, bar, bucketAnchor, busiest, deniedTitle, empty, health, isOneRegion, limitRate, limitWords, offeredWords, onPartition, policyLink, regionName, regionNames, runningMode, shares, stale, sums, total, withoutWaiting } from "./parts.js";
 import { sparkline } from "./chart.js";
 import { confirm } from "./dialog.js";
 import { report } from "./notice.js";
 import { finder } from "./customers.js";
 import { rankings } from "./matches.js";
 import { pauseSection, pausesOf } from "./pauses.js";
-import { hottest, isUnreported, requestsHere } from "./traffic.js";
 
 /** The most policies drawn at once. */
 const SHOWN = 60;
@@ -71,7 +70,7 @@ function regionCard(name, region) {
       !region.witness && [
         fact("Requests admitted", h("b", {}, f.rate(passed.admitted))),
         (totals.lawful_denied > 0 || !isOneRegion()) && fact(totals.lawful_denied > 0 ? "In the last minute" : "Decides without waiting", withoutWaiting(totals)),
-        fact("Denied, over the limit", h("b", {}, f.rate(passed.denied - lawful))),
+        fact("Denied, by the policies", h("b", {}, f.rate(passed.denied - lawful))),
         fact("Denied, within the limit", h("b", { class: lawful > 0 ? "denies" : "" }, f.rate(lawful))),
       ],
     ),
@@ -160,8 +159,7 @@ function policyCards(policies) {
   if (policies.length === 0) return empty("There are no policies.", "Requests match nothing, and go by `unmatched` in region.yaml.");
   const matching = policies.filter((policy) => policy.name.includes(filter) || policy.domain.includes(filter));
   const recent = new Set(model.frames.flatMap((frame) => Object.keys(frame.policies)));
-  const isShown = (policy) => recent.has(policy.name) || isUnreported(policy) || pausesOf(policy.name).length > 0;
-  const [busy, idle] = [matching.filter(isShown), matching.filter((policy) => !isShown(policy))];
+  const [busy, idle] = [matching.filter(({ name }) => recent.has(name)), matching.filter(({ name }) => !recent.has(name))];
   const more = Math.max(0, busy.length - SHOWN) + Math.max(0, idle.length - SHOWN);
   return [
     h("div", { class: "policies" }, busy.slice(0, SHOWN).map(policyCard)),
@@ -209,22 +207,20 @@ function policyCard(policy) {
         h("h4", {}, limited ? shareTitle(policy, traffic) : "No limit", limited && runningMode(policy) !== "split" && stale() && ` (${stale()})`),
         limited && bar(shares(policy, traffic), `How ${policy.name} is shared`),
       ),
-    isUnreported(policy)
-      ? h("div", { class: "passes" }, meterWords(policy))
-      : h(
-          "div",
-          { class: "passes" },
-          h(
-            "div",
-            { class: "now" },
-            h("span", {}, "admits ", h("b", {}, f.rate(totals.admitted, policy.unit)), !policy.unit && policy.cost && ` ${policy.cost}`, unheard()),
-            denials(policy, totals, paused),
-          ),
-          sparkline(policy.name, limit),
-          h("p", { class: "muted small" }, "last 5 min", limited && limitWords(policy, traffic) && ` · ${limitWords(policy, traffic)}`),
-          limited && lastMinute(policy, totals),
-          limited && busiestWords(policy),
-        ),
+    h(
+      "div",
+      { class: "passes" },
+      h(
+        "div",
+        { class: "now" },
+        h("span", {}, "admits ", h("b", {}, f.rate(totals.admitted, policy.unit)), !policy.unit && policy.cost && ` ${policy.cost}`, unheard()),
+        denials(policy, totals),
+      ),
+      sparkline(policy.name, limit),
+      h("p", { class: "muted small" }, "last 5 min", limited && limitWords(policy, traffic) && ` · ${limitWords(policy, traffic)}`),
+      limited && lastMinute(policy, totals),
+      limited && busiestWords(policy),
+    ),
   );
 }
 
@@ -234,26 +230,18 @@ function partitionBadge(policy) {
   return chosen && !isOneRegion() && [" ", badge("plain", `on_partition: ${chosen}`, `A region that is cut off ${effects[chosen]}`)];
 }
 
-function requestRate(rate) {
-  return rate === undefined ? "…" : f.rate(rate).replace("/", " requests/");
+function deniesVerb(policy) {
+  return policy.shadow ? "would deny" : "denies";
 }
 
-export function meterWords(policy) {
-  return [
-    h("p", {}, "counts ", h("b", {}, requestRate(requestsHere(policy.name)?.admitted)), " at this daemon"),
-    h("p", { class: "muted small" }, "A meter has no chart. ", h("a", { href: "#/usage" }, "Usage"), " has what all daemons have counted."),
-  ];
-}
-
-/** Only those that a fault has caused are red. */
-function denials(policy, { denied, lawfulShare }, paused) {
-  const [lawful, verb] = [denied * lawfulShare, policy.shadow ? "would deny " : "denies "];
+/** Only those that a fault has caused are red. The others have one rate: over the limit, paused, suspended or yielded. */
+function denials(policy, { denied, lawfulShare }) {
+  const [lawful, verb] = [denied * lawfulShare, `${deniesVerb(policy)} `];
   return h(
     "span",
     { class: "denials" },
     lawful > 0 && h("span", { class: "denies" }, verb, h("b", {}, f.rate(lawful, policy.unit)), " within the limit"),
-    (denied > 0 || !paused) && h("span", { class: "muted" }, lawful > 0 ? "and " : verb, h("b", {}, f.rate(denied - lawful, policy.unit)), denied > 0 && " over the limit"),
-    paused > 0 && h("span", { class: "muted paused" }, verb, h("b", {}, requestRate(requestsHere(policy.name)?.denied)), " at this daemon, with pauses"),
+    h("span", { class: "muted" }, lawful > 0 ? "and " : verb, h("b", {}, f.rate(denied - lawful, policy.unit)), lawful > 0 && " by its rules"),
   );
 }
 
@@ -266,13 +254,10 @@ function lastMinute(policy, totals) {
 function busiestWords(policy) {
   const found = busiest(policy);
   if (!found) return "";
-  const percent = Math.round(found.part * 100);
-  return h(
-    "p",
-    { class: "small busiest" },
-    h("a", { href: bucketLink(policy.name, found.bucket.bucket) }, found.bucket.what || found.bucket.bucket),
-    h("span", { class: "muted" }, percent > 100 ? ` admits ${f.rate(found.bucket.admitted, policy.unit)}, out of its burst` : ` uses ${percent}% of its rate`),
-  );
+  const [{ admitted, denied }, percent] = [found.bucket, Math.round(found.part * 100)];
+  const passes = percent > 100 ? `admits ${f.rate(admitted, policy.unit)}, out of its burst` : `uses ${percent}% of its rate`;
+  const words = denied > 0 ? `${deniesVerb(policy)} ${f.rate(denied, policy.unit)}` : passes;
+  return h("p", { class: "small busiest" }, bucketAnchor(policy.name, found.bucket), h("span", { class: "muted" }, ` ${words}`));
 }
 
 /** A policy without demand: one line. */
@@ -318,8 +303,8 @@ function hotSection() {
 export function hotTable(hot, withPolicy = true) {
   const names = regionNames();
   const hasOwn = hot.some((bucket) => bucket.own);
-  const policyOf = (bucket) => model.state.policies.find(({ name }) => name === bucket.policy);
-  const limitOf = (bucket) => (bucket.own ?? (bucket.bucket && policyOf(bucket)))?.limit;
+  const areShadows = hot.every((bucket) => bucket.shadow);
+  const paused = new Set(pausesOf().map((pause) => pause.bucket));
   const column = (text, props = {}) => h("th", { scope: "col", ...props }, text);
   return h(
     "div",
@@ -337,7 +322,7 @@ export function hotTable(hot, withPolicy = true) {
           withPolicy && column("Policy"),
           hasOwn && column("Limit", { class: "wide" }),
           column("Admitted", { class: "n" }),
-          column("Denied", { class: "n" }),
+          column(deniedTitle(areShadows), { class: "n" }),
           names.map((name) => h("th", { scope: "col", class: "n wide", key: name }, regionName(name), h("small", { class: "muted" }, " admits · left"))),
         ),
       ),
@@ -348,11 +333,11 @@ export function hotTable(hot, withPolicy = true) {
           h(
             "tr",
             { key: `${bucket.policy} ${bucket.bucket}` },
-            h("th", { scope: "row" }, bucket.bucket ? h("a", { href: bucketLink(bucket.policy, bucket.bucket), class: "bucket" }, bucket.what || bucket.bucket) : h("span", { class: "muted" }, "Buckets that no region lists")),
+            h("th", { scope: "row" }, bucketAnchor(bucket.policy, bucket), paused.has(bucket.bucket) && [" ", badge("warn", "paused")]),
             withPolicy && h("td", {}, bucket.policy),
-            hasOwn && h("td", { class: "wide" }, f.grouped(limitOf(bucket) ?? "")),
-            h("td", { class: "n" }, bucket.bucket ? f.rate(bucket.admitted, unitOf(bucket.policy)) : "–"),
-            h("td", { class: "n" }, bucket.denied > 0 && policyOf(bucket)?.shadow && h("span", { class: "muted" }, "would deny "), f.rate(bucket.denied, unitOf(bucket.policy))),
+            hasOwn && h("td", { class: "wide" }, f.grouped((bucket.own ?? policyOf(bucket.policy))?.limit ?? "")),
+            h("td", { class: "n" }, f.rate(bucket.admitted, unitOf(bucket.policy))),
+            h("td", { class: "n" }, bucket.shadow && !areShadows && h("span", { class: "muted" }, "would deny "), f.rate(bucket.denied, unitOf(bucket.policy))),
             names.map((name) => {
               const part = bucket.regions?.[name];
               const silent = !model.state.regions[name].reachable;

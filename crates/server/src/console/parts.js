@@ -1,7 +1,7 @@
 // Components that several views share.
 
 import { h } from "./dom.js";
-import { model } from "./model.js";
+import { hottest, model, policyOf } from "./model.js";
 import * as f from "./format.js";
 
 /** Regions differ in shape as well as in colour. */
@@ -247,7 +247,7 @@ export function limitWords(policy, traffic) {
 
 /** A policy's busiest bucket and the fraction of the limit that it uses: `{ bucket, part }`. */
 export function busiest(policy) {
-  const bucket = (model.state.hottest ?? []).find((hot) => hot.policy === policy.name);
+  const [bucket] = hottest(policy.name);
   const { rate } = bucket?.own ?? policy;
   if (!bucket || !(rate > 0)) return undefined;
   return { bucket, part: bucket.admitted / (rate / 1000) };
@@ -256,6 +256,11 @@ export function busiest(policy) {
 /** What a policy's bucket holds: "Burst", "Quota" or "Permits". */
 export function holds(policy) {
   return { quota: "Quota", permits: "Permits" }[policy?.holds] ?? "Burst";
+}
+
+/** The title of a policy's denials. A shadow denies nothing. */
+export function deniedTitle(isShadow) {
+  return isShadow ? "Would deny" : "Denied";
 }
 
 /** What a quota withholds, as a sentence. */
@@ -291,6 +296,16 @@ export function policyLink(name) {
 
 export function bucketLink(policy, id) {
   return `#/buckets/${encodeURIComponent(policy)}/${encodeURIComponent(id)}`;
+}
+
+/** Whose a bucket is. Its label `what` is only for reading: it may be cut short, hashed or ambiguous. */
+export function bucketName(policy, { bucket, what }) {
+  return what || (policyOf(policy)?.keys.length === 0 ? "(everybody)" : bucket);
+}
+
+/** A bucket's name, as a link to its page. */
+export function bucketAnchor(policy, named) {
+  return h("a", { href: bucketLink(policy, named.bucket), class: "bucket" }, bucketName(policy, named));
 }
 
 export function empty(text, more) {

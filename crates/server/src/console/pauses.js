@@ -5,24 +5,21 @@ import { h } from "./dom.js";
 import { model } from "./model.js";
 import * as f from "./format.js";
 import { Reading, table } from "./office.js";
+import { bucketAnchor } from "./parts.js";
 
-/** @typedef {{ policy: string, what: string, left_ms: number }} Pause */
+/** @typedef {{ policy: string, bucket: string, what: string, left_ms: number }} Pause */
 
 const REFRESH_MS = 2_000;
 
 /** @type {Reading<{ pauses: Pause[] }>} */
 const reading = new Reading();
 
-/** Every page calls this. So it also notices a token that is no longer valid, which an open stream outlives. */
-export function followPauses() {
-  if (model.line === "live") reading.follow("v1/pauses", REFRESH_MS);
-}
-
 /**
  * @param {string} [policy]
  * @returns {Pause[]}
  */
 export function pausesOf(policy) {
+  if (model.line === "live") reading.follow("v1/pauses", REFRESH_MS);
   return (reading.value?.pauses ?? []).filter((pause) => policy === undefined || pause.policy === policy);
 }
 
@@ -34,16 +31,13 @@ export function pausesOf(policy) {
 export function pauseSection(rowsMax, policy) {
   const all = pausesOf(policy);
   if (all.length === 0) return undefined;
-  const rows = all.slice(0, rowsMax).map((pause) => {
-    const link = h("a", { href: `#/buckets/${encodeURIComponent(pause.policy)}` }, "Look up");
-    return h("tr", {}, h("th", { scope: "row", class: "bucket" }, pause.what), h("td", {}, pause.policy), h("td", { class: "n" }, f.duration(pause.left_ms)), h("td", { class: "n" }, link));
-  });
+  const rows = all.slice(0, rowsMax).map((pause) => h("tr", { key: pause.bucket }, h("th", { scope: "row" }, bucketAnchor(pause.policy, pause)), h("td", {}, pause.policy), h("td", { class: "n" }, f.duration(pause.left_ms))));
   return h(
     "section",
     { key: "pauses" },
     h("h2", {}, "Paused buckets"),
-    h("p", { class: "muted" }, "They deny every request, which the charts and the hottest buckets leave out. A reset ends a pause."),
-    table("Paused buckets", ["Bucket", "Policy", "Ends in", "Actions"], rows, ["Ends in", "Actions"]),
+    h("p", { class: "muted" }, "They deny every request until the pause ends, or the bucket is reset."),
+    table("Paused buckets", ["Bucket", "Policy", "Ends in"], rows, ["Ends in"]),
     all.length > rowsMax && h("p", { class: "muted" }, `${f.count(all.length - rowsMax)} more: `, h("code", {}, "quorate bucket pauses"), " lists all."),
   );
 }

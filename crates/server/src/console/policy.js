@@ -1,34 +1,32 @@
-// One policy: its guarantee, its traffic, and how much each region would admit in a partition.
+// One policy: its guarantee, its traffic, whom it denies, and how much each region would admit in a partition.
 
 import { h } from "./dom.js";
-import { model } from "./model.js";
+import { hottest, model, policyOf } from "./model.js";
 import * as f from "./format.js";
-import { badge, bar, bound, empty, holds, isOneRegion, layoutChange, layoutWords, limitRate, limitWords, offeredWords, regionName, regionNames, runningMode, shares, silence, stale, sums, withoutWaiting } from "./parts.js";
+import { badge, bar, bound, bucketName, empty, holds, isOneRegion, layoutChange, layoutWords, limitRate, limitWords, offeredWords, regionName, regionNames, runningMode, shares, silence, stale, sums, withoutWaiting } from "./parts.js";
 import { chart } from "./chart.js";
-import { hotTable, meterWords } from "./overview.js";
+import { policyDenials } from "./denials.js";
+import { table } from "./office.js";
+import { hotTable } from "./overview.js";
 import { pauseSection } from "./pauses.js";
-import { hottest, isUnreported } from "./traffic.js";
 
 const PAUSES_SHOWN = 20;
 
 export function policyView(name) {
-  const policy = model.state.policies.find((p) => p.name === name);
+  const policy = policyOf(name);
   if (!policy) return [h("h1", {}, name), empty("There is no such policy.", "It may have been removed: the events say when.")];
   const traffic = model.state.traffic?.[name];
   const limited = policy.rate !== undefined && policy.rate !== null;
-  const hot = (model.state.hottest ?? []).filter((bucket) => bucket.policy === name);
-  const ranked = hottest(name);
-  const title = h(
-    "div",
-    { class: "section-head title" },
-    h("h1", {}, policy.name),
-    h("span", { class: `badge mode ${limited ? policy.mode : "plain"}` }, policy.mode),
-    policy.shadow && badge("plain", "shadow", "It only counts"),
-    h("span", { class: "muted" }, `${policy.domain} · ${policy.matches}`),
-  );
-  if (isUnreported(policy)) return [title, h("div", { class: "card" }, meterWords(policy))];
+  const hot = hottest(name);
   return [
-    title,
+    h(
+      "div",
+      { class: "section-head title" },
+      h("h1", {}, policy.name),
+      h("span", { class: `badge mode ${limited ? policy.mode : "plain"}` }, policy.mode),
+      policy.shadow && badge("plain", "shadow", "It only counts"),
+      h("span", { class: "muted" }, `${policy.domain} · ${policy.matches}`),
+    ),
     limited && promise(policy),
     pauseSection(PAUSES_SHOWN, name),
     h(
@@ -37,6 +35,7 @@ export function policyView(name) {
       h("h2", { id: "passes" }, "What passes"),
       chart(name, limited ? limitRate(policy, traffic) : undefined, limited ? limitWords(policy, traffic) : ""),
     ),
+    policyDenials(policy),
     limited && h("section", { "aria-labelledby": "shared" }, h("h2", { id: "shared" }, "How it is shared", runningMode(policy) !== "split" && stale() && h("small", { class: "muted" }, ` ${stale()}`)), sharedBars(policy, traffic)),
     limited && runningMode(policy) !== "split" && waiting(policy, traffic),
     limited && !isOneRegion() && policy.on_partition !== "local" && cutOff(policy, hot),
@@ -44,7 +43,7 @@ export function policyView(name) {
       "section",
       { "aria-labelledby": "hottest" },
       h("h2", { id: "hottest" }, "Hottest buckets"),
-      ranked.length ? hotTable(ranked, false) : empty("No region lists a bucket of this policy among its busiest."),
+      hot.length ? hotTable(hot, false) : empty("No region lists a bucket of this policy among its busiest."),
     ),
   ];
 }
@@ -67,6 +66,7 @@ function promise(policy) {
   return h(
     "div",
     { class: "promise" },
+    policy.shadow && h("p", {}, "A shadow lets every request pass. If it were enforced:"),
     h("p", {}, /\bT\b/.test(policy.guarantee) ? "In any window of T seconds all" : "All", " regions together admit at most ", h("b", {}, bound(policy.guarantee)), `${unit} for each bucket${withoutPlan(policy)}.`),
     offeredWords(policy).slice(1).map((words) => h("p", {}, words)),
     policy.customer_key && h("p", {}, "A customer may have a limit of its own."),
@@ -105,6 +105,8 @@ function waiting(policy, traffic) {
       h("td", { class: "n" }, f.count(counts.decisions ?? 0)),
       h("td", { class: "n" }, f.count(counts.waited ?? 0)),
     );
+  const rows = regionNames().map((name) => row(name, regionName(name), traffic?.regions?.[name], !model.state.regions[name].reachable));
+  const numeric = ["Without waiting", "Decisions", "Waited"];
   const usual = policy.shadow || policy.wait_ms === 0 ? "This policy lets no request wait." : `A request that finds too little in its region waits up to ${f.count(policy.wait_ms)} ms for a lease.`;
   const rule = policy.mode === "split" ? "Until the window ends, requests wait for leases as before." : usual;
   return h(
@@ -112,21 +114,7 @@ function waiting(policy, traffic) {
     { "aria-labelledby": "waiting" },
     h("h2", { id: "waiting" }, "Decided without waiting"),
     h("p", { class: "muted" }, `${rule} In the last minute:`),
-    h(
-      "div",
-      { class: "scroll", tabindex: "0", role: "region", "aria-label": "Decisions of the last minute" },
-      h(
-        "table",
-        {},
-        h("thead", {}, h("tr", {}, ["Region", "Without waiting", "Decisions", "Waited"].map((text, i) => h("th", { scope: "col", class: i ? "n" : "" }, text)))),
-        h(
-          "tbody",
-          {},
-          regionNames().map((name) => row(name, regionName(name), traffic?.regions?.[name], !model.state.regions[name].reachable)),
-          row("*", "Together", sums(traffic)),
-        ),
-      ),
-    ),
+    table("Decisions of the last minute", ["Region", ...numeric], [...rows, row("*", "Together", sums(traffic))], numeric),
   );
 }
 
@@ -138,7 +126,7 @@ function cutOff(policy, hot) {
     "section",
     { "aria-labelledby": "cutoff" },
     h("h2", { id: "cutoff" }, "If a region were cut off now"),
-    h("p", { class: "muted" }, bucket ? ["it would still admit, of the hottest bucket ", h("b", {}, bucket.what || bucket.bucket), ":"] : `it would still admit, of each bucket${withoutPlan(policy)}:`),
+    h("p", { class: "muted" }, bucket ? ["it would still admit, of the hottest bucket ", h("b", {}, bucketName(policy.name, bucket)), ":"] : `it would still admit, of each bucket${withoutPlan(policy)}:`),
     h(
       "div",
       { class: "scroll", tabindex: "0", role: "region", "aria-label": "What each region would still admit" },

@@ -11,7 +11,8 @@ import { field, sumText, valuesText } from "./office.js";
 /**
  * @typedef {import("./office.js").Policy} Policy
  * @typedef {{ bucket: string, left: number | null, limit: number | null, paused_for_ms?: number | null }} View `left` is in micro-tokens.
- * @typedef {{ view: View, what: string, values?: [string, string][] }} Bucket `what` is only a label: it may be cut short, hashed or ambiguous.
+ * @typedef {{ view: View, what: string, values?: [string, string][], recorded?: Record<string, string> }} Bucket
+ *   `what` is only a label. The user has looked it up by `values`. `recorded` are those of its denials, which may be hashed or cut short.
  */
 
 const MICRO = 1_000_000;
@@ -23,7 +24,8 @@ const MICRO = 1_000_000;
  * @returns {Promise<boolean>}
  */
 export function reset(policy, bucket) {
-  const [path, known] = [`v1/buckets/${encodeURIComponent(policy.name)}`, bucket.values];
+  const [path, known, offered] = [`v1/buckets/${encodeURIComponent(policy.name)}`, bucket.values, bucket.recorded];
+  const hint = offered ? " Check its values: one that is hashed or cut short must be typed in full." : " Type its values to confirm it.";
   /** @type {(typed: import("./dialog.js").Typed) => number | undefined} */
   const leftOf = (typed) => {
     const left = typed("left").trim() ? tokensOf("Left", typed("left"), policy.unit) : undefined;
@@ -32,11 +34,11 @@ export function reset(policy, bucket) {
   };
   return confirm({
     title: "Reset a bucket",
-    text: ["The bucket ", h("b", {}, bucket.what || bucket.view.bucket), " of ", h("b", {}, policy.name), " becomes full again in every region, unless you say what is to be left.", !known && " Type its values to confirm it."],
+    text: ["The bucket ", h("b", {}, bucket.what || bucket.view.bucket), " of ", h("b", {}, policy.name), " becomes full again in every region, unless you say what is to be left.", !known && policy.keys.length > 0 && hint],
     button: "Reset",
     kind: "danger",
     fields: [
-      !known && policy.keys.map((key, at) => field(key, `key ${at}`, "", { required: true })),
+      !known && policy.keys.map((key, at) => field(key, `key ${at}`, offered?.[key] ?? "", { required: true })),
       field(`Left, in ${unitName(policy)} (empty: all)`, "left", "", { inputmode: "decimal" }),
       field("Reason, for every region's log", "reason", "", { required: true, maxlength: "200" }),
     ],

@@ -11,12 +11,7 @@ use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::rate_li
 use prost::Message as _;
 use prost::encoding::encode_varint;
 use quorate_quota::amount::Micros;
-use quorate_quota::verdict::{
-    DescriptorVerdict, HeaderChoice, HeaderFields, LimitVerdict, Status as Kind, Verdict,
-};
-
-/// Names the cause of a denial that is not due to the limit.
-const REASON_HEADER: &str = "x-ratelimit-reason";
+use quorate_quota::verdict::{DescriptorVerdict, HeaderChoice, LimitVerdict, Verdict};
 
 /// Encodes the message with its prefix and one status per descriptor.
 pub fn encode(verdict: &Verdict, descriptors: usize, fields: &HeaderChoice) -> Vec<u8> {
@@ -36,7 +31,7 @@ pub fn encode(verdict: &Verdict, descriptors: usize, fields: &HeaderChoice) -> V
         text(&mut out, 5, &explanation.detail);
     }
     if let Some(limit) = verdict.binding() {
-        message(&mut out, 6, |out| metadata(out, limit));
+        message(&mut out, 6, |out| metadata(out, limit, &verdict.would_deny()));
     }
     if verdict.limits.iter().any(|limit| limit.gateway.is_some())
         && let Some(more) = ratelimit::metadata::of_limits(verdict)
@@ -124,47 +119,18 @@ fn duration(out: &mut Vec<u8>, time: Micros) {
     number(out, 2, u64::from(time.subsec_nanos()));
 }
 
-/// Writes the same rate limit headers as the HTTP front end.
 fn headers(out: &mut Vec<u8>, verdict: &Verdict, choice: &HeaderChoice) {
-    let mut header = |key: &str, value: &str| {
+    choice.write(verdict, quorate_clock::wall, |header, value| {
         // envoy.config.core.v3.HeaderValue
         message(out, 3, |out| {
-            text(out, 1, key);
+            text(out, 1, header.name());
             text(out, 2, value);
         });
-    };
-    if let Some(fields) = choice.fields(verdict, quorate_clock::wall) {
-        let mut digits = itoa::Buffer::new();
-        if choice.families.ratelimit {
-            header(HeaderFields::POLICY, &fields.policy);
-            if let Some(state) = &fields.state {
-                header(HeaderFields::STATE, state);
-            }
-        }
-        let mut numbers = |limit, remaining, reset| {
-            header(limit, digits.format(fields.limit));
-            if let Some((left, seconds)) = fields.remaining_and_reset {
-                header(remaining, digits.format(left));
-                header(reset, digits.format(seconds));
-            }
-        };
-        if choice.families.x_ratelimit {
-            numbers(HeaderFields::X_LIMIT, HeaderFields::X_REMAINING, HeaderFields::X_RESET);
-        }
-        if choice.families.ratelimit_limit {
-            numbers(HeaderFields::LIMIT, HeaderFields::REMAINING, HeaderFields::RESET);
-        }
-        if let Some(seconds) = fields.retry_after {
-            header(HeaderFields::RETRY_AFTER, digits.format(seconds));
-        }
-    }
-    if verdict.status() == Kind::Unavailable {
-        header(REASON_HEADER, if verdict.undecided { "no_policies" } else { "store_unavailable" });
-    }
+    });
 }
 
-/// Writes the tightest limit as a google.protobuf.Struct, for Envoy's access logs and later filters.
-fn metadata(out: &mut Vec<u8>, limit: &LimitVerdict) {
+/// Writes the tightest `limit` as a google.protobuf.Struct, for Envoy's access logs and later filters.
+fn metadata(out: &mut Vec<u8>, limit: &LimitVerdict, would_deny: &[&str]) {
     let mut field = |key: &str, value: &dyn Fn(&mut Vec<u8>)| {
         message(out, 1, |out| {
             text(out, 1, key);
@@ -176,6 +142,9 @@ fn metadata(out: &mut Vec<u8>, limit: &LimitVerdict) {
     field("mode", &|out| bytes(out, 3, limit.mode_name().as_bytes()));
     field("allowed", &|out| out.extend_from_slice(&[4 << 3, u8::from(limit.allowed)]));
     field("reason", &|out| bytes(out, 3, limit.reason.name().as_bytes()));
+    if !would_deny.is_empty() {
+        field("would_deny", &|out| bytes(out, 3, would_deny.join(",").as_bytes()));
+    }
     if !limit.unlimited {
         let double = |out: &mut Vec<u8>, n: i64| {
             out.push(2 << 3 | 1);
@@ -183,6 +152,9 @@ fn metadata(out: &mut Vec<u8>, limit: &LimitVerdict) {
         };
         field("remaining", &|out| double(out, i64::try_from(limit.remaining).unwrap_or(i64::MAX)));
         field("reset_ms", &|out| double(out, limit.reset.ceil_millis()));
+        if let Some(most) = limit.max_cost {
+            field("max_cost", &|out| double(out, i64::try_from(most).unwrap_or(i64::MAX)));
+        }
     }
 }
 

@@ -37,6 +37,9 @@ pub struct AnswerJson<'a> {
     /// From `/v1/acquire`: the time until the permits expire.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_ms: Option<i64>,
+    /// The shadow policies that would have denied it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub would_deny: Vec<&'a str>,
     /// The names in `costs` that no matching policy has.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     pub unknown_costs: &'a [String],
@@ -87,6 +90,10 @@ struct LimitJson<'a> {
     /// The part of a refund that was dropped.
     #[serde(skip_serializing_if = "Option::is_none")]
     not_refunded: Option<u64>,
+    /// With `fair_by`, if the cost is more than the region can keep free beside the present floods: the most
+    /// that it can. Split the request, or raise the burst.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    max_cost: Option<u64>,
     /// The time until `remaining` grows.
     reset_ms: i64,
     /// The time until an unused token bucket or a quota has all of its limit again.
@@ -115,15 +122,20 @@ impl<'a> AnswerJson<'a> {
             settled,
             lease,
             expires_ms,
+            would_deny: verdict.would_deny(),
             unknown_costs,
             explanation,
         }
     }
 
-    pub fn to_vec(&self) -> Vec<u8> {
-        let mut body =
-            Body(Vec::with_capacity(64 + self.limits.len() * 224 + self.receipt.map_or(0, str::len)));
-        body.flag(r#"{"allowed":"#, Some(self.allowed)).raw(r#","limits":["#);
+    /// About the length of its JSON.
+    pub fn length(&self) -> usize {
+        64 + self.limits.len() * 224 + self.receipt.map_or(0, str::len)
+    }
+
+    /// Writes its fields and the closing brace.
+    pub fn write_fields(&self, body: &mut Body) {
+        body.flag(r#""allowed":"#, Some(self.allowed)).raw(r#","limits":["#);
         for (index, limit) in self.limits.iter().enumerate() {
             LimitJson::of(limit).write(body.raw(if index == 0 { "" } else { "," }));
         }
@@ -135,10 +147,10 @@ impl<'a> AnswerJson<'a> {
             .flag(r#","settled":"#, self.settled)
             .escaped(r#","lease":"#, self.lease)
             .number(r#","expires_ms":"#, self.expires_ms)
+            .escaped(r#","would_deny":"#, Some(&self.would_deny).filter(|names| !names.is_empty()))
             .escaped(r#","unknown_costs":"#, Some(self.unknown_costs).filter(|names| !names.is_empty()))
             .escaped(r#","explanation":"#, self.explanation.as_ref())
             .raw("}");
-        body.0
     }
 }
 
@@ -153,6 +165,7 @@ impl<'a> LimitJson<'a> {
             used: limit.used,
             paid: limit.payment.map(|payment| payment.paid),
             not_refunded: Some(limit.not_refunded).filter(|tokens| *tokens > 0),
+            max_cost: limit.max_cost,
             reset_ms: limit.reset.ceil_millis(),
             full_ms: limit.until_full.map(Micros::ceil_millis),
             retry_after_ms: if limit.allowed { Some(0) } else { limit.retry_after.map(Micros::ceil_millis) },
@@ -169,6 +182,7 @@ impl<'a> LimitJson<'a> {
             .number(r#","used":"#, self.used)
             .number(r#","paid":"#, self.paid)
             .number(r#","not_refunded":"#, self.not_refunded)
+            .number(r#","max_cost":"#, self.max_cost)
             .number(r#","reset_ms":"#, Some(self.reset_ms))
             .number(r#","full_ms":"#, self.full_ms)
             .number_or_null(r#","retry_after_ms":"#, self.retry_after_ms)
@@ -178,23 +192,23 @@ impl<'a> LimitJson<'a> {
 }
 
 /// Each method writes the text `before` and a value, or nothing without a value.
-struct Body(Vec<u8>);
+pub struct Body(pub Vec<u8>);
 
 impl Body {
     #[inline]
-    fn raw(&mut self, text: &str) -> &mut Self {
+    pub fn raw(&mut self, text: &str) -> &mut Self {
         self.0.extend_from_slice(text.as_bytes());
         self
     }
 
     #[inline]
-    fn flag(&mut self, before: &str, value: Option<bool>) -> &mut Self {
+    pub fn flag(&mut self, before: &str, value: Option<bool>) -> &mut Self {
         let Some(value) = value else { return self };
         self.raw(before).raw(if value { "true" } else { "false" })
     }
 
     #[inline]
-    fn number(&mut self, before: &str, value: Option<impl itoa::Integer>) -> &mut Self {
+    pub fn number(&mut self, before: &str, value: Option<impl itoa::Integer>) -> &mut Self {
         let Some(value) = value else { return self };
         self.raw(before).raw(itoa::Buffer::new().format(value))
     }
@@ -206,12 +220,12 @@ impl Body {
 
     /// For text of our own that needs no escapes.
     #[inline]
-    fn word(&mut self, before: &str, value: Option<&str>) -> &mut Self {
+    pub fn word(&mut self, before: &str, value: Option<&str>) -> &mut Self {
         let Some(value) = value else { return self };
         self.raw(before).raw("\"").raw(value).raw("\"")
     }
 
-    fn escaped(&mut self, before: &str, value: Option<impl serde::Serialize>) -> &mut Self {
+    pub fn escaped(&mut self, before: &str, value: Option<impl serde::Serialize>) -> &mut Self {
         if let Some(value) = value {
             // Serializing strings to memory cannot fail.
             let _ = serde_json::to_writer(&mut self.raw(before).0, &value);
@@ -241,11 +255,14 @@ mod tests {
             settled: Some(true),
             lease: Some("a\\b"),
             expires_ms: Some(-1),
+            would_deny: vec!["a\"b"],
             explanation: Some(ExplanationJson { detail: "\"€\"", policy: "p", cost: 3, remaining: None }),
             ..AnswerJson::of(&verdict, &names)
         };
         for answer in [AnswerJson::of(&verdict, &[]), full] {
-            assert_eq!(String::from_utf8(answer.to_vec()).unwrap(), serde_json::to_string(&answer).unwrap());
+            let mut body = Body("{".into());
+            answer.write_fields(&mut body);
+            assert_eq!(String::from_utf8(body.0).unwrap(), serde_json::to_string(&answer).unwrap());
         }
     }
 
@@ -262,6 +279,7 @@ mod tests {
                 used: signed,
                 paid: signed,
                 not_refunded: unsigned.map(|number| number + 1),
+                max_cost: unsigned,
                 reset_ms: 3,
                 full_ms: signed.map(i64::abs),
                 retry_after_ms: signed.map(|_| 0),

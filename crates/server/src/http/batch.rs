@@ -5,19 +5,21 @@
 mod schedule;
 
 use super::answer::AnswerJson;
+use super::reply::Reply;
 use super::request::{
     DecisionBody, Member, Members, PermitBody, SettleBody, parse, query_value, receipt_wanted,
 };
 use super::response::{json, too_large};
-use super::{Endpoints, verdict_span};
+use super::{Endpoints, span, verdict_span};
 use crate::body_limits::{BATCH_BODY_MAX, BODY_MAX};
-use crate::problem::{BodyError, Problem, child};
+use crate::problem::{BodyError, Problem, ProblemBody, child};
 use bytes::Bytes;
-use http::{Response, StatusCode, header};
+use http::{Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use quorate_limiter::Decide;
 use quorate_limiter::calls::{Buckets, Operation, ReceiptWanted};
+use quorate_quota::verdict::Header;
 use quorate_telemetry::trace;
 use schedule::Outcome;
 use schemars::{JsonSchema, Schema};
@@ -42,15 +44,33 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The end of the batch's path, and the key of its list.
-    pub fn name(self) -> &'static str {
+    const ALL: [Self; 5] = [
+        Self::Decisions(Operation::Check),
+        Self::Decisions(Operation::Report),
+        Self::Decisions(Operation::Acquire),
+        Self::Settlements,
+        Self::Releases,
+    ];
+
+    pub fn at(path: &str) -> Option<Self> {
+        let name = path.strip_prefix("/v1/")?;
+        Self::ALL.into_iter().find(|kind| kind.name() == name)
+    }
+
+    /// The batch's method and path.
+    fn request(self) -> &'static str {
         match self {
-            Self::Decisions(Operation::Check) => "checks",
-            Self::Decisions(Operation::Report) => "reports",
-            Self::Decisions(Operation::Acquire) => "acquisitions",
-            Self::Settlements => "settlements",
-            Self::Releases => "releases",
+            Self::Decisions(Operation::Check) => "POST /v1/checks",
+            Self::Decisions(Operation::Report) => "POST /v1/reports",
+            Self::Decisions(Operation::Acquire) => "POST /v1/acquisitions",
+            Self::Settlements => "POST /v1/settlements",
+            Self::Releases => "POST /v1/releases",
         }
+    }
+
+    /// The end of its path, and the key of its list.
+    pub fn name(self) -> &'static str {
+        self.request().trim_start_matches("POST /v1/")
     }
 }
 
@@ -91,9 +111,18 @@ impl<D: Decide> Endpoints<D> {
         request: http::Request<Incoming>,
         kind: Kind,
     ) -> Result<Response<Full<Bytes>>, Problem> {
+        let span = span(request.headers(), kind.request());
+        self.answer_all(request, kind).instrument(span).await
+    }
+
+    async fn answer_all(
+        &self,
+        request: http::Request<Incoming>,
+        kind: Kind,
+    ) -> Result<Response<Full<Bytes>>, Problem> {
         let query = request.uri().query();
         let (receipt, stall) = (receipt_wanted(query)?, stall(query)?);
-        let bytes = self.read_up_to(request, BATCH_BODY_MAX).await?;
+        let bytes = self.read_body(request, BATCH_BODY_MAX).await?;
         let began = Instant::now();
         let calls =
             Vec::from_iter(list(kind, &bytes)?.into_iter().map(|text| Call::parse(kind, receipt, text)));
@@ -105,24 +134,33 @@ impl<D: Decide> Endpoints<D> {
             self.answer(&calls[index], began).instrument(trace::child(|| verdict_span("call", "internal")))
         };
         let outcomes = schedule::run(&buckets, stall, began + self.timeout, start).await;
-        let answers = outcomes.into_iter().map(|outcome| match outcome {
-            Outcome::Done(Ok(response)) => response,
-            Outcome::Done(Err(problem)) => self.refuse(&problem, began),
-            Outcome::Stalled => stalled().response(),
-            Outcome::TimedOut => self.timed_out().response(),
-        });
-        Ok(json(Response::default(), answers_json(answers)))
+        let answers = Vec::from_iter(outcomes.into_iter().map(|outcome| match outcome {
+            Outcome::Done(Ok(answer)) => answer,
+            Outcome::Done(Err(problem)) => {
+                self.count_refusal(&problem, began);
+                problem_json(&problem)
+            }
+            Outcome::Stalled => problem_json(&stalled()),
+            Outcome::TimedOut => problem_json(&self.timed_out()),
+        }));
+        Ok(json(Response::default(), [br#"{"answers":["#, &answers.join(&b',')[..], b"]}"].concat()))
     }
 
-    async fn answer(&self, call: &Call<'_>, began: Instant) -> Result<Response<Full<Bytes>>, Problem> {
+    async fn answer(&self, call: &Call<'_>, began: Instant) -> Result<Vec<u8>, Problem> {
         match call {
             Call::Decision(body, operation, receipt) => {
                 let answer = pin!(body.decide(&self.decide, *operation, *receipt)).await?;
-                self.decided(body.domain(), *operation, &answer, began)
+                Ok(self.count_decision(body.domain(), *operation, &answer, began)?.in_batch(&self.fields))
             }
-            // Boxed, because it would enlarge the future of every check.
-            Call::Settlement(body) => Ok(self.settled(&Box::pin(body.settle(&self.decide)).await?, began)),
-            Call::Release(body) => Box::pin(self.released(body)).await,
+            // Boxed, because they would enlarge the future of every check.
+            Call::Settlement(body) => {
+                let settlement = Box::pin(body.settle(&self.decide)).await?;
+                Ok(self.count_settlement(&settlement, began).in_batch(&self.fields))
+            }
+            Call::Release(body) => {
+                Box::pin(body.release(&self.decide)).await?;
+                Ok(Reply::Released.in_batch(&self.fields))
+            }
             Call::Invalid(problem) => Err(problem.clone()),
         }
     }
@@ -170,36 +208,17 @@ fn stalled() -> Problem {
     Problem::new(StatusCode::TOO_EARLY, detail)
 }
 
-/// Puts the status and the headers of each response into its JSON object.
-fn answers_json(responses: impl ExactSizeIterator<Item = Response<Full<Bytes>>>) -> Vec<u8> {
-    let mut out = Vec::with_capacity(16 + responses.len() * 768);
-    out.extend_from_slice(br#"{"answers":["#);
-    for (index, response) in responses.enumerate() {
-        let (head, body) = response.into_parts();
-        out.extend_from_slice(if index == 0 { b"{" } else { b",{" });
-        let is_problem =
-            head.headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind == Problem::CONTENT_TYPE);
-        // A problem has its status already.
-        if !is_problem {
-            out.extend_from_slice(br#""status":"#);
-            out.extend_from_slice(head.status.as_str().as_bytes());
-            out.push(b',');
-        }
-        out.extend_from_slice(br#""headers":{"#);
-        let headers = head.headers.iter().filter(|(name, _)| *name != header::CONTENT_TYPE);
-        for (index, (name, value)) in headers.enumerate() {
-            out.extend_from_slice(if index == 0 { b"\"" } else { b",\"" });
-            out.extend_from_slice(name.as_str().as_bytes());
-            out.extend_from_slice(b"\":");
-            // Serializing a string to memory cannot fail.
-            let _ = serde_json::to_writer(&mut out, &String::from_utf8_lossy(value.as_bytes()));
-        }
-        out.extend_from_slice(b"},");
-        // Every body is an object with at least one field.
-        out.extend_from_slice(body.into_inner().unwrap_or_default().get(1..).unwrap_or_default());
+/// A problem as a call's answer. It has its status already.
+fn problem_json(problem: &Problem) -> Vec<u8> {
+    #[derive(serde::Serialize)]
+    struct Failed<'a> {
+        headers: BTreeMap<&'static str, &'static str>,
+        #[serde(flatten)]
+        problem: ProblemBody<'a>,
     }
-    out.extend_from_slice(b"]}");
-    out
+    let headers =
+        BTreeMap::from_iter(problem.retry_after().map(|seconds| (Header::RetryAfter.name(), seconds)));
+    serde_json::to_vec(&Failed { headers, problem: problem.body() }).unwrap_or_default()
 }
 
 /// One for each call of a batch, in its order.

@@ -186,7 +186,12 @@ fn may_deny(operation: Operation<'_>) {
 
 fn with_denial_headers(operation: Operation<'_>) {
     let retry = "The seconds until the cost fits. Absent if it never can.";
-    with_limit_headers(with_limit_headers(operation, 200), 429).sends(429, ("Retry-After", "integer"), retry);
+    let reason = "Sent only if the cause is Quorate's, and not the tenant's limit: `no_lease`, `withheld`, \
+                  `too_many_buckets`, `store_unavailable`, and to proxies also `no_policies` or `timeout`.";
+    with_limit_headers(with_limit_headers(operation, 200), 429)
+        .sends(429, ("Retry-After", "integer"), retry)
+        .sends(429, ("X-RateLimit-Reason", "string"), reason)
+        .sends(503, ("X-RateLimit-Reason", "string"), reason);
 }
 
 fn with_limit_headers(operation: Operation<'_>, status: u16) -> Operation<'_> {

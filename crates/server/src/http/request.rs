@@ -418,6 +418,12 @@ pub struct PermitBody<'a> {
     pub lease: Text<'a>,
 }
 
+impl PermitBody<'_> {
+    pub async fn release(&self, decide: &impl Decide) -> Result<(), Problem> {
+        decide.release(self.lease.as_str()).await.map_err(|error| permit_problem(&error))
+    }
+}
+
 /// The JSON pointer to the invalid part of the body.
 fn error_pointer(error: &RequestError) -> String {
     let of = |place: &RequestPart| match place {

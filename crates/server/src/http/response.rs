@@ -1,66 +1,25 @@
-//! Renders verdicts, permit handles and errors as HTTP responses.
+//! Renders forward-auth's answers, the small bodies and errors as HTTP responses.
 
-use super::answer::{AnswerJson, ExplanationJson};
+use super::answer::ExplanationJson;
+use super::reply::{head, status_of};
 use crate::problem::Problem;
-use bytes::{Bytes, BytesMut};
-use http::{HeaderName, HeaderValue, Response, StatusCode, header};
+use bytes::Bytes;
+use http::{HeaderValue, Response, StatusCode, header};
 use http_body_util::Full;
-use itoa::Integer as _;
-use quorate_limiter::calls::{Answer, PausedLimit};
+use quorate_limiter::calls::PausedLimit;
 use quorate_limiter::permits::PermitError;
-use quorate_limiter::receipt::Settlement;
 use quorate_quota::amount::Micros;
-use quorate_quota::verdict::{HeaderChoice, HeaderFields, LimitVerdict, Reason, Verdict};
+use quorate_quota::verdict::{Header, HeaderChoice, Verdict};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// The full response for a decision.
-pub fn answer_response(answer: &Answer, fields: &HeaderChoice) -> Response<Full<Bytes>> {
-    let (verdict, permits) = (&answer.verdict, answer.permits.as_ref());
-    let body = AnswerJson {
-        remembered: answer.is_remembered,
-        receipt: answer.receipt.as_deref(),
-        open_ms: answer.open_for.map(Micros::ceil_millis),
-        lease: permits.map(|permits| &*permits.token),
-        expires_ms: permits.map(|permits| permits.expires.ceil_millis()),
-        ..AnswerJson::of(verdict, &answer.unknown_costs)
-    };
-    json(verdict_head(verdict, fields), body.to_vec())
-}
-
-/// The body says whether a request would pass afterwards, and the status whether the usage is counted.
-pub fn report_response(answer: &Answer, fields: &HeaderChoice) -> Response<Full<Bytes>> {
-    let mut response = answer_response(answer, fields);
-    *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
-    if is_counted(&answer.verdict) {
-        *response.status_mut() = StatusCode::OK;
-        response.headers_mut().remove(HeaderFields::RETRY_AFTER);
-    }
-    response
-}
-
-/// True if at least one limit counted the reported usage, or no limit applies.
-fn is_counted(verdict: &Verdict) -> bool {
-    let mut limits = verdict.limits.iter().filter(|limit| !limit.unlimited).peekable();
-    let has_counted = |limit: &LimitVerdict| !limit.is_undecided() && limit.reason != Reason::TooManyBuckets;
-    verdict.is_deferred || limits.peek().is_none() || limits.any(has_counted)
-}
-
-pub fn settlement_response(settlement: &Settlement) -> Response<Full<Bytes>> {
-    let body = AnswerJson {
-        settled: Some(settlement.is_settled),
-        ..AnswerJson::of(&settlement.verdict, &settlement.unknown_costs)
-    };
-    json(Response::default(), body.to_vec())
-}
-
 /// The answer to a proxy. Only an explained denial has a body, which is the same as that of the clients'
 /// middleware.
-pub fn forward_auth_response(verdict: &Verdict, fields: &HeaderChoice) -> Response<Full<Bytes>> {
-    let head = verdict_head(verdict, fields);
+pub fn forward_auth_response(verdict: &Verdict, choice: &HeaderChoice) -> Response<Full<Bytes>> {
+    let status = status_of(verdict);
+    let head = head(status, |write| choice.write(verdict, quorate_clock::wall, write));
     let Some(explanation) = verdict.explanation.as_deref() else { return head };
-    let (status, retry_after) =
-        (head.status(), verdict.header_fields().and_then(|fields| fields.retry_after));
+    let retry_after = verdict.header_fields().and_then(|fields| fields.retry_after);
     let title = status.canonical_reason();
     let body = Explained { title, status: status.as_u16(), retry_after, explanation: explanation.into() };
     let mut response = head.map(|_| Full::from(serde_json::to_vec(&body).unwrap_or_default()));
@@ -68,56 +27,16 @@ pub fn forward_auth_response(verdict: &Verdict, fields: &HeaderChoice) -> Respon
     response
 }
 
+/// The answer to a proxy if no decision came in time.
+pub fn forward_auth_timeout() -> Response<Full<Bytes>> {
+    head(StatusCode::SERVICE_UNAVAILABLE, |write| write(Header::Reason, "timeout"))
+}
+
 /// Attaches a JSON body to `head`.
 pub fn json(head: Response<Full<Bytes>>, body: Vec<u8>) -> Response<Full<Bytes>> {
     let mut response = head.map(|_| Full::new(Bytes::from(body)));
     let json = HeaderValue::from_static("application/json");
     response.headers_mut().insert(header::CONTENT_TYPE, json);
-    response
-}
-
-/// The status and rate limit headers for a verdict, without a body.
-pub fn verdict_head(verdict: &Verdict, choice: &HeaderChoice) -> Response<Full<Bytes>> {
-    let mut response = Response::new(Full::default());
-    *response.status_mut() =
-        StatusCode::from_u16(verdict.status().code()).unwrap_or(StatusCode::SERVICE_UNAVAILABLE);
-    let headers = response.headers_mut();
-    headers.reserve(6);
-    if let Some(fields) = choice.fields(verdict, quorate_clock::wall) {
-        // All values share one allocation.
-        let state_length = fields.state.as_ref().map_or(0, String::len);
-        let mut values = BytesMut::with_capacity(fields.policy.len() + state_length + 4 * u64::MAX_STR_LEN);
-        let mut insert = |name: HeaderName, value: &str| {
-            values.extend_from_slice(value.as_bytes());
-            if let Ok(value) = HeaderValue::from_maybe_shared(values.split().freeze()) {
-                headers.insert(name, value);
-            }
-        };
-        if choice.families.ratelimit {
-            insert(const { HeaderName::from_static(HeaderFields::POLICY) }, &fields.policy);
-            if let Some(state) = &fields.state {
-                insert(const { HeaderName::from_static(HeaderFields::STATE) }, state);
-            }
-        }
-        let mut number = |name, n: u64| insert(name, itoa::Buffer::new().format(n));
-        if choice.families.x_ratelimit {
-            number(const { HeaderName::from_static(HeaderFields::X_LIMIT) }, fields.limit);
-            if let Some((remaining, reset)) = fields.remaining_and_reset {
-                number(const { HeaderName::from_static(HeaderFields::X_REMAINING) }, remaining);
-                number(const { HeaderName::from_static(HeaderFields::X_RESET) }, reset);
-            }
-        }
-        if choice.families.ratelimit_limit {
-            number(const { HeaderName::from_static(HeaderFields::LIMIT) }, fields.limit);
-            if let Some((remaining, reset)) = fields.remaining_and_reset {
-                number(const { HeaderName::from_static(HeaderFields::REMAINING) }, remaining);
-                number(const { HeaderName::from_static(HeaderFields::RESET) }, reset);
-            }
-        }
-        if let Some(seconds) = fields.retry_after {
-            number(header::RETRY_AFTER, seconds);
-        }
-    }
     response
 }
 
@@ -129,10 +48,6 @@ pub fn permit_json(lease: &str, expires: Micros) -> Vec<u8> {
 
 pub fn kept_open_json(open_for: Micros) -> Vec<u8> {
     serde_json::to_vec(&KeptOpen { open_ms: open_for.ceil_millis() }).unwrap_or_default()
-}
-
-pub fn released_json() -> Vec<u8> {
-    serde_json::to_vec(&Released { released: true }).unwrap_or_default()
 }
 
 pub fn paused_json(paused: &[PausedLimit]) -> Vec<u8> {
@@ -220,7 +135,8 @@ struct Stopped<'a> {
     for_ms: i64,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(JsonSchema)]
+#[expect(dead_code, reason = "only its schema is used")]
 pub struct Released {
     released: bool,
 }

@@ -11,7 +11,7 @@ use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::{
 use envoy_types::pb::google::protobuf::Duration;
 use quorate_config::RatelimitOptions;
 use quorate_quota::limit::{Period, Unit};
-use quorate_quota::verdict::{DescriptorVerdict, LimitVerdict, Reason, Status, Verdict};
+use quorate_quota::verdict::{DescriptorVerdict, Header, LimitVerdict, Reason, Status, Verdict};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
@@ -78,10 +78,13 @@ impl Dialect {
             });
         }
         let explanation = verdict.explanation.as_ref().filter(|_| !options.shadow_mode);
+        // Quorate's own headers have it already.
+        let fault = verdict.fault().filter(|_| !options.shadow_mode && !options.own_headers);
+        let reason = fault.map(|fault| header((Header::Reason.name().into(), fault.into())));
         Ok(RateLimitResponse {
             overall_code: code(verdict.allowed || options.shadow_mode),
             statuses: verdict.descriptors.iter().map(|descriptor| status(descriptor, verdict)).collect(),
-            response_headers_to_add: self.headers(verdict).unwrap_or_default(),
+            response_headers_to_add: self.headers(verdict).into_iter().flatten().chain(reason).collect(),
             raw_body: explanation.map(|explanation| explanation.detail.clone().into()).unwrap_or_default(),
             dynamic_metadata: options.dynamic_metadata.then(|| metadata::of_request(request, verdict)),
             ..RateLimitResponse::default()
@@ -93,10 +96,13 @@ impl Dialect {
         let limit = verdict.binding().filter(|limit| !limit.unlimited)?;
         let values =
             [limit.limit.to_string(), remaining(limit).to_string(), reset_seconds(limit).to_string()];
-        let header = |(key, value)| HeaderValue { key, value, ..HeaderValue::default() };
         let known = if limit.is_count_unknown { 1 } else { values.len() };
         Some(names.iter().cloned().zip(values).take(known).map(header).collect())
     }
+}
+
+fn header((key, value): (String, String)) -> HeaderValue {
+    HeaderValue { key, value, ..HeaderValue::default() }
 }
 
 fn status(descriptor: &DescriptorVerdict, verdict: &Verdict) -> DescriptorStatus {

@@ -64,6 +64,9 @@ pub struct BucketView {
     pub policy: String,
     /// The bucket's id, in hex.
     pub bucket: String,
+    /// Its description, such as `tenant=42`, if a region has lately seen it among its busiest.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub what: Option<String>,
     /// Its quota with top-ups, its burst or its permits, in whole tokens and without the overshoot.
     pub limit: Option<u64>,
     /// The pool's level, in micro-tokens; `None` if the policy has no pool.

@@ -6,6 +6,7 @@ use quorate_telemetry::metrics::Outcomes;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// A region as the answering region sees it, with its latest report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -219,6 +220,8 @@ pub struct HotBucket {
     pub admitted: u64,
     /// Denied by all regions with a fresh report, in thousandths of a token per second.
     pub denied: u64,
+    /// The policy is a shadow: `denied` is what it would deny, here and in `regions`.
+    pub shadow: bool,
     /// The latest reported values, by region.
     pub regions: BTreeMap<String, HotRegion>,
     /// The bucket's ledger; `None` if the policy has no pool.
@@ -345,6 +348,10 @@ pub enum StatusQuery {
     Tenants { policy: u32, bucket: String },
     /// Requests the recent demand of the busiest buckets of the policies with these names.
     Demand { policies: Vec<String> },
+    /// Requests denials by bucket, and the peaks of the busiest.
+    BucketDenials(super::DenialSelection),
+    /// Asks whether those have the customer with this id, under one of these keys.
+    RecordsName { customer: u64, keys: Vec<Arc<str>> },
 }
 
 /// A region's status and traffic, which its peers fetch once a second.

@@ -31,6 +31,8 @@ pub struct PauseList {
 #[serde(default)]
 pub struct PauseState {
     pub policy: String,
+    /// The bucket's id in hex. That of a quota is of its running window.
+    pub bucket: String,
     /// The bucket's description, such as `account=ada`, with redacted values hashed.
     pub what: String,
     /// The time until it ends.

@@ -68,13 +68,15 @@ labels! {
     }
     /// A tenant's requests of one class to a shared limit, and what became of them.
     pub TenantResult { policy: String, class: String, tenant: String, result: &'static str }
+    /// A policy, and a version of all policies.
+    pub PolicyVersion { policy: String, version: u64 }
     pub BucketLabel { policy: String, bucket: String }
     /// A bucket and the result of requests to it.
     pub BucketResult {
         policy: String,
         /// The bucket id, in hex.
         bucket: String,
-        /// `admitted` or `denied`.
+        /// `admitted` or `denied`, or for a shadow `would_deny`.
         result: &'static str
     }
 }

@@ -30,6 +30,9 @@ struct Progress {
     /// The counters at the last call.
     taken: Outcomes,
     of_replicas: Outcomes,
+    /// All that replicas have told of since this daemon started.
+    all_of_replicas: Outcomes,
+    shadowed_by_replicas: u64,
 }
 
 impl PolicyMetrics {
@@ -133,6 +136,26 @@ impl PolicyMetrics {
     pub fn add_outcomes(&self, more: Outcomes) {
         let mut progress = self.progress();
         progress.of_replicas = progress.of_replicas.plus(more);
+        progress.all_of_replicas = progress.all_of_replicas.plus(more);
+    }
+
+    /// Adds the requests that passed a replica only because the policy is a shadow.
+    pub fn add_shadowed(&self, requests: u64) {
+        let mut progress = self.progress();
+        progress.shadowed_by_replicas = progress.shadowed_by_replicas.saturating_add(requests);
+    }
+
+    /// The requests that this daemon and its replicas have admitted and denied, and those that they would
+    /// have denied if the policy were no shadow.
+    #[must_use]
+    pub fn in_region(&self) -> [u64; 3] {
+        let progress = self.progress();
+        let replicas = progress.all_of_replicas;
+        [
+            self.admitted().saturating_add(replicas.admitted),
+            self.denied().saturating_add(replicas.over_limit).saturating_add(replicas.lawful_denied()),
+            self.shadowed().saturating_add(progress.shadowed_by_replicas),
+        ]
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {

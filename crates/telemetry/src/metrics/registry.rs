@@ -147,6 +147,7 @@ pub struct Metrics {
     pub upgrade_unfinished: Gauge,
     pub shared: ReportedFamily<super::TenantResult>,
     pub paused: ReportedFamily<super::PolicyLabel>,
+    pub policy_changed: ReportedFamily<super::PolicyVersion>,
     /// The part of each quota that is withheld, and until when.
     pub withheld: ReportedFamily<super::PolicyLabel>,
     pub withheld_until: ReportedFamily<super::PolicyLabel>,
@@ -275,6 +276,7 @@ impl Metrics {
             upgrade_unfinished: add(r, UPGRADE_UNFINISHED, Gauge::default()),
             shared: add(r, SHARED, ReportedFamily::gauges()),
             paused: add(r, PAUSED, ReportedFamily::gauges()),
+            policy_changed: add_seconds(r, POLICY_CHANGED, ReportedFamily::gauges()),
             withheld: add(r, WITHHELD, ReportedFamily::gauges()),
             withheld_until: add_seconds(r, WITHHELD_UNTIL, ReportedFamily::gauges()),
             books_unbalanced: add(r, BOOKS_UNBALANCED, ReportedFamily::gauges()),

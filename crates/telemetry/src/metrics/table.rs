@@ -103,6 +103,7 @@ table! {
     PEER_REACHABLE: "quorate_peer_reachable", "1: the region has answered the last pings";
     PEER_RTT: "quorate_peer_rtt", "Smoothed round trip to the region";
     POLICIES_VERSION: "quorate_policies_version", "Version of the policies in use here";
+    POLICY_CHANGED: "quorate_policy_changed_timestamp", "When a policy was last added or changed, in Unix time, with the version that did it (the last 100 of the last day)";
     GATEWAY_FAILING: "quorate_gateway_failing", "1: the gateway cannot be reached, or its configuration cannot be applied";
     GATEWAY_DIFFERENCES: "quorate_gateway_differences", "Policies in which this region's gateway differs from those in force";
     POLICIES_SETTLED: "quorate_policies_settled", "1: no change of policies or regions is under way";
@@ -144,6 +145,7 @@ const OF_MEMBERS: &[&str] = &[
     "quorate_records",
     "quorate_buckets",
     "quorate_policies_settled",
+    "quorate_policy_changed_",
     "quorate_upgrade_",
     "quorate_withheld_",
     "quorate_shared_",

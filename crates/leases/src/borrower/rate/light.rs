@@ -5,8 +5,9 @@
 //! half empty, and gives back to a little less when that is nearly full.
 
 use super::{Planner, REPORT_EVERY};
+use crate::borrower::outlook::IDLE_AFTER;
 use crate::borrower::types::LeasePlan;
-use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
 
 /// The parts of its demand that the region reports with a full bucket, with half of one, and with none.
 const IF_FULL_PERCENT: i64 = 98;
@@ -21,7 +22,7 @@ const CLUSTER_FACTOR: i64 = 4;
 const CLUSTER_PERCENT: i64 = 25;
 /// With `yield` or `fair_by`, a lease holds one large request for this long after the last, and within this
 /// part of the pool. The first few show no rate.
-const ONE_REQUEST_FOR: Micros = Micros::seconds(2);
+const ONE_REQUEST_FOR: Micros = IDLE_AFTER;
 const ONE_REQUEST_PERCENT: i64 = 50;
 /// A smaller part of the lease is not worth giving back.
 const TRIM_PERCENT: i64 = 3;
@@ -29,8 +30,8 @@ const TRIM_PERCENT: i64 = 3;
 pub(super) const LOOK_EVERY: Micros = Micros::millis(200);
 
 impl Planner<'_> {
-    /// The demand that gets the region the lease that it needs now.
-    pub(super) fn demand_if_light(&self) -> Rate {
+    /// The demand that gets the region the lease that it needs now, and the weight of its tenants.
+    pub(super) fn demand_if_light(&self) -> (Rate, u32) {
         let (o, s, (rate, burst)) = (self.o, self.o.s, self.view.whole);
         let to_hold = |tokens: Tokens| s.share.rate + rate.mul_div(tokens.or_zero().0, burst.0);
         let for_cluster = to_hold(o.requests(CLUSTER_REQUESTS) - s.share.burst);
@@ -46,17 +47,23 @@ impl Planner<'_> {
         // Such a lease is empty after each request and full before the next, so its level tells nothing. A
         // trim would take what the request must leave, and replicas would go by the size before it.
         if is_worth_it && for_one.percent(IF_HALF_PERCENT) >= o.steady_demand {
-            return floor.max(o.steady_demand);
+            // A lease is one fraction of rate and burst, so room for a large request may take more than an
+            // equal part of the rate. Its tenant counts as several, none of whom asks for more than it does.
+            let asked =
+                o.steady_demand.max(Rate(o.largest_cost.mul_div(MICROS_PER_SECOND, ONE_REQUEST_FOR.0).0));
+            let weight = Tokens(1).mul_div_up(for_one.0, asked.0);
+            return (floor.max(o.steady_demand), u32::try_from(weight.0).unwrap_or(1).max(1));
         }
         let [least, most, if_empty] = [IF_FULL_PERCENT, IF_HALF_PERCENT, IF_EMPTY_PERCENT]
             .map(|part| o.steady_demand.percent(part).max(floor));
-        if s.level < self.half() {
+        let demand = if s.level < self.half() {
             most + (if_empty - most).mul_div((self.half() - s.level.or_zero()).0, self.half().0)
         } else if self.is_nearly_overflowing() {
             least
         } else {
             (s.share.rate + self.rate).clamp(least, if_empty)
-        }
+        };
+        (demand, 1)
     }
 
     fn is_nearly_overflowing(&self) -> bool {

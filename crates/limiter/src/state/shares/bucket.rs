@@ -110,15 +110,20 @@ impl SharedBucket {
         self.update(|state, now| state.tenants.take((sharer, name), tokens, now))
     }
 
-    /// The same for a request that is about to be judged, with the cost that it must leave room for.
+    /// The same for a request that is about to be judged, with the threshold for its tenant.
     pub(crate) fn take_behind(
         &self,
         (sharer, name): (Sharer, &Arc<str>),
         tokens: Tokens,
     ) -> (Tokens, Tokens) {
         self.update(|state, now| {
-            (state.tenants.take((sharer, name), tokens, now), state.tenants.largest_for(sharer, now))
+            (state.tenants.take((sharer, name), tokens, now), state.tenants.threshold_for(sharer, now))
         })
+    }
+
+    /// If the region has floods: their largest cost, or 0 if this tenant is one of them.
+    pub(crate) fn flood_cost_beside(&self, sharer: Sharer) -> Option<Tokens> {
+        lock(&self.state).tenants.flood_cost_beside(sharer, clock::now())
     }
 
     /// Counts a request of this daemon. A replica keeps it for its next report too. Returns whether it is the

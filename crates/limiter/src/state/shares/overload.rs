@@ -1,7 +1,7 @@
 //! Finds the tenants that want more than their part, and the costs that they must leave room for.
 //!
 //! A mark ranks requests only if they cost the same. So while a class is denied, its greedy tenants and all
-//! that yield to it [pass only where the largest request would](quorate_quota::policy::Mark::behind).
+//! that yield to it [pass only above one threshold](quorate_quota::policy::Mark::above), whatever they cost.
 
 use quorate_quota::amount::Tokens;
 use quorate_quota::policy::Class;
@@ -28,33 +28,47 @@ pub struct Overloads(BTreeMap<Class, Overload>);
 struct Overload {
     /// A tenant that has lately asked for this much wants more than an equal part.
     greedy_from: Tokens,
-    /// The largest cost of the class, and of those that it yields to.
-    largest: Tokens,
+    /// The largest cost of a greedy tenant, in the class or in one that it yields to.
+    greedy_cost: Tokens,
+    /// The same of the other tenants.
+    modest_cost: Tokens,
 }
 
 impl Overloads {
-    /// The cost that a tenant of this `class` leaves room for, if it has lately `asked` for so much.
-    pub(super) fn largest_for(&self, class: Class, asked: f64) -> Tokens {
+    /// The level at which a tenant of this `class` may begin to pass, if it has lately `asked` for so much.
+    /// Whichever greedy request passes there, it leaves enough for a modest one.
+    pub(super) fn threshold_for(&self, class: Class, asked: f64) -> Tokens {
         let overload = self.0.get(&class).filter(|of| asked >= of.greedy_from.0 as f64);
-        overload.map_or(Tokens::ZERO, |of| of.largest)
+        overload.map_or(Tokens::ZERO, |of| of.greedy_cost + of.modest_cost)
+    }
+
+    /// If there are floods: their largest cost, or 0 if such a tenant is one of them.
+    pub(super) fn flood_cost_beside(&self, class: Class, asked: f64) -> Option<Tokens> {
+        let largest = self.0.values().map(|of| of.greedy_cost).max()?;
+        Some(if self.threshold_for(class, asked) == Tokens::ZERO { largest } else { Tokens::ZERO })
     }
 
     /// Those that follow these, by what all `askers` have done since.
     pub(super) fn next(&self, mut askers: Vec<Asker>) -> Self {
         askers.sort_by(|a, b| a.class.cmp(&b.class).then(b.asked.total_cmp(&a.asked)));
-        let (mut next, mut largest, mut count) = (BTreeMap::new(), Tokens::ZERO, 0);
+        let (mut next, mut count) = (BTreeMap::new(), 0);
+        let (mut greedy_cost, mut modest_cost) = (Tokens::ZERO, Tokens::ZERO);
+        let largest = |askers: &[Asker], least| askers.iter().map(|of| of.largest).fold(least, Tokens::max);
         for own in askers.chunk_by(|a, b| a.class == b.class) {
             let Some(&Asker { class, .. }) = own.first() else { continue };
-            largest = own.iter().map(|of| of.largest).fold(largest, Tokens::max);
             count += own.len();
             let asked: f64 = own.iter().map(|of| of.asked).sum();
             let denied = asked - own.iter().map(|of| of.admitted).sum::<f64>();
             // One small denial starts none, since that would raise the mark of its own retry.
-            let least = if self.0.contains_key(&class) { 0.0 } else { largest.0 as f64 / 2.0 };
-            if !next.is_empty() {
-                next.insert(class, Overload { greedy_from: Tokens::ZERO, largest });
-            } else if count > 1 && denied > least.max(asked * DENIED_MIN) {
-                next.insert(class, Overload { greedy_from: Tokens(equal_part(own, denied) as i64), largest });
+            let least = if self.0.contains_key(&class) { 0 } else { largest(own, modest_cost).0 / 2 };
+            let is_denied = count > 1 && denied > (least as f64).max(asked * DENIED_MIN);
+            let greedy_from =
+                if next.is_empty() { is_denied.then(|| equal_part(own, denied)) } else { Some(0.0) };
+            let (greedy, modest) =
+                own.split_at(own.partition_point(|of| greedy_from.is_some_and(|from| of.asked >= from)));
+            (greedy_cost, modest_cost) = (largest(greedy, greedy_cost), largest(modest, modest_cost));
+            if let Some(from) = greedy_from {
+                next.insert(class, Overload { greedy_from: Tokens(from as i64), greedy_cost, modest_cost });
             }
         }
         Self(next)
@@ -89,9 +103,14 @@ mod tests {
         let batch = Asker { class: BATCH, ..live(10.0, 10.0, 1) };
         let askers = vec![live(90.0, 90.0, 5), live(9_000.0, 1_400.0, 50), live(800.0, 400.0, 400), batch];
         let overloads = Overloads::default().next(askers);
-        let largest = [90.0, 800.0, 9_000.0].map(|asked| overloads.largest_for(Class::LIVE, asked).0);
-        assert_eq!(largest, [0, 0, 400]);
-        assert_eq!(overloads.largest_for(BATCH, 10.0), Tokens(400));
+        let thresholds = [90.0, 800.0, 9_000.0].map(|asked| overloads.threshold_for(Class::LIVE, asked).0);
+        assert_eq!(thresholds, [0, 0, 450]);
+        assert_eq!(overloads.threshold_for(BATCH, 10.0), Tokens(450));
+        let floods = [(Class::LIVE, 800.0), (Class::LIVE, 9_000.0), (BATCH, 10.0)];
+        assert_eq!(
+            floods.map(|(class, asked)| overloads.flood_cost_beside(class, asked)),
+            [50, 0, 0].map(|cost| Some(Tokens(cost)))
+        );
     }
 
     #[test]
@@ -99,9 +118,9 @@ mod tests {
         let after = |before: &Overloads, denied: f64| {
             before.next(vec![live(1_300.0, 1_300.0 - denied, 50), live(800.0, 800.0, 400)])
         };
-        let leaves = |overloads: Overloads| overloads.largest_for(Class::LIVE, 1_300.0).0;
+        let leaves = |overloads: Overloads| overloads.threshold_for(Class::LIVE, 1_300.0).0;
         let (calm, begun) = (Overloads::default(), after(&Overloads::default(), 300.0));
-        assert_eq!([after(&calm, 50.0), after(&begun, 50.0), after(&begun, 5.0)].map(leaves), [0, 400, 0]);
+        assert_eq!([after(&calm, 50.0), after(&begun, 50.0), after(&begun, 5.0)].map(leaves), [0, 450, 0]);
         assert_eq!(leaves(calm.next(vec![live(9_000.0, 1_000.0, 400)])), 0, "a tenant that is alone");
     }
 }

@@ -162,13 +162,23 @@ impl TenantTable {
         self.half_lives.0.max(self.half_lives.1).mul_div(FORGOTTEN_AFTER, 1)
     }
 
-    /// The cost that a tenant's requests must leave room for. Call this just after [`Self::take`].
-    pub(super) fn largest_for(&self, sharer: Sharer, now: Micros) -> Tokens {
-        if now >= self.overloads.1 {
-            return Tokens::ZERO;
-        }
-        let asked = self.all.get(&sharer).map(|of| of.asked_here * of.spread.unwrap_or(self.usual_spread));
-        self.overloads.0.largest_for(sharer.class, asked.unwrap_or_default())
+    /// See [`Overloads::threshold_for`]. Call this just after [`Self::take`].
+    pub(super) fn threshold_for(&self, sharer: Sharer, now: Micros) -> Tokens {
+        self.overloads(now).map_or(Tokens::ZERO, |of| of.threshold_for(sharer.class, self.asked(sharer)))
+    }
+
+    /// See [`Overloads::flood_cost_beside`].
+    pub(super) fn flood_cost_beside(&self, sharer: Sharer, now: Micros) -> Option<Tokens> {
+        self.overloads(now)?.flood_cost_beside(sharer.class, self.asked(sharer))
+    }
+
+    fn overloads(&self, now: Micros) -> Option<&Overloads> {
+        (now < self.overloads.1).then_some(&self.overloads.0)
+    }
+
+    /// What a tenant has lately asked for in all daemons and regions.
+    fn asked(&self, sharer: Sharer) -> f64 {
+        self.all.get(&sharer).map_or(0.0, |of| of.asked_here * of.spread.unwrap_or(self.usual_spread))
     }
 
     /// All tenants with what they ask for, the most first.

@@ -1,0 +1,128 @@
+//! New denials by bucket, with those that shadow policies would have made. No decision depends on them.
+//!
+//! They wait here for about a second, until a replica sends them to its member, or a member moves them to its
+//! history. Callers choose values freely, so each policy has its own room. What finds none still counts, under
+//! no bucket's name.
+
+use crate::lock;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::usage::Values;
+use quorate_quota::verdict::Reason;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+const SHARDS: usize = 16;
+/// The most bytes of one shard, and of one policy in it. All shards hold about 2,000 addresses of a policy.
+const SHARD_BYTES_MAX: usize = 16 << 10;
+const POLICY_BYTES_MAX: usize = SHARD_BYTES_MAX / 2;
+/// What a count takes beside its values, once it is encoded.
+const COUNT_BYTES: usize = 48;
+
+/// Which limit has denied, and why. It is stored and sent, so it must not change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Cause {
+    /// The policy's id.
+    pub policy: u32,
+    /// The bucket's id without a window. `None` stands for all buckets that found no room.
+    pub name: Option<BucketId>,
+    pub reason: Reason,
+}
+
+/// The denials of one cause. It is stored and sent, so it must not change.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Count {
+    pub requests: u64,
+    /// The bucket's id in its latest window.
+    pub bucket: BucketId,
+    /// After redaction.
+    pub values: Values,
+}
+
+impl Cause {
+    /// The cause under which these denials count if their bucket finds no room.
+    #[must_use]
+    pub fn unnamed(self) -> Self {
+        Self { name: None, ..self }
+    }
+}
+
+impl Count {
+    /// About the bytes that it takes once it is encoded.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        COUNT_BYTES + self.values.size()
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct BucketDenials([Mutex<Shard>; SHARDS]);
+
+#[derive(Debug, Default)]
+struct Shard {
+    counts: BTreeMap<Cause, Count>,
+    /// Of the counts with a name, in all and by policy.
+    bytes: usize,
+    bytes_by_policy: BTreeMap<u32, usize>,
+}
+
+impl BucketDenials {
+    /// Counts one request to this `bucket`. `values` is called only for a new count.
+    pub fn count(&self, cause: Cause, bucket: BucketId, values: impl FnOnce() -> Values) {
+        self.add(cause, (1, bucket), values);
+    }
+
+    /// Removes all counts.
+    #[must_use]
+    pub fn take(&self) -> Vec<(Cause, Count)> {
+        self.0.iter().flat_map(|shard| std::mem::take(&mut *lock(shard)).counts).collect()
+    }
+
+    /// Adds what was [taken](Self::take), here or in another daemon.
+    pub fn merge(&self, counts: Vec<(Cause, Count)>) {
+        for (cause, Count { requests, bucket, values }) in counts {
+            self.add(cause, (requests, bucket), || values);
+        }
+    }
+
+    fn add(&self, cause: Cause, (requests, bucket): (u64, BucketId), values: impl FnOnce() -> Values) {
+        let shard = &mut *lock(&self.0[usize::from(cause.name.unwrap_or_default().0[0]) % SHARDS]);
+        if let Some(count) = shard.counts.get_mut(&cause) {
+            (count.requests, count.bucket) = (count.requests.saturating_add(requests), bucket);
+            return;
+        }
+        let of_policy = shard.bytes_by_policy.entry(cause.policy).or_default();
+        if cause.name.is_some() && shard.bytes < SHARD_BYTES_MAX && *of_policy < POLICY_BYTES_MAX {
+            let count = Count { requests, bucket, values: values() };
+            (shard.bytes, *of_policy) = (shard.bytes + count.size(), *of_policy + count.size());
+            shard.counts.insert(cause, count);
+        } else {
+            let others = shard.counts.entry(cause.unnamed()).or_default();
+            others.requests = others.requests.saturating_add(requests);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_of_buckets_is_bounded_loses_no_request_and_leaves_room_to_other_policies() {
+        let (replica, member) = (BucketDenials::default(), BucketDenials::default());
+        let deny = |policy, number: u128| {
+            let bucket = BucketId(number.to_le_bytes());
+            let values = || Values::of([("ip", number.to_string())].into_iter());
+            replica.count(Cause { policy, name: Some(bucket), reason: Reason::OverLimit }, bucket, values);
+        };
+        (0..50_000).for_each(|number| deny(1, number));
+        (0..43).for_each(|_| deny(2, 7));
+        member.merge(replica.take());
+        let (flood, other): (Vec<_>, Vec<_>) = member.take().into_iter().partition(|(of, _)| of.policy == 1);
+        assert_eq!(flood.iter().map(|(_, count)| count.requests).sum::<u64>(), 50_000);
+        assert!((1_000..3_000).contains(&flood.len()), "{}", flood.len());
+        let other = Vec::from_iter(other.iter().map(|(_, count)| (count.values.to_string(), count.requests)));
+        assert_eq!(other, [("ip=7".to_owned(), 43)]);
+        assert_eq!(replica.take(), []);
+    }
+}

@@ -1,0 +1,130 @@
+//! The answer to a call that has succeeded. It is rendered as a response, or as a part of a batch's.
+
+use super::answer::{AnswerJson, Body};
+use super::response::json;
+use bytes::{Bytes, BytesMut};
+use http::{HeaderName, HeaderValue, Response, StatusCode};
+use http_body_util::Full;
+use quorate_limiter::calls::Answer;
+use quorate_limiter::receipt::Settlement;
+use quorate_quota::amount::Micros;
+use quorate_quota::verdict::{Header, HeaderChoice, LimitVerdict, Reason, Verdict};
+use std::sync::LazyLock;
+
+/// About the length of all values of an answer's headers, and of all headers as JSON.
+const VALUES_BYTES: usize = 192;
+const HEADERS_BYTES: usize = 384;
+
+#[derive(Clone, Copy)]
+pub enum Reply<'a> {
+    /// To a check or an acquisition.
+    Decision(&'a Answer),
+    /// The body says whether a request would pass afterwards, and the status whether the usage is counted.
+    Report(&'a Answer),
+    Settlement(&'a Settlement),
+    Released,
+}
+
+impl<'a> Reply<'a> {
+    pub fn response(self, choice: &HeaderChoice) -> Response<Full<Bytes>> {
+        let head = head(self.status(), |write| self.write_headers(choice, write));
+        json(head, self.json(0, |_| ()))
+    }
+
+    /// The same body, with the status and the headers as its first fields.
+    pub fn in_batch(self, choice: &HeaderChoice) -> Vec<u8> {
+        self.json(HEADERS_BYTES, |body| {
+            body.number(r#""status":"#, Some(self.status().as_u16())).raw(r#","headers":{"#);
+            let mut before = "";
+            self.write_headers(choice, |header, value| {
+                body.word(std::mem::replace(&mut before, ","), Some(header.name()));
+                match header {
+                    Header::Policy | Header::State => body.escaped(":", Some(value)),
+                    _ => body.word(":", Some(value)),
+                };
+            });
+            body.raw("},");
+        })
+    }
+
+    fn status(self) -> StatusCode {
+        match self {
+            Self::Decision(answer) => status_of(&answer.verdict),
+            Self::Report(answer) if !is_counted(&answer.verdict) => StatusCode::SERVICE_UNAVAILABLE,
+            _ => StatusCode::OK,
+        }
+    }
+
+    fn write_headers(self, choice: &HeaderChoice, mut write: impl FnMut(Header, &str)) {
+        let (Self::Decision(answer) | Self::Report(answer)) = self else { return };
+        let has_failed = self.status() != StatusCode::OK;
+        choice.write(&answer.verdict, quorate_clock::wall, |header, value| {
+            if has_failed || !matches!(header, Header::RetryAfter | Header::Reason) {
+                write(header, value);
+            }
+        });
+    }
+
+    /// `first` writes fields of about this `length` before the body's own.
+    fn json(self, length: usize, first: impl FnOnce(&mut Body)) -> Vec<u8> {
+        let answer = self.answer();
+        let mut body = Body(Vec::with_capacity(length + answer.as_ref().map_or(32, AnswerJson::length)));
+        first(body.raw("{"));
+        match answer {
+            // Without an id or costs, an acquisition gets only its handle.
+            Some(AnswerJson { lease: lease @ Some(_), expires_ms, remembered: None, .. }) => {
+                body.escaped(r#""lease":"#, lease).number(r#","expires_ms":"#, expires_ms).raw("}");
+            }
+            Some(answer) => answer.write_fields(&mut body),
+            None => _ = body.raw(r#""released":true}"#),
+        }
+        body.0
+    }
+
+    fn answer(self) -> Option<AnswerJson<'a>> {
+        match self {
+            Self::Decision(answer) | Self::Report(answer) => Some(AnswerJson {
+                remembered: answer.is_remembered,
+                receipt: answer.receipt.as_deref(),
+                open_ms: answer.open_for.map(Micros::ceil_millis),
+                lease: answer.permits.as_ref().map(|permits| &*permits.token),
+                expires_ms: answer.permits.as_ref().map(|permits| permits.expires.ceil_millis()),
+                ..AnswerJson::of(&answer.verdict, &answer.unknown_costs)
+            }),
+            Self::Settlement(settlement) => Some(AnswerJson {
+                settled: Some(settlement.is_settled),
+                ..AnswerJson::of(&settlement.verdict, &settlement.unknown_costs)
+            }),
+            Self::Released => None,
+        }
+    }
+}
+
+/// True if at least one limit counted the reported usage, or no limit applies.
+fn is_counted(verdict: &Verdict) -> bool {
+    let mut limits = verdict.limits.iter().filter(|limit| !limit.unlimited).peekable();
+    let has_counted = |limit: &LimitVerdict| !limit.is_undecided() && limit.reason != Reason::TooManyBuckets;
+    verdict.is_deferred || limits.peek().is_none() || limits.any(has_counted)
+}
+
+pub fn status_of(verdict: &Verdict) -> StatusCode {
+    StatusCode::from_u16(verdict.status().code()).unwrap_or(StatusCode::SERVICE_UNAVAILABLE)
+}
+
+/// A response without a body, with the headers that `headers` writes.
+pub fn head(status: StatusCode, headers: impl FnOnce(&mut dyn FnMut(Header, &str))) -> Response<Full<Bytes>> {
+    static NAMES: LazyLock<[HeaderName; Header::NAMES.len()]> =
+        LazyLock::new(|| Header::NAMES.map(HeaderName::from_static));
+    let mut response = Response::new(Full::default());
+    *response.status_mut() = status;
+    response.headers_mut().reserve(6);
+    // All values share one allocation.
+    let mut values = BytesMut::with_capacity(VALUES_BYTES);
+    headers(&mut |header, value| {
+        values.extend_from_slice(value.as_bytes());
+        if let Ok(value) = HeaderValue::from_maybe_shared(values.split().freeze()) {
+            response.headers_mut().insert(NAMES[header as usize].clone(), value);
+        }
+    });
+    response
+}

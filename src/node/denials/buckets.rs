@@ -1,0 +1,147 @@
+//! 14 days of denials by bucket, whatever its keys, with the peaks of the busiest buckets.
+//!
+//! Each hour has a file, which is replaced whole. Memory holds only the running hour, and those that the disk
+//! has not taken yet. A search reads the others.
+
+mod hour;
+mod peaks;
+mod search;
+
+pub use peaks::{Peaks, allowance};
+pub use search::{Denied, Found, Series};
+
+use super::files;
+use super::history::{HourNumber, KEPT_MINUTES, split};
+use hour::Hour;
+use peaks::{Peak, PeakKey};
+use quorate_limiter::bucket_denials::{Cause, Count};
+use quorate_limiter::denial_log::Minute;
+use quorate_pool::ErasedNames;
+use quorate_server::state::DenialSelection;
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// New denials are saved as often as this rate allows, and new peaks alone once a minute.
+const SAVED_BYTES_PER_SECOND: u64 = 16 << 10;
+const PEAKS_SAVED_AFTER: Duration = Duration::from_secs(60);
+
+/// What has happened since the last [`Archive::add`].
+#[derive(Debug, Default)]
+pub struct News {
+    pub denials: Vec<(Cause, Count)>,
+    pub peaks: BTreeMap<PeakKey, Peak>,
+}
+
+#[derive(Debug)]
+pub struct Archive {
+    folder: PathBuf,
+    hours: BTreeMap<HourNumber, Hour>,
+    /// When the hours are to be saved, if they have changed.
+    save_at: Option<Instant>,
+    /// The earliest time for the next save of new denials.
+    rested_at: Instant,
+    /// The hour in which old files were last removed.
+    tidied_in: Option<HourNumber>,
+}
+
+impl News {
+    pub fn is_empty(&self) -> bool {
+        self.denials.is_empty() && self.peaks.is_empty()
+    }
+}
+
+impl Archive {
+    pub fn new(folder: PathBuf) -> Self {
+        Self { folder, hours: BTreeMap::new(), save_at: None, rested_at: Instant::now(), tidied_in: None }
+    }
+
+    /// Adds the `news`, without the names that were lately `erased`: replicas hand those over late.
+    pub fn add(&mut self, news: News, erased: &ErasedNames, now: Minute) {
+        if news.is_empty() {
+            return;
+        }
+        let due = if news.denials.is_empty() { Instant::now() + PEAKS_SAVED_AFTER } else { self.rested_at };
+        self.save_at = Some(self.save_at.map_or(due, |at| at.min(due)));
+        let (number, minute) = split(now);
+        let mut more = Hour::of(news, minute);
+        more.erase(erased);
+        if !self.hours.contains_key(&number) {
+            self.hours.insert(number, self.read(number).into_owned());
+        }
+        self.hours.entry(number).or_default().add(more);
+    }
+
+    /// Whether [`Self::save`] is due. At a stop, it is for every change.
+    pub fn is_due(&self, now: Minute, is_stopping: bool) -> bool {
+        self.save_at.is_some_and(|at| is_stopping || at <= Instant::now())
+            || self.tidied_in != Some(split(now).0)
+    }
+
+    /// Writes the hours in memory, and removes those that are too old.
+    pub fn save(&mut self, now: Minute) -> io::Result<()> {
+        let (running, oldest) = (split(now).0, split(now.plus(-KEPT_MINUTES)).0);
+        self.hours.retain(|number, _| *number >= oldest);
+        self.hours.iter_mut().filter(|(number, _)| **number != running).for_each(|(_, hour)| hour.fit_file());
+        if self.tidied_in.replace(running) != Some(running) {
+            let old = files::numbers(&self.folder).filter(|number| *number < oldest);
+            Vec::from_iter(old).into_iter().try_for_each(|number| files::remove(&self.folder, number))?;
+        }
+        let mut bytes = 0;
+        for (number, hour) in &self.hours {
+            bytes += self.write(*number, hour.clone())?;
+        }
+        self.hours.retain(|number, _| *number == running);
+        self.save_at = None;
+        self.rested_at = Instant::now() + Duration::from_secs(1.max(bytes as u64 / SAVED_BYTES_PER_SECOND));
+        Ok(())
+    }
+
+    /// Removes these `names` from memory and from every file. Their denials still count, under no name.
+    pub fn erase(&mut self, names: &ErasedNames) -> io::Result<()> {
+        self.hours.values_mut().for_each(|hour| _ = hour.erase(names));
+        for number in Vec::from_iter(files::numbers(&self.folder)) {
+            let mut hour = self.read(number).into_owned();
+            // The file of an hour in memory may have more names, and so may a damaged one.
+            if hour.erase(names) || hour.is_damaged || self.hours.contains_key(&number) {
+                self.write(number, hour)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether [`Self::erase`] would find any of these `names`.
+    pub fn has(&self, names: &ErasedNames) -> bool {
+        let mut numbers = files::numbers(&self.folder).chain(self.hours.keys().copied());
+        numbers.any(|number| self.read(number).into_owned().erase(names))
+    }
+
+    pub fn search(&self, selection: &DenialSelection) -> Found {
+        let (first, last) = selection.hours;
+        let numbers = (first..=last).take(split(Minute(KEPT_MINUTES)).0 as usize + 3);
+        search::search(numbers.map(|number| (number, self.read(number))), selection)
+    }
+
+    fn read(&self, number: HourNumber) -> Cow<'_, Hour> {
+        if let Some(hour) = self.hours.get(&number) {
+            return Cow::Borrowed(hour);
+        }
+        let read = files::read_whole(&self.folder, number);
+        let hour =
+            read.ok().and_then(|bytes| bytes.map_or(Some(Hour::default()), |bytes| Hour::decode(&bytes)));
+        Cow::Owned(hour.unwrap_or_else(Hour::damaged))
+    }
+
+    /// Returns the file's size.
+    fn write(&self, number: HourNumber, mut hour: Hour) -> io::Result<usize> {
+        hour.fit_file();
+        let bytes = hour.encode();
+        files::replace(&self.folder, number, &bytes).map(|()| bytes.len())
+    }
+}
+
+#[cfg(test)]
+mod tests;

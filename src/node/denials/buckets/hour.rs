@@ -1,0 +1,114 @@
+//! One hour's denials by bucket, and its peaks. Callers choose values freely, so it has a bounded room, in
+//! which a flood on one policy displaces only that policy's smallest counts.
+
+use super::News;
+use super::peaks::{Peak, PeakKey};
+use quorate_limiter::bucket_denials::{Cause, Count};
+use quorate_limiter::meter::rank_hottest;
+use quorate_pool::ErasedNames;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What a file holds: about 1,500 addresses, and the peaks. The files of 14 days take at most 64 MiB.
+const FILE: Room = Room { denial_bytes: 96 << 10, peaks: 256 };
+/// The running hour has more, since small counts may yet grow.
+const MEMORY: Room = Room { denial_bytes: 1 << 20, peaks: 4_096 };
+
+#[derive(Clone, Copy)]
+struct Room {
+    denial_bytes: usize,
+    peaks: usize,
+}
+
+/// It is stored, so it must not change.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hour {
+    /// Each count with the first and the last minute of the hour that added to it.
+    pub denials: BTreeMap<Cause, (Count, [u8; 2])>,
+    pub peaks: BTreeMap<PeakKey, Peak>,
+    /// Its file could not be read, so counts may be missing.
+    pub is_damaged: bool,
+}
+
+impl Hour {
+    pub fn damaged() -> Self {
+        Self { is_damaged: true, ..Self::default() }
+    }
+
+    /// The `news` of one `minute`.
+    pub fn of(News { denials, peaks }: News, minute: u8) -> Self {
+        let mut hour = Self { peaks, ..Self::default() };
+        denials.into_iter().for_each(|(cause, count)| hour.count(cause, count, [minute; 2]));
+        hour
+    }
+
+    pub fn add(&mut self, later: Self) {
+        later.denials.into_iter().for_each(|(cause, (count, minutes))| self.count(cause, count, minutes));
+        later.peaks.into_iter().for_each(|(key, peak)| peak.add_to(&mut self.peaks, key));
+        let bytes: usize = self.denials.values().map(|(count, _)| count.size()).sum();
+        if bytes > MEMORY.denial_bytes || self.peaks.len() > MEMORY.peaks {
+            // Half, so that the next additions need no sorting.
+            self.fit(Room { denial_bytes: MEMORY.denial_bytes / 2, peaks: MEMORY.peaks / 2 });
+        }
+    }
+
+    pub fn fit_file(&mut self) {
+        self.fit(FILE);
+    }
+
+    /// Returns whether it had any of the `names`.
+    pub fn erase(&mut self, names: &ErasedNames) -> bool {
+        let peaks = self.peaks.len();
+        self.peaks.retain(|_, peak| !names.in_text(peak.bucket, &peak.label));
+        let erased = self.named().filter(|(_, count)| names.in_values(count.bucket, &count.values));
+        let erased = Vec::from_iter(erased.map(|(cause, _)| cause));
+        erased.iter().for_each(|cause| self.drop_name(*cause));
+        !erased.is_empty() || self.peaks.len() < peaks
+    }
+
+    pub fn encode(&self) -> Vec<u8> {
+        // Serializing these types to memory cannot fail.
+        postcard::to_stdvec(self).unwrap_or_default()
+    }
+
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        postcard::from_bytes(bytes).ok()
+    }
+
+    fn count(&mut self, cause: Cause, more: Count, [first, last]: [u8; 2]) {
+        let (count, minutes) = self.denials.entry(cause).or_insert((Count::default(), [first, last]));
+        *count = Count { requests: count.requests.saturating_add(more.requests), ..more };
+        *minutes = [minutes[0].min(first), minutes[1].max(last)];
+    }
+
+    fn named(&self) -> impl Iterator<Item = (Cause, &Count)> {
+        self.denials
+            .iter()
+            .filter(|(cause, _)| cause.name.is_some())
+            .map(|(cause, (count, _))| (*cause, count))
+    }
+
+    fn drop_name(&mut self, cause: Cause) {
+        if let Some((Count { requests, .. }, minutes)) = self.denials.remove(&cause) {
+            self.count(cause.unnamed(), Count { requests, ..Count::default() }, minutes);
+        }
+    }
+
+    /// Keeps the largest counts and peaks of each policy in turn.
+    fn fit(&mut self, room: Room) {
+        let mut counts =
+            Vec::from_iter(self.named().map(|(cause, count)| (cause, count.requests, count.size())));
+        rank_hottest(&mut counts, |(cause, requests, _)| (cause.policy, [0, *requests]));
+        let mut bytes = 0;
+        for (cause, _, size) in counts {
+            bytes += size;
+            if bytes > room.denial_bytes {
+                self.drop_name(cause);
+            }
+        }
+        let mut peaks = Vec::from_iter(self.peaks.iter().map(|(key, peak)| (*key, peak.share())));
+        rank_hottest(&mut peaks, |(key, share)| (key.policy, [*share, 0]));
+        let kept = BTreeSet::from_iter(peaks.into_iter().take(room.peaks).map(|(key, _)| key));
+        self.peaks.retain(|key, _| kept.contains(key));
+    }
+}

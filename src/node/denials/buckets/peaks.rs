@@ -1,0 +1,124 @@
+//! The most that the meter's buckets are asked for in one period of their limit, such as a second or a month.
+
+use crate::node::overview::demand::tenant_of;
+use quorate_limiter::active::ActivePolicies;
+use quorate_limiter::meter::{BucketReading, MeterReading};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::Book;
+use quorate_quota::limit::{Limit, Period, Unit};
+use quorate_quota::policy::Policy;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, HashMap};
+
+const HOUR: Period = Period::Calendar(Unit::Hour);
+/// The most running periods, and the most new peaks. Callers control the number of buckets.
+const ENTRIES_MAX: usize = 8_192;
+
+/// It is stored, so it must not change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct PeakKey {
+    pub policy: u32,
+    /// The same in all of a bucket's windows.
+    pub tenant: BucketId,
+    /// The start of the period, or for one below an hour, of its hour.
+    pub start: Micros,
+}
+
+/// It is stored, so it must not change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Peak {
+    pub bucket: BucketId,
+    pub label: Box<str>,
+    pub per: Period,
+    /// Of a period below an hour, the busiest. Of a longer one, what this hour has added.
+    pub asked: Tokens,
+    /// The whole tokens that its limit then allowed in a period.
+    pub limit: u64,
+}
+
+impl Peak {
+    /// In millionths of the limit.
+    pub fn share(&self) -> u64 {
+        self.asked.0.unsigned_abs() / self.limit.max(1)
+    }
+
+    pub fn add_to(mut self, peaks: &mut BTreeMap<PeakKey, Self>, key: PeakKey) {
+        if let Some(earlier) = peaks.get(&key).filter(|earlier| earlier.per == self.per) {
+            self.asked =
+                if is_short(self.per) { self.asked.max(earlier.asked) } else { self.asked + earlier.asked };
+        }
+        peaks.insert(key, self);
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct Peaks {
+    /// What each bucket has been asked for in its short period, and when that ends.
+    running: HashMap<BucketId, (Tokens, Micros)>,
+    new: BTreeMap<PeakKey, Peak>,
+}
+
+/// A bucket's period, and the whole tokens that it allows in each. Permits and prepaid credit have none.
+pub fn allowance(policy: &Policy, book: &Book, bucket: BucketId) -> Option<(Period, u64)> {
+    match book.limit(policy, bucket).as_ref().unwrap_or(&policy.limit) {
+        Limit::TokenBucket(limit) => Some((Period::Calendar(limit.per), limit.amount)),
+        Limit::Quota(limit) if limit.per != Period::Never => Some((limit.per, limit.quota)),
+        _ => None,
+    }
+}
+
+fn is_short(per: Period) -> bool {
+    per.seconds() < HOUR.seconds()
+}
+
+impl Peaks {
+    /// Adds a `reading` that covers the `span` until `now`.
+    pub fn add(&mut self, reading: &MeterReading, span: Micros, active: &ActivePolicies, now: Micros) {
+        self.running.retain(|_, (_, end)| now < *end);
+        let book = &active.customers.book;
+        for read in reading.buckets.iter().filter(|read| (read.admitted + read.denied).is_positive()) {
+            let Some(policy) = active.policy(read.policy).map(|active| &*active.policy) else { continue };
+            let Some((per, limit)) = allowance(policy, book, read.bucket) else { continue };
+            let (asked, window) = match is_short(per) {
+                true => (self.in_short_period(read, (policy, per), span, now), HOUR.window_at(now)),
+                false => {
+                    let window = book.window_at(policy, read.bucket, now);
+                    (read.admitted + read.denied, window.unwrap_or_else(|| per.window_at(now)))
+                }
+            };
+            let key = PeakKey { policy: read.policy, tenant: tenant_of(policy, read), start: window.start };
+            if self.new.len() < ENTRIES_MAX {
+                Peak { bucket: read.bucket, label: read.label.clone(), per, asked, limit }
+                    .add_to(&mut self.new, key);
+            }
+        }
+    }
+
+    pub fn take(&mut self) -> BTreeMap<PeakKey, Peak> {
+        std::mem::take(&mut self.new)
+    }
+
+    /// What the bucket has been asked for in its running period, with this reading.
+    fn in_short_period(
+        &mut self,
+        read: &BucketReading,
+        (policy, per): (&Policy, Period),
+        span: Micros,
+        now: Micros,
+    ) -> Tokens {
+        let (asked, length) = (read.admitted + read.denied, Micros::seconds(per.seconds()));
+        // Each window of a quota has a bucket of its own, whose last requests are read after its end.
+        let has_windows = policy.period().is_some();
+        if !has_windows && length <= span {
+            return asked.mul_div(length.0, span.0);
+        }
+        if self.running.len() >= ENTRIES_MAX && !self.running.contains_key(&read.bucket) {
+            return asked;
+        }
+        let end = now + length + if has_windows { span + span } else { Micros::ZERO };
+        let (sum, _) = self.running.entry(read.bucket).or_insert((Tokens::ZERO, end));
+        *sum += asked;
+        *sum
+    }
+}

@@ -1,0 +1,171 @@
+//! Answers "who was limited, and why?" from the histories of all regions.
+
+use super::bucket::{ask_peers, checked_bucket_id, policy_id};
+use super::cluster::present;
+use super::denials::{policy_name, text};
+use crate::node::denials::buckets::{Denied, Found, Series, allowance};
+use crate::node::denials::{self, KEPT_MINUTES, split};
+use crate::node::member::MemberDaemon;
+use quorate_limiter::active::ActivePolicies;
+use quorate_limiter::denial_log::Minute;
+use quorate_pool::{ErasedNames, Erasure};
+use quorate_quota::amount::Micros;
+use quorate_quota::customers::CustomerId;
+use quorate_quota::policy::{RegionName, STANDBY_SUFFIX};
+use quorate_quota::redaction::Redaction;
+use quorate_quota::usage::Values;
+use quorate_quota::verdict::Reason;
+use quorate_server::admin::{BucketError, DenialQuery};
+use quorate_server::state::{
+    BucketDenials, BucketPeak, DenialReport, DenialSelection, DenialTotal, StatusQuery, UnitState,
+};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+const BUSIEST_SHOWN: usize = 10;
+
+pub async fn here(daemon: &MemberDaemon, selection: DenialSelection) -> Option<Found> {
+    denials::read_buckets(daemon, move |archive| archive.search(&selection)).await
+}
+
+pub async fn has_name_here(daemon: &MemberDaemon, customer: CustomerId, keys: Vec<Arc<str>>) -> Option<bool> {
+    let names = ErasedNames::from_iter([&Erasure { customer, keys, at: Micros::ZERO }]);
+    denials::read_buckets(daemon, move |archive| archive.has(&names)).await
+}
+
+/// Whether a region that answers has this customer's name under one of these `keys`.
+pub async fn has_name(daemon: &MemberDaemon, customer: CustomerId, keys: Vec<Arc<str>>) -> bool {
+    let query = StatusQuery::RecordsName { customer: customer.0, keys: keys.clone() };
+    let (here, elsewhere) = tokio::join!(has_name_here(daemon, customer, keys), ask_peers(daemon, &query));
+    elsewhere.into_values().chain(here).any(|has_it: bool| has_it)
+}
+
+pub async fn everywhere(daemon: &MemberDaemon, query: DenialQuery) -> Result<DenialReport, BucketError> {
+    let (active, selection) = (daemon.core().active(), selection(daemon, &query)?);
+    let asked = StatusQuery::BucketDenials(selection.clone());
+    let (mine, mut answers) =
+        tokio::join!(here(daemon, selection.clone()), ask_peers::<Found>(daemon, &asked));
+    answers.extend(mine.map(|mine| (daemon.config().region.clone(), mine)));
+    let serving = Vec::from_iter(present(&daemon.raft().pool().read()).filter(|member| !member.witness));
+    let unsure = serving.iter().filter(|of| answers.get(&of.name).is_none_or(|found| found.is_incomplete));
+    let incomplete = unsure.map(|member| member.name.to_string()).collect();
+    let series = answers.values_mut().flat_map(|found| std::mem::take(&mut found.series)).collect();
+    let (totals, was_cut) = (totals(&answers, &active), answers.values().any(|found| found.more));
+    let mut denials = buckets(answers, &active);
+    let more = was_cut || denials.len() > query.limit;
+    denials.truncate(query.limit);
+    let busiest = selection.policy.map(|policy| busiest(series, policy, &active)).unwrap_or_default();
+    Ok(DenialReport {
+        from: text(Minute(selection.hours.0 * 60)),
+        denials,
+        more,
+        totals,
+        busiest,
+        incomplete,
+    })
+}
+
+fn selection(daemon: &MemberDaemon, query: &DenialQuery) -> Result<DenialSelection, BucketError> {
+    let policy = query.policy.as_deref().map(|name| policy_id(daemon, name)).transpose()?;
+    query.bucket.as_deref().map(checked_bucket_id).transpose()?;
+    let (active, now) = (daemon.core().active(), denials::minute(daemon));
+    let values =
+        query.tenants.iter().map(|text| stored_forms(text, &active, daemon.core().redaction())).collect();
+    // Another region's clock may be a little ahead.
+    let (oldest, newest) = (now.plus(-KEPT_MINUTES), now.plus(1));
+    let from = query.range.from.map_or(oldest, Minute::at).max(oldest);
+    let to = query.range.to.map_or(newest, |to| Minute::at(to - Micros(1))).min(newest);
+    Ok(DenialSelection { policy, bucket: query.bucket.clone(), values, hours: (split(from).0, split(to).0) })
+}
+
+/// The hashes of all that a bucket may have in place of an operator's `text`: a value or a `key=value`, which
+/// policies may group or redact.
+fn stored_forms(text: &str, active: &ActivePolicies, redaction: &Redaction) -> Vec<u64> {
+    let hash = |value: &str| CustomerId::of(Values::shortened(value)).0;
+    let mut forms = BTreeSet::from([hash(text)]);
+    for rule in active.policies().flat_map(|active| &active.policy.matches) {
+        let after_key = text.strip_prefix(&*rule.key).and_then(|rest| rest.strip_prefix('='));
+        for value in after_key.into_iter().chain([text]).filter(|value| rule.value.accepts(value)) {
+            forms.insert(match rule.value.shared_as() {
+                Some(prefix) => hash(&format!("{prefix}*")),
+                None => hash(&redaction.display_once(&rule.key, &rule.value.bucket_value(value))),
+            });
+        }
+    }
+    forms.into_iter().collect()
+}
+
+fn reason_name(reason: Reason) -> String {
+    if reason == Reason::Shadow { DenialReport::WOULD_DENY } else { reason.name() }.into()
+}
+
+fn totals(answers: &BTreeMap<RegionName, Found>, active: &ActivePolicies) -> Vec<DenialTotal> {
+    let mut sums = BTreeMap::<_, [u64; 2]>::new();
+    for ((policy, reason), more) in answers.values().flat_map(|found| &found.totals) {
+        let sum = sums.entry((policy_name(active, *policy), *reason)).or_default();
+        *sum = [0, 1].map(|at| sum[at].saturating_add(more[at]));
+    }
+    let total = |((policy, reason), [requests, unnamed]): ((&str, _), [u64; 2])| DenialTotal {
+        policy: policy.into(),
+        reason: reason_name(reason),
+        requests,
+        unnamed,
+    };
+    sums.into_iter().map(total).collect()
+}
+
+/// The most requests first.
+fn buckets(answers: BTreeMap<RegionName, Found>, active: &ActivePolicies) -> Vec<BucketDenials> {
+    let mut sums = HashMap::<_, (Denied, BTreeSet<String>)>::new();
+    for (node, found) in answers {
+        let region = node.strip_suffix(STANDBY_SUFFIX).unwrap_or(&node);
+        for more in found.denials {
+            let sum = sums.entry(more.cause).and_modify(|(sum, _)| sum.absorb(more.clone()));
+            sum.or_insert((more, BTreeSet::new())).1.insert(region.into());
+        }
+    }
+    let mut sums = Vec::from_iter(sums.into_values());
+    sums.sort_unstable_by_key(|(of, _)| (Reverse(of.count.requests), of.cause));
+    let row = |(Denied { cause, count, first, last }, regions): (_, BTreeSet<_>)| BucketDenials {
+        policy: policy_name(active, cause.policy).into(),
+        reason: reason_name(cause.reason),
+        bucket: count.bucket.to_string(),
+        values: count.values.entries().map(|(key, value)| (key.into(), value.into())).collect(),
+        what: count.values.to_string(),
+        requests: count.requests,
+        first: text(first),
+        last: text(last),
+        regions: regions.into_iter().collect(),
+    };
+    sums.into_iter().map(row).collect()
+}
+
+/// Compares the tenants' peaks with today's limits. Those of another period than today's tell nothing.
+fn busiest(series: Vec<Series>, policy: u32, active: &ActivePolicies) -> Vec<BucketPeak> {
+    let Some(policy) = active.policy(policy).map(|active| &*active.policy) else { return Vec::new() };
+    let mut sums = BTreeMap::<_, (Series, u64)>::new();
+    for more in series {
+        let today = allowance(policy, &active.customers.book, more.latest.bucket);
+        let Some((_, limit)) = today.filter(|(per, _)| *per == more.latest.per) else { continue };
+        match sums.get_mut(&more.tenant) {
+            Some((sum, _)) => sum.absorb(more),
+            None => drop(sums.insert(more.tenant, (more, limit))),
+        }
+    }
+    let mut peaks = Vec::from_iter(sums.into_values().map(|(series, limit)| {
+        let (start, asked) = series.highest();
+        BucketPeak {
+            bucket: series.latest.bucket.to_string(),
+            what: series.latest.label.into(),
+            asked: asked.ceil_to_whole().floor().unsigned_abs(),
+            limit,
+            per: series.latest.per.to_string(),
+            at: text(Minute::at(start)),
+            unit: UnitState::of(policy),
+        }
+    }));
+    peaks.sort_by_key(|peak| Reverse(u128::from(peak.asked) * 1_000_000 / u128::from(peak.limit.max(1))));
+    peaks.truncate(BUSIEST_SHOWN);
+    peaks
+}
