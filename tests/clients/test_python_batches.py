@@ -185,18 +185,23 @@ def test_a_check_that_waits_for_a_lease_holds_up_no_other(region: ScriptedRegion
     assert run(region.url, work).allowed and sorted(ids(region.got("check"))) == [0, 3]
 
 
-def test_what_comes_back_unfinished_keeps_its_region_and_its_retries(
-    region: ScriptedRegion, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_what_comes_back_unfinished_keeps_its_retries(region: ScriptedRegion, caplog: pytest.LogCaptureFixture) -> None:
     def uncharged(body: Json) -> Answer:
         is_late = ids(region.got("check")).count(2) == 3
         return (503, {"allowed": False}) if body["id"] == "2" and not is_late else (200, ALLOWED)
 
     region.answers = {"checks": answering(425, 425), "check": uncharged}
+    assert [one.allowed for one in run(region.url, checks(3))] == [True] * 3
+    assert batched(region) == [[1, 2]] and "undone" not in caplog.text
+
+
+def test_what_comes_back_unfinished_is_uncharged_and_may_go_to_another_region(region: ScriptedRegion) -> None:
+    region.answers["checks"] = answering(200, 425)
+    region.answers["check"] = lambda body: (503, {"allowed": False}) if body.get("id") == "2" else (200, ALLOWED)
     with ScriptedRegion() as other:
         other.start()
-        assert [one.allowed for one in run([region.url, other.url], checks(3))] == [True] * 3
-        assert not other.got("check") and batched(region) == [[1, 2]] and "undone" not in caplog.text
+        decisions = run([region.url, other.url], checks(3))
+    assert [(one.allowed, one.url) for one in decisions] == [(True, region.url), (True, region.url), (True, other.url)]
 
 
 @pytest.mark.parametrize("status", [307, 403, 404, 413, 429])

@@ -95,7 +95,7 @@ class AsyncClient:
         """Charges `costs` as an estimate and takes permits. The call's `end` settles and releases them."""
         request, loop = protocol.estimate(domain, attributes, cost, costs, id), asyncio.get_running_loop()
         tally = Tally(self._background, request, has_own_id=id is not None, owner=loop)
-        admitted: asyncio.Future[None] = loop.create_future()
+        admitted: asyncio.Future[Tally] = loop.create_future()
         self._owe(self._meter(tally, request, admitted))
         try:
             await admitted
@@ -197,20 +197,16 @@ class AsyncClient:
         """Work that has begun survives its caller's cancellation."""
         return await asyncio.shield(self._owe(work))
 
-    async def _meter(self, tally: Tally, request: Json, admitted: asyncio.Future[None]) -> None:
-        call = self._regions.anywhere()
-        try:
-            self._probe(request)
-            reply = await self._deliver(call, "/v1/acquire" + self._settings.query, request)
-            tally.admit(self._settings.decision(request, reply), call)
-        except Exception as error:
-            if not admitted.done():
-                admitted.set_exception(error)
-            return
-        if not admitted.done():
-            admitted.set_result(None)
-        elif tally.is_over:
+    async def _meter(self, tally: Tally, request: Json, admitted: asyncio.Future[Tally]) -> None:
+        if await _hand_over(self._admit(tally, request), admitted) and admitted.cancelled() and tally.is_over:
             await _outlasting(tally.outcome)
+
+    async def _admit(self, tally: Tally, request: Json) -> Tally:
+        call = self._regions.anywhere()
+        self._probe(request)
+        reply = await self._deliver(call, "/v1/acquire" + self._settings.query, request)
+        tally.admit(self._settings.decision(request, reply), call)
+        return tally
 
     async def _deliver(self, call: Call, path: str, body: Json) -> Reply:
         """Like `_post`, for a task of the client's own, which only the end of its loop cancels."""
@@ -242,16 +238,8 @@ class AsyncClient:
     async def _keep(
         self, request: Json, has_own_id: bool, acquired: asyncio.Future[Permit], done: asyncio.Event
     ) -> None:
-        asked_at = time.monotonic()
-        try:
-            permit = Permit(await self._charge("/v1/acquire", request, has_own_id), asked_at)
-        except Exception as error:
-            if not acquired.done():
-                acquired.set_exception(error)
-            return
-        if not acquired.done():
-            acquired.set_result(permit)
-        if not permit.has_permits:
+        permit = await _hand_over(self._acquire(request, has_own_id), acquired)
+        if not permit or not permit.has_permits:
             return
         try:
             await self._renew(permit, done)
@@ -262,6 +250,10 @@ class AsyncClient:
                 await asyncio.wait_for(done.wait(), self._settings.timeout)
                 await self._release(permit)
             raise
+
+    async def _acquire(self, request: Json, has_own_id: bool) -> Permit:
+        asked_at = time.monotonic()
+        return Permit(await self._charge("/v1/acquire", request, has_own_id), asked_at)
 
     async def _renew(self, permit: Permit, done: asyncio.Event) -> None:
         while permit.held and not done.is_set():
@@ -312,6 +304,19 @@ class AsyncClient:
 def give_up(client: AsyncClient) -> None:
     """For a process that will not wait for `close`."""
     client._background.give_up()
+
+
+async def _hand_over(work: Coroutine[None, None, T], awaited: asyncio.Future[T]) -> T | None:
+    """Gives the result or the error to a caller in another task, unless that has left. Returns the result too."""
+    try:
+        result = await work
+    except Exception as error:
+        if not awaited.done():
+            awaited.set_exception(error)
+        return None
+    if not awaited.done():
+        awaited.set_result(result)
+    return result
 
 
 async def _outlasting(outcome: Outcome) -> bool:

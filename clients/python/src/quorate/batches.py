@@ -91,7 +91,7 @@ class Batch(Generic[T]):
             return [reply] * count
         if reply.status != HTTPStatus.OK:
             self.attempt.region.batches_from = time.monotonic() + REFUSAL_LIFE
-            return [Reply.handed_back(reply.url, was_sent=False)] * count
+            return [Reply.handed_back(reply.url)] * count
         if not isinstance(answers, list) or len(answers) != count:
             return [_unreadable(reply)] * count
         return [_reply(reply, answer) for answer in answers]
@@ -102,7 +102,7 @@ def _reply(whole: Reply, answer: object) -> Reply:
     if not isinstance(answer, dict) or not isinstance(status := answer.get("status"), int):
         return _unreadable(whole)
     if status == 425:
-        return Reply.handed_back(whole.url, was_sent=True)
+        return Reply.handed_back(whole.url)
     headers = answer.pop("headers", None) or {}
     # Only a problem has its status in its body.
     if status == 200 or "allowed" in answer:

@@ -65,7 +65,7 @@ class Reply:
     was_sent: bool = True
     #: It is missing because this process had no connection to spare. That says nothing about Quorate.
     is_our_fault: bool = False
-    #: Its batch has left the attempt undone, so it must be sent again alone. That is no fault of the region.
+    #: Its batch has left the attempt undone and uncharged, so it must be sent again alone. That is no fault of the region.
     is_handed_back: bool = False
 
     @classmethod
@@ -82,8 +82,8 @@ class Reply:
         return cls(url, 503, f"{type(cause).__name__}: {cause}", was_sent=was_sent, is_our_fault=is_our_fault)
 
     @classmethod
-    def handed_back(cls, url: str, *, was_sent: bool) -> Self:
-        return cls(url, 503, "its batch has left it undone", was_sent=was_sent, is_handed_back=True)
+    def handed_back(cls, url: str) -> Self:
+        return cls(url, 503, "its batch has left it undone", was_sent=False, is_handed_back=True)
 
     @property
     def is_final(self) -> bool:

@@ -121,11 +121,11 @@ class Call:
                     pause = 0
 
     def note(self, region: Region, reply: Reply) -> None:
-        if self._charges and not reply.is_final and reply.may_have_charged:
-            self._choices, self.maybe_charged_in = [region], region.url
         self._is_handed_back = reply.is_handed_back
         if reply.is_handed_back:
             return
+        if self._charges and not reply.is_final and reply.may_have_charged:
+            self._choices, self.maybe_charged_in = [region], region.url
         self._lacked_a_connection |= reply.is_our_fault
         was_too_late = self._lacked_a_connection and time.monotonic() > self._deadline - TIMER_SLACK
         region.note(reply, was_fair=not (reply.is_our_fault or was_too_late))
