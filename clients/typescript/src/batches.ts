@@ -1,16 +1,11 @@
 /** Sends the calls of one turn of the event loop in one request. It knows nothing of retries and other regions. */
 
-import { post, type Reply, type Target } from "./transport.js";
-
-/**
- * Why a call must be sent again, alone. A `refused` one has not been looked at. A `stalled` one waits for a lease
- * in this region, and has been stopped so that the others need not wait too.
- */
-export type Handback = "refused" | "stalled";
+import type { Reply } from "./exchange.js";
+import type { Transport } from "./transport.js";
 
 interface Call {
   body: string;
-  resolve(result: Reply | Handback | Promise<Reply>): void;
+  resolve(reply?: Reply): void;
   reject(error: unknown): void;
 }
 
@@ -33,6 +28,7 @@ const CALLS_MAX = 64;
 const SIZE_MAX = 128 * 1024;
 /** How long a call that waits for a lease may hold up answers that are ready. */
 const STALL_MS = 10;
+/** The status of such a call. It has been stopped, uncharged, so that the others need not wait too. */
 const STALLED = 425;
 /** How long calls go alone after a daemon or a proxy has not understood a batch. */
 const PAUSE_MS = 60_000;
@@ -42,28 +38,32 @@ const { setImmediate: afterThisTurn } = globalThis;
 
 /** The batches for one region. */
 export class Batcher {
-  readonly #target: Target;
+  readonly #transport: Transport;
   readonly #timeoutMs: number;
   /** By the path and query of their calls. */
   readonly #open = new Map<string, Batch>();
   #pausedUntil = 0;
 
-  constructor(target: Target, timeoutMs: number) {
-    [this.#target, this.#timeoutMs] = [target, timeoutMs];
+  constructor(transport: Transport, timeoutMs: number) {
+    [this.#transport, this.#timeoutMs] = [transport, timeoutMs];
   }
 
-  /** Like `post`. All calls have the same time, so one that runs out of it takes nothing from the others. */
-  post(path: string, body: string): Promise<Reply | Handback> {
+  /**
+   * Like a transport's `post`, but gives nothing for a call that has come back undone, and must be sent again alone.
+   *
+   * All calls have the same time, so one that runs out of it takes nothing from the others.
+   */
+  post(path: string, body: string): Promise<Reply | undefined> {
     let batch = this.#open.get(path);
     if (!batch || batch.calls.length === CALLS_MAX || batch.size + body.length > SIZE_MAX) {
       const [kind, query] = path.split("?");
       const name = BATCH_NAMES.get(kind);
-      if (!name || performance.now() < this.#pausedUntil) return post(this.#target, path, body, this.#timeoutMs);
+      if (!name || performance.now() < this.#pausedUntil) return this.#transport.post(path, body, this.#timeoutMs);
       this.#open.set(path, (batch = { calls: [], size: 0 }));
       const { calls } = batch;
       afterThisTurn(() => {
         this.#open.delete(path);
-        if (calls.length === 1) calls[0].resolve(post(this.#target, path, body, this.#timeoutMs));
+        if (calls.length === 1) this.#transport.send(path, body, this.#timeoutMs, calls[0]);
         else this.#send(name, query, calls).catch((error: unknown) => calls.forEach(({ reject }) => reject(error)));
       });
     }
@@ -75,7 +75,7 @@ export class Batcher {
   async #send(name: string, query: string | undefined, calls: Call[]): Promise<void> {
     const path = `${name}?${query ? `${query}&` : ""}stall_ms=${STALL_MS}`;
     const list = calls.map(({ body }) => body).join();
-    const reply = await post(this.#target, path, `{"${name}":[${list}]}`, this.#timeoutMs);
+    const reply = await this.#transport.post(path, `{"${name}":[${list}]}`, this.#timeoutMs);
     if (reply.status >= 500) return calls.forEach(({ resolve }) => resolve(reply));
     const { answers } = reply.body as { answers?: unknown };
     if (reply.status === 200 && Array.isArray(answers) && answers.length === calls.length && answers.every(isAnswer)) {
@@ -83,7 +83,7 @@ export class Batcher {
     }
     this.#pausedUntil = performance.now() + PAUSE_MS;
     if (reply.status < 300) throw new Error("the answer to a batch has not one answer for each call");
-    calls.forEach(({ resolve }) => resolve("refused"));
+    calls.forEach(({ resolve }) => resolve());
   }
 }
 
@@ -93,8 +93,8 @@ function isAnswer(answer?: Partial<Answer> | null): answer is Answer {
   return typeof answer?.status === "number" && Object(answer.headers) === answer.headers;
 }
 
-function replyOf(body: Answer): Reply | Handback {
+function replyOf(body: Answer): Reply | undefined {
   const { status, headers } = body;
-  if (status === STALLED) return "stalled";
+  if (status === STALLED) return undefined;
   return { status, headers, body, text: status === 200 ? "" : JSON.stringify({ ...body, headers: undefined }) };
 }

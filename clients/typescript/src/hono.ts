@@ -4,9 +4,9 @@ import type { Context, MiddlewareHandler } from "hono";
 import { addressOf, type AddressOptions } from "./address.js";
 import { denied, problem, PROBLEM_TYPE, tightestHeaders } from "./answers.js";
 import type { Decision, MeteredCall, Permit, Quorate, Values, ValuesOf } from "./client.js";
+import { IS_WORKER } from "./dispatcher.js";
 import { whenEnded } from "./ending.js";
 import { begin, hold, type EstimateOf, type Pass } from "./passes.js";
-import { IS_WORKER } from "./transport.js";
 
 export type { AddressOptions };
 

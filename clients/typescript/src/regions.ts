@@ -1,10 +1,11 @@
 /** Which region a call goes to, how often, and for how long. */
 
-import { Batcher, type Handback } from "./batches.js";
+import { Batcher } from "./batches.js";
 import { bearer, probeFor, type Subject } from "./bodies.js";
 import type { Limit, Options } from "./client.js";
 import { Crowd } from "./crowd.js";
-import { globalDispatcher, isTimeout, post, type Reply, type Target } from "./transport.js";
+import { isTimeout, type Reply, type Target } from "./exchange.js";
+import { Transport } from "./transport.js";
 
 export interface Answer extends Reply {
   url: string;
@@ -16,8 +17,6 @@ export interface Answer extends Reply {
   maybeChargedIn?: string;
   /** When the first attempt began, if all have failed. */
   askedAt?: number;
-  /** None came because a batch has handed the call back. */
-  handback?: Handback;
 }
 
 /** Where a request goes that is sent again much later. It is up to date also while an attempt is on its way. */
@@ -41,7 +40,7 @@ interface Time {
   deadline: number;
 }
 
-interface Region extends Target {
+interface Region {
   /** Without a login. */
   url: string;
   /** `WORKS`, or when it began to fail. */
@@ -50,6 +49,7 @@ interface Region extends Target {
   /** The last ends of attempts that had a fair chance. */
   answeredAt: number;
   failedAt: number;
+  transport: Transport;
   batcher?: Batcher;
 }
 
@@ -76,18 +76,13 @@ export class Regions {
   readonly #all: Region[];
   readonly timeoutMs: number;
   readonly #crowd: Crowd;
-  readonly #fetch?: typeof fetch;
 
   constructor({ url, timeoutMs, token, fetch }: Options<string | readonly string[]>) {
-    this.#all = [url].flat().map((one) => regionAt(one, token));
     this.timeoutMs = timeoutMs ?? 3000;
+    this.#all = [url].flat().map((one) => regionAt(targetOf(one, token), this.timeoutMs, fetch));
     this.#crowd = new Crowd(this.timeoutMs * LOSS_MAX);
-    this.#fetch = fetch;
     if (this.#all.length === 0) throw new TypeError("url is an empty list; give at least one");
     if (!(this.timeoutMs > 0)) throw new TypeError("timeoutMs must be a positive number");
-    // In Workers no request may wait for another's call. A user's `fetch` may depend on the context of its caller.
-    if (fetch || !globalDispatcher()) return;
-    for (const region of this.#all) region.batcher = new Batcher(region, Math.ceil(this.timeoutMs / 2));
   }
 
   postAnywhere(path: string, body: string, { charges = true } = {}): Promise<Answer> {
@@ -116,7 +111,7 @@ export class Regions {
       const now = performance.now();
       if (now < Math.max(region.workedUntil, region.probedAt) + PROBE_INTERVAL_MS) continue;
       region.probedAt = now;
-      void this.#send(region, "check", JSON.stringify(probeFor(subject)), this.timeoutMs / 2).then(
+      void region.transport.post("check", JSON.stringify(probeFor(subject)), Math.ceil(this.timeoutMs / 2)).then(
         (reply) => this.#noted(region, answerOf(region.url, reply)),
         (cause: unknown) => this.#noted(region, missing(region.url, cause)),
       );
@@ -153,11 +148,7 @@ export class Regions {
         const time = { askedAt: performance.now(), deadline };
         // A retry goes alone, since its batch may have been the trouble.
         let answer = await this.#attempt(region, path, body, time, mayRepeat && !failure);
-        if (answer.handback === "stalled") {
-          [choices, maybeChargedIn] = [[region], region.url];
-          if (route) route.arrivals++;
-        }
-        if (answer.handback) answer = await this.#attempt(region, path, body, time, false);
+        while (!answer) answer = await this.#attempt(region, path, body, time, false);
         if (route && (answer.status < 500 ? answer.status !== 200 : !mayHaveCharged(answer))) route.arrivals--;
         const now = performance.now();
         if (answer.status < 500) {
@@ -177,7 +168,8 @@ export class Regions {
     return { ...failure, maybeChargedIn, askedAt: beganAt, isOurFault: isHeldUp() };
   }
 
-  async #attempt(region: Region, path: string, body: string, time: Time, mayBatch: boolean): Promise<Answer> {
+  /** Gives nothing if a batch has handed the call back. */
+  async #attempt(region: Region, path: string, body: string, time: Time, mayBatch: boolean): Promise<Answer | undefined> {
     const [crowd, { askedAt, deadline }] = [this.#crowd, time];
     try {
       if (crowd.enter() && !(await crowd.hasTurn(deadline))) return { ...missing(region.url, NO_TURN), isOurFault: true };
@@ -186,8 +178,8 @@ export class Regions {
       const hasAllTime = timeoutMs >= this.timeoutMs / 2;
       const batcher = mayBatch && hasAllTime ? region.batcher : undefined;
       try {
-        const reply = await (batcher?.post(path, body) ?? this.#send(region, path, body, timeoutMs));
-        return this.#noted(region, answerOf(region.url, reply));
+        const reply = await (batcher?.post(path, body) ?? region.transport.post(path, body, Math.ceil(timeoutMs)));
+        return reply && this.#noted(region, answerOf(region.url, reply));
       } catch (cause) {
         const answer = missing(region.url, cause);
         const isCutShort = !hasAllTime && beganAt - askedAt > crowd.lossMaxMs;
@@ -200,28 +192,29 @@ export class Regions {
     }
   }
 
-  #send(region: Region, path: string, body: string, timeoutMs: number): Promise<Reply> {
-    return post(region, path, body, Math.ceil(timeoutMs), this.#fetch);
-  }
-
   /** Notes what the answer says about the region, and passes it on. */
   #noted(region: Region, answer: Answer): Answer {
-    if (this.#all.length > 1 && !answer.isOurFault && !answer.handback) note(region, answer);
+    if (this.#all.length > 1 && !answer.isOurFault) note(region, answer);
     return answer;
   }
 }
 
+function regionAt(target: Target, timeoutMs: number, own?: typeof fetch): Region {
+  const [url, transport] = [target.origin + target.prefix, new Transport(target, own)];
+  const batcher = transport.mayMerge ? new Batcher(transport, Math.ceil(timeoutMs / 2)) : undefined;
+  return { url, workedUntil: WORKS, probedAt: 0, answeredAt: -1, failedAt: -1, transport, batcher };
+}
+
 /** A login becomes a header: `fetch` refuses one in a URL, which would look like an outage. */
-function regionAt(address: string, token?: string): Region {
+function targetOf(address: string, token?: string): Target {
   const { protocol, username, password, origin, pathname } = new URL(address);
   if (!/^https?:/.test(protocol)) throw new TypeError("url must begin with http:// or https://");
-  const headers: Region["headers"] = { "content-type": "application/json" };
+  const headers: Target["headers"] = { "content-type": "application/json" };
   if (username || password) {
     const byteOf = (_: string, hex: string): string => String.fromCharCode(parseInt(hex, 16));
     headers.authorization = `Basic ${btoa(`${username}:${password}`.replace(/%([\da-f]{2})/gi, byteOf))}`;
   } else if (token) headers.authorization = bearer(token);
-  const prefix = pathname.replace(/\/$/, "");
-  return { url: origin + prefix, origin, prefix, headers, workedUntil: WORKS, probedAt: 0, answeredAt: -1, failedAt: -1 };
+  return { origin, prefix: pathname.replace(/\/$/, ""), headers };
 }
 
 export function lacksStore(limits: Limit[] = []): boolean {
@@ -286,8 +279,6 @@ function missing(url: string, cause: unknown): Answer {
   return { url, status: 503, headers: {}, text: "", cause, isOurFault, body: {} };
 }
 
-function answerOf(url: string, reply: Reply | Handback): Answer {
-  if (typeof reply === "string") return { ...missing(url, reply), handback: reply };
-  const { status, headers, text, body } = reply;
+function answerOf(url: string, { status, headers, text, body }: Reply): Answer {
   return { url, status, headers, text, body, maybeChargedIn: undefined };
 }

@@ -1,157 +1,64 @@
-/** One POST: through `fetch`, or on Node.js straight through the dispatcher behind it, for a fraction of the CPU. */
+/** One POST, by the cheapest way that the runtime and the application allow. */
 
-import type { Explanation, Limit } from "./client.js";
+import { dispatch, globalDispatcher, isDefault, type Dispatcher } from "./dispatcher.js";
+import { Exchange, type Caller, type Reply, type Target } from "./exchange.js";
+import { Pool } from "./pool.js";
 
-export interface Target {
-  origin: string;
-  /** What comes before `/v1/`. */
-  prefix: string;
-  headers: Record<string, string>;
+/** Uses the application's own `fetch` or dispatcher if it has one, else connections of its own, else `fetch`. */
+export class Transport {
+  readonly #target: Target;
+  readonly #fetch?: typeof fetch;
+  /** A request's head, from the end of its path up to the length of its body. */
+  readonly #head: string;
+  /** The one that was found last. The application may replace it at any time. */
+  #dispatcher?: Dispatcher;
+  /** Set while it may take the place of that dispatcher. */
+  #pool?: Pool;
+
+  constructor(target: Target, own?: typeof fetch) {
+    [this.#target, this.#fetch] = [target, own];
+    const headers = Object.entries({ host: new URL(target.origin).host, ...target.headers });
+    this.#head = ` HTTP/1.1\r\n${headers.map(([name, value]) => `${name}: ${value}\r\n`).join("")}content-length: `;
+  }
+
+  /** In Workers no request may wait for another's call. A user's `fetch` may depend on the context of its caller. */
+  get mayMerge(): boolean {
+    return !this.#fetch && globalDispatcher() !== undefined;
+  }
+
+  /** Rejects if no answer comes within `ms`. */
+  post(path: string, body: string, ms: number): Promise<Reply> {
+    return new Promise((resolve, reject) => this.send(path, body, ms, { resolve, reject }));
+  }
+
+  /** Like `post`, without a promise. */
+  send(path: string, body: string, ms: number, caller: Caller): void {
+    const [target, exchange] = [this.#target, new Exchange(caller)];
+    try {
+      const dispatcher = this.#fetch ? undefined : globalDispatcher();
+      if (!dispatcher) return void viaFetch(this.#fetch ?? fetch, target, path, body, ms, exchange);
+      if (dispatcher !== this.#dispatcher) {
+        [this.#dispatcher, this.#pool] = [dispatcher, isDefault(dispatcher) ? Pool.of(target.origin) : undefined];
+      }
+      if (!this.#pool) return dispatch(dispatcher, target, path, body, ms, exchange);
+      const request = `POST ${target.prefix}/v1/${path}${this.#head}${Buffer.byteLength(body)}\r\n\r\n${body}`;
+      this.#pool.take().send(request, ms, exchange);
+    } catch (error) {
+      exchange.fail(error);
+    }
+  }
 }
 
-export interface Reply {
-  status: number;
-  /** Only the limit headers. */
-  headers: Record<string, string>;
-  /** For messages about a failure. A success may lack it. */
-  text: string;
-  /** Empty if it is no JSON. */
-  body: {
-    allowed?: boolean;
-    outcome?: string;
-    limits?: Limit[];
-    explanation?: Explanation;
-    receipt?: string;
-    remembered?: boolean;
-    settled?: boolean;
-    paused?: boolean;
-    lease?: string;
-    expires_ms?: number;
-    open_ms?: number;
-    /** Each of Quorate's own refusals has one. */
-    detail?: string;
-  };
-}
-
-/** The interface that undici has for `DISPATCHER`. */
-interface Dispatcher {
-  dispatch(
-    request: {
-      origin: string;
-      path: string;
-      method: "POST";
-      headers: Target["headers"];
-      body: string;
-      headersTimeout: number;
-      bodyTimeout: number;
-    },
-    handler: {
-      onConnect(abort: (reason: unknown) => void): void;
-      onHeaders(status: number, namesAndValues: Buffer[]): boolean;
-      onData(part: Buffer): boolean;
-      onComplete(): void;
-      onError(error: unknown): void;
-    },
-  ): unknown;
-}
-
-/** Where all copies of undici keep the dispatcher, which `setGlobalDispatcher` replaces. */
-const DISPATCHER = Symbol.for("undici.globalDispatcher.1");
-export const IS_WORKER = globalThis.navigator?.userAgent === "Cloudflare-Workers";
-const LIMIT_HEADER = /^(ratelimit|x-ratelimit-|retry-after)/;
-
-/** Only Node.js has one. A copy of undici in a Worker does not count: its connections would belong to one request. */
-export function globalDispatcher(): Dispatcher | undefined {
-  if (IS_WORKER) return undefined;
-  // Node.js makes it when it loads `fetch` or one of its classes.
-  if (!(DISPATCHER in globalThis)) new Headers();
-  return Reflect.get(globalThis, DISPATCHER);
-}
-
-/** Rejects if no answer comes within `ms`. A refusal counts even if its body is cut off. */
-export function post(target: Target, path: string, body: string, ms: number, own?: typeof fetch): Promise<Reply> {
-  const dispatcher = own ? undefined : globalDispatcher();
-  if (dispatcher) return dispatch(dispatcher, target, path, body, ms);
-  return viaFetch(own ?? fetch, target, path, body, ms);
-}
-
-async function viaFetch(send: typeof fetch, target: Target, path: string, body: string, ms: number): Promise<Reply> {
-  const signal = AbortSignal.timeout(ms);
-  const request = { method: "POST", headers: new Headers(target.headers), body, signal, redirect: "manual" } as const;
+async function viaFetch(send: typeof fetch, to: Target, path: string, body: string, ms: number, exchange: Exchange): Promise<void> {
+  let signal: AbortSignal | undefined;
   try {
-    const response = await send(`${target.origin}${target.prefix}/v1/${path}`, request);
-    const { status } = response;
-    const text = await (status >= 400 ? response.text().catch(() => "") : response.text());
-    const headers = Object.fromEntries([...response.headers].filter(([name]) => LIMIT_HEADER.test(name)));
-    return { status, headers, text, body: parse(text) };
+    signal = AbortSignal.timeout(ms);
+    const request = { method: "POST", headers: new Headers(to.headers), body, signal, redirect: "manual" } as const;
+    const response = await send(`${to.origin}${to.prefix}/v1/${path}`, request);
+    exchange.begin(response.status, [...response.headers].flat());
+    exchange.completeWith(await response.text());
   } catch (error) {
     // A `fetch` of the user's may have an error of its own for this.
-    throw signal.aborted ? signal.reason : error;
+    exchange.fail(signal?.aborted ? signal.reason : error);
   }
-}
-
-function dispatch(dispatcher: Dispatcher, target: Target, path: string, body: string, ms: number): Promise<Reply> {
-  const { origin, prefix, headers } = target;
-  return new Promise((resolve, reject) => {
-    const [reply, parts]: [Reply, Buffer[]] = [{ status: 0, headers: {}, text: "", body: {} }, []];
-    let abort: ((reason: unknown) => void) | undefined;
-    let timeout: DOMException | undefined;
-    const onError = (error: unknown): void => {
-      clearTimeout(timer);
-      if (reply.status >= 400) resolve(reply);
-      else reject(error);
-    };
-    const timer = setTimeout(() => {
-      timeout = new DOMException(`no ${abort ? "answer has come" : "connection was made"} in time`, "TimeoutError");
-      // Like the system's own errors of this kind, it then shows that nothing was sent.
-      onError(abort ? timeout : Object.assign(timeout, { syscall: "connect" }));
-      abort?.(timeout);
-    }, ms);
-    dispatcher.dispatch(
-      // The timer above takes the place of undici's.
-      { origin, path: `${prefix}/v1/${path}`, method: "POST", headers, body, headersTimeout: 0, bodyTimeout: 0 },
-      {
-        onConnect(stop) {
-          // A request that has timed out while connecting is not sent.
-          if (timeout) stop(timeout);
-          abort = stop;
-        },
-        onHeaders(status, namesAndValues) {
-          [reply.status, reply.headers] = [status, limitHeaders(namesAndValues)];
-          return true;
-        },
-        onData: (part) => parts.push(part) > 0,
-        onComplete() {
-          clearTimeout(timer);
-          reply.text = (parts.length === 1 ? parts[0] : Buffer.concat(parts)).toString();
-          reply.body = parse(reply.text);
-          resolve(reply);
-        },
-        onError,
-      },
-    );
-  });
-}
-
-function limitHeaders(namesAndValues: Buffer[]): Reply["headers"] {
-  const headers: Reply["headers"] = {};
-  for (let at = 0; at < namesAndValues.length; at += 2) {
-    const name = namesAndValues[at].toString("latin1").toLowerCase();
-    if (!LIMIT_HEADER.test(name)) continue;
-    const value = namesAndValues[at + 1].toString("latin1");
-    headers[name] = name in headers ? `${headers[name]}, ${value}` : value;
-  }
-  return headers;
-}
-
-function parse(text: string): Reply["body"] {
-  try {
-    return JSON.parse(text) ?? {};
-  } catch {
-    return {};
-  }
-}
-
-export function isTimeout(error: unknown): boolean {
-  return Object(error).name === "TimeoutError";
 }

@@ -113,22 +113,28 @@ test("a stalled call is sent again alone, and the others return first", async (c
   assert.equal((await check()).url, relay.url, "the region has not failed");
 });
 
-test("a stalled call stays with its region, and has all its retries", async (context) => {
+test("a stalled call is uncharged, so it may go on to the second region", async (context) => {
   const { relay, check } = await stage(context);
-  // Otherwise this answer would send a call to the second region.
   relay.script = stallingFirst(async () => Response.json({ allowed: false, limits: [] }, { status: 503 }));
+  const [stalled, other] = await together(2, check);
+  assert.deepEqual([stalled.allowed, stalled.url, other.allowed, other.url], [true, second, true, relay.url]);
+  assert.deepEqual(relay.take(), ["check", "checks 2"]);
+});
+
+test("a stalled call has all its retries", async (context) => {
+  const { relay, check } = await stage(context);
+  relay.script = stallingFirst(async () => "lost");
   const [stalled, other] = await together(2, check);
   assert.deepEqual([stalled.status, stalled.url, other.status], [503, relay.url, 200]);
   assert.deepEqual(relay.take(), [...times(3, "check"), "checks 2"]);
 });
 
-test("a stalled settlement may have counted, so no report takes its place", async (context) => {
+test("a stalled settlement has not counted, so a report takes its place if the receipt is forgotten", async (context) => {
   const { relay, quorate, values, warnings } = await stage(context);
   const calls = await together(2, () => quorate.begin("metered", values, { costs: { tokens: 50 } }));
-  relay.script = stallingFirst(async () => Response.json({ settled: false }));
-  assert.deepEqual(await together(2, (at) => calls[at].end()), [false, true]);
-  assert.deepEqual(relay.take(), ["acquisitions 2", "settle", "settlements 2"]);
-  assert.match(warnings.join(), /forgotten its receipt/);
+  relay.script = stallingFirst(async ({ path }, pass) => (path === "settle" ? Response.json({ settled: false }) : pass()));
+  assert.deepEqual(await together(2, (at) => calls[at].end()), [true, true]);
+  assert.deepEqual([relay.take(), warnings], [["acquisitions 2", "report", "settle", "settlements 2"], []]);
 });
 
 test("a report that the region could count twice goes alone", async (context) => {

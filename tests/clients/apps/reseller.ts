@@ -1,6 +1,5 @@
 /** Sells a provider's streams with Express, at a token for each byte. Run by `test_typescript_money.py`. */
 
-import { subscribe } from "node:diagnostics_channel";
 import express from "express";
 import { Quorate, type MeteredCall } from "quorate";
 import { limit, metered } from "quorate/express";
@@ -10,10 +9,13 @@ const quorate = new Quorate({ url: QUORATE_URL, onFailure: "open", timeoutMs: 10
 const values = ({ query }: express.Request): { customer: string } => ({ customer: String(query.customer) });
 
 let signsOfLife = 0;
-subscribe("undici:request:headers", (event) => {
-  const { request, response } = Object(event);
-  if (request.path === "/v1/progress" && response.statusCode === 200) signsOfLife++;
-});
+const { parse } = JSON;
+// The client tells nobody of the answer to a sign of life, which has `open_ms` and is no decision.
+JSON.parse = (...parts) => {
+  const answer = parse(...parts);
+  if (answer?.open_ms && answer.allowed === undefined) signsOfLife++;
+  return answer;
+};
 
 const app = express();
 app.get("/chat", metered(quorate, "llm", values, () => ({ costs: { tokens: 4000 } })), async (req, res) => {

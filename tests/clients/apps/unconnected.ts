@@ -2,8 +2,6 @@
 
 import { Quorate } from "quorate";
 
-// The first `fetch` makes the dispatcher, which the client uses from then on.
-await fetch("data:,");
 const quorate = new Quorate({ url: process.argv[2], onFailure: "open", timeoutMs: 300, warn: console.log });
 await quorate.check("chat", { customer: "acme" });
 process.exit();
