@@ -2,8 +2,9 @@
 
 import asyncio
 import time
+from collections.abc import Awaitable
+from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple
 
 from . import batches
 from .aio_http import Connections
@@ -16,7 +17,8 @@ from .regions import Attempt
 HALVED_FROM = 24
 
 
-class _Item(NamedTuple):
+@dataclass(slots=True)
+class _Item:
     attempt: Attempt
     content: bytes
     reply: asyncio.Future[Reply]
@@ -38,13 +40,18 @@ class Batcher:
         """If not, an attempt need not wait for the end of its turn."""
         return self._has_merged or self._http.is_busy
 
-    async def send(self, attempt: Attempt, path: str, content: bytes) -> Reply:
-        """The first attempt of a turn waits for its end, and then sends them all."""
+    def send(self, attempt: Attempt, path: str, content: bytes) -> Awaitable[Reply]:
+        """Await it at once."""
         loop = asyncio.get_running_loop()
         item = _Item(attempt, content, loop.create_future())
-        if queue := self._queues.get(key := (loop, path)):
+        if queue := self._queues.get((loop, path)):
             queue.append(item)
-            return await item.reply
+            return item.reply
+        return self._lead(item, path)
+
+    async def _lead(self, item: _Item, path: str) -> Reply:
+        """The first attempt of a turn waits for its end, and then sends them all."""
+        key, attempt = (item.reply.get_loop(), path), item.attempt
         queue, asked_at = self._queues.setdefault(key, [item]), time.monotonic()
         try:
             await asyncio.sleep(0)
@@ -57,7 +64,7 @@ class Batcher:
         if time.monotonic() - asked_at > attempt.timeout * LOSS_MAX:
             self._http.note_stall()
         if len(queue) == 1:
-            return await self._http.send(attempt, "POST", path, content, asked_at=asked_at)
+            return await self._http.send(attempt, "POST", path, item.content, asked_at=asked_at)
         self._start(queue, path, asked_at)
         return await item.reply
 

@@ -5,8 +5,8 @@ import math
 import ssl
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
-from typing import NamedTuple
+from dataclasses import dataclass, replace
+from itertools import count
 from urllib.parse import quote, unquote, urlsplit
 
 import certifi
@@ -47,6 +47,8 @@ class Region:
         elif token:
             headers["authorization"] = f"Bearer {token.strip()}"
         self.header_lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+        #: What a call has before its first attempt.
+        self.no_reply = Reply(self.url, 503, "no time for an attempt", was_sent=False)
         #: Infinite while it works, and otherwise when it began to fail.
         self.worked_until = math.inf
         self.probed_at = -math.inf
@@ -72,7 +74,8 @@ class Region:
         return self._has_failed and self._answered_at < moment <= self._unanswered_at
 
 
-class Attempt(NamedTuple):
+@dataclass(slots=True)
+class Attempt:
     region: Region
     pause: float
     #: For the answer. It begins once there is a connection, or a slow one would never be of use.
@@ -95,7 +98,7 @@ class Call:
         self._deadline = self._began_at + timeout
         self._lacked_a_connection = self._is_handed_back = False
         self._asked = choices[0]
-        self.reply = Reply(choices[0].url, 503, "no time for an attempt", was_sent=False)
+        self.reply = self._asked.no_reply
         self.maybe_charged_in: str | None = None
 
     @property
@@ -105,7 +108,10 @@ class Call:
 
     def attempts(self) -> Iterator[Attempt]:
         """One that hangs leaves time for another. `note` must get the reply to each."""
-        for pause in self._pauses():
+        for round in count():
+            if round >= len(PAUSES) and not self._is_held_up():
+                return
+            pause = PAUSES[round if round < len(PAUSES) else -1]
             for region in self._choices:
                 timeout = min(self._deadline - time.monotonic() - pause, self._timeout / 2)
                 if self.reply.is_final or timeout <= 0 or (self.maybe_charged_in and not self._may_repeat):
@@ -124,13 +130,16 @@ class Call:
         self._is_handed_back = reply.is_handed_back
         if reply.is_handed_back:
             return
-        if self._charges and not reply.is_final and reply.may_have_charged:
+        if reply.is_final:
+            self.reply = reply
+            return region.note(reply, was_fair=True)
+        if self._charges and reply.may_have_charged:
             self._choices, self.maybe_charged_in = [region], region.url
         self._lacked_a_connection |= reply.is_our_fault
         was_too_late = self._lacked_a_connection and time.monotonic() > self._deadline - TIMER_SLACK
         region.note(reply, was_fair=not (reply.is_our_fault or was_too_late))
         # A policy's denial outranks a later silence, which could fail open.
-        if reply.is_final or "allowed" not in self.reply.body:
+        if "allowed" not in self.reply.body:
             self.reply = reply
 
     def note_cancellation(self) -> None:
@@ -140,11 +149,6 @@ class Call:
 
     def outcome(self) -> Reply:
         return replace(self.reply, is_our_fault=self._is_held_up()) if self._lacked_a_connection else self.reply
-
-    def _pauses(self) -> Iterator[float]:
-        yield from PAUSES
-        while self._is_held_up():
-            yield PAUSES[-1]
 
     def _is_held_up(self) -> bool:
         """By a lack of connections. That is no matter if the attempts that had one have all failed meanwhile."""
