@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 from processes import eventually
-from quorate import AsyncClient, Client, Decision, QuorateError, aio_http, batches, scheduler
+from quorate import AsyncClient, Client, Decision, QuorateError, aio_http, batches, scheduler, wakeups
+from quorate.outcome import Outcome
 from scripted_region import Answer, Json, ScriptedRegion
 from support import Regions
 
@@ -333,6 +334,21 @@ def test_settlements_and_reports_that_are_queued_travel_together(region: Scripte
     first, refused, last = queued(settlements)
     assert first is last is True and isinstance(refused, QuorateError) and refused.status == 409
     assert [len(items) for path, items in region.batches if "settlements" in path] == [3]
+
+
+def test_outcomes_that_come_together_wake_their_callers_in_one_turn() -> None:
+    async def work() -> None:
+        outcomes = [Outcome() for _ in range(3)]
+        first, cancelled, last = map(wakeups.awaiting, outcomes)
+        cancelled.cancel()
+        with wakeups.together():
+            for outcome in outcomes:
+                outcome.tell(outcome is outcomes[0])
+                await asyncio.sleep(0)
+            assert not first.done()
+        assert await first and last.done() and not last.result()
+
+    asyncio.run(work())
 
 
 @pytest.mark.parametrize("answer", [lambda _: None, lambda _: (404, {}), answering(425, 425, 425)])

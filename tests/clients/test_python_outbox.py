@@ -1,12 +1,14 @@
 """What the Python clients keep while Quorate is away, and what they send when it is back. No daemon runs here."""
 
 import asyncio
+import gc
 import json
 import pickle
 import subprocess
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
@@ -346,6 +348,20 @@ def test_a_call_tells_its_costs_when_they_have_changed(
         eventually(lambda count=count: len(region.got("progress")) == count)
     assert call.end() and region.got("acquire")[0]["estimate"] is True
     assert region.got("progress") == [{"receipt": "receipt-7", "cost": 1, "costs": {"tokens": n}} for n in (8, 16)]
+
+
+def test_an_ended_call_is_freed_without_a_timer_or_the_garbage_collector(
+    make: Make, region: ScriptedRegion, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
+    monkeypatch.setattr(tally, "PROGRESS_INTERVAL", 3600)
+    request.addfinalizer(gc.enable)
+    gc.disable()
+    region.start()
+    call = make().begin("llm", ACME, costs=ESTIMATE)
+    decision = weakref.ref(call.decision)
+    assert call.end()
+    del call
+    eventually(lambda: decision() is None)
 
 
 def test_a_silent_call_gives_signs_of_life_for_as_long_as_they_count(

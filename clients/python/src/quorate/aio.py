@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Self, TypeVar
 
-from . import batches, protocol
+from . import batches, protocol, wakeups
 from .aio_batches import Batcher
 from .aio_http import Connections
 from .background import Background
@@ -322,10 +322,10 @@ async def _hand_over(work: Coroutine[None, None, T], awaited: asyncio.Future[T])
 async def _outlasting(outcome: Outcome) -> bool:
     """For a task of the client's own, which only the end of its loop cancels."""
     try:
-        return await asyncio.wrap_future(outcome)
+        return await wakeups.awaiting(outcome)
     except asyncio.CancelledError:
         _outlast_the_loop()
-        return await asyncio.wrap_future(outcome)
+        return await wakeups.awaiting(outcome)
 
 
 def _outlast_the_loop() -> None:

@@ -9,7 +9,6 @@ import os
 import time
 import weakref
 from collections.abc import Callable, Iterable
-from concurrent.futures import Future
 from http import HTTPStatus
 
 from .corrections import Correction
@@ -48,13 +47,13 @@ class Background:
         return not self.calls and self.outbox.is_empty
 
     def report(self, request: Json, *, has_own_id: bool) -> Outcome:
-        def note(done: Future[Reply | None]) -> None:
-            if (reply := done.result()) and reply.status == HTTPStatus.OK and not reply.body.get("limits"):
+        def note(reply: Reply | None) -> None:
+            if reply and reply.status == HTTPStatus.OK and not reply.body.get("limits"):
                 self.settings.unmatched.note(request)
             outcome.note(reply)
 
         outcome, entry = Outcome(), Entry("the report", "/v1/report", request, request, may_be_summed=not has_own_id)
-        self.outbox.send(entry, outcome.delay).done.add_done_callback(note)
+        self.outbox.send(entry, outcome.delay).done.then(note)
         return outcome
 
     def correct(self, decision: Decision, costs: Costs | None) -> Outcome:
@@ -73,7 +72,7 @@ class Background:
     def bill_later(self, decision: Decision, path: str, call: Call, *, has_own_id: bool) -> None:
         """For a check or `hold` that has failed open. Nobody renews the permits of its replay, so they go at once."""
         undecided = decision.notes[UNDECIDED] = self.undecided(decision, path, call, has_own_id=has_own_id)
-        undecided.admitted.add_done_callback(lambda admitted: self.release(admitted.result(), lambda: None))
+        undecided.admitted.then(lambda permit: self.release(permit, lambda: None))
 
     def release(self, permit: Permit | None, then: Callable[[], object]) -> None:
         """Calls `then` after the first attempt. A permit expires by itself, so giving up needs no warning."""
@@ -83,7 +82,7 @@ class Background:
         decision, life = permit.decision, max(permit.seconds_left, self.settings.timeout)
         permit.released()
         entry = Entry("", "/v1/release", {"lease": permit.handle}, decision.request, decision.url, life)
-        self.outbox.send(entry, then).done.add_done_callback(lambda _: then())
+        self.outbox.send(entry, then).done.then(lambda _: then())
 
     def close(self, is_ours: Callable[[object], bool] = lambda owner: True) -> None:
         """Ends the metered calls whose owner `is_ours`, and blocks until the outbox is empty or given up."""

@@ -1,11 +1,11 @@
 """A settlement or refund, which counts once however the region has remembered its check."""
 
 import time
-from concurrent.futures import Future
 from functools import partial
 from http import HTTPStatus
 
 from . import protocol
+from .later import Later
 from .outbox import Outbox
 from .outbox_entry import AGE_MAX, REPORT_LIFE, Entry
 from .outcome import Outcome
@@ -29,7 +29,7 @@ class Correction:
         #: Whether it was sent only as the cost so far, so that a settlement may follow.
         self.is_left_open = False
         #: Gets the last answer, or `None` if there will be none.
-        self.done = Future[Reply | None]()
+        self.done: Later[Reply | None] = Later()
 
     def send(self, decision: Decision) -> None:
         """For a decision that Quorate has made."""
@@ -45,15 +45,14 @@ class Correction:
         if (not may_repeat or FIRST in decision.notes) and not self.is_first(decision):
             return
         entry = self._outbox.send(entry, self.outcome.delay)
-        entry.done.add_done_callback(partial(self._note_answer, decision, entry))
+        entry.done.then(partial(self._note_answer, decision, entry))
 
     def leave_open(self, decision: Decision) -> None:
         """Tells the costs as a last sign of life. The estimate lapses at them. One that is not open is settled."""
         if not decision.answer.get("open_ms"):
             return self.send(decision)
 
-        def note(done: Future[Reply | None]) -> None:
-            reply = done.result()
+        def note(reply: Reply | None) -> None:
             if reply and reply.status == HTTPStatus.OK and not reply.body.get("open_ms"):
                 return self.send(decision)
             self.is_left_open = True
@@ -61,7 +60,7 @@ class Correction:
 
         body, request, at = protocol.progress(decision, self.costs or {}), decision.request, self._checked_at
         entry = Entry("the cost so far", "/v1/progress", body, request, decision.url, AGE_MAX, at)
-        self._outbox.send(entry, self.outcome.delay).done.add_done_callback(note)
+        self._outbox.send(entry, self.outcome.delay).done.then(note)
 
     def is_first(self, decision: Decision) -> bool:
         """If it is not, it ends with what is known of the first."""
@@ -90,22 +89,21 @@ class Correction:
         # A refused one has not counted, so another may follow.
         for notes in self._first_in if reply and reply.status != HTTPStatus.OK else ():
             notes.pop(FIRST, None)
-        self.done.set_result(reply)
+        self.done.set(reply)
         self.outcome.note(reply)
 
     @property
     def _reply(self) -> Reply | None:
-        return self.done.result() if self.done.done() else None
+        return self.done.value if self.done.is_set else None
 
     @property
     def what(self) -> str:
         return "the refund" if self.costs is None else "the settlement"
 
     def _follow(self, entry: Entry) -> None:
-        entry.done.add_done_callback(lambda done: self.end(done.result()))
+        entry.done.then(self.end)
 
-    def _note_answer(self, decision: Decision, entry: Entry, done: Future[Reply | None]) -> None:
-        reply = done.result()
+    def _note_answer(self, decision: Decision, entry: Entry, reply: Reply | None) -> None:
         if reply and reply.body.get("settled") is False:
             return self._replace_forgotten(decision, entry)
         if reply and reply.body.get("remembered") is False:

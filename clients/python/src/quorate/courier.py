@@ -4,7 +4,7 @@ import threading
 from collections.abc import Callable, Hashable
 from functools import partial
 
-from . import batches
+from . import batches, wakeups
 from .scheduler import Job, Scheduler, do
 from .sender import Post, Sender
 
@@ -51,10 +51,12 @@ class Courier:
     def _send_batch(self, pool: Hashable, batch: batches.Batch[Post], sequels: dict[Post, Job]) -> None:
         """A call that needs another attempt goes on alone, and holds up no other."""
         do(partial(self._sender.send_batch, batch))
+        with wakeups.together():
+            for post in batch.items:
+                if post.is_over:
+                    do(sequels[post])
         for post in batch.items:
-            if post.is_over:
-                do(sequels[post])
-            else:
+            if not post.is_over:
                 self._scheduler.run(pool, partial(self._finish, post, sequels[post]))
 
     def _finish(self, post: Post, then: Job) -> None:

@@ -1,10 +1,10 @@
 """A metered call, as the application sees it."""
 
-import asyncio
 import weakref
 from collections.abc import Iterable
 from typing import Self
 
+from . import wakeups
 from .protocol import Costs, Decision
 from .tally import Tally
 
@@ -98,7 +98,7 @@ def has_ended(call: AsyncMeteredCall) -> bool:
 async def let_lapse(call: AsyncMeteredCall) -> bool:
     """Like `end`, for a call whose whole cost is not known. The rest of its estimate becomes `abandoned`."""
     call._tally.finish(refunds=False, lapses=True)
-    return await asyncio.wrap_future(call._tally.outcome)
+    return await wakeups.awaiting(call._tally.outcome)
 
 
 async def end_all(calls: Iterable[AsyncMeteredCall], *, refunds: bool) -> bool:
@@ -106,4 +106,4 @@ async def end_all(calls: Iterable[AsyncMeteredCall], *, refunds: bool) -> bool:
     tallies = [call._tally for call in calls]
     for tally in tallies:
         tally.finish(refunds=refunds)
-    return all([await asyncio.wrap_future(tally.outcome) for tally in tallies])
+    return all([await wakeups.awaiting(tally.outcome) for tally in tallies])

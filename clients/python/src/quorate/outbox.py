@@ -214,7 +214,7 @@ class Outbox:
         try:
             if why and not (entry.may_be_summed and is_free(entry.body)):
                 self.warn(entry, why)
-            entry.done.set_result(reply)
+            entry.done.set(reply)
         finally:
             with self._lock:
                 self._ending -= 1

@@ -3,12 +3,12 @@
 import json
 import time
 from collections.abc import Callable, Hashable
-from concurrent.futures import Future
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Self
 
 from . import protocol
+from .later import Later
 from .protocol import COST_MAX, Json, Reply
 from .regions import DOUBT_MAX, Call
 
@@ -51,7 +51,7 @@ class Entry:
         self.minute = (time.time() - (time.monotonic() - self.happened_at)) // 60
         self.may_be_summed &= self.may_repeat and _are_amounts(_amounts(self.body))
         #: Gets the answer. It gets `None` if the entry is given up, or another one stands for it.
-        self.done = Future[Reply | None]()
+        self.done: Later[Reply | None] = Later()
         #: Each is called once, if the next attempt fails.
         self.on_delay: list[Callable[[], object]] = []
         self.is_sending = self.was_kept = False

@@ -65,7 +65,7 @@ class Reply:
     was_sent: bool = True
     #: It is missing because this process had no connection to spare. That says nothing about Quorate.
     is_our_fault: bool = False
-    #: Its batch has left the attempt undone and uncharged, so it must be sent again alone. That is no fault of the region.
+    #: Its batch has left it uncharged, so the attempt must be sent again alone. That is no fault of the region.
     is_handed_back: bool = False
 
     @classmethod

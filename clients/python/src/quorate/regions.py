@@ -160,6 +160,7 @@ class Regions:
 
     def __init__(self, url: str | Sequence[str], token: str | None, tls: ssl.SSLContext | None, timeout: float) -> None:
         self._all = [Region(one, token, tls) for one in ([url] if isinstance(url, str) else url)]
+        self._by_url = {region.url: region for region in reversed(self._all)}
         self._timeout = timeout
         if not self._all:
             raise ValueError("url is an empty list; give at least one that begins with http:// or https://")
@@ -179,8 +180,7 @@ class Regions:
 
     def only(self, url: str, *, may_repeat: bool = True) -> Call:
         """A decision of a client with other URLs goes to the first."""
-        region = next((region for region in self._all if region.url == url), self._all[0])
-        return Call([region], self._timeout, may_repeat=may_repeat)
+        return Call([self._by_url.get(url, self._all[0])], self._timeout, may_repeat=may_repeat)
 
     def due_probes(self) -> Iterable[Attempt]:
         return self._due_probes() if len(self._all) > 1 else ()

@@ -3,7 +3,7 @@
 import os
 import threading
 import time
-from collections.abc import Callable
+import weakref
 from concurrent.futures import Future
 from functools import partial
 from http import HTTPStatus
@@ -11,6 +11,7 @@ from http import HTTPStatus
 from . import protocol
 from .background import Background
 from .corrections import Correction
+from .later import Later
 from .outbox_entry import Entry
 from .outcome import Outcome
 from .protocol import COST_MAX, LOG, Costs, Decision, Json, Permit
@@ -28,6 +29,8 @@ class Tally:
 
     #: As the application knows it.
     permit: Permit
+    #: The arguments of the last `_tell_later`.
+    _confirmed: tuple[Decision, Costs, float]
 
     def __init__(self, background: Background, request: Json, *, has_own_id: bool, owner: object = None) -> None:
         """`owner` is the event loop that has begun it."""
@@ -46,10 +49,10 @@ class Tally:
         self._is_admitted = self._refunds = self._lapses = self._has_late_costs = False
         self.is_over = False
         #: As the region knows it. After a lost answer, that may be later than the application, or never.
-        self._charged = Future[Permit | None]()
+        self._charged: Later[Permit | None] = Later()
         self._undecided: Undecided | None = None
         #: Done when the end has its answer, or will get none. It says whether the estimate is left open.
-        self._ended = Future[bool]()
+        self._ended: Later[bool] = Later()
 
     def admit(self, decision: Decision, call: Call) -> None:
         self.permit, self._asked_at = Permit(decision, call.first_asked_at), call.first_asked_at
@@ -60,18 +63,18 @@ class Tally:
             self._undecided = self._background.undecided(decision, "/v1/acquire", call, has_own_id=self._has_own_id)
             self._charged = self._undecided.admitted
         else:
-            self._charged.set_result(self.permit if decision.allowed else None)
+            self._charged.set(self.permit if decision.allowed else None)
         if not decision.allowed:
             self.is_over = self._refunds = True
             self.outcome.tell(True)
-            return self._charged.add_done_callback(lambda charged: self._end() if charged.result() else None)
+            return self._charged.then(lambda permit: self._end() if permit else None)
         self._background.calls[self.close] = self._owner
         with self._lock:
             self._is_admitted, is_over = True, self.is_over
         if is_over:
             self._end()
         else:
-            self._charged.add_done_callback(self._keep_alive)
+            self._charged.then(self._keep_alive)
 
     def used(self) -> Costs:
         with self._lock:
@@ -120,31 +123,28 @@ class Tally:
             raise ValueError(f"the cost {name!r} is {cost!r}; give a whole number from 0, up to {COST_MAX} in all")
         return before + cost
 
-    def _keep_alive(self, charged: Future[Permit | None]) -> None:
-        if not (permit := charged.result()):
+    def _keep_alive(self, permit: Permit | None) -> None:
+        if not permit:
             return
         self._background.renewals.keep(permit)
         if open_ms := permit.decision.answer.get("open_ms"):
             self._tell_later(permit.decision, self._told, self._asked_at + open_ms / 3000)
 
-    def _at(self, moment: float, job: Callable[[], object]) -> None:
-        """Unless the call is over by then. Its timers are short, so that none holds an ended call for long."""
-        if self.is_over:
-            return
-        if (seconds := moment - time.monotonic()) > 0:
-            self._background.scheduler.after(min(seconds, PROGRESS_INTERVAL), partial(self._at, moment, job))
-        else:
-            job()
-
     def _tell_later(self, decision: Decision, known: Costs, due_at: float) -> None:
         """The region has confirmed the costs `known`, and needs a sign of life by `due_at` even without new ones."""
+        if not self.is_over:
+            self._confirmed = decision, known, due_at
+            # Most calls end long before the timer, which must not keep them in memory.
+            self._background.scheduler.after(PROGRESS_INTERVAL, partial(Tally._look, weakref.ref(self)))
 
-        def look() -> None:
-            if self.used() == known and time.monotonic() + PROGRESS_INTERVAL < due_at:
-                return self._tell_later(decision, known, due_at)
-            self._background.scheduler.run(("progress", decision.url), partial(self._tell, decision))
-
-        self._at(time.monotonic() + PROGRESS_INTERVAL, look)
+    @staticmethod
+    def _look(reference: weakref.ref["Tally"]) -> None:
+        if not (tally := reference()) or tally.is_over:
+            return
+        decision, known, due_at = tally._confirmed
+        if tally.used() == known and time.monotonic() + PROGRESS_INTERVAL < due_at:
+            return tally._tell_later(decision, known, due_at)
+        tally._background.scheduler.run(("progress", decision.url), partial(tally._tell, decision))
 
     def _tell(self, decision: Decision) -> None:
         with self._lock:
@@ -167,7 +167,7 @@ class Tally:
         correction = Correction(self._background.outbox, true, checked_at=self._asked_at, told=self._told)
         correction.outcome.add_done_callback(self._release)
         ended = self._ended
-        correction.done.add_done_callback(lambda _: ended.set_result(correction.is_left_open))
+        correction.done.then(lambda _: ended.set(correction.is_left_open))
         if self._undecided:
             self._undecided.correct(correction)
         elif self._lapses:
@@ -179,25 +179,26 @@ class Tally:
     def _release(self, settled: Future[bool]) -> None:
         """After the first attempt to settle, so that whoever gets the permit also finds the refund."""
         tell = partial(self.outcome.tell, not settled.exception() and settled.result())
-        if not self._charged.done():
+        if not self._charged.is_set:
             tell()
-        self._charged.add_done_callback(lambda charged: self._background.release(charged.result(), tell))
+        self._charged.then(lambda permit: self._background.release(permit, tell))
 
     def _report_after_the_end(self) -> None:
         """A lower cost is a refund, which must not overtake the settlement."""
-        self._ended.add_done_callback(self._bill_late_costs)
+        ended = self._ended
+        ended.then(lambda _: self._bill_late_costs(ended))
 
-    def _bill_late_costs(self, ended: Future[bool]) -> None:
+    def _bill_late_costs(self, ended: Later[bool]) -> None:
         with self._lock:
             is_outdated = ended is not self._ended
-            if settles := not is_outdated and ended.result() and self._has_late_costs:
+            if settles := not is_outdated and ended.value and self._has_late_costs:
                 told, self._billed, self._has_late_costs = self._billed, dict(self._used), False
                 correction = Correction(self._background.outbox, self._billed, checked_at=self._asked_at, told=told)
-                settled = self._ended = Future[bool]()
+                settled = self._ended = Later[bool]()
         if is_outdated:
             self._report_after_the_end()
         elif settles:
-            correction.done.add_done_callback(lambda _: settled.set_result(False))
+            correction.done.then(lambda _: settled.set(False))
             correction.send(self.permit.decision)
             self._leave()
         else:
@@ -210,7 +211,7 @@ class Tally:
             late = {name: cost - self._billed[name] for name, cost in self._used.items()}
             self._billed, self._has_late_costs = dict(self._used), False
         if any(late.values()):
-            request, permit = self._request, self._charged.result() if self._charged.done() else None
+            request, permit = self._request, self._charged.value if self._charged.is_set else None
             body = protocol.report(request["domain"], request["attributes"], 0, late, None)
             url, may_repeat = (permit.decision.url, protocol.remembers_ids(permit.decision)) if permit else ("", True)
             options: Json = {"happened_at": self._asked_at, "may_be_summed": True, "may_repeat": may_repeat}

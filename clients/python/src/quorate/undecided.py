@@ -8,12 +8,12 @@
 
 import hashlib
 import time
-from concurrent.futures import Future
 from functools import partial
 from http import HTTPStatus
 
 from . import protocol
 from .corrections import Correction
+from .later import Later
 from .outbox import Outbox
 from .outbox_entry import Entry, has_refund, is_free
 from .protocol import LOG, Decision, Json, Permit, Reply, Settings
@@ -37,19 +37,19 @@ class Undecided:
         #: What is billed without a settlement.
         self._billed = protocol.without_estimate(self._request)
         #: Gets the admission of the replay. It gets `None` once there will be none.
-        self.admitted = Future[Permit | None]()
+        self.admitted: Later[Permit | None] = Later()
         self._replay: Entry | None = None
         self._report: Entry | None = None
         if is_free(self._request) or not (call.maybe_charged_in or has_own_id):
             self._keep_report()
-            self.admitted.set_result(None)
+            self.admitted.set(None)
             return
         url = call.maybe_charged_in or ""
         life = self._asked_at + (DOUBT_MAX if url else OWN_ID_LIFE) - time.monotonic()
         path += settings.query
         replay = Entry("", path, self._request, self._request, url, life, is_replay=True, is_in_doubt=bool(url))
         self._replay = outbox.keep(replay)
-        self._replay.done.add_done_callback(partial(self._note_replay, self._replay))
+        self._replay.done.then(partial(self._note_replay, self._replay))
 
     def __reduce__(self) -> tuple[type[None], tuple[()]]:
         """A decision can be copied and pickled. The copy has `None` in this place."""
@@ -61,12 +61,12 @@ class Undecided:
         protocol.ENCODER.encode(report)
         if not correction.is_first(self._decision):
             return
-        self.admitted.add_done_callback(lambda _: self._correct(correction, report))
+        self.admitted.then(lambda _: self._correct(correction, report))
         if self._replay:
             self.outbox.hurry(self._replay, correction.outcome.delay)
 
-    def _note_replay(self, replay: Entry, done: Future[Reply | None]) -> None:
-        reply, request, permit = done.result(), self._request, None
+    def _note_replay(self, replay: Entry, reply: Reply | None) -> None:
+        request, permit = self._request, None
         if reply and reply.status == HTTPStatus.OK and "allowed" in reply.body:
             permit = Permit(self._settings.decision(request, reply), time.monotonic())
         elif reply and reply.status == HTTPStatus.CONFLICT:
@@ -79,7 +79,7 @@ class Undecided:
             LOG.warning("No answer has come to the call %r, so any estimate of it is left to lapse", request["id"])
         else:
             self.outbox.warn(self._entry("the request", self._billed, replay.url), MAYBE_CHARGED)
-        self.admitted.set_result(permit)
+        self.admitted.set(permit)
 
     def _keep_report(self) -> None:
         if self._decision.allowed and not is_free(self._billed):
@@ -88,13 +88,13 @@ class Undecided:
             self._report = self.outbox.keep(self._entry("the request", body))
 
     def _correct(self, correction: Correction, difference: Json) -> None:
-        if permit := self.admitted.result():
+        if permit := self.admitted.value:
             return correction.send(permit.decision)
         if not (report := self._report):
             return self._send_difference(correction, difference, None)
         if self.outbox.amend(report, difference):
             return correction.join(report)
-        report.done.add_done_callback(lambda done: self._send_difference(correction, difference, done.result()))
+        report.done.then(partial(self._send_difference, correction, difference))
         self.outbox.hurry(report, correction.outcome.delay)
 
     def _send_difference(self, correction: Correction, difference: Json, billed: Reply | None) -> None:
