@@ -25,7 +25,7 @@ const IDLE_MS = 4000;
 /** How long it may go on connecting after its request has timed out. */
 const LATE_MS = 10_000;
 /** All connections read into this, one at a time. */
-const INPUT = new Uint8Array(64 * 1024);
+const INPUT = new ArrayBuffer(64 * 1024);
 
 /** A connection may outlast a test's fake timers. */
 const { setTimeout: startTimer, clearTimeout: stopTimer } = globalThis;
@@ -49,7 +49,7 @@ export class Connection {
 
   /** The socket emits `readyEvent` once a request may be written. */
   constructor(owner: Owner, connect: (onread: OnReadOpts) => Socket, readyEvent: string) {
-    const [parser, buffer] = [this.#parser, Buffer.from(INPUT.buffer)];
+    const [parser, buffer] = [this.#parser, Buffer.from(INPUT)];
     // The callback's arguments depend on a global setting of the parser, which any other module may change.
     parser[HTTPParser.kOnHeadersComplete] = () => this.#begin(Object(parser).info);
     parser[HTTPParser.kOnBody] = (part) => this.#parts.push(part);

@@ -28,14 +28,15 @@ export interface Dispatcher {
 const DISPATCHER = Symbol.for("undici.globalDispatcher.1");
 /** Since undici 8, the one above only wraps this one. */
 const WRAPPED = Symbol.for("undici.globalDispatcher.2");
+const GLOBALS = globalThis as unknown as Record<symbol, Dispatcher | undefined>;
 export const IS_WORKER = globalThis.navigator?.userAgent === "Cloudflare-Workers";
 
 /** Only Node.js has one. A copy of undici in a Worker does not count: its connections would belong to one request. */
 export function globalDispatcher(): Dispatcher | undefined {
   if (IS_WORKER) return undefined;
   // Node.js makes it when it loads `fetch` or one of its classes.
-  if (!(DISPATCHER in globalThis)) new Headers();
-  return Reflect.get(globalThis, DISPATCHER);
+  if (!GLOBALS[DISPATCHER]) new Headers();
+  return GLOBALS[DISPATCHER];
 }
 
 /**
@@ -54,15 +55,21 @@ export function isDefault(dispatcher: Dispatcher): boolean {
   return factory?.name === "defaultFactory" && options !== undefined && Object.values(options).every(isUnset);
 }
 
-export function dispatch(through: Dispatcher, to: Target, path: string, body: string, ms: number, exchange: Exchange): void {
-  const { origin, prefix, headers } = to;
+export function dispatch(
+  dispatcher: Dispatcher,
+  { origin, prefix, headers }: Target,
+  path: string,
+  body: string,
+  ms: number,
+  exchange: Exchange,
+): void {
   let abort: ((reason: unknown) => void) | undefined;
   let timeout: DOMException | undefined;
   const timer = setTimeout(() => {
     exchange.fail((timeout = timeoutError(abort !== undefined)));
     abort?.(timeout);
   }, ms);
-  through.dispatch(
+  dispatcher.dispatch(
     // The timer above takes the place of undici's.
     { origin, path: `${prefix}/v1/${path}`, method: "POST", headers, body, headersTimeout: 0, bodyTimeout: 0 },
     {

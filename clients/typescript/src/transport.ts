@@ -49,12 +49,19 @@ export class Transport {
   }
 }
 
-async function viaFetch(send: typeof fetch, to: Target, path: string, body: string, ms: number, exchange: Exchange): Promise<void> {
+async function viaFetch(
+  send: typeof fetch,
+  { origin, prefix, headers }: Target,
+  path: string,
+  body: string,
+  ms: number,
+  exchange: Exchange,
+): Promise<void> {
   let signal: AbortSignal | undefined;
   try {
     signal = AbortSignal.timeout(ms);
-    const request = { method: "POST", headers: new Headers(to.headers), body, signal, redirect: "manual" } as const;
-    const response = await send(`${to.origin}${to.prefix}/v1/${path}`, request);
+    const request = { method: "POST", headers: new Headers(headers), body, signal, redirect: "manual" } as const;
+    const response = await send(`${origin}${prefix}/v1/${path}`, request);
     exchange.begin(response.status, [...response.headers].flat());
     exchange.completeWith(await response.text());
   } catch (error) {

@@ -12,7 +12,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import type { TLSSocket } from "node:tls";
 import { promisify } from "node:util";
 import { Quorate, type Decision, type Options } from "quorate";
-import { Agent, getGlobalDispatcher, MockAgent, Pool, setGlobalDispatcher, type Dispatcher } from "undici";
+import { Agent, MockAgent, Pool, setGlobalDispatcher, type Dispatcher } from "undici";
 import { ADMISSION, BODY, OK, ScriptedServer } from "./scripted_server.js";
 
 /** As in the client. */
@@ -39,8 +39,7 @@ async function until(holds: () => unknown): Promise<void> {
 }
 
 function dispatchWith(context: TestContext, dispatcher: Dispatcher): void {
-  const before = getGlobalDispatcher();
-  context.after(() => setGlobalDispatcher(before));
+  context.after(() => setGlobalDispatcher(new Agent()));
   setGlobalDispatcher(dispatcher);
 }
 
