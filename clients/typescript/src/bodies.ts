@@ -33,8 +33,9 @@ const PAUSE_MAX_MS = 24 * 60 * 60 * 1000;
 export function requestFor(domain: string, values: Values, { cost, costs, id, estimate }: Check): Request {
   const attributes = attributesOf(values);
   if (cost !== undefined) checkCost("cost", cost);
-  const request = { id: id ?? crypto.randomUUID(), domain, attributes, cost, costs: costs && checkedCosts(costs) };
-  return estimate ? { ...request, estimate: true } : request;
+  const request: Request = { id: id ?? crypto.randomUUID(), domain, attributes, cost, costs: costs && checkedCosts(costs) };
+  if (estimate) request.estimate = true;
+  return request;
 }
 
 export function mapCosts(costs: Costs, change: (cost: number, name: string) => number): Costs {

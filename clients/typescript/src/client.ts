@@ -5,9 +5,8 @@ import { amountsOf, correct, throwIfRefused, type Correction } from "./correctio
 import { Report, type Means } from "./messages.js";
 import { Tally } from "./metering.js";
 import { Outbox } from "./outbox.js";
-import { hasPermits, Keeper } from "./permits.js";
+import { hasPermits, Holding, Keeper } from "./permits.js";
 import { Regions, whyNot, type Answer } from "./regions.js";
-import { Stop } from "./stop.js";
 import { checkWithinMs, Lines, sleep, Turn } from "./turns.js";
 import { Undecided, type Loss } from "./undecided.js";
 
@@ -286,13 +285,13 @@ export class Quorate {
   }
 
   /** Charges `costs` as an estimate and takes permits. The call's `end` settles and releases them. */
-  async begin(domain: string, attributes: Values, { signal, ...charge }: Estimate): Promise<MeteredCall> {
-    if (Object.keys(charge.costs ?? {}).length === 0) {
+  async begin(domain: string, attributes: Values, { signal, cost, costs, id }: Estimate): Promise<MeteredCall> {
+    if (Object.keys(costs ?? {}).length === 0) {
       throw new TypeError("costs is empty; estimate each cost that the call will add, as in { tokens: 4000 }");
     }
-    const [request, askedAt] = [requestFor(domain, attributes, { ...charge, estimate: true }), performance.now()];
+    const [request, askedAt] = [requestFor(domain, attributes, { cost, costs, id, estimate: true }), performance.now()];
     const answer = await this.#charge("acquire", request);
-    const [path, hasOwnId] = [`acquire${this.#query}`, request.id === charge.id];
+    const [path, hasOwnId] = [`acquire${this.#query}`, request.id === id];
     const decide = (answer: Answer): Decision => this.#decision(request, answer);
     return new Tally(this.#means, { path, answer, askedAt, hasOwnId, signal, decide });
   }
@@ -367,18 +366,10 @@ export class Quorate {
   async hold(domain: string, attributes: Values, charge: Check = {}): Promise<Permit> {
     const [request, askedAt] = [requestFor(domain, attributes, charge), performance.now()];
     const answer = await this.#charge("acquire", request);
-    const [decision, handle] = [this.#decision(request, answer), answer.body.lease];
+    const decision = this.#decision(request, answer);
     if (!decision.decided) this.#billLater("acquire", decision, answer, charge);
-    const stop = new Stop();
-    const keeper = hasPermits(answer.body) && new Keeper(this.#means, request, answer, askedAt, () => stop.abort());
-    return {
-      decision,
-      handle,
-      get lost() {
-        return stop.signal;
-      },
-      release: async () => (keeper ? keeper.release() : undefined),
-    };
+    const keep = (onLost: () => void): Keeper => new Keeper(this.#means, request, answer, askedAt, onLost);
+    return new Holding(decision, answer.body.lease, hasPermits(answer.body) ? keep : undefined);
   }
 
   async #correct(decision: Decision, to: Correction): Promise<boolean> {

@@ -15,24 +15,26 @@ export interface Knowledge {
   told?: Costs;
 }
 
-/** By request, its latest settlement or refund. */
-const latest = new WeakMap<Request, Settlement | Report>();
+/** By request, a settlement or refund that must not be repeated. Few are: an entry outlives the young generation. */
+const unrepeatable = new WeakMap<Request, Settlement | Report>();
 
 /** Sends the correction, and keeps it if Quorate is away. Without a receipt, it reports the difference. */
 export async function correct(means: Means, decision: Decision, to: Correction, call?: Knowledge): Promise<Outcome> {
   const { request, receipt, url } = decision;
   // There is nothing to give back. Only a metered call takes that for a success.
   if (to === "refund" && !receipt && !isCharged(decision)) return { isConfirmed: call !== undefined };
+  const note = (): unknown => message.isUnrepeatable && unrepeatable.set(request, message);
   // A report has ids of its own, so the check's makes a second settlement harmless.
-  const terms = { id: request.id, after: request, url, mayRepeat: mayRepeat(decision) };
+  const terms = { id: request.id, after: request, url, mayRepeat: mayRepeat(decision), onUnremembered: note };
   const instead = (): Report => new Report(means, request, differenceOf(request, chargeOf(decision, call), to), terms);
-  const truth = to === "refund" ? { cost: 0, costs: request.costs && mapCosts(request.costs, () => 0) } : { costs: to };
-  const message = receipt
-    ? new Settlement(means, request, { receipt, ...truth }, { ...terms, mayRepeat: true, instead, isOnlyOne: call !== undefined })
+  const [cost, costs] = to === "refund" ? [0, request.costs && mapCosts(request.costs, () => 0)] : [undefined, to];
+  const isOnlyOne = call !== undefined;
+  const message: Settlement | Report = receipt
+    ? new Settlement(means, request, { receipt, cost, costs }, { url, onUnremembered: note, instead, isOnlyOne })
     : instead();
-  const first = latest.get(request);
+  const first = unrepeatable.get(request);
   if (first?.isUnrepeatable) return { isConfirmed: first.identity === message.identity && first.isConfirmed };
-  latest.set(request, message);
+  note();
   return means.outbox.send(message);
 }
 

@@ -37,6 +37,8 @@ interface Terms {
   url?: string;
   /** False if the region is likely to count each attempt. */
   mayRepeat?: boolean;
+  /** Is called if the region has taken it, and could not store that. */
+  onUnremembered?: () => void;
 }
 
 export abstract class Message implements Entry {
@@ -58,10 +60,12 @@ export abstract class Message implements Entry {
   #isTaken = false;
   #isRefused = false;
   #isUnremembered = false;
+  readonly #onUnremembered?: () => void;
 
-  constructor(means: Means, { domain, attributes }: Subject, { url, mayRepeat = true }: Terms) {
+  constructor(means: Means, { domain, attributes }: Subject, { url, mayRepeat = true, onUnremembered }: Terms) {
     [this.means, this.subject, this.mayRepeat] = [means, { domain, attributes }, mayRepeat];
     this.route = { url, isFixed: url !== undefined, arrivals: 0 };
+    this.#onUnremembered = onUnremembered;
   }
 
   get url(): string | undefined {
@@ -95,7 +99,10 @@ export abstract class Message implements Entry {
       return mayRetry ? { isConfirmed: false, answer, mayRetry } : this.#fail(MAY_HAVE_COUNTED, answer);
     }
     this.#isRefused = answer.status !== 200 && this.route.arrivals === 0;
-    this.#isUnremembered ||= answer.status === 200 && answer.body.remembered === false;
+    if (answer.status === 200 && answer.body.remembered === false) {
+      this.#isUnremembered = true;
+      this.#onUnremembered?.();
+    }
     const outcome = await this.read(answer);
     this.#isTaken ||= outcome.isConfirmed;
     return outcome;

@@ -1,10 +1,37 @@
 /** Renews the permits of one acquisition, and releases them. */
 
 import type { Subject } from "./bodies.js";
-import type { Limit } from "./client.js";
+import type { Decision, Limit, Permit } from "./client.js";
 import { Release, type Means } from "./messages.js";
 import type { Answer } from "./regions.js";
+import { Stop } from "./stop.js";
 import { inBackground, type Timer } from "./time.js";
+
+/** What `hold` gives. All its members are its own, so it can be spread and destructured. */
+export class Holding implements Permit {
+  /** One for all: V8 puts the getter of an object literal in the old generation, which keeps the whole call there. */
+  static readonly #LOST = {
+    enumerable: true,
+    get(this: Holding): AbortSignal {
+      return this.#stop.signal;
+    },
+  };
+
+  declare readonly lost: AbortSignal;
+  readonly release: () => Promise<void>;
+  readonly #stop = new Stop();
+
+  /** Without `keep` it has no permits. */
+  constructor(
+    readonly decision: Decision,
+    readonly handle?: string,
+    keep?: (onLost: () => void) => Keeper,
+  ) {
+    const keeper = keep?.(() => this.#stop.abort());
+    this.release = async () => keeper?.release();
+    Object.defineProperty(this, "lost", Holding.#LOST);
+  }
+}
 
 export class Keeper {
   readonly #onLost?: () => void;
