@@ -15,7 +15,7 @@ export interface Knowledge {
   told?: Costs;
 }
 
-/** By request, a settlement or refund that must not be repeated. Few are: an entry outlives the young generation. */
+/** By request, a settlement or refund that must not be repeated. V8 frees entries late, so the others get none. */
 const unrepeatable = new WeakMap<Request, Settlement | Report>();
 
 /** Sends the correction, and keeps it if Quorate is away. Without a receipt, it reports the difference. */

@@ -177,6 +177,15 @@ test("each request on a connection has its own time", async (context) => {
   assert.match(why(await check(hasty)), /TimeoutError/);
 });
 
+test("a request times out on a connection that has been idle for longer than its time", async (context) => {
+  const server = await ScriptedServer.start(context);
+  const quorate = clientOf(server.url, { timeoutMs: 2000 });
+  while (!(await check(quorate)).allowed);
+  await sleep(1100);
+  server.script = () => {};
+  assert.match(why(await check(quorate)), /TimeoutError/);
+});
+
 test("a connection that is made too late gets no stale request, and serves the next call", async (context) => {
   const [server, waiting] = [await ScriptedServer.start(context, trusted), [] as Socket[]];
   const gate = createServer((socket) => waiting.push(socket.on("error", () => {}))).listen(0, "127.0.0.1");
@@ -214,6 +223,15 @@ test("the pool is bounded, and a call that finds it full waits for a connection 
   await until(() => server.open === 0);
 });
 
+test("a silent region fails open, although the retries fill the pool", async (context) => {
+  const server = await ScriptedServer.start(context);
+  const quorate = clientOf(server.url, { onFailure: "open", timeoutMs: 16_000 });
+  server.script = () => {};
+  // They are free, so that nothing is left to bill.
+  const decisions = await Promise.all(Array.from({ length: OPEN_MAX + 100 }, () => quorate.check("app", {}, { cost: 0 })));
+  assert.ok(decisions.every(({ allowed, decided }) => allowed && !decided) && server.sockets.length > OPEN_MAX);
+});
+
 test("a request keeps its process running, and an idle connection does not", async (context) => {
   const server = await ScriptedServer.start(context);
   server.script = (socket) => sleep(100).then(() => socket.write(ADMISSION));
@@ -236,7 +254,10 @@ test("TLS names the host, offers only HTTP/1.1, and resumes its session", async 
   assert.deepEqual([seen, isOwn(server)], [[["http/1.1", "localhost"], ["http/1.1", true]], true]);
 });
 
-for (const [fault, keys, host] of [["another name", trusted, "127.0.0.1"], ["an unknown authority", foreign, "localhost"]] as const) {
+for (const [fault, keys, host] of [
+  ["another name", trusted, "127.0.0.1"],
+  ["an unknown authority", foreign, "localhost"],
+] as const) {
   test(`a server whose certificate has ${fault} gets nothing, and the second region decides`, async (context) => {
     const [server, second] = [await ScriptedServer.start(context, keys), await ScriptedServer.start(context)];
     for (let round = 0; round < 2; round++) {

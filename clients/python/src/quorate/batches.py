@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Iterable, Iterator
-from functools import cache
+from functools import lru_cache
 from http import HTTPStatus
 from typing import Generic, Protocol, TypeVar
 
@@ -36,7 +36,7 @@ class Item(Protocol):
 T = TypeVar("T", bound=Item)
 
 
-@cache
+@lru_cache
 def exist_for(path: str) -> bool:
     return path.partition("?")[0] in NAMES
 

@@ -108,10 +108,10 @@ class Call:
 
     def attempts(self) -> Iterator[Attempt]:
         """One that hangs leaves time for another. `note` must get the reply to each."""
-        for round in count():
-            if round >= len(PAUSES) and not self._is_held_up():
+        for number in count():
+            if number >= len(PAUSES) and not self._is_held_up():
                 return
-            pause = PAUSES[round if round < len(PAUSES) else -1]
+            pause = PAUSES[number if number < len(PAUSES) else -1]
             for region in self._choices:
                 timeout = min(self._deadline - time.monotonic() - pause, self._timeout / 2)
                 if self.reply.is_final or timeout <= 0 or (self.maybe_charged_in and not self._may_repeat):
