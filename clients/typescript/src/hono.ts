@@ -106,7 +106,7 @@ function guard(
       if (!context.finalized) return;
       isStreaming = pass.isOpen && (followUpgrade(context, end) || followBody(context, end, mayFreeze));
       // On Node.js, to look at a body takes the answer off the adapter's fast path.
-      isComplete = pass.isOpen && !context.res.body && context.res.status < 400;
+      isComplete = pass.isOpen && !isStreaming && !context.res.body && context.res.status < 400;
       addHeaders(context, pass.decision);
     } finally {
       if (!isStreaming) await end(isComplete);
@@ -177,6 +177,10 @@ function followUpgrade({ env }: Context, end: End): boolean {
 
 /** Calls `end` when the body ends, which then waits for it if `mayFreeze`. Returns false if there is no body. */
 function followBody(context: Context, end: End, mayFreeze: boolean): boolean {
+  if (isOnNode(context) && context.req.method !== "HEAD" && isWhole(context.res)) {
+    void end(context.res.status < 400);
+    return true;
+  }
   const [{ body, status }, { signal }] = [context.res, context.req.raw];
   // Nobody reads the body of an answer to HEAD, or to a caller that has left.
   if (!body || context.req.raw.method === "HEAD" || signal.aborted) return false;
@@ -194,6 +198,17 @@ function followBody(context: Context, end: End, mayFreeze: boolean): boolean {
   whenOver(context, () => end(false));
   context.res = new Response(readable, context.res);
   return true;
+}
+
+/**
+ * Whether the adapter for Node.js holds the body as text or bytes. To follow it would cost more than all the rest.
+ *
+ * The adapter has no API for that question. If it changes this field, the answer is no, and that costs only CPU.
+ */
+function isWhole(response: Response): boolean {
+  const field = Object.getOwnPropertySymbols(response).find(({ description }) => description === "cache");
+  const body = field && Reflect.get(response, field)?.[1];
+  return typeof body === "string" || body instanceof Uint8Array;
 }
 
 function addHeaders(context: Context, decision: Decision): void {

@@ -60,6 +60,11 @@ class Stage {
     const [requests, tokens, permits] = (await direct.check("chat", this.values, { cost: 0 })).limits;
     return `${requests.used} ${tokens.used} ${60 - Number(permits.remaining)}`;
   }
+
+  async untilBooksAre(right: string): Promise<void> {
+    for (let round = 0; round < 400 && (await this.books()) !== right; round++) await sleep(50);
+    assert.equal(await this.books(), right);
+  }
 }
 
 for (const framework of ["express", "hono"] as const) {
@@ -75,12 +80,28 @@ for (const framework of ["express", "hono"] as const) {
       const answer = await fetch(`http://127.0.0.1:${(server.address() as AddressInfo).port}/${way}`);
       assert.equal(await answer.text(), "ab");
       await stage.piped;
-      for (let round = 0; round < 400 && (await stage.books()) !== right; round++) await sleep(50);
-      assert.deepEqual([await stage.books(), stage.call?.signal.aborted], [right, way === "fails"]);
+      await stage.untilBooksAre(right);
+      assert.equal(stage.call?.signal.aborted, way === "fails");
     });
 
     test(`${framework}, ${way}: a function is settled before it freezes`, () => invoke(framework, way, right));
   }
+}
+
+for (const way of ["stream", "whole", "fails"]) {
+  test(`with the adapter's own Response, ${way} ends alike, and only a stream is followed`, async (context) => {
+    const [stage, globals, right] = [new Stage(), { Request, Response }, way === "fails" ? "0 0 0" : "1 50 0"];
+    const server = serve({ fetch: stage.hono().fetch, port: 0, hostname: "127.0.0.1" });
+    context.after(() => server.close());
+    for (const [name, value] of Object.entries(globals)) context.after(() => Object.defineProperty(global, name, { value }));
+    const { mock } = context.mock.method(ReadableStream.prototype, "pipeTo");
+    await once(server, "listening");
+    const answer = await fetch(`http://127.0.0.1:${(server.address() as AddressInfo).port}/${way}`);
+    assert.deepEqual([await answer.text(), answer.headers.has("ratelimit")], ["ab", true]);
+    assert.equal(mock.callCount() > 0, way === "stream");
+    await stage.untilBooksAre(right);
+    assert.equal(stage.call?.signal.aborted, way === "fails");
+  });
 }
 
 test("a function whose stream breaks is settled before it freezes", () => invoke("hono", "breaks", "1 50 0"));
