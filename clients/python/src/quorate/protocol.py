@@ -9,6 +9,7 @@ import time
 import uuid
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, Literal, Self, get_args
 
 Json = dict[str, Any]
@@ -227,7 +228,7 @@ class Settings:
             raise QuorateError(reply.status, reply.text)
         return is_paused is True
 
-    @property
+    @cached_property
     def query(self) -> str:
         """For the path of a charge."""
         return "" if self.receipt == "always" else f"?receipt={self.receipt}"
@@ -239,7 +240,13 @@ class Settings:
             limits = tuple(answer.get("limits", ()))
             if allowed and not limits:
                 self.unmatched.note(request)
-            return Decision(allowed, reply.status, True, reply.headers, limits, request, answer, reply.url)
+            # The `__init__` of a frozen dataclass takes three times as long.
+            decision = object.__new__(Decision)
+            fields = vars(decision)
+            fields["allowed"], fields["status"], fields["decided"] = allowed, reply.status, True
+            fields["headers"], fields["limits"], fields["request"] = reply.headers, limits, request
+            fields["answer"], fields["url"], fields["notes"] = answer, reply.url, {}
+            return decision
         if reply.is_final:
             raise QuorateError(reply.status, reply.text)
         if reply.is_our_fault:
