@@ -32,6 +32,8 @@ const STALL_MS = 10;
 const STALLED = 425;
 /** How long calls go alone after a daemon or a proxy has not understood a batch. */
 const PAUSE_MS = 60_000;
+/** After so many calls in a row have found no company, the next is unlikely to. */
+const LONE_CALLS_MAX = 8;
 
 /** Unlike a microtask, it waits for all requests that a server has read together. It is kept from fake timers. */
 const { setImmediate: afterThisTurn } = globalThis;
@@ -43,9 +45,15 @@ export class Batcher {
   /** By the path and query of their calls. */
   readonly #open = new Map<string, Batch>();
   #pausedUntil = 0;
+  #loneCalls = 0;
 
   constructor(transport: Transport, timeoutMs: number) {
     [this.#transport, this.#timeoutMs] = [transport, timeoutMs];
+  }
+
+  /** If not, a call that is the only one on its way need not wait for the end of its turn. */
+  get expectsCompany(): boolean {
+    return this.#loneCalls < LONE_CALLS_MAX;
   }
 
   /**
@@ -63,6 +71,7 @@ export class Batcher {
       const { calls } = batch;
       afterThisTurn(() => {
         this.#open.delete(path);
+        this.#loneCalls = calls.length === 1 ? this.#loneCalls + 1 : 0;
         if (calls.length === 1) this.#transport.send(path, body, this.#timeoutMs, calls[0]);
         else this.#send(name, query, calls).catch((error: unknown) => calls.forEach(({ reject }) => reject(error)));
       });

@@ -24,6 +24,10 @@ export class Crowd {
     return ++this.#attempts > FEW;
   }
 
+  get hasSeveral(): boolean {
+    return this.#attempts > 1;
+  }
+
   leave(): void {
     this.#attempts--;
   }

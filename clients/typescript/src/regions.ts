@@ -176,7 +176,8 @@ export class Regions {
       const beganAt = performance.now();
       const timeoutMs = Math.max(Math.min(deadline - beganAt, this.timeoutMs / 2), 1);
       const hasAllTime = timeoutMs >= this.timeoutMs / 2;
-      const batcher = mayBatch && hasAllTime ? region.batcher : undefined;
+      const mayFindCompany = crowd.hasSeveral || region.batcher?.expectsCompany;
+      const batcher = mayBatch && hasAllTime && mayFindCompany ? region.batcher : undefined;
       try {
         const reply = await (batcher?.post(path, body) ?? region.transport.post(path, body, Math.ceil(timeoutMs)));
         return reply && this.#noted(region, answerOf(region.url, reply));

@@ -56,6 +56,15 @@ test("a batch gives the answers of single calls, in their order", async (context
   assert.deepEqual(relay.take(), [...times(4, "check"), "checks 4"]);
 });
 
+test("after many lone calls the first of a turn goes at once, until calls come together again", async (context) => {
+  const { relay, check } = await stage(context);
+  for (let round = 0; round < 8; round++) await check();
+  assert.ok(allAllowed(await together(4, check)));
+  assert.deepEqual(relay.take(), [...times(9, "check"), "checks 3"]);
+  await together(4, check);
+  assert.deepEqual(relay.take(), ["checks 4"]);
+});
+
 test("a bad call spoils no other", async (context) => {
   const { relay, quorate, values, check, billed } = await stage(context);
   const [misspelt, huge] = [{ costs: { word: 1 } }, { customer: "a".repeat(70_000) }];
