@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from http import HTTPStatus
 from typing import Generic, Protocol, TypeVar
 
@@ -35,6 +36,7 @@ class Item(Protocol):
 T = TypeVar("T", bound=Item)
 
 
+@lru_cache
 def exist_for(path: str) -> bool:
     return path.partition("?")[0] in NAMES
 
@@ -91,7 +93,7 @@ class Batch(Generic[T]):
             return [reply] * count
         if reply.status != HTTPStatus.OK:
             self.attempt.region.batches_from = time.monotonic() + REFUSAL_LIFE
-            return [Reply.handed_back(reply.url, was_sent=False)] * count
+            return [Reply.handed_back(reply.url)] * count
         if not isinstance(answers, list) or len(answers) != count:
             return [_unreadable(reply)] * count
         return [_reply(reply, answer) for answer in answers]
@@ -102,7 +104,7 @@ def _reply(whole: Reply, answer: object) -> Reply:
     if not isinstance(answer, dict) or not isinstance(status := answer.get("status"), int):
         return _unreadable(whole)
     if status == 425:
-        return Reply.handed_back(whole.url, was_sent=True)
+        return Reply.handed_back(whole.url)
     headers = answer.pop("headers", None) or {}
     # Only a problem has its status in its body.
     if status == 200 or "allowed" in answer:

@@ -9,6 +9,7 @@ import time
 import uuid
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, Literal, Self, get_args
 
 Json = dict[str, Any]
@@ -65,7 +66,7 @@ class Reply:
     was_sent: bool = True
     #: It is missing because this process had no connection to spare. That says nothing about Quorate.
     is_our_fault: bool = False
-    #: Its batch has left the attempt undone, so it must be sent again alone. That is no fault of the region.
+    #: Its batch has left it uncharged, so the attempt must be sent again alone. That is no fault of the region.
     is_handed_back: bool = False
 
     @classmethod
@@ -82,8 +83,8 @@ class Reply:
         return cls(url, 503, f"{type(cause).__name__}: {cause}", was_sent=was_sent, is_our_fault=is_our_fault)
 
     @classmethod
-    def handed_back(cls, url: str, *, was_sent: bool) -> Self:
-        return cls(url, 503, "its batch has left it undone", was_sent=was_sent, is_handed_back=True)
+    def handed_back(cls, url: str) -> Self:
+        return cls(url, 503, "its batch has left it undone", was_sent=False, is_handed_back=True)
 
     @property
     def is_final(self) -> bool:
@@ -227,7 +228,7 @@ class Settings:
             raise QuorateError(reply.status, reply.text)
         return is_paused is True
 
-    @property
+    @cached_property
     def query(self) -> str:
         """For the path of a charge."""
         return "" if self.receipt == "always" else f"?receipt={self.receipt}"
@@ -239,7 +240,13 @@ class Settings:
             limits = tuple(answer.get("limits", ()))
             if allowed and not limits:
                 self.unmatched.note(request)
-            return Decision(allowed, reply.status, True, reply.headers, limits, request, answer, reply.url)
+            # The `__init__` of a frozen dataclass takes three times as long.
+            decision = object.__new__(Decision)
+            fields = vars(decision)
+            fields["allowed"], fields["status"], fields["decided"] = allowed, reply.status, True
+            fields["headers"], fields["limits"], fields["request"] = reply.headers, limits, request
+            fields["answer"], fields["url"], fields["notes"] = answer, reply.url, {}
+            return decision
         if reply.is_final:
             raise QuorateError(reply.status, reply.text)
         if reply.is_our_fault:

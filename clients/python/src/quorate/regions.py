@@ -5,8 +5,8 @@ import math
 import ssl
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
-from typing import NamedTuple
+from dataclasses import dataclass, replace
+from itertools import count
 from urllib.parse import quote, unquote, urlsplit
 
 import certifi
@@ -47,6 +47,8 @@ class Region:
         elif token:
             headers["authorization"] = f"Bearer {token.strip()}"
         self.header_lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+        #: What a call has before its first attempt.
+        self.no_reply = Reply(self.url, 503, "no time for an attempt", was_sent=False)
         #: Infinite while it works, and otherwise when it began to fail.
         self.worked_until = math.inf
         self.probed_at = -math.inf
@@ -72,7 +74,8 @@ class Region:
         return self._has_failed and self._answered_at < moment <= self._unanswered_at
 
 
-class Attempt(NamedTuple):
+@dataclass(slots=True)
+class Attempt:
     region: Region
     pause: float
     #: For the answer. It begins once there is a connection, or a slow one would never be of use.
@@ -95,7 +98,7 @@ class Call:
         self._deadline = self._began_at + timeout
         self._lacked_a_connection = self._is_handed_back = False
         self._asked = choices[0]
-        self.reply = Reply(choices[0].url, 503, "no time for an attempt", was_sent=False)
+        self.reply = self._asked.no_reply
         self.maybe_charged_in: str | None = None
 
     @property
@@ -105,7 +108,10 @@ class Call:
 
     def attempts(self) -> Iterator[Attempt]:
         """One that hangs leaves time for another. `note` must get the reply to each."""
-        for pause in self._pauses():
+        for number in count():
+            if number >= len(PAUSES) and not self._is_held_up():
+                return
+            pause = PAUSES[number if number < len(PAUSES) else -1]
             for region in self._choices:
                 timeout = min(self._deadline - time.monotonic() - pause, self._timeout / 2)
                 if self.reply.is_final or timeout <= 0 or (self.maybe_charged_in and not self._may_repeat):
@@ -121,16 +127,19 @@ class Call:
                     pause = 0
 
     def note(self, region: Region, reply: Reply) -> None:
-        if self._charges and not reply.is_final and reply.may_have_charged:
-            self._choices, self.maybe_charged_in = [region], region.url
         self._is_handed_back = reply.is_handed_back
         if reply.is_handed_back:
             return
+        if reply.is_final:
+            self.reply = reply
+            return region.note(reply, was_fair=True)
+        if self._charges and reply.may_have_charged:
+            self._choices, self.maybe_charged_in = [region], region.url
         self._lacked_a_connection |= reply.is_our_fault
         was_too_late = self._lacked_a_connection and time.monotonic() > self._deadline - TIMER_SLACK
         region.note(reply, was_fair=not (reply.is_our_fault or was_too_late))
         # A policy's denial outranks a later silence, which could fail open.
-        if reply.is_final or "allowed" not in self.reply.body:
+        if "allowed" not in self.reply.body:
             self.reply = reply
 
     def note_cancellation(self) -> None:
@@ -140,11 +149,6 @@ class Call:
 
     def outcome(self) -> Reply:
         return replace(self.reply, is_our_fault=self._is_held_up()) if self._lacked_a_connection else self.reply
-
-    def _pauses(self) -> Iterator[float]:
-        yield from PAUSES
-        while self._is_held_up():
-            yield PAUSES[-1]
 
     def _is_held_up(self) -> bool:
         """By a lack of connections. That is no matter if the attempts that had one have all failed meanwhile."""
@@ -156,6 +160,7 @@ class Regions:
 
     def __init__(self, url: str | Sequence[str], token: str | None, tls: ssl.SSLContext | None, timeout: float) -> None:
         self._all = [Region(one, token, tls) for one in ([url] if isinstance(url, str) else url)]
+        self._by_url = {region.url: region for region in reversed(self._all)}
         self._timeout = timeout
         if not self._all:
             raise ValueError("url is an empty list; give at least one that begins with http:// or https://")
@@ -175,8 +180,7 @@ class Regions:
 
     def only(self, url: str, *, may_repeat: bool = True) -> Call:
         """A decision of a client with other URLs goes to the first."""
-        region = next((region for region in self._all if region.url == url), self._all[0])
-        return Call([region], self._timeout, may_repeat=may_repeat)
+        return Call([self._by_url.get(url, self._all[0])], self._timeout, may_repeat=may_repeat)
 
     def due_probes(self) -> Iterable[Attempt]:
         return self._due_probes() if len(self._all) > 1 else ()
