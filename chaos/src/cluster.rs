@@ -26,6 +26,7 @@ mod netns;
 mod network;
 mod options;
 mod partitions;
+mod pass_marks;
 mod process;
 mod progress;
 mod proxies;

@@ -85,7 +85,8 @@ fn double_leasing_is_caught_with_a_replay_command() {
 #[ignore = "long"]
 fn a_run_that_cannot_start_exits_with_2_and_says_why() {
     let folder = temporary();
-    let cases: [(&[&str], &str); 5] = [
+    let cases: [(&[&str], &str); 6] = [
+        (&["--scenario", "clock-step", "--max-denied", "1"], "--max-denied `1`: the mark is not a"),
         (&["--scenario", "clock-step", "--report", "no/r.html"], "there is no folder no"),
         (&["--attach", "http://127.0.0.1:1", "--policies", "p.yaml"], "cannot be used with"),
         (&["--scenario", "no-such-thing"], "there are minority-cut-off, "),
@@ -126,14 +127,43 @@ fn customers_are_judged_by_their_plans_and_their_prepaid_credit() {
     let (output, text) = run_scenario(CUSTOMERS, temporary().path(), &[]);
     assert_eq!(output.status.code(), Some(0), "{text}");
     let counts = |policy: &str| -> Vec<u32> {
-        let line =
-            text.lines().find_map(|line| line.strip_prefix(&format!("`{policy} k=acme`:"))).expect(&text);
+        let line = text.lines().find_map(|line| line.strip_prefix(&format!("  `{policy}` "))).expect(&text);
+        let (_, line) = line.split_once(", and denied ").expect(&text);
         line.split(' ').filter_map(|word| word.parse().ok()).collect()
     };
     assert!(matches!(counts("rate")[..], [0..30, 60..200, ..]), "{text}");
     assert!(matches!(counts("credit")[..], [_, 30, ..]), "{text}");
     assert!(text.contains("`credit k=acme`: 30 of 30 tokens"), "all of the balance is spent: {text}");
     assert!(matches!(counts("short")[..], [_, 20..=32, ..]), "{text}");
+}
+
+/// Each side of the partition serves the whole quota.
+const OVERSOLD: &str = "
+title: Both sides
+length: 12s
+topology: { regions: [a, b, c], rtt: 10ms }
+policies:
+  - { name: plan, domain: d, match: [ { key: k } ], limit: { quota: 60, per: year }, mode: approximate, on_fault: serve }
+load:
+  - { policy: plan, bucket: { k: acme }, rate: 20, from: 2s }
+timeline:
+  - { at: 1s, cut: follower }
+expect:
+  not: { approximate-bound: the test is about the pass marks }
+  max_oversold: 10%
+";
+
+#[test]
+#[ignore = "long"]
+fn the_exit_code_follows_a_scenario_s_pass_marks_unless_a_flag_replaces_them() {
+    for (flags, code, verdict) in [
+        (&[][..], 1, "✗ FAILED your pass marks: max-oversold."),
+        (&["--max-oversold", "plan=200%"], 0, "✓ Passed your pass marks."),
+    ] {
+        let (output, text) = run_scenario(OVERSOLD, temporary().path(), flags);
+        assert_eq!(output.status.code(), Some(code), "{text}");
+        assert!(text.starts_with(&format!("cluster lost: Both sides: {verdict} `plan` served ")), "{text}");
+    }
 }
 
 const BILLED: &str = "
@@ -216,7 +246,7 @@ expect:
 ";
     let (output, text) = run_scenario(yaml, with_files().path(), &[]);
     assert_eq!(output.status.code(), Some(0), "{text}");
-    assert!(text.contains(" of 88 requests within the limit denied"), "the credit counts: {text}");
+    assert!(text.contains(" of 88 requests within its limit"), "the credit counts: {text}");
     assert!(text.contains("`month` has denied "), "{text}");
 }
 
@@ -241,7 +271,7 @@ expect:
 ";
     let (output, text) = run_scenario(yaml, folder.path(), &[]);
     assert_eq!(output.status.code(), Some(0), "{text}");
-    assert!(text.contains(" of 60 requests within the limit denied"), "800, and 700 of credit: {text}");
+    assert!(text.contains(" of 60 requests within its limit"), "800, and 700 of credit: {text}");
 }
 
 #[test]
@@ -328,10 +358,7 @@ fn an_attached_run_reads_a_customer_s_limits_and_removes_its_own_customers() {
     let daemon = Daemon::start(folder.path());
     daemon.curl("POST", "buckets/credit/add?k=acme", r#"{"amount": 500, "id": "paid"}"#).expect("a top-up");
     let text = daemon.attach(folder.path(), "--bucket month:k=acme --cost 100 --rate 10 --duration 5s", "");
-    assert!(
-        text.contains(" of 20 requests within the limit denied"),
-        "a plan of 1,500, and 500 of credit: {text}"
-    );
+    assert!(text.contains(" of 20 requests within its limit"), "a plan of 1,500, and 500 of credit: {text}");
 
     let soon = jiff::Timestamp::now() + std::time::Duration::from_secs(3_000);
     let promotion = format!(r#"{{"amount": 70, "id": "gift", "expires": "{soon}"}}"#);

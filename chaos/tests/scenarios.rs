@@ -106,7 +106,7 @@ fn assert_ready_finds_only_stated_prices(policies: &str) {
         Vec::from_iter(trials.iter().filter_map(|trial| trial["audit"]["findings"].as_array()).flatten());
     assert!(trials.len() >= 4 && findings.iter().all(|finding| finding["blame"] == "price"), "{out}");
     let page = std::fs::read_to_string(folder.path().join("quorate-chaos-ready.html")).expect("a report");
-    assert!(page.contains("Yes, at the prices") && page.contains("<code>on_fault: serve</code>"), "{page}");
+    assert!(page.contains(" above its limit (") && page.contains("<code>on_fault: serve</code>"), "{page}");
 }
 
 #[test]

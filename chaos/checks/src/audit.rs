@@ -5,6 +5,7 @@
 //! | `finding` | one kind of harm under one policy, and who is to blame |
 //! | `room` | whether the limits had room for a request |
 //! | `denials` | the requests that a customer could have paid for |
+//! | `oversold` | what a bucket has served above its limit |
 //! | `books` | credit and its expiry, balances and rows |
 //! | `advice` | the setting that would have avoided a cost |
 
@@ -12,11 +13,13 @@ mod advice;
 mod books;
 mod denials;
 mod finding;
+mod oversold;
 mod room;
 
 pub use finding::{Blame, Finding, Harm, Topic};
 
 use crate::ledger::Ledger;
+use crate::prices::Prices;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,6 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Audit {
     pub requests: usize,
+    pub prices: Prices,
     /// Of each topic, how many requests or buckets were judged. Requests count if their customer could pay.
     pub judged: BTreeMap<Topic, usize>,
     /// The worst blame first.
@@ -65,9 +69,16 @@ impl Audit {
         self.findings.iter().any(|finding| finding.blame == Blame::Broken)
     }
 
+    /// Whether it has found harm that is neither of the two prices.
+    #[must_use]
+    pub fn touches_books(&self) -> bool {
+        self.findings.iter().any(|finding| !matches!(finding.harm.topic(), Topic::Requests | Topic::Plans))
+    }
+
     /// Adds another run.
     pub fn absorb(&mut self, other: &Self) {
         self.requests += other.requests;
+        self.prices.absorb(&other.prices);
         other.judged.iter().for_each(|(topic, count)| self.count(*topic, *count));
         other.findings.iter().for_each(|finding| self.add(finding.clone()));
         self.unjudged.extend(other.unjudged.iter().cloned());

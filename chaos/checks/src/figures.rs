@@ -33,6 +33,15 @@ pub fn count(n: usize, what: &str) -> String {
     if n == 1 { format!("{number} {what}") } else { format!("{number} {what}s") }
 }
 
+/// `12.5%` for 0.125. A positive ratio never shows as zero.
+#[must_use]
+pub fn percent(ratio: f64) -> String {
+    match ratio > 0.0 && ratio < 0.001 {
+        true => "under 0.1%".into(),
+        false => format!("{}%", decimal((ratio * 1e8).round() as i64, 1)),
+    }
+}
+
 /// Rounds to `decimals` places (at most 6) and drops trailing zeros.
 #[must_use]
 pub fn decimal(millionths: i64, decimals: u32) -> String {
@@ -69,6 +78,7 @@ mod tests {
         assert_eq!(tokens(Tokens::whole(100)), "100");
         assert_eq!(seconds(Micros(12_345_678)), "12.346 s");
         assert_eq!(span((Micros(0), Micros::millis(1_500))), "0–1.5 s");
+        assert_eq!([0.0, 0.0004, 0.125, 2.0].map(percent), ["0%", "under 0.1%", "12.5%", "200%"]);
         assert_eq!(decimal(i64::MIN, 6), "-9,223,372,036,854.775808");
         assert_eq!(
             (count(1, "request"), count(1_000, "request")),

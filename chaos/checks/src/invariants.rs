@@ -11,10 +11,11 @@ mod charges;
 mod conservation;
 mod customers;
 mod floor;
-pub mod lawful;
 mod newcomers_served;
 mod no_false_denial;
 mod partition_served;
+mod pass_marks;
+pub mod pricing;
 mod quiet_logs;
 mod recovery;
 mod reserve_available;
@@ -26,9 +27,8 @@ pub mod synthetic;
 pub mod true_reasons;
 pub mod usage_exact;
 mod verdict;
-pub mod windows;
 
-pub(crate) use bound::{above_plain_bound, admitted, global_bound};
+pub(crate) use bound::{admitted, global_bound};
 
 pub use answered::Answered;
 pub use approximate_bound::ApproximateBound;
@@ -37,6 +37,7 @@ pub use customers::ToCustomers;
 pub use newcomers_served::NewcomersServed;
 pub use no_false_denial::NoFalseDenial;
 pub use partition_served::PartitionServed;
+pub use pass_marks::{Measure, PassMarks};
 pub use quiet_logs::QuietLogs;
 pub use recovery::Recovery;
 pub use reserve_available::ReserveAvailable;
@@ -89,7 +90,13 @@ impl Judgement {
     /// Whether an overloaded machine can break the invariant.
     #[must_use]
     pub fn is_timing_sensitive(&self) -> bool {
-        TIMING_SENSITIVE.contains(&&*self.name)
+        TIMING_SENSITIVE.contains(&&*self.name) || self.name == Measure::Denied.name()
+    }
+
+    /// Whether the user has asked for it. Quorate promises all others.
+    #[must_use]
+    pub fn is_pass_mark(&self) -> bool {
+        Measure::ALL.iter().any(|measure| measure.name() == self.name)
     }
 
     /// Whether it has no verdict because it judges plain checks, and only an application has called.
@@ -187,7 +194,8 @@ mod tests {
             Overall::Broken,
             "three late wakeups are not overload"
         );
-        for bound in ["strict-bound", "approximate-bound", "split-bound", "conservation"] {
+        assert_eq!(overall(&busy, &judged(&["max-denied"])), Overall::TooBusy);
+        for bound in ["max-oversold", "strict-bound", "approximate-bound", "split-bound", "conservation"] {
             assert_eq!(overall(&busy, &judged(&["recovery", bound])), Overall::Broken);
         }
         assert!(TIMING_SENSITIVE.iter().all(|name| ALL.iter().any(|invariant| invariant.name() == *name)));

@@ -123,6 +123,12 @@ pub struct Call {
     /// Its estimate was open, so it is no bill unless it is settled.
     pub is_open: bool,
     pub settlement: Option<Settlement>,
+    /// It has the attribute of a class that yields to others.
+    #[serde(default)]
+    pub yields: bool,
+    /// When its work ended.
+    #[serde(default)]
+    pub finished: Micros,
     /// When its permits were released. `None` if they were left to expire.
     pub released: Option<Micros>,
 }
@@ -192,6 +198,15 @@ impl Ledger {
     #[must_use]
     pub fn credit_of(&self, bucket: &Bucket) -> Option<&Bucket> {
         bucket.credit.map(|credit| &self.buckets[credit])
+    }
+
+    /// That of its one customer, if it has only one.
+    #[must_use]
+    pub fn name_of(&self, bucket: &Bucket) -> &str {
+        match bucket.callers[..] {
+            [only] => &self.customers[only].name,
+            _ => "the shared bucket",
+        }
     }
 
     /// The quotas for which this bucket pays.

@@ -7,6 +7,8 @@
 //! | --- | --- |
 //! | [`oracle`] | defines the history: the callers' requests and the injected faults |
 //! | [`invariants`] | checks a history against the guarantees |
+//! | [`windows`] | finds the span in which admissions exceed a rate most |
+//! | [`prices`] | what was served above the limits, and denied within them |
 //! | [`reference`](mod@reference) | the one ideal limiter |
 //! | [`marks`] | what it keeps back under `yield` and `fair_by` |
 //! | [`play`] | plays random histories of tenants on either kind of cluster |
@@ -30,7 +32,9 @@ pub mod marks;
 mod observed;
 pub mod oracle;
 pub mod play;
+pub mod prices;
 pub mod reference;
 pub mod report;
 pub mod rng;
 pub mod tally;
+pub mod windows;

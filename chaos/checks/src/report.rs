@@ -7,12 +7,13 @@ mod escape;
 mod lanes;
 mod limit_charts;
 mod page;
+pub mod prices;
 pub mod ready;
 mod series;
 pub mod soak;
 mod text;
 
-pub use text::{failure, lawful_denials, text};
+pub use text::{failure, text};
 
 use crate::invariants::Judgement;
 use crate::oracle::History;

@@ -112,9 +112,9 @@ impl Tally {
         }
 
         let first_fault = history.faults.iter().map(|fault| start + fault.from).min();
-        for (policy, counts) in &cost.lawful {
+        for (policy, price) in &cost.prices.0 {
             let series = self.denied.entry(policy.clone()).or_insert_with(Series::sums);
-            series.add(first_fault.unwrap_or(start), (counts.denied - counts.unanswered) as f64);
+            series.add(first_fault.unwrap_or(start), (price.denied.part - price.unanswered) as f64);
         }
         self.faults.extend(first_fault.map(|from| (from, start + history.healed.unwrap_or(history.end))));
         if self.rounds > FAULTS_SHOWN_MAX {

@@ -323,7 +323,7 @@ fn run_one(args: &SimArgs, seed: u64) -> anyhow::Result<ExitCode> {
     if let Some(raft) = &outcome.raft {
         println!("{raft:?}");
     }
-    print!("{}", report::lawful_denials(history));
+    print!("{}", report::prices::lines(&invariants::pricing::of(history)));
     callers_count(&outcome).inspect(|count| println!("{count}"));
     let has_admitted = outcome.counts.spent.is_positive();
     match &outcome.violation {

@@ -27,7 +27,7 @@ pub struct Outcome {
 
 /// What is said of a run that broke no promise.
 pub fn unbroken(has_admitted: bool) -> &'static str {
-    if has_admitted { "every promise was kept" } else { PROVES_NOTHING }
+    if has_admitted { "no check failed" } else { PROVES_NOTHING }
 }
 
 pub fn exit_code(is_broken: bool, has_admitted: bool) -> ExitCode {

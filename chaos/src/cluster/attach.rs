@@ -9,6 +9,7 @@ use super::admin::Admin;
 use super::application::{Business, Http, REQUESTS_MAX};
 use super::command::stopped;
 use super::files::Files;
+use super::pass_marks::MarkFlags;
 use super::progress::Progress;
 use super::recording::Recording;
 use super::scenario::Expect;
@@ -71,8 +72,14 @@ impl Attach {
 }
 
 /// Sends load to the cluster, judges the history and returns the exit code.
-pub async fn run(attached: &Attach, files: &Files, seed: u64, report: Option<&Path>) -> anyhow::Result<u8> {
+pub async fn run(
+    attached: &Attach,
+    (files, marks): (&Files, &MarkFlags),
+    seed: u64,
+    report: Option<&Path>,
+) -> anyhow::Result<u8> {
     let cluster = Cluster::connect(attached, files).await?;
+    let pass_marks = marks.read(&cluster.policies)?;
     let progress = Progress::new(&format!("attached to {}", cluster.name), attached.duration, false);
     for load in &cluster.loads {
         progress.message(&format!(
@@ -80,9 +87,10 @@ pub async fn run(attached: &Attach, files: &Files, seed: u64, report: Option<&Pa
             load.limit_name()
         ));
     }
-    let history = cluster.run(seed, (attached, files), &progress).await?;
+    let mut history = cluster.run(seed, attached, &progress).await?;
+    history.run.replay += &(files.flags() + &marks.flags());
     let elsewhere = ("quiet-logs".to_owned(), "its logs are not read from here".to_owned());
-    let expect = Expect { not: vec![elsewhere], ..Expect::default() };
+    let expect = Expect { not: vec![elsewhere], marks: pass_marks, ..Expect::default() };
     verdict::conclude(&history, &expect, report, "attached", None)
 }
 
@@ -214,12 +222,7 @@ impl Cluster {
     }
 
     /// Records a history, and then removes the application's customers.
-    async fn run(
-        self,
-        seed: u64,
-        (args, files): (&Attach, &Files),
-        progress: &Progress,
-    ) -> anyhow::Result<History> {
+    async fn run(self, seed: u64, args: &Attach, progress: &Progress) -> anyhow::Result<History> {
         let http = Http::new(
             self.targets.iter().map(|target| vec![target.http.clone()]).collect(),
             self.admin.clone(),
@@ -238,9 +241,7 @@ impl Cluster {
                 eprintln!("warning: the customer {name} is still registered: {why:#}");
             }
         }
-        let mut history = history?;
-        history.run.replay += &files.flags();
-        Ok(history)
+        history
     }
 
     async fn record(

@@ -4,11 +4,13 @@ use super::answers::{self, Layout};
 use super::files::Files;
 use super::folder::folder_owner;
 use super::options::Options;
+use super::pass_marks::MarkFlags;
 use super::run::run;
 use super::scenario::{Expect, Scenario};
 use super::verdict::{self, EXIT_HELD, EXIT_NO_VERDICT};
 use super::{attach, disk, netns, scenario};
 use anyhow::{Context as _, ensure};
+use quorate::cli::out;
 use quorate_bugs::Bug;
 use quorate_checks::judge::command::ShowArgs;
 use quorate_config::policies;
@@ -27,8 +29,10 @@ pub struct Args {
     pub policies: Option<PathBuf>,
     #[command(flatten)]
     pub files: Files,
+    #[command(flatten)]
+    pub marks: MarkFlags,
     /// Judge every answer of 250 tenants' random histories instead. Odd seeds have faults.
-    #[arg(long, value_name = "LAYOUT", conflicts_with_all = ["scenario", "attach", "netns", "report"])]
+    #[arg(long, value_name = "LAYOUT", conflicts_with_all = ["scenario", "attach", "netns", "report", "MarkFlags"])]
     pub answers: Option<Layout>,
     /// With `--answers`, use one region without a fault, where every answer to 200 tenants must be that of a
     /// plain counter
@@ -114,14 +118,14 @@ pub(super) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
 async fn command(args: &Args) -> anyhow::Result<u8> {
     if args.clean {
         let removed = clean()?;
-        removed.iter().for_each(|what| println!("removed {what}"));
-        println!("{} left-overs removed", removed.len());
+        removed.iter().for_each(|what| out::write(format_args!("removed {what}\n")));
+        out::write(format_args!("{} left-overs removed\n", removed.len()));
         return Ok(EXIT_HELD);
     }
     if args.list {
         for (name, text) in scenario::BUILT_IN {
             let scenario = scenario::parse(Path::new(name), text)?;
-            println!("{name:<28} {:>4} s  {}", scenario.length.as_secs(), scenario.title);
+            out::write(format_args!("{name:<28} {:>4} s  {}\n", scenario.length.as_secs(), scenario.title));
         }
         return Ok(EXIT_HELD);
     }
@@ -129,14 +133,16 @@ async fn command(args: &Args) -> anyhow::Result<u8> {
         ensure!(Path::new(".").join(folder).is_dir(), "--report: there is no folder {}", folder.display());
     }
     if args.attached.is_wanted() {
-        return attach::run(&args.attached, &args.files, args.seed, args.report.as_deref()).await;
+        return attach::run(&args.attached, (&args.files, &args.marks), args.seed, args.report.as_deref())
+            .await;
     }
     if let Some(layout) = args.answers {
         let history = answers::run(layout, (args.one_region, args.sharing), &options(args)?).await?;
         return args.show.print([Ok((format!("seed {}", args.seed), history))]);
     }
     let name = args.scenario.as_deref().context("--scenario names what to run")?;
-    let scenario = with_own_files(scenario::load(name)?, args)?;
+    let mut scenario = with_own_files(scenario::load(name)?, args)?;
+    scenario.expect.marks.0.extend(args.marks.read(&scenario.policies)?.0);
     let outcome = run(&scenario, &Options { replay: replay(name, args), ..options(args)? }).await?;
     let kept = outcome.folder.kept();
     verdict::conclude(&outcome.history, &scenario.expect, args.report.as_deref(), &scenario.name, kept)
@@ -149,8 +155,9 @@ fn with_own_files(scenario: Scenario, args: &Args) -> anyhow::Result<Scenario> {
         return Ok(scenario);
     };
     let policies = policies::load(file, Some(&scenario.topology.serving_regions()))?;
-    let (business, expect) =
+    let (business, mut expect) =
         (args.files.business(&policies)?, Expect { must: Vec::new(), ..scenario.expect });
+    expect.marks.0.retain(|(_, policy), _| policy.is_none());
     let about = format!("An application calls the policies of {}.", file.display());
     let mut own = Scenario { about, policies, customers: Vec::new(), loads: Vec::new(), expect, ..scenario };
     own.add(business).context("--policies: choose another scenario")?;
@@ -190,6 +197,7 @@ fn replay(scenario: &str, args: &Args) -> String {
     if let Some(file) = &args.policies {
         command.push_str(&format!(" --policies {}{}", quoted(file), args.files.flags()));
     }
+    command.push_str(&args.marks.flags());
     if args.netns {
         command.push_str(" --netns");
     }

@@ -7,6 +7,7 @@ use super::command::{binary, quoted, runtime, stopped};
 use super::files::Files;
 use super::kinds::{Kind, Timing};
 use super::options::Options;
+use super::pass_marks::MarkFlags;
 use super::run::run;
 use super::scenario::{Scenario, Topology};
 use super::verdict::{EXIT_BROKEN, EXIT_HELD, EXIT_NO_VERDICT};
@@ -14,6 +15,7 @@ use anyhow::{Context as _, ensure};
 use futures::StreamExt as _;
 use quorate::cli::out;
 use quorate_checks::figures::count;
+use quorate_checks::invariants::PassMarks;
 use quorate_checks::oracle::{History, RunInfo};
 use quorate_checks::report::ready::{self, Trial};
 use quorate_config::policies;
@@ -55,6 +57,8 @@ pub struct ReadyArgs {
     policies: PathBuf,
     #[command(flatten)]
     files: Files,
+    #[command(flatten)]
+    marks: MarkFlags,
     /// Only these faults, or others [default: partitions, a deploy, a lost Redis, and its maintenance]
     #[arg(long, value_name = "KIND,...", value_delimiter = ',')]
     fault: Vec<Kind>,
@@ -85,7 +89,7 @@ pub struct ReadyArgs {
 }
 
 impl ReadyArgs {
-    /// The exit code is 1 if a promise was broken, and 2 if a trial has no verdict.
+    /// The exit code is 1 if a promise was broken or a pass mark missed, and 2 if a trial has no verdict.
     ///
     /// # Errors
     /// A flag or a file is wrong, or the report cannot be written.
@@ -93,6 +97,7 @@ impl ReadyArgs {
         let names = self.region_names()?;
         let policies = policies::load(&self.policies, Some(&names))?;
         let (business, kinds) = (self.files.business(&policies)?, self.kinds(names.len())?);
+        let marks = &self.marks.read(&policies)?;
         let scenarios = kinds.iter().map(|kind| self.scenario(*kind, &names, &business));
         let (scenarios, info) = (scenarios.collect::<anyhow::Result<Vec<_>>>()?, self.run_info(&names));
         let binary = binary(self.quorate.as_deref())?;
@@ -102,11 +107,11 @@ impl ReadyArgs {
             std::fs::create_dir_all(keep).with_context(|| format!("--keep {}", keep.display()))?;
         }
         let write = |trials: &[Trial]| {
-            let written = std::fs::write(&self.report, ready::html(&info, trials));
+            let written = std::fs::write(&self.report, ready::html(&info, trials, marks));
             written.with_context(|| format!("cannot write {}", self.report.display()))
         };
         write(&Vec::from_iter(
-            kinds.iter().map(|kind| trial(*kind, Err(anyhow::anyhow!("it has not ended")))),
+            kinds.iter().map(|kind| trial(*kind, Err(anyhow::anyhow!("it has not ended")), marks)),
         ))?;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let jobs = self.jobs.map_or(2 * cores, usize::from);
@@ -118,7 +123,7 @@ impl ReadyArgs {
                 Options { binary, folder, seed, quiet: true, logs_less: true, ..Options::default() };
             let history = run(scenario, &options).await.map(|finished| finished.history);
             eprintln!("the trial `{}` has ended", kind.name());
-            (*kind, trial(*kind, history))
+            (*kind, trial(*kind, history, marks))
         });
         // Dropping the runtime kills the child processes and removes the run's files.
         let ended = runtime()?.block_on(async {
@@ -131,18 +136,20 @@ impl ReadyArgs {
         trials.sort_by_key(|(kind, _)| *kind);
         let trials = Vec::from_iter(trials.into_iter().map(|(_, trial)| trial));
         write(&trials)?;
-        Ok(ExitCode::from(self.conclude(&info, &trials)))
+        Ok(ExitCode::from(self.conclude(&info, &trials, marks)))
     }
 
-    fn conclude(&self, info: &RunInfo, trials: &[Trial]) -> u8 {
+    fn conclude(&self, info: &RunInfo, trials: &[Trial], marks: &PassMarks) -> u8 {
         match self.json {
             true => out::write(format_args!("{:#}\n", serde_json::json!({ "trials": trials }))),
-            false => {
-                out::write(format_args!("{}report: {}\n", ready::text(info, trials), self.report.display()))
-            }
+            false => out::write(format_args!(
+                "{}report: {}\n",
+                ready::text(info, trials, marks),
+                self.report.display()
+            )),
         }
         match () {
-            () if trials.iter().any(Trial::is_broken) => EXIT_BROKEN,
+            () if trials.iter().any(Trial::has_failed) => EXIT_BROKEN,
             () if trials.iter().any(|trial| trial.failure.is_some()) => EXIT_NO_VERDICT,
             () => EXIT_HELD,
         }
@@ -212,11 +219,13 @@ impl ReadyArgs {
         replay += &format!(" --regions {} --seed {}", names.join(","), self.seed);
         replay.extend((!faults.is_empty()).then(|| format!(" --fault {faults}")));
         replay.extend(self.replica.then_some(" --replica"));
+        replay += &self.marks.flags();
         RunInfo {
             title: format!("Is {} ready?", self.policies.display()),
             about: format!(
                 "Real daemons in {}. Faults hit {}. An application's customers reach the end of their plans, spend \
-                 credit, buy more and change plans, for {} s in each trial.",
+                 credit, buy more, change plans, call all regions and compete for shared limits, \
+                 for {} s in each trial.",
                 count(names.len(), "region"),
                 names[HIT],
                 LENGTH.as_secs(),
@@ -234,7 +243,7 @@ fn check_program(program: &Path, version_has: &str, fix: &str) -> anyhow::Result
     Ok(())
 }
 
-fn trial(kind: Kind, history: anyhow::Result<History>) -> Trial {
+fn trial(kind: Kind, history: anyhow::Result<History>, marks: &PassMarks) -> Trial {
     let replica = if kind == Kind::ClusterFailover { ". Its daemon has a replica" } else { "" };
-    Trial::of(kind.name(), kind.about() + replica, history)
+    Trial::of(kind.name(), kind.about() + replica, history, marks)
 }

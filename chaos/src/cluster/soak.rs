@@ -23,6 +23,7 @@ use super::verdict::{self, EXIT_BROKEN, EXIT_HELD, EXIT_NO_VERDICT};
 use alone::{Accident, Findings, Plan};
 use anyhow::ensure;
 use clap::ValueEnum as _;
+use quorate::cli::out;
 use quorate_checks::invariants::Overall;
 use quorate_checks::oracle::RunInfo;
 use quorate_checks::report;
@@ -107,7 +108,7 @@ impl SoakArgs {
         let regions = &scenario.topology.regions;
         let schedule = Schedule::new(self.seed, &self.fault, regions.len());
         if self.schedule {
-            print!("{}", schedule.text(self.duration, regions));
+            out::write(format_args!("{}", schedule.text(self.duration, regions)));
             return Ok(ExitCode::from(EXIT_HELD));
         }
         let tally = Arc::new(Mutex::new(Tally::new(self.run_info(regions), regions, notes)));
@@ -164,7 +165,9 @@ impl SoakArgs {
             duration: self.duration,
         };
         if self.schedule {
-            plan.schedule().take(2 * accidents.len()).for_each(|accident| println!("{}", accident.name()));
+            for accident in plan.schedule().take(2 * accidents.len()) {
+                out::write(format_args!("{}\n", accident.name()));
+            }
             return Ok(EXIT_HELD);
         }
         let (folder, mut findings) = (Folder::new(self.keep.as_deref())?, Findings::default());
@@ -175,9 +178,9 @@ impl SoakArgs {
                 done = plan.run(folder.path(), &mut findings) => done,
             }
         });
-        print!("{}", findings.text());
+        out::write(format_args!("{}", findings.text()));
         if let Err(error) = &ended {
-            println!("The soak could not go on: {error:#}");
+            out::write(format_args!("The soak could not go on: {error:#}\n"));
         }
         Ok(match findings.broken.is_empty() {
             false => EXIT_BROKEN,
@@ -190,11 +193,10 @@ impl SoakArgs {
         if let Err(error) = &ended {
             tally.failure = Some(format!("{error:#}"));
         }
-        // Ctrl-C also ends a pipe's reader, and then printing fails.
         let written = report::soak::write(tally, &self.report);
-        print!("{}", report::soak::text(tally, verdict::has_colour()));
+        out::write(format_args!("{}", report::soak::text(tally, verdict::has_colour())));
         written?;
-        println!("report: {}", self.report.display());
+        out::write(format_args!("report: {}\n", self.report.display()));
         Ok(match tally.overall() {
             Overall::Broken => EXIT_BROKEN,
             Overall::Kept if ended.is_ok() => EXIT_HELD,

@@ -1,15 +1,16 @@
 //! Turns a history into verdicts, a report and an exit code.
 
 use super::scenario::Expect;
-use quorate_checks::invariants::{self, Judgement, Overall, Verdict};
+use quorate::cli::out;
+use quorate_checks::invariants::{self, Judgement, Overall, Verdict, pricing};
 use quorate_checks::oracle::History;
 use quorate_checks::report;
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 
-/// Exit code: every invariant held.
+/// Exit code: every invariant held, and no pass mark was missed.
 pub const EXIT_HELD: u8 = 0;
-/// Exit code: an invariant was broken.
+/// Exit code: an invariant was broken, or a pass mark was missed.
 pub const EXIT_BROKEN: u8 = 1;
 /// Exit code: the run failed or admitted nothing, or the machine was too busy to judge it.
 pub const EXIT_NO_VERDICT: u8 = 2;
@@ -24,14 +25,14 @@ pub fn conclude(
 ) -> anyhow::Result<u8> {
     let judged = judge(history, expect);
     let file = report.map_or_else(|| PathBuf::from(format!("quorate-chaos-{name}.html")), Path::to_owned);
-    print!("{}", report::text(history, &judged, has_colour()));
+    out::write(format_args!("{}", report::text(history, &judged, has_colour())));
     for note in &history.notes {
-        println!("note: {note}");
+        out::write(format_args!("note: {note}\n"));
     }
     report::write(history, &judged, &file)?;
-    println!("report: {}", file.display());
+    out::write(format_args!("report: {}\n", file.display()));
     if let Some(path) = kept {
-        println!("logs, data and history: {}", path.display());
+        out::write(format_args!("logs, data and history: {}\n", path.display()));
     }
     Ok(match invariants::overall(history, &judged) {
         Overall::Kept => EXIT_HELD,
@@ -45,10 +46,12 @@ pub fn has_colour() -> bool {
     std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none()
 }
 
-/// Checks all invariants. One in `expect.not` is waived; one in `expect.must` is broken if it does not apply.
+/// Checks the pass marks and all invariants. One in `expect.not` is waived; one in `expect.must` is broken if
+/// it does not apply.
 #[must_use]
 pub fn judge(history: &History, expect: &Expect) -> Vec<Judgement> {
-    let mut judged = invariants::judge(history);
+    let mut judged = expect.marks.judge(&pricing::of(history), history.end);
+    judged.extend(invariants::judge(history));
     for judged in &mut judged {
         if let Some((_, why)) = expect.not.iter().find(|(name, _)| *name == judged.name) {
             judged.verdict = Verdict::NotApplicable { why: format!("not promised here: {why}") };

@@ -2,7 +2,7 @@
 
 use super::api::{Api, Reply, TopUp};
 use super::cast::Part;
-use super::habits::BUYS_AT;
+use super::habits::{BUYS_AT, YIELDING};
 use super::{LEAD, Setting, sleep};
 use crate::judge::history::Span;
 use crate::ledger::{Call, Change, Costs, Ledger, Purchase, Settlement};
@@ -43,6 +43,7 @@ struct Draw {
     region: usize,
     actual: Option<Costs>,
     repeats: bool,
+    yields: bool,
 }
 
 impl<A: Api> Caller<'_, A> {
@@ -78,7 +79,7 @@ impl<A: Api> Caller<'_, A> {
     fn draw(&self, number: i64) -> Draw {
         let (Part { habit, demand, home, .. }, rng) = (self.part, &self.rng);
         let start = self.setting.length.percent(habit.begins);
-        let gap = (self.setting.length - start).mul_div(1, demand.requests);
+        let gap = habit.time(self.setting.length).mul_div(1, demand.requests);
         let actual = demand.actual.map(|(least, most)| {
             let millionths = rng.int(least, most);
             let scaled = |estimate: i64| (estimate * millionths + 500_000) / 1_000_000;
@@ -93,6 +94,7 @@ impl<A: Api> Caller<'_, A> {
             region: if habit.roams { rng.index(self.setting.called) } else { *home },
             actual,
             repeats: rng.percent(REPEATED_PERCENT),
+            yields: self.part.yielding.is_some() && number % (1 + YIELDING) > 0,
         }
     }
 
@@ -100,25 +102,27 @@ impl<A: Api> Caller<'_, A> {
         sleep(draw.at - self.now()).await;
         let (region, from) = (self.api.route(draw.region), self.now());
         let id = format!("{}-{number}", self.name());
-        let (mut reply, mut doubts) = (self.send(region, &id).await, 0);
+        let send = || self.send(region, &id, draw.yields);
+        let (mut reply, mut doubts) = (send().await, 0);
         while reply.is_in_doubt {
             doubts += 1;
             if doubts == ATTEMPTS_MAX {
                 break;
             }
             sleep(RETRY_AFTER).await;
-            reply = self.send(region, &id).await;
+            reply = send().await;
         }
         answered(region, reply.outcome);
         let (span, is_admitted) = (Span { from, to: self.now() }, reply.outcome == Outcome::Allowed);
         let is_plain = reply.entries.iter().all(|entry| entry.reason == Reason::Ok);
         let is_repeated = draw.repeats && is_admitted && is_plain && reply.receipt.is_some();
         if is_repeated {
-            self.send(region, &id).await;
+            send().await;
         }
         if is_admitted {
             sleep(self.part.habit.work.min(self.setting.length - self.now())).await;
         }
+        let finished = self.now();
         let settle = async {
             match number % 3 {
                 0 if self.part.habit.is_unreliable && reply.is_open => return None,
@@ -140,13 +144,16 @@ impl<A: Api> Caller<'_, A> {
             is_repeated,
             is_open: reply.is_open,
             settlement,
+            yields: draw.yields,
+            finished,
             released,
         });
     }
 
-    async fn send(&self, region: usize, id: &str) -> Reply {
-        let Part { domain, attributes, acquires, demand, .. } = self.part;
-        let attributes = Vec::from_iter(attributes.iter().map(|(key, value)| (key.as_str(), value.as_str())));
+    async fn send(&self, region: usize, id: &str, yields: bool) -> Reply {
+        let Part { domain, attributes, yielding, acquires, demand, .. } = self.part;
+        let attributes = attributes.iter().chain(yielding.iter().filter(|_| yields));
+        let attributes = Vec::from_iter(attributes.map(|(key, value)| (key.as_str(), value.as_str())));
         let costs = Vec::from_iter(demand.estimate.named.iter().map(|(name, cost)| (name.as_str(), *cost)));
         let decision = Decision {
             operation: if *acquires { Operation::Acquire } else { Operation::Check },

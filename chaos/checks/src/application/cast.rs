@@ -3,9 +3,10 @@
 use super::Setting;
 use super::habits::{self, Buys, Habit, Spending, Tier};
 use super::offer::{Offer, Route, is_shared};
-use super::sizing::{Demand, Sizing};
+use super::sizing::{Demand, Sizing, is_stock};
 use crate::judge::size_of;
 use crate::ledger::{Bucket, Customer, Ledger, Purchase};
+use crate::prices::is_priced;
 use quorate_quota::customers::{Catalogue, Terms, limit_of};
 use quorate_quota::policy::{Mode, Policy};
 use std::collections::BTreeSet;
@@ -19,6 +20,8 @@ pub(super) struct Part {
     pub habit: Habit,
     pub domain: String,
     pub attributes: Vec<(String, String)>,
+    /// Most of its requests have this attribute too, and so yield to the others.
+    pub yielding: Option<(String, String)>,
     pub acquires: bool,
     /// Whether a policy knows it as a customer.
     pub registers: bool,
@@ -55,7 +58,13 @@ pub(super) fn of(offer: &Offer, setting: &Setting) -> (Vec<Part>, Ledger) {
                 Tier::InTurn => &tiers[turn],
                 Tier::Largest => &tiers[tiers.len() - 1],
             };
-            cast.add(route, (habit, home), terms, &tiers[tiers.len() - 1]);
+            cast.add((route, false), (habit, home), terms, &tiers[tiers.len() - 1]);
+        }
+    }
+    for (route, target) in &offer.direct {
+        let (tests_shared, terms) = (is_shared(&offer.policies[*target]), cast.tiers(route).remove(0));
+        for habit in cast.testers(route, tests_shared) {
+            cast.add((route, tests_shared), (habit, 0), &terms, &terms);
         }
     }
     (cast.parts, cast.ledger)
@@ -101,7 +110,40 @@ impl Cast<'_> {
         habits::ALL.into_iter().filter(suits).enumerate().flat_map(homes).collect()
     }
 
-    fn add(&mut self, route: &Route, (habit, home): (Habit, usize), terms: &Terms, largest: &Terms) {
+    /// The customers that test a direct route's shared limits, or else its others.
+    fn testers(&self, route: &Route, tests_shared: bool) -> Vec<Habit> {
+        // Strangers may depend on a shared limit.
+        if tests_shared && !self.setting.is_fresh {
+            return Vec::new();
+        }
+        let tested = self.policies(route).filter(|own| is_priced(own) && is_shared(own) == tests_shared);
+        let (stocks, flows): (Vec<_>, Vec<_>) = tested.partition(|own| is_stock(own, self.setting.length));
+        let (traveller, flood) = match tests_shared {
+            true => (habits::SHARED_TRAVELLER, habits::SHARED_FLOOD),
+            false => (habits::TRAVELLER, habits::FLOOD),
+        };
+        // Each stock of a plan ends first for one of them. Requests that yield are a flood already.
+        let mut testers = vec![traveller; stocks.len()];
+        testers.extend((!flows.is_empty()).then_some(habits::REGULAR));
+        testers.extend((!flows.is_empty() && route.yielding.is_none()).then_some(flood));
+        testers
+    }
+
+    /// What the customers so far ask of a policy's limit, if they all share it.
+    fn asked_of(&self, policy: &Policy) -> i64 {
+        let shared = self.ledger.buckets.iter().filter(|own| self.ledger.policy_of(own) == policy);
+        let callers = shared.filter(|_| is_shared(policy)).flat_map(|bucket| &bucket.callers);
+        let demands = callers.map(|caller| &self.parts[*caller].demand);
+        demands.map(|demand| demand.requests * demand.estimate.under(policy)).sum()
+    }
+
+    fn add(
+        &mut self,
+        (route, tests_shared): (&Route, bool),
+        (habit, home): (Habit, usize),
+        terms: &Terms,
+        largest: &Terms,
+    ) {
         let (offer, number) = (self.offer, self.parts.len());
         let given = format!("{}{}-{number}", self.setting.prefix, habit.role);
         let attributes = route.attributes(&given);
@@ -109,6 +151,7 @@ impl Cast<'_> {
             |policy: &Policy| attributes.iter().find(|(key, _)| Some(&**key) == policy.customer_key());
         let name =
             self.policies(route).filter_map(named).map(|(_, name)| name).find(|name| name.ends_with(&given));
+        let yielding = route.yielding.clone().filter(|_| habit.spending == Spending::Busy);
         let demand = Sizing {
             policies: self.policies(route).collect(),
             habit,
@@ -118,6 +161,9 @@ impl Cast<'_> {
             regions: self.setting.regions.len() as i64,
             turn: number,
             sharers: (self.habits(route).len() * offer.routes.len()) as i64,
+            tests_shared,
+            asked_of: &|policy| self.asked_of(policy),
+            yields: yielding.is_some(),
         }
         .demand();
         for policy in &demand.out_of_reach {
@@ -137,6 +183,7 @@ impl Cast<'_> {
             acquires: self.policies(route).any(|policy| policy.permits().is_some()),
             registers: name.is_some(),
             attributes: attributes.clone(),
+            yielding,
             home,
             demand,
             first_purchases: Vec::new(),

@@ -12,6 +12,9 @@ pub(super) struct Habit {
     pub roams: bool,
     pub tier: Tier,
     pub begins: i64,
+    pub ends: i64,
+    /// The time between its requests, unless its limits need another.
+    pub gap: Micros,
     pub spending: Spending,
     /// How long the work of a request takes, until it is settled and its permits are released.
     pub work: Micros,
@@ -48,7 +51,14 @@ pub(super) enum Spending {
     Overestimates,
     /// It exceeds every limit of its own.
     Greedy,
+    /// It asks for most of its tightest rate, short quota or permits, and no more. Under `yield` it sends
+    /// [`YIELDING`] requests that yield beside each of those.
+    Busy,
+    /// It asks each region for more than that whole limit.
+    Floods,
 }
+
+pub(super) const YIELDING: i64 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Buys {
@@ -56,12 +66,17 @@ pub(super) enum Buys {
     LargerPlan,
 }
 
+pub(super) const GAP: Micros = Micros::millis(700);
+const SHORT_GAP: Micros = Micros::millis(250);
+
 const USUAL: Habit = Habit {
     role: "",
     is_everywhere: false,
     roams: false,
     tier: Tier::InTurn,
     begins: 0,
+    ends: 100,
+    gap: GAP,
     spending: Spending::Modest,
     work: Micros::millis(400),
     is_unreliable: false,
@@ -107,6 +122,7 @@ pub(super) const ALL: [Habit; 12] = [
     Habit {
         role: "greedy",
         tier: Tier::Smallest,
+        gap: SHORT_GAP,
         spending: Spending::Greedy,
         work: Micros::seconds(3),
         credit: 0,
@@ -116,3 +132,22 @@ pub(super) const ALL: [Habit; 12] = [
     Habit { role: "gifted", is_everywhere: true, ..PROMOTED },
     Habit { role: "crasher", roams: true, is_unreliable: true, ..USUAL },
 ];
+
+/// These test one limit from both sides of any partition, with requests that have only that policy's keys.
+const TESTER: Habit = Habit { roams: true, tier: Tier::Smallest, gap: SHORT_GAP, ..USUAL };
+pub(super) const REGULAR: Habit = Habit { role: "regular", spending: Spending::Busy, ..TESTER };
+pub(super) const FLOOD: Habit =
+    Habit { role: "flood", spending: Spending::Floods, work: Micros::seconds(2), ..TESTER };
+/// It begins just after the fault, with its whole quota, and soon has asked each region for all of it.
+pub(super) const TRAVELLER: Habit =
+    Habit { role: "traveller", begins: 25, spending: Spending::UsesUp(10), credit: 5, ..TESTER };
+/// Whoever uses up a shared limit ends the others' requests too, so these leave them most of the run.
+pub(super) const SHARED_FLOOD: Habit = Habit { begins: 20, ends: 45, ..FLOOD };
+pub(super) const SHARED_TRAVELLER: Habit = Habit { begins: 55, ..TRAVELLER };
+
+impl Habit {
+    /// The time in which it sends requests, in a run of this `length`.
+    pub fn time(&self, length: Micros) -> Micros {
+        length.percent(self.ends) - length.percent(self.begins)
+    }
+}

@@ -1,5 +1,6 @@
 //! Finds the requests with which an application reaches an operator's policies.
 
+use crate::prices::is_priced;
 use anyhow::ensure;
 use quorate_quota::limit::Limit;
 use quorate_quota::matching::{Matcher, Request, Subject};
@@ -16,6 +17,8 @@ const NOTES_MAX: usize = 20;
 pub struct Offer {
     pub policies: Vec<Policy>,
     pub(super) routes: Vec<Route>,
+    /// Requests with only the keys of one policy, so that few other limits hide it, and that policy.
+    pub(super) direct: Vec<(Route, usize)>,
     /// Why policies get no requests.
     pub notes: Vec<String>,
 }
@@ -27,6 +30,8 @@ pub(super) struct Route {
     keys: Vec<KeyMatch>,
     /// Those that it matches, without the credit behind a quota.
     pub policies: Vec<usize>,
+    /// An attribute that makes it yield under one of them, and changes nothing else.
+    pub yielding: Option<(String, String)>,
 }
 
 impl Offer {
@@ -35,7 +40,8 @@ impl Offer {
     /// # Errors
     /// No request reaches them, or they need too many kinds of request.
     pub fn new(policies: &[Policy], chosen: &[String]) -> anyhow::Result<Self> {
-        let mut offer = Self { policies: policies.to_vec(), routes: Vec::new(), notes: Vec::new() };
+        let mut offer =
+            Self { policies: policies.to_vec(), routes: Vec::new(), direct: Vec::new(), notes: Vec::new() };
         let matcher =
             Matcher::new((0..).zip(policies).filter(|(_, policy)| !is_behind_quota(policies, policy)));
         let is_chosen = |policy: &Policy| {
@@ -44,10 +50,14 @@ impl Offer {
         };
         for (number, policy) in policies.iter().enumerate().filter(|(_, policy)| is_chosen(policy)) {
             let counts = policy.limit.amount().is_some() || policy.meter.is_some();
-            if !counts || is_behind_quota(policies, policy) || offer.calls(number) {
+            if !counts || is_behind_quota(policies, policy) {
                 continue;
             }
-            let route = Route::to(policy, policies, &matcher);
+            offer.add_direct(number, &matcher);
+            if offer.calls(number) {
+                continue;
+            }
+            let route = Route::to(policy, policies, policies, &matcher);
             match route.policies.contains(&number) {
                 true => offer.routes.push(route),
                 false if offer.notes.len() >= NOTES_MAX => {}
@@ -72,7 +82,8 @@ impl Offer {
     /// The quotas and rows of usage that its requests would charge to others than its own customers.
     #[must_use]
     pub fn of_strangers(&self) -> BTreeSet<&str> {
-        self.routes.iter().flat_map(|route| route.of_strangers(&self.policies)).collect()
+        let routes = self.routes.iter().chain(self.direct.iter().map(|(route, _)| route));
+        routes.flat_map(|route| route.of_strangers(&self.policies)).collect()
     }
 
     /// Leaves out the requests that charge those.
@@ -83,6 +94,7 @@ impl Offer {
         let names = Vec::from_iter(self.of_strangers()).join("`, `");
         let note = format!("Requests that would spend what others have under `{names}` need `--policy`.");
         self.routes.retain(|route| route.of_strangers(&self.policies).next().is_none());
+        self.direct.retain(|(route, _)| route.of_strangers(&self.policies).next().is_none());
         ensure!(!self.routes.is_empty(), "no request is left. {note}");
         self.notes.extend((!names.is_empty()).then_some(note));
         Ok(())
@@ -116,19 +128,32 @@ impl Offer {
         self.policies.iter().position(|policy| Some(&policy.name) == quota.then.as_ref())
     }
 
+    /// One route serves all policies that it matches, unless some are shared and others are not.
+    fn add_direct(&mut self, number: usize, matcher: &Matcher) {
+        let (all, policy) = (&self.policies, &self.policies[number]);
+        let has_it = |(route, target): &(Route, usize)| {
+            route.policies.contains(&number) && is_shared(&all[*target]) == is_shared(policy)
+        };
+        if is_priced(policy) && self.direct.len() < ROUTES_MAX && !self.direct.iter().any(has_it) {
+            let route = Route::to(policy, &[], all, matcher);
+            self.direct.extend(route.policies.contains(&number).then_some((route, number)));
+        }
+    }
+
     fn calls(&self, policy: usize) -> bool {
         self.routes.iter().any(|route| route.policies.contains(&policy))
     }
 }
 
 impl Route {
-    fn to(policy: &Policy, all: &[Policy], matcher: &Matcher) -> Self {
+    /// It also has the keys of those policies `beside` it that take any value.
+    fn to(policy: &Policy, beside: &[Policy], all: &[Policy], matcher: &Matcher) -> Self {
         let takes_any = |key: &KeyMatch| match &key.value {
             ValueMatch::Any | ValueMatch::Grouped(_) => true,
             ValueMatch::Shared(prefix) => prefix.is_empty(),
             _ => false,
         };
-        let beside = all.iter().filter(|other| {
+        let beside = beside.iter().filter(|other| {
             other.domain == policy.domain
                 && other.limit != Limit::Exempt
                 && other.matches.iter().all(takes_any)
@@ -153,18 +178,30 @@ impl Route {
         let tenants = of_domain.filter_map(|other| other.marks()?.fair_by.clone());
         keys.extend(tenants.map(|key| KeyMatch { key, value: ValueMatch::Any }));
         keys.retain(|key| seen.insert(key.key.clone()));
-        let mut route = Self { domain: policy.domain.to_string(), keys, policies: Vec::new() };
-        let owned = route.attributes("customer");
-        let attributes = Vec::from_iter(owned.iter().map(|(key, value)| (key.as_str(), value.as_str())));
-        let request = Request { domain: &route.domain, subject: Subject::Attributes(&attributes), cost: 1 };
+        let mut route =
+            Self { domain: policy.domain.to_string(), keys, policies: Vec::new(), yielding: None };
+        route.policies = route.matched(None, all, matcher);
+        let rules = route.policies.iter().filter_map(|at| all[*at].marks()).flat_map(|own| &own.yields);
+        let new = rules.filter(|rule| !seen.contains(&rule.when.key));
+        route.yielding = new
+            .map(|rule| attribute(&rule.when, "any"))
+            .find(|extra| route.matched(Some(extra), all, matcher) == route.policies);
+        route
+    }
+
+    /// The policies that count its requests, if they have this `extra` attribute too.
+    fn matched(&self, extra: Option<&(String, String)>, all: &[Policy], matcher: &Matcher) -> Vec<usize> {
+        let owned = self.attributes("customer");
+        let attributes =
+            Vec::from_iter(owned.iter().chain(extra).map(|(key, value)| (key.as_str(), value.as_str())));
+        let request = Request { domain: &self.domain, subject: Subject::Attributes(&attributes), cost: 1 };
         // The ledger takes a request's cost for what each limit is charged, so no request may meet a price.
         let matched = matcher.charges(&request).ok().filter(|matched| matched.prices.is_empty());
         let charges = matched.unwrap_or_default().charges;
         let matched =
             BTreeSet::from_iter(charges.iter().filter_map(|charge| Some(charge.policy()? as usize)));
         let counts = |policy: &usize| all[*policy].limit.amount().is_some() || all[*policy].meter.is_some();
-        route.policies = matched.into_iter().filter(counts).collect();
-        route
+        matched.into_iter().filter(counts).collect()
     }
 
     /// The policies under which it leaves a lasting charge in a bucket or a row that is not its caller's own.
@@ -193,16 +230,19 @@ impl Route {
 
     /// Those of a customer's requests.
     pub fn attributes(&self, customer: &str) -> Vec<(String, String)> {
-        let value = |matched: &ValueMatch| match matched {
-            ValueMatch::Exact(value) => value.to_string(),
-            ValueMatch::Any | ValueMatch::Grouped(_) => customer.to_owned(),
-            ValueMatch::Prefix(prefix) | ValueMatch::Shared(prefix) => format!("{prefix}{customer}"),
-            ValueMatch::Network(network) | ValueMatch::SharedNetwork(network) => {
-                network.net().addr().to_string()
-            }
-        };
-        self.keys.iter().map(|key| (key.key.to_string(), value(&key.value))).collect()
+        self.keys.iter().map(|key| attribute(key, customer)).collect()
     }
+}
+
+/// One that matches this `key`, and names the customer if it can.
+fn attribute(key: &KeyMatch, customer: &str) -> (String, String) {
+    let value = match &key.value {
+        ValueMatch::Exact(value) => value.to_string(),
+        ValueMatch::Any | ValueMatch::Grouped(_) => customer.to_owned(),
+        ValueMatch::Prefix(prefix) | ValueMatch::Shared(prefix) => format!("{prefix}{customer}"),
+        ValueMatch::Network(network) | ValueMatch::SharedNetwork(network) => network.net().addr().to_string(),
+    };
+    (key.key.to_string(), value)
 }
 
 /// Whether it is credit that only pays for a quota, and matches no request by itself.

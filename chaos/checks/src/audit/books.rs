@@ -3,12 +3,12 @@
 mod expiry;
 
 use super::finding::{Blame, Finding, Harm, Topic};
-use super::{Audit, advice};
+use super::{Audit, advice, oversold};
 use crate::figures::whole;
 use crate::judge::history::Span;
 use crate::judge::resized;
 use crate::ledger::{Between, Bucket, Call, Ledger};
-use crate::oracle::Outcome;
+use crate::prices::is_priced;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::policy::{Charging, Division, Mode, OnStoreFailure, Policy, Share};
 
@@ -192,36 +192,32 @@ impl<'a> Books<'a> {
         self.find((self.policy, Harm::CreditMisspent, Blame::Broken), misspent, example, String::new());
     }
 
-    /// Nobody is served more than its plan and its credit, apart from settlements above their estimates.
+    /// Prices what any limit has oversold. Only under a quota with one window is that judged too.
     fn plan(&mut self) {
         let (ledger, policy) = (self.ledger, self.policy);
-        if policy.shadow || policy.charge == Charging::Always || !ledger.has_one_window(self.bucket) {
+        if !is_priced(policy) {
             return;
         }
-        self.audit.count(Topic::Plans, 1);
+        let is_judged = policy.charge != Charging::Always && ledger.has_one_window(self.bucket);
+        self.audit.count(Topic::Plans, is_judged.into());
+        let Some(excess) = oversold::excess(ledger, self.bucket) else { return };
+        let (above, served, allowed) = (excess.above(), whole(excess.served), whole(excess.allowed));
+        self.audit.prices.of(&policy.name).add_excess(excess);
+        if !is_judged {
+            return;
+        }
         let own = || [self.bucket].into_iter().chain(ledger.credit_of(self.bucket));
-        let bought: i64 = own().map(|bucket| ledger.size(bucket, self.run()).most).sum();
-        let served = |call: &Call| {
-            let actual = call.settlement.iter().map(|settled| settled.actual.under(policy));
-            // What a dead caller has left can be spent again.
-            let lapses = (call.is_open && call.settlement.is_none()).then_some(0);
-            actual.chain(lapses).fold(call.estimate.under(policy), i64::min)
-        };
-        let served: i64 = self.calls().filter(|call| call.outcome == Outcome::Allowed).map(served).sum();
-        if served <= bought {
-            return;
-        }
         let overshoot = |bucket: &Bucket| {
             let division = divide(ledger, ledger.policy_of(bucket), ledger.size(bucket, self.run()).most);
             ledger.policy_of(bucket).scale.count(division.map_or(Tokens::ZERO, |own| own.overshoot())) + 1
         };
         let opens = |bucket| ledger.policy_of(bucket).mode != Mode::Strict && !ledger.faults.is_empty();
         let is_strict = own().all(|bucket| ledger.policy_of(bucket).mode == Mode::Strict);
-        let is_allowed = own().any(opens) || !is_strict && served - bought <= own().map(overshoot).sum();
-        let example = format!("was served {} of {}", whole(served), whole(bought));
+        let is_allowed = own().any(opens) || !is_strict && above <= own().map(overshoot).sum();
+        let example = format!("got {served} where the limit allows {allowed}");
         let (blame, advice) =
             if is_allowed { (Blame::Price, advice::OVERSHOOT) } else { (Blame::Broken, "") };
-        self.find((policy, Harm::AbovePlan, blame), served - bought, example, advice.into());
+        self.find((policy, Harm::AbovePlan, blame), above, example, advice.into());
     }
 
     fn has_one_window(&mut self, quota: &Bucket) -> bool {
@@ -289,10 +285,6 @@ impl<'a> Books<'a> {
         example: String,
         advice: String,
     ) {
-        let who = match self.bucket.callers[..] {
-            [only] => &self.ledger.customers[only].name,
-            _ => "the shared bucket",
-        };
         self.audit.add(Finding {
             policy: policy.name.to_string(),
             harm,
@@ -302,7 +294,7 @@ impl<'a> Books<'a> {
             tokens,
             longest: Micros::ZERO,
             span: self.run(),
-            example: format!("{who} {example}"),
+            example: format!("{} {example}", self.ledger.name_of(self.bucket)),
             advice,
         });
     }

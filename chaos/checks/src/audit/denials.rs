@@ -8,8 +8,9 @@ use super::room::Room;
 use super::{Audit, advice};
 use crate::figures::seconds;
 use crate::judge::history::Span;
-use crate::ledger::{Call, Customer, Entry, Ledger, Purchase};
+use crate::ledger::{Bucket, Call, Customer, Entry, Ledger, Purchase};
 use crate::oracle::{FaultSpan, Outcome};
+use crate::prices::{Price, is_in_fault, is_priced};
 use quorate_quota::amount::Micros;
 use quorate_quota::lease_times::LIVENESS_DEFAULT;
 use quorate_quota::policy::Policy;
@@ -26,23 +27,22 @@ const AFTERMATH: Micros = Micros::seconds(60);
 const RECONNECT: Micros = Micros::seconds(2);
 
 pub(super) fn judge(ledger: &Ledger, audit: &mut Audit) {
-    let (mut room, mut unknown) = (Room::default(), BTreeSet::new());
     let called = BTreeSet::from_iter(ledger.customers.iter().flat_map(|customer| &customer.buckets));
-    for bucket in called.into_iter().map(|bucket| &ledger.buckets[*bucket]) {
-        let policy = ledger.policy_of(bucket);
-        if policy.limit.amount().is_none() || policy.shadow {
-            continue;
-        }
-        room.add(ledger, bucket);
-        if !ledger.knows(bucket) {
-            unknown.insert(&*policy.name);
-            let note = format!("Others may use the bucket of `{}` too, so it is not judged.", policy.name);
-            audit.unjudged.insert(note);
+    let called = called.into_iter().map(|bucket| &ledger.buckets[*bucket]);
+    let called = Vec::from_iter(called.filter(|bucket| is_priced(ledger.policy_of(bucket))));
+    let (room, mut unknown) = (Room::of(ledger, &called), BTreeSet::new());
+    for bucket in called {
+        let name = &*ledger.policy_of(bucket).name;
+        if ledger.knows(bucket) {
+            price(ledger, bucket, &room, audit.prices.of(name));
+        } else {
+            unknown.insert(name);
+            audit.unjudged.insert(format!("Others may use the bucket of `{name}` too, so it is not judged."));
         }
     }
     for (number, customer) in ledger.customers.iter().enumerate() {
         let is_unknown = |entry: &Entry| !entry.allowed && unknown.contains(&*entry.policy);
-        let mut calls = Vec::from_iter(customer.calls.iter().enumerate());
+        let mut calls = Vec::from_iter(customer.calls.iter().enumerate().filter(|(_, call)| !call.yields));
         calls.sort_by_key(|(_, call)| (call.region, call.span.from));
         let could_pay = |(at, call): &(usize, &Call)| {
             !room.lacking.contains(&(number, *at)) && !call.entries.iter().any(is_unknown)
@@ -58,10 +58,33 @@ pub(super) fn judge(ledger: &Ledger, audit: &mut Audit) {
                 own.add(Finding { count: counts(*at).into(), ..finding });
             }
         }
-        // Each surplus request had room, so none of their findings may go.
-        for finding in own.findings {
+        // Each surplus request had room, so a lock-out of only such requests still breaks the promise.
+        for finding in own.findings.into_iter().filter(|own| own.count > 0 || own.blame == Blame::Broken) {
             audit.count(Topic::Requests, usize::from(finding.count == 0));
             audit.add(Finding { customers: 1, count: finding.count.max(1), ..finding });
+        }
+    }
+}
+
+/// Counts a bucket's requests within the limit. One that got no answer counts against each of its policies.
+fn price(ledger: &Ledger, bucket: &Bucket, room: &Room, price: &mut Price) {
+    let policy = ledger.policy_of(bucket);
+    let is_own =
+        |entry: &Entry| *entry.policy == *policy.name || policy.then.as_deref() == Some(&*entry.policy);
+    for customer in &bucket.callers {
+        for (number, call) in ledger.customers[*customer].calls.iter().enumerate() {
+            let denying = || call.entries.iter().filter(|entry| !entry.allowed);
+            let is_denied =
+                call.outcome != Outcome::Allowed && (denying().next().is_none() || denying().any(is_own));
+            if call.yields || !room.is_within((*customer, number)) {
+                price.is_reached |= denying().any(is_own);
+                continue;
+            }
+            let is_hit = is_in_fault(&ledger.faults, call.region, call.span.from);
+            price.count_within(is_hit);
+            if is_denied {
+                price.count_denied(call.outcome, is_hit);
+            }
         }
     }
 }
@@ -73,9 +96,9 @@ fn findings(ledger: &Ledger, customer: &Customer, run: &[&Call]) -> Vec<Finding>
         |calls: &[&Call]| calls.len() >= LOCK_OUT.0 && span(calls).to - span(calls).from >= LOCK_OUT.1;
     let finding =
         |call, is_locked_out| Denial { ledger, customer, call, during: span(run), is_locked_out }.finding();
-    let is_priced = |call| finding(call, true).blame == Blame::Price;
-    let others = Vec::from_iter(run.iter().copied().filter(|call| !is_priced(call)));
-    run.iter().map(|call| finding(call, is_long(if is_priced(call) { run } else { &others }))).collect()
+    let is_stated = |call| finding(call, true).blame == Blame::Price;
+    let others = Vec::from_iter(run.iter().copied().filter(|call| !is_stated(call)));
+    run.iter().map(|call| finding(call, is_long(if is_stated(call) { run } else { &others }))).collect()
 }
 
 struct Denial<'a> {

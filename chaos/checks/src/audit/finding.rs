@@ -141,7 +141,7 @@ impl Finding {
             Harm::RowShort => format!("billed {tokens} too little, in {rows}"),
             Harm::RowOver => format!("billed {tokens} too much, in {rows}"),
             Harm::RowMarked => format!("marked {rows} without need"),
-            Harm::AbovePlan => format!("served {customers} {tokens} above the limit"),
+            Harm::AbovePlan => format!("served {tokens} above the limit, to {customers}"),
         }
     }
 

@@ -3,6 +3,8 @@
 //! The room is what the cluster's own admissions have left, so a greedy customer is judged like any other. A
 //! charge counts from its sending, and what comes back counts a moment after it was confirmed.
 //!
+//! Requests that yield are left out. The others then have the rate, and the burst that those leave.
+//!
 //! Each quota of a plan is taken with all of the credit. A request had room if it had under every one.
 
 use crate::judge::history::Span;
@@ -29,7 +31,7 @@ type CallId = (usize, usize);
 pub(super) struct Room {
     /// A bucket and its credit may have lacked the room for them.
     pub lacking: BTreeSet<CallId>,
-    /// They had room only because the calls just before them were not admitted either.
+    /// They had room only because earlier calls with room were not admitted either.
     pub surplus: BTreeSet<CallId>,
 }
 
@@ -43,8 +45,23 @@ enum Event {
 }
 
 impl Room {
-    pub fn add(&mut self, ledger: &Ledger, bucket: &Bucket) {
+    pub fn of(ledger: &Ledger, buckets: &[&Bucket]) -> Self {
+        let mut room = Self::default();
+        buckets.iter().for_each(|bucket| room.add(ledger, bucket));
+        // A call that lacks room under one limit uses up none under another, which only a second pass knows.
+        room.surplus.clear();
+        buckets.iter().for_each(|bucket| room.add(ledger, bucket));
+        room
+    }
+
+    /// Whether a call was admitted, or should have been.
+    pub fn is_within(&self, call: CallId) -> bool {
+        !self.lacking.contains(&call) && !self.surplus.contains(&call)
+    }
+
+    fn add(&mut self, ledger: &Ledger, bucket: &Bucket) {
         let policy = ledger.policy_of(bucket);
+        let leave = least_leave(policy).filter(|_| ledger.calls_to(bucket).any(|call| call.yields));
         let limits = Vec::from_iter(ledger.limits(bucket).into_iter().map(|(span, limit)| {
             (
                 span,
@@ -53,20 +70,22 @@ impl Room {
         }));
         let promotion = ledger.promotion(ledger.credit_of(bucket).unwrap_or(bucket));
         let expiry = promotion.map(|own| (own.valid_until(), own.amount - own.least_paid()));
-        // Beside each counter, what it would be if it had admitted all that fitted since its last charge.
-        let mut counters = vec![(Reference::default(), None::<Reference>); ledger.regions.len()];
+        // Beside each counter, what it would be if it had also admitted each call that fitted.
+        let mut counters = vec![(Reference::default(), Reference::default()); ledger.regions.len()];
         for (at, region, event) in events(ledger, bucket) {
             let (counter, ideal) = &mut counters[if policy.mode == Mode::Split { region } else { 0 }];
             let in_force = || limits.iter().filter(|(span, _)| (span.from..=span.to).contains(&at));
             let sizes = in_force().map(|(_, by_region)| by_region[region].0);
             let expired = expiry.filter(|(from, _)| at >= *from).map_or(0, |(_, most)| most);
             let bought = bought(ledger, bucket, Span { from: at, to: at }) - expired;
-            counter.advance(at).size = sizes.min().unwrap_or_default() + Tokens::whole(bought);
+            let size = leave.unwrap_or(Fraction::ALL).of_tokens(sizes.min().unwrap_or_default());
+            counter.advance(at).size = size + Tokens::whole(bought);
             counter.rate = in_force().map(|(_, by_region)| by_region[region].1).min().unwrap_or_default();
+            (ideal.advance(at).size, ideal.rate) = (counter.size, counter.rate);
             match event {
                 Event::Charge(cost, until) => {
                     counter.charge(Tokens::whole(cost), until);
-                    *ideal = None;
+                    ideal.charge(Tokens::whole(cost), until);
                 }
                 Event::Ask(call, cost) => {
                     let cost = Tokens::whole(cost);
@@ -74,19 +93,27 @@ impl Room {
                     let is_leased = policy.leases_rate() && ledger.regions.len() > 1;
                     let empty =
                         empty_burst_max(counter.size, cost).min((counter.size - cost).or_zero().percent(50));
-                    let kept = most_kept(policy, &ledger.customers[call.0].calls[call.1], counter.size, cost);
+                    let kept = match leave {
+                        Some(_) => Tokens::ZERO,
+                        None => {
+                            most_kept(policy, &ledger.customers[call.0].calls[call.1], counter.size, cost)
+                        }
+                    };
                     let needed = cost + kept + if is_leased { empty } else { Tokens::ZERO };
                     self.lacking.extend((counter.left() < needed).then_some(call));
                 }
                 Event::Want(call, cost, until) if !self.lacking.contains(&call) => {
-                    let ideal = ideal.get_or_insert_with(|| counter.clone()).advance(at);
-                    (ideal.size, ideal.rate) = (counter.size, counter.rate);
                     self.surplus.extend((!ideal.admit(Tokens::whole(cost), until)).then_some(call));
                 }
                 Event::Want(..) => {}
             }
         }
     }
+}
+
+/// The part of the burst that every request that yields must leave.
+fn least_leave(policy: &Policy) -> Option<Fraction> {
+    policy.marks()?.yields.iter().map(|rule| rule.leave).min()
 }
 
 /// If the `policy` has told a call to yield: the most that it may have had to leave of this `size`.
@@ -103,6 +130,9 @@ fn events(ledger: &Ledger, bucket: &Bucket) -> Vec<(Micros, usize, Event)> {
     let (policy, mut events) = (ledger.policy_of(bucket), Vec::new());
     for customer in &bucket.callers {
         for (number, call) in ledger.customers[*customer].calls.iter().enumerate() {
+            if call.yields && least_leave(policy).is_some() {
+                continue;
+            }
             let (id, cost, mut own) = ((*customer, number), call.estimate.under(policy), Vec::new());
             if call.outcome != Outcome::Allowed {
                 own.extend([call.span.from, call.span.to].map(|at| (at, Event::Ask(id, cost))));

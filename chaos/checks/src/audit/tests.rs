@@ -52,6 +52,8 @@ impl Ledger {
             is_repeated: false,
             is_open: false,
             settlement: None,
+            yields: false,
+            finished: at(second).to,
             released: None,
         });
         self.customers[0].calls.last_mut().unwrap()

@@ -2,9 +2,9 @@
 
 use super::spans::{Spans, after_loss, cut_off};
 use super::verdict::{Breach, Verdict};
-use super::windows::{Admitted, Bound, Step, Window};
 use crate::figures::{count, seconds, span, tokens};
 use crate::oracle::{History, LimitVersion, Mode, Outcome, Renewal, Request, WatchedLimit};
+use crate::windows::{Admitted, Bound, Step, Window};
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
 use quorate_quota::lease_times::LEASE_MAX;
 use quorate_quota::policy::OnStoreFailure;
@@ -63,19 +63,15 @@ pub(crate) fn admitted(history: &History, limit: usize, region: Option<usize>) -
     })
 }
 
-fn admitted_if(history: &History, limit: usize, counts: impl Fn(usize, &Request) -> bool) -> Vec<Admitted> {
+pub(super) fn admitted_if(
+    history: &History,
+    limit: usize,
+    counts: impl Fn(usize, &Request) -> bool,
+) -> Vec<Admitted> {
     let requests = history.requests.iter().enumerate().filter(|(number, r)| {
         r.limit == limit && r.outcome == Outcome::Allowed && r.cost.is_positive() && counts(*number, r)
     });
     requests.map(|(_, r)| Admitted { sent: r.sent, answered: r.answered, cost: r.cost }).collect()
-}
-
-/// How far a limit's worst window exceeds the bound that holds without a fault, whatever its policy allows.
-pub(crate) fn above_plain_bound(history: &History, limit: usize) -> Tokens {
-    let bound = steps(&history.limits[limit], |version| (version.rate, version.cap()));
-    bound
-        .worst(&admitted_if(history, limit, |_, _| true))
-        .map_or(Tokens::ZERO, |worst| worst.excess().or_zero())
 }
 
 /// The bound for one region: its share while the mode is split, otherwise the whole limit.

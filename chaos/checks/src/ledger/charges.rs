@@ -160,11 +160,16 @@ impl Ledger {
         Some(window.end - self.wall_start + BOUNDARY)
     }
 
+    /// The end of the first fixed window that a call may belong to.
+    #[must_use]
+    pub fn first_window_end(&self, bucket: &Bucket) -> Option<Micros> {
+        Some(self.window_end(bucket, -BOUNDARY - BOUNDARY)? - BOUNDARY)
+    }
+
     /// Whether the whole run lies in one of the bucket's fixed windows.
     #[must_use]
     pub fn has_one_window(&self, bucket: &Bucket) -> bool {
-        let end = self.window_end(bucket, -BOUNDARY - BOUNDARY);
         self.policy_of(bucket).period().is_some()
-            && end.is_some_and(|end| end > self.end + BOUNDARY + BOUNDARY)
+            && self.first_window_end(bucket).is_some_and(|end| end > self.end + BOUNDARY)
     }
 }

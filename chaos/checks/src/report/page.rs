@@ -5,11 +5,12 @@ use super::data::embed;
 use super::escape::escape;
 use super::lanes::{by_time, lanes};
 use super::limit_charts::charts;
+use super::prices::{self, Headline};
 use super::series::Bins;
 use super::text::{causes, woke_late};
 use crate::audit::Audit;
 use crate::figures::{count, seconds, span, tokens};
-use crate::invariants::{self, Breach, Judgement, Overall, PROVES_NOTHING, Verdict, lawful};
+use crate::invariants::{Breach, Judgement, Verdict, pricing};
 use crate::oracle::{History, LimitVersion, LogLevel, Mode};
 use quorate_quota::amount::{Rate, Tokens};
 use std::fmt::Write;
@@ -20,13 +21,15 @@ const LOG_LINES_MAX: usize = 60;
 
 pub(super) fn page(history: &History, judged: &[Judgement]) -> String {
     let (data, kept) = embed(history, judged);
-    let bins = Bins::of(history);
+    let (bins, prices) = (Bins::of(history), pricing::of(history));
     let body = [
-        banner(history, judged),
+        header(history),
+        Headline::of(history, judged, &prices).html(),
         replay(history),
+        prices::section(&[(None, &prices)]),
         history.ledger.iter().map(|ledger| customers::section(&Audit::of(ledger))).collect(),
         promises(judged),
-        lawful_denials(history),
+        denials(history),
         timeline(history, judged, &bins),
         limits(history),
         remarks(history),
@@ -49,22 +52,7 @@ pub(super) fn document(title: &str, body: &[String], data: &str) -> String {
     )
 }
 
-fn banner(history: &History, judged: &[Judgement]) -> String {
-    let broken: Vec<_> = judged.iter().filter(|j| j.verdict.is_broken()).map(|j| j.name.as_str()).collect();
-    let held = judged.iter().filter(|j| matches!(j.verdict, Verdict::Held { .. })).count();
-    let (class, verdict) = match (broken.as_slice(), held) {
-        (names, _) if invariants::overall(history, judged) == Overall::TooBusy => {
-            ("none", format!("? The machine was too busy to judge: {}", names.join(", ")))
-        }
-        _ if invariants::overall(history, judged) == Overall::NothingAdmitted => {
-            ("none", format!("? No verdict: {PROVES_NOTHING}"))
-        }
-        ([], 0) => ("none", "Nothing could be judged".into()),
-        ([], 1) => ("held", "✓ Kept: the one promise that could be judged held".into()),
-        ([], n) => ("held", format!("✓ Kept: all {n} promises that could be judged held")),
-        ([one], _) => ("broken", format!("✗ BROKEN: {one}")),
-        (names, _) => ("broken", format!("✗ BROKEN: {}", names.join(", "))),
-    };
+fn header(history: &History) -> String {
     let run = &history.run;
     let figures = [
         seconds(history.end),
@@ -77,12 +65,10 @@ fn banner(history: &History, judged: &[Judgement]) -> String {
         count(history.faults.len(), "fault"),
     ];
     format!(
-        "<header><p class=product>Quorate chaos report</p><h1>{}</h1><p>{}</p><p class=figures>{}</p></header>\n\
-         <p class=\"verdict {class}\" role=status>{}</p>",
+        "<header><p class=product>Quorate chaos report</p><h1>{}</h1><p>{}</p><p class=figures>{}</p></header>",
         escape(&run.title),
         escape(&run.about),
         escape(&figures.join(" · ")),
-        escape(&verdict),
     )
 }
 
@@ -103,6 +89,7 @@ pub(super) fn promises(judged: &[Judgement]) -> String {
     for judged in judged {
         let (class, word) = match judged.verdict {
             Verdict::Held { .. } => ("held", "✓ Kept"),
+            Verdict::Broken { .. } if judged.is_pass_mark() => ("broken", "✗ FAILED"),
             Verdict::Broken { .. } => ("broken", "✗ BROKEN"),
             Verdict::NotApplicable { .. } => ("none", "– Not judged"),
         };
@@ -118,18 +105,13 @@ pub(super) fn promises(judged: &[Judgement]) -> String {
     out
 }
 
-fn lawful_denials(history: &History) -> String {
-    let item = |(name, counts): (String, _)| format!("<li><code>{}</code>: {counts}", escape(&name));
-    let causes = causes(history).into_iter().map(|cause| format!("<li>{}", with_code_spans(&cause)));
-    let items: String = lawful::of(history).into_iter().map(item).chain(causes).collect();
+fn denials(history: &History) -> String {
+    let items: String =
+        causes(history).iter().map(|cause| format!("<li>{}", with_code_spans(cause))).collect();
     if items.is_empty() {
         return items;
     }
-    format!(
-        "<section><h2>Requests denied within the limit</h2><p>A request is within the limit if one ideal \
-         limiter for all regions admits it. Above the limit, the cluster may admit others in its place.</p>\
-         <ul class=remarks>{items}</ul></section>"
-    )
+    format!("<section><h2>All denials, by reason</h2><ul class=remarks>{items}</ul></section>")
 }
 
 fn findings(verdict: &Verdict) -> String {

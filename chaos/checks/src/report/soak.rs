@@ -6,7 +6,9 @@ mod resources;
 use super::customers;
 use super::escape::escape;
 use super::page::{document, promises, remarks, replay};
+use super::prices::{Headline, Standing};
 use super::text::{printable, verdicts};
+use crate::audit::Audit;
 use crate::figures::count;
 use crate::invariants::{Judgement, Overall};
 use crate::tally::{Cost, Resource, Tally};
@@ -29,14 +31,13 @@ pub fn write(tally: &Tally, page: &Path) -> anyhow::Result<()> {
 }
 
 fn html(tally: &Tally) -> String {
-    let (run, (class, verdict)) = (&tally.outline.run, verdict(tally));
+    let run = &tally.outline.run;
     let banner = format!(
-        "<header><p class=product>Quorate chaos report</p><h1>{}</h1><p class=figures>{}. {}</p></header>\n\
-         <p class=\"verdict {class}\" role=status>{}</p>",
+        "<header><p class=product>Quorate chaos report</p><h1>{}</h1><p class=figures>{}. {}</p></header>\n{}",
         escape(&run.title),
         figures(tally),
         escape(&run.about),
-        escape(&verdict),
+        headline(tally).html(),
     );
     let body = [
         banner,
@@ -75,7 +76,7 @@ fn audits(tally: &Tally) -> String {
 #[must_use]
 pub fn text(tally: &Tally, colour: bool) -> String {
     let run = &tally.outline.run;
-    let mut out = format!("{}: {}\n{}\n", run.title, printable(&verdict(tally).1), figures(tally));
+    let mut out = format!("{}: {}\n{}\n", run.title, printable(&headline(tally).text), figures(tally));
     for resource in Resource::ALL.into_iter().filter(|_| tally.rounds > 0) {
         let _ =
             writeln!(out, "  {:<14} {}", resources::title(resource).0, resources::summary(tally, resource));
@@ -100,20 +101,19 @@ pub fn progress(round: usize, kind: &str, cost: &Cost, judged: &[Judgement]) -> 
     format!("round {round}, {kind}: {}{broken}", costs::sentence(cost))
 }
 
-/// Its CSS class, and its text.
-fn verdict(tally: &Tally) -> (&'static str, String) {
+fn headline(tally: &Tally) -> Headline {
     let broken = Vec::from_iter(tally.broken().map(|(name, n)| format!("{name} in {}", count(n, "round"))));
-    let (class, verdict) = match tally.overall() {
-        Overall::Broken => ("broken", format!("✗ BROKEN: {}", broken.join(", "))),
-        Overall::Kept if tally.failure.is_some() => ("none", "? No promise was broken so far".into()),
-        Overall::Kept => ("held", "✓ Kept: every promise that could be judged held".into()),
-        Overall::TooBusy => ("none", "? The machine was too busy to judge".into()),
-        Overall::NothingAdmitted => ("none", "? No verdict: no round has ended with an admission".into()),
+    let standing = match tally.overall() {
+        Overall::Broken => Standing::Broken(broken.join(", ")),
+        Overall::Kept if tally.failure.is_some() => Standing::NoVerdict("no check has failed so far".into()),
+        Overall::Kept => Standing::Unmarked,
+        Overall::TooBusy => Standing::NoVerdict("the machine was too busy to judge".into()),
+        Overall::NothingAdmitted => Standing::NoVerdict("no round has ended with an admission".into()),
     };
-    match &tally.failure {
-        Some(why) => (class, format!("{verdict}. The soak could not go on: {why}")),
-        None => (class, verdict),
-    }
+    let runs = Vec::from_iter(tally.costs.iter().map(|(kind, cost)| (Some(kind.as_str()), &cost.prices)));
+    let mut headline = Headline::new(standing, &runs, tally.audits.values().any(Audit::touches_books));
+    headline.text.extend(tally.failure.iter().map(|why| format!(" The soak could not go on: {why}")));
+    headline
 }
 
 fn figures(tally: &Tally) -> String {

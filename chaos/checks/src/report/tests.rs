@@ -1,10 +1,11 @@
 use super::series::{Bins, PoolSeries, Traffic, Usage};
 use super::*;
 use crate::invariants::synthetic::*;
-use crate::invariants::{ALL, Breach, Verdict, admitted, global_bound, judge};
+use crate::invariants::{ALL, Breach, Measure, PassMarks, Verdict, admitted, global_bound, judge, pricing};
 use crate::oracle::{
     FaultSpan, LogLevel, LogLine, Mode, Outcome, PoolSample, Request, RunInfo, WatchedLimit,
 };
+use quorate_quota::policy::Fraction;
 
 /// A partitioned region spends its old lease again after healing. Later, another region loses its store.
 fn incident() -> History {
@@ -176,9 +177,11 @@ fn the_banner_distinguishes_passed_from_not_judged() {
     let mut history = history_of(2, vec![version(0, Mode::Strict, 10, 10)]);
     history.add_request(0, ms(0), ms(0), Outcome::Allowed);
     let held = html(&history, &judged(Verdict::Held { detail: String::new() }));
-    assert!(held.contains("✓ Kept: the one promise that could be judged held") && !held.contains("BROKEN"));
+    assert!(
+        held.contains("✓ No check failed. Nothing was served above a limit.") && !held.contains("BROKEN")
+    );
     let nothing = html(&history, &judged(Verdict::NotApplicable { why: "x".into() }));
-    assert!(nothing.contains("Nothing could be judged"));
+    assert!(nothing.contains("No verdict: nothing could be judged"));
 }
 
 #[test]
@@ -187,9 +190,32 @@ fn a_run_that_admitted_nothing_proves_nothing_and_counts_its_denials_within_the_
     (0..12).for_each(|_| history.add_request(0, ms(0), ms(0), Outcome::Denied));
     for report in [html(&history, &judge(&history)), text(&history, &judge(&history), false)] {
         assert!(
-            report.contains("proves nothing") && report.contains("10 of 10 requests within the limit denied")
+            report.contains("proves nothing") && report.contains("denied 10 of 10 requests within its limit")
         );
-        assert!(!report.contains("every promise was kept") && !report.contains("✓ Kept:"));
+        assert!(!report.contains("No check failed"));
+    }
+}
+
+#[test]
+fn the_first_line_has_both_prices_and_a_tick_only_if_they_pass_the_user_s_marks() {
+    let mut history = history_of(2, vec![version(0, Mode::Approximate, 0, 600)]);
+    history.run.title = "cut".into();
+    (0..910).for_each(|n| {
+        history.add_request(0, ms(n), ms(n), if n < 6 { Outcome::Denied } else { Outcome::Allowed })
+    });
+    let prices = "`tenant-requests` served 304 above its limit (`tenant=42` got 904 where the limit \
+                  allows 600: 50.7% more). `tenant-requests` denied 6 of 600 requests within its limit (1%).";
+    for (mark, class, line) in [
+        (None, "none", format!("{prices} No check failed, and no pass mark is set.")),
+        (Some(Measure::Denied), "held", format!("✓ Passed your pass marks. {prices}")),
+        (Some(Measure::Oversold), "broken", format!("✗ FAILED your pass marks: max-oversold. {prices}")),
+    ] {
+        let marks = PassMarks(mark.map(|of| ((of, None), Fraction::percent(1))).into_iter().collect());
+        let mut judged = judged(Verdict::Held { detail: String::new() });
+        judged.extend(marks.judge(&pricing::of(&history), history.end));
+        assert_eq!(text(&history, &judged, false).lines().next(), Some(&*format!("cut: {line}")));
+        let banner = format!("verdict {class}\" role=status>{}</p>", page::with_code_spans(&line));
+        assert!(html(&history, &judged).contains(&banner), "{banner}");
     }
 }
 
@@ -293,8 +319,9 @@ fn a_long_run_is_thinned_and_says_so() {
 fn terminal_output_has_a_line_per_invariant() {
     let history = incident();
     let plain = text(&history, &judge(&history), false);
-    let sum = format!("cluster minority-cut-off: 1 of {} promises BROKEN\n", ALL.len());
-    assert!(plain.starts_with(&(sum + "  BROKEN strict-bound       29–29.387 s: ")), "{plain}");
+    assert!(plain.starts_with("cluster minority-cut-off: ✗ BROKEN: strict-bound. "), "{plain}");
+    assert!(plain.contains("\n  BROKEN strict-bound       29–29.387 s: "), "{plain}");
+    assert!(ALL.iter().all(|invariant| plain.contains(&format!(" {:<18} ", invariant.name()))), "{plain}");
     assert!(plain.ends_with("replay: quorate-chaos cluster --scenario minority-cut-off --seed 17\n"));
     assert!(!plain.contains('\u{1b}'));
     assert!(text(&history, &judge(&history), true).contains("\u{1b}[1;31mBROKEN\u{1b}[0m"));

@@ -1,9 +1,10 @@
 //! Verdicts for a terminal.
 
 use super::customers;
+use super::prices::{self, Headline};
 use crate::audit::Audit;
 use crate::figures::count;
-use crate::invariants::{self, Judgement, Overall, PROVES_NOTHING, Verdict, lawful};
+use crate::invariants::{Judgement, Verdict, pricing};
 use crate::oracle::{History, LateWakeups};
 use quorate_quota::amount::Micros;
 use quorate_quota::verdict::Reason;
@@ -12,29 +13,26 @@ use std::fmt::Write;
 /// The most breaches printed per invariant.
 const BREACHES_SHOWN: usize = 4;
 
-/// One line per invariant, followed by the replay command if any was broken.
+/// The verdict, a line for each policy's prices and for each invariant, and the replay command if one failed.
 #[must_use]
 pub fn text(history: &History, judged: &[Judgement], colour: bool) -> String {
-    let mut out = String::new();
-    let broken = judged.iter().filter(|j| j.verdict.is_broken()).count();
-    let paint = |code: &str, what: &str| paint(colour, code, what);
-    let sum = match (broken, invariants::overall(history, judged)) {
-        (_, Overall::NothingAdmitted) => paint("1;33", PROVES_NOTHING),
-        (0, _) => paint("1;32", "every promise was kept"),
-        (_, Overall::TooBusy) => paint("1;33", "the machine was too busy to judge"),
-        (n, _) => paint("1;31", &format!("{n} of {} promises BROKEN", judged.len())),
+    let prices = pricing::of(history);
+    let first = Headline::of(history, judged, &prices);
+    let code = match first.class {
+        "held" => "1;32",
+        "broken" => "1;31",
+        _ => "1;33",
     };
-    let title = printable(&history.run.title);
-    let _ = writeln!(out, "{title}: {sum}");
+    let (title, first) = (printable(&history.run.title), paint(colour, code, &printable(&first.text)));
+    let mut out = format!("{title}: {first}\n{}", prices::lines(&prices));
     let shown = judged.iter().filter(|own| !own.lacks_plain_checks(history));
     out.push_str(&verdicts(&Vec::from_iter(shown.cloned()), colour));
-    out.push_str(&lawful_denials(history));
     out.extend(causes(history).iter().map(|cause| printable(cause) + "\n"));
     out.extend(history.ledger.iter().map(|ledger| customers::text(&Audit::of(ledger))));
     if let Some(late) = woke_late(history) {
         let _ = writeln!(out, "{late}");
     }
-    if broken > 0 && !history.run.replay.is_empty() {
+    if judged.iter().any(|own| own.verdict.is_broken()) && !history.run.replay.is_empty() {
         let _ = writeln!(out, "replay: {}", printable(&history.run.replay));
     }
     out
@@ -50,6 +48,7 @@ pub(super) fn verdicts(judged: &[Judgement], colour: bool) -> String {
     for judged in judged {
         let (word, code) = match judged.verdict {
             Verdict::Held { .. } => ("held  ", "32"),
+            Verdict::Broken { .. } if judged.is_pass_mark() => ("FAILED", "1;31"),
             Verdict::Broken { .. } => ("BROKEN", "1;31"),
             Verdict::NotApplicable { .. } => ("-     ", "2"),
         };
@@ -67,20 +66,12 @@ pub(super) fn verdicts(judged: &[Judgement], colour: bool) -> String {
     out
 }
 
-/// One line per limit.
-#[must_use]
-pub fn lawful_denials(history: &History) -> String {
-    lawful::of(history)
-        .iter()
-        .fold(String::new(), |out, (name, counts)| format!("{out}`{}`: {counts}\n", printable(name)))
-}
-
 /// A sentence for each policy and reason that has denied requests.
 pub(super) fn causes(history: &History) -> Vec<String> {
     let cause = |((policy, reason), denied): ((&str, Reason), usize)| {
         format!("`{policy}` has denied {} with `{}`", count(denied, "request"), reason.name())
     };
-    lawful::causes(history).into_iter().map(cause).collect()
+    pricing::causes(history).into_iter().map(cause).collect()
 }
 
 /// One line with the first broken invariant and the replay command, or `None` if all held.

@@ -1,20 +1,15 @@
 //! What a fault has cost.
 
-use crate::invariants::lawful::{self, Lawful};
 use crate::invariants::true_reasons::Denials;
-use crate::invariants::{Invariant as _, Judgement, TrueReasons, above_plain_bound, usage_exact};
+use crate::invariants::{Invariant as _, Judgement, TrueReasons, pricing, usage_exact};
 use crate::oracle::History;
-use quorate_quota::amount::Tokens;
-use std::collections::{BTreeMap, BTreeSet};
+use crate::prices::Prices;
 
 /// The sum over some rounds.
 #[derive(Clone, Debug, Default)]
 pub struct Cost {
     pub rounds: usize,
-    /// By policy, the requests of the tenants that stay within their limits.
-    pub lawful: BTreeMap<String, Lawful>,
-    /// By policy, the tokens above the bound that holds without a fault.
-    pub above: BTreeMap<String, Tokens>,
+    pub prices: Prices,
     /// The tokens by which rows of usage are below the callers' count.
     pub usage_short: i64,
     /// Those by which other rows are above it.
@@ -32,18 +27,10 @@ pub struct ShortRows {
 }
 
 impl Cost {
-    /// That of one round. The limits named in `greedy` are exceeded on purpose.
+    /// That of one round.
     #[must_use]
-    pub fn of(history: &History, judged: &[Judgement], greedy: &BTreeSet<String>) -> Self {
-        let mut cost = Self { rounds: 1, ..Self::default() };
-        for (limit, counts) in lawful::by_limit(history) {
-            let watched = &history.limits[limit];
-            if greedy.contains(&watched.name) {
-                *cost.above.entry(watched.policy().into()).or_default() += above_plain_bound(history, limit);
-            } else {
-                *cost.lawful.entry(watched.policy().into()).or_default() += counts;
-            }
-        }
+    pub fn of(history: &History, judged: &[Judgement]) -> Self {
+        let mut cost = Self { rounds: 1, prices: pricing::of(history), ..Self::default() };
         for row in usage_exact::compare(history) {
             cost.usage_over += row.difference().max(0);
             cost.usage_short -= row.difference().min(0);
@@ -64,12 +51,7 @@ impl Cost {
 impl std::ops::AddAssign<&Self> for Cost {
     fn add_assign(&mut self, other: &Self) {
         self.rounds += other.rounds;
-        for (policy, counts) in &other.lawful {
-            *self.lawful.entry(policy.clone()).or_default() += *counts;
-        }
-        for (policy, tokens) in &other.above {
-            *self.above.entry(policy.clone()).or_default() += *tokens;
-        }
+        self.prices.absorb(&other.prices);
         self.usage_short += other.usage_short;
         self.usage_over += other.usage_over;
         self.short_rows.marked += other.short_rows.marked;

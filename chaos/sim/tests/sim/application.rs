@@ -3,8 +3,11 @@
 use quorate_bugs::Bug;
 use quorate_checks::application::Offer;
 use quorate_checks::audit::{Audit, Blame, Finding, Harm, Topic};
+use quorate_checks::invariants::{Measure, PassMarks};
 use quorate_checks::ledger::{Customer, Ledger, Purchase};
 use quorate_checks::oracle::Outcome;
+use quorate_checks::prices::Price;
+use quorate_quota::policy::Fraction;
 use quorate_quota::verdict::Reason;
 use quorate_sim::rehearsal::fault::Fault;
 use quorate_sim::rehearsal::findings::Plan;
@@ -16,6 +19,8 @@ const MODES: [&str; 4] =
     ["mode: strict", "mode: approximate", "mode: approximate, on_fault: serve", "mode: split"];
 const STRICT: &str = "mode: strict, usage: { keep: 40d }";
 const SERVED: &str = "mode: approximate, on_fault: serve, usage: { keep: 40d }";
+const BACKEND: &str = "match: [{ key: to, value: db }], limit: { rate: 100/s, burst: 400 }, \
+                       yield: [{ key: class, value: batch, leave: 50% }]";
 const LIMITS: [&str; 9] = [
     "limit: { rate: 2/s, burst: 10 }",
     "cost: tokens, limit: { rate: 100000/m }",
@@ -145,6 +150,53 @@ fn the_advice_ends_the_denials_of_a_partition() {
     );
     let after = denied(MODES[2]).map_or(0, |(count, _)| count);
     assert!(after * 10 < before, "{after} of {before} are left");
+}
+
+/// The price of one policy with these keys, in three regions.
+fn price(keys: &str, fault: Fault) -> Price {
+    let audit = Audit::of(&play(&format!("policies: [{{ name: p, domain: d, {keys} }}]"), 3, fault, 1));
+    assert!(!audit.is_broken(), "{:#?}", audit.findings);
+    audit.prices.0["p"].clone()
+}
+
+#[test]
+fn a_tenant_that_calls_both_sides_of_a_partition_gets_a_served_quota_on_each() {
+    let quota = |mode| format!("match: [{{ key: c }}], limit: {{ quota: 600, per: month }}, {mode}");
+    let served = price(&quota(MODES[2]), Fault::Partition);
+    let worst = served.worst.as_ref().expect("an excess");
+    assert!(worst.allowed == 600 && (1_100..=1_260).contains(&worst.served), "{served}");
+    let strict = price(&quota(MODES[0]), Fault::Partition);
+    assert!(strict.is_reached && strict.oversold == 0 && strict.denied_in_fault.ratio() > 0.3, "{strict}");
+}
+
+#[test]
+fn a_partition_denies_a_shared_backend_s_callers_or_else_overloads_it() {
+    let backend = |mode| format!("{BACKEND}, {mode}");
+    let (calm, cut) = (price(&backend(MODES[0]), Fault::None), price(&backend(MODES[0]), Fault::Partition));
+    assert!(calm.is_reached && calm.oversold == 0 && calm.denied.ratio() < 0.02, "{calm}");
+    assert!(cut.oversold == 0 && cut.denied_in_fault.ratio() > 0.15, "{cut}");
+    let served = price(&backend(MODES[2]), Fault::Partition);
+    assert!(served.oversold > 0 && served.denied.ratio() < 0.02, "{served}");
+}
+
+#[test]
+#[ignore = "long"]
+fn each_price_shows_its_bug_and_misses_a_pass_mark_only_then() {
+    let backend = format!("policies: [{{ name: p, domain: d, {BACKEND}, mode: strict }}]");
+    let plan = two_quotas("5h", [STRICT; 3]);
+    for (bug, yaml, measure, most) in [
+        (Bug::TopUpRepeated, &plan, Measure::Oversold, 0),
+        (Bug::CreditNotAsked, &plan, Measure::Denied, 2),
+        (Bug::NobodyYields, &backend, Measure::Denied, 2),
+    ] {
+        let marks = PassMarks([((measure, None), Fraction::percent(most))].into());
+        for bug in [None, Some(bug)] {
+            let ledger = with_bug(bug, || play(yaml, 3, Fault::None, 1)).expect("a build with hooks");
+            let prices = Audit::of(&ledger).prices;
+            let verdict = &marks.judge(&prices, ledger.end)[0].verdict;
+            assert_eq!(verdict.is_broken(), bug.is_some(), "{bug:?}: {prices:#?}");
+        }
+    }
 }
 
 #[test]

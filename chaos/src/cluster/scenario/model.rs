@@ -5,6 +5,7 @@ use crate::cluster::accounts::charged;
 use crate::cluster::application::Business;
 use crate::workload::Load;
 use anyhow::bail;
+use quorate_checks::invariants::PassMarks;
 use quorate_quota::policy::{Policy, RegionName};
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -179,4 +180,5 @@ pub struct Expect {
     pub recovery: Option<Duration>,
     /// Daemons may log ERROR lines that contain one of these texts.
     pub errors: Vec<String>,
+    pub marks: PassMarks,
 }

@@ -8,9 +8,11 @@ mod values;
 
 use super::model::{Expect, Scenario, Topology};
 use crate::cluster::application::Business;
+use crate::cluster::pass_marks;
 use crate::workload::{Load, Pace, Transport};
 use customers::Customers;
 use quorate_checks::application::{Offer, is_behind_quota};
+use quorate_checks::invariants::{Measure, PassMarks};
 use quorate_config::decode::{self, Mapping};
 use quorate_config::error::{did_you_mean, excerpt};
 use quorate_config::yaml::{self, Value, YamlNode};
@@ -33,7 +35,7 @@ const TOP: &[&str] = &[
     "expect",
 ];
 const LOAD: &[&str] = &["policy", "bucket", "rate", "callers", "newcomers", "cost", "from", "to", "over"];
-const EXPECT: &[&str] = &["must", "not", "recovery", "errors"];
+const EXPECT: &[&str] = &["must", "not", "recovery", "errors", "max_oversold", "max_denied"];
 
 const LENGTH_MIN: Duration = Duration::from_secs(1);
 const RATE_MAX: u64 = 20_000;
@@ -87,7 +89,8 @@ impl Reader<'_> {
         let timeline = top
             .get("timeline")
             .map_or(Some(Vec::new()), |node| timeline::read(self.file, node, context, self.errors));
-        let expect = top.get("expect").map_or(Some(Expect::default()), |node| self.expect(node));
+        let expect =
+            top.get("expect").map_or(Some(Expect::default()), |node| self.expect(node, policies.as_deref()));
         let (loads, customers) = (loads?, customers?);
         let mut scenario = Scenario {
             name: self.file.file_stem().map(|s| s.to_string_lossy().into_owned()).unwrap_or_default(),
@@ -259,7 +262,7 @@ impl Reader<'_> {
         Some((0..topology.regions.len()).map(of_region).collect())
     }
 
-    fn expect(&mut self, node: &YamlNode) -> Option<Expect> {
+    fn expect(&mut self, node: &YamlNode, policies: Option<&[Policy]>) -> Option<Expect> {
         let fields = Mapping::of(node, "expect", EXPECT, self.errors)?;
         let must = fields.get("must").map_or(Some(Vec::new()), |node| self.invariants(node, "expect.must"));
         let not = fields.get("not").map_or(Some(Vec::new()), |node| self.waived(node));
@@ -268,7 +271,34 @@ impl Reader<'_> {
             Some(_) => fields.read("recovery", self.errors, |t| time(t, Duration::ZERO)).map(Some),
         };
         let errors = fields.get("errors").map_or(Some(Vec::new()), |node| self.texts(node, "expect.errors"));
-        Some(Expect { must: must?, not: not?, recovery: recovery?, errors: errors? })
+        let marks = self.pass_marks(&fields, policies);
+        Some(Expect { must: must?, not: not?, recovery: recovery?, errors: errors?, marks })
+    }
+
+    /// Each key has one percentage for all policies, or one for each of some. Wrong marks are reported.
+    fn pass_marks(&mut self, fields: &Mapping<'_>, policies: Option<&[Policy]>) -> PassMarks {
+        let mut marks = PassMarks::default();
+        for (measure, key) in [(Measure::Oversold, "max_oversold"), (Measure::Denied, "max_denied")] {
+            let (Some(node), path) = (fields.get(key), fields.name(key)) else { continue };
+            let mut given = Vec::new();
+            match &node.value {
+                Value::Map(entries) if !entries.is_empty() => {
+                    for (key, node) in decode::entries(node, &path, self.errors).into_iter().flatten() {
+                        if let Some(Err(error)) = policies.map(|all| pass_marks::policy(&key.name, all)) {
+                            let problem = format!("a mark of `{path}` {}", error.problem());
+                            self.errors.push(&key.mark, problem, error.hint());
+                        }
+                        given.push((Some(key.name.clone()), format!("{path}.{}", key.name), node));
+                    }
+                }
+                _ => given.push((None, path, node)),
+            }
+            for (policy, path, node) in given {
+                let most = decode::read(node, &path, self.errors, |text| pass_marks::share(measure, text));
+                marks.0.extend(most.map(|most| ((measure, policy), most)));
+            }
+        }
+        marks
     }
 
     fn invariants(&mut self, node: &YamlNode, name: &str) -> Option<Vec<String>> {

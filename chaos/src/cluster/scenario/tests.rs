@@ -2,6 +2,8 @@
 
 use super::*;
 use crate::workload::Pace;
+use quorate_checks::invariants::Measure;
+use quorate_quota::policy::Fraction;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -86,6 +88,34 @@ fn every_timeline_error_is_reported() {
         "{reported:#?}"
     );
     assert_eq!(reported.len(), expected.len() + 1, "{}", reported.join("\n"));
+}
+
+#[test]
+fn pass_marks_are_for_all_policies_or_for_some() {
+    let with = |expect: &str| {
+        format!(
+            "title: t
+length: 20s
+topology: {{ regions: [a, b] }}
+policies: [ {{ name: plan, domain: d, match: [ {{ key: k }} ], limit: {{ rate: 10/s }}, mode: strict }} ]
+application: true
+expect: {{ {expect} }}"
+        )
+    };
+    let scenario = parse(Path::new("s.yaml"), &with("max_oversold: 0, max_denied: { plan: 1.5% }"));
+    let marks = [
+        ((Measure::Oversold, None), Fraction(0)),
+        ((Measure::Denied, Some("plan".into())), Fraction(15_000)),
+    ];
+    assert_eq!(scenario.expect("a scenario").expect.marks.0, marks.into());
+    let reported = errors(&with("max_oversold: 5, max_denied: { plam: 1% }"));
+    assert!(reported[0].starts_with("s.yaml:6:25: `expect.max_oversold` is not a percentage: `5`; write a"));
+    assert_eq!(
+        reported[1..],
+        [
+            "s.yaml:6:42: a mark of `expect.max_denied` is for `plam`, which is no policy here; did you mean `plan`?"
+        ]
+    );
 }
 
 #[test]

@@ -93,7 +93,7 @@ impl Soak {
         }
         empty_logs(&testbed, evidence.as_deref()).await?;
 
-        let cost = Cost::of(&history, &judged, &load.greedy);
+        let cost = Cost::of(&history, &judged);
         eprintln!("{}", report::soak::progress(round.number, &scenario.title, &cost, &judged));
         let mut tally = lock(&self.tally);
         logs::merge(&mut tally.outline.logs, &history.logs);

@@ -50,8 +50,6 @@ pub struct RoundLoad {
     pub loads: Vec<Load>,
     /// Those that are new in this round, as the admin API takes them.
     pub customers: Vec<Value>,
-    /// The names of the limits that are exceeded on purpose.
-    pub greedy: BTreeSet<String>,
 }
 
 #[derive(Debug)]
@@ -255,7 +253,6 @@ impl Maker<'_> {
         let pace = vec![Pace::Every(gap.to_duration()); self.regions];
         let load =
             Load { pace, cost, ..self.tenant("greedy", rounds_in(memory_of(&limit)).saturating_add(1)) };
-        self.all.greedy.insert(load.limit_name());
         self.all.loads.push(load);
     }
 
@@ -315,7 +312,9 @@ mod tests {
         assert_eq!(names(&rounds[..50]), names(&rounds));
         let customers = rounds.iter().map(|round| round.customers.len()).sum::<usize>();
         assert_eq!(customers, names(&rounds).iter().filter(|name| name.starts_with("plan-rate ")).count());
-        let greedy = Vec::from_iter(rounds[0].greedy.iter().filter_map(|name| name.split(' ').next()));
+        let first = names(&rounds[..1]);
+        let greedy = first.iter().filter(|name| name.contains("greedy"));
+        let greedy = Vec::from_iter(greedy.filter_map(|name| name.split(' ').next()));
         assert_eq!(greedy, ["backend", "logins", "plan-rate"]);
     }
 

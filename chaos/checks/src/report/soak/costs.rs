@@ -1,6 +1,6 @@
 //! The table of what each kind of fault has cost.
 
-use crate::figures::decimal;
+use crate::figures::{self, decimal};
 use crate::report::escape::escape;
 use crate::tally::{Cost, ShortRows, Tally};
 use quorate_quota::amount::Tokens;
@@ -9,14 +9,12 @@ use std::fmt::Write as _;
 const COLUMNS: [&str; 6] = [
     "denied within the limit",
     "unanswered",
-    "tokens above the bound",
+    "served above the limit",
     "usage less the callers' count",
     "short rows",
     "false reasons",
 ];
-const EXPLANATION: &str = "Denials count only for tenants that use at most a third of their limits. \
-    Callers stay with their region, so they get no answer while its daemon is away. \
-    The bound is the one without a fault, which on_partition: local and on_store_failure may exceed. \
+const EXPLANATION: &str = "Callers stay with their region, so they get no answer while its daemon is away. \
     A row that was marked before still has the mark of an earlier round.";
 
 struct Cell {
@@ -57,20 +55,24 @@ pub(super) fn text(tally: &Tally) -> String {
 pub(super) fn sentence(cost: &Cost) -> String {
     let costly = COLUMNS.into_iter().zip(cells(cost)).filter(|(_, cell)| !cell.text.is_empty());
     let parts = Vec::from_iter(costly.map(|(name, cell)| format!("{name}: {}", cell.text)));
-    if parts.is_empty() { "cost nothing".into() } else { parts.join("; ") }
+    if parts.is_empty() {
+        "nothing above a limit, and nothing denied within one".into()
+    } else {
+        parts.join("; ")
+    }
 }
 
 /// In the order of [`COLUMNS`].
 fn cells(cost: &Cost) -> [Cell; 6] {
     let whole = |n: usize| decimal(Tokens::whole(n as i64).0, 0);
-    let denied = cost.lawful.iter().map(|(policy, counts)| {
-        let denied = counts.denied - counts.unanswered;
-        (denied > 0, format!("{policy} {} of {}", whole(denied), whole(counts.lawful)))
+    let prices = || cost.prices.0.iter();
+    let denied = prices().map(|(policy, price)| {
+        let denied = price.denied.part - price.unanswered;
+        (denied > 0, format!("{policy} {} of {}", whole(denied), whole(price.denied.whole)))
     });
-    let unanswered = cost.lawful.values().map(|counts| counts.unanswered).sum();
-    let above = cost.above.iter().map(|(policy, tokens)| {
-        (tokens.is_positive(), format!("{policy} {}", decimal(tokens.ceil_to_whole().0, 0)))
-    });
+    let unanswered = prices().map(|(_, price)| price.unanswered).sum();
+    let above = prices()
+        .map(|(policy, price)| (price.oversold > 0, format!("{policy} {}", figures::whole(price.oversold))));
     let usage = [("+", cost.usage_over), ("−", cost.usage_short)];
     let usage =
         usage.map(|(sign, tokens)| (tokens > 0, format!("{sign}{}", decimal(Tokens::whole(tokens).0, 0))));

@@ -33,7 +33,7 @@ fn bad_round() -> History {
 fn soak(minutes: i64) -> Tally {
     let (mut tally, history) = (Tally::new(RunInfo::default(), &["us-east".into()], Vec::new()), bad_round());
     let judged = judge(&history);
-    let cost = Cost::of(&history, &judged, &["login k=<y>".to_owned()].into());
+    let cost = Cost::of(&history, &judged);
     for minute in 0..minutes {
         let start = Micros::seconds(60 * minute);
         tally.sample(Resource::Memory, "us-east", start, 10.0 + minute as f64 / 10.0);
@@ -49,7 +49,7 @@ fn the_report_has_each_cost_and_each_trend() {
     for line in [
         "Still rising: us-east by 6 MiB an hour.",
         "Open files     Levelled off. Peak: 30 files.",
-        "denied within the limit: p 120 of 480; unanswered: 120; tokens above the bound: login 360; \
+        "denied within the limit: p 120 of 480; unanswered: 120; served above the limit: login 360; \
          usage less the callers' count: −120; short rows: 120 unmarked; false reasons: 120\n",
         "true-reasons in 120 rounds, usage-exact in 120 rounds",
     ] {
