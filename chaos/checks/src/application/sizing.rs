@@ -98,14 +98,20 @@ impl Sizing<'_> {
     /// As many as fit every flow, at a cost of 1. To fill a flow it may need more than its habit has.
     fn requests(&self) -> i64 {
         let needed = |policy: &&Policy| {
-            let parts = if self.habit.spending == Spending::Busy { 10 } else { 4 };
-            let cost =
-                if policy.cost.is_none() && self.counts_requests() { 1 } else { self.size(policy) / parts };
+            // It competes for a shared limit with requests about as small as the others'.
+            let competes = self.tests_shared && self.habit.spending == Spending::Busy;
+            let is_one = competes || policy.cost.is_none() && self.counts_requests();
+            let cost = if is_one { 1 } else { self.largest_cost(policy) };
             Some(self.allowance(policy).filter(|_| self.fills_flows() && self.tests(policy))? / cost.max(1))
         };
         let wanted = self.policies.iter().filter_map(needed).fold(self.time().0 / self.habit.gap.0, i64::max);
         let allowed = self.policies.iter().filter_map(|policy| self.allowance(policy));
         allowed.fold(wanted.min(self.requests_most()), i64::min).max(1)
+    }
+
+    /// Near its limit, a customer with larger costs would be denied without any fault.
+    fn largest_cost(&self, policy: &Policy) -> i64 {
+        self.size(policy) / if self.habit.spending == Spending::Busy { 10 } else { 4 }
     }
 
     /// Without those that yield.
@@ -131,7 +137,7 @@ impl Sizing<'_> {
     fn estimate(&self, name: Option<&str>, most: i64, demand: &mut Demand) -> i64 {
         let charging = || self.policies.iter().copied().filter(|policy| policy.cost.as_deref() == name);
         let fitting =
-            |policy: &Policy| Some((self.allowance(policy)? / demand.requests).min(self.size(policy) / 4));
+            |policy: &Policy| Some((self.allowance(policy)? / demand.requests).min(self.largest_cost(policy)));
         let most = charging().filter_map(fitting).fold(most, i64::min).max(1);
         let own = || charging().filter(|policy| self.tests(policy) && policy.limit.amount().is_some());
         let stocks =

@@ -19,7 +19,7 @@ const MODES: [&str; 4] =
     ["mode: strict", "mode: approximate", "mode: approximate, on_fault: serve", "mode: split"];
 const STRICT: &str = "mode: strict, usage: { keep: 40d }";
 const SERVED: &str = "mode: approximate, on_fault: serve, usage: { keep: 40d }";
-const BACKEND: &str = "match: [{ key: to, value: db }], limit: { rate: 100/s, burst: 400 }, \
+const BACKEND: &str = "match: [{ key: to, value: db }], limit: { rate: 100/s, burst: 1000 }, \
                        yield: [{ key: class, value: batch, leave: 50% }]";
 const LIMITS: [&str; 9] = [
     "limit: { rate: 2/s, burst: 10 }",
