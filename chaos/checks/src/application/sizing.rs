@@ -136,8 +136,9 @@ impl Sizing<'_> {
     /// The estimate for the policies that charge the cost of this `name`.
     fn estimate(&self, name: Option<&str>, most: i64, demand: &mut Demand) -> i64 {
         let charging = || self.policies.iter().copied().filter(|policy| policy.cost.as_deref() == name);
-        let fitting =
-            |policy: &Policy| Some((self.allowance(policy)? / demand.requests).min(self.largest_cost(policy)));
+        let fitting = |policy: &Policy| {
+            Some((self.allowance(policy)? / demand.requests).min(self.largest_cost(policy)))
+        };
         let most = charging().filter_map(fitting).fold(most, i64::min).max(1);
         let own = || charging().filter(|policy| self.tests(policy) && policy.limit.amount().is_some());
         let stocks =

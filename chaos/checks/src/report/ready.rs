@@ -124,13 +124,14 @@ fn headline(trials: &[Trial], marks: &PassMarks) -> Headline {
         let names = Vec::from_iter(trials.iter().filter(|trial| is(trial)).map(Trial::title));
         (!names.is_empty()).then(|| names.join(", "))
     };
-    let standing = match [names(Trial::is_broken), names(Trial::misses_marks), names(|own| own.failure.is_some())] {
-        [Some(broken), ..] => Standing::Broken(format!("Quorate broke a promise in {broken}")),
-        [_, Some(missed), _] => Standing::MissedMarks(missed),
-        [.., Some(unjudged)] => Standing::NoVerdict(format!("{unjudged} could not be judged")),
-        _ if marks.0.is_empty() => Standing::Unmarked,
-        _ => Standing::PassedMarks,
-    };
+    let standing =
+        match [names(Trial::is_broken), names(Trial::misses_marks), names(|own| own.failure.is_some())] {
+            [Some(broken), ..] => Standing::Broken(format!("Quorate broke a promise in {broken}")),
+            [_, Some(missed), _] => Standing::MissedMarks(missed),
+            [.., Some(unjudged)] => Standing::NoVerdict(format!("{unjudged} could not be judged")),
+            _ if marks.0.is_empty() => Standing::Unmarked,
+            _ => Standing::PassedMarks,
+        };
     Headline::new(standing, &priced(trials), trials.iter().any(|trial| trial.audit.touches_books()))
 }
 
