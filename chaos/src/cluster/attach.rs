@@ -90,7 +90,7 @@ pub async fn run(
     let mut history = cluster.run(seed, attached, &progress).await?;
     history.run.replay += &(files.flags() + &marks.flags());
     let elsewhere = ("quiet-logs".to_owned(), "its logs are not read from here".to_owned());
-    let expect = Expect { not: vec![elsewhere], marks: pass_marks, ..Expect::default() };
+    let expect = Expect { not: vec![elsewhere], pass_marks, ..Expect::default() };
     verdict::conclude(&history, &expect, report, "attached", None)
 }
 

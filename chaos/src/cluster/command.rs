@@ -142,7 +142,7 @@ async fn command(args: &Args) -> anyhow::Result<u8> {
     }
     let name = args.scenario.as_deref().context("--scenario names what to run")?;
     let mut scenario = with_own_files(scenario::load(name)?, args)?;
-    scenario.expect.marks.0.extend(args.marks.read(&scenario.policies)?.0);
+    scenario.expect.pass_marks.0.extend(args.marks.read(&scenario.policies)?.0);
     let outcome = run(&scenario, &Options { replay: replay(name, args), ..options(args)? }).await?;
     let kept = outcome.folder.kept();
     verdict::conclude(&outcome.history, &scenario.expect, args.report.as_deref(), &scenario.name, kept)
@@ -157,7 +157,7 @@ fn with_own_files(scenario: Scenario, args: &Args) -> anyhow::Result<Scenario> {
     let policies = policies::load(file, Some(&scenario.topology.serving_regions()))?;
     let (business, mut expect) =
         (args.files.business(&policies)?, Expect { must: Vec::new(), ..scenario.expect });
-    expect.marks.0.retain(|(_, policy), _| policy.is_none());
+    expect.pass_marks.0.retain(|(_, policy), _| policy.is_none());
     let about = format!("An application calls the policies of {}.", file.display());
     let mut own = Scenario { about, policies, customers: Vec::new(), loads: Vec::new(), expect, ..scenario };
     own.add(business).context("--policies: choose another scenario")?;

@@ -50,7 +50,7 @@ pub fn has_colour() -> bool {
 /// it does not apply.
 #[must_use]
 pub fn judge(history: &History, expect: &Expect) -> Vec<Judgement> {
-    let mut judged = expect.marks.judge(&pricing::of(history), history.end);
+    let mut judged = expect.pass_marks.judge(&pricing::of(history), history.end);
     judged.extend(invariants::judge(history));
     for judged in &mut judged {
         if let Some((_, why)) = expect.not.iter().find(|(name, _)| *name == judged.name) {

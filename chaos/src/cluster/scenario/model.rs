@@ -180,5 +180,5 @@ pub struct Expect {
     pub recovery: Option<Duration>,
     /// Daemons may log ERROR lines that contain one of these texts.
     pub errors: Vec<String>,
-    pub marks: PassMarks,
+    pub pass_marks: PassMarks,
 }

@@ -271,8 +271,8 @@ impl Reader<'_> {
             Some(_) => fields.read("recovery", self.errors, |t| time(t, Duration::ZERO)).map(Some),
         };
         let errors = fields.get("errors").map_or(Some(Vec::new()), |node| self.texts(node, "expect.errors"));
-        let marks = self.pass_marks(&fields, policies);
-        Some(Expect { must: must?, not: not?, recovery: recovery?, errors: errors?, marks })
+        let pass_marks = self.pass_marks(&fields, policies);
+        Some(Expect { must: must?, not: not?, recovery: recovery?, errors: errors?, pass_marks })
     }
 
     /// Each key has one percentage for all policies, or one for each of some. Wrong marks are reported.

@@ -107,7 +107,7 @@ expect: {{ {expect} }}"
         ((Measure::Oversold, None), Fraction(0)),
         ((Measure::Denied, Some("plan".into())), Fraction(15_000)),
     ];
-    assert_eq!(scenario.expect("a scenario").expect.marks.0, marks.into());
+    assert_eq!(scenario.expect("a scenario").expect.pass_marks.0, marks.into());
     let reported = errors(&with("max_oversold: 5, max_denied: { plam: 1% }"));
     assert!(reported[0].starts_with("s.yaml:6:25: `expect.max_oversold` is not a percentage: `5`; write a"));
     assert_eq!(
