@@ -168,7 +168,7 @@ impl Cast<'_> {
         .demand();
         for policy in &demand.out_of_reach {
             let note =
-                format!("The requests do not reach the end of `{policy}`: its other limits are too tight.");
+                format!("Some customers do not reach the end of `{policy}`: other limits are too tight.");
             self.ledger.note(note);
         }
         let customer = Customer {

@@ -191,9 +191,9 @@ mod tests {
 
     #[test]
     fn a_rate_is_exceeded_in_its_worst_span_apart_from_earlier_requests_refunds() {
-        let (rate, mut requests) = (limit(10, 20, None), served(&[(0, 1), (30, 20), (32, 25)]));
+        let (rate, mut requests) = (limit(10, 20, None), served(&[(0, 1), (30, 20), (31, 15)]));
         let excess = rate.excess("acme", requests.clone()).unwrap();
-        assert_eq!(excess.to_string(), "acme got 45 in 2 s where the limit allows 40: 12.5% more");
+        assert_eq!(excess.to_string(), "acme got 35 in 1 s where the limit allows 30: 16.7% more");
         for (second, left) in [(29, 5), (31, 1)] {
             requests[0].refund = (Tokens::whole(4), Micros::seconds(second));
             assert_eq!(above(&rate, requests.clone()), left);

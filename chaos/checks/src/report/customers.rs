@@ -4,7 +4,7 @@ use super::escape::escape;
 use super::page::with_code_spans;
 use super::text::printable;
 use crate::audit::{Audit, Blame, Finding, Topic};
-use crate::figures::count;
+use crate::figures::{count, whole};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
@@ -78,7 +78,8 @@ pub fn remedies<'f>(findings: impl IntoIterator<Item = &'f Finding>) -> String {
 pub(super) fn summary(audit: &Audit) -> String {
     let denied: usize = audit.about(Topic::Requests).map(|finding| finding.count).sum();
     format!(
-        "{denied} of {} that could be paid for failed. {} and {} were checked.",
+        "{} of {} that could be paid for failed. {} and {} were checked.",
+        whole(denied as i64),
         count(audit.count_judged(Topic::Requests), "request"),
         count(audit.count_judged(Topic::Balances), "balance"),
         count(audit.count_judged(Topic::Rows), "bill"),

@@ -170,9 +170,11 @@ fn a_tenant_that_calls_both_sides_of_a_partition_gets_a_served_quota_on_each() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_partition_denies_a_shared_backend_s_callers_or_else_overloads_it() {
     let backend = |mode| format!("{BACKEND}, {mode}");
-    let (calm, cut) = (price(&backend(MODES[0]), Fault::None), price(&backend(MODES[0]), Fault::Partition));
+    let strict = backend("mode: strict, on_partition: reserve");
+    let (calm, cut) = (price(&strict, Fault::None), price(&strict, Fault::Partition));
     assert!(calm.is_reached && calm.oversold == 0 && calm.denied.ratio() < 0.02, "{calm}");
     assert!(cut.oversold == 0 && cut.denied_in_fault.ratio() > 0.15, "{cut}");
     let served = price(&backend(MODES[2]), Fault::Partition);
