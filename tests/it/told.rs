@@ -202,7 +202,9 @@ async fn a_metric_names_the_version_that_last_changed_each_policy() {
 
 #[tokio::test]
 async fn a_stream_of_events_ends_with_its_token() {
-    let (_redis, mut daemon) = alone("admin_token: the-first-token-of-this-test\n").await;
+    let token = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&token, "the-first-token-of-this-test").unwrap();
+    let (_redis, daemon) = alone(&format!("admin_token_file: {}\n", token.path().display())).await;
     let mut stream = TcpStream::connect(daemon.admin().url().trim_start_matches("http://")).await.unwrap();
     let head = "GET /v1/events HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\
                 authorization: Bearer the-first-token-of-this-test\r\n\r\n";
@@ -210,6 +212,6 @@ async fn a_stream_of_events_ends_with_its_token() {
     let mut status = [0; 12];
     stream.read_exact(&mut status).await.unwrap();
     assert_eq!(&status, b"HTTP/1.1 200");
-    daemon.reload("admin_token: the-second-token-of-this-test\n");
+    std::fs::write(&token, "the-second-token-of-this-test").unwrap();
     tokio::time::timeout(HANG, stream.read_to_end(&mut Vec::new())).await.expect("the stream ends").unwrap();
 }

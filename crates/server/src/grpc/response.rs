@@ -322,6 +322,6 @@ mod tests {
         let undecided = read(&Verdict::undecided(2), 2);
         assert_eq!((undecided.statuses.len(), undecided.dynamic_metadata), (2, None));
         let reason = &undecided.response_headers_to_add[0];
-        assert_eq!((&*reason.key, &*reason.value), (REASON_HEADER, "no_policies"));
+        assert_eq!((&*reason.key, &*reason.value), ("x-ratelimit-reason", "no_policies"));
     }
 }
