@@ -343,7 +343,7 @@ tests:
           - exp_labels: { severity: ticket, job: quorate, region: us-east, policy: p, action: deny }
             exp_annotations:
               summary: "p: us-east decides without its Redis (deny, 1/s)"
-              description: "The policy's `on_store_failure` decides. A shadow policy lets the requests pass, even under `deny`."
+              description: "The policy's `on_store_failure` decides."
               runbook_url: "docs/runbooks.md#quoratefallbacks"
 
   - name: denials for lack of a lease; a used-up limit is none

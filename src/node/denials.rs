@@ -10,6 +10,7 @@ mod files;
 mod history;
 mod hour;
 
+pub use erasure::was_just_erased;
 pub use history::{History, KEPT_MINUTES, RANKED_MINUTES, Span, Spans, Total, split};
 
 use super::member::MemberDaemon;

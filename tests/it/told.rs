@@ -1,4 +1,4 @@
-//! What an operator is told is true: who was limited and why, whom a shadow would deny, and whose fault it is.
+//! An operator is told the truth: who was limited and why, whom a shadow would deny, and whose fault it is.
 
 use crate::support::client::{Grpc, descriptor, rls_request};
 use crate::support::cluster::{Cluster, Plan};

@@ -304,7 +304,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.policy }}: {{ $labels.region }} decides without its Redis ({{ $labels.action }}, {{ $value | humanize }}/s)"
-          description: The policy's `on_store_failure` decides. A shadow policy lets the requests pass, even under `deny`.
+          description: The policy's `on_store_failure` decides.
           runbook_url: docs/runbooks.md#quoratefallbacks
       - alert: QuorateDeniesForLackOfLease
         expr: |

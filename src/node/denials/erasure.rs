@@ -1,6 +1,6 @@
 //! Drops the denials of erased customers, also of those that were erased while this member was down.
 
-use super::{FOLDER, bucket_news, lock, lock_buckets, new_counts, save, update, update_buckets};
+use super::{FOLDER, bucket_news, lock, lock_buckets, minute, new_counts, save, update, update_buckets};
 use crate::node::member::MemberDaemon;
 use quorate_limiter::denial_log::{Minute, Tally};
 use quorate_os::durable;
@@ -60,6 +60,13 @@ impl Eraser {
 /// The erasures of whose names replicas may still have counts.
 pub(super) fn recent(erasures: &Erasures, now: Minute) -> impl Iterator<Item = &Erasure> {
     erasures.since(now.start() - KEPT_BY_REPLICAS)
+}
+
+/// Whether a recent erasure covers this name under all these keys. Its files may have it for a moment yet.
+pub fn was_just_erased(daemon: &MemberDaemon, name: &Erasure) -> bool {
+    let now = minute(daemon);
+    recent(daemon.raft().pool().read().erasures(), now)
+        .any(|done| done.customer == name.customer && name.keys.iter().all(|key| done.keys.contains(key)))
 }
 
 /// Drops from `tallies` what replicas have counted before an erasure, and hand over only now.

@@ -30,7 +30,11 @@ pub async fn here(daemon: &MemberDaemon, selection: DenialSelection) -> Option<F
 }
 
 pub async fn has_name_here(daemon: &MemberDaemon, customer: CustomerId, keys: Vec<Arc<str>>) -> Option<bool> {
-    let names = ErasedNames::from_iter([&Erasure { customer, keys, at: Micros::ZERO }]);
+    let name = Erasure { customer, keys, at: Micros::ZERO };
+    if denials::was_just_erased(daemon, &name) {
+        return Some(false);
+    }
+    let names = ErasedNames::from_iter([&name]);
     denials::read_buckets(daemon, move |archive| archive.has(&names)).await
 }
 

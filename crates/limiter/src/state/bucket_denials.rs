@@ -1,8 +1,8 @@
 //! New denials by bucket, with those that shadow policies would have made. No decision depends on them.
 //!
 //! They wait here for about a second, until a replica sends them to its member, or a member moves them to its
-//! history. Callers choose values freely, so each policy has its own room. What finds none still counts, under
-//! no bucket's name.
+//! history. Callers choose values freely, so each policy has its own room. What finds none still counts,
+//! under no bucket's name.
 
 use crate::lock;
 use quorate_quota::bucket::BucketId;

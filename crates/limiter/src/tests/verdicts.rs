@@ -257,7 +257,8 @@ fn an_unknown_count_is_in_no_field_and_yields_to_a_known_one() {
     let unknown = |allow| LimitVerdict::unavailable((&p).into(), 0, Tokens::whole(1), allow);
     let limit_only = ["ratelimit-policy: \"p\";q=10;w=1", "x-ratelimit-limit: 10"];
     assert_eq!(lines(&Verdict::new(vec![unknown(true)], 1, true)), limit_only);
-    assert_eq!(lines(&Verdict::new(vec![unknown(false)], 1, true))[1..], [limit_only[1], "retry-after: 1"]);
+    let denied = [limit_only[1], "retry-after: 1", "x-ratelimit-reason: store_unavailable"];
+    assert_eq!(lines(&Verdict::new(vec![unknown(false)], 1, true))[1..], denied);
     let known = verdict_for(&p, 0, 1, 8);
     assert_eq!(Verdict::new(vec![unknown(true), known.clone()], 1, true).binding(), Some(&known));
 }

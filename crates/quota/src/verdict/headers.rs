@@ -166,8 +166,8 @@ pub struct HeaderFields {
     pub state: Option<String>,
     /// [`Header::XLimit`].
     pub limit: u64,
-    /// [`Header::XRemaining`], and [`Header::XReset`] in seconds, even if the cost can never fit. `None` if the
-    /// count is unknown.
+    /// [`Header::XRemaining`], and [`Header::XReset`] in seconds, even if the cost can never fit. `None` if
+    /// the count is unknown.
     pub remaining_and_reset: Option<(u64, u64)>,
     /// [`Header::RetryAfter`], in seconds. `None` omits the field.
     pub retry_after: Option<u64>,

@@ -6,7 +6,7 @@ use quorate_quota::policy::{Charging, Mode, OnStoreFailure, Policy, Reserve};
 use quorate_quota::verdict::{LimitVerdict, Reason};
 use std::time::Duration;
 
-const REPORTED: [&str; 34] = [
+const REPORTED: [&str; 35] = [
     DEGRADED.name,
     DATA_DIR_FREE.name,
     CLOCK_OFFSET.name,
@@ -41,6 +41,7 @@ const REPORTED: [&str; 34] = [
     WITHHELD_UNTIL.name,
     CERTIFICATE_EXPIRY.name,
     CAPACITY.name,
+    POLICY_CHANGED.name,
 ];
 
 #[test]
