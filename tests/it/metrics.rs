@@ -105,12 +105,14 @@ async fn scrapes(cluster: &Cluster) -> Vec<Scrape> {
     all
 }
 
-/// A daemon with a certificate, whose quota withholds its reserve.
+/// A daemon with a certificate, whose quota has changed and withholds its reserve.
 async fn with_warnings() -> (Daemon, Redis, tempfile::TempDir) {
     let (redis, folder) = (Redis::start().await, tempfile::tempdir().expect("a folder"));
     let quota = "policies: [{ name: p, domain: d, match: [{ key: k }], limit: { quota: 900, per: year }, mode: strict }]";
     let more = caller_tls(folder.path(), 90);
     let daemon = Daemon::start(Settings { more, ..Settings::alone(&redis.url(), quota) }).await;
+    let raised = daemon.admin().put_yaml("/v1/policies", &quota.replace("900", "1000")).await;
+    assert_eq!(raised.expect("an answer").status, 200);
     redis.cli(&["FLUSHALL"]).await;
     (daemon, redis, folder)
 }

@@ -30,3 +30,6 @@
 - reason: The meaning stays. `limit_headers` takes another family, and lists.
   answers:
     - "region-schema: stdout.properties.limit_headers.properties.*.enum*"
+- reason: The release was wrong. A shadow denies nothing, so its line says what it would deny.
+  answers:
+    - "status: stdout: shadow split *"

@@ -31,22 +31,33 @@ pub enum Header {
 
 impl Header {
     /// In the order of the variants.
-    pub const NAMES: [&str; 10] = [
-        "ratelimit-policy",
-        "ratelimit",
-        "x-ratelimit-limit",
-        "x-ratelimit-remaining",
-        "x-ratelimit-reset",
-        "ratelimit-limit",
-        "ratelimit-remaining",
-        "ratelimit-reset",
-        "retry-after",
-        "x-ratelimit-reason",
+    pub const ALL: [Self; 10] = [
+        Self::Policy,
+        Self::State,
+        Self::XLimit,
+        Self::XRemaining,
+        Self::XReset,
+        Self::Limit,
+        Self::Remaining,
+        Self::Reset,
+        Self::RetryAfter,
+        Self::Reason,
     ];
 
     #[must_use]
     pub const fn name(self) -> &'static str {
-        Self::NAMES[self as usize]
+        match self {
+            Self::Policy => "ratelimit-policy",
+            Self::State => "ratelimit",
+            Self::XLimit => "x-ratelimit-limit",
+            Self::XRemaining => "x-ratelimit-remaining",
+            Self::XReset => "x-ratelimit-reset",
+            Self::Limit => "ratelimit-limit",
+            Self::Remaining => "ratelimit-remaining",
+            Self::Reset => "ratelimit-reset",
+            Self::RetryAfter => "retry-after",
+            Self::Reason => "x-ratelimit-reason",
+        }
     }
 }
 

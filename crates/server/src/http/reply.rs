@@ -113,8 +113,8 @@ pub fn status_of(verdict: &Verdict) -> StatusCode {
 
 /// A response without a body, with the headers that `headers` writes.
 pub fn head(status: StatusCode, headers: impl FnOnce(&mut dyn FnMut(Header, &str))) -> Response<Full<Bytes>> {
-    static NAMES: LazyLock<[HeaderName; Header::NAMES.len()]> =
-        LazyLock::new(|| Header::NAMES.map(HeaderName::from_static));
+    static NAMES: LazyLock<[HeaderName; Header::ALL.len()]> =
+        LazyLock::new(|| Header::ALL.map(|header| HeaderName::from_static(header.name())));
     let mut response = Response::new(Full::default());
     *response.status_mut() = status;
     response.headers_mut().reserve(6);
