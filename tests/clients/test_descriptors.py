@@ -64,7 +64,8 @@ def test_calls_share_the_last_descriptors(regions: Regions, customer: str, kind:
 
 def test_a_call_that_spends_its_time_in_the_queue_is_denied(regions: Regions, customer: str) -> None:
     regions.links[0].delay = 1
-    outcomes, _ = call(regions.links[0].url, "async", customer, calls=300, limit=64, timeout=6)
+    # Calls that are made together would share a connection.
+    outcomes, _ = call(regions.links[0].url, "async", customer, calls=300, limit=64, timeout=6, gap=0.01)
     assert outcomes.keys() == {"decided", "denied"}
 
 

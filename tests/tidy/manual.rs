@@ -57,8 +57,8 @@ fn the_http_page_and_the_openapi_documents_name_every_endpoint() {
     let page = file("docs/reference/http.md");
     let documents = ["decisions", "admin"].map(|name| file(&format!("docs/reference/openapi/{name}.json")));
     let source: String = files(&["crates/server/src"], &["rs"]).iter().map(|path| file(path)).collect();
-    let endpoints: Vec<_> =
-        source.split("(\"/v1/").skip(1).filter_map(|s| s.split(['"', ' ']).next()).collect();
+    let names = source.split("(\"/v1/").skip(1).filter_map(|s| s.split(['"', ' ']).next());
+    let endpoints = Vec::from_iter(names.filter(|name| !name.is_empty()));
     assert!(endpoints.contains(&"check") && endpoints.contains(&"state"), "{endpoints:?}");
     for endpoint in endpoints {
         assert!(page.contains(&format!("/v1/{endpoint}")), "/v1/{endpoint} is not documented");
