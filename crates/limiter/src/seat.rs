@@ -62,7 +62,7 @@ impl Seat {
     /// Counts a `cost` as taken, unless an attempt that has failed did. Returns what its request must leave.
     pub fn take(&self, sharing: &Sharing, cost: Tokens) -> Mark {
         let (counted, new) = if self.is_taking { (cost, Tokens::ZERO) } else { (Tokens::ZERO, cost) };
-        let (lately, threshold) = self.bucket.take_behind(self.who(), new);
+        let (lately, threshold) = self.bucket.take_with_threshold(self.who(), new);
         let mark = sharing.mark(self.sharer.class, lately - counted, self.bucket.limit);
         if sharing.fair_by.is_some() { mark.above(threshold) } else { mark }
     }

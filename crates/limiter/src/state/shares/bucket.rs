@@ -111,7 +111,7 @@ impl SharedBucket {
     }
 
     /// The same for a request that is about to be judged, with the threshold for its tenant.
-    pub(crate) fn take_behind(
+    pub(crate) fn take_with_threshold(
         &self,
         (sharer, name): (Sharer, &Arc<str>),
         tokens: Tokens,
