@@ -172,7 +172,7 @@ impl Node {
     /// 2. Stops accepting connections and finishes the requests in flight.
     /// 3. Renews its leases for its replicas or returns them, and reports the rest of its usage, for about
     ///    [`Config::drain_within`].
-    /// 4. Stops the background tasks, leaves the cluster or its member, and closes the store.
+    /// 4. Stops the background tasks, leaves the cluster or its member, and hands its last calls of Redis on.
     pub async fn drain(mut self) {
         quorate_logging::info!("draining");
         let config = self.role.parts().config();
@@ -203,6 +203,7 @@ impl Node {
             guard.finish_stop(self.role.parts()).await;
         }
         self.role.parts().store().close().await;
+        self.role.parts().stop_note().write().await;
         self.tasks.finish(TASKS_GRACE).await;
         quorate_logging::info!("stopped");
     }

@@ -64,11 +64,9 @@ impl MemberDaemon {
         let (config, store, core) = (parts.config(), parts.store(), parts.core());
         let wiring = Wiring::of(config);
         raft.set_metrics(core.metrics().raft.clone());
-        let mut lease_loop =
-            wiring.lease_loop(raft.clone(), store.clone(), core).with_data_dir(&config.data_dir);
-        if let Some(answers) = parts.answers().filter(|_| parts.installation().is_some()) {
-            lease_loop = lease_loop.with_answers(answers);
-        }
+        let lease_loop = wiring.lease_loop(raft.clone(), store.clone(), core);
+        let lease_loop =
+            lease_loop.with_data_dir(&config.data_dir).with_stop_note(Arc::clone(parts.stop_note()));
         let mut replicas = Arc::default();
         if let AnyStore::Redis(store) = store {
             let (accounts, history) = (store.accounts().cloned(), HistoryOnDisk::new(&config.data_dir));

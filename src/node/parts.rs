@@ -7,21 +7,19 @@ use super::readiness::Readiness;
 use super::{eviction, open_files};
 use quorate_clock as clock;
 use quorate_config::{self as config, Config, RedisTls, RedisUrl, StoreConfig};
-use quorate_leases::{AnswerLog, LoggedStore};
 use quorate_limiter::{BacklogFile, Core, Limiter};
 use quorate_os::tls::ClientFiles;
 use quorate_quota::amount::Micros;
 use quorate_raft::Raft;
-use quorate_replicas::{HistoryFile as _, HistoryOnDisk, Pulse};
+use quorate_replicas::{HistoryFile as _, HistoryOnDisk};
 use quorate_server::listen::Listener;
 use quorate_server::state::Degradation;
 use quorate_server::{self as server, Listeners, Options, Server, ServerError};
-use quorate_store::accounts::AccountedStore as _;
 use quorate_store::memory::MemoryStore;
 use quorate_store::redis::{Placement, PlacementRule, RedisConfig, RedisStore, STANDALONE_REGION, UrlSource};
-use quorate_store::{AnyStore, RegionStore as _, Store};
+use quorate_store::{AnyStore, RegionStore as _, StopNote, Store};
 use quorate_telemetry::Metrics;
-use quorate_wiring::{PoolAccess, Wiring, host_name};
+use quorate_wiring::{PoolAccess, Wiring};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -60,10 +58,7 @@ pub struct Parts {
     credentials: Arc<Credentials>,
     store: AnyStore,
     installation: Option<Arc<InstallationGuard>>,
-    /// Set if the store is a Redis that a member reports from.
-    answers: Option<Arc<AnswerLog>>,
-    /// Set on a replica.
-    pulse: Option<Arc<Pulse>>,
+    stop_note: Arc<StopNote>,
     core: Arc<Core>,
     started_at: Instant,
     readiness: Readiness,
@@ -87,17 +82,14 @@ impl Parts {
             None if kind == Kind::Replica => (Metrics::of_replica(&config.region), PoolAccess::ThroughMember),
             None => (Metrics::of_standalone(&config.region), PoolAccess::Absent),
         };
-        let store = open_store(&config, kind, raft, installation.as_deref())?;
+        let stop_note = Arc::new(raft.map(|_| StopNote::take(&config.data_dir)).unwrap_or_default());
+        let store = open_store(&config, kind, raft, installation.as_deref(), &stop_note)?;
         if raft.is_some() && !config.is_witness() {
             store.open_accounts(&config.data_dir);
         }
         store.set_metrics(&metrics.store);
-        let place = || format!("{} {} {:?}", host_name(), config.listen.http, config.name);
-        let pulse = (kind == Kind::Replica).then(|| Arc::new(Pulse::new(&place())));
-        let answers = answer_log(&store, pulse.clone()).filter(|_| kind != Kind::Standalone).map(Arc::new);
         Ok(Self {
-            answers,
-            pulse,
+            stop_note,
             core: Wiring::of(&config).core(Arc::new(metrics), pool),
             config,
             credentials: Arc::new(credentials),
@@ -136,12 +128,8 @@ impl Parts {
         &self.core
     }
 
-    pub fn answers(&self) -> Option<Arc<AnswerLog>> {
-        self.answers.clone()
-    }
-
-    pub fn pulse(&self) -> Option<Arc<Pulse>> {
-        self.pulse.clone()
+    pub fn stop_note(&self) -> &Arc<StopNote> {
+        &self.stop_note
     }
 
     pub fn uptime_ms(&self) -> u64 {
@@ -223,8 +211,7 @@ impl Parts {
         connect: impl Fn() -> S + Send + Sync + 'static,
     ) -> Result<Server, ServerError> {
         let (core, metrics) = (Arc::clone(&self.core), Arc::clone(self.core.metrics()));
-        let answers = self.answers();
-        let build = move |_| Limiter::new(LoggedStore::new(connect(), answers.clone()), Arc::clone(&core));
+        let build = move |_| Limiter::new(connect(), Arc::clone(&core));
         server::start(listeners, self.server_options(), metrics, self.readiness.is_ready(), build).await
     }
 
@@ -250,6 +237,7 @@ fn open_store(
     kind: Kind,
     raft: Option<&Raft>,
     installation: Option<&InstallationGuard>,
+    stop_note: &Arc<StopNote>,
 ) -> Result<AnyStore, NodeError> {
     let StoreConfig::Redis(redis) = &config.store else {
         // A witness's store stays empty.
@@ -264,7 +252,7 @@ fn open_store(
                 raft.node_id(),
                 company,
                 installation.map(InstallationGuard::check),
-                Some(&config.data_dir),
+                Some((&config.data_dir, Arc::clone(stop_note))),
             )?
         }
         None if kind == Kind::Replica => RedisStore::follow(&redis)?,
@@ -274,15 +262,6 @@ fn open_store(
             RedisStore::connect(&RedisConfig { region, placement, ..redis })?
         }
     }))
-}
-
-fn answer_log(store: &AnyStore, pulse: Option<Arc<Pulse>>) -> Option<AnswerLog> {
-    let AnyStore::Redis(store) = store.clone() else { return None };
-    let log = AnswerLog::new(move || store.dataset());
-    Some(match pulse {
-        Some(pulse) => log.on_failure(move || pulse.note_failure()),
-        None => log,
-    })
 }
 
 pub fn redis_config(config: &Config, redis: &config::RedisConfig) -> RedisConfig {

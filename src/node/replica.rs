@@ -5,7 +5,7 @@ use super::health::{ENFORCEMENT, ENFORCEMENT_AFTER, Episode, QUORUM_AFTER, shard
 use super::parts::Parts;
 use super::tasks::Tasks;
 use quorate_quota::amount::Micros;
-use quorate_replicas::{Follower, Identity, ReplicaStore};
+use quorate_replicas::{Follower, Identity, Pulse, ReplicaStore};
 use quorate_server::state::Degradation;
 use quorate_store::AnyStore;
 use quorate_store::redis::{RedisConfigError, RedisStore};
@@ -30,11 +30,10 @@ impl Replica {
             return Err(RedisConfigError::Url("a replica needs its member's Redis".into()).into());
         };
         let name = parts.config().name.clone().unwrap_or_else(host_name);
-        let identity = Identity { id: parts.pulse().map_or_else(rand::random, |pulse| pulse.id()), name };
-        let mut follower = Follower::new(store.clone(), Arc::clone(parts.core()), identity);
-        if let Some(answers) = parts.answers() {
-            follower = follower.with_answers(answers, parts.pulse());
-        }
+        let place = format!("{} {} {:?}", host_name(), parts.config().listen.http, parts.config().name);
+        let pulse = Arc::new(Pulse::new(&place));
+        let identity = Identity { id: pulse.id(), name };
+        let follower = Follower::new(store.clone(), Arc::clone(parts.core()), identity).with_pulse(pulse);
         let replica = Arc::new(Self { parts: Arc::clone(parts), store, follower });
         let running = Arc::clone(&replica);
         tasks.spawn(async move { tokio::join!(running.follower.run(), running.watch()) });

@@ -5,7 +5,6 @@ use super::parts::Parts;
 use super::replica::Replica;
 use super::{membership, standalone};
 use axum::Router;
-use quorate_leases::LoggedStore;
 use quorate_limiter::{BacklogFile, Limiter};
 use quorate_raft::Raft;
 use quorate_server::admin::{self, HealthSource, MetricsFormat};
@@ -72,17 +71,11 @@ impl Role {
     /// See [`Limiter::catch_up`].
     pub async fn catch_up(self, file: BacklogFile, mut stopping: watch::Receiver<bool>) {
         let (core, stop) = (Arc::clone(self.parts().core()), stopping.changed());
-        let answers = self.parts().answers();
         match &self {
             Self::Member(_) | Self::Standalone(_) => {
-                let store = LoggedStore::new(self.parts().store().clone(), answers);
-                Limiter::new(store, core).catch_up(file, stop).await
+                Limiter::new(self.parts().store().clone(), core).catch_up(file, stop).await
             }
-            Self::Replica(replica) => {
-                Limiter::new(LoggedStore::new(replica.shared_store(), answers), core)
-                    .catch_up(file, stop)
-                    .await
-            }
+            Self::Replica(replica) => Limiter::new(replica.shared_store(), core).catch_up(file, stop).await,
         }
     }
 

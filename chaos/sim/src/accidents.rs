@@ -126,7 +126,9 @@ async fn happen(world: &World, region: &Arc<Region>, accident: Accident) {
             }
             region.drain(&world.consensus).await;
             region.store.lose_data();
-            lock(&region.stop_note).take_if(|_| accident == Accident::RebootOnCopy);
+            if accident == Accident::RebootOnCopy {
+                *lock(&region.stop_note) = Arc::default();
+            }
         }
         Accident::MemberKilled => region.crash(&world.consensus),
         Accident::DataLoss => region.store.lose_data(),

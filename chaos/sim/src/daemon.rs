@@ -3,7 +3,7 @@
 use super::consensus::AnyLog;
 use super::machine::Machine;
 use super::store::client::SimStore;
-use quorate_leases::{AnswerLog, LeaseLoop, LoggedStore};
+use quorate_leases::LeaseLoop;
 use quorate_limiter::{Core, Limiter};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -15,11 +15,15 @@ use quorate_telemetry::Metrics;
 use quorate_wiring::{PoolAccess, Wiring};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+const BACKLOG_WITHIN: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
 pub struct Daemon {
     pub machine: Arc<Machine>,
-    pub limiter: Limiter<LoggedStore<LimiterStore>>,
+    pub limiter: Limiter<LimiterStore>,
     pub core: Arc<Core>,
     pub store: SimStore,
 }
@@ -31,21 +35,22 @@ impl Daemon {
         core: &Arc<Core>,
         store: &SimStore,
         replica: Option<ReplicaStore<SimStore>>,
-        answers: Option<Arc<AnswerLog>>,
     ) -> Self {
-        let logged = LoggedStore::new(LimiterStore { store: store.clone(), replica }, answers);
-        let limiter = Limiter::new(logged, Arc::clone(core));
+        let limiter = Limiter::new(LimiterStore { store: store.clone(), replica }, Arc::clone(core));
         tokio::spawn(machine.run(limiter.clone().catch_up(Default::default(), std::future::pending::<()>())));
         let daemon =
             Self { machine: Arc::clone(machine), limiter, core: Arc::clone(core), store: store.clone() };
         store.route.report_start(&daemon);
         daemon
     }
-}
 
-pub fn new_answer_log(store: &SimStore) -> Arc<AnswerLog> {
-    let store = store.clone();
-    Arc::new(AnswerLog::new(move || store.dataset()))
+    /// Lets a daemon that stops give the store its backlog, which a real member would leave on its disk.
+    pub async fn await_backlog(&self) {
+        let until = Instant::now() + BACKLOG_WITHIN;
+        while self.store.route.server().numbers_calls() && self.core.has_backlog() && Instant::now() < until {
+            tokio::time::sleep(BACKLOG_WITHIN / 100).await;
+        }
+    }
 }
 
 /// Gives a daemon that starts now ids that no other has. `number` tells those of a region apart. It draws

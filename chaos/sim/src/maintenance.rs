@@ -1,6 +1,7 @@
-//! The run in which stores fail over to copies that lag, and every daemon outlives that. It costs nothing.
+//! The run in which stores fail over to copies that lag, while daemons run on or stop in order. It costs
+//! nothing.
 //!
-//! - F1: each region keeps its dataset and its epoch, nothing is withheld, and usage has no gap.
+//! - F1: each region keeps its dataset, nothing is withheld, and usage has no gap.
 //! - F2: each customer's usage equals its callers' count, and none is denied as if it were over its limit.
 //! - F3: see [`checks::resent`](super::checks::resent).
 
@@ -21,7 +22,7 @@ use quorate_pool::Pool;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::customers::CustomerId;
 use quorate_quota::verdict::{Reason, Verdict};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 const FAILOVERS: usize = 3;
@@ -35,18 +36,20 @@ const CUSTOMERS_PER_REGION: usize = 3;
 
 pub async fn run(world: Arc<World>) -> Option<Violation> {
     sleep(Micros::seconds(5)).await;
-    let before = world.bound.with_pool(datasets_and_epochs);
+    let before = world.bound.with_pool(datasets);
+    let deploys = Vec::from_iter(world.regions.iter().map(|_| AtomicBool::new(false)));
     for region in &world.regions {
         region.store.set_slow(Micros::millis(world.rng.pick(&[0, 2])), 0);
         tokio::spawn(run_callers(Arc::clone(&world), region.number));
         spawn_holders(&world, region.number);
     }
     let customers = world.regions.iter().flat_map(|region| {
-        let world = &world;
-        (0..CUSTOMERS_PER_REGION).map(move |number| bill(world, region, number))
+        let (world, is_deployed) = (&world, &deploys[region.number]);
+        (0..CUSTOMERS_PER_REGION).map(move |number| bill(world, region, number, is_deployed))
     });
     let maintain_all = async {
-        let differences = join_all(world.regions.iter().map(|region| maintain(&world, region))).await;
+        let each = world.regions.iter().map(|region| maintain(&world, region, &deploys[region.number]));
+        let differences = join_all(each).await;
         world.enter(Phase::Quiet);
         differences.into_iter().flatten().next()
     };
@@ -61,8 +64,8 @@ pub async fn run(world: Arc<World>) -> Option<Violation> {
     world.violation().or(failure).or(difference)
 }
 
-/// Fails the region's store over a few times, and checks F3.
-async fn maintain(world: &Arc<World>, region: &Region) -> Option<Violation> {
+/// Fails the region's store over a few times, and checks F3. The region `is_deployed` while a daemon restarts.
+async fn maintain(world: &Arc<World>, region: &Region, is_deployed: &AtomicBool) -> Option<Violation> {
     let replaced = Arc::<Mutex<Option<Arc<StoreServer>>>>::default();
     let found = Arc::<Mutex<Option<Violation>>>::default();
     let (store, old, first, time) =
@@ -78,8 +81,9 @@ async fn maintain(world: &Arc<World>, region: &Region) -> Option<Violation> {
     for _ in 0..FAILOVERS {
         let lag = world.rng.time(Micros::ZERO, Micros::millis(world.rng.pick(&LAGS)));
         let twist = world.rng.pick(&Twist::HARMLESS);
+        is_deployed.store(twist.has_stop(), Ordering::Relaxed);
         fail_over(world, region.number, (lag, twist), |old| *lock(&replaced) = Some(Arc::clone(old))).await;
-        sleep(CALLED_AFTER).await;
+        sleep(if twist.has_stop() { SETTLED_AFTER } else { CALLED_AFTER }).await;
     }
     lock(&found).take()
 }
@@ -100,7 +104,12 @@ impl Bill {
 
 /// Sends requests within the limit, and repeats each until it has an answer. The region's first customer is
 /// served without the store. The others settle their estimates.
-async fn bill(world: &World, region: &Region, number: usize) -> Result<Bill, String> {
+async fn bill(
+    world: &World,
+    region: &Region,
+    number: usize,
+    is_deployed: &AtomicBool,
+) -> Result<Bill, String> {
     let (rng, customer) = (&world.rng, format!("{}-{number}", region.name));
     let (mut charged, mut requests) = (0, 0);
     let pause = || sleep(rng.time(Micros::millis(5), Micros::millis(400)));
@@ -109,8 +118,11 @@ async fn bill(world: &World, region: &Region, number: usize) -> Result<Bill, Str
         let estimate = rng.int(1, 40);
         if number == 0 {
             let verdict = region.check(SERVED, &customer, Tokens::whole(estimate)).await;
-            verdict.filter(|verdict| verdict.allowed).ok_or(format!("F2: {customer} is not served"))?;
-            charged += estimate;
+            if verdict.is_some_and(|verdict| verdict.allowed) {
+                charged += estimate;
+            } else if !is_deployed.load(Ordering::Relaxed) {
+                return Err(format!("F2: {customer} is not served"));
+            }
             continue;
         }
         requests += 1;
@@ -146,14 +158,14 @@ fn is_refused(verdict: &Verdict) -> bool {
     verdict.binding().is_some_and(|limit| !matches!(limit.reason, Reason::StoreUnavailable | Reason::NoLease))
 }
 
-fn datasets_and_epochs(pool: &Pool) -> Vec<(Option<u64>, u64)> {
-    pool.members().map(|member| (pool.cluster().dataset_id(member.id), pool.epoch(member.id).0)).collect()
+fn datasets(pool: &Pool) -> Vec<Option<u64>> {
+    pool.members().map(|member| pool.cluster().dataset_id(member.id)).collect()
 }
 
-fn check_no_loss(pool: &Pool, before: &[(Option<u64>, u64)]) -> Option<String> {
-    let (after, now) = (datasets_and_epochs(pool), pool.cluster().time(pool.raft_time()).unwrap_or_default());
+fn check_no_loss(pool: &Pool, before: &[Option<u64>]) -> Option<String> {
+    let (after, now) = (datasets(pool), pool.cluster().time(pool.raft_time()).unwrap_or_default());
     if after != before {
-        return Some(format!("F1: the datasets and epochs {before:?} have become {after:?}"));
+        return Some(format!("F1: the datasets {before:?} have become {after:?}"));
     }
     let withheld = pool.withheld(now).first().map(|part| format!("F1: tokens are withheld: {part:?}"));
     withheld.or_else(|| pool.usage_gaps().all().next().map(|gap| format!("F1: usage has a gap: {gap:?}")))

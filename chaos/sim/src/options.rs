@@ -40,7 +40,7 @@ pub struct Options {
     pub replicas: bool,
     /// Let daemons number their calls, and stores fail over to copies that lag. No region has a standby.
     pub failovers: bool,
-    /// Run only failovers that every daemon outlives instead, and check that they cost nothing.
+    /// Run only failovers and orderly stops instead, and check that they cost nothing.
     pub maintenance: bool,
     /// Begin one feature level below the newest, and raise it during the faults. Some seeds always do.
     pub upgrade: bool,
@@ -101,7 +101,10 @@ impl Options {
             matches!(bug, Bug::PermitOutlivesLease | Bug::ReserveAfterLoss | Bug::PermitsGivenUpInUse);
         let profile = FaultProfile::to_catch(bug);
         let of_failovers = (Bug::NothingResent..=Bug::FormerTermContinued).contains(&bug);
-        let maintenance = matches!(bug, Bug::ResentTwice | Bug::ResentAtPresentTime | Bug::ResentOutOfOrder);
+        let maintenance = matches!(
+            bug,
+            Bug::ResentTwice | Bug::ResentAtPresentTime | Bug::ResentOutOfOrder | Bug::HandedCallsDropped
+        );
         let estimates = (Bug::EstimateNeverLapses..=Bug::HeldCreditSpent).contains(&bug);
         Self {
             bug: Some(bug),

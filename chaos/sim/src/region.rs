@@ -1,7 +1,7 @@
 //! A region: a store, a member made of the real limiter and lease loop, and maybe further daemons.
 
 use super::consensus::{AnyLog, Consensus};
-use super::daemon::{Daemon, new_answer_log, new_core, new_lease_loop, seed_ids};
+use super::daemon::{Daemon, new_core, new_lease_loop, seed_ids};
 use super::lock::lock;
 use super::machine::Machine;
 use super::policies::base::DOMAIN;
@@ -23,7 +23,7 @@ use quorate_quota::matching::{Request, Subject};
 use quorate_quota::policy::RegionName;
 use quorate_quota::verdict::Verdict;
 use quorate_replicas::Host;
-use quorate_store::Store as _;
+use quorate_store::{StopNote, Store as _};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -44,10 +44,8 @@ pub struct Region {
     pub route: Arc<Route>,
     pub replicas: Vec<Replica>,
     pub standby: Option<Arc<Standby>>,
-    /// The epoch in which the last member has stopped with all its usage reported.
-    pub stop_note: Arc<Mutex<Option<u64>>>,
-    /// Its daemons remember the store's answers, and its members leave that note.
-    has_accidents: bool,
+    /// That of the last member. Only a store that numbers calls has any.
+    pub stop_note: Mutex<Arc<StopNote>>,
     /// Counts requests, which go to the running daemons in turn.
     requests: AtomicUsize,
     /// The member, and the signal that stops it.
@@ -89,8 +87,7 @@ impl Region {
             route,
             replicas,
             standby,
-            stop_note: Arc::default(),
-            has_accidents: false,
+            stop_note: Mutex::default(),
             requests,
             joined_after_version,
             daemon,
@@ -98,11 +95,6 @@ impl Region {
             node,
             starting,
         }
-    }
-
-    pub fn prepare_for_accidents(&mut self) {
-        self.has_accidents = true;
-        self.replicas.iter_mut().for_each(|replica| replica.keeps_answers = true);
     }
 
     /// Starts the daemon, unless it runs already or the region is no member.
@@ -130,12 +122,12 @@ impl Region {
         let core = new_core(&self.machine, &self.name, Some(&log));
         seed_ids(&core, &self.machine, &self.name, 0);
         self.store.disk.open_backlog(&core);
-        let answers = self.has_accidents.then(|| new_answer_log(&store));
-        let daemon = Daemon::new(&self.machine, &core, &store, None, answers.clone());
+        let daemon = Daemon::new(&self.machine, &core, &store, None);
         let (mut lease_loop, config) = new_lease_loop(&self.name, &log, &store, &core);
-        if let Some(answers) = answers {
-            // The simulated store keeps no record of its installation.
-            lease_loop = lease_loop.with_answers(answers).with_stop_note(Arc::clone(&self.stop_note));
+        if self.store.numbers_calls() {
+            let mut note = lock(&self.stop_note);
+            *note = Arc::new(note.for_successor());
+            lease_loop = lease_loop.with_stop_note(Arc::clone(&note));
         }
         let (stop, stopping) = watch::channel(false);
         tokio::spawn(self.machine.run(self.store.disk.keep_horizon(Arc::clone(&core))));
@@ -199,10 +191,12 @@ impl Region {
 
     /// Shuts the daemon down gracefully, so that it returns or renews its leases.
     pub async fn drain(&self, consensus: &Consensus) {
-        let Some((_, stop)) = self.lock().take() else { return };
+        let Some((daemon, stop)) = self.lock().take() else { return };
         self.draining.store(true, Ordering::Relaxed);
+        daemon.await_backlog().await;
         stop.send_replace(true);
         tokio::time::sleep(Duration::from_secs(3)).await;
+        daemon.store.leave_calls();
         self.machine.crash();
         consensus.crash(self.number, true);
         self.draining.store(false, Ordering::Relaxed);

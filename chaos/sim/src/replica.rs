@@ -1,6 +1,6 @@
 //! A replica: the real [`Follower`] and limiter on a machine of their own.
 
-use super::daemon::{Daemon, new_answer_log, new_core, seed_ids};
+use super::daemon::{Daemon, new_core, seed_ids};
 use super::lock::lock;
 use super::machine::Machine;
 use super::store::client::SimStore;
@@ -19,13 +19,12 @@ pub struct Replica {
     /// Runs the follower under the machine's clocks. Pausing it alone leaves the limiter with an old edition.
     pub control_thread: Arc<Machine>,
     pub route: Arc<Route>,
-    pub keeps_answers: bool,
     daemon: Mutex<Option<(Daemon, Arc<Follower<SimStore>>)>>,
 }
 
 impl Replica {
     pub fn new(number: u64, machine: Arc<Machine>, control_thread: Arc<Machine>, route: Arc<Route>) -> Self {
-        Self { number, machine, control_thread, route, keeps_answers: false, daemon: Mutex::default() }
+        Self { number, machine, control_thread, route, daemon: Mutex::default() }
     }
 
     /// Starts the daemon, unless it runs already.
@@ -38,13 +37,8 @@ impl Replica {
         let core = new_core(&self.machine, region, None);
         seed_ids(&core, &self.machine, region, self.number + 1);
         let id = self.number << 32 | self.machine.incarnation();
-        let mut follower =
-            Follower::new(store.clone(), Arc::clone(&core), Identity { id, name: id.to_string() });
-        let answers = self.keeps_answers.then(|| new_answer_log(&store));
-        if let Some(answers) = answers.clone() {
-            follower = follower.with_answers(answers, None);
-        }
-        let daemon = Daemon::new(&self.machine, &core, &store, Some(follower.store(store.clone())), answers);
+        let follower = Follower::new(store.clone(), Arc::clone(&core), Identity { id, name: id.to_string() });
+        let daemon = Daemon::new(&self.machine, &core, &store, Some(follower.store(store.clone())));
         let follower = Arc::new(follower);
         let running = Arc::clone(&follower);
         let control = async move { join(store.supervise_as(Claim::Replica), running.run()).await };
@@ -56,9 +50,10 @@ impl Replica {
     pub async fn stop(&self) {
         let Some((daemon, follower)) = lock(&self.daemon).take() else { return };
         tokio::time::sleep(Duration::from_secs(1)).await;
+        daemon.await_backlog().await;
         self.control_thread.crash();
         self.machine.run(async move { follower.sign_off().await }).await;
-        daemon.store.leave_roll();
+        self.machine.run(daemon.store.leave_roll()).await;
         self.machine.crash();
     }
 

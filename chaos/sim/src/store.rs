@@ -3,7 +3,7 @@
 //! It uses the daemon's bucket arithmetic and the session rules of the Redis scripts. It serves the daemon
 //! that attached last and fences all others. After a data loss it starts a dataset of empty buckets.
 //!
-//! With `--failovers` its daemons number their calls, and send again what a [copy] lacks: see [`roll_call`].
+//! With `--failovers` its daemons number their calls, and send again what a [copy] lacks: see [`recovery`].
 
 pub mod change;
 pub mod client;
@@ -11,9 +11,8 @@ pub mod copy;
 pub mod disk;
 pub mod link;
 pub mod numbering;
-pub mod resend;
+pub mod recovery;
 pub mod roll;
-pub mod roll_call;
 pub mod route;
 pub mod server;
 pub mod spent;

@@ -157,7 +157,7 @@ let on_spent: OnSpent = Arc::new(move |now, taken| {
                     add_daemons(&mut region, (time, &rng), setup, has_standby && i == 0);
                 }
                 if options.accidents {
-                    region.prepare_for_accidents();
+                    region.store.calls_remembered.get_or_init(|| usize::MAX);
                 }
                 let member = pool.members().find(|member| member.name == names[i]);
                 region.set_node(member.map_or(0, |member| member.node));

@@ -227,7 +227,9 @@ bugs! {
     ForgottenAdmissionIgnored = "forgotten-admission-ignored",
     /// A replica that has answered a roll call goes back to the old server.
     OldServerNotLeft = "old-server-not-left",
-    /// A member goes on with a server whose data is from before its last roll call.
+    /// The member takes a replica that stops off the roll, and drops the calls that it has handed over.
+    HandedCallsDropped = "handed-calls-dropped",
+    /// A member that was killed goes on with a server whose data is from before its last roll call.
     FormerTermContinued = "former-term-continued",
     /// Credit pays for a check although the quota has room.
     CreditPaysFirst = "credit-pays-first",

@@ -77,4 +77,4 @@ mod usage;
 
 pub use books::{Reading, read_buckets};
 pub use run::{LATE_LINE, LeaseLoop, Progress};
-pub use usage::{ANSWERED_WITHIN, AnswerLog, Answers, LoggedStore, ReplicaUsage};
+pub use usage::{ANSWERED_WITHIN, ReplicaUsage};

@@ -26,7 +26,7 @@ use super::session::{self, Joining};
 use super::slowed::Slowed;
 use super::standby::Takeover;
 use super::sweep::Sweep;
-use super::usage::{AnswerLog, GapReports, ReplicaUsage, UsageReports};
+use super::usage::{GapReports, ReplicaUsage, UsageReports};
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
 use quorate_limiter::{Core, alone};
@@ -177,13 +177,6 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self
     }
 
-    /// Recovers from these `answers` the usage that a store loses with its data.
-    #[must_use]
-    pub fn with_answers(mut self, answers: Arc<AnswerLog>) -> Self {
-        self.gap_reports.recover_from(answers);
-        self
-    }
-
     /// Where the host of the region's replicas tells the loop of their usage.
     #[must_use]
     pub fn replica_usage(&self) -> Arc<ReplicaUsage> {
@@ -206,10 +199,10 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         Self { offer: Offer::presuming_standby(has_standby), ..self }
     }
 
-    /// Keeps the note of an orderly stop there, in place of a data folder.
+    /// Reads in this `note` whether the last daemon had reported all usage, and says the same of this one.
     #[must_use]
-    pub fn with_stop_note(mut self, note: Arc<std::sync::Mutex<Option<u64>>>) -> Self {
-        self.usage.keep_stop_note_in(note);
+    pub fn with_stop_note(mut self, note: Arc<quorate_store::StopNote>) -> Self {
+        self.usage.stop_note = note;
         self
     }
 
@@ -417,7 +410,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         // The raise comes first, so that the rest of its entry applies at the new level.
         let mut ops = Vec::from_iter(self.leader.raise_level(region, now));
         ops.extend(self.joining.join(region, now));
-        ops.extend(self.joining.report_data(region, self.usage.reported_epoch(), now));
+        ops.extend(self.joining.report_data(region, self.usage.stop_note.reported_epoch(), now));
         ops.extend(self.joining.describe_data(region, now));
         ops.extend(self.offer.next(region, now));
         ops.extend(self.liveness.next(region, now).await);
@@ -490,7 +483,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self.joining = Joining::new(std::mem::replace(&mut self.had_session, true));
         self.liveness.restart();
         if before.is_some() || session.kept {
-            self.usage.forget_stop();
+            self.usage.stop_note.forget_reported_epoch();
         }
         // Another daemon had the store in between, so this one knows no more of it than after a restart.
         let is_regained = before.is_some() && session.kept;

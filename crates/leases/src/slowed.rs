@@ -6,6 +6,8 @@
 //! | --- | --- |
 //! | a policy | has the store [search](RegionStore::prolong) for its buckets: at once, and again when no daemon writes them under the former limit |
 //! | a customer | reads its bucket, which the store then writes under the new limit |
+//!
+//! A recovery does not send those steps again, so after one the member repeats them for its last changes.
 
 use super::absent::IN_FLIGHT_MAX;
 use super::pace::{BATCH, RETRY_INTERVAL};
@@ -24,10 +26,18 @@ use std::sync::Arc;
 const ROUND_TIME: Micros = Micros::millis(20);
 /// The most customers' buckets that wait to be read.
 const READS_MAX: usize = 65_536;
+/// How long a change is kept for a repetition: no recovery uses a copy that lags by over a minute, and a search
+/// takes some time. Of the changes in one span, the first stands for all.
+const REPEATED_FOR: Micros = Micros::seconds(120);
+const SPAN: Micros = Micros::seconds(5);
 
 #[derive(Debug, Default)]
 pub(super) struct Slowed {
     seen: Option<Arc<ActivePolicies>>,
+    /// The policies before the last changes that have slowed a bucket, and when those came.
+    past: VecDeque<(Micros, Arc<ActivePolicies>)>,
+    /// See [`RegionStore::generation`].
+    generation: u64,
     search: Option<Search>,
     /// When each is due, its policy's id, and the bucket.
     reads: VecDeque<(Micros, u32, BucketId)>,
@@ -55,8 +65,13 @@ impl Slowed {
         let (active, began) = (region.core().active(), clock::now());
         if let Some(before) =
             self.seen.replace(Arc::clone(&active)).filter(|seen| !Arc::ptr_eq(seen, &active))
+            && self.follow(&before, &active, began)
+            && self.past.back().is_none_or(|(at, _)| began >= *at + SPAN)
         {
-            self.follow(&before, &active, began);
+            self.past.push_back((began, before));
+        }
+        if region.is_attached() {
+            self.repeat(region.store().generation(), &active, began);
         }
         while self.next_at() <= began && clock::now() < began + ROUND_TIME {
             if active.awaits_store || !(self.read(region, &active).await && self.search(region).await) {
@@ -65,8 +80,24 @@ impl Slowed {
         }
     }
 
-    fn follow(&mut self, before: &ActivePolicies, active: &ActivePolicies, now: Micros) {
-        let customers = active.slowed_customers_since(before).into_iter().take(READS_MAX - self.reads.len());
+    /// Follows the last changes again if the store has another `generation`.
+    fn repeat(&mut self, generation: u64, active: &ActivePolicies, now: Micros) {
+        let mut past = std::mem::take(&mut self.past);
+        if std::mem::replace(&mut self.generation, generation) != generation {
+            self.search.iter_mut().for_each(|search| search.place = KeyCursor::default());
+            for (at, before) in &mut past {
+                self.follow(before, active, now);
+                *at = now;
+            }
+        }
+        past.retain(|(at, _)| now < *at + REPEATED_FOR);
+        self.past = past;
+    }
+
+    /// Returns whether the change has slowed a bucket.
+    fn follow(&mut self, before: &ActivePolicies, active: &ActivePolicies, now: Micros) -> bool {
+        let waiting = self.reads.len();
+        let customers = active.slowed_customers_since(before).into_iter().take(READS_MAX - waiting);
         self.reads.extend(customers.map(|(policy, bucket)| (now + IN_FLIGHT_MAX, policy, bucket)));
         let slowdowns = active.slowdowns_since(before);
         if !slowdowns.is_empty() {
@@ -74,6 +105,7 @@ impl Slowed {
             search.slowdowns.extend(&slowdowns);
             (search.due, search.again_at) = (now, Some(now + IN_FLIGHT_MAX));
         }
+        !slowdowns.is_empty() || self.reads.len() > waiting
     }
 
     /// Takes the search's next step, if that is due. Returns false if the store has failed.

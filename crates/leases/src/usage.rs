@@ -3,7 +3,6 @@
 //! The store is called in the background, so that no lease waits for it. There is one such call at a time,
 //! so each reads later totals than the one before.
 
-mod answers;
 mod copies;
 mod ended;
 mod erasure;
@@ -13,9 +12,7 @@ mod last_totals;
 mod of_replicas;
 mod pace;
 mod recount;
-mod stop_note;
 
-pub use self::answers::{AnswerLog, Answers, LoggedStore};
 pub(super) use self::gaps::GapReports;
 pub use self::last_totals::ANSWERED_WITHIN;
 pub use self::of_replicas::ReplicaUsage;
@@ -25,7 +22,6 @@ use self::ended::{EndedKeys, Pass};
 use self::erasure::Eraser;
 use self::pace::{COUNTS_MAX, Pace, REPORT_GAP};
 use self::recount::Recount;
-use self::stop_note::StopNote;
 use super::pace::{Last, RETRY_INTERVAL, ROUND_GAP};
 use super::region::Region;
 use super::request::PROPOSE_WITHIN;
@@ -40,8 +36,9 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::{OnStoreFailure, Policy};
 use quorate_quota::usage::{AdvanceLabel, Label, UsagePeriod};
 use quorate_raft::Log;
-use quorate_store::{Listing, Mark, RegionStore, Session, StoreError, StoredCount, Unreported};
+use quorate_store::{Listing, Mark, RegionStore, Session, StopNote, StoreError, StoredCount, Unreported};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -88,7 +85,7 @@ pub(super) struct UsageReports {
     /// For the report that is being made: see [`quorate_pool::EstimateReport::heard_until`].
     heard_until: Option<Micros>,
     recount: Recount,
-    stop_note: StopNote,
+    pub(super) stop_note: Arc<StopNote>,
     /// Usage of past windows may still come, so none must become final.
     is_held: bool,
     /// No replica can charge the store before the next daemon.
@@ -155,31 +152,16 @@ impl UsageReports {
     /// Keeps in this folder what the log cannot take yet.
     pub(super) fn keep_in(&mut self, data_dir: &Path) {
         self.copies = Copies::open(data_dir);
-        self.stop_note = StopNote::take(data_dir);
-    }
-
-    pub(super) fn keep_stop_note_in(&mut self, note: stop_note::Simulated) {
-        self.stop_note = StopNote::take_simulated(note);
-    }
-
-    /// The epoch at whose end the last daemon had reported all usage, if no later data can have been lost.
-    pub(super) fn reported_epoch(&self) -> Option<u64> {
-        self.stop_note.epoch()
-    }
-
-    /// Call this once the daemon has had a session whose data may be lost.
-    pub(super) fn forget_stop(&mut self) {
-        self.stop_note.forget();
     }
 
     /// Reports the rest for a daemon that serves no more callers, and notes it if that is all.
     pub(super) async fn finish(&mut self, region: &Region<impl Log, impl RegionStore>, within: Duration) {
         let reported = match region.session() {
             Some(_) => timeout(within.max(LAST_REPORTS_MIN), self.report_rest(region)).await.ok().flatten(),
-            None => self.stop_note.epoch(),
+            None => self.stop_note.reported_epoch(),
         };
         if let Some(epoch) = reported {
-            self.stop_note.leave(epoch).await;
+            self.stop_note.set_reported_epoch(epoch);
         }
     }
 

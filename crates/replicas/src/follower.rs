@@ -9,7 +9,6 @@ use super::roster::take_outcomes;
 use super::signer::Signer;
 use super::store::ReplicaStore;
 use quorate_clock as clock;
-use quorate_leases::AnswerLog;
 use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::denial_log::Minute;
 use quorate_limiter::new_buckets::NewBucketConfig;
@@ -99,16 +98,17 @@ impl<S: ReplicaLink> Follower<S> {
         Self { store, core, identity, signer, pool, accounts, published, started_at: clock::now(), state }
     }
 
-    /// Lets the member have these `answers` after a loss of data, and watch this `pulse`.
+    /// Lets the member watch this `pulse`.
     #[must_use]
-    pub fn with_answers(mut self, answers: Arc<AnswerLog>, pulse: Option<Arc<Pulse>>) -> Self {
-        (self.signer.answers, self.signer.pulse) = (Some(answers), pulse);
+    pub fn with_pulse(mut self, pulse: Arc<Pulse>) -> Self {
+        self.signer.pulse = Some(pulse);
         self
     }
 
     /// Wraps a worker's connection for its limiter.
     pub fn store(&self, store: S) -> ReplicaStore<S> {
-        ReplicaStore { store, accounts: Arc::clone(&self.accounts), pool: Arc::clone(&self.pool) }
+        let (accounts, pool) = (Arc::clone(&self.accounts), Arc::clone(&self.pool));
+        ReplicaStore { store, accounts, pool, pulse: self.signer.pulse.clone() }
     }
 
     /// Runs until it is dropped.

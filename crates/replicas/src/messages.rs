@@ -7,7 +7,6 @@
 use super::customers::Recent;
 use super::edition::LaterChanges;
 use bytes::Bytes;
-use quorate_leases::Answers;
 use quorate_limiter::bucket_denials::{Cause, Count};
 use quorate_limiter::cluster_time::Agreed;
 use quorate_limiter::demand::DemandSample;
@@ -23,6 +22,7 @@ use quorate_quota::lease_times::PUBLISH_EVERY;
 use quorate_quota::pauses::{Pause, Pauses};
 use quorate_store::WindowPast;
 use quorate_store::accounts::OpenRequest;
+use quorate_store::resend::Answers;
 use quorate_telemetry::metrics::{Outcomes, UnmatchedKind};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -3,24 +3,25 @@
 use super::messages::{PERIOD, UsageStatus};
 use super::pulse::Pulse;
 use quorate_clock as clock;
-use quorate_leases::{ANSWERED_WITHIN, AnswerLog, Answers};
+use quorate_leases::ANSWERED_WITHIN;
 use quorate_limiter::Core;
 use quorate_quota::amount::Micros;
 use quorate_store::link::ReplicaLink;
+use quorate_store::resend::Answers;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::time::sleep;
 
 /// For this long after a loss of data, each status has the last answers. One of them may get lost.
 const REPEATED_FOR: Micros = Micros::seconds(4);
-/// The most answers in a status.
+/// The most answers in a status, and how far they reach back.
 const ANSWERS_MAX: usize = 8_192;
+const ANSWERS_SPAN: Micros = Micros::seconds(8);
 
 #[derive(Debug)]
 pub(super) struct Signer {
     id: u64,
     pub pulse: Option<Arc<Pulse>>,
-    pub answers: Option<Arc<AnswerLog>>,
     datasets: Mutex<Datasets>,
 }
 
@@ -33,7 +34,7 @@ struct Datasets {
 
 impl Signer {
     pub(super) fn new(id: u64) -> Self {
-        Self { id, pulse: None, answers: None, datasets: Mutex::default() }
+        Self { id, pulse: None, datasets: Mutex::default() }
     }
 
     /// A replica that drops usage abandons its entry, so that the member finds a gap.
@@ -88,13 +89,13 @@ impl Signer {
     }
 
     fn lost_answers(&self, store: &impl ReplicaLink) -> Option<Answers> {
-        let (log, data, now) = (self.answers.as_ref()?, store.dataset()?.id, clock::now());
+        let (data, now) = (store.dataset()?.id, clock::now());
         let mut datasets = self.datasets.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(former) = datasets.present.replace(data).filter(|former| *former != data) {
             datasets.lost = Some((former, now));
         }
         let (lost, _) =
             datasets.lost.filter(|(_, at)| (ANSWERED_WITHIN..REPEATED_FOR).contains(&(now - *at)))?;
-        Some(log.of(lost).latest(ANSWERS_MAX))
+        Some(store.last_answers(lost, ANSWERS_SPAN)?.latest(ANSWERS_MAX))
     }
 }

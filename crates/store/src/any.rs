@@ -6,6 +6,7 @@ use super::lease::{Install, Prepare, Prepared};
 use super::lifetimes;
 use super::memory::{BUCKET_BYTES, MemoryStore};
 use super::redis::RedisStore;
+use super::resend::Answers;
 use super::session::{Session, SessionState, StoreHealth};
 use super::take::{Take, Taken};
 use super::usage::{CountPage, KeyCursor, LabelFilter, Listing, Mark, StoredCount, Unreported};
@@ -167,6 +168,10 @@ impl RegionStore for AnyStore {
         if let Self::Redis(store) = self { store.salvaged() } else { None }
     }
 
+    fn generation(&self) -> u64 {
+        if let Self::Redis(store) = self { store.generation() } else { 0 }
+    }
+
     fn hides_failovers(&self) -> bool {
         match self {
             Self::Memory(_) => false,
@@ -243,6 +248,10 @@ impl Store for AnyStore {
             Self::Memory(_) => None,
             Self::Redis(store) => store.emptied_at(),
         }
+    }
+
+    fn last_answers(&self, dataset_id: u64, span: Micros) -> Option<Answers> {
+        if let Self::Redis(store) = self { store.last_answers(dataset_id, span) } else { None }
     }
 
     async fn contains(&self, buckets: Vec<BucketId>) -> Result<(u64, Vec<bool>), StoreError> {

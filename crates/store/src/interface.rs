@@ -2,6 +2,7 @@
 
 use super::consent::Consent;
 use super::lease::{Install, Prepare, Prepared};
+use super::resend::Answers;
 use super::session::{Session, SessionState};
 use super::take::{Take, Taken};
 use super::usage::{CountPage, KeyCursor, LabelFilter, Listing, Mark, StoredCount, Unreported};
@@ -19,6 +20,12 @@ pub trait Store: Clone + Send + Sync + 'static {
 
     /// When the buckets start to refill after the last loss of data, on the daemon's clock. It may lie ahead.
     fn emptied_at(&self) -> Option<Micros> {
+        None
+    }
+
+    /// What the store has answered this daemon about the usage in a dataset, within this `span` before its last
+    /// call there. `None` unless the daemon remembers its calls on that dataset, and on a single server.
+    fn last_answers(&self, _dataset_id: u64, _span: Micros) -> Option<Answers> {
         None
     }
 
@@ -83,6 +90,12 @@ pub trait RegionStore: Store {
     /// Hands out, once, a lost dataset and the unreported counts of those of its shards that were healthy.
     fn salvaged(&self) -> Option<(u64, Vec<StoredCount>)> {
         None
+    }
+
+    /// Changes whenever the daemon finds the data on another process of Redis, or on one that had lost calls.
+    /// Whatever [`Self::prolong`] has done may then be undone.
+    fn generation(&self) -> u64 {
+        0
     }
 
     /// Whether the store may fail over to older data without showing it in its identity.

@@ -24,6 +24,7 @@ mod receipt;
 pub mod redis;
 pub mod resend;
 mod session;
+mod stop_note;
 mod take;
 mod usage;
 
@@ -39,6 +40,7 @@ pub use receipt::{
     ReceiptStep, Receipts,
 };
 pub use session::{Session, SessionState, StoreHealth};
+pub use stop_note::StopNote;
 pub use take::{
     AccountedCharges, Charge, ChargeOutcome, ChargeWindow, ChargedBucket, ChargedCount, CountCharge, IfLate,
     Take, TakeCharge, Taken, TakenCharge, WindowPast,

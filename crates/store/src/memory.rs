@@ -191,7 +191,7 @@ impl MemoryStore {
     pub(super) fn prolong(&self, slowdowns: &Slowdowns, from: KeyCursor) -> Option<KeyCursor> {
         let (mut shard, now) = (lock_shard(self.inner.shards.get(from.shard)?), self.now());
         shard.buckets.values_mut().for_each(|bucket| bucket.prolong(slowdowns, now));
-        Some(KeyCursor { shard: from.shard + 1, at: 0 }).filter(|next| next.shard < SHARDS)
+        from.next(0, SHARDS)
     }
 
     /// See [`RegionStore::mark_counts`](super::RegionStore::mark_counts).

@@ -11,8 +11,8 @@
 //!
 //! **Maintenance.** A daemon's `writers` number and remember its calls. Each shard's `keeper` watches it
 //! (`heartbeat`), and finds it again after a fault. On another server, or one that lacks calls, the member
-//! holds a `roll_call`, and sends again what is `forgotten`. A daemon that ends makes a last call (`stop`),
-//! and the member leaves a `memo`.
+//! holds a `roll_call`, and sends again what is `forgotten`. A daemon that ends (`stop`) leaves its calls in
+//! a `handover`, with which the next member goes on (`succession`).
 //!
 //! **Replicas** open no session: they `follow` the member's dataset, behind a gate that it sets (`link`).
 //!
@@ -45,6 +45,7 @@ mod follow;
 mod forgotten;
 mod former_counts;
 mod handle;
+mod handover;
 mod heartbeat;
 mod installation;
 mod keeper;
@@ -56,6 +57,7 @@ mod link;
 mod location;
 mod login;
 mod memo;
+mod migration;
 mod owner;
 mod patience;
 mod placement;
@@ -78,6 +80,7 @@ mod slots;
 mod split;
 mod state;
 mod stop;
+mod succession;
 mod switch;
 mod timeouts;
 mod tls_names;

@@ -1,19 +1,34 @@
-//! Sends again what a store has forgotten, as after a failover to a copy that lagged.
+//! Sends again what a store has forgotten, as after a failover to a copy that lagged. Nothing here does I/O,
+//! so the daemon and the simulation run the same code.
 //!
 //! A daemon numbers its calls and keeps the last ones in its [`Memory`]. The store keeps the numbers too, so
-//! the daemon can tell which answered calls a server lacks. Those are sent again at their former store times,
-//! and must then do what their answers said: see [`takes_again`] and [`PrepareAgain`].
+//! the daemon can tell which answered calls a server lacks. In a [`Recovery`] the member gathers those of all
+//! daemons, and sends them again at their former store times. They must then do what their answers said: see
+//! [`takes_again`] and [`PrepareAgain`]. A daemon that stops hands its [`Journal`] to a member.
 //! `docs/design/protocol.md` has the whole protocol.
 
 mod again;
+mod answers;
+mod journal;
 mod memory;
+mod recovery;
 
 pub use again::{PrepareAgain, takes_again};
-pub use memory::{Memory, Remembered, Turn};
+pub use answers::{Answers, LastAnswer};
+pub use journal::{Journal, Listed, RollChange};
+pub use memory::{Call, Effect, Memory, Remembered, Turn};
+pub use recovery::{
+    Deposit, Enrolment, Loss, Opened, Recovery, Rejoin, RejoinStep, Rest, STANDBY, Standing, Step,
+};
 
 use quorate_quota::amount::Micros;
 
 /// The member strikes a replica off the roll that has been silent for this long.
 pub const STRUCK_OFF_AFTER: Micros = Micros::seconds(5);
-/// How long a roll call waits for a replica. It outlasts a silent connection, which is given up after 5 s.
+/// How long a recovery waits for a replica. It outlasts a silent connection, which is given up after 5 s.
 pub const ROLL_CALL_MAX: Micros = Micros::seconds(8);
+/// How long a replica that stops waits for its member to take its calls.
+pub const HAND_OVER_WITHIN: Micros = Micros::seconds(8);
+/// Half of what the store keeps the numbers of a replica that is off the roll. Later, their absence proves
+/// nothing.
+pub const NUMBERS_LAST: Micros = Micros::seconds(12 * 3_600);

@@ -168,6 +168,21 @@ pub type LabelFilter<'a> = dyn Fn(&[u8]) -> bool + Sync + 'a;
 pub struct KeyCursor {
     pub(super) shard: usize,
     pub(super) at: u64,
+    /// See [`RegionStore::generation`](super::RegionStore::generation).
+    generation: u64,
+}
+
+impl KeyCursor {
+    /// The place on the shard's present server. A cursor of `SCAN` means nothing to another process of Redis,
+    /// so the search of the shard then begins again.
+    pub(super) fn on(self, generation: u64) -> Self {
+        Self { at: if generation == self.generation { self.at } else { 0 }, generation, ..self }
+    }
+
+    /// The place after a step that has returned the cursor `at`, which is 0 at the end of a shard.
+    pub(super) fn next(self, at: u64, shards: usize) -> Option<Self> {
+        Some(Self { shard: self.shard + usize::from(at == 0), at, ..self }).filter(|next| next.shard < shards)
+    }
 }
 
 /// One step of a search for all counts.
@@ -297,7 +312,7 @@ impl UsageCounts {
         };
         let counts = rest.by_ref().take(FOUND_MAX).map(stored).collect();
         let next = rest.next().and_then(|(bucket, _)| bucket.0.first_chunk().copied());
-        let next = next.map(|at| KeyCursor { shard: 0, at: u64::from_be_bytes(at) });
+        let next = next.map(|at| KeyCursor { at: u64::from_be_bytes(at), ..from });
         CountPage::Found { counts, next, dropped_until: Micros::ZERO }
     }
 

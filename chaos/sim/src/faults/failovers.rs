@@ -3,7 +3,7 @@
 //! All checks keep their bounds, and count a call when it first runs. They leave out a charge whose answer is
 //! lost while a copy lags, since it admits nobody and the copy lacks it.
 
-use super::inject::{crash, restart, slow_store, stop_store};
+use super::inject::{crash, slow_store, stop_store};
 use crate::machine::sleep;
 use crate::phase::Phase;
 use crate::region::Region;
@@ -33,24 +33,41 @@ pub enum Twist {
     ReplicaGoesBack,
     /// The same copy, or a later one, is promoted during the roll call.
     SecondFailover,
+    /// The same copy is promoted again after the roll call, like a dump from which Redis starts twice.
+    SameCopyAgain,
     /// A replica stays with the old primary for longer than a roll call waits.
     ReplicaStaysAway,
     ReplicaDies,
     ReplicaStops,
     MemberDies,
     MemberRestarts,
+    /// A replica stops, and then the member restarts.
+    Deploy,
     /// The old primary becomes the primary again, perhaps for a member that has just started.
     FailBack,
 }
 
 impl Twist {
     /// No data is lost with these, if the daemons remember enough.
-    pub const HARMLESS: [Self; 4] =
-        [Self::None, Self::ReplicaJoins, Self::ReplicaGoesBack, Self::SecondFailover];
-    const HARMFUL: [Self; 6] = {
+    pub const HARMLESS: [Self; 8] = {
         use Twist::*;
-        [ReplicaStaysAway, ReplicaDies, ReplicaStops, MemberDies, MemberRestarts, FailBack]
+        [
+            None,
+            ReplicaJoins,
+            ReplicaGoesBack,
+            SecondFailover,
+            SameCopyAgain,
+            ReplicaStops,
+            MemberRestarts,
+            Deploy,
+        ]
     };
+    const HARMFUL: [Self; 4] = [Self::ReplicaStaysAway, Self::ReplicaDies, Self::MemberDies, Self::FailBack];
+
+    /// Whether a daemon stops in order.
+    pub fn has_stop(self) -> bool {
+        matches!(self, Self::ReplicaStops | Self::MemberRestarts | Self::Deploy)
+    }
 }
 
 /// Injects one region's failovers, one after the other, until the fault phase ends.
@@ -76,7 +93,7 @@ pub async fn fail_over(
     world: &Arc<World>,
     index: usize,
     (lag, twist): (Micros, Twist),
-    on_promotion: impl FnOnce(&Arc<StoreServer>),
+    on_promotion: impl Fn(&Arc<StoreServer>),
 ) {
     let (region, rng) = (&world.regions[index], &world.rng);
     let replica = region.replicas.get(rng.index(region.replicas.len()));
@@ -117,6 +134,14 @@ pub async fn fail_over(
                 LaggingCopy::of(&region.store).promote()
             };
         }
+        if twist == Twist::SameCopyAgain {
+            sleep(BRIEFLY + rng.time(Micros::seconds(2), BRIEFLY)).await;
+            if world.phase() == Phase::Faults && (copy.has_session() || !world.keeps_data) {
+                let what = format!("r{index}'s store goes back to the same copy");
+                world.record_fault(BRIEFLY, &[index], Effect::Disables, what);
+                on_promotion(&copy.promote());
+            }
+        }
         drop(copy);
         if !is_early {
             end_daemon(world, region, replica, twist).await;
@@ -126,7 +151,7 @@ pub async fn fail_over(
     if has_two_primaries && matches!(twist, Twist::ReplicaGoesBack | Twist::FailBack) {
         go_back(world, region, replica.filter(|_| twist == Twist::ReplicaGoesBack), &old, twist).await;
     }
-    if world.phase() == Phase::Faults && matches!(twist, Twist::ReplicaDies | Twist::ReplicaStops) {
+    if world.phase() == Phase::Faults && twist == Twist::ReplicaDies {
         region.start_others(&world.consensus);
     }
 }
@@ -135,14 +160,29 @@ async fn end_daemon(world: &Arc<World>, region: &Region, replica: Option<&Replic
     match (twist, replica) {
         _ if world.phase() != Phase::Faults => {}
         (Twist::ReplicaDies, Some(replica)) => replica.crash(),
-        (Twist::ReplicaStops, Some(replica)) => {
-            replica.stop().await;
-            region.start_others(&world.consensus);
-        }
         (Twist::MemberDies, _) => crash(world, region.number, world.rng.time(Micros::millis(10), BRIEFLY)),
-        (Twist::MemberRestarts, _) => restart(world, region.number),
+        _ if twist.has_stop() => {
+            if let Some(replica) = replica.filter(|_| twist != Twist::MemberRestarts) {
+                replica.stop().await;
+                region.start_others(&world.consensus);
+            }
+            if twist != Twist::ReplicaStops {
+                restart(world, region.number);
+            }
+        }
         _ => {}
     }
+}
+
+/// Stops the member in order, and starts it a little later, so that a failover can come in between.
+fn restart(world: &Arc<World>, index: usize) {
+    let (world, away) = (Arc::clone(world), world.rng.time(Micros::ZERO, Micros::seconds(2)));
+    world.record_fault(BRIEFLY + away, &[index], Effect::Disables, format!("r{index}'s daemon is restarted"));
+    tokio::spawn(async move {
+        world.regions[index].drain(&world.consensus).await;
+        sleep(away).await;
+        world.regions[index].start(&world.consensus);
+    });
 }
 
 /// Leads the `replica` back to the `old` primary for a while, or with [`Twist::FailBack`] everybody for good.

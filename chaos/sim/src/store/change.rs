@@ -3,8 +3,8 @@
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::{BucketId, Liveness};
 use quorate_store::link::{BookPart, Bytes, Publication};
-use quorate_store::resend::PrepareAgain;
-use quorate_store::{Install, Take, Taken};
+use quorate_store::resend::{Call, Effect, PrepareAgain, RollChange};
+use quorate_store::{Install, Session, Take, Taken};
 use std::sync::Arc;
 
 /// Names a daemon's numbers in the store, and a replica on the roll. No two daemons of a region share one.
@@ -16,6 +16,18 @@ pub enum Change {
     Prepare(Vec<PrepareAgain>),
     Install(Vec<Install>),
     Plain(Write),
+    /// This session goes on with the calls of the one before.
+    Succeed(Session),
+}
+
+impl Change {
+    pub fn effect(&self) -> Effect {
+        match self {
+            Self::Plain(Write::Roll(change)) => Effect::Admits(change.admit.clone()),
+            Self::Succeed(session) => Effect::BeginsSession(session.nonce),
+            _ => Effect::Data,
+        }
+    }
 }
 
 /// A call that needs no answer, and is sent again as it was.
@@ -27,14 +39,31 @@ pub enum Write {
     Publish(Option<Publication>),
     Book(BookPart, Bytes),
     Opened { bucket: BucketId, opened: Bytes, ttl: Micros },
-    Admit(DaemonId),
-    StrikeOff(DaemonId),
+    Roll(RollChange),
+    SignOff(u64),
 }
 
 /// A change, and its place among those that the store has run.
 #[derive(Clone, Debug)]
 pub struct Placed {
-    /// Orders the calls of one store time. Only simulated scripts take no time.
     pub place: u64,
+    pub daemon: DaemonId,
     pub change: Arc<Change>,
+}
+
+impl Call for Placed {
+    fn bytes(&self) -> usize {
+        1
+    }
+
+    fn place(&self) -> u64 {
+        self.place
+    }
+
+    fn visit_takes(&self, mut visit: impl FnMut(&Take, &Taken)) -> bool {
+        if let Change::Take(call) = &*self.change {
+            visit(&call.0, &call.1);
+        }
+        true
+    }
 }

@@ -10,7 +10,7 @@ use crate::machine::sleep;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, DatasetOrigin, Liveness, Slowdowns};
 use quorate_store::accounts::{self, AccountedStore, Accounts};
-use quorate_store::resend::{PrepareAgain, takes_again};
+use quorate_store::resend::{Answers, PrepareAgain, takes_again};
 use quorate_store::{
     Charge, Consent, Install, KeyCursor, Listing, Mark, Prepare, Prepared, RegionStore, Session,
     SessionState, Store, StoreError, StoredCount, Take, Taken, Unreported,
@@ -36,7 +36,7 @@ pub struct SimStore {
     pub(super) consent: Arc<Consent>,
     /// See [`RegionStore::read_note`].
     pub(super) must_read_note: Arc<AtomicBool>,
-    /// Only with `--failovers`.
+    /// Only with `--failovers` or `--accidents`.
     pub(super) numbering: Option<Arc<Mutex<Numbering>>>,
 }
 
@@ -47,11 +47,10 @@ impl SimStore {
         let [reported, reported_to_host] =
             [(); 2].map(|()| Arc::new(watch::Sender::new(SessionState::Detached { why: "not yet".into() })));
         let (session, origin, expects_replicas, consent, must_read_note) = Default::default();
-        let numbering = route
-            .primary()
-            .calls_remembered
-            .get()
-            .map(|calls_max| Arc::new(Mutex::new(Numbering::new(route.primary().new_id(), *calls_max))));
+        // Only a member has accounts, and a disk.
+        let inherited = accounts.as_ref().and_then(|_| route.primary().disk.swap_calls(None));
+        let new = route.primary().calls_remembered.get().map(|calls_max| Numbering::new(*calls_max));
+        let numbering = inherited.or(new).map(|numbering| Arc::new(Mutex::new(numbering)));
         Self {
             route,
             accounts,
@@ -155,6 +154,7 @@ impl AccountedStore for SimStore {
         let attached = self.attached().filter(|_| !self.must_read_note.load(Ordering::Relaxed));
         let is_replica = attached.is_some_and(|session| session.nonce == FOLLOWS);
         let (route, id) = (Arc::clone(&self.route), self.numbering.as_ref().map(|own| lock(own).id));
+        let (usage, dataset_id) = (take.usage.clone(), attached.map(|session| session.dataset_id));
         let script = move |state: &mut StoreState, session, now, fate| {
             if is_replica
                 && !(state.admits(take.edition, now) && id.is_none_or(|id| state.data.roll.admits(id)))
@@ -174,7 +174,14 @@ impl AccountedStore for SimStore {
             let change = is_kept.then(|| Change::Take(Box::new((take, taken.clone()))));
             (Ok(taken), change)
         };
-        self.change(attached, script).await?
+        let taken = self.change(attached, script).await;
+        if let (Err(StoreError::Unknown), Some(own)) = (&taken, &self.numbering)
+            && Some(lock(own).dataset_id) == dataset_id
+        {
+            let now = self.now();
+            lock(own).journal.memory.note_unanswered(now, &usage);
+        }
+        taken?
     }
 }
 
@@ -193,6 +200,10 @@ impl Store for SimStore {
             self.route.report(fill.map(|fill| Fill { is_refused: true, ..fill }));
         }
         taken
+    }
+
+    fn last_answers(&self, dataset_id: u64, span: Micros) -> Option<Answers> {
+        lock(self.numbering.as_ref()?).answers(dataset_id, span)
     }
 
     async fn contains(&self, buckets: Vec<BucketId>) -> Result<(u64, Vec<bool>), StoreError> {
@@ -283,6 +294,10 @@ impl RegionStore for SimStore {
 
     fn can_fail_over(&self) -> bool {
         self.route.server().can_fail_over()
+    }
+
+    fn generation(&self) -> u64 {
+        self.route.server().roll_calls_and_resent().0
     }
 
     fn hides_failovers(&self) -> bool {

@@ -1,5 +1,6 @@
 //! The disk on which a daemon keeps its accounts of `split` quotas, its record of replicas, and its terms.
 
+use super::numbering::Numbering;
 use crate::lock::lock;
 use crate::machine::sleep;
 use quorate_limiter::Core;
@@ -27,14 +28,10 @@ struct Inner {
     history: History,
     horizon: Micros,
     anchors: Option<Agreed>,
-    terms: Terms,
-}
-
-/// The last terms of the member's sessions and roll calls.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Terms {
-    opened: u64,
-    pub ended: u64,
+    /// The term of the member's last session or recovery.
+    ended_term: u64,
+    /// The calls of a member that has stopped in order.
+    handed_over: Option<Numbering>,
 }
 
 impl AccountsDisk {
@@ -92,19 +89,17 @@ impl AccountsDisk {
         }
     }
 
-    pub fn terms(&self) -> Terms {
-        self.inner().terms
-    }
-
-    /// Returns a term above the `stored` one and all earlier ones.
-    pub fn open_term(&self, stored: u64) -> u64 {
-        let terms = &mut self.inner().terms;
-        terms.opened = terms.opened.max(stored) + 1;
-        terms.opened
+    pub fn ended_term(&self) -> u64 {
+        self.inner().ended_term
     }
 
     pub fn end_term(&self, term: u64) {
-        self.inner().terms.ended = term;
+        self.inner().ended_term = term;
+    }
+
+    /// Leaves a member's `calls` for the next, and returns those that were here.
+    pub fn swap_calls(&self, calls: Option<Numbering>) -> Option<Numbering> {
+        std::mem::replace(&mut self.inner().handed_over, calls)
     }
 
     /// Loses the writes since the last sync.

@@ -2,7 +2,7 @@
 
 use super::change::Write;
 use super::client::SimStore;
-use super::roll_call::{self, Data, RollCall};
+use super::recovery::{self, Data, Progress};
 use super::server::StoreServer;
 use super::state::FOLLOWS;
 use crate::lock::lock;
@@ -13,6 +13,7 @@ use quorate_quota::bucket::BucketId;
 use quorate_store::link::{
     ABSENT_MAX, Board, BookPart, Bytes, Company, Mailbox, Publication, ReplicaLink, SharedClock,
 };
+use quorate_store::resend::HAND_OVER_WITHIN;
 use quorate_store::{Session, SessionState, StoreError};
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;
@@ -20,6 +21,8 @@ use std::time::Duration;
 
 /// The longest time between two checks of a daemon's session.
 const HEARTBEAT_GAP_MAX: Micros = Micros::millis(400);
+/// The same while it recovers the data, or waits for that.
+const POLL_GAP_MAX: Micros = Micros::millis(150);
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAILBOX_MAX: usize = 512;
 
@@ -36,21 +39,23 @@ pub enum Claim {
 impl SimStore {
     /// Keeps the daemon attached as the Redis store's control task does, and sends its heartbeats.
     pub async fn supervise_as(&self, claim: Claim) -> Infallible {
-        let mut open = None;
+        let mut progress = Progress::default();
         loop {
             let state = self
-                .heartbeat(claim, &mut open)
+                .heartbeat(claim, &mut progress)
                 .map_or(SessionState::Detached { why: String::new() }, SessionState::Attached);
             for channel in [&self.reported, &self.reported_to_host] {
                 channel.send_if_modified(|reported| std::mem::replace(reported, state.clone()) != state);
             }
-            sleep(self.route.server().rng.time(Micros::millis(10), HEARTBEAT_GAP_MAX)).await;
+            let is_waiting = self.numbering.is_some() && state.session().is_none();
+            let gap_max = if is_waiting { POLL_GAP_MAX } else { HEARTBEAT_GAP_MAX };
+            sleep(self.route.server().rng.time(Micros::millis(10), gap_max)).await;
         }
     }
 
-    fn heartbeat(&self, claim: Claim, open: &mut Option<RollCall>) -> Option<Session> {
+    fn heartbeat(&self, claim: Claim, progress: &mut Progress) -> Option<Session> {
         let (server, before) = (self.route.reach()?, self.attached());
-        if !self.has_whole_data(&server, claim, open) {
+        if !self.has_whole_data(&server, claim, progress) {
             return None;
         }
         let session = match before.filter(|session| server.state().serving(*session).is_some()) {
@@ -68,8 +73,11 @@ impl SimStore {
             }
             None => {
                 let has_replicas = self.expects_replicas.load(Ordering::Relaxed);
+                let former = server.state().session;
                 let session = server.attach(has_replicas && !planted(Bug::NoFailoverGrace))?;
-                self.numbering.iter().for_each(|own| roll_call::begin_session(&mut lock(own), &server));
+                self.numbering
+                    .iter()
+                    .for_each(|own| recovery::begin_session(&mut lock(own), &server, session, former));
                 self.consent.attached();
                 self.must_read_note
                     .store(has_replicas && session.kept && before.is_some(), Ordering::Relaxed);
@@ -85,26 +93,36 @@ impl SimStore {
     }
 
     /// Takes the next step with the roll, if the daemon numbers its calls. A member erases lost data.
-    fn has_whole_data(&self, server: &StoreServer, claim: Claim, open: &mut Option<RollCall>) -> bool {
+    fn has_whole_data(&self, server: &StoreServer, claim: Claim, progress: &mut Progress) -> bool {
         let Some(mut own) = self.numbering.as_deref().map(lock) else { return true };
-        let served = self.attached().filter(|session| server.state().serving(*session).is_some());
-        let data = match served {
-            _ if claim == Claim::Replica => return roll_call::follow(&mut own, server, served.is_none()),
-            Some(session) => roll_call::lead(&mut own, open, server, session),
-            None if self.attached().is_none() && roll_call::is_current(server) => Data::Whole,
-            None => Data::Lost,
-        };
+        if claim == Claim::Replica {
+            return recovery::follow(&mut own, progress, server);
+        }
+        let data = recovery::lead(&mut own, progress, server, self.attached().is_some());
         if data == Data::Lost {
-            *open = None;
             server.lose_data();
         }
         data != Data::InDoubt
     }
 
-    /// Takes a replica that stops in order off the roll.
-    pub fn leave_roll(&self) {
-        if let Some((own, server)) = self.numbering.as_ref().zip(self.route.reach()) {
-            roll_call::leave(&mut lock(own), &server);
+    /// Leaves the calls of a member that stops in order on its disk.
+    pub fn leave_calls(&self) {
+        self.route.primary().disk.swap_calls(self.numbering.as_ref().map(|own| lock(own).hand_over()));
+    }
+
+    /// Waits until the member has taken the calls of a replica that stops in order, but not for long.
+    pub async fn leave_roll(self) {
+        let Some(own) = &self.numbering else { return };
+        lock(own).journal.memory.stop();
+        let (mut progress, mut has_left, until) =
+            (Progress::default(), None, quorate_clock::now() + HAND_OVER_WITHIN);
+        let mut is_taken = || {
+            self.route
+                .reach()
+                .is_some_and(|server| recovery::leave(&mut lock(own), &mut progress, &server, &mut has_left))
+        };
+        while !is_taken() && quorate_clock::now() < until {
+            sleep(POLL_GAP_MAX).await;
         }
     }
 
@@ -184,11 +202,12 @@ impl ReplicaLink for SimStore {
     }
 
     async fn sign_roll(&self, replica: u64, at: Option<Micros>) -> Result<(), StoreError> {
-        self.call(self.attached(), move |state, _, _| {
-            state.data.signatures.remove(&replica);
-            state.data.signatures.extend(at.map(|at| (replica, at)));
-        })
-        .await
+        let Some(at) = at else {
+            return self.write(self.attached(), Write::SignOff(replica)).await.map(drop);
+        };
+        self.call(self.attached(), move |state, _, _| state.data.signatures.insert(replica, at))
+            .await
+            .map(drop)
     }
 
     async fn absent_since(&self, time: Micros) -> Result<Vec<u64>, StoreError> {

@@ -1,14 +1,14 @@
-//! A daemon's numbered calls: its connection, its writers, and its [`Memory`] of what they were answered.
+//! A daemon's numbered calls: its connection, its writers, and its [`Journal`].
 
 use super::change::{Change, DaemonId, Placed};
-use super::roll::{Lacking, Refusal};
+use super::roll::Refusal;
 use super::route::Route;
 use super::server::TIMEOUT;
 use super::state::{FOLLOWS, StoreState};
 use crate::lock::lock;
 use crate::machine::sleep;
 use quorate_quota::amount::Micros;
-use quorate_store::resend::{Memory, Turn};
+use quorate_store::resend::{Answers, Journal, Turn};
 use quorate_store::{Session, StoreError};
 use std::sync::{Arc, Mutex};
 use tokio::sync::oneshot;
@@ -28,31 +28,47 @@ pub enum Fate {
 pub trait Script<T>: FnOnce(&mut StoreState, Session, Micros, Fate) -> (T, Option<Change>) {}
 impl<T, F: FnOnce(&mut StoreState, Session, Micros, Fate) -> (T, Option<Change>)> Script<T> for F {}
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Numbering {
     pub id: DaemonId,
+    pub dataset_id: u64,
     /// The server that the daemon may call. It has left all others.
     pub server: Option<u64>,
-    /// The highest that a replica has seen in its dataset.
-    pub term: u64,
-    /// It counts each call as one byte.
-    memory: Memory<Placed>,
+    pub journal: Journal<Placed>,
+    /// The dataset before, with its journal.
+    former: Option<(u64, Journal<Placed>)>,
+    calls_max: usize,
 }
 
 impl Numbering {
-    pub fn new(id: DaemonId, calls_max: usize) -> Self {
-        Self { id, server: None, term: 0, memory: Memory::new(calls_max) }
+    pub fn new(calls_max: usize) -> Self {
+        Self { id: 0, dataset_id: 0, server: None, journal: Journal::new(calls_max), former: None, calls_max }
     }
 
-    /// Begins on other data. The former `id` stays silent, so nobody takes it to remember its calls.
-    pub fn start_over(&mut self, id: DaemonId) {
-        self.memory.clear();
-        (self.id, self.term) = (id, 0);
+    /// Begins without any calls. The former `id` stays silent, so nobody takes it to remember its calls.
+    pub fn start_over(&mut self, id: DaemonId, dataset_id: u64) {
+        let former = std::mem::replace(self, Self { id, dataset_id, ..Self::new(self.calls_max) });
+        self.former = if former.dataset_id == dataset_id {
+            former.former
+        } else {
+            Some((former.dataset_id, former.journal))
+        };
     }
 
-    /// Whether the daemon uses this server, and finds all its answered calls there.
-    pub fn is_at_home(&self, state: &StoreState) -> bool {
-        self.server == Some(state.identity) && state.data.roll.has_numbers(self.id, self.memory.expected())
+    /// Ends the calls of a member, and returns what the next one starts with.
+    pub fn hand_over(&mut self) -> Self {
+        self.journal.memory.stop();
+        let mut next = Self { server: None, former: None, ..self.clone() };
+        next.journal.resume(self.calls_max);
+        next
+    }
+
+    /// See [`Store::last_answers`](quorate_store::Store::last_answers).
+    pub fn answers(&self, dataset_id: u64, span: Micros) -> Option<Answers> {
+        let former = self.former.iter().map(|(id, journal)| (*id, journal));
+        let (_, journal) =
+            former.chain([(self.dataset_id, &self.journal)]).find(|(id, _)| *id == dataset_id)?;
+        Some(journal.memory.answers(dataset_id, span))
     }
 
     /// Whether the roll lets this daemon take under its `session`.
@@ -60,24 +76,17 @@ impl Numbering {
         self.server == Some(state.identity) && (session.nonce != FOLLOWS || state.data.roll.admits(self.id))
     }
 
-    /// The answered calls that the server lacks. `None` if it lacks more than is remembered.
-    pub fn lacking(&mut self, state: &StoreState) -> Option<Vec<Lacking>> {
-        let calls = self.memory.lacking(state.data.roll.numbers_of(self.id))?;
-        Some(calls.into_iter().map(|call| (self.id, call)).collect())
-    }
-
     /// Runs a call of the control task, which is answered at once.
-    pub fn call_now(
-        &mut self,
-        state: &mut StoreState,
-        session: Session,
-        now: Micros,
-        script: impl Script<()>,
-    ) {
-        if let Some(turn) = self.memory.begin() {
-            let _ = self.run(state, (session, turn, Fate::Remembered), now, script);
-            self.memory.end(turn);
-        }
+    pub fn call_now(&mut self, state: &mut StoreState, session: Session, now: Micros, change: Change) {
+        let Some(turn) = self.journal.memory.begin() else { return };
+        let _ =
+            self.run(state, (session, turn, Fate::Remembered), now, |state: &mut StoreState, _, now, _| {
+                if let Change::Plain(write) = &change {
+                    let _ = state.write(write, now);
+                }
+                ((), Some(change))
+            });
+        self.journal.memory.end(turn);
     }
 
     /// An answer that will arrive is remembered at once, as if the daemon read it before it left a server.
@@ -96,11 +105,17 @@ impl Numbering {
         match script(state, session, now, fate) {
             (answer, _) if fate != Fate::Remembered => Ok(answer),
             (answer, None) => {
-                self.memory.answered(turn);
+                self.journal.memory.answered(turn);
                 Ok(answer)
             }
             (answer, Some(change)) => {
-                self.memory.remember(turn, now, Placed { place: state.scripts, change: Arc::new(change) }, 1);
+                let (effect, change) = (change.effect(), Arc::new(change));
+                self.journal.memory.remember(
+                    turn,
+                    now,
+                    effect,
+                    Placed { place: state.scripts, daemon: self.id, change },
+                );
                 Ok(answer)
             }
         }
@@ -108,11 +123,14 @@ impl Numbering {
 }
 
 /// Frees a call's writer, also if its caller gives up.
-struct Busy<'a>(&'a Mutex<Numbering>, Turn);
+struct Busy<'a>(&'a Mutex<Numbering>, DaemonId, Turn);
 
 impl Drop for Busy<'_> {
     fn drop(&mut self) {
-        lock(self.0).memory.end(self.1);
+        let mut own = lock(self.0);
+        if own.id == self.1 {
+            own.journal.memory.end(self.2);
+        }
     }
 }
 
@@ -124,18 +142,19 @@ pub async fn call<T: Send + 'static>(
     script: impl Script<T> + Send + 'static,
 ) -> Result<T, StoreError> {
     let identity = route.server().state().identity;
-    let turn = {
+    let (turn, id) = {
         let mut own = lock(numbering);
-        (own.server == Some(identity)).then(|| own.memory.begin()).flatten().ok_or(StoreError::Unavailable)?
+        let turn = (own.server == Some(identity)).then(|| own.journal.memory.begin()).flatten();
+        (turn.ok_or(StoreError::Unavailable)?, own.id)
     };
-    let _busy = Busy(numbering, turn);
+    let _busy = Busy(numbering, id, turn);
     let trip = route.server().draw_trip();
     let is_answered = trip.is_none_or(|trip| trip.is_answered_in_time());
     let (numbering, route) = (Arc::clone(numbering), Arc::clone(route));
     let arrive = move || {
         let (server, mut own) = (route.server(), lock(&numbering));
         // The connection has broken, or the daemon has closed it.
-        if server.state().identity != identity || own.server != Some(identity) {
+        if server.state().identity != identity || own.server != Some(identity) || own.id != id {
             return Err(StoreError::Unknown);
         }
         server.execute(session, |state, session, now| {

@@ -1,29 +1,36 @@
-//! What a store keeps so that it can go on after a failover: numbers, the roll, and a roll call's answers.
+//! What a store keeps so that it can go on after a failover: numbers, the roll, and a recovery's deposits.
+//!
+//! These are the twins of `numbers.lua`, `enrol.lua`, `admit.lua` and `roll_call.lua`.
 
 use super::change::{DaemonId, Placed};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
-use quorate_store::resend::{Remembered, Turn};
-use std::collections::{BTreeMap, BTreeSet};
-
-/// An answered call of this daemon that a server lacks.
-pub type Lacking = (DaemonId, Remembered<Placed>);
+use quorate_store::resend::{
+    Deposit, Journal, Listed, Memory, Opened, RollChange, STRUCK_OFF_AFTER, Standing, Turn,
+};
+use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default)]
 pub struct Roll {
-    /// The server on which the member has last opened a session or a roll call.
+    /// The server that the member has recorded as the one with all data. `None` during a recovery.
     pub named: Option<u64>,
-    /// It grows with each of those.
     pub term: u64,
-    /// The replicas that may take, and when each was last heard.
-    pub admitted: BTreeMap<DaemonId, Micros>,
-    pub applicants: BTreeSet<DaemonId>,
-    /// The replicas that miss their numbers, and ask for a roll call.
-    pub pleading: BTreeSet<DaemonId>,
-    /// While a roll call is open: what each replica has deposited, or `None` if it remembers too little.
-    pub answers: Option<BTreeMap<DaemonId, Option<Vec<Lacking>>>>,
+    pub replicas: BTreeMap<DaemonId, Entry>,
+    /// Set while a recovery is open.
+    pub deposits: Option<Vec<Deposit<Placed>>>,
     /// The last number of each writer.
     numbers: BTreeMap<DaemonId, Vec<u64>>,
+}
+
+/// A replica on the roll.
+#[derive(Clone, Debug)]
+pub enum Entry {
+    Applies,
+    /// It may take, and has last signed at this time.
+    Admitted(Micros),
+    Pleads,
+    /// It has stopped, and left these calls for the member.
+    Leaves(Box<Memory<Placed>>),
 }
 
 /// Why a script does not run a call.
@@ -34,23 +41,20 @@ pub enum Refusal {
 }
 
 impl Roll {
-    pub fn is_calling(&self) -> bool {
-        self.answers.is_some()
-    }
-
     /// Whether this replica may take.
     pub fn admits(&self, replica: DaemonId) -> bool {
-        (self.admitted.contains_key(&replica) || planted(Bug::TakesOffTheRoll)) && !self.is_calling()
+        let is_admitted = matches!(self.replicas.get(&replica), Some(Entry::Admitted(_)));
+        (is_admitted || planted(Bug::TakesOffTheRoll)) && self.deposits.is_none()
     }
 
-    pub fn numbers_of(&self, daemon: DaemonId) -> &[u64] {
-        self.numbers.get(&daemon).map_or(&[], Vec::as_slice)
+    fn numbers_of(&self, daemon: DaemonId) -> Vec<u64> {
+        self.numbers.get(&daemon).cloned().unwrap_or_default()
     }
 
-    /// Whether each of the daemon's writers has at least its `expected` number.
-    pub fn has_numbers(&self, daemon: DaemonId, expected: impl Iterator<Item = u64>) -> bool {
-        let stored = self.numbers_of(daemon).iter().copied().chain(std::iter::repeat(0));
-        expected.zip(stored).all(|(expected, stored)| stored >= expected)
+    /// Whether the server has all calls that the `daemon` with this `journal` was answered.
+    pub fn has_calls(&self, daemon: DaemonId, journal: &Journal<Placed>) -> bool {
+        let stored = self.numbers_of(daemon).into_iter().chain(std::iter::repeat(0));
+        journal.memory.expected().zip(stored).all(|(expected, stored)| stored >= expected)
     }
 
     /// Stores the number of a call that is about to run.
@@ -66,5 +70,80 @@ impl Roll {
         }
         *stored = turn.number;
         Ok(())
+    }
+
+    pub fn sign(&mut self, replica: DaemonId, journal: &Journal<Placed>, now: Micros) -> Standing {
+        if self.deposits.is_some() {
+            return Standing::Called(self.numbers_of(replica));
+        }
+        let is_former = self.term < journal.term() && !planted(Bug::OldServerNotLeft);
+        let (entry, standing) = match () {
+            () if is_former || !self.has_calls(replica, journal) => (Entry::Pleads, Standing::Pleads),
+            () if planted(Bug::TakesOffTheRoll) => return Standing::Admitted,
+            () if self.admits(replica) => (Entry::Admitted(now), Standing::Admitted),
+            () if matches!(self.replicas.get(&replica), Some(Entry::Leaves(_))) => return Standing::Applies,
+            () => (Entry::Applies, Standing::Applies),
+        };
+        self.replicas.insert(replica, entry);
+        standing
+    }
+
+    /// The replicas that need the member.
+    pub fn listed(&self, now: Micros) -> Listed {
+        let mut listed = Listed::default();
+        for (&replica, entry) in &self.replicas {
+            match entry {
+                Entry::Applies => listed.applying.push(replica),
+                Entry::Admitted(at) => {
+                    listed.silent.extend((now >= *at + STRUCK_OFF_AFTER).then_some(replica))
+                }
+                Entry::Pleads => listed.has_plea = true,
+                Entry::Leaves(_) => listed.leaving.push(replica),
+            }
+        }
+        listed
+    }
+
+    pub fn change(&mut self, change: &RollChange, now: Micros) {
+        let silent = self.listed(now).silent;
+        let is_silent = |replica| silent.contains(replica) && change.strike_if_silent.contains(replica);
+        let struck = Vec::from_iter(change.strike.iter().chain(silent.iter().filter(|id| is_silent(*id))));
+        self.replicas.retain(|replica, _| !struck.contains(&replica));
+        self.replicas.extend(change.admit.iter().map(|replica| (*replica, Entry::Admitted(now))));
+    }
+
+    /// Opens a recovery of the `member`, whose `session` the server has.
+    pub fn open(
+        &mut self,
+        member: DaemonId,
+        journal: &Journal<Placed>,
+        session: u64,
+        time: Micros,
+    ) -> Opened {
+        self.term = (self.term.max(journal.term()) + 1).max(time.0.unsigned_abs());
+        (self.named, self.deposits) = (None, Some(Vec::new()));
+        let may_have_written = |(_, entry): &(_, &Entry)| matches!(entry, Entry::Admitted(_) | Entry::Pleads);
+        Opened {
+            time,
+            term: self.term,
+            session,
+            roll: self.replicas.iter().filter(may_have_written).map(|(replica, _)| *replica).collect(),
+            numbers: self.numbers_of(member),
+            numbers_of_stopped: journal
+                .stopped()
+                .map(|replica| (replica, self.numbers_of(replica)))
+                .collect(),
+        }
+    }
+
+    /// Ends a recovery on this `server`. The replicas have had no chance to sign.
+    pub fn close(&mut self, server: u64, now: Micros) {
+        (self.named, self.deposits) = (Some(server), None);
+        for entry in self.replicas.values_mut() {
+            match entry {
+                Entry::Admitted(_) | Entry::Pleads => *entry = Entry::Admitted(now),
+                Entry::Applies | Entry::Leaves(_) => {}
+            }
+        }
     }
 }

@@ -177,7 +177,7 @@ impl StoreServer {
     /// Whether the member has yet to end a roll call here, or to declare the data lost.
     pub fn is_in_doubt(&self) -> bool {
         let state = self.state();
-        state.data.roll.is_calling() || state.data.roll.named != Some(state.identity)
+        state.data.roll.named != Some(state.identity)
     }
 
     /// The roll calls that have ended without data loss, and the calls that they have resent.

@@ -258,8 +258,8 @@ impl StoreState {
             }
             Write::Book(part, content) => drop(data.book.insert(part, content)),
             Write::Opened { bucket, opened, ttl } => drop(data.opened.insert(bucket, (opened, now + ttl))),
-            Write::Admit(replica) => drop(data.roll.admitted.insert(replica, now)),
-            Write::StrikeOff(replica) => drop(data.roll.admitted.remove(&replica)),
+            Write::Roll(change) => data.roll.change(&change, now),
+            Write::SignOff(replica) => drop(data.signatures.remove(&replica)),
         }
         Ok(())
     }

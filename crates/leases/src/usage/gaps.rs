@@ -45,10 +45,6 @@ impl GapReports {
         Arc::clone(&self.replicas)
     }
 
-    pub(crate) fn recover_from(&mut self, log: Arc<super::AnswerLog>) {
-        self.totals = LastTotals::new(log);
-    }
-
     /// Call this before the next report of `usage`.
     pub(crate) async fn next(
         &mut self,
@@ -149,8 +145,7 @@ impl GapReports {
         usage: &mut UsageReports,
     ) -> Option<Vec<Op>> {
         let (me, epoch) = region.joined()?;
-        let Recovered { data, mut counts, .. } =
-            self.totals.of_present_data(&self.replicas, region.pool().usage())?;
+        let Recovered { data, mut counts, .. } = self.totals.of_present_data(region, &self.replicas)?;
         if counts.is_empty() {
             return None;
         }

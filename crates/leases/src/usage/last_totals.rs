@@ -3,20 +3,19 @@
 //! That needs the member and all replicas to outlive the data, and a single Redis, whose clock orders the
 //! answers. Otherwise the gap stays as it is.
 
-use super::answers::{AnswerLog, Answers, LastAnswer};
 use super::of_replicas::ReplicaUsage;
 use crate::pace::Last;
 use crate::region::Region;
 use bytes::Bytes;
-use quorate_pool::{COUNTS_EXACTLY, Usage};
+use quorate_pool::COUNTS_EXACTLY;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::estimates::EstimateLabel;
 use quorate_quota::usage::{Label, Values};
 use quorate_raft::Log;
+use quorate_store::resend::{Answers, LastAnswer};
 use quorate_store::{Listing, RegionStore, Session, StoredCount};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 /// How often the member asks its store how far the reports have come.
 const LOOK_EVERY: Micros = Micros::seconds(1);
@@ -58,7 +57,6 @@ pub(super) struct Recovered {
 
 #[derive(Default)]
 pub(super) struct LastTotals {
-    log: Option<Arc<AnswerLog>>,
     watched: Option<Watched>,
     looked: Last,
     /// Lost data, and when the member noticed that.
@@ -66,10 +64,6 @@ pub(super) struct LastTotals {
 }
 
 impl LastTotals {
-    pub(super) fn new(log: Arc<AnswerLog>) -> Self {
-        Self { log: Some(log), ..Self::default() }
-    }
-
     /// Whether totals of lost data may still come.
     pub(super) fn are_awaited(&self) -> bool {
         self.lost.is_some()
@@ -82,7 +76,7 @@ impl LastTotals {
         replicas: &ReplicaUsage,
         now: Micros,
     ) -> Option<Recovered> {
-        let session = region.session().filter(|_| self.log.is_some())?;
+        let session = region.session()?;
         if let Some(former) = self.watched.take_if(|watched| watched.session != session) {
             self.lost = (former.session.dataset_id != session.dataset_id).then_some((former, now));
         }
@@ -95,13 +89,17 @@ impl LastTotals {
         if answers.is_some() || !is_successor || now >= noticed + COLLECTED_WITHIN {
             self.lost = None;
         }
-        self.recover(&lost, answers.filter(|_| is_successor)?, region.pool().usage())
+        recover(region, &lost, answers.filter(|_| is_successor)?)
     }
 
     /// The totals of the present data, for a member that stops while its store is away.
-    pub(super) fn of_present_data(&self, replicas: &ReplicaUsage, usage: &Usage) -> Option<Recovered> {
+    pub(super) fn of_present_data(
+        &self,
+        region: &Region<impl Log, impl RegionStore>,
+        replicas: &ReplicaUsage,
+    ) -> Option<Recovered> {
         let watched = self.watched.as_ref()?;
-        self.recover(watched, replicas.answers(watched.session.dataset_id, watched.reported_until)?, usage)
+        recover(region, watched, replicas.answers(watched.session.dataset_id, watched.reported_until)?)
     }
 
     async fn watch(
@@ -117,7 +115,10 @@ impl LastTotals {
             pool.cluster().feature_level() >= COUNTS_EXACTLY
                 && region.id().is_some_and(|me| !pool.awaits_recount(me))
         };
-        if !is_ready || !core.active().keeps_usage || store.can_fail_over() || store.hides_failovers() {
+        let is_single = !store.can_fail_over() && !store.hides_failovers();
+        let remembers =
+            || self.watched.is_some() || store.last_answers(session.dataset_id, Micros::ZERO).is_some();
+        if !(is_ready && core.active().keeps_usage && is_single && remembers()) {
             self.watched = None;
             return;
         }
@@ -138,16 +139,21 @@ impl LastTotals {
             replicas.forget_before(session.dataset_id, reported_until - COLLECTED_WITHIN);
         }
     }
+}
 
-    fn recover(&self, of: &Watched, mut all: Vec<Answers>, usage: &Usage) -> Option<Recovered> {
-        all.push(self.log.as_ref()?.of(of.session.dataset_id));
-        let since = all.iter().map(|answers| answers.since).fold(of.since, Ord::max);
-        let label_of = |bucket| {
-            let period = usage.row(bucket)?.period.clone();
-            Some(Label { period, bucket, values: Values::default() }.encode().into())
-        };
-        (of.knew_replicas && since <= of.reported_until).then(|| merge(of, all, label_of))
-    }
+/// Merges the member's own answers with `all` of its replicas, if they reach back far enough.
+fn recover(
+    region: &Region<impl Log, impl RegionStore>,
+    of: &Watched,
+    mut all: Vec<Answers>,
+) -> Option<Recovered> {
+    all.push(region.store().last_answers(of.session.dataset_id, Micros::MAX)?);
+    let (since, pool) = (all.iter().map(|answers| answers.since).fold(of.since, Ord::max), region.pool());
+    let label_of = |bucket| {
+        let period = pool.usage().row(bucket)?.period.clone();
+        Some(Label { period, bucket, values: Values::default() }.encode().into())
+    };
+    (of.knew_replicas && since <= of.reported_until).then(|| merge(of, all, label_of))
 }
 
 /// Takes the latest total of each count. A settlement sends no label, so its count gets the `label_of` its
@@ -175,7 +181,7 @@ fn merge(of: &Watched, all: Vec<Answers>, label_of: impl Fn(BucketId) -> Option<
     // If the store has outlived a failed call, a total may include that, and lack its refund.
     let alive_at = of.alive_at.max(answered_at);
     let outlived = failures.iter().filter(|(_, at)| *at + CLOCK_ERROR < alive_at).map(|(bucket, _)| *bucket);
-    let is_unusable = |last: &LastAnswer| last.is_unordered || last.label.is_empty();
+    let is_unusable = |last: &LastAnswer| last.flags.1 || last.label.is_empty();
     let unusable = latest.iter().filter(|(_, last)| is_unusable(last)).map(|(bucket, _)| *bucket);
     let mut doubted: BTreeSet<BucketId> = outlived.chain(unusable).collect();
     latest.retain(|bucket, _| !doubted.contains(bucket));
@@ -196,10 +202,11 @@ mod tests {
     /// Each count has a bucket, the millisecond of its answer, its total, and the millisecond of a failure.
     fn answers(counts: &[(u8, i64, i64, i64)]) -> Answers {
         let count = |&(bucket, at, total, failed_at): &(u8, i64, i64, i64)| {
-            let mut last = LastAnswer::default();
-            (last.at, last.total, last.failed_at) = (Micros::millis(at), total, Micros::millis(failed_at));
-            last.label = "a label".into();
-            (BucketId([bucket; 16]), last)
+            let (at, failed_at) = (Micros::millis(at), Micros::millis(failed_at));
+            (
+                BucketId([bucket; 16]),
+                LastAnswer { at, total, failed_at, label: "a label".into(), ..LastAnswer::default() },
+            )
         };
         Answers { counts: counts.iter().map(count).collect(), ..Answers::default() }
     }

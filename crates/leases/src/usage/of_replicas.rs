@@ -1,9 +1,9 @@
 //! What a member knows about the usage of its replicas. The task that hosts them shares it with the lease
 //! loop.
 
-use super::answers::Answers;
 use quorate_pool::ReplicaFate;
 use quorate_quota::amount::Micros;
+use quorate_store::resend::Answers;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;

@@ -12,7 +12,7 @@ use super::state::{RedisState, ShardSession, ShardState, lock};
 use super::timeouts::{ABANDON_AFTER, META_TTL};
 use super::wire::{AttachAnswer, AttachCall, HELD, KEPT, LOST, NOT_STARTED, SessionKeys, decode_attach};
 use super::writers::Writers;
-use super::{installation, salvage, switch};
+use super::{installation, salvage, succession, switch};
 use crate::link::FAILOVER_GRACE;
 use crate::session::new_nonce;
 use crate::{Contender, Session, TAKEOVER_AFTER};
@@ -50,10 +50,12 @@ impl SessionHistory {
     pub(super) fn note_end(&mut self, state: &RedisState, why: &CallError) {
         let last = Vec::from_iter(state.shards.iter().filter_map(|shard| shard.attached.borrow().clone()));
         self.ousted |= *why == CallError::Fenced;
+        last.iter()
+            .filter_map(|attached| attached.writers.as_ref())
+            .for_each(|of| of.journal().end_sessions());
         self.run_ids = last.iter().map(|attached| attached.server.run_id.clone()).collect();
         let is_healthy = |(shard, attached): (&Arc<ShardState>, Arc<ShardSession>)| {
-            (state.shards.len() > 1 && !attached.is_over() && shard.moving_from().is_none())
-                .then_some(attached)
+            (state.shards.len() > 1 && !attached.is_over() && shard.migration().is_none()).then_some(attached)
         };
         self.healthy = state.shards.iter().zip(last).map(is_healthy).collect();
     }
@@ -98,6 +100,8 @@ pub(super) async fn attach(
     if let Some(check) = &state.installation {
         installation::await_permission(state, check, &connections).await?;
     }
+    let is_verified =
+        history.session.is_none() && succession::complete(state, &connections, &addresses).await?;
     let new_placement = switch::for_new_data(state);
     let run_ids: Vec<String> = connections.iter().map(|c| c.info.run_id.clone()).collect();
     let has_ended = history.session.is_some() || state.lost.load(Ordering::SeqCst);
@@ -120,7 +124,7 @@ pub(super) async fn attach(
     let grace = if has_replicas && state.can_fail_over() { grace.max(FAILOVER_GRACE) } else { grace };
     // If this attempt fails or is cancelled, the next one must still know of the loss.
     let lost = state.lost.load(Ordering::SeqCst);
-    let agreed = agree(state, history, &connections, (lost, grace, new_placement)).await;
+    let agreed = agree(state, history, &connections, (lost, grace, new_placement), is_verified).await;
     let answers = agreed.inspect_err(|error| {
         if *error == awaits_consent() {
             state.sharing.consent.wait();
@@ -154,16 +158,24 @@ async fn begin(
     let shard = &state.shards[index];
     let keys = SessionKeys::new(&shard.prefix, session.nonce, session.dataset_id);
     let keys = keys.placed(&shard.prefix, answer.placement);
-    let writers =
-        (!state.is_standalone()).then(|| Writers::new(session.nonce, keys.numbers(None), state.shards.len()));
     let origin = DatasetOrigin { start: answer.start, full: answer.full };
-    let clock_offset = shard.offset().map_or(Micros::ZERO, |(low, _)| low);
-    let attached =
-        ShardSession::new(session, keys, (&connection.info, address), (origin, clock_offset), writers);
-    if let Some(writers) = &attached.writers {
-        RollCall::new((state, index), (&attached, writers), connection).begin(answer.has_last_write).await?;
+    let times = (origin, shard.offset().map_or(Micros::ZERO, |(low, _)| low));
+    let with = |writers| {
+        Arc::new(ShardSession::new(session, keys.clone(), (&connection.info, address), times, writers))
+    };
+    if state.is_standalone() {
+        return Ok(with(None));
     }
-    Ok(Arc::new(attached))
+    let writers = match succession::inherited(state, shard, connection, &with(None)).await? {
+        Some(writers) if succession::succeed(shard, connection, with(Some(Arc::clone(&writers)))).await? => {
+            writers
+        }
+        _ => Writers::new(state, &keys, None),
+    };
+    writers.journal().begin_session(session.nonce);
+    let attached = with(Some(shard.use_writers(Arc::clone(&writers))));
+    RollCall::new((state, index), (&attached, &writers), connection).begin().await?;
+    Ok(attached)
 }
 
 /// Saves for the lease loop what the `healthy` shards of a dataset that is lost have not reported.
@@ -196,7 +208,7 @@ async fn keep_usage(
 /// Lets a standalone daemon go on with whatever a shard holds.
 pub(super) async fn rejoin_shared(shard: &ShardState, connection: &Connection) -> Result<(), CallError> {
     let (history, bid) = (SessionHistory::default(), SessionBid::default());
-    let ((sent, received), answer) = attach_shard(shard, &history, connection, &bid, None).await?;
+    let ((sent, received), answer) = attach_shard(shard, &history, connection, &bid).await?;
     *shard.clock() = Some(ClockBounds::new(sent, received, answer.time));
     Ok(())
 }
@@ -237,24 +249,25 @@ fn is_unverifiable(history: &SessionHistory, connections: &[Connection]) -> bool
     connections.iter().any(|c| c.info.hides_restarts() || reconnects && c.info.hides_failovers())
 }
 
-/// Takes each shard's meta key in order, so that all end with the same session and dataset.
+/// Takes each shard's meta key in order, so that all end with the same session and dataset. The data
+/// `is_verified` if it is known to have all calls of the last member.
 async fn agree(
     state: &RedisState,
     history: &SessionHistory,
     connections: &[Connection],
     (lost, grace, placement): (bool, Micros, Placement),
+    is_verified: bool,
 ) -> Result<Vec<TimedAnswer>, CallError> {
     let (session, yields) =
         (history.contender.nonce(new_nonce()), history.ousted || history.contender.standby);
     let keeps_only = state.may_have_two_primaries() && !state.sharing.consent.allows_new_data();
     let mut bid = SessionBid { session, dataset_id: new_nonce(), lost, yields, grace, keeps_only, placement };
     let mut answers: Vec<TimedAnswer> = Vec::with_capacity(connections.len());
-    let last_write = |index| state.memo.last_write(index).filter(|_| history.session.is_none());
-    for (index, (shard, connection)) in state.shards.iter().zip(connections).enumerate() {
-        let mut answer = attach_shard(shard, history, connection, &bid, last_write(index)).await?;
+    for (shard, connection) in state.shards.iter().zip(connections) {
+        let mut answer = attach_shard(shard, history, connection, &bid).await?;
         if answer.1.kind == HELD && history.contender.outranks(answer.1.session) {
             bid.yields = false;
-            answer = attach_shard(shard, history, connection, &bid, None).await?;
+            answer = attach_shard(shard, history, connection, &bid).await?;
         }
         if answer.1.kind == HELD {
             return Err(CallError::Fenced);
@@ -267,8 +280,7 @@ async fn agree(
     if let Some(by) = step {
         // The clock stepped while no daemon was watching it.
         clock_stepped(by);
-    } else if (!is_unverifiable(history, connections)
-        || answers.iter().all(|(_, answer)| answer.has_last_write))
+    } else if (is_verified || !is_unverifiable(history, connections))
         && answers.iter().all(|answer| Some(identity(answer)) == first)
         && !switches(state, history, connections, &answers, placement).await?
     {
@@ -281,7 +293,7 @@ async fn agree(
     for ((shard, connection), answer) in
         shards.zip(&mut answers).filter(|(_, answer)| identity(answer) != fresh)
     {
-        *answer = attach_shard(shard, history, connection, &bid, None).await?;
+        *answer = attach_shard(shard, history, connection, &bid).await?;
     }
     Ok(answers)
 }
@@ -305,7 +317,6 @@ async fn attach_shard(
     history: &SessionHistory,
     connection: &Connection,
     bid: &SessionBid,
-    last_write: Option<(u64, Micros)>,
 ) -> Result<TimedAnswer, CallError> {
     let all = [&SCRIPTS.take, &SCRIPTS.prepare, &SCRIPTS.install, &SCRIPTS.heartbeat];
     let info = &connection.info;
@@ -323,7 +334,6 @@ async fn attach_shard(
         let id = |id: &'_ str| if blind { "0".repeat(id.len()) } else { id.to_owned() };
         let (run_id, replication) = (id(&info.run_id), id(&info.replication));
         let call = AttachCall {
-            last_write,
             last_session: history.session.map_or(0, |session| session.nonce),
             new_session: bid.session,
             new_dataset_id: bid.dataset_id,

@@ -5,6 +5,7 @@
 
 use super::error::{CallError, classify, is_unreached};
 use super::server_info::ServerInfo;
+use bytes::Bytes;
 use fred::clients::Client;
 use fred::error::{Error, ErrorKind};
 use fred::interfaces::ClientLike;
@@ -22,6 +23,8 @@ use tokio::time::{Instant, timeout};
 
 /// The timeout for connecting, and again for the first command.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The keys that Redis looks at in one step of a search.
+const SCAN_KEYS: i64 = 1_000;
 /// For this long, an address that has been silent is tried after the others of its name.
 const SILENT_FOR: Duration = Duration::from_secs(60);
 /// How long sent bytes may stay unacknowledged before the kernel closes the connection. Only Linux has
@@ -142,6 +145,27 @@ pub(super) async fn ask<T: FromValue>(
 ) -> Result<T, CallError> {
     let answer = timeout(CONNECT_TIMEOUT, send_command(client, name, arguments)).await;
     answer.unwrap_or_else(|_| Err(CallError::no_answer(CONNECT_TIMEOUT)))
+}
+
+/// One step of `SCAN` from the cursor `at`. Returns the next cursor, and the strings that are found with their
+/// keys, as far as those are `wanted`.
+pub(super) async fn scan(
+    client: &Client,
+    pattern: String,
+    at: u64,
+    is_wanted: impl Fn(&Bytes) -> bool,
+) -> Result<(u64, Vec<(Bytes, Bytes)>), CallError> {
+    let search =
+        vec![at.to_string().into(), "MATCH".into(), pattern.into(), "COUNT".into(), SCAN_KEYS.into()];
+    let (next, mut keys): (u64, Vec<Bytes>) = send_command(client, "SCAN", search).await?;
+    keys.retain(is_wanted);
+    if keys.is_empty() {
+        return Ok((next, Vec::new()));
+    }
+    let values: Value =
+        send_command(client, "MGET", keys.iter().cloned().map(Value::Bytes).collect()).await?;
+    let found = keys.into_iter().zip(values.into_array());
+    Ok((next, found.filter_map(|(key, value)| Some((key, value.into_bytes()?))).collect()))
 }
 
 impl Connection {

@@ -14,6 +14,7 @@ use super::{receipt_room, sample};
 use crate::SessionState;
 use fred::clients::Client;
 use futures::stream::{FuturesUnordered, StreamExt};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -109,7 +110,7 @@ impl Control<'_> {
 
 fn publish(state: &RedisState, cells: &[Arc<ConnectionCell>], shards: &[AttachedShard]) {
     for ((shard, cell), (connection, attached)) in state.shards.iter().zip(cells).zip(shards) {
-        *shard.moving_from() = None;
+        *shard.migration() = None;
         shard.open(cell, connection, attached);
     }
     note_masters(state);
@@ -125,13 +126,15 @@ fn publish(state: &RedisState, cells: &[Arc<ConnectionCell>], shards: &[Attached
     state.session.send_replace(SessionState::Attached(attached.session));
 }
 
-/// Notes whether a Redis Cluster stops a replaced primary. A lone master is its own majority, so it never
-/// does.
+/// Notes how many masters a Redis Cluster has. A lone master is its own majority, so it is never stopped when
+/// it has been replaced.
 fn note_masters(state: &RedisState) {
     let all = Vec::from_iter(state.shards.iter().filter_map(|shard| shard.attached.borrow().clone()));
     let has_several = all.iter().zip(all.iter().skip(1)).any(|(a, b)| a.address != b.address);
     let are_nodes = all.iter().all(|attached| attached.server.is_cluster_node);
     state.sharing.stops_old_primaries.store(are_nodes && has_several, Ordering::SeqCst);
+    let masters = BTreeSet::from_iter(all.iter().map(|attached| attached.address.to_string()));
+    state.has_two_masters.store(are_nodes && masters.len() == 2, Ordering::Relaxed);
 }
 
 /// Periodically samples the servers and looks up the primaries, because a partitioned primary does not know

@@ -15,9 +15,11 @@ use super::wire::{
     lacks_setrange,
 };
 use super::writers::{BusyWriter, Call};
+use crate::resend::Effect;
 use crate::{Charge, Session, Take, Taken};
 use bytes::Bytes;
 use fred::types::Value;
+use quorate_quota::amount::Micros;
 use quorate_telemetry::metrics::StoreCall;
 use std::pin::pin;
 use std::sync::Arc;
@@ -55,7 +57,10 @@ impl Answered {
         let has_changed =
             self.taken.iter().any(|taken| taken.allowed) || self.takes().iter().any(is_unconditional);
         let at = self.taken.first().filter(|_| has_changed).map(|taken| taken.now);
-        writer.answered(on, at.map(|at| (at, Call::Takes(PackedTakes::new(&self.sent, &self.answer)))))
+        writer.answered(
+            on,
+            at.map(|at| (at, Effect::Data, Call::Takes(PackedTakes::new(&self.sent, &self.answer)))),
+        )
     }
 }
 
@@ -135,7 +140,11 @@ pub(super) async fn take(
     let answer = match answer.unwrap_or_else(|_| Err(CallError::no_answer(ABANDON_AFTER))) {
         Ok(answer) => answer,
         Err(error) => {
-            let writer = writer.filter(|_| has_copy && matches!(error, CallError::Unknown(_)));
+            let may_have_run = matches!(error, CallError::Unknown(_));
+            if may_have_run {
+                note_unanswered(shard, attached, &sent.takes, began);
+            }
+            let writer = writer.filter(|_| has_copy && may_have_run);
             let lost = writer.map(|writer| Box::new(LostCall { writer, known: Err(sent) }));
             return Err(Failure { error, lost });
         }
@@ -150,11 +159,20 @@ pub(super) async fn take(
     let answered = Answered::decode(sent, answer)?;
     match writer {
         Some(writer) if !answered.note(&writer, attached) => {
+            note_unanswered(shard, attached, answered.takes(), began);
             let lost = Some(Box::new(LostCall { writer, known: Ok(answered) }));
             Err(Failure { error: CallError::answered_too_late(), lost })
         }
         _ => Ok(answered),
     }
+}
+
+/// Notes that these `takes` have failed for their callers, although Redis may have counted their usage.
+pub(super) fn note_unanswered(shard: &ShardState, on: &ShardSession, takes: &[Take], sent_at: Instant) {
+    let Some(writers) = &on.writers else { return };
+    let ago = Micros::from_duration(sent_at.elapsed().saturating_sub(shard.timeout));
+    let at = quorate_clock::now() - ago + shard.offset().map_or(on.clock_offset, |(low, _)| low);
+    writers.journal().memory.note_unanswered(at, takes.iter().flat_map(|take| &take.usage));
 }
 
 fn copy_of(writer: &BusyWriter) -> AnswerCopy {
@@ -197,7 +215,10 @@ impl SessionLane {
         loop {
             let live = self.connection().await.ok_or(CallError::Fenced)?;
             match read_copy(&live, &writer).await {
-                Ok(None) => return Ok(None),
+                Ok(None) => {
+                    writer.writers.journal().memory.disown(writer.turn);
+                    return Ok(None);
+                }
                 Ok(Some(copy)) => {
                     let answered = known.or_else(|sent| Answered::decode(sent, copy))?;
                     // Its refund is remembered, so it must be too.

@@ -12,15 +12,13 @@ use super::checkpoint::{ClockCheckpoint, MachineClocks};
 use super::clock::{ClockBounds, ClockReading};
 use super::connection::{Address, Connection};
 use super::error::CallError;
-use super::forgotten::{Deposit, Forgotten};
+use super::forgotten::Encoder;
 use super::scripts::{SCRIPTS, ScriptCall, run, run_in_time};
 use super::state::{LiveConnection, RedisState, ShardSession, ShardState};
-use super::wire::{
-    EnrolStep, Enrolment, HeartbeatAnswer, Listed, Meta, SessionKeys, Standing, decode_enrolment, decode_meta,
-};
+use super::wire::{EnrolStep, HeartbeatAnswer, Meta, SessionKeys, decode_enrolment, decode_meta};
 use super::writers::Writers;
 use crate::Session;
-use crate::session::new_nonce;
+use crate::resend::{Enrolment, Listed, NUMBERS_LAST, Rejoin, RejoinStep, Standing};
 use fred::clients::Client;
 use futures::future::try_join_all;
 use quorate_clock as clock;
@@ -33,8 +31,6 @@ use tokio::time::{Instant, sleep};
 /// How often a replica looks whether its member has acted, and for how long on one connection.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const POLL_MAX: Duration = Duration::from_millis(2_500);
-/// Half of what Redis keeps the numbers of a replica that is struck off. Later, their absence proves nothing.
-const NUMBERS_LAST: Micros = Micros::seconds(12 * 3_600);
 
 /// A shard's meta key, and when the call that read it was sent and answered.
 type Reading = (Meta, Micros, Micros);
@@ -72,10 +68,10 @@ async fn join(
 ) -> Result<Arc<ShardSession>, CallError> {
     let (Meta { dataset_id, placement, dataset_origin, .. }, ..) = read(shard, connection).await?;
     let keys = SessionKeys::of_replica(&shard.prefix, dataset_id).placed(&shard.prefix, placement);
-    let writers = shard.writers_in(dataset_id, || {
+    // They outlast a session that ends for another reason than the loss of its data.
+    let writers = shard.writers().filter(|writers| writers.dataset_id == dataset_id).unwrap_or_else(|| {
         *shard.clock() = None;
-        let id = new_nonce();
-        Writers::new(id, keys.numbers(Some(id)), state.shards.len())
+        shard.use_writers(Writers::new(state, &keys, None))
     });
     enrol(shard, connection, &keys, &writers).await?;
     // The member's restarts do not concern a replica, so its session lasts as long as the data.
@@ -101,37 +97,31 @@ async fn enrol(
     keys: &SessionKeys,
     writers: &Writers,
 ) -> Result<(), CallError> {
-    let (began, mut answered, info) = (Instant::now(), None, &connection.info);
+    let (began, mut rejoin) = (Instant::now(), Rejoin::default());
     if writers.signed_at().is_some_and(|at| clock::now() > at + NUMBERS_LAST) {
-        writers.forget_calls();
+        writers.journal().memory.require_none();
     }
     loop {
         let reading @ (meta, ..) = &read(shard, connection).await?;
         if meta.dataset_id != keys.dataset_id {
             return Err(CallError::Fenced);
         }
-        let is_named = meta.run_id == info.run_id
-            && (meta.replication == info.replication || info.replication_may_change);
+        let is_named = meta.names(&connection.info);
         let mut why = "Redis has restarted or failed over since it last attached";
         if is_named || meta.is_in_roll_call() {
             let enrolment = call(&connection.client, keys, writers, EnrolStep::Sign).await?;
-            why = match enrolment.standing {
-                // The roll call that this has found may have ended on another server.
-                Standing::Admitted if is_named => {
-                    writers.raise_term(enrolment.term);
-                    return set_clock(shard, connection, reading, answered.is_some()).await;
+            let (term, now) = (enrolment.term, enrolment.time);
+            let step = rejoin.signed(&mut writers.journal(), is_named, enrolment);
+            why = match step {
+                RejoinStep::Serve => {
+                    return set_clock(shard, connection, reading, rejoin.has_answered()).await;
                 }
-                Standing::Applies => "it has yet to admit this replica; is it running?",
-                Standing::Called(numbers) if answered != Some(enrolment.term) => {
+                RejoinStep::Deposit(numbers) => {
                     shard.leave();
-                    writers.raise_term(enrolment.term);
-                    deposit(connection, (keys, writers), &numbers, (enrolment.term, enrolment.time)).await?;
-                    answered = Some(enrolment.term);
+                    deposit(connection, (keys, writers), &numbers, (term, now)).await?;
                     continue;
                 }
-                Standing::Admitted | Standing::Called(_) | Standing::Pleads => {
-                    "it is checking that Redis has all calls"
-                }
+                RejoinStep::Wait(why) => why,
             };
         }
         if began.elapsed() > POLL_MAX {
@@ -148,9 +138,8 @@ async fn deposit(
     numbers: &[u64],
     (term, now): (u64, Micros),
 ) -> Result<(), CallError> {
-    let encode = |call| Forgotten::of(call, (keys, &writers.key), now);
-    let calls = writers.lacking(numbers).and_then(|calls| calls.into_iter().map(encode).collect());
-    for deposit in Deposit::encode_all(writers.id, calls) {
+    let calls = writers.journal().memory.lacking(numbers);
+    for deposit in (Encoder { keys, numbers: &writers.key, now }).deposits(writers.id, calls) {
         let call = keys.enrol((writers.id, term), &[], EnrolStep::Deposit(deposit));
         decode_enrolment(run_in_time(&connection.client, &SCRIPTS.enrol, call).await?)?;
     }
@@ -237,7 +226,7 @@ async fn await_publication(
     Err(CallError::AwaitsMember("only it can tell whether Redis' clock has stepped or its data is old"))
 }
 
-async fn read(shard: &ShardState, connection: &Connection) -> Result<Reading, CallError> {
+pub(super) async fn read(shard: &ShardState, connection: &Connection) -> Result<Reading, CallError> {
     let (call, sent) = (ScriptCall { keys: shard.prefix.metas(), args: Vec::new() }, clock::now());
     let meta = decode_meta(run_in_time(&connection.client, &SCRIPTS.follow, call).await?)?;
     Ok((meta, sent, clock::now()))

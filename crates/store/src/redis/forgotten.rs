@@ -1,61 +1,110 @@
 //! Encodes the calls that a server lacks, carries a replica's to the member, and sends all again.
 
 use super::error::CallError;
-use super::scripts::{SCRIPTS, ScriptCall, run};
+use super::scripts::{SCRIPTS, ScriptCall, run_in_time};
 use super::sent::PackedTakes;
-use super::timeouts::ABANDON_AFTER;
-use super::wire::{AnswerReader, CallOptions, SessionKeys, TakeBatch, decode_take, resent_range};
+use super::wire::{AnswerReader, CallOptions, SessionKeys, TakeBatch, resent_range};
 use super::writers::Call;
-use crate::resend::{Remembered, takes_again};
+use crate::resend::{Deposit, Effect, Remembered, Rest, takes_again};
+use bytes::Bytes;
 use fred::clients::Client;
 use fred::types::Key;
 use fred::types::scripts::Script;
-use futures::future::join_all;
+use futures::stream::{FuturesOrdered, TryStreamExt as _};
 use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
 
 /// A deposit is closed once it has this many bytes.
 const DEPOSIT_BYTES: usize = 1 << 20;
-/// The most calls that share a round trip.
-const CALLS_PER_TRIP: usize = 64;
+/// The most calls that await their answers. Fewer would make a busy machine wait for each round trip.
+const IN_FLIGHT_MAX: usize = 1_024;
 
-/// A call that is ready to be sent again.
-pub(super) struct Forgotten {
-    /// Its store time, and then its number, give its place among all.
-    order: (Micros, u64),
-    script: &'static Script,
-    call: ScriptCall,
+/// Turns one daemon's remembered calls into those that are sent again.
+#[derive(Clone, Copy)]
+pub(super) struct Encoder<'a> {
+    pub(super) keys: &'a SessionKeys,
+    /// The key of the daemon's numbers.
+    pub(super) numbers: &'a Key,
+    /// The store time at which the calls will run, at the latest.
+    pub(super) now: Micros,
 }
 
-impl Forgotten {
-    /// Encodes a call of the daemon with these `numbers`, at the store time `now`. `None` if that fails.
-    pub(super) fn of(
-        Remembered { turn, at, call, .. }: Remembered<Call>,
-        (keys, numbers): (&SessionKeys, &Key),
-        now: Micros,
-    ) -> Option<Self> {
-        let (range, order) = (resent_range(at), (at, turn.number));
-        let (script, call) = match call {
+impl Encoder<'_> {
+    /// `None` if the call cannot be sent again.
+    pub(super) fn encode<'c>(&self, remembered: &'c Remembered<Call>) -> Option<(&'c Script, ScriptCall)> {
+        let (turn, range) = (remembered.turn, resent_range(remembered.at));
+        let (script, call) = match &remembered.call {
             Call::Takes(takes) => {
-                let options = CallOptions { turn: Some((numbers, turn)), ..CallOptions::default() };
-                let (script, call, _) = batch_again(&takes, now - at)?.into_call(keys, range, options);
-                return Some(Self { order, script: SCRIPTS.of_takes(script), call });
+                let options = CallOptions { turn: Some((self.numbers, turn)), ..CallOptions::default() };
+                let batch = batch_again(takes, self.now - remembered.at)?;
+                let (script, call, _) = batch.into_call(self.keys, range, options);
+                return Some((SCRIPTS.of_takes(script), call));
             }
+            Call::Encoded(script, call) => return Some((script, call.clone().renumbered(range, turn)?)),
             Call::Prepares(prepares) => {
                 let are_permits = prepares.iter().any(|again| again.prepare.is_of_permits());
-                (SCRIPTS.of_prepares(are_permits), keys.prepare_again(range, &prepares))
+                (SCRIPTS.of_prepares(are_permits), self.keys.prepare_again(range, prepares))
             }
-            Call::Script(script, call) => (script, call.within(range)),
-            Call::Admission(_, call) => (&SCRIPTS.admit, call.within(range)),
+            Call::Script(script, call) => (*script, call.clone().within(range)),
         };
-        Some(Self { order, script, call: call.numbered(numbers, Some(turn), &[]) })
+        Some((script, call.numbered(self.numbers, Some(turn), &[])))
+    }
+
+    /// A replica's answer to a recovery, in parts. Without `calls` it says that it remembers too little.
+    pub(super) fn deposits(&self, replica: u64, calls: Option<Vec<Remembered<Call>>>) -> Vec<Vec<u8>> {
+        let pack = |one: &Remembered<Call>| {
+            let (script, call) = self.encode(one)?;
+            let script = scripts_of_replicas().iter().position(|known| known.sha1() == script.sha1())?;
+            Some(((one.at, one.turn.number), Packed::new(script, call)))
+        };
+        let Some(packed) = calls.and_then(|calls| calls.iter().map(pack).collect::<Option<Vec<_>>>()) else {
+            return vec![empty_deposit(replica, Rest::Forgotten)];
+        };
+        let (mut deposits, mut calls, mut bytes) = (Vec::new(), Vec::new(), 0);
+        for one in packed {
+            bytes += one.1.keys.iter().chain(&one.1.args).map(|part| part.0.len()).sum::<usize>();
+            calls.push(one);
+            if bytes >= DEPOSIT_BYTES {
+                deposits.push(PackedDeposit { replica, rest: Rest::More, calls }.encode());
+                (calls, bytes) = (Vec::new(), 0);
+            }
+        }
+        deposits.push(PackedDeposit { replica, rest: Rest::Nothing, calls }.encode());
+        deposits
+    }
+
+    /// Sends `calls` in order, each under its session. Redis works on some while the next are encoded.
+    pub(super) async fn send_again(
+        &self,
+        client: &Client,
+        calls: &[(u64, Remembered<Call>)],
+    ) -> Result<(), CallError> {
+        let (mut loaded, mut in_flight) = (Vec::new(), FuturesOrdered::new());
+        for (session, remembered) in calls {
+            let not_encoded = || CallError::Refused("ERR it cannot be encoded".to_owned());
+            let (script, call) = self.encode(remembered).ok_or_else(not_encoded)?;
+            in_flight.push_back(send(client, script, self.keys.under_session(*session, call)));
+            // Later calls would overtake one that has to send its script's source.
+            let is_new = !loaded.contains(&script.sha1());
+            loaded.extend(is_new.then_some(script.sha1()));
+            while in_flight.len() > if is_new { 0 } else { IN_FLIGHT_MAX } {
+                in_flight.try_next().await?;
+            }
+        }
+        in_flight.try_collect().await
+    }
+}
+
+async fn send(client: &Client, script: &Script, call: ScriptCall) -> Result<(), CallError> {
+    match AnswerReader::open(run_in_time(client, script, call).await?) {
+        // A later publication has outdated this one.
+        Ok(_) | Err(CallError::Repeated | CallError::OtherTerms) => Ok(()),
+        Err(error) => Err(error),
     }
 }
 
 fn batch_again(call: &PackedTakes, age: Micros) -> Option<TakeBatch> {
-    let (sent, answer) = call.unpack()?;
-    let taken = decode_take(answer, &sent.layout).ok()?;
+    let (sent, taken) = call.unpack()?;
     let takes = takes_again(sent.takes.iter().zip(&taken), age);
     let is_counted = takes.iter().flat_map(|take| &take.charges).any(|charge| charge.as_bucket().is_none());
     let mut batch = if is_counted { TakeBatch::counted() } else { TakeBatch::default() };
@@ -64,92 +113,60 @@ fn batch_again(call: &PackedTakes, age: Micros) -> Option<TakeBatch> {
     fits.then_some(batch)
 }
 
-/// A part of a replica's answer to a roll call. It lasts for that call only.
+/// An encoded call on its way to another daemon.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Packed {
+    /// Its place in a list of scripts.
+    script: usize,
+    keys: Vec<Part>,
+    args: Vec<Part>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Part(#[serde(with = "crate::plain_bytes")] Bytes);
+
+impl Packed {
+    pub(super) fn new(script: usize, ScriptCall { keys, args }: ScriptCall) -> Self {
+        let keys = keys.into_iter().map(|key| Part(key.into_bytes())).collect();
+        Self { script, keys, args: args.into_iter().map(Part).collect() }
+    }
+
+    pub(super) fn unpack(&self, scripts: &[&Script]) -> Option<(Script, ScriptCall)> {
+        let keys = self.keys.iter().map(|key| Key::from(key.0.clone())).collect();
+        let args = self.args.iter().map(|arg| arg.0.clone()).collect();
+        Some(((*scripts.get(self.script)?).clone(), ScriptCall { keys, args }))
+    }
+}
+
+/// The scripts that a [`PackedDeposit`] can name. The member may be of the next release.
+fn scripts_of_replicas() -> [&'static Script; 3] {
+    [&SCRIPTS.take, &SCRIPTS.take_counts, &SCRIPTS.sign_off]
+}
+
+/// A [`Deposit`] as Redis holds it.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Deposit {
-    pub(super) replica: u64,
-    pub(super) rest: Rest,
-    takes: Vec<DepositedTakes>,
+struct PackedDeposit {
+    replica: u64,
+    rest: Rest,
+    /// Each with its store time and its number.
+    calls: Vec<((Micros, u64), Packed)>,
 }
 
-/// What follows a deposit.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Rest {
-    More,
-    Nothing,
-    /// Calls that the replica no longer remembers.
-    Forgotten,
-}
-
-#[derive(Serialize, Deserialize)]
-struct DepositedTakes {
-    order: (Micros, u64),
-    is_counted: bool,
-    keys: Vec<Vec<u8>>,
-    args: Vec<Vec<u8>>,
-}
-
-impl Deposit {
-    /// Encodes a replica's `calls`, which are all takes. `None` says that it lacks some.
-    pub(super) fn encode_all(replica: u64, calls: Option<Vec<Forgotten>>) -> Vec<Vec<u8>> {
-        let encode = |rest, takes| postcard::to_stdvec(&Self { replica, rest, takes }).unwrap_or_default();
-        let Some(calls) = calls else { return vec![encode(Rest::Forgotten, Vec::new())] };
-        let (mut deposits, mut takes, mut bytes) = (Vec::new(), Vec::new(), 0);
-        for Forgotten { order, script, call } in calls {
-            let keys = Vec::from_iter(call.keys.iter().map(|key| key.as_bytes().to_vec()));
-            let args = Vec::from_iter(call.args.iter().map(|arg| arg.to_vec()));
-            bytes += keys.iter().chain(&args).map(Vec::len).sum::<usize>();
-            let is_counted = std::ptr::eq(script, &SCRIPTS.take_counts);
-            takes.push(DepositedTakes { order, is_counted, keys, args });
-            if bytes >= DEPOSIT_BYTES {
-                deposits.push(encode(Rest::More, std::mem::take(&mut takes)));
-                bytes = 0;
-            }
-        }
-        deposits.push(encode(Rest::Nothing, takes));
-        deposits
-    }
-
-    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        postcard::from_bytes(bytes).ok()
-    }
-
-    /// The calls, as those of the member with these `keys`.
-    pub(super) fn into_calls(self, keys: &SessionKeys) -> impl Iterator<Item = Forgotten> {
-        self.takes.into_iter().map(|takes| {
-            let mut call = ScriptCall {
-                keys: takes.keys.iter().map(|key| Key::from(&key[..])).collect(),
-                args: takes.args.into_iter().map(Into::into).collect(),
-            };
-            keys.adopt(&mut call);
-            let script = if takes.is_counted { &SCRIPTS.take_counts } else { &SCRIPTS.take };
-            Forgotten { order: takes.order, script, call }
-        })
+impl PackedDeposit {
+    fn encode(&self) -> Vec<u8> {
+        postcard::to_stdvec(self).unwrap_or_default()
     }
 }
 
-/// Sends the `calls` of all daemons in their former order.
-pub(super) async fn send_again(client: &Client, mut calls: Vec<Forgotten>) -> Result<(), CallError> {
-    calls.sort_by_key(|call| call.order);
-    let (mut loaded, mut trip) = (Vec::<&Script>::new(), Vec::new());
-    for call in calls {
-        // Later calls would overtake one that has to send its script's source.
-        let is_new = !loaded.iter().any(|script| std::ptr::eq(*script, call.script));
-        loaded.extend(is_new.then_some(call.script));
-        trip.push(call);
-        if is_new || trip.len() == CALLS_PER_TRIP {
-            send_together(client, std::mem::take(&mut trip)).await?;
-        }
-    }
-    send_together(client, trip).await
+pub(super) fn empty_deposit(replica: u64, rest: Rest) -> Vec<u8> {
+    PackedDeposit { replica, rest, calls: Vec::new() }.encode()
 }
 
-async fn send_together(client: &Client, calls: Vec<Forgotten>) -> Result<(), CallError> {
-    let sent = join_all(calls.into_iter().map(|one| run(client, one.script, one.call)));
-    let answers = timeout(ABANDON_AFTER, sent).await.map_err(|_| CallError::no_answer(ABANDON_AFTER))?;
-    answers.into_iter().try_for_each(|answer| match AnswerReader::open(answer?) {
-        // A later publication has outdated this one.
-        Ok(_) | Err(CallError::Repeated | CallError::OtherTerms) => Ok(()),
-        Err(error) => Err(error),
-    })
+pub(super) fn decode_deposit(bytes: &[u8]) -> Option<Deposit<Call>> {
+    let PackedDeposit { replica, rest, calls } = postcard::from_bytes(bytes).ok()?;
+    let unpack = |((at, _), packed): ((Micros, u64), Packed)| {
+        let (script, call) = packed.unpack(&scripts_of_replicas())?;
+        Some(Remembered { turn: call.turn()?, at, effect: Effect::Data, call: Call::Encoded(script, call) })
+    };
+    Some(Deposit { replica, rest, calls: calls.into_iter().map(unpack).collect::<Option<_>>()? })
 }

@@ -13,13 +13,14 @@ use super::split::by_shard;
 use super::state::{ConnectionCell, RedisState, Sharing, lock};
 use super::timeouts::{META_TTL, QUEUE_WAIT_MAX};
 use super::wire::{DatasetMark, KeyPrefix};
-use super::{control, installation, pump, slots, worker};
+use super::{control, installation, pump, slots, stop, succession, worker};
 use crate::accounts::{self, AccountedStore, Accounts, Dataset};
 use crate::installation::{Folder, InstallationCheck, Refusal, Traces};
 use crate::link::Company;
+use crate::resend::Answers;
 use crate::{
-    Contender, CountPage, Install, KeyCursor, Listing, Mark, Prepare, Prepared, Session, SessionState, Store,
-    StoreError, StoreHealth, StoredCount, Take, Taken, Unreported,
+    Contender, CountPage, Install, KeyCursor, Listing, Mark, Prepare, Prepared, Session, SessionState,
+    StopNote, Store, StoreError, StoreHealth, StoredCount, Take, Taken, Unreported,
 };
 use futures::future::{join_all, try_join_all};
 use quorate_quota::amount::{Micros, Tokens};
@@ -31,7 +32,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 /// A handle to a region's Redis. Clones share its connection; [`RedisStore::worker`] makes one for another
 /// thread.
@@ -61,17 +62,21 @@ impl RedisStore {
     }
 
     /// Like [`Self::connect_as`], also for errors. It opens no session that the `check` refuses. In the
-    /// `data_dir` it notes which server has all data.
+    /// data folder it notes which server has all data. It goes on with the calls in the folder's note, and
+    /// adds its own to that when it is closed.
     pub fn connect_member(
         config: &RedisConfig,
         node: u64,
         company: Company,
         check: Option<Arc<InstallationCheck>>,
-        data_dir: Option<&Path>,
+        folder: Option<(&Path, Arc<StopNote>)>,
     ) -> Result<Self, RedisConfigError> {
         let mut state = Self::configure(config)?;
         (state.sharing, state.installation) = (Sharing::expecting(company), check);
-        state.memo = data_dir.map(Memo::open).unwrap_or_default();
+        if let Some((data_dir, stop_note)) = folder {
+            (state.memo, state.stop_note) = (Memo::open(data_dir), stop_note);
+            succession::read_note(&state);
+        }
         Ok(Self::run(state, SessionHistory::new(Contender { node, standby: false }, Vec::new())))
     }
 
@@ -254,6 +259,13 @@ impl RedisStore {
         self.shards.state.hides_failovers.load(Ordering::SeqCst)
     }
 
+    /// See [`RegionStore::generation`](crate::RegionStore::generation).
+    #[must_use]
+    pub fn generation(&self) -> u64 {
+        let of = |lane: &Lane| lane.shard.attached.borrow().as_ref().map(|attached| attached.generation);
+        self.shards.lanes.iter().filter_map(of).max().unwrap_or_default()
+    }
+
     /// Whether Redis is down, rather than not tried yet.
     #[must_use]
     pub fn is_failing(&self) -> bool {
@@ -309,16 +321,7 @@ impl RedisStore {
     /// See [`RegionStore::find_counts`](crate::RegionStore::find_counts), also for errors.
     pub async fn find_counts(&self, from: KeyCursor) -> Result<CountPage, StoreError> {
         let lanes = &self.shards.lanes;
-        let lane = lanes.get(from.shard).ok_or(StoreError::Unavailable)?;
-        let Some((at, dropped_until, counts)) = lane.find_counts(from.at).await? else {
-            return Ok(CountPage::Refused);
-        };
-        let shard = from.shard + usize::from(at == 0);
-        Ok(CountPage::Found {
-            counts,
-            next: (shard < lanes.len()).then_some(KeyCursor { shard, at }),
-            dropped_until,
-        })
+        lanes.get(from.shard).ok_or(StoreError::Unavailable)?.find_counts(from, lanes.len()).await
     }
 
     /// See [`RegionStore::mark_counts`](crate::RegionStore::mark_counts), also for errors.
@@ -370,15 +373,9 @@ impl RedisStore {
         self.shards.state.health()
     }
 
-    /// Makes the last calls, and closes all connections of this handle and of its workers.
+    /// Hands the daemon's last calls on, and closes all connections of this handle and of its workers.
     pub async fn close(&self) {
-        let state = &self.shards.state;
-        for signal in [&state.stopping, &state.closed] {
-            signal.send_replace(true);
-            // Each task holds a receiver until it is done.
-            let _ = timeout(Duration::from_secs(1), signal.closed()).await;
-        }
-        state.memo.close().await;
+        stop::close(&self.shards).await;
     }
 }
 
@@ -417,6 +414,12 @@ impl Store for RedisStore {
 
     fn emptied_at(&self) -> Option<Micros> {
         self.dataset()?.emptied_at()
+    }
+
+    fn last_answers(&self, dataset_id: u64, span: Micros) -> Option<Answers> {
+        let [lane] = &*self.shards.lanes else { return None };
+        let writers = lane.shard.writers_of(dataset_id)?;
+        Some(writers.journal().memory.answers(dataset_id, span))
     }
 
     async fn contains(&self, buckets: Vec<BucketId>) -> Result<(u64, Vec<bool>), StoreError> {

@@ -2,15 +2,16 @@
 
 use super::attach::clock_stepped;
 use super::clock::{ClockReading, TOLERANCE};
-use super::connection::{Connection, info};
+use super::connection::{Connection, ask, info};
 use super::error::CallError;
-use super::follow;
 use super::scripts::SCRIPTS;
 use super::state::{LiveConnection, RedisState, ShardState, lock};
 use super::timeouts::{ABANDON_AFTER, BACKGROUND_TIMEOUT, META_TTL};
-use super::wire::{DatasetMark, HeartbeatAnswer, Listed, decode_heartbeat};
-use super::writers::{Call, write};
-use crate::resend::STRUCK_OFF_AFTER;
+use super::wire::{DatasetMark, HeartbeatAnswer, decode_heartbeat};
+use super::writers::{write, write_with_effect};
+use super::{follow, handover, migration};
+use crate::resend::{Effect, Listed, STRUCK_OFF_AFTER};
+use fred::types::Value;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_telemetry::metrics::StoreCall;
@@ -40,7 +41,7 @@ pub(super) async fn watch(
     let is_replica = state.sharing.is_replica;
     let mut ticks = interval(if is_replica { REPLICA_INTERVAL } else { INTERVAL });
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut heart = Heart { state, shard, live, is_refused: false, writable_since: clock::now() };
+    let mut heart = Heart::new(state, shard, live);
     // Where `INFO` hides failovers, only a missing write reveals one.
     let per_write = if connection.info.hides_failovers() { 1 } else { HEARTBEATS_PER_WRITE };
     let mut count = 0_u32;
@@ -75,6 +76,15 @@ pub(super) async fn watch(
     }
 }
 
+/// A single heartbeat of the member, which writes.
+pub(super) async fn once(
+    state: &RedisState,
+    shard: &ShardState,
+    live: &LiveConnection,
+) -> Result<(), CallError> {
+    await_answer(state, shard, Heart::new(state, shard, live).beat(true)).await
+}
+
 /// Waits for an answer. A slow server is reported down and doubted, and eventually given up.
 async fn await_answer<T>(
     state: &RedisState,
@@ -103,11 +113,15 @@ struct Heart<'a> {
     writable_since: Micros,
 }
 
-impl Heart<'_> {
+impl<'a> Heart<'a> {
+    fn new(state: &'a RedisState, shard: &'a ShardState, live: &'a LiveConnection) -> Self {
+        Self { state, shard, live, is_refused: false, writable_since: clock::now() }
+    }
+
     /// Fails only if the connection is of no more use.
     async fn beat(&mut self, writes: bool) -> Result<(), CallError> {
         let (state, shard) = (self.state, self.shard);
-        let (sent, was_moving) = (clock::now(), shard.moving_from().is_some());
+        let (sent, was_moving) = (clock::now(), shard.migration().is_some());
         if shard.is_down() {
             self.writable_since = sent;
         }
@@ -123,12 +137,13 @@ impl Heart<'_> {
                 shard.note_migration(&error, &self.live.attached);
                 shard.set_down(Some(error.to_string()));
                 self.is_refused = true;
+                self.find_target().await;
                 return Ok(());
             }
             Err(error) => return Err(error),
         };
         if was_moving && !state.is_standalone() {
-            return Err(state.lose(super::keeper::UNFINISHED_MOVE));
+            return Err(state.lose(migration::BROKEN_OFF));
         }
         if writes {
             *lock(&state.sharing.wrote_at) = Some(began);
@@ -138,7 +153,7 @@ impl Heart<'_> {
         follow_clock(shard, (sent, received, answer.time))?;
         // After a freeze, the replicas have yet to sign.
         if !shard.is_down() {
-            self.keep_roll(answer.listed).await?;
+            self.keep_roll(answer.listed, answer.time).await?;
         }
         // A server that refuses writes may still serve reads, so only a write proves its recovery.
         if writes || !self.is_refused {
@@ -172,24 +187,32 @@ impl Heart<'_> {
         super::scripts::run(&live.client, &SCRIPTS.heartbeat, call).await.and_then(decode_heartbeat)
     }
 
-    /// Admits the replicas that apply, and strikes off those that are silent.
-    async fn keep_roll(&self, mut listed: Listed) -> Result<(), CallError> {
+    /// Asks where a slot is moving. Redis only says so when it has none of a command's keys.
+    async fn find_target(&self) {
+        if self.shard.migration().as_ref().is_some_and(|migration| !migration.knows_target()) {
+            let absent = vec![Value::Bytes(self.live.attached.keys.absent().into_bytes())];
+            if let Err(error) = ask::<Value>(&self.live.client, "GET", absent).await {
+                self.shard.note_migration(&error, &self.live.attached);
+            }
+        }
+    }
+
+    /// Admits the replicas that apply, and strikes off those that are silent or have stopped. `now` is the
+    /// store's time.
+    async fn keep_roll(&self, mut listed: Listed, now: Micros) -> Result<(), CallError> {
         let Some(writers) = &self.live.attached.writers else { return Ok(()) };
         if listed.has_plea {
             return Err(CallError::LacksCalls);
         }
-        // A replica may write as soon as the call has run, so a roll call must wait for it from now on.
-        listed.to_admit = {
-            let mut unanswered = writers.unanswered_admissions();
-            unanswered.extend(&listed.to_admit);
-            unanswered.iter().copied().collect()
+        handover::collect(self.live, writers, &mut listed.leaving, now).await;
+        let change = writers.journal().keep_roll(listed, now);
+        let Some((change, range)) = change.zip(self.shard.call_range(clock::now(), BACKGROUND_TIMEOUT))
+        else {
+            return Ok(());
         };
-        let range = self.shard.call_range(clock::now(), BACKGROUND_TIMEOUT);
-        let Some(range) = range.filter(|_| listed != Listed::default()) else { return Ok(()) };
-        let call = self.live.attached.keys.admit(range, &listed);
-        let again = Call::Admission(listed.to_admit, call.clone());
-        match write(self.live, &SCRIPTS.admit, call, |_| Ok(((), Some(again)))).await {
-            Ok(()) => writers.unanswered_admissions().clear(),
+        let call = self.live.attached.keys.admit(range, &change);
+        match write_with_effect(self.live, &SCRIPTS.admit, call, Effect::Admits(change.admit)).await {
+            Ok(()) => writers.journal().confirm_roll(),
             Err(error) if error.ends_connection() => return Err(error),
             Err(error) => quorate_logging::debug!(fault = %error, "the roll of replicas cannot be kept"),
         }

@@ -2,7 +2,7 @@
 //!
 //! [`store::installation`](crate::installation) has the rules. The record is on the first shard.
 
-use super::connection::{CONNECT_TIMEOUT, Connection, send_command};
+use super::connection::{CONNECT_TIMEOUT, Connection, scan};
 use super::error::CallError;
 use super::scripts::{SCRIPTS, ScriptCall, run};
 use super::state::{LiveConnection, RedisState, ShardState};
@@ -13,7 +13,6 @@ use crate::installation::{
 };
 use bytes::Bytes;
 use fred::clients::Client;
-use fred::types::Value;
 use futures::future::try_join_all;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
@@ -27,9 +26,8 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a record is written that has not changed, and how soon after a failure.
 const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a search for counts of usage may take, and how many keys each step looks at.
+/// How long a search for counts of usage may take.
 const SEARCH_MAX: Duration = Duration::from_secs(2);
-const SEARCH_KEYS: i64 = 1_000;
 
 /// Returns once the member may open a session. `connections` has one element for each shard.
 pub(super) async fn await_permission(
@@ -149,22 +147,15 @@ async fn has_counts(
 }
 
 async fn has_key(client: &Client, pattern: String) -> Result<bool, CallError> {
-    let (until, mut cursor) = (Instant::now() + SEARCH_MAX, "0".to_owned());
-    while Instant::now() < until {
-        let arguments =
-            vec![cursor.into(), "MATCH".into(), pattern.as_str().into(), "COUNT".into(), SEARCH_KEYS.into()];
-        let page = match send_command(client, "SCAN", arguments).await {
-            Ok(Value::Array(page)) => page,
-            Ok(_) | Err(CallError::Refused(_)) => break,
+    let (until, mut at) = (Instant::now() + SEARCH_MAX, 0);
+    loop {
+        match scan(client, pattern.clone(), at, |_| true).await {
+            Ok((next, found)) if found.is_empty() && next != 0 && Instant::now() < until => at = next,
+            Ok((_, found)) => return Ok(!found.is_empty()),
+            Err(CallError::Refused(_)) => return Ok(false),
             Err(error) => return Err(error),
-        };
-        if matches!(page.get(1), Some(Value::Array(keys)) if !keys.is_empty()) {
-            return Ok(true);
         }
-        let Some(next) = page.first().and_then(Value::as_string).filter(|next| next != "0") else { break };
-        cursor = next;
     }
-    Ok(false)
 }
 
 /// Writes a member's record whenever its condition changes. `connections` are those of its session.

@@ -9,23 +9,16 @@ use super::error::CallError;
 use super::lane::renew_on;
 use super::roll_call::RollCall;
 use super::shard_clock::ShardClock;
-use super::state::{ConnectionCell, LiveConnection, RedisState, ShardSession, ShardState, lock};
+use super::state::{ConnectionCell, LiveConnection, RedisState, ShardSession, ShardState};
 use super::timeouts::ABANDON_AFTER;
 use super::writers::Writers;
 use super::{follow, heartbeat, installation, stop};
-use crate::{SessionState, TAKEOVER_AFTER};
+use crate::SessionState;
 use quorate_bugs::{Bug, planted};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
-
-pub(super) const UNFINISHED_MOVE: &str = "the move of a slot has broken off, and may have taken keys with it";
-
-/// A standby cannot have taken over within this time after a heartbeat. It allows for drift.
-const NO_TAKEOVER_WITHIN: Duration = Duration::from_millis(2_900);
-const _: () = assert!(TAKEOVER_AFTER.0 == 3_000_000);
 
 pub(super) struct Keeper<'a> {
     state: &'a RedisState,
@@ -55,8 +48,13 @@ impl<'a> Keeper<'a> {
         mut stopping: watch::Receiver<bool>,
     ) -> CallError {
         loop {
-            let mut why = self.watch(&mut connection, &attached, stopping).await;
+            let Some(mut why) = self.watch(&mut connection, &attached, &mut stopping).await else {
+                drop(stopping);
+                return std::future::pending().await;
+            };
             drop(connection);
+            // A member that stops has its disk for its calls, but a replica needs the shard back.
+            let _stopping = self.state.sharing.is_replica.then_some(stopping);
             let (since, mut backoff) = (Instant::now(), Backoff::new());
             (connection, attached) = loop {
                 if why == CallError::Fenced || self.state.lost.load(Ordering::SeqCst) {
@@ -97,15 +95,15 @@ impl<'a> Keeper<'a> {
         &self.state.shards[self.index]
     }
 
-    /// Watches the shard until its connection is of no more use.
+    /// Watches the shard until its connection is of no more use. `None` after the daemon's last call.
     async fn watch(
         &mut self,
         connection: &mut Connection,
         attached: &Arc<ShardSession>,
-        mut stopping: watch::Receiver<bool>,
-    ) -> CallError {
+        stopping: &mut watch::Receiver<bool>,
+    ) -> Option<CallError> {
         let (state, shard, index) = (self.state, &self.state.shards[self.index], self.index);
-        let Some(live) = self.cells[index].live.load_full() else { return CallError::left() };
+        let Some(live) = self.cells[index].live.load_full() else { return Some(CallError::left()) };
         self.located.mark_unchanged();
         let located = &mut self.located;
         let is_elsewhere = async {
@@ -124,12 +122,10 @@ impl<'a> Keeper<'a> {
             never = keep_record => match never {},
             _ = stopping.wait_for(|stops| *stops) => None,
         };
-        let Some(why) = why else {
-            stop::last_call(state, index, &live).await;
-            drop(stopping);
-            return std::future::pending().await;
+        let why = match why {
+            Some(why) => why,
+            None => stop::last_call(state, shard, &live).await.err()?,
         };
-        drop(stopping);
         self.cells[index].live.store(None);
         self.has_former_stopped = matches!(why, CallError::NotPrimary(_));
         let is_member = !state.sharing.is_replica && !state.sharing.is_standby;
@@ -138,7 +134,7 @@ impl<'a> Keeper<'a> {
             self.has_former_stopped =
                 RollCall::new((state, index), (attached, writers), connection).stop_server().await;
         }
-        why
+        Some(why)
     }
 
     /// Workers go on with a server that nothing speaks against.
@@ -197,47 +193,50 @@ impl<'a> Keeper<'a> {
             Some(_) if state.sharing.is_replica => follow::rejoin(shard, &connection, &attached).await?,
             Some(writers) if former.is_over() => {
                 let is_alone = self.has_former_stopped || info.run_id == former.server.run_id;
-                self.call_roll(&connection, (&attached, writers), is_alone && !info.hides_failovers())
-                    .await?;
+                let has_moved = shard.migration().is_some()
+                    || info.is_cluster_node
+                        && *address != former.address
+                        && !info.descends_from(&former.server);
+                let is_alone = is_alone && !info.hides_failovers();
+                self.call_roll(&connection, (&attached, writers), is_alone, has_moved).await?;
             }
             Some(_) => self.catch_up(&connection, &attached).await?,
         }
         if former.is_over() {
-            *shard.moving_from() = None;
+            *shard.migration() = None;
         }
         Ok((connection, attached))
     }
 
-    /// The server `is_alone` if the former one is known not to go on beside it.
+    /// The server `is_alone` if the former one is known not to go on beside it. The shard `has_moved` if it
+    /// may have come here key by key.
     async fn call_roll(
         &self,
         connection: &Connection,
         (attached, writers): (&Arc<ShardSession>, &Writers),
         is_alone: bool,
+        has_moved: bool,
     ) -> Result<(), CallError> {
         let (state, shard) = (self.state, self.shard());
         if state.sharing.is_standby {
             // Its member may be back on the former server, and nothing would keep the two apart.
             return Err(CallError::Fenced);
         }
+        let doubt = shard.migration().as_ref().and_then(|of| of.doubt(&connection.info, &attached.address));
+        if let Some(why) = doubt.filter(|_| !planted(Bug::RollbackUndetected)) {
+            return Err(state.lose(why));
+        }
         let call = RollCall::new((state, self.index), (attached, writers), connection);
-        let open = call.open().await?;
-        let was_heard = lock(&state.sharing.wrote_at).is_some_and(|at| at.elapsed() < NO_TAKEOVER_WITHIN);
-        let may_be_taken_over = !was_heard || state.may_have_two_primaries() && !is_alone;
-        let source = shard.moving_from().clone();
-        if source.is_some_and(|source| connection.info.descends_from(&source))
-            && !planted(Bug::RollbackUndetected)
-        {
-            return Err(state.lose(UNFINISHED_MOVE));
-        }
-        let resent = call.restore(open, state.sharing.consent.is_required() && may_be_taken_over).await?;
+        let resent = call.restore(is_alone).await?;
         self.catch_up(connection, attached).await?;
-        call.close().await?;
-        if let Some(metrics) = state.metrics.get() {
-            metrics.resent.inc_by(resent as u64);
+        if has_moved {
+            // A copy of this server from during the move may have all numbers, and yet lack keys.
+            let live = LiveConnection::new(connection.client.clone(), Arc::clone(attached));
+            let renewed = timeout(ABANDON_AFTER, renew_on(shard, &live, None)).await;
+            renewed.map_err(|_| CallError::no_answer(ABANDON_AFTER))??;
+            writers.journal().memory.require_all();
         }
-        quorate_logging::info!(shard = self.index, resent, "Redis has all calls, so its data stays in use");
-        Ok(())
+        call.close(resent).await
     }
 
     /// Gives a shard of a Redis Cluster the renewals that went on without it.

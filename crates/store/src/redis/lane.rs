@@ -10,9 +10,10 @@ use super::timeouts::{BUSY_MAX, META_TTL};
 use super::wire::{self, DatasetMark};
 use super::writers::{Call, write, write_as_is};
 use super::{patience, pump};
-use crate::resend::PrepareAgain;
+use crate::resend::{Effect, PrepareAgain};
 use crate::{
-    Install, Listing, Mark, Prepare, Prepared, Session, StoreError, StoredCount, Take, Taken, Unreported,
+    CountPage, Install, KeyCursor, Listing, Mark, Prepare, Prepared, Session, StoreError, StoredCount, Take,
+    Taken, Unreported,
 };
 use fred::types::scripts::Script;
 use futures::future::try_join_all;
@@ -126,7 +127,7 @@ impl Lane {
     }
 
     /// Waits for a `call` on `live`. `kind` labels it in metrics.
-    async fn await_call<T>(
+    pub(super) async fn await_call<T>(
         &self,
         live: &Arc<LiveConnection>,
         kind: StoreCall,
@@ -178,16 +179,15 @@ impl Lane {
         Ok(Unreported { counts: self.read_counts(&live, &buckets).await?, backlog, is_partial: false })
     }
 
-    /// One step of `SCAN`, with its next cursor and `dropped_until`. `None` if the server refuses it.
-    pub(super) async fn find_counts(
-        &self,
-        at: u64,
-    ) -> Result<Option<(u64, Micros, Vec<StoredCount>)>, StoreError> {
+    /// See [`RegionStore::find_counts`](crate::RegionStore::find_counts).
+    pub(super) async fn find_counts(&self, from: KeyCursor, shards: usize) -> Result<CountPage, StoreError> {
         let live = self.live()?;
-        let call = live.attached.keys.find_usage(self.time_range()?, at);
+        let from = from.on(live.attached.generation);
+        let call = live.attached.keys.find_usage(self.time_range()?, from.at);
         let found = self.call(&SCRIPTS.report, &live, StoreCall::Usage, call, wire::usage::decode_found);
-        let Some((next, dropped_until, buckets)) = found.await? else { return Ok(None) };
-        Ok(Some((next, dropped_until, self.read_counts(&live, &buckets).await?)))
+        let Some((at, dropped_until, buckets)) = found.await? else { return Ok(CountPage::Refused) };
+        let counts = self.read_counts(&live, &buckets).await?;
+        Ok(CountPage::Found { counts, next: from.next(at, shards), dropped_until })
     }
 
     async fn read_counts(
@@ -215,13 +215,17 @@ impl Lane {
             let (mut calls, mark) = (Vec::new(), mark.after(quorate_clock::now() - began));
             for counts in counts.chunks(BUCKETS_PER_CALL) {
                 let call = live.attached.keys.mark_usage(self.time_range()?, counts, mark);
-                calls.push(self.call(
-                    &SCRIPTS.report,
-                    &live,
-                    StoreCall::Usage,
-                    call,
-                    wire::AnswerReader::open,
-                ));
+                let live = &live;
+                calls.push(self.await_call(live, StoreCall::Usage, async move {
+                    match mark {
+                        // A failover must not bring the counts back. Any other mark is simply made again.
+                        Mark::Erased => {
+                            write_as_is(live, &SCRIPTS.report, call, wire::decode_time).await.map(drop)
+                        }
+                        _ => wire::AnswerReader::open(run(&live.client, &SCRIPTS.report, call).await?)
+                            .map(drop),
+                    }
+                }));
             }
             try_join_all(calls).await?;
         }
@@ -246,7 +250,7 @@ impl Lane {
                 let decode = if are_permits { wire::decode_prepare_permits } else { wire::decode_prepare };
                 let (now, prepared) = decode(answer, prepares.len())?;
                 let again = prepares.iter().zip(&prepared).map(|(one, got)| PrepareAgain::new(*one, got));
-                let again = Call::Prepares(again.collect());
+                let again = (Effect::Data, Call::Prepares(again.collect()));
                 Ok(((now, prepared), Some(again)))
             };
             let call = live.attached.keys.prepare_any(self.time_range()?, prepares);

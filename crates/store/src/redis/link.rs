@@ -172,13 +172,15 @@ impl ReplicaLink for RedisStore {
     }
 
     async fn sign_roll(&self, replica: u64, at: Option<Micros>) -> Result<(), StoreError> {
-        let live = self.first_lane()?.live()?;
-        let (roll, replica) = (live.attached.keys.roll(), Bytes::from(replica.to_string()));
+        let lane = self.first_lane()?;
+        let live = lane.live()?;
+        let (roll, replica) = (live.attached.keys.roll(), replica.to_string());
         let Some(at) = at else {
-            let removed = send_command(&live.client, "ZREM", vec![name(roll), Value::Bytes(replica)]);
-            return within::<i64>(CALL_TIMEOUT, removed).await.map(drop);
+            let call = live.attached.keys.call_on_keys(lane.time_range()?, vec![roll], replica.into());
+            let removed = write_as_is(&live, &SCRIPTS.sign_off, call, decode_time);
+            return within(CALL_TIMEOUT, removed).await.map(drop);
         };
-        let call = ScriptCall { keys: vec![roll], args: vec![replica, at.0.to_string().into()] };
+        let call = ScriptCall { keys: vec![roll], args: vec![replica.into(), at.0.to_string().into()] };
         within(CALL_TIMEOUT, run(&live.client, &SCRIPTS.sign, call)).await.map(drop)
     }
 

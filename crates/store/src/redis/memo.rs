@@ -1,8 +1,7 @@
-//! What a member leaves in its data folder for the next one, which has no memory of its calls.
+//! What a member or a standby must still know after a crash about the servers that it has seen.
 //!
-//! A server that a roll call has left behind may go on with the same dataset, so `redis.json` has each
-//! shard's term. After an orderly stop it also has the last writes. Those count once, and never in a copy of
-//! the file, since the original folder may have gone on. A standby keeps its [word](super::word) there.
+//! A server that a recovery has left behind may go on with the same dataset, so `redis.json` has each shard's
+//! term. A standby keeps its [word](super::word) there.
 
 use super::state::lock;
 use quorate_os::durable;
@@ -25,6 +24,7 @@ const WRITE_WITHIN: Duration = Duration::from_secs(1);
 struct Stored {
     dataset: u64,
     terms: BTreeMap<usize, u64>,
+    #[serde(skip_serializing)]
     stop: Option<Stop>,
     watched: BTreeMap<usize, Watched>,
     /// The last session of its member that a standby has tried to end.
@@ -39,7 +39,8 @@ pub(super) struct Watched {
     pub(super) term: u64,
 }
 
-#[derive(Clone, Serialize, Deserialize)]
+/// How 0.7.0 has noted an orderly stop. It counts once, and never in a copy of the folder.
+#[derive(Clone, Deserialize)]
 struct Stop {
     /// The inode and birth time of the data folder.
     folder: (u64, Option<SystemTime>),
@@ -80,7 +81,7 @@ impl Memo {
         }
     }
 
-    /// The session that has stopped in order, and its last write on this shard.
+    /// The session of 0.7.0 that has stopped in order, and its last write on this shard.
     pub(super) fn last_write(&self, shard: usize) -> Option<(u64, Micros)> {
         let stop = self.found.as_ref()?;
         Some((stop.session, *stop.written_at.get(&shard)?))
@@ -105,19 +106,6 @@ impl Memo {
             stored.terms.insert(shard, term);
         }
         self.save().await;
-    }
-
-    pub(super) fn note_last_write(&self, session: u64, shard: usize, at: Micros) {
-        let Some(folder) = self.data_dir.as_deref().and_then(identity) else { return };
-        let new = || Stop { folder, session, written_at: BTreeMap::new() };
-        lock(&self.stored).stop.get_or_insert_with(new).written_at.insert(shard, at);
-    }
-
-    /// Saves the last writes, if there are any.
-    pub(super) async fn close(&self) {
-        if lock(&self.stored).stop.is_some() {
-            self.save().await;
-        }
     }
 
     pub(super) fn watched(&self, shard: usize) -> Option<Watched> {
@@ -160,10 +148,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn terms_stay_but_a_stop_counts_once_and_never_in_a_copy() {
         let [folder, copy] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        let memo = Memo::open(folder.path());
-        memo.note_term(5, 1, 77).await;
-        memo.note_last_write(9, 1, Micros(3));
-        memo.close().await;
+        Memo::open(folder.path()).note_term(5, 1, 77).await;
+        let path = folder.path().join(FILE);
+        let mut stored: serde_json::Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+        stored["stop"] =
+            serde_json::json!({ "folder": identity(folder.path()), "session": 9, "written_at": { "1": 3 } });
+        std::fs::write(&path, stored.to_string()).unwrap();
         std::fs::copy(folder.path().join(FILE), copy.path().join(FILE)).unwrap();
         let memos = [&copy, &folder, &folder].map(|folder| Memo::open(folder.path()));
         assert_eq!(memos.each_ref().map(|memo| memo.last_write(1)), [None, Some((9, Micros(3))), None]);

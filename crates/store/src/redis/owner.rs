@@ -99,10 +99,7 @@ async fn read_owner(
     };
     let is_alive = (Micros::ZERO..TAKEOVER_AFTER).contains(&owner.silent_for);
     // The checks by which an attach keeps the data.
-    let same_server = meta.run_id == server.run_id
-        && (server.replication_may_change || meta.replication == server.replication)
-        && !server.hides_restarts()
-        && !server.may_have_evicted();
+    let same_server = meta.names(&server) && !server.hides_restarts() && !server.may_have_evicted();
     let clock =
         ClockCheckpoint::resume(meta.checkpoint, MachineClocks::read(), (sent, clock::now(), meta.time));
     word::attend((state, index), connection, &meta, is_alive).await?;

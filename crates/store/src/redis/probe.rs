@@ -10,6 +10,12 @@ use tokio::time::timeout;
 
 /// Returns the server's limitations, or an error if it cannot serve decisions.
 pub(super) async fn probe(connection: &Connection, prefix: &KeyPrefix) -> Result<Vec<String>, CallError> {
+    if connection.info.is_too_old {
+        let version = connection.info.version.as_deref().unwrap_or_default();
+        return Err(CallError::Refused(format!(
+            "it is {version}, which lacks commands that Quorate needs; use Redis 6.2 or newer, or Valkey"
+        )));
+    }
     let call = ScriptCall { keys: prefix.probes(), args: Vec::new() };
     let answer = timeout(ABANDON_AFTER, run(&connection.client, &SCRIPTS.probe, call)).await;
     let counts_keys = match answer.map_err(|_| CallError::no_answer(ABANDON_AFTER))? {

@@ -1,21 +1,19 @@
 //! Searches Redis for the token buckets of a lowered rate, and lets their keys expire later.
 //!
-//! That never adds a token and never shortens a lifetime, so it needs no script, session or number.
+//! That never adds a token and never shortens a lifetime, so it needs no script, session or number. After a
+//! recovery the lease loop searches again.
 
-use super::connection::send_command;
+use super::connection::{scan, send_command};
 use super::error::CallError;
 use super::handle::RedisStore;
 use crate::{KeyCursor, StoreError};
-use bytes::{Buf, Bytes};
+use bytes::Buf;
 use fred::clients::Client;
 use fred::types::Value;
 use futures::future::try_join_all;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::Slowdowns;
 use tokio::time::timeout;
-
-/// The keys that Redis looks at in one step.
-const STEP_KEYS: i64 = 1_000;
 
 impl RedisStore {
     /// See [`RegionStore::prolong`](crate::RegionStore::prolong).
@@ -26,18 +24,15 @@ impl RedisStore {
     ) -> Result<Option<KeyCursor>, StoreError> {
         let lanes = &self.shards.lanes;
         let Some(lane) = lanes.get(from.shard) else { return Ok(None) };
-        // A shard that is away must not hold up the others.
-        let at = match lane.live() {
-            Err(_) if lanes.len() > 1 => Ok(0),
-            live => {
-                let live = live?;
-                let step = step(&live.client, live.attached.keys.bucket_pattern(), slowdowns, from.at);
-                timeout(lane.shard.background_timeout(), step).await.map_err(|_| StoreError::Unknown)?
-            }
+        let live = match lane.live() {
+            // A shard that is away must not hold up the others.
+            Err(_) if lanes.len() > 1 => return Ok(from.next(0, lanes.len())),
+            live => live?,
         };
-        match at {
-            Ok(at) => Ok(Some(KeyCursor { shard: from.shard + usize::from(at == 0), at })
-                .filter(|next| next.shard < lanes.len())),
+        let from = from.on(live.attached.generation);
+        let step = step(&live.client, live.attached.keys.bucket_pattern(), slowdowns, from.at);
+        match timeout(lane.shard.background_timeout(), step).await.map_err(|_| StoreError::Unknown)? {
+            Ok(at) => Ok(from.next(at, lanes.len())),
             Err(error @ CallError::Refused(_)) if !error.is_migration() => {
                 quorate_logging::warn!(
                     %error,
@@ -52,16 +47,9 @@ impl RedisStore {
 
 /// Returns the next cursor of `SCAN`.
 async fn step(client: &Client, pattern: String, slowdowns: &Slowdowns, at: u64) -> Result<u64, CallError> {
-    let search =
-        vec![at.to_string().into(), "MATCH".into(), pattern.into(), "COUNT".into(), STEP_KEYS.into()];
-    let (next, keys): (u64, Vec<Bytes>) = send_command(client, "SCAN", search).await?;
-    if keys.is_empty() {
-        return Ok(next);
-    }
-    let values: Value =
-        send_command(client, "MGET", keys.iter().cloned().map(Value::Bytes).collect()).await?;
-    let due = keys.into_iter().zip(values.into_array()).filter_map(|(key, value)| {
-        let millis = lifetime(value.as_bytes()?, slowdowns)?.0 / 1_000;
+    let (next, found) = scan(client, pattern, at, |_| true).await?;
+    let due = found.into_iter().filter_map(|(key, value)| {
+        let millis = lifetime(&value, slowdowns)?.0 / 1_000;
         Some(send_command::<i64>(client, "PEXPIRE", vec![Value::Bytes(key), millis.into(), "GT".into()]))
     });
     try_join_all(due.collect::<Vec<_>>()).await?;

@@ -170,7 +170,10 @@ impl PendingCall {
                     deliver(waiters, answered.taken);
                     continue;
                 }
-                Some(Ok(answered)) => Ok(answered),
+                Some(Ok(answered)) => {
+                    exchange::note_unanswered(shard, &live.attached, answered.takes(), sent_at);
+                    Ok(answered)
+                }
                 Some(Err(failure)) => {
                     fail(waiters, failure.error.to_store_error());
                     Err(failure)

@@ -53,6 +53,7 @@ pub(super) struct Scripts {
     pub(super) admit: Script,
     pub(super) enrol: Script,
     pub(super) roll_call: Script,
+    pub(super) succeed: Script,
     pub(super) follow: Script,
     pub(super) publish: Script,
     pub(super) board: Script,
@@ -60,6 +61,7 @@ pub(super) struct Scripts {
     pub(super) receipt_room: Script,
     pub(super) send: Script,
     pub(super) sign: Script,
+    pub(super) sign_off: Script,
 }
 
 impl Scripts {
@@ -71,7 +73,7 @@ impl Scripts {
             take: on_buckets(take!()),
             take_counts: on_buckets(take!("counted", "take_counts")),
             contains: on_buckets(lua!("core", "tally", "contains")),
-            report: on_buckets(lua!("core", "report")),
+            report: on_buckets(numbered!("core", "report")),
             prepare: on_buckets(numbered!("core", "slots", "tables", "leases", "prepare")),
             install: on_buckets(numbered!("core", "slots", "tables", "leases", "install")),
             renew: on_buckets(numbered!("core", "meta", "renew")),
@@ -99,6 +101,7 @@ impl Scripts {
             admit: on_buckets(numbered!("core", "admit")),
             enrol: plain(lua!("numbers", "meta", "enrol")),
             roll_call: plain(lua!("meta", "roll_call")),
+            succeed: on_buckets(numbered!("core", "meta", "succeed")),
             follow: plain(lua!("placement", "follow")),
             publish: on_buckets(numbered!("core", "meta", "publish")),
             board: on_buckets(lua!("core", "meta", "board")),
@@ -106,6 +109,7 @@ impl Scripts {
             receipt_room: on_buckets(lua!("core", "tally", "receipt_room")),
             send: Script::from_lua(lua!("send")),
             sign: Script::from_lua(lua!("sign")),
+            sign_off: on_buckets(numbered!("core", "sign_off")),
         }
     }
 

@@ -1,7 +1,7 @@
 //! A call of `take.lua`, as the daemon keeps it for its answer and then for sending it again.
 
-use super::wire::BatchLayout;
-use crate::Take;
+use super::wire::{BatchLayout, decode_take};
+use crate::{Take, Taken};
 use bytes::Bytes;
 use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
@@ -41,9 +41,10 @@ impl PackedTakes {
         self.serialized_len
     }
 
-    pub(super) fn unpack(&self) -> Option<(SentTakes, Bytes)> {
+    pub(super) fn unpack(&self) -> Option<(SentTakes, Vec<Taken>)> {
         let bytes = lz4_flex::block::decompress(&self.compressed, self.serialized_len).ok()?;
-        let (sent, answer) = postcard::take_from_bytes(&bytes).ok()?;
-        Some((sent, Bytes::copy_from_slice(answer)))
+        let (sent, answer): (SentTakes, _) = postcard::take_from_bytes(&bytes).ok()?;
+        let taken = decode_take(Bytes::copy_from_slice(answer), &sent.layout).ok()?;
+        Some((sent, taken))
     }
 }

@@ -1,5 +1,9 @@
 //! What a server says about itself in `INFO`. Managed services and other implementations leave fields out.
 
+use std::time::Duration;
+
+/// The oldest Redis that has all commands, such as `LPOP` with a count.
+const OLDEST_VERSION: (u32, u32) = (6, 2);
 /// Stands for an id that the server does not report.
 const NO_ID: &str = "0000000000000000000000000000000000000000";
 
@@ -23,6 +27,9 @@ pub(super) struct ServerInfo {
     pub(super) is_replicated: bool,
     /// The product and its version, such as `Valkey 8.0.1`.
     pub(super) version: Option<String>,
+    /// It reports a version of Redis before [`OLDEST_VERSION`].
+    pub(super) is_too_old: bool,
+    pub(super) uptime: Option<Duration>,
     /// Why the server may evict keys, if it may.
     pub(super) evicts: Option<String>,
     /// How many keys the server has evicted since it started.
@@ -99,6 +106,8 @@ impl ServerInfo {
             replication: replication.unwrap_or(NO_ID).to_owned(),
             former_replication: id("master_replid2").map(str::to_owned),
             version: version(text),
+            is_too_old: field("redis_version").and_then(major_and_minor).is_some_and(|v| v < OLDEST_VERSION),
+            uptime: field("uptime_in_seconds").and_then(|up| up.parse().ok()).map(Duration::from_secs),
             replication_may_change: field("master_replid2").is_some_and(|id| id.bytes().all(|b| b == b'0')),
             unusable,
             is_cluster_node: field("cluster_enabled") == Some("1") && replication.and(id("run_id")).is_some(),
@@ -112,6 +121,11 @@ impl ServerInfo {
                 .unwrap_or_default(),
         }
     }
+}
+
+fn major_and_minor(version: &str) -> Option<(u32, u32)> {
+    let mut numbers = version.split('.').map(|number| number.parse().ok());
+    numbers.next()?.zip(numbers.next()?)
 }
 
 /// Other products also report the version of Redis that they imitate, so that field comes last.
@@ -170,6 +184,13 @@ mod tests {
         assert_eq!(evicts("noeviction"), None);
         let pause = |hz: &str| parse(&format!("configured_hz:{hz}\r\nrole:master\r\n")).pause_ms;
         assert_eq!([pause("10"), pause("100"), pause("0"), pause("fast")], [25, 2, 0, 0]);
+    }
+
+    #[test]
+    fn only_a_known_version_is_too_old() {
+        let versions = ["5.0.14", "6.0.14", "6.2.0", "6.10.1", "7.1", "unstable"];
+        let are_too_old = versions.map(|version| parse(&format!("redis_version:{version}\r\n")).is_too_old);
+        assert_eq!(are_too_old, [true, true, false, false, false, false]);
     }
 
     #[test]

@@ -5,7 +5,9 @@ use super::clock::{ClockBounds, TOLERANCE, TimeRange};
 use super::connection::{Address, Connection};
 use super::deployment::Deployment;
 use super::error::CallError;
+use super::handover::Stopped;
 use super::memo::Memo;
+use super::migration::Migration;
 use super::placement::{Placement, PlacementRule};
 use super::primary::PrimaryWatch;
 use super::receipt_room::ReceiptRoom;
@@ -18,7 +20,7 @@ use crate::Consent;
 use crate::accounts::Accounts;
 use crate::installation::InstallationCheck;
 use crate::link::Company;
-use crate::{Session, SessionState, StoreHealth, StoredCount};
+use crate::{Session, SessionState, StopNote, StoreHealth, StoredCount};
 use arc_swap::ArcSwapOption;
 use fred::clients::Client;
 use quorate_quota::amount::{DRIFT_PPM, Micros};
@@ -31,6 +33,9 @@ use std::time::Duration;
 use tokio::sync::{Notify, SetOnce, watch};
 use tokio::time::Instant;
 
+const TWO_MASTERS: &str = "its shards are on two masters; unless the Cluster has a third, it stops as a whole \
+                           when one dies, since the other is no majority";
+
 /// The state of the whole store.
 pub(super) struct RedisState {
     pub(super) deployment: Arc<Deployment>,
@@ -41,6 +46,7 @@ pub(super) struct RedisState {
     pub(super) stopping: watch::Sender<bool>,
     pub(super) closed: watch::Sender<bool>,
     pub(super) memo: Memo,
+    pub(super) stop_note: Arc<StopNote>,
     /// See [`ShardState::lost`].
     pub(super) lost: Arc<AtomicBool>,
     pub(super) metrics: Arc<OnceLock<StoreMetrics>>,
@@ -53,6 +59,8 @@ pub(super) struct RedisState {
     pub(super) receipt_room: ReceiptRoom,
     /// See [`RegionStore::hides_failovers`](crate::RegionStore::hides_failovers).
     pub(super) hides_failovers: AtomicBool,
+    /// The shards are on two masters of a Redis Cluster.
+    pub(super) has_two_masters: AtomicBool,
     /// An attempt to attach has failed, or a session has ended.
     pub(super) has_failed: AtomicBool,
     /// See [`RegionStore::salvaged`](crate::RegionStore::salvaged).
@@ -120,10 +128,11 @@ pub(super) struct ShardState {
     is_down: AtomicBool,
     /// The server's run id and [`ServerInfo::evicted`] at the last look.
     evicted: Mutex<Option<(String, u64)>>,
-    /// The server that has said that the shard's slot is migrating, until the shard is found elsewhere.
-    moving_from: Mutex<Option<ServerInfo>>,
-    /// A replica's, with their dataset. They outlast a session that ends for another reason than its loss.
-    writers: Mutex<Option<(u64, Arc<Writers>)>>,
+    /// Set from when a server says that the shard's slot is moving, until the shard is found elsewhere.
+    migration: Mutex<Option<Migration>>,
+    /// Those of the last dataset, and of the one before, whose answers tell of usage that it has lost.
+    writers: Mutex<[Option<Arc<Writers>>; 2]>,
+    predecessor: Mutex<Option<Stopped>>,
 }
 
 /// A session as established on one shard and one server.
@@ -132,6 +141,8 @@ pub(super) struct ShardSession {
     pub(super) keys: SessionKeys,
     pub(super) server: ServerInfo,
     pub(super) address: Address,
+    /// Higher than that of every earlier one.
+    pub(super) generation: u64,
     start: Micros,
     /// How far the server's clock was ahead of the daemon's when the session began.
     pub(super) clock_offset: Micros,
@@ -149,8 +160,10 @@ impl ShardSession {
         (DatasetOrigin { start, full }, clock_offset): (DatasetOrigin, Micros),
         writers: Option<Arc<Writers>>,
     ) -> Self {
+        static GENERATIONS: AtomicU64 = AtomicU64::new(1);
+        let generation = GENERATIONS.fetch_add(1, Ordering::Relaxed);
         let (server, address, full, over) = (server.clone(), address.clone(), full.into(), false.into());
-        Self { session, keys, server, address, start, clock_offset, writers, full, over }
+        Self { session, keys, server, address, generation, start, clock_offset, writers, full, over }
     }
 
     /// The same session on another server.
@@ -240,8 +253,9 @@ impl RedisState {
             health: Mutex::default(),
             evicted: Mutex::default(),
             is_down: AtomicBool::new(false),
-            moving_from: Mutex::default(),
+            migration: Mutex::default(),
             writers: Mutex::default(),
+            predecessor: Mutex::default(),
         };
         let shards = (0..deployment.shards()).map(|index| Arc::new(shard(index))).collect();
         let why = "not connected to Redis yet".to_owned();
@@ -252,6 +266,7 @@ impl RedisState {
             stopping: watch::Sender::new(false),
             closed: watch::Sender::new(false),
             memo: Memo::default(),
+            stop_note: Arc::default(),
             salvaged: Mutex::default(),
             liveness: Mutex::default(),
             lost,
@@ -263,6 +278,7 @@ impl RedisState {
             placement_rule: PlacementRule::default(),
             receipt_room: ReceiptRoom::default(),
             hides_failovers: AtomicBool::new(false),
+            has_two_masters: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
             clock_offset: OnceLock::new(),
             rtt_us: AtomicU64::new(0),
@@ -350,6 +366,7 @@ impl RedisState {
             )
         };
         all.away = down.into_iter().map(describe).collect();
+        limitations.extend(self.has_two_masters.load(Ordering::Relaxed).then(|| TWO_MASTERS.to_owned()));
         all.limitations = limitations.into_iter().collect();
         all.placement = self.placement().filter(|_| self.shards.len() > 1);
         match &*self.session.borrow() {
@@ -444,21 +461,41 @@ impl ShardState {
         self.health().down = why;
     }
 
-    pub(super) fn moving_from(&self) -> MutexGuard<'_, Option<ServerInfo>> {
-        lock(&self.moving_from)
+    pub(super) fn migration(&self) -> MutexGuard<'_, Option<Migration>> {
+        lock(&self.migration)
     }
 
     pub(super) fn note_migration(&self, error: &CallError, on: &ShardSession) {
-        if error.is_migration() && !on.is_over() && self.moving_from().replace(on.server.clone()).is_none() {
-            quorate_logging::info!(server = %on.address, why = %error, "a shard of Redis is moving");
+        if error.is_migration() && !on.is_over() {
+            let begin = || {
+                quorate_logging::info!(server = %on.address, why = %error, "a shard of Redis is moving");
+                Migration::away_from(on.server.clone())
+            };
+            self.migration().get_or_insert_with(begin).note_target(error);
         }
     }
 
-    /// A replica's writers in this dataset.
-    pub(super) fn writers_in(&self, dataset_id: u64, new: impl FnOnce() -> Arc<Writers>) -> Arc<Writers> {
-        let mut writers = lock(&self.writers);
-        writers.take_if(|(of, _)| *of != dataset_id);
-        Arc::clone(&writers.get_or_insert_with(|| (dataset_id, new())).1)
+    /// How the last member has left the shard, if the data folder had its calls.
+    pub(super) fn predecessor(&self) -> MutexGuard<'_, Option<Stopped>> {
+        lock(&self.predecessor)
+    }
+
+    /// Those of the last dataset.
+    pub(super) fn writers(&self) -> Option<Arc<Writers>> {
+        lock(&self.writers)[0].clone()
+    }
+
+    /// Those of this dataset, if it is one of the last two.
+    pub(super) fn writers_of(&self, dataset_id: u64) -> Option<Arc<Writers>> {
+        lock(&self.writers).iter().flatten().find(|writers| writers.dataset_id == dataset_id).cloned()
+    }
+
+    pub(super) fn use_writers(&self, new: Arc<Writers>) -> Arc<Writers> {
+        let [last, before] = &mut *lock(&self.writers);
+        if let Some(former) = last.replace(Arc::clone(&new)).filter(|of| of.dataset_id != new.dataset_id) {
+            *before = Some(former);
+        }
+        new
     }
 
     /// Puts the control `connection` into its `cell`, and lets workers use its server.

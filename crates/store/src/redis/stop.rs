@@ -1,35 +1,130 @@
-//! A daemon's last call on each shard, after which no roll call needs that daemon.
+//! An orderly stop, after which no recovery needs the daemon.
+//!
+//! A replica leaves its calls in Redis, and waits until the member has taken them. A member leaves its own,
+//! with those of such replicas, in its [note](crate::StopNote). It also leaves them in Redis for a moment,
+//! for a successor that starts on another data folder.
 
-use super::follow;
-use super::scripts::{SCRIPTS, ScriptCall, run_in_time};
-use super::state::{LiveConnection, RedisState};
-use super::timeouts::META_TTL;
-use super::wire::{DatasetMark, EnrolStep, decode_heartbeat, decode_meta};
-use crate::redis::error::CallError;
+use super::error::CallError;
+use super::handover::{self, Handover, Stopped};
+use super::lane::Lane;
+use super::shards::Shards;
+use super::state::{LiveConnection, RedisState, ShardState};
+use super::succession::SUCCESSOR_WITHIN;
+use super::wire::{EnrolStep, SessionKeys};
+use super::writers::Writers;
+use super::{follow, heartbeat};
+use crate::resend::{HAND_OVER_WITHIN, Standing};
+use futures::future::join_all;
 use quorate_quota::amount::Micros;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
 
-/// A replica takes itself off the roll. A member notes its last write, by which its successor knows that any
-/// server with that write has all calls. Either fails if the server lacks one.
-pub(super) async fn last_call(state: &RedisState, index: usize, live: &LiveConnection) {
-    let (shard, keys) = (&state.shards[index], &live.attached.keys);
-    let Some(writers) = live.attached.writers.as_ref().filter(|_| !state.sharing.is_standby) else { return };
-    shard.leave();
-    let called = async {
-        if state.sharing.is_replica {
-            return follow::call(&live.client, keys, writers, EnrolStep::Leave).await.map(drop);
-        }
-        let call = keys.heartbeat(META_TTL, Micros::ZERO, DatasetMark::Unchanged, shard.clock_checkpoint());
-        let call = call.numbered(&writers.key, None, &writers.expected());
-        decode_heartbeat(run_in_time(&live.client, &SCRIPTS.heartbeat, call).await?)?;
-        let call = ScriptCall { keys: shard.prefix.metas(), args: Vec::new() };
-        let meta = decode_meta(run_in_time(&live.client, &SCRIPTS.follow, call).await?)?;
-        // Replicas and a standby would write later.
-        if meta.gate.is_none() && !state.sharing.consent.is_required() {
-            state.memo.note_last_write(live.attached.session.nonce, index, meta.written_at);
-        }
-        Ok::<_, CallError>(())
-    };
-    if let Err(error) = called.await {
-        quorate_logging::debug!(fault = %error, "the last call to Redis has failed");
+/// How long a member waits for each step of its stop.
+const STEP_WITHIN: Duration = Duration::from_secs(1);
+/// How long Redis keeps a replica's calls for a member that is away. No copy can be used that lags further.
+const KEPT_FOR: Micros = Micros::seconds(60);
+/// How long a replica waits for its member if Redis cannot fail over.
+const BRIEF_WAIT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Hands the daemon's calls on, and ends the tasks of all handles.
+pub(super) async fn close(shards: &Shards) {
+    let state = &shards.state;
+    let within = if state.sharing.is_replica { HAND_OVER_WITHIN.to_duration() } else { STEP_WITHIN };
+    let is_first = !state.stopping.send_replace(true);
+    // Each keeper holds a receiver until it has made its last call.
+    if timeout(within, state.stopping.closed()).await.is_err() && state.sharing.is_replica {
+        warn_of_calls(&state.health().down.unwrap_or_else(|| "the member is away".to_owned()));
     }
+    if is_first && !state.sharing.is_replica && !state.sharing.is_standby {
+        join_all(shards.lanes.iter().enumerate().map(|(index, lane)| leave_calls(state, index, lane))).await;
+    }
+    state.closed.send_replace(true);
+    let _ = timeout(STEP_WITHIN, state.closed.closed()).await;
+}
+
+/// A daemon's last use of one shard. After an error, a replica must find the shard again and repeat this.
+pub(super) async fn last_call(
+    state: &RedisState,
+    shard: &ShardState,
+    live: &LiveConnection,
+) -> Result<(), CallError> {
+    let Some(writers) = live.attached.writers.as_ref().filter(|_| !state.sharing.is_standby) else {
+        return Ok(());
+    };
+    if !state.sharing.is_replica {
+        // This collects the calls of replicas that have stopped together with their member.
+        return heartbeat::once(state, shard, live).await;
+    }
+    match leave_roll(state, shard, (live, writers)).await {
+        // A full Redis would refuse again.
+        Err(error @ CallError::Refused(_)) if !error.is_migration() => warn_of_calls(&error.to_string()),
+        Err(error) => return Err(error),
+        Ok(()) => {}
+    }
+    Ok(())
+}
+
+async fn leave_roll(
+    state: &RedisState,
+    shard: &ShardState,
+    (live, writers): (&LiveConnection, &Writers),
+) -> Result<(), CallError> {
+    let (keys, began) = (&live.attached.keys, Instant::now());
+    let calls = encode(shard, keys, writers);
+    let calls = calls.ok_or_else(|| CallError::Refused("a call cannot be sent again".to_owned()))?;
+    handover::store(&live.client, keys.handover(Some(writers.id)), calls.into(), KEPT_FOR).await?;
+    loop {
+        match follow::call(&live.client, keys, writers, EnrolStep::Leave).await?.standing {
+            Standing::Admitted => return Ok(()),
+            Standing::Applies if !state.can_fail_over() && began.elapsed() > BRIEF_WAIT => {
+                quorate_logging::info!(
+                    "the member is away, so Redis keeps this replica's last calls for it; save Redis' data before you stop it"
+                );
+                return Ok(());
+            }
+            Standing::Applies => sleep(POLL_INTERVAL).await,
+            Standing::Called(_) | Standing::Pleads => return Err(CallError::Held),
+        }
+    }
+}
+
+fn warn_of_calls(why: &str) {
+    quorate_logging::warn!(
+        why,
+        "no member has taken this replica's last calls, so a failover to a copy of Redis that lacks them will count as data loss"
+    );
+}
+
+/// Leaves a member's calls on one shard for the next member.
+async fn leave_calls(state: &RedisState, index: usize, Lane { shard, cell, .. }: &Lane) {
+    let is_of_use =
+        |writers: &Writers| !writers.journal().sessions().is_empty() && !state.lost.load(Ordering::SeqCst);
+    let Some(writers) = shard.writers().filter(|writers| is_of_use(writers)) else { return };
+    // A member that has never attached only passes on encoded calls, which need no keys.
+    let keys = shard.attached.borrow().as_ref().map(|attached| attached.keys.clone());
+    let keys = keys.unwrap_or_else(|| SessionKeys::of_replica(&shard.prefix, writers.dataset_id));
+    let Some(calls) = encode(shard, &keys, &writers) else { return };
+    state.stop_note.set_calls(index, &calls);
+    if let Some(live) = cell.live.load_full() {
+        let stored = handover::store(&live.client, keys.handover(None), calls.into(), SUCCESSOR_WITHIN);
+        if let Ok(Err(error)) = timeout(STEP_WITHIN, stored).await {
+            quorate_logging::debug!(fault = %error, "Redis does not take the member's last calls");
+        }
+    }
+}
+
+/// Ends the daemon's calls on the shard, and encodes those that it remembers.
+fn encode(shard: &ShardState, keys: &SessionKeys, writers: &Writers) -> Option<Vec<u8>> {
+    shard.leave();
+    let journal = {
+        let mut journal = writers.journal();
+        journal.memory.stop();
+        journal.clone()
+    };
+    let is_full = shard.attached.borrow().as_ref().map(|attached| attached.dataset_origin().full);
+    let now = shard.offset().map(|(low, _)| quorate_clock::now() + low);
+    let stopped = now.zip(is_full).map(|(at, is_full)| Stopped { at, is_full }).or(*shard.predecessor())?;
+    Handover { dataset_id: writers.dataset_id, stopped, journal }.encode(keys, &writers.key)
 }

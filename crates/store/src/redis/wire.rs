@@ -23,8 +23,8 @@ pub(super) use installation::{FoundTraces, decode_recorded, decode_traces};
 pub(super) use receipts::decode_receipt_room;
 pub(super) use replicas::{Meta, decode_board, decode_meta};
 pub(super) use roll::{
-    EnrolStep, Enrolment, Listed, OpenCall, RollCallStep, Standing, Terms, decode_deposits, decode_enrolment,
-    decode_numbers, decode_open, decode_terms, resent_range,
+    EnrolStep, RollCallStep, decode_deposits, decode_enrolment, decode_numbers, decode_open, decode_term,
+    resent_range,
 };
 pub(super) use taken::{BatchLayout, decode_take, is_numbered, lacks_own_keys, lacks_setrange};
 pub(super) use usage::AnswerCopy;

@@ -8,15 +8,13 @@
 
 use super::connection::Connection;
 use super::error::CallError;
-use super::forgotten::Deposit;
+use super::forgotten::empty_deposit;
 use super::memo::{Memo, Watched};
 use super::scripts::{SCRIPTS, run_in_time};
 use super::state::RedisState;
-use super::wire::{EnrolStep, Meta, SessionKeys, Standing, decode_enrolment};
+use super::wire::{EnrolStep, Meta, SessionKeys, decode_enrolment};
 use crate::Contender;
-
-/// The standby's id in a roll call. No replica has it.
-pub(super) const STANDBY: u64 = 0;
+use crate::resend::{Rest, STANDBY, Standing};
 
 /// Follows the terms of the session in `meta` while that `is_alive`, and answers its roll calls.
 ///
@@ -49,10 +47,8 @@ pub(super) async fn attend(
     let term = of_session.map_or(0, |known| known.term).max(found.term);
     let watched = Watched { dataset: meta.dataset_id, session: meta.session, term };
     if memo.note_watched(index, watched).await && matches!(found.standing, Standing::Called(_)) {
-        let calls = (memo.contested() != meta.session).then(Vec::new);
-        for deposit in Deposit::encode_all(STANDBY, calls) {
-            call(found.term, EnrolStep::Deposit(deposit)).await?;
-        }
+        let rest = if memo.contested() == meta.session { Rest::Forgotten } else { Rest::Nothing };
+        call(found.term, EnrolStep::Deposit(empty_deposit(STANDBY, rest))).await?;
     }
     Ok(())
 }

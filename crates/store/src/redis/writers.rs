@@ -3,16 +3,16 @@
 use super::error::CallError;
 use super::scripts::{ScriptCall, run};
 use super::sent::PackedTakes;
-use super::state::{LiveConnection, ShardSession, lock};
-use super::wire::decode_time;
-use crate::resend::{Memory, PrepareAgain, Remembered, Turn};
+use super::state::{LiveConnection, RedisState, ShardSession, lock};
+use super::wire::{SessionKeys, decode_time};
+use crate::resend::{self, Effect, Journal, PrepareAgain, Turn};
+use crate::session::new_nonce;
+use crate::{Take, Taken};
 use bytes::Bytes;
 use fred::types::Key;
 use fred::types::scripts::Script;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
-use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The memory for a daemon's calls. Each shard has an equal part.
@@ -27,36 +27,40 @@ pub(super) enum Call {
     Prepares(Vec<PrepareAgain>),
     /// It does the same whenever it is sent.
     Script(&'static Script, ScriptCall),
-    /// A call of `admit.lua`, with the replicas that it has admitted.
-    Admission(Vec<u64>, ScriptCall),
+    /// Another daemon's, which that has made ready to be sent again.
+    Encoded(Script, ScriptCall),
 }
 
-impl Call {
+impl resend::Call for Call {
     fn bytes(&self) -> usize {
         let held = match self {
             Self::Takes(call) => call.bytes(),
             Self::Prepares(prepares) => size_of_val(&prepares[..]),
-            Self::Script(_, call) | Self::Admission(_, call) => {
+            Self::Script(_, call) | Self::Encoded(_, call) => {
                 let keys = call.keys.iter().map(|key| size_of::<Key>() + key.as_bytes().len());
                 keys.chain(call.args.iter().map(Bytes::len)).sum()
             }
         };
         CALL_BYTES + held
     }
+
+    fn visit_takes(&self, mut visit: impl FnMut(&Take, &Taken)) -> bool {
+        let Self::Takes(takes) = self else { return !matches!(self, Self::Encoded(..)) };
+        let Some((sent, taken)) = takes.unpack() else { return false };
+        sent.takes.iter().zip(&taken).for_each(|(take, taken)| visit(take, taken));
+        true
+    }
 }
 
 pub(super) struct Writers {
-    /// A replica's id on the roll, or the member's session.
+    /// Random. It is a replica's id on the roll.
     pub(super) id: u64,
+    pub(super) dataset_id: u64,
     /// Where Redis keeps the numbers.
     pub(super) key: Key,
-    /// The highest term of a roll call that the daemon knows.
-    term: AtomicU64,
     /// When a replica last signed the roll, on the daemon's clock.
     signed_at: Mutex<Option<Micros>>,
-    memory: Mutex<Memory<Call>>,
-    /// The replicas that the member may have admitted, without an answer.
-    unanswered_admissions: Mutex<BTreeSet<u64>>,
+    journal: Mutex<Journal<Call>>,
 }
 
 /// A writer that is busy with a call. Dropping this frees it.
@@ -66,32 +70,27 @@ pub(super) struct BusyWriter {
 }
 
 impl Writers {
-    pub(super) fn new(id: u64, key: Key, shards: usize) -> Arc<Self> {
-        let memory = Mutex::new(Memory::new(MEMORY_BYTES / shards));
-        let (term, signed_at, unanswered_admissions) = Default::default();
-        Arc::new(Self { id, key, term, signed_at, memory, unanswered_admissions })
+    /// For the dataset of these `keys`. A member may go on with the `journal` of the last one.
+    pub(super) fn new(state: &RedisState, keys: &SessionKeys, journal: Option<Journal<Call>>) -> Arc<Self> {
+        let (id, bytes_max) = (new_nonce(), MEMORY_BYTES / state.shards.len());
+        let mut journal = journal.unwrap_or_else(|| Journal::new(bytes_max));
+        journal.resume(bytes_max);
+        let (dataset_id, key) = (keys.dataset_id, keys.numbers(state.sharing.is_replica.then_some(id)));
+        Arc::new(Self { id, dataset_id, key, signed_at: Mutex::default(), journal: Mutex::new(journal) })
     }
 
     /// Numbers a call.
     pub(super) fn begin(self: &Arc<Self>) -> Result<BusyWriter, CallError> {
-        let turn = self.memory().begin();
-        let turn = turn.ok_or_else(|| CallError::Refused("too many calls await their answers".to_owned()))?;
+        let turn = self.journal().memory.begin();
+        let why = "too many calls await their answers, or the daemon has stopped";
+        let turn = turn.ok_or_else(|| CallError::Refused(why.to_owned()))?;
         let turn = if planted(Bug::RollbackUndetected) { Turn { after: 0, ..turn } } else { turn };
         Ok(BusyWriter { writers: Arc::clone(self), turn })
     }
 
-    /// See [`Memory::expected`].
+    /// See [`Memory::expected`](resend::Memory::expected).
     pub(super) fn expected(&self) -> Vec<u64> {
-        self.memory().expected().filter(|_| !planted(Bug::RollbackUndetected)).collect()
-    }
-
-    /// See [`Memory::lacking`]. The daemon must have left all servers.
-    pub(super) fn lacking(&self, stored: &[u64]) -> Option<Vec<Remembered<Call>>> {
-        if planted(Bug::RollbackUndetected) { Some(Vec::new()) } else { self.memory().lacking(stored) }
-    }
-
-    pub(super) fn forget_calls(&self) {
-        self.memory().clear();
+        self.journal().memory.expected().filter(|_| !planted(Bug::RollbackUndetected)).collect()
     }
 
     pub(super) fn signed_at(&self) -> Option<Micros> {
@@ -103,37 +102,29 @@ impl Writers {
     }
 
     pub(super) fn term(&self) -> u64 {
-        self.term.load(Ordering::SeqCst)
+        self.journal().term()
     }
 
-    pub(super) fn raise_term(&self, term: u64) {
-        self.term.fetch_max(term, Ordering::SeqCst);
-    }
-
-    pub(super) fn unanswered_admissions(&self) -> MutexGuard<'_, BTreeSet<u64>> {
-        lock(&self.unanswered_admissions)
-    }
-
-    fn memory(&self) -> MutexGuard<'_, Memory<Call>> {
-        lock(&self.memory)
+    /// Before it asks which calls a server lacks, the daemon must have left all servers.
+    pub(super) fn journal(&self) -> MutexGuard<'_, Journal<Call>> {
+        lock(&self.journal)
     }
 }
 
 impl BusyWriter {
     /// Notes that the server of `on` has run the call, and remembers what it has `changed`, and when.
     ///
-    /// Returns `false` if the daemon has left that server. The answer must then count as lost, because a roll
-    /// call may have gone without it.
+    /// Returns `false` if the daemon has left that server. The answer must then count as lost, because a
+    /// recovery may have gone without it.
     #[must_use]
-    pub(super) fn answered(&self, on: &ShardSession, changed: Option<(Micros, Call)>) -> bool {
-        let changed = changed.map(|(at, call)| (at, call.bytes(), call));
-        // A roll call takes this lock after the daemon has left.
-        let mut memory = self.writers.memory();
+    pub(super) fn answered(&self, on: &ShardSession, changed: Option<(Micros, Effect, Call)>) -> bool {
+        // A recovery takes this lock after the daemon has left.
+        let memory = &mut self.writers.journal().memory;
         if on.is_over() {
             return false;
         }
-        match changed {
-            Some((at, bytes, call)) => memory.remember(self.turn, at, call, bytes),
+        match changed.filter(|_| !planted(Bug::RollbackUndetected)) {
+            Some((at, effect, call)) => memory.remember(self.turn, at, effect, call),
             None => memory.answered(self.turn),
         }
         true
@@ -142,7 +133,7 @@ impl BusyWriter {
 
 impl Drop for BusyWriter {
     fn drop(&mut self) {
-        self.writers.memory().end(self.turn);
+        self.writers.journal().memory.end(self.turn);
     }
 }
 
@@ -152,7 +143,7 @@ pub(super) async fn write<T>(
     live: &LiveConnection,
     script: &Script,
     call: ScriptCall,
-    decode: impl FnOnce(Bytes) -> Result<(T, Option<Call>), CallError>,
+    decode: impl FnOnce(Bytes) -> Result<(T, Option<(Effect, Call)>), CallError>,
 ) -> Result<T, CallError> {
     let Some(writers) = &live.attached.writers else {
         return decode(run(&live.client, script, call).await?).map(|(decoded, _)| decoded);
@@ -164,7 +155,7 @@ pub(super) async fn write<T>(
     let call = call.numbered(&writers.key, Some(writer.turn), &writers.expected());
     let answer = run(&live.client, script, call).await?;
     let (decoded, call) = decode(answer.clone())?;
-    let changed = call.map(|call| decode_time(answer).map(|at| (at, call))).transpose()?;
+    let changed = call.map(|(effect, call)| decode_time(answer).map(|at| (at, effect, call))).transpose()?;
     if writer.answered(&live.attached, changed) { Ok(decoded) } else { Err(CallError::answered_too_late()) }
 }
 
@@ -175,6 +166,17 @@ pub(super) async fn write_as_is<T>(
     call: ScriptCall,
     decode: impl FnOnce(Bytes) -> Result<T, CallError>,
 ) -> Result<T, CallError> {
-    let again = Call::Script(script, call.clone());
+    let again = (Effect::Data, Call::Script(script, call.clone()));
     write(live, script, call, |answer| Ok((decode(answer)?, Some(again)))).await
+}
+
+/// Like [`write_as_is`], for a call whose `effect` concerns a recovery.
+pub(super) async fn write_with_effect(
+    live: &LiveConnection,
+    script: &'static Script,
+    call: ScriptCall,
+    effect: Effect,
+) -> Result<(), CallError> {
+    let again = (effect, Call::Script(script, call.clone()));
+    write(live, script, call, |_| Ok(((), Some(again)))).await
 }

@@ -3,17 +3,36 @@
 //! A *writer* has at most one call in flight, so one number tells which of its calls a store has. A daemon
 //! has as many writers as it has had calls in flight at once.
 
+use super::answers::Unanswered;
+use crate::{Take, Taken};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
+use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
 /// A call is remembered until one is answered this much later. So an outage makes a daemon forget nothing.
-const REMEMBERED_FOR: Micros = Micros::seconds(60);
+pub(super) const REMEMBERED_FOR: Micros = Micros::seconds(60);
 /// Each writer takes 8 bytes in the store, which every call reads.
 const WRITERS_MAX: usize = 4_096;
+/// The most calls whose [absence](Memory::disown) is remembered.
+const DISOWNED_MAX: usize = 1_024;
+
+/// What a daemon needs to send a call again.
+pub trait Call: Clone {
+    /// The memory that it takes.
+    fn bytes(&self) -> usize;
+
+    /// Orders the calls of one store time. Only simulated calls take no time.
+    fn place(&self) -> u64 {
+        0
+    }
+
+    /// Shows each of its requests with its answer. Returns false if it may have had some, and cannot tell.
+    fn visit_takes(&self, visit: impl FnMut(&Take, &Taken)) -> bool;
+}
 
 /// The place of one call among its writer's.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Turn {
     pub writer: usize,
     /// A store with a lower number lacks a call that it has answered.
@@ -22,17 +41,29 @@ pub struct Turn {
     pub number: u64,
 }
 
+/// What a recovery must know about a call.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Effect {
+    /// It has only changed data.
+    #[default]
+    Data,
+    /// It has put these replicas on the roll.
+    Admits(Vec<u64>),
+    /// It has passed the store on to this session, whose member has the calls of the one before.
+    BeginsSession(u64),
+}
+
 /// An answered call that has changed the store.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Remembered<C> {
     pub turn: Turn,
     /// Its store time. That never falls among the calls of one writer.
     pub at: Micros,
+    pub effect: Effect,
     pub call: C,
-    bytes: usize,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct Writer {
     sent: u64,
     answered: u64,
@@ -42,25 +73,79 @@ struct Writer {
     dropped: u64,
 }
 
-/// What a daemon knows of its calls. `C` is what it needs to send one again.
-#[derive(Clone, Debug)]
+/// What a daemon knows of its calls. With serde it is a stored format: see [`Journal`](super::Journal).
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Memory<C> {
     writers: Vec<Writer>,
+    pub(super) calls: VecDeque<Remembered<C>>,
+    /// The store time of the last call that is forgotten.
+    pub(super) dropped_at: Micros,
+    disowned: VecDeque<Turn>,
     /// The one that was used last comes first, so it soon meets a store that lacks its call.
+    #[serde(skip)]
     idle: Vec<usize>,
-    calls: VecDeque<Remembered<C>>,
+    #[serde(skip)]
     bytes: usize,
+    #[serde(skip)]
     bytes_max: usize,
+    #[serde(skip)]
+    has_stopped: bool,
+    #[serde(skip)]
+    pub(super) unanswered: Unanswered,
 }
 
 impl<C> Memory<C> {
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
-        Self { writers: Vec::new(), idle: Vec::new(), calls: VecDeque::new(), bytes: 0, bytes_max }
+        let (writers, calls, dropped_at, disowned, idle, unanswered) = Default::default();
+        Self {
+            writers,
+            calls,
+            dropped_at,
+            disowned,
+            idle,
+            bytes: 0,
+            bytes_max,
+            has_stopped: false,
+            unanswered,
+        }
     }
 
-    /// Numbers a call. Its writer is busy until [`Self::end`]. `None` if too many are.
+    /// The same with each call in another form. `None` if one has none.
+    ///
+    /// It is as if it had been stored and read: [`Self::resume`] makes it usable.
+    pub fn convert<D>(&self, convert: &mut impl FnMut(&Remembered<C>) -> Option<D>) -> Option<Memory<D>> {
+        let convert = |one: &Remembered<C>| {
+            Some(Remembered { turn: one.turn, at: one.at, effect: one.effect.clone(), call: convert(one)? })
+        };
+        Some(Memory {
+            writers: self.writers.clone(),
+            calls: self.calls.iter().map(convert).collect::<Option<_>>()?,
+            dropped_at: self.dropped_at,
+            disowned: self.disowned.clone(),
+            ..Memory::new(0)
+        })
+    }
+}
+
+impl<C: Call> Memory<C> {
+    /// Takes over from a daemon that has stopped.
+    pub fn resume(&mut self, bytes_max: usize) {
+        (self.idle, self.has_stopped) = ((0..self.writers.len()).rev().collect(), false);
+        self.bytes = self.calls.iter().map(|one| one.call.bytes()).sum();
+        self.limit(bytes_max);
+    }
+
+    /// Refuses all further calls, so that what the daemon hands over is complete.
+    pub fn stop(&mut self) {
+        self.has_stopped = true;
+    }
+
+    /// Numbers a call. Its writer is busy until [`Self::end`]. `None` if too many are, or after a stop.
     pub fn begin(&mut self) -> Option<Turn> {
+        if self.has_stopped {
+            return None;
+        }
         let writer = self.idle.pop().unwrap_or(self.writers.len());
         if writer == self.writers.len() && writer < WRITERS_MAX {
             self.writers.push(Writer::default());
@@ -82,19 +167,21 @@ impl<C> Memory<C> {
         }
     }
 
-    /// Notes a `call` of this many `bytes` that changed the store at the time `at`.
-    pub fn remember(&mut self, turn: Turn, at: Micros, call: C, bytes: usize) {
+    /// Notes a `call` that changed the store at the time `at`.
+    pub fn remember(&mut self, turn: Turn, at: Micros, effect: Effect, call: C) {
+        let at = if matches!(effect, Effect::BeginsSession(_)) { at.max(self.last_at()) } else { at };
         let Some(writer) = self.writers.get_mut(turn.writer) else { return };
         (writer.answered, writer.changed, writer.at) = (turn.number, turn.number, at.max(writer.at));
-        self.calls.push_back(Remembered { turn, at: writer.at, call, bytes });
-        self.bytes += bytes;
-        while let Some(oldest) = self.calls.front()
-            && (self.bytes > self.bytes_max || oldest.at + REMEMBERED_FOR < at)
-        {
-            self.bytes -= oldest.bytes;
-            self.writers[oldest.turn.writer].dropped = oldest.turn.number;
-            self.calls.pop_front();
-        }
+        self.bytes += call.bytes();
+        self.calls.push_back(Remembered { turn, at: writer.at, effect, call });
+        self.forget_before(at - REMEMBERED_FOR);
+    }
+
+    /// Notes that the daemon has found an unanswered call absent, and so will not refund it. A former primary
+    /// may have run it all the same, as its writer's last call there.
+    pub fn disown(&mut self, turn: Turn) {
+        self.disowned.truncate(DISOWNED_MAX - 1);
+        self.disowned.push_front(turn);
     }
 
     /// For each writer, the least number that a store must have.
@@ -103,17 +190,15 @@ impl<C> Memory<C> {
     }
 
     /// The calls that a store with these numbers lacks. Each one's turn follows the one before it.
-    /// `None` if the store lacks more than is remembered.
+    /// `None` if the store lacks more than is remembered, or has a call that is disowned.
     ///
     /// From now on, the store need not have the numbers of later calls that changed nothing.
-    pub fn lacking(&mut self, stored: &[u64]) -> Option<Vec<Remembered<C>>>
-    where
-        C: Clone,
-    {
+    pub fn lacking(&mut self, stored: &[u64]) -> Option<Vec<Remembered<C>>> {
         let mut last: Vec<u64> =
             stored.iter().copied().chain(std::iter::repeat(0)).take(self.writers.len()).collect();
-        if self.writers.iter().zip(&last).any(|(writer, stored)| writer.dropped > *stored)
-            && !planted(Bug::ShortMemoryUnnoticed)
+        let is_too_old = self.writers.iter().zip(&last).any(|(writer, stored)| writer.dropped > *stored);
+        if is_too_old && !planted(Bug::ShortMemoryUnnoticed)
+            || self.disowned.iter().any(|turn| last.get(turn.writer) == Some(&turn.number))
         {
             return None;
         }
@@ -128,23 +213,69 @@ impl<C> Memory<C> {
         Some(self.calls.iter().filter_map(follow).collect())
     }
 
+    /// Forgets all calls, so that only a store with every answered one will do.
+    pub fn require_all(&mut self) {
+        self.forget_before(Micros::MAX);
+        for writer in &mut self.writers {
+            (writer.changed, writer.dropped) = (writer.answered, writer.answered);
+        }
+    }
+
     /// Forgets all calls, so that any store will do.
-    pub fn clear(&mut self) {
-        self.writers
-            .iter_mut()
-            .for_each(|writer| *writer = Writer { sent: writer.sent, ..Writer::default() });
-        (self.calls, self.bytes) = (VecDeque::new(), 0);
+    pub fn require_none(&mut self) {
+        self.forget_before(Micros::MAX);
+        for writer in &mut self.writers {
+            *writer = Writer { sent: writer.sent, ..Writer::default() };
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Forgets the oldest calls beyond this size, now and later.
+    pub(super) fn limit(&mut self, bytes_max: usize) {
+        self.bytes_max = bytes_max;
+        self.forget_before(Micros(i64::MIN));
+    }
+
+    /// The store time of the last call that has changed the store.
+    pub(super) fn last_at(&self) -> Micros {
+        self.writers.iter().map(|writer| writer.at).max().unwrap_or_default()
+    }
+
+    fn forget_before(&mut self, time: Micros) {
+        while let Some(oldest) = self.calls.front()
+            && (self.bytes > self.bytes_max || oldest.at < time)
+        {
+            self.bytes -= oldest.call.bytes();
+            self.dropped_at = self.dropped_at.max(oldest.at);
+            if let Some(writer) = self.writers.get_mut(oldest.turn.writer) {
+                writer.dropped = oldest.turn.number;
+            }
+            self.calls.pop_front();
+        }
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
-    fn call(memory: &mut Memory<char>, second: i64, name: Option<char>) {
+    impl Call for char {
+        fn bytes(&self) -> usize {
+            10
+        }
+
+        fn visit_takes(&self, _: impl FnMut(&Take, &Taken)) -> bool {
+            true
+        }
+    }
+
+    pub(in crate::resend) fn call(memory: &mut Memory<char>, second: i64, name: Option<char>) {
         let turn = memory.begin().unwrap();
         match name {
-            Some(name) => memory.remember(turn, Micros::seconds(second), name, 10),
+            Some(name) => memory.remember(turn, Micros::seconds(second), Effect::Data, name),
             None => memory.answered(turn),
         }
         memory.end(turn);
@@ -160,7 +291,7 @@ mod tests {
         let mut memory = Memory::new(1_000);
         let busy = memory.begin().unwrap();
         [Some('a'), None, Some('b'), None].into_iter().for_each(|name| call(&mut memory, 1, name));
-        memory.remember(busy, Micros::seconds(1), 'c', 10);
+        memory.remember(busy, Micros::seconds(1), Effect::Data, 'c');
         assert_eq!(Vec::from_iter(memory.expected()), [1, 4]);
         assert_eq!(lacking(&mut memory, &[1, 4]).unwrap(), []);
         assert_eq!(lacking(&mut memory, &[]).unwrap(), [('a', 0, 1), ('b', 1, 3), ('c', 0, 1)]);
@@ -190,5 +321,29 @@ mod tests {
         memory.end(lost);
         assert_eq!(memory.begin(), Some(Turn { writer: 0, after: 0, number: 2 }));
         assert_eq!(std::iter::from_fn(|| memory.begin()).count(), WRITERS_MAX - 1);
+    }
+
+    #[test]
+    fn a_former_primary_that_has_run_a_disowned_call_will_not_do() {
+        let mut memory = Memory::new(1_000);
+        call(&mut memory, 1, Some('a'));
+        let unanswered = memory.begin().unwrap();
+        memory.disown(unanswered);
+        memory.end(unanswered);
+        call(&mut memory, 2, Some('b'));
+        assert_eq!(lacking(&mut memory, &[1]).unwrap(), [('b', 1, 3)]);
+        assert_eq!(lacking(&mut memory, &[2]), None);
+    }
+
+    #[test]
+    fn a_successor_goes_on_with_the_numbers_and_the_calls() {
+        let mut first = Memory::new(1_000);
+        call(&mut first, 1, Some('a'));
+        first.stop();
+        assert_eq!(first.begin(), None);
+        let mut second = first.convert(&mut |one| Some(one.call.to_ascii_uppercase())).unwrap();
+        second.resume(1_000);
+        call(&mut second, 2, Some('b'));
+        assert_eq!(lacking(&mut second, &[]).unwrap(), [('A', 0, 1), ('b', 1, 2)]);
     }
 }

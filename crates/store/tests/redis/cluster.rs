@@ -433,6 +433,29 @@ async fn a_move_that_breaks_off_is_data_loss() {
     expect_empty_session(&store, first).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_move_to_a_master_that_restarts_without_some_keys_is_data_loss() {
+    let mut cluster = Cluster::start(0).await;
+    let (store, first) = full_store(&cluster.config()).await;
+    let b = on_shard(11, 10);
+    assert_eq!(spend_retrying(&store, b, 4).await, (true, 6));
+    let to_id = move_keys(&cluster).await;
+    expect_away(&store, LAST_SLOT, "moving").await;
+    // The bucket was among the last keys to move, and the master has not saved those.
+    let to = cluster.masters[1].admin().await;
+    let keys: Vec<String> = command(&to, "CLUSTER", &["GETKEYSINSLOT", LAST_SLOT, "100"]).await;
+    let key = keys.iter().max_by_key(|key| key.len()).unwrap();
+    let _: () = command(&to, "ASKING", &[]).await;
+    assert_eq!(command::<i64>(&to, "DEL", &[key]).await, 1);
+    let _: () = command(&to, "SAVE", &[]).await;
+    cluster.masters[1].kill();
+    cluster.masters[1].run().await;
+    for master in &cluster.masters[1..] {
+        let _: () = command(&master.admin().await, "CLUSTER", &["SETSLOT", LAST_SLOT, "NODE", &to_id]).await;
+    }
+    expect_empty_session(&store, first).await;
+}
+
 /// One tenant with three limits uses most of the room. Each check and each settlement is sent twice at once.
 async fn a_busy_tenant_gets_all_the_room_and_pays_once(store: &impl Store) {
     let limits = ReceiptLimits::new(LIMITS.lifetime, 1);

@@ -13,13 +13,15 @@ use quorate_store::ReceiptAction::{Issue, Read, Settle};
 use quorate_store::link::{Company, ReplicaLink};
 use quorate_store::redis::{RedisConfig, RedisStore};
 use quorate_store::{
-    Install, Keep, Listing, Prepare, Prepared, ReceiptOutcome, Session, Store, StoreError, TAKEOVER_AFTER,
-    Take, Taken,
+    CountPage, Install, Keep, KeyCursor, Listing, Mark, Prepare, Prepared, ReceiptOutcome, Session, StopNote,
+    Store, StoreError, TAKEOVER_AFTER, Take, Taken,
 };
 use quorate_telemetry::Metrics;
 use quorate_testing::untimed;
 use std::cell::Cell;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::sync::Arc;
 
 /// A replica's worker, which follows the first edition.
 #[derive(Clone)]
@@ -35,6 +37,11 @@ impl Replica {
         let replica = Self { worker: control.worker(), control };
         spend_retrying(&replica, bucket(254, 0, 1), 0).await;
         replica
+    }
+
+    /// Waits for the member, in real time: that needs its heartbeats.
+    async fn stop(&self) {
+        self.control.close().await;
     }
 }
 
@@ -201,7 +208,7 @@ async fn a_rollback_on_open_connections_is_found_by_whoever_it_concerns() {
         let _: () = command(&admin, "DEBUG", &["RELOAD", "NOSAVE"]).await;
         assert_eq!(publishing(&store, first, spend_retrying(&replica, b, 7)).await, (false, 3));
         assert_eq!(session(&store, None).await, first);
-        close(&replica.control).await;
+        replica.stop().await;
         close(&store).await;
     }
 }
@@ -225,7 +232,7 @@ async fn a_replica_that_dies_with_redis_is_data_loss_even_if_redis_has_forgotten
 }
 
 #[tokio::test]
-async fn nobody_waits_for_a_replica_that_has_stopped_or_was_struck_off() {
+async fn nobody_waits_for_a_replica_that_was_struck_off() {
     let mut redis = Redis::start(&[]).await;
     let (store, first) = member(&redis.config()).await;
     let (b, config) = (bucket(1, 0, 10), redis.config());
@@ -235,47 +242,183 @@ async fn nobody_waits_for_a_replica_that_has_stopped_or_was_struck_off() {
         command::<Vec<String>>(&admin, "KEYS", &["*writers"]).await.is_empty()
     })
     .await;
-    let stopped = Replica::start(&config).await;
-    assert_eq!(spend(&stopped, b, 3).await, Ok((true, 4)));
-    close(&stopped.control).await;
     save(&redis).await;
     assert_eq!(crash(&mut redis, &store).await, first);
-    assert_eq!(level(&store, b).await, 4);
+    assert_eq!(level(&store, b).await, 7);
 }
 
-async fn start_in(folder: &Path, redis: &Redis) -> (RedisStore, Session) {
-    let store = RedisStore::connect_member(&redis.config(), 1, Company::None, None, Some(folder)).unwrap();
-    let session = session(&store, None).await;
-    (store, session)
+/// A member with a data folder.
+struct OnDisk {
+    store: RedisStore,
+    session: Session,
+    note: Arc<StopNote>,
+}
+
+impl OnDisk {
+    async fn start(folder: &Path, config: &RedisConfig) -> Self {
+        let note = Arc::new(StopNote::take(folder));
+        let folder = Some((folder, Arc::clone(&note)));
+        let store = RedisStore::connect_member(config, 1, Company::None, None, folder).unwrap();
+        let session = session(&store, None).await;
+        if !session.kept {
+            retry(|| store.mark_full(session)).await;
+        }
+        Self { store, session, note }
+    }
+
+    async fn stop(self) {
+        close(&self.store).await;
+        self.note.write().await;
+    }
 }
 
 #[tokio::test]
-async fn a_member_that_restarts_with_redis_keeps_only_data_that_has_its_last_write() {
+async fn the_calls_of_a_replica_that_has_stopped_are_sent_again() {
+    let mut redis = Redis::start(&[]).await;
+    let (store, first) = member(&redis.config()).await;
+    let (replica, b) = (Replica::start(&redis.config()).await, bucket(1, 0, 10));
+    retry(|| replica.control.sign_roll(7, Some(Micros(1)))).await;
+    save(&redis).await;
+    assert_eq!(spend(&replica, b, 3).await, Ok((true, 7)));
+    retry(|| replica.control.sign_roll(7, None)).await;
+    replica.stop().await;
+    assert_eq!(crash(&mut redis, &store).await, first);
+    assert_eq!(level(&store, b).await, 7);
+    assert_eq!(retry(|| store.absent_since(Micros(2))).await, [0; 0], "it has gone with no usage");
+}
+
+#[tokio::test]
+async fn a_replica_that_stops_while_redis_is_away_waits_for_it() {
+    let mut redis = Redis::start(&[]).await;
+    let (store, first) = member(&redis.config()).await;
+    let (replica, b) = (Replica::start(&redis.config()).await, bucket(1, 0, 10));
+    save(&redis).await;
+    assert_eq!(spend(&replica, b, 3).await, Ok((true, 7)));
+    redis.kill();
+    detached(&replica.control).await;
+    tokio::join!(replica.control.close(), redis.run());
+    assert_eq!((session(&store, None).await, level(&store, b).await), (first, 7));
+}
+
+#[tokio::test]
+async fn the_calls_of_members_that_have_stopped_are_sent_again() {
+    let (mut redis, folder) = (Redis::start(&[]).await, tempfile::tempdir().unwrap());
+    let (first, b) = (OnDisk::start(folder.path(), &redis.config()).await, bucket(1, 0, 10));
+    let dataset_id = first.session.dataset_id;
+    retry(|| first.store.publish(first.session, Some(publication()))).await;
+    let replica = Replica::start(&redis.config()).await;
+    save(&redis).await;
+    assert_eq!(spend(&first.store, b, 1).await, Ok((true, 9)));
+    assert_eq!(spend(&replica, b, 2).await, Ok((true, 7)));
+    replica.stop().await;
+    first.stop().await;
+
+    // Redis goes back while no member runs, and again after the next has stopped and a third has started.
+    redis.kill();
+    redis.run().await;
+    let second = OnDisk::start(folder.path(), &redis.config()).await;
+    assert_eq!(
+        (second.session.dataset_id, spend_retrying(&second.store, b, 3).await),
+        (dataset_id, (true, 4))
+    );
+    second.stop().await;
+    let third = OnDisk::start(folder.path(), &redis.config()).await;
+    assert_eq!(spend_retrying(&third.store, b, 1).await, (true, 3));
+    assert_eq!(crash(&mut redis, &third.store).await, third.session);
+    assert_eq!((third.session.dataset_id, level(&third.store, b).await), (dataset_id, 3));
+}
+
+#[tokio::test]
+async fn a_member_on_another_folder_finds_the_last_calls_in_redis() {
+    let (mut redis, folders) = (Redis::start(&[]).await, [(); 2].map(|()| tempfile::tempdir().unwrap()));
+    let (first, b) = (OnDisk::start(folders[0].path(), &redis.config()).await, bucket(1, 0, 10));
+    save(&redis).await;
+    assert_eq!(spend(&first.store, b, 4).await, Ok((true, 6)));
+    first.stop().await;
+    let second = OnDisk::start(folders[1].path(), &redis.config()).await;
+    assert_eq!(crash(&mut redis, &second.store).await, second.session);
+    assert_eq!(level(&second.store, b).await, 6);
+}
+
+#[tokio::test]
+async fn a_copy_from_before_a_member_was_killed_is_data_loss() {
+    let (mut redis, folder) = (Redis::start(&[]).await, tempfile::tempdir().unwrap());
+    let first = OnDisk::start(folder.path(), &redis.config()).await;
+    save(&redis).await;
+    first.stop().await;
+    // It writes no note.
+    close(&OnDisk::start(folder.path(), &redis.config()).await.store).await;
+    redis.kill();
+    redis.run().await;
+    assert!(!OnDisk::start(folder.path(), &redis.config()).await.session.kept);
+}
+
+#[tokio::test]
+async fn after_a_stop_of_0_7_0_only_data_with_its_last_write_is_kept() {
     for is_saved_last in [true, false] {
         let (mut redis, folder) = (Redis::start(&[]).await, tempfile::tempdir().unwrap());
-        let ((store, first), b) = (start_in(folder.path(), &redis).await, bucket(1, 0, 10));
-        store.mark_full(first).await.unwrap();
+        let (store, first) = full_store(&redis.config()).await;
         save(&redis).await;
-        assert_eq!(spend(&store, b, 4).await, Ok((true, 6)));
         close(&store).await;
+        let meta: Vec<u8> = command(&redis.admin().await, "GET", &["q2:prod:us-east:meta"]).await;
+        let written_at = format!("{:.0}", f64::from_le_bytes(meta[24..32].try_into().unwrap()));
+        let own = folder.path().metadata().unwrap();
+        let stop = serde_json::json!({
+            "folder": (own.ino(), own.created().ok()),
+            "session": first.nonce,
+            "written_at": { "0": written_at.parse::<i64>().unwrap() },
+        });
+        std::fs::write(folder.path().join("redis.json"), serde_json::json!({ "stop": stop }).to_string())
+            .unwrap();
         if is_saved_last {
             save(&redis).await;
         }
         redis.kill();
         redis.run().await;
-        let (store, second) = start_in(folder.path(), &redis).await;
-        assert_eq!((second.kept, level(&store, b).await), (is_saved_last, if is_saved_last { 6 } else { 0 }));
+        assert_eq!(OnDisk::start(folder.path(), &redis.config()).await.session.kept, is_saved_last);
     }
 }
 
 #[tokio::test]
-async fn a_server_from_before_a_roll_call_is_data_loss() {
+async fn redis_may_start_twice_from_the_same_dump() {
     let (mut redis, b) = (Redis::start(&[]).await, bucket(1, 0, 10));
-    let (store, first) = full_store(&redis.config()).await;
+    let (store, first) = member(&redis.config()).await;
+    let replica = Replica::start(&redis.config()).await;
     save(&redis).await;
+    for left in [7, 4] {
+        spend_retrying(&store, b, 1).await;
+        assert_eq!(spend_retrying(&replica, b, 2).await, (true, left));
+        assert_eq!(crash(&mut redis, &store).await, first);
+        assert_eq!(level(&store, b).await, left);
+    }
+}
+
+#[tokio::test]
+async fn a_search_begins_again_on_another_process_and_erased_counts_stay_gone() {
+    let mut redis = Redis::start(&[]).await;
+    let (store, first) = full_store(&redis.config()).await;
+    for number in 0..3_000_u16 {
+        let mut counted = bucket(1, 0, 10);
+        counted.id.0[1..3].copy_from_slice(&number.to_le_bytes());
+        store.take(counting(&[(counted, 1)])).await.unwrap();
+    }
+    save(&redis).await;
+    let page = async |from| match retry(|| store.find_counts(from)).await {
+        CountPage::Found { counts, next, .. } => (counts, next),
+        CountPage::Refused => panic!("SCAN is allowed"),
+    };
+    let (mut found, mut cursor) = page(KeyCursor::default()).await;
+    assert!(cursor.is_some(), "the search takes several steps");
+    let erased = found.split_off(found.len() - 10);
+    retry(|| store.mark_counts(erased.clone(), Mark::Erased)).await;
     assert_eq!(crash(&mut redis, &store).await, first);
-    assert_ne!(crash(&mut redis, &store).await, first);
-    assert_eq!(level(&store, b).await, 0);
+    while let Some(from) = cursor {
+        let (counts, next) = page(from).await;
+        found.extend(counts);
+        cursor = next;
+    }
+    let buckets = std::collections::BTreeSet::from_iter(found.iter().map(|count| count.bucket));
+    assert_eq!(buckets.len(), 2_990);
 }
 
 /// Keeps Redis away for long enough for a takeover, while a standby with this `folder` looks on.

@@ -17,11 +17,9 @@
 --          the delay before a new dataset starts
 -- ARGV[8]  1: the daemon may not start a new dataset
 -- ARGV[9]  1: a new dataset is placed by customer
--- ARGV[10] '<dd', if the last member has stopped in order: its session, and its last `written_at`
 -- Answer   a letter; '<ddddBB': time, session, dataset, dataset start, mark, 1 if it is placed by customer;
---          after R or S those parts
+--          after R those parts
 --          R: a new session that keeps the buckets
---          S: the same on any server that has that last write
 --          L: a new session without data
 --          H: another daemon holds the buckets, and nothing changed
 --          N: there is no data to keep, and nothing changed
@@ -35,14 +33,13 @@ if meta and ARGV[5] ~= '1' then
     struct.unpack('<ddddB', meta)
   local run_id, replication =
     string.sub(meta, offset, offset + 39), string.sub(meta, offset + 40, offset + 79)
-  local has_last_write = ARGV[10] == struct.pack('<dd', old_session, last_heartbeat)
   local is_same_server = run_id == ARGV[2] and (replication == ARGV[3] or ARGV[4] == '1')
   -- A session goes on without this script. One that has ended may have left calls that nobody sends again.
-  if has_last_write or is_same_server and old_session ~= last_session then
+  if is_same_server and old_session ~= last_session then
     if ARGV[6] == '1' and math.abs(TIME - last_heartbeat) < alive_within then
       return 'H' .. struct.pack('<ddddBB', TIME, old_session, old_dataset_id, old_start, old_mark, 0)
     end
-    answer = has_last_write and 'S' or 'R'
+    answer = 'R'
     dataset_id, start, tail = old_dataset_id, old_start, string.sub(meta, offset + 80)
     mark = old_mark == 1 and 1 or mark
   end

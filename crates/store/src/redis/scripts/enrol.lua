@@ -1,18 +1,20 @@
 -- A replica's steps on the roll of those that may write. Follows numbers.lua and meta.lua.
 --
 -- The roll is a sorted set of ids. A score is the time of that replica's last signature, or a request to the
--- member: APPLIES for admission, PLEADS for a roll call, or UNSEEN if it writes without the member's word.
+-- member: APPLIES for admission, PLEADS for a roll call, UNSEEN if it writes without the member's word, or
+-- LEAVES if it has stopped and left its calls for the member.
 --
--- KEYS     those of roll_call.lua, with the replica's numbers in place of the member's
+-- KEYS     the first six of roll_call.lua, with the replica's numbers in place of the member's
+-- KEYS[7]  the calls that the replica leaves
 -- ARGV[1]  16 bytes: 0 and the dataset
 -- ARGV[2]  '<dd': the replica's id, and the highest term that it knows. Then a turn with the number 0.
 -- ARGV[3]  the step: sign, deposit (ARGV[4], in the roll call of that term), leave, or look for a standby
 -- Answer   F if the dataset is gone. Otherwise a letter, '<dBd': time, the dataset's mark, the term.
 --          K: done
---          W: it waits for admission
+--          W: it waits for admission, or for the member to take its calls
 --          H: a roll call is open, and the replica's numbers follow
 --          B: the server lacks calls or a term
-local APPLIES, PLEADS, UNSEEN = -1, -2, -3
+local APPLIES, PLEADS, UNSEEN, LEAVES = -1, -2, -3, -4
 local MEMBER_SILENT_AFTER = 3000000
 local GATE_UNTIL_AT, NEVER = 186, 9007199254740991
 
@@ -48,13 +50,15 @@ if check_turn(numbers) or has_caller and term < known_term then
   enter_on_roll(PLEADS)
   return 'B' .. state
 end
+local score = tonumber(redis.call('ZSCORE', KEYS[3], name))
 if ARGV[3] == 'leave' then
-  redis.call('ZREM', KEYS[3], name)
-  redis.call('DEL', KEYS[4])
-  return 'K' .. state
+  if not score and redis.call('EXISTS', KEYS[7]) == 0 then
+    return 'K' .. state
+  end
+  enter_on_roll(LEAVES)
+  return 'W' .. state
 end
 
-local score = tonumber(redis.call('ZSCORE', KEYS[3], name))
 if score and score ~= APPLIES and string.byte(numbers) == 1 then
   enter_on_roll(score > 0 and TIME or UNSEEN)
   redis.call('PEXPIRE', KEYS[4], NUMBERS_TTL_MS)
@@ -62,7 +66,9 @@ if score and score ~= APPLIES and string.byte(numbers) == 1 then
 end
 -- A gate has a deadline where a replaced primary can go on. A member that has left that would never hear.
 local deadline = #meta > GATE_UNTIL_AT and struct.unpack('<d', meta, GATE_UNTIL_AT) or 0
-if has_caller and (TIME < written_at(meta) + MEMBER_SILENT_AFTER or deadline > 0 and deadline < NEVER) then
+-- While the calls of a member that has stopped are here, the next one relies on knowing every replica.
+local is_member_near = TIME < written_at(meta) + MEMBER_SILENT_AFTER or redis.call('EXISTS', KEYS[6]) == 1
+if has_caller and (is_member_near or deadline > 0 and deadline < NEVER) then
   enter_on_roll(APPLIES)
   return 'W' .. state
 end

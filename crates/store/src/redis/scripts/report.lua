@@ -1,4 +1,4 @@
--- Hands the counts of usage.lua to the lease loop. Must match `store::usage`. Follows core.lua.
+-- Hands the counts of usage.lua to the lease loop. Must match `store::usage`. Follows turn.lua and core.lua.
 --
 -- KEYS[2]    the set of unreported counts
 -- KEYS[3]    the set of those that the member has copied. One that has changed since is in both.
@@ -17,11 +17,11 @@
 -- 4  uncopied                       like `list`, of KEYS[2] alone
 -- 5  copied                         like `confirm`
 -- 6  drop      for KEYS[4], or 0    like `confirm`. With 0 the counts stay, and with -1 KEYS[4] does.
--- 7  erase                          like `confirm`. The counts go, whatever their totals.
+-- 7  erase                          '<d': now. Else like `confirm`, but the counts go whatever their totals.
 local LIST, READ, CONFIRM, FIND, UNCOPIED, DROP, ERASE = 0, 1, 2, 3, 4, 6, 7
 local ID_CHARS = 22
 local SET_TTL_MS, REPORT_WITHIN_MS = '3456000000', '604800000'
-local refusal = enter()
+local refusal = enter() or take_turn()
 if refusal then
   return refusal
 end
@@ -87,7 +87,7 @@ if step == ERASE then
   redis.call('DEL', unpack(KEYS, 5))
   redis.call('ZREM', KEYS[2], unpack(buckets))
   redis.call('ZREM', KEYS[3], unpack(buckets))
-  return 'K'
+  return 'K' .. pack('<d', now)
 end
 if step == DROP then
   local gone, has_dropped = {}, false

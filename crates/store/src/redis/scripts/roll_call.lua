@@ -7,48 +7,65 @@
 -- KEYS[3]  the roll (see enrol.lua)
 -- KEYS[4]  the member's numbers
 -- KEYS[5]  the replicas' deposits: a list
--- KEYS[6]  the member's mailbox
+-- KEYS[6]  the calls that a member leaves when it stops
+-- KEYS[7]  the member's mailbox
+-- KEYS[8..]  the numbers of the stopped replicas whose calls the member holds
 -- ARGV[1]  16 bytes: session and dataset
--- ARGV[2]  '<dd': the meta key's TTL in microseconds, and the highest term that the member knows
+-- ARGV[2]  '<dd': the meta key's TTL in microseconds, and the highest term that the member knows. Then '<d' for
+--          each session whose calls it has.
 -- ARGV[3]  the step
--- Answer   F if the session is not there, and B if the open call is not. Otherwise K, '<ddd': the time,
---          and the term before and after.
+-- Answer   F if none of those sessions is there, and B if the open call is not. Otherwise K, '<dd': the time
+--          and the term.
 --
 -- step     does                                     further answer
--- begin    numbers a new session's calls from 0, and adds ARGV[4] to the term
--- open     opens a call with a higher term          '<d': how many ids follow; those of the replicas that may
---                                                   have written; the member's numbers
+-- begin    numbers a new session's calls from 0, unless succeed.lua has come first
+-- open     opens a call with a higher term          '<d': the server's session; '<d': how many ids follow;
+--                                                   those of the replicas that may have written; for KEYS[4]
+--                                                   and KEYS[8..] each '<I4': a length, and the numbers
 -- collect  takes some deposits                      for each '<I4': its length, and the deposit
 -- close    names the server in ARGV[4], and with ARGV[5] marks the dataset as full
-local APPLIES, COLLECTED_MAX = -1, 4194304
+local APPLIES, LEAVES, COLLECTED_MAX = -1, -4, 4194304
 
-local meta, calling, numbers = unpack(redis.call('MGET', KEYS[1], KEYS[2], KEYS[4]))
-local step, session = ARGV[3], string.sub(ARGV[1], 1, 8)
-local has_begun = calling and string.sub(calling, 1, 8) == session
-if not meta or string.sub(meta, 1, 16) ~= ARGV[1] or not has_begun and step ~= 'begin' then
+---@param value string|false begins with a session
+---@return boolean
+local function is_own(value)
+  return value and string.find(ARGV[2], string.sub(value, 1, 8), 17, true) ~= nil
+end
+
+local meta, calling = unpack(redis.call('MGET', KEYS[1], KEYS[2]))
+local step = ARGV[3]
+if not is_own(meta) or string.sub(meta, 9, 16) ~= string.sub(ARGV[1], 9)
+  or not is_own(calling) and step ~= 'begin'
+then
   return 'F'
 end
 local ttl, known_term = struct.unpack('<dd', ARGV[2])
 local term = calling and struct.unpack('<d', calling, 9) or 0
-local found, answer = term, {}
+local answer = {}
 
 if step == 'begin' then
-  term = term + tonumber(ARGV[4])
-  redis.call('SET', KEYS[2], session .. struct.pack('<d', term))
-  redis.call('DEL', KEYS[4])
+  if not is_own(calling) then
+    redis.call('SET', KEYS[2], string.sub(ARGV[1], 1, 8) .. struct.pack('<d', term))
+    redis.call('DEL', KEYS[4])
+  end
+  redis.call('DEL', KEYS[6])
 elseif step == 'open' then
   -- The time is higher than the term of a call that this server has never heard of.
   term = math.max(term + 1, known_term + 1, TIME)
-  redis.call('SET', KEYS[2], session .. struct.pack('<d', term))
+  redis.call('SET', KEYS[2], with_bytes(calling, 9, struct.pack('<d', term)))
   redis.call('DEL', KEYS[5])
   -- `written_at` was on another clock.
   meta = with_bytes(meta, WRITTEN_AT, struct.pack('<d', 0))
   meta = with_bytes(meta, SERVER_AT, string.format('?%039.0f', term))
   local roll = redis.call('ZRANGE', KEYS[3], '0', '-1', 'WITHSCORES')
   for i = 1, #roll, 2 do
-    answer[#answer + 1] = tonumber(roll[i + 1]) ~= APPLIES and struct.pack('<d', roll[i]) or nil
+    local score = tonumber(roll[i + 1])
+    answer[#answer + 1] = score ~= APPLIES and score ~= LEAVES and struct.pack('<d', roll[i]) or nil
   end
-  answer = { struct.pack('<d', #answer), table.concat(answer), numbers or '' }
+  answer = { string.sub(meta, 1, 8), struct.pack('<d', #answer), table.concat(answer) }
+  for _, numbers in ipairs(redis.call('MGET', KEYS[4], unpack(KEYS, 8))) do
+    answer[#answer + 1] = struct.pack('<I4c0', numbers and #numbers or 0, numbers or '')
+  end
 elseif term ~= known_term or string.sub(meta, SERVER_AT, SERVER_AT) ~= '?' then
   return 'B'
 elseif step == 'collect' then
@@ -64,8 +81,8 @@ else
   meta = with_bytes(meta, SERVER_AT, ARGV[4])
   meta = ARGV[5] == '1' and with_bytes(meta, MARK_AT, '\1') or meta
   -- A copy may have messages that the member has read.
-  redis.call('DEL', KEYS[6])
+  redis.call('DEL', KEYS[7])
 end
 write_meta(meta, ttl)
 redis.call('PEXPIRE', KEYS[2], string.format('%.0f', ttl / 1000))
-return 'K' .. struct.pack('<ddd', TIME, found, term) .. table.concat(answer)
+return 'K' .. struct.pack('<dd', TIME, term) .. table.concat(answer)

@@ -1,11 +1,11 @@
 //! Decodes the answers to the calls in `calls`.
 
 use super::encoding::AnswerReader;
-use super::roll::Listed;
 use crate::Prepared;
 use crate::redis::checkpoint::{CHECKPOINT_BYTES, ClockCheckpoint};
 use crate::redis::error::CallError;
 use crate::redis::placement::Placement;
+use crate::resend::Listed;
 use bytes::Bytes;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 
@@ -120,8 +120,6 @@ pub(in crate::redis) const NOT_STARTED: u8 = b'N';
 pub(in crate::redis) struct AttachAnswer {
     /// One of [`KEPT`], [`LOST`], [`HELD`] and [`NOT_STARTED`].
     pub kind: u8,
-    /// The buckets are kept because the server has the last write of a member that has stopped in order.
-    pub has_last_write: bool,
     pub time: Micros,
     pub session: u64,
     pub dataset_id: u64,
@@ -133,23 +131,12 @@ pub(in crate::redis) struct AttachAnswer {
 }
 
 pub(in crate::redis) fn decode_attach(answer: Bytes) -> Result<AttachAnswer, CallError> {
-    let letter = answer.first().copied().unwrap_or(0);
-    let (kind, has_last_write) = if letter == b'S' { (KEPT, true) } else { (letter, false) };
+    let kind = answer.first().copied().unwrap_or(0);
     let mut reader = AnswerReader(answer.slice(answer.len().min(1)..));
     let time = Micros(reader.number()?);
     let session = u64::try_from(reader.number()?).unwrap_or(0);
     let dataset_id = u64::try_from(reader.number()?).unwrap_or(0);
     let (start, mark, placement) = (Micros(reader.number()?), reader.byte()?, reader.placement()?);
     let checkpoint = reader.0.get(..CHECKPOINT_BYTES).and_then(ClockCheckpoint::decode);
-    Ok(AttachAnswer {
-        kind,
-        has_last_write,
-        time,
-        session,
-        dataset_id,
-        start,
-        full: mark == 1,
-        placement,
-        checkpoint,
-    })
+    Ok(AttachAnswer { kind, time, session, dataset_id, start, full: mark == 1, placement, checkpoint })
 }

@@ -204,6 +204,11 @@ impl SessionKeys {
         keys.into()
     }
 
+    /// A key that never exists.
+    pub fn absent(&self) -> Key {
+        Key::from(format!("{}absent", self.prefix))
+    }
+
     /// A call of `heartbeat.lua`. A `ttl` of zero only reads. Without a `checkpoint` the stored one stays.
     /// The answer lists the replicas that have been silent for `silence`, unless that is zero.
     pub fn heartbeat(
@@ -218,9 +223,8 @@ impl SessionKeys {
             DatasetMark::Full => b"1",
         });
         let checkpoint = checkpoint.map_or_else(Vec::new, |checkpoint| checkpoint.encode()).into();
-        let absent = Key::from(format!("{}absent", self.prefix));
         ScriptCall {
-            keys: [self.meta.clone(), self.term(), self.writers(), absent]
+            keys: [self.meta.clone(), self.term(), self.writers(), self.absent()]
                 .into_iter()
                 .chain(self.barrier.clone())
                 .collect(),
@@ -389,8 +393,6 @@ fn keep_on_wire(keep: Keep) -> [i64; 5] {
 #[derive(Clone, Debug)]
 pub(in crate::redis) struct AttachCall<'a> {
     pub last_session: u64,
-    /// The session of a member that has stopped in order, and its last `written_at`.
-    pub last_write: Option<(u64, Micros)>,
     pub new_session: u64,
     pub new_dataset_id: u64,
     pub run_id: &'a str,
@@ -422,7 +424,6 @@ impl AttachCall<'_> {
             doubles(&[self.alive_within.0, self.ttl.0, self.grace.0]),
             flag(self.keeps_only),
             flag(self.new_placement == Placement::ByCustomer),
-            self.last_write.map_or_else(Bytes::new, |(session, at)| doubles(&[exact_u64(session), at.0])),
         ];
         ScriptCall { keys: prefix.metas(), args }
     }

@@ -8,6 +8,7 @@ use crate::redis::clock::TimeRange;
 use crate::redis::error::CallError;
 use crate::redis::placement::Placement;
 use crate::redis::scripts::ScriptCall;
+use crate::redis::server_info::ServerInfo;
 use crate::redis::timeouts::META_TTL;
 use bytes::Bytes;
 use fred::types::Key;
@@ -88,6 +89,12 @@ pub(in crate::redis) struct Meta {
 impl Meta {
     pub fn is_in_roll_call(&self) -> bool {
         self.run_id.starts_with(b"?")
+    }
+
+    /// Whether the member has recorded this `server` as the one with all data.
+    pub fn names(&self, server: &ServerInfo) -> bool {
+        self.run_id == server.run_id
+            && (self.replication == server.replication || server.replication_may_change)
     }
 }
 

@@ -8,14 +8,17 @@ use crate::redis::error::CallError;
 use crate::redis::scripts::ScriptCall;
 use crate::redis::server_info::ServerInfo;
 use crate::redis::timeouts::META_TTL;
-use crate::resend::{STRUCK_OFF_AFTER, Turn};
+use crate::resend::{Enrolment, Journal, Listed, Opened, RollChange, STRUCK_OFF_AFTER, Standing, Turn};
 use bytes::{Buf as _, Bytes};
 use fred::types::Key;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::EXACT_MAX;
 
-/// The score of a replica that asks for a roll call.
+/// The scores of a replica that asks for a roll call, and of one that has stopped.
 const PLEADS: i64 = -2;
+const LEAVES: i64 = -4;
+/// Where the turn begins in a call's second argument.
+const TURN_AT: usize = 16;
 
 /// Appends a `turn`, and the `expected` numbers of all writers, to a call's second argument.
 pub(super) fn with_turn(head: &[u8], turn: Option<Turn>, expected: &[u64]) -> Bytes {
@@ -44,15 +47,19 @@ impl ScriptCall {
         self.args[1] = doubles(&[from.0, until.0]);
         self
     }
-}
 
-/// The replicas that need their member.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(in crate::redis) struct Listed {
-    pub to_admit: Vec<u64>,
-    pub silent: Vec<u64>,
-    /// One of them misses calls.
-    pub has_plea: bool,
+    /// A numbered call with another time range and `turn`.
+    pub(in crate::redis) fn renumbered(mut self, (from, until): TimeRange, turn: Turn) -> Option<Self> {
+        *self.args.get_mut(1)? = with_turn(&doubles(&[from.0, until.0]), Some(turn), &[]);
+        Some(self)
+    }
+
+    /// That of a numbered call.
+    pub(in crate::redis) fn turn(&self) -> Option<Turn> {
+        let mut reader = AnswerReader(Bytes::copy_from_slice(self.args.get(1)?.get(TURN_AT..)?));
+        let mut next = || reader.unsigned().ok();
+        Some(Turn { writer: usize::try_from(next()? / 8).ok()?, after: next()?, number: next()? })
+    }
 }
 
 impl AnswerReader {
@@ -61,7 +68,8 @@ impl AnswerReader {
         while !self.0.is_empty() {
             match (self.unsigned()?, self.number()?) {
                 (_, PLEADS) => listed.has_plea = true,
-                (id, ..0) => listed.to_admit.push(id),
+                (id, LEAVES) => listed.leaving.push(id),
+                (id, ..0) => listed.applying.push(id),
                 (id, _) => listed.silent.push(id),
             }
         }
@@ -72,7 +80,7 @@ impl AnswerReader {
 /// See `roll_call.lua`.
 #[derive(Clone, Copy)]
 pub(in crate::redis) enum RollCallStep<'a> {
-    Begin { raises_term: bool },
+    Begin,
     Open,
     Collect,
     Close { server: &'a ServerInfo, is_full: bool },
@@ -104,36 +112,66 @@ impl SessionKeys {
         Key::from(format!("{}writers", self.prefix))
     }
 
+    /// The key of the calls that a replica leaves when it stops, or the member.
+    pub fn handover(&self, replica: Option<u64>) -> Key {
+        Key::from(match replica {
+            Some(id) => format!("{}handover:{id:x}", self.prefix),
+            None => format!("{}handover", self.prefix),
+        })
+    }
+
     fn roll_keys(&self, replica: Option<u64>) -> Vec<Key> {
         let deposits = Key::from(format!("{}deposits", self.prefix));
-        vec![self.meta.clone(), self.term(), self.writers(), self.numbers(replica), deposits]
+        vec![
+            self.meta.clone(),
+            self.term(),
+            self.writers(),
+            self.numbers(replica),
+            deposits,
+            self.handover(None),
+        ]
     }
 
-    /// Makes a call that a replica has encoded this session's own.
-    pub fn adopt(&self, call: &mut ScriptCall) {
-        call.args.iter_mut().take(1).for_each(|caller| caller.clone_from(&self.caller));
-    }
-
-    /// A call of `admit.lua`.
-    pub fn admit(&self, time_range: TimeRange, listed: &Listed) -> ScriptCall {
-        let ids = || listed.to_admit.iter().chain(&listed.silent);
-        let keys = std::iter::once(self.writers()).chain(ids().map(|id| self.numbers(Some(*id)))).collect();
-        let signed = |(i, id): (usize, &u64)| exact_u64(*id) * if i < listed.to_admit.len() { 1 } else { -1 };
-        let ids = doubles(&Vec::from_iter(ids().enumerate().map(signed)));
-        let mut call = self.call_on_keys(time_range, keys, ids.into());
-        call.args.push(doubles(&[STRUCK_OFF_AFTER.0]));
+    /// Makes any daemon's `call` one of this `session`.
+    pub fn under_session(&self, session: u64, mut call: ScriptCall) -> ScriptCall {
+        if let Some(caller) = call.args.first_mut() {
+            *caller = doubles(&[exact_u64(session), exact_u64(self.dataset_id)]);
+        }
         call
     }
 
-    pub fn roll_call(&self, term: u64, step: RollCallStep<'_>) -> ScriptCall {
+    /// A call of `admit.lua`.
+    pub fn admit(&self, time_range: TimeRange, change: &RollChange) -> ScriptCall {
+        let (mut keys, mut replicas) = (vec![self.writers()], Vec::new());
+        let silences =
+            [(&change.admit, -1), (&change.strike_if_silent, STRUCK_OFF_AFTER.0), (&change.strike, 0)];
+        for (ids, silence) in silences {
+            for id in ids {
+                keys.extend([self.numbers(Some(*id)), self.handover(Some(*id))]);
+                replicas.extend([exact_u64(*id), silence]);
+            }
+        }
+        self.call_on_keys(time_range, keys, doubles(&replicas).into())
+    }
+
+    /// A call of `succeed.lua`.
+    pub fn succeed(&self, time_range: TimeRange, former: u64, new: u64) -> ScriptCall {
+        let sessions = doubles(&[exact_u64(former), exact_u64(new), META_TTL.0]);
+        self.call_on_keys(time_range, vec![self.term()], sessions.into())
+    }
+
+    pub fn roll_call<C>(&self, journal: &Journal<C>, step: RollCallStep<'_>) -> ScriptCall {
         let mut keys = self.roll_keys(None);
         keys.push(self.mailbox(Mailbox::Member));
-        let mut args = vec![self.caller.clone(), doubles(&[META_TTL.0, exact_u64(term)])];
+        let mut known = vec![META_TTL.0, exact_u64(journal.term())];
+        known.extend(journal.sessions().iter().map(|session| exact_u64(*session)));
+        let mut args = vec![self.caller.clone(), doubles(&known)];
         match step {
-            RollCallStep::Begin { raises_term } => {
-                args.extend(["begin".into(), u8::from(raises_term).to_string().into()])
+            RollCallStep::Begin => args.push("begin".into()),
+            RollCallStep::Open => {
+                keys.extend(journal.stopped().map(|id| self.numbers(Some(id))));
+                args.push("open".into());
             }
-            RollCallStep::Open => args.push("open".into()),
             RollCallStep::Collect => args.push("collect".into()),
             RollCallStep::Close { server, is_full } => {
                 let ids = format!("{}{}", server.run_id, server.replication);
@@ -152,51 +190,49 @@ impl SessionKeys {
             EnrolStep::Leave => args.push("leave".into()),
             EnrolStep::Look => args.push("look".into()),
         }
-        ScriptCall { keys: self.roll_keys(Some(replica)), args }
+        let mut keys = self.roll_keys(Some(replica));
+        keys.push(self.handover(Some(replica)));
+        ScriptCall { keys, args }
     }
 }
 
-/// What every answer of `roll_call.lua` begins with.
-#[derive(Clone, Copy)]
-pub(in crate::redis) struct Terms {
-    pub time: Micros,
-    /// The server's term before the step, and after it.
-    pub found: u64,
-    pub term: u64,
+/// The term after any step of `roll_call.lua`.
+pub(in crate::redis) fn decode_term(answer: Bytes) -> Result<u64, CallError> {
+    open_roll_call(answer).map(|(_, term, _)| term)
 }
 
-/// The answer to [`RollCallStep::Open`].
-pub(in crate::redis) struct OpenCall {
-    pub terms: Terms,
-    pub roll: Vec<u64>,
-    pub numbers: Vec<u64>,
-}
-
-pub(in crate::redis) fn decode_terms(answer: Bytes) -> Result<Terms, CallError> {
-    open_roll_call(answer).map(|(terms, _)| terms)
-}
-
-fn open_roll_call(answer: Bytes) -> Result<(Terms, AnswerReader), CallError> {
+fn open_roll_call(answer: Bytes) -> Result<(Micros, u64, AnswerReader), CallError> {
     let mut reader = AnswerReader::open(answer)?;
-    Ok((
-        Terms { time: Micros(reader.number()?), found: reader.unsigned()?, term: reader.unsigned()? },
-        reader,
-    ))
+    Ok((Micros(reader.number()?), reader.unsigned()?, reader))
 }
 
-pub(in crate::redis) fn decode_open(answer: Bytes) -> Result<OpenCall, CallError> {
-    let (terms, mut reader) = open_roll_call(answer)?;
+/// The answer to [`RollCallStep::Open`], which has asked for the numbers of these `stopped` replicas.
+pub(in crate::redis) fn decode_open(
+    answer: Bytes,
+    stopped: impl Iterator<Item = u64>,
+) -> Result<Opened, CallError> {
+    let (time, term, mut reader) = open_roll_call(answer)?;
+    let session = reader.unsigned()?;
     let roll = (0..reader.unsigned()?).map(|_| reader.unsigned()).collect::<Result<_, _>>()?;
-    Ok(OpenCall { terms, roll, numbers: decode_numbers(reader.0)? })
+    let mut each = values(reader.0)?.into_iter();
+    let mut next = || decode_numbers(each.next().ok_or_else(malformed)?);
+    let numbers = next()?;
+    let numbers_of_stopped = stopped.map(|id| Ok((id, next()?))).collect::<Result<_, CallError>>()?;
+    Ok(Opened { time, term, session, roll, numbers, numbers_of_stopped })
 }
 
 pub(in crate::redis) fn decode_deposits(answer: Bytes) -> Result<Vec<Bytes>, CallError> {
-    let (mut rest, mut deposits) = (open_roll_call(answer)?.1.0, Vec::new());
+    values(open_roll_call(answer)?.2.0)
+}
+
+/// Splits values that each follow their length.
+fn values(mut rest: Bytes) -> Result<Vec<Bytes>, CallError> {
+    let mut values = Vec::new();
     while !rest.is_empty() {
         let length = rest.try_get_u32_le().ok().and_then(|length| usize::try_from(length).ok());
-        deposits.push(rest.split_to(length.filter(|length| *length <= rest.len()).ok_or_else(malformed)?));
+        values.push(rest.split_to(length.filter(|length| *length <= rest.len()).ok_or_else(malformed)?));
     }
-    Ok(deposits)
+    Ok(values)
 }
 
 /// Decodes the value of a daemon's numbers: see `numbers.lua`.
@@ -205,24 +241,7 @@ pub(in crate::redis) fn decode_numbers(value: Bytes) -> Result<Vec<u64>, CallErr
     (0..reader.0.len().div_ceil(8)).map(|_| reader.unsigned()).collect()
 }
 
-/// The answer of `enrol.lua`.
-pub(in crate::redis) struct Enrolment {
-    pub time: Micros,
-    pub full: bool,
-    pub term: u64,
-    pub standing: Standing,
-}
-
-#[derive(PartialEq, Eq)]
-pub(in crate::redis) enum Standing {
-    Admitted,
-    Applies,
-    /// A roll call is open. These are the replica's numbers.
-    Called(Vec<u64>),
-    /// The server lacks calls, and the member will ask for them.
-    Pleads,
-}
-
+/// Decodes the answer of `enrol.lua`.
 pub(in crate::redis) fn decode_enrolment(answer: Bytes) -> Result<Enrolment, CallError> {
     let mut reader = AnswerReader(answer);
     let letter = reader.byte()?;

@@ -1,0 +1,143 @@
+//! The calls that a daemon leaves when it stops in order, so that a later recovery can do without it.
+//!
+//! They travel ready to be sent, and with the source of their scripts. So a member of the next release can
+//! send them too.
+
+use super::connection::ask;
+use super::error::CallError;
+use super::forgotten::{Encoder, Packed};
+use super::state::LiveConnection;
+use super::wire::SessionKeys;
+use super::writers::{Call, Writers};
+use crate::resend::{Journal, Remembered};
+use bytes::Bytes;
+use fred::clients::Client;
+use fred::types::scripts::Script;
+use fred::types::{Key, Value};
+use quorate_quota::amount::Micros;
+use serde::{Deserialize, Serialize};
+
+/// The first byte of a handover.
+const FORMAT: u8 = 1;
+/// A handover that claims more is damaged: a journal's limits allow half as much.
+const UNPACKED_MAX: usize = 320 << 20;
+/// A heartbeat collects no further handover once it has read this much.
+const COLLECTED_MAX: usize = 16 << 20;
+
+/// This is a stored format. It follows [`FORMAT`], serialized with postcard and compressed with LZ4.
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    dataset_id: u64,
+    stopped: Stopped,
+    scripts: Vec<String>,
+    journal: Journal<Packed>,
+}
+
+/// The state of a shard when a daemon stopped.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct Stopped {
+    /// On the shard's clock.
+    pub(super) at: Micros,
+    /// See [`DatasetOrigin::full`](quorate_quota::bucket::DatasetOrigin::full).
+    pub(super) is_full: bool,
+}
+
+/// What a daemon has left for one shard.
+pub(super) struct Handover {
+    pub(super) dataset_id: u64,
+    pub(super) stopped: Stopped,
+    pub(super) journal: Journal<Call>,
+}
+
+impl Handover {
+    /// `keys` and `numbers` are those of the daemon's own calls. `None` if one cannot be sent again.
+    pub(super) fn encode(&self, keys: &SessionKeys, numbers: &Key) -> Option<Vec<u8>> {
+        let (encoder, mut scripts) = (Encoder { keys, numbers, now: Micros::MAX }, Vec::<Script>::new());
+        let journal = self.journal.convert(|remembered: &Remembered<Call>| {
+            let (script, call) = encoder.encode(remembered)?;
+            let known = scripts.iter().position(|known| known.sha1() == script.sha1());
+            scripts.extend(known.is_none().then(|| script.clone()));
+            Some(Packed::new(known.unwrap_or(scripts.len() - 1), call))
+        })?;
+        let scripts = scripts.iter().map(|script| Some(script.lua()?.to_string())).collect::<Option<_>>()?;
+        let Self { dataset_id, stopped, .. } = *self;
+        let bytes = postcard::to_stdvec(&Stored { dataset_id, stopped, scripts, journal }).ok()?;
+        Some([&[FORMAT], &lz4_flex::block::compress_prepend_size(&bytes)[..]].concat())
+    }
+
+    /// `None` if the bytes are damaged, or of a later format.
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        let (size, compressed) = lz4_flex::block::uncompressed_size(bytes.strip_prefix(&[FORMAT])?).ok()?;
+        let bytes = lz4_flex::block::decompress(compressed, Some(size).filter(|size| *size <= UNPACKED_MAX)?);
+        let Stored { dataset_id, stopped, scripts, journal } = postcard::from_bytes(&bytes.ok()?).ok()?;
+        let scripts = Vec::from_iter(scripts.into_iter().map(Script::from_lua));
+        let scripts = Vec::from_iter(&scripts);
+        let journal = journal.convert(|packed: &Remembered<Packed>| {
+            packed.call.unpack(&scripts).map(|(script, call)| Call::Encoded(script, call))
+        })?;
+        Some(Self { dataset_id, stopped, journal })
+    }
+}
+
+/// Leaves an encoded handover in Redis for this long.
+pub(super) async fn store(client: &Client, key: Key, bytes: Bytes, lasts: Micros) -> Result<(), CallError> {
+    let arguments = vec![Value::Bytes(key.into_bytes()), (lasts.0 / 1_000).into(), Value::Bytes(bytes)];
+    ask::<Value>(client, "PSETEX", arguments).await.map(drop)
+}
+
+/// Reads what [`store`] has left. It is empty if there is nothing.
+pub(super) async fn fetch(client: &Client, key: Key) -> Result<Bytes, CallError> {
+    Ok(ask::<Option<Bytes>>(client, "GET", vec![Value::Bytes(key.into_bytes())]).await?.unwrap_or_default())
+}
+
+/// Takes over the calls of the replicas that are `leaving`, at this store time. Removes from that list those
+/// that must wait for the next heartbeat.
+pub(super) async fn collect(live: &LiveConnection, writers: &Writers, leaving: &mut Vec<u64>, now: Micros) {
+    let (mut collected, mut bytes) = (0, 0);
+    while let Some(&replica) = leaving.get(collected).filter(|_| bytes < COLLECTED_MAX)
+        && let Ok(found) = fetch(&live.client, live.attached.keys.handover(Some(replica))).await
+    {
+        if let Some(handover) = Handover::decode(&found) {
+            writers.journal().inherit(replica, handover.journal.memory, now);
+        }
+        (collected, bytes) = (collected + 1, bytes + found.len());
+    }
+    leaving.truncate(collected);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::redis::scripts::SCRIPTS;
+    use crate::redis::wire::KeyPrefix;
+    use crate::resend::Effect;
+
+    fn encoded() -> Vec<u8> {
+        let keys = SessionKeys::new(&KeyPrefix::new("prod", "us", None), 1, 2);
+        let mut journal = Journal::new(1 << 20);
+        let (turn, range) = (journal.memory.begin().unwrap(), (Micros(5), Micros(6)));
+        let call =
+            Call::Script(&SCRIPTS.book, keys.write_value(range, keys.note(), "a".into(), Micros(9_000)));
+        journal.memory.remember(turn, Micros(5), Effect::Admits(vec![7]), call);
+        journal.begin_session(1);
+        let handover = Handover { dataset_id: 2, stopped: Stopped { at: Micros(8), is_full: true }, journal };
+        handover.encode(&keys, &keys.numbers(None)).unwrap()
+    }
+
+    #[test]
+    fn a_handover_that_is_passed_on_stays_the_same() {
+        let (bytes, other) = (encoded(), SessionKeys::new(&KeyPrefix::new("other", "eu", None), 3, 4));
+        assert_eq!(Handover::decode(&bytes).unwrap().encode(&other, &other.numbers(Some(5))), Some(bytes));
+    }
+
+    #[test]
+    fn a_damaged_handover_makes_nothing_panic() {
+        let bytes = encoded();
+        for at in (0..bytes.len()).step_by(97).chain(bytes.len() - 200..bytes.len()) {
+            assert!(Handover::decode(&bytes[..at]).is_none());
+            let mut damaged = bytes.clone();
+            damaged[at] ^= 0x55;
+            Handover::decode(&damaged);
+        }
+    }
+}

@@ -1,0 +1,15 @@
+-- Lets a new session go on with the numbers of a member that has stopped in order. Follows core.lua and
+-- meta.lua. When it is sent again, it stands for that session's attach.lua too.
+--
+-- KEYS[2]  the term (see roll_call.lua)
+-- ARGV[4]  '<ddd': the former session, the new one, and the TTL of both keys in microseconds
+-- Answer   F if another session has come between the two. Otherwise K, '<d': now.
+local calling, new = redis.call('GET', KEYS[2]) or '', string.sub(ARGV[4], 9, 16)
+local refusal = enter() or string.sub(calling, 1, 8) ~= string.sub(ARGV[4], 1, 8) and 'F' or take_turn()
+if refusal then
+  return refusal
+end
+local ttl = unpack_at('<d', ARGV[4], 17)
+write_meta(with_bytes(meta, 1, new), ttl)
+redis.call('PSETEX', KEYS[2], format('%.0f', ttl / 1000), with_bytes(calling, 1, new))
+return 'K' .. pack('<d', now)

@@ -1,0 +1,138 @@
+//! A member that starts goes on with the calls of the last one, if that has stopped in order.
+//!
+//! With them it completes a server that has failed over or restarted in between. It then continues their
+//! numbers, so that a later recovery can also use a copy from before the stop.
+
+use super::connection::{Address, Connection};
+use super::error::CallError;
+use super::follow;
+use super::handover::{self, Handover};
+use super::roll_call::RollCall;
+use super::scripts::{SCRIPTS, run_in_time};
+use super::state::{LiveConnection, RedisState, ShardSession, ShardState};
+use super::timeouts::{ABANDON_AFTER, BACKGROUND_TIMEOUT};
+use super::wire::{DatasetMark, Meta, SessionKeys, decode_heartbeat};
+use super::writers::{Writers, write_with_effect};
+use crate::Session;
+use crate::resend::Effect;
+use futures::future::try_join_all;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::{DatasetOrigin, EXACT_MAX};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tokio::time::timeout;
+
+/// For this long after a member's stop, Redis keeps its calls and no replica admits itself.
+pub(super) const SUCCESSOR_WITHIN: Micros = Micros::seconds(15);
+
+/// Gives each shard the calls that the last member has left in the data folder.
+pub(super) fn read_note(state: &RedisState) {
+    for (index, shard) in state.shards.iter().enumerate() {
+        if let Some(handover) = state.stop_note.take_calls(index).and_then(|bytes| Handover::decode(&bytes)) {
+            let keys = SessionKeys::of_replica(&shard.prefix, handover.dataset_id);
+            *shard.predecessor() = Some(handover.stopped);
+            shard.use_writers(Writers::new(state, &keys, Some(handover.journal)));
+        }
+    }
+}
+
+/// Gives each shard's server what it lacks of the last member's calls, before the first session. Returns
+/// whether all are then known to be complete.
+pub(super) async fn complete(
+    state: &RedisState,
+    connections: &[Connection],
+    addresses: &[Address],
+) -> Result<bool, CallError> {
+    if state.lost.load(Ordering::SeqCst) || state.sharing.is_standby || state.is_standalone() {
+        return Ok(false);
+    }
+    let shards = connections.iter().zip(addresses).enumerate();
+    let completed = shards.map(|(index, server)| complete_shard(state, index, server));
+    Ok(try_join_all(completed).await?.into_iter().all(|is_complete| is_complete))
+}
+
+async fn complete_shard(
+    state: &RedisState,
+    index: usize,
+    (connection, address): (&Connection, &Address),
+) -> Result<bool, CallError> {
+    let (shard, info) = (&state.shards[index], &connection.info);
+    let meta = match follow::read(shard, connection).await {
+        Err(CallError::Fenced) => return Ok(false),
+        reading => reading?.0,
+    };
+    let Some(writers) = predecessor(state, index, &meta) else { return Ok(false) };
+    let nonce = writers.journal().sessions().last().copied().unwrap_or_default();
+    let keys = SessionKeys::new(&shard.prefix, nonce, meta.dataset_id).placed(&shard.prefix, meta.placement);
+    if meta.names(info) && !info.hides_restarts() {
+        let check = keys.heartbeat(Micros::ZERO, Micros::ZERO, DatasetMark::Unchanged, None);
+        let check = check.numbered(&writers.key, None, &writers.expected());
+        match decode_heartbeat(run_in_time(&connection.client, &SCRIPTS.heartbeat, check).await?) {
+            Err(CallError::Fenced | CallError::LacksCalls) => {}
+            checked => return checked.map(|_| true),
+        }
+    }
+    let stopped = shard.predecessor().unwrap_or_default();
+    if meta.gate.is_some_and(|gate| gate.until.0 >= EXACT_MAX) && meta.time > stopped.at + SUCCESSOR_WITHIN {
+        return Err(state.lose("it may lack the calls of a replica that has started while no member ran"));
+    }
+    let session = Session { nonce, kept: true, dataset_id: meta.dataset_id };
+    let origin = DatasetOrigin { full: stopped.is_full, ..meta.dataset_origin };
+    let former = ShardSession::new(session, keys, (info, address), (origin, Micros::ZERO), None);
+    let call = RollCall::new((state, index), (&former, &writers), connection);
+    call.close(call.restore(false).await?).await?;
+    Ok(true)
+}
+
+/// The writers of the last member, if the server with this `meta` key has one of their sessions.
+fn predecessor(state: &RedisState, index: usize, meta: &Meta) -> Option<Arc<Writers>> {
+    let shard = &state.shards[index];
+    if state.memo.last_write(index) == Some((meta.session, meta.written_at)) {
+        // A server with the last write of 0.7.0 has all its calls.
+        let writers = Writers::new(state, &SessionKeys::of_replica(&shard.prefix, meta.dataset_id), None);
+        writers.journal().begin_session(meta.session);
+        return Some(writers);
+    }
+    shard
+        .writers()
+        .filter(|of| of.dataset_id == meta.dataset_id && of.journal().sessions().contains(&meta.session))
+}
+
+/// The writers with which the `new` session may be able to go on: from the data folder, or else from Redis.
+pub(super) async fn inherited(
+    state: &RedisState,
+    shard: &ShardState,
+    connection: &Connection,
+    new: &ShardSession,
+) -> Result<Option<Arc<Writers>>, CallError> {
+    if !new.session.kept || state.sharing.is_standby {
+        return Ok(None);
+    }
+    if let Some(writers) = shard.writers().filter(|writers| writers.dataset_id == new.keys.dataset_id) {
+        return Ok(Some(writers));
+    }
+    let left = handover::fetch(&connection.client, new.keys.handover(None)).await?;
+    Ok(Handover::decode(&left).map(|handover| Writers::new(state, &new.keys, Some(handover.journal))))
+}
+
+/// Lets a `new` session continue the numbers of its writers. Returns false if another has come in between.
+pub(super) async fn succeed(
+    shard: &ShardState,
+    connection: &Connection,
+    new: Arc<ShardSession>,
+) -> Result<bool, CallError> {
+    let former = new.writers.as_ref().and_then(|writers| writers.journal().sessions().last().copied());
+    let Some((former, range)) = former.zip(shard.call_range(quorate_clock::now(), BACKGROUND_TIMEOUT)) else {
+        return Ok(false);
+    };
+    let (call, effect) =
+        (new.keys.succeed(range, former, new.session.nonce), Effect::BeginsSession(new.session.nonce));
+    let live = LiveConnection::new(connection.client.clone(), new);
+    match timeout(ABANDON_AFTER, write_with_effect(&live, &SCRIPTS.succeed, call, effect)).await {
+        Ok(Err(CallError::Fenced | CallError::LacksCalls | CallError::Repeated | CallError::Clock)) => {
+            Ok(false)
+        }
+        Ok(done) => done.map(|()| true),
+        Err(_) => Err(CallError::no_answer(ABANDON_AFTER)),
+    }
+}

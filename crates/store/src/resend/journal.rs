@@ -1,0 +1,162 @@
+//! All that a daemon knows about the calls on one shard: its own, and those that others have handed to it.
+
+use super::NUMBERS_LAST;
+use super::memory::{Call, Memory, REMEMBERED_FOR, Remembered};
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::Micros;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The calls of all stopped replicas may take this many times the memory of the member's own.
+const STOPPED_MEMORY_FACTOR: usize = 4;
+/// The most stopped replicas whose calls a member keeps, and the most sessions.
+const STOPPED_MAX: usize = 256;
+const SESSIONS_MAX: usize = 64;
+
+/// With serde it is a stored format, which a daemon that stops leaves for the next member.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Journal<C> {
+    /// A member's goes back to the first of `sessions`.
+    pub memory: Memory<C>,
+    /// The highest term of a recovery that the daemon knows.
+    term: u64,
+    /// The members' sessions that have followed each other without a gap in `memory`, the oldest first.
+    sessions: Vec<u64>,
+    /// The replicas that may write, although no remembered call has admitted them.
+    unconfirmed: BTreeSet<u64>,
+    /// The calls of replicas that have stopped in order, and when a member has taken them.
+    pub(super) stopped: BTreeMap<u64, (Micros, Memory<C>)>,
+    #[serde(skip)]
+    bytes_max: usize,
+}
+
+/// The replicas that need their member, as a heartbeat finds them on the roll.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Listed {
+    pub applying: Vec<u64>,
+    pub silent: Vec<u64>,
+    /// They have stopped, and left their calls for the member.
+    pub leaving: Vec<u64>,
+    /// One of them misses calls, and asks for a recovery.
+    pub has_plea: bool,
+}
+
+/// A call of the member that changes the roll.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RollChange {
+    pub admit: Vec<u64>,
+    /// They go unless they have signed meanwhile.
+    pub strike_if_silent: Vec<u64>,
+    pub strike: Vec<u64>,
+}
+
+impl<C> Journal<C> {
+    /// `bytes_max` is the memory for the daemon's own calls.
+    #[must_use]
+    pub fn new(bytes_max: usize) -> Self {
+        let (term, sessions, unconfirmed, stopped) = Default::default();
+        Self { memory: Memory::new(bytes_max), term, sessions, unconfirmed, stopped, bytes_max }
+    }
+
+    /// See [`Memory::convert`].
+    pub fn convert<D>(&self, mut convert: impl FnMut(&Remembered<C>) -> Option<D>) -> Option<Journal<D>> {
+        let memory = self.memory.convert(&mut convert)?;
+        let stopped = self.stopped.iter().map(|(id, (at, of))| Some((*id, (*at, of.convert(&mut convert)?))));
+        Some(Journal {
+            memory,
+            term: self.term,
+            sessions: self.sessions.clone(),
+            unconfirmed: self.unconfirmed.clone(),
+            stopped: stopped.collect::<Option<_>>()?,
+            bytes_max: 0,
+        })
+    }
+
+    #[must_use]
+    pub fn term(&self) -> u64 {
+        self.term
+    }
+
+    pub fn raise_term(&mut self, term: u64) {
+        self.term = self.term.max(term);
+    }
+
+    /// A recovery can complete any server that has one of these sessions. The last is the latest.
+    #[must_use]
+    pub fn sessions(&self) -> &[u64] {
+        &self.sessions
+    }
+
+    pub fn begin_session(&mut self, session: u64) {
+        self.sessions.drain(..self.sessions.len().saturating_sub(SESSIONS_MAX - 1));
+        self.sessions.push(session);
+    }
+
+    /// Notes that the member has lost the data, or another daemon has taken it. Only its answers stay of use.
+    pub fn end_sessions(&mut self) {
+        (self.sessions, self.unconfirmed, self.stopped) = Default::default();
+    }
+
+    /// The replicas whose calls the member holds.
+    pub fn stopped(&self) -> impl Iterator<Item = u64> {
+        self.stopped.keys().copied()
+    }
+
+    /// Call this once the store has answered the last [`RollChange`].
+    pub fn confirm_roll(&mut self) {
+        self.unconfirmed.clear();
+    }
+
+    pub(super) fn unconfirmed(&self) -> &BTreeSet<u64> {
+        &self.unconfirmed
+    }
+
+    /// Makes every recovery wait for these `replicas`, until a remembered call has admitted them.
+    pub(super) fn expect(&mut self, replicas: impl IntoIterator<Item = u64>) {
+        self.unconfirmed.extend(replicas);
+        self.unconfirmed.retain(|replica| !self.stopped.contains_key(replica));
+    }
+
+    /// Drops the calls of stopped replicas whose numbers the store may no longer have at this time.
+    pub(super) fn expire(&mut self, now: Micros) {
+        self.stopped.retain(|_, (at, _)| now < *at + NUMBERS_LAST);
+    }
+}
+
+impl<C: Call> Journal<C> {
+    /// Takes over from a member that has stopped.
+    pub fn resume(&mut self, bytes_max: usize) {
+        self.bytes_max = bytes_max;
+        self.memory.resume(bytes_max);
+        self.stopped.values_mut().for_each(|(_, calls)| calls.resume(bytes_max));
+    }
+
+    /// Takes the `calls` of a `replica` that has stopped, at this store time.
+    pub fn inherit(&mut self, replica: u64, mut calls: Memory<C>, now: Micros) {
+        calls.resume(self.bytes_max);
+        if planted(Bug::HandedCallsDropped) {
+            calls.require_none();
+        }
+        self.stopped.insert(replica, (now, calls));
+        // A recovery on a server that lacks what goes here counts as data loss.
+        if self.stopped.len() > STOPPED_MAX {
+            let oldest = self.stopped.iter().min_by_key(|(_, (at, _))| *at).map(|(id, _)| *id);
+            self.stopped.retain(|id, _| Some(*id) != oldest);
+        }
+        let (room, count) = (self.bytes_max.saturating_mul(STOPPED_MEMORY_FACTOR), self.stopped.len());
+        if self.stopped.values().map(|(_, calls)| calls.bytes()).sum::<usize>() > room {
+            self.stopped.values_mut().for_each(|(_, calls)| calls.limit(room / count));
+        }
+    }
+
+    /// What the member must change on the roll, at this store time. It has [inherited](Self::inherit) the
+    /// calls of those that are leaving, as far as the store still had them.
+    pub fn keep_roll(&mut self, listed: Listed, now: Micros) -> Option<RollChange> {
+        self.stopped.retain(|_, (at, _)| now < *at + REMEMBERED_FOR);
+        // A replica may write as soon as the call has run, even if its answer is lost.
+        self.expect(listed.applying);
+        let admit = self.unconfirmed.iter().copied().filter(|id| !listed.leaving.contains(id)).collect();
+        let change = RollChange { admit, strike_if_silent: listed.silent, strike: listed.leaving };
+        (change != RollChange::default()).then_some(change)
+    }
+}

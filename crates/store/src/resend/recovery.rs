@@ -1,0 +1,329 @@
+//! The recovery, in which a member finds out which answered calls a server lacks, and sends them again.
+//!
+//! [`Recovery`] is the member's side, and [`Rejoin`] a replica's. Each takes the store's answers, and says what
+//! to do next. After a failure of the store, either begins anew.
+
+use super::ROLL_CALL_MAX;
+use super::journal::Journal;
+use super::memory::{Call, Effect, Remembered};
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::Micros;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The standby's id in a recovery. No replica has it.
+pub const STANDBY: u64 = 0;
+/// The most that the member takes from all its replicas.
+const DEPOSITED_MAX: usize = 512 << 20;
+
+/// Why the data counts as lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Loss {
+    #[error("Redis lacks more than the member remembers")]
+    BeyondMember,
+    #[error("Redis lacks more than the replicas remember")]
+    BeyondReplicas,
+    #[error("a replica does not say whether Redis has all its calls")]
+    SilentReplica,
+    #[error("the standby may have taken over on the former server")]
+    TakenOver,
+}
+
+/// What the member does next. It must have left all other servers, and begins with [`Step::Open`].
+#[derive(Debug)]
+pub enum Step<C> {
+    /// Holds the replicas, and asks them for their calls under a higher term. See [`Recovery::opened`].
+    Open,
+    /// Takes what the replicas have deposited. See [`Recovery::collected`].
+    Collect,
+    /// Sends these calls in order, each under its session. See [`Recovery::resent`].
+    Resend(Vec<(u64, Remembered<C>)>),
+    /// Notes the term on the disk, and lets all daemons use the server.
+    Close,
+}
+
+/// The store's answer to [`Step::Open`].
+#[derive(Clone, Debug, Default)]
+pub struct Opened {
+    pub time: Micros,
+    pub term: u64,
+    /// The one among [`Journal::sessions`] that the server has.
+    pub session: u64,
+    /// The replicas that may have written since the server stopped following.
+    pub roll: Vec<u64>,
+    /// The member's numbers, and those of each of [`Journal::stopped`].
+    pub numbers: Vec<u64>,
+    pub numbers_of_stopped: BTreeMap<u64, Vec<u64>>,
+}
+
+/// A part of a replica's answer to a recovery.
+#[derive(Clone, Debug)]
+pub struct Deposit<C> {
+    pub replica: u64,
+    pub calls: Vec<Remembered<C>>,
+    pub rest: Rest,
+}
+
+/// What follows a deposit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Rest {
+    More,
+    Nothing,
+    /// Calls that the replica no longer remembers. From the standby: it has tried to take over.
+    Forgotten,
+}
+
+/// The member's side of a recovery on one server.
+#[derive(Debug)]
+pub struct Recovery<C> {
+    session: u64,
+    awaits_standby: bool,
+    awaited: BTreeSet<u64>,
+    calls: Vec<Remembered<C>>,
+    deposited_bytes: usize,
+    /// When the recovery was opened, or a replica last promised more.
+    heard_at: Micros,
+    /// The standby has only vouched for an earlier session than the member's.
+    must_repeat: bool,
+}
+
+impl<C> Default for Recovery<C> {
+    fn default() -> Self {
+        let (session, awaits_standby, awaited, calls, deposited_bytes, heard_at, must_repeat) =
+            Default::default();
+        Self { session, awaits_standby, awaited, calls, deposited_bytes, heard_at, must_repeat }
+    }
+}
+
+impl<C: Call> Recovery<C> {
+    /// Takes the answer to [`Step::Open`]. It `awaits_standby` if that may have taken over on another server.
+    /// `now` is on the daemon's clock.
+    ///
+    /// # Errors
+    /// The data cannot be completed.
+    pub fn opened(
+        &mut self,
+        journal: &mut Journal<C>,
+        opened: Opened,
+        awaits_standby: bool,
+        now: Micros,
+    ) -> Result<Step<C>, Loss> {
+        journal.raise_term(opened.term);
+        journal.expire(opened.time);
+        let mut calls = journal.memory.lacking(&opened.numbers).ok_or(Loss::BeyondMember)?;
+        let mut awaited = BTreeSet::from_iter(opened.roll);
+        awaited.extend(journal.unconfirmed());
+        for call in calls.iter().filter(|_| !planted(Bug::ForgottenAdmissionIgnored)) {
+            if let Effect::Admits(replicas) = &call.effect {
+                awaited.extend(replicas);
+            }
+        }
+        for (replica, (_, memory)) in &mut journal.stopped {
+            let numbers = opened.numbers_of_stopped.get(replica).map_or(&[][..], Vec::as_slice);
+            calls.extend(memory.lacking(numbers).ok_or(Loss::BeyondReplicas)?);
+            awaited.remove(replica);
+        }
+        awaited.extend(awaits_standby.then_some(STANDBY));
+        *self = Self {
+            session: opened.session,
+            awaits_standby,
+            awaited,
+            calls,
+            heard_at: now,
+            ..Self::default()
+        };
+        Ok(self.next())
+    }
+
+    /// Takes the answer to [`Step::Collect`].
+    ///
+    /// # Errors
+    /// The data cannot be completed.
+    pub fn collected(
+        &mut self,
+        journal: &mut Journal<C>,
+        deposits: Vec<Deposit<C>>,
+        now: Micros,
+    ) -> Result<Step<C>, Loss> {
+        if deposits.is_empty() && now > self.heard_at + ROLL_CALL_MAX {
+            return Err(if self.awaited.contains(&STANDBY) { Loss::TakenOver } else { Loss::SilentReplica });
+        }
+        for Deposit { replica, calls, rest } in deposits {
+            let was_awaited = self.awaited.remove(&replica);
+            if replica == STANDBY {
+                if was_awaited && rest == Rest::Forgotten {
+                    return Err(Loss::TakenOver);
+                }
+                continue;
+            }
+            self.deposited_bytes += calls.iter().map(|one| one.call.bytes()).sum::<usize>();
+            if rest == Rest::Forgotten || self.deposited_bytes > DEPOSITED_MAX {
+                return Err(Loss::BeyondReplicas);
+            }
+            if rest == Rest::More {
+                self.heard_at = now;
+                self.awaited.insert(replica);
+            }
+            // The former server may have struck it off with a call whose answer was lost, and may come back.
+            journal.expect([replica]);
+            self.calls.extend(calls);
+        }
+        Ok(self.next())
+    }
+
+    /// Call this once the server has run all of [`Step::Resend`].
+    #[must_use]
+    pub fn resent(&self) -> Step<C> {
+        if self.must_repeat { Step::Open } else { Step::Close }
+    }
+
+    fn next(&mut self) -> Step<C> {
+        if !self.awaited.is_empty() && !planted(Bug::ReplicaNotAwaited) {
+            return Step::Collect;
+        }
+        let (mut calls, mut session) = (std::mem::take(&mut self.calls), self.session);
+        if !planted(Bug::ResentOutOfOrder) {
+            calls.sort_by_key(|one| (one.at, one.call.place(), one.turn.number));
+        }
+        let under_its_session = |one: Remembered<C>| match one.effect {
+            Effect::BeginsSession(next) => (std::mem::replace(&mut session, next), one),
+            Effect::Data | Effect::Admits(_) => (session, one),
+        };
+        let calls = calls.into_iter().map(under_its_session).collect();
+        self.must_repeat = self.awaits_standby && session != self.session;
+        Step::Resend(calls)
+    }
+}
+
+/// The store's answer to a replica that signs the roll.
+#[derive(Clone, Debug)]
+pub struct Enrolment {
+    pub time: Micros,
+    /// See [`DatasetOrigin::full`](quorate_quota::bucket::DatasetOrigin::full).
+    pub full: bool,
+    pub term: u64,
+    pub standing: Standing,
+}
+
+/// Whether a replica may write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Standing {
+    Admitted,
+    /// It waits for the member to put it on the roll, or to take it off.
+    Applies,
+    /// A recovery is open. These are the replica's numbers.
+    Called(Vec<u64>),
+    /// The server lacks calls or a term, and the member will begin a recovery.
+    Pleads,
+}
+
+/// What a replica does next.
+#[derive(Debug, PartialEq, Eq)]
+pub enum RejoinStep {
+    /// Uses the server.
+    Serve,
+    /// Leaves all servers, and deposits what this one [lacks](super::Memory::lacking) by these numbers. Then
+    /// it signs again.
+    Deposit(Vec<u64>),
+    /// Signs again later. This says what the member has yet to do.
+    Wait(&'static str),
+}
+
+/// A replica's way onto the roll of one server.
+#[derive(Debug, Default)]
+pub struct Rejoin {
+    /// The term of the last recovery that it has answered.
+    answered: Option<u64>,
+}
+
+impl Rejoin {
+    /// The server `is_named` if the member had recorded it as the one with all data before the replica signed.
+    pub fn signed<C>(&mut self, journal: &mut Journal<C>, is_named: bool, answer: Enrolment) -> RejoinStep {
+        match answer.standing {
+            // The recovery that this has found may have ended on another server.
+            Standing::Admitted if is_named => {
+                journal.raise_term(answer.term);
+                RejoinStep::Serve
+            }
+            Standing::Called(numbers) if self.answered != Some(answer.term) => {
+                journal.raise_term(answer.term);
+                self.answered = Some(answer.term);
+                RejoinStep::Deposit(numbers)
+            }
+            Standing::Applies => RejoinStep::Wait("it has yet to admit this replica; is it running?"),
+            Standing::Admitted | Standing::Called(_) | Standing::Pleads => {
+                RejoinStep::Wait("it is checking that Redis has all calls")
+            }
+        }
+    }
+
+    /// Whether the member has checked this server in a recovery that the replica has answered.
+    #[must_use]
+    pub fn has_answered(&self) -> bool {
+        self.answered.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::resend::memory::tests::call;
+    use crate::resend::{Listed, Memory};
+
+    const REPLICA: u64 = 7;
+
+    fn resent(step: Result<Step<char>, Loss>) -> Vec<(u64, char)> {
+        let Ok(Step::Resend(calls)) = step else { panic!("{step:?}") };
+        calls.into_iter().map(|(session, one)| (session, one.call)).collect()
+    }
+
+    fn deposit(replica: u64, rest: Rest) -> Vec<Deposit<char>> {
+        vec![Deposit { replica, calls: Vec::new(), rest }]
+    }
+
+    /// Session 1 makes the call `a`, and hands on to session 2, which makes `c`.
+    fn restarted_member() -> Journal<char> {
+        let mut journal = Journal::new(1_000);
+        call(&mut journal.memory, 1, Some('a'));
+        let turn = journal.memory.begin().unwrap();
+        journal.memory.remember(turn, Micros::seconds(3), Effect::BeginsSession(2), 'b');
+        journal.memory.end(turn);
+        call(&mut journal.memory, 4, Some('c'));
+        journal
+    }
+
+    #[test]
+    fn the_calls_of_stopped_daemons_are_resent_in_order_and_under_their_sessions() {
+        let (mut journal, mut replica) = (restarted_member(), Memory::new(1_000));
+        call(&mut replica, 2, Some('x'));
+        call(&mut replica, 5, Some('y'));
+        journal.inherit(REPLICA, replica, Micros::seconds(6));
+        let opened = Opened { session: 1, roll: vec![REPLICA], ..Opened::default() };
+        let step = Recovery::default().opened(&mut journal, opened, false, Micros::ZERO);
+        assert_eq!(resent(step), [(1, 'a'), (1, 'x'), (1, 'b'), (2, 'c'), (2, 'y')]);
+    }
+
+    #[test]
+    fn a_standby_must_vouch_for_the_servers_session_and_for_the_members() {
+        let (mut journal, mut recovery) = (restarted_member(), Recovery::default());
+        for (session, numbers, repeats) in [(1, vec![], true), (2, vec![3], false)] {
+            let opened = Opened { session, numbers, ..Opened::default() };
+            assert!(matches!(recovery.opened(&mut journal, opened, true, Micros::ZERO), Ok(Step::Collect)));
+            resent(recovery.collected(&mut journal, deposit(STANDBY, Rest::Nothing), Micros::ZERO));
+            assert_eq!(matches!(recovery.resent(), Step::Open), repeats);
+        }
+    }
+
+    #[test]
+    fn a_replica_that_has_answered_is_awaited_on_a_server_that_has_struck_it_off() {
+        let (mut journal, mut recovery) = (Journal::new(1_000), Recovery::default());
+        let opened = Opened { roll: vec![REPLICA], ..Opened::default() };
+        recovery.opened(&mut journal, opened, false, Micros::ZERO).unwrap();
+        resent(recovery.collected(&mut journal, deposit(REPLICA, Rest::Nothing), Micros::ZERO));
+        assert_eq!(journal.keep_roll(Listed::default(), Micros::ZERO).unwrap().admit, [REPLICA]);
+
+        recovery.opened(&mut journal, Opened::default(), false, Micros::ZERO).unwrap();
+        let late = recovery.collected(&mut journal, Vec::new(), ROLL_CALL_MAX + Micros(1));
+        assert_eq!(late.unwrap_err(), Loss::SilentReplica);
+    }
+}
