@@ -17,6 +17,7 @@ use quorate_server::state::Degradation;
 use quorate_server::{self as server, Listeners, Options, Server, ServerError};
 use quorate_store::memory::MemoryStore;
 use quorate_store::redis::{Placement, PlacementRule, RedisConfig, RedisStore, STANDALONE_REGION, UrlSource};
+use quorate_store::resend::HAND_OVER_WITHIN;
 use quorate_store::{AnyStore, RegionStore as _, StopNote, Store};
 use quorate_telemetry::Metrics;
 use quorate_wiring::{PoolAccess, Wiring};
@@ -156,7 +157,13 @@ impl Parts {
     /// Waits briefly for the store to take what `allow_and_count` holds, and for credit to take over what has
     /// passed beyond its plans.
     pub async fn await_deferred(&self) {
-        let (deferred, until) = (&self.core.metrics().deferred_charges, Instant::now() + DEFERRED_GRACE);
+        // A replica has no disk for them, so it waits through a failover.
+        let grace = if Kind::of(&self.config) == Kind::Replica {
+            HAND_OVER_WITHIN.to_duration()
+        } else {
+            DEFERRED_GRACE
+        };
+        let (deferred, until) = (&self.core.metrics().deferred_charges, Instant::now() + grace);
         while (deferred.get() > 0 || self.core.first_window_in_debt().is_some()) && Instant::now() < until {
             sleep(DEFERRED_GRACE / 100).await;
         }

@@ -3,6 +3,7 @@
 -- A copy may stop following at any time, and is a further primary from then on. Every primary answers for ever,
 -- and each daemon may turn to any of them. A replica that dies takes no more steps. Data loss ends a history,
 -- since leases.m has what follows. The limit is a reserve and one allotted token, and does not refill.
+-- A member that stops in order leaves all that it knows to the next, so here the two are one.
 
 const
   REPLICAS: 1;
@@ -20,16 +21,17 @@ type
     -- Numbers.
     RESENT_TWICE, LEAVES_UNCHECKED,
     -- Memory.
-    SHORT_MEMORY_UNNOTICED, RECALLED_NOT_REMEMBERED,
+    SHORT_MEMORY_UNNOTICED, RECALLED_NOT_REMEMBERED, DISOWNED_UNNOTICED, HANDED_CALLS_DROPPED,
     -- The roll.
     WRITES_OFF_THE_ROLL, ADMITS_ITSELF, FORGOTTEN_ADMISSION_IGNORED, UNANSWERED_ADMISSION_IGNORED,
+    ANSWERED_NOT_EXPECTED,
     -- The roll call.
     WRITES_BEFORE_ROLL_CALL, WRITES_DURING_ROLL_CALL, NO_WAIT, STAYS_ON_OLD_SERVER, REPLICA_USES_LATE_ANSWER,
     MEMBER_USES_LATE_ANSWER, SAME_TERM, FORMER_DEPOSIT_COUNTS,
     -- Resending.
     NOTHING_RESENT, OUT_OF_ORDER, RESENT_AND_DENIED, RETRY_NOT_RESENT, RETURN_NOT_RESENT, RETURN_BY_AMOUNT,
     -- Data loss.
-    SESSION_UNCHECKED, FORMER_TERM_CONTINUED, RESTART_ON_FORMER_SERVER, RESTART_ENDS_ROLL_CALL
+    SESSION_UNCHECKED, RESTART_ON_FORMER_SERVER, RESTART_ENDS_ROLL_CALL
   };
   Daemon: 0..REPLICAS;
   Replica: 1..REPLICAS;
@@ -47,6 +49,7 @@ type
     about: Daemon;       -- who is admitted or struck off
     isRepeat: boolean;   -- it found its work done, and changed nothing
     isAnswered: boolean;
+    isDisowned: boolean; -- its writer has found it absent, and so does not refund it
   end;
   Server: record
     level: Level; lease: enum { ABSENT, HELD, RETURNED }; receipt: enum { UNKNOWN, ISSUED, SETTLED };
@@ -75,6 +78,8 @@ var
   current: ServerId;
   ended: Term;  -- that of the last roll call that it has ended, as its disk has it
   awaited: array [Replica] of boolean;
+  unconfirmed: array [Replica] of boolean;  -- it has answered a roll call, and has not been admitted since
+  isHeld: array [Replica] of boolean;       -- it has stopped, and the member has its calls
   hasRestarted, isLost: boolean;
   -- The callers and the rival.
   estimate: enum { UNANSWERED, ADMITTED, TAKEN_BACK };
@@ -86,7 +91,7 @@ function planted(mistake: Mistake): boolean; begin return mistake = PLANTED; end
 
 procedure reset();
 begin
-  clear servers; clear calls; clear writers; clear awaited; clear estimate;
+  clear servers; clear calls; clear writers; clear awaited; clear unconfirmed; clear isHeld; clear estimate;
   for s: ServerId do servers[s].level := 0; end;
   newest := 0; made := 0; current := 0; ended := 0; admitted := 0;
   hasRestarted := false; isLost := false; isReturned := false;
@@ -190,6 +195,9 @@ ruleset d: Daemon; s: ServerId do
     if !planted(RECALLED_NOT_REMEMBERED) then remember(d); end;
     writers[d].owesRefund := true; closeCall(d);
   end;
+  rule "find a charge absent"
+    writers[d].open > 0 & calls[writers[d].open].kind = CHARGE & mayUse(d, s) & servers[s].numbers[d] < writers[d].open
+  ==> begin calls[writers[d].open].isDisowned := true; closeCall(d); end;
 end;
 
 rule "install" mayCall(MEMBER, current) & servers[current].lease = ABSENT ==>
@@ -216,8 +224,10 @@ end;
 
 ruleset r: Replica do
   -- The replica may write before the member has its answer, so the member remembers an admission as it sends it.
-  rule "admit a replica" mayCall(MEMBER, current) & !servers[current].roll[r] & !writers[r].hasStopped ==> begin
-    call(MEMBER, current, ADMIT, r);
+  rule "admit a replica"
+    mayCall(MEMBER, current) & (!servers[current].roll[r] | unconfirmed[r]) & !writers[r].hasStopped
+  ==> begin
+    call(MEMBER, current, ADMIT, r); unconfirmed[r] := false;
     if !planted(UNANSWERED_ADMISSION_IGNORED) then remember(MEMBER); closeCall(MEMBER); end;
   end;
   -- It may only seem to be silent.
@@ -228,7 +238,9 @@ ruleset r: Replica do
   ruleset s: ServerId do rule "a replica stops in order"
     !isLost & s <= newest & !writers[r].hasStopped & servers[s].roll[r]
     & (servers[s].numbers[r] >= writers[r].answered | planted(LEAVES_UNCHECKED))
-  ==> begin servers[s].roll[r] := false; clear writers[r]; writers[r].hasStopped := true; end; end;
+  ==> begin servers[s].roll[r] := false; closeCall(r); writers[r].hasStopped := true; end; end;
+  rule "the member takes its calls, or drops them" isAtRest() & writers[r].hasStopped ==>
+  begin isHeld[r] := !isHeld[r]; end;
 end;
 
 --------------------------------------------------------------------------------------------------- The roll call
@@ -237,14 +249,18 @@ function isRemembered(d: Daemon; c: CallId): boolean;
 begin return calls[c].writer = d & calls[c].isAnswered & c > writers[d].forgotten; end;
 function remembersTooLittle(d: Daemon; s: ServerId): boolean;
 begin return servers[s].numbers[d] < writers[d].forgotten & !planted(SHORT_MEMORY_UNNOTICED); end;
+function cannotComplete(d: Daemon; s: ServerId): boolean;
+begin
+  return remembersTooLittle(d, s)
+    | servers[s].numbers[d] > 0 & calls[servers[s].numbers[d]].isDisowned & !planted(DISOWNED_UNNOTICED);
+end;
 function isLacking(s: ServerId; c: CallId): boolean; begin return servers[s].numbers[calls[c].writer] < c; end;
 
 ruleset s: ServerId do rule "the member opens a roll call"
   !isLost & s <= newest & s != current & writers[MEMBER].term < TERMS
 ==> begin
-  -- A server of a former term may hold calls whose answers were lost, such as a strike, and that were then undone.
-  if servers[s].hasNewSession != hasRestarted & !planted(SESSION_UNCHECKED) | remembersTooLittle(MEMBER, s)
-    | servers[s].term < ended & !planted(FORMER_TERM_CONTINUED)
+  if servers[s].hasNewSession != hasRestarted & !planted(SESSION_UNCHECKED) | cannotComplete(MEMBER, s)
+    | exists r: Replica do isHeld[r] & cannotComplete(r, s) end
   then loseData(); return; end;
   current := s;
   writers[MEMBER].isOverdue := writers[MEMBER].open > 0 & !planted(MEMBER_USES_LATE_ANSWER);
@@ -259,12 +275,19 @@ ruleset s: ServerId do rule "the member opens a roll call"
       awaited[calls[c].about] := true;
     end;
   end;
+  for r: Replica do
+    -- A former primary may have run a strike whose answer was lost.
+    awaited[r] := (awaited[r] | unconfirmed[r]) & !isHeld[r];
+    for c: CallId do
+      if isHeld[r] & isRemembered(r, c) & !planted(HANDED_CALLS_DROPPED) then servers[s].deposited[c] := true; end;
+    end;
+  end;
 end; end;
 
 ruleset r: Replica; s: ServerId do rule "a replica answers"
   servers[s].isCalling & servers[s].term >= writers[r].term & !servers[s].hasAnswered[r] & !writers[r].hasStopped
 ==> begin
-  if remembersTooLittle(r, s) then loseData(); return; end;
+  if cannotComplete(r, s) then loseData(); return; end;
   writers[r].term := servers[s].term;
   writers[r].isOverdue := writers[r].open > 0 & !planted(REPLICA_USES_LATE_ANSWER);
   servers[s].hasAnswered[r] := true;
@@ -304,16 +327,20 @@ end; end;
 rule "the member ends the roll call" hasAllAnswers() & forall c: CallId do !isDue(c) end ==> begin
   cover "a replica's calls were resent" exists c: CallId do servers[current].deposited[c] end;
   ended := writers[MEMBER].term;
+  for r: Replica do
+    unconfirmed[r] := unconfirmed[r] | servers[current].hasAnswered[r] & !planted(ANSWERED_NOT_EXPECTED);
+  end;
   alias server: servers[current] do server.isCalling := false; clear server.hasAnswered; clear server.deposited; end;
   clear awaited;
 end;
 
 -- It remembers no call.
-ruleset s: ServerId do rule "the member restarts" !isLost & !hasRestarted & s <= newest ==> begin
+ruleset s: ServerId do rule "the member is killed, and restarts" !isLost & !hasRestarted & s <= newest ==> begin
   if planted(RESTART_ENDS_ROLL_CALL) then servers[s].isCalling := false; end;
   if planted(RESTART_ON_FORMER_SERVER) then ended := 0; end;
   if !servers[s].isNamed | servers[s].term < ended | servers[s].isCalling then loseData(); return; end;
-  current := s; hasRestarted := true; servers[s].hasNewSession := true; clear awaited;
+  current := s; hasRestarted := true; servers[s].hasNewSession := true;
+  clear awaited; clear unconfirmed; clear isHeld;
   clear writers[MEMBER]; writers[MEMBER].term := servers[s].term;
   -- Its writers are new, so no server lacks a call of theirs.
   writers[MEMBER].forgotten := made;
@@ -336,5 +363,7 @@ invariant "nothing is left to admit beyond the limit"
   isAtRest() -> admitted + servers[current].level + (servers[current].lease = ABSENT ? 1 : 0) <= RESERVE + 1;
 invariant "at rest, the store has every answered call once"
   isAtRest() -> forall c: CallId do !calls[c].isAnswered | holdsOnce(servers[current], c) end;
+invariant "at rest, the store has no charge that nobody will refund"
+  isAtRest() -> forall c: CallId do !calls[c].isDisowned | servers[current].runs[c] = 0 end;
 cover "the limit is reached after a roll call" admitted = RESERVE + 1 & isAtRest() & current > 0;
 cover "data is lost" isLost;

@@ -52,8 +52,15 @@ impl Replica {
         tokio::time::sleep(Duration::from_secs(1)).await;
         daemon.await_backlog().await;
         self.control_thread.crash();
-        self.machine.run(async move { follower.sign_off().await }).await;
-        self.machine.run(daemon.store.leave_roll()).await;
+        let leave = async move {
+            tokio::select! {
+                biased;
+                () = follower.sign_off() => {}
+                never = daemon.store.supervise_as(Claim::Replica) => match never {},
+            }
+            daemon.store.leave_roll().await;
+        };
+        self.machine.run(leave).await;
         self.machine.crash();
     }
 

@@ -1,12 +1,12 @@
 //! Finds replicas that may have gone with usage in their memory.
 //!
 //! A replica has no disk for its backlog. So while a policy has usage, it [signs](super::signer) a roll in
-//! the store every second with the time at which its backlog was last empty, and takes itself off when it
-//! stops with an empty one. The member also remembers their statuses, since the store may lose the roll.
+//! the store every second with the time at which its backlog was last empty, and signs off when it stops
+//! with an empty one. The member also remembers their statuses, since the store may lose the roll.
 //!
 //! | the member finds that a replica | the log gets |
 //! | --- | --- |
-//! | has ended with an empty backlog, by its last status or its [pulse] | nothing |
+//! | has ended with an empty backlog, by the roll, its last status or its [pulse] | nothing |
 //! | has ended otherwise, has dropped usage, or has a successor at its place | a gap that ends now |
 //! | is only silent | a gap without an end |
 //! | is heard again with an empty backlog | the withdrawal of that gap |
@@ -18,7 +18,7 @@ use quorate_leases::ReplicaUsage;
 use quorate_pool::ReplicaFate;
 use quorate_quota::amount::Micros;
 use quorate_store::StoreError;
-use quorate_store::link::ReplicaLink;
+use quorate_store::link::{ABSENT_MAX, ReplicaLink, SIGNED_OFF};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -62,6 +62,7 @@ struct Heard {
 struct Call {
     late: BTreeSet<u64>,
     absent: BTreeSet<u64>,
+    signed_off: BTreeSet<u64>,
 }
 
 impl Roll {
@@ -158,17 +159,29 @@ impl Roll {
 
     async fn call(&self, store: &impl ReplicaLink) -> Result<Call, StoreError> {
         let time = store.shared_clock().ok_or(StoreError::Unavailable)?.now();
-        let mut late = BTreeSet::from_iter(store.absent_since(time - LATE_AFTER).await?);
-        let mut absent = match late.is_empty() {
-            true => BTreeSet::new(),
-            false => BTreeSet::from_iter(store.absent_since(time - ABSENT_AFTER).await?),
+        let listed = store.absent_since(time - LATE_AFTER).await?;
+        let signed_off = self.note_signed_off(&listed);
+        let since = |time| {
+            listed.iter().filter(move |(_, at)| *at != SIGNED_OFF && *at <= time).map(|(entry, _)| *entry)
         };
+        let (mut late, mut absent) =
+            (BTreeSet::from_iter(since(time)), BTreeSet::from_iter(since(time - ABSENT_AFTER)));
         let now = clock::now();
-        for heard in self.heard().values().filter(|heard| !heard.is_in_log) {
+        for heard in self.heard().values().filter(|heard| !heard.is_in_log && heard.end != Some(false)) {
             late.extend((now >= heard.empty_at + LATE_AFTER).then_some(heard.entry));
             absent.extend((now >= heard.empty_at + ABSENT_AFTER).then_some(heard.entry));
         }
-        Ok(Call { late, absent })
+        Ok(Call { late, absent, signed_off })
+    }
+
+    /// Returns the `listed` entries that have signed off. Their last statuses may have got lost.
+    fn note_signed_off(&self, listed: &[(u64, Micros)]) -> BTreeSet<u64> {
+        let entries =
+            BTreeSet::from_iter(listed.iter().filter(|(_, at)| *at == SIGNED_OFF).map(|(entry, _)| *entry));
+        for heard in self.heard().values_mut().filter(|heard| entries.contains(&heard.entry)) {
+            heard.end = Some(false);
+        }
+        entries
     }
 
     /// What the log should know. The store has been answering for this long.
@@ -200,17 +213,21 @@ impl Roll {
                 None => None,
             };
         }
+        fates.extend(call.signed_off.iter().map(|entry| (*entry, ReplicaFate::Delivered)));
         fates
     }
 
     /// Whether no replica is running, and the log knows of all that have ended.
     pub(super) async fn is_empty(&self, store: &impl ReplicaLink) -> bool {
         self.watch(store);
-        let ended = |heard: &Heard| (heard.end == Some(false)).then_some(heard.entry);
-        let Some(ended): Option<Vec<u64>> = self.heard().values().map(ended).collect() else { return false };
         let Some(shared) = store.shared_clock() else { return false };
-        let listed = store.absent_since(shared.now() + ABSENT_AFTER).await;
-        listed.is_ok_and(|listed| listed.iter().all(|entry| ended.contains(entry)))
+        let Ok(listed) = store.absent_since(shared.now() + ABSENT_AFTER).await else { return false };
+        let mut ended = self.note_signed_off(&listed);
+        let all = self.heard();
+        ended.extend(all.values().map(|heard| heard.entry));
+        all.values().all(|heard| heard.end == Some(false))
+            && listed.len() < ABSENT_MAX
+            && listed.iter().all(|(entry, _)| ended.contains(entry))
     }
 
     /// Whether all these replicas have told of their usage.

@@ -6,9 +6,10 @@ use quorate_clock as clock;
 use quorate_leases::ANSWERED_WITHIN;
 use quorate_limiter::Core;
 use quorate_quota::amount::Micros;
-use quorate_store::link::ReplicaLink;
-use quorate_store::resend::Answers;
+use quorate_store::link::{ReplicaLink, SIGNED_OFF};
+use quorate_store::resend::{Answers, HAND_OVER_WITHIN};
 use std::convert::Infallible;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::time::sleep;
 
@@ -22,6 +23,8 @@ const ANSWERS_SPAN: Micros = Micros::seconds(8);
 pub(super) struct Signer {
     id: u64,
     pub pulse: Option<Arc<Pulse>>,
+    /// The roll may have the replica's entry.
+    may_be_listed: AtomicBool,
     datasets: Mutex<Datasets>,
 }
 
@@ -34,7 +37,7 @@ struct Datasets {
 
 impl Signer {
     pub(super) fn new(id: u64) -> Self {
-        Self { id, pulse: None, datasets: Mutex::default() }
+        Self { id, pulse: None, may_be_listed: AtomicBool::new(false), datasets: Mutex::default() }
     }
 
     /// A replica that drops usage abandons its entry, so that the member finds a gap.
@@ -53,28 +56,36 @@ impl Signer {
     }
 
     async fn sign(&self, store: &impl ReplicaLink, core: &Core) -> Infallible {
-        let (mut may_be_listed, mut empty_at) = (false, clock::now());
+        let mut empty_at = clock::now();
         loop {
             let (now, has_backlog) = (clock::now(), core.has_backlog());
             empty_at = if has_backlog { empty_at } else { now };
             self.pulse.iter().for_each(|pulse| pulse.update(|| core.has_backlog()));
             let must_sign = has_backlog || core.active().keeps_usage;
             if let Some(shared) = store.shared_clock().filter(|_| must_sign) {
-                may_be_listed = true;
+                self.may_be_listed.store(true, Ordering::Relaxed);
                 let _ = store.sign_roll(self.entry(core), Some(shared.now() - (now - empty_at))).await;
-            } else if may_be_listed && !must_sign {
-                may_be_listed = store.sign_roll(self.entry(core), None).await.is_err();
+            } else if self.may_be_listed.load(Ordering::Relaxed) && !must_sign {
+                let removed = store.sign_roll(self.entry(core), None).await;
+                self.may_be_listed.store(removed.is_err(), Ordering::Relaxed);
             }
             // The first signature follows the first policies closely.
             sleep(PERIOD.percent(if core.active().is_known() { 100 } else { 10 }).to_duration()).await;
         }
     }
 
-    /// Takes a replica that stops off the roll, unless usage ends with it.
+    /// Says that the replica has stopped, unless usage ends with it. It waits a while for a store that is away.
     pub(super) async fn sign_off(&self, store: &impl ReplicaLink, core: &Core) {
-        if !core.has_backlog() {
-            self.pulse.iter().for_each(|pulse| pulse.finish());
-            let _ = store.sign_roll(self.entry(core), None).await;
+        if core.has_backlog() {
+            return;
+        }
+        self.pulse.iter().for_each(|pulse| pulse.finish());
+        let until = clock::now() + HAND_OVER_WITHIN;
+        while self.may_be_listed.load(Ordering::Relaxed)
+            && store.sign_roll(self.entry(core), Some(SIGNED_OFF)).await.is_err()
+            && clock::now() < until
+        {
+            sleep(PERIOD.percent(10).to_duration()).await;
         }
     }
 

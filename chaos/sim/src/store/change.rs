@@ -40,7 +40,7 @@ pub enum Write {
     Book(BookPart, Bytes),
     Opened { bucket: BucketId, opened: Bytes, ttl: Micros },
     Roll(RollChange),
-    SignOff(u64),
+    SignOff(u64, Option<Micros>),
 }
 
 /// A change, and its place among those that the store has run.

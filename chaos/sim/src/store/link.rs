@@ -11,7 +11,7 @@ use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_store::link::{
-    ABSENT_MAX, Board, BookPart, Bytes, Company, Mailbox, Publication, ReplicaLink, SharedClock,
+    ABSENT_MAX, Board, BookPart, Bytes, Company, Mailbox, Publication, ReplicaLink, SIGNED_OFF, SharedClock,
 };
 use quorate_store::resend::HAND_OVER_WITHIN;
 use quorate_store::{Session, SessionState, StoreError};
@@ -111,7 +111,7 @@ impl SimStore {
     }
 
     /// Waits until the member has taken the calls of a replica that stops in order, but not for long.
-    pub async fn leave_roll(self) {
+    pub async fn leave_roll(&self) {
         let Some(own) = &self.numbering else { return };
         lock(own).journal.memory.stop();
         let (mut progress, mut has_left, until) =
@@ -202,24 +202,17 @@ impl ReplicaLink for SimStore {
     }
 
     async fn sign_roll(&self, replica: u64, at: Option<Micros>) -> Result<(), StoreError> {
-        let Some(at) = at else {
-            return self.write(self.attached(), Write::SignOff(replica)).await.map(drop);
+        let Some(at) = at.filter(|at| *at != SIGNED_OFF) else {
+            return self.write(self.attached(), Write::SignOff(replica, at)).await.map(drop);
         };
         self.call(self.attached(), move |state, _, _| state.data.signatures.insert(replica, at))
             .await
             .map(drop)
     }
 
-    async fn absent_since(&self, time: Micros) -> Result<Vec<u64>, StoreError> {
+    async fn absent_since(&self, time: Micros) -> Result<Vec<(u64, Micros)>, StoreError> {
         self.call(self.attached(), move |state, _, _| {
-            state
-                .data
-                .signatures
-                .iter()
-                .filter(|(_, at)| **at <= time)
-                .map(|(id, _)| *id)
-                .take(ABSENT_MAX)
-                .collect()
+            state.data.signatures.clone().into_iter().filter(|(_, at)| *at <= time).take(ABSENT_MAX).collect()
         })
         .await
     }

@@ -259,7 +259,8 @@ impl StoreState {
             Write::Book(part, content) => drop(data.book.insert(part, content)),
             Write::Opened { bucket, opened, ttl } => drop(data.opened.insert(bucket, (opened, now + ttl))),
             Write::Roll(change) => data.roll.change(&change, now),
-            Write::SignOff(replica) => drop(data.signatures.remove(&replica)),
+            Write::SignOff(replica, Some(at)) => drop(data.signatures.insert(replica, at)),
+            Write::SignOff(replica, None) => drop(data.signatures.remove(&replica)),
         }
         Ok(())
     }

@@ -12,7 +12,9 @@ use super::timeouts::{ABANDON_AFTER, META_TTL};
 use super::wire::{KeyPrefix, SessionKeys, decode_board, decode_time};
 use super::writers::write_as_is;
 use crate::Consent;
-use crate::link::{ABSENT_MAX, Board, BookPart, Company, Mailbox, Publication, ReplicaLink, SharedClock};
+use crate::link::{
+    ABSENT_MAX, Board, BookPart, Company, Mailbox, Publication, ReplicaLink, SIGNED_OFF, SharedClock,
+};
 use crate::{Session, StoreError};
 use bytes::Bytes;
 use fred::clients::Client;
@@ -175,8 +177,9 @@ impl ReplicaLink for RedisStore {
         let lane = self.first_lane()?;
         let live = lane.live()?;
         let (roll, replica) = (live.attached.keys.roll(), replica.to_string());
-        let Some(at) = at else {
-            let call = live.attached.keys.call_on_keys(lane.time_range()?, vec![roll], replica.into());
+        let Some(at) = at.filter(|at| *at != SIGNED_OFF) else {
+            let mut call = live.attached.keys.call_on_keys(lane.time_range()?, vec![roll], replica.into());
+            call.args.extend(at.map(|at| at.0.to_string().into()));
             let removed = write_as_is(&live, &SCRIPTS.sign_off, call, decode_time);
             return within(CALL_TIMEOUT, removed).await.map(drop);
         };
@@ -184,13 +187,15 @@ impl ReplicaLink for RedisStore {
         within(CALL_TIMEOUT, run(&live.client, &SCRIPTS.sign, call)).await.map(drop)
     }
 
-    async fn absent_since(&self, time: Micros) -> Result<Vec<u64>, StoreError> {
+    async fn absent_since(&self, time: Micros) -> Result<Vec<(u64, Micros)>, StoreError> {
         let live = self.first_lane()?.live()?;
-        let range = ["-inf".into(), time.0.into(), "LIMIT".into(), 0.into(), ABSENT_MAX.to_string().into()];
-        let arguments = [name(live.attached.keys.roll())].into_iter().chain(range).collect();
-        let ids: Vec<String> =
+        let mut arguments = vec![name(live.attached.keys.roll()), "-inf".into(), time.0.into()];
+        arguments.extend(["WITHSCORES", "LIMIT", "0", &ABSENT_MAX.to_string()].map(Value::from));
+        let listed: Vec<String> =
             within(CALL_TIMEOUT, send_command(&live.client, "ZRANGEBYSCORE", arguments)).await?;
-        Ok(ids.iter().filter_map(|id| id.parse().ok()).collect())
+        #[expect(clippy::cast_possible_truncation, reason = "the scores are integers below 2^53")]
+        let read = |[id, at]: &[String; 2]| Some((id.parse().ok()?, Micros(at.parse::<f64>().ok()? as i64)));
+        Ok(listed.as_chunks().0.iter().filter_map(read).collect())
     }
 
     async fn receive(&self, mailbox: Mailbox) -> Result<Vec<Bytes>, StoreError> {

@@ -10,7 +10,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{Initial, Lease, LeaseEnd, ReserveShape, StoreWindow, WindowStart};
 use quorate_quota::counted::{CountAction, CountKind};
 use quorate_store::ReceiptAction::{Issue, Read, Settle};
-use quorate_store::link::{Company, ReplicaLink};
+use quorate_store::link::{Company, ReplicaLink, SIGNED_OFF};
 use quorate_store::redis::{RedisConfig, RedisStore};
 use quorate_store::{
     CountPage, Install, Keep, KeyCursor, Listing, Mark, Prepare, Prepared, ReceiptOutcome, Session, StopNote,
@@ -39,10 +39,17 @@ impl Replica {
         replica
     }
 
-    /// Waits for the member, in real time: that needs its heartbeats.
-    async fn stop(&self) {
+    /// Returns once the member has taken its calls, even if the replica has not waited for that long.
+    async fn stop(&self, redis: &Redis) {
         self.control.close().await;
+        empty_roll(redis).await;
     }
+}
+
+async fn empty_roll(redis: &Redis) {
+    let admin = redis.admin().await;
+    let is_empty = || async { command::<Vec<String>>(&admin, "KEYS", &["*writers"]).await.is_empty() };
+    until("the roll is empty", is_empty).await;
 }
 
 impl Store for Replica {
@@ -208,7 +215,7 @@ async fn a_rollback_on_open_connections_is_found_by_whoever_it_concerns() {
         let _: () = command(&admin, "DEBUG", &["RELOAD", "NOSAVE"]).await;
         assert_eq!(publishing(&store, first, spend_retrying(&replica, b, 7)).await, (false, 3));
         assert_eq!(session(&store, None).await, first);
-        replica.stop().await;
+        replica.stop(&redis).await;
         close(&store).await;
     }
 }
@@ -237,11 +244,7 @@ async fn nobody_waits_for_a_replica_that_was_struck_off() {
     let (store, first) = member(&redis.config()).await;
     let (b, config) = (bucket(1, 0, 10), redis.config());
     assert_eq!(spend_and_die(config.clone(), b, 3).await, Ok((true, 7)));
-    let admin = redis.admin().await;
-    until("the roll is empty", || async {
-        command::<Vec<String>>(&admin, "KEYS", &["*writers"]).await.is_empty()
-    })
-    .await;
+    empty_roll(&redis).await;
     save(&redis).await;
     assert_eq!(crash(&mut redis, &store).await, first);
     assert_eq!(level(&store, b).await, 7);
@@ -280,11 +283,11 @@ async fn the_calls_of_a_replica_that_has_stopped_are_sent_again() {
     retry(|| replica.control.sign_roll(7, Some(Micros(1)))).await;
     save(&redis).await;
     assert_eq!(spend(&replica, b, 3).await, Ok((true, 7)));
-    retry(|| replica.control.sign_roll(7, None)).await;
-    replica.stop().await;
+    retry(|| replica.control.sign_roll(7, Some(SIGNED_OFF))).await;
+    replica.stop(&redis).await;
     assert_eq!(crash(&mut redis, &store).await, first);
     assert_eq!(level(&store, b).await, 7);
-    assert_eq!(retry(|| store.absent_since(Micros(2))).await, [0; 0], "it has gone with no usage");
+    assert_eq!(retry(|| store.absent_since(Micros(2))).await, [(7, SIGNED_OFF)], "it has gone with no usage");
 }
 
 #[tokio::test]
@@ -310,7 +313,7 @@ async fn the_calls_of_members_that_have_stopped_are_sent_again() {
     save(&redis).await;
     assert_eq!(spend(&first.store, b, 1).await, Ok((true, 9)));
     assert_eq!(spend(&replica, b, 2).await, Ok((true, 7)));
-    replica.stop().await;
+    replica.stop(&redis).await;
     first.stop().await;
 
     // Redis goes back while no member runs, and again after the next has stopped and a third has started.

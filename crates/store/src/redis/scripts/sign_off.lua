@@ -1,12 +1,18 @@
--- Removes what sign.lua has noted. Follows core.lua. It is numbered, because an entry that came back after a
+-- Ends what sign.lua has noted. Follows core.lua. It is numbered, because an entry that came back after a
 -- failover would stand for a replica that has gone with usage.
 --
 -- KEYS[2]  the key of sign.lua
 -- ARGV[4]  the replica's id
+-- ARGV[5]  the score with which its entry stays for the member to see. Without one, the entry goes.
 -- Answer   K, '<d': now
 local refusal = enter(true) or take_turn()
 if refusal then
   return refusal
 end
-redis.call('ZREM', KEYS[2], ARGV[4])
+if ARGV[5] then
+  redis.call('ZADD', KEYS[2], ARGV[5], ARGV[4])
+  redis.call('PEXPIRE', KEYS[2], '3456000000')
+else
+  redis.call('ZREM', KEYS[2], ARGV[4])
+end
 return 'K' .. pack('<d', now)
