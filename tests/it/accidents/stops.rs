@@ -33,6 +33,28 @@ async fn a_reboot_is_exact_and_marks_nothing_but_a_crash_does() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn redis_may_go_back_to_a_dump_from_before_a_deploy() {
+    let (mut redis, mut shop) = Shop::with_redis().await;
+    let mut replica = Daemon::start(shop.daemon.replica_settings()).await;
+    shop.admitted += sell(&replica, 1).await;
+    redis.cli(&["SAVE"]).await;
+    shop.admitted += sell(&replica, 5).await;
+    shop.sell(5).await;
+    assert!(replica.stop().await.success());
+    shop.stop().await;
+    shop.restart().await;
+    shop.sell(5).await;
+    redis.kill();
+    redis.up().await;
+    eventually("the data goes on", DEADLINE, || async {
+        hold(shop.daemon.log().contains("Redis has all calls"), || shop.daemon.log())
+    })
+    .await;
+    shop.sell(1).await;
+    shop.is_exact().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn an_idle_customer_s_balance_is_whole_after_a_reboot() {
     let (mut redis, mut shop) = Shop::with_redis().await;
