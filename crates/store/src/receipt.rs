@@ -86,6 +86,9 @@ pub enum ReceiptKept {
     Briefly,
     /// As usual, and its id [for a day](report_ids).
     ForADay,
+    /// For a step that has applied to an existing receipt, and is [sent again](crate::resend). If the receipt
+    /// has expired since, the charges are taken without it.
+    MayHaveExpired,
 }
 
 /// What a request does with its receipt.
@@ -220,6 +223,7 @@ impl Receipts {
             }
             return match step.action {
                 ReceiptAction::Issue => None,
+                _ if step.kept == ReceiptKept::MayHaveExpired => None,
                 ReceiptAction::Read if is_full => Some(ReceiptOutcome::NoRoom),
                 _ => Some(ReceiptOutcome::Absent),
             };

@@ -1,6 +1,9 @@
 //! Turns answered calls into ones that do what their answers said, whatever they find.
 
-use crate::{Charge, ChargeOutcome, Keep, Prepare, Prepared, ReceiptAction, ReceiptOutcome, Take, Taken};
+use crate::{
+    Charge, ChargeOutcome, FoundReceipt, Keep, Prepare, Prepared, ReceiptAction, ReceiptKept, ReceiptOutcome,
+    ReceiptStep, Take, Taken,
+};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{
@@ -17,7 +20,7 @@ const KEYS_LAST: Micros = Micros::seconds(3);
 pub fn takes_again<'a>(call: impl IntoIterator<Item = (&'a Take, &'a Taken)>, age: Micros) -> Vec<Take> {
     let mut levels = BTreeMap::new();
     let again = |(take, taken)| {
-        let mut again = forced(take, taken)?;
+        let mut again = forced(take, taken, age)?;
         if age > KEYS_LAST {
             keep_levels(&mut again, taken, &mut levels);
         }
@@ -26,22 +29,21 @@ pub fn takes_again<'a>(call: impl IntoIterator<Item = (&'a Take, &'a Taken)>, ag
     call.into_iter().filter_map(again).collect()
 }
 
-fn forced(take: &Take, taken: &Taken) -> Option<Take> {
-    let action = take.receipt.as_ref().map(|step| step.action);
+fn forced(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
     let has_receipt = match taken.receipt {
         Some(ReceiptOutcome::Applied) => true,
         None | Some(ReceiptOutcome::NoRoom) => false,
-        // A retry stands for its first attempt, which nobody remembers if its answer was lost.
-        Some(ReceiptOutcome::Found(found))
-            if found.is_same
-                && matches!(action, Some(ReceiptAction::Issue | ReceiptAction::Settle))
-                && !planted(Bug::RetryNotResent) =>
-        {
-            true
-        }
+        Some(ReceiptOutcome::Found(found)) if stands_for_first(take.receipt.as_deref()?, found, age) => true,
         Some(ReceiptOutcome::Found(_) | ReceiptOutcome::Absent) => return None,
     };
     let mut again = Take { receipt: take.receipt.clone().filter(|_| has_receipt), ..take.clone() };
+    if let Some(step) =
+        again.receipt.as_deref_mut().filter(|_| taken.receipt == Some(ReceiptOutcome::Applied))
+        && step.action != ReceiptAction::Issue
+        && step.kept != ReceiptKept::ForADay
+    {
+        step.kept = ReceiptKept::MayHaveExpired;
+    }
     let mut has_effect = has_receipt;
     for (charge, outcome) in again.charges.iter_mut().zip(&taken.outcomes) {
         let was_taken = taken.allowed && outcome.fits() || charge.is_unconditional();
@@ -52,6 +54,15 @@ fn forced(take: &Take, taken: &Taken) -> Option<Take> {
         has_effect |= usage.cost != 0 || !usage.label.is_empty();
     }
     has_effect.then_some(again)
+}
+
+/// Whether a retry of this `age` is sent again for its first attempt, which nobody remembers if its answer was
+/// lost. Once the receipt that it has `found` may have expired, that could charge twice.
+fn stands_for_first(step: &ReceiptStep, found: FoundReceipt, age: Micros) -> bool {
+    found.is_same
+        && matches!(step.action, ReceiptAction::Issue | ReceiptAction::Settle)
+        && found.age + age < step.limits.lifetime
+        && !planted(Bug::RetryNotResent)
 }
 
 /// Makes the store take a charge that `was_taken`, as its `outcome` tells, and only read any other.

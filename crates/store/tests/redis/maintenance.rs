@@ -3,7 +3,7 @@
 use crate::liveness::publication;
 use crate::managed::{NO_REPLICATION_ID, hiding};
 use crate::suite::counted::{count, permit};
-use crate::suite::receipts::{send, step};
+use crate::suite::receipts::{LIMITS, send, step};
 use crate::suite::usage::counting;
 use crate::support::*;
 use quorate_quota::amount::{Micros, Tokens};
@@ -13,8 +13,8 @@ use quorate_store::ReceiptAction::{Issue, Read, Settle};
 use quorate_store::link::{Company, ReplicaLink, SIGNED_OFF};
 use quorate_store::redis::{RedisConfig, RedisStore};
 use quorate_store::{
-    CountPage, Install, Keep, KeyCursor, Listing, Mark, Prepare, Prepared, ReceiptOutcome, Session, StopNote,
-    Store, StoreError, TAKEOVER_AFTER, Take, Taken,
+    CountPage, Install, Keep, KeyCursor, Listing, Mark, Prepare, Prepared, ReceiptLimits, ReceiptOutcome,
+    ReceiptStep, Session, StopNote, Store, StoreError, TAKEOVER_AFTER, Take, Taken,
 };
 use quorate_telemetry::Metrics;
 use quorate_testing::untimed;
@@ -144,6 +144,32 @@ pub async fn sends_again_exactly_once(mut redis: Redis) {
         assert_eq!([permits.take(&worker, 0).await, log.take(&worker, 0).await], [(true, 1); 2]);
         assert_eq!(retry(|| store.read_note()).await, b"a note");
     }
+}
+
+#[tokio::test]
+async fn a_settlement_counts_and_a_retry_does_not_if_their_receipts_have_expired_since() {
+    let mut redis = Redis::start(&[]).await;
+    let (store, first) = full_store(&redis.config()).await;
+    let (settled, retried) = (bucket(1, 0, 100), bucket(2, 0, 100));
+    let limits = ReceiptLimits { lifetime: Micros::seconds(3), ..LIMITS };
+    let brief = |id, action| ReceiptStep { limits, ..step(id, action) };
+    send(&store, step(1, Issue), &[settled.charge(90)]).await;
+    send(&store, brief(2, Issue), &[retried.charge(10)]).await;
+    let admin = redis.admin().await;
+    // The dump is that of a server that has been away for longer than these pages last.
+    let pages: Vec<String> = command(&admin, "KEYS", &["*ids[0-9]*"]).await;
+    for page in &pages {
+        let _: () = command(&admin, "RENAME", &[page, &format!("aside:{page}")]).await;
+    }
+    save(&redis).await;
+    for page in &pages {
+        let _: () = command(&admin, "RENAME", &[&format!("aside:{page}"), page]).await;
+    }
+    assert_eq!(send(&store, step(1, Settle), &[settled.charge(-80)]).await.1, [90]);
+    let levels = send(&store, brief(2, Issue), &[retried.charge(10)]).await.1;
+    pass(limits.lifetime).await;
+    assert_eq!(crash(&mut redis, &store).await, first);
+    assert_eq!([level(&store, settled).await, level(&store, retried).await], [90, levels[0]]);
 }
 
 #[tokio::test]

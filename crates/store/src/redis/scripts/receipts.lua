@@ -3,12 +3,12 @@
 --
 -- KEYS     A page's key is the tally's, followed by 'PAGES:NUMBER'. The second tally is that of 0.3.0.
 -- ARGV[7]  '<dd': the lifetime and the number of pages. For each step: a byte with the action, plus BRIEF
---          for a brief receipt, plus SAME_PAGE if an earlier step has its page; '<d', the most room; the mark
---          and content of its record; the other 12 bytes of the digest; '<I4', whose remainder is the number
---          of its page
+--          for a brief receipt, plus SAME_PAGE if an earlier step has its page, plus MAY_HAVE_EXPIRED if it
+--          applies without a receipt too; '<d', the most room; the mark and content of its record; the other
+--          12 bytes of the digest; '<I4', whose remainder is the number of its page
 -- Answer   for a step that is FOUND: whether the digest is the same, whether the receipt is settled, its age,
 --          and the time of its windows
-local READ, ISSUE, SETTLE, REVOKE, RETIRE, BRIEF, SAME_PAGE = 0, 1, 2, 3, 4, 8, 16
+local READ, ISSUE, SETTLE, REVOKE, RETIRE, BRIEF, SAME_PAGE, MAY_HAVE_EXPIRED = 0, 1, 2, 3, 4, 8, 16, 32
 local REPEATED, SETTLED = 2, 3
 local DENIED, APPLIED, NO_ROOM, ABSENT, FOUND = 0, 1, 2, 3, 4
 local HEAD_BYTES, STEP_BYTES, DIGEST_AT, PAGE_AT = 16, 43, 23, 39
@@ -77,7 +77,7 @@ if step_count > 0 then
     k, step_at = k + 1, step_at + STEP_BYTES
     action, most_room, mark, content = unpack_at('<Bdc7c11', steps, step_at)
     if action >= SAME_PAGE then
-      action, page = action - SAME_PAGE, call('GET', keys[k]) or ''
+      action, page = action >= MAY_HAVE_EXPIRED and action or action - SAME_PAGE, call('GET', keys[k]) or ''
     else
       page = stored[k] or ''
     end
@@ -87,7 +87,7 @@ if step_count > 0 then
     end
     local kind = action % BRIEF
     if not receipt then
-      return kind == ISSUE
+      return kind == ISSUE or action >= MAY_HAVE_EXPIRED
     elseif kind == REVOKE then
       return receipt.stage == ISSUED
     end
@@ -122,9 +122,9 @@ if step_count > 0 then
       end
       write_receipt(receipt,
         kind == SETTLE and issued_at or kind == RETIRE and backdated(issued_at, RETIRED_LIFETIME))
-    elseif is_full then
+    elseif kind == ISSUE and is_full then
       outcome = NO_ROOM
-    else
+    elseif kind == ISSUE then
       tally.layouts[page_count] = this_ms
       add_record(keys[k], page, mark, content,
         action >= BRIEF and backdated(this_ms, BRIEF_LIFETIME) or this_ms)

@@ -47,11 +47,11 @@ impl Trace<'_> {
     }
 
     fn step_of_any_lifetime(&mut self, limits: ReceiptLimits) -> ReceiptStep {
-        ReceiptStep {
-            kept: [ReceiptKept::AsUsual, ReceiptKept::Briefly, ReceiptKept::ForADay]
-                [self.rng.random_range(0..3)],
-            ..self.receipt_step(limits)
-        }
+        let kept =
+            [ReceiptKept::AsUsual, ReceiptKept::Briefly, ReceiptKept::ForADay][self.rng.random_range(0..3)];
+        let step = self.receipt_step(limits);
+        let is_resent = kept == ReceiptKept::Briefly && matches!(step.action, Settle | Revoke | Retire);
+        ReceiptStep { kept: if is_resent { ReceiptKept::MayHaveExpired } else { kept }, ..step }
     }
 
     fn new_receipts(&mut self, count: usize, limits: ReceiptLimits) -> Vec<ReceiptStep> {

@@ -17,6 +17,8 @@ use std::num::NonZeroU32;
 const BRIEF: u8 = 8;
 /// Added if an earlier step of the call has the same page, which it may change.
 const SAME_PAGE: u8 = 16;
+/// Added to one that [applies without a receipt](ReceiptKept::MayHaveExpired).
+const MAY_HAVE_EXPIRED: u8 = 32;
 /// The length of an encoded step.
 const STEP_BYTES: usize = 43;
 
@@ -62,7 +64,12 @@ impl ReceiptSteps {
         }
         self.ids.push(step.id);
         self.pages.push(page);
-        to.push(step.action as u8 | if step.kept == ReceiptKept::Briefly { BRIEF } else { 0 } | same_page);
+        let kept = match step.kept {
+            ReceiptKept::AsUsual | ReceiptKept::ForADay => 0,
+            ReceiptKept::Briefly => BRIEF,
+            ReceiptKept::MayHaveExpired => MAY_HAVE_EXPIRED,
+        };
+        to.push(step.action as u8 | kept | same_page);
         put(to, exact_u64(limits.max));
         to.extend_from_slice(&step.id.0[..7]);
         to.put_int_le(exact(step.windows_at.0), 7);
