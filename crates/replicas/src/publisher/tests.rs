@@ -63,7 +63,7 @@ impl ReplicaLink for GateStore {
     async fn sign_roll(&self, _: u64, _: Option<Micros>) -> Answer<()> {
         unreachable!()
     }
-    async fn absent_since(&self, _: Micros) -> Answer<Vec<u64>> {
+    async fn absent_since(&self, _: Micros) -> Answer<Vec<(u64, Micros)>> {
         unreachable!()
     }
     async fn receive(&self, _: Mailbox) -> Answer<Vec<Bytes>> {

@@ -34,7 +34,7 @@ fn usual_debt(shape: ReserveShape) -> DebtRule {
 
 /// One random history, applied to both Redis and the model.
 pub(super) struct Trace<'a> {
-    calls: Memory<()>,
+    calls: Memory<crate::redis::writers::Call>,
     pub(super) rng: StdRng,
     pub(super) client: &'a Client,
     pub(super) scripts: &'a Scripts,
