@@ -192,8 +192,10 @@ fn usage_is_compared_with_the_callers_count_and_a_lost_region_s_part_is_caught()
 #[ignore = "long"]
 fn a_soak_that_cannot_start_exits_with_2_and_says_why() {
     let folder = temporary();
-    let cases: [(&[&str], &str); 5] = [
+    let cases: [(&[&str], &str); 7] = [
         (&["--regions", "a,b,b"], "each once"),
+        (&["--pairs", "--fault", "flush"], "pairs are made of deploy, "),
+        (&["--max-denied", "1"], "--max-denied `1`: the mark is not a"),
         (&["--policy", "login"], "there are plan-month, "),
         (&["--policies", "gone.yaml"], "gone.yaml"),
         (&["--report", "no/folder.html"], "cannot write no/folder.html"),

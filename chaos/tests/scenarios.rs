@@ -55,10 +55,23 @@ fn a_soak_ends_with_its_time_and_shows_what_a_partition_cost() {
 #[ignore = "long"]
 fn a_soak_of_one_region_reboots_it_without_a_mark() {
     let folder = tempfile::tempdir().expect("a folder");
-    let args = ["--regions", "solo", "--replica", "--accident", "reboot", "--duration", "30s"];
+    let args = ["--regions", "solo", "--replica", "--fault", "reboot", "--duration", "1s"];
     let output = soak(folder.path(), &args).output().expect("quorate-chaos starts");
     let out = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && out.contains("\nreboot ") && out.contains("\nheld: "), "{output:?}");
+    assert!(output.status.success() && out.contains("held   bills-right        in 1 round"), "{output:?}");
+}
+
+#[test]
+#[ignore = "long"]
+fn a_failover_seconds_after_a_deploy_costs_no_bill_and_withholds_nothing() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let args = "--pairs --regions solo --fault deploy,lagging-failover --seed 1 --duration 1s".split(' ');
+    let output = soak(folder.path(), &Vec::from_iter(args)).output().expect("quorate-chaos starts");
+    let out = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && out.contains("deploy+lagging-failover × 1"), "{output:?}");
+    for promise in ["bills-right", "books-balance", "nothing-withheld", "nothing-marked"] {
+        assert!(out.contains(&format!("held   {promise:<18} in 1 round")), "{promise}: {out}");
+    }
 }
 
 #[test]

@@ -56,6 +56,8 @@ pub struct Setting {
     pub length: Micros,
     /// The most requests of one customer. In a long run they are further apart.
     pub requests_max: i64,
+    /// How often customers call, as a percentage of their usual pace. Their limits may allow less.
+    pub load_percent: i64,
     pub seed: u64,
 }
 
@@ -131,6 +133,10 @@ impl<'a, A: Api> Application<'a, A> {
         faults: Vec<FaultSpan>,
         gives_back: bool,
     ) -> anyhow::Result<Ledger> {
+        for restore in faults.iter().filter(|fault| fault.restores) {
+            let callers = self.callers(began);
+            try_join_all(callers.iter().map(|caller| caller.buy_again_after(restore))).await?;
+        }
         let mut ledger = self.ledger.into_inner();
         ledger.customers.iter_mut().for_each(|customer| customer.calls.sort_by_key(|call| call.span.from));
         (ledger.faults, ledger.end) = (faults, Micros::from_duration(began.elapsed()));

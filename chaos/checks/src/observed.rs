@@ -35,9 +35,12 @@ pub struct FaultSpan {
     /// Whether the stores keep their data, although the fault disables their regions.
     #[serde(default)]
     pub keeps_data: bool,
-    /// Whether it is Redis' routine, which must cost no more than the time for which Redis is away.
+    /// Whether it is routine, which must cost no more than the time for which Redis or a daemon is away.
     #[serde(default)]
     pub is_maintenance: bool,
+    /// Whether a snapshot from its start is restored.
+    #[serde(default)]
+    pub restores: bool,
 }
 
 impl FaultSpan {

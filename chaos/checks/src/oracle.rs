@@ -124,11 +124,16 @@ pub struct LateWakeups {
     pub worst: Micros,
     /// The sum of the delays.
     pub lost: Micros,
+    /// The threads that were ready to run for each core, on average. The kernel wakes a sleeper on time even
+    /// while those that compute have to queue.
+    #[serde(default)]
+    pub queue: u64,
 }
 
 impl LateWakeups {
     /// A longer delay is not scheduling noise but a sign of overload.
     pub const LATE: Micros = Micros::millis(250);
+    pub const QUEUE_MAX: u64 = 5;
     const COUNT_MAX: u64 = 5;
     const LOST_MAX: Micros = Micros::seconds(2);
 
@@ -144,7 +149,7 @@ impl LateWakeups {
     /// Whether the machine was too overloaded to judge timing-sensitive invariants.
     #[must_use]
     pub fn too_busy(&self) -> bool {
-        self.late >= Self::COUNT_MAX || self.lost >= Self::LOST_MAX
+        self.late >= Self::COUNT_MAX || self.lost >= Self::LOST_MAX || self.queue >= Self::QUEUE_MAX
     }
 }
 

@@ -3,7 +3,9 @@
 use crate::workload::{Load, client};
 use anyhow::{Context as _, bail};
 use quorate_server::admin::BATCH_MAX;
-use quorate_server::state::{AppliedPolicies, BucketView, CustomerState, RegionStep, RegionsState, State};
+use quorate_server::state::{
+    AppliedPolicies, BucketView, CustomerState, RegionStep, RegionsState, State, UsagePage,
+};
 use reqwest::{Method, StatusCode, Url};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -77,6 +79,17 @@ impl Admin {
     /// The policies in force, as YAML.
     pub async fn policies(&self, region: usize) -> anyhow::Result<String> {
         successful(self.request(region, (Method::GET, &["policies"]), &[])?.send().await?).await
+    }
+
+    pub async fn snapshot(&self, region: usize) -> anyhow::Result<Vec<u8>> {
+        let answer = self.request(region, (Method::GET, &["snapshot"]), &[])?.send().await?;
+        Ok(answer.error_for_status()?.bytes().await?.into())
+    }
+
+    /// A page of `GET /v1/usage`, which may be long.
+    pub async fn usage(&self, region: usize, query: &[(String, String)]) -> anyhow::Result<UsagePage> {
+        let answer = self.request(region, (Method::GET, &["usage"]), query)?.send().await?;
+        Ok(serde_json::from_str(&successful(answer).await?)?)
     }
 
     /// Replaces the policies. After a timeout the change may still have been committed.

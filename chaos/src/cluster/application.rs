@@ -13,7 +13,7 @@ use quorate_quota::amount::Micros;
 use quorate_quota::customers::Terms;
 use quorate_quota::policy::Policy;
 use quorate_quota::verdict::Reason;
-use quorate_server::state::{UsagePage, WithheldList};
+use quorate_server::state::WithheldList;
 use reqwest::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -153,7 +153,7 @@ impl Api for Http {
             policy.matches.iter().zip(&bucket.values).filter(|(key, _)| key.value.shared_as().is_none());
         let mut query = Vec::from_iter(own.map(|(_, pair)| pair.clone()));
         query.push(("policy".into(), policy.name.to_string()));
-        let page: UsagePage = self.admin.get(0, "/v1/usage", &query).await?;
+        let page = self.admin.usage(0, &query).await?;
         let rows = page.usage.iter().map(|row| Row {
             used: row.used,
             held: row.held,

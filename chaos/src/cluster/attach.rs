@@ -217,6 +217,7 @@ impl Cluster {
             is_fresh: false,
             length: Micros::from_duration(length),
             requests_max: REQUESTS_MAX,
+            load_percent: 100,
             seed,
         }
     }

@@ -1,14 +1,14 @@
 //! A real `quorate serve` process.
 
-use super::addresses::Endpoint;
+use super::addresses::{Endpoint, free_address};
 use super::clock::WrongClock;
 use super::process::Process;
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use quorate_bugs::Bug;
 use rustix::process::Signal;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
@@ -106,6 +106,22 @@ impl Daemon {
         Ok(())
     }
 
+    /// Replaces the `data_dir` of a member that does not run. Its quotas go on from the snapshot.
+    pub async fn restore(&self, snapshot: &Path) -> anyhow::Result<()> {
+        let Settings { binary, folder, data_dir, .. } = &self.settings;
+        std::fs::remove_dir_all(data_dir)?;
+        let mut command = tokio::process::Command::new(binary);
+        command.args(["snapshot", "restore", "--presume-stopped", "--trust-quotas"]).arg(snapshot);
+        let output =
+            command.arg("--config").arg(folder.join("region.yaml")).kill_on_drop(true).output().await?;
+        ensure!(
+            output.status.success(),
+            "the restore has failed: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        Ok(())
+    }
+
     pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
         self.process
             .as_ref()
@@ -122,6 +138,17 @@ impl Daemon {
 }
 
 impl Settings {
+    /// Those of another daemon in the same region, with a folder of this name and listeners of its own.
+    pub fn beside(&self, name: &str) -> anyhow::Result<Self> {
+        Ok(Self {
+            folder: self.folder.join(name),
+            http: Endpoint { address: free_address()?, namespace: None },
+            grpc: free_address()?,
+            admin: free_address()?,
+            ..self.clone()
+        })
+    }
+
     /// The log, which spans all restarts.
     #[must_use]
     pub fn log_file(&self) -> PathBuf {

@@ -5,6 +5,7 @@ mod drills;
 mod journal;
 mod maintenance;
 mod reconfigure;
+mod restarts;
 
 use super::scenario::{
     Clocks, Drill, Event, Fault, LinkSpeed, Links, Maintenance, PartitionKind, RestartWith, Role, Scenario,
@@ -67,7 +68,7 @@ impl FaultInjector {
     pub async fn run(self: Arc<Self>, scenario: &Scenario, began: Instant) -> anyhow::Result<()> {
         let mut tasks = JoinSet::new();
         for event in scenario.timeline.clone() {
-            tasks.spawn(Arc::clone(&self).event(event, began));
+            tasks.spawn(Arc::clone(&self).series(event, began));
         }
         while let Some(done) = tasks.join_next().await {
             done.context("the timeline panicked")??;
@@ -89,7 +90,17 @@ impl FaultInjector {
         }
     }
 
-    async fn event(self: Arc<Self>, event: Event, began: Instant) -> anyhow::Result<()> {
+    /// Plays one event, or those of its series.
+    async fn series(self: Arc<Self>, event: Event, began: Instant) -> anyhow::Result<()> {
+        let Fault::Series(events) = event.fault else { return self.event(event, began).await };
+        tokio::time::sleep_until(began + event.at).await;
+        for event in events {
+            self.event(event, Instant::now()).await?;
+        }
+        Ok(())
+    }
+
+    async fn event(&self, event: Event, began: Instant) -> anyhow::Result<()> {
         tokio::time::sleep_until(began + event.at).await;
         let fault = &event.fault;
         let Some(active) =
@@ -194,8 +205,8 @@ impl FaultInjector {
                 Ok(Some(ActiveFault { span, regions: from, pairs }))
             }
             Fault::Apply { through, policies } => self.apply(through, policies).await.map(Some),
-            Fault::Restart { who, pause } => self.restart(who, *pause).await.map(|()| None),
-            Fault::Drill(who, drill) => self.drill(who, *drill, fault.kind()).await.map(|()| None),
+            Fault::Restart { who, pause } => self.restart(fault, who, *pause).await.map(|()| None),
+            Fault::Drill(who, drill) => self.drill(fault, who, *drill).await.map(|()| None),
             Fault::Abandoned(who, change) => {
                 for region in self.resolve(who, &[]).await? {
                     abandoned::run(&self.testbed, &self.journal, &self.reconfigurer, *change, region).await?;
@@ -244,12 +255,7 @@ impl FaultInjector {
             regions.clone(),
             self.disables(fault),
         );
-        if self.keeps_data(fault, &regions) {
-            self.journal.keeps_data(span);
-        }
-        if matches!(fault, Fault::RedisRestart(_) | Fault::Maintenance(..)) {
-            self.journal.mark_as_maintenance(span);
-        }
+        self.journal.classify(span, fault, self.keeps_data(fault, &regions));
         futures::future::try_join_all(regions.iter().map(|region| self.begin_in_region(fault, *region)))
             .await?;
         Ok(ActiveFault { span, regions, pairs: Vec::new() })
@@ -401,11 +407,11 @@ impl FaultInjector {
     }
 
     /// Restarts one daemon at a time, each once the previous one is ready, with a span for each.
-    async fn restart(&self, who: &Selector, pause: Duration) -> anyhow::Result<()> {
+    async fn restart(&self, fault: &Fault, who: &Selector, pause: Duration) -> anyhow::Result<()> {
         for region in self.resolve(who, &[]).await? {
             let site = self.testbed.site(region)?;
             let span = self.journal.open(format!("{}: daemon restarted", site.name), vec![region], true);
-            self.journal.keeps_data(span);
+            self.journal.classify(span, fault, true);
             site.daemon.lock().await.stop().await?;
             site.running.store(false, Ordering::Relaxed);
             self.start(region).await?;
@@ -416,12 +422,14 @@ impl FaultInjector {
         Ok(())
     }
 
-    async fn drill(&self, who: &Selector, drill: Drill, kind: &str) -> anyhow::Result<()> {
+    async fn drill(&self, fault: &Fault, who: &Selector, drill: Drill) -> anyhow::Result<()> {
         for region in self.resolve(who, &[]).await? {
             let mut disabled = self.testbed.members();
-            disabled.retain(|member| *member == region || drill == Drill::InterruptedDemotion);
-            let what = format!("{}: {}", self.testbed.name(region), kind.replace('_', " "));
+            let hits_all = matches!(drill, Drill::InterruptedDemotion | Drill::Restore(_));
+            disabled.retain(|member| *member == region || hits_all);
+            let what = format!("{}: {}", self.testbed.name(region), fault.kind().replace('_', " "));
             let span = self.journal.open(what, disabled.into_iter().collect(), true);
+            self.journal.classify(span, fault, fault.is_routine() && !hits_all);
             drills::run(&self.testbed, drill, region).await?;
             self.journal.close(span);
         }
@@ -496,7 +504,7 @@ impl FaultInjector {
     /// Whether the fault excuses failed requests in the regions that it affects.
     fn disables(&self, fault: &Fault) -> bool {
         match fault {
-            Fault::RedisSave(_) | Fault::RedisDetach(_) => false,
+            Fault::RedisSave(_) | Fault::RedisDetach(_) | Fault::Maintenance(_, Maintenance::Lag(_)) => false,
             // No token bucket decision depends on the daemon's wall clock.
             Fault::ClockStep { of, .. } => of.redis(),
             Fault::RedisSlow(_, slow) => {
@@ -530,7 +538,9 @@ fn describe_maintenance(what: Maintenance) -> &'static str {
         Maintenance::Switchover => "planned failover by FAILOVER",
         Maintenance::SentinelFailover => "planned failover by Sentinel",
         Maintenance::ClusterFailover => "planned failover by CLUSTER FAILOVER",
-        Maintenance::LaggingFailover => "the primary is killed, and its replica is a second behind",
+        Maintenance::LaggingFailover => "the primary is killed, and its replica is behind",
+        Maintenance::Lag(_) => "the replica of Redis falls behind",
+        Maintenance::Rollback => "Redis killed, comes back with its last snapshot",
         Maintenance::Reshard => "slots move to another master",
     }
 }

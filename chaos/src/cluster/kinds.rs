@@ -1,8 +1,8 @@
 //! The kinds of fault that `soak` and `ready` know by name.
 
 use super::scenario::{
-    Event, Fault, LinkSpeed, Links, Maintenance, PartitionKind, Persistence, RestartWith, Role, STARVED,
-    Selector, Topology,
+    Drill, Event, Fault, LinkSpeed, Links, Maintenance, PartitionKind, Persistence, RestartWith, Role,
+    STARVED, Selector, Stop, Topology,
 };
 use anyhow::ensure;
 use clap::ValueEnum;
@@ -19,14 +19,16 @@ const SLOW: LinkSpeed = LinkSpeed {
 };
 
 /// In a soak, those up to `redis-frozen` come twice as often as the others. Those from `redis-lost` on come
-/// only if they are named.
+/// only if they are named, except that one region gets those from `reboot` on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Kind {
     /// Nothing fails
     None,
     /// A rolling restart
+    #[value(alias = "daemon-restart")]
     Deploy,
     /// `kill -9` of a daemon
+    #[value(alias = "daemon-killed")]
     MemberKilled,
     /// A Redis is killed, and comes back with its append-only file
     RedisRestart,
@@ -59,8 +61,10 @@ pub enum Kind {
     /// A daemon is restarted while its Redis is frozen
     OutageAndDeploy,
     /// A daemon is killed and started while its Redis is frozen
+    #[value(alias = "killed-in-outage")]
     OutageAndKill,
     /// A Redis is killed, and comes back empty after 2 s
+    #[value(alias = "redis-crash")]
     RedisLost,
     /// A Redis is stopped in order, and comes back with its data after 2 s
     RedisUpgrade,
@@ -74,6 +78,24 @@ pub enum Kind {
     Reshard,
     /// One of three masters is stopped in order, and comes back with its data
     MasterAway,
+    /// A daemon's replica is restarted in order
+    ReplicaDeploy,
+    /// A Redis is killed, and comes back with a dump that is some seconds old
+    RedisRollback,
+    /// All daemons stop in order, and a snapshot of 2 s earlier is restored
+    Restore,
+    /// The same after `kill -9`
+    RestoreAfterKill,
+    /// A region's daemons stop in order, then its Redis, and all start again
+    Reboot,
+    /// The same with `kill -9`
+    AllCrash,
+    /// A member starts with an empty folder, which it must refuse
+    EmptyFolder,
+    /// A member starts with an old copy of its folder, which it must refuse
+    OldFolder,
+    /// Another installation starts on a region's Redis, which it must refuse
+    SecondInstallation,
 }
 
 /// When a fault begins, and how long it lasts unless it is brief.
@@ -116,6 +138,11 @@ impl Kind {
         matches!(self, Self::ClusterFailover | Self::Reshard | Self::MasterAway)
     }
 
+    /// The texts of the errors that a daemon may log.
+    pub fn errors(self) -> Vec<String> {
+        Vec::from_iter(matches!(self, Self::EmptyFolder | Self::OldFolder).then(|| "data_dir".into()))
+    }
+
     /// Gives a region the Redis that this fault needs.
     pub fn equip(self, topology: &mut Topology, region: usize) {
         match self {
@@ -123,11 +150,14 @@ impl Kind {
             _ if self.needs_cluster() => topology.cluster = vec![region],
             Self::Switchover | Self::LaggingFailover => topology.redis.replica = true,
             Self::RedisRestart => topology.redis.persistence = Persistence::Aof,
+            Self::RedisRollback => topology.redis.persistence = Persistence::None,
+            Self::ReplicaDeploy => topology.replicas.push(region),
             _ => {}
         }
     }
 
-    /// It hits the `target`, or else a follower. A deploy restarts the `deployed` regions.
+    /// It hits the `target`, or else a follower. A deploy restarts the `deployed` regions. The main event comes
+    /// first.
     pub fn timeline(
         self,
         target: Option<usize>,
@@ -138,6 +168,7 @@ impl Kind {
         let (hit, leader) = (one(target.map_or(Role::Follower, Role::Region)), one(Role::Leader));
         let around = Links { from: hit.clone(), to: one(Role::Others), both_ways: true };
         let silently = PartitionKind::Blackhole;
+        let drill = |drill| Fault::Drill(hit.clone(), drill);
         let fault = match self {
             Self::None => return Vec::new(),
             Self::Deploy => {
@@ -165,17 +196,28 @@ impl Kind {
                 Fault::Cut(Links { from: one(Role::All), to: one(Role::All), ..around }, silently)
             }
             Self::Flush => Fault::Flush(hit.clone()),
+            Self::RedisRollback => Fault::Maintenance(hit.clone(), Maintenance::Rollback),
+            Self::ReplicaDeploy => drill(Drill::ReplicaRestart),
+            Self::Restore => drill(Drill::Restore(Stop::InOrder)),
+            Self::RestoreAfterKill => drill(Drill::Restore(Stop::Killed)),
+            Self::Reboot => drill(Drill::Reboot(Stop::InOrder)),
+            Self::AllCrash => drill(Drill::Reboot(Stop::Killed)),
+            Self::EmptyFolder => drill(Drill::EmptyDataDir),
+            Self::OldFolder => drill(Drill::OldDataDir),
+            Self::SecondInstallation => drill(Drill::SecondInstallation),
         };
-        let midway = match self {
-            Self::CutAndFlush => Some(Fault::Flush(hit)),
-            Self::OutageAndDeploy => Some(Fault::Restart { who: hit, pause: Duration::ZERO }),
-            Self::OutageAndKill => Some(Fault::Kill(hit)),
+        let midway = lead + lasts / 2;
+        let other = match self {
+            Self::CutAndFlush => Some((midway, Fault::Flush(hit))),
+            Self::OutageAndDeploy => Some((midway, Fault::Restart { who: hit, pause: Duration::ZERO })),
+            Self::OutageAndKill => Some((midway, Fault::Kill(hit))),
+            Self::RedisRollback => Some((lead / 2, Fault::RedisSave(hit))),
             _ => None,
         };
         let lasts = if matches!(self, Self::RedisLost | Self::RedisUpgrade) { RESTART } else { lasts };
         let event =
             |at, lasts, fault: Fault| Event { at, lasts: (!fault.ends_by_itself()).then_some(lasts), fault };
-        let midway = midway.map(|fault| event(lead + lasts / 2, SECOND, fault));
-        std::iter::once(event(lead, lasts, fault)).chain(midway).collect()
+        let other = other.map(|(at, fault)| event(at, SECOND, fault));
+        std::iter::once(event(lead, lasts, fault)).chain(other).collect()
     }
 }

@@ -1,6 +1,7 @@
 //! A region's Redis Cluster: three masters, of which the first has a replica.
 
 use super::redis::{Redis, patiently};
+use super::scenario::RestartWith;
 use anyhow::{Context as _, ensure};
 use tokio::process::Command;
 
@@ -39,19 +40,39 @@ pub async fn fail_over(replica: &Redis) -> anyhow::Result<()> {
     replica.await_answer(&["INFO", "replication"], "role:master").await
 }
 
+/// The replica gets no more writes, since its master refuses the password.
+pub async fn stall(replica: &Redis) -> anyhow::Result<()> {
+    replica.await_its_master().await?;
+    replica.command(&["CONFIG", "SET", "masterauth", "wrong"]).await?;
+    replica.command(&["CLIENT", "KILL", "TYPE", "master"]).await.map(drop)
+}
+
+/// The master is killed, the replica takes over with what it has, and the master comes back as its replica.
+pub async fn take_over(master: &mut Redis, replica: &Redis) -> anyhow::Result<()> {
+    master.kill();
+    replica.command(&["CLUSTER", "FAILOVER", "TAKEOVER"]).await?;
+    replica.command(&["CONFIG", "SET", "masterauth", ""]).await?;
+    master.restart(RestartWith::Empty).await?;
+    master.await_its_master().await
+}
+
 /// Moves slots with their keys, as `redis-cli --cluster reshard` does.
 pub async fn reshard(from: &Redis, to: &Redis) -> anyhow::Result<()> {
+    let (address, source, target) = (from.endpoint.address.to_string(), id(from).await?, id(to).await?);
+    // It refuses to begin until all nodes agree, as they may not just after a failover or a restart.
+    let check = ["check", &address];
+    patiently(|| manage(&check)).await?;
+    let between = ["--cluster-from", &source, "--cluster-to", &target];
+    manage(&[["reshard", &address, "--cluster-slots", SLOTS_MOVED], between].concat()).await
+}
+
+async fn manage(args: &[&str]) -> anyhow::Result<()> {
     let mut command = Command::new("redis-cli");
-    command.args(["--cluster", "reshard", &from.endpoint.address.to_string(), "--cluster-yes"]);
-    command.args(["--cluster-from", &id(from).await?, "--cluster-to", &id(to).await?]);
-    let output = command.args(["--cluster-slots", SLOTS_MOVED]).kill_on_drop(true).output().await;
+    let output = command.arg("--cluster").args(args).arg("--cluster-yes").kill_on_drop(true).output().await;
     let output = output.context("`redis-cli` does not start; is it installed?")?;
     let printed = String::from_utf8_lossy(&output.stdout);
-    ensure!(
-        output.status.success(),
-        "the reshard has failed: {}",
-        printed.lines().last().unwrap_or_default()
-    );
+    let last = printed.lines().last().unwrap_or_default();
+    ensure!(output.status.success(), "`redis-cli --cluster {}` has failed: {last}", args[0]);
     Ok(())
 }
 

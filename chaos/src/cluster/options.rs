@@ -18,8 +18,12 @@ pub struct Options {
     pub is_embedded: bool,
     /// Chooses followers and paces requests.
     pub seed: u64,
-    /// The round of a soak, from 1. Earlier ones have used the cluster.
+    /// The round of a soak, from 1.
     pub round: Option<usize>,
+    /// Earlier rounds have used the cluster.
+    pub is_used: bool,
+    /// How often an application calls, as a percentage of its usual pace.
+    pub load_percent: Option<i64>,
     /// The command line that repeats the run.
     pub replay: String,
     /// Show no progress.

@@ -9,7 +9,7 @@ use super::kinds::{Kind, Timing};
 use super::options::Options;
 use super::pass_marks::MarkFlags;
 use super::run::run;
-use super::scenario::{Scenario, Topology};
+use super::scenario::{Expect, Scenario, Topology};
 use super::verdict::{EXIT_BROKEN, EXIT_HELD, EXIT_NO_VERDICT};
 use anyhow::{Context as _, ensure};
 use futures::StreamExt as _;
@@ -199,15 +199,14 @@ impl ReadyArgs {
         let hit = topology.regions.iter().position(|name| *name == names[HIT]).context("no region")?;
         kind.equip(&mut topology, hit);
         // Replicas make a failover dearer, and a Redis Cluster comes with them.
-        topology.replicas = match self.replica {
-            true => (0..names.len()).collect(),
-            false => Vec::from_iter((kind == Kind::ClusterFailover).then_some(hit)),
-        };
+        topology.replicas.extend((kind == Kind::ClusterFailover).then_some(hit));
+        topology.replicas.extend((0..names.len()).filter(|_| self.replica));
         Ok(Scenario {
             name: kind.name(),
             title: kind.name(),
             length: LENGTH,
             timeline: kind.timeline(Some(hit), 0..names.len(), TIMING),
+            expect: Expect { errors: kind.errors(), ..Expect::default() },
             application: Some(business.clone()),
             ..Scenario::idle(topology, business.offer.policies.clone())
         })

@@ -74,9 +74,10 @@ pub async fn record(
             called: members.len(),
             terms: terms.clone(),
             prefix: options.round.map(|round| format!("round{round}-")).unwrap_or_default(),
-            is_fresh: options.round.is_none_or(|round| round == 1),
+            is_fresh: !options.is_used,
             length: Micros::from_duration(scenario.length),
             requests_max: REQUESTS_MAX,
+            load_percent: options.load_percent.unwrap_or(100),
             seed: options.seed,
         };
         Application::new(&http, offer, setting)

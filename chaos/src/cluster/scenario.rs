@@ -7,7 +7,7 @@ mod read;
 
 pub use fault::{
     Clocks, Drill, Fault, LinkSpeed, Links, Maintenance, MemberChange, PartitionKind, RestartWith, Role,
-    STARVED, Selector,
+    STARVED, Selector, Stop,
 };
 pub use model::{Event, Expect, Persistence, RTT, RedisSetup, Scenario, Topology};
 pub use read::parse;

@@ -2,27 +2,27 @@
 //!
 //! A round is a scenario: the `schedule` draws its fault and `tenants` makes its load. It is judged like any
 //! other and added to a [`Tally`]. Then its history is dropped, apart from what `carry` keeps for the judge
-//! of later rounds. `resources` samples the processes all the while. Without a user's policies, one
-//! region has other faults and another judge, which are in `alone`.
+//! of later rounds. `resources` samples the processes all the while. In place of a fault, a round may have
+//! one of the `pairs` of routine events, after which `routine` demands that nothing is withheld or marked.
 
-mod alone;
 mod carry;
+mod pairs;
 mod resources;
 mod rounds;
+mod routine;
 mod schedule;
 mod tenants;
 
 use super::command::{binary, quoted, runtime, stopped};
 use super::files::Files;
-use super::folder::Folder;
 use super::kinds::Kind;
 use super::options::Options;
+use super::pass_marks::MarkFlags;
 use super::scenario::{Expect, Persistence, RTT, Scenario, Topology};
 use super::sync::lock;
 use super::verdict::{self, EXIT_BROKEN, EXIT_HELD, EXIT_NO_VERDICT};
-use alone::{Accident, Findings, Plan};
 use anyhow::ensure;
-use clap::ValueEnum as _;
+use pairs::ROUTINE;
 use quorate::cli::out;
 use quorate_checks::invariants::Overall;
 use quorate_checks::oracle::RunInfo;
@@ -40,6 +40,7 @@ use std::time::Duration;
 use tenants::Tenants;
 
 const DEFAULT_POLICIES: &str = include_str!("../../soak/policies.yaml");
+const DEFAULT_PLANS: &str = include_str!("../../soak/plans.yaml");
 const DURATION_MAX: Duration = Duration::from_secs(30 * 86_400);
 const REGIONS_MIN: usize = 3;
 
@@ -52,22 +53,27 @@ pub struct SoakArgs {
     /// Draws the faults, and paces requests
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
-    /// A policy file, which an application calls too [default: a plan with usage, logins and a strict limit]
+    /// A policy file, which an application calls too [default: a billed plan and some other limits]
     #[arg(long, value_name = "FILE")]
     policies: Option<PathBuf>,
     #[command(flatten)]
     files: Files,
+    #[command(flatten)]
+    marks: MarkFlags,
     /// Only these faults
-    #[arg(long, value_name = "KIND,...", value_delimiter = ',')]
+    #[arg(long, alias = "accident", value_name = "KIND,...", value_delimiter = ',')]
     fault: Vec<Kind>,
-    /// With one region: only these accidents
-    #[arg(long, value_name = "KIND,...", value_delimiter = ',', conflicts_with = "fault")]
-    accident: Vec<Accident>,
+    /// Draw two routine events for each round, seconds apart: deploys, failovers, restarts of Redis, reshards
+    /// and restores. Bills must stay exact, with nothing withheld or marked
+    #[arg(long)]
+    pairs: bool,
+    /// How often the application calls, as a percentage of its usual pace
+    #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = 10..=2_000)]
+    load: i64,
     /// Give each region a replica of its daemon
     #[arg(long)]
     replica: bool,
-    /// The regions' names, which `weights` may use. Without --policies, one region gets accidents in place
-    /// of faults
+    /// The regions' names, which `weights` may use
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = region)]
     #[arg(default_value = "ap-south,eu-west,us-east")]
     regions: Vec<RegionName>,
@@ -99,14 +105,13 @@ impl SoakArgs {
     /// # Errors
     /// A flag or the policy file is wrong, or the report cannot be written.
     pub fn run(&self) -> anyhow::Result<ExitCode> {
-        if let ([region], None) = (&self.regions[..], &self.policies) {
-            return self.run_alone(region).map(ExitCode::from);
-        }
-        ensure!(self.accident.is_empty(), "--accident needs one name in --regions, and no --policies");
         let mut scenario = self.cluster()?;
         let (tenants, notes) = self.callers(&mut scenario)?;
         let regions = &scenario.topology.regions;
-        let schedule = Schedule::new(self.seed, &self.fault, regions.len());
+        let schedule = match self.pairs {
+            true => Schedule::of_pairs(self.seed, &self.routine()?, regions.len()),
+            false => Schedule::new(self.seed, &self.fault, regions.len()),
+        };
         if self.schedule {
             out::write(format_args!("{}", schedule.text(self.duration, regions)));
             return Ok(ExitCode::from(EXIT_HELD));
@@ -126,18 +131,19 @@ impl SoakArgs {
         self.conclude(&mut lock(&tally), ended).map(ExitCode::from)
     }
 
-    /// Gives the scenario an application, if the policies are the user's. Returns the tenants that send plain
-    /// checks beside it, and why policies get no requests.
+    /// Gives the scenario an application, unless the default tenants suffice. Returns the tenants that send
+    /// plain checks beside it, and why policies get no requests.
     fn callers(&self, scenario: &mut Scenario) -> anyhow::Result<(Tenants, Vec<String>)> {
         let (policies, regions) = (&scenario.policies, scenario.topology.regions.len());
         let mut tenants = Tenants::new(policies, &self.files.policy, regions, self.duration)?;
-        if self.policies.is_some() || self.files.customers.is_some() {
+        let is_alone = self.has_only_application();
+        if is_alone || self.policies.is_some() || self.files.customers.is_some() {
             match self.files.business(policies) {
                 Ok(business) => {
-                    tenants.make_way_for(&business.offer);
+                    tenants.make_way_for(&business.offer, is_alone);
                     scenario.application = Some(business);
                 }
-                Err(why) if self.files.customers.is_some() || regions == 1 => return Err(why),
+                Err(why) if self.files.customers.is_some() || is_alone => return Err(why),
                 Err(why) => tenants.notes.push(format!("No application calls: {why}")),
             }
         }
@@ -150,43 +156,17 @@ impl SoakArgs {
         Ok((tenants, notes))
     }
 
-    fn run_alone(&self, region: &str) -> anyhow::Result<u8> {
-        ensure!(
-            self.files.flags().is_empty() && self.fault.is_empty(),
-            "one region has its own policies and accidents; leave out --customers, --policy and --fault, or add --policies"
-        );
-        let accidents = if self.accident.is_empty() { Accident::value_variants() } else { &self.accident };
-        let plan = Plan {
-            binary: binary(self.quorate.as_deref())?,
-            region: region.into(),
-            has_replica: self.replica,
-            accidents: accidents.to_vec(),
-            seed: self.seed,
-            duration: self.duration,
-        };
-        if self.schedule {
-            for accident in plan.schedule().take(2 * accidents.len()) {
-                out::write(format_args!("{}\n", accident.name()));
-            }
-            return Ok(EXIT_HELD);
-        }
-        let (folder, mut findings) = (Folder::new(self.keep.as_deref())?, Findings::default());
-        let ended = runtime()?.block_on(async {
-            tokio::select! {
-                biased;
-                stopped = stopped() => stopped,
-                done = plan.run(folder.path(), &mut findings) => done,
-            }
-        });
-        out::write(format_args!("{}", findings.text()));
-        if let Err(error) = &ended {
-            out::write(format_args!("The soak could not go on: {error:#}\n"));
-        }
-        Ok(match findings.broken.is_empty() {
-            false => EXIT_BROKEN,
-            true if ended.is_ok() && findings.has_rounds() => EXIT_HELD,
-            true => EXIT_NO_VERDICT,
-        })
+    /// The invariants of plain checks are about leases, and need a long calm after each fault.
+    fn has_only_application(&self) -> bool {
+        self.pairs || self.regions.len() == 1
+    }
+
+    /// The kinds of which pairs are made.
+    fn routine(&self) -> anyhow::Result<Vec<Kind>> {
+        let names = ROUTINE.map(Kind::name).join(", ");
+        ensure!(self.fault.iter().all(|kind| ROUTINE.contains(kind)), "--fault: pairs are made of {names}");
+        let usual = ROUTINE.into_iter().filter(|kind| self.replica || *kind != Kind::ReplicaDeploy);
+        Ok(if self.fault.is_empty() { usual.collect() } else { self.fault.clone() })
     }
 
     fn conclude(&self, tally: &mut Tally, ended: anyhow::Result<()>) -> anyhow::Result<u8> {
@@ -212,27 +192,43 @@ impl SoakArgs {
                 && regions.len() == self.regions.len(),
             "--regions: name one, or {REGIONS_MIN} to {REGIONS_MAX}, each once"
         );
+        let default = if self.has_only_application() { DEFAULT_PLANS } else { DEFAULT_POLICIES };
         let policies: Vec<Policy> = match &self.policies {
             Some(file) => policies::load(file, Some(&regions))?,
-            None => policies::parse(Path::new("policies.yaml"), DEFAULT_POLICIES, Some(&regions))?,
+            None => policies::parse(Path::new("policies.yaml"), default, Some(&regions))?,
         };
-        let mut topology = Topology::apart(&regions);
-        topology.redis.persistence = Persistence::Aof;
-        topology.sentinel.extend((regions.len() > WATCHED).then_some(WATCHED));
-        topology.replicas.extend((0..regions.len()).filter(|_| self.replica));
-        for kind in &self.fault {
-            kind.check_regions(regions.len())?;
-            kind.targets(regions.len()).into_iter().for_each(|region| kind.equip(&mut topology, region));
+        let pass_marks = self.marks.read(&policies)?;
+        Ok(Scenario {
+            expect: Expect { recovery: Some(RECOVERY), pass_marks, ..Expect::default() },
+            ..Scenario::idle(self.topology(&regions)?, policies)
+        })
+    }
+
+    fn topology(&self, names: &[RegionName]) -> anyhow::Result<Topology> {
+        let (mut topology, regions) = (Topology::apart(names), names.len());
+        let has = |kind| self.fault.contains(&kind);
+        topology.replicas.extend((0..regions).filter(|_| self.replica || has(Kind::ReplicaDeploy)));
+        if self.pairs {
+            topology.redis.replica = true;
+            topology.cluster.extend((regions > SPARED).then_some(SPARED));
+            return Ok(topology);
         }
+        topology.redis.persistence = Persistence::Aof;
+        topology.sentinel.extend((regions > WATCHED).then_some(WATCHED));
+        for kind in &self.fault {
+            kind.check_regions(regions)?;
+            kind.targets(regions).into_iter().for_each(|region| kind.equip(&mut topology, region));
+        }
+        ensure!(
+            !(has(Kind::RedisRestart) && has(Kind::RedisRollback)),
+            "--fault: redis-restart needs an append-only file, and redis-rollback a dump; name one of them"
+        );
         let layouts = [topology.redis.replica, !topology.sentinel.is_empty(), !topology.cluster.is_empty()];
         ensure!(
-            regions.len() > 1 || layouts.into_iter().filter(|is_needed| *is_needed).count() <= 1,
+            regions > 1 || layouts.into_iter().filter(|is_needed| *is_needed).count() <= 1,
             "--fault: one region has either a plain Redis, Sentinel or a Cluster; name the faults of one of them"
         );
-        Ok(Scenario {
-            expect: Expect { recovery: Some(RECOVERY), ..Expect::default() },
-            ..Scenario::idle(topology, policies)
-        })
+        Ok(topology)
     }
 
     fn options(&self) -> anyhow::Result<Options> {
@@ -242,6 +238,7 @@ impl SoakArgs {
             seed: self.seed,
             replay: self.replay(),
             logs_less: true,
+            load_percent: Some(self.load),
             ..Options::default()
         })
     }
@@ -249,6 +246,9 @@ impl SoakArgs {
     fn run_info(&self, regions: &[RegionName]) -> RunInfo {
         let about = match regions.get(SPARED).zip(regions.get(WATCHED)) {
             None => "A real daemon.".into(),
+            Some((spared, _)) if self.pairs => {
+                format!("Real daemons, {RTT:?} apart. {spared} has a Redis Cluster.")
+            }
             Some((spared, watched)) => format!(
                 "Real daemons, {RTT:?} apart. {watched} has Sentinel. {spared} is never restarted, so that \
                  growth shows there."
@@ -262,16 +262,15 @@ impl SoakArgs {
         let flags = [
             ("duration", format!("{}s", self.duration.as_secs())),
             ("seed", self.seed.to_string()),
+            ("load", if self.load == 100 { String::new() } else { self.load.to_string() }),
             ("policies", self.policies.as_deref().map(quoted).unwrap_or_default()),
             ("fault", Vec::from_iter(self.fault.iter().map(|kind| kind.name())).join(",")),
             ("regions", self.regions.join(",")),
         ];
         let given = flags.iter().filter(|(_, value)| !value.is_empty());
-        let start = format!(
-            "quorate-chaos soak{}{}",
-            self.files.flags(),
-            if self.replica { " --replica" } else { "" }
-        );
+        let mut start = format!("quorate-chaos soak{}{}", self.files.flags(), self.marks.flags());
+        start
+            .extend(self.replica.then_some(" --replica").into_iter().chain(self.pairs.then_some(" --pairs")));
         given.fold(start, |line, (flag, value)| format!("{line} --{flag} {value}"))
     }
 }

@@ -53,7 +53,7 @@ pub struct Site {
     pub is_witness: bool,
     pub addresses: Addresses,
     pub daemon: Mutex<Daemon>,
-    /// A second daemon that decides, and its HTTP listener. No fault hits it.
+    /// A second daemon that decides, and its HTTP listener.
     pub replica: Option<(Mutex<Daemon>, SocketAddr)>,
     pub stores: Mutex<Stores>,
     /// The proxy between the daemon and its Redis.
@@ -92,7 +92,7 @@ impl Site {
     }
 
     /// Starts its replica, if it has one, and waits until that is ready.
-    async fn start_replica(&self) -> anyhow::Result<()> {
+    pub async fn start_replica(&self) -> anyhow::Result<()> {
         let Some((replica, _)) = &self.replica else { return Ok(()) };
         let (mut replica, deadline) = (replica.lock().await, Instant::now() + READY_TIMEOUT);
         let admin = Admin::new(vec![format!("http://{}", replica.settings.admin)], None)?;

@@ -5,7 +5,7 @@ use anyhow::Context as _;
 use quorate_checks::invariants::usage_exact;
 use quorate_checks::judge::AGREE_WITHIN;
 use quorate_checks::oracle::{Account, History, Usage};
-use quorate_server::state::UsageState;
+use quorate_server::state::{UsageGap, UsageState};
 use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,18 +17,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Rows cut longer values near this length.
 const VALUE_BYTES_WHOLE: usize = 250;
 
-/// `GET /v1/usage`: one page, or all of them together.
+/// All pages of `GET /v1/usage` together.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Export {
-    usage: Vec<UsageState>,
-    gaps: Vec<Gap>,
-    next: Option<String>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Gap {
-    region: String,
+    pub usage: Vec<UsageState>,
+    pub gaps: Vec<UsageGap>,
 }
 
 /// Gives the history's accounts what their rows have gained since `before`, and returns the rows.
@@ -53,11 +47,11 @@ pub async fn audit(testbed: &Testbed, history: &mut History, before: &Export) ->
     }
 }
 
-async fn read(testbed: &Testbed) -> anyhow::Result<Export> {
+pub async fn read(testbed: &Testbed) -> anyhow::Result<Export> {
     let region = *testbed.serving().first().context("no region serves")?;
     let (mut all, mut query) = (Export::default(), Vec::new());
     loop {
-        let page: Export = testbed.admin.get(region, "/v1/usage", &query).await?;
+        let page = testbed.admin.usage(region, &query).await?;
         all.usage.extend(page.usage);
         all.gaps.extend(page.gaps);
         let Some(next) = page.next else { return Ok(all) };

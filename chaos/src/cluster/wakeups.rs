@@ -1,5 +1,5 @@
-//! Detects an overloaded machine. If the harness wakes late, so do the daemons, and their timing proves
-//! nothing.
+//! Detects an overloaded machine. If the harness wakes late, or threads queue for the cores, the daemons'
+//! timing proves nothing.
 
 use super::sync::lock;
 use quorate_checks::oracle::LateWakeups;
@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 const SLEEP: Duration = Duration::from_millis(10);
+const COUNT_EVERY: Duration = Duration::from_millis(500);
 
 /// Sleeps repeatedly and records how late it wakes.
 #[derive(Debug, Default)]
@@ -26,6 +27,20 @@ impl WakeupMonitor {
                 monitor.record(Micros::from_duration(began.elapsed().saturating_sub(SLEEP)));
             }
         });
+        let monitor = Arc::clone(&wakeups);
+        tasks.spawn(async move {
+            let mut sum = 0;
+            for samples in 1..u64::MAX {
+                tokio::time::sleep(COUNT_EVERY).await;
+                let Some((running, cores)) =
+                    std::fs::read_to_string("/proc/stat").ok().and_then(|all| load(&all))
+                else {
+                    return;
+                };
+                sum += running;
+                lock(&monitor.0).queue = sum / (samples * cores);
+            }
+        });
         wakeups
     }
 
@@ -39,9 +54,25 @@ impl WakeupMonitor {
     }
 }
 
+/// The threads that are ready to run, and the cores, by Linux's `/proc/stat`.
+fn load(stat: &str) -> Option<(u64, u64)> {
+    let running = stat.lines().find_map(|line| line.strip_prefix("procs_running "))?.parse().ok()?;
+    let cores = stat.lines().filter(|line| line.starts_with("cpu") && !line.starts_with("cpu ")).count();
+    (cores > 0).then_some((running, cores as u64))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_long_queue_for_the_cores_is_overload_without_any_late_wakeup() {
+        assert_eq!(load("cpu  9 9\ncpu0 4 4\ncpu1 5 5\nprocs_running 16\nprocs_blocked 0\n"), Some((16, 2)));
+        assert_eq!(
+            [2, 8].map(|queue| LateWakeups { queue, ..LateWakeups::default() }.too_busy()),
+            [false, true]
+        );
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_blocked_thread_counts_as_a_late_wakeup() {
@@ -58,6 +89,6 @@ mod tests {
                 && late_wakeups.lost > LateWakeups::LATE,
             "{late_wakeups:?}"
         );
-        assert!(!late_wakeups.too_busy(), "one late wakeup is not overload");
+        assert!(!LateWakeups { queue: 0, ..late_wakeups }.too_busy(), "one late wakeup is not overload");
     }
 }

@@ -6,7 +6,7 @@ use super::habits::{BUYS_AT, YIELDING};
 use super::{LEAD, Setting, sleep};
 use crate::judge::history::Span;
 use crate::ledger::{Call, Change, Costs, Ledger, Purchase, Settlement};
-use crate::oracle::Outcome;
+use crate::oracle::{FaultSpan, Outcome};
 use crate::play::Decision;
 use crate::rng::SimRng;
 use anyhow::Context as _;
@@ -199,6 +199,19 @@ impl<A: Api> Caller<'_, A> {
             let span = Span { from, to: if bought.is_ok() { self.now() } else { Micros::MAX } };
             self.ledger.borrow_mut().customers[self.number].changes.push(Change { span, what: what.clone() });
         }
+    }
+
+    /// Sends again what the restored snapshot may lack, as the manual asks. Until now it was in doubt.
+    pub async fn buy_again_after(&self, restore: &FaultSpan) -> anyhow::Result<()> {
+        let changes = self.ledger.borrow().customers[self.number].changes.clone();
+        let later = changes.iter().enumerate().skip(changes.len() - self.part.later_purchases.len());
+        for (number, (at, Change { span, what })) in later.enumerate() {
+            if span.to >= restore.from && restore.to.is_none_or(|to| span.from <= to) {
+                self.buy(what, &format!("later-{number}"), None, self.now() + PATIENCE).await?;
+                self.ledger.borrow_mut().customers[self.number].changes[at].span.to = self.now();
+            }
+        }
+        Ok(())
     }
 
     /// Tries one region after another. A top-up is delivered twice, as a payment's webhook can be.

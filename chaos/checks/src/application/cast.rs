@@ -145,6 +145,7 @@ impl Cast<'_> {
         largest: &Terms,
     ) {
         let (offer, number) = (self.offer, self.parts.len());
+        let habit = Habit { gap: habit.gap.mul_div(100, self.setting.load_percent), ..habit };
         let given = format!("{}{}-{number}", self.setting.prefix, habit.role);
         let attributes = route.attributes(&given);
         let named =

@@ -161,7 +161,9 @@ impl<'a> Books<'a> {
         let is_unsure = statement.row.is_none_or(|row| row.is_marked);
         let after_loss = if is_unsure { Blame::Price } else { Blame::Broken };
         let harm = if lost < 0 { Harm::BalanceShort } else { Harm::BalanceOver };
-        self.find((self.policy, harm, self.blame_loss(after_loss)), lost.abs(), example(last), String::new());
+        let blame =
+            if (1..=self.forgotten()).contains(&lost) { Blame::Price } else { self.blame_loss(after_loss) };
+        self.find((self.policy, harm, blame), lost.abs(), example(last), String::new());
     }
 
     /// Once all is settled, credit has paid only what exceeded the plan: the smallest of its quotas.
@@ -213,7 +215,9 @@ impl<'a> Books<'a> {
         };
         let opens = |bucket| ledger.policy_of(bucket).mode != Mode::Strict && !ledger.faults.is_empty();
         let is_strict = own().all(|bucket| ledger.policy_of(bucket).mode == Mode::Strict);
-        let is_allowed = own().any(opens) || !is_strict && above <= own().map(overshoot).sum();
+        let is_allowed = own().any(opens)
+            || above <= self.forgotten()
+            || !is_strict && above <= own().map(overshoot).sum();
         let example = format!("got {served} where the limit allows {allowed}");
         let (blame, advice) =
             if is_allowed { (Blame::Price, advice::OVERSHOOT) } else { (Blame::Broken, "") };
@@ -254,7 +258,17 @@ impl<'a> Books<'a> {
         self.policy.scale.count(division.iter().flat_map(|own| &own.shares).map(part).sum()) + 1
     }
 
-    /// Whether a fault of the run may have cost a store its data. Redis' maintenance must not.
+    /// What was spent after a snapshot that was then restored. It may be spent again.
+    fn forgotten(&self) -> i64 {
+        let restores = || self.ledger.faults.iter().filter(|fault| fault.restores);
+        let is_forgotten = |call: &&Call| {
+            restores()
+                .any(|own| own.from <= call.last_answer() && own.to.is_none_or(|to| call.span.from <= to))
+        };
+        self.calls().filter(is_forgotten).map(|call| self.ledger.cost(call, self.policy).most).sum()
+    }
+
+    /// Whether a fault of the run may have cost a store its data. Routine events must not.
     fn may_have_lost(&self) -> bool {
         self.ledger.faults.iter().any(|fault| fault.disables && !fault.is_maintenance)
     }

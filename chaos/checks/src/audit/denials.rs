@@ -154,7 +154,7 @@ impl Denial<'_> {
         let to_serve = if payer == policy { to_serve } else { format!("For `{}`: {to_serve}", payer.name) };
         let is_open = |fault: &&&FaultSpan| fault.to.is_none_or(|to| self.call.span.from <= to + RECONNECT);
         // Once Redis is back from its maintenance, all must be as without a fault.
-        let is_harmless = faults.iter().all(|fault| fault.is_maintenance);
+        let is_harmless = faults.iter().all(|fault| fault.is_maintenance && !fault.restores);
         // A region that is gone keeps its lease of a rate for a while, and the others take that for its use.
         let has_lease = |fault: &&FaultSpan| self.call.span.from <= fault.from + LIVENESS_DEFAULT + RECONNECT;
         let is_leased = reason == Reason::OverLimit && policy.leases_rate() && faults.iter().any(has_lease);

@@ -53,9 +53,12 @@ impl Ledger {
     pub fn cost(&self, call: &Call, policy: &Policy) -> Between {
         let estimate = call.estimate.under(policy);
         // A store that has lost its data has forgotten the id too.
-        let is_repeat_in_doubt =
-            call.is_repeated && self.faults.iter().any(|fault| call.is_answered_in(fault));
-        let in_doubt = estimate * (call.doubts + i64::from(is_repeat_in_doubt));
+        let harmful = || self.faults.iter().filter(|fault| !fault.is_maintenance);
+        let is_repeat_in_doubt = call.is_repeated && harmful().any(|fault| call.is_answered_in(fault));
+        let keeps_ids = !self.faults.is_empty() && harmful().next().is_none();
+        let doubts =
+            if keeps_ids { call.doubts.min((call.outcome != Outcome::Allowed).into()) } else { call.doubts };
+        let in_doubt = estimate * (doubts + i64::from(is_repeat_in_doubt));
         if call.outcome != Outcome::Allowed {
             let unconditional = if policy.charge == Charging::Always { estimate } else { 0 };
             return Between { least: 0, most: in_doubt + unconditional };

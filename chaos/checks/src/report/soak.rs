@@ -102,11 +102,17 @@ pub fn progress(round: usize, kind: &str, cost: &Cost, judged: &[Judgement]) -> 
 }
 
 fn headline(tally: &Tally) -> Headline {
-    let broken = Vec::from_iter(tally.broken().map(|(name, n)| format!("{name} in {}", count(n, "round"))));
+    let marks = Vec::from_iter(tally.judged().into_iter().filter(Judgement::is_pass_mark));
+    let failed = |is_mark: bool| {
+        let failed = tally.broken().filter(|(name, _)| marks.iter().any(|own| own.name == *name) == is_mark);
+        Vec::from_iter(failed.map(|(name, n)| format!("{name} in {}", count(n, "round")))).join(", ")
+    };
     let standing = match tally.overall() {
-        Overall::Broken => Standing::Broken(broken.join(", ")),
+        Overall::Broken if failed(false).is_empty() => Standing::MissedMarks(failed(true)),
+        Overall::Broken => Standing::Broken(failed(false)),
         Overall::Kept if tally.failure.is_some() => Standing::NoVerdict("no check has failed so far".into()),
-        Overall::Kept => Standing::Unmarked,
+        Overall::Kept if marks.is_empty() => Standing::Unmarked,
+        Overall::Kept => Standing::PassedMarks,
         Overall::TooBusy => Standing::NoVerdict("the machine was too busy to judge".into()),
         Overall::NothingAdmitted => Standing::NoVerdict("no round has ended with an admission".into()),
     };

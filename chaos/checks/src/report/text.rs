@@ -95,6 +95,9 @@ pub fn failure(history: &History, judged: &[Judgement]) -> Option<String> {
 /// Describes the harness's late wakeups, if there were any.
 pub(super) fn woke_late(history: &History) -> Option<String> {
     let wakes = history.wakes;
+    if wakes.queue >= LateWakeups::QUEUE_MAX {
+        return Some(format!("machine starved: {} threads were ready to run for each core", wakes.queue));
+    }
     if wakes.late == 0 {
         return None;
     }

@@ -90,6 +90,7 @@ impl Plan {
                 is_fresh: true,
                 length: CALM.0 + length + CALM.1,
                 requests_max: REQUESTS_MAX,
+                load_percent: 100,
                 seed: self.seed,
             };
             let application = Application::new(&api, &business.offer.with_settings(policies), setting);
@@ -153,7 +154,7 @@ fn span_of(fault: Fault, length: Micros, regions: usize) -> Vec<FaultSpan> {
         disables: !isolates,
         isolates,
         keeps_data: fault != Fault::LostRedis,
-        is_maintenance: false,
+        ..FaultSpan::default()
     };
     Vec::from_iter((fault != Fault::None).then_some(span))
 }

@@ -1,5 +1,8 @@
 //! Drills: faults with several steps, which fail the run if the cluster stays stuck.
 
+use super::restarts;
+use crate::cluster::addresses::free_address;
+use crate::cluster::daemon::{Daemon, Settings};
 use crate::cluster::scenario::Drill;
 use crate::cluster::testbed::Testbed;
 use anyhow::{Context as _, bail, ensure};
@@ -16,6 +19,11 @@ pub async fn run(testbed: &Testbed, drill: Drill, region: usize) -> anyhow::Resu
         Drill::ReadOnlyDisk => read_only_disk(testbed, region).await,
         Drill::OldDataDir => old_data_dir(testbed, region).await,
         Drill::InterruptedDemotion => interrupted_demotion(testbed, region).await,
+        Drill::EmptyDataDir => empty_data_dir(testbed, region).await,
+        Drill::SecondInstallation => second_installation(testbed, region).await,
+        Drill::ReplicaRestart => restarts::replica(testbed.site(region)?).await,
+        Drill::Reboot(stop) => restarts::reboot(testbed, region, stop).await,
+        Drill::Restore(stop) => restarts::restore(testbed, region, stop).await,
     }?;
     testbed.ready(region).await
 }
@@ -56,14 +64,37 @@ async fn old_data_dir(testbed: &Testbed, region: usize) -> anyhow::Result<()> {
     daemon.kill();
     std::fs::rename(&dir, &current)?;
     std::fs::rename(&copy, &dir)?;
-    daemon.start()?;
-    let mut process = daemon.process.take().context("the daemon has not started")?;
-    process.wait_for_exit(STEP_TIMEOUT).await.context("the daemon runs with an old copy")?;
+    is_refused(&mut daemon).await?;
     let log = std::fs::read_to_string(daemon.settings.log_file())?;
     ensure!(log.contains("it is an old copy"), "the daemon has not said why it ended");
-    std::fs::remove_dir_all(&dir)?;
     std::fs::rename(&current, &dir)?;
     daemon.start()
+}
+
+async fn empty_data_dir(testbed: &Testbed, region: usize) -> anyhow::Result<()> {
+    let mut daemon = testbed.site(region)?.daemon.lock().await;
+    let dir = daemon.settings.data_dir.clone();
+    daemon.stop().await?;
+    std::fs::rename(&dir, dir.with_extension("current"))?;
+    is_refused(&mut daemon).await?;
+    std::fs::rename(dir.with_extension("current"), &dir)?;
+    daemon.start()
+}
+
+async fn second_installation(testbed: &Testbed, region: usize) -> anyhow::Result<()> {
+    let (own, peer) =
+        (testbed.site(region)?.daemon.lock().await.settings.beside("stranger")?, free_address()?);
+    let regions = vec![(own.region.clone(), format!("http://{peer}"))];
+    let settings = Settings { data_dir: own.folder.join("data"), peer, regions, ..own };
+    is_refused(&mut Daemon::new(settings, None)?).await
+}
+
+/// Starts a daemon that must end by itself, and then removes its `data_dir`.
+async fn is_refused(daemon: &mut Daemon) -> anyhow::Result<()> {
+    daemon.start()?;
+    let mut process = daemon.process.take().context("the daemon has not started")?;
+    process.wait_for_exit(STEP_TIMEOUT).await.context("a daemon runs with a wrong `data_dir`")?;
+    Ok(std::fs::remove_dir_all(&daemon.settings.data_dir)?)
 }
 
 /// Demotes `region` while all other followers are frozen, and kills the leader before the change can commit.

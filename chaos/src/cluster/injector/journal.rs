@@ -1,5 +1,6 @@
 //! Records when each fault began and ended, and which regions had no quorum.
 
+use crate::cluster::scenario::{Drill, Fault};
 use crate::cluster::sync::lock;
 use crate::cluster::testbed::Testbed;
 use crate::workload::Recorder;
@@ -43,17 +44,11 @@ impl FaultJournal {
         spans.len() - 1
     }
 
-    /// Records that a fault costs no store its data.
-    pub fn keeps_data(&self, span: usize) {
+    /// Records what a fault may cost.
+    pub fn classify(&self, span: usize, fault: &Fault, keeps_data: bool) {
         if let Some(span) = lock(&self.spans).get_mut(span) {
-            span.keeps_data = true;
-        }
-    }
-
-    /// Records that a fault is Redis' routine.
-    pub fn mark_as_maintenance(&self, span: usize) {
-        if let Some(span) = lock(&self.spans).get_mut(span) {
-            span.is_maintenance = true;
+            (span.keeps_data, span.is_maintenance) = (keeps_data, fault.is_routine());
+            span.restores = matches!(fault, Fault::Drill(_, Drill::Restore(_)));
         }
     }
 

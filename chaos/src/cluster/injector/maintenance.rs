@@ -1,9 +1,10 @@
-//! Redis' failovers and reshards.
+//! Redis' failovers, rollbacks and reshards.
 
 use crate::cluster::masters;
 use crate::cluster::scenario::{Maintenance, RestartWith};
 use crate::cluster::testbed::{Site, Stores};
 use anyhow::Context as _;
+use quorate_wan::Direction;
 use std::time::Duration;
 
 const LAG: Duration = Duration::from_secs(1);
@@ -20,14 +21,26 @@ pub async fn run(site: &Site, what: Maintenance) -> anyhow::Result<()> {
         *is_resharded = !*is_resharded;
         return masters::reshard(from, to).await;
     }
+    if what == Maintenance::Rollback {
+        main.kill();
+        return main.restart(RestartWith::Saved).await;
+    }
     let replica = replica.as_mut().context("its replica has been promoted already")?;
-    if what == Maintenance::ClusterFailover {
-        masters::fail_over(replica).await?;
+    if !other_masters.is_empty() {
+        match what {
+            Maintenance::Lag(_) => return masters::stall(replica).await,
+            Maintenance::LaggingFailover => masters::take_over(main, replica).await?,
+            _ => masters::fail_over(replica).await?,
+        }
         std::mem::swap(main, replica);
         return Ok(());
     }
-    replica.await_its_master().await?;
     let replication = site.replication.as_ref().context("there is no replica")?;
+    if let Maintenance::Lag(lag) = what {
+        replica.await_its_master().await?;
+        replication.set_delay_one_way(Direction::FromTarget, lag);
+        return Ok(());
+    }
     if what == Maintenance::LaggingFailover {
         replication.partition();
         tokio::time::sleep(LAG).await;
@@ -35,7 +48,9 @@ pub async fn run(site: &Site, what: Maintenance) -> anyhow::Result<()> {
         replica.command(&["REPLICAOF", "NO", "ONE"]).await?;
         replication.reset();
         replication.heal();
+        replication.set_delay_one_way(Direction::FromTarget, Duration::ZERO);
     } else {
+        replica.await_its_master().await?;
         main.command(&["FAILOVER"]).await?;
         replica.await_answer(&["INFO", "replication"], "role:master").await?;
     }

@@ -1,5 +1,6 @@
 //! The faults that a timeline can inject.
 
+use super::model::Event;
 use quorate_quota::policy::Policy;
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -58,6 +59,8 @@ pub enum Fault {
     Drill(Selector, Drill),
     /// Begins a change of members and kills the leader. Ends when the region is out of the cluster.
     Abandoned(Selector, MemberChange),
+    /// One event after another. The time of each counts from the end of the one before it.
+    Series(Vec<Event>),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +69,10 @@ pub enum Maintenance {
     Switchover,
     /// The same to a replica that is a second behind, because the primary is killed.
     LaggingFailover,
+    /// The replica stays so much further behind, until that failover. In a Redis Cluster it stalls instead.
+    Lag(Duration),
+    /// Redis is killed, and starts at once from the snapshot that was saved earlier.
+    Rollback,
     /// `SENTINEL FAILOVER`, until all Sentinels agree.
     SentinelFailover,
     /// `CLUSTER FAILOVER` of the first master.
@@ -80,7 +87,7 @@ pub enum MemberChange {
     Remove,
 }
 
-/// A way to get stuck, followed by its remedy.
+/// Several steps of an operator: a routine, or a way to get stuck and its remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Drill {
     /// The daemon restarts on a read-only disk, which later becomes writable.
@@ -89,6 +96,22 @@ pub enum Drill {
     OldDataDir,
     /// The leader dies while it takes a follower's vote.
     InterruptedDemotion,
+    /// The daemon restarts with an empty `data_dir`, and then with its own.
+    EmptyDataDir,
+    /// A daemon of another installation starts on the region's Redis.
+    SecondInstallation,
+    /// The daemon's replica restarts in order.
+    ReplicaRestart,
+    /// The daemons stop, then Redis, and all start again.
+    Reboot(Stop),
+    /// A snapshot is saved, the daemons of all regions stop, and it is restored.
+    Restore(Stop),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stop {
+    InOrder,
+    Killed,
 }
 
 impl Fault {
@@ -110,6 +133,8 @@ impl Fault {
             Self::Maintenance(_, Maintenance::SentinelFailover) => "sentinel_failover",
             Self::Maintenance(_, Maintenance::ClusterFailover) => "cluster_failover",
             Self::Maintenance(_, Maintenance::Reshard) => "reshard",
+            Self::Maintenance(_, Maintenance::Lag(_)) => "redis_lag",
+            Self::Maintenance(_, Maintenance::Rollback) => "redis_rollback",
             Self::RedisPause(_) => "redis_pause",
             Self::Restart { .. } => "restart",
             Self::Flush(_) => "flush",
@@ -125,6 +150,12 @@ impl Fault {
             Self::Drill(_, Drill::ReadOnlyDisk) => "read_only_disk",
             Self::Drill(_, Drill::OldDataDir) => "old_data_dir",
             Self::Drill(_, Drill::InterruptedDemotion) => "interrupted_demotion",
+            Self::Drill(_, Drill::EmptyDataDir) => "empty_data_dir",
+            Self::Drill(_, Drill::SecondInstallation) => "second_installation",
+            Self::Drill(_, Drill::ReplicaRestart) => "replica_restart",
+            Self::Drill(_, Drill::Reboot(_)) => "reboot",
+            Self::Drill(_, Drill::Restore(_)) => "restore",
+            Self::Series(_) => "series",
             Self::Abandoned(_, MemberChange::Add) => "abandoned_addition",
             Self::Abandoned(_, MemberChange::Remove) => "abandoned_removal",
         }
@@ -154,6 +185,20 @@ impl Fault {
         matches!(self, Self::Apply { .. } | Self::RegionAdd(_) | Self::RegionRemove(_) | Self::Abandoned(..))
     }
 
+    /// Whether it is routine, and so must cost no more than the time for which a process is away.
+    #[must_use]
+    pub fn is_routine(&self) -> bool {
+        use Drill::{Reboot, ReplicaRestart, Restore};
+        matches!(
+            self,
+            Self::Restart { .. }
+                | Self::RedisRestart(_)
+                | Self::RedisSave(_)
+                | Self::Maintenance(..)
+                | Self::Drill(_, ReplicaRestart | Reboot(Stop::InOrder) | Restore(Stop::InOrder))
+        )
+    }
+
     /// Whether the fault is over once it has been injected.
     #[must_use]
     pub fn ends_by_itself(&self) -> bool {
@@ -171,6 +216,7 @@ impl Fault {
                 | Self::RegionRemove(_)
                 | Self::Drill(..)
                 | Self::Abandoned(..)
+                | Self::Series(_)
         )
     }
 }

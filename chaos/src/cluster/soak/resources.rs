@@ -22,8 +22,8 @@ const BYTES_PER_MIB: f64 = 1_048_576.0;
 /// The resource, the process, and the value unless the process is away.
 type Sample = (Resource, String, Option<f64>);
 
-/// Runs until the future is dropped.
-pub async fn sample(testbed: Arc<Testbed>, tally: Arc<Mutex<Tally>>, began: Instant) {
+/// Runs until the future is dropped. The `suffix` follows the name of each process.
+pub async fn sample(testbed: Arc<Testbed>, suffix: &str, tally: Arc<Mutex<Tally>>, began: Instant) {
     let mut tick = tokio::time::interval(INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -33,7 +33,9 @@ pub async fn sample(testbed: Arc<Testbed>, tally: Arc<Mutex<Tally>>, began: Inst
         let (now, mut tally) = (Micros::from_duration(began.elapsed()), lock(&tally));
         tally.own_memory = tally.own_memory.max(resident(std::process::id()).unwrap_or_default());
         for (resource, process, value) in samples {
-            value.into_iter().for_each(|value| tally.sample(resource, &process, now, value));
+            value
+                .into_iter()
+                .for_each(|value| tally.sample(resource, &format!("{process}{suffix}"), now, value));
         }
     }
 }

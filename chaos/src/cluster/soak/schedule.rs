@@ -1,7 +1,8 @@
 //! Draws the faults of a soak from its seed.
 //!
-//! Faults are dealt from a shuffled deck, so every kind comes within about 40 minutes.
+//! Faults are dealt from a shuffled deck, so every kind, or every pair, comes within about 40 minutes.
 
+use super::pairs::Pair;
 use crate::cluster::kinds::{Kind, Timing};
 use crate::cluster::scenario::Event;
 use clap::ValueEnum as _;
@@ -48,6 +49,7 @@ impl Kind {
             Self::RedisLost | Self::RedisUpgrade | Self::Switchover | Self::LaggingFailover => {
                 &[SPARED, WATCHED]
             }
+            _ if self >= Self::ReplicaDeploy => &[SPARED, WATCHED],
             _ => return Vec::new(),
         };
         (0..regions).filter(|region| !spared.contains(region)).collect()
@@ -61,14 +63,23 @@ pub struct Round {
     pub kind: Kind,
     /// Chooses followers and paces requests.
     pub seed: u64,
+    /// Set if `kind` is the first of two routine events.
+    pub pair: Option<Pair>,
     lasts: Duration,
     target: Option<usize>,
     regions: usize,
 }
 
 impl Round {
+    pub fn name(&self) -> String {
+        self.pair.map_or_else(|| self.kind.name(), Pair::name)
+    }
+
     /// For how long its callers send requests.
     pub fn length(&self) -> Duration {
+        if let Some(pair) = self.pair {
+            return pair.length();
+        }
         let loses_data = matches!(
             self.kind,
             Kind::RedisRestart | Kind::Flush | Kind::PrimaryKilled | Kind::CutAndFlush | Kind::RedisLost
@@ -77,6 +88,9 @@ impl Round {
     }
 
     pub fn timeline(&self) -> Vec<Event> {
+        if let Some(pair) = self.pair {
+            return pair.timeline();
+        }
         let deployed = (0..self.regions).filter(|region| *region != SPARED);
         self.kind.timeline(self.target, deployed, Timing { lead: LEAD, lasts: self.lasts })
     }
@@ -86,8 +100,9 @@ impl Round {
 #[derive(Debug)]
 pub struct Schedule {
     rng: SimRng,
-    kinds: Vec<Kind>,
-    deck: Vec<Kind>,
+    /// Each kind, with the second of its pair.
+    kinds: Vec<(Kind, Option<Kind>)>,
+    deck: Vec<(Kind, Option<Kind>)>,
     regions: usize,
     dealt: usize,
 }
@@ -95,11 +110,19 @@ pub struct Schedule {
 impl Schedule {
     /// With all kinds, unless `only` names some.
     pub fn new(seed: u64, only: &[Kind], regions: usize) -> Self {
-        let all = Kind::value_variants().iter().flat_map(|kind| std::iter::repeat_n(*kind, kind.cards()));
+        let cards = |kind: Kind| kind.cards() + usize::from(regions == 1 && kind >= Kind::Reboot);
+        let all = Kind::value_variants().iter().flat_map(|kind| std::iter::repeat_n(*kind, cards(*kind)));
         // One region has a plain Redis, unless the named faults need another.
         let usual = all.filter(|kind| regions > 1 || !kind.needs_other_regions() && !kind.needs_sentinel());
         let kinds = if only.is_empty() { usual.collect() } else { only.to_vec() };
+        let kinds = kinds.into_iter().map(|kind| (kind, None)).collect();
         Self { rng: SimRng::new(seed), kinds, deck: Vec::new(), regions, dealt: 0 }
+    }
+
+    /// With every pair of these kinds, in both orders.
+    pub fn of_pairs(seed: u64, kinds: &[Kind], regions: usize) -> Self {
+        let pairs = kinds.iter().flat_map(|first| kinds.iter().map(|second| (*first, Some(*second))));
+        Self { kinds: pairs.collect(), ..Self::new(seed, kinds, regions) }
     }
 
     /// A line for each round that can begin within this time. A real run waits between them, and has fewer.
@@ -112,7 +135,8 @@ impl Schedule {
             let place = round.target.map_or(String::new(), |region| format!(" in {}", regions[region]));
             let lasts = round.timeline().first().and_then(|event| event.lasts);
             let lasts = lasts.map_or(String::new(), |lasts| format!(" for {lasts:?}"));
-            let _ = writeln!(out, "round {}: {}{place}{lasts}", round.number, round.kind.name());
+            let lasts = round.pair.map_or(lasts, |pair| format!(", {:?} apart", pair.gap));
+            let _ = writeln!(out, "round {}: {}{place}{lasts}", round.number, round.name());
             start += round.length() + AGREE_WITHIN.to_duration();
         }
         out
@@ -127,16 +151,18 @@ impl Iterator for Schedule {
             self.deck.clone_from(&self.kinds);
             self.rng.shuffle(&mut self.deck);
         }
-        let kind = self.deck.pop()?;
+        let (kind, second) = self.deck.pop()?;
+        let pair = second.map(|second| Pair::draw([kind, second], self.regions, &self.rng));
         let is_brief = matches!(kind, Kind::None | Kind::Deploy | Kind::PlannedFailover | Kind::Flush)
-            || (Kind::RedisLost..Kind::MasterAway).contains(&kind);
+            || kind >= Kind::RedisLost && kind != Kind::MasterAway;
         let lasts = if is_brief { LASTS.0 } else { self.rng.int(LASTS.0, LASTS.1) };
-        let targets = kind.targets(self.regions);
+        let targets = pair.map_or_else(|| kind.targets(self.regions), |pair| vec![pair.region]);
         self.dealt += 1;
         Some(Round {
             number: self.dealt,
             kind,
             seed: self.rng.int(0, i64::MAX).unsigned_abs(),
+            pair,
             lasts: Duration::from_secs(lasts.unsigned_abs()),
             target: (!targets.is_empty()).then(|| self.rng.pick(&targets)),
             regions: self.regions,

@@ -95,10 +95,9 @@ impl Tenants {
         self.groups.is_empty()
     }
 
-    /// Leaves the shared buckets to an application, whose ledger must have all that charges them. One region
-    /// is left to it altogether, since the invariants of plain checks are about leases.
-    pub fn make_way_for(&mut self, offer: &Offer) {
-        let is_alone = self.regions == 1;
+    /// Leaves the shared buckets to an application, whose ledger must have all that charges them, or all
+    /// buckets if it `is_alone`.
+    pub fn make_way_for(&mut self, offer: &Offer, is_alone: bool) {
         self.groups
             .retain(|group| !is_alone && !offer.shared().any(|shared| group.policies.contains(shared)));
         self.notes.clone_from(&offer.notes);

@@ -178,15 +178,9 @@ impl SiteBuilder<'_> {
 
 /// A replica with the file of this member, and its HTTP listener.
 fn replica_of(member: &daemon::Settings) -> anyhow::Result<(Mutex<Daemon>, SocketAddr)> {
-    let address = free_address()?;
-    let settings = daemon::Settings {
-        folder: member.folder.join("quorate-replica"),
-        http: Endpoint { address, namespace: None },
-        grpc: free_address()?,
-        admin: free_address()?,
-        extra_yaml: "role: replica\n".into(),
-        ..member.clone()
-    };
+    let settings =
+        daemon::Settings { extra_yaml: "role: replica\n".into(), ..member.beside("quorate-replica")? };
+    let address = settings.http.address;
     Ok((Mutex::new(Daemon::new(settings, None)?), address))
 }
 

@@ -1,9 +1,10 @@
 //! Reports of made-up soaks.
 
 use super::*;
-use crate::invariants::judge;
 use crate::invariants::synthetic::*;
+use crate::invariants::{Measure, PassMarks, judge};
 use crate::oracle::{Account, History, Mode, Outcome, RunInfo, Usage, WatchedLimit};
+use quorate_quota::policy::Fraction;
 use quorate_quota::verdict::Reason;
 
 /// A tenant within its limit is admitted twice and billed once, and is then told `over_limit`. A greedy one
@@ -64,6 +65,19 @@ fn the_page_opens_with_the_charts_and_stays_small_for_a_month() {
         ["Daemon memory", "What the faults cost", "<h2>Promises"].map(|part| page.find(part).expect(part));
     assert!(places.is_sorted() && page.len() < 100_000, "{places:?}, {} bytes", page.len());
     assert!(page.contains("round 1, cut: &lt;script&gt;") && !page.contains("k=<y>"));
+}
+
+#[test]
+fn the_headline_tells_a_missed_pass_mark_from_a_broken_promise() {
+    for (percent, verdict) in [(1, "✗ FAILED your pass marks: max-denied in 1 round."), (90, "✓ Passed your")]
+    {
+        let (mut tally, history) = (soak(0), bad_round());
+        let (cost, marks) =
+            (Cost::of(&history, &[]), [((Measure::Denied, None), Fraction::percent(percent))]);
+        let judged = PassMarks(marks.into()).judge(&cost.prices, history.end);
+        tally.add("cut", Micros::ZERO, &history, &judged, &cost);
+        assert!(headline(&tally).text.starts_with(verdict), "{}", headline(&tally).text);
+    }
 }
 
 #[test]
