@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
-const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// Only a hang takes so long: a daemon that stops waits for its replicas, and for Redis.
+const STOP_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// A daemon that keeps its folder and addresses across restarts.
 #[derive(Debug)]

@@ -10,6 +10,8 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 const INTERVAL: Duration = Duration::from_millis(500);
+/// Without plain checks there is only the leader to show, and a state costs a busy daemon much.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub struct Sampler {
@@ -20,7 +22,7 @@ pub struct Sampler {
 impl Sampler {
     /// Polls until the future is dropped.
     pub async fn poll(&self, admin: &Admin, loads: &[(Load, usize)], recorder: &Recorder) {
-        let mut tick = tokio::time::interval(INTERVAL);
+        let mut tick = tokio::time::interval(if loads.is_empty() { IDLE_INTERVAL } else { INTERVAL });
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tick.tick().await;

@@ -183,7 +183,8 @@ impl<'a> Books<'a> {
             (None, Some(left)) if !credit.statement.is_withholding => {
                 ledger.size(credit, self.run()).least - left
             }
-            _ => self.billed(credit).least,
+            // What an open estimate holds is no payment yet.
+            (row, _) => self.billed(credit).least - row.map_or(0, |row| row.held),
         };
         let misspent = paid - (cost.most - plan).max(0);
         if misspent <= 0 {

@@ -16,13 +16,12 @@ pub const ROUTINE: [Kind; 7] = [
     Kind::Restore,
 ];
 
-/// The least and the most of [`Pair::behind`] and of [`Pair::gap`], in tenths of a second.
-const BEHIND: (i64, i64) = (20, 50);
-const GAP: (i64, i64) = (5, 40);
+/// The least and the most of [`Pair::behind`] and of [`Pair::gap`], in tenths of a second. Redis is
+/// behind by more than the gap, so that it lacks some of the first event.
+const BEHIND: (i64, i64) = (40, 70);
+const GAP: (i64, i64) = (5, 30);
 /// Callers begin this long before anything happens, and go on for as long afterwards.
 const CALM: Duration = Duration::from_secs(3);
-/// The time that is set aside for an event, and for a restore.
-const TAKES: (Duration, Duration) = (Duration::from_secs(6), Duration::from_secs(14));
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pair {
@@ -55,8 +54,13 @@ impl Pair {
         self.kinds.map(Kind::name).join("+")
     }
 
+    /// With the time that its events usually take.
     pub fn length(self) -> Duration {
-        let takes = self.kinds.map(|kind| if kind == Kind::Restore { TAKES.1 } else { TAKES.0 });
+        let takes = self.kinds.map(|kind| match kind {
+            Kind::Restore => Duration::from_secs(14),
+            Kind::Deploy | Kind::Reshard => Duration::from_secs(8),
+            _ => Duration::from_secs(4),
+        });
         CALM + self.behind + takes[0] + self.gap + takes[1] + CALM
     }
 
@@ -132,6 +136,7 @@ mod tests {
             assert!(BTreeSet::from_iter(pairs.iter().map(|pair| pair.region)).into_iter().eq(0..regions));
             for pair in pairs {
                 assert!(events(pair).iter().all(|event| event.fault.is_routine()), "{pair:?}");
+                assert!(pair.behind > pair.gap, "{pair:?}");
                 assert!(pair.is_on_cluster || !pair.kinds.contains(&Kind::Reshard), "{pair:?}");
                 assert!(regions == 1 || pair.is_on_cluster == (pair.region == SPARED), "{pair:?}");
             }

@@ -129,7 +129,11 @@ impl Soak {
             let before = std::mem::replace(&mut running.rows, patiently(|| usage::read(&testbed)).await?);
             judged.extend(routine::judge(ledger, &before, &running.rows));
         }
-        let is_broken = invariants::overall(&history, &judged) == Overall::Broken;
+        if history.faults.iter().any(|fault| fault.from.to_duration() > scenario.length) {
+            history.notes.push("the events were slow, so the last met no requests".into());
+        }
+        let overall = invariants::overall(&history, &judged);
+        let is_broken = overall == Overall::Broken;
         let evidence = keep.filter(|_| is_broken).map(|keep| keep.join(format!("round-{}", round.number)));
         if let Some(folder) = &evidence {
             save(folder, &history, &judged)?;
@@ -137,7 +141,8 @@ impl Soak {
         empty_logs(&testbed, evidence.as_deref()).await?;
 
         let cost = Cost::of(&history, &judged);
-        eprintln!("{}", report::soak::progress(round.number, &scenario.title, &cost, &judged));
+        let excuse = if overall == Overall::TooBusy { ", on a machine that was too busy" } else { "" };
+        eprintln!("{}{excuse}", report::soak::progress(round.number, &scenario.title, &cost, &judged));
         let mut tally = lock(&self.tally);
         logs::merge(&mut tally.outline.logs, &history.logs);
         tally.add(&scenario.title, Micros::from_duration(start), &history, &judged, &cost);
