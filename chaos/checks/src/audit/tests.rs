@@ -173,6 +173,32 @@ fn a_lock_out_is_blamed_by_the_fault_the_region_and_the_policy() {
 }
 
 #[test]
+fn a_retry_counts_once_through_routine_events() {
+    for is_maintenance in [false, true] {
+        let mut ledger = ledger(SERVED);
+        ledger.fault(0, true).is_maintenance = is_maintenance;
+        ledger.admit(15, 100).doubts = 1;
+        ledger.state(QUOTA, 200, 800);
+        ledger.state(CREDIT, 0, 500);
+        assert_eq!(Audit::of(&ledger).is_broken(), is_maintenance);
+    }
+}
+
+#[test]
+fn a_restore_may_return_only_what_was_spent_after_its_snapshot() {
+    for (remaining, is_broken) in [(900, false), (901, true)] {
+        let mut ledger = ledger(SERVED);
+        let fault = ledger.fault(0, true);
+        (fault.is_maintenance, fault.restores) = (true, true);
+        ledger.admit(5, 100);
+        ledger.admit(11, 30);
+        ledger.state(QUOTA, 130, remaining);
+        ledger.state(CREDIT, 0, 500);
+        assert_eq!(Audit::of(&ledger).is_broken(), is_broken);
+    }
+}
+
+#[test]
 fn denials_at_a_stated_price_do_not_make_a_few_others_a_lock_out() {
     for (until, is_broken) in [(24, false), (26, true)] {
         let mut ledger = ledger(SERVED);

@@ -94,7 +94,11 @@ async fn is_refused(daemon: &mut Daemon) -> anyhow::Result<()> {
     daemon.start()?;
     let mut process = daemon.process.take().context("the daemon has not started")?;
     process.wait_for_exit(STEP_TIMEOUT).await.context("a daemon runs with a wrong `data_dir`")?;
-    Ok(std::fs::remove_dir_all(&daemon.settings.data_dir)?)
+    let dir = &daemon.settings.data_dir;
+    if dir.exists() {
+        std::fs::remove_dir_all(dir)?;
+    }
+    Ok(())
 }
 
 /// Demotes `region` while all other followers are frozen, and kills the leader before the change can commit.
