@@ -156,8 +156,8 @@ impl Kind {
         }
     }
 
-    /// It hits the `target`, or else a follower. A deploy restarts the `deployed` regions. The main event comes
-    /// first.
+    /// It hits the `target`, or else a follower. A deploy restarts the `deployed` regions. The main event
+    /// comes first.
     pub fn timeline(
         self,
         target: Option<usize>,

@@ -77,7 +77,7 @@ impl Pair {
     /// Whether the copy or the dump of the second event may lack what came before the first.
     fn second_goes_back_before_first(self) -> bool {
         match self.kinds {
-            // The new primary has a new replica, and dumps of its own. No daemon has the keys that have moved.
+            // A new primary has a new replica, and its own dumps. No daemon has the keys that have moved.
             [Kind::LaggingFailover | Kind::Reshard, _] => false,
             // No daemon and no folder of that time is left.
             [Kind::Restore, Kind::RedisRollback] => false,

@@ -59,7 +59,7 @@ fn marks(rows: &Export) -> Vec<String> {
         .collect()
 }
 
-/// Each round has customers of its own. An estimate that is still open may yet change all rows of its customer.
+/// Each round has customers of its own. An open estimate may yet change all rows of its customer.
 fn changes(before: &Export, after: &Export) -> Vec<String> {
     let key = |row: &UsageState| (row.policy.clone(), row.values.clone(), row.start.clone());
     let now = BTreeMap::from_iter(after.usage.iter().map(|row| (key(row), row.used)));
