@@ -8,6 +8,7 @@ use super::order::{Order, Outcome};
 use super::policy::active::ActivePolicies;
 use super::relief::{alone, debts, gateway, overshoot, recovery, shadow};
 use super::state::Core;
+use super::state::recovery::SetAside;
 use super::steps::restart;
 use super::steps::take::Retake;
 use super::steps::wait::Wait;
@@ -77,6 +78,8 @@ pub struct Course<'c> {
     /// The store's last answer was to terms with all of the overdraft that may be used.
     has_overdrawn: bool,
     restart_until: Option<Instant>,
+    /// The costs of the lines that [`recovery`] has waived.
+    set_aside: Vec<SetAside<'c>>,
     /// One for each line, or empty if the store has answered since the last look.
     sights: Vec<Sight>,
 }
@@ -99,6 +102,7 @@ impl<'c> Course<'c> {
             has_waited: false,
             has_overdrawn: true,
             restart_until: None,
+            set_aside: Vec::new(),
             sights: Vec::new(),
         }
     }
@@ -164,7 +168,10 @@ impl<'c> Course<'c> {
                     // Without news the pool seems full.
                     self.look_patiently(order).await;
                 }
-                recovery::terms(core, order, self.look(order), is_late)?
+                self.look(order);
+                let retake = recovery::terms(core, order, &self.sights, is_late, &mut self.set_aside)?;
+                self.remedies.extend(matches!(retake, Retake::On(_)).then_some(remedy));
+                retake
             }
             Remedy::Wait if order.outcome != Outcome::Admitted => {
                 self.look(order);

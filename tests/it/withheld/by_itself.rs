@@ -8,6 +8,7 @@ use crate::support::patience::hang_or;
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
 use crate::trouble::observe::{SOON, command};
+use futures::future::join_all;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -193,4 +194,36 @@ async fn a_restore_stays_the_operators_choice_even_with_a_loss() {
     tokio::time::sleep(Duration::from_secs(3)).await;
     let list = withheld(&daemon, is_restored).await;
     assert!(!daemon.log().contains("was given back"), "{list:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn limits_that_serve_let_a_request_wait_for_its_credit_after_a_loss() {
+    let policies = "
+x-sold: &sold { domain: api, match: [{ key: customer }], customer_key: customer, wait: 5s }
+x-served: &served { <<: *sold, mode: approximate, on_fault: serve }
+policies:
+  - { <<: *served, name: plan, limit: { quota: 1, per: year }, then: credit, usage: { keep: 40d } }
+  - { <<: *served, name: rate, limit: { rate: 1/m } }
+  - { <<: *sold, name: credit, limit: { quota: 0, per: never }, usage: { keep: 40d }, mode: strict }
+";
+    let (mut redis, daemon) = alone(policies).await;
+    let (api, admin, customers) = (daemon.api(), daemon.admin(), ["a", "b", "c", "d", "e"]);
+    for customer in customers {
+        put(&admin, customer, json!({})).await;
+        assert_eq!(top_up(&admin, ("credit", customer), 50_000, customer).await.status, 200);
+        spend(&api, ("api", customer), 1).await;
+        usage(&admin, ("plan", customer), &[1]).await;
+    }
+    redis.kill();
+    redis.up().await;
+    eventually("Redis is back", hang_or(SOON), || async {
+        hold(daemon.log().matches("a new session with the store").count() == 2, String::new)
+    })
+    .await;
+    for answer in join_all(customers.map(|customer| check(&api, ("api", customer), 1))).await {
+        assert_eq!(answer.status, 200, "{}", answer.text);
+    }
+    for customer in customers {
+        usage(&admin, ("credit", customer), &[1]).await;
+    }
 }

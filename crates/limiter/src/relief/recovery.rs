@@ -13,6 +13,7 @@ use crate::judge::Sight;
 use crate::line::{Line, Relief, Source, Terms};
 use crate::order::Order;
 use crate::state::Core;
+use crate::state::recovery::SetAside;
 use crate::steps::take::Retake;
 use quorate_quota::amount::Tokens;
 use quorate_store::Store;
@@ -38,13 +39,17 @@ pub fn applies(core: &Core, store: &impl Store, order: &Order<'_>) -> bool {
 /// Short limits get them at once, so that they do not wait for leases that were lost. Long quotas count on
 /// the pool only once the request `has_waited`, because an allotment that arrives during the call counts
 /// twice.
+///
+/// What no lease would serve is allowed for first, and [for good](Retake::On), so that the order's other
+/// lines can wait for theirs. Its costs go to `held`, and the caller asks again if the order is still denied.
 pub fn terms<'c>(
     core: &'c Core,
     order: &Order<'_>,
     sights: &[Sight],
     has_waited: bool,
+    held: &mut Vec<SetAside<'c>>,
 ) -> Option<Retake<'c>> {
-    let (mut all, mut set_aside) = (Vec::new(), Vec::new());
+    let (mut all, mut set_aside, mut may_all_pass) = (Vec::new(), Vec::new(), true);
     for (line, sight) in order.lines.iter().zip(sights) {
         let mut terms = line.terms;
         // Other requests may take what a line has found, so those that fitted get the allowance too.
@@ -67,9 +72,18 @@ pub fn terms<'c>(
         if lacks_permits && core.recovery().has_just_lost() {
             (terms.source, may_pass) = (alone::permits::source(core, line), true);
         }
-        all.push(may_pass.then_some(terms)?);
+        all.push(terms);
+        may_all_pass &= may_pass;
     }
-    Some(Retake::IfAdmitted(all, set_aside))
+    let lasting = |(line, terms): (&Line<'_>, &Terms)| match terms.waiver.is_some() || terms.is_alone() {
+        true => *terms,
+        false => line.terms,
+    };
+    if order.lines.iter().zip(&all).any(|pair| pair.0.denies() && lasting(pair) != pair.0.terms) {
+        held.append(&mut set_aside);
+        return Some(Retake::On(order.lines.iter().zip(&all).map(lasting).collect()));
+    }
+    may_all_pass.then_some(Retake::IfAdmitted(all, set_aside))
 }
 
 /// The tokens that leases will bring, beyond the store's answer. A region that decides alone has counted on
