@@ -49,7 +49,8 @@ impl ClockReports {
         let (set_backs, level) = (pool.set_backs().count(), pool.cluster().feature_level());
         drop(pool);
         self.confirmed |= sample.is_some_and(|sample| self.readings.contains(&sample.wall_clock));
-        if self.confirmed
+        // The pool ignores the clock of a region that leaves, which may still have a backlog to charge.
+        if (self.confirmed || core.active().is_closed)
             && let Some((wall, unpaused)) = cluster_time.zip(unpaused)
         {
             core.time().set_anchor_after(set_backs, Anchor { wall, unpaused, mono: now });

@@ -10,7 +10,7 @@ use quorate_limiter::Core;
 use quorate_limiter::active::{ActivePolicies, ActivePolicy, Past};
 use quorate_limiter::customers::ActiveCustomers;
 use quorate_limiter::histories::Histories;
-use quorate_pool::{Ack, AckKept, OVERRIDES_MAX, Op, PolicyView, Pool, RegionId, Until};
+use quorate_pool::{Ack, AckKept, MemberPhase, OVERRIDES_MAX, Op, PolicyView, Pool, RegionId, Until};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::InitialLevel;
 use quorate_quota::counted::CountKind;
@@ -166,9 +166,12 @@ impl Policies {
             upgraded_at: self.absent.upgraded_at(),
             ..ActiveCustomers::default()
         };
+        let is_leaving = pool.member(me).is_some_and(|member| member.phase != MemberPhase::Active);
+        let has_counted = pool.usage().revision() > 0;
         drop(pool);
         let mut next = ActivePolicies::new(version, policies, self.unmatched_allowed, core.metrics());
         (next.awaits_store, next.customers) = (awaits_store, customers);
+        next.is_closed = is_leaving && (next.holds_estimates || has_counted);
         self.activate(core, next);
         self.absent.note_histories(version, Histories::of(&core.active(), store_ahead));
         core.metrics().policies_version.set(i64::try_from(version).unwrap_or(i64::MAX));

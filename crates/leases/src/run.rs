@@ -422,7 +422,10 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         ops.extend(self.offer.next(region, now));
         ops.extend(self.liveness.next(region, now).await);
         ops.extend(self.clock_reports.sync(region, self.installer.rtt(), now));
-        ops.extend(self.policies.acknowledge(region, &self.sweep, now).await);
+        if !region.core().active().is_closed || self.gap_reports.has_told_all(region, &self.usage, now).await
+        {
+            ops.extend(self.policies.acknowledge(region, &self.sweep, now).await);
+        }
         ops.extend(self.policies.acknowledge_kept(region, now));
         ops.extend(self.resets.confirm(region, borrowed, &mut self.installer, now).await);
         ops.extend(Some(region.core().resizes().take()).filter(|due| !due.is_empty()).map(Op::Resize));

@@ -22,7 +22,7 @@ use quorate_store::{Store, Take, UsageCharge, UsageRefund};
 /// # Errors
 /// The daemon does not know the time or its policies yet.
 pub fn age(core: &Core, receipt: &Receipt) -> Result<Option<Micros>, SettleError> {
-    let now = || core.time().now().filter(|_| core.active().is_known()).ok_or(SettleError::Unavailable);
+    let now = || core.time().now().filter(|_| core.active().is_open()).ok_or(SettleError::Unavailable);
     receipt.is_open.then(|| Ok(now()? - receipt.windows_at)).transpose()
 }
 

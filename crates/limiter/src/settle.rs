@@ -52,7 +52,7 @@ pub async fn settle<S: Store>(
     if age.is_some_and(|age| age + RECEIPT_MARGIN >= core.receipt_limits().lifetime) {
         return open_estimates::settle(core, store, &receipt, actual).await;
     }
-    let charges = differences(core, &active, &receipt, actual).filter(|_| active.is_known());
+    let charges = differences(core, &active, &receipt, actual).filter(|_| active.is_open());
     let step = ReceiptStep {
         id: receipt.id,
         home: receipt.home,

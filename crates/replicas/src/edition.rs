@@ -45,6 +45,8 @@ pub(super) struct Edition {
     is_sole: bool,
     #[serde(deserialize_with = "if_present")]
     histories: Histories,
+    #[serde(deserialize_with = "if_present")]
+    is_closed: bool,
     #[serde(skip)]
     pub lacks_customers: bool,
 }
@@ -126,6 +128,7 @@ impl Edition {
             schedules: active.customers.schedules.iter().filter_map(published).collect(),
             is_sole: active.policies().any(|p| p.is_sole),
             histories: Histories::of(active, clock.ahead_of_daemon.0),
+            is_closed: active.is_closed,
             lacks_customers: false,
             pasts: active.policies().filter(|p| p.past != Past::default()).map(|p| (p.id, p.past)).collect(),
         }
@@ -180,6 +183,7 @@ impl Edition {
             ActiveCustomers { book: self.customers.book.with_credits(self.credits), ..self.customers };
         active.customers.schedules =
             Arc::new(self.schedules.into_iter().map(|(id, own)| (id, own.schedule)).collect());
+        active.is_closed = self.is_closed;
         later.apply_to(&mut active);
         core.activate(active);
         metrics.policies_version.set(i64::try_from(self.version).unwrap_or(i64::MAX));

@@ -1,8 +1,11 @@
 //! A row is marked if it can lack something, and only then.
 
 use super::fixture::*;
-use crate::customers::fixture::{DEADLINE, check, put, spend};
+use crate::customers::fixture::{DEADLINE, check, put, spend, usage};
+use crate::members::region;
 use crate::outages::invoices::is_on_disk;
+use crate::support::client::Api;
+use crate::support::cluster::{Cluster, Plan, REGIONS};
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::patience::hang_or;
 use crate::support::redis::Redis;
@@ -154,4 +157,35 @@ async fn a_change_that_takes_usage_from_invoices_warns() {
         let applied = shop.daemon.admin().put_yaml("/v1/policies?max_at_stake=any", &file).await.unwrap();
         assert!(applied.json()["warnings"].to_string().contains(&format!("`plan` {says}")), "{applied:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
+async fn a_region_that_leaves_in_order_has_reported_all_that_it_has_admitted() {
+    let meter = "policies: [{ name: calls, domain: calls, match: [{ key: customer }], customer_key: customer,
+        unlimited: true, usage: { keep: 1d, per: year } }]";
+    let cluster =
+        Cluster::start(Plan { policies: meter.into(), env: Plan::patient(), ..Plan::default() }).await;
+    let (admin, calls) = (cluster.daemons[0].admin(), ("calls", "acme"));
+    let replica = Daemon::start(cluster.daemons[2].replica_settings()).await;
+    // These callers are never sent elsewhere.
+    let call = async |api: Api| {
+        let mut admitted = 0;
+        while check(&api, calls, 1).await.status == 200 {
+            admitted += 1;
+        }
+        admitted
+    };
+    let remove = async {
+        eventually("there is usage", hang_or(DEADLINE), || async {
+            let page = admin.get("/v1/usage").await?.json();
+            hold(page["usage"][0]["used"].as_i64() > Some(0), || page.to_string())
+        })
+        .await;
+        region(&admin, &["remove", REGIONS[2]]).await
+    };
+    let (by_member, by_replica, _) =
+        tokio::join!(call(cluster.daemons[2].api()), call(replica.api()), remove);
+    assert_eq!(admin.get("/v1/usage").await.unwrap().json()["gaps"], json!([]));
+    assert_eq!(usage(&admin, calls, &[by_member + by_replica]).await[0]["lost"], json!([]));
 }

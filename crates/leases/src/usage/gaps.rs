@@ -21,6 +21,8 @@ use tokio::time::{Instant, timeout};
 const FATES_MAX: usize = 256;
 /// How long a member that stops waits to hear that its replicas have stopped too.
 const REPLICAS_GONE_WITHIN: Duration = Duration::from_secs(2);
+/// Outlasts a request in flight, and the time until a silent replica is in doubt.
+const QUIET_FOR: Micros = Micros::seconds(5);
 
 #[derive(Default)]
 pub(crate) struct GapReports {
@@ -31,6 +33,8 @@ pub(crate) struct GapReports {
     seq: u64,
     sent: Option<Sent>,
     shown: Last,
+    /// Since when a region that leaves has had nothing to report.
+    quiet_since: Option<Micros>,
 }
 
 struct Sent {
@@ -117,6 +121,29 @@ impl GapReports {
         if !self.totals.are_awaited() && self.recovered.is_none() {
             core.metrics().usage_gap.set(pool.last_gap_at().ceil_seconds());
         }
+    }
+
+    /// Whether the log has all usage of a region that leaves, or a gap for it, and no more can come.
+    pub(crate) async fn has_told_all(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        usage: &UsageReports,
+        now: Micros,
+    ) -> bool {
+        let (core, store) = (region.core(), region.session_store());
+        let is_known =
+            |(me, _)| region.pool().cluster().knows_dataset(me) && !region.pool().awaits_recount(me);
+        let is_quiet = region.joined().is_some_and(is_known)
+            && core.replicas().has_enforced_version(core.active().version, region.session())
+            && !(core.has_backlog() || core.first_window_in_debt().is_some() || usage.is_held)
+            && core.gaps().unlogged().is_none()
+            && usage.copies.of_lost_data(1).is_none()
+            && store
+                .unreported(1, Listing::Oldest)
+                .await
+                .is_ok_and(|of| of.counts.is_empty() && !of.is_partial);
+        self.quiet_since = self.quiet_since.or(Some(now)).filter(|_| is_quiet);
+        self.quiet_since.is_some_and(|since| since + QUIET_FOR <= now)
     }
 
     /// Prepares the last reports of `usage`, for a daemon that serves no more callers.

@@ -70,6 +70,8 @@ pub struct ActivePolicies {
     /// The store's clock or note is still unread, so the level of absent buckets is unknown. The limiter must
     /// not take from the store.
     pub awaits_store: bool,
+    /// The region is leaving the cluster, and could not report what it counted from now on.
+    pub is_closed: bool,
     pub customers: ActiveCustomers,
     pub(crate) revision: Revision,
     /// The log has told of a descriptor's limit that one of these policies has not given way to.
@@ -112,6 +114,11 @@ impl ActivePolicies {
         self.version > 0
     }
 
+    /// Whether callers may be charged.
+    pub(crate) fn is_open(&self) -> bool {
+        self.is_known() && !self.is_closed
+    }
+
     /// Compiles the policies.
     #[must_use]
     pub fn new(
@@ -148,6 +155,7 @@ impl ActivePolicies {
             holds_estimates,
             needs_liveness,
             awaits_store: false,
+            is_closed: false,
             customers: ActiveCustomers::default(),
             revision: Revision::default(),
             has_ignored_limit: Arc::default(),

@@ -52,7 +52,7 @@ pub fn order<'a>(
     mut tab: Option<&mut Tab<'_>>,
 ) -> Result<Option<Order<'a>>, RequestError> {
     let mut matched = active.matcher.charges(request)?;
-    if !active.is_known() {
+    if !active.is_open() {
         return Ok(None);
     }
     if let Intent::CountReplaced { is_admitted } = intent {

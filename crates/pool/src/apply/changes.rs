@@ -7,7 +7,7 @@ use crate::Pool;
 use crate::cluster::Cluster;
 use crate::entry::{
     Ack, AddRegion, Applied, COUNTS_EXACTLY, ChangeNote, LEASES_STAY, PolicyOutcome, RegionId, RemoveRegion,
-    SETTLES_LAYOUTS_APART, SetPolicies,
+    SAFE_DEFAULTS, SETTLES_LAYOUTS_APART, SetPolicies,
 };
 use crate::limits::Limits;
 use crate::members::{MemberPhase, Members, REGIONS_MAX};
@@ -337,9 +337,13 @@ impl Pool {
             self.note_unknown_permits();
             self.ledgers.resets.forget(|region| removed.contains(&region));
             for region in removed {
-                self.lose_usage(region);
+                // One that is not presumed dead has acknowledged, which it does only with all usage reported.
+                let is_alive = self.limits.policies.is_awaited(region);
+                if !is_alive || self.cluster.feature_level() < SAFE_DEFAULTS {
+                    self.lose_usage(region);
+                }
                 self.date_gaps();
-                if self.limits.policies.is_awaited(region) {
+                if is_alive {
                     self.cluster.members.retire(region);
                     // The region's share is zero in all remaining versions, so no ledger needs advancing.
                     self.limits.policies.retire(region, &self.cluster);

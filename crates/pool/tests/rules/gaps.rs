@@ -58,6 +58,22 @@ fn a_removal_does_not_mark_the_rows_of_a_customer_who_came_after_a_gap() {
 }
 
 #[test]
+fn a_removed_region_marks_rows_unless_it_has_confirmed_that_it_reported_all() {
+    let all = "served strict credit";
+    for (level, presume_dead, marks) in
+        [(FEATURE_LEVEL, false, ""), (FEATURE_LEVEL, true, all), (KEEPS_BOOKS, false, all)]
+    {
+        let mut pool = shop(level);
+        let remove = RemoveRegion { region: B, node: pool.member(B).unwrap().node, presume_dead };
+        let version = pool.version() + 1;
+        at(&mut pool, 12, vec![Op::RemoveRegion(remove), ack(A, version), ack(B, version)]);
+        apply(&mut pool, 600_000, vec![]);
+        assert_eq!(pool.member(B).unwrap().phase, MemberPhase::Removed);
+        assert_eq!(marked(&pool, 12, "acme"), marks, "at level {level}, presumed dead: {presume_dead}");
+    }
+}
+
+#[test]
 fn a_gap_of_0_5_0_goes_on_marking_every_row_of_its_time() {
     let mut pool = shop(LEVEL_OF_0_5_0);
     lose_backlog(&mut pool, 13);
