@@ -10,11 +10,12 @@
 //! The exception is a region that left and rejoined, which has a higher node id. Peers then refuse its
 //! previous incarnation instead.
 
-use super::error::RaftError;
+use super::error::{NewerData, RaftError};
 use quorate_os::durable;
 use quorate_quota::policy::RegionName;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
@@ -36,7 +37,6 @@ const DAMAGE_HINT: &str = "see docs/operating/recover.md, A region lost its disk
 
 /// This node's permanent identity: the content of the marker file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub(super) struct Identity {
     format: u32,
     pub cluster: String,
@@ -66,10 +66,13 @@ impl Identity {
     }
 
     fn parse(dir: &Path, content: &[u8]) -> Result<Self, RaftError> {
-        serde_json::from_slice(content).map_err(|e| RaftError::DataDir {
-            path: dir.to_owned(),
-            what: format!("{MARKER_FILE} cannot be read ({e}); {DAMAGE_HINT}"),
-        })
+        let refuse = |what| RaftError::DataDir { path: dir.to_owned(), what };
+        let format = serde_json::from_slice(content).ok().and_then(|all: Value| all.get("format")?.as_u64());
+        if format > Some(FORMAT.into()) {
+            return Err(refuse(NewerData.to_string()));
+        }
+        serde_json::from_slice(content)
+            .map_err(|e| refuse(format!("{MARKER_FILE} cannot be read ({e}); {DAMAGE_HINT}")))
     }
 
     /// Reads the marker file, or durably creates it if the directory is empty or missing. The flag is true if
@@ -129,12 +132,7 @@ impl Identity {
     }
 
     fn check(&self, cluster: &str, region: &str) -> Result<(), String> {
-        let Self { format, cluster: owner_cluster, region: owner_region, .. } = self;
-        if *format != FORMAT {
-            return Err(format!(
-                "it has format {format}, and this version knows {FORMAT}; use the version that wrote it"
-            ));
-        }
+        let Self { cluster: owner_cluster, region: owner_region, .. } = self;
         if (owner_cluster.as_str(), &**owner_region) != (cluster, region) {
             return Err(format!(
                 "it belongs to region `{owner_region}` of cluster `{owner_cluster}`, not to `{region}` of `{cluster}`; use this region's own directory, or its former names in the file: they cannot change"
@@ -322,8 +320,11 @@ mod tests {
         assert!(error.contains("`us-east` of cluster `prod`"), "{error}");
         let error = Identity::open(&dir, "prod", &"eu-west".into(), 2).unwrap_err().to_string();
         assert!(error.contains("not to `eu-west`"), "{error}");
-        fs::write(dir.join(MARKER_FILE), "{}").unwrap();
-        assert!(Identity::open(&dir, "prod", &region, 2).is_err());
+        for (marker, told) in [("{}", DAMAGE_HINT), (r#"{"format": 2, "owner": []}"#, "is newer than")] {
+            fs::write(dir.join(MARKER_FILE), marker).unwrap();
+            let error = Identity::open(&dir, "prod", &region, 2).unwrap_err().to_string();
+            assert!(error.contains(told), "{error}");
+        }
     }
 
     #[test]

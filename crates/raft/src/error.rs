@@ -4,7 +4,7 @@ use super::types::{ENTRY_BYTES_MAX, OPS_MAX};
 use quorate_os::tls::TlsError;
 use quorate_quota::policy::RegionName;
 use serde::{Deserialize, Serialize};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Why Raft could not start or carry out an operator's command.
 #[derive(Debug, thiserror::Error)]
@@ -43,6 +43,28 @@ pub enum RaftError {
     /// A leadership transfer failed.
     #[error("leadership was not handed over: {0}")]
     Transfer(String),
+}
+
+impl RaftError {
+    /// The log or the snapshots in the data directory `dir` cannot be opened.
+    pub(crate) fn storage(dir: &Path, error: &std::io::Error) -> Self {
+        let (path, what) = (dir.to_owned(), error.to_string());
+        if NewerData::is(error) { Self::DataDir { path, what } } else { Self::Storage { path, what } }
+    }
+}
+
+/// Stored data is intact, and has a format, an operation or a feature level that this release does not know.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "its data is newer than this release, {}. Run the release that wrote it, or a later one. To go back, restore a snapshot that was saved before `quorate upgrade finish`; see docs/operating/upgrade.md",
+    env!("CARGO_PKG_VERSION")
+)]
+pub(crate) struct NewerData;
+
+impl NewerData {
+    pub fn is(error: &std::io::Error) -> bool {
+        error.get_ref().is_some_and(|inner| inner.is::<Self>())
+    }
 }
 
 fn io_hint(error: &std::io::Error) -> String {

@@ -36,7 +36,8 @@ impl LogStore {
     /// Opens or creates the log in `dir`. Drops a torn final record, which was never acknowledged.
     ///
     /// # Errors
-    /// Another process has the log open, or it is damaged anywhere but at its end.
+    /// Another process has the log open, it is damaged anywhere but at its end, or a newer release has
+    /// written it.
     pub fn open(dir: &Path) -> io::Result<Self> {
         Self::open_on(dir, Arc::default())
     }
@@ -167,10 +168,11 @@ mod tests {
     use super::super::types::{Command, LeaderId};
     use super::record::WalRecord;
     use super::*;
+    use crate::error::RaftError;
     use openraft::EntryPayload;
     use openraft::entry::RaftEntry;
     use openraft::storage::RaftLogStorageExt;
-    use quorate_pool::{Entry, Op, SetPolicies};
+    use quorate_pool::{Entry, FEATURE_LEVEL, Op, SetPolicies};
     use raft_log::codeq;
     use std::path::PathBuf;
 
@@ -236,6 +238,38 @@ mod tests {
         bad[good.len() / 2] ^= 1;
         std::fs::write(&file, &bad).unwrap();
         assert_eq!(LogStore::open(temp.path()).unwrap_err().kind(), io::ErrorKind::InvalidData);
+    }
+
+    #[tokio::test]
+    async fn an_entry_of_a_newer_release_is_told_from_damage() {
+        let ops = vec![Op::RaiseFeatureLevel(FEATURE_LEVEL + 1)];
+        let raise = EntryPayload::Normal(Command::new(Entry { ops, ..Entry::default() }));
+        let temp = tempfile::tempdir().unwrap();
+        let (dir, file) = (temp.path(), write_log(temp.path(), 3).await);
+        let start = std::fs::read(&file).unwrap().len();
+        LogStore::open(dir).unwrap().blocking_append([RaftEntry::new(log_id(3), raise)]).await.unwrap();
+        let raised = std::fs::read(&file).unwrap();
+        let assert_told = |content: &[u8], is_newer: bool| {
+            std::fs::write(&file, content).unwrap();
+            for error in [LogStore::open(dir).err(), read_committed(dir).err()] {
+                let told = RaftError::storage(dir, &error.unwrap()).to_string();
+                assert_eq!(
+                    (told.contains("is newer"), told.contains("damaged")),
+                    (is_newer, !is_newer),
+                    "{told}"
+                );
+            }
+            assert_eq!(std::fs::read(&file).unwrap(), content);
+        };
+        assert_told(&raised, true);
+
+        // The operation's number precedes its level and the checksum.
+        let (mut unknown, end) = (raised.clone(), raised.len() - 8);
+        unknown[end - 2] = 127;
+        assert_told(&unknown, false);
+        let checksum = u64::from(crc32fast::hash(&unknown[start..end]));
+        unknown[end..].copy_from_slice(&checksum.to_be_bytes());
+        assert_told(&unknown, true);
     }
 
     #[tokio::test]

@@ -142,7 +142,7 @@ impl SavedPool {
     /// Fails if the directory is damaged, or a daemon uses it.
     pub fn of_data_dir(dir: &Path, redaction: Option<u64>) -> Result<Self, RaftError> {
         let identity = Identity::read(dir)?;
-        let storage = |error: io::Error| RaftError::Storage { path: dir.to_owned(), what: error.to_string() };
+        let storage = |error: io::Error| RaftError::storage(dir, &error);
         let (purged, entries) = log::read_committed(&dir.join("log")).map_err(storage)?;
         let snapshots = SnapshotDir::open(dir.join("snapshots")).map_err(storage)?;
         let (mut meta, mut pool) = load_newest_snapshot(&snapshots, purged).map_err(storage)?;

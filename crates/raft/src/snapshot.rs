@@ -10,10 +10,11 @@
 //!
 //! Formats 4, 5 and 7 to 14 are read too. `pool/legacy/formats.rs` lists the differences.
 
+use super::error::NewerData;
 use super::types::SnapshotMeta;
 use quorate_pool::{
-    HOLDS_ESTIMATES, Pool, PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10, PoolV11, PoolV12, PoolV13,
-    PoolV14,
+    FEATURE_LEVEL, HOLDS_ESTIMATES, Pool, PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10, PoolV11, PoolV12,
+    PoolV13, PoolV14,
 };
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
@@ -109,6 +110,9 @@ pub(super) fn decode(content: &[u8]) -> io::Result<(SnapshotMeta, Pool)> {
     }
     let (head, rest) = body.split_at(HEADER_BYTES);
     let (magic, length) = head.split_at(MAGIC.len() + 1);
+    if magic.strip_prefix(MAGIC).is_some_and(|format| format > [FORMAT].as_slice()) {
+        return Err(io::Error::other(NewerData));
+    }
     let length = u32::from_be_bytes(length.try_into().map_err(io::Error::other)?);
     let (meta, pool) = usize::try_from(length)
         .ok()
@@ -128,9 +132,11 @@ pub(super) fn decode(content: &[u8]) -> io::Result<(SnapshotMeta, Pool)> {
         Some([5]) => postcard::from_bytes(pool).map(|pool: PoolV5| pool.into()),
         Some([4]) => postcard::from_bytes(pool).map(|pool: PoolV4| pool.into()),
         Some([format @ 1..=3]) => return Err(unsupported(*format)),
-        _ => return Err(damaged("it has another format; use the version that wrote it, or a newer one")),
+        _ => return Err(damaged("it has an unknown format")),
     };
-    Ok((meta, pool.map_err(|e| damaged(&e.to_string()))?))
+    // The checksum holds, so what cannot be decoded was written that way.
+    let pool = pool.ok().filter(|pool: &Pool| pool.cluster().feature_level() <= FEATURE_LEVEL);
+    Ok((meta, pool.ok_or_else(|| io::Error::other(NewerData))?))
 }
 
 impl SnapshotDir {

@@ -121,18 +121,18 @@ fn open<E: Environment>(
 ) -> Result<OpenedDataDir<E::Log>, RaftError> {
     let (identity, fresh) = Identity::open(dir, cluster, region, node_id)?;
     close_to_others(dir);
-    let known = KnownPeers::open(dir)?;
-    let acknowledged = AcknowledgedVersion::open(dir)?;
-    let storage = |e: std::io::Error| RaftError::Storage { path: dir.to_owned(), what: e.to_string() };
+    let storage = |error: std::io::Error| RaftError::storage(dir, &error);
     let disk = Arc::new(Disk::retrying());
+    // These two come first: they tell whether the other files may be those of a newer release.
     let (log, purged) = environment.open_log(&dir.join("log"), &disk).map_err(storage)?;
+    let snapshots = SnapshotDir::open(dir.join("snapshots")).map_err(storage)?;
+    let machine =
+        StateMachine::open(identity.node_id, snapshots, purged, environment.observer()).map_err(storage)?;
+    let (known, acknowledged) = (KnownPeers::open(dir)?, AcknowledgedVersion::open(dir)?);
     let watermarks = Watermarks::open(dir, identity.instance, Arc::clone(&disk))?;
     if watermarks.is_old_copy() {
         return Err(RaftError::OldCopy { path: dir.to_owned(), region: region.clone() });
     }
-    let snapshots = SnapshotDir::open(dir.join("snapshots")).map_err(storage)?;
-    let machine =
-        StateMachine::open(identity.node_id, snapshots, purged, environment.observer()).map_err(storage)?;
     let machine = machine.on_disk(Arc::clone(&disk));
     Ok(OpenedDataDir { identity, known, acknowledged, fresh, log, machine, disk, watermarks })
 }

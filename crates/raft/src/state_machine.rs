@@ -4,6 +4,7 @@
 //! follow.
 
 use super::disk::Disk;
+use super::error::NewerData;
 use super::local_pool::LocalPool;
 use super::observer::Observer;
 use super::snapshot::{SnapshotDir, SnapshotFile};
@@ -90,6 +91,7 @@ pub(super) fn load_newest_snapshot(
         let error = match snapshots.get(&path).and_then(|file| file.decode()) {
             Ok((meta, pool)) if purged <= meta.last_log_id => return Ok((meta, pool)),
             Ok(_) => io::Error::new(io::ErrorKind::InvalidData, "the log does not go back to this snapshot"),
+            Err(error) if NewerData::is(&error) => return Err(error),
             Err(error) => error,
         };
         let error = io::Error::new(error.kind(), format!("{}: {error}", path.display()));

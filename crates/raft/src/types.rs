@@ -1,7 +1,7 @@
 //! openraft's type parameters, their encoding on disk and between regions, and the size limits of an entry.
 
 pub(super) use quorate_pool::NODE_IDS;
-use quorate_pool::{Applied, Entry};
+use quorate_pool::{Applied, Entry, FEATURE_LEVEL, Op};
 use quorate_quota::policy::RegionName;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
@@ -85,7 +85,12 @@ impl Serialize for Command {
 
 impl<'de> Deserialize<'de> for Command {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Entry::deserialize(deserializer).map(Self::new)
+        let entry = Entry::deserialize(deserializer)?;
+        match entry.ops.iter().any(|op| matches!(op, Op::RaiseFeatureLevel(level) if *level > FEATURE_LEVEL))
+        {
+            true => Err(serde::de::Error::custom("an unknown feature level")),
+            false => Ok(Self::new(entry)),
+        }
     }
 }
 
@@ -122,7 +127,7 @@ pub(super) fn encoded_len<T: Serialize + ?Sized>(value: &T) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate_pool::{Ack, Op, RegionId};
+    use quorate_pool::{Ack, RegionId};
 
     #[test]
     fn a_command_reports_its_encoded_size() {

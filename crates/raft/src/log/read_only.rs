@@ -1,6 +1,7 @@
 //! Reads the log without writing, so that a daemon can start on a full or read-only disk.
 
-use super::record::WalTypes;
+use super::record::{WalTypes, is_intact_entry};
+use crate::error::NewerData;
 use crate::types::{LogEntry, LogId, Vote};
 use raft_log::codeq::Decode as _;
 use raft_log::{RaftLogAction, RaftLogRecord, WALRecord};
@@ -40,7 +41,7 @@ impl ReadOnlyLog {
                     Ok(_) if is_torn => return Err(io::ErrorKind::InvalidData.into()),
                     Ok(record) => log.apply(record),
                     Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => is_torn = true,
-                    Err(error) => return Err(error),
+                    Err(error) => return Err(diagnose(dir, error)),
                 }
             }
         }
@@ -75,16 +76,38 @@ impl ReadOnlyLog {
     }
 }
 
+/// Decodes the first record, and returns the number of bytes after it.
+fn decode(mut bytes: &[u8]) -> io::Result<usize> {
+    RaftLogRecord::<WalTypes>::decode(&mut bytes).map(|_| bytes.len())
+}
+
+/// Where the first record begins that cannot be read.
+fn readable_bytes(content: &[u8]) -> usize {
+    let mut whole = 0;
+    while let Ok(rest) = decode(&content[whole..]) {
+        whole = content.len() - rest;
+    }
+    whole
+}
+
+/// Says whether an `error` of reading the log in `dir` comes from damage, or from a newer release.
+pub(super) fn diagnose(dir: &Path, error: io::Error) -> io::Error {
+    if error.kind() != io::ErrorKind::InvalidData {
+        return error;
+    }
+    let mut contents = chunk_files(dir).into_iter().flatten().filter_map(|path| std::fs::read(path).ok());
+    match contents.any(|content| is_intact_entry(&content[readable_bytes(&content)..])) {
+        true => io::Error::other(NewerData),
+        false => io::Error::new(error.kind(), format!("the log is damaged: {error}")),
+    }
+}
+
 /// Cuts off the newest file's last record if only zeros complete it. A file system may record a file's length
 /// before its content, so such a record was never synced. Returns whether there was one.
 pub(super) fn cut_zeroed_tail(dir: &Path) -> io::Result<bool> {
     let Some(path) = chunk_files(dir)?.pop() else { return Ok(false) };
     let content = std::fs::read(&path)?;
-    let decode = |mut bytes: &[u8]| RaftLogRecord::<WalTypes>::decode(&mut bytes).map(|_| bytes.len());
-    let mut whole = 0;
-    while let Ok(rest) = decode(&content[whole..]) {
-        whole = content.len() - rest;
-    }
+    let whole = readable_bytes(&content);
     let written = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1).max(whole);
     let is_short =
         decode(&content[whole..written]).is_err_and(|error| error.kind() == io::ErrorKind::UnexpectedEof);

@@ -11,6 +11,8 @@ use std::io::{self, Read};
 const RECORD_BYTES_MAX: u32 = 16 * 1_024 * 1_024;
 /// The first byte of every record's content.
 const FORMAT: u8 = 1;
+/// `raft-log` begins an entry's record with this, and follows it with the id, the payload and a checksum.
+const APPEND: [u8; 4] = [0, 0, 0, 1];
 
 pub(crate) fn payload_bytes(payload: &Payload) -> usize {
     match payload {
@@ -94,22 +96,34 @@ impl<T: DeserializeOwned> codeq::Decode for WalRecord<T> {
         let mut format = [0; 1];
         reader.read_exact(&mut format)?;
         if format != [FORMAT] {
-            return Err(damaged(format!("has format {}, this version reads {FORMAT}", format[0])));
+            return Err(unreadable(format!("has format {}, this version reads {FORMAT}", format[0])));
         }
-        let mut length = [0; 4];
-        reader.read_exact(&mut length)?;
-        let length = u32::from_be_bytes(length);
-        if length > RECORD_BYTES_MAX {
-            return Err(damaged(format!("claims {length} bytes")));
-        }
-        let mut content = Vec::new();
-        reader.by_ref().take(u64::from(length)).read_to_end(&mut content)?;
-        if u32::try_from(content.len()) != Ok(length) {
-            // A torn record at the end of the file.
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        postcard::from_bytes(&content).map(Self).map_err(|e| damaged(e.to_string()))
+        postcard::from_bytes(&read_content(reader)?).map(Self).map_err(|e| unreadable(e.to_string()))
     }
+}
+
+/// Reads what follows the format byte.
+fn read_content(mut reader: impl Read) -> io::Result<Vec<u8>> {
+    let mut length = [0; 4];
+    reader.read_exact(&mut length)?;
+    let length = u32::from_be_bytes(length);
+    if length > RECORD_BYTES_MAX {
+        return Err(unreadable(format!("claims {length} bytes")));
+    }
+    let mut content = Vec::new();
+    reader.take(u64::from(length)).read_to_end(&mut content)?;
+    if u32::try_from(content.len()) != Ok(length) {
+        // A torn record at the end of the file.
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(content)
+}
+
+/// Whether `bytes` begin with an entry whose checksum holds, whatever its format and content.
+pub(super) fn is_intact_entry(bytes: &[u8]) -> bool {
+    let Some(mut rest) = bytes.strip_prefix(&APPEND) else { return false };
+    (0..2).all(|_| rest.read_exact(&mut [0]).and_then(|()| read_content(&mut rest)).is_ok())
+        && rest.starts_with(&u64::from(crc32fast::hash(&bytes[..bytes.len() - rest.len()])).to_be_bytes())
 }
 
 /// Decodes arbitrary bytes as each record type, for fuzzing.
@@ -120,6 +134,6 @@ pub(crate) fn decode_any(data: &[u8]) {
     let _ = WalRecord::<Payload>::decode(data);
 }
 
-fn damaged(what: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("a record of the log is damaged: {what}"))
+fn unreadable(what: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("a record cannot be read: {what}"))
 }

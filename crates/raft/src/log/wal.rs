@@ -4,7 +4,7 @@
 //! After an error, further writes wait. Once the disk works again, the log is reopened and the unsynced
 //! writes are repeated. openraft sees only a slow write, and nothing is acknowledged before it is on disk.
 
-use super::read_only::{LogPositions, ReadOnlyLog, chunk_files, cut_zeroed_tail};
+use super::read_only::{LogPositions, ReadOnlyLog, chunk_files, cut_zeroed_tail, diagnose};
 use super::record::{SyncCallback, WalRecord, WalTypes, payload_bytes};
 use crate::disk::{Disk, RETRY_INTERVAL};
 use crate::task;
@@ -146,7 +146,7 @@ impl Wal {
                 disk.set_log_error(Some(&error));
                 Backend::ReadOnly(ReadOnlyLog::open(dir).map_err(|_| error)?)
             }
-            Err(error) => return Err(error),
+            Err(error) => return Err(diagnose(dir, error)),
         };
         disk.set_commit_at_open(backend.positions().committed.map_or(0, |id| id.index));
         let wal =

@@ -56,6 +56,25 @@ fn corruption_and_truncation_are_detected() {
     }
 }
 
+#[test]
+fn a_newer_snapshot_is_not_called_damaged_and_no_older_one_takes_its_place() {
+    let (mut raised, stamp) = (pool(9), Stamp { term: 7, raft_time: Micros(9) });
+    raised.apply(7, &Entry { stamp, ops: vec![Op::RaiseFeatureLevel(FEATURE_LEVEL + 1)] });
+    for (newer, format) in [(raised, FORMAT), (pool(9), FORMAT + 1)] {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = SnapshotDir::open(temp.path().to_owned()).unwrap();
+        dir.write(&meta(3), &pool(3)).unwrap();
+        dir.write(&meta(9), &newer).unwrap();
+        let path = dir.list().unwrap().remove(0);
+        let mut body = fs::read(&path).unwrap();
+        body.truncate(body.len() - CHECKSUM_BYTES);
+        body[MAGIC.len()] = format;
+        fs::write(&path, [&body[..], &crc32fast::hash(&body).to_be_bytes()].concat()).unwrap();
+        let error = crate::state_machine::load_newest_snapshot(&dir, None).unwrap_err();
+        assert!(NewerData::is(&error), "{error}");
+    }
+}
+
 /// Builds one pool step by step from a frozen log, and compares it with a frozen sample of each format.
 #[test]
 fn every_older_format_is_read() {
