@@ -1,14 +1,17 @@
 //! An operator is told the truth: who was limited and why, whom a shadow would deny, and whose fault it is.
 
+use crate::customers::fixture::put;
 use crate::support::client::{Grpc, descriptor, rls_request};
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::redis::Redis;
+use crate::support::tools::try_to_run;
 use crate::support::{HANG, eventually, hold};
 use crate::trouble::observe::command;
 use envoy_types::pb::envoy::service::ratelimit::v3::RateLimitRequest;
 use envoy_types::pb::google::protobuf::value::Kind;
 use serde_json::{Value, json};
+use std::process::Command;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -68,21 +71,17 @@ async fn an_address_s_denials_are_found_by_its_value_or_its_id_also_after_a_rest
         &["customers", "activity", "203.0.113.7"],
         &["bucket", "show", "--policy", "login", "ip=203.0.113.7", "user=ada"],
     ] {
-        let told = prints(&daemon, args, &["ip=203.0.113.0/24, user=#", "login over_limit 43"]).await;
-        assert!(!told.contains("198.51") && !told.contains("ada"), "{told}");
+        let told = prints(&daemon, args, &["ip=203.…, user=#", "login over_limit 43"]).await;
+        assert!(!told.contains("ip=198.") && !told.contains("ada"), "{told}");
     }
-    prints(&daemon, &["denials"], &["login denied 44 requests with over_limit", "198.51.100.0/24"]).await;
+    prints(&daemon, &["denials"], &["login denied 44 requests with over_limit", "ip=198.5…"]).await;
     prints(&daemon, &["denials", "192.0.2.1"], &["no denials are recorded since"]).await;
 
     let report = daemon.admin().get("/v1/denials?limit=1").await.unwrap().json();
     assert_eq!((&report["denials"][0]["requests"], &report["more"]), (&json!(43), &json!(true)));
     let id = report["denials"][0]["bucket"].as_str().unwrap();
-    prints(
-        &daemon,
-        &["bucket", "show", "--policy", "login", id],
-        &["that of ip=203.0.113.0/24", "over_limit 43"],
-    )
-    .await;
+    prints(&daemon, &["bucket", "show", "--policy", "login", id], &["that of ip=203.…", "over_limit 43"])
+        .await;
     for (query, status) in [("policy=logins", 404), ("bucket=7", 400), ("limit=0", 400), ("tenants=a", 400)] {
         assert_eq!(
             daemon.admin().get(&format!("/v1/denials?{query}")).await.unwrap().status,
@@ -90,6 +89,34 @@ async fn an_address_s_denials_are_found_by_its_value_or_its_id_also_after_a_rest
             "{query}"
         );
     }
+}
+
+#[tokio::test]
+async fn the_disk_has_no_secret_of_a_denied_or_busy_bucket_and_both_are_found_and_erased_by_it() {
+    let [denied, busy] = ["sk-live-0123456789abcdefghij", "sk-test-9876543210abcdefghij"];
+    let (_redis, mut daemon) = alone("").await;
+    put(&daemon.admin(), "Registered", json!({})).await;
+    for (customer, times) in [(denied, 13), (busy, 4), ("Registered", 11)] {
+        ask(&daemon, ("api", &[("customer", customer)]), times).await;
+    }
+    prints(&daemon, &["denials", "--policy", "pace"], &[denied, busy, "110% of 10"]).await;
+    daemon.stop().await;
+    let (is_found, files) =
+        try_to_run(Command::new("grep").args(["-rl", "abcdefghij"]).arg(daemon.data_dir()));
+    assert!(!is_found && files.is_empty(), "{files}");
+
+    daemon.spawn();
+    daemon.ready().await;
+    let told = prints(&daemon, &["denials", denied], &["customer=sk-live-… pace would deny 3"]).await;
+    assert!(!told.contains("Registered"), "{told}");
+    let rows = ["customer=sk-test-… 4 per year", "customer=Registered pace would deny 1"];
+    prints(&daemon, &["denials", "--policy", "pace"], &rows).await;
+    for customer in [busy, denied] {
+        let (code, told) = command(&daemon, &["customers", "erase", customer, "--yes"]).await;
+        assert_eq!(code, Some(0), "{told}");
+    }
+    let told = prints(&daemon, &["denials", "--policy", "pace"], &["3 of them count under no name"]).await;
+    assert!(!told.contains("sk-"), "{told}");
 }
 
 #[tokio::test]

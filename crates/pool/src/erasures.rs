@@ -178,8 +178,18 @@ impl ErasedNames {
     /// has the name only there.
     #[must_use]
     pub fn in_values(&self, bucket: BucketId, values: &Values) -> bool {
-        let is_erased = |(key, value)| self.keys.contains(key) && self.contains(CustomerId::of(value));
-        self.contains(CustomerId::in_bucket(bucket)) || values.entries().any(is_erased)
+        let named = values.entries().filter(|(key, _)| self.keys.contains(*key));
+        self.in_hashes(bucket, named.map(|(key, value)| (key, CustomerId::of(value))))
+    }
+
+    /// The same by each key and the hash of its value.
+    pub fn in_hashes<'a>(
+        &self,
+        bucket: BucketId,
+        mut all: impl Iterator<Item = (&'a str, CustomerId)>,
+    ) -> bool {
+        self.contains(CustomerId::in_bucket(bucket))
+            || all.any(|(key, hash)| self.keys.contains(key) && self.contains(hash))
     }
 
     /// The same for any bucket that an `estimate` has charged. Its request's id may have the name too.

@@ -1,7 +1,7 @@
 //! 14 days of denials by bucket, whatever its keys, with the peaks of the busiest buckets.
 //!
 //! Each hour has a file, which is replaced whole. Memory holds only the running hour, and those that the disk
-//! has not taken yet. A search reads the others.
+//! has not taken yet. A search reads the others. Values may be secrets, so only memory has them whole.
 
 mod hour;
 mod peaks;
@@ -137,6 +137,7 @@ impl Archive {
 
     /// Returns the file's size.
     fn write(&self, number: HourNumber, mut hour: Hour) -> io::Result<usize> {
+        hour.hide_values();
         hour.fit_file();
         let bytes = hour.encode();
         files::replace(&self.folder, number, &bytes).map(|()| bytes.len())

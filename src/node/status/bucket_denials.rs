@@ -7,11 +7,12 @@ use crate::node::denials::buckets::{Denied, Found, Series, allowance};
 use crate::node::denials::{self, KEPT_MINUTES, split};
 use crate::node::member::MemberDaemon;
 use quorate_limiter::active::ActivePolicies;
+use quorate_limiter::bucket_denials::Label;
 use quorate_limiter::denial_log::Minute;
 use quorate_pool::{ErasedNames, Erasure};
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::CustomerId;
-use quorate_quota::policy::{RegionName, STANDBY_SUFFIX};
+use quorate_quota::policy::{RegionName, STANDBY_SUFFIX, ValueMatch};
 use quorate_quota::redaction::Redaction;
 use quorate_quota::usage::Values;
 use quorate_quota::verdict::Reason;
@@ -100,6 +101,19 @@ fn stored_forms(text: &str, active: &ActivePolicies, redaction: &Redaction) -> V
     forms.into_iter().collect()
 }
 
+/// The values of a `label`. Those that were hidden are whole again if the policy or a customer has them.
+fn shown(label: &Label, policy: u32, active: &ActivePolicies) -> Values {
+    let rules = active.policy(policy).into_iter().flat_map(|active| &active.policy.matches);
+    let written = Vec::from_iter(rules.filter_map(|rule| match &rule.value {
+        ValueMatch::Exact(value) => Some(value.to_string()),
+        other => other.shared_as().map(|prefix| format!("{prefix}*")),
+    }));
+    Values::of(label.values.entries().zip(label.hashes()).map(|((key, kept), (_, hash))| {
+        let in_policy = written.iter().map(String::as_str).find(|value| CustomerId::of(value) == hash);
+        (key, active.customers.book.get(hash).map(|known| &*known.name).or(in_policy).unwrap_or(kept))
+    }))
+}
+
 fn reason_name(reason: Reason) -> String {
     if reason == Reason::Shadow { DenialReport::WOULD_DENY } else { reason.name() }.into()
 }
@@ -131,23 +145,26 @@ fn buckets(answers: BTreeMap<RegionName, Found>, active: &ActivePolicies) -> Vec
     }
     let mut sums = Vec::from_iter(sums.into_values());
     sums.sort_unstable_by_key(|(of, _)| (Reverse(of.count.requests), of.cause));
-    let row = |(Denied { cause, count, first, last }, regions): (_, BTreeSet<_>)| BucketDenials {
-        policy: policy_name(active, cause.policy).into(),
-        reason: reason_name(cause.reason),
-        bucket: count.bucket.to_string(),
-        values: count.values.entries().map(|(key, value)| (key.into(), value.into())).collect(),
-        what: count.values.to_string(),
-        requests: count.requests,
-        first: text(first),
-        last: text(last),
-        regions: regions.into_iter().collect(),
+    let row = |(Denied { cause, count, first, last }, regions): (_, BTreeSet<_>)| {
+        let values = shown(&count.label, cause.policy, active);
+        BucketDenials {
+            policy: policy_name(active, cause.policy).into(),
+            reason: reason_name(cause.reason),
+            bucket: count.bucket.to_string(),
+            values: values.entries().map(|(key, value)| (key.into(), value.into())).collect(),
+            what: values.to_string(),
+            requests: count.requests,
+            first: text(first),
+            last: text(last),
+            regions: regions.into_iter().collect(),
+        }
     };
     sums.into_iter().map(row).collect()
 }
 
 /// Compares the tenants' peaks with today's limits. Those of another period than today's tell nothing.
-fn busiest(series: Vec<Series>, policy: u32, active: &ActivePolicies) -> Vec<BucketPeak> {
-    let Some(policy) = active.policy(policy).map(|active| &*active.policy) else { return Vec::new() };
+fn busiest(series: Vec<Series>, id: u32, active: &ActivePolicies) -> Vec<BucketPeak> {
+    let Some(policy) = active.policy(id).map(|active| &*active.policy) else { return Vec::new() };
     let mut sums = BTreeMap::<_, (Series, u64)>::new();
     for more in series {
         let today = allowance(policy, &active.customers.book, more.latest.bucket);
@@ -161,7 +178,7 @@ fn busiest(series: Vec<Series>, policy: u32, active: &ActivePolicies) -> Vec<Buc
         let (start, asked) = series.highest();
         BucketPeak {
             bucket: series.latest.bucket.to_string(),
-            what: series.latest.label.into(),
+            what: shown(&series.latest.label, id, active).to_string(),
             asked: asked.ceil_to_whole().floor().unsigned_abs(),
             limit,
             per: series.latest.per.to_string(),

@@ -6,6 +6,8 @@
 
 use crate::lock;
 use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::CustomerId;
+use quorate_quota::redaction::Redaction;
 use quorate_quota::usage::Values;
 use quorate_quota::verdict::Reason;
 use serde::{Deserialize, Serialize};
@@ -18,6 +20,8 @@ const SHARD_BYTES_MAX: usize = 16 << 10;
 const POLICY_BYTES_MAX: usize = SHARD_BYTES_MAX / 2;
 /// What a count takes beside its values, once it is encoded.
 const COUNT_BYTES: usize = 48;
+/// A hidden value keeps a third of its characters, and at most so many.
+const PREFIX_MAX: usize = 8;
 
 /// Which limit has denied, and why. It is stored and sent, so it must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -35,8 +39,43 @@ pub struct Count {
     pub requests: u64,
     /// The bucket's id in its latest window.
     pub bucket: BucketId,
-    /// After redaction.
+    pub label: Label,
+}
+
+/// A bucket's values after redaction, which may still be secrets. It is stored and sent, so it must not
+/// change.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Label {
     pub values: Values,
+    /// Of the whole values, once those are hidden.
+    hashes: Vec<CustomerId>,
+}
+
+impl Label {
+    #[must_use]
+    pub fn of(values: Values) -> Self {
+        Self { values, hashes: Vec::new() }
+    }
+
+    /// Each key with the hash of its whole value.
+    pub fn hashes(&self) -> impl Iterator<Item = (&str, CustomerId)> {
+        let mut kept = self.hashes.iter().copied();
+        self.values
+            .entries()
+            .map(move |(key, value)| (key, kept.next().unwrap_or_else(|| CustomerId::of(value))))
+    }
+
+    /// Keeps of each value only its beginning and its hash.
+    pub fn hide(&mut self) {
+        let prefix = |value: &str| match Redaction::is_hash(value) {
+            true => value.to_owned(),
+            false => value.chars().take(PREFIX_MAX.min(value.chars().count() / 3)).chain(['…']).collect(),
+        };
+        if self.hashes.is_empty() {
+            self.hashes = self.hashes().map(|(_, hash)| hash).collect();
+            self.values = Values::of(self.values.entries().map(|(key, value)| (key, prefix(value))));
+        }
+    }
 }
 
 impl Cause {
@@ -51,7 +90,7 @@ impl Count {
     /// About the bytes that it takes once it is encoded.
     #[must_use]
     pub fn size(&self) -> usize {
-        COUNT_BYTES + self.values.size()
+        COUNT_BYTES + self.label.values.size() + size_of_val(self.label.hashes.as_slice())
     }
 }
 
@@ -80,8 +119,8 @@ impl BucketDenials {
 
     /// Adds what was [taken](Self::take), here or in another daemon.
     pub fn merge(&self, counts: Vec<(Cause, Count)>) {
-        for (cause, Count { requests, bucket, values }) in counts {
-            self.add(cause, (requests, bucket), || values);
+        for (cause, Count { requests, bucket, label }) in counts {
+            self.add(cause, (requests, bucket), || label.values);
         }
     }
 
@@ -93,7 +132,7 @@ impl BucketDenials {
         }
         let of_policy = shard.bytes_by_policy.entry(cause.policy).or_default();
         if cause.name.is_some() && shard.bytes < SHARD_BYTES_MAX && *of_policy < POLICY_BYTES_MAX {
-            let count = Count { requests, bucket, values: values() };
+            let count = Count { requests, bucket, label: Label::of(values()) };
             (shard.bytes, *of_policy) = (shard.bytes + count.size(), *of_policy + count.size());
             shard.counts.insert(cause, count);
         } else {
@@ -121,7 +160,8 @@ mod tests {
         let (flood, other): (Vec<_>, Vec<_>) = member.take().into_iter().partition(|(of, _)| of.policy == 1);
         assert_eq!(flood.iter().map(|(_, count)| count.requests).sum::<u64>(), 50_000);
         assert!((1_000..3_000).contains(&flood.len()), "{}", flood.len());
-        let other = Vec::from_iter(other.iter().map(|(_, count)| (count.values.to_string(), count.requests)));
+        let other =
+            Vec::from_iter(other.iter().map(|(_, count)| (count.label.values.to_string(), count.requests)));
         assert_eq!(other, [("ip=7".to_owned(), 43)]);
         assert_eq!(replica.take(), []);
     }

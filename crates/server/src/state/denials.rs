@@ -39,7 +39,7 @@ pub struct BucketDenials {
     pub reason: String,
     /// The bucket's id in hex. That of a quota is of its last window with a denial.
     pub bucket: String,
-    /// Its keys and values. Redacted ones are hashed, and each is cut at 256 bytes.
+    /// Its keys and values. Redacted ones are hashed. Each is cut at 256 bytes, and on disk to a prefix.
     pub values: BTreeMap<String, String>,
     /// The same for people to read, such as `ip=192.0.2.7`.
     pub what: String,

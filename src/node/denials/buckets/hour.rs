@@ -9,7 +9,7 @@ use quorate_pool::ErasedNames;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a file holds: about 1,500 addresses, and the peaks. The files of 14 days take at most 64 MiB.
+/// What a file holds: about 1,400 addresses, and the peaks. The files of 14 days take at most 64 MiB.
 const FILE: Room = Room { denial_bytes: 96 << 10, peaks: 256 };
 /// The running hour has more, since small counts may yet grow.
 const MEMORY: Room = Room { denial_bytes: 1 << 20, peaks: 4_096 };
@@ -56,11 +56,16 @@ impl Hour {
         self.fit(FILE);
     }
 
+    pub fn hide_values(&mut self) {
+        self.denials.values_mut().for_each(|(count, _)| count.label.hide());
+        self.peaks.values_mut().for_each(|peak| peak.label.hide());
+    }
+
     /// Returns whether it had any of the `names`.
     pub fn erase(&mut self, names: &ErasedNames) -> bool {
         let peaks = self.peaks.len();
-        self.peaks.retain(|_, peak| !names.in_text(peak.bucket, &peak.label));
-        let erased = self.named().filter(|(_, count)| names.in_values(count.bucket, &count.values));
+        self.peaks.retain(|_, peak| !names.in_hashes(peak.bucket, peak.label.hashes()));
+        let erased = self.named().filter(|(_, count)| names.in_hashes(count.bucket, count.label.hashes()));
         let erased = Vec::from_iter(erased.map(|(cause, _)| cause));
         erased.iter().for_each(|cause| self.drop_name(*cause));
         !erased.is_empty() || self.peaks.len() < peaks

@@ -2,12 +2,14 @@
 
 use crate::node::overview::demand::tenant_of;
 use quorate_limiter::active::ActivePolicies;
+use quorate_limiter::bucket_denials::Label;
 use quorate_limiter::meter::{BucketReading, MeterReading};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::Book;
 use quorate_quota::limit::{Limit, Period, Unit};
 use quorate_quota::policy::Policy;
+use quorate_quota::usage::Values;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 
@@ -29,7 +31,7 @@ pub struct PeakKey {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peak {
     pub bucket: BucketId,
-    pub label: Box<str>,
+    pub label: Label,
     pub per: Period,
     /// Of a period below an hour, the busiest. Of a longer one, what this hour has added.
     pub asked: Tokens,
@@ -68,6 +70,20 @@ pub fn allowance(policy: &Policy, book: &Book, bucket: BucketId) -> Option<(Peri
     }
 }
 
+/// Divides a meter's `text`, such as `customer=acme, model=large`, at the policy's keys.
+fn label_of(mut text: &str, policy: &Policy) -> Label {
+    let mut keys = policy.matches.iter().map(|rule| &*rule.key).peekable();
+    let entries = std::iter::from_fn(|| {
+        let key = keys.next()?;
+        let rest = text.strip_prefix(key)?.strip_prefix('=')?;
+        let end = keys.peek().and_then(|next| rest.find(&format!(", {next}=")));
+        let (value, after) = rest.split_at(end.unwrap_or(rest.len()));
+        text = after.trim_start_matches(", ");
+        Some((key, value))
+    });
+    Label::of(Values::of(entries))
+}
+
 fn is_short(per: Period) -> bool {
     per.seconds() < HOUR.seconds()
 }
@@ -89,7 +105,7 @@ impl Peaks {
             };
             let key = PeakKey { policy: read.policy, tenant: tenant_of(policy, read), start: window.start };
             if self.new.len() < ENTRIES_MAX {
-                Peak { bucket: read.bucket, label: read.label.clone(), per, asked, limit }
+                Peak { bucket: read.bucket, label: label_of(&read.label, policy), per, asked, limit }
                     .add_to(&mut self.new, key);
             }
         }

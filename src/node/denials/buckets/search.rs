@@ -9,7 +9,6 @@ use quorate_limiter::bucket_denials::{Cause, Count};
 use quorate_limiter::denial_log::Minute;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::CustomerId;
 use quorate_quota::verdict::Reason;
 use quorate_server::state::DenialSelection;
 use serde::{Deserialize, Serialize};
@@ -93,11 +92,8 @@ pub(super) fn search<'a>(
 ) -> Found {
     let bucket = bucket.as_deref().and_then(parse_bucket_id);
     let is_bucket = |ids: [BucketId; 2]| bucket.is_none_or(|bucket| ids.contains(&bucket));
-    let has_values = |count: &Count| {
-        let has =
-            |any: &Vec<u64>| count.values.entries().any(|(_, value)| any.contains(&CustomerId::of(value).0));
-        values.iter().all(has)
-    };
+    let has_values =
+        |count: &Count| values.iter().all(|any| count.label.hashes().any(|(_, hash)| any.contains(&hash.0)));
     let (mut denials, mut series) = (HashMap::<Cause, Denied>::new(), HashMap::<BucketId, Series>::new());
     let (mut totals, mut is_incomplete) = (BTreeMap::<_, [u64; 2]>::new(), false);
     for (number, hour) in hours {

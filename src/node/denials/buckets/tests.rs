@@ -1,5 +1,6 @@
 use super::*;
 use quorate_limiter::active::{ActivePolicies, ActivePolicy};
+use quorate_limiter::bucket_denials::Label;
 use quorate_limiter::meter::{BucketReading, MeterReading};
 use quorate_pool::Erasure;
 use quorate_quota::amount::{Micros, Tokens};
@@ -19,7 +20,10 @@ fn bucket(name: &str) -> BucketId {
 
 fn denial(policy: u32, name: &str, requests: u64) -> (Cause, Count) {
     let cause = Cause { policy, name: Some(bucket(name)), reason: Reason::Shadow };
-    (cause, Count { requests, bucket: bucket(name), values: Values::of([("user", name)].into_iter()) })
+    (
+        cause,
+        Count { requests, bucket: bucket(name), label: Label::of(Values::of([("user", name)].into_iter())) },
+    )
 }
 
 fn deny(archive: &mut Archive, denials: impl IntoIterator<Item = (Cause, Count)>, now: Minute) {
@@ -34,7 +38,7 @@ fn search(archive: &Archive, policy: u32, now: Minute) -> Found {
 }
 
 fn names(found: &Found) -> Vec<(String, u64)> {
-    found.denials.iter().map(|of| (of.count.values.to_string(), of.count.requests)).collect()
+    found.denials.iter().map(|of| (of.count.label.values.to_string(), of.count.requests)).collect()
 }
 
 fn open(folder: &TempDir) -> Archive {
@@ -49,7 +53,7 @@ fn names_and_counts_outlast_restarts_for_14_days() {
     }
     let (mut archive, now) = (open(&folder), START.plus(KEPT_MINUTES));
     let found = search(&archive, 1, now);
-    assert_eq!(names(&found), [("user=Acme, Inc.".into(), 43)]);
+    assert_eq!(names(&found), [("user=Acm…".into(), 43)]);
     assert_eq!((found.denials[0].first, found.denials[0].last), (START.plus(5), START.plus(13 * 24 * 60)));
     archive.save(now.plus(60)).unwrap();
     assert_eq!(files::numbers(&archive.folder).count(), 1);
@@ -65,8 +69,8 @@ fn a_flood_fits_the_file_keeps_its_total_and_displaces_no_other_policy() {
     let found = search(&archive, 1, START);
     let named: u64 = found.denials.iter().map(|of| of.count.requests).sum();
     assert_eq!(found.totals, [((1, Reason::Shadow), [60_900, 60_900 - named])]);
-    assert_eq!(names(&found)[0], ("user=heavy".into(), 900));
-    assert_eq!(names(&search(&archive, 2, START)), [("user=light".into(), 1)]);
+    assert_eq!(names(&found)[0], ("user=h…".into(), 900));
+    assert_eq!(names(&search(&archive, 2, START)), [("user=l…".into(), 1)]);
 }
 
 #[test]
@@ -80,9 +84,8 @@ fn an_erased_name_leaves_every_file_and_does_not_come_back_late() {
     let erased = ErasedNames::from_iter([&erasure]);
     archive.erase(&erased).unwrap();
     archive.add(News { denials: vec![denial(1, "ada", 1)], ..News::default() }, &erased, later);
-    for found in [search(&archive, 1, later), search(&open(&folder), 1, later)] {
-        assert_eq!(names(&found), [("user=bob".into(), 2)]);
-    }
+    assert_eq!(names(&search(&archive, 1, later)), [("user=bob".into(), 2)]);
+    assert_eq!(names(&search(&open(&folder), 1, later)), [("user=b…".into(), 2)]);
     assert_eq!(search(&archive, 1, later).totals, [((1, Reason::Shadow), [9, 7])]);
 }
 
@@ -95,7 +98,15 @@ fn a_damaged_file_is_told_also_after_more_was_added_to_its_hour() {
     std::fs::write(file.path(), "damaged").unwrap();
     deny(&mut open(&folder), [denial(1, "bob", 1)], START);
     let found = search(&open(&folder), 1, START);
-    assert_eq!((names(&found), found.is_incomplete), (vec![("user=bob".into(), 1)], true));
+    assert_eq!((names(&found), found.is_incomplete), (vec![("user=b…".into(), 1)], true));
+}
+
+#[test]
+fn a_stored_number_keeps_its_reason() {
+    let stored = (0..10).map(|number| postcard::from_bytes::<Reason>(&[number]).unwrap().name());
+    let names =
+        "ok over_limit no_lease store_unavailable shadow too_many_buckets suspended withheld yielded paused";
+    assert_eq!(Vec::from_iter(stored).join(" "), names);
 }
 
 /// The peak of one tenant under this `limit`, if it asks for 3 a second for two hours, and for 50 a second
