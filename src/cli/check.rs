@@ -81,8 +81,6 @@ struct LimitAnswer {
     #[serde(default)]
     paid: Option<i64>,
     #[serde(default)]
-    max_cost: Option<u64>,
-    #[serde(default)]
     reset_ms: u64,
     #[serde(default)]
     retry_after_ms: Option<u64>,
@@ -197,9 +195,6 @@ fn print(answer: &Answer) {
             "ok" => {}
             "shadow" => line.push_str(", would deny"),
             reason => line.push_str(&format!(", {reason}")),
-        }
-        if let Some(most) = limit.max_cost {
-            line.push_str(&format!(", beside the present flood a cost can be at most {most}"));
         }
         if limit.allowed {
             if limit.reset_ms > 0 {

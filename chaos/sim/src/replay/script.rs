@@ -47,7 +47,6 @@ pub struct Call {
     pub admitted: bool,
     pub retry_after: Option<Micros>,
     pub reason: Option<Reason>,
-    pub max_cost: Option<u64>,
     /// One bucket for all regions would have admitted it, with its rate discounted for drift as theirs is.
     pub is_ideal: bool,
 }
@@ -459,7 +458,6 @@ impl Script {
             admitted: false,
             retry_after: None,
             reason: None,
-            max_cost: None,
             is_ideal,
         });
         let (world, answers) = (Arc::clone(&self.world), self.answers.0.clone());
@@ -481,7 +479,6 @@ impl Script {
             (call.answered, call.admitted) = (Some(at - START), verdict.allowed);
             call.retry_after = verdict.binding().and_then(|limit| limit.retry_after);
             call.reason = verdict.binding().map(|limit| limit.reason);
-            call.max_cost = verdict.binding().and_then(|limit| limit.max_cost);
         }
         let _context = self.runtime.enter();
         if let Some(violation) = self.world.violation() {

@@ -238,14 +238,6 @@ fn a_tenant_with_large_costs_gets_what_it_wants_beside_a_flood_of_small_ones() {
 }
 
 #[test]
-fn a_cost_that_cannot_be_kept_free_beside_a_flood_is_told_what_can() {
-    let mut sim = start(&thousand(Micros::ZERO), &apart(1, 80), 1);
-    large_beside_floods(&mut sim, &[0], (0, 1_000, s(3)), s(6));
-    let last = |sender| *sim.calls().iter().rfind(|call| call.sender == sender && call.is_denied()).unwrap();
-    assert_eq!([last(0).max_cost, last(1).max_cost], [Some(950), None]);
-}
-
-#[test]
 #[ignore = "long"]
 fn large_costs_pass_beside_floods_in_any_region() {
     let mut cases = Cases::default();
@@ -290,9 +282,9 @@ fn a_region_gets_room_for_a_large_cost_although_that_is_more_than_an_equal_part(
 
 #[test]
 #[ignore = "long"]
-fn a_cost_above_half_of_the_burst_passes_after_retries_or_is_told_what_can() {
+fn a_cost_above_half_of_the_burst_passes_after_retries() {
     let mut cases = Cases::default();
-    for (floods, cost, must_pass) in [(&[1][..], 600, true), (&[1], 850, true), (&[0, 1, 2], 600, false)] {
+    for (floods, cost) in [(&[1][..], 600), (&[1], 850), (&[2], 850), (&[2], 960)] {
         let (mut sim, rng) = (start(&thousand(s(1)), &apart(3, 80), 1), SimRng::new(7));
         let mut wait = s(3);
         let tries = std::iter::repeat_with(|| {
@@ -304,14 +296,9 @@ fn a_cost_above_half_of_the_burst_passes_after_retries_or_is_told_what_can() {
             call
         });
         let tries = Vec::from_iter(tries.take(8));
-        let is_told = |call: &Call| {
-            call.reason != Some(Reason::OverLimit)
-                || call.max_cost < Some(cost as u64) && call.max_cost.is_some()
-        };
-        let is_met = (!must_pass || admitted(&tries) > 0)
-            && is_told(&tries[0])
-            && (must_pass || tries.iter().all(is_told));
-        let seen = Vec::from_iter(tries.iter().map(|call| (call.reason, call.max_cost)));
+        let is_told = |call: &Call| !call.is_denied() || call.retry_after.is_some();
+        let is_met = admitted(&tries) > 0 && tries.iter().all(is_told);
+        let seen = Vec::from_iter(tries.iter().map(|call| (call.reason, call.retry_after)));
         cases.check(is_met, format!("{floods:?}, {cost}: {seen:?}"));
     }
     cases.assert_all_met();

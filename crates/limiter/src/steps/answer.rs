@@ -1,6 +1,6 @@
 //! Has the judge rule on each line, and joins the rulings into the request's verdict.
 
-use super::{sharing, sources};
+use super::sources;
 use crate::charge::{ChargeRule, Kind};
 use crate::judge::{self, Sight};
 use crate::line::Relief;
@@ -25,13 +25,6 @@ pub fn limits(core: &Core, order: &Order<'_>, sights: &[Sight]) -> Vec<LimitVerd
             }
             None => rule(&look::glance(core, line, order.now)),
         });
-    }
-    if order.is_shared && order.outcome == Outcome::Denied {
-        order
-            .lines
-            .iter()
-            .zip(&mut limits)
-            .for_each(|(line, limit)| limit.max_cost = sharing::max_cost(line, limit));
     }
     if order.lines.iter().any(|line| line.portion.is_some()) {
         sources::describe(order, &mut limits);

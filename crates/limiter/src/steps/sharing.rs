@@ -16,9 +16,6 @@ use quorate_quota::matching::Request;
 use quorate_quota::policy::{Class, Mark, Sharer, Sharing};
 use quorate_quota::verdict::{LimitVerdict, Reason};
 
-/// A region without a flood of its own leases room for a request of up to this part of the pool.
-const LEASED_FOR_ONE_PERCENT: i64 = 45;
-
 /// The names of the `charges` whose buckets are paused. Refunds go through.
 pub fn paused(core: &Core, charges: &[LineCharge<'_>]) -> Vec<(BucketId, Paused)> {
     let one = |charge: &LineCharge<'_>| {
@@ -168,21 +165,6 @@ pub fn after_take_apart(line: &Line<'_>) {
     if let Some(seat) = line.seat().filter(|_| line.rule == ChargeRule::Fitting && line.fits()) {
         seat.bucket.take(seat.who(), line.cost());
     }
-}
-
-/// See [`LimitVerdict::max_cost`]. A flood keeps the bucket short of one of its requests, and one in another
-/// region holds a part of the burst. A larger cost could pass only beyond the bound, or if the bucket stood
-/// idle.
-pub fn max_cost(line: &Line<'_>, limit: &LimitVerdict) -> Option<u64> {
-    let is_crowded_out =
-        matches!(limit.reason, Reason::OverLimit | Reason::Yielded) && limit.retry_after.is_some();
-    let (seat, kept) =
-        line.seat().zip(line.kept_back()).filter(|_| is_crowded_out && fair(line).is_some())?;
-    let most = match seat.bucket.flood_cost_beside(seat.sharer) {
-        Some(cost) => kept.size - cost,
-        None => kept.size.max(line.policy.pool_capacity.percent(LEASED_FOR_ONE_PERCENT)),
-    };
-    u64::try_from(line.scale().count(most)).ok().filter(|count| *count > 0 && line.cost() > most)
 }
 
 /// Counts what has become of a request, for operators.

@@ -31,10 +31,6 @@ impl Explanation {
         };
         let lacking = remaining.filter(|left| *left < cost).map(|left| policy.amount_text(left));
         let detail = match (limit.reason, lacking) {
-            _ if limit.max_cost.is_some() => {
-                let most = policy.amount_text(limit.max_cost?);
-                format!("{}, which is busy and takes at most {most} at once", needs())
-            }
             (Reason::OverLimit, Some(left)) if credit > 0 => {
                 format!("{}, which has {left} left, counting credit", needs())
             }

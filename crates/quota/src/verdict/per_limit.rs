@@ -100,9 +100,6 @@ pub struct LimitVerdict {
     pub used: Option<i64>,
     /// The whole tokens of a refund that the bucket had no room for.
     pub not_refunded: u64,
-    /// With `fair_by`, if the cost is more than the region can keep free beside the present floods: the most
-    /// that it can.
-    pub max_cost: Option<u64>,
     /// The descriptor brought its own limit, which holds in this region.
     pub is_override: bool,
     /// The store is down, and `on_store_failure: local` has decided and counted instead.
@@ -218,7 +215,6 @@ impl LimitVerdict {
             is_count_unknown: false,
             used: None,
             not_refunded: 0,
-            max_cost: None,
             is_override: false,
             by_fallback: false,
             reset: Micros::ZERO,

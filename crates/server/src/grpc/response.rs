@@ -152,9 +152,6 @@ fn metadata(out: &mut Vec<u8>, limit: &LimitVerdict, would_deny: &[&str]) {
         };
         field("remaining", &|out| double(out, i64::try_from(limit.remaining).unwrap_or(i64::MAX)));
         field("reset_ms", &|out| double(out, limit.reset.ceil_millis()));
-        if let Some(most) = limit.max_cost {
-            field("max_cost", &|out| double(out, i64::try_from(most).unwrap_or(i64::MAX)));
-        }
     }
 }
 

@@ -90,10 +90,6 @@ struct LimitJson<'a> {
     /// The part of a refund that was dropped.
     #[serde(skip_serializing_if = "Option::is_none")]
     not_refunded: Option<u64>,
-    /// With `fair_by`, if the cost is more than the region can keep free beside the present floods: the most
-    /// that it can. Split the request, or raise the burst.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    max_cost: Option<u64>,
     /// The time until `remaining` grows.
     reset_ms: i64,
     /// The time until an unused token bucket or a quota has all of its limit again.
@@ -165,7 +161,6 @@ impl<'a> LimitJson<'a> {
             used: limit.used,
             paid: limit.payment.map(|payment| payment.paid),
             not_refunded: Some(limit.not_refunded).filter(|tokens| *tokens > 0),
-            max_cost: limit.max_cost,
             reset_ms: limit.reset.ceil_millis(),
             full_ms: limit.until_full.map(Micros::ceil_millis),
             retry_after_ms: if limit.allowed { Some(0) } else { limit.retry_after.map(Micros::ceil_millis) },
@@ -182,7 +177,6 @@ impl<'a> LimitJson<'a> {
             .number(r#","used":"#, self.used)
             .number(r#","paid":"#, self.paid)
             .number(r#","not_refunded":"#, self.not_refunded)
-            .number(r#","max_cost":"#, self.max_cost)
             .number(r#","reset_ms":"#, Some(self.reset_ms))
             .number(r#","full_ms":"#, self.full_ms)
             .number_or_null(r#","retry_after_ms":"#, self.retry_after_ms)
@@ -279,7 +273,6 @@ mod tests {
                 used: signed,
                 paid: signed,
                 not_refunded: unsigned.map(|number| number + 1),
-                max_cost: unsigned,
                 reset_ms: 3,
                 full_ms: signed.map(i64::abs),
                 retry_after_ms: signed.map(|_| 0),

@@ -121,11 +121,6 @@ impl SharedBucket {
         })
     }
 
-    /// If the region has floods: their largest cost, or 0 if this tenant is one of them.
-    pub(crate) fn flood_cost_beside(&self, sharer: Sharer) -> Option<Tokens> {
-        lock(&self.state).tenants.flood_cost_beside(sharer, clock::now())
-    }
-
     /// Counts a request of this daemon. A replica keeps it for its next report too. Returns whether it is the
     /// first since [`Self::rank`].
     pub(crate) fn count(

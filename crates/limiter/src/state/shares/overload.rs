@@ -42,12 +42,6 @@ impl Overloads {
         overload.map_or(Tokens::ZERO, |of| of.greedy_cost + of.modest_cost)
     }
 
-    /// If there are floods: their largest cost, or 0 if such a tenant is one of them.
-    pub(super) fn flood_cost_beside(&self, class: Class, asked: f64) -> Option<Tokens> {
-        let largest = self.0.values().map(|of| of.greedy_cost).max()?;
-        Some(if self.threshold_for(class, asked) == Tokens::ZERO { largest } else { Tokens::ZERO })
-    }
-
     /// Those that follow these, by what all `askers` have done since.
     pub(super) fn next(&self, mut askers: Vec<Asker>) -> Self {
         askers.sort_by(|a, b| a.class.cmp(&b.class).then(b.asked.total_cmp(&a.asked)));
@@ -106,11 +100,6 @@ mod tests {
         let thresholds = [90.0, 800.0, 9_000.0].map(|asked| overloads.threshold_for(Class::LIVE, asked).0);
         assert_eq!(thresholds, [0, 0, 450]);
         assert_eq!(overloads.threshold_for(BATCH, 10.0), Tokens(450));
-        let floods = [(Class::LIVE, 800.0), (Class::LIVE, 9_000.0), (BATCH, 10.0)];
-        assert_eq!(
-            floods.map(|(class, asked)| overloads.flood_cost_beside(class, asked)),
-            [50, 0, 0].map(|cost| Some(Tokens(cost)))
-        );
     }
 
     #[test]

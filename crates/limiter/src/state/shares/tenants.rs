@@ -167,11 +167,6 @@ impl TenantTable {
         self.overloads(now).map_or(Tokens::ZERO, |of| of.threshold_for(sharer.class, self.asked(sharer)))
     }
 
-    /// See [`Overloads::flood_cost_beside`].
-    pub(super) fn flood_cost_beside(&self, sharer: Sharer, now: Micros) -> Option<Tokens> {
-        self.overloads(now)?.flood_cost_beside(sharer.class, self.asked(sharer))
-    }
-
     fn overloads(&self, now: Micros) -> Option<&Overloads> {
         (now < self.overloads.1).then_some(&self.overloads.0)
     }
