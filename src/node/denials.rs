@@ -12,6 +12,7 @@ mod hour;
 
 pub use erasure::was_just_erased;
 pub use history::{History, KEPT_MINUTES, RANKED_MINUTES, Span, Spans, Total, split};
+pub use hour::MINUTES;
 
 use super::member::MemberDaemon;
 use buckets::{Archive, News, Peaks};

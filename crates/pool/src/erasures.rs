@@ -169,6 +169,12 @@ impl<'a> FromIterator<&'a Erasure> for ErasedNames {
 }
 
 impl ErasedNames {
+    /// One customer's name, under these `keys`.
+    #[must_use]
+    pub fn of(customer: CustomerId, keys: &[Arc<str>]) -> Self {
+        Self { customers: [customer].into(), keys: keys.iter().cloned().collect() }
+    }
+
     #[must_use]
     pub fn contains(&self, customer: CustomerId) -> bool {
         self.customers.contains(&customer)

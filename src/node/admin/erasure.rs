@@ -15,7 +15,7 @@ use futures::future::join_all;
 use quorate_clock as clock;
 use quorate_config::error::excerpt;
 use quorate_limiter::denial_log::Minute;
-use quorate_pool::{ERASED_BUCKETS_MAX, Erase, ErasedNames, Erasure, Op, Pool, ResetBucket, SetBucket};
+use quorate_pool::{ERASED_BUCKETS_MAX, Erase, ErasedNames, Op, Pool, ResetBucket, SetBucket};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
@@ -48,7 +48,7 @@ pub(super) async fn erase(
 ) -> Result<CustomerErased, ApplyError> {
     let (WriteOptions { by, reason, dry_run }, id) = (options, CustomerId::of(stored));
     let keys = customer_keys(&daemon.raft().pool().read());
-    let names = ErasedNames::from_iter([&Erasure { customer: id, keys: keys.clone(), at: Micros::ZERO }]);
+    let names = ErasedNames::of(id, &keys);
     let all_denials = TimeRange { from: Some(Minute::now().plus(-KEPT_MINUTES).start()), to: None };
     let (activity, other_rows, credits, is_recorded) = tokio::join!(
         activity::of(daemon, &name, stored, all_denials),

@@ -102,11 +102,12 @@ impl Archive {
 
     /// Removes these `names` from memory and from every file. Their denials still count, under no name.
     pub fn erase(&mut self, names: &ErasedNames) -> io::Result<()> {
-        self.hours.values_mut().for_each(|hour| _ = hour.erase(names));
+        self.hours.values_mut().for_each(|hour| hour.erase(names));
         for number in Vec::from_iter(files::numbers(&self.folder)) {
             let mut hour = self.read(number).into_owned();
             // The file of an hour in memory may have more names, and so may a damaged one.
-            if hour.erase(names) || hour.is_damaged || self.hours.contains_key(&number) {
+            if hour.has(names) || hour.is_damaged || self.hours.contains_key(&number) {
+                hour.erase(names);
                 self.write(number, hour)?;
             }
         }
@@ -116,7 +117,7 @@ impl Archive {
     /// Whether [`Self::erase`] would find any of these `names`.
     pub fn has(&self, names: &ErasedNames) -> bool {
         let mut numbers = files::numbers(&self.folder).chain(self.hours.keys().copied());
-        numbers.any(|number| self.read(number).into_owned().erase(names))
+        numbers.any(|number| self.read(number).has(names))
     }
 
     pub fn search(&self, selection: &DenialSelection) -> Found {

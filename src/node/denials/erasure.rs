@@ -6,7 +6,9 @@ use quorate_limiter::denial_log::{Minute, Tally};
 use quorate_os::durable;
 use quorate_pool::{ErasedNames, Erasure, Erasures};
 use quorate_quota::amount::Micros;
+use quorate_quota::customers::CustomerId;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 
@@ -63,10 +65,10 @@ pub(super) fn recent(erasures: &Erasures, now: Minute) -> impl Iterator<Item = &
 }
 
 /// Whether a recent erasure covers this name under all these keys. Its files may have it for a moment yet.
-pub fn was_just_erased(daemon: &MemberDaemon, name: &Erasure) -> bool {
+pub fn was_just_erased(daemon: &MemberDaemon, customer: CustomerId, keys: &[Arc<str>]) -> bool {
     let now = minute(daemon);
     recent(daemon.raft().pool().read().erasures(), now)
-        .any(|done| done.customer == name.customer && name.keys.iter().all(|key| done.keys.contains(key)))
+        .any(|done| done.customer == customer && keys.iter().all(|key| done.keys.contains(key)))
 }
 
 /// Drops from `tallies` what replicas have counted before an erasure, and hand over only now.

@@ -4,12 +4,12 @@ use super::bucket::{ask_peers, checked_bucket_id, policy_id};
 use super::cluster::present;
 use super::denials::{policy_name, text};
 use crate::node::denials::buckets::{Denied, Found, Series, allowance};
-use crate::node::denials::{self, KEPT_MINUTES, split};
+use crate::node::denials::{self, KEPT_MINUTES, MINUTES, split};
 use crate::node::member::MemberDaemon;
 use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::bucket_denials::Label;
 use quorate_limiter::denial_log::Minute;
-use quorate_pool::{ErasedNames, Erasure};
+use quorate_pool::ErasedNames;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::CustomerId;
 use quorate_quota::policy::{RegionName, STANDBY_SUFFIX, ValueMatch};
@@ -31,11 +31,10 @@ pub async fn here(daemon: &MemberDaemon, selection: DenialSelection) -> Option<F
 }
 
 pub async fn has_name_here(daemon: &MemberDaemon, customer: CustomerId, keys: Vec<Arc<str>>) -> Option<bool> {
-    let name = Erasure { customer, keys, at: Micros::ZERO };
-    if denials::was_just_erased(daemon, &name) {
+    if denials::was_just_erased(daemon, customer, &keys) {
         return Some(false);
     }
-    let names = ErasedNames::from_iter([&name]);
+    let names = ErasedNames::of(customer, &keys);
     denials::read_buckets(daemon, move |archive| archive.has(&names)).await
 }
 
@@ -62,7 +61,7 @@ pub async fn everywhere(daemon: &MemberDaemon, query: DenialQuery) -> Result<Den
     denials.truncate(query.limit);
     let busiest = selection.policy.map(|policy| busiest(series, policy, &active)).unwrap_or_default();
     Ok(DenialReport {
-        from: text(Minute(selection.hours.0 * 60)),
+        from: text(Minute(selection.hours.0 * i64::from(MINUTES))),
         denials,
         more,
         totals,

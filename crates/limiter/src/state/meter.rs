@@ -286,6 +286,9 @@ impl Meter {
             label.push_str(truncate(entry.key, VALUE_BYTES_MAX));
             label.push('=');
             push_truncated(&mut label, &entry.shown(&self.redaction), VALUE_BYTES_MAX);
+            if entry.shared && label.ends_with('…') {
+                label.push('*');
+            }
             if label.len() > LABEL_BYTES_MAX {
                 let whole = label;
                 label = truncate(&whole, LABEL_BYTES_MAX).to_owned();
@@ -534,6 +537,8 @@ mod tests {
         assert!(meter.describe(matched(&many)).len() <= LABEL_BYTES_MAX + '…'.len_utf8());
         let shared = MatchedEntry { key: "path", value: "/api/".into(), shared: true };
         assert_eq!(&*meter.describe([shared].into_iter()), "path=/api/*");
+        let shared = MatchedEntry { key: "path", value: long.as_str().into(), shared: true };
+        assert!(meter.describe([shared].into_iter()).ends_with("é…*"));
     }
 
     #[test]

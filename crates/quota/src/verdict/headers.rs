@@ -278,3 +278,13 @@ fn quoted(out: &mut String, name: &str) {
     }
     out.push('"');
 }
+
+#[cfg(test)]
+mod tests {
+    use super::Header;
+
+    #[test]
+    fn each_header_is_listed_at_its_own_number() {
+        assert!(Header::ALL.into_iter().map(|header| header as usize).eq(0..Header::ALL.len()));
+    }
+}

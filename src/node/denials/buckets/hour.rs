@@ -61,14 +61,16 @@ impl Hour {
         self.peaks.values_mut().for_each(|peak| peak.label.hide());
     }
 
-    /// Returns whether it had any of the `names`.
-    pub fn erase(&mut self, names: &ErasedNames) -> bool {
-        let peaks = self.peaks.len();
+    pub fn has(&self, names: &ErasedNames) -> bool {
+        self.peaks.values().any(|peak| names.in_hashes(peak.bucket, peak.label.hashes()))
+            || self.named().any(|(_, count)| names.in_hashes(count.bucket, count.label.hashes()))
+    }
+
+    pub fn erase(&mut self, names: &ErasedNames) {
         self.peaks.retain(|_, peak| !names.in_hashes(peak.bucket, peak.label.hashes()));
         let erased = self.named().filter(|(_, count)| names.in_hashes(count.bucket, count.label.hashes()));
         let erased = Vec::from_iter(erased.map(|(cause, _)| cause));
         erased.iter().for_each(|cause| self.drop_name(*cause));
-        !erased.is_empty() || self.peaks.len() < peaks
     }
 
     pub fn encode(&self) -> Vec<u8> {
