@@ -1,7 +1,7 @@
 //! 14 days of denials by bucket, whatever its keys, with the peaks of the busiest buckets.
 //!
-//! Each hour has a file, which is replaced whole. Memory holds only the running hour, and those that the disk
-//! has not taken yet. A search reads the others. Values may be secrets, so only memory has them whole.
+//! Each hour has a file, which is replaced whole. Memory holds only the last two hours, and those that the
+//! disk has not taken yet. A search reads the others. Values may be secrets, so only memory has them whole.
 
 mod hour;
 mod peaks;
@@ -19,7 +19,7 @@ use quorate_limiter::denial_log::Minute;
 use quorate_pool::ErasedNames;
 use quorate_server::state::DenialSelection;
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -40,7 +40,8 @@ pub struct News {
 pub struct Archive {
     folder: PathBuf,
     hours: BTreeMap<HourNumber, Hour>,
-    /// When the hours are to be saved, if they have changed.
+    /// The hours that have changed, and when they are to be saved.
+    unsaved: BTreeSet<HourNumber>,
     save_at: Option<Instant>,
     /// The earliest time for the next save of new denials.
     rested_at: Instant,
@@ -56,7 +57,8 @@ impl News {
 
 impl Archive {
     pub fn new(folder: PathBuf) -> Self {
-        Self { folder, hours: BTreeMap::new(), save_at: None, rested_at: Instant::now(), tidied_in: None }
+        let (hours, unsaved, save_at, tidied_in) = Default::default();
+        Self { folder, hours, unsaved, save_at, rested_at: Instant::now(), tidied_in }
     }
 
     /// Adds the `news`, without the names that were lately `erased`: replicas hand those over late.
@@ -73,6 +75,7 @@ impl Archive {
             self.hours.insert(number, self.read(number).into_owned());
         }
         self.hours.entry(number).or_default().add(more);
+        self.unsaved.insert(number);
     }
 
     /// Whether [`Self::save`] is due. At a stop, it is for every change.
@@ -81,7 +84,7 @@ impl Archive {
             || self.tidied_in != Some(split(now).0)
     }
 
-    /// Writes the hours in memory, and removes those that are too old.
+    /// Writes the hours that have changed, and removes those that are too old.
     pub fn save(&mut self, now: Minute) -> io::Result<()> {
         let (running, oldest) = (split(now).0, split(now.plus(-KEPT_MINUTES)).0);
         self.hours.retain(|number, _| *number >= oldest);
@@ -91,10 +94,11 @@ impl Archive {
             Vec::from_iter(old).into_iter().try_for_each(|number| files::remove(&self.folder, number))?;
         }
         let mut bytes = 0;
-        for (number, hour) in &self.hours {
+        for (number, hour) in self.hours.iter().filter(|(number, _)| self.unsaved.contains(number)) {
             bytes += self.write(*number, hour.clone())?;
         }
-        self.hours.retain(|number, _| *number == running);
+        self.hours.retain(|number, _| (running - 1..=running).contains(number));
+        self.unsaved.clear();
         self.save_at = None;
         self.rested_at = Instant::now() + Duration::from_secs(1.max(bytes as u64 / SAVED_BYTES_PER_SECOND));
         Ok(())

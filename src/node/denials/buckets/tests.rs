@@ -60,6 +60,17 @@ fn names_and_counts_outlast_restarts_for_14_days() {
 }
 
 #[test]
+fn a_value_stays_whole_until_the_next_hour_has_ended() {
+    let folder = TempDir::new().unwrap();
+    let mut archive = open(&folder);
+    deny(&mut archive, [denial(1, "192.0.2.7", 1)], START.plus(59));
+    for (minutes, shown) in [(119, "user=192.0.2.7"), (120, "user=192…")] {
+        archive.save(START.plus(minutes)).unwrap();
+        assert_eq!(names(&search(&archive, 1, START.plus(minutes))), [(shown.into(), 1)]);
+    }
+}
+
+#[test]
 fn a_flood_fits_the_file_keeps_its_total_and_displaces_no_other_policy() {
     let folder = TempDir::new().unwrap();
     let flood = (0..30_000).map(|number| denial(1, &format!("10.0.{number}"), 2));
