@@ -1,7 +1,7 @@
 //! 14 days of denials by bucket, whatever its keys, with the peaks of the busiest buckets.
 //!
-//! Each hour has a file, which is replaced whole. Memory holds only the running hour, and those that the disk
-//! has not taken yet. A search reads the others.
+//! Each hour has a file, which is replaced whole. Memory holds only the last two hours, and those that the
+//! disk has not taken yet. A search reads the others. Values may be secrets, so only memory has them whole.
 
 mod hour;
 mod peaks;
@@ -19,7 +19,7 @@ use quorate_limiter::denial_log::Minute;
 use quorate_pool::ErasedNames;
 use quorate_server::state::DenialSelection;
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -40,7 +40,8 @@ pub struct News {
 pub struct Archive {
     folder: PathBuf,
     hours: BTreeMap<HourNumber, Hour>,
-    /// When the hours are to be saved, if they have changed.
+    /// The hours that have changed, and when they are to be saved.
+    unsaved: BTreeSet<HourNumber>,
     save_at: Option<Instant>,
     /// The earliest time for the next save of new denials.
     rested_at: Instant,
@@ -56,7 +57,8 @@ impl News {
 
 impl Archive {
     pub fn new(folder: PathBuf) -> Self {
-        Self { folder, hours: BTreeMap::new(), save_at: None, rested_at: Instant::now(), tidied_in: None }
+        let (hours, unsaved, save_at, tidied_in) = Default::default();
+        Self { folder, hours, unsaved, save_at, rested_at: Instant::now(), tidied_in }
     }
 
     /// Adds the `news`, without the names that were lately `erased`: replicas hand those over late.
@@ -73,6 +75,7 @@ impl Archive {
             self.hours.insert(number, self.read(number).into_owned());
         }
         self.hours.entry(number).or_default().add(more);
+        self.unsaved.insert(number);
     }
 
     /// Whether [`Self::save`] is due. At a stop, it is for every change.
@@ -81,7 +84,7 @@ impl Archive {
             || self.tidied_in != Some(split(now).0)
     }
 
-    /// Writes the hours in memory, and removes those that are too old.
+    /// Writes the hours that have changed, and removes those that are too old.
     pub fn save(&mut self, now: Minute) -> io::Result<()> {
         let (running, oldest) = (split(now).0, split(now.plus(-KEPT_MINUTES)).0);
         self.hours.retain(|number, _| *number >= oldest);
@@ -91,10 +94,11 @@ impl Archive {
             Vec::from_iter(old).into_iter().try_for_each(|number| files::remove(&self.folder, number))?;
         }
         let mut bytes = 0;
-        for (number, hour) in &self.hours {
+        for (number, hour) in self.hours.iter().filter(|(number, _)| self.unsaved.contains(number)) {
             bytes += self.write(*number, hour.clone())?;
         }
-        self.hours.retain(|number, _| *number == running);
+        self.hours.retain(|number, _| (running - 1..=running).contains(number));
+        self.unsaved.clear();
         self.save_at = None;
         self.rested_at = Instant::now() + Duration::from_secs(1.max(bytes as u64 / SAVED_BYTES_PER_SECOND));
         Ok(())
@@ -102,11 +106,12 @@ impl Archive {
 
     /// Removes these `names` from memory and from every file. Their denials still count, under no name.
     pub fn erase(&mut self, names: &ErasedNames) -> io::Result<()> {
-        self.hours.values_mut().for_each(|hour| _ = hour.erase(names));
+        self.hours.values_mut().for_each(|hour| hour.erase(names));
         for number in Vec::from_iter(files::numbers(&self.folder)) {
             let mut hour = self.read(number).into_owned();
             // The file of an hour in memory may have more names, and so may a damaged one.
-            if hour.erase(names) || hour.is_damaged || self.hours.contains_key(&number) {
+            if hour.has(names) || hour.is_damaged || self.hours.contains_key(&number) {
+                hour.erase(names);
                 self.write(number, hour)?;
             }
         }
@@ -116,7 +121,7 @@ impl Archive {
     /// Whether [`Self::erase`] would find any of these `names`.
     pub fn has(&self, names: &ErasedNames) -> bool {
         let mut numbers = files::numbers(&self.folder).chain(self.hours.keys().copied());
-        numbers.any(|number| self.read(number).into_owned().erase(names))
+        numbers.any(|number| self.read(number).has(names))
     }
 
     pub fn search(&self, selection: &DenialSelection) -> Found {
@@ -137,6 +142,7 @@ impl Archive {
 
     /// Returns the file's size.
     fn write(&self, number: HourNumber, mut hour: Hour) -> io::Result<usize> {
+        hour.hide_values();
         hour.fit_file();
         let bytes = hour.encode();
         files::replace(&self.folder, number, &bytes).map(|()| bytes.len())
