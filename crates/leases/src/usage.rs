@@ -55,6 +55,8 @@ const LATE_MAX: Micros = Micros::seconds(10);
 const REQUEST_MAX: Micros = Micros::seconds(2);
 /// How long after an outage the region's daemons may still report what they have admitted during it.
 const DEFERRED_WITHIN: Micros = Micros::seconds(60);
+/// After even the shortest outage, daemons take this long to charge their backlogs and move any excess to credit.
+const EXCESS_WITHIN: Micros = Micros::seconds(5);
 
 /// The least time that a stopping daemon has for its last reports.
 const LAST_REPORTS_MIN: Duration = Duration::from_secs(2);
@@ -73,6 +75,9 @@ pub(super) struct UsageReports {
     /// When the store last answered, and when it first did after an outage.
     answered: Last,
     resumed: Last,
+    /// When requests may last have passed without the store, and the store's generation at the last look.
+    disturbed: Last,
+    generation: Option<u64>,
     sent: Option<Sent>,
     /// Since when the pool has confirmed nothing that was sent.
     unconfirmed_since: Option<Micros>,
@@ -243,6 +248,7 @@ impl UsageReports {
             return None;
         }
         let session = region.session()?;
+        self.note_disturbance(region, session, now);
         if let Some((data, counts)) = region.store().salvaged() {
             self.copies.add_lost(data, &counts);
         }
@@ -361,7 +367,8 @@ impl UsageReports {
         let complete_until = spent_until(|_| true)
             .map_or(Micros::ZERO, |until| until - core.receipt_limits().lifetime - LATE_MAX)
             .min(core.first_window_in_debt().map_or(Micros::MAX, |end| end - Micros(1)));
-        let counted = spent_until(Policy::is_prepaid).filter(|until| region.pool().awaits_count(me, *until));
+        let counted = spent_until(Policy::is_prepaid).filter(|_| !self.awaits_excess(core, now));
+        let counted = counted.filter(|until| region.pool().awaits_count(me, *until));
         let heard = spent_until(|_| true).filter(|_| !self.resumed.is_within(estimates::HEARD_WITHIN, now));
         let heard =
             heard.map(|until| until - REQUEST_MAX).filter(|until| region.pool().awaits_lapse(me, *until));
@@ -516,6 +523,29 @@ impl UsageReports {
             self.resumed.set(now);
         }
         self.answered.set(now);
+    }
+
+    fn note_disturbance(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        session: Session,
+        now: Micros,
+    ) {
+        let generation = region.store().generation();
+        let is_back = self.generation.replace(generation).map_or(session.kept, |last| last != generation);
+        if is_back || !region.is_attached() || self.is_held || region.core().has_backlog() {
+            self.disturbed.set(now);
+        }
+    }
+
+    /// Whether credit may yet be charged for what has passed without the store, itself or beyond its plan.
+    fn awaits_excess(&self, core: &Core, now: Micros) -> bool {
+        let within = if core.first_window_in_debt().is_some() { DEFERRED_WITHIN } else { EXCESS_WITHIN };
+        let may_pass = |policy: &Policy| {
+            policy.on_store_failure == OnStoreFailure::AllowAndCount
+                && (policy.is_prepaid() || policy.then.is_some())
+        };
+        self.disturbed.is_within(within, now) && core.active().policies().any(|of| may_pass(&of.policy))
     }
 
     /// Whether past usage of the policies that are meant may still be on its way to the store.

@@ -170,7 +170,12 @@ impl Pool {
         let Some(now) = self.cluster.furthest_time() else { return };
         let Some(restore) = &mut self.restore else { return };
         let may_have_expired = restore.saved_at.is_some_and(|at| at + REPORT_WITHIN <= now);
-        if restore.recounting.remove(&region) && (!is_whole || may_have_expired) {
+        if !restore.recounting.remove(&region) {
+            return;
+        }
+        if is_whole && !may_have_expired {
+            self.release_restored_estimates(region);
+        } else {
             self.lose_usage(region);
             self.date_gaps();
         }

@@ -2,6 +2,7 @@
 
 use super::credit::{buy, has_exactly, send};
 use super::estimates::{go_to, has_rows, open, start, tell};
+use super::expiry::promote;
 use super::fixture::{self, put};
 use super::support::{alone_at, offset, printed};
 use crate::support::client::Api;
@@ -59,6 +60,22 @@ async fn is_billed(member: &Daemon, hours: &[i64], month: i64, credit: i64) {
     has_rows(member, "credit", &[[credit, 0, 0]]).await;
     has_rows(member, "hour", &Vec::from_iter(hours.iter().map(|used| [*used, 0, 0]))).await;
     has_rows(member, "month", &[[month, 0, 0]]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_promotion_pays_for_what_has_passed_beyond_the_plan_before_its_date() {
+    let (mut redis, member) = near_the_end_of_an_hour().await;
+    assert_eq!(promote(&member.admin(), "credit", 3_000, "2041-03-01T12:58Z").await.status, 200);
+    stop(&mut redis).await;
+
+    report(&member.api(), &[400, 1_000, 1_000]).await;
+    go_to(&member, "2041-03-01T12:58:05Z").await;
+    redis.up().await;
+
+    has_rows(&member, "credit", &[[2_000, 0, 0]]).await;
+    let activity = member.admin().get("/v1/customers/acme/activity").await.unwrap().json();
+    let credit = activity["balances"].as_array().unwrap().iter().find(|of| of["policy"] == "credit");
+    assert_eq!(credit.unwrap()["expired"], 1_000, "{activity}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

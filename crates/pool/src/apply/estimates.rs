@@ -189,6 +189,19 @@ impl Pool {
         }
     }
 
+    /// Ends the `region`'s estimates from before a restore that a search of its store has not found. The store
+    /// has settled those.
+    pub(crate) fn release_restored_estimates(&mut self, region: RegionId) {
+        let source = self.cluster.live_data(region).map(|data| (region, data));
+        let is_settled =
+            |known: &Known| known.stage == EstimateStage::Restored && Some(known.source) == source;
+        for id in Vec::from_iter(self.estimates.due(region, Micros::MAX)) {
+            if self.estimates.get(id).is_some_and(is_settled) {
+                self.estimates.take(id).iter().for_each(|known| self.release(known));
+            }
+        }
+    }
+
     /// The rows no longer hold an estimate that was open.
     fn release(&mut self, known: &Known) {
         for payer in known.estimate.iter().flat_map(|of| &of.costs).flat_map(EstimatedCost::payers) {

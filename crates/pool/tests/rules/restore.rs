@@ -253,3 +253,22 @@ fn restoring_is_deterministic() {
     assert_eq!(twice[0], twice[1]);
     assert_eq!(twice[0].cluster().feature_level(), FEATURE_LEVEL);
 }
+
+#[test]
+fn an_estimate_that_the_search_after_a_restore_does_not_find_was_settled() {
+    use quorate_fixtures::books::{QUOTA, bucket_of};
+    for is_whole in [true, false] {
+        let saved = quorate_fixtures::estimates::shop_with_estimates();
+        let (data, names) = (saved.cluster().dataset_id(A).unwrap(), [saved.member(A).unwrap().name.clone()]);
+        let mut pool = saved.restored(&names, &[], AssumeSpent::AsKnown).unwrap();
+        let row = |pool: &Pool| pool.usage().row(bucket_of(QUOTA)).map(|row| (row.used, row.held)).unwrap();
+        let (used, held) = row(&pool);
+        let ops = vec![
+            Op::Join(Join { region: A, previous: pool.epoch(A).0, nonce: 9 }),
+            Op::NameDataset(NameDataset { region: A, nonce: 9, data }),
+            Op::Recounted(Recounted { region: A, is_whole }),
+        ];
+        quorate_fixtures::gaps::at(&mut pool, 14, ops);
+        assert_eq!((held, row(&pool)), (400, (used, if is_whole { 0 } else { held })));
+    }
+}
