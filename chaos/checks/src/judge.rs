@@ -10,6 +10,7 @@
 //! | `pauses` | when a bucket must be paused, and when it may be |
 //! | `books` | the least and the most that can be left of a bucket |
 //! | `allowances` | the differences from those books that the guarantees allow |
+//! | `everyday` | where those do not apply |
 //! | `rules` | what must be true of an answer |
 //! | `plain` | stricter rules for one region without a fault, in place of `books` to `rules` |
 //! | `story` | a bucket's history as text |
@@ -20,6 +21,7 @@ mod allowances;
 mod books;
 mod bucket;
 pub mod command;
+mod everyday;
 pub mod history;
 mod marks;
 mod pauses;
@@ -30,11 +32,12 @@ mod survey;
 
 pub use allowances::AGREE_WITHIN;
 pub use bucket::{Kind, resized, size_of};
-pub use rules::Rule;
+pub use rules::{Edges, Rule};
 pub use survey::Survey;
 
 use bucket::Bucket;
-use history::History;
+use history::{Call, History};
+use quorate_quota::amount::Micros;
 use rules::Untrue;
 use std::collections::BTreeSet;
 
@@ -42,6 +45,8 @@ use std::collections::BTreeSet;
 #[derive(Clone, Debug)]
 pub struct Finding {
     pub tenant: usize,
+    /// When it was given.
+    pub at: Micros,
     pub rule: Rule,
     pub kind: Kind,
     /// What had happened to its bucket, in a few words.
@@ -57,6 +62,7 @@ pub fn findings(history: &History) -> Vec<Finding> {
     for bucket in buckets(history) {
         findings.extend(untrue(&bucket).into_iter().map(|untrue| Finding {
             tenant: bucket.tenant,
+            at: untrue.call.span.to,
             rule: untrue.rule,
             kind: bucket.kind,
             story: story::up_to(&bucket, &untrue),
@@ -72,6 +78,12 @@ pub fn false_reasons(history: &History, calls: impl Iterator<Item = usize>) -> V
     let bucket = Bucket::new(history, 0, 0);
     let judged = |call| rules::reason(&bucket, bucket.call(call)).map(|(rule, truth)| (call, rule, truth));
     calls.filter_map(judged).collect()
+}
+
+/// The edges of a policy's bucket, if this call were the next.
+#[must_use]
+pub fn edges(history: &History, call: &Call, policy: usize) -> Edges {
+    rules::edges(&Bucket::new(history, call.tenant, policy), call)
 }
 
 /// All that happened to each of a tenant's buckets, with what is untrue in it.

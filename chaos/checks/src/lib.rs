@@ -20,6 +20,7 @@
 //! | [`tally`] | sums up the histories of a soak, in bounded memory |
 //! | [`report`] | renders a history and its verdicts as one HTML file |
 //! | [`figures`] | formats their numbers |
+//! | [`out`] | prints to a pipe that may close |
 //! | [`rng`] | the seeded source of all randomness |
 
 pub mod application;
@@ -31,6 +32,7 @@ pub mod ledger;
 pub mod marks;
 mod observed;
 pub mod oracle;
+pub mod out;
 pub mod play;
 pub mod prices;
 pub mod reference;

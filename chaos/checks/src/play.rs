@@ -20,12 +20,12 @@ mod trouble;
 pub use cluster::{Cluster, Decision, Place, Question, Response, key_number, tenant_name, tenant_number};
 pub use limits::amount;
 pub use policies::Policies;
+pub use recorder::{Recorder, Reply};
 
 use crate::judge::history::{History, Trouble};
 use crate::rng::SimRng;
 use futures::future::join_all;
 use quorate_quota::amount::Micros;
-use recorder::Recorder;
 use tenant::Tenant;
 
 /// Most tenants, the first fault and the first change begin within this time.
@@ -61,7 +61,8 @@ pub async fn play(
     );
     faults?;
     sleep(Micros::seconds(6)).await;
-    recorder.finish().await
+    recorder.read_bills().await?;
+    Ok(recorder.into_history())
 }
 
 /// A pause near the period of a timer, where races are.

@@ -2,10 +2,10 @@
 //!
 //! Callers stay within their limits, and take a new name every few seconds. An hour ends during the accident.
 //!
-//! - M1: nobody is billed more than it was admitted.
-//! - M2: whoever is billed less has a marked row, or no row and a gap that names its policy and its time.
-//! - M3: a policy is short or marked only if the accident can lose its usage.
-//! - M4: no row of a customer who registers after the accident is marked.
+//! - G1: nobody is billed more than it was admitted.
+//! - G2: whoever is billed less has a marked row, or no row and a gap that names its policy and its time.
+//! - G3: a policy is short or marked only if the accident can lose its usage.
+//! - G4: no row of a customer who registers after the accident is marked.
 
 use super::customers::operator::set_surely;
 use super::lock::lock;
@@ -165,7 +165,7 @@ fn check(pool: &Pool, bills: &Bills, accident: Accident) -> Option<String> {
     let is_marked = |row: &UsageRow<'_>| pool.usage_gaps().marking(row, (None, None), now).next().is_some();
     let rows = |name: &str| pool.usage().rows(Some(CustomerId::of(name)), None);
     if rows(LATER).any(|row| is_marked(&row)) {
-        return Some("M4: a later customer is marked".into());
+        return Some("G4: a later customer is marked".into());
     }
     bills.iter().find_map(|((policy, name), &Bill { admitted, in_doubt, times })| {
         let own = Vec::from_iter(rows(name).filter(|row| &*row.period.policy == *policy));
@@ -181,9 +181,9 @@ fn check(pool: &Pool, bills: &Bills, accident: Accident) -> Option<String> {
             || own.len() == 1 && own[0].period.window.end <= last;
         let has_mark = own.iter().any(is_marked);
         let problem = match () {
-            () if used > admitted + in_doubt => "M1: is billed twice",
-            () if used < admitted && !(has_gap && (has_mark || lacks_row)) => "M2: is short without a mark",
-            () if (used < admitted || has_mark) && !accident.may_lose(policy) => "M3: is short or marked",
+            () if used > admitted + in_doubt => "G1: is billed twice",
+            () if used < admitted && !(has_gap && (has_mark || lacks_row)) => "G2: is short without a mark",
+            () if (used < admitted || has_mark) && !accident.may_lose(policy) => "G3: is short or marked",
             () => return None,
         };
         Some(format!("{name} of {policy} {problem}: {used} used, {admitted} admitted, {in_doubt} in doubt"))

@@ -11,45 +11,16 @@ use anyhow::Context as _;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use quorate_bugs::Bug;
 use quorate_checks::judge::command::ShowArgs;
-use quorate_checks::{invariants, report};
+use quorate_checks::judge::story_of;
+use quorate_checks::{invariants, outln, report};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::time::Duration;
 
-/// The flags that mean nothing in a replay.
-const CAMPAIGN_FLAGS: &[&str] = &[
-    "seeds",
-    "regions",
-    "log",
-    "bug",
-    "quotas",
-    "permits",
-    "customers",
-    "resets",
-    "corrections",
-    "keep",
-    "sharing",
-    "members",
-    "replicas",
-    "failovers",
-    "maintenance",
-    "upgrade",
-    "everyday",
-    "accidents",
-    "credit",
-    "plans",
-    "estimates",
-    "steady",
-    "local",
-    "books",
-    "answers",
-    "sliding",
-    "threads",
-    "keep_going",
-    "report",
-];
+/// Like the [`Options`], these flags mean nothing in a replay.
+const CAMPAIGN_FLAGS: [&str; 4] = ["seeds", "threads", "keep_going", "report"];
 
 /// Runs the daemon's code in simulated time, over many seeds or on a trace of requests.
 #[derive(Debug, clap::Args)]
@@ -61,102 +32,8 @@ pub struct SimArgs {
     /// Run one seed and print every injected fault.
     #[arg(long)]
     seed: Option<u64>,
-    /// The number of regions (2 to 9); by default the seed chooses.
-    #[arg(long, value_parser = clap::value_parser!(u8).range(2..=9))]
-    regions: Option<u8>,
-    /// The Raft implementation: `small` (the simulation's) or `openraft` (the daemon's); by default every
-    /// tenth seed runs on openraft, except with `--members`, `--upgrade` or `--everyday`.
-    #[arg(long)]
-    log: Option<LogKind>,
-    /// Plant this deliberate bug, which must be caught.
-    #[arg(long)]
-    bug: Option<Bug>,
-    /// Add a quota with short windows.
-    #[arg(long)]
-    quotas: bool,
-    /// Add a concurrency limit whose permits regions lease.
-    #[arg(long)]
-    permits: bool,
-    /// Add limits with customers, whose terms change during the faults, and check their usage.
-    #[arg(long, conflicts_with_all = ["quotas", "upgrade", "everyday", "steady"])]
-    customers: bool,
-    /// Give most token buckets and short quotas `on_partition: keep`, and check what regions have in a last
-    /// partition.
-    #[arg(long, conflicts_with_all = ["upgrade", "everyday", "steady"])]
-    keep: bool,
-    /// Give token buckets `yield` and `fair_by`, and requests classes and tenants. With `--answers`, callers
-    /// also pause limits.
-    #[arg(long, conflicts_with_all = ["upgrade", "everyday", "steady", "local", "accidents", "maintenance"])]
-    #[arg(conflicts_with_all = ["customers", "credit", "books", "sliding"])]
-    sharing: bool,
-    /// Reset token buckets during the faults.
-    #[arg(long)]
-    resets: bool,
-    /// Set what is left of token buckets, and with `--quotas` of quotas, during the faults.
-    #[arg(long)]
-    corrections: bool,
-    /// Add and remove regions often, and partition them meanwhile.
-    #[arg(long)]
-    members: bool,
-    /// Give every region two replicas and the first a standby, with faults of their own.
-    #[arg(long)]
-    replicas: bool,
-    /// Let stores fail over or restart to copies that lag, while old primaries answer and daemons die. No
-    /// region has a standby then.
-    #[arg(long, conflicts_with_all = ["everyday", "steady", "local", "accidents", "books", "answers"])]
-    failovers: bool,
-    /// Run only failovers that every daemon outlives, and check that they cost nothing.
-    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "accidents"])]
-    #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade", "credit"])]
-    #[arg(conflicts_with_all = ["books", "answers", "sliding"])]
-    maintenance: bool,
-    /// Begin one feature level below the newest, and upgrade during the faults; by default every fifth seed
-    /// does.
-    #[arg(long, conflicts_with_all = ["everyday", "steady"])]
-    upgrade: bool,
-    /// Use typical limits, spikes and rare faults, and check that no request is denied while enough is left.
-    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "replicas"])]
-    everyday: bool,
-    /// Send steady demand at 80% of a typical limit, without faults, and count the denials.
-    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "everyday"])]
-    steady: bool,
-    /// Cut regions off under `on_partition: local`, and check its bound and what tenants get.
-    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members"])]
-    #[arg(conflicts_with_all = ["customers", "everyday", "steady"])]
-    local: bool,
-    /// Give one region a reboot, a crash or a lost replica, and check which rows of usage are marked.
-    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "regions"])]
-    #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade"])]
-    #[arg(conflicts_with_all = ["books", "answers", "sliding"])]
-    accidents: bool,
-    /// Let customers spend a quota and then prepaid credit, and check who has paid. Odd seeds have faults.
-    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "accidents"])]
-    #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade", "report"])]
-    #[arg(conflicts_with_all = ["books", "answers", "sliding"])]
-    credit: bool,
-    /// With `--credit`: it also pays past a quota per hour, which turns, and some of it expires.
-    #[arg(long, requires = "credit")]
-    plans: bool,
-    /// With `--credit`: the calls are open estimates, whose callers die, go on for long or return late.
-    #[arg(long, requires = "credit")]
-    estimates: bool,
-    /// Compare a random history of calls and changes with one plain counter, without faults.
-    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "regions"])]
-    #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade", "report"])]
-    books: bool,
-    /// Judge every answer of 100 tenants' histories for each seed, and print the untrue ones by class. Odd
-    /// seeds have faults.
-    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members"])]
-    #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade", "report"])]
-    #[arg(conflicts_with_all = ["books", "sliding", "log"])]
-    answers: bool,
-    /// With `--answers`, use one region without a fault, where every answer must be that of a plain counter.
-    #[arg(long, requires = "answers", conflicts_with = "regions")]
-    one_region: bool,
-    /// Use one pooled sliding limit instead of the other policies, also with `--everyday` and `--books`.
-    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "customers"])]
-    #[arg(conflicts_with_all = ["steady", "local", "keep", "upgrade"])]
-    sliding: bool,
+    #[command(flatten)]
+    options: Options,
     /// How many seeds run in parallel; by default one per core.
     #[arg(long)]
     threads: Option<usize>,
@@ -196,16 +73,16 @@ pub struct BugsArgs {
 /// # Errors
 /// If the simulation cannot run or the report cannot be written.
 pub fn sim(args: &SimArgs) -> anyhow::Result<ExitCode> {
-    let is_on_openraft = args.log == Some(LogKind::Openraft);
+    let is_on_openraft = args.options.log == Some(LogKind::Openraft);
     anyhow::ensure!(
-        !(args.upgrade && is_on_openraft),
+        !(args.options.upgrade && is_on_openraft),
         "--upgrade needs the small Raft; remove `--log openraft`"
     );
     let seed = args.seed.unwrap_or(1);
     if let Some(trace) = args.replay.trace(seed)? {
         return args.replay.run(&trace, seed);
     }
-    if args.answers {
+    if args.options.answers {
         return run_answers(args);
     }
     match args.seed {
@@ -225,12 +102,12 @@ pub fn bugs(args: &BugsArgs) -> anyhow::Result<ExitCode> {
     for bug in all {
         match first_catching_seed(*bug, None, args.seeds.clone(), cores(args.threads))? {
             Some((seed, violation)) => {
-                println!("{bug:<28} seed {seed:<6} {}", first_line(&violation.message));
-                rows.push((*bug, seed, violation.summary()));
+                outln!("{bug:<28} seed {seed:<6} {}", first_line(&violation.message));
+                rows.push((*bug, seed, violation.summary().to_owned()));
             }
             None => {
                 missed += 1;
-                println!("{bug:<28} NOT CAUGHT");
+                outln!("{bug:<28} NOT CAUGHT");
             }
         }
     }
@@ -245,7 +122,7 @@ pub fn bugs(args: &BugsArgs) -> anyhow::Result<ExitCode> {
 
 /// Merges `new` into the bug table of `text`, in the order of [`Bug::ALL`]. Fails if `text` has no such
 /// table.
-fn update_table(text: &str, new: &[(Bug, u64, &str)]) -> anyhow::Result<String> {
+fn update_table(text: &str, new: &[(Bug, u64, String)]) -> anyhow::Result<String> {
     const HEAD: &str = "| bug | seed | failed check |\n| --- | --- | --- |\n";
     let (before, rest) = text.split_once(HEAD).context("it has no table of bugs")?;
     let end = rest.find("\n\n").map_or(rest.len(), |end| end + 1);
@@ -282,7 +159,7 @@ fn run_answers(args: &SimArgs) -> anyhow::Result<ExitCode> {
     bar.finish_and_clear();
     let code = args.show.print(std::mem::take(&mut *lock(&runs)))?;
     for (seed, violation) in &summary.violations {
-        println!("seed {seed}: {}", violation.message);
+        outln!("seed {seed}: {}", violation.message);
     }
     Ok(ExitCode::from(if summary.violations.is_empty() { code } else { 1 }))
 }
@@ -294,7 +171,7 @@ fn run_many(args: &SimArgs) -> anyhow::Result<ExitCode> {
         if let Some(violation) = &outcome.violation {
             let at = format_time(violation.at.0);
             bar.suspend(|| {
-                println!(
+                outln!(
                     "seed {seed}: at {at}: {}\n  replay: {}",
                     violation.message,
                     options(args).replay_command(seed)
@@ -305,7 +182,7 @@ fn run_many(args: &SimArgs) -> anyhow::Result<ExitCode> {
     let summary =
         campaign(args.seeds.clone(), options(args), cores(args.threads), !args.keep_going, on_outcome)?;
     bar.finish_and_clear();
-    println!("{}", summary_line(&summary));
+    outln!("{}", summary_line(&summary));
     if let (Some(page), Some((seed, _))) = (&args.report, summary.violations.first()) {
         write_report(run(*seed, Options { record: true, ..options(args) })?, page)?;
     }
@@ -317,25 +194,29 @@ fn run_one(args: &SimArgs, seed: u64) -> anyhow::Result<ExitCode> {
     let history = outcome.history.as_ref().context("no history was kept")?;
     for fault in &history.faults {
         let to = fault.to.map_or(String::new(), |to| format!(" to {}", format_time(to.0)));
-        println!("{}{to}: {}", format_time(fault.from.0), fault.what);
+        outln!("{}{to}: {}", format_time(fault.from.0), fault.what);
     }
-    println!("{:?}, fingerprint {:016x}", outcome.counts, outcome.fingerprint);
+    outln!("{:?}, fingerprint {:016x}", outcome.counts, outcome.fingerprint);
     if let Some(raft) = &outcome.raft {
-        println!("{raft:?}");
+        outln!("{raft:?}");
     }
-    print!("{}", report::prices::lines(&invariants::pricing::of(history)));
-    callers_count(&outcome).inspect(|count| println!("{count}"));
+    if let Some(answers) = &outcome.answers {
+        let stories = (0..answers.tenants).map(|tenant| story_of(answers, tenant));
+        stories.filter(|story| !story.is_empty()).for_each(|story| outln!("{story}\n"));
+    }
+    report::prices::lines(&invariants::pricing::of(history)).lines().for_each(|line| outln!("{line}"));
+    callers_count(&outcome).inspect(|count| outln!("{count}"));
     let has_admitted = outcome.counts.spent.is_positive();
     match &outcome.violation {
         Some(violation) => {
-            println!(
+            outln!(
                 "BROKEN at {}: {}\n  replay: {}",
                 format_time(violation.at.0),
                 violation.message,
                 options(args).replay_command(seed)
             );
         }
-        None => println!("{}", unbroken(has_admitted)),
+        None => outln!("{}", unbroken(has_admitted)),
     }
     let violation = outcome.violation.is_some();
     if let Some(page) = &args.report {
@@ -362,42 +243,13 @@ fn write_report(outcome: Outcome, page: &Path) -> anyhow::Result<()> {
     let mut judged = invariants::judge_by(&CLIENT_INVARIANTS, &history);
     judged.extend(outcome.violation.map(|violation| violation.into_report()));
     report::write(&history, &judged, page)?;
-    println!("report: {}", page.display());
+    outln!("report: {}", page.display());
     Ok(())
 }
 
 fn options(args: &SimArgs) -> Options {
-    let regions = args.regions.map(usize::from);
-    Options {
-        regions,
-        bug: args.bug,
-        log: args.log.or_else(|| Options::to_catch(args.bug?).log),
-        record: false,
-        quotas: args.quotas,
-        permits: args.permits,
-        customers: args.customers,
-        resets: args.resets,
-        corrections: args.corrections,
-        keep: args.keep,
-        sharing: args.sharing,
-        members: args.members,
-        replicas: args.replicas,
-        failovers: args.failovers,
-        maintenance: args.maintenance,
-        upgrade: args.upgrade,
-        everyday: args.everyday,
-        steady: args.steady,
-        local: args.local,
-        accidents: args.accidents,
-        credit: args.credit,
-        plans: args.plans,
-        estimates: args.estimates,
-        books: args.books,
-        answers: args.answers,
-        one_region: args.one_region,
-        sliding: args.sliding,
-        profile: args.bug.and_then(|bug| Options::to_catch(bug).profile),
-    }
+    let needed = args.options.bug.map(Options::to_catch).unwrap_or_default();
+    Options { log: args.options.log.or(needed.log), profile: needed.profile, ..args.options }
 }
 
 fn summary_line(summary: &Summary) -> String {
@@ -462,7 +314,7 @@ mod tests {
     #[test]
     fn update_table_replaces_found_rows_and_keeps_the_rest() {
         let text = "a\n\n| bug | seed | failed check |\n| --- | --- | --- |\n| `no-epoch` | 2 | x |\n| `gone` | 3 | x |\n| `no-fence` | 4 | x |\n\n| `b` |\n";
-        let table = update_table(text, &[(Bug::NoFence, 9, "y"), (Bug::AckAtOnce, 7, "z")]);
+        let table = update_table(text, &[(Bug::NoFence, 9, "y".into()), (Bug::AckAtOnce, 7, "z".into())]);
         let rows = "| `no-epoch` | 2 | x |\n| `no-fence` | 9 | y |\n| `ack-at-once` | 7 | z |\n";
         let head = "a\n\n| bug | seed | failed check |\n| --- | --- | --- |\n";
         assert_eq!(table.ok(), Some(format!("{head}{rows}\n| `b` |\n")));

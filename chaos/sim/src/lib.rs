@@ -5,8 +5,8 @@
 //!
 //! | layer | modules |
 //! | --- | --- |
-//! | entry points | `command`, `campaign`, `run`, `answers`, `books`, `credit`, `rehearsal`, `replay` |
-//! | kinds of run | `keep`, `local`, `everyday`, `steady`, `customers`, `sliding`, `maintenance` |
+//! | entry points | `command`, `campaign`, `run`, `answers`, `credit`, `rehearsal`, `replay` |
+//! | kinds of run | `books`, `everyday`, `keep`, `local`, `steady`, `customers`, `sliding`, `maintenance` |
 //! | tasks of a run | `callers`, `faults`, `liveness` |
 //! | shared state | `world`, `setup`, `options` |
 //! | observers | `checks`, `outcome`, `violation` |

@@ -2,6 +2,7 @@
 
 use super::consensus::LogKind;
 use super::profile::FaultProfile;
+use clap::builder::RangedU64ValueParser;
 use quorate_bugs::Bug;
 
 /// Seeds that are multiples of this run on openraft.
@@ -10,64 +11,110 @@ const OPENRAFT_EVERY: u64 = 10;
 const UPGRADE_EVERY: u64 = 5;
 
 /// Together with the seed, these determine a run.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub struct Options {
-    /// The number of founding regions; `None` lets the seed choose.
+    /// The number of regions (2 to 9); by default the seed chooses.
+    #[arg(long, value_parser = RangedU64ValueParser::<usize>::new().range(2..=9))]
     pub regions: Option<usize>,
-    /// The deliberate bug to plant.
-    pub bug: Option<Bug>,
-    /// The Raft implementation; `None` lets the seed choose.
+    /// The Raft implementation: `small` (the simulation's) or `openraft` (the daemon's); by default every
+    /// tenth seed runs on openraft, except with `--members`, `--upgrade` or `--everyday`.
+    #[arg(long)]
     pub log: Option<LogKind>,
-    /// Keep a history for the report.
-    pub record: bool,
+    /// Plant this deliberate bug, which must be caught.
+    #[arg(long)]
+    pub bug: Option<Bug>,
     /// Add a quota with short windows.
+    #[arg(long)]
     pub quotas: bool,
     /// Add a concurrency limit whose permits regions lease.
+    #[arg(long)]
     pub permits: bool,
-    /// Add limits with customers, whose terms change during the faults.
+    /// Add limits with customers, whose terms change during the faults, and check their usage.
+    #[arg(long, conflicts_with_all = ["quotas", "upgrade", "everyday", "steady"])]
     pub customers: bool,
-    /// Let most token buckets and short quotas keep their leases in a partition.
+    /// Give most token buckets and short quotas `on_partition: keep`, and check what regions have in a last
+    /// partition.
+    #[arg(long, conflicts_with_all = ["upgrade", "everyday", "steady"])]
     pub keep: bool,
-    /// Give token buckets `yield` and `fair_by`. Histories for the judge also get pauses.
+    /// Give token buckets `yield` and `fair_by`, and requests classes and tenants. With `--answers`, callers
+    /// also pause limits.
+    #[arg(long, conflicts_with_all = ["upgrade", "everyday", "steady", "local", "accidents", "maintenance"])]
+    #[arg(conflicts_with_all = ["customers", "credit", "books", "sliding"])]
     pub sharing: bool,
     /// Reset token buckets during the faults.
+    #[arg(long)]
     pub resets: bool,
-    /// Set what is left of token buckets and quotas during the faults.
+    /// Set what is left of token buckets, and with `--quotas` of quotas, during the faults.
+    #[arg(long)]
     pub corrections: bool,
     /// Add and remove regions often, and partition them meanwhile.
+    #[arg(long)]
     pub members: bool,
-    /// Give every region replicas, and the first a standby.
+    /// Give every region two replicas and the first a standby, with faults of their own.
+    #[arg(long)]
     pub replicas: bool,
-    /// Let daemons number their calls, and stores fail over to copies that lag. No region has a standby.
+    /// Let stores fail over or restart to copies that lag, while old primaries answer and daemons die. No
+    /// region has a standby then.
+    #[arg(long, conflicts_with_all = ["everyday", "steady", "local", "accidents", "books", "answers"])]
     pub failovers: bool,
-    /// Run only failovers that every daemon outlives instead, and check that they cost nothing.
+    /// Run only failovers that every daemon outlives, and check that they cost nothing.
+    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "accidents"])]
+    #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade", "credit"])]
+    #[arg(conflicts_with_all = ["books", "answers", "sliding"])]
     pub maintenance: bool,
-    /// Begin one feature level below the newest, and raise it during the faults. Some seeds always do.
+    /// Begin one feature level below the newest, and upgrade during the faults; by default every fifth seed
+    /// does.
+    #[arg(long, conflicts_with_all = ["everyday", "steady"])]
     pub upgrade: bool,
-    /// The fault profile; `None` lets the seed choose.
-    pub profile: Option<FaultProfile>,
-    /// Run the everyday scenario instead, which checks for false denials.
+    /// Judge the answers to spikes that ask for all that is left, under typical limits and rare faults.
+    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "replicas"])]
     pub everyday: bool,
-    /// Run steady demand below the limit instead, and count the denials.
+    /// Send steady demand at 80% of a typical limit, without faults, and count the denials.
+    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "everyday"])]
     pub steady: bool,
-    /// Run one fault under `on_partition: local` instead.
+    /// Cut regions off under `on_partition: local`, and check its bound and what tenants get.
+    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members"])]
+    #[arg(conflicts_with_all = ["customers", "everyday", "steady"])]
     pub local: bool,
-    /// Run one accident of one region instead, and check the marks of usage.
+    /// Give one region a reboot, a crash or a lost replica, and check which rows of usage are marked.
+    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "regions"])]
+    #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade"])]
+    #[arg(conflicts_with_all = ["books", "answers", "sliding"])]
     pub accidents: bool,
-    /// Let customers spend a quota and then credit instead.
+    /// Let customers spend a quota and then prepaid credit, and check who has paid. Odd seeds have faults.
+    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "accidents"])]
+    #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade", "report"])]
+    #[arg(conflicts_with_all = ["books", "answers", "sliding"])]
     pub credit: bool,
-    /// That credit pays past two quotas, and some of it expires.
+    /// With `--credit`: it also pays past a quota per hour, which turns, and some of it expires.
+    #[arg(long, requires = "credit")]
     pub plans: bool,
-    /// Its calls are open estimates, whose callers die or return late.
+    /// With `--credit`: the calls are open estimates, whose callers die, go on for long or return late.
+    #[arg(long, requires = "credit")]
     pub estimates: bool,
-    /// Compare a history without faults with one plain counter instead.
+    /// Judge the answers to one customer who waits until the regions agree, with changes and without faults.
+    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "regions"])]
+    #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade", "report"])]
     pub books: bool,
-    /// Play a history for the judge of answers instead.
+    /// Judge every answer of 100 tenants' histories for each seed, and print the untrue ones by class. Odd
+    /// seeds have faults.
+    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members"])]
+    #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade", "report"])]
+    #[arg(conflicts_with_all = ["books", "sliding", "log"])]
     pub answers: bool,
-    /// Play it in one region without a fault, for the judge to compare with a plain counter.
+    /// With `--answers`, use one region without a fault, where every answer must be that of a plain counter.
+    #[arg(long, requires = "answers", conflicts_with = "regions")]
     pub one_region: bool,
-    /// Use one pooled sliding limit instead of the other policies.
+    /// Use one pooled sliding limit instead of the other policies, also with `--everyday` and `--books`.
+    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "customers"])]
+    #[arg(conflicts_with_all = ["steady", "local", "keep", "upgrade"])]
     pub sliding: bool,
+    /// Keep a history for the report.
+    #[arg(skip)]
+    pub record: bool,
+    /// The fault profile; `None` lets the seed choose.
+    #[arg(skip)]
+    pub profile: Option<FaultProfile>,
 }
 
 impl Options {

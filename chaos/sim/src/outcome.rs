@@ -19,7 +19,7 @@ pub struct Outcome {
     pub fingerprint: u64,
     /// Present if the options asked for it.
     pub history: Option<oracle::History>,
-    /// Present with [`Options::answers`](super::Options::answers).
+    /// Present if the run is one for the judge of answers.
     pub answers: Option<judge::history::History>,
     /// True time at the end.
     pub end: Micros,
@@ -63,6 +63,8 @@ pub struct Counts {
     pub staying: u64,
     /// Clusters that went from timed leases to leases that stay.
     pub upgrades: u64,
+    /// Answers of which none may be untrue.
+    pub answers: u64,
     /// Requests that were within their limit.
     pub judged: u64,
     /// Those of them that a steady run saw denied.
@@ -96,6 +98,7 @@ impl Counts {
         self.slots += other.slots;
         self.staying += other.staying;
         self.upgrades += other.upgrades;
+        self.answers += other.answers;
         self.judged += other.judged;
         self.denied += other.denied;
         self.resets += other.resets;

@@ -1,11 +1,11 @@
 //! One run from start to end: starts the tasks, steps through the phases and collects the outcome.
 
+use super::answers::Simulated;
 use super::callers::buckets::{run_callers, spend_everywhere};
 use super::callers::permits::spawn_holders;
 use super::callers::quotas::run_quota_callers;
 use super::checks::holding::Holding;
 use super::customers;
-use super::everyday::scenario::run_everyday;
 use super::faults::corrections::correct_buckets;
 use super::faults::failovers::inject_failovers;
 use super::faults::inject::heal;
@@ -34,12 +34,13 @@ use super::violation::Violation;
 use super::world::{World, spendable};
 use quorate_bugs::Bug;
 use quorate_checks::invariants::{ApproximateBound, Invariant, SplitBound, StrictBound, Verdict};
-use quorate_checks::oracle;
 use quorate_checks::oracle::WatchedLimit;
+use quorate_checks::{judge, oracle};
 use quorate_pool::Pool;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use tokio::task::JoinHandle;
 
 /// The invariants checked on the callers' history. The simulation has more precise checks of its own for
 /// availability.
@@ -50,7 +51,7 @@ pub const CLIENT_INVARIANTS: [&dyn Invariant; 3] = [&StrictBound, &ApproximateBo
 /// # Errors
 /// If the simulation cannot be set up.
 pub fn run(seed: u64, options: Options) -> anyhow::Result<Outcome> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
+    let runtime = super::replay::cluster::runtime()?;
     let run = async {
         if options.answers {
             let (world, history) = super::answers::run(seed, options).await?;
@@ -61,10 +62,16 @@ pub fn run(seed: u64, options: Options) -> anyhow::Result<Outcome> {
             return Ok(collect_outcome(&world, violation));
         }
         if options.books {
-            let (world, violation) = super::books::run(seed, options).await?;
-            return Ok(collect_outcome(&world, violation));
+            let (world, history) = super::books::run(seed, options).await?;
+            return Ok(judged(&world, history, None));
         }
         let world = World::new(seed, options.for_seed(seed))?;
+        if options.everyday {
+            let cluster = Simulated::watch(Arc::clone(&world), world.committed_policies());
+            start(&world);
+            let (history, violation) = super::everyday::run(&cluster).await?;
+            return Ok(judged(&world, history, violation));
+        }
         let violation = drive(Arc::clone(&world)).await;
         Ok(collect_outcome(&world, violation))
     };
@@ -73,22 +80,33 @@ pub fn run(seed: u64, options: Options) -> anyhow::Result<Outcome> {
     outcome
 }
 
-/// Starts the regions, callers and faults, and waits for the result.
-async fn drive(world: Arc<World>) -> Option<Violation> {
+/// The outcome of a run in which no answer may be untrue.
+fn judged(world: &World, history: judge::history::History, violation: Option<Violation>) -> Outcome {
+    let violation = violation.or_else(|| world.violation()).or_else(|| Violation::in_answers(&history));
+    let mut outcome = collect_outcome(world, violation);
+    outcome.counts.answers = history.calls.len() as u64;
+    Outcome { answers: Some(history), ..outcome }
+}
+
+/// Starts the regions and the periodic checks.
+fn start(world: &Arc<World>) -> JoinHandle<()> {
     for region in &world.regions {
         region.start(&world.consensus);
         region.start_others(&world.consensus);
     }
-    let checks = tokio::spawn(check_periodically(Arc::clone(&world)));
-    let Options { everyday, steady, local, accidents, maintenance, .. } = world.options;
-    if everyday || steady || local || accidents || maintenance {
+    tokio::spawn(check_periodically(Arc::clone(world)))
+}
+
+/// Starts the regions, callers and faults, and waits for the result.
+async fn drive(world: Arc<World>) -> Option<Violation> {
+    let checks = start(&world);
+    let Options { steady, local, accidents, maintenance, .. } = world.options;
+    if steady || local || accidents || maintenance {
         let violation = match world.options {
             Options { accidents: true, .. } => super::accidents::run(Arc::clone(&world)).await,
             Options { maintenance: true, .. } => super::maintenance::run(Arc::clone(&world)).await,
             Options { local: true, .. } => run_local(Arc::clone(&world)).await,
-            Options { sliding: true, .. } => sliding::everyday::run(Arc::clone(&world)).await,
-            Options { steady: true, .. } => run_steady(Arc::clone(&world)).await,
-            _ => run_everyday(Arc::clone(&world)).await,
+            _ => run_steady(Arc::clone(&world)).await,
         };
         world.enter(Phase::Over);
         checks.abort();

@@ -5,7 +5,6 @@
 //! - L6: a window after the cluster has healed, callers get the whole limit.
 
 mod callers;
-pub mod everyday;
 mod operator;
 
 use super::checks::sliding::size_of;

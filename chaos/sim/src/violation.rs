@@ -2,7 +2,11 @@
 
 use quorate_bugs::Bug;
 use quorate_checks::invariants::{Breach, Judgement, Verdict};
+use quorate_checks::judge::history::History;
+use quorate_checks::judge::{Finding, findings};
 use quorate_quota::amount::Micros;
+
+const UNTRUE: &str = "an answer is untrue";
 
 /// A failed check.
 #[derive(Clone, Debug)]
@@ -14,6 +18,19 @@ pub struct Violation {
 }
 
 impl Violation {
+    /// The first untrue answer, with its story. The judge says little after an action that is not confirmed.
+    #[must_use]
+    pub fn in_answers(history: &History) -> Option<Self> {
+        if let Some(action) = history.actions.iter().find(|action| action.span.to == Micros::MAX) {
+            return Some(Self {
+                at: action.span.from,
+                message: format!("L1: no region confirms {action:?}"),
+            });
+        }
+        let Finding { at, rule, story, .. } = findings(history).into_iter().min_by_key(|one| one.at)?;
+        Some(Self { at, message: format!("{UNTRUE} ({rule:?})\n{story}") })
+    }
+
     /// Whether this is the kind of failure that `bug` should cause. A safety bug that trips a liveness check
     /// proves nothing.
     #[must_use]
@@ -31,7 +48,7 @@ impl Violation {
 
     /// A short description for the README's bug table.
     #[must_use]
-    pub fn summary(&self) -> &'static str {
+    pub fn summary(&self) -> &str {
         const SUMMARIES: &[(&str, &str)] = &[
             ("S1", "spending exceeds the bound (S1)"),
             ("S2", "spendable tokens exceed the bound (S2)"),
@@ -63,13 +80,9 @@ impl Violation {
             ("U5", "usage differs from the callers' count (U5)"),
             ("U6", "leases stay above a lowered limit (U6)"),
             ("U7", "a suspended customer is served (U7)"),
-            ("D1", "a request is denied although enough is left (D1)"),
-            ("D2", "an overdrawn quota admits a request (D2)"),
-            ("D3", "a retry after `Retry-After` is denied (D3)"),
-            ("N1", "a decision differs from one counter's (N1)"),
-            ("N2", "`remaining` differs from one counter's (N2)"),
-            ("N3", "`used` differs from one counter's (N3)"),
-            ("N4", "what can be spent differs from one counter's (N4)"),
+            ("A1", "a region that is alone denies tenants within their limit (A1)"),
+            ("A2", "a tenant in one region gets too much or too little (A2)"),
+            ("A3", "a tenant in all regions exceeds the bound of `local` (A3)"),
             ("O1", "an estimate is not open, or never ends (O1)"),
             ("O2", "a customer pays more than was confirmed (O2)"),
             ("O3", "a row lacks a confirmed cost (O3)"),
@@ -103,7 +116,8 @@ impl Violation {
             ("split-bound", "callers exceed a region's share (split-bound)"),
         ];
         let found = SUMMARIES.iter().find(|(check, _)| self.message.starts_with(check));
-        found.map_or("the log itself is broken", |(_, summary)| summary)
+        let untrue = self.message.lines().next().filter(|line| line.starts_with(UNTRUE));
+        found.map(|(_, summary)| *summary).or(untrue).unwrap_or("the log itself is broken")
     }
 
     pub fn into_report(self) -> Judgement {

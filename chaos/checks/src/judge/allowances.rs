@@ -2,10 +2,10 @@
 //! `docs/design/rare-cases.md`.
 
 use super::books::{Books, Side};
-use super::bucket::{Bucket, Kind, Lean, size_of};
+use super::bucket::{BOUNDARY, Bucket, Kind, Lean, MODE_NOTICE, size_of};
 use super::history::{Action, Call, Change, Fault, History, Span, Trouble};
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::lease_times::{LIVENESS_DEFAULT, UNEVEN_PERCENT};
+use quorate_quota::lease_times::{LIVENESS_DEFAULT, UNEVEN_FOR, UNEVEN_PERCENT};
 use quorate_quota::limit::{Algorithm, Limit, Quota};
 use quorate_quota::policy::{
     Division, KEPT_PERCENT, Mode, OnPartition, OnStoreFailure, SHORT_WINDOW_MAX, Share,
@@ -23,6 +23,8 @@ const ALONE_MAX: Micros = Micros::seconds(60);
 /// A fault of this length may end a region's liveness: 12 s, renewed every 2 s, less an election.
 const LIVENESS_LASTS: Micros = Micros::seconds(5);
 
+/// A region is idle after a minute, by a clock that may be fast.
+const IDLE_AFTER: Micros = Micros::seconds(55);
 /// `local` "begins once a lease request takes about a second", and a replica hears of that.
 const ALONE_WITHIN: Micros = Micros::seconds(5);
 
@@ -53,6 +55,10 @@ impl History {
 
     pub(super) fn is_disturbed(&self, span: Span) -> bool {
         self.faults_during(span).next().is_some()
+    }
+
+    pub(super) fn is_faultless_until(&self, to: Micros) -> bool {
+        !self.is_disturbed(Span { from: Micros::ZERO, to })
     }
 
     /// When all regions agree on what happened `at` this time.
@@ -96,10 +102,22 @@ impl Bucket<'_> {
         })
     }
 
-    /// Those that it has had by `now`, each with its beginning.
+    /// Those that it has had by `now`, each with its beginning. Without a fault, a quota's window has nothing
+    /// of the windows before it.
     fn pooled_divisions(&self, now: Micros, is_split: bool) -> impl Iterator<Item = (Micros, Division)> {
-        let times = self.actions_by(now).map(|action| action.span.from).chain([Micros::ZERO]);
-        times.map(move |at| (at, self.division_at(at, is_split))).filter(|(_, division)| division.pooled)
+        let is_quota = self.kind == Kind::Quota;
+        let since = match is_quota && self.history.is_faultless_until(now) {
+            true => (self.layout_since(now - BOUNDARY) - MODE_NOTICE).or_zero(),
+            false => Micros::ZERO,
+        };
+        let times = self.actions_by(now).map(|action| action.span.from).filter(move |at| *at > since);
+        let layout = self.layouts_at(now)[0];
+        let divisions = times.chain([since]).flat_map(move |at| {
+            let version = self.version_at(at);
+            let kept = (is_quota && !std::ptr::eq(layout, version)).then_some(layout);
+            kept.into_iter().chain([version]).map(move |of| (at, self.divided(of, at, is_split)))
+        });
+        divisions.filter(|(_, division)| division.pooled)
     }
 }
 
@@ -180,14 +198,17 @@ impl Books<'_> {
     /// Whether the request could not wait for a lease. "Spikes hit several regions at once" counts too, since
     /// tokens then move more than once.
     pub fn could_not_wait(&self) -> bool {
-        let history = self.bucket.history;
-        let is_short = |policy: &usize| history.policies[*policy].wait < history.lease_time();
+        self.waits_less_than(self.bucket.history.lease_time()) || self.is_overlapped()
+    }
+
+    /// Whether one of the request's policies has a shorter `wait`, or another limit has ended it.
+    pub fn waits_less_than(&self, time: Micros) -> bool {
+        let is_short = |policy: &usize| self.bucket.history.policies[*policy].wait < time;
         let mut limits = self.call.answer.iter().flat_map(|answer| &answer.limits);
         self.call.policies.iter().any(is_short)
             || limits.any(|said| {
                 !said.allowed && said.policy != self.bucket.number && said.reason != Reason::NoLease
             })
-            || self.is_overlapped()
     }
 
     /// The largest cost that can pass: "no region can use another's reserve", except of a quota.
@@ -216,22 +237,37 @@ impl Books<'_> {
         self.bucket.kind == Kind::Quota && cost.floor() > size_of(&self.bucket.limit_at(self.call.span.to))
     }
 
-    /// "A refund can miss 1% of the burst for each region that has been idle", and `not_refunded` is rounded.
-    pub fn missed_by_refund(&self) -> Tokens {
-        let others = self.bucket.history.regions.len() as i64 - 1;
-        self.bucket.size_at(self.call.span.to).percent(others) + Tokens::whole(1)
+    /// A refund "can miss 1% of the burst for each region that has been idle for a minute", and
+    /// `not_refunded` is rounded.
+    pub fn missed_by(&self, refund: &Call) -> Tokens {
+        let (Bucket { history, calls, .. }, at) = (self.bucket, refund.span.to);
+        let may_be_idle = calls.first().is_some_and(|first| first.span.from + IDLE_AFTER < at);
+        let idle = if may_be_idle || !history.is_faultless_until(at) { history.regions.len() - 1 } else { 0 };
+        self.bucket.size_at(self.call.span.to).percent(idle as i64) + Tokens::whole(1)
     }
 
     /// A token bucket may lack "one request for each region that has used it, from 2% to 10% of the burst".
+    /// That is refill which it has missed, so under one limit it is at most all the refill so far.
     pub fn uneven(&self) -> Tokens {
-        let (size, (low, high)) = (self.bucket.size_at(self.call.span.to), UNEVEN_PERCENT);
+        let (Bucket { history, kind, .. }, Span { from, to }) = (self.bucket, self.call.span);
+        let (size, (low, high)) = (self.bucket.size_at(to), UNEVEN_PERCENT);
         let of_region = |region| {
             let costs = self.earlier().filter(|call| call.region == region && !call.is_read());
             let largest = costs.map(|call| call.asked().unwrap_or(0)).max();
             largest.map(|cost| Tokens::whole(cost).min(size.percent(high)).max(size.percent(low)))
         };
-        let is_leased = self.bucket.kind == Kind::Bucket && !self.is_split;
-        (0..self.bucket.history.regions.len()).filter(|_| is_leased).filter_map(of_region).sum()
+        let is_leased = *kind == Kind::Bucket && !self.is_split;
+        let all: Tokens = (0..history.regions.len()).filter(|_| is_leased).filter_map(of_region).sum();
+        all.min(self.refill_until(from - UNEVEN_FOR))
+    }
+
+    /// The most that a token bucket has gained since its first call. It is unknown after a change.
+    pub fn refill_until(&self, at: Micros) -> Tokens {
+        let mut actions = self.bucket.actions_by(self.call.span.to);
+        let is_unchanged = actions.all(|action| matches!(action.change, Change::Correct(_)));
+        let refill =
+            |first: &Call| self.rate(Side::Most).during((at - first.span.from).or_zero()).ceil_to_whole();
+        self.earlier().next().filter(|_| is_unchanged).map_or(Tokens::MAX, refill)
     }
 
     /// How much later a slot or permit may seem free. "The Raft clock stops without a leader."
@@ -307,26 +343,43 @@ impl Books<'_> {
         self.is_split && matches!(self.bucket.policy.limit, Limit::Quota(quota) if is_window(quota))
     }
 
-    /// What the regions may overlook: "Only a region's store knows what it has spent of its reserve."
+    /// What the regions may overlook: "Only a region's store knows what it has spent of its reserve." The
+    /// others learn it "at the tenant's next request there".
     pub fn overlooked(&self) -> Tokens {
-        let is_counted = self.bucket.policy.keeps_usage.is_some() || self.bucket.kind == Kind::Bucket;
+        let (Bucket { history, policy, kind, .. }, Span { from, to }) = (self.bucket, self.call.span);
         let size = |at| self.bucket.size_at(at);
-        let mut actions = self.bucket.actions_by(self.call.span.to).map(|action| action.span.from);
-        let is_lowered = actions.any(|at| size(at) < size(at - Micros(1)));
-        if is_lowered && !is_counted { self.reserves.burst } else { Tokens::ZERO }
+        let mut actions = self.bucket.actions_by(to).map(|action| action.span);
+        let lowered = actions.rfind(|span| size(span.from) < size(span.from - Micros(1)));
+        let Some(lowered) = lowered.filter(|_| policy.keeps_usage.is_none() && *kind != Kind::Bucket) else {
+            return Tokens::ZERO;
+        };
+        let tells = |call: &&Call| {
+            history.agreed_at(lowered.to) <= call.span.from && history.agreed_at(call.span.to) <= from
+        };
+        let has_told = |region| self.earlier().filter(tells).any(|call| call.region == region);
+        let is_known = history.is_faultless_until(to) && (0..history.regions.len()).all(has_told);
+        if is_known { Tokens::ZERO } else { self.reserves.burst }
+    }
+
+    /// Without a fault, the `remaining` of a quota or a sliding limit lacks only "the other regions'
+    /// reserves" of the layout in force.
+    pub fn unshown(&self) -> Option<Tokens> {
+        let (bucket, now) = (self.bucket, self.call.span.to);
+        let is_known = matches!(bucket.kind, Kind::Quota | Kind::Sliding) && !self.is_split;
+        let layouts = bucket.layouts_at(now).into_iter();
+        let layouts = layouts.filter(|_| is_known && bucket.history.is_faultless_until(now));
+        layouts.map(|layout| self.elsewhere(&bucket.divided(layout, now, false))).max()
     }
 
     /// What the other regions' reserves can hold. A region presumes that unspent until it hears otherwise.
     pub fn reserves_elsewhere(&self) -> Tokens {
-        let elsewhere = |(_, division): (Micros, Division)| {
-            division.shares.iter().map(|share| share.burst).sum::<Tokens>()
-                - division.share(self.call.region).burst
-        };
-        self.bucket
-            .pooled_divisions(self.call.span.to, self.is_split)
-            .map(elsewhere)
-            .max()
-            .unwrap_or_default()
+        let divisions = self.bucket.pooled_divisions(self.call.span.to, self.is_split);
+        divisions.map(|(_, division)| self.elsewhere(&division)).max().unwrap_or_default()
+    }
+
+    fn elsewhere(&self, division: &Division) -> Tokens {
+        division.shares.iter().map(|share| share.burst).sum::<Tokens>()
+            - division.share(self.call.region).burst
     }
 
     /// "New shares for a policy with customers" may fill a token bucket once more.
@@ -468,7 +521,12 @@ impl Books<'_> {
         match fault.trouble {
             _ if is_given_back || now > lasts_until => Tokens::ZERO,
             Trouble::DataLoss if self.is_split && fault.region != self.call.region => Tokens::ZERO,
-            Trouble::DataLoss if has_leased || self.is_split => size,
+            Trouble::DataLoss if self.is_split => self.lost_of_share(fault).unwrap_or(size),
+            Trouble::DataLoss if has_leased => size,
+            Trouble::DataLoss if bucket.kind == Kind::Quota => {
+                let divisions = bucket.pooled_divisions(self.call.span.to, false);
+                divisions.map(|(_, division)| division.share(fault.region).cap()).max().unwrap_or_default()
+            }
             Trouble::DataLoss => self.reserves.cap(),
             // "A partition has ended a lease, whose tokens count as spent. A slow bucket lacks them."
             _ if bucket.kind == Kind::Bucket && !self.is_split && has_leased && ends_lease => size,

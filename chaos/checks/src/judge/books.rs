@@ -11,8 +11,13 @@ use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::lease_times::UNEVEN_FOR;
 use quorate_quota::policy::{OnPartition, OnStoreFailure, Share};
 use quorate_quota::verdict::Reason;
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
+/// Without a fault, every region knows of a quota's debt within this time.
+const DEBT_SPREADS: Micros = Micros::seconds(2);
+/// The same for a release of permits, beside the time for a lease.
+const RELEASE_SPREADS: Micros = Micros::millis(400);
 /// What rounding can take from a rate when it is divided.
 const ROUNDING: Rate = Rate(1);
 
@@ -35,7 +40,7 @@ pub struct Books<'a> {
     /// Those of all regions together. A split bucket has none.
     pub reserves: Share,
     /// They count usage, which also has what did not fit a shadow.
-    is_usage: bool,
+    pub is_usage: bool,
 }
 
 enum Event<'a> {
@@ -90,16 +95,40 @@ impl<'a> Books<'a> {
         for (call, cost) in all.entries(side).filter(counts) {
             let used = by_window.entry((call.region, all.until(call, Lean::Early))).or_default();
             // "A region refunds only what it has charged", which a deferred refund's answer cannot tell.
-            *used = if side == Side::Least { (*used + cost).or_zero() } else { *used + cost };
+            *used += cost;
+            if *used < Tokens::ZERO && (side == Side::Least || self.is_in_order(call)) {
+                *used = Tokens::ZERO;
+            }
         }
         by_window.into_values().sum()
+    }
+
+    /// What this region has charged in the running window, less its refunds.
+    pub fn charged_here(&self, side: Side) -> Tokens {
+        let counts = |(call, cost): &(&Call, Tokens)| {
+            call.region == self.call.region && self.until(call, lean(side, *cost)) > Some(self.call.span.to)
+        };
+        self.entries(side).filter(counts).map(|(_, cost)| cost).sum()
+    }
+
+    /// Whether it is certain which calls came before this one, and in which windows.
+    fn is_in_order(&self, call: &Call) -> bool {
+        let then = Books { call, ..*self };
+        let has_one_window = |call| self.until(call, Lean::Early) == self.until(call, Lean::Late);
+        self.bucket.history.is_faultless_until(call.span.to)
+            && !then.is_overlapped()
+            && then.earlier().chain([call]).all(has_one_window)
     }
 
     /// The other calls that began before this one ended.
     pub fn earlier(&self) -> impl DoubleEndedIterator<Item = &'a Call> {
         let Call { number, span, .. } = *self.call;
-        let is_earlier =
-            move |other: &&Call| other.number < number || other.number > number && other.span.from < span.to;
+        let is_earlier = move |other: &&Call| match other.number.cmp(&number) {
+            // A bill has the last number, whenever it was read.
+            Ordering::Less => other.span.from <= span.to,
+            Ordering::Equal => false,
+            Ordering::Greater => other.span.from < span.to,
+        };
         self.bucket.calls.iter().filter(is_earlier)
     }
 
@@ -139,7 +168,7 @@ impl<'a> Books<'a> {
     }
 
     /// The calls that count on this side, with their costs.
-    fn entries(&self, side: Side) -> impl Iterator<Item = (&'a Call, Tokens)> {
+    pub fn entries(&self, side: Side) -> impl Iterator<Item = (&'a Call, Tokens)> {
         let costs = self.earlier().map(move |call| (call, self.cost_of(call, side)));
         costs.filter(move |&(call, cost)| {
             cost != Tokens::ZERO && (lean(side, cost) == Lean::Late || self.knows(call, cost, side))
@@ -190,7 +219,7 @@ impl<'a> Books<'a> {
             // A shadow's usage also has what did not fit its bucket, and a refund can take that back.
             (_, _, Side::Most) if self.is_usage && self.bucket.policy.shadow => Tokens::whole(cost),
             (_, Kind::Bucket, Side::Least) if !self.is_split => {
-                (Tokens::whole(cost + not_refunded) + self.missed_by_refund()).min(Tokens::ZERO)
+                (Tokens::whole(cost + not_refunded) + self.missed_by(call)).min(Tokens::ZERO)
             }
             // `not_refunded` is rounded down, and only an estimate in a pool.
             (_, Kind::Bucket, Side::Least) => Tokens::whole((cost + not_refunded + 1).min(0)),
@@ -258,15 +287,22 @@ impl<'a> Books<'a> {
         }
         let is_here = call.region == self.call.region;
         let may_pass_twice = policy.on_partition == Some(OnPartition::Local) && history.is_disturbed(since);
+        let has_spread =
+            |within| !self.is_split && call.span.to + within <= now && !history.is_disturbed(since);
         is_agreed
             || match side {
+                Side::Least
+                    if *kind == Kind::Permits && has_spread(history.lease_time() + RELEASE_SPREADS) =>
+                {
+                    true
+                }
                 // A refund may have to go to the pool and back.
                 Side::Least => is_here && (self.is_split || history.applied_at(call.span) <= now),
                 Side::Most => false,
                 Side::MostHere => is_here,
                 // A debt takes time to spread, and a token bucket's may be forgiven.
                 Side::MostByBound if call.asked().is_none() => {
-                    is_here && kind.has_windows() && cost.is_positive()
+                    (is_here || has_spread(DEBT_SPREADS)) && kind.has_windows() && cost.is_positive()
                 }
                 Side::MostByBound => is_here || !may_pass_twice,
             }
@@ -292,7 +328,7 @@ impl<'a> Books<'a> {
 
     /// A token bucket "may lack 2 s of refill", and "a refund fills the room that it finds
     /// within a round trip". Neither outlasts a correction.
-    fn in_pool_at(&self, call: &Call, side: Side, cost: Tokens) -> Micros {
+    pub fn in_pool_at(&self, call: &Call, side: Side, cost: Tokens) -> Micros {
         let Bucket { history, kind, .. } = *self.bucket;
         if kind != Kind::Bucket || self.is_split || (side == Side::Least) != cost.is_positive() {
             return Micros::ZERO;
@@ -389,8 +425,8 @@ impl<'a> Books<'a> {
         }
         let Change::Correct(left) = action.change else { return };
         let (whole, applied) = (self.bucket.size_at(from), history.applied_at(action.span));
-        let rounding = Tokens::whole(i64::from(self.is_split && left.is_some()));
         let left = left.map_or(size, |left| Tokens::whole(left).mul_div(size.0, whole.0));
+        let rounding = Tokens::whole(i64::from(left != size && left != left.ceil_to_whole()));
         if side == Side::Least {
             let refill = if left < size { reference.rate.during(applied - from) } else { Tokens::ZERO };
             // A correction assumes that a cut-off region holds all that it could have, and misses its debts.

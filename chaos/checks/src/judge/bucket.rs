@@ -7,6 +7,8 @@ use quorate_quota::policy::{Division, Mode, OnPartition, OnStoreFailure, Policy}
 
 /// "An answer within a second of a boundary may belong to either window."
 pub const BOUNDARY: Micros = Micros::seconds(1);
+/// A window that begins this soon after a change of mode may still have the former one.
+pub const MODE_NOTICE: Micros = Micros::seconds(7);
 const HOUR: Micros = Micros::seconds(3_600);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -108,13 +110,15 @@ impl<'a> Bucket<'a> {
         self.actions.iter().copied().filter(move |action| action.span.from <= at)
     }
 
-    /// The tenant's limit, without top-ups.
+    /// The tenant's limit, without top-ups. A starting credit is never lowered.
     pub fn limit_at(&self, at: Micros) -> Limit {
         let own = self.actions_by(at).rev().find_map(|action| match &action.change {
-            Change::Plan(limit) => Some(limit),
+            Change::Plan(limit) => Some(limit.as_ref()),
             _ => None,
         });
-        own.unwrap_or(&self.version_at(at).limit).clone()
+        let credits = self.versions_by(at).filter(|_| self.kind == Kind::Prepaid);
+        let usual = credits.max_by_key(|version| size_of(&version.limit)).unwrap_or(self.version_at(at));
+        own.flatten().unwrap_or(&usual.limit).clone()
     }
 
     /// Zero unless it is a token bucket.
@@ -142,17 +146,37 @@ impl<'a> Bucket<'a> {
     /// The bucket without its last action by this time, if that gives the customer a larger plan.
     pub fn without_upgrade(&self, at: Micros) -> Option<Self> {
         let mut actions = Vec::from_iter(self.actions_by(at));
-        let Change::Plan(plan) = &actions.pop()?.change else { return None };
+        let Change::Plan(Some(plan)) = &actions.pop()?.change else { return None };
         let former = Self { actions, calls: self.calls.clone(), ..*self };
         (!plan.amount()?.is_below(former.limit_at(at).amount()?)).then_some(former)
     }
 
-    pub fn version_at(&self, at: Micros) -> &'a Policy {
-        let applied = self.actions_by(at).rev().find_map(|action| match &action.change {
+    /// The policy as it was at first, and after each change that has begun by this time.
+    pub fn versions_by(&self, at: Micros) -> impl DoubleEndedIterator<Item = &'a Policy> {
+        let applied = self.actions_by(at).filter_map(|action| match &action.change {
             Change::Apply(next) => Some(&**next),
             _ => None,
         });
-        applied.unwrap_or(self.policy)
+        [self.policy].into_iter().chain(applied)
+    }
+
+    pub fn version_at(&self, at: Micros) -> &'a Policy {
+        self.versions_by(at).next_back().unwrap_or(self.policy)
+    }
+
+    /// When the layout was fixed that is in force `at` this time: its mode, reserve and weights. A quota's
+    /// window keeps the layout that it began with, and a restart that of the calendar's window.
+    pub fn layout_since(&self, at: Micros) -> Micros {
+        let restart = self.actions_by(at).rfind(|action| matches!(action.change, Change::Restart));
+        let (wall_start, began) = (self.history.wall_start, restart.map_or(at, |action| action.span.from));
+        let window = (self.kind == Kind::Quota).then(|| self.policy.window_at(wall_start + began)).flatten();
+        window.map_or(at, |window| window.start - wall_start)
+    }
+
+    /// The versions whose layout may be in force without a fault, the likelier one first.
+    pub fn layouts_at(&self, at: Micros) -> [&'a Policy; 2] {
+        let since = self.layout_since(at);
+        [since, since - MODE_NOTICE].map(|at| self.version_at(at))
     }
 
     /// With the top-ups of the running window.
@@ -166,7 +190,12 @@ impl<'a> Bucket<'a> {
 
     /// The shares that `quorate validate` prints. A window keeps its mode, so an answer says if it is split.
     pub fn division_at(&self, at: Micros, is_split: bool) -> Division {
-        let mut policy = Policy { scale: Scale::Micro, ..self.version_at(at).clone() };
+        self.divided(if is_split { self.layouts_at(at)[0] } else { self.version_at(at) }, at, is_split)
+    }
+
+    /// The limit `at` this time, in the layout of this `version`.
+    pub fn divided(&self, version: &Policy, at: Micros, is_split: bool) -> Division {
+        let mut policy = Policy { scale: Scale::Micro, ..version.clone() };
         policy.limit = resized(&self.limit_at(at), self.size_at(at).floor());
         policy.mode = if is_split { Mode::Split } else { policy.mode };
         policy.divide(&self.history.regions).expect("a policy that is judged has a limit")

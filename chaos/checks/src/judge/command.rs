@@ -2,6 +2,7 @@
 
 use super::history::History;
 use super::{Survey, story_of};
+use crate::outln;
 use anyhow::{Context as _, ensure};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -43,11 +44,11 @@ impl ShowArgs {
             survey.add(&name, &history);
             if let Some(tenant) = self.story {
                 ensure!(tenant < history.tenants, "--story {tenant}: {name} has {} tenants", history.tenants);
-                println!("{name}\n{}", story_of(&history, tenant));
+                outln!("{name}\n{}", story_of(&history, tenant));
             }
         }
         if self.story.is_none() {
-            println!("{survey}");
+            outln!("{survey}");
         }
         Ok(if survey.answers == 0 { 2 } else { u8::from(survey.untrue != [0, 0]) })
     }

@@ -41,7 +41,7 @@ pub struct Span {
     pub to: Micros,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Call {
     /// Its place in [`History::calls`].
     pub number: usize,
@@ -139,8 +139,8 @@ pub enum Change {
     Correct(Option<i64>),
     /// A negative amount takes one back.
     TopUp(i64),
-    /// Gives a customer a limit of its own.
-    Plan(Limit),
+    /// Gives a customer a limit of its own, or the policy's again.
+    Plan(Option<Limit>),
     /// Suspends a customer, or ends that.
     Suspend(bool),
     Restart,
@@ -189,6 +189,28 @@ impl History {
         };
         self.calls.iter().enumerate().all(is_whole)
     }
+}
+
+impl Default for Request {
+    fn default() -> Self {
+        Self::Check(0)
+    }
+}
+
+impl Said {
+    /// An admission without numbers.
+    pub const NONE: Self = Self {
+        policy: 0,
+        is_split: false,
+        allowed: true,
+        reason: Reason::Ok,
+        remaining: 0,
+        used: None,
+        not_refunded: 0,
+        reset: Micros::ZERO,
+        full: None,
+        retry: None,
+    };
 }
 
 impl Span {

@@ -10,7 +10,7 @@ mod sharing;
 
 use super::bucket::Bucket;
 use super::history::{Call, Change, Request, Said};
-use super::rules::{Rule, Untrue, bills};
+use super::rules::{Rule, Untrue, bills, unanswered};
 use counter::Outcome;
 use counters::Counters;
 use quorate_quota::amount::Micros;
@@ -43,18 +43,6 @@ pub fn check(bucket: &Bucket<'_>) -> Vec<Untrue> {
             .for_each(|(_, truth)| note(&call, (Rule::WrongBill, truth)));
     }
     findings
-}
-
-/// Only the release of permits that have ended may fail.
-fn unanswered(bucket: &Bucket<'_>, call: &Call) -> Option<&'static str> {
-    match call.request {
-        Request::Release { .. } => None,
-        _ if call.answer.is_none() => Some("it must be answered"),
-        Request::Settle { .. } => (!call.is_allowed()).then_some("it must be settled"),
-        _ => {
-            (call.asked().is_some() && call.said(bucket.number).is_none()).then_some("it must name the limit")
-        }
-    }
 }
 
 fn breaches(bucket: &Bucket<'_>, call: &Call, said: &Said, outcomes: &[Outcome]) -> Vec<(Rule, String)> {

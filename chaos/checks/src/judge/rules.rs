@@ -5,13 +5,15 @@ mod sharing;
 
 use super::allowances::AGREE_WITHIN;
 use super::books::{Books, Side};
-use super::bucket::{Bucket, Kind, Lean};
-use super::history::{Bill, Call, Request, Said, Sender, Span};
+use super::bucket::{Bucket, Kind, Lean, size_of};
+use super::history::{Bill, Call, Request, Said, Span};
 use super::marks::Mark;
 use super::story;
 use crate::reference::Reference;
 use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::policy::Mode;
 use quorate_quota::verdict::Reason;
+use std::collections::BTreeSet;
 
 /// `Retry-After` is at most this after `no_lease` and `withheld`, and for a customer in a cut-off region.
 const FAULT_RETRY_MAX: Micros = Micros::seconds(60);
@@ -64,6 +66,8 @@ pub enum Rule {
     RemainingLow,
     /// A denial's numbers are not those of a read beside it.
     DenialUnlikeRead,
+    /// A quota's window has not kept the mode that it began with.
+    WrongMode,
     WrongReset,
     WrongFull,
     WrongUsed,
@@ -87,6 +91,22 @@ pub struct Untrue {
     pub rule: Rule,
     pub circumstance: String,
     pub truth: String,
+}
+
+/// What the judge would hold a bucket's next answer to, in whole tokens. Callers aim their costs at these.
+#[derive(Clone, Copy, Debug)]
+pub struct Edges {
+    /// The limit, with its top-ups.
+    pub size: i64,
+    pub top_ups: i64,
+    /// The most that can be in use.
+    pub used: i64,
+    /// The largest cost that must pass, and the same for the sum of a spike.
+    pub alone: i64,
+    pub at_once: i64,
+    /// The largest cost that may pass. Negative in a certain debt.
+    pub most: i64,
+    pub is_split: bool,
 }
 
 /// A broken rule, with what would be true.
@@ -120,6 +140,12 @@ pub fn check(bucket: &Bucket<'_>) -> Vec<Untrue> {
         }
     };
     for call in &bucket.calls {
+        // A receipt may be of data that an earlier fault has lost.
+        let from = if call.asked().is_some() { call.span.from } else { Micros::ZERO };
+        let is_well = !bucket.history.is_disturbed(Span { from, ..call.span });
+        if let Some(lack) = unanswered(bucket, call).filter(|_| is_well) {
+            note(&Books::new(bucket, call), (Rule::Unanswered, lack.into()));
+        }
         let Some(said) = call.said(bucket.number) else { continue };
         let case = Case::new(Books::new(bucket, call), said);
         case.breaches().into_iter().flatten().for_each(|breach| note(&case.books, breach));
@@ -133,24 +159,41 @@ pub fn check(bucket: &Bucket<'_>) -> Vec<Untrue> {
     findings
 }
 
+/// Without a fault, only the release of permits that have ended may fail.
+pub fn unanswered(bucket: &Bucket<'_>, call: &Call) -> Option<&'static str> {
+    match call.request {
+        Request::Release { .. } => None,
+        _ if call.answer.is_none() => Some("it must be answered"),
+        Request::Settle { .. } => (!call.is_allowed()).then_some("it must be settled"),
+        _ => {
+            (call.asked().is_some() && call.said(bucket.number).is_none()).then_some("it must name the limit")
+        }
+    }
+}
+
+/// The edges of a bucket for a call that is about to be sent.
+pub fn edges(bucket: &Bucket<'_>, call: &Call) -> Edges {
+    let now = call.span.to;
+    let is_split = bucket.layouts_at(now)[0].mode == Mode::Split;
+    let books = Books { is_split, reserves: bucket.reserves(now, is_split), ..Books::new(bucket, call) };
+    let case = Case::new(books, &Said::NONE);
+    let must_pass = |lawful: Tokens| (lawful - case.unavailable()).min(case.books.largest_cost()).floor();
+    Edges {
+        size: bucket.size_at(now).floor(),
+        top_ups: bucket.size_at(now).floor() - size_of(&bucket.limit_at(now)),
+        used: case.least.used().floor(),
+        alone: must_pass(case.lawful()),
+        at_once: must_pass(case.least.left().min(case.least.size) - case.reserves),
+        most: case.possible(Side::MostByBound).floor(),
+        is_split,
+    }
+}
+
 /// What the bucket is billed, with a read that stands for the bill in a story.
 pub fn bills(bucket: &Bucket<'_>) -> impl Iterator<Item = (Call, i64)> {
     let is_own = |bill: &&Bill| (bill.tenant, bill.policy) == (bucket.tenant, bucket.number);
     bucket.history.bills.iter().filter(is_own).map(|&Bill { at, tenant, used, .. }| {
-        let (span, request) = (Span { from: at, to: at }, Request::Check(0));
-        let call = Call {
-            number: usize::MAX,
-            span,
-            tenant,
-            region: 0,
-            daemon: 0,
-            policies: Vec::new(),
-            sender: Sender::default(),
-            request,
-            plain_cost: None,
-            answer: None,
-        };
-        (call, used)
+        (Call { number: usize::MAX, span: Span { from: at, to: at }, tenant, ..Call::default() }, used)
     })
 }
 
@@ -215,7 +258,7 @@ impl<'a> Case<'a> {
         } else if !self.books.is_in_transition() {
             if let Some(cost) = self.books.call.asked().map(Tokens::whole) {
                 let decision = self.decision(cost).or_else(|| self.overshoot_in_calm(cost));
-                breaches.extend([decision, self.retry_time(cost)]);
+                breaches.extend([decision, self.retry_time(cost), self.mode()]);
             }
             breaches.extend([self.remaining(), self.used(), self.not_refunded()]);
             breaches.extend([self.reset_time(), self.full_time()]);
@@ -230,8 +273,23 @@ impl<'a> Case<'a> {
         let last =
             books.earlier().rfind(|call| !call.is_read()).and_then(|call| call.said(books.bucket.number));
         let is_second_try = last.is_some_and(|last| [last.reason, said.reason] == [Reason::NoLease; 2]);
-        let gets_all = books.bucket.kind.has_windows() && (books.is_calm() || is_second_try);
+        let gets_all =
+            books.bucket.kind.has_windows() && (books.is_calm() || is_second_try || books.is_slow());
         self.least.left().min(self.least.size) - if gets_all { Tokens::ZERO } else { self.reserves }
+    }
+
+    /// What a fault or a change may still keep from callers.
+    fn unavailable(&self) -> Tokens {
+        let recovered = self.missing.is_positive().then(|| self.books.recovered()).flatten();
+        recovered.map_or(self.missing, |left| (self.least.left() - left).clamp(Tokens::ZERO, self.missing))
+    }
+
+    fn mode(&self) -> Breach {
+        let (bucket, now) = (self.books.bucket, self.books.call.span.to);
+        let is_wrong = bucket.kind == Kind::Quota
+            && bucket.history.is_faultless_until(now)
+            && bucket.layouts_at(now).iter().all(|layout| (layout.mode == Mode::Split) != self.said.is_split);
+        breach(is_wrong, Rule::WrongMode, || "the window keeps its mode".into())
     }
 
     /// The most that can be left on this side, with the overshoot.
@@ -267,13 +325,17 @@ impl<'a> Case<'a> {
             let is_bound = self.books.call.is_allowed()
                 && !self.books.may_be_alone()
                 && !self.books.is_shadow_estimated();
+            // A reported debt denies even a cost of 0.
+            let is_over = is_over || cost > possible && self.books.follows_report();
             return breach(is_over && is_bound, Rule::AdmittedOverLimit, exceeds)
                 .or_else(|| self.leaves_mark(cost).filter(|_| is_bound));
         }
+        let missing = self.unavailable();
+        let fits_in_spike = || self.books.denied_in_spike().is_some_and(|denied| is_lawful(missing + denied));
         let is_explained = self.is_disturbed
             || match self.said.reason {
-                Reason::NoLease => !is_lawful(self.missing) || self.books.could_not_wait(),
-                _ => !is_lawful(self.missing) && self.missing.is_positive(),
+                Reason::NoLease => !is_lawful(missing) || self.books.could_not_wait() && !fits_in_spike(),
+                _ => !is_lawful(missing) && self.missing.is_positive(),
             };
         let is_known = cost > possible + self.books.unknown_use(self.said.reason);
         breach(is_over && is_known, Rule::HiddenOverLimit, exceeds)
@@ -343,8 +405,13 @@ impl<'a> Case<'a> {
         let is_alone = then.earlier().all(|other| other.is_read() || other.span.to <= since.from)
             && !(bucket.kind == Kind::Permits && then.reference(Side::Least).used().is_positive());
         let is_second = earlier.next_back().is_some_and(|before| repeats(denial, before));
-        let could_not_know =
-            then.is_used_elsewhere(history.lease_time()) || books.has_short_slide() && !is_second;
+        // Only a region that has a short window to itself leaves its last slots unreported.
+        let is_recent = |other: &&Call| {
+            other.is_allowed() && !other.is_read() && other.span.from + bucket.span() > since.from
+        };
+        let users = BTreeSet::from_iter(then.earlier().filter(is_recent).map(|other| other.region));
+        let is_unreported = books.has_short_slide() && users.len() < 2 && !is_second;
+        let could_not_know = then.is_used_elsewhere(history.lease_time()) || is_unreported;
         let has_turned = bucket.window_end(since.from, Lean::Early, since.to) <= since.to + SECOND;
         let is_prompt =
             denial.retry_header().is_some_and(|after| since.to <= denial.span.to + after + SECOND);
@@ -428,7 +495,11 @@ impl<'a> Case<'a> {
             }
             _ => size,
         };
-        let out_of_reach = if has_usage && kind.has_windows() { Tokens::ZERO } else { self.reserves };
+        let out_of_reach = if has_usage && kind.has_windows() {
+            Tokens::ZERO
+        } else {
+            books.unshown().unwrap_or(self.reserves)
+        };
         let lowest = (self.least.left() - out_of_reach - self.missing).min(self.least.size);
         let lowest = (lowest - self.most_kept_next()).floor();
         let truth = || format!("{} to {} remain", lowest.max(0), highest.floor());

@@ -35,7 +35,7 @@ fn events<'a>(
     let calls = calls.map(|call| (call.span, call_text(bucket.history, call, bucket.number)));
     let actions = bucket.actions_by(now).map(|action| match &action.change {
         Change::Apply(policy) => (action.span, format!("Apply({})", policy_text(policy))),
-        Change::Plan(limit) => (action.span, format!("Plan({limit})")),
+        Change::Plan(Some(limit)) => (action.span, format!("Plan({limit})")),
         change => (action.span, format!("{change:?}")),
     });
     let faults = bucket.history.faults.iter().filter(|fault| fault.span.from <= now);

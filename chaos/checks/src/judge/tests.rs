@@ -1,5 +1,6 @@
 //! Each rule has a history that breaks it, and one beside it that does not.
 
+mod everyday;
 mod money;
 mod one_region;
 mod sharing;
@@ -29,18 +30,7 @@ fn span(from: i64, to: i64) -> Span {
 fn said(reason: Reason, remaining: i64, reset: i64) -> Said {
     let (allowed, reset) = (reason == Reason::Ok, Micros::seconds(reset));
     let (full, retry) = (Some(reset), (!allowed).then_some(reset));
-    Said {
-        policy: 0,
-        is_split: false,
-        allowed,
-        reason,
-        remaining,
-        used: None,
-        not_refunded: 0,
-        reset,
-        full,
-        retry,
-    }
+    Said { allowed, reason, remaining, reset, full, retry, ..Said::NONE }
 }
 
 /// What a daily quota says `at` this time.
@@ -129,7 +119,7 @@ fn policy(keys: &str) -> Policy {
 }
 
 fn plan(limit: &str) -> Change {
-    Change::Plan(policy(&format!("limit: {{ {limit} }}, mode: strict")).limit)
+    Change::Plan(Some(policy(&format!("limit: {{ {limit} }}, mode: strict")).limit))
 }
 
 /// The `story` is true with the first value, and breaks only this `rule` with the second.
@@ -213,7 +203,7 @@ fn regions_agree_five_seconds_after_a_call_or_an_action() {
         Story::daily().check(at, 1, 0, daily(at, Reason::Ok, 100))
     });
     let read = |story: Story, at| story.check(at, 1, 0, daily(at, Reason::Ok, 40));
-    let plan = Change::Plan(resized(&Story::daily().0.policies[0].limit, 101));
+    let plan = Change::Plan(Some(resized(&Story::daily().0.policies[0].limit, 101)));
     for change in [Change::Correct(None), Change::TopUp(1), plan] {
         assert_tells(Rule::RemainingLow, [14, 15], |at| read(Story::daily().act(10, change.clone()), at));
     }

@@ -1,9 +1,10 @@
 //! Calls a cluster, and writes down what was asked and answered.
 
-use super::cluster::{Cluster, Decision, Place, Question, Response, key, tenant_name};
-use super::policies::{COST_NAME, DOMAIN};
+use super::cluster::{Cluster, Decision, Place, Question, Response, tenant_name};
+use super::policies::COST_NAME;
 use super::sleep;
 use crate::judge::history::{Action, Bill, Call, Change, Fault, History, Pause, Request, Span, Trouble};
+use crate::judge::{Edges, edges};
 use crate::rng::SimRng;
 use quorate_limiter::calls::Operation;
 use quorate_quota::amount::Micros;
@@ -54,30 +55,47 @@ impl<'a, C: Cluster> Recorder<'a, C> {
         self.history().round_trip
     }
 
+    /// What the judge would hold this call to, under its first policy.
+    pub fn edges(&self, call: &Call) -> Edges {
+        let (history, now) = (self.history(), self.now());
+        let next = Call { number: history.calls.len(), span: Span { from: now, to: now }, ..call.clone() };
+        edges(&history, &next, call.policies[0])
+    }
+
     /// Sends a check, a report or an acquisition.
     pub async fn decide(&self, call: Call, wants_receipt: bool) -> Reply {
+        let number = self.history().calls.len();
+        // The daemon would draw an id for named costs, and the run would not repeat.
+        let id = (wants_receipt || call.plain_cost.is_some()).then(|| number.to_string());
+        self.record(&call, self.ask_decision(&call, id)).await
+    }
+
+    /// Sends a request that has a receipt again. That must change nothing, so the history does not have it.
+    pub async fn repeat(&self, of: &Reply) {
+        self.ask_decision(&of.call, Some(of.call.number.to_string())).await;
+    }
+
+    async fn ask_decision(&self, call: &Call, id: Option<String>) -> Option<Response> {
         let (operation, amount) = match call.request {
             Request::Check(cost) => (Operation::Check, cost),
             Request::Acquire(cost) => (Operation::Acquire, cost),
             Request::Report(cost) => (Operation::Report, cost),
             Request::Settle { .. } | Request::Release { .. } => unreachable!("these need a reply"),
         };
-        let (name, keys) = (tenant_name(call.tenant), Vec::from_iter(call.policies.iter().copied().map(key)));
+        let (name, (domain, keys)) = (tenant_name(call.tenant), self.keys(&call.policies));
         let (further, named) = (Vec::from_iter(call.sender.attributes()), [(COST_NAME, amount)]);
         let mut attributes = Vec::from_iter(keys.iter().map(|key| (&**key, &*name)));
         attributes.extend(further.iter().map(|(key, value)| (*key, &**value)));
-        let id = self.history().calls.len().to_string();
         let decision = Decision {
             operation,
-            domain: DOMAIN,
+            domain: &domain,
             attributes: &attributes,
             cost: call.plain_cost.unwrap_or(amount),
             costs: call.plain_cost.map(|_| &named[..]),
-            // The daemon would draw an id for named costs, and the run would not repeat.
-            id: (wants_receipt || call.plain_cost.is_some()).then_some(&*id),
+            id: id.as_deref(),
             is_estimate: false,
         };
-        self.record(call, Question::Decide(decision)).await
+        self.ask(call, Question::Decide(decision)).await
     }
 
     pub async fn settle(&self, of: &Reply, cost: i64) {
@@ -88,18 +106,19 @@ impl<'a, C: Cluster> Recorder<'a, C> {
             None => Question::Settle { receipt, cost: Some(cost), costs: &[] },
         };
         let request = Request::Settle { call: of.call.number, cost };
-        self.record(Call { request, ..of.call.clone() }, question).await;
+        self.record(&Call { request, ..of.call.clone() }, self.ask(&of.call, question)).await;
     }
 
     pub async fn release(&self, of: &Reply) {
         let Some(permits) = &of.permits else { return };
         let request = Request::Release { call: of.call.number };
-        self.record(Call { request, ..of.call.clone() }, Question::Release { permits }).await;
+        self.record(&Call { request, ..of.call.clone() }, self.ask(&of.call, Question::Release { permits }))
+            .await;
     }
 
     /// Stops a tenant's buckets under these `policies`.
     pub async fn pause(&self, tenant: usize, place: Place, policies: Vec<usize>, length: Micros) {
-        let (name, keys) = (tenant_name(tenant), Vec::from_iter(policies.iter().copied().map(key)));
+        let (name, (domain, keys)) = (tenant_name(tenant), self.keys(&policies));
         let attributes = Vec::from_iter(keys.iter().map(|key| (&**key, &*name)));
         let (Place { region, daemon }, number) = (place, self.history().pauses.len());
         let pause =
@@ -107,7 +126,7 @@ impl<'a, C: Cluster> Recorder<'a, C> {
         self.history.borrow_mut().pauses.push(pause);
         let response = self
             .cluster
-            .ask(place, Question::Pause { domain: DOMAIN, attributes: &attributes, length })
+            .ask(place, Question::Pause { domain: &domain, attributes: &attributes, length })
             .await;
         let pause = &mut self.history.borrow_mut().pauses[number];
         (pause.span.to, pause.is_confirmed) = (self.now(), response.is_some());
@@ -127,6 +146,14 @@ impl<'a, C: Cluster> Recorder<'a, C> {
         }
     }
 
+    /// Sends the last action again, which must change nothing.
+    pub async fn repeat_action(&self, region: usize) {
+        let last = self.history().actions.iter().cloned().enumerate().next_back();
+        if let Some((number, action)) = last {
+            self.cluster.act(region, &action, number.to_string()).await;
+        }
+    }
+
     /// Gives back what each policy withholds.
     pub async fn give_back(&self, rng: &SimRng) -> anyhow::Result<()> {
         sleep(LOSS_SETTLES).await;
@@ -138,32 +165,54 @@ impl<'a, C: Cluster> Recorder<'a, C> {
 
     /// Returns when the fault has ended.
     pub async fn suffer(&self, trouble: Trouble, region: usize, length: Micros) -> anyhow::Result<()> {
-        let number = self.history().faults.len();
-        self.history.borrow_mut().faults.push(Fault { span: self.open(), region, trouble });
-        self.cluster.suffer(trouble, region, length).await?;
-        self.history.borrow_mut().faults[number].span.to = self.now();
-        Ok(())
+        self.during(trouble, region, self.cluster.suffer(trouble, region, length)).await
     }
 
-    /// Adds the bills. A tenant without a row is billed nothing.
-    pub async fn finish(self) -> anyhow::Result<History> {
+    /// Records a fault that lasts as long as this `injection`.
+    pub async fn during<T>(&self, trouble: Trouble, region: usize, injection: impl Future<Output = T>) -> T {
+        let number = self.history().faults.len();
+        self.history.borrow_mut().faults.push(Fault { span: self.open(), region, trouble });
+        let result = injection.await;
+        self.history.borrow_mut().faults[number].span.to = self.now();
+        result
+    }
+
+    /// Adds the bills as they are now. A tenant without a row is billed nothing.
+    pub async fn read_bills(&self) -> anyhow::Result<()> {
         let (at, rows) = (self.now(), self.cluster.rows().await?);
-        let mut history = self.history.into_inner();
-        let billed = history.policies.iter().enumerate().filter(|(_, policy)| policy.keeps_usage.is_some());
-        for (policy, _) in billed {
-            history.bills.extend((0..history.tenants).map(|tenant| {
+        let History { policies, tenants, bills, .. } = &mut *self.history.borrow_mut();
+        for (policy, _) in policies.iter().enumerate().filter(|(_, policy)| policy.keeps_usage.is_some()) {
+            bills.extend((0..*tenants).map(|tenant| {
                 let own = rows.iter().filter(|row| (row.tenant, row.policy) == (tenant, policy));
                 Bill { at, tenant, policy, used: own.map(|row| row.used).sum() }
             }));
         }
-        Ok(history)
+        Ok(())
     }
 
-    async fn record(&self, call: Call, question: Question<'_>) -> Reply {
-        let (number, place) =
-            (self.history().calls.len(), Place { region: call.region, daemon: call.daemon });
-        self.history.borrow_mut().calls.push(Call { number, span: self.open(), answer: None, ..call });
-        let (answer, receipt, permits) = match self.cluster.ask(place, question).await {
+    pub fn into_history(self) -> History {
+        self.history.into_inner()
+    }
+
+    /// The domain of all policies, and the keys of these. A policy's only key is its name.
+    fn keys(&self, policies: &[usize]) -> (String, Vec<String>) {
+        let all = &self.history().policies;
+        (all[0].domain.to_string(), policies.iter().map(|policy| all[*policy].name.to_string()).collect())
+    }
+
+    async fn ask(&self, call: &Call, question: Question<'_>) -> Option<Response> {
+        self.cluster.ask(Place { region: call.region, daemon: call.daemon }, question).await
+    }
+
+    async fn record(&self, call: &Call, response: impl Future<Output = Option<Response>>) -> Reply {
+        let number = self.history().calls.len();
+        self.history.borrow_mut().calls.push(Call {
+            number,
+            span: self.open(),
+            answer: None,
+            ..call.clone()
+        });
+        let (answer, receipt, permits) = match response.await {
             Some(Response { answer, receipt, permits }) => (Some(answer), receipt, permits),
             None => (None, None, None),
         };

@@ -3,7 +3,7 @@
 use super::cluster::{Cluster, Place};
 use super::recorder::{Recorder, Reply};
 use super::{BEGIN_WITHIN, LAST_STEP, gap, limits, sleep};
-use crate::judge::history::{Call, Change, Request, Sender, Span};
+use crate::judge::history::{Call, Change, Request, Sender};
 use crate::judge::{Kind, size_of};
 use crate::rng::SimRng;
 use futures::future::join_all;
@@ -262,7 +262,9 @@ impl<'a, C: Cluster> Tenant<'a, C> {
                 self.topped_up += amount;
                 Change::TopUp(amount)
             }
-            3 | 6 | 11 | 12 if is_customer => Change::Plan(limits::changed(&self.rng, &self.first.limit)),
+            3 | 6 | 11 | 12 if is_customer => {
+                Change::Plan(Some(limits::changed(&self.rng, &self.first.limit)))
+            }
             _ if kind == Kind::Permits || self.rng.percent(60) => Change::Correct(None),
             _ => Change::Correct(Some(self.rng.int(0, size / 4))),
         };
@@ -301,8 +303,6 @@ impl<'a, C: Cluster> Tenant<'a, C> {
         }
         let is_named = self.first.cost.is_some() && !matches!(request, Request::Check(..=0));
         let call = Call {
-            number: 0,
-            span: Span::default(),
             tenant: self.number,
             region,
             daemon: self.daemon,
@@ -310,7 +310,7 @@ impl<'a, C: Cluster> Tenant<'a, C> {
             sender: self.sender.unwrap_or_default(),
             request,
             plain_cost: is_named.then_some(PLAIN_COST),
-            answer: None,
+            ..Call::default()
         };
         Some(self.recorder.decide(call, wants_receipt).await)
     }

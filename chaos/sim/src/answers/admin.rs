@@ -1,14 +1,14 @@
 //! Does what the admin API does.
 
-use super::Simulated;
+use super::{Simulated, number_of};
 use crate::customers::operator::{self, set_surely};
+use crate::faults::inject::set_bucket;
 use crate::machine::sleep;
 use futures::future::join_all;
 use quorate_checks::judge::history::{Action, Bill, Change};
-use quorate_checks::play::{key_number, tenant_name};
+use quorate_checks::play::tenant_name;
 use quorate_pool::{
-    ChangeNote, GiveBack, Op, OpenWindow, PolicyOutcome, Pool, ResetBucket, Restart, SetBucket, SetPolicies,
-    TopUp,
+    ChangeNote, GiveBack, Op, OpenWindow, PolicyOutcome, Pool, Restart, SetBucket, SetPolicies, TopUp,
 };
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -70,7 +70,8 @@ impl Simulated {
             }
             Change::Plan(limit) => {
                 let (revision, terms) = operator::known(&self.world, &customer);
-                let limits = [(policy.name.clone(), limit.amount()?)].into_iter().collect();
+                let limits =
+                    limit.iter().filter_map(|own| Some((policy.name.clone(), own.amount()?))).collect();
                 operator::set(&customer, revision, Some(Terms { limits, ..terms? }))
             }
             Change::Suspend(is_suspended) => {
@@ -121,15 +122,15 @@ impl Simulated {
         let spent = join_all(asked).await.into_iter().flatten().collect();
         let open = start.filter(|_| policy.has_standing_allotments());
         let open = open.map(|start| Op::OpenWindow(OpenWindow { policy: id, name, start, ask: None }));
-        let reset = ResetBucket { policy: id, bucket, by: "operator".into(), reason: "test".into() };
-        let set = SetBucket { reset, start, left: left.map(|left| policy.scale.tokens(left)), spent };
+        let set =
+            SetBucket { start, spent, ..set_bucket(id, bucket, left.map(|left| policy.scale.tokens(left))) };
         Some(open.into_iter().chain([Op::SetBucket(set)]).collect())
     }
 
     /// As it is committed, with its id.
     fn policy(&self, number: usize) -> (u32, Policy) {
         let find = |pool: &Pool| {
-            let view = pool.policies().find(|view| key_number(&view.policy.name) == Some(number));
+            let view = pool.policies().find(|view| view.policy.name == self.policies[number].name);
             view.map(|view| (view.id, Policy::clone(view.policy)))
         };
         self.world.bound.with_pool(find).expect("no policy is removed")
@@ -137,15 +138,15 @@ impl Simulated {
 }
 
 /// The policies that withhold tokens which can be given back.
-pub(super) fn withholding(pool: &Pool) -> Vec<usize> {
+pub(super) fn withholding(pool: &Pool, numbered: &[Policy]) -> Vec<usize> {
     let parts = pool.cluster().time(pool.raft_time()).map(|now| pool.withheld(now)).unwrap_or_default();
     let withholds = |id: u32| parts.iter().any(|part| part.id == id && part.can_be_given_back);
     let policies = pool.policies().filter(|view| withholds(view.id));
-    policies.filter_map(|view| key_number(&view.policy.name)).collect()
+    policies.filter_map(|view| number_of(&view.policy.name, numbered)).collect()
 }
 
 /// Every row of usage.
-pub(super) fn rows(pool: &Pool, tenants: usize, at: Micros) -> Vec<Bill> {
+pub(super) fn rows(pool: &Pool, numbered: &[Policy], tenants: usize, at: Micros) -> Vec<Bill> {
     let mut rows = Vec::new();
     for view in pool.policies().filter(|view| view.policy.keeps_usage.is_some()) {
         let names = Vec::from_iter((0..tenants).map(|tenant| name(view.policy, tenant)));
@@ -153,7 +154,7 @@ pub(super) fn rows(pool: &Pool, tenants: usize, at: Micros) -> Vec<Bill> {
             let start = row.period.window.start;
             let tenant =
                 names.iter().position(|name| view.policy.window_bucket(*name, start) == Some(row.bucket));
-            let of = tenant.zip(key_number(&view.policy.name));
+            let of = tenant.zip(number_of(&view.policy.name, numbered));
             rows.extend(of.map(|(tenant, policy)| Bill { at, tenant, policy, used: row.used }));
         }
     }

@@ -1,5 +1,6 @@
 //! The cluster and the policy of a history. Each trait is drawn by itself.
 
+use crate::answers::TURN;
 use crate::options::Options;
 use crate::policies::base::{base_policy, unsigned};
 use crate::rng::SimRng;
@@ -10,12 +11,9 @@ use quorate_quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
 use quorate_quota::policy::{Fraction, Mode, Plans, Policy, RegionName, Reserve};
 
 /// The name of the policy and of its key.
-pub const NAME: &str = "books";
-pub const CUSTOMER: &str = "acme";
+const NAME: &str = "books";
 /// Every size is a multiple of this, so that all weights divide it.
 pub const GRAIN: i64 = 60;
-/// 2027-02-01T00:00:00Z, when windows of every length turn.
-const TURN: Micros = Micros::seconds(1_801_440_000);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -66,10 +64,6 @@ impl Sharing {
             Kind::Quota(_) | Kind::Bucket | Kind::Sliding(..) => Self { mode, reserve, weights },
         }
     }
-
-    pub fn split(&self) -> Option<Vec<i64>> {
-        (self.mode == Mode::Split).then(|| self.weights.clone())
-    }
 }
 
 impl Shape {
@@ -91,14 +85,6 @@ impl Shape {
             keeps_usage: rng.percent(50) && kind != Kind::Bucket && kind != minute && !options.sliding,
             has_replicas: rng.percent(15) || options.replicas,
         }
-    }
-
-    pub fn slides(&self) -> bool {
-        self.slides_over().is_some()
-    }
-
-    pub fn slides_over(&self) -> Option<Micros> {
-        if let Kind::Sliding(_, seconds) = self.kind { Some(Micros::seconds(seconds.into())) } else { None }
     }
 
     pub fn regions(&self) -> usize {

@@ -1,11 +1,11 @@
 //! An operator who sets how many tokens buckets have left, as `quorate bucket set` does.
 
-use super::inject::propose_in_background;
+use super::inject::{propose_in_background, set_bucket};
 use crate::machine::sleep;
 use crate::phase::Phase;
 use crate::policies::base::Target;
 use crate::world::{Effect, World};
-use quorate_pool::{Op, OpenWindow, RegionId, ResetBucket, SetBucket};
+use quorate_pool::{Op, OpenWindow, RegionId, SetBucket};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
@@ -67,8 +67,7 @@ async fn correction(world: &World, index: usize, target: &Target) -> Option<SetB
     // A quota is reset by a correction without an amount.
     let full = start.is_none().then_some(whole);
     let left = world.rng.pick(&[Some(Tokens::ZERO), Some(some), Some(some), full]);
-    let reset = ResetBucket { policy: id, bucket, by: "operator".into(), reason: "test".into() };
-    Some(SetBucket { reset, start, left, spent })
+    Some(SetBucket { start, spent, ..set_bucket(id, bucket, left) })
 }
 
 /// Asks the regions that region `index` can reach. Callers go on spending while the answers travel.

@@ -7,7 +7,8 @@ use crate::policies::base::Target;
 use crate::policies::{buckets, sliding};
 use crate::world::{Effect, World};
 use quorate_pool::{Op, ResetBucket, SetBucket, SetPolicies};
-use quorate_quota::amount::Micros;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::Policy;
 use std::sync::Arc;
 
@@ -171,12 +172,13 @@ pub fn reset_bucket(world: &World, index: usize, target: &Target) {
     let Some(policy) = policy.filter(|_| world.regions[index].is_up()) else { return };
     let what = format!("{} {} is reset", target.policy, target.value);
     world.record_fault(Micros::ZERO, &[index], Effect::None, what);
-    let reset = ResetBucket { policy, bucket: target.bucket, by: "operator".into(), reason: "test".into() };
-    propose_in_background(
-        world,
-        index,
-        [Op::SetBucket(SetBucket { reset, start: None, left: None, spent: Vec::new() })],
-    );
+    propose_in_background(world, index, [Op::SetBucket(set_bucket(policy, target.bucket, None))]);
+}
+
+/// Sets what is left of a bucket that has no windows. `None` resets it.
+pub fn set_bucket(policy: u32, bucket: BucketId, left: Option<Tokens>) -> SetBucket {
+    let reset = ResetBucket { policy, bucket, by: "operator".into(), reason: "test".into() };
+    SetBucket { reset, start: None, left, spent: Vec::new() }
 }
 
 pub fn propose_in_background(world: &World, index: usize, ops: impl IntoIterator<Item = Op>) {

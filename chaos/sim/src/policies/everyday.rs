@@ -3,6 +3,7 @@
 use super::base::{Target, base_policy};
 use super::{permits, quotas};
 use crate::rng::SimRng;
+use quorate_checks::play::tenant_name;
 use quorate_quota::amount::Micros;
 use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
 use quorate_quota::matching::bucket_id;
@@ -67,7 +68,7 @@ pub fn targets(policies: &[Policy]) -> Vec<Target> {
     let of = |policy: &Policy| {
         let policy = policy.name.to_string();
         (0..VALUES).map(move |value| {
-            let value = format!("v{value}");
+            let value = tenant_name(value);
             let bucket = bucket_id(&policy, [(policy.as_str(), value.as_str())]);
             Target { policy: policy.clone(), value, bucket }
         })

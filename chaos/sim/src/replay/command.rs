@@ -7,6 +7,7 @@ use super::passes::Replay;
 use super::trace::Trace;
 use crate::outcome::{exit_code, unbroken};
 use anyhow::ensure;
+use quorate_checks::outln;
 use quorate_quota::amount::Micros;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -19,7 +20,7 @@ const TENANTS_MAX: i64 = 100_000;
 /// The flags of a replay.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Replay of a trace")]
-#[command(group = clap::ArgGroup::new("requests").conflicts_with("campaign"))]
+#[command(group = clap::ArgGroup::new("requests").conflicts_with_all(["campaign", "Options"]))]
 pub struct ReplayArgs {
     /// Replay this CSV file (`t_ms,tenant,cost`; at most 64 MiB, a million requests and a day) against three
     /// healthy regions, 80 ms apart.
@@ -56,15 +57,15 @@ impl ReplayArgs {
         ensure!(self.again_after.len() <= PAUSES_MAX, "`--again-after` takes at most {PAUSES_MAX} pauses");
         let pauses = self.again_after.iter().copied().map(Micros::from_duration).collect();
         let replay = Replay { policy: self.limit.policy()?, roam: self.roam.unwrap_or(0.0), pauses, seed };
-        trace.notes().iter().for_each(|note| println!("{note}"));
+        trace.notes().iter().for_each(|note| outln!("{note}"));
         let replayed = replay.run(trace)?;
-        println!("{}, {}", replay.policy.limit_text(), replay.policy.mode.name());
+        outln!("{}, {}", replay.policy.limit_text(), replay.policy.mode.name());
         print_table(&self.again_after, &replayed.passes);
         let breach = replayed.breach();
         let has_admitted = replayed.passes.iter().any(|pass| pass.admitted.part > 0);
         match &breach {
-            Some(breach) => println!("BROKEN: {breach}"),
-            None => println!("{}", unbroken(has_admitted)),
+            Some(breach) => outln!("BROKEN: {breach}"),
+            None => outln!("{}", unbroken(has_admitted)),
         }
         Ok(exit_code(breach.is_some(), has_admitted))
     }
@@ -73,11 +74,11 @@ impl ReplayArgs {
 /// Prints a column for each pass.
 fn print_table(pauses: &[Duration], passes: &[Figures]) {
     let titles: String = pauses.iter().map(|pause| format!("{:>14}", format!("after {pause:?}"))).collect();
-    println!("{:30}{:>14}{titles}", "", "new tenants");
+    outln!("{:30}{:>14}{titles}", "", "new tenants");
     let columns: Vec<_> = passes.iter().map(Figures::rows).collect();
     for (row, (name, _)) in columns.first().into_iter().flatten().enumerate() {
         let cells: String = columns.iter().map(|column| format!("{:>14}", column[row].1)).collect();
-        println!("{name:30}{cells}");
+        outln!("{name:30}{cells}");
     }
 }
 

@@ -4,7 +4,7 @@ use super::answer::Moment;
 use super::cluster;
 use super::ideal::Ideal;
 use crate::customers::operator::set_surely;
-use crate::faults::inject::{self, propose_in_background};
+use crate::faults::inject::{self, propose_in_background, set_bucket};
 use crate::network::Link;
 use crate::options::Options;
 use crate::policies::base::{Target, base_policy};
@@ -15,9 +15,7 @@ use crate::world::World;
 use anyhow::Context as _;
 use quorate_clock::{self as clock, SteadyClock};
 use quorate_config::policies::WAIT_DEFAULT;
-use quorate_pool::{
-    ChangeNote, GiveBack, Op, Pool, ResetBucket, SetBack, SetBucket, SetPolicies, Withholding,
-};
+use quorate_pool::{ChangeNote, GiveBack, Op, Pool, SetBack, SetBucket, SetPolicies, Withholding};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::customers::Terms;
 use quorate_quota::limit::{Algorithm, Limit};
@@ -492,13 +490,7 @@ impl Script {
 
 fn reset(world: &World, left: Option<Tokens>) -> Option<()> {
     let policy = world.bound.with_pool(|pool| Some(pool.policies().next()?.id))?;
-    let reset =
-        ResetBucket { policy, bucket: world.targets[0].bucket, by: "operator".into(), reason: "test".into() };
-    propose_in_background(
-        world,
-        0,
-        [Op::SetBucket(SetBucket { reset, start: None, left, spent: Vec::new() })],
-    );
+    propose_in_background(world, 0, [Op::SetBucket(set_bucket(policy, world.targets[0].bucket, left))]);
     Some(())
 }
 
@@ -518,8 +510,7 @@ async fn set_left(world: &World, policy: &Policy, left: Tokens) -> Option<()> {
             spent.push((member, epoch, region.spent_of(id, bucket, window).await?));
         }
     }
-    let reset = ResetBucket { policy: id, bucket, by: "operator".into(), reason: "test".into() };
-    let set = SetBucket { reset, start: Some(window.start), left: Some(left), spent };
+    let set = SetBucket { start: Some(window.start), spent, ..set_bucket(id, bucket, Some(left)) };
     propose_in_background(world, 0, [Op::SetBucket(set)]);
     Some(())
 }

@@ -2,13 +2,13 @@
 
 use super::Subject;
 use crate::customers::operator::{known, set};
-use crate::faults::inject::propose_in_background;
+use crate::faults::inject::{propose_in_background, set_bucket};
 use crate::machine::sleep;
 use crate::phase::Phase;
 use crate::policies::customers;
 use crate::policies::sliding::TENANT;
 use crate::world::{Effect, World};
-use quorate_pool::{Op, ResetBucket, SetBucket};
+use quorate_pool::Op;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::customers::Terms;
 use std::sync::Arc;
@@ -26,9 +26,8 @@ pub async fn change_customer(world: Arc<World>) {
 pub async fn correct(world: Arc<World>) {
     let correction = || {
         let Subject { policy, bucket, size, .. } = Subject::of(&world)?;
-        let reset = ResetBucket { policy, bucket, by: "operator".into(), reason: "test".into() };
         let left = world.rng.percent(50).then(|| Tokens(world.rng.int(0, size)));
-        Some(Op::SetBucket(SetBucket { reset, start: None, left, spent: Vec::new() }))
+        Some(Op::SetBucket(set_bucket(policy, bucket, left)))
     };
     now_and_then(&world, correction).await;
 }

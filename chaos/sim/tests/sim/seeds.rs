@@ -311,14 +311,14 @@ fn no_span_of_a_sliding_window_exceeds_its_limit() {
 #[ignore = "long"]
 fn sliding_limits_agree_with_one_log() {
     let (seeds, options) = (seed_count(25, 2), Options { sliding: true, ..on_small_raft() });
-    assert!(run_seeds(1, seeds, Options { everyday: true, ..options }).judged > 5 * seeds);
-    assert!(run_seeds(1, 4 * seeds, Options { books: true, ..options }).judged > 10 * seeds);
+    assert!(run_seeds(1, seeds, Options { everyday: true, ..options }).answers > 5 * seeds);
+    assert!(run_seeds(1, 4 * seeds, Options { books: true, ..options }).answers > 10 * seeds);
 }
 
 #[test]
 fn the_books_agree_with_one_counter() {
     let seeds = seed_count(500, 30);
-    assert!(run_seeds(1, seeds, Options { books: true, ..on_small_raft() }).judged > 5 * seeds);
+    assert!(run_seeds(1, seeds, Options { books: true, ..on_small_raft() }).answers > 5 * seeds);
 }
 
 #[test]
@@ -479,7 +479,7 @@ fn steady_demand_below_the_limit_is_admitted() {
     assert!(judged > 1_000_000 && denied * 10_000 <= judged, "{denied} of {judged} were denied");
 }
 
-/// Fixed seeds, because the guarantees allow rare denials that D1 cannot tell from false ones.
+/// Fixed seeds, because the guarantees allow rare denials that the judge cannot tell from false ones.
 #[test]
 #[ignore = "long"]
 fn everyday_requests_within_the_limit_pass_in_many_seeds() {
@@ -487,10 +487,9 @@ fn everyday_requests_within_the_limit_pass_in_many_seeds() {
     assert!(run_seeds(1, seeds, options).judged > 20 * seeds);
 }
 
-/// Seed 14 guards against a past fault. The judge of answers looks for other false denials.
 #[test]
 fn everyday_requests_within_the_limit_pass() {
-    assert!(run_seeds(14, 1, Options { everyday: true, ..on_small_raft() }).judged > 20);
+    assert!(run_seeds(14, 1, Options { everyday: true, ..on_small_raft() }).answers > 20);
 }
 
 /// After a policy change, the lease loop persists its acknowledgement through the daemon's own Raft node.

@@ -113,7 +113,7 @@ impl Client {
             Change::Plan(ref limit) => (
                 Method::PATCH,
                 format!("customers/{tenant}"),
-                json!({ "limits": { name: play::amount(limit) } }),
+                json!({ "limits": { name: limit.as_ref().map(play::amount) } }),
             ),
             Change::Suspend(is_suspended) => {
                 (Method::PATCH, format!("customers/{tenant}"), json!({ "suspended": is_suspended }))

@@ -1,6 +1,6 @@
 //! One bucket as a plain counter, which is charged what was really admitted.
 
-use crate::judge::bucket::{Bucket, Kind, size_of};
+use crate::judge::bucket::{Bucket, Kind, MODE_NOTICE, size_of};
 use crate::judge::history::{Action, Call, Change, Request, Span};
 use crate::reference::{Held, Reference};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
@@ -16,9 +16,6 @@ const ROUNDING: Rate = Rate(2);
 const STORE_CLOCK_ERROR: Micros = Micros::millis(10);
 /// A pooled token bucket has the whole rate once it has a lease, which takes at most this long.
 const LEASE_TIME: Micros = Micros::millis(50);
-/// A window that begins this soon after a change of mode may still have the former one. So may one that a
-/// restart begins.
-const MODE_NOTICE: Micros = Micros::seconds(7);
 const DAY: Micros = Micros::seconds(86_400);
 
 /// Which way a counter takes what clocks and steps leave open.
@@ -162,7 +159,7 @@ impl<'a> Counter<'a> {
         match &action.change {
             Change::Correct(left) => self.correct(left.map_or(Tokens::MAX, Tokens::whole), choice),
             Change::TopUp(amount) => self.window().top_ups += amount,
-            Change::Plan(limit) => self.state.plan = Some(limit),
+            Change::Plan(limit) => self.state.plan = limit.as_ref(),
             Change::Suspend(is_suspended) => self.state.is_suspended = *is_suspended,
             // The new day outlasts every history.
             Change::Restart => self.start_anew(action.span.from + DAY, choice),

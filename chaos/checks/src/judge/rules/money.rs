@@ -4,6 +4,7 @@ use super::{Breach, Case, ONE, Rule, breach};
 use crate::judge::books::{Books, Side};
 use crate::judge::bucket::Kind;
 use crate::judge::history::Request;
+use crate::reference::Reference;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::verdict::Reason;
 
@@ -58,7 +59,8 @@ impl Case<'_> {
         })
     }
 
-    /// A refund gets back at most what is in use anywhere, and at least what its region has charged.
+    /// A refund gets back at most what is in use anywhere, and at least what its region has charged. Without
+    /// a fault, "a region refunds only what it has charged" of a quota or a sliding limit.
     pub(super) fn not_refunded(&self) -> Breach {
         let Self { books, said, least, most, .. } = self;
         let (kind, call) = (books.bucket.kind, books.call);
@@ -71,20 +73,31 @@ impl Case<'_> {
             || self.missing.is_positive()
             || books.is_overlapped()
             || books.bucket.policy.shadow);
-        let charged_here = || {
-            let own = books.reference(Side::MostHere);
-            own.held().filter(|held| held.region == Some(call.region)).map(|held| held.cost).sum()
+        let held_here = |of: &Reference| {
+            of.held().filter(|held| held.region == Some(call.region)).map(|held| held.cost).sum::<Tokens>()
         };
+        let charged_here = || held_here(&books.reference(Side::MostHere));
+        let is_plain = matches!(call.request, Request::Check(_))
+            && books.bucket.history.is_faultless_until(call.span.to);
         let (least_room, most_room) = match (kind, call.request) {
             _ if !is_known || !amount.is_positive() => (Tokens::ZERO, amount),
             (Kind::Bucket, _) => {
-                let unsure = self.reserves + books.missed_by_refund() + books.refilled_by_change();
-                (most.used() - unsure, least.used() + unsure)
+                let unsure = self.reserves + books.missed_by(call) + books.refilled_by_change();
+                // In a calm, only refill that it has missed makes more room.
+                let is_exact = is_plain && books.is_calm();
+                let above =
+                    if is_exact { unsure.min(books.refill_until(call.span.to) + ONE) } else { unsure };
+                (most.used() - unsure, least.used() + above)
             }
             // It frees only its own slots, and says nothing once they have slid out.
             (Kind::Sliding, Request::Settle { .. }) => (Tokens::ZERO, amount),
+            (Kind::Sliding, _) if is_plain && least.held().all(|held| held.region.is_some()) => {
+                (charged_here(), held_here(least))
+            }
             (Kind::Sliding | Kind::Permits, _) => (charged_here(), least.used()),
-            // It comes on top of a correction.
+            // A correction sets the one counter of a share. In a pool, a refund comes on top of it.
+            _ if is_plain && books.is_split => (books.reference(Side::MostHere).used(), least.used()),
+            _ if is_plain => (books.charged_here(Side::MostHere), books.charged_here(Side::Least)),
             _ => (charged_here(), least.used().max(books.used(Side::Least, call.span.from))),
         };
         // A store cannot tell the refund of a charge that it has lost from any other.
