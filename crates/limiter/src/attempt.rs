@@ -100,9 +100,9 @@ async fn overdraw<S: Store>(
     order: &mut Order<'_>,
     deadline: Option<Instant>,
 ) -> Result<(), StoreError> {
-    let mut sights = look::at_all(core, order);
-    look::again_if_stale(core, order, &mut sights, deadline).await;
-    let Some(terms) = overshoot::terms(order, &sights) else { return Ok(()) };
+    let mut views = look::at_all(core, order);
+    look::again_if_stale(core, order, &mut views, deadline).await;
+    let Some(terms) = overshoot::terms(order, &views) else { return Ok(()) };
     take::quietly(core, store, order, Retake::On(terms)).await.map(drop)
 }
 
@@ -150,8 +150,8 @@ pub async fn report<'a, S: Store>(
     let mut order = Order { step: Some(Step::of(step)), ..Order::of(charges) };
     of_any(core, store, &mut order).await?;
     if alone::has_debts(&order) {
-        let sights = look::at_all(core, &order);
-        alone::allow_debts(core, &mut order, &sights);
+        let views = look::at_all(core, &order);
+        alone::allow_debts(core, &mut order, &views);
     }
     Ok(order)
 }

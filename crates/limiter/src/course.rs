@@ -1,7 +1,7 @@
 //! What to do next about an order that the store has not plainly admitted: wait, change the terms, or answer.
 
 use super::charge::Kind;
-use super::judge::Sight;
+use super::judge::View;
 use super::line::{Terms, Waited};
 use super::look;
 use super::order::{Order, Outcome};
@@ -61,7 +61,7 @@ pub enum Next<'c> {
     /// A window has ended or a limit has changed meanwhile. The request starts again, and may wait until
     /// then.
     Restart(Instant),
-    Answer(Vec<Sight>),
+    Answer(Vec<View>),
 }
 
 pub struct Course<'c> {
@@ -81,7 +81,7 @@ pub struct Course<'c> {
     /// The costs of the lines that [`recovery`] has waived.
     set_aside: Vec<SetAside<'c>>,
     /// One for each line, or empty if the store has answered since the last look.
-    sights: Vec<Sight>,
+    views: Vec<View>,
 }
 
 impl<'c> Course<'c> {
@@ -103,7 +103,7 @@ impl<'c> Course<'c> {
             has_overdrawn: true,
             restart_until: None,
             set_aside: Vec::new(),
-            sights: Vec::new(),
+            views: Vec::new(),
         }
     }
 
@@ -119,10 +119,10 @@ impl<'c> Course<'c> {
         order: &mut Order<'_>,
         waited: &mut Vec<BucketId>,
     ) -> Next<'c> {
-        self.sights.clear();
+        self.views.clear();
         if !std::mem::take(&mut self.has_overdrawn) && overshoot::applies(order) {
             self.look_patiently(order).await;
-            if let Some(terms) = overshoot::terms(order, &self.sights) {
+            if let Some(terms) = overshoot::terms(order, &self.views) {
                 self.has_overdrawn = true;
                 return Next::Take(Retake::On(terms));
             }
@@ -160,7 +160,7 @@ impl<'c> Course<'c> {
             }
             Remedy::DebtAlone if alone::has_debts(order) => {
                 self.look_patiently(order).await;
-                alone::allow_debts(core, order, &self.sights).then_some(Retake::Same)?
+                alone::allow_debts(core, order, &self.views).then_some(Retake::Same)?
             }
             Remedy::Recover | Remedy::RecoverLate if is_denied && recovery::applies(core, store, order) => {
                 let is_late = remedy == Remedy::RecoverLate;
@@ -169,13 +169,13 @@ impl<'c> Course<'c> {
                     self.look_patiently(order).await;
                 }
                 self.look(order);
-                let retake = recovery::terms(core, order, &self.sights, is_late, &mut self.set_aside)?;
+                let retake = recovery::terms(core, order, &self.views, is_late, &mut self.set_aside)?;
                 self.remedies.extend(matches!(retake, Retake::On(_)).then_some(remedy));
                 retake
             }
             Remedy::Wait if order.outcome != Outcome::Admitted => {
                 self.look(order);
-                self.wait = Wait::begin(core, order, &self.sights, deadline);
+                self.wait = Wait::begin(core, order, &self.views, deadline);
                 self.has_waited |= self.wait.is_some();
                 return None;
             }
@@ -201,7 +201,7 @@ impl<'c> Course<'c> {
             }
             Remedy::Shadow if shadow::applies(order) => {
                 self.look_patiently(order).await;
-                let terms = shadow::terms(core, order, &self.sights, deadline);
+                let terms = shadow::terms(core, order, &self.views, deadline);
                 apart(order, terms)?
             }
             Remedy::Bill if shadow::applies(order) => {
@@ -217,23 +217,23 @@ impl<'c> Course<'c> {
     async fn conclude(&mut self, order: &Order<'_>) -> Next<'c> {
         let (core, deadline) = (self.core, self.deadline);
         self.look_patiently(order).await;
-        if restart::is_due_after_change((core, self.active), (order, &self.sights), deadline).await {
+        if restart::is_due_after_change((core, self.active), (order, &self.views), deadline).await {
             return Next::Restart(restart::time_after_change(order, self.has_waited, deadline));
         }
-        debts::await_repayment(core, order, &self.sights, deadline).await;
-        Next::Answer(std::mem::take(&mut self.sights))
+        debts::await_repayment(core, order, &self.views, deadline).await;
+        Next::Answer(std::mem::take(&mut self.views))
     }
 
-    fn look(&mut self, order: &Order<'_>) -> &[Sight] {
-        if self.sights.is_empty() {
-            self.sights = look::at_all(self.core, order);
+    fn look(&mut self, order: &Order<'_>) -> &[View] {
+        if self.views.is_empty() {
+            self.views = look::at_all(self.core, order);
         }
-        &self.sights
+        &self.views
     }
 
     async fn look_patiently(&mut self, order: &Order<'_>) {
         self.look(order);
-        look::again_if_stale(self.core, order, &mut self.sights, self.deadline).await;
+        look::again_if_stale(self.core, order, &mut self.views, self.deadline).await;
     }
 }
 

@@ -16,7 +16,7 @@
 //! A reading may be outdated by the time of its charge, which `redivide` makes up for.
 
 use super::charge::{ChargeRule, Duty, LineCharge};
-use super::judge::{self, Sight};
+use super::judge::{self, View};
 use super::line::{Line, Stored, Waited};
 use super::order::{Order, Outcome, Payers};
 use super::relief::alone;
@@ -182,8 +182,8 @@ async fn spent_if_used_up(core: &Core, quota: &Line<'_>) -> Option<Tokens> {
 }
 
 /// Whether the quota has any tokens that are worth a wait.
-fn can_pay(quota: &Line<'_>, sight: &Sight, unreachable_until: Micros) -> bool {
-    let [in_reach, at_hand, _] = judge::payable_of(quota, sight);
+fn can_pay(quota: &Line<'_>, view: &View, unreachable_until: Micros) -> bool {
+    let [in_reach, at_hand, _] = judge::payable_of(quota, view);
     if clock::now() < unreachable_until { at_hand } else { in_reach }.is_positive()
 }
 
@@ -210,18 +210,18 @@ pub async fn divide_by_reading(
         sources::divide(order, payers, whole + returned);
         return Ok(());
     }
-    let sights = look_at(core, &mut reading).await;
+    let views = look_at(core, &mut reading).await;
     // The estimate that a settlement raises may have taken the last of the credit.
     let has_paid = !order.lines[payers.credit].is_idle();
-    let has_credit = has_paid || left(&reading, &sights, read.credit).is_positive();
+    let has_credit = has_paid || left(&reading, &views, read.credit).is_positive();
     let room = |at: usize| match reading.lines[at].is_limited() {
-        true => left(&reading, &sights, at) - asked_earlier(order, payers.first + at),
+        true => left(&reading, &views, at) - asked_earlier(order, payers.first + at),
         // The window has ended. It is taken to be as full as the estimate found it.
         false if has_paid => Tokens::ZERO,
         false if order.is_settlement() => whole,
         // A late report has no estimate to go by.
         false => {
-            let (quota, used) = (&reading.lines[at], sights[at].used_everywhere(reading.used_of(at)));
+            let (quota, used) = (&reading.lines[at], views[at].used_everywhere(reading.used_of(at)));
             sources::paid_for(quota)
                 .zip(used)
                 .map_or(whole, |(of, used)| quota.scale().tokens(of.size - used))
@@ -238,7 +238,7 @@ pub async fn divide_by_reading(
     Ok(())
 }
 
-/// A reading of these `payers` alone, their lines in it, and the sight of each.
+/// A reading of these `payers` alone, their lines in it, and the view of each.
 ///
 /// # Errors
 /// The store has failed.
@@ -247,10 +247,10 @@ pub async fn read_balances<'a>(
     store: &impl Store,
     order: &Order<'a>,
     payers: Payers,
-) -> Result<(Order<'a>, Payers, Vec<Sight>), StoreError> {
+) -> Result<(Order<'a>, Payers, Vec<View>), StoreError> {
     let (mut reading, read) = read_all(core, store, order, payers).await?;
-    let sights = look_at(core, &mut reading).await;
-    Ok((reading, read, sights))
+    let views = look_at(core, &mut reading).await;
+    Ok((reading, read, views))
 }
 
 /// Lets a credit that is in debt deny a check without a cost, if one of its quotas is used up.
@@ -260,9 +260,9 @@ async fn let_credit_debt_deny(
     order: &mut Order<'_>,
     payers: Payers,
 ) -> Result<(), StoreError> {
-    let (reading, read, sights) = read_balances(core, store, order, payers).await?;
-    let is_used_up = read.quotas().any(|at| !left(&reading, &sights, at).is_positive());
-    if is_used_up && left(&reading, &sights, read.credit) < Tokens::ZERO {
+    let (reading, read, views) = read_balances(core, store, order, payers).await?;
+    let is_used_up = read.quotas().any(|at| !left(&reading, &views, at).is_positive());
+    if is_used_up && left(&reading, &views, read.credit) < Tokens::ZERO {
         set_duty(&mut order.lines[payers.credit], Duty::Pays);
     }
     Ok(())
@@ -282,13 +282,13 @@ async fn read_all<'a>(
     Ok((reading, Payers { first: 0, credit: payers.quotas().len() }))
 }
 
-async fn look_at(core: &Core, reading: &mut Order<'_>) -> Vec<Sight> {
-    let mut sights = look::at_all(core, reading);
-    look::again_if_stale(core, reading, &mut sights, None).await;
+async fn look_at(core: &Core, reading: &mut Order<'_>) -> Vec<View> {
+    let mut views = look::at_all(core, reading);
+    look::again_if_stale(core, reading, &mut views, None).await;
     if alone::has_debts(reading) {
-        alone::allow_debts(core, reading, &sights);
+        alone::allow_debts(core, reading, &views);
     }
-    sights
+    views
 }
 
 fn as_reading<'a>(line: &Line<'a>) -> LineCharge<'a> {
@@ -301,8 +301,8 @@ fn as_reading<'a>(line: &Line<'a>) -> LineCharge<'a> {
 }
 
 /// What the customer has left of the line `at`, in all regions.
-pub fn left(order: &Order<'_>, sights: &[Sight], at: usize) -> Tokens {
-    judge::left_of(&order.lines[at], &sights[at], order.used_of(at))
+pub fn left(order: &Order<'_>, views: &[View], at: usize) -> Tokens {
+    judge::left_of(&order.lines[at], &views[at], order.used_of(at))
 }
 
 /// Two descriptors may share a bucket.
@@ -314,7 +314,7 @@ fn asked_earlier(order: &Order<'_>, at: usize) -> Tokens {
 /// Learns from the store's last answer. Returns whether the request must start again, and then brings its
 /// `deadline` forward, so that all attempts together wait at most twice.
 pub async fn review(
-    (order, sights): (&mut Order<'_>, &[Sight]),
+    (order, views): (&mut Order<'_>, &[View]),
     findings: &mut Findings,
     deadline: &mut Option<Instant>,
 ) -> bool {
@@ -322,16 +322,16 @@ pub async fn review(
     for payers in order.with_credit() {
         if order.is_skipped() {
             repeat_division(order, payers);
-        } else if order.is_answered() && !sights.is_empty() && is_check(&order.lines[payers.first]) {
-            payers.quotas().for_each(|at| remember(order, sights, at));
+        } else if order.is_answered() && !views.is_empty() && is_check(&order.lines[payers.first]) {
+            payers.quotas().for_each(|at| remember(order, views, at));
             if order.outcome == Outcome::Admitted {
                 continue;
             }
             let mut quotas = order.lines[payers.quotas()].iter();
             has_rivals |= quotas.any(|quota| quota.denies() && quota.waited == Waited::Outbid);
-            match find((order, sights), payers, findings) {
+            match find((order, views), payers, findings) {
                 Some(Finding::NoCredit) if order.lines[payers.credit].is_idle() => {
-                    deny_for_credit((order, sights), payers);
+                    deny_for_credit((order, views), payers);
                     has_rivals = false;
                 }
                 Some(finding) if findings.of(order, payers) != Some(finding) => {
@@ -364,17 +364,17 @@ pub async fn review(
     true
 }
 
-/// An order that the store has denied, with the sight of each line.
-type Denied<'d, 'a> = (&'d Order<'a>, &'d [Sight]);
+/// An order that the store has denied, with the view of each line.
+type Denied<'d, 'a> = (&'d Order<'a>, &'d [View]);
 
 /// Why the line `at` denies, if it does.
-fn reason((order, sights): Denied<'_, '_>, at: usize) -> Option<Reason> {
-    let verdict = || judge::verdict_of((order, at), &sights[at], order.used_of(at), false);
+fn reason((order, views): Denied<'_, '_>, at: usize) -> Option<Reason> {
+    let verdict = || judge::verdict_of((order, at), &views[at], order.used_of(at), false);
     order.lines[at].denies().then(|| verdict().reason)
 }
 
 /// What a denial tells of a plan. `None` if the denial stands.
-fn find(denied @ (order, sights): Denied<'_, '_>, payers: Payers, findings: &Findings) -> Option<Finding> {
+fn find(denied @ (order, views): Denied<'_, '_>, payers: Payers, findings: &Findings) -> Option<Finding> {
     let is_refilled = |quota: &Line<'_>| {
         quota.duty().spent_min().zip(quota.stored()).is_some_and(|(least, got)| got.cap - got.level < least)
     };
@@ -386,7 +386,7 @@ fn find(denied @ (order, sights): Denied<'_, '_>, payers: Payers, findings: &Fin
         return order.lines[payers.credit].whole_cost().is_positive().then_some(Finding::NoCredit);
     }
     // A quota that a lease would have served has not waited for it, if another limit denies.
-    let excuses = judge::excuses(order, sights);
+    let excuses = judge::excuses(order, views);
     let each = payers
         .quotas()
         .filter(|at| excuses.get(*at) != Some(&true))
@@ -399,7 +399,7 @@ fn find(denied @ (order, sights): Denied<'_, '_>, payers: Payers, findings: &Fin
 
 /// The same for the plan's quota in line `at`, as if it were the only one.
 fn find_of_quota(
-    denied @ (order, sights): Denied<'_, '_>,
+    denied @ (order, views): Denied<'_, '_>,
     (payers, at): (Payers, usize),
     findings: &Findings,
 ) -> Option<Finding> {
@@ -411,13 +411,13 @@ fn find_of_quota(
     let (quota, share) = (&order.lines[at], |tokens| share_of(order, at, tokens));
     // If what it seems to have did not fit, the tenant's other requests are about to take that.
     let is_untried = |tokens: &Tokens| *tokens < quota.cost() && findings.attempts < ATTEMPTS_MAX;
-    let anywhere = share(left(order, sights, at));
+    let anywhere = share(left(order, views, at));
     let payable =
-        judge::payable_of(quota, &sights[at]).into_iter().map(share).map(|tokens| tokens.min(anywhere));
+        judge::payable_of(quota, &views[at]).into_iter().map(share).map(|tokens| tokens.min(anywhere));
     let mut untried = payable.skip(usize::from(!is_over)).filter(is_untried);
     let tokens = untried.next().filter(|_| !is_over || is_untried(&anywhere)).unwrap_or_default();
     let suffices = |tokens: Tokens| {
-        left(order, sights, payers.credit) >= (quota.whole_cost() - tokens).max(quota.scale().one())
+        left(order, views, payers.credit) >= (quota.whole_cost() - tokens).max(quota.scale().one())
     };
     let has_credit_failed = findings.of(order, payers) == Some(Finding::NoCredit);
     if !has_credit_failed && (suffices(tokens) || is_over && !order.lines[payers.credit].is_idle()) {
@@ -438,9 +438,9 @@ fn share_of(order: &Order<'_>, at: usize, tokens: Tokens) -> Tokens {
 
 /// Says that the credit is too little. The time to retry is that at which the quotas have the rest, so one
 /// that has it now no longer denies.
-fn deny_for_credit((order, sights): (&mut Order<'_>, &[Sight]), payers: Payers) {
-    let rest = order.lines[payers.credit].whole_cost() - left(order, sights, payers.credit).or_zero();
-    let has_rest = |at: &usize| rest <= share_of(order, *at, left(order, sights, *at));
+fn deny_for_credit((order, views): (&mut Order<'_>, &[View]), payers: Payers) {
+    let rest = order.lines[payers.credit].whole_cost() - left(order, views, payers.credit).or_zero();
+    let has_rest = |at: &usize| rest <= share_of(order, *at, left(order, views, *at));
     let denying = payers.quotas().filter(|at| order.lines[*at].denies());
     let (enough, lacking): (Vec<_>, Vec<_>) = denying.partition(has_rest);
     if !lacking.is_empty() && order.lines[payers.first].rule == ChargeRule::Fitting {
@@ -451,7 +451,7 @@ fn deny_for_credit((order, sights): (&mut Order<'_>, &[Sight]), payers: Payers) 
 }
 
 /// Lets the next request know whether the quota in line `at` can pay anything.
-fn remember(order: &Order<'_>, sights: &[Sight], at: usize) {
+fn remember(order: &Order<'_>, views: &[View], at: usize) {
     let quota = &order.lines[at];
     let Some(resolved) = &quota.resolved else { return };
     let unreachable_until = match quota.waited {
@@ -459,7 +459,7 @@ fn remember(order: &Order<'_>, sights: &[Sight], at: usize) {
         _ => resolved.used_up().map_or(Micros::ZERO, |known| known.unreachable_until),
     };
     let stored =
-        quota.stored().filter(|_| quota.is_pooled() && !can_pay(quota, &sights[at], unreachable_until));
+        quota.stored().filter(|_| quota.is_pooled() && !can_pay(quota, &views[at], unreachable_until));
     resolved.set_used_up(stored.map(|&Stored { level, cap, .. }| UsedUp {
         level,
         cap,

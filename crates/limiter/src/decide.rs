@@ -8,7 +8,7 @@ use super::catch_up::{self, BacklogFile};
 use super::charge::ChargeRule;
 use super::course::{Course, Next};
 use super::credit::{self, Findings};
-use super::judge::Sight;
+use super::judge::View;
 use super::order::{Order, Outcome};
 use super::policy::active::ActivePolicies;
 use super::receipt::{ActualCosts, Receipt, SettleError, Settlement};
@@ -232,7 +232,7 @@ impl<S: Store> Limiter<S> {
             if taken.is_ok() && order.needs_store() {
                 taken = attempt::first(core, store, &mut order, deadline).await;
             }
-            let mut sights = Vec::new();
+            let mut views = Vec::new();
             if taken.is_err() || !is_plainly_admitted(core, &order) {
                 let is_uncharged = order.lines.iter().all(|line| line.rule == ChargeRule::Fitting);
                 // Boxed, because it would enlarge the future of every request.
@@ -243,7 +243,7 @@ impl<S: Store> Limiter<S> {
                     &mut waited,
                 ));
                 match pursued.await {
-                    Ok(seen) => sights = seen,
+                    Ok(seen) => views = seen,
                     Err(until) => {
                         deadline = Some(match std::mem::take(&mut is_first_try) {
                             true => restart::prolonged(&order, until, deadline),
@@ -264,11 +264,11 @@ impl<S: Store> Limiter<S> {
                     continue;
                 }
                 sources::note_debts(core, &order);
-                if Box::pin(credit::review((&mut order, &sights), findings, &mut deadline)).await {
+                if Box::pin(credit::review((&mut order, &views), findings, &mut deadline)).await {
                     continue;
                 }
             }
-            let verdict = conclude((core, &active), request, (&order, &sights), tab, &waited);
+            let verdict = conclude((core, &active), request, (&order, &views), tab, &waited);
             let handle = match intent {
                 Intent::Acquire(id) if verdict.allowed => Some(permits::issue(core, id, &order)),
                 _ => None,
@@ -316,7 +316,7 @@ impl<S: Store> Limiter<S> {
         order: &mut Order<'_>,
         mut taken: Result<(), StoreError>,
         waited: &mut Vec<BucketId>,
-    ) -> Result<Vec<Sight>, Instant> {
+    ) -> Result<Vec<View>, Instant> {
         let (core, store) = (&*self.core, &self.store);
         loop {
             if let Err(error) = taken {
@@ -325,7 +325,7 @@ impl<S: Store> Limiter<S> {
             taken = match course.next(store, order, waited).await {
                 Next::Take(retake) => take::again(core, store, order, retake).instrument(course.span()).await,
                 Next::Restart(until) => return Err(until),
-                Next::Answer(sights) => return Ok(sights),
+                Next::Answer(views) => return Ok(views),
             };
         }
     }
@@ -340,11 +340,11 @@ fn is_plainly_admitted(core: &Core, order: &Order<'_>) -> bool {
 fn conclude(
     (core, active): (&Core, &ActivePolicies),
     request: &Request<'_>,
-    (order, sights): (&Order<'_>, &[Sight]),
+    (order, views): (&Order<'_>, &[View]),
     mut tab: Option<&mut Tab<'_>>,
     waited: &[BucketId],
 ) -> Verdict {
-    let limits = answer::limits(core, order, sights);
+    let limits = answer::limits(core, order, views);
     let allow_unmatched = active.unmatched_allowed || order.is_all_matched;
     let mut verdict = answer::verdict(order, limits, request.descriptors(), allow_unmatched);
     if let Some(tab) = &mut tab {
@@ -367,7 +367,7 @@ fn conclude(
                 let is_estimate = tab.is_some_and(|tab| tab.is_estimate());
                 super::steps::estimates::shorten_retries(
                     core,
-                    (order, sights),
+                    (order, views),
                     &mut verdict.limits,
                     is_estimate,
                 );

@@ -1,6 +1,6 @@
 //! The judge says why a charge does not fit, when it will, and what is left.
 //!
-//! The store has decided already whether it fits. Each kind of limit turns that answer and a [`Sight`] into
+//! The store has decided already whether it fits. Each kind of limit turns that answer and a [`View`] into
 //! [`Funds`], and one ladder turns those into a verdict. Nothing here reads a clock, the pool or shared
 //! state.
 //!
@@ -14,11 +14,11 @@ mod growth;
 mod permits;
 mod quota;
 mod sharing;
-mod sight;
 mod slots;
 mod unpooled;
 mod verdicts;
+mod view;
 
 pub use funds::Funds;
-pub use sight::{BucketLosses, Sight};
 pub use verdicts::{excuses, funds_of, left_of, payable_of, verdict_of};
+pub use view::{BucketLosses, View};

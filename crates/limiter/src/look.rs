@@ -1,10 +1,10 @@
 //! Reads what the region knows of a bucket beyond its store: the pool, other regions' debts, and faults.
 //!
-//! Every verdict and every wait goes by one [`Sight`], which is filled here once for each answer of the
+//! Every verdict and every wait goes by one [`View`], which is filled here once for each answer of the
 //! store.
 
 use super::charge::{ChargeRule, Kind};
-use super::judge::{BucketLosses, Sight};
+use super::judge::{BucketLosses, View};
 use super::line::Line;
 use super::order::{Order, Payers};
 use super::state::Core;
@@ -26,26 +26,25 @@ pub const BUDGET_AGE_MAX: Micros = Micros::seconds(2);
 const BUSY_WAIT_MAX: Micros = Micros::millis(20);
 
 /// What the answer to a plainly admitted request needs.
-pub fn glance(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
-    let mut sight = outline(core, line, now);
-    if line.is_pooled() && line.stored().is_some() && !sight.is_blocked {
+pub fn cached_view(core: &Core, line: &Line<'_>, now: Micros) -> View {
+    let mut view = outline(core, line, now);
+    if line.is_pooled() && line.stored().is_some() && !view.is_blocked {
         let copy = recent_copy(core, line, line.demand.as_deref());
-        (sight.level, sight.with_lease) =
-            (copy.map(|copy| copy.level), copy.and_then(|copy| copy.with_lease));
+        (view.level, view.with_lease) = (copy.map(|copy| copy.level), copy.and_then(|copy| copy.with_lease));
     }
-    with_usage(core, line, sight)
+    with_usage(core, line, view)
 }
 
-/// The part of a sight that needs no lock.
-fn outline(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
+/// The part of a view that needs no lock.
+fn outline(core: &Core, line: &Line<'_>, now: Micros) -> View {
     let (pool, demand) = (core.pool(), line.demand.as_deref());
-    Sight {
+    View {
         is_blocked: line.is_pooled() && pool.is_blocked(demand),
         is_out_of_touch: core.link() != Link::Up,
         is_replica: pool.is_replica(),
         old_level: demand.map(BucketDemand::pool_level),
         lost_overdraft: lost_overdraft(core, line, now).unwrap_or_default(),
-        ..Sight::default()
+        ..View::default()
     }
 }
 
@@ -55,14 +54,14 @@ fn lost_overdraft(core: &Core, line: &Line<'_>, now: Micros) -> Option<Tokens> {
 }
 
 /// Adds the usage where the answer tells it, or where it must stand in for the pool's level.
-fn with_usage(core: &Core, line: &Line<'_>, mut sight: Sight) -> Sight {
-    let is_guessed = sight.level.is_none() && line.window().is_some() && line.is_pooled();
+fn with_usage(core: &Core, line: &Line<'_>, mut view: View) -> View {
+    let is_guessed = view.level.is_none() && line.window().is_some() && line.is_pooled();
     let counted = line.counter.as_ref().map(|counter| counter.bucket).or(is_guessed.then(|| line.bucket()));
-    sight.used_elsewhere = counted.and_then(|bucket| core.pool().used_elsewhere(bucket));
-    sight
+    view.used_elsewhere = counted.and_then(|bucket| core.pool().used_elsewhere(bucket));
+    view
 }
 
-/// Whether a [`glance`] will not do for a line that the store has admitted.
+/// Whether a [`cached_view`] will not do for a line that the store has admitted.
 pub fn needs_more(core: &Core, line: &Line<'_>) -> bool {
     // Callers read a balance with a check without a cost, and a prepaid one with any.
     let reads_balance = || {
@@ -72,16 +71,16 @@ pub fn needs_more(core: &Core, line: &Line<'_>) -> bool {
     !line.passes() || line.terms.is_alone() || line.is_pooled() && reads_balance()
 }
 
-/// The full sight of each line of the `order`.
-pub fn at_all(core: &Core, order: &Order<'_>) -> Vec<Sight> {
+/// The full view of each line of the `order`.
+pub fn at_all(core: &Core, order: &Order<'_>) -> Vec<View> {
     let one = |line: &Line<'_>| match order.is_store_down() {
         true => {
             let sliding = last_use::is_watched(&line.policy.policy).then(|| line.bucket());
             let may_lack_customer = line.policy.policy.plans.is_some() && core.faults().is_unconfirmed();
-            Sight {
+            View {
                 fallback_for: Some(core.fallback().served_for(sliding)),
                 may_lack_customer,
-                ..Sight::default()
+                ..View::default()
             }
         }
         false => in_order(core, line, order),
@@ -89,52 +88,52 @@ pub fn at_all(core: &Core, order: &Order<'_>) -> Vec<Sight> {
     order.lines.iter().map(one).collect()
 }
 
-fn in_order(core: &Core, line: &Line<'_>, order: &Order<'_>) -> Sight {
-    Sight { is_stacked: order.lines.len() > 1, ..at(core, line, order.now) }
+fn in_order(core: &Core, line: &Line<'_>, order: &Order<'_>) -> View {
+    View { is_stacked: order.lines.len() > 1, ..at(core, line, order.now) }
 }
 
-/// The full sight of a line that the store has answered at time `now` of its clock.
-pub fn at(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
+/// The full view of a line that the store has answered at time `now` of its clock.
+pub fn at(core: &Core, line: &Line<'_>, now: Micros) -> View {
     let (pool, faults, policy) = (core.pool(), core.faults(), &*line.policy);
     let time = line.window().and_then(|_| core.time().now());
-    let mut sight = Sight { losses: losses(core, line, now), time, ..outline(core, line, now) };
+    let mut view = View { losses: losses(core, line, now), time, ..outline(core, line, now) };
     if !line.is_pooled() {
-        return with_usage(core, line, sight);
+        return with_usage(core, line, view);
     }
     let (id, bucket) = (policy.id, line.bucket());
     let demand = line.demand.clone().or_else(|| core.demand().get(id, &bucket));
-    sight.last_request = demand.as_ref().map(|demand| demand.last_request()).unwrap_or_default();
+    view.last_request = demand.as_ref().map(|demand| demand.last_request()).unwrap_or_default();
     if !is_behind_move(core, line) {
-        add_news(core, line, &mut sight);
+        add_news(core, line, &mut view);
     }
     if let Some(demand) = demand {
-        sight.level.inspect(|level| demand.set_pool_copy(PoolCopy::of(*level, sight.reach())));
+        view.level.inspect(|level| demand.set_pool_copy(PoolCopy::of(*level, view.reach())));
         let (level, at) = demand.level();
-        sight.last_level = at.is_positive().then_some((level, now - at));
-        (sight.old_level, sight.allottable) = (Some(demand.pool_level()), demand.allottable());
-        (sight.incoming, sight.least_claim) = (demand.incoming(), demand.least_claim());
+        view.last_level = at.is_positive().then_some((level, now - at));
+        (view.old_level, view.allottable) = (Some(demand.pool_level()), demand.allottable());
+        (view.incoming, view.least_claim) = (demand.incoming(), demand.least_claim());
     }
-    (sight.lease_time, sight.debt) = (pool.lease_latency(), pool.debts().get(&bucket, clock::now()));
-    (sight.cut_off_for, sight.lacks_refill) = (faults.cut_off_for(), faults.pool_lacks_refill(policy));
-    (sight.passes_refunds, sight.split_share) = (!core.link().is_pool_stale(), split_share(core, line));
-    with_usage(core, line, sight)
+    (view.lease_time, view.debt) = (pool.lease_latency(), pool.debts().get(&bucket, clock::now()));
+    (view.cut_off_for, view.lacks_refill) = (faults.cut_off_for(), faults.pool_lacks_refill(policy));
+    (view.passes_refunds, view.split_share) = (!core.link().is_pool_stale(), split_share(core, line));
+    with_usage(core, line, view)
 }
 
-fn add_news(core: &Core, line: &Line<'_>, sight: &mut Sight) {
+fn add_news(core: &Core, line: &Line<'_>, view: &mut View) {
     let (pool, id, bucket) = (core.pool(), line.policy.id, line.bucket());
     // The pool may be ahead of the policies in force, and a denial must go by the pool.
-    sight.news = pool.news(id, bucket, Known::only(line.window()));
+    view.news = pool.news(id, bucket, Known::only(line.window()));
     if let Some(remote) = pool.remote() {
-        (sight.level, sight.prospect) = (remote.level(id, bucket), remote.prospect(&bucket));
-    } else if let Some(reach) = sight.reach() {
-        sight.level = Some(reach.level());
-        sight.prospect =
+        (view.level, view.prospect) = (remote.level(id, bucket), remote.prospect(&bucket));
+    } else if let Some(reach) = view.reach() {
+        view.level = Some(reach.level());
+        view.prospect =
             line.slides().then(|| pool.prospect(id, bucket)).flatten().map(|all| (all, Micros::ZERO));
     }
     let stored = line.stored().filter(|_| line.policy.is_sole && line.kind == Kind::TokenBucket);
     let leased = stored.map(|stored| stored.cap - line.shape().cap);
-    sight.with_lease = sight.recent_reach().map(|reach| {
-        let empty = leased.map(|leased| reach.empty_on_its_way(leased, sight.last_request));
+    view.with_lease = view.recent_reach().map(|reach| {
+        let empty = leased.map(|leased| reach.empty_on_its_way(leased, view.last_request));
         reach.with_lease() - empty.unwrap_or_default()
     });
 }
@@ -149,7 +148,7 @@ fn is_behind_move(core: &Core, line: &Line<'_>) -> bool {
     })
 }
 
-/// See [`Sight::split_share`].
+/// See [`View::split_share`].
 fn split_share(core: &Core, line: &Line<'_>) -> Option<Tokens> {
     let shared = line.policy.shared;
     let start = line.window().filter(|_| !shared.pooled)?.end;
@@ -179,47 +178,47 @@ fn losses(core: &Core, line: &Line<'_>, now: Micros) -> BucketLosses {
     }
 }
 
-/// Looks again where waiting briefly brings what a sight lacks: a member's pool that was busy, or a replica's
+/// Looks again where waiting briefly brings what a view lacks: a member's pool that was busy, or a replica's
 /// news from its member.
-pub async fn again_if_stale(core: &Core, order: &Order<'_>, sights: &mut [Sight], deadline: Option<Instant>) {
+pub async fn again_if_stale(core: &Core, order: &Order<'_>, views: &mut [View], deadline: Option<Instant>) {
     let until = |most: Micros| Instant::now() + time_to_spare(most, deadline).to_duration();
-    let plans = stale_plans(core, order, sights);
+    let plans = stale_plans(core, order, views);
     let is_in_stale_plan = |at: usize| plans.iter().any(|payers| payers.all().contains(&at));
-    let stale = (order.lines.iter().zip(&*sights).enumerate())
-        .filter(|(at, (line, sight))| is_stale(line, sight) || line.is_pooled() && is_in_stale_plan(*at));
+    let stale = (order.lines.iter().zip(&*views).enumerate())
+        .filter(|(at, (line, view))| is_stale(line, view) || line.is_pooled() && is_in_stale_plan(*at));
     let all: Vec<_> = stale
         .map(|(_, (line, _))| core.pool().refresh(line.policy.id, line.bucket(), Micros::ZERO))
         .collect();
     if order.is_answered() && !all.is_empty() {
         // Without an answer the last news serves.
         let _ = tokio::time::timeout_at(until(LEVEL_AGE_MAX), futures::future::join_all(all)).await;
-        sights.clone_from_slice(&at_all(core, order));
+        views.clone_from_slice(&at_all(core, order));
     }
     let until = until(BUSY_WAIT_MAX);
-    for (line, sight) in order.lines.iter().zip(sights).filter(|(line, _)| line.is_pooled()) {
-        let is_whole = |sight: &Sight| sight.news.is_some() && (sight.prospect.is_some() || !line.slides());
-        while order.is_answered() && core.pool().is_local() && !is_whole(sight) && Instant::now() < until {
+    for (line, view) in order.lines.iter().zip(views).filter(|(line, _)| line.is_pooled()) {
+        let is_whole = |view: &View| view.news.is_some() && (view.prospect.is_some() || !line.slides());
+        while order.is_answered() && core.pool().is_local() && !is_whole(view) && Instant::now() < until {
             tokio::time::sleep(Micros::millis(1).to_duration()).await;
-            *sight = in_order(core, line, order);
+            *view = in_order(core, line, order);
         }
     }
 }
 
 /// The plans whose quotas and credit a replica must ask about together. A repayment moves tokens between
 /// them, so news from two moments may show those tokens in neither.
-fn stale_plans(core: &Core, order: &Order<'_>, sights: &[Sight]) -> SmallVec<[Payers; 1]> {
+fn stale_plans(core: &Core, order: &Order<'_>, views: &[View]) -> SmallVec<[Payers; 1]> {
     let Some(pool) = core.pool().remote() else { return SmallVec::new() };
     let mut plans = order.with_credit();
     plans.retain(|payers| {
-        let pooled = payers.all().map(|at| (&order.lines[at], &sights[at])).filter(|of| of.0.is_pooled());
-        pooled.clone().any(|(line, sight)| is_stale(line, sight))
+        let pooled = payers.all().map(|at| (&order.lines[at], &views[at])).filter(|of| of.0.is_pooled());
+        pooled.clone().any(|(line, view)| is_stale(line, view))
             || pool.are_out_of_step(pooled.map(|(line, _)| line.bucket()))
     });
     plans
 }
 
 /// Whether a replica's news is old, or tells of another lease than its store has.
-fn is_stale(line: &Line<'_>, sight: &Sight) -> bool {
+fn is_stale(line: &Line<'_>, view: &View) -> bool {
     let leased = line.stored().and_then(|got| match line.kind {
         Kind::TokenBucket => Some(got.cap - line.shape().cap),
         Kind::Count(..) => got.level.is_positive().then(|| got.level + got.in_use - line.share().burst),
@@ -227,7 +226,7 @@ fn is_stale(line: &Line<'_>, sight: &Sight) -> bool {
     });
     let is_current =
         |news: News| news.age <= LEVEL_AGE_MAX && leased.is_none_or(|leased| leased == news.reach.counted());
-    line.is_pooled() && sight.is_replica && !sight.news.is_some_and(is_current)
+    line.is_pooled() && view.is_replica && !view.news.is_some_and(is_current)
 }
 
 /// What the pool says after this call has begun. `None` if it cannot be had soon.

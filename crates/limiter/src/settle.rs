@@ -87,16 +87,16 @@ pub async fn settle<S: Store>(
     if let Some(age) = age.filter(|_| found == Some(ReceiptOutcome::Applied)) {
         core.estimates().add(receipt.estimates.iter().map(|of| (of.name, -of.cost)), age);
     }
-    let mut sights = Vec::new();
+    let mut views = Vec::new();
     if order.lines.iter().any(|line| look::needs_more(core, line)) {
-        sights = look::at_all(core, &order);
-        look::again_if_stale(core, &order, &mut sights, None).await;
+        views = look::at_all(core, &order);
+        look::again_if_stale(core, &order, &mut views, None).await;
         if alone::has_debts(&order) {
-            alone::allow_debts(core, &mut order, &sights);
+            alone::allow_debts(core, &mut order, &views);
         }
-        debts::await_repayment(core, &order, &sights, None).await;
+        debts::await_repayment(core, &order, &views, None).await;
     }
-    let limits = answer::limits(core, &order, &sights).into_iter().zip(&order.lines);
+    let limits = answer::limits(core, &order, &views).into_iter().zip(&order.lines);
     let mut limits: Vec<_> = limits.filter(|(_, line)| line.is_limited()).map(|(limit, _)| limit).collect();
     if found != Some(ReceiptOutcome::Applied) && order.is_skipped() {
         limits.iter_mut().flat_map(|limit| &mut limit.payment).for_each(|payment| payment.paid = 0);

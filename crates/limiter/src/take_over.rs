@@ -14,7 +14,7 @@
 
 use super::charge::{ChargeRule, LineCharge};
 use super::credit;
-use super::judge::Sight;
+use super::judge::View;
 use super::order::{Order, Payers, Step};
 use super::policy::active::ActivePolicies;
 use super::redivide::{own_step, report_or_defer};
@@ -95,13 +95,13 @@ async fn move_debt(core: &Core, store: &impl Store, debt: &PlanDebt) -> Tokens {
     for quota in order.lines[payers.quotas()].iter().filter(|_| has_ended || debt.is_deferred) {
         core.pool().refresh(quota.policy.id, quota.bucket(), Micros::ZERO).await;
     }
-    let Ok((reading, _, sights)) = credit::read_balances(core, store, &order, payers).await else {
+    let Ok((reading, _, views)) = credit::read_balances(core, store, &order, payers).await else {
         return debt.tokens();
     };
-    let lacks = payers.quotas().map(|at| lack_of(core, (&reading, &sights), at, (debt, has_ended)));
+    let lacks = payers.quotas().map(|at| lack_of(core, (&reading, &views), at, (debt, has_ended)));
     let Lack { sure, most } =
         lacks.fold(Lack::default(), |a, b| Lack { sure: a.sure.max(b.sure), most: a.most.max(b.most) });
-    let moved = sure.min(credit::left(&reading, &sights, payers.credit));
+    let moved = sure.min(credit::left(&reading, &views, payers.credit));
     if moved.is_positive() {
         let step = own_step(core, &order.lines[payers.credit]);
         order.step = Some(Step::of(step));
@@ -132,7 +132,7 @@ struct Lack {
 /// What the quota `at` lacks of a `debt`, by a `reading` of its plan. One of the plan's windows `has_ended`.
 fn lack_of(
     core: &Core,
-    (reading, sights): (&Order<'_>, &[Sight]),
+    (reading, views): (&Order<'_>, &[View]),
     at: usize,
     (debt, has_ended): (&PlanDebt, bool),
 ) -> Lack {
@@ -141,7 +141,7 @@ fn lack_of(
     let used = reading.used_of(at).zip(logged).map(|(here, logged)| here.saturating_add(logged.used));
     let size = sources::paid_for(quota).map_or(Tokens::ZERO, |found| scale.tokens(found.size));
     let (lacking, open) = if quota.is_limited() {
-        let (owed, left) = (sources::debt_of(quota).min(tokens), credit::left(reading, sights, at));
+        let (owed, left) = (sources::debt_of(quota).min(tokens), credit::left(reading, views, at));
         // What a smaller plan has taken since is not these charges' debt.
         let shrunk = (scale.tokens(payer.found.size) - size).or_zero();
         (owed.min(-left - shrunk), owed - owed.min(-left).or_zero())

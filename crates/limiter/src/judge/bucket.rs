@@ -2,30 +2,30 @@
 
 use super::funds::Funds;
 use super::growth::{Growth, IdleBucket, Turns};
-use super::sight::{BucketLosses, Sight};
+use super::view::{BucketLosses, View};
 use crate::line::{Line, Stored};
 use quorate_pool::{News, Reach, Turn, UncoveredDebt};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::lease_times::{LIVENESS_MIN, TURNS_WITHIN, UNEVEN_FOR};
 use quorate_quota::policy::KEPT_PERCENT;
 
-pub(super) fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
+pub(super) fn funds(line: &Line<'_>, stored: &Stored, view: &View) -> Funds {
     let policy = &*line.policy;
     let own = IdleBucket { level: stored.level - policy.share.overdraft, rate: stored.rate, cap: stored.cap };
-    let funds = match sight.debt.filter(|_| line.has_remote_debt()) {
-        Some(debt) => in_remote_debt(line, sight, own, debt),
-        None if sight.is_blocked => blocked(line, stored, sight, own),
-        None => connected(line, stored, sight, own),
+    let funds = match view.debt.filter(|_| line.has_remote_debt()) {
+        Some(debt) => in_remote_debt(line, view, own, debt),
+        None if view.is_blocked => blocked(line, stored, view, own),
+        None => connected(line, stored, view, own),
     };
     let most = policy.settled_cap().max(line.max_level()).max(stored.cap);
     // A lost lease may have held everything, unless the pool knows of none. That of a slow bucket is small.
     let knows_none = |reach: Reach| {
         reach.out_of_reach() == Tokens::ZERO && reach.counted() <= stored.cap - policy.shape.cap
     };
-    let is_small = policy.is_slow() || !sight.is_blocked && sight.reach().is_some_and(knows_none);
+    let is_small = policy.is_slow() || !view.is_blocked && view.reach().is_some_and(knows_none);
     let lost =
-        if is_small { sight.losses.of_reserve } else { sight.losses.of_whole.max(sight.losses.of_reserve) };
-    let withheld = lost.max(BucketLosses::with_missed_refill(line, sight.losses.of_every_bucket(line)));
+        if is_small { view.losses.of_reserve } else { view.losses.of_whole.max(view.losses.of_reserve) };
+    let withheld = lost.max(BucketLosses::with_missed_refill(line, view.losses.of_every_bucket(line)));
     // Only the end of a change makes room for a larger cost.
     let unsettled = if line.cost_to_judge() > line.max_level().max(stored.cap) { most } else { Tokens::ZERO };
     Funds { most, withheld: withheld.max(unsettled), ..funds }
@@ -38,20 +38,20 @@ fn with_level(line: &Line<'_>, level: Tokens) -> Funds {
     Funds { reset: refill.until_next_token(), until_full: refill.time_for(whole.cap), ..Funds::default() }
 }
 
-fn connected(line: &Line<'_>, stored: &Stored, sight: &Sight, own: IdleBucket) -> Funds {
+fn connected(line: &Line<'_>, stored: &Stored, view: &View, own: IdleBucket) -> Funds {
     let (here, leased) = (own.level, stored.cap - line.policy.shape.cap);
-    let reach = sight.recent_reach();
-    let in_pool = |reach: Reach| reach.balance() + reach.moving(leased, sight.last_request);
+    let reach = view.recent_reach();
+    let in_pool = |reach: Reach| reach.balance() + reach.moving(leased, view.last_request);
     // The overflow of a refund is on its way to the pool.
-    let outside = || reach.map_or_else(|| sight.level_or_guess(line), in_pool);
-    let sure = sight.outside_sole_store(line).unwrap_or_else(outside) + stored.overflow;
+    let outside = || reach.map_or_else(|| view.level_or_guess(line), in_pool);
+    let sure = view.outside_sole_store(line).unwrap_or_else(outside) + stored.overflow;
     let funds = Funds { here, sure, ..with_level(line, here + sure) };
-    if line.passes() && sight.news.is_none() {
+    if line.passes() && view.news.is_none() {
         return funds;
     }
-    let claimed = reach.map(|reach| reach.claiming(sight.least_claim));
-    let maybe = claimed.map_or(sight.incoming, |reach| reach.beyond(leased, sight.last_request) - sure);
-    let stranded = match sight.lacks_refill {
+    let claimed = reach.map(|reach| reach.claiming(view.least_claim));
+    let maybe = claimed.map_or(view.incoming, |reach| reach.beyond(leased, view.last_request) - sure);
+    let stranded = match view.lacks_refill {
         true => line.size() - (stored.cap - stored.level) - (here + sure + maybe),
         false => Tokens::ZERO,
     };
@@ -60,22 +60,22 @@ fn connected(line: &Line<'_>, stored: &Stored, sight: &Sight, own: IdleBucket) -
         leased.is_positive() && own.time_for(line.cost_to_judge() + line.kept_in_store()) > Some(UNEVEN_FOR);
     let reserve = IdleBucket { rate: line.policy.shape.rate(), cap: line.policy.shape.cap, ..own };
     // A flooded region that leaves other regions their tokens does not overdraw in place of their reserves.
-    let unseen = if maybe < Tokens::ZERO { Tokens::ZERO } else { sight.unseen_reserves(line) };
+    let unseen = if maybe < Tokens::ZERO { Tokens::ZERO } else { view.unseen_reserves(line) };
     Funds {
         maybe,
         stranded: stranded.max(reach.map_or(Tokens::ZERO, |reach| reach.out_of_reach())),
         unseen,
         overdraft: unseen.min(line.overdraft()),
-        lease: Some(sight.lease(line)),
+        lease: Some(view.lease(line)),
         own_growth: Growth::Rate(if may_shrink { reserve } else { own }, Micros::ZERO),
-        growth: growth(line, sight, own, here + sure + maybe.or_zero()),
+        growth: growth(line, view, own, here + sure + maybe.or_zero()),
         ..funds
     }
 }
 
 /// How the tokens that a denied caller can get will grow, which gives `Retry-After`. Store and pool have this
 /// `level` together, and the region is assumed to lease all of the pool's refill.
-fn growth(line: &Line<'_>, sight: &Sight, own: IdleBucket, level: Tokens) -> Growth {
+fn growth(line: &Line<'_>, view: &View, own: IdleBucket, level: Tokens) -> Growth {
     let policy = &*line.policy;
     // The reserve's own refill is left out, since it stops once the region's bucket is full.
     let rate = policy.pool_rate().max(own.rate - policy.shape.rate());
@@ -83,25 +83,25 @@ fn growth(line: &Line<'_>, sight: &Sight, own: IdleBucket, level: Tokens) -> Gro
     // starts that much lower. Where regions could take turns, a caller who comes back late gets none. So
     // there it is lowered only by what the other regions' reserves can hold.
     let (cost, lost) = (level_needed(line), rate.during(UNEVEN_FOR));
-    let is_shared = sight.reach().is_some_and(|reach| reach.details().is_leased_elsewhere);
+    let is_shared = view.reach().is_some_and(|reach| reach.details().is_leased_elsewhere);
     let lost = match rate.during(TURNS_WITHIN) < cost {
-        true => (is_shared || sight.is_replica).then_some(lost),
+        true => (is_shared || view.is_replica).then_some(lost),
         false => (is_shared && lost < cost)
             .then(|| lost.min(line.size() - policy.share.burst - policy.pool_capacity)),
     };
     let refill = IdleBucket { level: level - lost.unwrap_or_default().or_zero(), rate, cap: Tokens::MAX };
     // The pool refills spent tokens only after it learns of them.
-    let rate_of = |refill| Growth::Rate(refill, sight.lease_time + sight.lease_time);
-    let uneven = Some(until_even(line, sight, own, level)).filter(|time| time.is_positive());
+    let rate_of = |refill| Growth::Rate(refill, view.lease_time + view.lease_time);
+    let uneven = Some(until_even(line, view, own, level)).filter(|time| time.is_positive());
     let after = rate_of(refill).and(kept_refill(line, own).map(rate_of)).and(uneven.map(Growth::After));
     let turn = |News { reach, age, .. }| Some(reach.turn()?.after(age));
-    let Some(turn) = sight.news.and_then(turn) else { return after };
+    let Some(turn) = view.news.and_then(turn) else { return after };
     let overdraft = policy.share.overdraft;
     Growth::Turns(Box::new(Turns {
         turn,
         leased: (own.cap > policy.shape.cap).then_some(IdleBucket { cap: own.cap - overdraft, ..own }),
         kept: own.level.min(policy.share.burst),
-        handover: Turn::handover(sight.lease_time),
+        handover: Turn::handover(view.lease_time),
         after: [Growth::Rate(own, Micros::ZERO), after],
     }))
 }
@@ -113,9 +113,9 @@ fn level_needed(line: &Line<'_>) -> Tokens {
 
 /// Until the region's lease is evened out, the rest of the bucket refills only as far as it has room. This is
 /// for how long that keeps the cost from fitting.
-fn until_even(line: &Line<'_>, sight: &Sight, own: IdleBucket, level: Tokens) -> Micros {
-    let Some(reach) = sight.reach() else { return Micros::ZERO };
-    let level = level + reach.room(own.cap - line.policy.shape.cap, sight.last_request);
+fn until_even(line: &Line<'_>, view: &View, own: IdleBucket, level: Tokens) -> Micros {
+    let Some(reach) = view.reach() else { return Micros::ZERO };
+    let level = level + reach.room(own.cap - line.policy.shape.cap, view.last_request);
     let time = IdleBucket { level, cap: Tokens::MAX, ..own }.time_for(level_needed(line));
     time.unwrap_or_default().min(UNEVEN_FOR)
 }
@@ -132,11 +132,10 @@ fn kept_refill(line: &Line<'_>, own: IdleBucket) -> Option<IdleBucket> {
     (is_kept && rate.is_positive()).then_some(IdleBucket { level, rate, cap: Tokens::MAX })
 }
 
-fn blocked(line: &Line<'_>, stored: &Stored, sight: &Sight, own: IdleBucket) -> Funds {
-    let lacks_here = stored.cap - stored.level - sight.losses.of_reserve;
-    let stranded_before = sight.reach().map_or(Tokens::ZERO, |reach| reach.out_of_reach());
-    let used =
-        (known_use(line, stored, sight, sight.cut_off_for) - stranded_before).max(lacks_here).or_zero();
+fn blocked(line: &Line<'_>, stored: &Stored, view: &View, own: IdleBucket) -> Funds {
+    let lacks_here = stored.cap - stored.level - view.losses.of_reserve;
+    let stranded_before = view.reach().map_or(Tokens::ZERO, |reach| reach.out_of_reach());
+    let used = (known_use(line, stored, view, view.cut_off_for) - stranded_before).max(lacks_here).or_zero();
     let whole =
         IdleBucket { level: line.size() - used, rate: line.policy.whole_shape().rate(), cap: Tokens::MAX };
     Funds {
@@ -150,11 +149,11 @@ fn blocked(line: &Line<'_>, stored: &Stored, sight: &Sight, own: IdleBucket) -> 
 }
 
 /// The denial ends once the cost fits, and either the debtors have refilled or this bucket covers their debt.
-fn in_remote_debt(line: &Line<'_>, sight: &Sight, own: IdleBucket, debt: UncoveredDebt) -> Funds {
+fn in_remote_debt(line: &Line<'_>, view: &View, own: IdleBucket, debt: UncoveredDebt) -> Funds {
     // Before the pool has tokens again, the debts within the debtors' overdraft are paid too, and their
     // reserves fill.
-    let all_debts = sight.recent_reach().map_or(debt.tokens, |reach| -reach.balance());
-    let reserve = sight.reach().map_or(line.policy.share.burst, |reach| reach.details().debtor_reserve);
+    let all_debts = view.recent_reach().map_or(debt.tokens, |reach| -reach.balance());
+    let reserve = view.reach().map_or(line.policy.share.burst, |reach| reach.details().debtor_reserve);
     let needs_pool = line.cost_to_judge() > own.level.min(line.policy.share.burst);
     // A replica's copy of the debt is up to a second older than its news.
     let owed = if needs_pool { all_debts + reserve } else { debt.tokens.min(all_debts.or_zero()) };
@@ -163,44 +162,44 @@ fn in_remote_debt(line: &Line<'_>, sight: &Sight, own: IdleBucket, debt: Uncover
     let pool_rate = line.policy.pool_rate();
     let rate = if needs_pool && pool_rate.is_positive() { pool_rate } else { pool_rate.max(debt.rate) };
     let refill = IdleBucket { level: own.level - owed, rate, cap: Tokens::MAX };
-    let (growth, sure) = (Growth::Rate(refill, sight.lease_time.mul_div(4, 1)), -debt.tokens.max(all_debts));
+    let (growth, sure) = (Growth::Rate(refill, view.lease_time.mul_div(4, 1)), -debt.tokens.max(all_debts));
     Funds { here: own.level, sure, growth, ..with_level(line, own.level + sure) }
 }
 
 /// What one bucket of the whole limit would lack, as far as a region knows whose outage has `lasted` so long.
-pub fn known_use(line: &Line<'_>, own: &Stored, sight: &Sight, lasted: Micros) -> Tokens {
+pub fn known_use(line: &Line<'_>, own: &Stored, view: &View, lasted: Micros) -> Tokens {
     let (policy, whole) = (&*line.policy, line.policy.whole_shape());
     let after = |used: Tokens, time: Micros| (used - whole.rate().during(time)).or_zero();
-    let News { reach, age, .. } = sight.news.unwrap_or_default();
+    let News { reach, age, .. } = view.news.unwrap_or_default();
     let (mut outside, mut here, mut most) = (reach.used(), Tokens::ZERO, whole.cap);
     let has_lease = lasted < LIVENESS_MIN;
     if has_lease || policy.is_slow() {
-        here = (own.cap - own.level - sight.losses.of_reserve).or_zero();
+        here = (own.cap - own.level - view.losses.of_reserve).or_zero();
         most += (-own.level).or_zero();
     }
     if has_lease && own.cap > policy.shape.cap {
         // The pool has not heard of empty burst that the region has returned since.
-        outside = reach.room(own.cap - policy.shape.cap, sight.last_request);
+        outside = reach.room(own.cap - policy.shape.cap, view.last_request);
     }
     // Once the lease has ended, the store no longer shows what was spent of it.
     if let Some((level, since)) =
-        sight.last_level.filter(|(_, since)| !has_lease && *since > lasted - LIVENESS_MIN)
+        view.last_level.filter(|(_, since)| !has_lease && *since > lasted - LIVENESS_MIN)
     {
-        let spent = policy.shape.cap + reach.counted() - level - sight.last_request.returned;
+        let spent = policy.shape.cap + reach.counted() - level - view.last_request.returned;
         outside += after(spent - here, (since - lasted).or_zero());
     }
     (after(outside, age.max(lasted)) + here).min(after(most, lasted))
 }
 
 /// What the pool and the other regions can take of a refund that has overflowed the region's bucket.
-pub(super) fn room_elsewhere(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Tokens {
+pub(super) fn room_elsewhere(line: &Line<'_>, stored: &Stored, view: &View) -> Tokens {
     let leased = stored.cap - line.policy.shape.cap;
-    if let Some(outside) = sight.outside_sole_store(line) {
+    if let Some(outside) = view.outside_sole_store(line) {
         return (line.policy.pool_capacity - leased - outside).or_zero();
     }
-    match (sight.old_level.filter(|_| sight.passes_refunds), sight.recent_reach()) {
+    match (view.old_level.filter(|_| view.passes_refunds), view.recent_reach()) {
         (None, _) => Tokens::ZERO,
-        (_, Some(reach)) => reach.room(leased, sight.last_request),
+        (_, Some(reach)) => reach.room(leased, view.last_request),
         (Some(level), None) => (line.policy.pool_capacity - leased - level).or_zero(),
     }
 }

@@ -1,23 +1,23 @@
 //! The funds of pooled permits. Nobody knows when a holder releases one, so a retry comes soon.
 
 use super::funds::{ExpectedLease, Funds};
-use super::sight::Sight;
+use super::view::View;
 use crate::line::{Line, Stored};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::verdict::RETRY_HINT;
 
 /// `span` is the time for which the store keeps a permit.
-pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -> Funds {
-    let (policy, reach) = (&*line.policy, sight.reach().unwrap_or_default());
-    let lost_here = if sight.losses.is_within(span) { policy.share.burst } else { sight.losses.of_reserve };
-    let (most, in_pool) = (policy.settled_cap().max(line.max_level()), sight.level_or_guess(line).or_zero());
-    let unsettled = (most - line.max_level()).max(sight.losses.of_every_bucket(line));
+pub fn funds(line: &Line<'_>, stored: &Stored, view: &View, span: Micros) -> Funds {
+    let (policy, reach) = (&*line.policy, view.reach().unwrap_or_default());
+    let lost_here = if view.losses.is_within(span) { policy.share.burst } else { view.losses.of_reserve };
+    let (most, in_pool) = (policy.settled_cap().max(line.max_level()), view.level_or_guess(line).or_zero());
+    let unsettled = (most - line.max_level()).max(view.losses.of_every_bucket(line));
     // Nobody can release the permits that a store has lost.
     let is_held_up = reach.out_of_reach() > line.size() - line.cost_to_judge();
     let by_release = if is_held_up { reach.out_of_reach_for().max(RETRY_HINT) } else { RETRY_HINT };
     // The store knows only when its own expire.
     let is_held_elsewhere =
-        sight.news.is_some() && !sight.is_blocked && in_pool + reach.counted() < policy.pool_capacity;
+        view.news.is_some() && !view.is_blocked && in_pool + reach.counted() < policy.pool_capacity;
     let funds = Funds {
         here: stored.level,
         withheld: lost_here + unsettled + reach.out_of_reach(),
@@ -27,30 +27,30 @@ pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -> F
         reset: if is_held_elsewhere { stored.next_free.min(RETRY_HINT) } else { stored.next_free },
         ..Funds::default()
     };
-    if sight.is_blocked {
+    if view.is_blocked {
         // A level that covers the cost has not served it: its lease is about to end, so it is stranded too.
         let free_here = if line.cost_to_judge() <= stored.level { Tokens::ZERO } else { stored.level };
         return Funds { stranded: (line.size() - stored.in_use - free_here - lost_here).or_zero(), ..funds };
     }
     let held = reach.counted() + policy.share.burst - lost_here - line.owed;
     // A shadow has permits in use that no lease covers, of which the store's level tells nothing.
-    let is_owing = policy.policy.shadow && sight.news.is_some() && stored.in_use > held;
+    let is_owing = policy.policy.shadow && view.news.is_some() && stored.in_use > held;
     let here = if is_owing { held - stored.in_use } else { stored.level };
-    if let Some(outside) = sight.outside_sole_store(line) {
-        return Funds { here, sure: outside + stored.level - here, lease: Some(sight.lease(line)), ..funds };
+    if let Some(outside) = view.outside_sole_store(line) {
+        return Funds { here, sure: outside + stored.level - here, lease: Some(view.lease(line)), ..funds };
     }
     // The pool counts a lease before the store has it, and the store's answer may be older than a return.
     let moving = (held - here - stored.in_use).max(-here.or_zero());
-    let sure = if sight.news.is_some() { (in_pool + moving).or_zero() } else { in_pool };
-    let maybe = (sight.incoming - moving.or_zero()).or_zero() + (reach.level_at_most() - in_pool).or_zero();
+    let sure = if view.news.is_some() { (in_pool + moving).or_zero() } else { in_pool };
+    let maybe = (view.incoming - moving.or_zero()).or_zero() + (reach.level_at_most() - in_pool).or_zero();
     let is_spoken_for = line.was_refused() && !reach.spare().is_positive();
-    let lease = ExpectedLease { is_spoken_for, ..sight.lease(line) };
+    let lease = ExpectedLease { is_spoken_for, ..view.lease(line) };
     Funds { here, sure, maybe, stranded: reach.details().stranded, lease: Some(lease), ..funds }
 }
 
 /// The funds of a region that decides alone. Its store has answered by the whole limit.
-pub fn alone(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -> Funds {
-    let is_lost = sight.losses.is_within(span) && !line.is_counted_later();
+pub fn alone(line: &Line<'_>, stored: &Stored, view: &View, span: Micros) -> Funds {
+    let is_lost = view.losses.is_within(span) && !line.is_counted_later();
     Funds {
         here: stored.level,
         withheld: if is_lost { (line.size() - stored.in_use).or_zero() } else { Tokens::ZERO },

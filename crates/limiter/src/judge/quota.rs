@@ -2,7 +2,7 @@
 
 use super::funds::{ExpectedLease, Funds};
 use super::growth::Growth;
-use super::sight::Sight;
+use super::view::View;
 use crate::line::{Line, Source, Stored};
 use crate::policy::cluster_time::CurrentWindow;
 use quorate_pool::{LastRequest, Reach};
@@ -12,22 +12,22 @@ use quorate_quota::amount::Tokens;
 pub fn funds(
     line: &Line<'_>,
     stored: &Stored,
-    sight: &Sight,
+    view: &View,
     current: &CurrentWindow,
     used: Option<i64>,
 ) -> Funds {
     let policy = &*line.policy;
-    let now = sight.time.unwrap_or(current.now);
+    let now = view.time.unwrap_or(current.now);
     let window_left = (!policy.policy.is_prepaid()).then(|| (current.window.end - now).or_zero());
     let mut funds = Funds {
-        here: stored.level - line.share().overdraft + sight.lost_overdraft,
+        here: stored.level - line.share().overdraft + view.lost_overdraft,
         own_growth: window_left.into(),
         reset: window_left.unwrap_or_default(),
         until_full: window_left,
         ..Funds::default()
     };
     if policy.pooled {
-        funds = pooled(line, stored, sight, funds);
+        funds = pooled(line, stored, view, funds);
     }
     if line.passes() && line.paused().is_none() {
         return funds;
@@ -35,10 +35,10 @@ pub fn funds(
     // The next window may have a pool, or a larger share.
     let whole = if policy.pooled || line.policy.shared.pooled { line.size() } else { Tokens::ZERO };
     funds.most = whole.max(policy.settled_cap()).max(line.max_level());
-    if !fits_next_window(line, sight) {
+    if !fits_next_window(line, view) {
         funds.own_growth = Growth::Never;
     }
-    funds.withheld = withheld_beside(&funds, line, stored, sight, used);
+    funds.withheld = withheld_beside(&funds, line, stored, view, used);
     funds
 }
 
@@ -47,103 +47,101 @@ pub fn withheld_beside(
     funds: &Funds,
     line: &Line<'_>,
     stored: &Stored,
-    sight: &Sight,
+    view: &View,
     used: Option<i64>,
 ) -> Tokens {
-    let corrected = sight.reach().map_or(Tokens::ZERO, |reach| reach.details().corrected);
+    let corrected = view.reach().map_or(Tokens::ZERO, |reach| reach.details().corrected);
     let unused = used.map_or(Tokens::MAX, |used| line.size() + corrected - line.scale().tokens(used));
-    withheld(line, sight, used.is_some()).max(stored.withheld).min(unused - funds.unspent()).or_zero()
+    withheld(line, view, used.is_some()).max(stored.withheld).min(unused - funds.unspent()).or_zero()
 }
 
 /// False if the cost needs a top-up, which ends with its window. Or the policy has changed to `split`, and
 /// the cost exceeds the region's share of the next window.
-fn fits_next_window(line: &Line<'_>, sight: &Sight) -> bool {
+fn fits_next_window(line: &Line<'_>, view: &View) -> bool {
     let (next, size) = (line.policy.shared, line.size() - line.policy.topped_up);
     let share = || line.policy.settled_cap().max(line.max_level()).mul_div(size.0, line.size().0);
-    line.cost_to_judge() <= if next.pooled { size } else { sight.split_share.unwrap_or_else(share) }
+    line.cost_to_judge() <= if next.pooled { size } else { view.split_share.unwrap_or_else(share) }
 }
 
-fn pooled(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Funds) -> Funds {
+fn pooled(line: &Line<'_>, stored: &Stored, view: &View, own: Funds) -> Funds {
     let allotted = stored.cap - line.share().cap();
     let funds = Funds { is_balance: line.policy.policy.is_prepaid(), ..own };
     match line.terms.source {
         Source::Owing { up_to, .. } if line.terms.is_alone() && up_to.is_positive() => {
             // An allotment may have come since `up_to` was set.
             let unspent =
-                known_outside(line, sight, allotted).map_or(Tokens::MAX, |outside| funds.here + outside);
+                known_outside(line, view, allotted).map_or(Tokens::MAX, |outside| funds.here + outside);
             Funds { here: unspent.min(stored.level - line.overdraft() + up_to), ..funds }
         }
-        _ if line.has_remote_debt() => in_remote_debt(line, sight, allotted, funds),
-        _ if sight.is_blocked || line.terms.is_alone() => {
-            let outside =
-                known_outside(line, sight, allotted).unwrap_or_else(|| guess(line, sight, allotted));
+        _ if line.has_remote_debt() => in_remote_debt(line, view, allotted, funds),
+        _ if view.is_blocked || line.terms.is_alone() => {
+            let outside = known_outside(line, view, allotted).unwrap_or_else(|| guess(line, view, allotted));
             Funds { sure: outside.min(Tokens::ZERO), stranded: outside.or_zero(), ..funds }
         }
         _ => {
-            let sure = sure(line, sight, allotted);
-            let outside =
-                known_outside(line, sight, allotted).unwrap_or_else(|| unused(line, sight, allotted));
-            let is_guessed = sight.news.is_none() && sight.allottable.is_none();
+            let sure = sure(line, view, allotted);
+            let outside = known_outside(line, view, allotted).unwrap_or_else(|| unused(line, view, allotted));
+            let is_guessed = view.news.is_none() && view.allottable.is_none();
             let lease =
-                Some(ExpectedLease { is_spoken_for: line.was_refused() && is_guessed, ..sight.lease(line) });
+                Some(ExpectedLease { is_spoken_for: line.was_refused() && is_guessed, ..view.lease(line) });
             let maybe = (outside - sure).or_zero();
-            Funds { sure, maybe, unseen: sight.unseen_reserves(line).min(maybe), lease, ..funds }
+            Funds { sure, maybe, unseen: view.unseen_reserves(line).min(maybe), lease, ..funds }
         }
     }
 }
 
 /// The region may have returned more than that debt, in a lease request that the pool has yet to answer.
-fn in_remote_debt(line: &Line<'_>, sight: &Sight, allotted: Tokens, own: Funds) -> Funds {
+fn in_remote_debt(line: &Line<'_>, view: &View, allotted: Tokens, own: Funds) -> Funds {
     let beyond_debt = |reach: Reach| reach.balance_beside(allotted) + line.owed;
-    match sight.recent_reach().map(beyond_debt).filter(|tokens| tokens.is_positive()) {
+    match view.recent_reach().map(beyond_debt).filter(|tokens| tokens.is_positive()) {
         None => Funds { sure: -line.owed, ..own },
-        Some(stranded) if sight.is_blocked => Funds { sure: -line.owed, stranded, ..own },
-        Some(returned) => Funds { sure: returned - line.owed, lease: Some(sight.lease(line)), ..own },
+        Some(stranded) if view.is_blocked => Funds { sure: -line.owed, stranded, ..own },
+        Some(returned) => Funds { sure: returned - line.owed, lease: Some(view.lease(line)), ..own },
     }
 }
 
 /// What the pool and the other regions certainly have, beside a store that is `allotted` these.
-fn sure(line: &Line<'_>, sight: &Sight, allotted: Tokens) -> Tokens {
+fn sure(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
     let is_budget = line.window().is_some_and(|window| window.is_budget());
-    let level = match (sight.with_lease, sight.level) {
+    let level = match (view.with_lease, view.level) {
         (Some(with_lease), _) => with_lease - allotted,
-        (_, Some(level)) if sight.is_replica && line.short_window().is_some() => {
+        (_, Some(level)) if view.is_replica && line.short_window().is_some() => {
             level.min(line.policy.pool_capacity - allotted)
         }
         (_, Some(level)) => level - line.standing,
-        (_, None) if line.policy.is_sole => sight.level_or_guess(line).min(unused(line, sight, allotted)),
-        (_, None) => (sight.level_or_guess(line) - line.standing).min(unused(line, sight, allotted)),
+        (_, None) if line.policy.is_sole => view.level_or_guess(line).min(unused(line, view, allotted)),
+        (_, None) => (view.level_or_guess(line) - line.standing).min(unused(line, view, allotted)),
     };
     if is_budget || line.policy.is_sole { level } else { level.or_zero() }
 }
 
 /// The most that the pool and the other regions can have, going by usage alone.
-fn unused(line: &Line<'_>, sight: &Sight, allotted: Tokens) -> Tokens {
-    let used = line.scale().tokens(sight.used_elsewhere.unwrap_or(0));
+fn unused(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
+    let used = line.scale().tokens(view.used_elsewhere.unwrap_or(0));
     (line.size() - used - line.policy.share.burst - allotted).or_zero()
 }
 
 /// The most that the pool and the other regions have, unless the region has read nothing of the pool's
 /// ledger.
-fn known_outside(line: &Line<'_>, sight: &Sight, allotted: Tokens) -> Option<Tokens> {
-    let Some(reach) = sight.reach() else { return Some(sight.allottable? - allotted) };
+fn known_outside(line: &Line<'_>, view: &View, allotted: Tokens) -> Option<Tokens> {
+    let Some(reach) = view.reach() else { return Some(view.allottable? - allotted) };
     let most = reach.beyond(allotted, LastRequest::default());
     // Usage may tell what other regions have spent before their lease records do.
     Some(if line.counter.is_some() { most.min(reach.balance_beside(allotted)) } else { most })
 }
 
 /// What a region that is cut off, and has read no ledger, takes the pool and the other regions to have.
-fn guess(line: &Line<'_>, sight: &Sight, allotted: Tokens) -> Tokens {
-    match sight.is_replica {
-        false => sight.level.or(sight.old_level).unwrap_or_default(),
+fn guess(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
+    match view.is_replica {
+        false => view.level.or(view.old_level).unwrap_or_default(),
         true => line.size() - line.share().burst - allotted,
     }
 }
 
-fn withheld(line: &Line<'_>, sight: &Sight, knows_usage: bool) -> Tokens {
-    let of_every_bucket = sight.losses.of_every_bucket(line);
-    let goes_by_usage = knows_usage && line.policy.pooled && sight.losses.part.is_some();
-    match sight.reach() {
+fn withheld(line: &Line<'_>, view: &View, knows_usage: bool) -> Tokens {
+    let of_every_bucket = view.losses.of_every_bucket(line);
+    let goes_by_usage = knows_usage && line.policy.pooled && view.losses.part.is_some();
+    match view.reach() {
         // Only the usage tells how much of the lost allotments was spent, and not of a corrected window.
         Some(reach) if goes_by_usage && reach.details().corrected == Tokens::ZERO => {
             reach.out_of_reach().max(of_every_bucket) + reach.details().allotted_to_lost.or_zero()
@@ -154,7 +152,7 @@ fn withheld(line: &Line<'_>, sight: &Sight, knows_usage: bool) -> Tokens {
         // The pool lists a policy as long as any customer's window lacks tokens. This one may be newer.
         None => {
             let unmoved = (line.policy.settled_share.cap() - line.share().cap()).or_zero();
-            of_every_bucket.min(sight.losses.of_reserve + unmoved)
+            of_every_bucket.min(view.losses.of_reserve + unmoved)
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::funds::Funds;
 use super::growth::{Above, Growth};
-use super::sight::Sight;
+use super::view::View;
 use crate::charge::Kind;
 use crate::line::{Line, Stored};
 use crate::seat::{KeptBack, Paused};
@@ -10,7 +10,7 @@ use quorate_quota::amount::{Micros, Tokens};
 
 /// The `funds` without what the request must leave. Of the tokens outside the store, it may wait only for
 /// those above the mark of the whole bucket.
-pub(super) fn above_mark(mut funds: Funds, kept: &KeptBack, stored: &Stored, sight: &Sight) -> Funds {
+pub(super) fn above_mark(mut funds: Funds, kept: &KeptBack, stored: &Stored, view: &View) -> Funds {
     if !kept.everywhere().is_positive() {
         return funds;
     }
@@ -29,7 +29,7 @@ pub(super) fn above_mark(mut funds: Funds, kept: &KeptBack, stored: &Stored, sig
     let above =
         |growth, size, outside| Growth::Above(Box::new(Above { growth, mark: kept.mark, size, outside }));
     // A region that has its share of a flooded bucket gets no more of the refill.
-    let has_share = sight.reach().is_some_and(|reach| reach.claiming(sight.least_claim).is_left_to_others());
+    let has_share = view.reach().is_some_and(|reach| reach.claiming(view.least_claim).is_left_to_others());
     let own_growth = above(funds.own_growth.clone(), kept.size, kept.outside(stored.cap));
     let growth = match own_growth.time_for(kept.cost).filter(|_| has_share) {
         Some(_) => Growth::Never,

@@ -3,7 +3,7 @@
 
 use super::funds::Funds;
 use super::growth::{Freeing, Growth};
-use super::sight::Sight;
+use super::view::View;
 use crate::line::{Line, Source, Stored};
 use quorate_pool::SlotProspect;
 use quorate_quota::amount::{Micros, Tokens};
@@ -14,32 +14,32 @@ use quorate_quota::policy::Share;
 /// The lease loop must read that a debt has shrunk, and tell the replicas. The rest is for the store's calls.
 const DEBT_SEEN_WITHIN: Micros = Micros(LOOP_PAUSE_MAX.0 + PUBLISH_EVERY.0 + Micros::millis(150).0);
 
-pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
+pub fn funds(line: &Line<'_>, stored: &Stored, view: &View) -> Funds {
     let here = stored.level - line.policy.share.overdraft;
     let own = Funds { here, reset: stored.next_free, ..Funds::default() };
-    let Some((prospect, age)) = &sight.prospect else {
+    let Some((prospect, age)) = &view.prospect else {
         if line.passes() && !line.terms.is_alone() {
-            let sure = if sight.is_blocked { Tokens::ZERO } else { sight.level_or_guess(line) };
+            let sure = if view.is_blocked { Tokens::ZERO } else { view.level_or_guess(line) };
             return Funds { sure, ..own };
         }
         let full = SlotProspect { leasable: line.policy.pool_capacity, ..SlotProspect::default() };
-        return Slots { line, stored, sight, prospect: &full, age: Micros::ZERO }.funds(own);
+        return Slots { line, stored, view, prospect: &full, age: Micros::ZERO }.funds(own);
     };
-    Slots { line, stored, sight, prospect, age: *age }.funds(own)
+    Slots { line, stored, view, prospect, age: *age }.funds(own)
 }
 
 /// The store's answer beside the pool's forecasts, which are `age` old.
 struct Slots<'a> {
     line: &'a Line<'a>,
     stored: &'a Stored,
-    sight: &'a Sight,
+    view: &'a View,
     prospect: &'a SlotProspect,
     age: Micros,
 }
 
 impl Slots<'_> {
     fn funds(&self, own: Funds) -> Funds {
-        let Self { line, stored, sight, prospect, .. } = *self;
+        let Self { line, stored, view, prospect, .. } = *self;
         let (policy, is_alone, freeing) = (&*line.policy, line.terms.is_alone(), self.freeing());
         let outside = freeing.level.min(self.unused()) - own.here;
         let unsettled =
@@ -66,7 +66,7 @@ impl Slots<'_> {
                 let sure = outside.min(-line.owed);
                 Funds { sure, stranded: Tokens::ZERO, withheld: Tokens::ZERO, ..funds }
             }
-            _ if sight.is_blocked || is_alone => {
+            _ if view.is_blocked || is_alone => {
                 let stranded = outside.or_zero() + prospect.stranded;
                 Funds {
                     sure: (self.unused() - funds.here).min(Tokens::ZERO),
@@ -78,7 +78,7 @@ impl Slots<'_> {
             _ => {
                 // A claim of slots is for a whole request, so no overdraft comes on top of a lease.
                 let unseen = (self.unused() - own.here - outside - funds.stranded - funds.withheld).or_zero();
-                Funds { sure: outside, unseen, lease: Some(sight.lease(line)), ..funds }
+                Funds { sure: outside, unseen, lease: Some(view.lease(line)), ..funds }
             }
         };
         funds.at_most(self.unused())
@@ -108,7 +108,7 @@ impl Slots<'_> {
 
     /// The reserve, if it counts as occupied because the store has lost its data.
     fn lost_here(&self) -> Share {
-        if self.sight.losses.is_within(self.span()) { self.line.policy.share } else { Share::default() }
+        if self.view.losses.is_within(self.span()) { self.line.policy.share } else { Share::default() }
     }
 
     fn occupied_here(&self) -> Tokens {
@@ -122,7 +122,7 @@ impl Slots<'_> {
 
     /// The free slots that the region holds or could lease, without its overdraft, and when they grow.
     fn freeing(&self) -> Freeing {
-        let Self { line, stored, sight, prospect, age } = *self;
+        let Self { line, stored, view, prospect, age } = *self;
         let (level, elsewhere) = if line.terms.is_alone() {
             (self.unused(), &prospect.elsewhere)
         } else {
@@ -132,11 +132,11 @@ impl Slots<'_> {
         };
         // The region may have used slots again since its forecast.
         let here = prospect.here.converted(|at| if at > age { at.max(age + stored.next_free) } else { at });
-        let debt = sight.debt.filter(|_| line.has_remote_debt());
+        let debt = view.debt.filter(|_| line.has_remote_debt());
         let is_intact = prospect.stranded + prospect.lost == Tokens::ZERO
             && debt.is_none()
             && line.max_level() >= line.policy.settled_cap()
-            && !sight.losses.is_within(self.span());
+            && !view.losses.is_within(self.span());
         // The region's forecast lacks what it has occupied since its last report.
         let until_empty =
             stored.until_empty.filter(|_| is_intact).map(|time| time.max(elsewhere.end() - age));
@@ -146,7 +146,7 @@ impl Slots<'_> {
             everywhere: Forecast::joined([elsewhere, &here]),
             age,
             early: (prospect.here.occupied_at(age) - self.occupied_here()).or_zero(),
-            soonest: sight.lease_time,
+            soonest: view.lease_time,
             delay: debt.map_or(Micros::ZERO, |_| DEBT_SEEN_WITHIN),
             otherwise: (!is_intact || self.unused() < line.size())
                 .then(|| stored.until_fits.filter(|_| debt.is_none()).or(until_empty).unwrap_or(self.span())),

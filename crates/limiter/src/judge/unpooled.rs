@@ -3,21 +3,21 @@
 
 use super::funds::Funds;
 use super::growth::{Growth, IdleBucket};
-use super::sight::{BucketLosses, Sight};
+use super::view::{BucketLosses, View};
 use crate::charge::Kind;
 use crate::line::{Line, Source, Stored};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::lease_times::LEASE_MAX;
 
-pub fn of_bucket(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
+pub fn of_bucket(line: &Line<'_>, stored: &Stored, view: &View) -> Funds {
     let funds = Funds::of_bucket(stored.level - line.owed, stored.rate, stored.cap);
     if line.terms.source == Source::LocalBucket {
-        return Funds { withheld: sight.losses.of_whole, ..funds };
+        return Funds { withheld: view.losses.of_whole, ..funds };
     }
     // A larger share comes once the other regions have given up theirs.
     let most = line.policy.settled_cap().max(stored.cap);
-    let moved = sight.losses.part.map_or(Tokens::ZERO, |part| part.of_tokens(most));
-    let lost = sight.losses.of_reserve;
+    let moved = view.losses.part.map_or(Tokens::ZERO, |part| part.of_tokens(most));
+    let lost = view.losses.of_reserve;
     let coming = IdleBucket { level: funds.here, rate: line.policy.settled_share.shape().rate(), cap: most };
     Funds {
         most,
@@ -29,13 +29,13 @@ pub fn of_bucket(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
 }
 
 /// Permits or a sliding limit in `split`, or the fallback's slots.
-pub fn of_count(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -> Funds {
+pub fn of_count(line: &Line<'_>, stored: &Stored, view: &View, span: Micros) -> Funds {
     let (share, settled) = (line.policy.share.burst, line.policy.settled_share.burst);
-    let is_lost = sight.losses.is_within(span) && !line.policy.policy.counts_permits_later();
-    let lost = if is_lost { share } else { sight.losses.of_reserve };
+    let is_lost = view.losses.is_within(span) && !line.policy.policy.counts_permits_later();
+    let lost = if is_lost { share } else { view.losses.of_reserve };
     Funds {
         here: stored.level,
-        withheld: (lost + (settled - share).or_zero()).max(sight.losses.of_every_bucket(line)),
+        withheld: (lost + (settled - share).or_zero()).max(view.losses.of_every_bucket(line)),
         most: share.max(settled),
         own_growth: stored.until_fits.into(),
         growth: Growth::After(span + span),
@@ -47,7 +47,7 @@ pub fn of_count(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -
 /// The fallback knows what was admitted only for as long as it has `lasted`. It keeps the rest back, since
 /// the store may have admitted that before.
 pub fn of_fallback(line: &Line<'_>, stored: &Stored, lasted: Micros) -> Funds {
-    let (share, none) = (line.share(), Sight::default());
+    let (share, none) = (line.share(), View::default());
     let span =
         line.policy.policy.slides_over().or(line.policy.count.map(|(_, span)| span)).unwrap_or_default();
     let (funds, kept_back) = match line.kind {

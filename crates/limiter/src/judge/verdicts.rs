@@ -1,7 +1,7 @@
 //! The verdict on each line of an order.
 
 use super::funds::{Ask, Funds, retry_in_fault};
-use super::sight::Sight;
+use super::view::View;
 use super::{bucket, permits, quota, sharing, slots, unpooled};
 use crate::charge::{ChargeRule, Duty, Kind};
 use crate::line::{Line, Relief, Stored, Waited};
@@ -11,48 +11,48 @@ use quorate_quota::policy::OnStoreFailure;
 use quorate_quota::verdict::{LimitVerdict, Reason};
 
 /// The funds of a line. A line without an answer has none.
-pub fn funds_of(line: &Line<'_>, sight: &Sight) -> Funds {
-    line.stored().map_or_else(Funds::default, |stored| funds(line, stored, sight, None))
+pub fn funds_of(line: &Line<'_>, view: &View) -> Funds {
+    line.stored().map_or_else(Funds::default, |stored| funds(line, stored, view, None))
 }
 
 /// The most that the tenant may have left of a quota, in any region and with what is withheld. `used_here` is
 /// the store's count of its usage.
-pub fn left_of(line: &Line<'_>, sight: &Sight, used_here: Option<i64>) -> Tokens {
+pub fn left_of(line: &Line<'_>, view: &View, used_here: Option<i64>) -> Tokens {
     let Some(stored) = line.stored() else { return Tokens::ZERO };
-    let used = sight.used_everywhere(used_here);
-    let funds = funds(line, stored, sight, used);
-    funds.unspent() + quota::withheld_beside(&funds, line, stored, sight, used)
+    let used = view.used_everywhere(used_here);
+    let funds = funds(line, stored, view, used);
+    funds.unspent() + quota::withheld_beside(&funds, line, stored, view, used)
 }
 
 /// What a quota may be able to pay: with the tokens that other regions could return, with those that are free
 /// in the pool, and from the region's store alone.
-pub fn payable_of(line: &Line<'_>, sight: &Sight) -> [Tokens; 3] {
-    let funds = funds_of(line, sight);
+pub fn payable_of(line: &Line<'_>, view: &View) -> [Tokens; 3] {
+    let funds = funds_of(line, view);
     let at_hand = funds.in_reach() - funds.lease.map_or(Tokens::ZERO, |lease| lease.from_others);
     [funds.in_reach(), at_hand, funds.here.min(at_hand)]
 }
 
-fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, used: Option<i64>) -> Funds {
-    let funds = whole_funds(line, stored, sight, used);
+fn funds(line: &Line<'_>, stored: &Stored, view: &View, used: Option<i64>) -> Funds {
+    let funds = whole_funds(line, stored, view, used);
     match line.kept_back() {
-        Some(kept) => sharing::above_mark(funds, kept, stored, sight),
+        Some(kept) => sharing::above_mark(funds, kept, stored, view),
         None => funds,
     }
 }
 
 /// With what the line must leave to others.
-fn whole_funds(line: &Line<'_>, stored: &Stored, sight: &Sight, used: Option<i64>) -> Funds {
-    if let Some(lasted) = sight.fallback_for {
+fn whole_funds(line: &Line<'_>, stored: &Stored, view: &View, used: Option<i64>) -> Funds {
+    if let Some(lasted) = view.fallback_for {
         return unpooled::of_fallback(line, stored, lasted);
     }
     let funds = match (&line.kind, line.is_pooled()) {
-        (Kind::TokenBucket, true) => bucket::funds(line, stored, sight),
-        (Kind::TokenBucket, false) => unpooled::of_bucket(line, stored, sight),
-        (Kind::Quota(current), _) => quota::funds(line, stored, sight, current, used),
-        (Kind::Slots, _) => slots::funds(line, stored, sight),
-        (Kind::Count(_, span), true) => permits::funds(line, stored, sight, *span),
-        (Kind::Count(_, span), false) if line.terms.is_alone() => permits::alone(line, stored, sight, *span),
-        (Kind::Count(_, span), false) => unpooled::of_count(line, stored, sight, *span),
+        (Kind::TokenBucket, true) => bucket::funds(line, stored, view),
+        (Kind::TokenBucket, false) => unpooled::of_bucket(line, stored, view),
+        (Kind::Quota(current), _) => quota::funds(line, stored, view, current, used),
+        (Kind::Slots, _) => slots::funds(line, stored, view),
+        (Kind::Count(_, span), true) => permits::funds(line, stored, view, *span),
+        (Kind::Count(_, span), false) if line.terms.is_alone() => permits::alone(line, stored, view, *span),
+        (Kind::Count(_, span), false) => unpooled::of_count(line, stored, view, *span),
         (Kind::Unlimited | Kind::Refused(_), _) => Funds::default(),
     };
     // The overshoot may admit a cost above the limit, but no retry can count on it.
@@ -63,17 +63,17 @@ fn whole_funds(line: &Line<'_>, stored: &Stored, sight: &Sight, used: Option<i64
 ///
 /// If one limit denies a request for certain, the others do not wait for their leases. Those that a lease
 /// would have served are excused, so that the answer names the right limit.
-pub fn excuses(order: &Order<'_>, sights: &[Sight]) -> Vec<bool> {
-    let is_leasable = |(line, sight): (&Line<'_>, &Sight)| {
+pub fn excuses(order: &Order<'_>, views: &[View]) -> Vec<bool> {
+    let is_leasable = |(line, view): (&Line<'_>, &View)| {
         // A sole region's pool refuses nothing that it has, so another line has ended that wait.
         let was_refused = line.was_refused() && (line.waited == Waited::Outbid || !line.policy.is_sole);
         let may_wait = line.denies() && line.may_wait() && !was_refused;
-        may_wait && funds_of(line, sight).lease_covers(line.cost_to_take())
+        may_wait && funds_of(line, view).lease_covers(line.cost_to_take())
     };
     if order.denying().count() < 2 {
         return Vec::new();
     }
-    let leasable: Vec<bool> = order.lines.iter().zip(sights).map(is_leasable).collect();
+    let leasable: Vec<bool> = order.lines.iter().zip(views).map(is_leasable).collect();
     let is_certain = order.lines.iter().zip(&leasable).any(|(line, leasable)| line.denies() && !leasable);
     if is_certain { leasable } else { Vec::new() }
 }
@@ -81,24 +81,24 @@ pub fn excuses(order: &Order<'_>, sights: &[Sight]) -> Vec<bool> {
 /// The verdict on the line at `index`. `used_here` is the store's count of its usage.
 pub fn verdict_of(
     (order, index): (&Order<'_>, usize),
-    sight: &Sight,
+    view: &View,
     used_here: Option<i64>,
     is_excused: bool,
 ) -> LimitVerdict {
     let line = &order.lines[index];
     let (reported, descriptor) = (line.reported_limit(), line.matched.descriptor);
-    let used = sight.used_everywhere(used_here);
+    let used = view.used_everywhere(used_here);
     let on_failure = line.policy.policy.on_store_failure;
     let mut verdict = match (&line.kind, line.stored()) {
         (Kind::Unlimited, _) => LimitVerdict::unlimited(reported, descriptor),
         (Kind::Refused(wait), _) => LimitVerdict::too_many_buckets(reported, descriptor, line.cost(), *wait),
         (_, Some(stored)) => {
-            let funds = funds(line, stored, sight, used);
+            let funds = funds(line, stored, view, used);
             let fits =
                 is_excused || line.is_idle() || is_solvent(order, line, &funds).unwrap_or(line.passes());
             let mut verdict = funds.verdict_on(reported, descriptor, (!fits).then(|| ask(order, index)));
             (verdict.not_refunded, verdict.by_fallback) =
-                (not_refunded(order, line, stored, sight), order.is_store_down());
+                (not_refunded(order, line, stored, view), order.is_store_down());
             verdict
         }
         (_, None) if line.is_undivided() => {
@@ -113,14 +113,14 @@ pub fn verdict_of(
             LimitVerdict::unavailable(reported, descriptor, line.cost_to_judge(), on_failure.allows())
         }
     };
-    if !verdict.allowed && sight.may_lack_customer {
+    if !verdict.allowed && view.may_lack_customer {
         verdict = LimitVerdict::unavailable(reported, descriptor, Tokens::ZERO, false);
     }
     if line.duty() == Duty::TooLittle {
         (verdict.allowed, verdict.reason, verdict.retry_after) = (false, Reason::OverLimit, None);
     }
     // The customer may have bought more, or have got a refund elsewhere.
-    if verdict.reason == Reason::OverLimit && sight.is_out_of_touch && line.policy.policy.plans.is_some() {
+    if verdict.reason == Reason::OverLimit && view.is_out_of_touch && line.policy.policy.plans.is_some() {
         verdict.retry_after = Some(retry_in_fault(verdict.retry_after));
     }
     // A refund of lost usage may count here before the log's news of that usage.
@@ -130,7 +130,7 @@ pub fn verdict_of(
     verdict.is_count_unknown |= line.terms.waiver == Some(Relief::Recovery) && !line.fits();
     verdict.window = line.window().filter(|_| line.stored().is_some()).map(|window| window.length());
     if let Some(pause) = line.paused() {
-        let funds = line.stored().map(|stored| funds(line, stored, sight, used));
+        let funds = line.stored().map(|stored| funds(line, stored, view, used));
         verdict = verdict.paused(sharing::wait_after(line, pause, funds));
     }
     if line.is_suspended { verdict.suspended() } else { verdict }
@@ -159,7 +159,7 @@ fn ask(order: &Order<'_>, index: usize) -> Ask {
 }
 
 /// The whole tokens of a refund that have no room anywhere.
-fn not_refunded(order: &Order<'_>, line: &Line<'_>, stored: &Stored, sight: &Sight) -> u64 {
+fn not_refunded(order: &Order<'_>, line: &Line<'_>, stored: &Stored, view: &View) -> u64 {
     if line.cost() >= Tokens::ZERO {
         return 0;
     }
@@ -172,6 +172,6 @@ fn not_refunded(order: &Order<'_>, line: &Line<'_>, stored: &Stored, sight: &Sig
     }
     // A quota's bucket has room for all that the region has charged.
     let has_pool = line.kind == Kind::TokenBucket && line.is_pooled();
-    let room = if has_pool { bucket::room_elsewhere(line, stored, sight) } else { Tokens::ZERO };
+    let room = if has_pool { bucket::room_elsewhere(line, stored, view) } else { Tokens::ZERO };
     u64::try_from(line.scale().count(overflow - room)).unwrap_or(0)
 }

@@ -19,7 +19,7 @@ pub use bucket::refill;
 pub use hand_back::hand_back;
 
 use crate::charge::Kind;
-use crate::judge::{self, Sight};
+use crate::judge::{self, View};
 use crate::line::{Line, Relief, Source, Terms};
 use crate::look::{BUDGET_AGE_MAX, LEVEL_AGE_MAX};
 use crate::order::Order;
@@ -37,8 +37,8 @@ pub(crate) fn may_apply(core: &Core) -> bool {
 }
 
 /// For each line, whether it denies only because the memory for leases is full, and may be decided alone.
-pub(crate) fn crowded_out(core: &Core, order: &Order<'_>, sights: &[Sight]) -> Vec<bool> {
-    let one = |(line, sight): (&Line<'_>, &Sight)| {
+pub(crate) fn crowded_out(core: &Core, order: &Order<'_>, views: &[View]) -> Vec<bool> {
+    let one = |(line, view): (&Line<'_>, &View)| {
         // A replica hears only that nothing came if its member could not track the bucket.
         let gets_no_lease = line.demand.as_ref().is_none_or(|demand| demand.is_blocked())
             || core.pool().is_replica() && line.was_refused();
@@ -46,9 +46,9 @@ pub(crate) fn crowded_out(core: &Core, order: &Order<'_>, sights: &[Sight]) -> V
             && gets_no_lease
             && !line.terms.is_alone()
             && core.faults().may_decide_alone(&line.policy)
-            && line.cost_to_judge() <= judge::funds_of(line, sight).unspent()
+            && line.cost_to_judge() <= judge::funds_of(line, view).unspent()
     };
-    order.lines.iter().zip(sights).map(one).collect()
+    order.lines.iter().zip(views).map(one).collect()
 }
 
 /// The terms of each line: those that it has, unless the region now decides it alone. `crowded_out` marks the
@@ -124,14 +124,13 @@ pub(crate) fn has_debts(order: &Order<'_>) -> bool {
 
 /// Sets how far quotas and sliding limits may go into debt, which follows from the store's answer. Returns
 /// whether a line that denies would fit now.
-pub(crate) fn allow_debts(core: &Core, order: &mut Order<'_>, sights: &[Sight]) -> bool {
+pub(crate) fn allow_debts(core: &Core, order: &mut Order<'_>, views: &[View]) -> bool {
     let mut may_pass = false;
-    for (line, sight) in order.lines.iter_mut().zip(sights).filter(|(line, _)| line.terms.has(Relief::Alone))
-    {
+    for (line, view) in order.lines.iter_mut().zip(views).filter(|(line, _)| line.terms.has(Relief::Alone)) {
         let Some(level) = line.stored().map(|stored| stored.level - line.overdraft()) else { continue };
         line.terms.source = Source::Owing { up_to: Tokens::ZERO, why: Relief::Alone };
         // The rest of the limit outside the region's store.
-        let up_to = (judge::funds_of(line, sight).unspent() - level).min(line.size());
+        let up_to = (judge::funds_of(line, view).unspent() - level).min(line.size());
         if !up_to.is_positive() || !may_owe(core, line, order.now) {
             line.terms.source = Source::Own;
             continue;

@@ -14,7 +14,7 @@
 //! and passes if the debt is gone.
 
 use crate::charge::ChargeRule;
-use crate::judge::Sight;
+use crate::judge::View;
 use crate::line::{Line, Relief, Source, Terms};
 use crate::look;
 use crate::order::{Order, Outcome};
@@ -76,8 +76,8 @@ pub async fn recount(core: &Core, order: &Order<'_>) -> Option<Vec<Terms>> {
     let anew = |line: &Line<'_>| match line.terms.source {
         Source::Owing { why: Relief::Pool, .. } => {
             // A replica's copy of the pool may be older than the lease that the store has named.
-            let sight = line.policy.is_sole.then(|| look::glance(core, line, order.now));
-            let outside = sight.and_then(|sight| sight.outside_sole_store(line));
+            let view = line.policy.is_sole.then(|| look::cached_view(core, line, order.now));
+            let outside = view.and_then(|view| view.outside_sole_store(line));
             Terms::owing(look::obtainable(core, line).min(outside.unwrap_or(Tokens::MAX)), Relief::Pool)
         }
         _ => line.terms,
@@ -88,12 +88,12 @@ pub async fn recount(core: &Core, order: &Order<'_>) -> Option<Vec<Terms>> {
 
 /// Where one region serves, lets a refund wait until it has reached the pool of a quota that was lowered
 /// below its use. That pool is in debt, and the caller's next request must not spend what pays it.
-pub async fn await_repayment(core: &Core, order: &Order<'_>, sights: &[Sight], deadline: Option<Instant>) {
+pub async fn await_repayment(core: &Core, order: &Order<'_>, views: &[View], deadline: Option<Instant>) {
     let is_refund =
         |line: &Line<'_>| line.policy.is_sole && line.window().is_some() && line.cost() < Tokens::ZERO;
-    let refunds = order.lines.iter().zip(sights).filter(|(line, sight)| is_refund(line) && !sight.is_blocked);
-    for (line, sight) in refunds {
-        let Some((stored, in_pool)) = line.stored().zip(sight.level) else { continue };
+    let refunds = order.lines.iter().zip(views).filter(|(line, view)| is_refund(line) && !view.is_blocked);
+    for (line, view) in refunds {
+        let Some((stored, in_pool)) = line.stored().zip(view.level) else { continue };
         let repaid = (stored.level - line.overdraft()).min(-in_pool);
         if !repaid.is_positive() {
             continue;

@@ -2,7 +2,7 @@
 //!
 //! Every attempt is all or nothing, so an admitted request was charged to at least one of them.
 
-use crate::judge::{self, Sight};
+use crate::judge::{self, View};
 use crate::line::{Line, Relief, Terms};
 use crate::order::Order;
 
@@ -18,8 +18,8 @@ pub fn applies(order: &Order<'_>) -> bool {
 }
 
 /// Waives the limits that do not fit. If none fits, those that may get a lease stay enforced.
-pub fn terms(order: &Order<'_>, sights: &[Sight]) -> Option<Vec<Terms>> {
-    let excuses = judge::excuses(order, sights);
+pub fn terms(order: &Order<'_>, views: &[View]) -> Option<Vec<Terms>> {
+    let excuses = judge::excuses(order, views);
     let waivable = || order.lines.iter().enumerate().filter(|(_, line)| is_waivable(line));
     let lacks = |&(index, line): &(usize, &Line<'_>)| line.denies() && excuses.get(index) != Some(&true);
     let has_other = !waivable().all(|line| lacks(&line));

@@ -5,7 +5,7 @@
 //! reported.
 
 use crate::charge::Kind;
-use crate::judge::{self, Sight};
+use crate::judge::{self, View};
 use crate::line::{Line, Source, Terms};
 use crate::order::{Order, Outcome};
 use quorate_quota::amount::Tokens;
@@ -17,21 +17,21 @@ pub fn applies(order: &Order<'_>) -> bool {
 }
 
 /// The terms of each line, if one that denies would fit on them.
-pub fn terms(order: &Order<'_>, sights: &[Sight]) -> Option<Vec<Terms>> {
+pub fn terms(order: &Order<'_>, views: &[View]) -> Option<Vec<Terms>> {
     let mut all: Vec<Terms> = order.lines.iter().map(|line| line.terms).collect();
-    let denying = order.lines.iter().zip(sights).zip(&mut all).filter(|((line, _), _)| line.denies());
+    let denying = order.lines.iter().zip(views).zip(&mut all).filter(|((line, _), _)| line.denies());
     let mut has_any = false;
-    for ((line, sight), terms) in denying {
-        let Some(source) = source(line, sight) else { continue };
+    for ((line, view), terms) in denying {
+        let Some(source) = source(line, view) else { continue };
         (terms.source, has_any) = (source, true);
     }
     has_any.then_some(all)
 }
 
 /// The overdraft with which a line would fit.
-pub fn source(line: &Line<'_>, sight: &Sight) -> Option<Source> {
+pub fn source(line: &Line<'_>, view: &View) -> Option<Source> {
     let stored = line.stored().filter(|_| is_within_overdraft(line))?;
-    let funds = judge::funds_of(line, sight);
+    let funds = judge::funds_of(line, view);
     // Tokens that a flooded region leaves to others would not come to repay it.
     let is_leaving = line.kind == Kind::TokenBucket && funds.maybe < Tokens::ZERO;
     let most = if is_leaving { funds.in_reach() } else { Tokens::MAX };

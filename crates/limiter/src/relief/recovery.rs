@@ -9,7 +9,7 @@
 //! The second is not for long quotas, of which a daemon has seen too little.
 
 use super::alone;
-use crate::judge::Sight;
+use crate::judge::View;
 use crate::line::{Line, Relief, Source, Terms};
 use crate::order::Order;
 use crate::state::Core;
@@ -45,18 +45,18 @@ pub fn applies(core: &Core, store: &impl Store, order: &Order<'_>) -> bool {
 pub fn terms<'c>(
     core: &'c Core,
     order: &Order<'_>,
-    sights: &[Sight],
+    views: &[View],
     has_waited: bool,
     held: &mut Vec<SetAside<'c>>,
 ) -> Option<Retake<'c>> {
     let (mut all, mut set_aside, mut may_all_pass) = (Vec::new(), Vec::new(), true);
-    for (line, sight) in order.lines.iter().zip(sights) {
+    for (line, view) in order.lines.iter().zip(views) {
         let mut terms = line.terms;
         // Other requests may take what a line has found, so those that fitted get the allowance too.
         let is_excused = line.is_deferrable() && line.is_enforced() && !line.meets_zero_limit();
         let mut may_pass = !line.denies();
         if let Some(stored) = line.stored().filter(|_| is_excused && (has_waited || is_short(line))) {
-            let up_to = promised(line, sight);
+            let up_to = promised(line, view);
             if up_to.is_positive() {
                 terms.source = Source::Owing { up_to, why: Relief::Recovery };
                 may_pass |= line.cost_to_take() <= stored.level - line.overdraft() + up_to;
@@ -88,16 +88,16 @@ pub fn terms<'c>(
 
 /// The tokens that leases will bring, beyond the store's answer. A region that decides alone has counted on
 /// them already.
-fn promised(line: &Line<'_>, sight: &Sight) -> Tokens {
+fn promised(line: &Line<'_>, view: &View) -> Tokens {
     if line.demand.is_none() || line.terms.is_alone() {
         return Tokens::ZERO;
     }
-    let in_pool = (sight.level_or_guess(line) - line.standing).or_zero();
+    let in_pool = (view.level_or_guess(line) - line.standing).or_zero();
     // A sole region's level includes what is on its way.
-    let is_whole = sight.outside_sole_store(line).is_some();
-    let all = if is_whole { in_pool } else { in_pool + sight.incoming };
+    let is_whole = view.outside_sole_store(line).is_some();
+    let all = if is_whole { in_pool } else { in_pool + view.incoming };
     // The store may have an allotment before the lease loop, or a replica, has heard that it has arrived.
     let allotted = line.window().and(line.stored()).map(|stored| stored.cap - line.share().cap());
-    let unallotted = allotted.zip(sight.recent_reach()).map(|(tokens, reach)| reach.balance_beside(tokens));
+    let unallotted = allotted.zip(view.recent_reach()).map(|(tokens, reach)| reach.balance_beside(tokens));
     unallotted.map_or(all, |tokens| all.min(tokens.or_zero())) - line.owed
 }

@@ -6,7 +6,7 @@
 
 use super::overshoot;
 use crate::charge::ChargeRule;
-use crate::judge::{self, Sight};
+use crate::judge::{self, View};
 use crate::line::{Line, Relief, Terms};
 use crate::look;
 use crate::order::{Order, Outcome};
@@ -29,14 +29,14 @@ pub fn applies(order: &Order<'_>) -> bool {
 pub fn terms(
     core: &Core,
     order: &Order<'_>,
-    sights: &[Sight],
+    views: &[View],
     deadline: Option<Instant>,
 ) -> Vec<(usize, Terms)> {
-    let one = |(index, (line, sight)): (usize, (&Line<'_>, &Sight))| {
+    let one = |(index, (line, view)): (usize, (&Line<'_>, &View))| {
         let (level, funds) =
-            (line.stored().filter(|_| lacks_tokens(line))?.level, judge::funds_of(line, sight));
+            (line.stored().filter(|_| lacks_tokens(line))?.level, judge::funds_of(line, view));
         // The store may lack an overdraft that its level shows, so the same one is not tried twice.
-        let overdraft = overshoot::source(line, sight).filter(|source| *source != line.terms.source);
+        let overdraft = overshoot::source(line, view).filter(|source| *source != line.terms.source);
         let terms = if line.terms.is_alone() {
             (line.cost_to_take() + line.must_leave() <= level).then_some(line.terms)?
         } else if let Some(source) = overdraft {
@@ -57,20 +57,20 @@ pub fn terms(
             order.outcome == Outcome::Admitted && line.cost_to_take().is_positive() || line.is_permits();
         Some((index, if takes { terms } else { Terms { waiver: Some(Relief::Shadow), ..line.terms } }))
     };
-    order.lines.iter().zip(sights).enumerate().filter_map(one).collect()
+    order.lines.iter().zip(views).enumerate().filter_map(one).collect()
 }
 
 /// The terms for quotas that have the cost left, although enforcement would have denied for want of a lease.
 /// The request has passed, and its usage is counted.
-pub fn billing(order: &Order<'_>, sights: &[Sight]) -> Vec<(usize, Terms)> {
-    let one = |(index, (line, sight)): (usize, (&Line<'_>, &Sight))| {
+pub fn billing(order: &Order<'_>, views: &[View]) -> Vec<(usize, Terms)> {
+    let one = |(index, (line, view)): (usize, (&Line<'_>, &View))| {
         let is_billed =
             (line.counter.is_some() || line.policy.policy.is_prepaid()) && order.outcome == Outcome::Admitted;
         let level = line.stored().filter(|_| lacks_tokens(line) && is_billed)?.level - line.overdraft();
-        let (cost, left) = (line.cost_to_take(), judge::funds_of(line, sight).unspent());
+        let (cost, left) = (line.cost_to_take(), judge::funds_of(line, view).unspent());
         // Enforcement would have denied a cost above the limit for good, whatever corrections have left.
         let is_covered = cost.is_positive() && cost <= left.min(line.size());
         is_covered.then_some((index, Terms::owing(left - level, Relief::Billing)))
     };
-    order.lines.iter().zip(sights).enumerate().filter_map(one).collect()
+    order.lines.iter().zip(views).enumerate().filter_map(one).collect()
 }

@@ -2,7 +2,7 @@
 
 use super::sources;
 use crate::charge::{ChargeRule, Kind};
-use crate::judge::{self, Sight};
+use crate::judge::{self, View};
 use crate::line::Relief;
 use crate::look;
 use crate::order::{Order, Outcome};
@@ -10,20 +10,20 @@ use crate::state::Core;
 use quorate_quota::verdict::{LimitVerdict, Verdict};
 use quorate_store::StoreError;
 
-/// One verdict for each line. An order that is plainly admitted comes without `sights`.
-pub fn limits(core: &Core, order: &Order<'_>, sights: &[Sight]) -> Vec<LimitVerdict> {
-    let (excuses, mut used) = (judge::excuses(order, sights), order.used.iter().copied());
+/// One verdict for each line. An order that is plainly admitted comes without `views`.
+pub fn limits(core: &Core, order: &Order<'_>, views: &[View]) -> Vec<LimitVerdict> {
+    let (excuses, mut used) = (judge::excuses(order, views), order.used.iter().copied());
     let mut limits = Vec::with_capacity(order.lines.len());
     for (index, line) in order.lines.iter().enumerate() {
         let used = line.counter.as_ref().and_then(|_| used.next());
-        let rule = |sight| judge::verdict_of((order, index), sight, used, excuses.get(index) == Some(&true));
-        limits.push(match sights.get(index) {
-            Some(sight) => {
+        let rule = |view| judge::verdict_of((order, index), view, used, excuses.get(index) == Some(&true));
+        limits.push(match views.get(index) {
+            Some(view) => {
                 let (bucket, stored, waited) = (line.bucket(), line.stored(), line.waited);
-                quorate_logging::trace!(%bucket, ?stored, ?waited, ?line.terms, ?line.owed, ?sight, "judged");
-                rule(sight)
+                quorate_logging::trace!(%bucket, ?stored, ?waited, ?line.terms, ?line.owed, sight = ?view, "judged");
+                rule(view)
             }
-            None => rule(&look::glance(core, line, order.now)),
+            None => rule(&look::cached_view(core, line, order.now)),
         });
     }
     if order.lines.iter().any(|line| line.portion.is_some()) {

@@ -2,7 +2,7 @@
 //! what estimates hold for spent.
 
 use crate::charge::{ChargeRule, Kind};
-use crate::judge::Sight;
+use crate::judge::View;
 use crate::line::Line;
 use crate::order::{EstimateStep, Order, Step};
 use crate::state::Core;
@@ -88,7 +88,7 @@ fn charged(line: &Line<'_>) -> Option<Charged> {
 #[cold]
 pub fn shorten_retries(
     core: &Core,
-    (order, sights): (&Order<'_>, &[Sight]),
+    (order, views): (&Order<'_>, &[View]),
     limits: &mut [LimitVerdict],
     is_estimate: bool,
 ) {
@@ -96,7 +96,7 @@ pub fn shorten_retries(
     let left = |limits: &[LimitVerdict], at: usize| {
         let (line, limit) = (&order.lines[at], &limits[at]);
         let logged = core.pool().usage_elsewhere(line.bucket()).unwrap_or_default();
-        let corrected = sights.get(at).and_then(Sight::reach).map(|reach| reach.details().corrected);
+        let corrected = views.get(at).and_then(View::reach).map(|reach| reach.details().corrected);
         let size = line.scale().count(line.size() + corrected.unwrap_or_default());
         let left = limit.used.map_or(limit.remaining.cast_signed(), |used| size - used);
         let has_peers = core.replicas().are_expected() || !line.policy.is_sole;

@@ -7,7 +7,7 @@
 
 use super::matching;
 use crate::charge::ChargeRule;
-use crate::judge::Sight;
+use crate::judge::View;
 use crate::line::Line;
 use crate::look;
 use crate::order::{Order, Outcome};
@@ -31,7 +31,7 @@ pub fn is_due(core: &Core, order: &Order<'_>) -> bool {
 /// waits for a change that the pool has already.
 pub async fn is_due_after_change(
     (core, made_under): (&Core, &ActivePolicies),
-    (order, sights): (&Order<'_>, &[Sight]),
+    (order, views): (&Order<'_>, &[View]),
     deadline: Option<Instant>,
 ) -> bool {
     let pooled = || order.lines.iter().filter(|line| line.is_pooled());
@@ -40,7 +40,7 @@ pub async fn is_due_after_change(
     }
     // With several regions, a change of policies reaches the pool's buckets only as it settles.
     let in_pool = pooled().any(|line| line.policy.is_sole).then(|| core.pool().version()).flatten();
-    let is_raised = order.lines.iter().zip(sights).any(|(line, sight)| is_denied_below_pool(line, sight));
+    let is_raised = order.lines.iter().zip(views).any(|(line, view)| is_denied_below_pool(line, view));
     let (began, mut seen) = (Instant::now(), made_under.revision.number());
     loop {
         let active = core.active();
@@ -59,10 +59,10 @@ pub async fn is_due_after_change(
 }
 
 /// Whether a quota denies although the pool holds more than its limit leaves there. That has been raised.
-fn is_denied_below_pool(line: &Line<'_>, sight: &Sight) -> bool {
+fn is_denied_below_pool(line: &Line<'_>, view: &View) -> bool {
     let is_larger =
         |reach: Reach| reach.with_lease() - reach.details().corrected > line.bound() - line.share().cap();
-    line.denies() && line.window().is_some() && sight.reach().is_some_and(is_larger)
+    line.denies() && line.window().is_some() && view.reach().is_some_and(is_larger)
 }
 
 fn has_taken_nothing(order: &Order<'_>) -> bool {

@@ -2,7 +2,7 @@
 
 use super::{demand, restart};
 use crate::charge::Kind;
-use crate::judge::{self, Sight};
+use crate::judge::{self, View};
 use crate::line::{Line, Terms, Waited};
 use crate::look;
 use crate::order::{Order, Outcome};
@@ -56,10 +56,10 @@ impl<'c> Wait<'c> {
     pub fn begin(
         core: &'c Core,
         order: &mut Order<'_>,
-        sights: &[Sight],
+        views: &[View],
         deadline: Option<Instant>,
     ) -> Option<Self> {
-        let time = max_wait(core, order, sights).map(|wait| look::time_left(wait, deadline));
+        let time = max_wait(core, order, views).map(|wait| look::time_left(wait, deadline));
         let is_hasty = time.is_some_and(|time| !order.denying().all(|line| may_fit_within(core, line, time)));
         let mut is_early = false;
         let wait = time.filter(|_| !is_hasty).and_then(|time| Self::queue(core, order, time, &mut is_early));
@@ -252,9 +252,9 @@ fn is_member_silent(core: &Core, line: &Line<'_>) -> bool {
 }
 
 /// How long the policies let the request wait. `None` unless leases may supply everything that it lacks.
-fn max_wait(core: &Core, order: &Order<'_>, sights: &[Sight]) -> Option<Micros> {
-    let mut lacking = order.lines.iter().zip(sights).filter(|(line, _)| line.denies());
-    if !lacking.all(|(line, sight)| is_worth_a_wait(line, sight)) {
+fn max_wait(core: &Core, order: &Order<'_>, views: &[View]) -> Option<Micros> {
+    let mut lacking = order.lines.iter().zip(views).filter(|(line, _)| line.denies());
+    if !lacking.all(|(line, view)| is_worth_a_wait(line, view)) {
         return None;
     }
     let wait = order.denying().map(allowed).min()?;
@@ -267,10 +267,10 @@ fn max_wait(core: &Core, order: &Order<'_>, sights: &[Sight]) -> Option<Micros> 
     Some(wait)
 }
 
-fn is_worth_a_wait(line: &Line<'_>, sight: &Sight) -> bool {
+fn is_worth_a_wait(line: &Line<'_>, view: &View) -> bool {
     let Some(stored) = line.stored().filter(|_| line.may_wait()) else { return false };
     // A zero-cost check has counted on the pool already. It waits only if other regions can pay its debt.
-    let funds = judge::funds_of(line, sight);
+    let funds = judge::funds_of(line, view);
     if line.cost() == Tokens::ZERO && !(line.has_bucket() && funds.lease_covers(Tokens::ZERO)) {
         return false;
     }
@@ -278,8 +278,8 @@ fn is_worth_a_wait(line: &Line<'_>, sight: &Sight) -> bool {
     let lacks = line.cost_to_take() - funds.here - funds.overdraft + kept_outside;
     // Holders may release permits at any time. A sole region's funds hold wherever its tokens are.
     line.is_permits()
-        || sight.outside_sole_store(line).is_some() && funds.lease_covers(line.cost_to_take())
-        || lacks <= sight.at_best(stored.cap - line.shape().cap)
+        || view.outside_sole_store(line).is_some() && funds.lease_covers(line.cost_to_take())
+        || lacks <= view.at_best(stored.cap - line.shape().cap)
 }
 
 /// How long the policy lets a line wait.

@@ -23,16 +23,16 @@ impl Pool {
         me: RegionId,
     ) -> Option<QuotaView> {
         let view = self.quota(of, raft_time, me)?;
-        let Some(mut sight) = self.beside_away(of, raft_time, me) else { return Some(view) };
+        let Some(mut viewpoint) = self.beside_away(of, raft_time, me) else { return Some(view) };
         let unspent = |region| {
-            let reserve = || self.limits.reserve(&sight.capacity, region).burst;
-            sight.ledger.record(region).map_or_else(reserve, LeaseRecord::unspent)
+            let reserve = || self.limits.reserve(&viewpoint.capacity, region).burst;
+            viewpoint.ledger.record(region).map_or_else(reserve, LeaseRecord::unspent)
         };
-        let elsewhere = (view.elsewhere - sight.away().map(unspent).sum()).or_zero();
-        let held = sight.held_by_away();
-        sight.ledger.level.tokens += held;
-        let left = allotments::left_for(&sight.capacity, &sight.ledger, Some(me));
-        let overdrawn = sight.ledger.level.tokens < Tokens::ZERO;
+        let elsewhere = (view.elsewhere - viewpoint.away().map(unspent).sum()).or_zero();
+        let held = viewpoint.held_by_away();
+        viewpoint.ledger.level.tokens += held;
+        let left = allotments::left_for(&viewpoint.capacity, &viewpoint.ledger, Some(me));
+        let overdrawn = viewpoint.ledger.level.tokens < Tokens::ZERO;
         Some(QuotaView {
             left,
             elsewhere,
@@ -44,7 +44,8 @@ impl Pool {
 
     /// What regions that are away hold of a quota's window, as far as the pool may allot it to `me`.
     pub(crate) fn held_by_away(&self, of: (u32, BucketId, Known<'_>), me: RegionId) -> Tokens {
-        self.beside_away(of, self.cluster.raft_time, me).map_or(Tokens::ZERO, |sight| sight.held_by_away())
+        self.beside_away(of, self.cluster.raft_time, me)
+            .map_or(Tokens::ZERO, |viewpoint| viewpoint.held_by_away())
     }
 
     /// `None` unless a region is away, and the policy spares it.

@@ -11,7 +11,7 @@
 //! Permits have no debts, but their holders may have more than a lowered limit. That counts as one, so that
 //! the other regions leave their reserves alone.
 
-use super::slots::SlotSight;
+use super::slots::SlotViewpoint;
 use crate::Pool;
 use crate::allocate::rate;
 use crate::capacity::PoolCapacity;
@@ -46,7 +46,7 @@ impl Pool {
             return self.excess_permits(me, (policy, bucket), raft_time);
         }
         let (capacity, ledger) = self.in_debt(bucket, raft_time)?;
-        if let Some(slots) = SlotSight::of(self, &capacity, &ledger, me) {
+        if let Some(slots) = SlotViewpoint::of(self, &capacity, &ledger, me) {
             return slots.uncovered_debt();
         }
         let others = ledger.records.iter().filter(|record| record.region != me && record.has_debt());

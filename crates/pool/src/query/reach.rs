@@ -1,6 +1,6 @@
 //! Estimates the tokens that a region would get by waiting for leases.
 
-use super::slots::{SlotSight, SlotView};
+use super::slots::{SlotView, SlotViewpoint};
 use super::turns::Turn;
 use super::views;
 use crate::Pool;
@@ -143,12 +143,12 @@ impl Pool {
         };
         let is_due =
             |reset: &Reset| reset.pending_for(region).is_some() || raft_time - reset.at < REQUEST_AGE_MAX;
-        let sight = Viewpoint { pool: self, capacity, ledger, bucket, me: region };
-        let reach = match SlotSight::of(self, &sight.capacity, &sight.ledger, region) {
+        let viewpoint = Viewpoint { pool: self, capacity, ledger, bucket, me: region };
+        let reach = match SlotViewpoint::of(self, &viewpoint.capacity, &viewpoint.ledger, region) {
             // Regions report as soon as they have taken a correction of slots.
-            Some(slots) => return Some(sight.of_slots(&slots.view())),
-            None if sight.capacity.windowed => sight.of_quota(),
-            None => sight.of_leases(),
+            Some(slots) => return Some(viewpoint.of_slots(&slots.view())),
+            None if viewpoint.capacity.windowed => viewpoint.of_quota(),
+            None => viewpoint.of_leases(),
         };
         Some(Reach { is_reset: self.reset(&bucket).is_some_and(is_due), ..reach })
     }

@@ -94,7 +94,7 @@ impl Pool {
     #[must_use]
     pub fn slots(&self, policy: u32, bucket: BucketId, raft_time: Micros, me: RegionId) -> Option<SlotView> {
         let (capacity, ledger) = self.ledger_at(policy, bucket, raft_time)?;
-        Some(SlotSight::of(self, &capacity, &ledger, me)?.view())
+        Some(SlotViewpoint::of(self, &capacity, &ledger, me)?.view())
     }
 
     /// `None` unless the policy leases slots.
@@ -108,12 +108,12 @@ impl Pool {
     ) -> Option<SlotProspect> {
         self.limits.policies.policy(policy)?.slides_over()?;
         let (capacity, ledger) = self.ledger_at(policy, bucket, raft_time)?;
-        Some(SlotSight::of(self, &capacity, &ledger, me)?.prospect())
+        Some(SlotViewpoint::of(self, &capacity, &ledger, me)?.prospect())
     }
 }
 
 /// One bucket at one moment, as the region `me` sees it.
-pub(super) struct SlotSight<'a> {
+pub(super) struct SlotViewpoint<'a> {
     pool: &'a Pool,
     capacity: &'a PoolCapacity<'a>,
     ledger: &'a Ledger,
@@ -121,7 +121,7 @@ pub(super) struct SlotSight<'a> {
     window: Micros,
 }
 
-impl<'a> SlotSight<'a> {
+impl<'a> SlotViewpoint<'a> {
     pub(super) fn of(
         pool: &'a Pool,
         capacity: &'a PoolCapacity<'a>,

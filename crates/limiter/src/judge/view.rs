@@ -15,7 +15,7 @@ const REPORT_DELAY: Micros = Micros::millis(200);
 
 /// A request that is plainly admitted gets only the first fields, so that it stays off the pool's lock.
 #[derive(Clone, Debug, Default)]
-pub struct Sight {
+pub struct View {
     /// No lease can come: the link to the pool is not up, or this bucket's lease requests are blocked.
     pub is_blocked: bool,
     /// The link to the pool is not up, so the region hears of no change to a customer.
@@ -101,7 +101,7 @@ impl BucketLosses {
     }
 }
 
-impl Sight {
+impl View {
     /// The pool's level, or else a guess: in doubt the pool is full, so that a request waits for a lease.
     pub fn level_or_guess(&self, line: &Line<'_>) -> Tokens {
         if let Some(level) = self.outside_sole_store(line) {
