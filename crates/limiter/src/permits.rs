@@ -234,7 +234,7 @@ async fn send<S: Store>(
     }
     let error = match ask_store(core, store, updates).await {
         Ok(taken) => {
-            core.fallback().store_is_back();
+            core.local_buckets().store_is_back();
             report_demand(core, updates, &taken);
             return Ok(counts(&taken).map(Some).collect());
         }
@@ -245,7 +245,7 @@ async fn send<S: Store>(
         return Err(PermitError::Unavailable);
     }
     let is_local = |update: &&PermitUpdate| update.on_store_failure == OnStoreFailure::Local;
-    let taken = core.fallback().take(take_of(updates.iter().filter(is_local)), &[]).await;
+    let taken = core.local_buckets().take(take_of(updates.iter().filter(is_local)), &[]).await;
     let mut local = taken.iter().flat_map(counts);
     let mut results = Vec::with_capacity(updates.len());
     for update in updates {
@@ -263,7 +263,7 @@ async fn ask_store<S: Store>(core: &Core, store: &S, updates: &[PermitUpdate]) -
             updates.iter().filter(|update| !update.is_release()).map(|update| update.charge.bucket).collect();
         unsent_permits::send_for(core, store, buckets).await?;
     }
-    core.fallback().repay(store, || take_of(updates.iter())).await?;
+    core.local_buckets().repay(store, || take_of(updates.iter())).await?;
     store.take(take_of(updates.iter())).await
 }
 

@@ -14,7 +14,7 @@
 //! | [`new_buckets`] | each caller's budget for new buckets | limiter |
 //! | [`room`] | what customers have taken beyond a cap | both |
 //! | [`served`] | the buckets that the region has decided alone | limiter |
-//! | [`fallback`], [`last_use`] | local buckets for store outages, and which are free | limiter |
+//! | [`local_buckets`], [`last_use`] | local buckets for store outages, and which are free | limiter |
 //! | [`backlog`], [`recovery`] | costs that wait for the store, and what it may lack afterwards | limiter |
 //! | [`settled`] | the receipts that were lately settled, in case the store loses them | limiter |
 //! | [`unsent_permits`] | permits that were held or released without the store | limiter |
@@ -35,12 +35,12 @@ pub mod demand;
 pub mod denial_log;
 pub mod denials;
 pub mod estimates;
-pub mod fallback;
 pub mod faults;
 pub mod gaps;
 pub mod ids;
 pub mod last_use;
 pub mod link;
+pub mod local_buckets;
 pub mod meter;
 pub mod new_buckets;
 pub mod pauses;
@@ -62,11 +62,11 @@ use self::bucket_denials::BucketDenials;
 use self::demand::{BUCKETS_MAX, BucketDemand, DemandTable};
 use self::denial_log::DenialLog;
 use self::denials::DenialCache;
-use self::fallback::Fallback;
 use self::faults::Faults;
 use self::gaps::FoundGaps;
 use self::ids::Ids;
 use self::link::Link;
+use self::local_buckets::LocalBuckets;
 use self::meter::Meter;
 use self::new_buckets::{NewBucketConfig, NewBucketLimit};
 use self::pauses::KnownPauses;
@@ -119,7 +119,7 @@ pub struct Core {
     new_buckets: NewBucketLimit,
     receipt_limits: ReceiptLimits,
     denials: DenialCache,
-    fallback: Fallback,
+    local_buckets: LocalBuckets,
     backlog: SharedBacklog,
     recovery: Recovery,
     settled: SettledReceipts,
@@ -137,7 +137,7 @@ pub struct Core {
 
 impl std::fmt::Debug for Core {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Core").field("fallback", &self.fallback).finish_non_exhaustive()
+        f.debug_struct("Core").field("fallback", &self.local_buckets).finish_non_exhaustive()
     }
 }
 
@@ -163,7 +163,7 @@ impl Core {
             new_buckets: NewBucketLimit::new(NewBucketConfig::default()),
             receipt_limits: ReceiptLimits::new(ReceiptStep::BRIEF_LIFETIME, 0),
             denials: DenialCache::default(),
-            fallback: Fallback::new(local),
+            local_buckets: LocalBuckets::new(local),
             backlog: SharedBacklog::new(Arc::clone(&metrics)),
             recovery: Recovery::default(),
             settled: SettledReceipts::default(),
@@ -281,7 +281,7 @@ impl Core {
     /// Puts `policies` in force. They derive bucket ids from the redacted form of values.
     pub fn activate(&self, mut policies: ActivePolicies) {
         policies.note_changes(&self.active(), clock::now());
-        self.fallback.last_use.follow(&policies);
+        self.local_buckets.last_use.follow(&policies);
         self.active.store(Arc::new(policies.redacting(&self.redaction)));
     }
 
@@ -298,13 +298,13 @@ impl Core {
     /// Says whether other daemons may use the region's buckets.
     pub fn expect_replicas(&self, expected: bool) {
         self.replicas.expect(expected);
-        self.fallback.disable(expected);
+        self.local_buckets.disable(expected);
         self.denials.set_shared(expected);
     }
 
     /// Says that nothing was ever charged to the region's store.
     pub fn store_is_new(&self) {
-        self.fallback.last_use.store_is_new();
+        self.local_buckets.last_use.store_is_new();
     }
 
     /// Charges the store with everything that `on_store_failure: local` has admitted.
@@ -312,7 +312,7 @@ impl Core {
     /// # Errors
     /// Some of it remains.
     pub async fn repay_fallback(&self, store: &impl Store) -> Result<(), StoreError> {
-        self.fallback.repay_all(store).await
+        self.local_buckets.repay_all(store).await
     }
 
     /// Starts to record a bucket's demand. Returns `None` if the table has no room for it.
@@ -475,7 +475,7 @@ impl Core {
         &self.plan_debts
     }
 
-    pub(super) fn fallback(&self) -> &Fallback {
-        &self.fallback
+    pub(super) fn local_buckets(&self) -> &LocalBuckets {
+        &self.local_buckets
     }
 }

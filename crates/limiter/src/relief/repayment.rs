@@ -5,7 +5,7 @@
 use crate::line::Line;
 use crate::policy::active::ActivePolicies;
 use crate::state::Core;
-use crate::state::fallback::Debtor;
+use crate::state::local_buckets::Debtor;
 use crate::steps::{matching, store_call};
 use futures::future::join_all;
 use quorate_store::{Store, Take};
@@ -20,7 +20,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Runs until it is dropped.
 pub async fn run(core: &Core, store: &impl Store) -> Infallible {
     loop {
-        core.fallback().in_debt().await;
+        core.local_buckets().in_debt().await;
         tokio::time::sleep(PAUSE).await;
         pass(core, store).await;
     }
@@ -31,12 +31,12 @@ async fn pass(core: &Core, store: &impl Store) {
     // A repayment without an answer may be charged twice, so a read goes first.
     let (mut is_up, mut after) = (store.contains(Vec::new()).await.is_ok(), None);
     loop {
-        let ((debtors, last), active) = (core.fallback().page(after, PAGE), core.active());
+        let ((debtors, last), active) = (core.local_buckets().page(after, PAGE), core.active());
         if is_up && active.is_known() && !active.awaits_store {
             let mut repayments = Vec::new();
             for debtor in &debtors {
                 let take = current_take(core, &active, debtor);
-                repayments.push(core.fallback().repay(store, move || take));
+                repayments.push(core.local_buckets().repay(store, move || take));
             }
             is_up = join_all(repayments).await.iter().all(Result::is_ok);
         }

@@ -52,7 +52,7 @@ async fn without_store(core: &Core, order: &mut Order<'_>, error: StoreError) {
     let take = store_call::build(order.limited().filter(|line| is_local(line)), None);
     let matched = |line: &Line<'_>| MatchedCharge { bucket: line.name, ..line.matched };
     let matched: Vec<_> = order.limited().filter(|line| is_local(line)).map(matched).collect();
-    if let Some(taken) = core.fallback().take(take, &matched).await {
+    if let Some(taken) = core.local_buckets().take(take, &matched).await {
         let local = order.limited_mut().filter(|line| is_local(line));
         local.zip(&taken.outcomes).for_each(|(line, outcome)| line.note(Some(outcome)));
     }

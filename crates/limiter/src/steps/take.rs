@@ -33,9 +33,9 @@ pub enum Retake<'c> {
 pub async fn first<S: Store>(core: &Core, store: &S, order: &mut Order<'_>) -> Result<(), StoreError> {
     let watched = || order.lines.iter().filter(|line| last_use::is_watched(&line.policy.policy));
     if watched().next().is_some() {
-        order.asking = Some(Box::new(core.fallback().last_use.ask(watched().map(|line| line.bucket()))));
+        order.asking = Some(Box::new(core.local_buckets().last_use.ask(watched().map(|line| line.bucket()))));
     }
-    core.fallback().repay(store, || store_call::build(order.lines.iter(), None)).await?;
+    core.local_buckets().repay(store, || store_call::build(order.lines.iter(), None)).await?;
     if order.is_shared {
         sharing::before_take(core, order, None);
     }
@@ -75,7 +75,7 @@ async fn from_cache_or_store<S: Store>(
         }
     }
     let taken = taken?;
-    core.fallback().store_is_back();
+    core.local_buckets().store_is_back();
     if let Some((only, ticket)) = ticket {
         denials.insert(ticket, &store_call::bucket_charge(only), &taken, clock::now());
     }

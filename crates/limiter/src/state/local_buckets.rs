@@ -32,7 +32,7 @@ const DEBTS_MAX: usize = 100_000;
 /// A debt outlasts its window by this much, since the window's end is an estimate.
 const WINDOW_MARGIN: Micros = Micros::seconds(60);
 
-pub struct Fallback {
+pub struct LocalBuckets {
     local: MemoryStore,
     pub last_use: Arc<LastUse>,
     is_disabled: AtomicBool,
@@ -114,7 +114,7 @@ impl OutageDebt {
     }
 }
 
-impl Fallback {
+impl LocalBuckets {
     pub fn new(local: MemoryStore) -> Self {
         // Each charge says what its bucket may lack.
         local.presume_full();
@@ -398,7 +398,7 @@ fn outage_bucket(bucket: BucketId, began: Micros) -> BucketId {
     BucketId(id)
 }
 
-impl std::fmt::Debug for Fallback {
+impl std::fmt::Debug for LocalBuckets {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Fallback")
             .field("outage_began", &self.outage_began)
@@ -418,7 +418,7 @@ mod tests {
     async fn local_buckets_start_empty_and_refill_at_the_reserves_rate() {
         let clock = Arc::new(AtomicI64::new(Micros::seconds(1_000).0));
         let now = Arc::clone(&clock);
-        let fallback = Fallback::new(MemoryStore::new(move || Micros(now.load(Ordering::Relaxed))));
+        let local_buckets = LocalBuckets::new(MemoryStore::new(move || Micros(now.load(Ordering::Relaxed))));
         let shape = ReserveShape::refilling(Rate::per_second(10), Tokens::whole(100));
         let charge = |bucket| TakeCharge {
             bucket,
@@ -428,18 +428,18 @@ mod tests {
             enforce: true,
             debt: DebtRule::default(),
         };
-        let level = async |outage: &Fallback| {
+        let level = async |outage: &LocalBuckets| {
             let take = Take::of([Charge::Bucket(charge(BucketId([1; 16])))]);
             outage.take(take, &[]).await.unwrap().outcomes[0].level().floor()
         };
         let pass = |time: Micros| clock.fetch_add(time.0, Ordering::Relaxed);
-        assert_eq!(level(&fallback).await, 0);
+        assert_eq!(level(&local_buckets).await, 0);
         pass(Micros::seconds(5));
-        assert_eq!(level(&fallback).await, 50);
+        assert_eq!(level(&local_buckets).await, 50);
         pass(Micros::seconds(30));
-        assert_eq!(level(&fallback).await, 100);
-        fallback.store_is_back();
-        assert_eq!(level(&fallback).await, 0, "each outage starts empty");
+        assert_eq!(level(&local_buckets).await, 100);
+        local_buckets.store_is_back();
+        assert_eq!(level(&local_buckets).await, 0, "each outage starts empty");
     }
 
     #[tokio::test(start_paused = true)]
@@ -454,10 +454,10 @@ mod tests {
         ] {
             let Region { mut store, core, .. } = Region::new(&[]);
             store.yields = true;
-            let (fallback, take) = (core.fallback(), || Take::of([charge]));
+            let (local_buckets, take) = (core.local_buckets(), || Take::of([charge]));
             let allowed = store.take(take()).await.unwrap();
-            let use_locally = || fallback.record_debts(&take(), &[], &allowed);
-            let repay = || async { fallback.repay(&store, take).await.unwrap() };
+            let use_locally = || local_buckets.record_debts(&take(), &[], &allowed);
+            let repay = || async { local_buckets.repay(&store, take).await.unwrap() };
             let spend = async || store.take(take()).await.unwrap().outcomes[0].level().floor();
 
             use_locally();
@@ -465,7 +465,7 @@ mod tests {
             assert_eq!(spend().await, 70, "two requests and one repayment: {charge:?}");
             repay().await;
             assert_eq!(spend().await, 50, "the later usage is repaid too: {charge:?}");
-            assert!(lock(&fallback.debts).is_empty() && lock(&fallback.repayments).is_empty());
+            assert!(lock(&local_buckets.debts).is_empty() && lock(&local_buckets.repayments).is_empty());
         }
     }
 }
