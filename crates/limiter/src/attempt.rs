@@ -1,11 +1,11 @@
 //! The first attempt at an order, which decisions, settlements and the backlog share.
 
 use super::charge::LineCharge;
+use super::fallback::{alone, debts, overshoot, unsent_permits};
 use super::line::Line;
 use super::look;
 use super::order::{Order, Step};
 use super::policy::active::ActivePolicies;
-use super::relief::{alone, debts, overshoot, unsent_permits};
 use super::state::Core;
 use super::steps::take::Retake;
 use super::steps::{demand, store_call, take, usage};

@@ -6,10 +6,10 @@ pub use file::BacklogFile;
 
 use self::file::Inherited;
 use super::charge::{ChargeRule, Kind, LineCharge};
+use super::fallback::lost_receipts::{self, Sender};
 use super::line::Line;
 use super::order::Order;
 use super::policy::active::ActivePolicies;
-use super::relief::lost_receipts::{self, Sender};
 use super::state::Core;
 use super::state::backlog::Report;
 use super::state::deferred_cost::DeferredCost;

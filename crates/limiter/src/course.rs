@@ -1,12 +1,12 @@
 //! What to do next about an order that the store has not plainly admitted: wait, change the terms, or answer.
 
 use super::charge::Kind;
+use super::fallback::{alone, debts, gateway, overshoot, recovery, shadow};
 use super::judge::View;
 use super::line::{Terms, Waited};
 use super::look;
 use super::order::{Order, Outcome};
 use super::policy::active::ActivePolicies;
-use super::relief::{alone, debts, gateway, overshoot, recovery, shadow};
 use super::state::Core;
 use super::state::recovery::SetAside;
 use super::steps::restart;

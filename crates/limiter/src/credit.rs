@@ -16,10 +16,10 @@
 //! A reading may be outdated by the time of its charge, which `redivide` makes up for.
 
 use super::charge::{ChargeRule, Duty, LineCharge};
+use super::fallback::alone;
 use super::judge::{self, View};
 use super::line::{Line, Stored, Waited};
 use super::order::{Order, Outcome, Payers};
-use super::relief::alone;
 use super::state::Core;
 use super::state::resolved::UsedUp;
 use super::steps::{restart, sources};

@@ -15,7 +15,7 @@
 //! | `judge` | the reason, the numbers and the retry of every kind; pure |
 //! | `look` | reads the pool, debts and faults for the judge |
 //! | `steps` | match, past, sources, estimates, sharing, screen, take, demand, wait, answer, denial, record |
-//! | `relief` | the exceptions, which return other terms |
+//! | `fallback` | the exceptions, which return other terms |
 //! | `attempt` `course` `credit` `redivide` `take_over` `decide` `settle` `settle_lost` `open_estimates` `permits` `pause` `catch_up` | all control flow |
 
 mod attempt;
@@ -25,6 +25,7 @@ mod charge;
 mod course;
 mod credit;
 mod decide;
+mod fallback;
 mod judge;
 mod line;
 mod look;
@@ -36,7 +37,6 @@ pub mod permits;
 mod policy;
 pub mod receipt;
 mod redivide;
-mod relief;
 mod seat;
 mod settle;
 mod settle_lost;
@@ -48,10 +48,10 @@ pub mod uncharged;
 
 pub use catch_up::BacklogFile;
 pub use decide::{Decide, Limiter};
+pub use fallback::alone;
 pub use judge::Funds;
 pub use open_estimates::follow_booking;
 pub use policy::{active, cluster_time, customers, histories, overrides};
-pub use relief::alone;
 pub use state::link::Link;
 pub use state::pool_view::PoolView;
 pub use state::{

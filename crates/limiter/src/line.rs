@@ -38,7 +38,7 @@ pub struct Line<'a> {
 pub struct Terms {
     pub source: Source,
     /// Set if the request may pass although this charge does not fit.
-    pub waiver: Option<Relief>,
+    pub waiver: Option<Fallback>,
 }
 
 /// Where a charge finds its tokens.
@@ -50,7 +50,7 @@ pub enum Source {
     /// Also in this much of the overdraft.
     Overdraft(Overdraw),
     /// In the region's bucket, which may then owe this much. Negative if it must cover what the pool owes.
-    Owing { up_to: Tokens, why: Relief },
+    Owing { up_to: Tokens, why: Fallback },
     /// In a second bucket with the whole limit, while the region decides a token bucket alone. Permits
     /// stay in their own bucket, with the whole limit as its allowance.
     LocalBucket,
@@ -58,7 +58,7 @@ pub enum Source {
 
 /// Why a charge has other terms than the plain ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Relief {
+pub enum Fallback {
     /// The charge only asks whether the tenant is in debt, and the pool has this much to cover one.
     Pool,
     /// `on_partition: local`.
@@ -115,18 +115,18 @@ pub struct Stored {
 }
 
 impl Terms {
-    pub fn owing(up_to: Tokens, why: Relief) -> Self {
+    pub fn owing(up_to: Tokens, why: Fallback) -> Self {
         Self { source: Source::Owing { up_to, why }, waiver: None }
     }
 
     /// Whether the region decides without the pool.
     pub fn is_alone(self) -> bool {
-        matches!(self.source, Source::LocalBucket | Source::Owing { why: Relief::Alone, .. })
+        matches!(self.source, Source::LocalBucket | Source::Owing { why: Fallback::Alone, .. })
     }
 
     /// Whether this relief has set the terms.
-    pub fn has(self, relief: Relief) -> bool {
-        self.waiver == Some(relief) || matches!(self.source, Source::Owing { why, .. } if why == relief)
+    pub fn has(self, fallback: Fallback) -> bool {
+        self.waiver == Some(fallback) || matches!(self.source, Source::Owing { why, .. } if why == fallback)
     }
 }
 
@@ -242,8 +242,8 @@ impl<'a> Line<'a> {
     /// Whether the caller is told that the charge fitted.
     pub fn passes(&self) -> bool {
         match self.terms.waiver {
-            Some(Relief::Recovery | Relief::Shadow) => true,
-            _ => self.fits() && !self.terms.has(Relief::Billing) || self.is_idle(),
+            Some(Fallback::Recovery | Fallback::Shadow) => true,
+            _ => self.fits() && !self.terms.has(Fallback::Billing) || self.is_idle(),
         }
     }
 

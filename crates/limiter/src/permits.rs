@@ -3,10 +3,10 @@
 pub use super::calls::{PermitError, PermitHandle};
 
 use super::charge::Kind;
+use super::fallback::{alone, unsent_permits};
 use super::line::Line;
 use super::order::Order;
 use super::permit_token::{self, BucketPermits, HandleToken};
-use super::relief::{alone, unsent_permits};
 use super::state::Core;
 use super::state::demand::RequestState;
 use super::state::unsent_permits::{Key, Note};

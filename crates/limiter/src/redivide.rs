@@ -12,9 +12,9 @@
 
 use super::attempt;
 use super::charge::{ChargeRule, Duty, Kind, LineCharge, Portion};
+use super::fallback::deferred;
 use super::line::{Line, Stored};
 use super::order::{Order, Payers};
-use super::relief::deferred;
 use super::state::Core;
 use super::steps::sources;
 use quorate_quota::amount::Tokens;

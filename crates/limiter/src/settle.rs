@@ -1,14 +1,14 @@
 //! Settles a receipt: replaces a request's estimate with what it really cost, as a report of the difference.
 
 use super::charge::{ChargeRule, Kind, LineCharge};
+use super::fallback::lost_receipts::{self, Sender};
+use super::fallback::{alone, debts, deferred, store_down};
 use super::open_estimates;
 use super::order::{EstimateStep, Order, Step};
 use super::policy::active::ActivePolicies;
 use super::receipt::{
     ActualCosts, Estimate, Receipt, Role, SettleError, Settlement, digest, parts, shares_cost,
 };
-use super::relief::lost_receipts::{self, Sender};
-use super::relief::{alone, debts, deferred, store_down};
 use super::state::Core;
 use super::state::backlog::Deferral;
 use super::state::new_buckets::Caller;

@@ -1,9 +1,9 @@
 //! Settles a receipt that the store lacks, for a caller or from the backlog. [`lost_receipts`] has the rules.
 
 use super::attempt;
+use super::fallback::lost_receipts::{self, Sender};
+use super::fallback::settled_before;
 use super::line::Line;
-use super::relief::lost_receipts::{self, Sender};
-use super::relief::settled_before;
 use super::state::Core;
 use quorate_store::{FoundReceipt, ReceiptOutcome, ReceiptStep, Store, StoreError};
 

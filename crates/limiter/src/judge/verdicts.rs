@@ -4,7 +4,7 @@ use super::funds::{Ask, Funds, retry_in_fault};
 use super::view::View;
 use super::{bucket, permits, quota, sharing, slots, unpooled};
 use crate::charge::{ChargeRule, Duty, Kind};
-use crate::line::{Line, Relief, Stored, Waited};
+use crate::line::{Fallback, Line, Stored, Waited};
 use crate::order::{Order, Outcome};
 use quorate_quota::amount::Tokens;
 use quorate_quota::policy::OnStoreFailure;
@@ -127,7 +127,7 @@ pub fn verdict_of(
     verdict.used = used.filter(|_| !line.is_meter()).map(|used| used.max(0));
     verdict.is_override = line.is_override();
     // A store that has lost its data presumes tokens spent, of which the waiver knows better.
-    verdict.is_count_unknown |= line.terms.waiver == Some(Relief::Recovery) && !line.fits();
+    verdict.is_count_unknown |= line.terms.waiver == Some(Fallback::Recovery) && !line.fits();
     verdict.window = line.window().filter(|_| line.stored().is_some()).map(|window| window.length());
     if let Some(pause) = line.paused() {
         let funds = line.stored().map(|stored| funds(line, stored, view, used));
@@ -139,7 +139,7 @@ pub fn verdict_of(
 /// For a line that only asks whether the tenant is in debt: the answer, if it differs from the store's. That
 /// went by an earlier level of the pool, and tokens may have moved since. A check stays decided as it is.
 fn is_solvent(order: &Order<'_>, line: &Line<'_>, funds: &Funds) -> Option<bool> {
-    (line.terms.has(Relief::Pool) && funds.lease.is_some()).then_some(())?;
+    (line.terms.has(Fallback::Pool) && funds.lease.is_some()).then_some(())?;
     let is_report = line.rule == ChargeRule::Reported;
     match funds.here + funds.sure >= line.least_to_pass() {
         true => is_report.then_some(true),

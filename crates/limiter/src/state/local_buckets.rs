@@ -6,7 +6,7 @@
 //! - Local buckets start an outage empty and refill at the region's own rate. They never hold more than the
 //!   store's buckets gain meanwhile.
 //! - Local usage is taken from the store's bucket before that bucket is used again, unless it has
-//!   [run out](lasts) by then. A [background task](crate::relief::repayment) sees to idle buckets.
+//!   [run out](lasts) by then. A [background task](crate::fallback::repayment) sees to idle buckets.
 //! - A sliding limit counts as exhausted for one window after its [last use](super::last_use), and permits
 //!   for one `ttl` after the outage began. By then the store's counts have expired.
 //! - Permits still in use when the store returns are acquired there, under the same id.

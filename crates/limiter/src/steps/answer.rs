@@ -3,7 +3,7 @@
 use super::sources;
 use crate::charge::{ChargeRule, Kind};
 use crate::judge::{self, View};
-use crate::line::Relief;
+use crate::line::Fallback;
 use crate::look;
 use crate::order::{Order, Outcome};
 use crate::state::Core;
@@ -48,7 +48,7 @@ pub fn verdict(
     if is_gateways {
         // A waived limit denies only its own descriptor.
         let mut limits = verdict.limits.iter().zip(&order.lines);
-        verdict.allowed = limits.all(|(limit, line)| limit.allowed || line.terms.has(Relief::Gateway))
+        verdict.allowed = limits.all(|(limit, line)| limit.allowed || line.terms.has(Fallback::Gateway))
             && verdict.descriptors.iter().all(|descriptor| descriptor.allowed || descriptor.limit.is_some());
     }
     if !verdict.allowed {

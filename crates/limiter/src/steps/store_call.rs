@@ -2,7 +2,7 @@
 
 use super::{sources, usage};
 use crate::charge::{ChargeRule, Kind};
-use crate::line::{Line, Relief, Source};
+use crate::line::{Fallback, Line, Source};
 use crate::order::Step;
 use crate::policy::active::ActivePolicy;
 use crate::seat::KeptBack;
@@ -133,9 +133,9 @@ fn keep_back(debt: &mut DebtRule, line: &Line<'_>, kept: &KeptBack) {
         }
         Source::Overdraft(_) => debt.must_leave += line.kept_in_store(),
         // What a shadow may owe has come from funds above the mark.
-        Source::Owing { why: Relief::Shadow, .. } => {}
+        Source::Owing { why: Fallback::Shadow, .. } => {}
         // The tokens of other regions must not stand in for the mark.
-        Source::Owing { why: Relief::Pool, .. } if kept.tokens().is_positive() => {
+        Source::Owing { why: Fallback::Pool, .. } if kept.tokens().is_positive() => {
             debt.must_leave = debt.must_leave.max(line.overdraft()) + kept.tokens();
             debt.overdraw = Some(kept.in_pool).filter(|in_pool| in_pool.tokens.is_positive());
         }

@@ -2,7 +2,7 @@
 
 use super::{demand, sharing, store_call};
 use crate::charge::{ChargeRule, Kind, LineCharge};
-use crate::line::{Line, Relief, Source, Terms};
+use crate::line::{Fallback, Line, Source, Terms};
 use crate::order::{Order, Outcome};
 use crate::policy::active::{ActivePolicies, ActivePolicy};
 use crate::state::Core;
@@ -199,7 +199,7 @@ async fn apart<S: Store>(core: &Core, store: &S, order: &mut Order<'_>, chosen: 
 /// lease loop has seen its demand, but no request that waited for it.
 fn note_level(core: &Core, line: &Line<'_>, order: &Order<'_>, is_late: bool) {
     let Some((demand, stored)) = line.demand.as_ref().zip(line.stored()) else { return };
-    let owing = [Relief::Alone, Relief::Recovery, Relief::Shadow, Relief::Billing];
+    let owing = [Fallback::Alone, Fallback::Recovery, Fallback::Shadow, Fallback::Billing];
     let is_overdrawn =
         matches!(line.terms.source, Source::Overdraft(_)) && order.outcome == Outcome::Admitted;
     if is_late || is_overdrawn || owing.into_iter().any(|why| line.terms.has(why)) {

@@ -10,7 +10,7 @@
 
 use super::alone;
 use crate::judge::View;
-use crate::line::{Line, Relief, Source, Terms};
+use crate::line::{Fallback, Line, Source, Terms};
 use crate::order::Order;
 use crate::state::Core;
 use crate::state::recovery::SetAside;
@@ -58,13 +58,13 @@ pub fn terms<'c>(
         if let Some(stored) = line.stored().filter(|_| is_excused && (has_waited || is_short(line))) {
             let up_to = promised(line, view);
             if up_to.is_positive() {
-                terms.source = Source::Owing { up_to, why: Relief::Recovery };
+                terms.source = Source::Owing { up_to, why: Fallback::Recovery };
                 may_pass |= line.cost_to_take() <= stored.level - line.overdraft() + up_to;
             }
             let cost =
                 is_short(line).then(|| core.recovery().set_aside(&line.policy, line.bucket(), line.cost()));
             if let Some(cost) = cost.flatten() {
-                (terms, may_pass) = (Terms { waiver: Some(Relief::Recovery), ..terms }, true);
+                (terms, may_pass) = (Terms { waiver: Some(Fallback::Recovery), ..terms }, true);
                 set_aside.push(cost);
             }
         }

@@ -7,7 +7,7 @@
 use super::overshoot;
 use crate::charge::ChargeRule;
 use crate::judge::{self, View};
-use crate::line::{Line, Relief, Terms};
+use crate::line::{Fallback, Line, Terms};
 use crate::look;
 use crate::order::{Order, Outcome};
 use crate::state::Core;
@@ -50,12 +50,12 @@ pub fn terms(
                 false => funds.in_reach() + funds.overdraft - (level - line.overdraft()),
             };
             let is_covered = up_to.is_positive() && funds.lease_covers(line.cost_to_take());
-            (is_in_time && is_covered).then_some(Terms::owing(up_to, Relief::Shadow))?
+            (is_in_time && is_covered).then_some(Terms::owing(up_to, Fallback::Shadow))?
         };
         // Only the store knows the permits that are held without a lease, so it answers a mere check too.
         let takes =
             order.outcome == Outcome::Admitted && line.cost_to_take().is_positive() || line.is_permits();
-        Some((index, if takes { terms } else { Terms { waiver: Some(Relief::Shadow), ..line.terms } }))
+        Some((index, if takes { terms } else { Terms { waiver: Some(Fallback::Shadow), ..line.terms } }))
     };
     order.lines.iter().zip(views).enumerate().filter_map(one).collect()
 }
@@ -70,7 +70,7 @@ pub fn billing(order: &Order<'_>, views: &[View]) -> Vec<(usize, Terms)> {
         let (cost, left) = (line.cost_to_take(), judge::funds_of(line, view).unspent());
         // Enforcement would have denied a cost above the limit for good, whatever corrections have left.
         let is_covered = cost.is_positive() && cost <= left.min(line.size());
-        is_covered.then_some((index, Terms::owing(left - level, Relief::Billing)))
+        is_covered.then_some((index, Terms::owing(left - level, Fallback::Billing)))
     };
     order.lines.iter().zip(views).enumerate().filter_map(one).collect()
 }

@@ -15,7 +15,7 @@
 
 use crate::charge::ChargeRule;
 use crate::judge::View;
-use crate::line::{Line, Relief, Source, Terms};
+use crate::line::{Fallback, Line, Source, Terms};
 use crate::look;
 use crate::order::{Order, Outcome};
 use crate::state::Core;
@@ -46,8 +46,10 @@ pub fn prepare(core: &Core, order: &mut Order<'_>) {
         let takes_nothing = line.cost() == Tokens::ZERO || line.rule == ChargeRule::Reported;
         // What the pool still shows of a limit that is now 0 cannot be leased.
         if takes_nothing && owed.is_none() && !line.meets_zero_limit() {
-            line.terms =
-                Terms::owing(line.in_pool, if line.terms.is_alone() { Relief::Alone } else { Relief::Pool });
+            line.terms = Terms::owing(
+                line.in_pool,
+                if line.terms.is_alone() { Fallback::Alone } else { Fallback::Pool },
+            );
         }
     }
 }
@@ -56,7 +58,7 @@ pub fn prepare(core: &Core, order: &mut Order<'_>) {
 /// have overtaken it. The lease's tokens would have counted twice: in the pool, and in the store.
 pub async fn recount(core: &Core, order: &Order<'_>) -> Option<Vec<Terms>> {
     let is_covered = |line: &Line<'_>| {
-        line.terms.has(Relief::Pool) && line.stored().is_some_and(|got| got.level < line.overdraft())
+        line.terms.has(Fallback::Pool) && line.stored().is_some_and(|got| got.level < line.overdraft())
     };
     let is_reading = order.lines.iter().all(|line| line.cost() == Tokens::ZERO);
     if order.outcome != Outcome::Admitted
@@ -74,11 +76,11 @@ pub async fn recount(core: &Core, order: &Order<'_>) -> Option<Vec<Terms>> {
         }
     }
     let anew = |line: &Line<'_>| match line.terms.source {
-        Source::Owing { why: Relief::Pool, .. } => {
+        Source::Owing { why: Fallback::Pool, .. } => {
             // A replica's copy of the pool may be older than the lease that the store has named.
             let view = line.policy.is_sole.then(|| look::cached_view(core, line, order.now));
             let outside = view.and_then(|view| view.outside_sole_store(line));
-            Terms::owing(look::obtainable(core, line).min(outside.unwrap_or(Tokens::MAX)), Relief::Pool)
+            Terms::owing(look::obtainable(core, line).min(outside.unwrap_or(Tokens::MAX)), Fallback::Pool)
         }
         _ => line.terms,
     };

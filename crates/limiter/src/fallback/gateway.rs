@@ -3,7 +3,7 @@
 //! Every attempt is all or nothing, so an admitted request was charged to at least one of them.
 
 use crate::judge::{self, View};
-use crate::line::{Line, Relief, Terms};
+use crate::line::{Fallback, Line, Terms};
 use crate::order::Order;
 
 fn is_waivable(line: &Line<'_>) -> bool {
@@ -28,6 +28,6 @@ pub fn terms(order: &Order<'_>, views: &[View]) -> Option<Vec<Terms>> {
         return None;
     }
     let mut terms: Vec<Terms> = order.lines.iter().map(|line| line.terms).collect();
-    waived.into_iter().for_each(|(index, _)| terms[index].waiver = Some(Relief::Gateway));
+    waived.into_iter().for_each(|(index, _)| terms[index].waiver = Some(Fallback::Gateway));
     Some(terms)
 }

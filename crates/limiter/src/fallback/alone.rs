@@ -20,7 +20,7 @@ pub use hand_back::hand_back;
 
 use crate::charge::Kind;
 use crate::judge::{self, View};
-use crate::line::{Line, Relief, Source, Terms};
+use crate::line::{Fallback, Line, Source, Terms};
 use crate::look::{BUDGET_AGE_MAX, LEVEL_AGE_MAX};
 use crate::order::Order;
 use crate::state::Core;
@@ -92,7 +92,7 @@ async fn source_of<S: Store>(
             core.pool()
                 .refresh(policy.id, id, if line.slides() { LEVEL_AGE_MAX } else { BUDGET_AGE_MAX })
                 .await;
-            Ok(Some(Source::Owing { up_to: Tokens::ZERO, why: Relief::Alone }))
+            Ok(Some(Source::Owing { up_to: Tokens::ZERO, why: Fallback::Alone }))
         }
         (Kind::Count(..), true) => Ok(Some(permits::source(core, line))),
         (Kind::TokenBucket, true)
@@ -119,23 +119,24 @@ fn remember(core: &Core, line: &Line<'_>) {
 
 /// Whether [`allow_debts`] has anything to do.
 pub(crate) fn has_debts(order: &Order<'_>) -> bool {
-    order.is_answered() && order.lines.iter().any(|line| line.terms.has(Relief::Alone))
+    order.is_answered() && order.lines.iter().any(|line| line.terms.has(Fallback::Alone))
 }
 
 /// Sets how far quotas and sliding limits may go into debt, which follows from the store's answer. Returns
 /// whether a line that denies would fit now.
 pub(crate) fn allow_debts(core: &Core, order: &mut Order<'_>, views: &[View]) -> bool {
     let mut may_pass = false;
-    for (line, view) in order.lines.iter_mut().zip(views).filter(|(line, _)| line.terms.has(Relief::Alone)) {
+    for (line, view) in order.lines.iter_mut().zip(views).filter(|(line, _)| line.terms.has(Fallback::Alone))
+    {
         let Some(level) = line.stored().map(|stored| stored.level - line.overdraft()) else { continue };
-        line.terms.source = Source::Owing { up_to: Tokens::ZERO, why: Relief::Alone };
+        line.terms.source = Source::Owing { up_to: Tokens::ZERO, why: Fallback::Alone };
         // The rest of the limit outside the region's store.
         let up_to = (judge::funds_of(line, view).unspent() - level).min(line.size());
         if !up_to.is_positive() || !may_owe(core, line, order.now) {
             line.terms.source = Source::Own;
             continue;
         }
-        line.terms.source = Source::Owing { up_to, why: Relief::Alone };
+        line.terms.source = Source::Owing { up_to, why: Fallback::Alone };
         may_pass |= line.denies() && line.cost_to_take() <= level + up_to;
         if line.short_window().is_none() {
             remember(core, line);
