@@ -6,7 +6,6 @@ use super::calls::{
 };
 use super::catch_up::{self, BacklogFile};
 use super::charge::ChargeRule;
-use super::course::{Course, Next};
 use super::credit::{self, Findings};
 use super::fallback::{deferred, store_down, unsent_permits};
 use super::fallback::{repayment, settled_before};
@@ -14,6 +13,7 @@ use super::judge::View;
 use super::order::{Order, Outcome};
 use super::policy::active::ActivePolicies;
 use super::receipt::{ActualCosts, Receipt, SettleError, Settlement};
+use super::retry_plan::{NextAttempt, RetryPlan};
 use super::state::Core;
 use super::state::backlog::Deferral;
 use super::state::new_buckets::Caller;
@@ -237,7 +237,7 @@ impl<S: Store> Limiter<S> {
                 let is_uncharged = order.lines.iter().all(|line| line.rule == ChargeRule::Fitting);
                 // Boxed, because it would enlarge the future of every request.
                 let pursued = Box::pin(self.pursue(
-                    Course::new(core, &active, deadline, is_uncharged),
+                    RetryPlan::new(core, &active, deadline, is_uncharged),
                     &mut order,
                     taken,
                     &mut waited,
@@ -295,8 +295,8 @@ impl<S: Store> Limiter<S> {
         let taken = attempt::first(&self.core, &self.store, &mut order, *deadline).await;
         if taken.is_ok() && order.outcome == Outcome::Denied {
             // After a change of its limits nothing is moved, and the denial stands.
-            let course = Course::new(&self.core, active, *deadline, false);
-            let _ = self.pursue(course, &mut order, taken, waited).await;
+            let retry_plan = RetryPlan::new(&self.core, active, *deadline, false);
+            let _ = self.pursue(retry_plan, &mut order, taken, waited).await;
         }
         let has_moved = order.outcome == Outcome::Admitted;
         if has_moved {
@@ -312,7 +312,7 @@ impl<S: Store> Limiter<S> {
     /// The request must start again, and may wait until then.
     async fn pursue(
         &self,
-        mut course: Course<'_>,
+        mut retry_plan: RetryPlan<'_>,
         order: &mut Order<'_>,
         mut taken: Result<(), StoreError>,
         waited: &mut Vec<BucketId>,
@@ -322,10 +322,12 @@ impl<S: Store> Limiter<S> {
             if let Err(error) = taken {
                 store_down::decide(core, order, error).await;
             }
-            taken = match course.next(store, order, waited).await {
-                Next::Take(retake) => take::again(core, store, order, retake).instrument(course.span()).await,
-                Next::Restart(until) => return Err(until),
-                Next::Answer(views) => return Ok(views),
+            taken = match retry_plan.next(store, order, waited).await {
+                NextAttempt::Take(retake) => {
+                    take::again(core, store, order, retake).instrument(retry_plan.span()).await
+                }
+                NextAttempt::Restart(until) => return Err(until),
+                NextAttempt::Answer(views) => return Ok(views),
             };
         }
     }

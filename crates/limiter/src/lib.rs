@@ -16,13 +16,12 @@
 //! | `look` | reads the pool, debts and faults for the judge |
 //! | `steps` | match, past, sources, estimates, sharing, screen, take, demand, wait, answer, denial, record |
 //! | `fallback` | the exceptions, which return other terms |
-//! | `attempt` `course` `credit` `redivide` `take_over` `decide` `settle` `settle_lost` `open_estimates` `permits` `pause` `catch_up` | all control flow |
+//! | `attempt` `retry_plan` `credit` `redivide` `take_over` `decide` `settle` `settle_lost` `open_estimates` `permits` `pause` `catch_up` | all control flow |
 
 mod attempt;
 pub mod calls;
 mod catch_up;
 mod charge;
-mod course;
 mod credit;
 mod decide;
 mod fallback;
@@ -37,6 +36,7 @@ pub mod permits;
 mod policy;
 pub mod receipt;
 mod redivide;
+mod retry_plan;
 mod seat;
 mod settle;
 mod settle_lost;

@@ -56,7 +56,7 @@ const REMEDIES: [Remedy; 12] = {
     ]
 };
 
-pub enum Next<'c> {
+pub enum NextAttempt<'c> {
     Take(Retake<'c>),
     /// A window has ended or a limit has changed meanwhile. The request starts again, and may wait until
     /// then.
@@ -64,7 +64,7 @@ pub enum Next<'c> {
     Answer(Vec<View>),
 }
 
-pub struct Course<'c> {
+pub struct RetryPlan<'c> {
     core: &'c Core,
     /// The policies under which the order was made.
     active: &'c ActivePolicies,
@@ -84,7 +84,7 @@ pub struct Course<'c> {
     views: Vec<View>,
 }
 
-impl<'c> Course<'c> {
+impl<'c> RetryPlan<'c> {
     pub fn new(
         core: &'c Core,
         active: &'c ActivePolicies,
@@ -118,20 +118,20 @@ impl<'c> Course<'c> {
         store: &impl Store,
         order: &mut Order<'_>,
         waited: &mut Vec<BucketId>,
-    ) -> Next<'c> {
+    ) -> NextAttempt<'c> {
         self.views.clear();
         if !std::mem::take(&mut self.has_overdrawn) && overshoot::applies(order) {
             self.look_patiently(order).await;
             if let Some(terms) = overshoot::terms(order, &self.views) {
                 self.has_overdrawn = true;
-                return Next::Take(Retake::On(terms));
+                return NextAttempt::Take(Retake::On(terms));
             }
         }
         loop {
             if let Some(wait) = &mut self.wait {
                 let _counted = self.is_uncharged.then(UnchargedWait::begin);
                 if wait.pause(self.core, order).await {
-                    return Next::Take(Retake::Same);
+                    return NextAttempt::Take(Retake::Same);
                 }
                 self.restart_until = self.wait.take().and_then(|wait| wait.end(self.core, order, waited));
             }
@@ -149,7 +149,7 @@ impl<'c> Course<'c> {
         remedy: Remedy,
         store: &impl Store,
         order: &mut Order<'_>,
-    ) -> Option<Next<'c>> {
+    ) -> Option<NextAttempt<'c>> {
         let (core, deadline, is_denied) = (self.core, self.deadline, order.outcome == Outcome::Denied);
         let retake = match remedy {
             Remedy::Recount => {
@@ -192,7 +192,7 @@ impl<'c> Course<'c> {
                 self.remedies.push(Remedy::DebtAlone);
                 Retake::On(terms)
             }
-            Remedy::Restart if is_denied => return self.restart_until.map(Next::Restart),
+            Remedy::Restart if is_denied => return self.restart_until.map(NextAttempt::Restart),
             Remedy::Waive if is_denied && gateway::applies(order) && !has_refusal(order) => {
                 let terms = gateway::terms(order, self.look(order))?;
                 let has_time = order.lines.iter().all(|line| line.waited != Waited::TooBriefly);
@@ -210,18 +210,18 @@ impl<'c> Course<'c> {
             }
             _ => return None,
         };
-        Some(Next::Take(retake))
+        Some(NextAttempt::Take(retake))
     }
 
     /// Call this once no remedy is left.
-    async fn conclude(&mut self, order: &Order<'_>) -> Next<'c> {
+    async fn conclude(&mut self, order: &Order<'_>) -> NextAttempt<'c> {
         let (core, deadline) = (self.core, self.deadline);
         self.look_patiently(order).await;
         if restart::is_due_after_change((core, self.active), (order, &self.views), deadline).await {
-            return Next::Restart(restart::time_after_change(order, self.has_waited, deadline));
+            return NextAttempt::Restart(restart::time_after_change(order, self.has_waited, deadline));
         }
         debts::await_repayment(core, order, &self.views, deadline).await;
-        Next::Answer(std::mem::take(&mut self.views))
+        NextAttempt::Answer(std::mem::take(&mut self.views))
     }
 
     fn look(&mut self, order: &Order<'_>) -> &[View] {
