@@ -9,6 +9,7 @@ use super::charge::ChargeRule;
 use super::credit::{self, Findings};
 use super::fallback::{deferred, store_down, unsent_permits};
 use super::fallback::{repayment, settled_before};
+use super::idempotency::Idempotency;
 use super::judge::View;
 use super::order::{Order, Outcome};
 use super::policy::active::ActivePolicies;
@@ -19,7 +20,6 @@ use super::state::backlog::Deferral;
 use super::state::new_buckets::Caller;
 use super::steps::matching::{self, Intent};
 use super::steps::{answer, denial, record, resize, restart, screen, sources, take};
-use super::tab::Tab;
 use super::{attempt, look, pause, permits, redivide, settle, take_over};
 use futures::FutureExt as _;
 use quorate_quota::amount::Micros;
@@ -159,17 +159,17 @@ impl<S: Store> Limiter<S> {
     }
 
     /// Decides a request with an id or named costs.
-    async fn decide_with_tab(
+    async fn decide_with_idempotency(
         &self,
         request: &Request<'_>,
         call: Call<'_>,
         deadline: Option<Instant>,
     ) -> Result<Answer, CallError> {
-        let mut tab = Tab::new(&self.core, request, call);
-        let intent = intent_of(call.operation, || tab.permit_id());
-        let decided = self.decide(request, intent, deadline, Some(&mut tab)).await?;
-        let is_repeat = tab.is_repeat();
-        let mut answer = tab.answer(&self.core, decided.into())?;
+        let mut idempotency = Idempotency::new(&self.core, request, call);
+        let intent = intent_of(call.operation, || idempotency.permit_id());
+        let decided = self.decide(request, intent, deadline, Some(&mut idempotency)).await?;
+        let is_repeat = idempotency.is_repeat();
+        let mut answer = idempotency.answer(&self.core, decided.into())?;
         if let Some(handle) = answer.permits.as_mut().filter(|_| is_repeat) {
             // The caller counts their lifetime from this request.
             handle.expires = self.renew(&handle.token).await.map_err(|error| match error {
@@ -204,7 +204,7 @@ impl<S: Store> Limiter<S> {
         request: &Request<'_>,
         intent: Intent,
         mut deadline: Option<Instant>,
-        mut tab: Option<&mut Tab<'_>>,
+        mut idempotency: Option<&mut Idempotency<'_>>,
     ) -> Result<(Verdict, Option<PermitHandle>), RequestError> {
         let (core, store) = (&*self.core, &self.store);
         // The names of the buckets that the request has waited for, in any window.
@@ -212,7 +212,9 @@ impl<S: Store> Limiter<S> {
         let (mut is_first_try, mut findings) = (true, None::<Box<Findings>>);
         loop {
             let active = core.active();
-            let Some(mut order) = matching::order(core, &active, request, intent, tab.as_deref_mut())? else {
+            let Some(mut order) =
+                matching::order(core, &active, request, intent, idempotency.as_deref_mut())?
+            else {
                 return Ok((Verdict::undecided(request.descriptors()), None));
             };
             if active.takes_overrides {
@@ -268,7 +270,7 @@ impl<S: Store> Limiter<S> {
                     continue;
                 }
             }
-            let verdict = conclude((core, &active), request, (&order, &views), tab, &waited);
+            let verdict = conclude((core, &active), request, (&order, &views), idempotency, &waited);
             let handle = match intent {
                 Intent::Acquire(id) if verdict.allowed => Some(permits::issue(core, id, &order)),
                 _ => None,
@@ -343,30 +345,31 @@ fn conclude(
     (core, active): (&Core, &ActivePolicies),
     request: &Request<'_>,
     (order, views): (&Order<'_>, &[View]),
-    mut tab: Option<&mut Tab<'_>>,
+    mut idempotency: Option<&mut Idempotency<'_>>,
     waited: &[BucketId],
 ) -> Verdict {
     let limits = answer::limits(core, order, views);
     let allow_unmatched = active.unmatched_allowed || order.is_all_matched;
     let mut verdict = answer::verdict(order, limits, request.descriptors(), allow_unmatched);
-    if let Some(tab) = &mut tab {
-        tab.note(order);
+    if let Some(idempotency) = &mut idempotency {
+        idempotency.note(order);
     }
     if order.lines.iter().any(|line| line.is_deferrable()) {
-        let deferral = deferred::count(core, order, verdict.allowed, tab.as_deref().and_then(Tab::step));
+        let deferral =
+            deferred::count(core, order, verdict.allowed, idempotency.as_deref().and_then(Idempotency::step));
         verdict.is_deferred = deferral != Deferral::None;
-        if let Some(tab) = &mut tab {
-            tab.note_deferred(order, deferral);
+        if let Some(idempotency) = &mut idempotency {
+            idempotency.note_deferred(order, deferral);
         }
     }
-    if !tab.as_ref().is_some_and(|tab| tab.is_repeat()) {
+    if !idempotency.as_ref().is_some_and(|idempotency| idempotency.is_repeat()) {
         record::verdict(core, request, order, &verdict, waited);
         if !verdict.allowed {
             if order.is_from_memory {
                 core.metrics().denials_from_memory.inc();
             }
             if active.holds_estimates {
-                let is_estimate = tab.is_some_and(|tab| tab.is_estimate());
+                let is_estimate = idempotency.is_some_and(|idempotency| idempotency.is_estimate());
                 super::steps::estimates::shorten_retries(
                     core,
                     (order, views),
@@ -397,7 +400,9 @@ impl<S: Store> Decide for Limiter<S> {
     ) -> impl Future<Output = Result<Answer, CallError>> + Send {
         let deadline = call.deadline.map(|within| Instant::now() + within);
         if !call.is_plain() {
-            return boxed(|| self.decide_with_tab(request, call, deadline)).left_future().left_future();
+            return boxed(|| self.decide_with_idempotency(request, call, deadline))
+                .left_future()
+                .left_future();
         }
         let intent = intent_of(call.operation, || PermitId(self.core.ids().draw()));
         if request.has_overrides() && self.core.active().keeps_usage {

@@ -11,7 +11,7 @@
 //! | `policy` | the policies and customers in force, and cluster time |
 //! | `state` | [`Core`] and its parts, where requests meet the lease loop |
 //! | `charge` `seat` `line` `order` | a request on its way: what it asks, on which terms, and the store's answer |
-//! | `calls` `uncharged` `receipt` `permit_token` `tab` | what callers send and get back |
+//! | `calls` `uncharged` `receipt` `permit_token` `idempotency` | what callers send and get back |
 //! | `judge` | the reason, the numbers and the retry of every kind; pure |
 //! | `look` | reads the pool, debts and faults for the judge |
 //! | `steps` | match, past, sources, estimates, sharing, screen, take, demand, wait, answer, denial, record |
@@ -25,6 +25,7 @@ mod charge;
 mod credit;
 mod decide;
 mod fallback;
+mod idempotency;
 mod judge;
 mod line;
 mod look;
@@ -42,7 +43,6 @@ mod settle;
 mod settle_lost;
 mod state;
 mod steps;
-mod tab;
 mod take_over;
 pub mod uncharged;
 

@@ -2,6 +2,7 @@
 
 use super::{sharing, sources, usage};
 use crate::charge::{ChargeRule, Kind, LineCharge};
+use crate::idempotency::Idempotency;
 use crate::order::Order;
 use crate::permit_token;
 use crate::policy::active::{ActivePolicies, ActivePolicy};
@@ -12,7 +13,6 @@ use crate::seat::Paused;
 use crate::state::Core;
 use crate::state::counter::Counter;
 use crate::state::resolved::Resolved;
-use crate::tab::Tab;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
@@ -49,7 +49,7 @@ pub fn order<'a>(
     active: &'a ActivePolicies,
     request: &Request<'_>,
     intent: Intent,
-    mut tab: Option<&mut Tab<'_>>,
+    mut idempotency: Option<&mut Idempotency<'_>>,
 ) -> Result<Option<Order<'a>>, RequestError> {
     let mut matched = active.matcher.charges(request)?;
     if !active.is_open() {
@@ -58,8 +58,8 @@ pub fn order<'a>(
     if let Intent::CountReplaced { is_admitted } = intent {
         matched = replaced_usage(active, matched, is_admitted);
     }
-    if let Some(tab) = &mut tab {
-        tab.price(active, request.domain, &mut matched)?;
+    if let Some(idempotency) = &mut idempotency {
+        idempotency.price(active, request.domain, &mut matched)?;
     }
     let mut charges = SmallVec::<[LineCharge<'a>; 2]>::new();
     for matched in &matched.charges {
@@ -90,9 +90,9 @@ pub fn order<'a>(
             (charge.rule, charge.matched.cost) = (ChargeRule::Reported, matched.cost);
         }
     }
-    let has_id = tab.as_ref().is_some_and(|tab| tab.has_id());
-    let age = tab.as_ref().map(|tab| tab.age()).filter(|age| age.is_positive());
-    let step = tab.filter(|_| !is_void).and_then(|tab| tab.attach(&charges, core));
+    let has_id = idempotency.as_ref().is_some_and(|idempotency| idempotency.has_id());
+    let age = idempotency.as_ref().map(|idempotency| idempotency.age()).filter(|age| age.is_positive());
+    let step = idempotency.filter(|_| !is_void).and_then(|idempotency| idempotency.attach(&charges, core));
     usage::label(core, request, &mut charges, step.is_some());
     if active.has_credits() {
         charges = sources::link(

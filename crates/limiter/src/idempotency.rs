@@ -1,5 +1,5 @@
-//! A call with named costs or an id, on its way through the steps. Its `Tab` prices the matched limits, asks
-//! the store for a receipt, and collects what the answer needs.
+//! A call with named costs or an id, on its way through the steps. Its `Idempotency` prices the matched
+//! limits, asks the store for a receipt, and collects what the answer needs.
 
 use super::calls::{Answer, Call, IdConflict, Operation, REPEAT_WITHIN, ReceiptWanted};
 use super::charge::{ChargeRule, LineCharge};
@@ -22,7 +22,7 @@ use std::sync::Arc;
 /// The `windows_at` of a brief receipt, by which a retry knows it. No window starts then.
 const NO_WINDOWS: Micros = Micros(1);
 
-pub struct Tab<'a> {
+pub struct Idempotency<'a> {
     call: Call<'a>,
     /// `None` for a report without an id.
     step: Option<ReceiptStep>,
@@ -37,7 +37,7 @@ pub struct Tab<'a> {
     outcome: Option<ReceiptOutcome>,
 }
 
-impl<'a> Tab<'a> {
+impl<'a> Idempotency<'a> {
     pub fn new(core: &Core, request: &Request<'_>, call: Call<'a>) -> Self {
         let kind = match call.operation {
             Operation::Check => "check",
