@@ -10,7 +10,7 @@
 //! | --- | --- |
 //! | `policy` | the policies and customers in force, and cluster time |
 //! | `state` | [`Core`] and its parts, where requests meet the lease loop |
-//! | `charge` `seat` `line` `order` | a request on its way: what it asks, on which terms, and the store's answer |
+//! | `charge` `fair_share` `line` `order` | a request on its way: what it asks, on which terms, and the store's answer |
 //! | `calls` `uncharged` `receipt` `permit_token` `idempotency` | what callers send and get back |
 //! | `judge` | the reason, the numbers and the retry of every kind; pure |
 //! | `look` | reads the pool, debts and faults for the judge |
@@ -24,6 +24,7 @@ mod catch_up;
 mod charge;
 mod credit;
 mod decide;
+mod fair_share;
 mod fallback;
 mod idempotency;
 mod judge;
@@ -38,7 +39,6 @@ mod policy;
 pub mod receipt;
 mod redivide;
 mod retry_plan;
-mod seat;
 mod settle;
 mod settle_lost;
 mod state;

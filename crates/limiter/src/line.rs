@@ -1,7 +1,7 @@
 //! A charge on its way: the terms on which the store is asked, and what it has answered.
 
 use super::charge::{ChargeRule, Kind, LineCharge};
-use super::seat::{KeptBack, Paused, Place, Seat};
+use super::fair_share::{FairShare, KeptBack, Paused, SharingState};
 use super::state::demand::BucketDemand;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{EXACT_MAX, Overdraw};
@@ -27,7 +27,7 @@ pub struct Line<'a> {
     pub demand: Option<Arc<BucketDemand>>,
     pub waited: Waited,
     /// Set if the bucket is paused, or has `yield` or `fair_by`.
-    pub place: Option<Box<Place>>,
+    pub place: Option<Box<SharingState>>,
     stored: Option<Stored>,
     /// The store has taken an unconditional cost, so a further attempt takes nothing.
     is_paid: bool,
@@ -298,16 +298,20 @@ impl<'a> Line<'a> {
         }
     }
 
-    pub fn seat(&self) -> Option<&Seat> {
-        if let Place::Seated(seat) = self.place.as_deref()? { Some(seat) } else { None }
+    pub fn fair_share(&self) -> Option<&FairShare> {
+        if let SharingState::Active(fair_share) = self.place.as_deref()? { Some(fair_share) } else { None }
     }
 
-    pub fn seat_mut(&mut self) -> Option<&mut Seat> {
-        if let Place::Seated(seat) = self.place.as_deref_mut()? { Some(seat) } else { None }
+    pub fn fair_share_mut(&mut self) -> Option<&mut FairShare> {
+        if let SharingState::Active(fair_share) = self.place.as_deref_mut()? {
+            Some(fair_share)
+        } else {
+            None
+        }
     }
 
     pub fn paused(&self) -> Option<Paused> {
-        if let Place::Paused(pause) = self.place.as_deref()? { Some(*pause) } else { None }
+        if let SharingState::Paused(pause) = self.place.as_deref()? { Some(*pause) } else { None }
     }
 
     /// On a paused sliding limit: the cost that the line has dropped. Only the store knows when that fits, so
@@ -321,7 +325,7 @@ impl<'a> Line<'a> {
 
     /// What the charge must leave for other classes and tenants.
     pub fn kept_back(&self) -> Option<&KeptBack> {
-        self.seat()?.kept_back.as_ref()
+        self.fair_share()?.kept_back.as_ref()
     }
 
     /// The part of that in the region's store, by its last answer.

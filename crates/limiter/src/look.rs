@@ -267,7 +267,10 @@ pub async fn await_levels(core: &Core, lines: &[Line<'_>]) {
 
 /// Whether the line must leave more than the region's reserve, so that the pool's tokens stand in for some.
 fn has_mark_in_pool(line: &Line<'_>) -> bool {
-    let mark = line.seat().zip(line.policy.policy.marks()).map(|(seat, sharing)| seat.mark(sharing));
+    let mark = line
+        .fair_share()
+        .zip(line.policy.policy.marks())
+        .map(|(fair_share, sharing)| fair_share.mark(sharing));
     mark.is_some_and(|mark| mark.tokens(line.size(), line.cost()) > line.policy.share.burst)
 }
 

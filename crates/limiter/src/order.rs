@@ -24,7 +24,7 @@ pub struct Order<'a> {
     pub used: ThinVec<i64>,
     /// Keeps the fallback from the order's sliding limits, until the store has failed or the order ends.
     pub asking: Option<Box<Asking>>,
-    /// A line has a [seat](Line::seat).
+    /// A line has a [fair share](Line::fair_share).
     pub is_shared: bool,
     /// The cache of denials has answered, and the store has not been asked since.
     pub is_from_memory: bool,

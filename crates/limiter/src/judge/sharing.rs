@@ -4,8 +4,8 @@ use super::funds::Funds;
 use super::growth::{Above, Growth};
 use super::view::View;
 use crate::charge::Kind;
+use crate::fair_share::{KeptBack, Paused};
 use crate::line::{Line, Stored};
-use crate::seat::{KeptBack, Paused};
 use quorate_quota::amount::{Micros, Tokens};
 
 /// The `funds` without what the request must leave. Of the tokens outside the store, it may wait only for

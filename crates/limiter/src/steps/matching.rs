@@ -2,6 +2,7 @@
 
 use super::{sharing, sources, usage};
 use crate::charge::{ChargeRule, Kind, LineCharge};
+use crate::fair_share::Paused;
 use crate::idempotency::Idempotency;
 use crate::order::Order;
 use crate::permit_token;
@@ -9,7 +10,6 @@ use crate::policy::active::{ActivePolicies, ActivePolicy};
 use crate::policy::cluster_time::{ClusterTime, CurrentWindow};
 use crate::policy::customers::PolicyRef;
 use crate::policy::overrides;
-use crate::seat::Paused;
 use crate::state::Core;
 use crate::state::counter::Counter;
 use crate::state::resolved::Resolved;

@@ -1,9 +1,9 @@
 //! `yield`, `fair_by` and pauses: gives lines their places, and each attempt what it must leave.
 
 use crate::charge::{ChargeRule, Kind, LineCharge};
+use crate::fair_share::{FairShare, KeptBack, Paused, SharingState};
 use crate::line::{Line, Source, Terms};
 use crate::order::{Order, Outcome};
-use crate::seat::{KeptBack, Paused, Place, Seat};
 use crate::state::Core;
 use crate::state::meter;
 use crate::state::shares::Counts;
@@ -27,7 +27,7 @@ pub fn paused(core: &Core, charges: &[LineCharge<'_>]) -> Vec<(BucketId, Paused)
     charges.iter().filter_map(one).collect()
 }
 
-/// Gives each line its place. A request that `is_void` takes no seat.
+/// Gives each line its place. A request that `is_void` takes no fair share.
 pub fn place(
     core: &Core,
     request: &Request<'_>,
@@ -36,21 +36,23 @@ pub fn place(
 ) {
     for line in &mut order.lines {
         let place = match paused.iter().find(|(name, _)| *name == line.name) {
-            Some((_, pause)) => Some(Place::Paused(Paused { mark: mark(core, request, line), ..*pause })),
+            Some((_, pause)) => {
+                Some(SharingState::Paused(Paused { mark: mark(core, request, line), ..*pause }))
+            }
             None if is_void => None,
-            None => seat(core, request, line).map(Place::Seated),
+            None => fair_share(core, request, line).map(SharingState::Active),
         };
-        order.is_shared |= matches!(place, Some(Place::Seated(_)));
+        order.is_shared |= matches!(place, Some(SharingState::Active(_)));
         line.place = place.map(Box::new);
     }
 }
 
 /// The mark that a line has now.
 fn mark(core: &Core, request: &Request<'_>, line: &Line<'_>) -> Option<Mark> {
-    Some(seat(core, request, line)?.mark(line.policy.policy.marks()?))
+    Some(fair_share(core, request, line)?.mark(line.policy.policy.marks()?))
 }
 
-fn seat(core: &Core, request: &Request<'_>, line: &Line<'_>) -> Option<Seat> {
+fn fair_share(core: &Core, request: &Request<'_>, line: &Line<'_>) -> Option<FairShare> {
     let policy = &line.policy.policy;
     let (Some(sharing), Limit::TokenBucket(limit), Kind::TokenBucket) =
         (policy.marks(), &policy.limit, line.kind)
@@ -69,21 +71,23 @@ fn seat(core: &Core, request: &Request<'_>, line: &Line<'_>) -> Option<Seat> {
     });
     let bucket = core.shares().get_or_insert(line.policy.id, line.bucket(), *limit);
     let sharer = Sharer { class, tenant };
-    Some(Seat { bucket, sharer, name, kept_back: None, is_taking: false, has_asked: false })
+    Some(FairShare { bucket, sharer, name, kept_back: None, is_taking: false, has_asked: false })
 }
 
 /// Call this before each attempt, with its `terms` if they are new.
 pub fn before_take(core: &Core, order: &mut Order<'_>, terms: Option<&[Terms]>) {
     let is_fallback = order.is_store_down();
     for (index, line) in order.lines.iter_mut().enumerate() {
-        let Some((seat, sharing)) = line.seat().zip(line.policy.policy.marks()) else { continue };
+        let Some((fair_share, sharing)) = line.fair_share().zip(line.policy.policy.marks()) else { continue };
         let (cost, source) = (line.cost_to_take(), terms.map_or(line.terms, |terms| terms[index]).source);
-        let mark = seat.take(sharing, cost);
+        let mark = fair_share.take(sharing, cost);
         let kept_back = (line.rule != ChargeRule::Reported && cost >= Tokens::ZERO).then(|| {
-            let (size, in_pool, whole_size) = surroundings(core, line, seat, (source, is_fallback));
+            let (size, in_pool, whole_size) = surroundings(core, line, fair_share, (source, is_fallback));
             KeptBack { mark, cost, size, in_pool, whole_size }
         });
-        line.seat_mut().into_iter().for_each(|seat| (seat.kept_back, seat.is_taking) = (kept_back, true));
+        line.fair_share_mut()
+            .into_iter()
+            .for_each(|fair_share| (fair_share.kept_back, fair_share.is_taking) = (kept_back, true));
     }
 }
 
@@ -91,7 +95,7 @@ pub fn before_take(core: &Core, order: &mut Order<'_>, terms: Option<&[Terms]>) 
 fn surroundings(
     core: &Core,
     line: &Line<'_>,
-    seat: &Seat,
+    fair_share: &FairShare,
     (source, is_fallback): (Source, bool),
 ) -> (Tokens, Overdraw, Tokens) {
     let (policy, pool) = (&*line.policy, core.pool());
@@ -105,7 +109,7 @@ fn surroundings(
         return only(policy.share.burst, whole_size);
     }
     if pool.is_blocked(line.demand.as_deref()) {
-        let cap = seat.bucket.surroundings(None).cap.unwrap_or(policy.shape.cap);
+        let cap = fair_share.bucket.surroundings(None).cap.unwrap_or(policy.shape.cap);
         return only(cap - policy.share.overdraft, whole_size);
     }
     // Asking for the level keeps a replica's news fresh.
@@ -113,7 +117,7 @@ fn surroundings(
     let news = is_known.then(|| pool.news(policy.id, line.bucket(), Known::default())).flatten();
     let read = news.map(|news| (news.reach.counted(), news.reach.details().unleased));
     let untouched = (Tokens::ZERO, Unleased { burst: policy.pool_capacity, tokens: policy.pool_capacity });
-    let (leased, unleased) = seat.bucket.surroundings(read).pool.unwrap_or(untouched);
+    let (leased, unleased) = fair_share.bucket.surroundings(read).pool.unwrap_or(untouched);
     let in_pool = Overdraw { tokens: unleased.tokens, beside_cap: policy.shape.cap + leased };
     ((policy.share.burst + leased + unleased.burst).min(whole_size), in_pool, whole_size)
 }
@@ -132,29 +136,31 @@ pub fn after_take(core: &Core, order: &mut Order<'_>) {
             !order.limited().any(denies_without_store)
         };
     // Demand that another limit denies would claim a share which nobody uses.
-    let is_held_up = order.denying().any(|line| line.seat().is_none());
+    let is_held_up = order.denying().any(|line| line.fair_share().is_none());
     for line in &mut order.lines {
-        let Some(seat) = line.seat() else { continue };
+        let Some(fair_share) = line.fair_share() else { continue };
         let is_taken = line.rule != ChargeRule::Fitting && !is_repeat || is_admitted && line.fits();
         if !is_taken {
-            seat.bucket.take(seat.who(), -line.cost());
+            fair_share.bucket.take(fair_share.named_sharer(), -line.cost());
         }
         let is_own = is_stored && line.terms.source != Source::LocalBucket;
         let cap = line.stored().filter(|_| is_own).map(|stored| stored.cap);
-        seat.bucket
-            .note_answer(cap, (!line.fits() && seat.kept_back.is_some()).then(|| line.kept_in_store()));
-        let asks = !seat.has_asked && (is_taken || !line.fits() && !is_held_up && line.cost() <= line.size());
+        fair_share
+            .bucket
+            .note_answer(cap, (!line.fits() && fair_share.kept_back.is_some()).then(|| line.kept_in_store()));
+        let asks =
+            !fair_share.has_asked && (is_taken || !line.fits() && !is_held_up && line.cost() <= line.size());
         if asks {
             let is_unknown = line.cost() == Tokens::ZERO && line.denies();
-            let asked = if is_unknown { seat.bucket.usual_cost() } else { line.cost().or_zero() };
+            let asked = if is_unknown { fair_share.bucket.usual_cost() } else { line.cost().or_zero() };
             count(core, line, Counts { asked, largest: asked, ..Counts::default() });
         }
         // The answer says what remains for the tenant's next request, whose mark this one has raised.
         let is_raised = is_taken && line.rule == ChargeRule::Fitting;
-        let next = fair(line).filter(|_| is_raised).map(|sharing| seat.mark(sharing));
-        let Some(seat) = line.seat_mut() else { continue };
-        (seat.is_taking, seat.has_asked) = (false, seat.has_asked || asks);
-        if let Some((kept_back, mark)) = seat.kept_back.as_mut().zip(next) {
+        let next = fair(line).filter(|_| is_raised).map(|sharing| fair_share.mark(sharing));
+        let Some(fair_share) = line.fair_share_mut() else { continue };
+        (fair_share.is_taking, fair_share.has_asked) = (false, fair_share.has_asked || asks);
+        if let Some((kept_back, mark)) = fair_share.kept_back.as_mut().zip(next) {
             kept_back.mark = mark;
         }
     }
@@ -162,8 +168,8 @@ pub fn after_take(core: &Core, order: &mut Order<'_>) {
 
 /// Call this after a shadow's line has been taken by itself, as a debt.
 pub fn after_take_apart(line: &Line<'_>) {
-    if let Some(seat) = line.seat().filter(|_| line.rule == ChargeRule::Fitting && line.fits()) {
-        seat.bucket.take(seat.who(), line.cost());
+    if let Some(fair_share) = line.fair_share().filter(|_| line.rule == ChargeRule::Fitting && line.fits()) {
+        fair_share.bucket.take(fair_share.named_sharer(), line.cost());
     }
 }
 
@@ -179,13 +185,13 @@ pub fn record(core: &Core, line: &Line<'_>, limit: &LimitVerdict, is_admitted: b
 }
 
 fn count(core: &Core, line: &Line<'_>, counts: Counts) {
-    let Some(seat) = line.seat() else { return };
+    let Some(fair_share) = line.fair_share() else { return };
     let is_replica = core.pool().is_replica();
-    let is_first = seat.bucket.count(seat.who(), counts, is_replica);
-    if is_replica && core.shares().note_unreported(seat.bucket.bucket) {
+    let is_first = fair_share.bucket.count(fair_share.named_sharer(), counts, is_replica);
+    if is_replica && core.shares().note_unreported(fair_share.bucket.bucket) {
         core.demand().wake();
     } else if !is_replica && is_first && fair(line).is_some() {
-        core.shares().note_unranked(&seat.bucket);
+        core.shares().note_unranked(&fair_share.bucket);
     }
 }
 

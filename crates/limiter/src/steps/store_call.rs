@@ -2,10 +2,10 @@
 
 use super::{sources, usage};
 use crate::charge::{ChargeRule, Kind};
+use crate::fair_share::KeptBack;
 use crate::line::{Fallback, Line, Source};
 use crate::order::Step;
 use crate::policy::active::ActivePolicy;
-use crate::seat::KeptBack;
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial};
 use quorate_quota::counted::{Allowance, CountAction, whole_cost};

@@ -22,7 +22,7 @@ const SLOW_RATE: Rate = Rate::per_second(2);
 
 /// A region's max-min fair share of the pool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct FairShare {
+pub(super) struct MaxMinShare {
     /// The rate without headroom.
     pub(super) bare: Rate,
     /// The rate with as much headroom as the pool can spare.
@@ -45,11 +45,11 @@ pub(super) struct Need {
 ///
 /// A connected region returns its excess as soon as it sees that others need it. A region that keeps its
 /// excess is presumed partitioned, and the others share the rest.
-pub(super) fn fair_shares(capacity: &PoolCapacity<'_>, ledger: &Ledger, me: RegionId) -> Vec<FairShare> {
+pub(super) fn fair_shares(capacity: &PoolCapacity<'_>, ledger: &Ledger, me: RegionId) -> Vec<MaxMinShare> {
     let whole = ((capacity.rate + capacity.loans.rate(ledger.at)).or_zero(), capacity.burst.or_zero());
     let all = shares(capacity, ledger, whole, |_| true);
     let negligible = capacity.division.rate.percent(1);
-    let keeps_excess = |r: &LeaseRecord, due: &FairShare| {
+    let keeps_excess = |r: &LeaseRecord, due: &MaxMinShare| {
         let too_much = r.rate > due.rate + due.rate.percent(5) + negligible;
         too_much && r.state.live && r.region != me && ledger.at - r.requested_at >= UNRESPONSIVE_AFTER
     };
@@ -77,7 +77,7 @@ fn shares(
     ledger: &Ledger,
     (pool_rate, pool_burst): (Rate, Tokens),
     selected: impl Fn(&LeaseRecord) -> bool,
-) -> Vec<FairShare> {
+) -> Vec<MaxMinShare> {
     let needs = |r: &LeaseRecord| if selected(r) { need(capacity, ledger, r) } else { Need::default() };
     let needs: Vec<Need> = ledger.records.iter().map(needs).collect();
     let own = max_min(pool_rate.0, needs.iter().map(|n| n.own.0));
@@ -96,7 +96,10 @@ fn shares(
         }
     }
     let rates = bare.into_iter().zip(rate);
-    rates.zip(burst).map(|((b, r), t)| FairShare { bare: Rate(b), rate: Rate(r), burst: Tokens(t) }).collect()
+    rates
+        .zip(burst)
+        .map(|((b, r), t)| MaxMinShare { bare: Rate(b), rate: Rate(r), burst: Tokens(t) })
+        .collect()
 }
 
 /// A region's need beyond its reserve.

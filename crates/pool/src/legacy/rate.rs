@@ -1,7 +1,7 @@
 //! Allocation for token buckets: rate, burst and tokens under a lease.
 
 use super::contention::{PUSH_WINDOW, SHARES_TOKENS, lacks_tokens, others_lack_tokens};
-use super::fair_share::{FairShare, fair_shares, need, on_demand};
+use super::fair_share::{MaxMinShare, fair_shares, need, on_demand};
 use crate::allocate::offer::Allocation;
 use crate::capacity::PoolCapacity;
 use crate::entry::RegionId;
@@ -144,7 +144,7 @@ fn push_for(
     ledger: &Ledger,
     record: &LeaseRecord,
     requester: RegionId,
-    due: FairShare,
+    due: MaxMinShare,
 ) -> Option<Allocation> {
     // Skip a record until its region confirms that it shrank to the last offer.
     let confirmed = record.burst - record.timed_offer() <= ROUNDING_SLACK && record.offer_rate == record.rate;

@@ -137,17 +137,23 @@ impl TenantTable {
     }
 
     /// See [`SharedBucket::take`](super::SharedBucket::take).
-    pub(super) fn take(&mut self, who: (Sharer, &Arc<str>), tokens: Tokens, now: Micros) -> Tokens {
+    pub(super) fn take(&mut self, named_sharer: (Sharer, &Arc<str>), tokens: Tokens, now: Micros) -> Tokens {
         let usual_spread = self.usual_spread;
-        let tenant = self.current(who, now);
+        let tenant = self.current(named_sharer, now);
         let lately = tenant.taken_here * tenant.spread.unwrap_or(usual_spread);
         tenant.taken_here = (tenant.taken_here + tokens.0 as f64).max(0.0);
         Tokens(lately as i64)
     }
 
-    pub(super) fn count(&mut self, who: (Sharer, &Arc<str>), counts: Counts, is_here: bool, now: Micros) {
+    pub(super) fn count(
+        &mut self,
+        named_sharer: (Sharer, &Arc<str>),
+        counts: Counts,
+        is_here: bool,
+        now: Micros,
+    ) {
         let lifetime = self.lifetime();
-        let tenant = self.current(who, now);
+        let tenant = self.current(named_sharer, now);
         if counts.largest.is_positive() && counts.largest >= tenant.largest(lifetime, now) {
             tenant.largest = (counts.largest, now);
         }

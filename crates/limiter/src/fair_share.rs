@@ -7,10 +7,10 @@ use quorate_quota::policy::{Mark, Sharer, Sharing};
 use std::sync::Arc;
 
 #[derive(Clone)]
-pub enum Place {
+pub enum SharingState {
     /// The request is denied, and costs nothing.
     Paused(Paused),
-    Seated(Seat),
+    Active(FairShare),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -23,7 +23,7 @@ pub struct Paused {
 
 /// A request on a bucket with `yield` or `fair_by`.
 #[derive(Clone)]
-pub struct Seat {
+pub struct FairShare {
     pub bucket: Arc<SharedBucket>,
     pub sharer: Sharer,
     pub name: Arc<str>,
@@ -49,8 +49,8 @@ pub struct KeptBack {
     pub whole_size: Tokens,
 }
 
-impl Seat {
-    pub fn who(&self) -> (Sharer, &Arc<str>) {
+impl FairShare {
+    pub fn named_sharer(&self) -> (Sharer, &Arc<str>) {
         (self.sharer, &self.name)
     }
 
@@ -62,7 +62,7 @@ impl Seat {
     /// Counts a `cost` as taken, unless an attempt that has failed did. Returns what its request must leave.
     pub fn take(&self, sharing: &Sharing, cost: Tokens) -> Mark {
         let (counted, new) = if self.is_taking { (cost, Tokens::ZERO) } else { (Tokens::ZERO, cost) };
-        let (lately, threshold) = self.bucket.take_with_threshold(self.who(), new);
+        let (lately, threshold) = self.bucket.take_with_threshold(self.named_sharer(), new);
         let mark = sharing.mark(self.sharer.class, lately - counted, self.bucket.limit);
         if sharing.fair_by.is_some() { mark.above(threshold) } else { mark }
     }
