@@ -263,7 +263,7 @@ impl RehearseArgs {
             BTreeMap::from_iter(chosen.iter().map(|policy| (trace_name(policy), *policy))),
         );
         let parse = |(name, policy): (_, &Policy)| {
-            let trace = Trace::parse_shared(&bytes, policy.cost.as_deref(), policy.marks());
+            let trace = Trace::parse_shared(&bytes, policy.cost.as_deref(), policy.floors());
             Ok((name, trace.with_context(|| path.display().to_string())?))
         };
         readers.into_iter().map(parse).collect()
@@ -274,7 +274,7 @@ impl RehearseArgs {
 type TraceName<'a> = (Option<&'a str>, Option<&'a str>);
 
 fn trace_name(policy: &Policy) -> TraceName<'_> {
-    (policy.cost.as_deref(), policy.marks().map(|_| &*policy.name))
+    (policy.cost.as_deref(), policy.floors().map(|_| &*policy.name))
 }
 
 fn exit_code(all: &[Findings]) -> anyhow::Result<ExitCode> {

@@ -163,7 +163,7 @@ impl<'a> Planner<'a> {
     fn observe_shares(&self, tracked: &mut BorrowedBucket, sample: &DemandSample) {
         let (&Self { core, pool, now, .. }, id, bucket) =
             (self, tracked.demand.policy, tracked.demand.bucket);
-        let sharing = self.active.policy(id).and_then(|policy| policy.policy.marks());
+        let sharing = self.active.policy(id).and_then(|policy| policy.policy.floors());
         let shared = sharing.and_then(|_| core.shares().get(id, &bucket));
         let is_fair = sharing.is_some_and(|sharing| sharing.fair_by.is_some());
         let by_class = shared.as_ref().map(|shared| shared.take_sample(is_fair, core.replicas().alive() + 1));

@@ -3,7 +3,7 @@
 use super::state::shares::SharedBucket;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::Overdraw;
-use quorate_quota::policy::{Mark, Sharer, Sharing};
+use quorate_quota::policy::{Floor, Sharer, Sharing};
 use std::sync::Arc;
 
 #[derive(Clone)]
@@ -18,7 +18,7 @@ pub struct Paused {
     pub left: Micros,
     /// What the caller's retry will cost, and what it must leave.
     pub cost: Tokens,
-    pub mark: Option<Mark>,
+    pub floor: Option<Floor>,
 }
 
 /// A request on a bucket with `yield` or `fair_by`.
@@ -39,7 +39,7 @@ pub struct FairShare {
 /// the pool that nobody holds. The store can check only its own, so it is told of the others.
 #[derive(Clone, Copy, Debug)]
 pub struct KeptBack {
-    pub mark: Mark,
+    pub floor: Floor,
     pub cost: Tokens,
     /// The burst of both together.
     pub size: Tokens,
@@ -55,28 +55,28 @@ impl FairShare {
     }
 
     /// What the tenant's next request must leave.
-    pub fn mark(&self, sharing: &Sharing) -> Mark {
+    pub fn floor(&self, sharing: &Sharing) -> Floor {
         self.take(sharing, Tokens::ZERO)
     }
 
     /// Counts a `cost` as taken, unless an attempt that has failed did. Returns what its request must leave.
-    pub fn take(&self, sharing: &Sharing, cost: Tokens) -> Mark {
+    pub fn take(&self, sharing: &Sharing, cost: Tokens) -> Floor {
         let (counted, new) = if self.is_taking { (cost, Tokens::ZERO) } else { (Tokens::ZERO, cost) };
         let (lately, threshold) = self.bucket.take_with_threshold(self.named_sharer(), new);
-        let mark = sharing.mark(self.sharer.class, lately - counted, self.bucket.limit);
-        if sharing.fair_by.is_some() { mark.above(threshold) } else { mark }
+        let floor = sharing.floor(self.sharer.class, lately - counted, self.bucket.limit);
+        if sharing.fair_by.is_some() { floor.above(threshold) } else { floor }
     }
 }
 
 impl KeptBack {
     /// In store and pool together.
     pub fn tokens(&self) -> Tokens {
-        self.mark.tokens(self.size, self.cost)
+        self.floor.tokens(self.size, self.cost)
     }
 
     /// In all regions together.
     pub fn everywhere(&self) -> Tokens {
-        self.mark.tokens(self.whole_size.max(self.size), self.cost)
+        self.floor.tokens(self.whole_size.max(self.size), self.cost)
     }
 
     /// The pool's tokens, beside a store with this `cap`.

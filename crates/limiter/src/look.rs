@@ -244,7 +244,7 @@ pub async fn current_reach(core: &Core, policy: u32, bucket: BucketId) -> Option
 }
 
 /// On a replica, waits briefly for young copies of the levels that decide whether a bucket in debt denies or
-/// a request leaves its mark, or that callers budget by.
+/// a request leaves its floor, or that callers budget by.
 pub async fn await_levels(core: &Core, lines: &[Line<'_>]) {
     let Some(pool) = core.pool().remote() else { return };
     let mut all = Vec::new();
@@ -253,7 +253,7 @@ pub async fn await_levels(core: &Core, lines: &[Line<'_>]) {
         let is_forgotten = pool.follow_capacity(line.bucket(), line.policy.pool_capacity);
         let needs_level = line.window().is_some_and(|window| is_forgotten || window.is_budget());
         let minds_debt = line.whole_cost() <= Tokens::ZERO || line.rule != ChargeRule::Fitting;
-        let age_max = if minds_debt || has_mark_in_pool(line) {
+        let age_max = if minds_debt || has_floor_in_pool(line) {
             Some(LEVEL_AGE_MAX)
         } else {
             needs_level.then_some(BUDGET_AGE_MAX)
@@ -266,12 +266,12 @@ pub async fn await_levels(core: &Core, lines: &[Line<'_>]) {
 }
 
 /// Whether the line must leave more than the region's reserve, so that the pool's tokens stand in for some.
-fn has_mark_in_pool(line: &Line<'_>) -> bool {
-    let mark = line
+fn has_floor_in_pool(line: &Line<'_>) -> bool {
+    let floor = line
         .fair_share()
-        .zip(line.policy.policy.marks())
-        .map(|(fair_share, sharing)| fair_share.mark(sharing));
-    mark.is_some_and(|mark| mark.tokens(line.size(), line.cost()) > line.policy.share.burst)
+        .zip(line.policy.policy.floors())
+        .map(|(fair_share, sharing)| fair_share.floor(sharing));
+    floor.is_some_and(|floor| floor.tokens(line.size(), line.cost()) > line.policy.share.burst)
 }
 
 /// See [`Line::owed`]. `None` if no other region has a debt.

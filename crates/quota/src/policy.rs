@@ -30,7 +30,7 @@ use super::limit::{Algorithm, Amount, Concurrent, Limit, Period, Quota};
 use super::zone::{Calendar, Zone, ZoneChange};
 pub use layout::{Holdings, Lack, Layout, Layouts};
 pub use schedule::{Schedule, WindowLayout};
-pub use sharing::{Class, LEAVE_DEFAULT, Mark, Sharer, Sharing, YIELDS_MAX, Yield};
+pub use sharing::{Class, Floor, LEAVE_DEFAULT, Sharer, Sharing, YIELDS_MAX, Yield};
 pub use succession::share_counts;
 pub use wording::{Denomination, Wording, money};
 
@@ -634,10 +634,10 @@ impl Policy {
         matches!(self.limit, Limit::TokenBucket(_))
     }
 
-    /// Set if its requests have [marks](Mark).
+    /// Set if its requests have [marks](Floor).
     #[must_use]
-    pub fn marks(&self) -> Option<&Sharing> {
-        self.sharing.as_deref().filter(|sharing| sharing.has_marks())
+    pub fn floors(&self) -> Option<&Sharing> {
+        self.sharing.as_deref().filter(|sharing| sharing.has_floors())
     }
 
     /// The longest that a caller may pause a bucket, if at all.

@@ -202,7 +202,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
     fn add_shares(&mut self, replica: u64, report: &ShareReport) -> Option<()> {
         let (core, active) = (self.core, self.core.active());
         let policy = &active.policy_of(report.policy, report.bucket, None)?.policy;
-        let (Some(sharing), &Limit::TokenBucket(limit)) = (policy.marks(), &policy.limit) else {
+        let (Some(sharing), &Limit::TokenBucket(limit)) = (policy.floors(), &policy.limit) else {
             return None;
         };
         let shared = core.shares().get_or_insert(report.policy, report.bucket, limit);

@@ -3,7 +3,7 @@
 use quorate_config::decode::format_duration;
 use quorate_quota::amount::Tokens;
 use quorate_quota::limit::Limit;
-use quorate_quota::policy::{Class, Fraction, Mark, Policy, Sharing};
+use quorate_quota::policy::{Class, Floor, Fraction, Policy, Sharing};
 use serde_json::{Value as Json, json};
 
 /// What is kept for others protects requests if it holds so many of them, since they come in clusters.
@@ -26,26 +26,28 @@ struct Figures {
 
 impl Figures {
     fn of(policy: &Policy) -> Option<Self> {
-        let (Some(sharing), Limit::TokenBucket(limit)) = (policy.marks(), &policy.limit) else { return None };
+        let (Some(sharing), Limit::TokenBucket(limit)) = (policy.floors(), &policy.limit) else {
+            return None;
+        };
         let (burst, all) = (limit.burst(), i64::from(Fraction::ALL.0));
-        let marks = Vec::from_iter(
+        let floors = Vec::from_iter(
             (0..)
                 .map(Class)
                 .zip(sharing.leaves())
-                .map(|(class, _)| (class, sharing.mark(class, burst, *limit))),
+                .map(|(class, _)| (class, sharing.floor(class, burst, *limit))),
         );
-        let room = |&(class, mark): &(Class, Mark)| {
-            let leaves = mark.fixed.of_tokens(burst);
-            let at_once = (burst - leaves).mul_div(all, all + i64::from(mark.for_tenants().0));
+        let room = |&(class, floor): &(Class, Floor)| {
+            let leaves = floor.fixed.of_tokens(burst);
+            let at_once = (burst - leaves).mul_div(all, all + i64::from(floor.for_tenants().0));
             Room { name: sharing.name_of(class), leaves: leaves.floor(), at_once: at_once.floor().max(1) }
         };
         // A tenant that takes all of the rate has half of the burst as its recent use.
-        let by_tenant = marks.iter().map(|(_, mark)| mark.for_tenants().of_tokens(burst).percent(50));
+        let by_tenant = floors.iter().map(|(_, floor)| floor.for_tenants().of_tokens(burst).percent(50));
         let by_class =
-            marks.windows(2).map(|pair| pair[1].1.fixed.of_tokens(burst) - pair[0].1.fixed.of_tokens(burst));
+            floors.windows(2).map(|pair| pair[1].1.fixed.of_tokens(burst) - pair[0].1.fixed.of_tokens(burst));
         let kept =
             by_tenant.chain(by_class).filter(|tokens| tokens.is_positive()).min().unwrap_or(Tokens::ZERO);
-        Some(Self { classes: marks.iter().map(room).collect(), kept: kept.floor() })
+        Some(Self { classes: floors.iter().map(room).collect(), kept: kept.floor() })
     }
 
     fn largest_protected(&self) -> i64 {
@@ -58,7 +60,7 @@ pub(super) fn lines(policy: &Policy) -> Vec<(&'static str, Option<String>)> {
     let pause = policy.pause_max().map(|most| {
         format!("a caller can stop a bucket in all regions for up to {}", format_duration(most.to_duration()))
     });
-    let Some((figures, sharing)) = Figures::of(policy).zip(policy.marks()) else {
+    let Some((figures, sharing)) = Figures::of(policy).zip(policy.floors()) else {
         return vec![("pause:", pause)];
     };
     let yields =

@@ -162,7 +162,7 @@ pub async fn bucket_view(daemon: &MemberDaemon, policy: &str, id: u32, bucket: B
 
 /// The busiest tenants of a bucket with `yield` or `fair_by`, in all regions that answer.
 async fn tenants_everywhere(daemon: &MemberDaemon, policy: u32, bucket: BucketId) -> Vec<TenantState> {
-    if daemon.core().active().policy(policy).is_none_or(|active| active.policy.marks().is_none()) {
+    if daemon.core().active().policy(policy).is_none_or(|active| active.policy.floors().is_none()) {
         return Vec::new();
     }
     let query = StatusQuery::Tenants { policy, bucket: bucket.to_string() };

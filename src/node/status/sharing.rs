@@ -22,7 +22,7 @@ const OTHERS: &str = "(others)";
 /// This region's tenants of one bucket.
 pub fn tenants_here(daemon: &MemberDaemon, policy: u32, bucket: BucketId) -> Option<Vec<TenantState>> {
     let (active, shared) = (daemon.core().active(), daemon.core().shares().get(policy, &bucket)?);
-    Some(busiest(daemon, active.policy(policy)?.policy.marks()?, shared.rates(), NAMED_MAX))
+    Some(busiest(daemon, active.policy(policy)?.policy.floors()?, shared.rates(), NAMED_MAX))
 }
 
 /// Adds up the `rates` of equal tenants, which different buckets may have, and names the first few.
@@ -92,7 +92,8 @@ pub fn update_metrics(daemon: &MemberDaemon) {
     let (mut series, named_max) = (Vec::new(), if are_open { 0 } else { NAMED_MAX });
     for (id, rates) in rates.into_iter().take(POLICIES_MAX) {
         let Some(policy) = active.policy(id).map(|active| &active.policy) else { continue };
-        for of in policy.marks().map(|sharing| busiest(daemon, sharing, rates, named_max)).unwrap_or_default()
+        for of in
+            policy.floors().map(|sharing| busiest(daemon, sharing, rates, named_max)).unwrap_or_default()
         {
             for (result, rate) in [("asked", of.asked), ("admitted", of.admitted), ("yielded", of.yielded)] {
                 let tenant = of.tenant.clone().unwrap_or_else(|| OTHERS.into());

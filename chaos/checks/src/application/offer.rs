@@ -175,13 +175,13 @@ impl Route {
         keys.extend(beside.flat_map(|other| &other.matches).cloned());
         // Each customer is a tenant of the limits that are shared fairly.
         let of_domain = all.iter().filter(|other| other.domain == policy.domain);
-        let tenants = of_domain.filter_map(|other| other.marks()?.fair_by.clone());
+        let tenants = of_domain.filter_map(|other| other.floors()?.fair_by.clone());
         keys.extend(tenants.map(|key| KeyMatch { key, value: ValueMatch::Any }));
         keys.retain(|key| seen.insert(key.key.clone()));
         let mut route =
             Self { domain: policy.domain.to_string(), keys, policies: Vec::new(), yielding: None };
         route.policies = route.matched(None, all, matcher);
-        let rules = route.policies.iter().filter_map(|at| all[*at].marks()).flat_map(|own| &own.yields);
+        let rules = route.policies.iter().filter_map(|at| all[*at].floors()).flat_map(|own| &own.yields);
         let new = rules.filter(|rule| !seen.contains(&rule.when.key));
         route.yielding = new
             .map(|rule| attribute(&rule.when, "any"))

@@ -113,14 +113,14 @@ impl Room {
 
 /// The part of the burst that every request that yields must leave.
 fn least_leave(policy: &Policy) -> Option<Fraction> {
-    policy.marks()?.yields.iter().map(|rule| rule.leave).min()
+    policy.floors()?.yields.iter().map(|rule| rule.leave).min()
 }
 
 /// If the `policy` has told a call to yield: the most that it may have had to leave of this `size`.
 fn most_kept(policy: &Policy, call: &Call, size: Tokens, cost: Tokens) -> Tokens {
     let has_yielded =
         call.entries.iter().any(|of| *of.policy == *policy.name && of.reason == Reason::Yielded);
-    let Some(sharing) = policy.marks().filter(|_| has_yielded) else { return Tokens::ZERO };
+    let Some(sharing) = policy.floors().filter(|_| has_yielded) else { return Tokens::ZERO };
     let leave = sharing.yields.iter().map(|rule| rule.leave).max().unwrap_or(Fraction::NONE);
     marks::tokens(marks::part(sharing, leave, 1.0), size, cost)
 }

@@ -30,7 +30,7 @@ impl Bucket<'_> {
     /// "Reports and settlements ignore the mark", and so do refunds.
     pub fn mark(&self, call: &Call) -> Mark {
         let (Some(sharing), Limit::TokenBucket(limit), Some(_)) =
-            (self.policy.marks(), self.limit_at(call.span.to), call.asked())
+            (self.policy.floors(), self.limit_at(call.span.to), call.asked())
         else {
             return Mark::default();
         };

@@ -79,7 +79,7 @@ fn decision(bucket: &Bucket<'_>, call: &Call, said: &Said, outcomes: &[Outcome])
         (Reason::Suspended | Reason::Shadow, _) if may_be_suspended => None,
         (Reason::Paused, _) => None,
         (Reason::Yielded, Some(_)) => share.yielding(),
-        (Reason::Shadow, Some(_)) if bucket.policy.marks().is_some() && !share.must_pass() => None,
+        (Reason::Shadow, Some(_)) if bucket.policy.floors().is_some() && !share.must_pass() => None,
         (Reason::Ok, Some(cost)) => match most {
             None => Some((Rule::AdmittedOverLimit, "the customer is suspended".into())),
             Some(most) => (cost > most)

@@ -98,7 +98,7 @@ pub fn vary_sharing(rng: &SimRng, policies: &mut [Policy]) {
         let yields = (1..=rng.int(0, 2)).map(class).collect();
         let sharing =
             Sharing { yields, fair_by: rng.percent(60).then(|| Sender::USER.into()), pause_max: None };
-        policy.sharing = sharing.has_marks().then(|| sharing.into());
+        policy.sharing = sharing.has_floors().then(|| sharing.into());
     }
 }
 

@@ -31,9 +31,9 @@ impl<'a> Shares<'a> {
         {
             *asked.entry(arrival.sender.user).or_default() += arrival.cost;
         }
-        let is_fair = policy.marks().is_some_and(|sharing| sharing.fair_by.is_some());
+        let is_fair = policy.floors().is_some_and(|sharing| sharing.fair_by.is_some());
         let busiest = asked.into_iter().max_by_key(|(_, tokens)| *tokens).filter(|_| is_fair);
-        Self { sharing: policy.marks(), busiest: busiest.map(|(user, _)| user), all: BTreeMap::new() }
+        Self { sharing: policy.floors(), busiest: busiest.map(|(user, _)| user), all: BTreeMap::new() }
     }
 
     pub fn count(&mut self, sender: Sender, cost: Tokens, (is_admitted, is_ideal): (bool, bool)) {

@@ -211,7 +211,7 @@ fn has_one_bucket(policy: &Policy) -> bool {
 }
 
 fn generate(policy: &Policy, customers: &Customers, rng: &SimRng, notes: &mut Vec<String>) -> Vec<Caller> {
-    let habits = match (has_one_bucket(policy), policy.marks()) {
+    let habits = match (has_one_bucket(policy), policy.floors()) {
         (true, None) => vec![Habit::CROWD],
         (true, Some(_)) => {
             notes.push(
@@ -223,7 +223,7 @@ fn generate(policy: &Policy, customers: &Customers, rng: &SimRng, notes: &mut Ve
     };
     let caller = |(terms, habit): (Option<Terms>, Habit)| {
         let mut requests = habit.visit(&limit_of(terms.as_ref(), policy), rng);
-        if let Some(sharing) = policy.marks() {
+        if let Some(sharing) = policy.floors() {
             requests.iter_mut().for_each(|request| request.sender = generated::sender(sharing, rng));
         }
         Caller { requests, terms }

@@ -88,7 +88,7 @@ impl Ideal {
             bound: Usage { size: size + overshoot, ..usage },
             charging: policy.charge,
             marks: match policy.limit {
-                Limit::TokenBucket(limit) => policy.marks().map(|sharing| (sharing.clone(), limit)),
+                Limit::TokenBucket(limit) => policy.floors().map(|sharing| (sharing.clone(), limit)),
                 _ => None,
             },
             taken: BTreeMap::new(),

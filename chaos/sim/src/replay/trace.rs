@@ -239,7 +239,7 @@ mod tests {
             let policy =
                 quorate_config::policies::parse(Path::new("p"), &file, None).expect("a policy").remove(0);
             let text = "t_ms,tenant,job,idle,org\n0,a,web,,x\n1,b,batch,,x\n2,a,bulk,yes,\n";
-            let trace = Trace::parse_shared(text.as_bytes(), None, policy.marks()).expect("a trace");
+            let trace = Trace::parse_shared(text.as_bytes(), None, policy.floors()).expect("a trace");
             let senders = trace.arrivals().iter().map(|arrival| (arrival.sender.class, arrival.sender.user));
             (Vec::from_iter(senders), trace.notes().iter().any(|note| note.contains("`fair_by`")))
         };

@@ -4,7 +4,7 @@ use quorate_bugs::{Bug, planted};
 use quorate_pool::Turn;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::Forecast;
-use quorate_quota::policy::Mark;
+use quorate_quota::policy::Floor;
 
 /// A retry that is due this shortly before a turn ends would arrive after it.
 const TURN_MARGIN: Micros = Micros::millis(20);
@@ -25,15 +25,15 @@ pub enum Growth {
     Turns(Box<Turns>),
     /// As slots free.
     Forecast(Box<Freeing>),
-    /// Once a bucket has the cost above a request's mark.
+    /// Once a bucket has the cost above a request's floor.
     Above(Box<Above>),
 }
 
 #[derive(Clone, Debug)]
 pub struct Above {
     pub growth: Growth,
-    pub mark: Mark,
-    /// The burst that the mark is a part of, and the tokens of it that `growth` does not count.
+    pub floor: Floor,
+    /// The burst that the floor is a part of, and the tokens of it that `growth` does not count.
     pub size: Tokens,
     pub outside: Tokens,
 }
@@ -121,16 +121,16 @@ impl Growth {
 }
 
 impl Above {
-    /// The mark sinks while the bucket fills, so this searches for the time at which they meet.
+    /// The floor sinks while the bucket fills, so this searches for the time at which they meet.
     fn time_for(&self, cost: Tokens) -> Option<Micros> {
-        let with_mark_after = |time: Micros| {
+        let with_floor_after = |time: Micros| {
             self.growth
-                .time_for(cost + (self.mark.after(time).tokens(self.size, cost) - self.outside).or_zero())
+                .time_for(cost + (self.floor.after(time).tokens(self.size, cost) - self.outside).or_zero())
         };
-        let (mut early, mut late) = (Micros::ZERO, with_mark_after(Micros::ZERO)?);
-        while self.mark.sinks() && late - early > RETRY_STEP.max(late.percent(1)) {
+        let (mut early, mut late) = (Micros::ZERO, with_floor_after(Micros::ZERO)?);
+        while self.floor.sinks() && late - early > RETRY_STEP.max(late.percent(1)) {
             let middle = (early + late).percent(50);
-            *if with_mark_after(middle).is_some_and(|time| time <= middle) {
+            *if with_floor_after(middle).is_some_and(|time| time <= middle) {
                 &mut late
             } else {
                 &mut early

@@ -9,8 +9,8 @@ use crate::line::{Line, Stored};
 use quorate_quota::amount::{Micros, Tokens};
 
 /// The `funds` without what the request must leave. Of the tokens outside the store, it may wait only for
-/// those above the mark of the whole bucket.
-pub(super) fn above_mark(mut funds: Funds, kept: &KeptBack, stored: &Stored, view: &View) -> Funds {
+/// those above the floor of the whole bucket.
+pub(super) fn above_floor(mut funds: Funds, kept: &KeptBack, stored: &Stored, view: &View) -> Funds {
     if !kept.everywhere().is_positive() {
         return funds;
     }
@@ -27,7 +27,7 @@ pub(super) fn above_mark(mut funds: Funds, kept: &KeptBack, stored: &Stored, vie
         funds.unseen = Tokens::ZERO;
     }
     let above =
-        |growth, size, outside| Growth::Above(Box::new(Above { growth, mark: kept.mark, size, outside }));
+        |growth, size, outside| Growth::Above(Box::new(Above { growth, floor: kept.floor, size, outside }));
     // A region that has its share of a flooded bucket gets no more of the refill.
     let has_share = view.reach().is_some_and(|reach| reach.claiming(view.least_claim).is_left_to_others());
     let own_growth = above(funds.own_growth.clone(), kept.size, kept.outside(stored.cap));
@@ -43,7 +43,7 @@ pub(super) fn above_mark(mut funds: Funds, kept: &KeptBack, stored: &Stored, vie
 /// cost.
 pub(super) fn wait_after(line: &Line<'_>, pause: Paused, funds: Option<Funds>) -> Option<Micros> {
     let most = funds.as_ref().map_or(line.size(), |funds| funds.most);
-    let kept = pause.mark.map_or(Tokens::ZERO, |mark| mark.after(pause.left).tokens(most, pause.cost));
+    let kept = pause.floor.map_or(Tokens::ZERO, |floor| floor.after(pause.left).tokens(most, pause.cost));
     let by_limit = match (funds.filter(|funds| pause.cost + kept > funds.in_reach()), line.kind) {
         (Some(funds), Kind::Quota(_)) if pause.cost > funds.unspent() && line.portion.is_none() => {
             // No wait brings more credit.

@@ -35,7 +35,7 @@ pub fn payable_of(line: &Line<'_>, view: &View) -> [Tokens; 3] {
 fn funds(line: &Line<'_>, stored: &Stored, view: &View, used: Option<i64>) -> Funds {
     let funds = whole_funds(line, stored, view, used);
     match line.kept_back() {
-        Some(kept) => sharing::above_mark(funds, kept, stored, view),
+        Some(kept) => sharing::above_floor(funds, kept, stored, view),
         None => funds,
     }
 }

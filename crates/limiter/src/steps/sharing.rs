@@ -13,7 +13,7 @@ use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::{BucketId, Overdraw};
 use quorate_quota::limit::Limit;
 use quorate_quota::matching::Request;
-use quorate_quota::policy::{Class, Mark, Sharer, Sharing};
+use quorate_quota::policy::{Class, Floor, Sharer, Sharing};
 use quorate_quota::verdict::{LimitVerdict, Reason};
 
 /// The names of the `charges` whose buckets are paused. Refunds go through.
@@ -22,7 +22,7 @@ pub fn paused(core: &Core, charges: &[LineCharge<'_>]) -> Vec<(BucketId, Paused)
         let most = charge.policy.policy.pause_max().filter(|_| charge.cost() >= Tokens::ZERO)?;
         let left = core.pauses().until(charge.policy.id, &charge.name)? - core.time().now()?;
         left.is_positive()
-            .then_some((charge.name, Paused { left: left.min(most), cost: charge.cost(), mark: None }))
+            .then_some((charge.name, Paused { left: left.min(most), cost: charge.cost(), floor: None }))
     };
     charges.iter().filter_map(one).collect()
 }
@@ -37,7 +37,7 @@ pub fn place(
     for line in &mut order.lines {
         let place = match paused.iter().find(|(name, _)| *name == line.name) {
             Some((_, pause)) => {
-                Some(SharingState::Paused(Paused { mark: mark(core, request, line), ..*pause }))
+                Some(SharingState::Paused(Paused { floor: floor(core, request, line), ..*pause }))
             }
             None if is_void => None,
             None => fair_share(core, request, line).map(SharingState::Active),
@@ -47,15 +47,15 @@ pub fn place(
     }
 }
 
-/// The mark that a line has now.
-fn mark(core: &Core, request: &Request<'_>, line: &Line<'_>) -> Option<Mark> {
-    Some(fair_share(core, request, line)?.mark(line.policy.policy.marks()?))
+/// The floor that a line has now.
+fn floor(core: &Core, request: &Request<'_>, line: &Line<'_>) -> Option<Floor> {
+    Some(fair_share(core, request, line)?.floor(line.policy.policy.floors()?))
 }
 
 fn fair_share(core: &Core, request: &Request<'_>, line: &Line<'_>) -> Option<FairShare> {
     let policy = &line.policy.policy;
     let (Some(sharing), Limit::TokenBucket(limit), Kind::TokenBucket) =
-        (policy.marks(), &policy.limit, line.kind)
+        (policy.floors(), &policy.limit, line.kind)
     else {
         return None;
     };
@@ -78,12 +78,14 @@ fn fair_share(core: &Core, request: &Request<'_>, line: &Line<'_>) -> Option<Fai
 pub fn before_take(core: &Core, order: &mut Order<'_>, terms: Option<&[Terms]>) {
     let is_fallback = order.is_store_down();
     for (index, line) in order.lines.iter_mut().enumerate() {
-        let Some((fair_share, sharing)) = line.fair_share().zip(line.policy.policy.marks()) else { continue };
+        let Some((fair_share, sharing)) = line.fair_share().zip(line.policy.policy.floors()) else {
+            continue;
+        };
         let (cost, source) = (line.cost_to_take(), terms.map_or(line.terms, |terms| terms[index]).source);
-        let mark = fair_share.take(sharing, cost);
+        let floor = fair_share.take(sharing, cost);
         let kept_back = (line.rule != ChargeRule::Reported && cost >= Tokens::ZERO).then(|| {
             let (size, in_pool, whole_size) = surroundings(core, line, fair_share, (source, is_fallback));
-            KeptBack { mark, cost, size, in_pool, whole_size }
+            KeptBack { floor, cost, size, in_pool, whole_size }
         });
         line.fair_share_mut()
             .into_iter()
@@ -155,13 +157,13 @@ pub fn after_take(core: &Core, order: &mut Order<'_>) {
             let asked = if is_unknown { fair_share.bucket.usual_cost() } else { line.cost().or_zero() };
             count(core, line, Counts { asked, largest: asked, ..Counts::default() });
         }
-        // The answer says what remains for the tenant's next request, whose mark this one has raised.
+        // The answer says what remains for the tenant's next request, whose floor this one has raised.
         let is_raised = is_taken && line.rule == ChargeRule::Fitting;
-        let next = fair(line).filter(|_| is_raised).map(|sharing| fair_share.mark(sharing));
+        let next = fair(line).filter(|_| is_raised).map(|sharing| fair_share.floor(sharing));
         let Some(fair_share) = line.fair_share_mut() else { continue };
         (fair_share.is_taking, fair_share.has_asked) = (false, fair_share.has_asked || asks);
-        if let Some((kept_back, mark)) = fair_share.kept_back.as_mut().zip(next) {
-            kept_back.mark = mark;
+        if let Some((kept_back, floor)) = fair_share.kept_back.as_mut().zip(next) {
+            kept_back.floor = floor;
         }
     }
 }
@@ -197,5 +199,5 @@ fn count(core: &Core, line: &Line<'_>, counts: Counts) {
 
 /// The line's sharing, if it has `fair_by`.
 fn fair<'l>(line: &'l Line<'_>) -> Option<&'l Sharing> {
-    line.policy.policy.marks().filter(|sharing| sharing.fair_by.is_some())
+    line.policy.policy.floors().filter(|sharing| sharing.fair_by.is_some())
 }

@@ -322,10 +322,11 @@ fn lacks_kept_part(core: &Core, line: &Line<'_>) -> bool {
 /// The tokens that a waiting line needs. If it has no cost to take, any lease that pays the debt is enough,
 /// or one that brings the store up to the line's mark.
 fn cost_to_await(line: &Line<'_>) -> Tokens {
-    let below_mark = line.stored().map(|got| line.kept_in_store() - (got.level - line.overdraft()).or_zero());
+    let below_floor =
+        line.stored().map(|got| line.kept_in_store() - (got.level - line.overdraft()).or_zero());
     match line.cost_to_take() {
         cost if cost.is_positive() => cost,
-        _ => below_mark.unwrap_or_default().max(Tokens(1)),
+        _ => below_floor.unwrap_or_default().max(Tokens(1)),
     }
 }
 

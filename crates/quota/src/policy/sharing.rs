@@ -1,7 +1,7 @@
 //! How the callers of one bucket share it: classes that yield, tenants' equal parts, and pauses.
 //!
-//! A request must leave a part of the burst in the bucket, its [`Mark`]. So whoever has the lowest mark is
-//! served first, and the level of a flooded bucket settles at the mark of the flood. A mark costs burst and
+//! A request must leave a part of the burst in the bucket, its [`Floor`]. So whoever has the lowest floor is
+//! served first, and the level of a flooded bucket settles at the floor of the flood. A floor costs burst and
 //! no rate, and can only deny.
 
 use super::{Fraction, KeyMatch};
@@ -57,12 +57,12 @@ pub struct Sharer {
 
 /// The part of a bucket that a request must leave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Mark {
+pub struct Floor {
     /// For the classes that it yields to.
     pub fixed: Fraction,
     /// Grows with its tenant's recent use, in millionths. It shrinks while that takes nothing.
     recent: i64,
-    /// The most of that which counts. A tenant beyond it keeps this mark for a while.
+    /// The most of that which counts. A tenant beyond it keeps this floor for a while.
     room: Fraction,
     half_life: Micros,
     /// See [`Self::above`].
@@ -70,9 +70,9 @@ pub struct Mark {
 }
 
 impl Sharing {
-    /// Whether requests have marks.
+    /// Whether requests have floors.
     #[must_use]
-    pub fn has_marks(&self) -> bool {
+    pub fn has_floors(&self) -> bool {
         !self.yields.is_empty() || self.fair_by.is_some()
     }
 
@@ -103,18 +103,18 @@ impl Sharing {
         if names.is_empty() { "live".into() } else { names.join(", ") }
     }
 
-    /// The mark of a request in this `class`, if its tenant has `lately` taken so much of the `limit`.
+    /// The floor of a request in this `class`, if its tenant has `lately` taken so much of the `limit`.
     ///
-    /// The tenants of a class spread over the room up to the next class's mark. So even the greediest comes
+    /// The tenants of a class spread over the room up to the next class's floor. So even the greediest comes
     /// before all that yield to it.
     #[must_use]
-    pub fn mark(&self, class: Class, lately: Tokens, limit: TokenBucket) -> Mark {
+    pub fn floor(&self, class: Class, lately: Tokens, limit: TokenBucket) -> Floor {
         let mut leaves = self.leaves().skip(class.0.into());
         let (fixed, next) = (leaves.next().unwrap_or(Fraction::NONE), leaves.next().unwrap_or(Fraction::ALL));
         let room = Fraction(next.0.saturating_sub(fixed.0));
         let lately = if self.fair_by.is_some() { lately.or_zero() } else { Tokens::ZERO };
         let recent = Tokens(room.0.into()).mul_div(lately.0, limit.burst().0).0;
-        Mark { fixed, recent, room, half_life: Self::half_life(limit), threshold: Tokens::ZERO }
+        Floor { fixed, recent, room, half_life: Self::half_life(limit), threshold: Tokens::ZERO }
     }
 
     /// The time after which what a tenant has taken of this `limit` counts for half.
@@ -125,21 +125,21 @@ impl Sharing {
     }
 }
 
-impl Mark {
+impl Floor {
     /// The tokens that a request of this `cost` must leave in a bucket of this `size`. A full one admits it.
     #[must_use]
     pub fn tokens(self, size: Tokens, cost: Tokens) -> Tokens {
         let own = self.fixed.of_tokens(size) + self.for_tenants().of_tokens(size);
         let from =
             if self.threshold <= size { self.threshold } else { THRESHOLD_IF_UNREACHABLE.of_tokens(size) };
-        // Marks keep their order in the room above the threshold, without filling it.
+        // Floors keep their order in the room above the threshold, without filling it.
         let squeezed = (size - from).mul_div((size + own).0, size.0).percent(50);
         let raised = if cost.is_positive() && cost < from { from - cost + own.min(squeezed) } else { own };
         own.max(raised).min(size - cost).or_zero()
     }
 
     /// The same for a request that passes only above this `threshold`, as if it cost that much. Otherwise
-    /// small requests take each token before a large one with a lower mark finds enough.
+    /// small requests take each token before a large one with a lower floor finds enough.
     #[must_use]
     pub fn above(self, threshold: Tokens) -> Self {
         Self { threshold, ..self }
@@ -196,8 +196,8 @@ mod tests {
     #[test]
     fn no_tenant_leaves_more_than_the_next_class() {
         let leaves = |class, lately| {
-            let mark = sharing().mark(Class(class), Tokens::whole(lately), LIMIT);
-            mark.tokens(LIMIT.burst(), Tokens::whole(1)).floor()
+            let floor = sharing().floor(Class(class), Tokens::whole(lately), LIMIT);
+            floor.tokens(LIMIT.burst(), Tokens::whole(1)).floor()
         };
         assert_eq!([leaves(0, 0), leaves(0, 50), leaves(0, 900)], [0, 10, 20]);
         assert_eq!([leaves(1, 0), leaves(1, 50), leaves(1, 900)], [20, 40, 60]);
@@ -208,8 +208,8 @@ mod tests {
     fn above_a_threshold_marks_keep_their_order_and_need_no_full_bucket() {
         let fair = Sharing { yields: Vec::new(), ..sharing() };
         let leaves = |lately, threshold| {
-            let mark = fair.mark(Class::LIVE, Tokens::whole(lately), LIMIT).above(Tokens::whole(threshold));
-            mark.tokens(LIMIT.burst(), Tokens::whole(5)).floor()
+            let floor = fair.floor(Class::LIVE, Tokens::whole(lately), LIMIT).above(Tokens::whole(threshold));
+            floor.tokens(LIMIT.burst(), Tokens::whole(5)).floor()
         };
         assert_eq!([0, 30, 60].map(|lately| leaves(lately, 5)), [0, 30, 60]);
         assert_eq!([0, 30, 60].map(|lately| leaves(lately, 40)), [35, 65, 83]);
@@ -221,9 +221,9 @@ mod tests {
     fn a_mark_never_falls_sooner_than_its_tenant_s_use() {
         let fair = Sharing { yields: Vec::new(), ..sharing() };
         let after = |lately| {
-            let mark = fair.mark(Class::LIVE, Tokens::whole(lately), LIMIT);
+            let floor = fair.floor(Class::LIVE, Tokens::whole(lately), LIMIT);
             let left =
-                |halves| mark.after(mark.half_life.mul_div(halves, 2)).tokens(LIMIT.burst(), Tokens::ZERO);
+                |halves| floor.after(floor.half_life.mul_div(halves, 2)).tokens(LIMIT.burst(), Tokens::ZERO);
             [0, 1, 2, 4, 900].map(|halves| left(halves).floor())
         };
         assert_eq!(after(80), [80, 60, 40, 20, 0]);

@@ -48,7 +48,7 @@ pub(super) fn of(history: &History, account: &Account) -> Calls {
         );
         let is_judged = |o: &Objection| match o.reason {
             // A record has no request's class or tenant.
-            Reason::Yielded => account.policy.marks().is_none(),
+            Reason::Yielded => account.policy.floors().is_none(),
             reason => {
                 matches!(reason, Reason::OverLimit | Reason::NoLease | Reason::Withheld | Reason::Paused)
             }

@@ -1,7 +1,7 @@
 //! Finds the tenants that want more than their part, and the costs that they must leave room for.
 //!
-//! A mark ranks requests only if they cost the same. So while a class is denied, its greedy tenants and all
-//! that yield to it [pass only above one threshold](quorate_quota::policy::Mark::above), whatever they cost.
+//! A floor ranks requests only if they cost the same. So while a class is denied, its greedy tenants and all
+//! that yield to it [pass only above one threshold](quorate_quota::policy::Floor::above), whatever they cost.
 
 use quorate_quota::amount::Tokens;
 use quorate_quota::policy::Class;
@@ -53,7 +53,7 @@ impl Overloads {
             count += own.len();
             let asked: f64 = own.iter().map(|of| of.asked).sum();
             let denied = asked - own.iter().map(|of| of.admitted).sum::<f64>();
-            // One small denial starts none, since that would raise the mark of its own retry.
+            // One small denial starts none, since that would raise the floor of its own retry.
             let least = if self.0.contains_key(&class) { 0 } else { largest(own, modest_cost).0 / 2 };
             let is_denied = count > 1 && denied > (least as f64).max(asked * DENIED_MIN);
             let greedy_from =

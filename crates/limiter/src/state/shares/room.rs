@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-/// The most buckets and tenants together. They take about 50 MiB. Further buckets keep their classes' marks,
+/// The most buckets and tenants together. They take about 50 MiB. Further buckets keep their classes' floors,
 /// but know no tenant's recent use.
 pub(super) const ENTRIES_MAX: usize = 200_000;
 
