@@ -36,7 +36,9 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::{OnStoreFailure, Policy};
 use quorate_quota::usage::{AdvanceLabel, Label, UsagePeriod};
 use quorate_raft::Log;
-use quorate_store::{Listing, Mark, RegionStore, Session, StopNote, StoreError, StoredCount, Unreported};
+use quorate_store::{
+    CountStatus, Listing, RegionStore, Session, StopNote, StoreError, StoredCount, Unreported,
+};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,7 +57,8 @@ const LATE_MAX: Micros = Micros::seconds(10);
 const REQUEST_MAX: Micros = Micros::seconds(2);
 /// How long after an outage the region's daemons may still report what they have admitted during it.
 const DEFERRED_WITHIN: Micros = Micros::seconds(60);
-/// After even the shortest outage, daemons take this long to charge their backlogs and move any excess to credit.
+/// After even the shortest outage, daemons take this long to charge their backlogs and move any excess to
+/// credit.
 const EXCESS_WITHIN: Micros = Micros::seconds(5);
 
 /// The least time that a stopping daemon has for its last reports.
@@ -459,10 +462,10 @@ impl UsageReports {
             let obsolete = self.bookings.take_obsolete(&region.pool(), &sent.counts);
             // If this fails, the counts are reported again.
             self.call.spawn(async move {
-                let mark = Mark::Reported { ago: age() };
+                let mark = CountStatus::Reported { ago: age() };
                 store.mark_counts(sent.counts, mark).await?;
                 if !obsolete.is_empty() {
-                    store.mark_counts(obsolete, Mark::Obsolete).await?;
+                    store.mark_counts(obsolete, CountStatus::Obsolete).await?;
                 }
                 Ok(Called::Confirmed)
             });
@@ -486,7 +489,7 @@ impl UsageReports {
         let age = age_of(now);
         self.call.spawn(async move {
             let found = store.unreported(COUNTS_MAX, Listing::Uncopied { page }).await?;
-            let mark = Mark::Copied { ago: age() };
+            let mark = CountStatus::Copied { ago: age() };
             // The last page is cheaper to read again.
             let has_marked = marks
                 && found.backlog.is_positive()

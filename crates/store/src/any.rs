@@ -9,7 +9,7 @@ use super::redis::RedisStore;
 use super::resend::Answers;
 use super::session::{Session, SessionState, StoreHealth};
 use super::take::{Take, Taken};
-use super::usage::{CountPage, KeyCursor, LabelFilter, Listing, Mark, StoredCount, Unreported};
+use super::usage::{CountPage, CountStatus, KeyCursor, LabelFilter, Listing, StoredCount, Unreported};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, DatasetOrigin, Liveness, Slowdowns};
 use quorate_telemetry::metrics::StoreMetrics;
@@ -219,7 +219,7 @@ impl RegionStore for AnyStore {
         }
     }
 
-    async fn mark_counts(&self, counts: Vec<StoredCount>, mark: Mark) -> Result<(), StoreError> {
+    async fn mark_counts(&self, counts: Vec<StoredCount>, mark: CountStatus) -> Result<(), StoreError> {
         match self {
             Self::Memory(store) => store.mark_counts(&counts, mark),
             Self::Redis(store) => store.mark_counts(counts, mark).await?,

@@ -5,7 +5,7 @@ use super::lease::{Install, Prepare, Prepared};
 use super::resend::Answers;
 use super::session::{Session, SessionState};
 use super::take::{Take, Taken};
-use super::usage::{CountPage, KeyCursor, LabelFilter, Listing, Mark, StoredCount, Unreported};
+use super::usage::{CountPage, CountStatus, KeyCursor, LabelFilter, Listing, StoredCount, Unreported};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, DatasetOrigin, Liveness, Slowdowns};
 use tokio::sync::watch;
@@ -23,8 +23,8 @@ pub trait Store: Clone + Send + Sync + 'static {
         None
     }
 
-    /// What the store has answered this daemon about the usage in a dataset, within this `span` before its last
-    /// call there. `None` unless the daemon remembers its calls on that dataset, and on a single server.
+    /// What the store has answered this daemon about the usage in a dataset, within this `span` before its
+    /// last call there. `None` unless the daemon remembers its calls on that dataset, and on a single server.
     fn last_answers(&self, _dataset_id: u64, _span: Micros) -> Option<Answers> {
         None
     }
@@ -173,7 +173,7 @@ pub trait RegionStore: Store {
     fn mark_counts(
         &self,
         counts: Vec<StoredCount>,
-        mark: Mark,
+        mark: CountStatus,
     ) -> impl Future<Output = Result<(), StoreError>> + Send;
 
     /// An estimate of the store's clock. Zero until the clock has been read once.

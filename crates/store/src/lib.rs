@@ -46,6 +46,6 @@ pub use take::{
     Take, TakeCharge, Taken, TakenCharge, WindowPast,
 };
 pub use usage::{
-    CountPage, KeyCursor, LabelFilter, Listing, Mark, StoredCount, Unreported, UsageCharge, UsageCounts,
-    UsageRefund,
+    CountPage, CountStatus, KeyCursor, LabelFilter, Listing, StoredCount, Unreported, UsageCharge,
+    UsageCounts, UsageRefund,
 };

@@ -10,7 +10,7 @@ use super::maps::BucketMap;
 use super::receipt::Receipts;
 use super::session::{Session, SessionState, new_nonce};
 use super::take::{Charge, ChargedCount, Take, Taken, TakenCharge};
-use super::usage::{KeyCursor, Mark, StoredCount, UsageCounts};
+use super::usage::{CountStatus, KeyCursor, StoredCount, UsageCounts};
 use arc_swap::ArcSwapOption;
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
@@ -195,7 +195,7 @@ impl MemoryStore {
     }
 
     /// See [`RegionStore::mark_counts`](super::RegionStore::mark_counts).
-    pub(super) fn mark_counts(&self, counts: &[StoredCount], mark: Mark) {
+    pub(super) fn mark_counts(&self, counts: &[StoredCount], mark: CountStatus) {
         let ended = self.usage().mark(counts, mark, self.now());
         for id in ended {
             let mut shard = self.shard(&id);

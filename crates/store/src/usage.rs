@@ -135,7 +135,7 @@ pub enum Listing {
 
 /// What has become of counts. One whose total has changed since it was read stays unreported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mark {
+pub enum CountStatus {
     /// The log has them as they were this long `ago`.
     Reported { ago: Micros },
     /// The member has a copy of them as they were then.
@@ -148,7 +148,7 @@ pub enum Mark {
     Obsolete,
 }
 
-impl Mark {
+impl CountStatus {
     /// The same mark, so much `later`.
     #[must_use]
     pub fn after(self, later: Micros) -> Self {
@@ -189,7 +189,7 @@ impl KeyCursor {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CountPage {
     /// A count may turn up twice. The last page has no `next`. Counts of the windows that end by
-    /// `dropped_until` may be [gone](Mark::Final).
+    /// `dropped_until` may be [gone](CountStatus::Final).
     Found { counts: Vec<StoredCount>, next: Option<KeyCursor>, dropped_until: Micros },
     /// The server does not allow `SCAN`.
     Refused,
@@ -317,37 +317,39 @@ impl UsageCounts {
     }
 
     /// See [`RegionStore::mark_counts`](super::RegionStore::mark_counts). Returns the buckets that must go.
-    pub fn mark(&mut self, counts: &[StoredCount], mark: Mark, now: Micros) -> Vec<BucketId> {
+    pub fn mark(&mut self, counts: &[StoredCount], mark: CountStatus, now: Micros) -> Vec<BucketId> {
         let (oldest, mut ended) = (now - self.unreported.age_at(0, now), Vec::new());
         for &StoredCount { bucket, total, .. } in counts {
             let stored = self.counts.get(&bucket).map(|count| count.total);
             let has_changed = stored.is_some_and(|stored| stored != total);
             let ago = match mark {
-                Mark::Final { drops_until } => {
+                CountStatus::Final { drops_until } => {
                     ended.extend((!has_changed).then_some(bucket));
                     if !has_changed && drops_until.is_some() {
                         self.remove(bucket);
                     }
                     continue;
                 }
-                Mark::Erased => {
+                CountStatus::Erased => {
                     self.remove(bucket);
                     continue;
                 }
-                Mark::Obsolete => {
+                CountStatus::Obsolete => {
                     if !has_changed {
                         self.remove(bucket);
                     }
                     continue;
                 }
-                Mark::Copied { .. } if !self.unreported.since.contains_key(&bucket) && stored.is_none() => {
+                CountStatus::Copied { .. }
+                    if !self.unreported.since.contains_key(&bucket) && stored.is_none() =>
+                {
                     continue;
                 }
-                Mark::Reported { ago } => {
+                CountStatus::Reported { ago } => {
                     self.copied.remove(bucket);
                     ago
                 }
-                Mark::Copied { ago } => {
+                CountStatus::Copied { ago } => {
                     self.copied.add(bucket, oldest);
                     ago
                 }

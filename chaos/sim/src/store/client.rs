@@ -12,7 +12,7 @@ use quorate_quota::bucket::{BucketId, DatasetOrigin, Liveness, Slowdowns};
 use quorate_store::accounts::{self, AccountedStore, Accounts};
 use quorate_store::resend::{Answers, PrepareAgain, takes_again};
 use quorate_store::{
-    Charge, Consent, Install, KeyCursor, Listing, Mark, Prepare, Prepared, RegionStore, Session,
+    Charge, Consent, CountStatus, Install, KeyCursor, Listing, Prepare, Prepared, RegionStore, Session,
     SessionState, Store, StoreError, StoredCount, Take, Taken, Unreported,
 };
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -329,7 +329,7 @@ impl RegionStore for SimStore {
         self.call(self.attached(), work).await
     }
 
-    async fn mark_counts(&self, counts: Vec<StoredCount>, mark: Mark) -> Result<(), StoreError> {
+    async fn mark_counts(&self, counts: Vec<StoredCount>, mark: CountStatus) -> Result<(), StoreError> {
         let sent_at = self.now();
         let work = move |state: &mut StoreState, _: Session, now: Micros| {
             drop(state.data.usage.mark(&counts, mark.after((now - sent_at).or_zero()), now));

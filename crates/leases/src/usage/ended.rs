@@ -8,7 +8,7 @@ use quorate_pool::{RegionId, Usage};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::usage::REPORT_WITHIN;
-use quorate_store::{Mark, StoredCount};
+use quorate_store::{CountStatus, StoredCount};
 
 /// The rows that one step looks at, and the time between steps.
 const ROWS_PER_STEP: usize = 4_096;
@@ -49,7 +49,7 @@ impl EndedKeys {
         source: (RegionId, u64),
         is_short_of_room: bool,
         now: Micros,
-    ) -> Option<(Vec<StoredCount>, Mark, Pass)> {
+    ) -> Option<(Vec<StoredCount>, CountStatus, Pass)> {
         if now < self.next_at {
             return None;
         }
@@ -63,7 +63,7 @@ impl EndedKeys {
             }
             after = (number == ROWS_PER_STEP).then_some(row.bucket);
         }
-        let mark = Mark::Final { drops_until: pass.drops_counts.then_some(pass.until) };
+        let mark = CountStatus::Final { drops_until: pass.drops_counts.then_some(pass.until) };
         Some((counts, mark, Pass { after, steps: pass.steps + 1, ..pass }))
     }
 

@@ -8,7 +8,7 @@ use quorate_pool::{ConfirmErasures, ErasedNames, Op, RegionId};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_raft::Log;
-use quorate_store::{CountPage, KeyCursor, Mark, RegionStore, Session, StoreError, StoredCount};
+use quorate_store::{CountPage, CountStatus, KeyCursor, RegionStore, Session, StoreError, StoredCount};
 use tokio::task::JoinSet;
 
 /// The time before a search that has failed or come too early begins again.
@@ -115,11 +115,11 @@ async fn delete(
                 "Redis refuses SCAN, so an erasure deletes only counts that had a row of usage; allow SCAN"
             );
             let count = |bucket| StoredCount { bucket, total: 0, label: Bytes::new() };
-            return store.mark_counts(known.into_iter().map(count).collect(), Mark::Erased).await;
+            return store.mark_counts(known.into_iter().map(count).collect(), CountStatus::Erased).await;
         };
         counts.retain(|count| names.in_label(count.bucket, &count.label));
         if !counts.is_empty() {
-            store.mark_counts(counts, Mark::Erased).await?;
+            store.mark_counts(counts, CountStatus::Erased).await?;
         }
         cursor = next;
         // The embedded store answers at once, and leases must not wait for all of its pages.

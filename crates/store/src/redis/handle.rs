@@ -19,7 +19,7 @@ use crate::installation::{Folder, InstallationCheck, Refusal, Traces};
 use crate::link::Company;
 use crate::resend::Answers;
 use crate::{
-    Contender, CountPage, Install, KeyCursor, Listing, Mark, Prepare, Prepared, Session, SessionState,
+    Contender, CountPage, CountStatus, Install, KeyCursor, Listing, Prepare, Prepared, Session, SessionState,
     StopNote, Store, StoreError, StoreHealth, StoredCount, Take, Taken, Unreported,
 };
 use futures::future::{join_all, try_join_all};
@@ -325,7 +325,7 @@ impl RedisStore {
     }
 
     /// See [`RegionStore::mark_counts`](crate::RegionStore::mark_counts), also for errors.
-    pub async fn mark_counts(&self, counts: Vec<StoredCount>, mark: Mark) -> Result<(), StoreError> {
+    pub async fn mark_counts(&self, counts: Vec<StoredCount>, mark: CountStatus) -> Result<(), StoreError> {
         let lanes = match &*self.shards.lanes {
             [lane] => return lane.mark_counts(&counts, mark).await,
             lanes => lanes,

@@ -12,8 +12,8 @@ use super::writers::{Call, write, write_as_is};
 use super::{patience, pump};
 use crate::resend::{Effect, PrepareAgain};
 use crate::{
-    CountPage, Install, KeyCursor, Listing, Mark, Prepare, Prepared, Session, StoreError, StoredCount, Take,
-    Taken, Unreported,
+    CountPage, CountStatus, Install, KeyCursor, Listing, Prepare, Prepared, Session, StoreError, StoredCount,
+    Take, Taken, Unreported,
 };
 use fred::types::scripts::Script;
 use futures::future::try_join_all;
@@ -209,7 +209,11 @@ impl Lane {
         Ok(counts)
     }
 
-    pub(super) async fn mark_counts(&self, counts: &[StoredCount], mark: Mark) -> Result<(), StoreError> {
+    pub(super) async fn mark_counts(
+        &self,
+        counts: &[StoredCount],
+        mark: CountStatus,
+    ) -> Result<(), StoreError> {
         let (live, began) = (self.live()?, quorate_clock::now());
         for counts in counts.chunks(COUNTS_PER_TRIP) {
             let (mut calls, mark) = (Vec::new(), mark.after(quorate_clock::now() - began));
@@ -219,7 +223,7 @@ impl Lane {
                 calls.push(self.await_call(live, StoreCall::Usage, async move {
                     match mark {
                         // A failover must not bring the counts back. Any other mark is simply made again.
-                        Mark::Erased => {
+                        CountStatus::Erased => {
                             write_as_is(live, &SCRIPTS.report, call, wire::decode_time).await.map(drop)
                         }
                         _ => wire::AnswerReader::open(run(&live.client, &SCRIPTS.report, call).await?)

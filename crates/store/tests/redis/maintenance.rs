@@ -13,8 +13,8 @@ use quorate_store::ReceiptAction::{Issue, Read, Settle};
 use quorate_store::link::{Company, ReplicaLink, SIGNED_OFF};
 use quorate_store::redis::{RedisConfig, RedisStore};
 use quorate_store::{
-    CountPage, Install, Keep, KeyCursor, Listing, Mark, Prepare, Prepared, ReceiptLimits, ReceiptOutcome,
-    ReceiptStep, Session, StopNote, Store, StoreError, TAKEOVER_AFTER, Take, Taken,
+    CountPage, CountStatus, Install, Keep, KeyCursor, Listing, Prepare, Prepared, ReceiptLimits,
+    ReceiptOutcome, ReceiptStep, Session, StopNote, Store, StoreError, TAKEOVER_AFTER, Take, Taken,
 };
 use quorate_telemetry::Metrics;
 use quorate_testing::untimed;
@@ -439,7 +439,7 @@ async fn a_search_begins_again_on_another_process_and_erased_counts_stay_gone() 
     let (mut found, mut cursor) = page(KeyCursor::default()).await;
     assert!(cursor.is_some(), "the search takes several steps");
     let erased = found.split_off(found.len() - 10);
-    retry(|| store.mark_counts(erased.clone(), Mark::Erased)).await;
+    retry(|| store.mark_counts(erased.clone(), CountStatus::Erased)).await;
     assert_eq!(crash(&mut redis, &store).await, first);
     while let Some(from) = cursor {
         let (counts, next) = page(from).await;

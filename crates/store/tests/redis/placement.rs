@@ -10,7 +10,8 @@ use quorate_store::ReceiptAction::{Issue, Settle};
 use quorate_store::ReceiptOutcome::{Applied, NoRoom};
 use quorate_store::redis::{Placement, PlacementRule, RedisConfig, RedisStore};
 use quorate_store::{
-    Listing, Mark, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptStep, Store, Take, UsageCharge, UsageRefund,
+    CountStatus, Listing, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptStep, Store, Take, UsageCharge,
+    UsageRefund,
 };
 
 fn of_member(cluster: &Cluster, chosen: Option<Placement>) -> RedisConfig {
@@ -98,7 +99,7 @@ async fn data_keeps_its_placement_until_it_is_lost_or_a_safe_switch_replaces_it(
         if chosen.is_some() {
             assert!(store.health().limitations.concat().contains("usage that the log lacked"));
             let counts = store.unreported(99, Listing::Oldest).await.unwrap().counts;
-            store.mark_counts(counts, Mark::Reported { ago: Micros::ZERO }).await.unwrap();
+            store.mark_counts(counts, CountStatus::Reported { ago: Micros::ZERO }).await.unwrap();
         }
         close(&store).await;
     }

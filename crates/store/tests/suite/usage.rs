@@ -5,12 +5,12 @@ use super::support::*;
 use bytes::Bytes;
 use quorate_quota::amount::{Micros, QUOTA_MAX, Tokens};
 use quorate_store::{
-    AnyStore, Charge, CountPage, KeyCursor, Listing, Mark, ReceiptAction, RegionStore, Store, StoredCount,
-    Take, TakeCharge, Unreported, UsageCharge, UsageRefund,
+    AnyStore, Charge, CountPage, CountStatus, KeyCursor, Listing, ReceiptAction, RegionStore, Store,
+    StoredCount, Take, TakeCharge, Unreported, UsageCharge, UsageRefund,
 };
 use std::collections::BTreeSet;
 
-pub const REPORTED: Mark = Mark::Reported { ago: Micros::ZERO };
+pub const REPORTED: CountStatus = CountStatus::Reported { ago: Micros::ZERO };
 
 /// Charges the `bucket` one token, and counts `cost`.
 pub fn counting(all: &[(TestBucket, i64)]) -> Take {
@@ -133,11 +133,11 @@ async fn a_copied_count_is_copied_again_only_if_it_changes_and_is_still_reported
     }
     let (reported, read) = (unreported(store).await, uncopied().await);
     used(store, counting(&[(early, 1)])).await;
-    store.mark_counts(read, Mark::Copied { ago: Micros::ZERO }).await.unwrap();
+    store.mark_counts(read, CountStatus::Copied { ago: Micros::ZERO }).await.unwrap();
     used(store, counting(&[(late, 1)])).await;
     let changed = uncopied().await;
     assert_eq!(totals(&changed), [21, 301].into());
-    store.mark_counts(changed, Mark::Copied { ago: Micros::ZERO }).await.unwrap();
+    store.mark_counts(changed, CountStatus::Copied { ago: Micros::ZERO }).await.unwrap();
     assert_eq!((uncopied().await, totals(&unreported(store).await)), (Vec::new(), [1, 21, 301].into()));
 
     // This report is older than the copy.
@@ -155,7 +155,7 @@ async fn a_final_window_loses_its_keys_unless_its_count_has_changed(store: &AnyS
         used(store, counting(&[(bucket, 7)])).await;
         store.mark_counts(unreported(store).await, REPORTED).await.unwrap();
         let count = StoredCount { bucket: bucket.id, total, label: Bytes::new() };
-        store.mark_counts(vec![count], Mark::Final { drops_until }).await.unwrap();
+        store.mark_counts(vec![count], CountStatus::Final { drops_until }).await.unwrap();
     }
     assert_eq!(store.contains(vec![kept.id, dropped.id, late.id]).await.unwrap().1, [false, false, true]);
     for (bucket, total) in [(kept, 7), (dropped, 0), (late, 7)] {

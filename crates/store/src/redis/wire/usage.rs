@@ -7,7 +7,7 @@ use crate::redis::clock::TimeRange;
 use crate::redis::error::CallError;
 use crate::redis::scripts::ScriptCall;
 use crate::resend::Turn;
-use crate::{Listing, Mark, StoredCount, UsageCharge, UsageRefund};
+use crate::{CountStatus, Listing, StoredCount, UsageCharge, UsageRefund};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::{Buf as _, BufMut as _, Bytes};
@@ -90,14 +90,16 @@ impl SessionKeys {
         self.report(time_range, step(READ, 0), buckets, &[])
     }
 
-    pub fn mark_usage(&self, time_range: TimeRange, counts: &[StoredCount], mark: Mark) -> ScriptCall {
+    pub fn mark_usage(&self, time_range: TimeRange, counts: &[StoredCount], mark: CountStatus) -> ScriptCall {
         let buckets = Vec::from_iter(counts.iter().map(|count| count.bucket));
         let (mut rest, ended) = match mark {
-            Mark::Reported { ago } => (step(CONFIRM, ago.0), &[][..]),
-            Mark::Copied { ago } => (step(COPIED, ago.0), &[][..]),
-            Mark::Final { drops_until } => (step(DROP, drops_until.unwrap_or_default().0), &buckets[..]),
-            Mark::Erased => (step(ERASE, 0), &[][..]),
-            Mark::Obsolete => (step(DROP, -1), &buckets[..]),
+            CountStatus::Reported { ago } => (step(CONFIRM, ago.0), &[][..]),
+            CountStatus::Copied { ago } => (step(COPIED, ago.0), &[][..]),
+            CountStatus::Final { drops_until } => {
+                (step(DROP, drops_until.unwrap_or_default().0), &buckets[..])
+            }
+            CountStatus::Erased => (step(ERASE, 0), &[][..]),
+            CountStatus::Obsolete => (step(DROP, -1), &buckets[..]),
         };
         for count in counts {
             rest.extend_from_slice(&count.bucket.0);
