@@ -19,7 +19,7 @@ use crate::node;
 use partition::Partition;
 use quorate_config::yaml::{self, Value, YamlNode};
 use quorate_config::{
-    Config, ConfigError, Diagnostic, Diagnostics, Mark, env, former_defaults, policies, read, region,
+    Config, ConfigError, Diagnostic, Diagnostics, Position, env, former_defaults, policies, read, region,
     warnings,
 };
 use quorate_quota::amount::Micros;
@@ -171,24 +171,24 @@ fn warn_of_unsent_keys(checked: &mut [Checked]) {
 /// Checks the policy file that a region file names, because the daemon does not start without it.
 fn with_policies(file: &Path, root: &YamlNode, config: Config) -> Result<Content, Diagnostics> {
     let mut errors = Diagnostics::new(file);
-    let mark = root.get("policies").map_or(Mark::START, |node| node.mark.clone());
+    let position = root.get("policies").map_or(Position::START, |node| node.position.clone());
     let mut policies = Vec::new();
     match config.policies.as_deref().map(|named| policies::load(named, Some(&config.cluster.serving()))) {
         None => {}
         Some(Ok(named)) => policies = named,
         Some(Err(ConfigError::Unreadable { file, error })) => {
             let problem = format!("`policies` names a file that cannot be read: {}: {error}", file.display());
-            errors.push(&mark, problem, "check the path, which is relative to this file");
+            errors.push(&position, problem, "check the path, which is relative to this file");
         }
         Some(Err(ConfigError::Invalid(invalid))) => {
             let problem = format!("`policies` names an invalid file: {}", invalid.file().display());
-            errors.push(&mark, problem, "fix the errors that `quorate validate` lists for that file");
+            errors.push(&position, problem, "fix the errors that `quorate validate` lists for that file");
         }
     }
     for problem in
         config.gateway.iter().flat_map(|gateway| quorate_gateway::check(gateway, &config.cluster.serving()))
     {
-        errors.push(&mark, "`policies` names a file that cannot be used", problem);
+        errors.push(&position, "`policies` names a file that cannot be used", problem);
     }
     errors.into_result(Some(Content::Region(Box::new(Region { config, root: root.clone(), policies }))))
 }
@@ -230,7 +230,7 @@ fn neither(file: &Path, root: &YamlNode) -> Diagnostics {
     } else {
         "check its top-level keys against config/region.yaml or config/policies.yaml"
     };
-    diagnostics.push(&Mark::START, what, hint);
+    diagnostics.push(&Position::START, what, hint);
     diagnostics
 }
 
@@ -397,10 +397,12 @@ fn write_policies(
 }
 
 fn error_json(diagnostic: &Diagnostic) -> Json {
-    let Diagnostic { mark, problem: what, hint: mend } = diagnostic;
-    match mark {
-        Mark::At { line, column } => json!({ "line": line, "column": column, "what": what, "mend": mend }),
-        Mark::Env(name) => json!({ "variable": &**name, "what": what, "mend": mend }),
+    let Diagnostic { position, problem: what, hint: mend } = diagnostic;
+    match position {
+        Position::At { line, column } => {
+            json!({ "line": line, "column": column, "what": what, "mend": mend })
+        }
+        Position::Env(name) => json!({ "variable": &**name, "what": what, "mend": mend }),
     }
 }
 

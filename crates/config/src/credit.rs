@@ -37,7 +37,7 @@ pub(super) fn check(nodes: &[YamlNode], policies: &[Option<Policy>], errors: &mu
             None => knows_all.then(|| unknown(name, policies)),
         });
         if let Some((problem, hint)) = fault {
-            errors.push(&node.get("then").unwrap_or(node).mark, problem, hint);
+            errors.push(&node.get("then").unwrap_or(node).position, problem, hint);
         }
     }
 }

@@ -3,7 +3,7 @@
 //! A function that takes [`Diagnostics`] records its errors there and returns `None`. The caller continues
 //! with the next key, so one run finds every error.
 
-use super::error::{Diagnostics, Mark, did_you_mean, excerpt, nearest, one_of};
+use super::error::{Diagnostics, Position, did_you_mean, excerpt, nearest, one_of};
 use super::yaml::{Key, Value, YamlNode};
 use quorate_quota::amount::TOKENS_MAX;
 use quorate_quota::limit::Unit;
@@ -44,7 +44,7 @@ impl ValueError {
 
 /// The entries of a mapping whose keys are known.
 pub struct Mapping<'n> {
-    mark: &'n Mark,
+    position: &'n Position,
     path: &'n str,
     entries: &'n [(Key, YamlNode)],
     /// Known keys of which the mapping has a probable misspelling.
@@ -65,20 +65,20 @@ impl<'n> Mapping<'n> {
         for (key, _) in entries.iter().filter(|(key, _)| !known.contains(&key.name.as_str())) {
             if errors.is_full() {
                 // Further errors are only counted, so skip the expensive search for a suggestion.
-                errors.push(&key.mark, "", "");
+                errors.push(&key.position, "", "");
                 continue;
             }
             let context = if path.is_empty() { String::new() } else { format!(" in `{path}`") };
             let (name, hint) = describe_unknown(key, known);
-            errors.push(&key.mark, format!("unknown key {name}{context}"), hint);
+            errors.push(&key.position, format!("unknown key {name}{context}"), hint);
             misspelt.extend(nearest(&key.name, known));
         }
-        Some(Self { mark: &node.mark, path, entries, misspelt })
+        Some(Self { position: &node.position, path, entries, misspelt })
     }
 
     /// Where the mapping begins.
-    pub const fn mark(&self) -> &'n Mark {
-        self.mark
+    pub const fn position(&self) -> &'n Position {
+        self.position
     }
 
     pub fn get(&self, key: &str) -> Option<&'n YamlNode> {
@@ -86,8 +86,8 @@ impl<'n> Mapping<'n> {
     }
 
     /// The location of `key`, if present.
-    pub fn key_mark(&self, key: &str) -> Option<&'n Mark> {
-        self.entry(key).map(|(key, _)| &key.mark)
+    pub fn key_position(&self, key: &str) -> Option<&'n Position> {
+        self.entry(key).map(|(key, _)| &key.position)
     }
 
     /// True if an unknown key is probably a misspelling of `key`. That is already reported, so a second error
@@ -100,7 +100,7 @@ impl<'n> Mapping<'n> {
     pub fn require(&self, key: &str, hint: &str, errors: &mut Diagnostics) -> Option<&'n YamlNode> {
         let found = self.get(key);
         if found.is_none() && !self.is_misspelt(key) {
-            errors.push(self.mark, format!("`{}` is missing", self.name(key)), hint);
+            errors.push(self.position, format!("`{}` is missing", self.name(key)), hint);
         }
         found
     }
@@ -152,11 +152,13 @@ fn describe_unknown(key: &Key, known: &[&str]) -> (String, String) {
         let starts = |level: &&str| name.strip_prefix(*level).is_some_and(|rest| rest.starts_with(separator));
         nearest(name, known).is_none() && known.iter().any(starts)
     };
-    let hint = match key.mark {
-        Mark::Env(_) if joins_levels('_') => {
+    let hint = match key.position {
+        Position::Env(_) if joins_levels('_') => {
             "separate levels with `__`, as in QUORATE_STORE__REDIS__URL".into()
         }
-        Mark::At { .. } if joins_levels('.') => "nest the keys, as in `store: { redis: { url: … } }`".into(),
+        Position::At { .. } if joins_levels('.') => {
+            "nest the keys, as in `store: { redis: { url: … } }`".into()
+        }
         _ => did_you_mean(name, known),
     };
     (excerpt(name), hint)
@@ -187,20 +189,20 @@ fn entries_of<'n>(
             let keys = Vec::from_iter(known.iter().take(KEYS_SHOWN).map(|key| format!("`{key}`"))).join(", ");
             let example = if keys.is_empty() { keys } else { format!(", such as {keys}") };
             errors.push(
-                &node.mark,
+                &node.position,
                 format!("{name} is {}", other.kind()),
                 format!("write `key: value` entries there{example}"),
             );
             return None;
         }
     };
-    let mut seen: HashMap<&str, &Mark> = HashMap::new();
+    let mut seen: HashMap<&str, &Position> = HashMap::new();
     for (key, _) in entries {
         if let Some(first) = seen.get(key.name.as_str()) {
             let problem = format!("{} is there twice", excerpt(&key.name));
-            errors.push(&key.mark, problem, format!("remove this one or the one on {first}"));
+            errors.push(&key.position, problem, format!("remove this one or the one on {first}"));
         } else {
-            seen.insert(&key.name, &key.mark);
+            seen.insert(&key.name, &key.position);
         }
     }
     Some(entries)
@@ -212,7 +214,7 @@ pub fn items<'n>(node: &'n YamlNode, name: &str, errors: &mut Diagnostics) -> Op
         Value::List(items) => Some(items),
         other => {
             let problem = format!("`{name}` is {}", other.kind());
-            errors.push(&node.mark, problem, "write a list: `- …` lines, or `[]` for none");
+            errors.push(&node.position, problem, "write a list: `- …` lines, or `[]` for none");
             None
         }
     }
@@ -226,13 +228,13 @@ pub fn read<T>(
     parse: impl FnOnce(&str) -> Result<T, ValueError>,
 ) -> Option<T> {
     let Value::Text(text) = &node.value else {
-        errors.push(&node.mark, format!("`{name}` is {}", node.value.kind()), "give it a single value");
+        errors.push(&node.position, format!("`{name}` is {}", node.value.kind()), "give it a single value");
         return None;
     };
     match parse(text) {
         Ok(value) => Some(value),
         Err(ValueError { problem, hint }) => {
-            errors.push(&node.mark, format!("`{name}` {problem}"), hint);
+            errors.push(&node.position, format!("`{name}` {problem}"), hint);
             None
         }
     }

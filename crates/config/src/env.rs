@@ -4,7 +4,7 @@
 //! also stands for `-`. A variable that names no setting is an error, so a misspelling is not silently
 //! ignored.
 
-use super::error::{Diagnostics, Mark};
+use super::error::{Diagnostics, Position};
 use super::yaml::{Key, Value, YamlNode};
 use std::ffi::OsString;
 
@@ -39,21 +39,21 @@ pub fn apply(root: &mut YamlNode, variables: &[(OsString, OsString)], errors: &m
         if NOT_SETTINGS.contains(&&*name) || is_service_link(&name) {
             continue;
         }
-        let mark = Mark::Env((&*name).into());
+        let position = Position::Env((&*name).into());
         let path: Vec<String> = path.split("__").map(str::to_ascii_lowercase).collect();
         let Some(value) = value else {
-            errors.push(&mark, "it is not valid UTF-8", "set it to readable text");
+            errors.push(&position, "it is not valid UTF-8", "set it to readable text");
             continue;
         };
         if path.iter().any(String::is_empty) {
             errors.push(
-                &mark,
+                &position,
                 "it names no setting",
                 "write it as in QUORATE_STORE__REDIS__URL, or unset it",
             );
             continue;
         }
-        set(root, &path, value, &mark, errors);
+        set(root, &path, value, &position, errors);
     }
 }
 
@@ -68,7 +68,7 @@ pub fn warn_of_ports(variables: &[(OsString, OsString)], warnings: &mut Diagnost
             || value.to_string_lossy().contains("://");
         if !is_link {
             let hint = "set a listener's whole address, as in QUORATE_LISTEN__HTTP=0.0.0.0:8080";
-            warnings.push(&Mark::Env((&*name).into()), "warning: this variable is ignored", hint);
+            warnings.push(&Position::Env((&*name).into()), "warning: this variable is ignored", hint);
         }
     }
 }
@@ -85,7 +85,7 @@ fn is_service_link(name: &str) -> bool {
     port || name.ends_with("_SERVICE_HOST") || name.contains("_SERVICE_PORT")
 }
 
-fn set(root: &mut YamlNode, path: &[String], value: &str, mark: &Mark, errors: &mut Diagnostics) {
+fn set(root: &mut YamlNode, path: &[String], value: &str, position: &Position, errors: &mut Diagnostics) {
     let mut node = root;
     let mut is_region_name = false;
     for (depth, segment) in path.iter().enumerate() {
@@ -95,14 +95,14 @@ fn set(root: &mut YamlNode, path: &[String], value: &str, mark: &Mark, errors: &
         let kind = node.value.kind();
         let Value::Map(entries) = &mut node.value else {
             let problem = format!("the file has {kind} where it reaches into");
-            errors.push(mark, problem, "unset it, or make that a mapping");
+            errors.push(position, problem, "unset it, or make that a mapping");
             return;
         };
         let known = entries.iter().position(|(key, _)| as_variable(&key.name) == *segment);
         let at = known.unwrap_or_else(|| {
             let name = if is_region_name { segment.replace('_', "-") } else { segment.clone() };
-            let empty = YamlNode { mark: mark.clone(), value: Value::Null };
-            entries.push((Key { mark: mark.clone(), name }, empty));
+            let empty = YamlNode { position: position.clone(), value: Value::Null };
+            entries.push((Key { position: position.clone(), name }, empty));
             entries.len() - 1
         });
         is_region_name = depth == 1 && path[..2] == ["cluster", "regions"];
@@ -110,11 +110,15 @@ fn set(root: &mut YamlNode, path: &[String], value: &str, mark: &Mark, errors: &
     }
     match &node.value {
         Value::Null | Value::Text(_) => {
-            *node = YamlNode { mark: mark.clone(), value: Value::Text(value.to_owned()) }
+            *node = YamlNode { position: position.clone(), value: Value::Text(value.to_owned()) }
         }
         other => {
             let problem = format!("the file has {} there", other.kind());
-            errors.push(mark, problem, "only single values can be overridden: unset it and change the file");
+            errors.push(
+                position,
+                problem,
+                "only single values can be overridden: unset it and change the file",
+            );
         }
     }
 }

@@ -29,7 +29,7 @@ pub struct Diagnostics {
 /// One error in a file or an environment variable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Diagnostic {
-    pub mark: Mark,
+    pub position: Position,
     /// Never contains a secret.
     pub problem: String,
     /// How to fix the problem.
@@ -38,7 +38,7 @@ pub struct Diagnostic {
 
 /// The source location of a value.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Mark {
+pub enum Position {
     /// A position in the file. Lines and columns start at 1.
     At {
         line: u64,
@@ -52,20 +52,20 @@ pub enum Mark {
 impl fmt::Display for Diagnostic {
     /// Formats as `LINE:COL: problem; hint` or `VARIABLE: problem; hint`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { mark, problem, hint } = self;
-        match mark {
-            Mark::At { line, column } => write!(f, "{line}:{column}: {problem}; {hint}"),
-            Mark::Env(name) => write!(f, "{name}: {problem}; {hint}"),
+        let Self { position, problem, hint } = self;
+        match position {
+            Position::At { line, column } => write!(f, "{line}:{column}: {problem}; {hint}"),
+            Position::Env(name) => write!(f, "{name}: {problem}; {hint}"),
         }
     }
 }
 
-impl Mark {
+impl Position {
     /// The start of the file, where errors about the whole file are reported.
     pub const START: Self = Self::At { line: 1, column: 1 };
 }
 
-impl fmt::Display for Mark {
+impl fmt::Display for Position {
     /// Formats as `line 3` or the variable's name, for hints that refer to another location.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -82,12 +82,16 @@ impl Diagnostics {
     }
 
     /// Records an error, or only counts it once the list is full.
-    pub fn push(&mut self, mark: &Mark, problem: impl Into<String>, hint: impl Into<String>) {
+    pub fn push(&mut self, position: &Position, problem: impl Into<String>, hint: impl Into<String>) {
         if self.is_full() {
             self.omitted += 1;
             return;
         }
-        self.errors.push(Diagnostic { mark: mark.clone(), problem: problem.into(), hint: hint.into() });
+        self.errors.push(Diagnostic {
+            position: position.clone(),
+            problem: problem.into(),
+            hint: hint.into(),
+        });
     }
 
     #[must_use]
@@ -119,9 +123,9 @@ impl Diagnostics {
             Some(value) if self.errors.is_empty() => Ok(value),
             _ => {
                 if self.errors.is_empty() {
-                    self.push(&Mark::START, "the file could not be used", "check it against config/");
+                    self.push(&Position::START, "the file could not be used", "check it against config/");
                 }
-                self.errors.sort_by(|a, b| a.mark.cmp(&b.mark));
+                self.errors.sort_by(|a, b| a.position.cmp(&b.position));
                 Err(self)
             }
         }
@@ -135,9 +139,9 @@ impl fmt::Display for Diagnostics {
             if index > 0 {
                 f.write_str("\n")?;
             }
-            match error.mark {
-                Mark::At { .. } => write!(f, "{file}:{error}")?,
-                Mark::Env(_) => write!(f, "{error}")?,
+            match error.position {
+                Position::At { .. } => write!(f, "{file}:{error}")?,
+                Position::Env(_) => write!(f, "{error}")?,
             }
         }
         if self.omitted > 0 {
@@ -202,11 +206,11 @@ mod tests {
     #[test]
     fn errors_are_sorted_by_line_and_capped() {
         let mut errors = Diagnostics::new(Path::new("f.yaml"));
-        errors.push(&Mark::At { line: 2, column: 1 }, "b", "hint b");
-        errors.push(&Mark::At { line: 1, column: 9 }, "a", "hint a");
+        errors.push(&Position::At { line: 2, column: 1 }, "b", "hint b");
+        errors.push(&Position::At { line: 1, column: 9 }, "a", "hint a");
         let message = errors.clone().into_result(Some(())).unwrap_err().to_string();
         assert_eq!(message, "f.yaml:1:9: a; hint a\nf.yaml:2:1: b; hint b");
-        (0..200).for_each(|_| errors.push(&Mark::START, "c", "hint c"));
+        (0..200).for_each(|_| errors.push(&Position::START, "c", "hint c"));
         assert!(errors.to_string().ends_with("102 more faults; fix these first"));
     }
 }

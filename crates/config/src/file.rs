@@ -1,6 +1,6 @@
 //! Reads a configuration file from disk as text of bounded size.
 
-use super::error::{ConfigError, Diagnostics, Mark};
+use super::error::{ConfigError, Diagnostics, Position};
 use super::yaml;
 use encoding_rs::{Encoding, UTF_8};
 use std::io::Read;
@@ -23,7 +23,7 @@ pub fn read(file: &Path) -> Result<String, ConfigError> {
     }
     to_text(&bytes).map_err(|NotText { line, column }| {
         let mut errors = Diagnostics::new(file);
-        errors.push(&Mark::At { line, column }, "this is not UTF-8 text", "save the file as UTF-8");
+        errors.push(&Position::At { line, column }, "this is not UTF-8 text", "save the file as UTF-8");
         ConfigError::Invalid(errors)
     })
 }

@@ -1,6 +1,6 @@
 //! Tells an installation that may rely on a default of the previous release what to write.
 
-use super::error::{Diagnostics, Mark};
+use super::error::{Diagnostics, Position};
 use super::settings::Config;
 use super::yaml::{self, YamlNode};
 use super::{env, file, policies};
@@ -23,7 +23,7 @@ pub fn of_file(path: &Path, config: &Config, is_upgrading: bool) -> Diagnostics 
 /// Adds the warnings for the region file with this `root`. A region `is_upgrading` if its `data_dir` is still
 /// that of an earlier release.
 pub fn warn(root: &YamlNode, config: &Config, is_upgrading: bool, warnings: &mut Diagnostics) {
-    let place = |key| root.get(key).map_or(&Mark::START, |node| &node.mark);
+    let place = |key| root.get(key).map_or(&Position::START, |node| &node.position);
     if let Some(keys) = closed_listeners(root, config, is_upgrading) {
         let problem = "warning: callers on other hosts cannot connect, since a listener without an address is on \
                        loopback";

@@ -34,7 +34,7 @@ pub mod yaml;
 mod zones;
 
 pub use decode::ValueError;
-pub use error::{ConfigError, Diagnostic, Diagnostics, Mark};
+pub use error::{ConfigError, Diagnostic, Diagnostics, Position};
 pub use file::{NotText, decode_text, read, to_text};
 pub use gateway::{Gateway, GatewaySource, RatelimitOptions, Xds, XdsTls};
 pub use region::{load, peer};

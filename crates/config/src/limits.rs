@@ -1,7 +1,7 @@
 //! Parses a policy's `limit`: a token bucket, a quota, or concurrent permits.
 
 use super::decode::{self, Mapping, ValueError, choice};
-use super::error::{Diagnostics, Mark, excerpt, one_of};
+use super::error::{Diagnostics, Position, excerpt, one_of};
 use super::yaml::YamlNode;
 use super::zones;
 use quorate_quota::amount::{Micros, QUOTA_MAX, TOKENS_MAX};
@@ -30,7 +30,7 @@ pub fn read(node: &YamlNode, errors: &mut Diagnostics) -> Option<Limit> {
         let problem =
             "`limit` is a rate, a quota or a number of permits, and this one is more than one of them";
         let hint = "make a policy of each: every attribute policy that matches is charged";
-        errors.push(&node.mark, problem, hint);
+        errors.push(&node.position, problem, hint);
         return None;
     }
     if has(QUOTA_KEYS) {
@@ -60,7 +60,7 @@ pub fn calendar(node: &YamlNode, limit: &Limit, errors: &mut Diagnostics) -> Opt
 /// Reports an error and returns `None` if `mode` does not support `limit`.
 pub fn check_mode(node: &YamlNode, limit: &Limit, mode: Mode, errors: &mut Diagnostics) -> Option<()> {
     let Some((problem, hint)) = mode_conflict(limit, mode) else { return Some(()) };
-    errors.push(&node.mark, problem, hint);
+    errors.push(&node.position, problem, hint);
     None
 }
 
@@ -74,7 +74,7 @@ pub fn check_approximate_permits(policy: &Mapping<'_>, errors: &mut Diagnostics)
             "`{key}` means nothing for `approximate` permits: the pool has all of them, and they are exact while regions are connected"
         );
         let hint = "remove it; `on_fault: serve` gives the whole limit to a region that is cut off";
-        errors.push(policy.key_mark(key).unwrap_or(policy.mark()), problem, hint);
+        errors.push(policy.key_position(key).unwrap_or(policy.position()), problem, hint);
         is_valid = false;
     }
     is_valid.then_some(())
@@ -120,13 +120,13 @@ pub(super) fn token_bucket(fields: &Mapping<'_>, errors: &mut Diagnostics) -> Op
     match (amount, burst) {
         (0, 1..) => {
             let problem = format!("a rate of 0 never refills the burst of {burst}");
-            errors.push(fields.mark(), problem, "give it a rate, or `burst: 0` to deny everything");
+            errors.push(fields.position(), problem, "give it a rate, or `burst: 0` to deny everything");
             None
         }
         (1.., 0) => {
             let problem = "a burst of 0 denies everything, whatever the rate";
             let hint = "give it a burst of at least 1, or `rate: 0/s` if that is meant";
-            errors.push(fields.mark(), problem, hint);
+            errors.push(fields.position(), problem, hint);
             None
         }
         _ => Some(TokenBucket { amount, per, burst }),
@@ -143,11 +143,11 @@ fn quota(fields: &Mapping<'_>, errors: &mut Diagnostics) -> Option<Quota> {
         choice(text, &ALGORITHMS.map(|algorithm| (algorithm.name(), algorithm)))
     });
     let quota = Quota { quota: quota?, per: per?, algorithm: algorithm? };
-    check_algorithm(&quota, fields.key_mark("per").unwrap_or(fields.mark()), errors).then_some(quota)
+    check_algorithm(&quota, fields.key_position("per").unwrap_or(fields.position()), errors).then_some(quota)
 }
 
 /// Reports an error and returns false if the algorithm does not support the quota's period.
-fn check_algorithm(quota: &Quota, per_mark: &Mark, errors: &mut Diagnostics) -> bool {
+fn check_algorithm(quota: &Quota, per_mark: &Position, errors: &mut Diagnostics) -> bool {
     let name = quota.algorithm.name();
     let length = match quota.per {
         Period::Calendar(Unit::Month) => "30d",
@@ -232,7 +232,7 @@ mod tests {
         let limit = read(&node, &mut errors);
         let limit = limit.filter(|limit| {
             mode_conflict(limit, mode).is_none_or(|(problem, hint)| {
-                errors.push(&node.mark, problem, hint);
+                errors.push(&node.position, problem, hint);
                 false
             })
         });

@@ -24,11 +24,12 @@ pub(super) fn read(fields: &Mapping<'_>, policy: Policy, errors: &mut Diagnostic
         fields.get("plans").map_or(Some(BTreeMap::new()), |node| amounts(fields, node, &policy, errors));
     let keeps_usage = fields.get("usage").map_or(Some(None), |node| keep(node, &policy, errors).map(Some));
     let reserve = if policy.is_prepaid() { prepaid(fields, &policy, errors) } else { Some(policy.reserve) };
-    if let Some(mark) =
-        fields.key_mark("limit_override").filter(|_| policy.takes_overrides() && policy.period().is_none())
+    if let Some(position) = fields
+        .key_position("limit_override")
+        .filter(|_| policy.takes_overrides() && policy.period().is_none())
     {
         errors.push(
-            mark,
+            position,
             "`limit_override: global` needs a fixed-window quota",
             "remove it, or write a limit such as `quota: 1000, per: day`",
         );
@@ -52,9 +53,9 @@ pub(super) fn check_spelling(policies: &[YamlNode], errors: &mut Diagnostics) {
         for (key, _) in plans {
             let first = *spellings.entry(letters(&key.name)).or_insert(key);
             if !own.contains(first.name.as_str()) {
-                let (name, other, place) = (excerpt(&key.name), excerpt(&first.name), &first.mark);
+                let (name, other, place) = (excerpt(&key.name), excerpt(&first.name), &first.position);
                 let problem = format!("the plan {name} is spelt {other} on {place}");
-                errors.push(&key.mark, problem, "spell it the same in every policy");
+                errors.push(&key.position, problem, "spell it the same in every policy");
             }
         }
     }
@@ -106,7 +107,7 @@ fn prepaid(fields: &Mapping<'_>, policy: &Policy, errors: &mut Diagnostics) -> O
         return Some(Reserve::NONE);
     };
     errors.push(
-        fields.key_mark(key).unwrap_or(fields.mark()),
+        fields.key_position(key).unwrap_or(fields.position()),
         format!("`per: never` is prepaid credit, which needs {needs}"),
         hint,
     );
@@ -138,18 +139,18 @@ fn amounts(
     policy: &Policy,
     errors: &mut Diagnostics,
 ) -> Option<BTreeMap<Arc<str>, Amount>> {
-    let mark = fields.key_mark("plans").unwrap_or(&node.mark);
+    let position = fields.key_position("plans").unwrap_or(&node.position);
     let hint = "add `customer_key`, with the key of `match` whose value names the customer";
     fields.require("customer_key", hint, errors)?;
     let entries = decode::entries(node, "plans", errors)?;
     if entries.len() > PLANS_MAX {
         let hint = format!("at most {PLANS_MAX} are possible; give customers their own limits instead");
-        errors.push(mark, format!("there are {} plans", entries.len()), hint);
+        errors.push(position, format!("there are {} plans", entries.len()), hint);
         return None;
     }
     let plan = |(key, value): &(super::yaml::Key, YamlNode)| {
         let name = policy_name(&key.name).inspect_err(|error| {
-            errors.push(&key.mark, format!("this plan {}", error.problem()), error.hint())
+            errors.push(&key.position, format!("this plan {}", error.problem()), error.hint())
         });
         name.ok().zip(amount(value, &format!("plans.{}", key.name), policy, errors))
     };
@@ -174,13 +175,13 @@ fn amount(node: &YamlNode, path: &str, policy: &Policy, errors: &mut Diagnostics
 fn keep(node: &YamlNode, policy: &Policy, errors: &mut Diagnostics) -> Option<Micros> {
     if policy.period().is_none_or(|period| period.shortest() < WINDOW_MIN) {
         let problem = "`usage` needs a fixed-window quota with windows of an hour or more";
-        errors.push(&node.mark, problem, "remove it, or write a limit such as `quota: 1000, per: day`");
+        errors.push(&node.position, problem, "remove it, or write a limit such as `quota: 1000, per: day`");
         return None;
     }
     if let Some(own) = ["per", "time_zone"].into_iter().find_map(|key| node.get(key)) {
         let problem =
             "`usage` has windows of its own only in a meter; beside a `limit` it follows the quota's";
-        errors.push(&own.mark, problem, "remove them, or add another policy with `unlimited: true`");
+        errors.push(&own.position, problem, "remove them, or add another policy with `unlimited: true`");
         return None;
     }
     kept_for(&Mapping::of(node, "usage", &["keep"], errors)?, errors)

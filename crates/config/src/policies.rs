@@ -1,7 +1,7 @@
 //! Parses and validates `policies.yaml`.
 
 use super::decode::{self, KEY_BYTES_MAX, Mapping, ValueError, choice};
-use super::error::{ConfigError, Diagnostics, Mark, did_you_mean, excerpt};
+use super::error::{ConfigError, Diagnostics, Position, did_you_mean, excerpt};
 use super::settings::REGIONS_MAX;
 use super::yaml::{self, Value, YamlNode};
 use super::{faults, file, limits, plans, scope, sharing, wording};
@@ -146,8 +146,8 @@ impl PolicyReader<'_> {
         let items = decode::items(list, "policies", self.errors)?;
         if items.len() > POLICIES_MAX {
             let problem = format!("there are {} policies", items.len());
-            let mark = top.key_mark("policies").unwrap_or(&list.mark);
-            self.errors.push(mark, problem, format!("at most {POLICIES_MAX} are possible"));
+            let position = top.key_position("policies").unwrap_or(&list.position);
+            self.errors.push(position, problem, format!("at most {POLICIES_MAX} are possible"));
             return None;
         }
         let policies: Vec<Option<Policy>> = items.iter().map(|item| self.policy(item)).collect();
@@ -185,9 +185,9 @@ impl PolicyReader<'_> {
             (true, false) => Some(self.without_limit(fields, ("unlimited", Limit::Unlimited), &[])),
             (false, true) => Some(self.without_limit(fields, ("exempt", Limit::Exempt), &[])),
             (true, true) => {
-                let mark = fields.key_mark("unlimited").unwrap_or(fields.mark());
+                let position = fields.key_position("unlimited").unwrap_or(fields.position());
                 let problem = "`unlimited: true` means nothing beside `exempt: true`";
-                self.errors.push(mark, problem, "remove one of them");
+                self.errors.push(position, problem, "remove one of them");
                 None
             }
         };
@@ -208,9 +208,9 @@ impl PolicyReader<'_> {
         allowed: &[&str],
     ) -> Policy {
         for key in LIMIT_ONLY_KEYS.iter().filter(|key| !allowed.contains(key)) {
-            if let Some(mark) = fields.key_mark(key) {
+            if let Some(position) = fields.key_position(key) {
                 let problem = format!("`{key}` means nothing beside `{instead}: true`");
-                self.errors.push(mark, problem, "remove one of them");
+                self.errors.push(position, problem, "remove one of them");
             }
         }
         default_policy(limit, Mode::Split)
@@ -276,7 +276,7 @@ impl PolicyReader<'_> {
             let problem = format!("`match` has {} keys", items.len());
             let hint =
                 format!("name 1 to {ENTRIES_MAX}; for one bucket in all, a key that every request has");
-            self.errors.push(&list.mark, problem, hint);
+            self.errors.push(&list.position, problem, hint);
             return None;
         }
         let matches: Vec<Option<KeyMatch>> = items.iter().map(|item| self.key_match(item)).collect();
@@ -304,9 +304,9 @@ impl PolicyReader<'_> {
             (ValueMatch::Any | ValueMatch::Grouped(_), true) => ValueMatch::Shared("".into()),
             (ValueMatch::Prefix(start), true) => ValueMatch::Shared(start),
             (value @ (ValueMatch::Exact(_) | ValueMatch::Shared(_)), true) => {
-                let mark = fields.key_mark("shared").unwrap_or(&node.mark);
+                let position = fields.key_position("shared").unwrap_or(&node.position);
                 let problem = "`shared: true` beside one value, which shares its bucket with no other";
-                self.errors.push(mark, problem, "remove it, or give `value` a `*` at its end");
+                self.errors.push(position, problem, "remove it, or give `value` a `*` at its end");
                 value
             }
         };
@@ -318,7 +318,7 @@ impl PolicyReader<'_> {
         if let Some(other) = ["value", "network", "shared"].into_iter().find(|other| key.get(other).is_some())
         {
             let hint = "remove one of them; `only` can say which addresses the policy counts";
-            self.errors.push(key.key_mark(other)?, format!("`{other}` stands beside `group`"), hint);
+            self.errors.push(key.key_position(other)?, format!("`{other}` stands beside `group`"), hint);
             return None;
         }
         let node = key.get("group")?;
@@ -352,10 +352,10 @@ impl PolicyReader<'_> {
             ("approximate", None) => Some(Mode::APPROXIMATE),
             (other, overshoot) => {
                 if overshoot.is_some() {
-                    let mark = fields.key_mark("max_overshoot").unwrap_or(fields.mark());
+                    let position = fields.key_position("max_overshoot").unwrap_or(fields.position());
                     let problem =
                         format!("`max_overshoot` is for `mode: approximate`, and the mode is `{other}`");
-                    self.errors.push(mark, problem, "remove it, or change the mode");
+                    self.errors.push(position, problem, "remove it, or change the mode");
                 }
                 Some(if other == "strict" { Mode::Strict } else { Mode::Split })
             }
@@ -372,16 +372,16 @@ impl PolicyReader<'_> {
     ) -> Option<Reserve> {
         let Some(node) = fields.get("reserve") else { return Some(Reserve::default()) };
         if mode == Some(Mode::Split) {
-            let mark = fields.key_mark("reserve").unwrap_or(&node.mark);
+            let position = fields.key_position("reserve").unwrap_or(&node.position);
             let problem = "`reserve` means nothing in `mode: split`, where regions keep all of the limit";
-            self.errors.push(mark, problem, "remove it, or change the mode");
+            self.errors.push(position, problem, "remove it, or change the mode");
             return None;
         }
         if let Value::Map(_) = node.value {
             if matches!(limit, Some(Limit::Quota(_) | Limit::Concurrent(_))) {
                 let problem =
                     "`reserve` has a part for the rate and one for the burst, and the limit has neither";
-                self.errors.push(&node.mark, problem, "write one share of it, such as `reserve: 10%`");
+                self.errors.push(&node.position, problem, "write one share of it, such as `reserve: 10%`");
                 return None;
             }
             let parts = Mapping::of(node, "reserve", &["rate", "burst"], self.errors)?;
@@ -400,12 +400,12 @@ impl PolicyReader<'_> {
         let entries = decode::entries(node, "weights", self.errors)?;
         if entries.is_empty() || entries.len() > REGIONS_MAX {
             let problem = format!("`weights` names {} regions", entries.len());
-            self.errors.push(&node.mark, problem, format!("name 1 to {REGIONS_MAX}, or leave it out"));
+            self.errors.push(&node.position, problem, format!("name 1 to {REGIONS_MAX}, or leave it out"));
             return None;
         }
         let mut weights = BTreeMap::new();
         for (key, value) in entries {
-            let region = self.weighted_region(&key.name, &key.mark);
+            let region = self.weighted_region(&key.name, &key.position);
             let weight = decode::read(value, &format!("weights.{}", key.name), self.errors, |text| {
                 decode::whole(text, WEIGHT_MAX)
             });
@@ -418,7 +418,7 @@ impl PolicyReader<'_> {
         }
         if weights.values().all(|w| *w == 0) {
             self.errors.push(
-                &node.mark,
+                &node.position,
                 "`weights` are all 0",
                 "give at least one region more, or leave it out",
             );
@@ -427,18 +427,18 @@ impl PolicyReader<'_> {
         Some(weights)
     }
 
-    fn weighted_region(&mut self, name: &str, mark: &Mark) -> Option<RegionName> {
+    fn weighted_region(&mut self, name: &str, position: &Position) -> Option<RegionName> {
         match (decode::name(name), self.regions) {
             (Err(invalid), _) => {
                 let problem = format!("`weights` names {}, which is no region's name", excerpt(name));
-                self.errors.push(mark, problem, invalid.hint());
+                self.errors.push(position, problem, invalid.hint());
                 None
             }
             (Ok(name), Some(regions)) if !regions.iter().any(|r| **r == *name) => {
                 let known: Vec<&str> = regions.iter().map(|r| &**r).collect();
                 let problem =
                     format!("`weights` names {}, which is not a region of the cluster", excerpt(name));
-                self.errors.push(mark, problem, did_you_mean(name, &known));
+                self.errors.push(position, problem, did_you_mean(name, &known));
                 None
             }
             (Ok(name), _) => Some(name.into()),
@@ -471,14 +471,18 @@ impl PolicyReader<'_> {
 
     /// Reports duplicate policy names.
     fn check_unique_names(&mut self, items: &[YamlNode], policies: &[Option<Policy>]) {
-        let mut names: HashMap<&str, &Mark> = HashMap::new();
+        let mut names: HashMap<&str, &Position> = HashMap::new();
         for (node, policy) in items.iter().zip(policies) {
             let Some(policy) = policy else { continue };
             if let Some(first) = names.get(&*policy.name) {
                 let problem = format!("the name {} is there twice", excerpt(&policy.name));
-                self.errors.push(&node.mark, problem, format!("rename this policy or the one on {first}"));
+                self.errors.push(
+                    &node.position,
+                    problem,
+                    format!("rename this policy or the one on {first}"),
+                );
             } else {
-                names.insert(&policy.name, &node.mark);
+                names.insert(&policy.name, &node.position);
             }
         }
     }

@@ -24,13 +24,13 @@ pub(super) fn check(nodes: &[YamlNode], policies: &[Option<Policy>], errors: &mu
             );
             let hint =
                 format!("a request may match at most {CHARGES_MAX}: give them a `value`, or merge them");
-            errors.push(&node.mark, problem, hint);
+            errors.push(&node.position, problem, hint);
         }
         bytes += postcard::to_stdvec(policy).map_or(0, |encoded| encoded.len());
         if bytes > ENCODED_BYTES_MAX {
             let problem = "with this policy, the policies outgrow the 1 MiB that a cluster commits at once";
             errors.push(
-                &node.mark,
+                &node.position,
                 problem,
                 "shorten names and values, or match many values with one prefix",
             );

@@ -5,7 +5,7 @@ mod steps;
 pub use steps::{Action, Ask, Expected, Request, STEP_KEYS, Step};
 
 use super::decode::{self, Mapping};
-use super::error::{ConfigError, Diagnostics, Mark};
+use super::error::{ConfigError, Diagnostics, Position};
 use super::settings::{ForwardAuth, Unmatched};
 use super::yaml::{self, Value, YamlNode};
 use super::{customers, file, policies, region};
@@ -47,7 +47,7 @@ pub fn load(file: &Path) -> Result<TestFile, ConfigError> {
     let (root, mut errors) = (tree(file)?, Diagnostics::new(file));
     if root.get("tests").is_none() {
         let hint = "give a file with `policies: FILE` and `tests:`, such as config/policies.test.yaml";
-        errors.push(&Mark::START, "this file has no `tests`", hint);
+        errors.push(&Position::START, "this file has no `tests`", hint);
         return Err(ConfigError::Invalid(errors));
     }
     let Some(top) = Mapping::of(&root, "", KEYS, &mut errors) else {
@@ -84,7 +84,7 @@ fn tree(file: &Path) -> Result<YamlNode, ConfigError> {
 fn only(root: &YamlNode, key: &str) -> YamlNode {
     let entries = if let Value::Map(entries) = &root.value { &entries[..] } else { &[] };
     let value = Value::Map(entries.iter().filter(|(of, _)| of.name == key).cloned().collect());
-    YamlNode { mark: root.mark.clone(), value }
+    YamlNode { position: root.position.clone(), value }
 }
 
 fn tests(top: &Mapping<'_>, reader: &steps::Reader<'_>, errors: &mut Diagnostics) -> Option<Vec<Test>> {
@@ -119,8 +119,9 @@ fn test(
 
 fn setup(fields: &Mapping<'_>, reader: &steps::Reader<'_>, errors: &mut Diagnostics) -> Option<Vec<Step>> {
     let Some(list) = fields.get("customers") else { return Some(Vec::new()) };
-    let step =
-        |node: &YamlNode| Some(Step { mark: node.mark.clone(), action: reader.customer(node, errors)? });
+    let step = |node: &YamlNode| {
+        Some(Step { position: node.position.clone(), action: reader.customer(node, errors)? })
+    };
     let items = list.items();
     let steps: Vec<Option<Step>> = items.iter().map(step).collect();
     decode::items(list, "customers", errors).and(steps.into_iter().collect())
@@ -130,7 +131,7 @@ fn setup(fields: &Mapping<'_>, reader: &steps::Reader<'_>, errors: &mut Diagnost
 fn not_empty<'n>(node: &'n YamlNode, name: &str, errors: &mut Diagnostics) -> Option<&'n [YamlNode]> {
     let items = decode::items(node, name, errors)?;
     if items.is_empty() {
-        errors.push(&node.mark, format!("`{name}` is empty"), "give it at least one");
+        errors.push(&node.position, format!("`{name}` is empty"), "give it at least one");
     }
     Some(items)
 }

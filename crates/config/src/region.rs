@@ -13,7 +13,7 @@ mod telemetry;
 pub use cluster::peer;
 
 use super::decode::{self, KEY_BYTES_MAX, Mapping, ValueError, choice};
-use super::error::{ConfigError, Diagnostics, Mark, excerpt, one_of};
+use super::error::{ConfigError, Diagnostics, Position, excerpt, one_of};
 use super::secrets::{Secret, caller_tokens, read_secret, token};
 use super::settings::{
     AdminTls, CallerTls, Cluster, Config, ForwardAuth, Listen, PeerTls, Placement, REGION_DEFAULT,
@@ -280,14 +280,14 @@ impl RegionReader<'_> {
     }
 
     fn store(&mut self, top: &Mapping<'_>) -> Option<StoreConfig> {
-        let empty = YamlNode { mark: top.mark().clone(), value: Value::Null };
+        let empty = YamlNode { position: top.position().clone(), value: Value::Null };
         let node = top.get("store").unwrap_or(&empty);
         let fields = Mapping::of(node, "store", STORE, self.errors)?;
         match (fields.get("embedded"), fields.get("redis")) {
             (Some(_), Some(_)) => {
-                let mark = fields.key_mark("embedded").unwrap_or(fields.mark());
+                let position = fields.key_position("embedded").unwrap_or(fields.position());
                 let problem = "`store` has both `embedded` and `redis`";
-                self.errors.push(mark, problem, "keep the one that holds this region's buckets");
+                self.errors.push(position, problem, "keep the one that holds this region's buckets");
                 None
             }
             (Some(embedded), None) => {
@@ -321,7 +321,7 @@ impl RegionReader<'_> {
         if let Some(node) = redis.get("tls").filter(|_| !url.is_encrypted()) {
             let hint = "write `rediss://`, `rediss-sentinel://` or `rediss-cluster://`, or remove it";
             self.errors.push(
-                &node.mark,
+                &node.position,
                 "`store.redis.tls` is there, and `store.redis.url` asks for no TLS",
                 hint,
             );
@@ -329,7 +329,7 @@ impl RegionReader<'_> {
         }
         if let Some(node) = redis.get("placement").filter(|_| !url.is_cluster()) {
             let problem = "`store.redis.placement` is there, and `store.redis.url` names no Redis Cluster";
-            self.errors.push(&node.mark, problem, "remove it: one server has nothing to place");
+            self.errors.push(&node.position, problem, "remove it: one server has nothing to place");
             return None;
         }
         let url_file = match secret_source(redis, "url") {
@@ -369,7 +369,7 @@ impl RegionReader<'_> {
             let problem = format!(
                 "`{key}` is there, and this region is one of `cluster.witnesses`, which serve nobody"
             );
-            self.errors.push(&node.mark, problem, "take it out");
+            self.errors.push(&node.position, problem, "take it out");
         }
         all.is_empty().then_some(StoreConfig::None)
     }
@@ -419,8 +419,8 @@ impl RegionReader<'_> {
             Some(listen) if token.is_none() && !listen.admin.ip().is_loopback() => {
                 let admin = top.get("listen").and_then(|listen| listen.get("admin"));
                 let problem = format!("`listen.admin` is {}, which is not on loopback", listen.admin);
-                let mark = admin.map_or(top.mark(), |node| &node.mark);
-                self.errors.push(mark, problem, "add `admin_token_file`, or listen at 127.0.0.1");
+                let position = admin.map_or(top.position(), |node| &node.position);
+                self.errors.push(position, problem, "add `admin_token_file`, or listen at 127.0.0.1");
                 None
             }
             _ => Some(token),
@@ -441,7 +441,7 @@ impl RegionReader<'_> {
         let items = decode::items(node, "redact", self.errors)?;
         if items.len() > REDACT_MAX {
             let problem = format!("`redact` has {} keys", items.len());
-            self.errors.push(&node.mark, problem, format!("at most {REDACT_MAX} are possible"));
+            self.errors.push(&node.position, problem, format!("at most {REDACT_MAX} are possible"));
             return None;
         }
         let keys: Vec<Option<Arc<str>>> = items
@@ -476,7 +476,7 @@ impl RegionReader<'_> {
             && from_env(a) == from_env(b)
         {
             let problem = format!("`{}` and `{}` are both there", fields.name(key), fields.name(&key_file));
-            self.errors.push(&b.mark, problem, "keep one of them");
+            self.errors.push(&b.position, problem, "keep one of them");
             return None;
         }
         match secret_source(fields, key) {
@@ -512,7 +512,7 @@ fn secret_source<'n>(fields: &Mapping<'n>, key: &str) -> Option<SecretSource<'n>
 }
 
 fn from_env(node: &YamlNode) -> bool {
-    matches!(node.mark, Mark::Env(_))
+    matches!(node.position, Position::Env(_))
 }
 
 /// Maps an absent section to `Some(None)`, and an invalid one to `None`.

@@ -32,7 +32,7 @@ pub(super) fn read(fields: &Mapping<'_>, policy: Option<Policy>, errors: &mut Di
     if let Some((key, why, hint)) =
         misplaced(&policy).into_iter().flatten().find(|of| fields.get(of.0).is_some())
     {
-        errors.push(fields.key_mark(key).unwrap_or(fields.mark()), format!("`{key}` {why}"), hint);
+        errors.push(fields.key_position(key).unwrap_or(fields.position()), format!("`{key}` {why}"), hint);
         return None;
     }
     let scope = Scope { only: only?, except: except?, replaces: replaces?, prices: prices? };
@@ -67,7 +67,7 @@ fn one_or_more<T>(
     let items = node.one_or_more();
     if items.is_empty() || items.len() > ITEMS_MAX {
         let problem = format!("`{path}` has {} items", items.len());
-        errors.push(&node.mark, problem, format!("give it 1 to {ITEMS_MAX}, or leave it out"));
+        errors.push(&node.position, problem, format!("give it 1 to {ITEMS_MAX}, or leave it out"));
         return None;
     }
     let all: Vec<Option<T>> = items.iter().map(|item| read(item, errors)).collect();
@@ -94,12 +94,12 @@ fn condition(node: &YamlNode, path: &str, errors: &mut Diagnostics) -> Option<Co
     let hint =
         format!("name 1 to {ATTRIBUTES_MAX} keys with their values, such as `{{ method: [POST, PUT] }}`");
     if entries.is_empty() || entries.len() > ATTRIBUTES_MAX {
-        errors.push(&node.mark, format!("`{path}` has {} keys", entries.len()), hint);
+        errors.push(&node.position, format!("`{path}` has {} keys", entries.len()), hint);
         return None;
     }
     // In the syntax of `match`, it would test attributes that are called `key` and `value`.
     if node.get("key").is_some() && PATTERN.iter().any(|key| node.get(key).is_some()) {
-        errors.push(&node.mark, format!("`{path}` is written like `match`"), hint);
+        errors.push(&node.position, format!("`{path}` is written like `match`"), hint);
         return None;
     }
     let mut clauses = Vec::new();
@@ -108,7 +108,7 @@ fn condition(node: &YamlNode, path: &str, errors: &mut Diagnostics) -> Option<Co
         if decode::plain(&key.name, KEY_BYTES_MAX).is_err() || node.value == Value::Null {
             let hint = "write `key: value` with a space after the colon, or `key: { absent: true }`";
             errors.push(
-                &key.mark,
+                &key.position,
                 format!("{} in `{path}` is no key with a value", excerpt(&key.name)),
                 hint,
             );
@@ -133,7 +133,7 @@ fn patterns(node: &YamlNode, path: &str, errors: &mut Diagnostics) -> Option<Vec
         if !PATTERN.iter().any(|key| fields.is_misspelt(key)) {
             let hint =
                 "give it one of `value`, `network`, `route` and `absent`; a list of such means any of them";
-            errors.push(&node.mark, format!("`{path}` does not name one kind of value"), hint);
+            errors.push(&node.position, format!("`{path}` does not name one kind of value"), hint);
         }
         return None;
     };

@@ -22,11 +22,11 @@ pub(super) fn read(fields: &Mapping<'_>, policy: Policy, errors: &mut Diagnostic
     let pause_max = fields.read_or("pause_max", None, errors, |text| {
         decode::duration(text, PAUSE_MIN, PAUSE_MAX).map(|time| Some(Micros::from_duration(time)))
     });
-    let marks = ["yield", "fair_by"].into_iter().filter_map(|key| Some((key, fields.key_mark(key)?)));
-    for (key, mark) in marks.filter(|_| !policy.is_token_bucket()) {
+    let marks = ["yield", "fair_by"].into_iter().filter_map(|key| Some((key, fields.key_position(key)?)));
+    for (key, position) in marks.filter(|_| !policy.is_token_bucket()) {
         let problem =
             format!("`{key}` needs a token bucket, whose refill it can pass on to others at any time");
-        errors.push(mark, problem, "write a limit such as `rate: 1000/m`, or remove it");
+        errors.push(position, problem, "write a limit such as `rate: 1000/m`, or remove it");
     }
     let sharing = Sharing { yields: yields?, fair_by: fair_by?, pause_max: pause_max? };
     Some(Policy { sharing: (sharing != Sharing::default()).then(|| Arc::new(sharing)), ..policy })
@@ -36,7 +36,7 @@ fn yields(list: &YamlNode, policy: &Policy, errors: &mut Diagnostics) -> Option<
     let items = decode::items(list, "yield", errors)?;
     if items.len() > YIELDS_MAX {
         let hint = format!("name at most {YIELDS_MAX}; a `value` that ends in `*` covers several");
-        errors.push(&list.mark, format!("`yield` has {} entries", items.len()), hint);
+        errors.push(&list.position, format!("`yield` has {} entries", items.len()), hint);
         return None;
     }
     let mut all: Vec<Option<Yield>> = Vec::new();
@@ -45,7 +45,7 @@ fn yields(list: &YamlNode, policy: &Policy, errors: &mut Diagnostics) -> Option<
         if let Some(Yield { when, .. }) = &rule
             && all.iter().flatten().any(|earlier| earlier.when == *when)
         {
-            errors.push(&item.mark, format!("`yield` names `{when}` twice"), "remove one of them");
+            errors.push(&item.position, format!("`yield` names `{when}` twice"), "remove one of them");
         }
         all.push(rule);
     }

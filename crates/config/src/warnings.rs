@@ -5,7 +5,7 @@ mod reach;
 pub use reach::{warn_of_unreachable_limits, warn_of_unsent_keys};
 
 use super::env;
-use super::error::{Diagnostics, Mark, excerpt};
+use super::error::{Diagnostics, Position, excerpt};
 use super::settings::{AdminTls, CallerTls, Config, PeerTls, RedisConfig, RedisTls, StoreConfig};
 use super::yaml::{self, Key, Value, YamlNode};
 use quorate_quota::policy::Policy;
@@ -33,7 +33,7 @@ pub fn of_tree(file: &Path, root: &YamlNode) -> Diagnostics {
     let mut check = |node: Option<&YamlNode>, find: fn(&str) -> Option<Suspicion>| {
         let Some((node, text)) = node.and_then(|node| Some((node, node.text()?))) else { return };
         if let Some((what, hint)) = find(text) {
-            warnings.push(&node.mark, format!("warning: {} {what}", excerpt(text)), hint);
+            warnings.push(&node.position, format!("warning: {} {what}", excerpt(text)), hint);
         }
     };
     for policy in items(root, "policies") {
@@ -103,12 +103,14 @@ pub fn warn_of_missing_files(root: &YamlNode, config: &Config, warnings: &mut Di
             Ok(_) => continue,
             Err(error) => error.to_string(),
         };
-        let mark =
-            key.split('.').try_fold(root, |node, key| node.get(key)).map_or(&Mark::START, |node| &node.mark);
+        let position = key
+            .split('.')
+            .try_fold(root, |node, key| node.get(key))
+            .map_or(&Position::START, |node| &node.position);
         // The path may be a pasted key, so it is not shown.
         let problem = format!("warning: `{key}` names no file here: {why}");
         warnings.push(
-            mark,
+            position,
             problem,
             "the daemon needs it to start; check the path, which is relative to this file",
         );
@@ -117,19 +119,19 @@ pub fn warn_of_missing_files(root: &YamlNode, config: &Config, warnings: &mut Di
 
 /// All policies share one list of customers, so a name under two keys is one customer.
 fn warn_of_customer_keys(root: &YamlNode, warnings: &mut Diagnostics) {
-    let mut seen: Vec<(&str, &Mark)> = Vec::new();
+    let mut seen: Vec<(&str, &Position)> = Vec::new();
     for node in items(root, "policies").iter().filter_map(|policy| policy.get("customer_key")) {
         let Some(key) = node.text().filter(|key| seen.iter().all(|(other, _)| other != key)) else {
             continue;
         };
-        if let Some((first, mark)) = seen.first() {
+        if let Some((first, position)) = seen.first() {
             let (key, first) = (excerpt(key), excerpt(first));
             let problem = format!(
-                "warning: `customer_key` is {key} here and {first} on {mark}, so equal values of both \
+                "warning: `customer_key` is {key} here and {first} on {position}, so equal values of both \
                  are one customer, with one plan and one suspension"
             );
             warnings.push(
-                &node.mark,
+                &node.position,
                 problem,
                 "if they are not, send their names with prefixes, such as `team-42`",
             );
@@ -137,7 +139,7 @@ fn warn_of_customer_keys(root: &YamlNode, warnings: &mut Diagnostics) {
         if warnings.is_full() {
             return;
         }
-        seen.push((key, &node.mark));
+        seen.push((key, &node.position));
     }
 }
 
@@ -154,12 +156,12 @@ pub fn of_plans(policies: &[Policy]) -> impl Iterator<Item = String> {
 fn warn_of_similar_plans(root: &YamlNode, warnings: &mut Diagnostics) {
     let plans = items(root, "policies").iter().filter_map(|policy| match &policy.get("plans")?.value {
         Value::Map(plans) => {
-            Some(plans.iter().map(|(Key { name, mark }, _)| (name.as_str(), mark)).collect())
+            Some(plans.iter().map(|(Key { name, position }, _)| (name.as_str(), position)).collect())
         }
         _ => None,
     });
-    for (problem, mark) in similar_plans(plans) {
-        warnings.push(mark, format!("warning: {problem}"), PLANS_HINT);
+    for (problem, position) in similar_plans(plans) {
+        warnings.push(position, format!("warning: {problem}"), PLANS_HINT);
     }
 }
 

@@ -3,7 +3,7 @@
 //! The intermediate tree lets one run report every error in a file. Deserializing straight into types would
 //! stop at the first.
 
-use super::error::{Diagnostics, Mark};
+use super::error::{Diagnostics, Position};
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::{Spanned, UserMessageFormatter};
 use std::fmt;
@@ -23,7 +23,7 @@ const DOCUMENTS_MAX: usize = 1_024;
 /// A value and its source location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct YamlNode {
-    pub mark: Mark,
+    pub position: Position,
     pub value: Value,
 }
 
@@ -43,7 +43,7 @@ pub enum Value {
 /// The key of an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Key {
-    pub mark: Mark,
+    pub position: Position,
     pub name: String,
 }
 
@@ -96,7 +96,7 @@ pub fn parse(file: &Path, text: &str) -> Result<YamlNode, Diagnostics> {
     let (first, mut errors) = (documents.next(), Diagnostics::new(file));
     if let Some(second) = documents.next() {
         errors.push(
-            &second.mark,
+            &second.position,
             "this is a second YAML document",
             "merge it with the first, above the `---`",
         );
@@ -113,20 +113,20 @@ pub fn documents(file: &Path, text: &str) -> Result<Vec<YamlNode>, Diagnostics> 
     let mut errors = Diagnostics::new(file);
     if text.len() > FILE_BYTES_MAX {
         let problem = format!("the file has {} bytes", text.len());
-        errors.push(&Mark::START, problem, format!("at most {FILE_BYTES_MAX} are possible"));
+        errors.push(&Position::START, problem, format!("at most {FILE_BYTES_MAX} are possible"));
         return errors.into_result(None);
     }
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     match serde_saphyr::from_multiple_with_options::<Raw>(text, options()) {
-        Ok(all) if all.is_empty() => Ok(vec![YamlNode { mark: Mark::START, value: Value::Null }]),
+        Ok(all) if all.is_empty() => Ok(vec![YamlNode { position: Position::START, value: Value::Null }]),
         Ok(all) => Ok(all.into_iter().map(|raw| without_extensions(raw.node(text))).collect()),
         Err(error) => {
             let error = error.without_snippet();
-            let mark = error.location().map_or(Mark::START, |l| mark_of(&l));
+            let position = error.location().map_or(Position::START, |l| mark_of(&l));
             let problem = error.render_with_formatter(&UserMessageFormatter);
             let problem = problem.lines().next().unwrap_or_default().trim();
-            let (problem, hint) = explain(strip_location(problem), &mark, text);
-            errors.push(&mark, format!("not valid YAML: {problem}"), hint);
+            let (problem, hint) = explain(strip_location(problem), &position, text);
+            errors.push(&position, format!("not valid YAML: {problem}"), hint);
             errors.into_result(None)
         }
     }
@@ -140,11 +140,11 @@ fn without_extensions(mut root: YamlNode) -> YamlNode {
 }
 
 /// The parser's message without any text from the file, which may be a secret, and a hint.
-fn explain<'p>(problem: &'p str, mark: &Mark, text: &str) -> (&'p str, String) {
+fn explain<'p>(problem: &'p str, position: &Position, text: &str) -> (&'p str, String) {
     if problem.contains(" tag") {
         return ("a value starts with `!`, which marks a tag", "put the value in quotes".into());
     }
-    let line = if let Mark::At { line, .. } = mark { *line } else { 0 };
+    let line = if let Position::At { line, .. } = position { *line } else { 0 };
     // The parser often notices a mistake only on the next line.
     let mut near = (1..=line).zip(text.lines()).filter(|(number, _)| number + 1 >= line);
     let pasted = near.find_map(|(number, line)| match line {
@@ -190,8 +190,8 @@ fn strip_location(problem: &str) -> &str {
     problem.split_once(" at line ").map_or(problem, |(before, _)| before)
 }
 
-fn mark_of(location: &serde_saphyr::Location) -> Mark {
-    Mark::At { line: location.line().max(1), column: location.column().max(1) }
+fn mark_of(location: &serde_saphyr::Location) -> Position {
+    Position::At { line: location.line().max(1), column: location.column().max(1) }
 }
 
 /// A node as the deserializer produces it.
@@ -212,7 +212,7 @@ impl Raw {
     fn node(self, text: &str) -> YamlNode {
         let Spanned { value, referenced, defined } = self.0;
         // An alias takes its location from its use, and its text from its anchor.
-        let mark = mark_of(if referenced.line() == 0 { &defined } else { &referenced });
+        let position = mark_of(if referenced.line() == 0 { &defined } else { &referenced });
         let value = match value {
             RawValue::Null => Value::Null,
             RawValue::Text(text) => Value::Text(text),
@@ -225,17 +225,17 @@ impl Raw {
                 Value::Map(entries.into_iter().map(|(k, v)| (k.key(text), v.node(text))).collect())
             }
         };
-        YamlNode { mark, value }
+        YamlNode { position, value }
     }
 
     fn key(self, text: &str) -> Key {
-        let YamlNode { mark, value } = self.node(text);
+        let YamlNode { position, value } = self.node(text);
         let name = match value {
             Value::Text(name) => name,
             // No known key looks like this: it is reported as unknown.
             Value::Null | Value::List(_) | Value::Map(_) => format!("({})", value.kind()),
         };
-        Key { mark, name }
+        Key { position, name }
     }
 }
 
@@ -365,17 +365,17 @@ mod tests {
     fn nodes_carry_their_location() {
         let node = read("# é\na:\n  - x\n  - é: 1\n    b: 2\n");
         let Value::List(items) = &get(&node, "a").value else { panic!() };
-        assert_eq!(items[0].mark, Mark::At { line: 3, column: 5 });
+        assert_eq!(items[0].position, Position::At { line: 3, column: 5 });
         let Value::Map(entries) = &items[1].value else { panic!() };
-        assert_eq!(entries[0].1.mark, Mark::At { line: 4, column: 8 });
-        assert_eq!(entries[1].0.mark, Mark::At { line: 5, column: 5 });
+        assert_eq!(entries[0].1.position, Position::At { line: 4, column: 8 });
+        assert_eq!(entries[1].0.position, Position::At { line: 5, column: 5 });
     }
 
     #[test]
     fn alias_has_its_own_location_and_the_text_of_its_anchor() {
         let node = read("a: &x 1.10\nb: *x\n");
         assert_eq!(text(get(&node, "b")), "1.10");
-        assert_eq!(get(&node, "b").mark, Mark::At { line: 2, column: 4 });
+        assert_eq!(get(&node, "b").position, Position::At { line: 2, column: 4 });
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use super::judge;
 use super::region::Region;
-use quorate_config::Mark;
+use quorate_config::Position;
 use quorate_config::policy_tests::{Action, Ask, Request, Step, Test, TestFile};
 use quorate_limiter::Decide as _;
 use quorate_limiter::calls::Operation;
@@ -38,8 +38,8 @@ struct Run<'a> {
 pub(super) async fn run(file: &TestFile, test: &Test, met: &mut BTreeSet<Arc<str>>) -> Result<(), Failure> {
     let mut run = Run { file, region: Region::new(file, test.start), permits: VecDeque::new(), met };
     let setup = test.setup.iter().map(|step| (step, false));
-    for (Step { mark, action }, has_begun) in setup.chain(test.steps.iter().map(|step| (step, true))) {
-        let line = if let Mark::At { line, .. } = mark { *line } else { 0 };
+    for (Step { position, action }, has_begun) in setup.chain(test.steps.iter().map(|step| (step, true))) {
+        let line = if let Position::At { line, .. } = position { *line } else { 0 };
         run.take(action, has_begun).await.map_err(|failure| Failure { line, ..failure })?;
     }
     Ok(())

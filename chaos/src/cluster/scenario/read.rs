@@ -110,7 +110,7 @@ impl Reader<'_> {
             let added =
                 Offer::new(&scenario.policies, &[]).and_then(|offer| scenario.add(Business { offer, terms }));
             if let Err(why) = added {
-                self.errors.push(&node.mark, why.to_string(), "change that, or leave `application` out");
+                self.errors.push(&node.position, why.to_string(), "change that, or leave `application` out");
             }
         }
         Some(scenario)
@@ -125,7 +125,7 @@ impl Reader<'_> {
         let items = decode::items(list, "load", self.errors)?;
         if items.is_empty() {
             self.errors.push(
-                &list.mark,
+                &list.position,
                 "`load` is empty",
                 "a cluster that is asked nothing breaks no promise: add one",
             );
@@ -166,14 +166,14 @@ impl Reader<'_> {
             let problem =
                 format!("`{}` limits permits, and a load only sends checks, which take none", policy.name);
             self.errors.push(
-                &named?.mark,
+                &named?.position,
                 problem,
                 "load a rate or a quota, add `application: true`, or use `quorate-chaos rehearse`",
             );
         }
         if is_behind_quota(policies, policy) {
             let problem = format!("`{}` pays only once a quota is used up", policy.name);
-            self.errors.push(&named?.mark, problem, "load the quota whose `then` names it");
+            self.errors.push(&named?.position, problem, "load the quota whose `then` names it");
         }
         let load = Load {
             customers: Vec::new(),
@@ -188,10 +188,10 @@ impl Reader<'_> {
             transport: over?,
         };
         let loads = match fields.get("newcomers") {
-            Some(node) => newcomers::spread(&load, policy, &node.mark, self.errors)?,
+            Some(node) => newcomers::spread(&load, policy, &node.position, self.errors)?,
             None => vec![load],
         };
-        customers.check_credit(loads.first()?, policies, &node.mark, self.errors);
+        customers.check_credit(loads.first()?, policies, &node.position, self.errors);
         Some(loads.into_iter().map(|load| customers.known_to(load)).collect())
     }
 
@@ -222,7 +222,7 @@ impl Reader<'_> {
             (None, None) if fields.get("newcomers").is_some() => ("newcomers", NEWCOMERS_MAX),
             _ if fields.get("newcomers").is_some() => {
                 let hint = "each of them asks once: remove `rate` and `callers`";
-                self.errors.push(fields.mark(), "`newcomers` have no pace", hint);
+                self.errors.push(fields.position(), "`newcomers` have no pace", hint);
                 return None;
             }
             (Some(_), None) => ("rate", RATE_MAX),
@@ -234,7 +234,7 @@ impl Reader<'_> {
                     "`load` has neither `rate` nor `callers`"
                 };
                 let hint = "`rate` is requests a second, `callers` is how many ask one request after the other; write one of them";
-                self.errors.push(fields.mark(), what, hint);
+                self.errors.push(fields.position(), what, hint);
                 return None;
             }
         };
@@ -253,7 +253,7 @@ impl Reader<'_> {
                 .collect();
             if let Some(witness) = topology.witnesses.iter().find(|at| by_region.get(names[**at]).is_some()) {
                 let what = format!("`{}` is a witness, which serves no callers", names[*witness]);
-                self.errors.push(&node.mark, what, "take it out");
+                self.errors.push(&node.position, what, "take it out");
             }
             return each.into_iter().map(|n| n.map(pace)).collect();
         }
@@ -286,7 +286,7 @@ impl Reader<'_> {
                     for (key, node) in decode::entries(node, &path, self.errors).into_iter().flatten() {
                         if let Some(Err(error)) = policies.map(|all| pass_marks::policy(&key.name, all)) {
                             let problem = format!("a mark of `{path}` {}", error.problem());
-                            self.errors.push(&key.mark, problem, error.hint());
+                            self.errors.push(&key.position, problem, error.hint());
                         }
                         given.push((Some(key.name.clone()), format!("{path}.{}", key.name), node));
                     }
@@ -313,7 +313,11 @@ impl Reader<'_> {
         let mut waived = Vec::new();
         for (key, why) in entries {
             if let Err(error) = invariant(&key.name) {
-                self.errors.push(&key.mark, format!("{} is no invariant", excerpt(&key.name)), error.hint());
+                self.errors.push(
+                    &key.position,
+                    format!("{} is no invariant", excerpt(&key.name)),
+                    error.hint(),
+                );
             }
             let why = decode::read(why, &key.name, self.errors, |t| {
                 decode::plain(t, TEXT_BYTES_MAX).map(str::to_owned)

@@ -112,7 +112,7 @@ fn entries(
     let items = decode::items(list, "defaults", errors)?;
     if items.len() > ENTRIES_MAX {
         let hint = format!("at most {ENTRIES_MAX} are possible: combine them with `*`");
-        errors.push(&list.mark, format!("there are {} defaults", items.len()), hint);
+        errors.push(&list.position, format!("there are {} defaults", items.len()), hint);
         return None;
     }
     let entry = |item| {

@@ -1,6 +1,6 @@
 //! Finds upstream's files inside Kubernetes manifests.
 
-use crate::error::{Diagnostics, Mark};
+use crate::error::{Diagnostics, Position};
 use crate::yaml::{self, Value, YamlNode};
 use std::path::Path;
 
@@ -15,7 +15,7 @@ pub(super) fn documents(file: &Path, text: &str) -> Result<Vec<YamlNode>, Diagno
     }
     if found.is_empty() {
         let problem = "no ConfigMap in this manifest has a file with a `domain`";
-        errors.push(&Mark::START, problem, "give the ConfigMap that the rate limit service mounts");
+        errors.push(&Position::START, problem, "give the ConfigMap that the rate limit service mounts");
     }
     errors.into_result(Some(found))
 }
@@ -30,8 +30,11 @@ fn unpack(file: &Path, object: &YamlNode, found: &mut Vec<YamlNode>) -> Result<(
     for (name, content) in files {
         let Some(text) = content.text().filter(|text| is_upstream_file(text)) else { continue };
         // Padding makes the lines of a block scalar count as in the manifest.
-        let above =
-            if let Mark::At { line, .. } = name.mark { usize::try_from(line).unwrap_or(0) } else { 0 };
+        let above = if let Position::At { line, .. } = name.position {
+            usize::try_from(line).unwrap_or(0)
+        } else {
+            0
+        };
         found.extend(yaml::documents(file, &("\n".repeat(above) + text))?);
     }
     Ok(())

@@ -1,6 +1,6 @@
 //! A descriptor's `metadata`. YAML nodes have no types, so its scalars are kept as JSON literals.
 
-use crate::error::Mark;
+use crate::error::Position;
 use crate::yaml::{Value, YamlNode};
 use serde_json::Value as Json;
 
@@ -19,7 +19,7 @@ fn visit(node: &mut YamlNode, lines: &[&str], in_metadata: bool) {
         }
         Value::Text(text) if in_metadata => {
             let is_literal = matches!(serde_json::from_str(text), Ok(Json::Bool(_) | Json::Number(_)));
-            if !is_literal || matches!(character_at(&node.mark, lines), Some('"' | '\'')) {
+            if !is_literal || matches!(character_at(&node.position, lines), Some('"' | '\'')) {
                 *text = Json::from(text.as_str()).to_string();
             }
         }
@@ -27,8 +27,8 @@ fn visit(node: &mut YamlNode, lines: &[&str], in_metadata: bool) {
     }
 }
 
-fn character_at(mark: &Mark, lines: &[&str]) -> Option<char> {
-    let Mark::At { line, column } = *mark else { return None };
+fn character_at(position: &Position, lines: &[&str]) -> Option<char> {
+    let Position::At { line, column } = *position else { return None };
     let index = |position: u64| usize::try_from(position).ok()?.checked_sub(1);
     lines.get(index(line)?)?.chars().nth(index(column)?)
 }

@@ -18,7 +18,7 @@ fn keep(node: &mut YamlNode, expected: &[&str], ignored: &mut Diagnostics) {
             let is_known = [FILE, DESCRIPTOR, RATE_LIMIT].iter().any(|keys| keys.contains(&name));
             if is_known && !expected.contains(&name) {
                 let problem = format!("`{name}` has no effect here, as in envoyproxy/ratelimit");
-                ignored.push(&key.mark, problem, "check its indentation");
+                ignored.push(&key.position, problem, "check its indentation");
                 return false;
             }
             match name {

@@ -2,7 +2,7 @@
 
 use super::location::SourceLocation;
 use crate::decode::{self, Mapping, ValueError};
-use crate::error::{Diagnostics, Mark, excerpt, one_of};
+use crate::error::{Diagnostics, Position, excerpt, one_of};
 use crate::yaml::{Value, YamlNode};
 use quorate_quota::limit::Unit;
 use quorate_quota::matching::DOMAIN_BYTES_MAX;
@@ -152,21 +152,21 @@ impl UpstreamReader<'_> {
         let mut unsupported_keys = Vec::new();
         for name in ["quota_mode", "detailed_metric", "value_to_metric"] {
             if self.flag(&fields, name)? {
-                unsupported_keys.push((name, self.location(fields.key_mark(name)?)));
+                unsupported_keys.push((name, self.location(fields.key_position(name)?)));
             }
         }
         if let Some(node) = fields.get("metadata").filter(|node| node.value != Value::Null) {
             decode::entries(node, "metadata", self.errors)?;
-            unsupported_keys.push(("metadata", self.location(fields.key_mark("metadata")?)));
+            unsupported_keys.push(("metadata", self.location(fields.key_position("metadata")?)));
         }
         let value = value?.filter(|value| !value.is_empty());
         let (key, shared) = (key?, shared?);
         if shared && !key.contains('*') && !value.as_ref().is_some_and(|value| value.contains('*')) {
-            let mark = fields.key_mark("share_threshold").unwrap_or(&node.mark);
+            let position = fields.key_position("share_threshold").unwrap_or(&node.position);
             let problem = "`share_threshold` is for values with a `*`, and this descriptor's has none";
-            self.errors.push(mark, problem, "remove it, or give `value` a `*` at its end");
+            self.errors.push(position, problem, "remove it, or give `value` a `*` at its end");
         }
-        let location = self.location(&node.mark);
+        let location = self.location(&node.position);
         Some(UpstreamDescriptor {
             location,
             key,
@@ -201,9 +201,9 @@ impl UpstreamReader<'_> {
         let lacks_count = !unlimited && amount.is_none();
         let amount = match (unlimited, unit) {
             (true, Some(_)) => {
-                let mark = fields.key_mark("unit").unwrap_or(&node.mark);
+                let position = fields.key_position("unit").unwrap_or(&node.position);
                 let problem = "`rate_limit.unit` beside `unlimited: true`";
-                self.errors.push(mark, problem, "remove one of them: that service refuses both together");
+                self.errors.push(position, problem, "remove one of them: that service refuses both together");
                 return None;
             }
             (true, None) => None,
@@ -213,7 +213,7 @@ impl UpstreamReader<'_> {
                     let problem = "`rate_limit.unit` is missing";
                     let hint =
                         format!("add {}, or `unlimited: true`", one_of(&Unit::OF_ENVOY.map(Unit::name)));
-                    self.errors.push(&node.mark, problem, hint);
+                    self.errors.push(&node.position, problem, hint);
                 }
                 return None;
             }
@@ -237,8 +237,8 @@ impl UpstreamReader<'_> {
                 None
             };
             match invalid {
-                Some((problem, hint)) => self.errors.push(&item.mark, problem, hint),
-                None => names.push((name, self.location(&item.mark))),
+                Some((problem, hint)) => self.errors.push(&item.position, problem, hint),
+                None => names.push((name, self.location(&item.position))),
             }
         }
         Some(names)
@@ -262,8 +262,8 @@ impl UpstreamReader<'_> {
         }
     }
 
-    fn location(&self, mark: &Mark) -> SourceLocation {
-        SourceLocation { file: Arc::clone(&self.file), order: self.order, mark: mark.clone() }
+    fn location(&self, position: &Position) -> SourceLocation {
+        SourceLocation { file: Arc::clone(&self.file), order: self.order, position: position.clone() }
     }
 }
 
@@ -284,7 +284,7 @@ fn check_distinct(earlier: &[UpstreamDescriptor], later: &[UpstreamDescriptor], 
         };
         let problem = format!("{named} is there twice");
         errors.push(
-            &descriptor.location.mark,
+            &descriptor.location.position,
             problem,
             format!("remove this one or the one at {}", first.location),
         );
@@ -308,7 +308,7 @@ fn unit(text: &str) -> Result<Unit, ValueError> {
 }
 
 fn empty(node: &YamlNode) -> YamlNode {
-    YamlNode { mark: node.mark.clone(), value: Value::Text(String::new()) }
+    YamlNode { position: node.position.clone(), value: Value::Text(String::new()) }
 }
 
 impl UpstreamDescriptor {

@@ -1,7 +1,7 @@
 //! Restates xDS resources as upstream's files, so that one reader validates both.
 
 use super::follow::{GatewayPolicies, from_trees};
-use crate::error::{Mark, excerpt};
+use crate::error::{Position, excerpt};
 use crate::yaml::{Key, Value, YamlNode};
 use bytes::Bytes;
 use envoy_types::pb::google::protobuf::{self, Any, value::Kind};
@@ -59,10 +59,10 @@ pub fn from_resources(resources: &[Any]) -> Result<GatewayPolicies, String> {
     configs.sort_by(|a, b| a.name.cmp(&b.name));
     let tree = |config: &Config| {
         let place = format!("resource `{:.255}`", config.name.escape_debug().to_string());
-        let mark = Mark::Env(place.as_str().into());
+        let position = Position::Env(place.as_str().into());
         let fields =
             [("domain", text(&config.domain)), ("descriptors", list(&config.descriptors, &place, 1)?)];
-        Ok((PathBuf::from(&place), YamlNode { value: map(&mark, fields), mark }))
+        Ok((PathBuf::from(&place), YamlNode { value: map(&position, fields), position }))
     };
     from_trees(&configs.iter().map(tree).collect::<Result<Vec<_>, String>>()?)
 }
@@ -76,29 +76,30 @@ fn list(descriptors: &[Bytes], parent: &str, level: usize) -> Result<Value, Stri
             ));
         }
         let descriptor = Descriptor::decode(encoded.clone()).map_err(|error| format!("{place}: {error}"))?;
-        let mark = Mark::Env(place.as_str().into());
+        let position = Position::Env(place.as_str().into());
         let fields = [
             ("key", text(&descriptor.key)),
             ("value", text(&descriptor.value)),
-            ("rate_limit", descriptor.rate_limit.as_ref().map_or(Value::Null, |l| rate_limit(l, &mark))),
+            ("rate_limit", descriptor.rate_limit.as_ref().map_or(Value::Null, |l| rate_limit(l, &position))),
             ("descriptors", list(&descriptor.descriptors, &place, level + 1)?),
             ("shadow_mode", text(descriptor.shadow_mode)),
             ("quota_mode", text(descriptor.quota_mode)),
             ("detailed_metric", text(descriptor.detailed_metric)),
-            ("metadata", descriptor.metadata.as_ref().map_or(Value::Null, |m| metadata(m, &mark))),
+            ("metadata", descriptor.metadata.as_ref().map_or(Value::Null, |m| metadata(m, &position))),
         ];
-        Ok(YamlNode { value: map(&mark, fields), mark })
+        Ok(YamlNode { value: map(&position, fields), position })
     };
     descriptors.iter().enumerate().map(node).collect::<Result<_, _>>().map(Value::List)
 }
 
-fn rate_limit(limit: &RateLimitPolicy, mark: &Mark) -> Value {
+fn rate_limit(limit: &RateLimitPolicy, position: &Position) -> Value {
     let unit = match RateLimitUnit::try_from(limit.unit) {
         Ok(RateLimitUnit::Unknown) => Value::Null,
         Ok(unit) => text(unit.as_str_name()),
         Err(_) => text(limit.unit),
     };
-    let replaces = limit.replaces.iter().map(|other| node(mark, map(mark, [("name", text(&other.name))])));
+    let replaces =
+        limit.replaces.iter().map(|other| node(position, map(position, [("name", text(&other.name))])));
     let fields = [
         ("unit", unit),
         ("requests_per_unit", text(limit.requests_per_unit)),
@@ -106,33 +107,33 @@ fn rate_limit(limit: &RateLimitPolicy, mark: &Mark) -> Value {
         ("name", text(&limit.name)),
         ("replaces", Value::List(replaces.collect())),
     ];
-    map(mark, fields)
+    map(position, fields)
 }
 
-fn metadata(object: &protobuf::Struct, mark: &Mark) -> Value {
-    map(mark, object.fields.iter().map(|(key, value)| (key.as_str(), metadata_value(value, mark))))
+fn metadata(object: &protobuf::Struct, position: &Position) -> Value {
+    map(position, object.fields.iter().map(|(key, value)| (key.as_str(), metadata_value(value, position))))
 }
 
-fn metadata_value(value: &protobuf::Value, mark: &Mark) -> Value {
+fn metadata_value(value: &protobuf::Value, position: &Position) -> Value {
     match &value.kind {
         None | Some(Kind::NullValue(_)) => Value::Null,
         Some(Kind::NumberValue(number)) => text(number),
         Some(Kind::BoolValue(flag)) => text(flag),
         Some(Kind::StringValue(string)) => text(json!(string)),
-        Some(Kind::StructValue(object)) => metadata(object, mark),
-        Some(Kind::ListValue(list)) => {
-            Value::List(list.values.iter().map(|item| node(mark, metadata_value(item, mark))).collect())
-        }
+        Some(Kind::StructValue(object)) => metadata(object, position),
+        Some(Kind::ListValue(list)) => Value::List(
+            list.values.iter().map(|item| node(position, metadata_value(item, position))).collect(),
+        ),
     }
 }
 
-fn map<'k>(mark: &Mark, fields: impl IntoIterator<Item = (&'k str, Value)>) -> Value {
-    let key = |name: &str| Key { mark: mark.clone(), name: name.to_owned() };
-    Value::Map(fields.into_iter().map(|(name, value)| (key(name), node(mark, value))).collect())
+fn map<'k>(position: &Position, fields: impl IntoIterator<Item = (&'k str, Value)>) -> Value {
+    let key = |name: &str| Key { position: position.clone(), name: name.to_owned() };
+    Value::Map(fields.into_iter().map(|(name, value)| (key(name), node(position, value))).collect())
 }
 
-fn node(mark: &Mark, value: Value) -> YamlNode {
-    YamlNode { mark: mark.clone(), value }
+fn node(position: &Position, value: Value) -> YamlNode {
+    YamlNode { position: position.clone(), value }
 }
 
 fn text(value: impl ToString) -> Value {

@@ -2,7 +2,7 @@
 
 use crate::customers::{self, FieldError};
 use crate::decode::{self, Mapping, ValueError, choice};
-use crate::error::{Diagnostics, Mark, did_you_mean, excerpt, one_of};
+use crate::error::{Diagnostics, Position, did_you_mean, excerpt, one_of};
 use crate::yaml::{Value, YamlNode};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use quorate_quota::amount::QUOTA_MAX;
@@ -43,7 +43,7 @@ const CLIENT_DEFAULT: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
 #[derive(Clone, Debug)]
 pub struct Step {
-    pub mark: Mark,
+    pub position: Position,
     pub action: Action,
 }
 
@@ -116,7 +116,7 @@ impl<'p> Reader<'p> {
         let (Some((key, value)), None) = (given.next(), given.next()) else {
             if !actions.iter().any(|key| fields.is_misspelt(key)) {
                 errors.push(
-                    &node.mark,
+                    &node.position,
                     "this step does not name one action",
                     format!("give it {}", one_of(actions)),
                 );
@@ -133,14 +133,14 @@ impl<'p> Reader<'p> {
             _ => Action::Ask(Box::new(self.ask(&fields, (key, value), errors)?)),
         };
         let stray = of_requests.iter().filter(|_| !matches!(action, Action::Ask(_)));
-        for (other, mark) in stray.filter_map(|other| Some((other, fields.key_mark(other)?))) {
+        for (other, position) in stray.filter_map(|other| Some((other, fields.key_position(other)?))) {
             errors.push(
-                mark,
+                position,
                 format!("`{other}` means nothing beside `{key}`"),
                 "put it into a step with a request",
             );
         }
-        Some(Step { mark: node.mark.clone(), action })
+        Some(Step { position: node.position.clone(), action })
     }
 
     fn ask(
@@ -174,7 +174,7 @@ impl<'p> Reader<'p> {
         let entries =
             fields.get("remaining").map_or(Some(&[][..]), |node| decode::entries(node, "remaining", errors));
         for (key, node) in entries? {
-            let name = YamlNode { mark: key.mark.clone(), value: Value::Text(key.name.clone()) };
+            let name = YamlNode { position: key.position.clone(), value: Value::Text(key.name.clone()) };
             let policy = decode::read(&name, "remaining", errors, |text| self.policy(text));
             let tokens = decode::read(node, "remaining", errors, |text| decode::whole(text, u64::MAX));
             remaining.extend(policy.map(|policy| Arc::clone(&policy.name)).zip(tokens));
@@ -183,7 +183,7 @@ impl<'p> Reader<'p> {
         if is_allowed == Some(true) && !by.is_empty() {
             let hint = "write `expect: denied`, or `would_deny` for a shadow";
             errors.push(
-                fields.key_mark("by")?,
+                fields.key_position("by")?,
                 "`by` names who denies a request that is to be allowed",
                 hint,
             );
@@ -208,7 +208,7 @@ impl<'p> Reader<'p> {
         if !self.has_forward_auth {
             let hint = "name a region file that has it in `region: FILE`, or copy the section into this file";
             errors.push(
-                &node.mark,
+                &node.position,
                 "`request` needs a `forward_auth`, which says what its attributes are",
                 hint,
             );
@@ -230,7 +230,7 @@ impl<'p> Reader<'p> {
             let name = HeaderName::try_from(key.name.as_str());
             if name.is_err() {
                 errors.push(
-                    &key.mark,
+                    &key.position,
                     format!("{} is no header's name", excerpt(&key.name)),
                     "use letters, digits and `-`",
                 );
@@ -260,10 +260,10 @@ impl<'p> Reader<'p> {
         if let Err(FieldError { path, error }) =
             customers::patched((&name, None), Terms::default(), &fields, &self.catalogue)
         {
-            let mark = &path.iter().try_fold(node, |node, key| node.get(key)).unwrap_or(node).mark;
+            let position = &path.iter().try_fold(node, |node, key| node.get(key)).unwrap_or(node).position;
             // An unknown key is reported already.
             if path.first().is_none_or(|key| CUSTOMER.contains(&key.as_str())) {
-                errors.push(mark, format!("`{}` {}", path.join("."), error.problem()), error.hint());
+                errors.push(position, format!("`{}` {}", path.join("."), error.problem()), error.hint());
             }
             return None;
         }

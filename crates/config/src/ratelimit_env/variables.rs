@@ -1,7 +1,7 @@
 //! Reads variables in Go's syntax, and writes their values into the tree of a region file.
 
 use crate::decode::{self, ValueError};
-use crate::error::{Diagnostics, Mark, excerpt};
+use crate::error::{Diagnostics, Position, excerpt};
 use crate::yaml::{Key, Value, YamlNode};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -80,7 +80,7 @@ impl Variables {
     }
 
     pub(super) fn refuse(&mut self, name: &str, problem: &str, hint: &str) {
-        self.errors.push(&Mark::Env(name.into()), problem, hint);
+        self.errors.push(&Position::Env(name.into()), problem, hint);
     }
 
     /// Explains why the variables that are set among `names` have no effect. A final `*` matches a prefix.
@@ -120,8 +120,8 @@ impl Variables {
     /// Sets a key unless it is set. Errors in the value will name the first of `names`.
     pub(super) fn set(&mut self, key: &str, names: &[&str], value: impl ToString) {
         if !self.yields_to(key, names) {
-            let mark = Mark::Env(names.first().copied().unwrap_or("environment").into());
-            insert(&mut self.root, &key.split('.').collect::<Vec<_>>(), value.to_string(), &mark);
+            let position = Position::Env(names.first().copied().unwrap_or("environment").into());
+            insert(&mut self.root, &key.split('.').collect::<Vec<_>>(), value.to_string(), &position);
         }
     }
 
@@ -144,13 +144,13 @@ impl Variables {
                 );
             };
             let path: Vec<&str> = key.split('.').chain([entry.trim()]).collect();
-            insert(&mut self.root, &path, value.trim().to_owned(), &Mark::Env(name.into()));
+            insert(&mut self.root, &path, value.trim().to_owned(), &Position::Env(name.into()));
         }
     }
 }
 
 /// Does nothing where the file has no mapping on the way; its reader reports that.
-fn insert(node: &mut YamlNode, path: &[&str], value: String, mark: &Mark) {
+fn insert(node: &mut YamlNode, path: &[&str], value: String, position: &Position) {
     let Some((name, rest)) = path.split_first() else {
         node.value = Value::Text(value);
         return;
@@ -160,11 +160,11 @@ fn insert(node: &mut YamlNode, path: &[&str], value: String, mark: &Mark) {
     }
     let Value::Map(entries) = &mut node.value else { return };
     let at = entries.iter().position(|(key, _)| key.name == *name).unwrap_or_else(|| {
-        let key = Key { mark: mark.clone(), name: (*name).to_owned() };
-        entries.push((key, YamlNode { mark: mark.clone(), value: Value::Null }));
+        let key = Key { position: position.clone(), name: (*name).to_owned() };
+        entries.push((key, YamlNode { position: position.clone(), value: Value::Null }));
         entries.len() - 1
     });
-    insert(&mut entries[at].1, rest, value, mark);
+    insert(&mut entries[at].1, rest, value, position);
 }
 
 pub(super) fn host(text: &str) -> Result<IpAddr, ValueError> {

@@ -101,7 +101,7 @@ fn policy_names(list: &YamlNode, errors: &mut Diagnostics) -> Option<Arc<[Arc<st
     let items = decode::items(list, KEY, errors)?;
     if items.len() > HEADER_POLICIES_MAX {
         let problem = format!("`{KEY}` names {} policies", items.len());
-        errors.push(&list.mark, problem, format!("name at most {HEADER_POLICIES_MAX}"));
+        errors.push(&list.position, problem, format!("name at most {HEADER_POLICIES_MAX}"));
         return None;
     }
     let names: Vec<_> = items.iter().map(|item| decode::read(item, KEY, errors, policy_name)).collect();

@@ -91,7 +91,7 @@ fn witnesses(
     let names: Vec<RegionName> = names?.into_iter().collect();
     if regions.is_some_and(|all| names.len() >= all.len()) {
         let problem = "`cluster.witnesses` leaves no region that serves callers";
-        errors.push(&node.mark, problem, "take one out");
+        errors.push(&node.position, problem, "take one out");
         return None;
     }
     Some(names)
@@ -101,7 +101,7 @@ fn peers(node: &YamlNode, tls: bool, errors: &mut Diagnostics) -> Option<Vec<Pee
     let entries = decode::entries(node, "cluster.regions", errors)?;
     if entries.is_empty() || entries.len() > REGIONS_MAX {
         let problem = format!("`cluster.regions` has {} regions", entries.len());
-        errors.push(&node.mark, problem, format!("name 1 to {REGIONS_MAX}"));
+        errors.push(&node.position, problem, format!("name 1 to {REGIONS_MAX}"));
         return None;
     }
     let mut peers: Vec<Peer> = Vec::with_capacity(entries.len());
@@ -111,7 +111,7 @@ fn peers(node: &YamlNode, tls: bool, errors: &mut Diagnostics) -> Option<Vec<Pee
         let name = decode::name(&key.name);
         if let Err(invalid) = &name {
             let problem = format!("{} is no region's name", excerpt(&key.name));
-            errors.push(&key.mark, problem, invalid.hint());
+            errors.push(&key.position, problem, invalid.hint());
         }
         let url = decode::read(url, &path, errors, |text| {
             let url = peer_url(text, tls)?;

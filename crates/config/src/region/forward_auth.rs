@@ -22,7 +22,7 @@ pub(super) fn read(node: &YamlNode, errors: &mut Diagnostics) -> Option<ForwardA
     let entries = decode::entries(attributes, "forward_auth.attributes", errors)?;
     if entries.is_empty() || entries.len() > ATTRIBUTES_MAX {
         let problem = format!("`forward_auth.attributes` has {} attributes", entries.len());
-        errors.push(&attributes.mark, problem, format!("name 1 to {ATTRIBUTES_MAX}"));
+        errors.push(&attributes.position, problem, format!("name 1 to {ATTRIBUTES_MAX}"));
         return None;
     }
     let mut sources: Vec<(Arc<str>, AttributeSource)> = Vec::with_capacity(entries.len());
@@ -30,7 +30,7 @@ pub(super) fn read(node: &YamlNode, errors: &mut Diagnostics) -> Option<ForwardA
         let name = decode::plain(&key.name, KEY_BYTES_MAX);
         if name.is_err() {
             let problem = format!("{} is not an attribute's key", excerpt(&key.name));
-            errors.push(&key.mark, problem, format!("use 1 to {KEY_BYTES_MAX} printable bytes"));
+            errors.push(&key.position, problem, format!("use 1 to {KEY_BYTES_MAX} printable bytes"));
         }
         let path = format!("forward_auth.attributes.{}", key.name);
         let source = decode::read(node, &path, errors, attribute_source);

@@ -28,11 +28,11 @@ pub(super) fn read(node: &YamlNode, folder: &Path, errors: &mut Diagnostics) -> 
     sources.sort_by(|a, b| a.name().cmp(b.name()));
     if !(1..=SOURCES_MAX).contains(&sources.len()) {
         let hint = format!("name 1 to {SOURCES_MAX} with `xds` and `envoy_ratelimit`, or name a policy file");
-        errors.push(&node.mark, format!("`policies` has {} sources", sources.len()), hint);
+        errors.push(&node.position, format!("`policies` has {} sources", sources.len()), hint);
     }
     if let Some(pair) = sources.windows(2).find(|pair| pair[0].name() == pair[1].name()) {
         let problem = format!("`policies.xds` has the node {} twice", excerpt(pair[0].name()));
-        errors.push(&node.mark, problem, "follow each node once");
+        errors.push(&node.position, problem, "follow each node once");
     }
     Some(Gateway { sources, defaults })
 }

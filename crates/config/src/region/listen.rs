@@ -16,7 +16,7 @@ pub(super) fn read(
     is_replica: bool,
     errors: &mut Diagnostics,
 ) -> Option<Listen> {
-    let empty = YamlNode { mark: top.mark().clone(), value: Value::Null };
+    let empty = YamlNode { position: top.position().clone(), value: Value::Null };
     let fields = Mapping::of(top.get("listen").unwrap_or(&empty), "listen", LISTEN, errors)?;
     let all = |port| SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
     let loopback = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
@@ -40,8 +40,12 @@ pub(super) fn read(
 /// Reports listeners whose addresses overlap.
 fn check_distinct(fields: &Mapping<'_>, listen: &Listen, is_replica: bool, errors: &mut Diagnostics) {
     if listen.http == listen.grpc && listen.http.tcp().is_none() {
-        let mark = fields.get("grpc").map_or(fields.mark(), |node| &node.mark);
-        errors.push(mark, "`listen.grpc` has the socket of `listen.http`", "give each listener its own path");
+        let position = fields.get("grpc").map_or(fields.position(), |node| &node.position);
+        errors.push(
+            position,
+            "`listen.grpc` has the socket of `listen.http`",
+            "give each listener its own path",
+        );
     }
     let peer = (!is_replica).then_some(listen.peer);
     let all = [
@@ -59,9 +63,10 @@ fn check_distinct(fields: &Mapping<'_>, listen: &Listen, is_replica: bool, error
                 && (other.ip() == address.ip() || anywhere(other.ip()) || anywhere(address.ip()))
         };
         if let Some((earlier, _)) = all.iter().take(at).find(|(_, a)| overlaps(a)) {
-            let mark = fields.get(name).or(fields.get(earlier)).map_or(fields.mark(), |node| &node.mark);
+            let position =
+                fields.get(name).or(fields.get(earlier)).map_or(fields.position(), |node| &node.position);
             let problem = format!("`listen.{name}` has the port of `listen.{earlier}`: {}", address.port());
-            errors.push(mark, problem, "give each listener its own port");
+            errors.push(position, problem, "give each listener its own port");
         }
     }
 }

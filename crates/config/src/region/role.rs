@@ -15,18 +15,18 @@ pub(super) fn read(top: &Mapping<'_>, errors: &mut Diagnostics) -> Option<Role> 
 /// A replica has nothing but Redis.
 pub(super) fn check_store(top: &Mapping<'_>, store: Option<&StoreConfig>, errors: &mut Diagnostics) {
     if store == Some(&StoreConfig::Embedded) {
-        let mark = top.key_mark("store").unwrap_or(top.mark());
+        let position = top.key_position("store").unwrap_or(top.position());
         let problem = "`store` is embedded, which a replica cannot share with its member";
-        errors.push(mark, problem, "give both the same `store.redis`");
+        errors.push(position, problem, "give both the same `store.redis`");
     }
 }
 
 /// A standby takes its member's Redis over.
 pub(super) fn check_standby(top: &Mapping<'_>, store: Option<&StoreConfig>, errors: &mut Diagnostics) {
     if matches!(store, Some(StoreConfig::Embedded | StoreConfig::None)) {
-        let mark = top.key_mark("role").unwrap_or(top.mark());
+        let position = top.key_position("role").unwrap_or(top.position());
         errors.push(
-            mark,
+            position,
             "a standby has no Redis to take over",
             "give it the member's `region` and `store.redis`",
         );

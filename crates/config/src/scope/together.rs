@@ -27,7 +27,7 @@ pub(crate) fn check(nodes: &[YamlNode], policies: &[Option<Policy>], errors: &mu
             };
             if let Some((problem, hint)) = fault {
                 errors.push(
-                    &node.get("replaces").unwrap_or(node).mark,
+                    &node.get("replaces").unwrap_or(node).position,
                     format!("`replaces` {problem}"),
                     hint,
                 );
@@ -42,7 +42,11 @@ pub(crate) fn check(nodes: &[YamlNode], policies: &[Option<Policy>], errors: &mu
             "`replaces` leads back to `{}`, so a request could be left without any limit",
             policy.name
         );
-        errors.push(&node.get("replaces").unwrap_or(node).mark, problem, "let only one replace the other");
+        errors.push(
+            &node.get("replaces").unwrap_or(node).position,
+            problem,
+            "let only one replace the other",
+        );
     }
 }
 

@@ -1,6 +1,6 @@
 //! Finds policies that cannot take effect: no request has their keys, or another policy denies first.
 
-use crate::error::{Diagnostics, Mark, nearest};
+use crate::error::{Diagnostics, Position, nearest};
 use crate::settings::ForwardAuth;
 use crate::yaml::YamlNode;
 use quorate_quota::limit::Limit;
@@ -17,7 +17,7 @@ pub fn warn_of_unsent_keys<'p>(
     warnings: &mut Diagnostics,
 ) {
     let sent = Vec::from_iter(forward_auth.attributes.iter().map(|(key, _)| &**key));
-    let mark = root.get("forward_auth").and_then(|section| section.get("attributes"));
+    let position = root.get("forward_auth").and_then(|section| section.get("attributes"));
     let mut seen = BTreeSet::new();
     for policy in policies.filter(|policy| policy.domain == forward_auth.domain) {
         let sharing = policy.sharing.iter().flat_map(|sharing| sharing.keys());
@@ -29,7 +29,7 @@ pub fn warn_of_unsent_keys<'p>(
                 Some(similar) => format!("did you mean `{similar}`?"),
                 None => "add it to `forward_auth.attributes`, unless only other callers send it".into(),
             };
-            warnings.push(mark.map_or(&Mark::START, |node| &node.mark), problem, hint);
+            warnings.push(position.map_or(&Position::START, |node| &node.position), problem, hint);
         }
     }
 }
@@ -58,7 +58,7 @@ pub fn warn_of_unreachable_limits(root: &YamlNode, policies: &[Policy], warnings
              counts the same requests",
             narrow.name
         );
-        warnings.push(&node.mark, problem, format!("add `replaces: [{wide}]` to it"));
+        warnings.push(&node.position, problem, format!("add `replaces: [{wide}]` to it"));
     }
 }
 

@@ -9,7 +9,7 @@ use quorate_config::customers::{FieldError, patched};
 use quorate_config::decode::{self, Mapping};
 use quorate_config::error::excerpt;
 use quorate_config::yaml::{Value, YamlNode};
-use quorate_config::{Diagnostics, Mark};
+use quorate_config::{Diagnostics, Position};
 use quorate_quota::customers::{Catalogue, Terms, limit_of};
 use quorate_quota::limit::Amount;
 use quorate_quota::policy::{KeyMatch, Policy};
@@ -31,7 +31,7 @@ impl Customers {
         if let Some(path) = named_file(file, list) {
             let report = |error| {
                 errors.push(
-                    &list.mark,
+                    &list.position,
                     format!("the customers cannot be read: {error:#}"),
                     "correct that file",
                 )
@@ -55,14 +55,18 @@ impl Customers {
         let report = |FieldError { path, error }| {
             let place = path.iter().fold(node, |node, key| node.get(key).unwrap_or(node));
             errors.push(
-                &place.mark,
+                &place.position,
                 format!("`customers.{}` {}", path.join("."), error.problem()),
                 error.hint(),
             );
         };
         let terms = patched((&name, None), Terms::default(), &fields, catalogue).map_err(report).ok()?;
         if self.terms.insert(name.clone(), terms).is_some() {
-            errors.push(&node.mark, format!("{} is there twice", excerpt(&name)), "give each customer once");
+            errors.push(
+                &node.position,
+                format!("{} is there twice", excerpt(&name)),
+                "give each customer once",
+            );
         }
         self.listed.push(fields);
         Some(())
@@ -93,7 +97,13 @@ impl Customers {
     }
 
     /// Reports prepaid credit that would deny all of the load: its own policy, or one with the same `match`.
-    pub fn check_credit(&self, load: &Load, policies: &[Policy], mark: &Mark, errors: &mut Diagnostics) {
+    pub fn check_credit(
+        &self,
+        load: &Load,
+        policies: &[Policy],
+        position: &Position,
+        errors: &mut Diagnostics,
+    ) {
         let own: Option<&Vec<KeyMatch>> =
             policies.iter().find(|p| *p.name == *load.policy).map(|p| &p.matches);
         let applying = policies.iter().filter(|p| *p.domain == *load.domain && Some(&p.matches) == own);
@@ -103,7 +113,7 @@ impl Customers {
             if limit_of(self.terms(load, policy), policy).amount() == Some(Amount::Quota(0)) {
                 let (name, policy) = (load.customer(policy).unwrap_or_default(), &policy.name);
                 errors.push(
-                    mark,
+                    position,
                     format!(
                         "{} has no prepaid credit under `{policy}`, so every request would be denied",
                         excerpt(name)

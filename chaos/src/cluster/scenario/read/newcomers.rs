@@ -1,14 +1,14 @@
 //! Turns a load with `newcomers` into one load for each of them.
 
 use crate::workload::{Load, Pace};
-use quorate_config::{Diagnostics, Mark};
+use quorate_config::{Diagnostics, Position};
 use quorate_quota::policy::{Policy, ValueMatch};
 
 /// Each region's pace in `load` is its number of tenants. They ask once, evenly spread over the load's time.
 pub(super) fn spread(
     load: &Load,
     policy: &Policy,
-    mark: &Mark,
+    position: &Position,
     errors: &mut Diagnostics,
 ) -> Option<Vec<Load>> {
     let is_open = |value: &ValueMatch| {
@@ -16,7 +16,7 @@ pub(super) fn spread(
     };
     let Some(key) = policy.matches.iter().rposition(|key| is_open(&key.value)) else {
         let what = format!("`{}` has no bucket for each new tenant", policy.name);
-        errors.push(mark, what, "name a policy with a key that takes any value");
+        errors.push(position, what, "name a policy with a key that takes any value");
         return None;
     };
     let mut loads = Vec::new();
@@ -30,7 +30,7 @@ pub(super) fn spread(
         }
     }
     if loads.is_empty() {
-        errors.push(mark, "there are no `newcomers`", "write 1 or more");
+        errors.push(position, "there are no `newcomers`", "write 1 or more");
     }
     Some(loads)
 }

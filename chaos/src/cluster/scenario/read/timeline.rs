@@ -144,7 +144,7 @@ impl TimelineReader<'_> {
             if !keys.iter().any(|k| fields.is_misspelt(k)) {
                 let kinds: Vec<&str> = keys.get(2..).unwrap_or_default().to_vec();
                 let what = format!("an event has one kind of fault, and this has {}", found.len());
-                self.errors.push(fields.mark(), what, format!("write one of {}", one_of(&kinds)));
+                self.errors.push(fields.position(), what, format!("write one of {}", one_of(&kinds)));
             }
             return None;
         };
@@ -152,18 +152,18 @@ impl TimelineReader<'_> {
         let (at, lasts) = (at?, lasts?);
         match (rule, lasts) {
             (ForKey::Required, None) => self.errors.push(
-                fields.mark(),
+                fields.position(),
                 format!("`{kind}` has no end"),
                 "add `for`, such as `for: 10s`",
             ),
             (ForKey::Forbidden, Some(_)) => {
-                let mark = fields.key_mark("for").unwrap_or(fields.mark());
-                self.errors.push(mark, format!("`{kind}` is over by itself"), "remove `for`");
+                let position = fields.key_position("for").unwrap_or(fields.position());
+                self.errors.push(position, format!("`{kind}` is over by itself"), "remove `for`");
             }
             _ => {}
         }
         if at + lasts.unwrap_or_default() > context.length {
-            self.errors.push(fields.mark(), "this ends after the scenario does", "make `length` longer");
+            self.errors.push(fields.position(), "this ends after the scenario does", "make `length` longer");
         }
         Some(Event { at, lasts, fault: fault? })
     }
@@ -196,7 +196,7 @@ impl TimelineReader<'_> {
             _ => None,
         };
         if let Some((what, hint)) = unfit_redis(&event.fault, context.topology).or(error) {
-            self.errors.push(&node.mark, what, hint);
+            self.errors.push(&node.position, what, hint);
         }
     }
 
@@ -381,7 +381,7 @@ impl TimelineReader<'_> {
         };
         if items.is_empty() {
             self.errors.push(
-                &node.mark,
+                &node.position,
                 format!("`{name}` names nobody"),
                 "name a region, `leader`, `follower`, `all` or `others`",
             );
@@ -401,7 +401,7 @@ impl TimelineReader<'_> {
     fn both_ways_if_reset(&mut self, links: &Links, how: PartitionKind, node: &YamlNode) {
         if how == PartitionKind::Reset && !links.both_ways {
             let what = "a connection cannot be reset one way";
-            self.errors.push(&node.mark, what, "use `how: blackhole`, or leave `both_ways` out");
+            self.errors.push(&node.position, what, "use `how: blackhole`, or leave `both_ways` out");
         }
     }
 
@@ -428,7 +428,7 @@ impl TimelineReader<'_> {
             }
         };
         if slow == LinkSpeed::default() {
-            self.errors.push(&node.mark, "nothing is slow here", "add `rtt`, `jitter` or `bandwidth`");
+            self.errors.push(&node.position, "nothing is slow here", "add `rtt`, `jitter` or `bandwidth`");
             return None;
         }
         Some(slow)

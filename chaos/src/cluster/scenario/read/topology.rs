@@ -51,21 +51,21 @@ impl TopologyReader<'_> {
             ["witnesses", "sentinel", "cluster", "replicas"].map(|key| self.some_of(&fields, key, &regions));
         let (witnesses, sentinel, cluster, replicas) = (witnesses?, sentinel?, cluster?, replicas?);
         if witnesses.len() == founders {
-            self.errors.push(fields.mark(), "every region is a witness", "leave one to serve callers");
+            self.errors.push(fields.position(), "every region is a witness", "leave one to serve callers");
         }
         for (key, listed) in [("sentinel", &sentinel), ("cluster", &cluster), ("replicas", &replicas)] {
             if let Some(both) = listed.iter().find(|region| witnesses.contains(region)) {
                 let what = format!("`{}` is a witness, which has no Redis", regions[*both]);
-                self.errors.push(fields.mark(), what, format!("take it out of `{key}`"));
+                self.errors.push(fields.position(), what, format!("take it out of `{key}`"));
             }
         }
         if let Some(both) = cluster.iter().find(|region| sentinel.contains(region)) {
             let what = format!("`{}` has both Sentinel and a Redis Cluster", regions[*both]);
-            self.errors.push(fields.mark(), what, "list it in one of them");
+            self.errors.push(fields.position(), what, "list it in one of them");
         }
         if let Some(twice) = later.iter().find(|r| regions.contains(r)) {
             self.errors.push(
-                fields.mark(),
+                fields.position(),
                 format!("`{twice}` founds the cluster and joins later"),
                 "list it once",
             );
@@ -116,7 +116,7 @@ impl TopologyReader<'_> {
         names.dedup();
         if names.len() < min || names.len() > REGIONS_MAX || names.len() < items.len() {
             let what = format!("`{name}` has {} different regions", names.len());
-            self.errors.push(&node.mark, what, format!("name {min} to {REGIONS_MAX}, each once"));
+            self.errors.push(&node.position, what, format!("name {min} to {REGIONS_MAX}, each once"));
             return None;
         }
         Some(names)
@@ -140,7 +140,7 @@ impl TopologyReader<'_> {
             let time = decode::read(node, &format!("topology.rtt.{}", key.name), self.errors, rtt);
             let Some((a, b)) = pair else {
                 let what = format!("{} is no pair of regions", excerpt(&key.name));
-                self.errors.push(&key.mark, what, "write `region/region: 80ms`");
+                self.errors.push(&key.position, what, "write `region/region: 80ms`");
                 valid = false;
                 continue;
             };
@@ -157,7 +157,7 @@ impl TopologyReader<'_> {
                 } else if cell.is_none() && valid && a < b {
                     let pair = [a, b].map(|i| regions.get(i).map(|r| &**r).unwrap_or_default()).join("/");
                     self.errors.push(
-                        &node.mark,
+                        &node.position,
                         format!("`topology.rtt` lacks `{pair}`"),
                         "give every pair, or one time for all",
                     );
@@ -168,7 +168,7 @@ impl TopologyReader<'_> {
     }
 
     fn redis(&mut self, fields: &Mapping<'_>) -> Option<RedisSetup> {
-        let empty = YamlNode { mark: fields.mark().clone(), value: Value::Null };
+        let empty = YamlNode { position: fields.position().clone(), value: Value::Null };
         let fields =
             Mapping::of(fields.get("redis").unwrap_or(&empty), "topology.redis", REDIS, self.errors)?;
         let persistence = fields.read_or("persistence", Persistence::None, self.errors, |t| {

@@ -36,16 +36,16 @@ pub(super) fn read_policies(
 ) -> Option<Vec<Policy>> {
     if let Some(path) = named_file(file, list) {
         let report = |error| {
-            errors.push(&list.mark, format!("the policies cannot be read: {error}"), "correct that file")
+            errors.push(&list.position, format!("the policies cannot be read: {error}"), "correct that file")
         };
         return policies::load(&path, Some(regions)).map_err(report).ok();
     }
-    let key = Key { mark: list.mark.clone(), name: "policies".to_owned() };
-    let root = YamlNode { mark: list.mark.clone(), value: Value::Map(vec![(key, list.clone())]) };
+    let key = Key { position: list.position.clone(), name: "policies".to_owned() };
+    let root = YamlNode { position: list.position.clone(), value: Value::Map(vec![(key, list.clone())]) };
     match policies::read(file, &root, Some(regions)) {
         Ok(policies) => Some(policies),
         Err(found) => {
-            found.iter().for_each(|f| errors.push(&f.mark, &f.problem, &f.hint));
+            found.iter().for_each(|f| errors.push(&f.position, &f.problem, &f.hint));
             None
         }
     }
