@@ -9,7 +9,7 @@ use quorate_limiter::Decide;
 use quorate_limiter::Funds;
 use quorate_limiter::calls::{Answer, Call, CallError};
 use quorate_quota::amount::{Rate, Tokens};
-use quorate_quota::customers::{Catalogue, Terms};
+use quorate_quota::customers::{Catalogue, CustomerTerms};
 use quorate_quota::matching::{Matcher, Request};
 use quorate_quota::policy::{Policy, RegionName};
 use quorate_quota::verdict::Verdict;
@@ -108,7 +108,7 @@ pub fn ratelimit(data: &[u8]) {
 pub fn customers(data: &[u8]) {
     use config::customers::{patched, to_json};
     let catalogue = Catalogue::of(EXAMPLES.0.iter().map(|policy| &**policy));
-    let read = |row: &Value| patched(("name", None), Terms::default(), row, &catalogue);
+    let read = |row: &Value| patched(("name", None), CustomerTerms::default(), row, &catalogue);
     for row in crate::cli::customers::read_any(data) {
         let Ok(terms) = read(&serde_json::from_str(&row).unwrap_or_default()) else { continue };
         let limits: Value = terms.limits.iter().map(|(policy, own)| (&**policy, to_json(*own))).collect();

@@ -32,7 +32,7 @@ use cast::Part;
 use futures::future::{join_all, try_join_all};
 use habits::EXPIRES_AT;
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::Terms;
+use quorate_quota::customers::CustomerTerms;
 use quorate_quota::policy::RegionName;
 use std::cell::{Cell, RefCell};
 use tokio::time::Instant;
@@ -48,7 +48,7 @@ pub struct Setting {
     /// So many of them get requests, from the first on.
     pub called: usize,
     /// The terms that are dealt out to its customers. Without any, each plan is.
-    pub terms: Vec<Terms>,
+    pub terms: Vec<CustomerTerms>,
     /// Begins each customer's name, which no earlier run on this cluster may have used.
     pub prefix: String,
     /// Nobody has used the cluster before.

@@ -13,7 +13,7 @@ pub use promotions::Promotion;
 use crate::judge::history::Span;
 use crate::observed::{FaultSpan, Outcome};
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::Terms;
+use quorate_quota::customers::CustomerTerms;
 use quorate_quota::policy::{Policy, RegionName};
 use quorate_quota::verdict::Reason;
 use serde::{Deserialize, Serialize};
@@ -46,7 +46,7 @@ pub struct Ledger {
 pub struct Customer {
     pub name: String,
     /// Those that it was registered with.
-    pub terms: Terms,
+    pub terms: CustomerTerms,
     /// The buckets that its requests match. Credit behind a quota is not among them.
     pub buckets: Vec<usize>,
     /// In the order of sending.
@@ -177,7 +177,7 @@ pub struct Change {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Purchase {
-    Plan(Terms),
+    Plan(CustomerTerms),
     Credit {
         bucket: usize,
         amount: i64,

@@ -17,7 +17,7 @@ use super::violation::Violation;
 use super::world::World;
 use quorate_pool::{Op, Pool, UsageRow};
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::customers::{CustomerId, Terms};
+use quorate_quota::customers::{CustomerId, CustomerTerms};
 use quorate_quota::verdict::Status;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -85,7 +85,7 @@ pub async fn run(world: Arc<World>) -> Option<Violation> {
     sleep(world.rng.time(Micros::seconds(8), Micros::seconds(12))).await;
     happen(&world, &region, accident).await;
     sleep(SETTLED_AFTER).await;
-    set_surely(&world, LATER, Terms::default()).await;
+    set_surely(&world, LATER, CustomerTerms::default()).await;
     sleep(Micros::seconds(3)).await;
     region.check(SERVED, LATER, Tokens::whole(1)).await;
     world.enter(Phase::Quiet);

@@ -34,7 +34,7 @@ use futures::future::join_all;
 use quorate_config::policies;
 use quorate_pool::{ChangeNote, DatedTopUp, GiveBack, Op, TopUp};
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::{CustomerId, Terms};
+use quorate_quota::customers::{CustomerId, CustomerTerms};
 use quorate_quota::matching::bucket_id;
 use std::cell::{Cell, RefCell};
 use std::sync::atomic::Ordering;
@@ -135,8 +135,10 @@ async fn play(
 ) -> (Option<String>, String) {
     let (world, has_plans) = (&conditions.world, conditions.world.options.plans);
     let offers = Vec::from_iter(names.iter().map(|_| Offer::draw(rng, has_plans)));
-    join_all(names.iter().zip(&offers).map(|(name, offer)| register(world, name, offer, Terms::default())))
-        .await;
+    join_all(
+        names.iter().zip(&offers).map(|(name, offer)| register(world, name, offer, CustomerTerms::default())),
+    )
+    .await;
     sleep(Micros::seconds(2)).await;
     let mut callers = Vec::from_iter(
         names.iter().zip(offers).map(|(name, offer)| Caller::new(conditions, rng.fork(), name, offer)),
@@ -199,7 +201,7 @@ async fn start(
     Ok(world)
 }
 
-async fn register(world: &World, customer: &str, offer: &Offer, terms: Terms) {
+async fn register(world: &World, customer: &str, offer: &Offer, terms: CustomerTerms) {
     set_surely(world, customer, terms).await;
     let policy =
         world.bound.with_pool(|pool| Some(pool.policies().find(|view| view.policy.is_prepaid())?.id));

@@ -22,7 +22,7 @@ use quorate_pool::Pool;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
-use quorate_quota::customers::{CustomerId, Terms};
+use quorate_quota::customers::{CustomerId, CustomerTerms};
 use quorate_quota::limit::{Amount, TokenBucket, Unit};
 use quorate_quota::matching::bucket_id;
 use quorate_quota::verdict::Reason;
@@ -116,7 +116,7 @@ async fn check_reduction(world: &Arc<World>) -> Option<String> {
     let (name, regions) = (CUSTOMERS[0], || world.regions.iter().filter(|region| region.is_member()));
     let limited = |amount| {
         let limit = Amount::Rate(TokenBucket { amount, per: Unit::Second, burst: amount });
-        Terms { limits: [(RATE.into(), limit)].into(), ..Terms::default() }
+        CustomerTerms { limits: [(RATE.into(), limit)].into(), ..CustomerTerms::default() }
     };
     operator::set_surely(world, name, limited(300)).await;
     sleep(IN_FORCE_AFTER).await;
@@ -125,7 +125,7 @@ async fn check_reduction(world: &Arc<World>) -> Option<String> {
     }
     // An idle lease shrinks once by itself.
     sleep(Micros::seconds(25)).await;
-    operator::set_surely(world, name, Terms { is_suspended: true, ..limited(2) }).await;
+    operator::set_surely(world, name, CustomerTerms { is_suspended: true, ..limited(2) }).await;
     sleep(IN_FORCE_AFTER).await;
     if let Some((rate, burst)) = world
         .bound

@@ -10,7 +10,7 @@ use quorate_checks::play::Decision;
 use quorate_config::customers::to_json;
 use quorate_limiter::calls::Operation;
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::Terms;
+use quorate_quota::customers::CustomerTerms;
 use quorate_quota::policy::Policy;
 use quorate_quota::verdict::Reason;
 use quorate_server::state::WithheldList;
@@ -31,7 +31,7 @@ const REASON: &str = "quorate-chaos";
 pub struct Business {
     pub offer: Offer,
     /// Those that are dealt out to its customers.
-    pub terms: Vec<Terms>,
+    pub terms: Vec<CustomerTerms>,
 }
 
 pub struct Http {
@@ -120,7 +120,7 @@ impl Api for Http {
         answer.is_ok_and(|(status, answer)| matches!(status.as_u16(), 200 | 404) && has_store(&answer))
     }
 
-    async fn set_customer(&self, region: usize, name: &str, terms: &Terms) -> anyhow::Result<()> {
+    async fn set_customer(&self, region: usize, name: &str, terms: &CustomerTerms) -> anyhow::Result<()> {
         self.admin.change(region, (Method::PUT, &["customers", name]), &[], &fields(terms)).await
     }
 
@@ -194,7 +194,7 @@ pub fn object<T: Copy + Into<Value>>(pairs: &[(&str, T)]) -> Value {
 }
 
 /// A customer's terms, as the admin API takes them.
-pub fn fields(terms: &Terms) -> Value {
+pub fn fields(terms: &CustomerTerms) -> Value {
     let limits =
         Map::from_iter(terms.limits.iter().map(|(policy, amount)| (policy.to_string(), to_json(*amount))));
     let anchor = terms.anchor.and_then(time_text);

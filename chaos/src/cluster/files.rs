@@ -6,7 +6,7 @@ use anyhow::{bail, ensure};
 use quorate::cli::customers::offline;
 use quorate_checks::application::Offer;
 use quorate_config::error::{did_you_mean, excerpt};
-use quorate_quota::customers::Terms;
+use quorate_quota::customers::CustomerTerms;
 use quorate_quota::policy::Policy;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -42,7 +42,7 @@ impl Files {
 }
 
 /// The terms of each customer in a file, by its name.
-pub fn read_customers(path: &Path, policies: &[Policy]) -> anyhow::Result<BTreeMap<String, Terms>> {
+pub fn read_customers(path: &Path, policies: &[Policy]) -> anyhow::Result<BTreeMap<String, CustomerTerms>> {
     ensure!(
         policies.iter().any(|policy| policy.plans.is_some()),
         "{}: no policy has a `customer_key`; add one, or leave the customers out",

@@ -1,6 +1,6 @@
 //! The description of a stream of requests.
 
-use quorate_quota::customers::Terms;
+use quorate_quota::customers::CustomerTerms;
 use quorate_quota::policy::Policy;
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ pub struct Load {
     /// Keys and values, in the order of the policy's `match`.
     pub bucket: Vec<(String, String)>,
     /// The registered customers among the bucket's values.
-    pub customers: Vec<(String, Terms)>,
+    pub customers: Vec<(String, CustomerTerms)>,
     /// By policy, the tokens that its quotas had spent before the run.
     pub spent: Vec<(String, i64)>,
     /// By region.
@@ -37,7 +37,7 @@ impl Load {
 
     /// The terms of that customer, if it is registered.
     #[must_use]
-    pub fn terms_under(&self, policy: &Policy) -> Option<&Terms> {
+    pub fn terms_under(&self, policy: &Policy) -> Option<&CustomerTerms> {
         let customer = self.customer(policy)?;
         self.customers.iter().find(|(name, _)| name == customer).map(|(_, terms)| terms)
     }

@@ -11,7 +11,7 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use quorate_quota::amount::Micros;
 use quorate_quota::calendar::WALL_MAX;
-use quorate_quota::customers::{Catalogue, NAME_BYTES_MAX, Terms, TermsError};
+use quorate_quota::customers::{Catalogue, CustomerTerms, NAME_BYTES_MAX, TermsError};
 use quorate_quota::limit::{Amount, Limit, TokenBucket};
 use quorate_quota::policy::Mode;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
@@ -90,11 +90,11 @@ fn at<'a>(path: &'a [&str]) -> impl FnOnce(ValueError) -> FieldError + 'a {
 /// # Errors
 /// The first fault.
 pub fn patched(
-    (name, before): (&str, Option<&Terms>),
-    mut base: Terms,
+    (name, before): (&str, Option<&CustomerTerms>),
+    mut base: CustomerTerms,
     patch: &Value,
     catalogue: &Catalogue,
-) -> Result<Terms, FieldError> {
+) -> Result<CustomerTerms, FieldError> {
     let fields =
         patch.as_object().ok_or_else(|| fault(&[], "is no object", r#"send one such as {"plan": "pro"}"#))?;
     for (key, value) in fields {
@@ -129,7 +129,7 @@ pub fn patched(
 
 /// A time without an offset is in the policies' zone. One that the customer had `before` in UTC stays, so
 /// that an import which is repeated moves no period.
-fn anchor(text: &str, before: Option<&Terms>, catalogue: &Catalogue) -> Result<Micros, ValueError> {
+fn anchor(text: &str, before: Option<&CustomerTerms>, catalogue: &Catalogue) -> Result<Micros, ValueError> {
     let in_utc = time(text)?;
     let is_kept = before.is_some_and(|terms| terms.anchor == Some(in_utc));
     if is_kept { Ok(in_utc) } else { in_zone(text, catalogue) }
@@ -144,7 +144,7 @@ fn in_zone(text: &str, catalogue: &Catalogue) -> Result<Micros, ValueError> {
 type OwnLimits = Box<[(Arc<str>, Amount)]>;
 
 fn patched_limits(
-    (base, before): (&Terms, Option<&Terms>),
+    (base, before): (&CustomerTerms, Option<&CustomerTerms>),
     patch: &Map<String, Value>,
     catalogue: &Catalogue,
 ) -> Result<OwnLimits, FieldError> {
@@ -166,7 +166,7 @@ fn patched_limits(
     Ok(limits.into_iter().collect())
 }
 
-fn explain(error: &TermsError, terms: &Terms, catalogue: &Catalogue) -> FieldError {
+fn explain(error: &TermsError, terms: &CustomerTerms, catalogue: &Catalogue) -> FieldError {
     let choose = |name: &str, known: Vec<&str>, none: &str| match known.len() {
         0 => none.to_owned(),
         1..=20 => did_you_mean(name, &known),

@@ -14,7 +14,7 @@ use std::sync::Arc;
 #[derive(Clone)]
 pub struct Line<'a> {
     charge: LineCharge<'a>,
-    pub terms: Terms,
+    pub terms: TakeTerms,
     /// The tokens that must stay in the store, for other regions' debts.
     pub owed: Tokens,
     /// What the pool can pay of a debt that an unconditional charge makes.
@@ -35,7 +35,7 @@ pub struct Line<'a> {
 
 /// How the store is asked for a charge. Every exception to the plain rules is a change of terms.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Terms {
+pub struct TakeTerms {
     pub source: Source,
     /// Set if the request may pass although this charge does not fit.
     pub waiver: Option<Fallback>,
@@ -114,7 +114,7 @@ pub struct Stored {
     pub lifetime: Micros,
 }
 
-impl Terms {
+impl TakeTerms {
     pub fn owing(up_to: Tokens, why: Fallback) -> Self {
         Self { source: Source::Owing { up_to, why }, waiver: None }
     }

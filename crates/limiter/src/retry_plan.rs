@@ -3,7 +3,7 @@
 use super::charge::Kind;
 use super::fallback::{alone, debts, gateway, overshoot, recovery, shadow};
 use super::judge::View;
-use super::line::{Terms, Waited};
+use super::line::{TakeTerms, Waited};
 use super::look;
 use super::order::{Order, Outcome};
 use super::policy::active::ActivePolicies;
@@ -242,7 +242,7 @@ fn has_refusal(order: &Order<'_>) -> bool {
 }
 
 /// Gives lines their waivers at once, and returns the attempt that the others need.
-fn apart<'c>(order: &mut Order<'_>, terms: Vec<(usize, Terms)>) -> Option<Retake<'c>> {
+fn apart<'c>(order: &mut Order<'_>, terms: Vec<(usize, TakeTerms)>) -> Option<Retake<'c>> {
     let (waived, owing): (Vec<_>, Vec<_>) = terms.into_iter().partition(|(_, terms)| terms.waiver.is_some());
     waived.into_iter().for_each(|(index, terms)| order.lines[index].terms = terms);
     (!owing.is_empty()).then_some(Retake::Apart(owing))

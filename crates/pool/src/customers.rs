@@ -11,7 +11,7 @@ use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::customers::{
-    Adjustment, Book, Change, Customer, CustomerId, Keeper, ScheduledChange, SharedMap, Terms,
+    Adjustment, Book, Change, Customer, CustomerId, CustomerTerms, Keeper, ScheduledChange, SharedMap,
 };
 use quorate_quota::matching::bucket_id;
 use serde::{Deserialize, Serialize};
@@ -71,7 +71,7 @@ pub struct CustomerEvent {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CustomerEventKind {
-    Set(Terms),
+    Set(CustomerTerms),
     Removed,
     TopUp {
         policy: Arc<str>,

@@ -6,7 +6,7 @@
 use super::usage::{Usage, UsageRow};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::{Book, CustomerId, Plan, SharedMap, Terms};
+use quorate_quota::customers::{Book, CustomerId, CustomerTerms, Plan, SharedMap};
 use serde::{Deserialize, Serialize};
 
 /// The most changes that are kept. They serve the rows that are first reported after their window.
@@ -32,7 +32,7 @@ pub struct FormerTerms {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Former {
     /// `None` if it was not registered.
-    pub terms: Option<Terms>,
+    pub terms: Option<CustomerTerms>,
     /// Its terms for the windows that end by this time.
     pub until: Micros,
     /// What it had used of the windows that a restart would end. 0 once one has.

@@ -2,7 +2,7 @@
 
 use super::entry::ChangeNote;
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::{CustomerId, Scheduled, ScheduledChange, SharedMap, Terms};
+use quorate_quota::customers::{CustomerId, CustomerTerms, Scheduled, ScheduledChange, SharedMap};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ pub struct AllScheduled {
 /// A customer before changes that a wrong clock may have brought on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Early {
-    pub terms: Terms,
+    pub terms: CustomerTerms,
     pub changes: Arc<NotedChanges>,
     /// When the last of them was due.
     pub last_due: Micros,
@@ -88,7 +88,7 @@ impl AllScheduled {
     }
 
     /// Call this before a change that is `due` at a time in doubt, with the customer's `terms`.
-    pub(super) fn note_early(&mut self, customer: CustomerId, terms: &Terms, due: Micros) {
+    pub(super) fn note_early(&mut self, customer: CustomerId, terms: &CustomerTerms, due: Micros) {
         let first = self.early.get(&customer).map(|first| (&first.terms, &first.changes));
         if let Some((terms, changes)) = first.or(self.of(customer).map(|changes| (terms, changes))) {
             let early = Early { terms: terms.clone(), changes: Arc::clone(changes), last_due: due };

@@ -16,7 +16,7 @@ use super::Pool;
 use super::entry::{Applied, CustomerChange, SetPolicies};
 use super::policies::Returning;
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::Terms;
+use quorate_quota::customers::CustomerTerms;
 use quorate_quota::limit::{Amount, TokenBucket};
 use quorate_quota::policy::{Mode, Policy, Pooling, Reserve};
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,7 +40,7 @@ fn may_run_unpooled(policy: &Policy) -> bool {
 }
 
 /// The names of the policies of which these `terms` have a slow limit.
-fn slow_in(terms: &Terms) -> impl Iterator<Item = &str> {
+fn slow_in(terms: &CustomerTerms) -> impl Iterator<Item = &str> {
     terms.limits.iter().filter(|(_, amount)| is_slow(*amount)).map(|(name, _)| &**name)
 }
 

@@ -16,7 +16,7 @@ pub use credits::{Keeper, KeptCredits, Plan, starting_credit};
 pub use pieces::{Cut, Outline, Piece};
 pub use scheduled::{SCHEDULED_MAX, Scheduled, ScheduledChange, Setting};
 pub use tenant::Tenant;
-pub use terms::{Catalogue, NAME_BYTES_MAX, Terms, TermsError};
+pub use terms::{Catalogue, CustomerTerms, NAME_BYTES_MAX, TermsError};
 
 use super::amount::Micros;
 use super::bucket::BucketId;
@@ -69,7 +69,7 @@ pub struct Customer {
     /// The book's revision at the customer's last change.
     pub revision: u64,
     /// `None` once it is removed. The entry then stays until its windows are on the calendar again.
-    pub terms: Option<Terms>,
+    pub terms: Option<CustomerTerms>,
     bridges: Vec<Bridge>,
 }
 
@@ -250,7 +250,12 @@ impl Book {
 
     /// Like [`Self::limit`] for a window that ends, if its customer had these `terms`.
     #[must_use]
-    pub fn limit_under(&self, policy: &Policy, bucket: BucketId, terms: Option<&Terms>) -> Option<Limit> {
+    pub fn limit_under(
+        &self,
+        policy: &Policy,
+        bucket: BucketId,
+        terms: Option<&CustomerTerms>,
+    ) -> Option<Limit> {
         let customer = Customer { terms: terms.cloned(), ..Customer::default() };
         self.limit_of_customer(policy, bucket, Some(&customer), self.adjustment(bucket).quota)
     }
@@ -300,7 +305,7 @@ impl Book {
         policy.plans.as_ref().and_then(|_| self.get(CustomerId::in_bucket(bucket)))
     }
 
-    fn terms_of(&self, policy: &Policy, bucket: BucketId) -> Option<&Terms> {
+    fn terms_of(&self, policy: &Policy, bucket: BucketId) -> Option<&CustomerTerms> {
         self.customer_of(policy, bucket)?.terms.as_ref()
     }
 }
@@ -311,13 +316,13 @@ fn by_customer(bucket: BucketId) -> (CustomerId, BucketId) {
 
 /// Only registered customers have prepaid credit.
 #[must_use]
-pub fn is_unpaid(terms: Option<&Terms>, policy: &Policy) -> bool {
+pub fn is_unpaid(terms: Option<&CustomerTerms>, policy: &Policy) -> bool {
     terms.is_none() && policy.is_prepaid()
 }
 
 /// The limit of a customer with these `terms`: its own, else its plan's, else the policy's.
 #[must_use]
-pub fn limit_of(terms: Option<&Terms>, policy: &Policy) -> Limit {
+pub fn limit_of(terms: Option<&CustomerTerms>, policy: &Policy) -> Limit {
     let Some(terms) = terms else {
         let unpaid = policy.limit.resized(Amount::Quota(0), policy.mode).filter(|_| policy.is_prepaid());
         return unpaid.unwrap_or_else(|| policy.limit.clone());

@@ -6,7 +6,7 @@ use crate::cli::table::escaped;
 use anyhow::anyhow;
 use quorate_config::customers::{FieldError, patched};
 use quorate_config::{NotText, to_text};
-use quorate_quota::customers::{Catalogue, Terms};
+use quorate_quota::customers::{Catalogue, CustomerTerms};
 use quorate_quota::policy::Policy;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use std::path::Path;
 ///
 /// # Errors
 /// The file is unreadable, or a cluster with these `policies` would refuse some of its rows.
-pub fn read(path: &Path, policies: &[Policy]) -> anyhow::Result<BTreeMap<String, Terms>> {
+pub fn read(path: &Path, policies: &[Policy]) -> anyhow::Result<BTreeMap<String, CustomerTerms>> {
     let unreadable =
         |NotText { line, .. }| anyhow!("{}:{line}: this is not UTF-8 text; save it so", path.display());
     let text = to_text(&import::read(path)?).map_err(unreadable)?;
@@ -32,7 +32,7 @@ pub fn read(path: &Path, policies: &[Policy]) -> anyhow::Result<BTreeMap<String,
         // Without a cluster there is no time, so a row with a date counts as made.
         fields.as_object_mut().into_iter().for_each(|all| all.retain(|key, _| key != "at" && key != "until"));
         let name = fields["name"].as_str().unwrap_or_default();
-        match patched((name, None), Terms::default(), &fields, &catalogue) {
+        match patched((name, None), CustomerTerms::default(), &fields, &catalogue) {
             Ok(terms) => drop(customers.insert(name.to_owned(), terms)),
             Err(_) if faults.len() >= FAULTS_MAX => break,
             Err(FieldError { path, error }) => {

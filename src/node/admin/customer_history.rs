@@ -3,7 +3,7 @@
 use super::customers::time_text;
 use super::{dated, scheduled};
 use quorate_pool::{ChangeNote, Corrected, CustomerEventKind, HISTORY_MAX, HistoryChange, Pool};
-use quorate_quota::customers::{CustomerId, Setting, Terms};
+use quorate_quota::customers::{CustomerId, CustomerTerms, Setting};
 use quorate_server::state::{CustomerHistoryEntry, UnitState, amount_text, rfc3339};
 
 /// Newest first.
@@ -81,7 +81,7 @@ fn made(pool: &Pool, change: &CustomerEventKind) -> Option<String> {
         }
         CustomerEventKind::Restarted { id } => format!("restarted, with the id {id}"),
         CustomerEventKind::Set(terms) => {
-            scheduled::words(&terms.settings(&Terms::default(), &[Setting::Plan(None)]), units)
+            scheduled::words(&terms.settings(&CustomerTerms::default(), &[Setting::Plan(None)]), units)
         }
         CustomerEventKind::Scheduled(change) => format!("scheduled: {}", scheduled::describe(change, units)),
         CustomerEventKind::Cancelled(change) if change.is_running() => {

@@ -18,7 +18,7 @@ use quorate_pool::{
     AllScheduled, CUSTOMERS_MAX, CustomerChange, CustomerRefusal, Op, PolicyOutcome, SetCustomers,
 };
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::{Book, Catalogue, Customer, CustomerId, Plan, Scheduled, Terms};
+use quorate_quota::customers::{Book, Catalogue, Customer, CustomerId, CustomerTerms, Plan, Scheduled};
 use quorate_quota::limit::Period;
 use quorate_quota::policy::Policy;
 use quorate_quota::redaction::Redaction;
@@ -93,7 +93,7 @@ impl<'a> Shop<'a> {
             .collect()
     }
 
-    fn find(&self, name: &str) -> Option<(&Customer, &Terms)> {
+    fn find(&self, name: &str) -> Option<(&Customer, &CustomerTerms)> {
         let known = self.book.get(CustomerId::of(name)).filter(|known| *known.name == *name)?;
         Some((known, known.terms.as_ref()?))
     }
@@ -144,7 +144,8 @@ impl<'a> Shop<'a> {
                         planned.counts.redacted.push(name.clone());
                     }
                     let (before, catalogue, now) = (before.as_ref(), &catalogue, now.unwrap_or_default());
-                    let period_end = &|terms: &Terms, wall| pool.read().period_end((&name, terms), now, wall);
+                    let period_end =
+                        &|terms: &CustomerTerms, wall| pool.read().period_end((&name, terms), now, wall);
                     let reader = Reader { name: &edit.name, before, catalogue, now, period_end };
                     reader.read(base, fields, *intent).map(Some)
                 }
@@ -162,7 +163,7 @@ impl<'a> Shop<'a> {
         if faults.is_empty() { Ok(planned) } else { Err(CustomerError::Invalid(faults)) }
     }
 
-    fn state(&self, customer: &Customer, terms: &Terms) -> CustomerState {
+    fn state(&self, customer: &Customer, terms: &CustomerTerms) -> CustomerState {
         let noted = self.scheduled.of(CustomerId::of(&customer.name));
         let unit = |name: &str| UnitState::of(self.policies.iter().find(|policy| *policy.name == *name)?);
         let limits = terms.limits.iter().map(|(policy, amount)| (policy.to_string(), to_json(*amount)));

@@ -52,7 +52,7 @@ fn holds(policy: &Policy, amount: Amount) -> bool {
 mod tests {
     use super::*;
     use crate::fuzz::examples;
-    use quorate_quota::customers::{Customer, Terms};
+    use quorate_quota::customers::{Customer, CustomerTerms};
 
     fn sold(keys: &str) -> Vec<Arc<Policy>> {
         let yaml =
@@ -66,7 +66,8 @@ mod tests {
         for (name, quota) in [("small", 500), ("large", 50_000)] {
             let mut customer = Customer::default();
             let limits = [("p".into(), Amount::Quota(quota))].into_iter().collect();
-            (customer.name, customer.terms) = (name.into(), Some(Terms { limits, ..Terms::default() }));
+            (customer.name, customer.terms) =
+                (name.into(), Some(CustomerTerms { limits, ..CustomerTerms::default() }));
             book.put(customer);
         }
         let log =

@@ -3,14 +3,14 @@
 use super::customers::time_text;
 use quorate_config::customers::{settings_to_json, to_text};
 use quorate_pool::NotedChanges;
-use quorate_quota::customers::{ScheduledChange, Setting, Terms};
+use quorate_quota::customers::{CustomerTerms, ScheduledChange, Setting};
 use quorate_server::state::{ScheduledState, UnitState, amount_text};
 
 /// Finds a policy's unit by its name.
 pub(super) type Units<'a> = &'a dyn Fn(&str) -> Option<UnitState>;
 
 /// For a customer with these `terms`.
-pub(super) fn states(noted: &NotedChanges, terms: &Terms, units: Units<'_>) -> Vec<ScheduledState> {
+pub(super) fn states(noted: &NotedChanges, terms: &CustomerTerms, units: Units<'_>) -> Vec<ScheduledState> {
     let (scheduled, lasting) = (&noted.scheduled, noted.scheduled.lasting(terms));
     let json = |settings: &[Setting]| {
         serde_json::from_value(settings_to_json(settings, time_text)).unwrap_or_default()

@@ -3,7 +3,7 @@
 use crate::node::denials::Total;
 use quorate_pool::{Usage, UsageRow};
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::{Book, CustomerId, Plan, Terms};
+use quorate_quota::customers::{Book, CustomerId, CustomerTerms, Plan};
 use quorate_quota::limit::Amount;
 use quorate_quota::policy::Policy;
 use quorate_server::admin::{CustomerSearch, SearchOrder};
@@ -27,7 +27,7 @@ struct Candidate<'a> {
     id: CustomerId,
     name: &'a str,
     /// `None` for a free user.
-    terms: Option<&'a Terms>,
+    terms: Option<&'a CustomerTerms>,
 }
 
 /// One running quota, and how full it is.

@@ -4,7 +4,7 @@ use crate::ledger::{Bucket, Costs, Entry, Row};
 use crate::oracle::Outcome;
 use crate::play::Decision;
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::Terms;
+use quorate_quota::customers::CustomerTerms;
 use quorate_quota::policy::Policy;
 
 /// Simulated or real daemons, as an application and its back office reach them. A region with several daemons
@@ -25,7 +25,7 @@ pub trait Api {
     async fn release(&self, region: usize, permits: &str) -> bool;
 
     /// Registers a customer, or replaces its terms.
-    async fn set_customer(&self, region: usize, name: &str, terms: &Terms) -> anyhow::Result<()>;
+    async fn set_customer(&self, region: usize, name: &str, terms: &CustomerTerms) -> anyhow::Result<()>;
 
     async fn top_up(&self, region: usize, top_up: TopUp<'_>) -> anyhow::Result<()>;
 

@@ -7,7 +7,7 @@ use super::sizing::{Demand, Sizing, is_stock};
 use crate::judge::size_of;
 use crate::ledger::{Bucket, Customer, Ledger, Purchase};
 use crate::prices::is_priced;
-use quorate_quota::customers::{Catalogue, Terms, limit_of};
+use quorate_quota::customers::{Catalogue, CustomerTerms, limit_of};
 use quorate_quota::policy::{Mode, Policy};
 use std::collections::BTreeSet;
 
@@ -76,15 +76,21 @@ impl Cast<'_> {
     }
 
     /// The terms on offer, the smallest limits first.
-    fn tiers(&self, route: &Route) -> Vec<Terms> {
+    fn tiers(&self, route: &Route) -> Vec<CustomerTerms> {
         let mut tiers =
             Vec::from_iter(self.setting.terms.iter().filter(|terms| !terms.is_suspended).cloned());
         if tiers.is_empty() {
             let plans = Catalogue::of(self.policies(route)).plans.into_iter().map(Some);
-            tiers.extend([None].into_iter().chain(plans).map(|plan| Terms { plan, ..Terms::default() }));
+            tiers.extend(
+                [None]
+                    .into_iter()
+                    .chain(plans)
+                    .map(|plan| CustomerTerms { plan, ..CustomerTerms::default() }),
+            );
         }
-        let sizes =
-            |terms: &Terms| Vec::from_iter(self.policies(route).map(|p| size_of(&limit_of(Some(terms), p))));
+        let sizes = |terms: &CustomerTerms| {
+            Vec::from_iter(self.policies(route).map(|p| size_of(&limit_of(Some(terms), p))))
+        };
         tiers.sort_by_cached_key(sizes);
         tiers.dedup();
         tiers
@@ -141,8 +147,8 @@ impl Cast<'_> {
         &mut self,
         (route, tests_shared): (&Route, bool),
         (habit, home): (Habit, usize),
-        terms: &Terms,
-        largest: &Terms,
+        terms: &CustomerTerms,
+        largest: &CustomerTerms,
     ) {
         let (offer, number) = (self.offer, self.parts.len());
         let habit = Habit { gap: habit.gap.mul_div(100, self.setting.load_percent), ..habit };
@@ -156,7 +162,7 @@ impl Cast<'_> {
         let demand = Sizing {
             policies: self.policies(route).collect(),
             habit,
-            terms: if name.is_some() { terms.clone() } else { Terms::default() },
+            terms: if name.is_some() { terms.clone() } else { CustomerTerms::default() },
             length: self.setting.length,
             requests_max: self.setting.requests_max,
             regions: self.setting.regions.len() as i64,

@@ -10,7 +10,7 @@ use super::offer::is_shared;
 use crate::judge::size_of;
 use crate::ledger::Costs;
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::{Terms, limit_of};
+use quorate_quota::customers::{CustomerTerms, limit_of};
 use quorate_quota::limit::{Amount, Limit};
 use quorate_quota::policy::{Mode, Policy};
 use std::collections::BTreeSet;
@@ -30,7 +30,7 @@ pub(super) struct Sizing<'a> {
     /// Those that the customer's requests match.
     pub policies: Vec<&'a Policy>,
     pub habit: Habit,
-    pub terms: Terms,
+    pub terms: CustomerTerms,
     pub length: Micros,
     pub requests_max: i64,
     pub regions: i64,
@@ -54,7 +54,7 @@ pub(super) struct Demand {
     /// The least and the most of an actual cost, in millionths of its estimate. `None` if it settles nothing.
     pub actual: Option<(i64, i64)>,
     /// With the stocks that were made smaller.
-    pub terms: Terms,
+    pub terms: CustomerTerms,
     /// The stocks whose end it should reach, and cannot.
     pub out_of_reach: Vec<String>,
 }

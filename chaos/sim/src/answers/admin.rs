@@ -12,7 +12,7 @@ use quorate_pool::{
 };
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::{CustomerId, Terms};
+use quorate_quota::customers::{CustomerId, CustomerTerms};
 use quorate_quota::matching::bucket_id;
 use quorate_quota::policy::{Mode, Policy};
 use quorate_raft::Log as _;
@@ -23,7 +23,8 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Simulated {
     pub(super) async fn register(&self, tenants: usize) {
-        let register = async |tenant| set_surely(&self.world, &tenant_name(tenant), Terms::default()).await;
+        let register =
+            async |tenant| set_surely(&self.world, &tenant_name(tenant), CustomerTerms::default()).await;
         join_all((0..tenants).map(&register)).await;
         // Replicas learn of them a little later.
         sleep(Micros::seconds(1)).await;
@@ -72,11 +73,15 @@ impl Simulated {
                 let (revision, terms) = operator::known(&self.world, &customer);
                 let limits =
                     limit.iter().filter_map(|own| Some((policy.name.clone(), own.amount()?))).collect();
-                operator::set(&customer, revision, Some(Terms { limits, ..terms? }))
+                operator::set(&customer, revision, Some(CustomerTerms { limits, ..terms? }))
             }
             Change::Suspend(is_suspended) => {
                 let (revision, terms) = operator::known(&self.world, &customer);
-                operator::set(&customer, revision, Some(Terms { is_suspended: *is_suspended, ..terms? }))
+                operator::set(
+                    &customer,
+                    revision,
+                    Some(CustomerTerms { is_suspended: *is_suspended, ..terms? }),
+                )
             }
             Change::Restart => Op::Restart(Box::new(Restart { customer, id, note })),
             Change::Apply(next) => {

@@ -91,7 +91,7 @@ struct Watched {
     window: Micros,
     spends: VecDeque<(Micros, Spent)>,
     /// Each with the time until which it was in force.
-    terms: Vec<(Terms, Micros)>,
+    terms: Vec<(SlidingTerms, Micros)>,
     /// Each allows the limit once more: until this Raft time, which came at this true time.
     gifts: Vec<(Micros, Micros)>,
     /// The regions whose leases the others may have used, each with the last true time of that.
@@ -99,7 +99,7 @@ struct Watched {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Terms {
+struct SlidingTerms {
     size: Tokens,
     overshoot: Fraction,
     is_local: bool,
@@ -138,7 +138,7 @@ impl SlidingChecker {
         if pool.is_settled() && (policy.plans.is_none() || inner.is_healed) {
             watched.settle(now, pool.raft_time());
         }
-        let terms = Terms {
+        let terms = SlidingTerms {
             size: size_of(policy, pool),
             overshoot: if let Mode::Approximate { max_overshoot } = policy.mode {
                 max_overshoot

@@ -11,7 +11,7 @@ use crate::machine::sleep;
 use crate::rng::SimRng;
 use futures::future::join_all;
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::Terms;
+use quorate_quota::customers::CustomerTerms;
 use quorate_quota::limit::Amount;
 use std::sync::atomic::Ordering;
 
@@ -44,7 +44,12 @@ pub async fn play(
     let mut customers = Vec::from_iter(names.iter().map(String::as_str).map(draw));
     join_all(customers.iter().map(|Customer { name, offer, .. }| {
         let limits = (offer.quota == 0).then(|| (POLICIES[0].into(), Amount::Quota(0)));
-        register(world, name, offer, Terms { limits: limits.into_iter().collect(), ..Terms::default() })
+        register(
+            world,
+            name,
+            offer,
+            CustomerTerms { limits: limits.into_iter().collect(), ..CustomerTerms::default() },
+        )
     }))
     .await;
     sleep(Micros::seconds(2)).await;

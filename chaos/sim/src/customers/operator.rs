@@ -7,7 +7,7 @@ use crate::policies::customers::{self, CUSTOMERS, POLICIES, QUOTA};
 use crate::world::{Effect, World};
 use quorate_pool::{ChangeNote, CustomerChange, Op, Restart, SetCustomers, TopUp};
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::{CustomerId, Terms};
+use quorate_quota::customers::{CustomerId, CustomerTerms};
 use quorate_quota::limit::Amount;
 use quorate_quota::matching::bucket_id;
 use std::sync::Arc;
@@ -21,14 +21,14 @@ pub async fn register(world: &World) {
         set_surely(
             world,
             name,
-            Terms { anchor, ..customers::terms(&world.rng, &world.committed_policies()) },
+            CustomerTerms { anchor, ..customers::terms(&world.rng, &world.committed_policies()) },
         )
         .await;
     }
 }
 
 /// Proposes the `terms` until they are committed.
-pub async fn set_surely(world: &World, name: &str, terms: Terms) {
+pub async fn set_surely(world: &World, name: &str, terms: CustomerTerms) {
     while known(world, name).1.as_ref() != Some(&terms) && world.phase() != Phase::Over {
         let op = set(name, known(world, name).0, Some(terms.clone()));
         propose_in_background(world, world.rng.index(world.regions.len()), [op]);
@@ -80,7 +80,7 @@ pub async fn run(world: Arc<World>) {
 }
 
 /// The customer's revision and terms.
-pub fn known(world: &World, name: &str) -> (u64, Option<Terms>) {
+pub fn known(world: &World, name: &str) -> (u64, Option<CustomerTerms>) {
     let known = world.bound.with_pool(|pool| pool.customers().get(CustomerId::of(name)).cloned());
     known.filter(|known| known.terms.is_some()).map(|known| (known.revision, known.terms)).unwrap_or_default()
 }
@@ -92,7 +92,7 @@ fn change(world: &World, name: &str) -> Op {
     let terms = world
         .rng
         .percent(92)
-        .then(|| Terms { anchor, ..customers::terms(&world.rng, &world.committed_policies()) });
+        .then(|| CustomerTerms { anchor, ..customers::terms(&world.rng, &world.committed_policies()) });
     set(name, revision, terms)
 }
 
@@ -101,7 +101,7 @@ fn anchor(world: &World) -> Option<Micros> {
     Some(world.wall_start? + HOUR.mul_div(world.rng.pick(&[1, 1, 0, -5, 9]), 1))
 }
 
-pub fn set(name: &str, revision: u64, terms: Option<Terms>) -> Op {
+pub fn set(name: &str, revision: u64, terms: Option<CustomerTerms>) -> Op {
     let changes = vec![CustomerChange { name: name.into(), expected: Some(revision), terms }];
     Op::SetCustomers(Box::new(SetCustomers { changes, note: ChangeNote::default() }))
 }

@@ -3,7 +3,7 @@
 use super::base::{base_policy, unsigned};
 use crate::rng::SimRng;
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::Terms;
+use quorate_quota::customers::CustomerTerms;
 use quorate_quota::limit::{Algorithm, Amount, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
 use quorate_quota::policy::{Fraction, Mode, Plans, Policy, RegionName, Reserve};
 use std::sync::Arc;
@@ -92,11 +92,11 @@ fn divide_anew(rng: &SimRng, policy: &mut Policy, names: &[RegionName]) {
 }
 
 /// Any terms without an anchor.
-pub fn terms(rng: &SimRng, policies: &[Policy]) -> Terms {
+pub fn terms(rng: &SimRng, policies: &[Policy]) -> CustomerTerms {
     let own = policies.iter().filter(|policy| policy.plans.is_some() && rng.percent(30));
     let mut limits: Vec<_> =
         own.filter_map(|policy| Some((Arc::clone(&policy.name), amount(rng, &policy.limit)?))).collect();
     limits.sort_by(|(a, _), (b, _)| a.cmp(b));
     let plan = rng.percent(70).then(|| rng.pick(&PLANS).into());
-    Terms { plan, anchor: None, is_suspended: rng.percent(8), limits: limits.into() }
+    CustomerTerms { plan, anchor: None, is_suspended: rng.percent(8), limits: limits.into() }
 }

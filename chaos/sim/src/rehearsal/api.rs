@@ -15,7 +15,7 @@ use quorate_limiter::receipt::ActualCosts;
 use quorate_pool::{ChangeNote, DatedTopUp, GiveBack, Op, PolicyOutcome, Pool, TopUp, Withholding};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::Terms;
+use quorate_quota::customers::CustomerTerms;
 use quorate_quota::matching::{Request, Subject, bucket_of};
 use quorate_quota::policy::Policy;
 use quorate_quota::redaction::Redaction;
@@ -104,7 +104,7 @@ impl Api for Simulated {
         )
     }
 
-    async fn set_customer(&self, region: usize, name: &str, terms: &Terms) -> anyhow::Result<()> {
+    async fn set_customer(&self, region: usize, name: &str, terms: &CustomerTerms) -> anyhow::Result<()> {
         let (revision, _) = operator::known(&self.world, name);
         self.change_customers(region, operator::set(name, revision, Some(terms.clone()))).await
     }

@@ -1,14 +1,14 @@
 //! Gives the tenants of a rehearsal the terms of customers.
 
 use crate::rng::SimRng;
-use quorate_quota::customers::{Terms, limit_of};
+use quorate_quota::customers::{CustomerTerms, limit_of};
 use quorate_quota::limit::Amount;
 use quorate_quota::policy::Policy;
 use std::collections::BTreeMap;
 
 pub struct Customers {
     /// Empty without a file.
-    pub by_name: BTreeMap<String, Terms>,
+    pub by_name: BTreeMap<String, CustomerTerms>,
     /// The balance of a prepaid customer whose terms give it none.
     pub credit: u64,
 }
@@ -21,10 +21,10 @@ impl Customers {
         count: usize,
         names: &[String],
         notes: &mut Vec<String>,
-    ) -> Vec<Option<Terms>> {
+    ) -> Vec<Option<CustomerTerms>> {
         let Some(plans) = &policy.plans else { return vec![None; count] };
         let known = names.iter().filter(|name| self.by_name.contains_key(*name)).count();
-        let mut all: Vec<Option<Terms>> = if known > 0 {
+        let mut all: Vec<Option<CustomerTerms>> = if known > 0 {
             notes.push(format!("{known} of the trace's {count} tenants are customers of the file."));
             names.iter().map(|name| self.by_name.get(name).cloned()).collect()
         } else if self.by_name.is_empty() {
@@ -32,14 +32,19 @@ impl Customers {
                 (!plans.amounts.is_empty()).then(|| "Tenants have each plan, or none, in turn.".into()),
             );
             let plans = plans.amounts.keys().cloned().map(Some).chain([None]);
-            plans.map(|plan| Some(Terms { plan, ..Terms::default() })).cycle().take(count).collect()
+            plans
+                .map(|plan| Some(CustomerTerms { plan, ..CustomerTerms::default() }))
+                .cycle()
+                .take(count)
+                .collect()
         } else {
             notes.push("Tenants have the terms of the file's customers in turn.".into());
             let mut terms = Vec::from_iter(self.by_name.values());
             SimRng::new(0).shuffle(&mut terms);
             terms.into_iter().cycle().take(count).cloned().map(Some).collect()
         };
-        let is_empty = |terms: &Terms| limit_of(Some(terms), policy).amount() == Some(Amount::Quota(0));
+        let is_empty =
+            |terms: &CustomerTerms| limit_of(Some(terms), policy).amount() == Some(Amount::Quota(0));
         if policy.is_prepaid() && all.iter().flatten().any(is_empty) {
             notes.push(format!("Customers without a balance have bought {} (--credit).", self.credit));
             for terms in all.iter_mut().flatten().filter(|terms| is_empty(terms)) {

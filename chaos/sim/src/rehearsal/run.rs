@@ -20,7 +20,7 @@ use quorate_checks::judge::history::Sender;
 use quorate_pool::{ChangeNote, CustomerChange, Op, SetCustomers};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::{Book, CustomerId, Terms};
+use quorate_quota::customers::{Book, CustomerId, CustomerTerms};
 use quorate_quota::policy::{KeyMatch, Plans, Policy, Sharing, ValueMatch, Yield};
 use quorate_quota::verdict::{Reason, Verdict};
 use std::sync::Arc;
@@ -89,14 +89,14 @@ impl Run<'_> {
     /// The cluster has only this policy, so terms lose what they say of others.
     fn customers(&self) -> Vec<CustomerChange> {
         let Some(plans) = &self.policy.plans else { return Vec::new() };
-        let change = |number: usize, terms: &Terms| {
+        let change = |number: usize, terms: &CustomerTerms| {
             let own = terms.limits.iter().filter(|(policy, _)| *policy == self.policy.name);
             let limits = own.map(|(_, amount)| (KEY.into(), *amount)).collect();
             let plan = terms.plan.clone().filter(|plan| plans.amounts.contains_key(plan));
             CustomerChange {
                 name: number.to_string(),
                 expected: None,
-                terms: Some(Terms { plan, limits, ..terms.clone() }),
+                terms: Some(CustomerTerms { plan, limits, ..terms.clone() }),
             }
         };
         let tenants = self.traffic.tenants.iter().enumerate();

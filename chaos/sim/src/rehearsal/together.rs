@@ -15,7 +15,7 @@ use quorate_checks::audit::Audit;
 use quorate_checks::ledger::Ledger;
 use quorate_checks::oracle::FaultSpan;
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::Terms;
+use quorate_quota::customers::CustomerTerms;
 use quorate_quota::policy::{Policy, RegionName};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ pub struct Business {
     /// The first is the one that faults hit.
     pub regions: Vec<RegionName>,
     /// Those that are dealt out to its customers.
-    pub terms: Vec<Terms>,
+    pub terms: Vec<CustomerTerms>,
 }
 
 /// The whole file in one variant. Field names are keys of `--json`.

@@ -7,7 +7,7 @@ use crate::replay::trace::{Arrival, Trace};
 use crate::rng::SimRng;
 use anyhow::ensure;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::customers::{Terms, limit_of};
+use quorate_quota::customers::{CustomerTerms, limit_of};
 use quorate_quota::policy::{Policy, RegionName, ValueMatch};
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -46,7 +46,7 @@ pub enum Kind {
 
 pub struct Tenant {
     pub kind: Kind,
-    pub terms: Option<Terms>,
+    pub terms: Option<CustomerTerms>,
 }
 
 pub struct Traffic {
@@ -64,7 +64,7 @@ pub struct Traffic {
 
 /// One tenant of a trace, or a generated one.
 struct Caller {
-    terms: Option<Terms>,
+    terms: Option<CustomerTerms>,
     requests: Requests,
 }
 
@@ -221,7 +221,7 @@ fn generate(policy: &Policy, customers: &Customers, rng: &SimRng, notes: &mut Ve
         }
         (false, _) => (0..generated::TENANTS).map(Habit::of).collect(),
     };
-    let caller = |(terms, habit): (Option<Terms>, Habit)| {
+    let caller = |(terms, habit): (Option<CustomerTerms>, Habit)| {
         let mut requests = habit.visit(&limit_of(terms.as_ref(), policy), rng);
         if let Some(sharing) = policy.floors() {
             requests.iter_mut().for_each(|request| request.sender = generated::sender(sharing, rng));

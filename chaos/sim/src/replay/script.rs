@@ -17,7 +17,7 @@ use quorate_clock::{self as clock, SteadyClock};
 use quorate_config::policies::WAIT_DEFAULT;
 use quorate_pool::{ChangeNote, GiveBack, Op, Pool, SetBack, SetBucket, SetPolicies, Withholding};
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::customers::Terms;
+use quorate_quota::customers::CustomerTerms;
 use quorate_quota::limit::{Algorithm, Limit};
 use quorate_quota::matching::{bucket_id, window_bucket};
 use quorate_quota::policy::{Mode, Policy, RegionName};
@@ -352,16 +352,16 @@ impl Script {
 
     /// Registers the bucket's customer, for a policy whose `customer_key` is its name.
     pub fn register(&self) {
-        self.set_terms(Terms::default());
+        self.set_terms(CustomerTerms::default());
     }
 
     /// Like [`Self::register`], on these `terms`. The checks allow no quota above the policy's own.
-    pub fn set_terms(&self, terms: Terms) {
+    pub fn set_terms(&self, terms: CustomerTerms) {
         self.runtime.block_on(set_surely(&self.world, VALUE, terms));
     }
 
     /// Like [`Self::set_terms`], for these `customers`. The checks do not watch their buckets.
-    pub fn set_terms_of(&self, customers: &[String], terms: &Terms) {
+    pub fn set_terms_of(&self, customers: &[String], terms: &CustomerTerms) {
         let set = |customer: &String| {
             let (world, customer, terms) = (Arc::clone(&self.world), customer.clone(), terms.clone());
             self.runtime.spawn(async move { set_surely(&world, &customer, terms).await })

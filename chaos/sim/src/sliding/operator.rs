@@ -10,14 +10,14 @@ use crate::policies::sliding::TENANT;
 use crate::world::{Effect, World};
 use quorate_pool::Op;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::customers::Terms;
+use quorate_quota::customers::CustomerTerms;
 use std::sync::Arc;
 
 pub async fn change_customer(world: Arc<World>) {
     let change = || {
         let policies = world.committed_policies();
         policies.first()?.plans.as_ref()?;
-        let terms = Terms { is_suspended: false, ..customers::terms(&world.rng, &policies) };
+        let terms = CustomerTerms { is_suspended: false, ..customers::terms(&world.rng, &policies) };
         Some(set(TENANT, known(&world, TENANT).0, Some(terms)))
     };
     now_and_then(&world, change).await;

@@ -1,7 +1,7 @@
 //! What idle tenants have after several changes of their limit, where one region serves.
 
 use crate::support::*;
-use quorate_quota::customers::Terms;
+use quorate_quota::customers::CustomerTerms;
 use quorate_quota::limit::{Amount, Limit, TokenBucket, Unit};
 use quorate_quota::policy::Plans;
 
@@ -66,10 +66,11 @@ fn an_idle_bucket_follows_its_customer_s_plans_and_own_limits() {
         let amounts = is_plan.then(|| ("other".into(), Amount::Rate(detour))).into_iter().collect();
         let plans = Plans { customer_key: usual.name.clone(), amounts };
         let terms = match is_plan {
-            true => Terms { plan: Some("other".into()), ..Terms::default() },
-            false => {
-                Terms { limits: [(usual.name.clone(), Amount::Rate(detour))].into(), ..Terms::default() }
-            }
+            true => CustomerTerms { plan: Some("other".into()), ..CustomerTerms::default() },
+            false => CustomerTerms {
+                limits: [(usual.name.clone(), Amount::Rate(detour))].into(),
+                ..CustomerTerms::default()
+            },
         };
         // A slow plan gives the policy a pool, whose leases follow each change by themselves.
         if is_plan && per == Hour {
@@ -81,7 +82,7 @@ fn an_idle_bucket_follows_its_customer_s_plans_and_own_limits() {
         idle(&mut sim, s(1));
         sim.set_terms_of(&tenants, &terms);
         idle(&mut sim, STAY);
-        sim.set_terms_of(&tenants, &Terms::default());
+        sim.set_terms_of(&tenants, &CustomerTerms::default());
         idle(&mut sim, s(3));
         check(
             &mut cases,
@@ -118,7 +119,10 @@ fn an_idle_bucket_outlasts_the_time_in_which_its_former_rate_would_have_filled_i
         cases.check(wrong == 0, format!("the policy, replicas: {has_replicas}: {wrong} are refilled"));
     }
     let plans = Plans { customer_key: usual.name.clone(), amounts: Default::default() };
-    let terms = Terms { limits: [(usual.name.clone(), Amount::Rate(slow))].into(), ..Terms::default() };
+    let terms = CustomerTerms {
+        limits: [(usual.name.clone(), Amount::Rate(slow))].into(),
+        ..CustomerTerms::default()
+    };
     let mut sim = one_region(&Policy { plans: Some(plans.into()), ..usual }, false);
     // The first slow limit changes the policy, which gets its pool back.
     for round in ["first", "further"] {

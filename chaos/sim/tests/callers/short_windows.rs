@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use quorate_bugs::Bug;
-use quorate_quota::customers::Terms;
+use quorate_quota::customers::CustomerTerms;
 use quorate_quota::limit::{Algorithm, Amount, Limit, Period, Quota};
 use quorate_quota::policy::{LimitOverride, Mode, OnPartition, Plans};
 use quorate_quota::verdict::Reason;
@@ -29,8 +29,8 @@ fn sold() -> Policy {
     Policy { plans: Some(Arc::new(plans)), ..plain() }.as_written()
 }
 
-fn small() -> Terms {
-    Terms { plan: Some("small".into()), ..Terms::default() }
+fn small() -> CustomerTerms {
+    CustomerTerms { plan: Some("small".into()), ..CustomerTerms::default() }
 }
 
 fn keeping(policy: Policy) -> Policy {
@@ -58,7 +58,7 @@ fn at_once(sim: &mut Script, region: usize, size: usize) -> usize {
 
 #[test]
 fn a_returning_customer_has_half_of_its_own_quota_at_once() {
-    for (terms, quota) in [(Terms::default(), 100), (small(), 20)] {
+    for (terms, quota) in [(CustomerTerms::default(), 100), (small(), 20)] {
         let sim = three(&sold());
         sim.set_terms(terms);
         let mut sim = warm(sim);

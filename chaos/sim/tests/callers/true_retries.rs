@@ -1,7 +1,7 @@
 //! A retry passes at its time, whatever other regions owe or keep.
 
 use crate::support::*;
-use quorate_quota::customers::Terms;
+use quorate_quota::customers::CustomerTerms;
 use quorate_quota::limit::{Algorithm, Amount, Limit, Period, Quota};
 use quorate_quota::policy::{Mode, OnPartition, OnStoreFailure, Plans};
 use quorate_quota::verdict::Reason;
@@ -91,7 +91,7 @@ fn a_customer_s_retry_goes_by_its_own_share_of_a_window_that_will_be_split() {
     let plans = Plans { customer_key: (*hourly_quota(100).name).into(), amounts };
     let pooled = Policy { plans: Some(plans.into()), ..hourly_quota(100) }.as_written();
     let mut sim = three(&pooled);
-    sim.set_terms(Terms { plan: Some("small".into()), ..Terms::default() });
+    sim.set_terms(CustomerTerms { plan: Some("small".into()), ..CustomerTerms::default() });
     idle(&mut sim, s(1));
     assert!(ask(&sim, 0, 3).allowed);
     sim.change_policy(Policy { mode: Mode::Split, ..pooled });

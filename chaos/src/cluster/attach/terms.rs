@@ -7,7 +7,7 @@ use crate::workload::{Load, client};
 use anyhow::{Context as _, anyhow, bail};
 use quorate_config::customers::{FieldError, patched, time};
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::{Catalogue, Terms};
+use quorate_quota::customers::{Catalogue, CustomerTerms};
 use quorate_quota::limit::Amount;
 use quorate_quota::policy::{Mode, Policy};
 use quorate_server::state::CustomerState;
@@ -75,7 +75,7 @@ fn check_no_expiry(shown: &CustomerState, credit: &str, length: Duration) -> any
     }
 }
 
-fn terms_of(name: &str, shown: CustomerState, policies: &[Policy]) -> anyhow::Result<Terms> {
+fn terms_of(name: &str, shown: CustomerState, policies: &[Policy]) -> anyhow::Result<CustomerTerms> {
     let catalogue = Catalogue::of(policies);
     // A limit may have outlived its policy.
     let limits =
@@ -83,7 +83,7 @@ fn terms_of(name: &str, shown: CustomerState, policies: &[Policy]) -> anyhow::Re
     let limits = Value::from_iter(limits);
     let fields =
         json!({ "plan": shown.plan, "anchor": shown.anchor, "suspended": shown.suspended, "limits": limits });
-    let terms = patched((name, None), Terms::default(), &fields, &catalogue);
+    let terms = patched((name, None), CustomerTerms::default(), &fields, &catalogue);
     terms.map_err(|FieldError { path, error }| anyhow!("its `{}` {error}", path.join(".")))
 }
 

@@ -12,7 +12,7 @@ use anyhow::{bail, ensure};
 use quorate_checks::application::Offer;
 use quorate_checks::judge::size_of;
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
-use quorate_quota::customers::{Terms, limit_of};
+use quorate_quota::customers::{CustomerTerms, limit_of};
 use quorate_quota::limit::{Amount, Limit};
 use quorate_quota::policy::{Mode, Policy, ValueMatch};
 use serde_json::{Map, Value, json};
@@ -56,7 +56,7 @@ pub struct RoundLoad {
 struct Group {
     /// The tightest first. The bounds are judged by it.
     policies: Vec<Policy>,
-    terms: Terms,
+    terms: CustomerTerms,
     /// The smallest of its limits.
     size: Tokens,
     lawful_rate: Rate,
@@ -167,7 +167,7 @@ impl Group {
         );
         credit.sort_by(|a, b| a.0.cmp(&b.0));
         let plan = sold().find_map(|policy| policy.plans.as_ref()?.amounts.keys().next().cloned());
-        let terms = Terms { plan, limits: credit.into(), ..Terms::default() };
+        let terms = CustomerTerms { plan, limits: credit.into(), ..CustomerTerms::default() };
         let limit = |policy: &Policy| limit_of(has_customers(policy).then_some(&terms), policy);
         let whole_size = |policy: &Policy| Tokens::whole(size_of(&limit(policy)));
         // A resident stays in one region, which has only its share of a split limit.

@@ -2,7 +2,9 @@
 
 use super::{FieldError, at, fault, in_zone, patched, to_json};
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::{Catalogue, SCHEDULED_MAX, Scheduled, ScheduledChange, Setting, Terms};
+use quorate_quota::customers::{
+    Catalogue, CustomerTerms, SCHEDULED_MAX, Scheduled, ScheduledChange, Setting,
+};
 use serde_json::{Map, Value, json};
 
 /// Stands for the end of the customer's period in `at` and `until`.
@@ -13,7 +15,7 @@ const ENTRY_FIELDS: &[&str] = &["at", "until", "set", "before", "period_end", "i
 /// A customer's terms, and what is to come.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outlook {
-    pub terms: Terms,
+    pub terms: CustomerTerms,
     pub scheduled: Scheduled,
 }
 
@@ -38,7 +40,7 @@ pub struct Reader<'a> {
     /// The cluster time.
     pub now: Micros,
     /// The end of the period that contains a time, if the customer had these terms from now.
-    pub period_end: &'a dyn Fn(&Terms, Micros) -> Option<Micros>,
+    pub period_end: &'a dyn Fn(&CustomerTerms, Micros) -> Option<Micros>,
 }
 
 /// Whether the meaning of this JSON may depend on the time.
@@ -52,7 +54,7 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// The first fault.
-    pub fn read(&self, base: Terms, fields: &Value, intent: Intent) -> Result<Outlook, FieldError> {
+    pub fn read(&self, base: CustomerTerms, fields: &Value, intent: Intent) -> Result<Outlook, FieldError> {
         let mut undated = fields.clone();
         undated
             .as_object_mut()
@@ -86,13 +88,18 @@ impl Reader<'_> {
         Ok(next)
     }
 
-    fn patched(&self, base: Terms, fields: &Value) -> Result<Terms, FieldError> {
+    fn patched(&self, base: CustomerTerms, fields: &Value) -> Result<CustomerTerms, FieldError> {
         patched((self.name, self.before.map(|before| &before.terms)), base, fields, self.catalogue)
     }
 
     /// The change from the `present` terms to the `wanted` ones, with the dates in its `fields`.
-    fn dated(&self, fields: &Value, present: &Terms, wanted: &Terms) -> Result<ScheduledChange, FieldError> {
-        let time = |key: &str, terms: &Terms, after: Micros| {
+    fn dated(
+        &self,
+        fields: &Value,
+        present: &CustomerTerms,
+        wanted: &CustomerTerms,
+    ) -> Result<ScheduledChange, FieldError> {
+        let time = |key: &str, terms: &CustomerTerms, after: Micros| {
             if fields[key] != PERIOD_END {
                 let hint = "write one such as 2026-03-17 or 2026-03-17T09:00:00+01:00, or period-end";
                 let unknown = |_| fault(&[key], "is no time", hint);
@@ -123,7 +130,7 @@ impl Reader<'_> {
 
     /// The customer of a row with `scheduled`, whose other `fields` make the terms `shown`. The changes whose
     /// time has passed since the row was saved are made.
-    fn imported(&self, fields: &Value, shown: &Terms) -> Result<Outlook, FieldError> {
+    fn imported(&self, fields: &Value, shown: &CustomerTerms) -> Result<Outlook, FieldError> {
         let entries = fields["scheduled"].as_array().filter(|entries| entries.len() <= SCHEDULED_MAX);
         let entries = entries.ok_or_else(|| {
             let problem = format!("is no list of up to {SCHEDULED_MAX} changes");
@@ -158,7 +165,8 @@ impl Reader<'_> {
             let Some(fields) = entry.get(key).filter(|fields| !fields.is_null()) else {
                 return Ok(Vec::new());
             };
-            let terms = patched((self.name, known.as_ref()), Terms::default(), fields, self.catalogue);
+            let terms =
+                patched((self.name, known.as_ref()), CustomerTerms::default(), fields, self.catalogue);
             terms.map(|terms| terms.settings(&terms, &named(fields))).map_err(within(&[key]))
         };
         let (at, until) = (self.time(entry, "at")?, self.time(entry, "until")?);
@@ -173,14 +181,14 @@ impl Reader<'_> {
 
 impl Outlook {
     /// Its terms with every own limit that it has or will get.
-    fn with_all_limits(&self) -> Terms {
+    fn with_all_limits(&self) -> CustomerTerms {
         let settings = self.scheduled.changes().iter().flat_map(|change| &change.settings);
         let coming = settings.filter_map(|setting| match setting {
             Setting::Limit(policy, Some(amount)) => Some((policy.clone(), *amount)),
             _ => None,
         });
         let lasting = self.scheduled.lasting(&self.terms).limits.into_vec();
-        Terms { limits: lasting.into_iter().chain(coming).collect(), ..Terms::default() }
+        CustomerTerms { limits: lasting.into_iter().chain(coming).collect(), ..CustomerTerms::default() }
     }
 }
 

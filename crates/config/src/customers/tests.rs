@@ -10,7 +10,7 @@ policies:
   - { <<: *sold, name: streams, limit: { concurrent: 2 } }
 ";
 
-fn patch(before: &Terms, patch: &Value) -> Result<Terms, FieldError> {
+fn patch(before: &CustomerTerms, patch: &Value) -> Result<CustomerTerms, FieldError> {
     patched(
         ("acme", Some(before)),
         before.clone(),
@@ -19,7 +19,7 @@ fn patch(before: &Terms, patch: &Value) -> Result<Terms, FieldError> {
     )
 }
 
-fn limits(terms: &Terms) -> Value {
+fn limits(terms: &CustomerTerms) -> Value {
     terms.limits.iter().map(|(policy, amount)| (policy.to_string(), to_json(*amount))).collect()
 }
 
@@ -32,14 +32,14 @@ fn an_amount_may_be_an_object_a_number_or_text() {
     });
     let short = json!({"tokens": "1000000000000000", "requests": "10/s, burst 20", "streams": 4});
     for written in [&long, &short] {
-        assert_eq!(limits(&patch(&Terms::default(), &json!({ "limits": written })).unwrap()), long);
+        assert_eq!(limits(&patch(&CustomerTerms::default(), &json!({ "limits": written })).unwrap()), long);
     }
 }
 
 #[test]
 fn absent_fields_stay_and_null_removes() {
     let all = json!({"plan": "pro", "anchor": "2026-03-17", "suspended": true, "limits": {"tokens": 7, "streams": 1}});
-    let before = patch(&Terms::default(), &all).unwrap();
+    let before = patch(&CustomerTerms::default(), &all).unwrap();
     assert_eq!(patch(&before, &json!({"name": "acme", "revision": 3})), Ok(before.clone()));
     let after = patch(&before, &json!({"plan": null, "limits": {"tokens": null}})).unwrap();
     assert_eq!(limits(&after), json!({"streams": {"concurrent": 1}}));
@@ -51,7 +51,8 @@ fn absent_fields_stay_and_null_removes() {
 
 #[test]
 fn a_limit_whose_policy_is_gone_does_not_block_other_changes() {
-    let before = Terms { limits: [("gone".into(), Amount::Quota(7))].into(), ..Terms::default() };
+    let before =
+        CustomerTerms { limits: [("gone".into(), Amount::Quota(7))].into(), ..CustomerTerms::default() };
     assert!(patch(&before, &json!({"plan": "pro", "limits": limits(&before)})).is_ok());
     assert!(patch(&before, &json!({"limits": {"gone": 8}})).is_err());
 }
@@ -73,7 +74,7 @@ fn a_fault_names_its_field_and_the_mend() {
         (json!({"limits": {"requests": {"quota": 1}}}), "limits.requests", r#""rate""#),
         (json!({"limits": {"requests": "1/s, burst 0"}}), "limits.requests", "both 0"),
     ] {
-        let fault = patch(&Terms::default(), &body).unwrap_err();
+        let fault = patch(&CustomerTerms::default(), &body).unwrap_err();
         assert_eq!(fault.path.join("."), path, "{body}");
         assert!(fault.error.to_string().contains(mend), "{body}: {}", fault.error);
     }

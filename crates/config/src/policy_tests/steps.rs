@@ -6,7 +6,7 @@ use crate::error::{Diagnostics, Position, did_you_mean, excerpt, one_of};
 use crate::yaml::{Value, YamlNode};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use quorate_quota::amount::QUOTA_MAX;
-use quorate_quota::customers::{Catalogue, NAME_BYTES_MAX, Terms};
+use quorate_quota::customers::{Catalogue, CustomerTerms, NAME_BYTES_MAX};
 use quorate_quota::policy::Policy;
 use serde_json::Value as Json;
 use std::collections::BTreeSet;
@@ -258,7 +258,7 @@ impl<'p> Reader<'p> {
             keys.read("name", errors, |text| decode::plain(text, NAME_BYTES_MAX).map(str::to_owned))?;
         let fields = json(node, &["suspended", "limits"], false);
         if let Err(FieldError { path, error }) =
-            customers::patched((&name, None), Terms::default(), &fields, &self.catalogue)
+            customers::patched((&name, None), CustomerTerms::default(), &fields, &self.catalogue)
         {
             let position = &path.iter().try_fold(node, |node, key| node.get(key)).unwrap_or(node).position;
             // An unknown key is reported already.

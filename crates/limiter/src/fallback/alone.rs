@@ -20,7 +20,7 @@ pub use hand_back::hand_back;
 
 use crate::charge::Kind;
 use crate::judge::{self, View};
-use crate::line::{Fallback, Line, Source, Terms};
+use crate::line::{Fallback, Line, Source, TakeTerms};
 use crate::look::{BUDGET_AGE_MAX, LEVEL_AGE_MAX};
 use crate::order::Order;
 use crate::state::Core;
@@ -61,7 +61,7 @@ pub(crate) async fn terms<S: Store>(
     store: &S,
     order: &Order<'_>,
     crowded_out: &[bool],
-) -> Result<Vec<Terms>, StoreError> {
+) -> Result<Vec<TakeTerms>, StoreError> {
     let mut all = Vec::new();
     for (index, line) in order.lines.iter().enumerate() {
         let is_crowded_out = crowded_out.get(index) == Some(&true)
@@ -74,7 +74,7 @@ pub(crate) async fn terms<S: Store>(
                 source_of(core, store, line, is_crowded_out).await.map_err(|_| StoreError::Unavailable)?
             }
         };
-        all.push(source.map_or(line.terms, |source| Terms { source, ..line.terms }));
+        all.push(source.map_or(line.terms, |source| TakeTerms { source, ..line.terms }));
     }
     Ok(all)
 }

@@ -15,7 +15,7 @@
 
 use crate::charge::ChargeRule;
 use crate::judge::View;
-use crate::line::{Fallback, Line, Source, Terms};
+use crate::line::{Fallback, Line, Source, TakeTerms};
 use crate::look;
 use crate::order::{Order, Outcome};
 use crate::state::Core;
@@ -46,7 +46,7 @@ pub fn prepare(core: &Core, order: &mut Order<'_>) {
         let takes_nothing = line.cost() == Tokens::ZERO || line.rule == ChargeRule::Reported;
         // What the pool still shows of a limit that is now 0 cannot be leased.
         if takes_nothing && owed.is_none() && !line.meets_zero_limit() {
-            line.terms = Terms::owing(
+            line.terms = TakeTerms::owing(
                 line.in_pool,
                 if line.terms.is_alone() { Fallback::Alone } else { Fallback::Pool },
             );
@@ -56,7 +56,7 @@ pub fn prepare(core: &Core, order: &mut Order<'_>) {
 
 /// New terms for a zero-cost request that passed only because the pool seemed to cover a debt, if a lease may
 /// have overtaken it. The lease's tokens would have counted twice: in the pool, and in the store.
-pub async fn recount(core: &Core, order: &Order<'_>) -> Option<Vec<Terms>> {
+pub async fn recount(core: &Core, order: &Order<'_>) -> Option<Vec<TakeTerms>> {
     let is_covered = |line: &Line<'_>| {
         line.terms.has(Fallback::Pool) && line.stored().is_some_and(|got| got.level < line.overdraft())
     };
@@ -80,11 +80,11 @@ pub async fn recount(core: &Core, order: &Order<'_>) -> Option<Vec<Terms>> {
             // A replica's copy of the pool may be older than the lease that the store has named.
             let view = line.policy.is_sole.then(|| look::cached_view(core, line, order.now));
             let outside = view.and_then(|view| view.outside_sole_store(line));
-            Terms::owing(look::obtainable(core, line).min(outside.unwrap_or(Tokens::MAX)), Fallback::Pool)
+            TakeTerms::owing(look::obtainable(core, line).min(outside.unwrap_or(Tokens::MAX)), Fallback::Pool)
         }
         _ => line.terms,
     };
-    let terms: Vec<Terms> = order.lines.iter().map(anew).collect();
+    let terms: Vec<TakeTerms> = order.lines.iter().map(anew).collect();
     order.lines.iter().zip(&terms).any(|(line, terms)| line.terms != *terms).then_some(terms)
 }
 

@@ -3,7 +3,7 @@
 //! Every attempt is all or nothing, so an admitted request was charged to at least one of them.
 
 use crate::judge::{self, View};
-use crate::line::{Fallback, Line, Terms};
+use crate::line::{Fallback, Line, TakeTerms};
 use crate::order::Order;
 
 fn is_waivable(line: &Line<'_>) -> bool {
@@ -18,7 +18,7 @@ pub fn applies(order: &Order<'_>) -> bool {
 }
 
 /// Waives the limits that do not fit. If none fits, those that may get a lease stay enforced.
-pub fn terms(order: &Order<'_>, views: &[View]) -> Option<Vec<Terms>> {
+pub fn terms(order: &Order<'_>, views: &[View]) -> Option<Vec<TakeTerms>> {
     let excuses = judge::excuses(order, views);
     let waivable = || order.lines.iter().enumerate().filter(|(_, line)| is_waivable(line));
     let lacks = |&(index, line): &(usize, &Line<'_>)| line.denies() && excuses.get(index) != Some(&true);
@@ -27,7 +27,7 @@ pub fn terms(order: &Order<'_>, views: &[View]) -> Option<Vec<Terms>> {
     if waived.is_empty() || waived.len() == waivable().count() {
         return None;
     }
-    let mut terms: Vec<Terms> = order.lines.iter().map(|line| line.terms).collect();
+    let mut terms: Vec<TakeTerms> = order.lines.iter().map(|line| line.terms).collect();
     waived.into_iter().for_each(|(index, _)| terms[index].waiver = Some(Fallback::Gateway));
     Some(terms)
 }

@@ -6,7 +6,7 @@
 
 use crate::charge::Kind;
 use crate::judge::{self, View};
-use crate::line::{Line, Source, Terms};
+use crate::line::{Line, Source, TakeTerms};
 use crate::order::{Order, Outcome};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::Overdraw;
@@ -17,8 +17,8 @@ pub fn applies(order: &Order<'_>) -> bool {
 }
 
 /// The terms of each line, if one that denies would fit on them.
-pub fn terms(order: &Order<'_>, views: &[View]) -> Option<Vec<Terms>> {
-    let mut all: Vec<Terms> = order.lines.iter().map(|line| line.terms).collect();
+pub fn terms(order: &Order<'_>, views: &[View]) -> Option<Vec<TakeTerms>> {
+    let mut all: Vec<TakeTerms> = order.lines.iter().map(|line| line.terms).collect();
     let denying = order.lines.iter().zip(views).zip(&mut all).filter(|((line, _), _)| line.denies());
     let mut has_any = false;
     for ((line, view), terms) in denying {

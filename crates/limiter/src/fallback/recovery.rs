@@ -10,7 +10,7 @@
 
 use super::alone;
 use crate::judge::View;
-use crate::line::{Fallback, Line, Source, Terms};
+use crate::line::{Fallback, Line, Source, TakeTerms};
 use crate::order::Order;
 use crate::state::Core;
 use crate::state::recovery::SetAside;
@@ -64,7 +64,7 @@ pub fn terms<'c>(
             let cost =
                 is_short(line).then(|| core.recovery().set_aside(&line.policy, line.bucket(), line.cost()));
             if let Some(cost) = cost.flatten() {
-                (terms, may_pass) = (Terms { waiver: Some(Fallback::Recovery), ..terms }, true);
+                (terms, may_pass) = (TakeTerms { waiver: Some(Fallback::Recovery), ..terms }, true);
                 set_aside.push(cost);
             }
         }
@@ -75,7 +75,7 @@ pub fn terms<'c>(
         all.push(terms);
         may_all_pass &= may_pass;
     }
-    let lasting = |(line, terms): (&Line<'_>, &Terms)| match terms.waiver.is_some() || terms.is_alone() {
+    let lasting = |(line, terms): (&Line<'_>, &TakeTerms)| match terms.waiver.is_some() || terms.is_alone() {
         true => *terms,
         false => line.terms,
     };

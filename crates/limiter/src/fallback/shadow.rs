@@ -7,7 +7,7 @@
 use super::overshoot;
 use crate::charge::ChargeRule;
 use crate::judge::{self, View};
-use crate::line::{Fallback, Line, Terms};
+use crate::line::{Fallback, Line, TakeTerms};
 use crate::look;
 use crate::order::{Order, Outcome};
 use crate::state::Core;
@@ -31,7 +31,7 @@ pub fn terms(
     order: &Order<'_>,
     views: &[View],
     deadline: Option<Instant>,
-) -> Vec<(usize, Terms)> {
+) -> Vec<(usize, TakeTerms)> {
     let one = |(index, (line, view)): (usize, (&Line<'_>, &View))| {
         let (level, funds) =
             (line.stored().filter(|_| lacks_tokens(line))?.level, judge::funds_of(line, view));
@@ -40,7 +40,7 @@ pub fn terms(
         let terms = if line.terms.is_alone() {
             (line.cost_to_take() + line.must_leave() <= level).then_some(line.terms)?
         } else if let Some(source) = overdraft {
-            Terms { source, ..line.terms }
+            TakeTerms { source, ..line.terms }
         } else {
             let is_in_time = wait::may_fit_within(core, line, look::time_left(wait::allowed(line), deadline));
             let up_to = match line.is_permits() {
@@ -50,19 +50,19 @@ pub fn terms(
                 false => funds.in_reach() + funds.overdraft - (level - line.overdraft()),
             };
             let is_covered = up_to.is_positive() && funds.lease_covers(line.cost_to_take());
-            (is_in_time && is_covered).then_some(Terms::owing(up_to, Fallback::Shadow))?
+            (is_in_time && is_covered).then_some(TakeTerms::owing(up_to, Fallback::Shadow))?
         };
         // Only the store knows the permits that are held without a lease, so it answers a mere check too.
         let takes =
             order.outcome == Outcome::Admitted && line.cost_to_take().is_positive() || line.is_permits();
-        Some((index, if takes { terms } else { Terms { waiver: Some(Fallback::Shadow), ..line.terms } }))
+        Some((index, if takes { terms } else { TakeTerms { waiver: Some(Fallback::Shadow), ..line.terms } }))
     };
     order.lines.iter().zip(views).enumerate().filter_map(one).collect()
 }
 
 /// The terms for quotas that have the cost left, although enforcement would have denied for want of a lease.
 /// The request has passed, and its usage is counted.
-pub fn billing(order: &Order<'_>, views: &[View]) -> Vec<(usize, Terms)> {
+pub fn billing(order: &Order<'_>, views: &[View]) -> Vec<(usize, TakeTerms)> {
     let one = |(index, (line, view)): (usize, (&Line<'_>, &View))| {
         let is_billed =
             (line.counter.is_some() || line.policy.policy.is_prepaid()) && order.outcome == Outcome::Admitted;
@@ -70,7 +70,7 @@ pub fn billing(order: &Order<'_>, views: &[View]) -> Vec<(usize, Terms)> {
         let (cost, left) = (line.cost_to_take(), judge::funds_of(line, view).unspent());
         // Enforcement would have denied a cost above the limit for good, whatever corrections have left.
         let is_covered = cost.is_positive() && cost <= left.min(line.size());
-        is_covered.then_some((index, Terms::owing(left - level, Fallback::Billing)))
+        is_covered.then_some((index, TakeTerms::owing(left - level, Fallback::Billing)))
     };
     order.lines.iter().zip(views).enumerate().filter_map(one).collect()
 }

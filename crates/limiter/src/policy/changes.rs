@@ -8,7 +8,7 @@ use super::one::{ActivePolicy, pool_rate_of};
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::{History, KEEP_MAX, Moves, ReserveShape, Slowdowns};
-use quorate_quota::customers::{Book, Change, CustomerId, SharedMap, Terms, limit_of};
+use quorate_quota::customers::{Book, Change, CustomerId, CustomerTerms, SharedMap, limit_of};
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::{Layouts, Mode, Policy};
 use std::sync::Arc;
@@ -38,7 +38,7 @@ pub(super) fn versions(
 /// The former terms of the customers that have got another plan or limit.
 #[derive(Clone, Debug, Default)]
 pub struct PlanChanges {
-    by_customer: SharedMap<CustomerId, Former<Terms>>,
+    by_customer: SharedMap<CustomerId, Former<CustomerTerms>>,
     size: usize,
 }
 
@@ -79,7 +79,7 @@ impl PlanChanges {
     }
 }
 
-fn terms_in(book: &Book, id: CustomerId) -> Option<&Terms> {
+fn terms_in(book: &Book, id: CustomerId) -> Option<&CustomerTerms> {
     book.get(id)?.terms.as_ref()
 }
 
@@ -104,11 +104,15 @@ impl<'a> BucketPast<'a> {
     }
 
     /// The past of a customer who has always had these `terms`.
-    pub(super) fn on_terms(policy: &'a ActivePolicy, terms: &Terms) -> Self {
+    pub(super) fn on_terms(policy: &'a ActivePolicy, terms: &CustomerTerms) -> Self {
         Self::new(policy, Some(terms), None)
     }
 
-    fn new(shared: &'a ActivePolicy, terms: Option<&Terms>, former_terms: Option<&Former<Terms>>) -> Self {
+    fn new(
+        shared: &'a ActivePolicy,
+        terms: Option<&CustomerTerms>,
+        former_terms: Option<&Former<CustomerTerms>>,
+    ) -> Self {
         let mut times =
             Vec::from_iter(shared.versions.times().chain(former_terms.into_iter().flat_map(Former::times)));
         times.sort_unstable();

@@ -5,7 +5,7 @@ use super::changes::{BucketPast, follows_customers};
 use super::one::ActivePolicy;
 use quorate_quota::amount::Rate;
 use quorate_quota::bucket::{BucketId, Slowdowns};
-use quorate_quota::customers::{Book, Change, CustomerId, Terms, limit_of};
+use quorate_quota::customers::{Book, Change, CustomerId, CustomerTerms, limit_of};
 use quorate_quota::limit::Limit;
 use quorate_quota::matching::bucket_id;
 
@@ -26,7 +26,7 @@ impl ActivePolicies {
             plans.sort_unstable();
             plans.dedup();
             for plan in plans {
-                let past = BucketPast::on_terms(policy, &Terms { plan, ..Terms::default() });
+                let past = BucketPast::on_terms(policy, &CustomerTerms { plan, ..CustomerTerms::default() });
                 past.add_slowdowns(&mut all, self.customers.layouts.get(&policy.id), self.customers.region);
             }
         }

@@ -2,7 +2,7 @@
 
 use crate::charge::{ChargeRule, Kind, LineCharge};
 use crate::fair_share::{FairShare, KeptBack, Paused, SharingState};
-use crate::line::{Line, Source, Terms};
+use crate::line::{Line, Source, TakeTerms};
 use crate::order::{Order, Outcome};
 use crate::state::Core;
 use crate::state::meter;
@@ -75,7 +75,7 @@ fn fair_share(core: &Core, request: &Request<'_>, line: &Line<'_>) -> Option<Fai
 }
 
 /// Call this before each attempt, with its `terms` if they are new.
-pub fn before_take(core: &Core, order: &mut Order<'_>, terms: Option<&[Terms]>) {
+pub fn before_take(core: &Core, order: &mut Order<'_>, terms: Option<&[TakeTerms]>) {
     let is_fallback = order.is_store_down();
     for (index, line) in order.lines.iter_mut().enumerate() {
         let Some((fair_share, sharing)) = line.fair_share().zip(line.policy.policy.floors()) else {

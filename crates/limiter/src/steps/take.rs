@@ -2,7 +2,7 @@
 
 use super::{demand, sharing, store_call};
 use crate::charge::{ChargeRule, Kind, LineCharge};
-use crate::line::{Fallback, Line, Source, Terms};
+use crate::line::{Fallback, Line, Source, TakeTerms};
 use crate::order::{Order, Outcome};
 use crate::policy::active::{ActivePolicies, ActivePolicy};
 use crate::state::Core;
@@ -19,11 +19,11 @@ pub enum Retake<'c> {
     /// On the same terms.
     Same,
     /// On these terms, one for each line.
-    On(Vec<Terms>),
+    On(Vec<TakeTerms>),
     /// On these terms, but the earlier answer stands unless this one admits the request.
-    IfAdmitted(Vec<Terms>, Vec<SetAside<'c>>),
+    IfAdmitted(Vec<TakeTerms>, Vec<SetAside<'c>>),
     /// Only the lines with these indices, which cannot deny. The request stays decided.
-    Apart(Vec<(usize, Terms)>),
+    Apart(Vec<(usize, TakeTerms)>),
 }
 
 /// The first attempt.
@@ -177,9 +177,9 @@ pub async fn quietly<S: Store>(
 }
 
 /// The first attempt has counted these lines' usage. A request that is denied holds no permits.
-async fn apart<S: Store>(core: &Core, store: &S, order: &mut Order<'_>, chosen: Vec<(usize, Terms)>) {
+async fn apart<S: Store>(core: &Core, store: &S, order: &mut Order<'_>, chosen: Vec<(usize, TakeTerms)>) {
     let (active, is_admitted) = (core.active(), order.outcome == Outcome::Admitted);
-    let alone = |&(index, terms): &(usize, Terms)| {
+    let alone = |&(index, terms): &(usize, TakeTerms)| {
         let line = rebind(&order.lines[index], terms, &active)?;
         let action = if is_admitted { line.action } else { CountAction::Count };
         Some(line.with(LineCharge { action, counter: None, ..LineCharge::clone(&line) }))
@@ -215,7 +215,7 @@ fn note_level(core: &Core, line: &Line<'_>, order: &Order<'_>, is_late: bool) {
 
 /// The same line on other `terms`, under the `active` policies. `None` if its own is gone or has other
 /// buckets.
-fn rebind<'n>(line: &Line<'n>, terms: Terms, active: &'n ActivePolicies) -> Option<Line<'n>> {
+fn rebind<'n>(line: &Line<'n>, terms: TakeTerms, active: &'n ActivePolicies) -> Option<Line<'n>> {
     let (start, quota) = (line.window().map(|window| window.start), line.matched.quota());
     let policy = match line.is_override() {
         true => line.policy.clone(),

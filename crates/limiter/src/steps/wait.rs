@@ -3,7 +3,7 @@
 use super::{demand, restart};
 use crate::charge::Kind;
 use crate::judge::{self, View};
-use crate::line::{Line, Terms, Waited};
+use crate::line::{Line, TakeTerms, Waited};
 use crate::look;
 use crate::order::{Order, Outcome};
 use crate::state::Core;
@@ -69,7 +69,7 @@ impl<'c> Wait<'c> {
             line.demand.iter().for_each(|demand| core.demand().flag(demand));
             match &wait {
                 // The pool's tokens would count twice once they arrive.
-                Some(_) => line.terms = Terms::default(),
+                Some(_) => line.terms = TakeTerms::default(),
                 None if is_hasty => line.waited = Waited::TooBriefly,
                 None if is_crowded_out && is_queue_full(line) => line.waited = Waited::Outbid,
                 None => {}

@@ -14,7 +14,7 @@ use crate::usage::{NO_LIMIT, Owner, Room};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{
-    Adjustment, Book, Catalogue, Customer, CustomerId, Scheduled, Terms, is_unpaid, limit_of,
+    Adjustment, Book, Catalogue, Customer, CustomerId, CustomerTerms, Scheduled, is_unpaid, limit_of,
 };
 use quorate_quota::limit::{Limit, Period};
 use quorate_quota::policy::Policy;
@@ -137,7 +137,7 @@ impl Pool {
     /// The customer as it would be with these `terms` from cluster time `now`.
     pub(crate) fn customer_with(
         &self,
-        (name, terms): (&str, Option<Terms>),
+        (name, terms): (&str, Option<CustomerTerms>),
         policies: &[Arc<Policy>],
         now: Micros,
     ) -> Customer {

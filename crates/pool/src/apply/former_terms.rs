@@ -5,7 +5,7 @@ use crate::Pool;
 use crate::former_terms::Former;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::{CustomerId, Terms};
+use quorate_quota::customers::{CustomerId, CustomerTerms};
 use quorate_quota::limit::Period;
 use quorate_quota::policy::Policy;
 use std::sync::Arc;
@@ -15,12 +15,12 @@ impl Pool {
     pub(super) fn keep_former_terms(
         &mut self,
         id: CustomerId,
-        next: Option<&Terms>,
+        next: Option<&CustomerTerms>,
         sold: &[Arc<Policy>],
         due: Option<Micros>,
     ) {
         let terms = self.customers().get(id).and_then(|known| known.terms.as_ref());
-        let amounts = |terms: Option<&Terms>| {
+        let amounts = |terms: Option<&CustomerTerms>| {
             terms.map(|terms| (terms.plan.clone(), terms.limits.clone())).unwrap_or_default()
         };
         let is_counted = self.usage.size() > 0 || sold.iter().any(|policy| policy.keeps_usage.is_some());

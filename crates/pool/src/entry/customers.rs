@@ -3,7 +3,7 @@
 use super::{ChangeNote, RegionId};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::Terms;
+use quorate_quota::customers::CustomerTerms;
 use quorate_quota::usage::{UsagePeriod, Values};
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +20,7 @@ pub struct CustomerChange {
     /// If set, the customer must have this revision. That of an unknown one is 0.
     pub expected: Option<u64>,
     /// `None` removes the customer.
-    pub terms: Option<Terms>,
+    pub terms: Option<CustomerTerms>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

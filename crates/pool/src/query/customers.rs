@@ -11,7 +11,7 @@ use crate::usage::Usage;
 use quorate_quota::amount::Micros;
 use quorate_quota::amount::{Scale, Tokens};
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::{Book, Catalogue, Terms};
+use quorate_quota::customers::{Book, Catalogue, CustomerTerms};
 use quorate_quota::policy::{Division, Policy, Share};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -48,7 +48,12 @@ impl Pool {
     /// The [end of the period](quorate_quota::customers::Customer::period_end) that contains `wall`, if the
     /// customer got these `terms` at cluster time `now`.
     #[must_use]
-    pub fn period_end(&self, (name, terms): (&str, &Terms), now: Micros, wall: Micros) -> Option<Micros> {
+    pub fn period_end(
+        &self,
+        (name, terms): (&str, &CustomerTerms),
+        now: Micros,
+        wall: Micros,
+    ) -> Option<Micros> {
         let policies = self.sold_policies();
         let customer = self.customer_with((name, Some(terms.clone())), &policies, now);
         customer.period_end(policies.iter().map(|policy| &**policy), wall)

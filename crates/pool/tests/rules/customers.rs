@@ -6,7 +6,7 @@ use quorate_fixtures::customers::*;
 use quorate_pool::*;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::calendar::Window;
-use quorate_quota::customers::{CustomerId, Terms};
+use quorate_quota::customers::{CustomerId, CustomerTerms};
 use quorate_quota::limit::{Algorithm, Amount, Limit, Period, Quota};
 use quorate_quota::policy::{Policy, Reserve};
 
@@ -67,7 +67,7 @@ fn a_top_up_counts_once_and_in_one_window() {
 
 #[test]
 fn an_anchor_keeps_the_window_of_an_earlier_top_up() {
-    let anchored = Some(Terms { anchor: Some(hour(5)), ..Terms::default() });
+    let anchored = Some(CustomerTerms { anchor: Some(hour(5)), ..CustomerTerms::default() });
     for (ops, start) in [(vec![], hour(5)), (vec![top_up("a", 500)], hour(0))] {
         let mut pool = shop();
         ops.into_iter().for_each(|op| assert_eq!(at(&mut pool, 12, [op]), Some(Ok(()))));
@@ -95,7 +95,7 @@ fn prepaid_credit_outlives_restores_and_other_regions() {
     let (start, mut pool) =
         (Period::Never.window_at(hour(0)).start, cluster_at(FEATURE_LEVEL, prepaid.clone()));
     let bucket = prepaid.window_bucket(name(), start).unwrap();
-    at(&mut pool, 12, [change([("acme", None, Some(Terms::default()))]), top_up("a", 500)]);
+    at(&mut pool, 12, [change([("acme", None, Some(CustomerTerms::default()))]), top_up("a", 500)]);
     let request = LeaseRequest {
         bucket,
         want: Tokens(200),
@@ -225,7 +225,7 @@ fn a_starting_credit_outlasts_changes_of_policies_and_customers_and_a_snapshot()
         );
         quorate_config::policies::parse("p.yaml".as_ref(), &yaml, None).unwrap()
     };
-    let (free, own) = (|| Some(Terms::default()), [("p".into(), Amount::Quota(7))].into());
+    let (free, own) = (|| Some(CustomerTerms::default()), [("p".into(), Amount::Quota(7))].into());
     let history = [
         change([("a", None, free()), ("b", None, on("pro")), ("c", None, free()), ("own", None, free())]),
         change([("b", None, free()), ("c", None, None)]),
@@ -235,7 +235,7 @@ fn a_starting_credit_outlasts_changes_of_policies_and_customers_and_a_snapshot()
         change([
             ("e", None, free()),
             ("c", None, free()),
-            ("own", None, Some(Terms { limits: own, ..Terms::default() })),
+            ("own", None, Some(CustomerTerms { limits: own, ..CustomerTerms::default() })),
         ]),
     ];
     for (level, credits) in [(7, [500, 900, 500, 200, 0, 7]), (6, [100, 0, 0, 0, 0, 7])] {
@@ -251,7 +251,7 @@ fn a_starting_credit_outlasts_changes_of_policies_and_customers_and_a_snapshot()
 #[test]
 fn a_loss_ends_with_the_calendar_window_for_customers_without_an_anchor() {
     let mut pool = shop();
-    let anchored = Terms { anchor: Some(hour(5)), ..Terms::default() };
+    let anchored = CustomerTerms { anchor: Some(hour(5)), ..CustomerTerms::default() };
     at(&mut pool, 12, [change([("other", None, Some(anchored))])]);
     super::recovery::lose_data(&mut pool, A);
     for (hours, day, is_withheld) in [(13, 0, true), (25, 1, false)] {

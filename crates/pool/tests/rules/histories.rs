@@ -3,7 +3,7 @@
 use quorate_fixtures::cluster::*;
 use quorate_fixtures::customers::*;
 use quorate_pool::*;
-use quorate_quota::customers::{CustomerId, Terms};
+use quorate_quota::customers::{CustomerId, CustomerTerms};
 
 fn history(pool: &Pool, name: &str) -> Vec<HistoryChange> {
     pool.customer_history(CustomerId::of(name)).into_iter().map(|(change, _)| change).collect()
@@ -46,11 +46,11 @@ fn a_history_begins_with_what_the_audit_trail_had_before_the_upgrade() {
 #[test]
 fn an_anchor_is_known_to_come_from_a_restart_until_another_is_set() {
     let (mut pool, id) = (shop(), CustomerId::of("acme"));
-    let anchored = |hours| Some(Terms { anchor: Some(hour(hours)), ..Terms::default() });
+    let anchored = |hours| Some(CustomerTerms { anchor: Some(hour(hours)), ..CustomerTerms::default() });
     at(&mut pool, 12, [change([("acme", None, on("pro"))])]);
     at(&mut pool, 13, [restart("sub-81")]);
     let anchor = pool.customers().get(id).unwrap().anchor();
-    at(&mut pool, 13, [change([("acme", None, Some(Terms { anchor, ..Terms::default() }))])]);
+    at(&mut pool, 13, [change([("acme", None, Some(CustomerTerms { anchor, ..CustomerTerms::default() }))])]);
     for number in 0..HISTORY_MAX {
         at(&mut pool, 13, [top_up(&number.to_string(), 1)]);
     }

@@ -4,7 +4,7 @@ use super::recovery::{NOON, at, give_back, lose_data};
 use quorate_fixtures::cluster::*;
 use quorate_pool::*;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::customers::{CustomerId, Terms};
+use quorate_quota::customers::{CustomerId, CustomerTerms};
 use quorate_quota::policy::Policy;
 
 fn credit(keys: &str) -> Result<Policy, String> {
@@ -44,7 +44,8 @@ fn lost_credit_is_given_back_once_whether_or_not_its_region_has_asked_again() {
     };
     let mut pool = cluster_at(FEATURE_LEVEL, policy);
     at(&mut pool, NOON);
-    let changes = vec![CustomerChange { name: "acme".into(), expected: None, terms: Some(Terms::default()) }];
+    let changes =
+        vec![CustomerChange { name: "acme".into(), expected: None, terms: Some(CustomerTerms::default()) }];
     apply(
         &mut pool,
         1,

@@ -5,7 +5,7 @@ use quorate_pool::*;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
-use quorate_quota::customers::{CustomerId, Terms};
+use quorate_quota::customers::{CustomerId, CustomerTerms};
 use quorate_quota::usage::{UsagePeriod, Values};
 
 const ROWS_MAX: usize = 100;
@@ -40,7 +40,8 @@ impl Shop {
     }
 
     fn register(&mut self, name: &str) {
-        let change = CustomerChange { name: name.into(), expected: None, terms: Some(Terms::default()) };
+        let change =
+            CustomerChange { name: name.into(), expected: None, terms: Some(CustomerTerms::default()) };
         let set = SetCustomers { changes: vec![change], note: ChangeNote::default() };
         apply(&mut self.pool, 1, vec![Op::SetCustomers(Box::new(set))]);
     }

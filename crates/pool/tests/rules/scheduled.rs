@@ -5,14 +5,14 @@ use quorate_fixtures::customers::*;
 use quorate_fixtures::scheduled::{dated, plan, schedule};
 use quorate_fixtures::set_backs::{clocks, set_back};
 use quorate_pool::*;
-use quorate_quota::customers::{CustomerId, SCHEDULED_MAX, ScheduledChange, Setting, Terms};
+use quorate_quota::customers::{CustomerId, CustomerTerms, SCHEDULED_MAX, ScheduledChange, Setting};
 
 fn add(pool: &mut Pool, change: ScheduledChange) -> Option<Result<(), CustomerRefusal>> {
     let op = schedule(pool, "acme", change);
     at(pool, 12, [op])
 }
 
-fn terms(pool: &Pool) -> Option<Terms> {
+fn terms(pool: &Pool) -> Option<CustomerTerms> {
     pool.customers().get(CustomerId::of("acme"))?.terms.clone()
 }
 
@@ -36,7 +36,7 @@ fn a_change_is_made_once_and_not_before_its_time() {
     at(&mut pool, 23, [Op::MakeDueChanges]);
     assert_eq!((terms(&pool), pool.scheduled().count()), (on("pro"), 1));
     at(&mut pool, 24, [Op::MakeDueChanges, Op::MakeDueChanges]);
-    assert_eq!((terms(&pool), pool.scheduled().count()), (Some(Terms::default()), 0));
+    assert_eq!((terms(&pool), pool.scheduled().count()), (Some(CustomerTerms::default()), 0));
     let notes =
         Vec::from_iter(pool.customer_history(CustomerId::of("acme")).into_iter().map(|(_, note)| note));
     assert_eq!((notes.len(), notes[0].at, &*notes[0].by), (3, hour(24), "ada"));
@@ -52,7 +52,7 @@ fn even_a_late_change_has_the_effects_of_one_by_hand_at_its_time() {
         let mut pool = before_a_downgrade(due);
         let mut by_hand = pool.clone();
         at(&mut pool, made, [Op::MakeDueChanges]);
-        at(&mut by_hand, due, [change([("acme", None, Some(Terms::default()))])]);
+        at(&mut by_hand, due, [change([("acme", None, Some(CustomerTerms::default()))])]);
         let effects = |pool: &Pool| {
             let event = pool.customer_events().next().unwrap().change.clone();
             (first_row(pool), quota(pool, 1), pool.customer_reductions(), event)
@@ -73,7 +73,7 @@ fn a_new_leader_waits_for_the_clocks_and_a_backup_has_the_change() {
     assert_eq!(backup, pool);
     let mut pool = backup.restored(&quorate_fixtures::support::regions(3), &[], AssumeSpent::All).unwrap();
     at(&mut pool, 22, [Op::MakeDueChanges]);
-    assert_eq!(terms(&pool), Some(Terms::default()));
+    assert_eq!(terms(&pool), Some(CustomerTerms::default()));
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn a_change_by_hand_cancels_only_what_is_scheduled_for_its_fields() {
     let stale = schedule(&pool, "acme", dated(plan("pro"), Some(30), None));
     at(&mut pool, 12, [change([("acme", None, on("pro"))])]);
     assert_eq!(pool.scheduled().count(), 2);
-    at(&mut pool, 12, [change([("acme", None, Some(Terms::default()))])]);
+    at(&mut pool, 12, [change([("acme", None, Some(CustomerTerms::default()))])]);
     let HistoryChange::Made(CustomerEventKind::Cancelled(lost)) = &history(&pool)[0] else { panic!() };
     assert_eq!((&lost.settings[..], pool.scheduled().count()), (&[plan("pro")][..], 1));
     assert_eq!(at(&mut pool, 12, [stale]), Some(Err(CustomerRefusal::Conflict)));
@@ -149,11 +149,11 @@ fn a_restart_ends_the_period_that_a_change_waits_for() {
 fn a_set_back_undoes_what_a_wrong_clock_has_brought_on() {
     let mut pool = before_a_downgrade(24);
     apply(&mut pool, 1, [clocks(13 + 240, 0), vec![Op::MakeDueChanges]].concat());
-    assert_eq!(terms(&pool), Some(Terms::default()));
+    assert_eq!(terms(&pool), Some(CustomerTerms::default()));
     apply(&mut pool, 1, set_back(240, 0));
     assert_eq!((terms(&pool), pool.scheduled().count()), (on("pro"), 1));
     apply(&mut pool, 1, [clocks(24, 1), vec![Op::MakeDueChanges]].concat());
-    assert_eq!(terms(&pool), Some(Terms::default()));
+    assert_eq!(terms(&pool), Some(CustomerTerms::default()));
 }
 
 #[test]

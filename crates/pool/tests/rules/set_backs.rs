@@ -5,7 +5,7 @@ use quorate_fixtures::set_backs::*;
 use quorate_pool::*;
 use quorate_quota::amount::Micros;
 use quorate_quota::calendar::Window;
-use quorate_quota::customers::Terms;
+use quorate_quota::customers::CustomerTerms;
 use quorate_quota::limit::Amount;
 use quorate_quota::policy::{Mode, Policy};
 
@@ -66,7 +66,7 @@ fn operations_from_before_a_set_back_do_not_bring_the_future_back() {
 fn changes_under_the_wrong_time_hold_from_the_next_window() {
     let mut pool = ten_days_ahead();
     apply(&mut pool, 0, set(vec![Policy { mode: Mode::Split, ..daily() }]));
-    let terms = Some(Terms { anchor: Some(hour(6)), ..Terms::default() });
+    let terms = Some(CustomerTerms { anchor: Some(hour(6)), ..CustomerTerms::default() });
     let changes = vec![CustomerChange { name: "acme".into(), expected: None, terms }];
     let anchor = Op::SetCustomers(Box::new(SetCustomers { changes, note: ChangeNote::default() }));
     apply(&mut pool, 0, [vec![ack(A, 2), ack(B, 2), anchor], clocks(252, 0)].concat());

@@ -4,7 +4,7 @@ use quorate_fixtures::cluster::*;
 use quorate_fixtures::support::regions;
 use quorate_pool::*;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::customers::Terms;
+use quorate_quota::customers::CustomerTerms;
 use quorate_quota::limit::{Amount, TokenBucket, Unit};
 use quorate_quota::policy::{Mode, Policy};
 
@@ -55,7 +55,7 @@ fn a_customer_s_own_slow_limit_brings_the_pool_back() {
     let change = CustomerChange {
         name: "acme".into(),
         expected: None,
-        terms: Some(Terms { limits, ..Terms::default() }),
+        terms: Some(CustomerTerms { limits, ..CustomerTerms::default() }),
     };
     let customers = SetCustomers { changes: vec![change], note: ChangeNote::default() };
     apply(&mut pool, 1, vec![Op::SetCustomers(Box::new(customers))]);

@@ -134,7 +134,7 @@ pub(super) fn replace<K: Ord + Copy, V: Clone + PartialEq>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::customers::{Keeper, Terms};
+    use crate::customers::{CustomerTerms, Keeper};
     use rand::rngs::StdRng;
     use rand::{Rng as _, SeedableRng as _};
 
@@ -142,7 +142,7 @@ mod tests {
         let name = rng.random_range(0..300).to_string();
         let (id, policy) = (CustomerId::of(&name), Arc::from(["p", "q"][rng.random_range(0..2_usize)]));
         let bucket = id.mark(BucketId([rng.random_range(0..2); 16]));
-        let (terms, revision) = (Some(Terms::default()), book.revision() + 1);
+        let (terms, revision) = (Some(CustomerTerms::default()), book.revision() + 1);
         match rng.random_range(0..20) {
             0 => Change::Credit(policy, Keeper::Subscribers(None), rng.random_range(1..99)),
             1 => Change::Credit(policy, Keeper::Customer(id), rng.random_range(1..99)),

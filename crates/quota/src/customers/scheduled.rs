@@ -10,7 +10,7 @@
 //! | running | is hidden until that ends. If it comes due meanwhile, it changes what that goes back to. |
 //! | due, and for good | loses the field if it is running, and otherwise still comes |
 
-use super::{Plan, Terms};
+use super::{CustomerTerms, Plan};
 use crate::amount::Micros;
 use crate::limit::Amount;
 use serde::{Deserialize, Serialize};
@@ -20,7 +20,7 @@ use std::sync::Arc;
 /// The most scheduled changes of one customer.
 pub const SCHEDULED_MAX: usize = 16;
 
-/// A field of [`Terms`] with its value.
+/// A field of [`CustomerTerms`] with its value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Setting {
     Plan(Plan),
@@ -49,7 +49,7 @@ impl Setting {
 
     /// The same field with the value that it has in these `terms`.
     #[must_use]
-    pub fn value_in(&self, terms: &Terms) -> Self {
+    pub fn value_in(&self, terms: &CustomerTerms) -> Self {
         match self {
             Self::Plan(_) => Self::Plan(terms.plan.clone()),
             Self::Anchor(_) => Self::Anchor(terms.anchor),
@@ -61,7 +61,7 @@ impl Setting {
         }
     }
 
-    pub fn apply(&self, terms: &mut Terms) {
+    pub fn apply(&self, terms: &mut CustomerTerms) {
         match self {
             Self::Plan(plan) => terms.plan.clone_from(plan),
             Self::Anchor(anchor) => terms.anchor = *anchor,
@@ -75,7 +75,7 @@ impl Setting {
     }
 }
 
-impl Terms {
+impl CustomerTerms {
     /// What it has in the fields in which it differs from the terms `before`, and in the `named` ones.
     #[must_use]
     pub fn settings(&self, before: &Self, named: &[Setting]) -> Vec<Setting> {
@@ -105,7 +105,7 @@ pub struct ScheduledChange {
     pub until: Option<Micros>,
     /// The first of its times is the end of the customer's running period, which a restart brings forward.
     pub awaits_period_end: bool,
-    /// In the order of [`Terms::settings`].
+    /// In the order of [`CustomerTerms::settings`].
     pub settings: Vec<Setting>,
 }
 
@@ -138,7 +138,7 @@ pub struct Scheduled {
 impl Scheduled {
     /// These `changes` in this order. The running ones alter the lasting `terms`.
     #[must_use]
-    pub fn of(changes: Vec<ScheduledChange>, terms: &mut Terms) -> Self {
+    pub fn of(changes: Vec<ScheduledChange>, terms: &mut CustomerTerms) -> Self {
         let mut scheduled = Self { changes, hidden: Vec::new() };
         *terms = scheduled.cover(std::mem::take(terms));
         scheduled
@@ -169,7 +169,7 @@ impl Scheduled {
 
     /// The customer's `terms` without the running changes.
     #[must_use]
-    pub fn lasting(&self, terms: &Terms) -> Terms {
+    pub fn lasting(&self, terms: &CustomerTerms) -> CustomerTerms {
         let mut lasting = terms.clone();
         self.hidden.iter().for_each(|setting| setting.apply(&mut lasting));
         lasting
@@ -186,7 +186,7 @@ impl Scheduled {
 
     /// The fields of the change with this `id` just after its end, unless another change overtakes it.
     #[must_use]
-    pub fn after_end_of(&self, id: u64, terms: &Terms) -> Option<Vec<Setting>> {
+    pub fn after_end_of(&self, id: u64, terms: &CustomerTerms) -> Option<Vec<Setting>> {
         let (mut future, mut terms) = (self.clone(), terms.clone());
         let until = self.changes.iter().find(|change| change.id == id)?.until?;
         let mut steps = std::iter::from_fn(|| future.step(&mut terms, until));
@@ -203,7 +203,7 @@ impl Scheduled {
     }
 
     /// Adds a change, which alters the `terms` unless it has an `at`. Repeating it changes nothing.
-    pub fn add(&mut self, change: ScheduledChange, terms: &mut Terms) {
+    pub fn add(&mut self, change: ScheduledChange, terms: &mut CustomerTerms) {
         let meets = |old: &&ScheduledChange| old.settings.iter().any(|own| own.is_among(&change.settings));
         if self.changes.iter().rfind(meets).is_some_and(|last| last.is_like(&change)) {
             return;
@@ -223,7 +223,7 @@ impl Scheduled {
     }
 
     /// Drops what is to come of a change, so a running one stays for good. Returns whether it was there.
-    pub fn cancel(&mut self, id: u64, terms: &Terms) -> bool {
+    pub fn cancel(&mut self, id: u64, terms: &CustomerTerms) -> bool {
         let Some(index) = self.changes.iter().position(|change| change.id == id) else { return false };
         let (mut lasting, change) = (self.lasting(terms), self.changes.remove(index));
         if change.is_running() {
@@ -234,7 +234,7 @@ impl Scheduled {
     }
 
     /// Begins or ends the first change that is due by `now`, and returns it as it was.
-    pub fn step(&mut self, terms: &mut Terms, now: Micros) -> Option<ScheduledChange> {
+    pub fn step(&mut self, terms: &mut CustomerTerms, now: Micros) -> Option<ScheduledChange> {
         let mut lasting = self.lasting(terms);
         // An end comes before a beginning at the same time.
         let order = |(_, change): &(usize, &mut ScheduledChange)| (change.due(), !change.is_running());
@@ -281,7 +281,7 @@ impl Scheduled {
     }
 
     /// Makes `settings` last, and takes them from the running changes among the first so many.
-    fn make_lasting(&mut self, earlier: usize, settings: &[Setting], lasting: &mut Terms) {
+    fn make_lasting(&mut self, earlier: usize, settings: &[Setting], lasting: &mut CustomerTerms) {
         settings.iter().for_each(|setting| setting.apply(lasting));
         for change in self.changes.iter_mut().take(earlier).filter(|change| change.is_running()) {
             change.settings.retain(|own| !own.is_among(settings));
@@ -289,7 +289,7 @@ impl Scheduled {
     }
 
     /// Returns the terms that the running changes make of the `lasting` ones, and notes what they hide.
-    fn cover(&mut self, mut lasting: Terms) -> Terms {
+    fn cover(&mut self, mut lasting: CustomerTerms) -> CustomerTerms {
         self.hidden = sorted(self.running().map(|field| field.value_in(&lasting)).collect());
         self.running().for_each(|setting| setting.apply(&mut lasting));
         self.tidy();

@@ -13,7 +13,7 @@ use std::sync::Arc;
 pub const NAME_BYTES_MAX: usize = 256;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Terms {
+pub struct CustomerTerms {
     pub plan: Option<Arc<str>>,
     /// Calendar windows begin on this Unix time's day and at its hour.
     pub anchor: Option<Micros>,
@@ -78,7 +78,12 @@ impl Catalogue {
     ///
     /// # Errors
     /// The first fault.
-    pub fn check(&self, name: &str, terms: &Terms, before: Option<&Terms>) -> Result<(), TermsError> {
+    pub fn check(
+        &self,
+        name: &str,
+        terms: &CustomerTerms,
+        before: Option<&CustomerTerms>,
+    ) -> Result<(), TermsError> {
         if !(1..=NAME_BYTES_MAX).contains(&name.len())
             || name.contains(char::is_control)
             || [".", ".."].contains(&name)

@@ -1,6 +1,6 @@
 //! A customer's windows: those of its anchor, and the bridge from one anchor to the next.
 
-use super::{Customer, Terms};
+use super::{Customer, CustomerTerms};
 use crate::amount::Micros;
 use crate::calendar::Window;
 use crate::limit::{Period, Unit};
@@ -47,7 +47,7 @@ impl Customer {
     #[must_use]
     pub fn changed<'a>(
         &self,
-        terms: Option<Terms>,
+        terms: Option<CustomerTerms>,
         running: impl Iterator<Item = &'a Policy>,
         now: Micros,
     ) -> Self {
@@ -64,7 +64,7 @@ impl Customer {
     /// it is not registered, or if a window has begun in this second, whose bucket the new one would share.
     #[must_use]
     pub fn restarted<'a>(&self, policies: impl Iterator<Item = &'a Policy>, at: Micros) -> Option<Self> {
-        let terms = Terms { anchor: Some(at), ..self.terms.clone()? };
+        let terms = CustomerTerms { anchor: Some(at), ..self.terms.clone()? };
         let next = Self { terms: Some(terms), revision: self.revision, ..Self::unknown(&self.name) };
         let on_calendar =
             policies.filter(|policy| policy.window_period().is_some_and(Period::follows_anchors));

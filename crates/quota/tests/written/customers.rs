@@ -27,11 +27,11 @@ fn at(text: &str) -> Micros {
     time(text).unwrap()
 }
 
-fn anchored(anchor: Option<Micros>) -> Option<Terms> {
-    Some(Terms { anchor, ..Terms::default() })
+fn anchored(anchor: Option<Micros>) -> Option<CustomerTerms> {
+    Some(CustomerTerms { anchor, ..CustomerTerms::default() })
 }
 
-fn registered(name: &str, terms: Option<Terms>) -> Customer {
+fn registered(name: &str, terms: Option<CustomerTerms>) -> Customer {
     let mut customer = Customer::unknown(name);
     customer.terms = terms;
     customer
@@ -46,7 +46,7 @@ fn window(customer: &Customer, policy: &Policy, wall: &str) -> [Micros; 2] {
 fn a_limit_is_the_customer_s_own_else_its_plan_s_else_the_policy_s() {
     let quota = |plan: Option<&str>, limits: &[(&str, Amount)]| {
         let limits = limits.iter().map(|(policy, amount)| ((*policy).into(), *amount)).collect();
-        let terms = Terms { plan: plan.map(Into::into), limits, ..Terms::default() };
+        let terms = CustomerTerms { plan: plan.map(Into::into), limits, ..CustomerTerms::default() };
         limit_of(Some(&terms), &monthly()).amount().unwrap()
     };
     assert_eq!(quota(Some("pro"), &[("p", Amount::Quota(7))]), Amount::Quota(7));
@@ -60,7 +60,7 @@ fn a_limit_is_the_customer_s_own_else_its_plan_s_else_the_policy_s() {
 fn only_registered_customers_have_prepaid_credit() {
     let prepaid = sold("limit: { quota: 100, per: never }");
     assert_eq!(limit_of(None, &prepaid).amount(), Some(Amount::Quota(0)));
-    assert_eq!(limit_of(Some(&Terms::default()), &prepaid).amount(), Some(Amount::Quota(100)));
+    assert_eq!(limit_of(Some(&CustomerTerms::default()), &prepaid).amount(), Some(Amount::Quota(100)));
 }
 
 #[test]

@@ -3,7 +3,7 @@ use crate::fuzz::examples;
 use quorate_fixtures::cluster::{A, apply, live_cluster_of};
 use quorate_pool::probes::take_work;
 use quorate_pool::{FEATURE_LEVEL, Op, UsageCount, UsageReport};
-use quorate_quota::customers::{Adjustment, Change, Customer, Terms};
+use quorate_quota::customers::{Adjustment, Change, Customer, CustomerTerms};
 use quorate_quota::usage::{UsagePeriod, Values};
 use std::ops::Range;
 
@@ -28,11 +28,11 @@ fn quotas(count: usize, edit: (&str, &str)) -> Vec<Arc<Policy>> {
 fn customer(n: u64) -> Customer {
     let own = n.is_multiple_of(7).then(|| (format!("p{}", n % 3).into(), Amount::Quota(40 * n)));
     let mut customer = Customer::unknown(&format!("c{n}"));
-    customer.terms = (!n.is_multiple_of(17)).then(|| Terms {
+    customer.terms = (!n.is_multiple_of(17)).then(|| CustomerTerms {
         plan: n.is_multiple_of(2).then(|| "pro".into()),
         anchor: n.is_multiple_of(3).then(|| NOW - DAY.mul_div(n as i64 % 40, 1)),
         limits: own.into_iter().collect(),
-        ..Terms::default()
+        ..CustomerTerms::default()
     });
     customer
 }

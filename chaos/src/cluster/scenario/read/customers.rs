@@ -10,7 +10,7 @@ use quorate_config::decode::{self, Mapping};
 use quorate_config::error::excerpt;
 use quorate_config::yaml::{Value, YamlNode};
 use quorate_config::{Diagnostics, Position};
-use quorate_quota::customers::{Catalogue, Terms, limit_of};
+use quorate_quota::customers::{Catalogue, CustomerTerms, limit_of};
 use quorate_quota::limit::Amount;
 use quorate_quota::policy::{KeyMatch, Policy};
 use serde_json::Value as Json;
@@ -23,7 +23,7 @@ const KEYS: &[&str] = &["name", "plan", "anchor", "suspended", "limits"];
 pub(super) struct Customers {
     /// Those that the scenario lists. Of a file, only the loads' are registered.
     listed: Vec<Json>,
-    pub terms: BTreeMap<String, Terms>,
+    pub terms: BTreeMap<String, CustomerTerms>,
 }
 
 impl Customers {
@@ -60,7 +60,8 @@ impl Customers {
                 error.hint(),
             );
         };
-        let terms = patched((&name, None), Terms::default(), &fields, catalogue).map_err(report).ok()?;
+        let terms =
+            patched((&name, None), CustomerTerms::default(), &fields, catalogue).map_err(report).ok()?;
         if self.terms.insert(name.clone(), terms).is_some() {
             errors.push(
                 &node.position,
@@ -77,7 +78,7 @@ impl Customers {
         let of_loads = BTreeMap::from_iter(
             loads.iter().flat_map(|load| &load.customers).map(|(name, terms)| (name, terms)),
         );
-        let named = |(name, terms): (&String, &Terms)| {
+        let named = |(name, terms): (&String, &CustomerTerms)| {
             let mut customer = fields(terms);
             customer["name"] = name.as_str().into();
             customer
@@ -85,7 +86,7 @@ impl Customers {
         if self.listed.is_empty() { of_loads.into_iter().map(named).collect() } else { self.listed.clone() }
     }
 
-    fn terms(&self, load: &Load, policy: &Policy) -> Option<&Terms> {
+    fn terms(&self, load: &Load, policy: &Policy) -> Option<&CustomerTerms> {
         self.terms.get(load.customer(policy)?)
     }
 

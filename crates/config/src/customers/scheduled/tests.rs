@@ -20,12 +20,12 @@ fn day(number: u8) -> String {
 fn read_on(number: u8, before: &Outlook, fields: &Value, intent: Intent) -> Result<Outlook, FieldError> {
     let policies = crate::policies::parse("p.yaml".as_ref(), POLICIES, None).unwrap();
     let (catalogue, now) = (&Catalogue::of(&policies), time(&day(number)).unwrap());
-    let period_end = &|terms: &Terms, wall| {
+    let period_end = &|terms: &CustomerTerms, wall| {
         let customer = Customer::unknown("acme").changed(Some(terms.clone()), [].into_iter(), now);
         customer.period_end(policies.iter(), wall)
     };
     let reader = Reader { name: "acme", before: Some(before), catalogue, now, period_end };
-    let base = if intent == Intent::Replace { Terms::default() } else { before.terms.clone() };
+    let base = if intent == Intent::Replace { CustomerTerms::default() } else { before.terms.clone() };
     let mut next = reader.read(base, fields, intent)?;
     let mut last_id = before.scheduled.changes().iter().map(|change| change.id).max().unwrap_or(0);
     next.scheduled.number(&mut last_id);
