@@ -39,15 +39,15 @@ accrued = nil
 ---@type Arithmetic, Arithmetic, Arithmetic, Arithmetic
 extended, kept_until, time_to_fill, absent_full_at = nil, nil, nil, nil
 
--- numbers.lua and turn.lua
+-- numbers.lua and sequence.lua
 ---@type integer, string, any
-TURN_AT, NUMBERS_TTL_MS, numbers_key = 0, '', nil
+SEQUENCE_AT, SEQUENCE_KEY_TTL_MS, numbers_key = 0, '', nil
 ---@type fun(numbers: string): string?
-check_turn = nil
+check_sequence = nil
 ---@type fun(numbers: string): string
-with_turn = nil
+with_sequence = nil
 ---@type fun(): string?
-take_turn = nil
+record_sequence = nil
 
 -- meta.lua
 ---@type integer, integer, integer, integer

@@ -16,7 +16,7 @@ mod recovery;
 pub use again::{PrepareAgain, takes_again};
 pub use answers::{Answers, LastAnswer};
 pub use journal::{Journal, Listed, RollChange};
-pub use memory::{Call, Effect, Memory, Remembered, Turn};
+pub use memory::{Call, Effect, Memory, Remembered, SequenceNumber};
 pub use recovery::{
     Deposit, Enrolment, Loss, Opened, Recovery, Rejoin, RejoinStep, Rest, STANDBY, Standing, Step,
 };
@@ -31,4 +31,4 @@ pub const ROLL_CALL_MAX: Micros = Micros::seconds(8);
 pub const HAND_OVER_WITHIN: Micros = Micros::seconds(8);
 /// Half of what the store keeps the numbers of a replica that is off the roll. Later, their absence proves
 /// nothing.
-pub const NUMBERS_LAST: Micros = Micros::seconds(12 * 3_600);
+pub const SEQUENCE_TTL: Micros = Micros::seconds(12 * 3_600);

@@ -8,7 +8,7 @@ use super::state::{FOLLOWS, StoreState};
 use crate::lock::lock;
 use crate::machine::sleep;
 use quorate_quota::amount::Micros;
-use quorate_store::resend::{Answers, Journal, Turn};
+use quorate_store::resend::{Answers, Journal, SequenceNumber};
 use quorate_store::{Session, StoreError};
 use std::sync::{Arc, Mutex};
 use tokio::sync::oneshot;
@@ -78,26 +78,30 @@ impl Numbering {
 
     /// Runs a call of the control task, which is answered at once.
     pub fn call_now(&mut self, state: &mut StoreState, session: Session, now: Micros, change: Change) {
-        let Some(turn) = self.journal.memory.begin() else { return };
-        let _ =
-            self.run(state, (session, turn, Fate::Remembered), now, |state: &mut StoreState, _, now, _| {
+        let Some(sequence) = self.journal.memory.begin() else { return };
+        let _ = self.run(
+            state,
+            (session, sequence, Fate::Remembered),
+            now,
+            |state: &mut StoreState, _, now, _| {
                 if let Change::Plain(write) = &change {
                     let _ = state.write(write, now);
                 }
                 ((), Some(change))
-            });
-        self.journal.memory.end(turn);
+            },
+        );
+        self.journal.memory.end(sequence);
     }
 
     /// An answer that will arrive is remembered at once, as if the daemon read it before it left a server.
     fn run<T>(
         &mut self,
         state: &mut StoreState,
-        (session, turn, fate): (Session, Turn, Fate),
+        (session, sequence, fate): (Session, SequenceNumber, Fate),
         now: Micros,
         script: impl Script<T>,
     ) -> Result<T, StoreError> {
-        state.data.roll.enter(self.id, turn).map_err(|refusal| match refusal {
+        state.data.roll.enter(self.id, sequence).map_err(|refusal| match refusal {
             Refusal::LacksEarlierCalls => StoreError::Unavailable,
             Refusal::HasRun => StoreError::Unknown,
         })?;
@@ -105,13 +109,13 @@ impl Numbering {
         match script(state, session, now, fate) {
             (answer, _) if fate != Fate::Remembered => Ok(answer),
             (answer, None) => {
-                self.journal.memory.answered(turn);
+                self.journal.memory.answered(sequence);
                 Ok(answer)
             }
             (answer, Some(change)) => {
                 let (effect, change) = (change.effect(), Arc::new(change));
                 self.journal.memory.remember(
-                    turn,
+                    sequence,
                     now,
                     effect,
                     Placed { place: state.scripts, daemon: self.id, change },
@@ -123,7 +127,7 @@ impl Numbering {
 }
 
 /// Frees a call's writer, also if its caller gives up.
-struct Busy<'a>(&'a Mutex<Numbering>, DaemonId, Turn);
+struct Busy<'a>(&'a Mutex<Numbering>, DaemonId, SequenceNumber);
 
 impl Drop for Busy<'_> {
     fn drop(&mut self) {
@@ -142,12 +146,12 @@ pub async fn call<T: Send + 'static>(
     script: impl Script<T> + Send + 'static,
 ) -> Result<T, StoreError> {
     let identity = route.server().state().identity;
-    let (turn, id) = {
+    let (sequence, id) = {
         let mut own = lock(numbering);
-        let turn = (own.server == Some(identity)).then(|| own.journal.memory.begin()).flatten();
-        (turn.ok_or(StoreError::Unavailable)?, own.id)
+        let sequence = (own.server == Some(identity)).then(|| own.journal.memory.begin()).flatten();
+        (sequence.ok_or(StoreError::Unavailable)?, own.id)
     };
-    let _busy = Busy(numbering, id, turn);
+    let _busy = Busy(numbering, id, sequence);
     let trip = route.server().draw_trip();
     let is_answered = trip.is_none_or(|trip| trip.is_answered_in_time());
     let (numbering, route) = (Arc::clone(numbering), Arc::clone(route));
@@ -159,7 +163,12 @@ pub async fn call<T: Send + 'static>(
         }
         server.execute(session, |state, session, now| {
             let if_lost = if state.lagging_copies > 0 { Fate::Undone } else { Fate::Stays };
-            own.run(state, (session, turn, if is_answered { Fate::Remembered } else { if_lost }), now, script)
+            own.run(
+                state,
+                (session, sequence, if is_answered { Fate::Remembered } else { if_lost }),
+                now,
+                script,
+            )
         })?
     };
     let Some(trip) = trip else { return arrive() };

@@ -144,7 +144,7 @@ fn keep_roll(own: &mut Numbering, state: &mut StoreState, session: Session, now:
 
 /// Tells the checkers nothing, because they have counted the call when it first ran.
 fn resend(state: &mut StoreState, lacking: &Remembered<Placed>, session: Session, now: Micros) {
-    match state.data.roll.enter(lacking.call.daemon, lacking.turn) {
+    match state.data.roll.enter(lacking.call.daemon, lacking.sequence) {
         Ok(()) => {}
         Err(Refusal::HasRun) if planted(Bug::ResentTwice) => {}
         Err(_) => return,

@@ -6,7 +6,7 @@ use super::change::{DaemonId, Placed};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_store::resend::{
-    Deposit, Journal, Listed, Memory, Opened, RollChange, STRUCK_OFF_AFTER, Standing, Turn,
+    Deposit, Journal, Listed, Memory, Opened, RollChange, STRUCK_OFF_AFTER, SequenceNumber, Standing,
 };
 use std::collections::BTreeMap;
 
@@ -58,17 +58,17 @@ impl Roll {
     }
 
     /// Stores the number of a call that is about to run.
-    pub fn enter(&mut self, daemon: DaemonId, turn: Turn) -> Result<(), Refusal> {
+    pub fn enter(&mut self, daemon: DaemonId, sequence: SequenceNumber) -> Result<(), Refusal> {
         let numbers = self.numbers.entry(daemon).or_default();
-        numbers.resize(numbers.len().max(turn.writer + 1), 0);
-        let stored = &mut numbers[turn.writer];
-        if *stored < turn.after {
+        numbers.resize(numbers.len().max(sequence.writer + 1), 0);
+        let stored = &mut numbers[sequence.writer];
+        if *stored < sequence.after {
             return Err(Refusal::LacksEarlierCalls);
         }
-        if *stored >= turn.number {
+        if *stored >= sequence.number {
             return Err(Refusal::HasRun);
         }
-        *stored = turn.number;
+        *stored = sequence.number;
         Ok(())
     }
 

@@ -124,7 +124,7 @@ pub(super) async fn take(
     batch.convert_times(clock_offset);
     let writer = attached.writers.as_ref().map(|writers| writers.begin()).transpose()?;
     let options = CallOptions {
-        turn: writer.as_ref().map(|writer| (&writer.writers.key, writer.turn)),
+        sequence: writer.as_ref().map(|writer| (&writer.writers.key, writer.sequence)),
         copy: writer.as_ref().filter(|_| batch.needs_copy()).map(copy_of),
         lacks_setrange: live.lacks_setrange.load(Relaxed),
         lacks_own_keys: live.lacks_own_keys.load(Relaxed),
@@ -176,7 +176,7 @@ pub(super) fn note_unanswered(shard: &ShardState, on: &ShardSession, takes: &[Ta
 }
 
 fn copy_of(writer: &BusyWriter) -> AnswerCopy {
-    AnswerCopy::of(writer.writers.id, writer.turn)
+    AnswerCopy::of(writer.writers.id, writer.sequence)
 }
 
 impl SessionLane {
@@ -216,7 +216,7 @@ impl SessionLane {
             let live = self.connection().await.ok_or(CallError::Fenced)?;
             match read_copy(&live, &writer).await {
                 Ok(None) => {
-                    writer.writers.journal().memory.disown(writer.turn);
+                    writer.writers.journal().memory.disown(writer.sequence);
                     return Ok(None);
                 }
                 Ok(Some(copy)) => {
@@ -239,7 +239,7 @@ async fn read_copy(live: &LiveConnection, writer: &BusyWriter) -> Result<Option<
     let keys = [writer.writers.key.clone(), live.attached.keys.answer_copy(copy_of(writer))];
     let keys = keys.map(|key| Value::Bytes(key.into_bytes())).into();
     let (numbers, copy): (Option<Bytes>, Option<Bytes>) = ask(&live.client, "MGET", keys).await?;
-    let has_call =
-        decode_numbers(numbers.unwrap_or_default())?.get(writer.turn.writer) == Some(&writer.turn.number);
+    let has_call = decode_numbers(numbers.unwrap_or_default())?.get(writer.sequence.writer)
+        == Some(&writer.sequence.number);
     Ok(has_call.then(|| copy.and_then(|copy| copy_of(writer).answer_in(&copy)).unwrap_or_default()))
 }

@@ -18,7 +18,7 @@ use super::state::{LiveConnection, RedisState, ShardSession, ShardState};
 use super::wire::{EnrolStep, HeartbeatAnswer, Meta, SessionKeys, decode_enrolment, decode_meta};
 use super::writers::Writers;
 use crate::Session;
-use crate::resend::{Enrolment, Listed, NUMBERS_LAST, Rejoin, RejoinStep, Standing};
+use crate::resend::{Enrolment, Listed, Rejoin, RejoinStep, SEQUENCE_TTL, Standing};
 use fred::clients::Client;
 use futures::future::try_join_all;
 use quorate_clock as clock;
@@ -98,7 +98,7 @@ async fn enrol(
     writers: &Writers,
 ) -> Result<(), CallError> {
     let (began, mut rejoin) = (Instant::now(), Rejoin::default());
-    if writers.signed_at().is_some_and(|at| clock::now() > at + NUMBERS_LAST) {
+    if writers.signed_at().is_some_and(|at| clock::now() > at + SEQUENCE_TTL) {
         writers.journal().memory.require_none();
     }
     loop {

@@ -32,22 +32,23 @@ pub(super) struct Encoder<'a> {
 impl Encoder<'_> {
     /// `None` if the call cannot be sent again.
     pub(super) fn encode<'c>(&self, remembered: &'c Remembered<Call>) -> Option<(&'c Script, ScriptCall)> {
-        let (turn, range) = (remembered.turn, resent_range(remembered.at));
+        let (sequence, range) = (remembered.sequence, resent_range(remembered.at));
         let (script, call) = match &remembered.call {
             Call::Takes(takes) => {
-                let options = CallOptions { turn: Some((self.numbers, turn)), ..CallOptions::default() };
+                let options =
+                    CallOptions { sequence: Some((self.numbers, sequence)), ..CallOptions::default() };
                 let batch = batch_again(takes, self.now - remembered.at)?;
                 let (script, call, _) = batch.into_call(self.keys, range, options);
                 return Some((SCRIPTS.of_takes(script), call));
             }
-            Call::Encoded(script, call) => return Some((script, call.clone().renumbered(range, turn)?)),
+            Call::Encoded(script, call) => return Some((script, call.clone().renumbered(range, sequence)?)),
             Call::Prepares(prepares) => {
                 let are_permits = prepares.iter().any(|again| again.prepare.is_of_permits());
                 (SCRIPTS.of_prepares(are_permits), self.keys.prepare_again(range, prepares))
             }
             Call::Script(script, call) => (*script, call.clone().within(range)),
         };
-        Some((script, call.numbered(self.numbers, Some(turn), &[])))
+        Some((script, call.numbered(self.numbers, Some(sequence), &[])))
     }
 
     /// A replica's answer to a recovery, in parts. Without `calls` it says that it remembers too little.
@@ -55,7 +56,7 @@ impl Encoder<'_> {
         let pack = |one: &Remembered<Call>| {
             let (script, call) = self.encode(one)?;
             let script = scripts_of_replicas().iter().position(|known| known.sha1() == script.sha1())?;
-            Some(((one.at, one.turn.number), Packed::new(script, call)))
+            Some(((one.at, one.sequence.number), Packed::new(script, call)))
         };
         let Some(packed) = calls.and_then(|calls| calls.iter().map(pack).collect::<Option<Vec<_>>>()) else {
             return vec![empty_deposit(replica, Rest::Forgotten)];
@@ -166,7 +167,12 @@ pub(super) fn decode_deposit(bytes: &[u8]) -> Option<Deposit<Call>> {
     let PackedDeposit { replica, rest, calls } = postcard::from_bytes(bytes).ok()?;
     let unpack = |((at, _), packed): ((Micros, u64), Packed)| {
         let (script, call) = packed.unpack(&scripts_of_replicas())?;
-        Some(Remembered { turn: call.turn()?, at, effect: Effect::Data, call: Call::Encoded(script, call) })
+        Some(Remembered {
+            sequence: call.sequence()?,
+            at,
+            effect: Effect::Data,
+            call: Call::Encoded(script, call),
+        })
     };
     Some(Deposit { replica, rest, calls: calls.into_iter().map(unpack).collect::<Option<_>>()? })
 }

@@ -29,7 +29,7 @@ macro_rules! take {
 
 /// Joins files behind those that number a call.
 macro_rules! numbered {
-    ($($file:literal),*) => { lua!("numbers", "turn", $($file),*) };
+    ($($file:literal),*) => { lua!("numbers", "sequence", $($file),*) };
 }
 
 /// The scripts on Redis' real clock.

@@ -5,7 +5,7 @@ use super::scripts::{ScriptCall, run};
 use super::sent::PackedTakes;
 use super::state::{LiveConnection, RedisState, ShardSession, lock};
 use super::wire::{SessionKeys, decode_time};
-use crate::resend::{self, Effect, Journal, PrepareAgain, Turn};
+use crate::resend::{self, Effect, Journal, PrepareAgain, SequenceNumber};
 use crate::session::new_nonce;
 use crate::{Take, Taken};
 use bytes::Bytes;
@@ -66,7 +66,7 @@ pub(super) struct Writers {
 /// A writer that is busy with a call. Dropping this frees it.
 pub(super) struct BusyWriter {
     pub(super) writers: Arc<Writers>,
-    pub(super) turn: Turn,
+    pub(super) sequence: SequenceNumber,
 }
 
 impl Writers {
@@ -81,11 +81,12 @@ impl Writers {
 
     /// Numbers a call.
     pub(super) fn begin(self: &Arc<Self>) -> Result<BusyWriter, CallError> {
-        let turn = self.journal().memory.begin();
+        let sequence = self.journal().memory.begin();
         let why = "too many calls await their answers, or the daemon has stopped";
-        let turn = turn.ok_or_else(|| CallError::Refused(why.to_owned()))?;
-        let turn = if planted(Bug::RollbackUndetected) { Turn { after: 0, ..turn } } else { turn };
-        Ok(BusyWriter { writers: Arc::clone(self), turn })
+        let sequence = sequence.ok_or_else(|| CallError::Refused(why.to_owned()))?;
+        let sequence =
+            if planted(Bug::RollbackUndetected) { SequenceNumber { after: 0, ..sequence } } else { sequence };
+        Ok(BusyWriter { writers: Arc::clone(self), sequence })
     }
 
     /// See [`Memory::expected`](resend::Memory::expected).
@@ -124,8 +125,8 @@ impl BusyWriter {
             return false;
         }
         match changed.filter(|_| !planted(Bug::RollbackUndetected)) {
-            Some((at, effect, call)) => memory.remember(self.turn, at, effect, call),
-            None => memory.answered(self.turn),
+            Some((at, effect, call)) => memory.remember(self.sequence, at, effect, call),
+            None => memory.answered(self.sequence),
         }
         true
     }
@@ -133,7 +134,7 @@ impl BusyWriter {
 
 impl Drop for BusyWriter {
     fn drop(&mut self) {
-        self.writers.journal().memory.end(self.turn);
+        self.writers.journal().memory.end(self.sequence);
     }
 }
 
@@ -152,7 +153,7 @@ pub(super) async fn write<T>(
         return Err(CallError::left());
     }
     let writer = writers.begin()?;
-    let call = call.numbered(&writers.key, Some(writer.turn), &writers.expected());
+    let call = call.numbered(&writers.key, Some(writer.sequence), &writers.expected());
     let answer = run(&live.client, script, call).await?;
     let (decoded, call) = decode(answer.clone())?;
     let changed = call.map(|(effect, call)| decode_time(answer).map(|at| (at, effect, call))).transpose()?;

@@ -134,8 +134,8 @@ mod tests {
     fn memory_of(calls_max: usize, calls: &[(i64, &[(u8, i64, i64)])]) -> Memory<Batch> {
         let mut memory = Memory::new(calls_max);
         for &(second, requests) in calls {
-            let (turn, at) = (memory.begin().unwrap(), Micros::seconds(second));
-            memory.remember(turn, at, Effect::Data, Batch(at, requests.to_vec()));
+            let (sequence, at) = (memory.begin().unwrap(), Micros::seconds(second));
+            memory.remember(sequence, at, Effect::Data, Batch(at, requests.to_vec()));
         }
         memory
     }

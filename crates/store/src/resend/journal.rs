@@ -1,6 +1,6 @@
 //! All that a daemon knows about the calls on one shard: its own, and those that others have handed to it.
 
-use super::NUMBERS_LAST;
+use super::SEQUENCE_TTL;
 use super::memory::{Call, Memory, REMEMBERED_FOR, Remembered};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
@@ -119,7 +119,7 @@ impl<C> Journal<C> {
 
     /// Drops the calls of stopped replicas whose numbers the store may no longer have at this time.
     pub(super) fn expire(&mut self, now: Micros) {
-        self.stopped.retain(|_, (at, _)| now < *at + NUMBERS_LAST);
+        self.stopped.retain(|_, (at, _)| now < *at + SEQUENCE_TTL);
     }
 }
 

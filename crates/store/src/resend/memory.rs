@@ -33,7 +33,7 @@ pub trait Call: Clone {
 
 /// The place of one call among its writer's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Turn {
+pub struct SequenceNumber {
     pub writer: usize,
     /// A store with a lower number lacks a call that it has answered.
     pub after: u64,
@@ -56,7 +56,7 @@ pub enum Effect {
 /// An answered call that has changed the store.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Remembered<C> {
-    pub turn: Turn,
+    pub sequence: SequenceNumber,
     /// Its store time. That never falls among the calls of one writer.
     pub at: Micros,
     pub effect: Effect,
@@ -80,7 +80,7 @@ pub struct Memory<C> {
     pub(super) calls: VecDeque<Remembered<C>>,
     /// The store time of the last call that is forgotten.
     pub(super) dropped_at: Micros,
-    disowned: VecDeque<Turn>,
+    disowned: VecDeque<SequenceNumber>,
     /// The one that was used last comes first, so it soon meets a store that lacks its call.
     #[serde(skip)]
     idle: Vec<usize>,
@@ -116,7 +116,12 @@ impl<C> Memory<C> {
     /// It is as if it had been stored and read: [`Self::resume`] makes it usable.
     pub fn convert<D>(&self, convert: &mut impl FnMut(&Remembered<C>) -> Option<D>) -> Option<Memory<D>> {
         let convert = |one: &Remembered<C>| {
-            Some(Remembered { turn: one.turn, at: one.at, effect: one.effect.clone(), call: convert(one)? })
+            Some(Remembered {
+                sequence: one.sequence,
+                at: one.at,
+                effect: one.effect.clone(),
+                call: convert(one)?,
+            })
         };
         Some(Memory {
             writers: self.writers.clone(),
@@ -142,7 +147,7 @@ impl<C: Call> Memory<C> {
     }
 
     /// Numbers a call. Its writer is busy until [`Self::end`]. `None` if too many are, or after a stop.
-    pub fn begin(&mut self) -> Option<Turn> {
+    pub fn begin(&mut self) -> Option<SequenceNumber> {
         if self.has_stopped {
             return None;
         }
@@ -152,36 +157,36 @@ impl<C: Call> Memory<C> {
         }
         let state = self.writers.get_mut(writer)?;
         state.sent += 1;
-        Some(Turn { writer, after: state.answered, number: state.sent })
+        Some(SequenceNumber { writer, after: state.answered, number: state.sent })
     }
 
     /// Frees the writer of a call that was answered, refused or given up.
-    pub fn end(&mut self, turn: Turn) {
-        self.idle.push(turn.writer);
+    pub fn end(&mut self, sequence: SequenceNumber) {
+        self.idle.push(sequence.writer);
     }
 
     /// Notes that the store has this number, from a call that changed nothing else.
-    pub fn answered(&mut self, turn: Turn) {
-        if let Some(writer) = self.writers.get_mut(turn.writer) {
-            writer.answered = turn.number;
+    pub fn answered(&mut self, sequence: SequenceNumber) {
+        if let Some(writer) = self.writers.get_mut(sequence.writer) {
+            writer.answered = sequence.number;
         }
     }
 
     /// Notes a `call` that changed the store at the time `at`.
-    pub fn remember(&mut self, turn: Turn, at: Micros, effect: Effect, call: C) {
+    pub fn remember(&mut self, sequence: SequenceNumber, at: Micros, effect: Effect, call: C) {
         let at = if matches!(effect, Effect::BeginsSession(_)) { at.max(self.last_at()) } else { at };
-        let Some(writer) = self.writers.get_mut(turn.writer) else { return };
-        (writer.answered, writer.changed, writer.at) = (turn.number, turn.number, at.max(writer.at));
+        let Some(writer) = self.writers.get_mut(sequence.writer) else { return };
+        (writer.answered, writer.changed, writer.at) = (sequence.number, sequence.number, at.max(writer.at));
         self.bytes += call.bytes();
-        self.calls.push_back(Remembered { turn, at: writer.at, effect, call });
+        self.calls.push_back(Remembered { sequence, at: writer.at, effect, call });
         self.forget_before(at - REMEMBERED_FOR);
     }
 
     /// Notes that the daemon has found an unanswered call absent, and so will not refund it. A former primary
     /// may have run it all the same, as its writer's last call there.
-    pub fn disown(&mut self, turn: Turn) {
+    pub fn disown(&mut self, sequence: SequenceNumber) {
         self.disowned.truncate(DISOWNED_MAX - 1);
-        self.disowned.push_front(turn);
+        self.disowned.push_front(sequence);
     }
 
     /// For each writer, the least number that a store must have.
@@ -189,7 +194,7 @@ impl<C: Call> Memory<C> {
         self.writers.iter().map(|writer| writer.answered)
     }
 
-    /// The calls that a store with these numbers lacks. Each one's turn follows the one before it.
+    /// The calls that a store with these numbers lacks. Each one's sequence number follows the one before it.
     /// `None` if the store lacks more than is remembered, or has a call that is disowned.
     ///
     /// From now on, the store need not have the numbers of later calls that changed nothing.
@@ -198,7 +203,7 @@ impl<C: Call> Memory<C> {
             stored.iter().copied().chain(std::iter::repeat(0)).take(self.writers.len()).collect();
         let is_too_old = self.writers.iter().zip(&last).any(|(writer, stored)| writer.dropped > *stored);
         if is_too_old && !planted(Bug::ShortMemoryUnnoticed)
-            || self.disowned.iter().any(|turn| last.get(turn.writer) == Some(&turn.number))
+            || self.disowned.iter().any(|sequence| last.get(sequence.writer) == Some(&sequence.number))
         {
             return None;
         }
@@ -206,9 +211,10 @@ impl<C: Call> Memory<C> {
             writer.answered = writer.answered.min(writer.changed.max(*stored));
         }
         let follow = |call: &Remembered<C>| {
-            let last = last.get_mut(call.turn.writer).filter(|last| **last < call.turn.number)?;
-            let turn = Turn { after: std::mem::replace(last, call.turn.number), ..call.turn };
-            Some(Remembered { turn, ..call.clone() })
+            let last = last.get_mut(call.sequence.writer).filter(|last| **last < call.sequence.number)?;
+            let sequence =
+                SequenceNumber { after: std::mem::replace(last, call.sequence.number), ..call.sequence };
+            Some(Remembered { sequence, ..call.clone() })
         };
         Some(self.calls.iter().filter_map(follow).collect())
     }
@@ -250,8 +256,8 @@ impl<C: Call> Memory<C> {
         {
             self.bytes -= oldest.call.bytes();
             self.dropped_at = self.dropped_at.max(oldest.at);
-            if let Some(writer) = self.writers.get_mut(oldest.turn.writer) {
-                writer.dropped = oldest.turn.number;
+            if let Some(writer) = self.writers.get_mut(oldest.sequence.writer) {
+                writer.dropped = oldest.sequence.number;
             }
             self.calls.pop_front();
         }
@@ -273,17 +279,23 @@ pub(super) mod tests {
     }
 
     pub(in crate::resend) fn call(memory: &mut Memory<char>, second: i64, name: Option<char>) {
-        let turn = memory.begin().unwrap();
+        let sequence = memory.begin().unwrap();
         match name {
-            Some(name) => memory.remember(turn, Micros::seconds(second), Effect::Data, name),
-            None => memory.answered(turn),
+            Some(name) => memory.remember(sequence, Micros::seconds(second), Effect::Data, name),
+            None => memory.answered(sequence),
         }
-        memory.end(turn);
+        memory.end(sequence);
     }
 
-    /// Each call's name, and the numbers of its turn.
+    /// Each call's name, and the numbers of its sequence number.
     fn lacking(memory: &mut Memory<char>, stored: &[u64]) -> Option<Vec<(char, u64, u64)>> {
-        Some(memory.lacking(stored)?.iter().map(|one| (one.call, one.turn.after, one.turn.number)).collect())
+        Some(
+            memory
+                .lacking(stored)?
+                .iter()
+                .map(|one| (one.call, one.sequence.after, one.sequence.number))
+                .collect(),
+        )
     }
 
     #[test]
@@ -319,7 +331,7 @@ pub(super) mod tests {
         let mut memory = Memory::<char>::new(1_000);
         let lost = memory.begin().unwrap();
         memory.end(lost);
-        assert_eq!(memory.begin(), Some(Turn { writer: 0, after: 0, number: 2 }));
+        assert_eq!(memory.begin(), Some(SequenceNumber { writer: 0, after: 0, number: 2 }));
         assert_eq!(std::iter::from_fn(|| memory.begin()).count(), WRITERS_MAX - 1);
     }
 

@@ -1,7 +1,7 @@
 //! The recovery, in which a member finds out which answered calls a server lacks, and sends them again.
 //!
-//! [`Recovery`] is the member's side, and [`Rejoin`] a replica's. Each takes the store's answers, and says what
-//! to do next. After a failure of the store, either begins anew.
+//! [`Recovery`] is the member's side, and [`Rejoin`] a replica's. Each takes the store's answers, and says
+//! what to do next. After a failure of the store, either begins anew.
 
 use super::ROLL_CALL_MAX;
 use super::journal::Journal;
@@ -183,7 +183,7 @@ impl<C: Call> Recovery<C> {
         }
         let (mut calls, mut session) = (std::mem::take(&mut self.calls), self.session);
         if !planted(Bug::ResentOutOfOrder) {
-            calls.sort_by_key(|one| (one.at, one.call.place(), one.turn.number));
+            calls.sort_by_key(|one| (one.at, one.call.place(), one.sequence.number));
         }
         let under_its_session = |one: Remembered<C>| match one.effect {
             Effect::BeginsSession(next) => (std::mem::replace(&mut session, next), one),
@@ -237,7 +237,8 @@ pub struct Rejoin {
 }
 
 impl Rejoin {
-    /// The server `is_named` if the member had recorded it as the one with all data before the replica signed.
+    /// The server `is_named` if the member had recorded it as the one with all data before the replica
+    /// signed.
     pub fn signed<C>(&mut self, journal: &mut Journal<C>, is_named: bool, answer: Enrolment) -> RejoinStep {
         match answer.standing {
             // The recovery that this has found may have ended on another server.
@@ -285,9 +286,9 @@ mod tests {
     fn restarted_member() -> Journal<char> {
         let mut journal = Journal::new(1_000);
         call(&mut journal.memory, 1, Some('a'));
-        let turn = journal.memory.begin().unwrap();
-        journal.memory.remember(turn, Micros::seconds(3), Effect::BeginsSession(2), 'b');
-        journal.memory.end(turn);
+        let sequence = journal.memory.begin().unwrap();
+        journal.memory.remember(sequence, Micros::seconds(3), Effect::BeginsSession(2), 'b');
+        journal.memory.end(sequence);
         call(&mut journal.memory, 4, Some('c'));
         journal
     }

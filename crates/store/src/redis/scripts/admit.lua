@@ -6,7 +6,7 @@
 --            negative one admits it.
 -- Answer     K, '<d': now
 local STRUCK_TTL_MS = '86400000'
-local refusal = enter() or take_turn()
+local refusal = enter() or record_sequence()
 if refusal then
   return refusal
 end
@@ -16,8 +16,8 @@ for k = 3, #KEYS, 2 do
   local score = tonumber(redis.call('ZSCORE', KEYS[2], name))
   if silence < 0 then
     redis.call('ZADD', KEYS[2], format('%.0f', TIME), name)
-    redis.call('PEXPIRE', KEYS[2], NUMBERS_TTL_MS)
-    redis.call('PSETEX', KEYS[k], NUMBERS_TTL_MS, '\1' .. numbers)
+    redis.call('PEXPIRE', KEYS[2], SEQUENCE_KEY_TTL_MS)
+    redis.call('PSETEX', KEYS[k], SEQUENCE_KEY_TTL_MS, '\1' .. numbers)
   elseif silence == 0 or score and score > 0 and score <= TIME - silence then
     redis.call('DEL', KEYS[k + 1])
     redis.call('ZREM', KEYS[2], name)

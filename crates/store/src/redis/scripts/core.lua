@@ -5,7 +5,8 @@
 -- ARGV[1]    16 bytes: session and dataset, as at the start of the meta key. A replica has no session, and
 --            sends minus the number of its edition instead.
 -- ARGV[2]    '<dd': the range of store time in which this call may run. If its end is negated, the call
---            counts as run at its start. See ClockBounds::call_range. A turn may follow: see numbers.lua.
+--            counts as run at its start. See ClockBounds::call_range. A sequence number may follow: see
+--            numbers.lua.
 -- ARGV[3]    for each bucket key, or once for all, '<ddddddd': the reserve's rate, cap and overdraft; the
 --            count of its `Moves`; the level and time of an absent bucket; the pool of its `Moves`. A
 --            negative level means full. The time is then that of `Initial::Changed`, or 0, and the level is

@@ -7,7 +7,8 @@
 -- KEYS     the first six of roll_call.lua, with the replica's numbers in place of the member's
 -- KEYS[7]  the calls that the replica leaves
 -- ARGV[1]  16 bytes: 0 and the dataset
--- ARGV[2]  '<dd': the replica's id, and the highest term that it knows. Then a turn with the number 0.
+-- ARGV[2]  '<dd': the replica's id, and the highest term that it knows. Then a sequence number with the
+--          number 0.
 -- ARGV[3]  the step: sign, deposit (ARGV[4], in the roll call of that term), leave, or look for a standby
 -- Answer   F if the dataset is gone. Otherwise a letter, '<dBd': time, the dataset's mark, the term.
 --          K: done
@@ -32,7 +33,7 @@ local state = struct.pack('<dBd', TIME, string.byte(meta, MARK_AT), term)
 ---@param score number
 local function enter_on_roll(score)
   redis.call('ZADD', KEYS[3], string.format('%.0f', score), name)
-  redis.call('PEXPIRE', KEYS[3], NUMBERS_TTL_MS)
+  redis.call('PEXPIRE', KEYS[3], SEQUENCE_KEY_TTL_MS)
 end
 
 if string.sub(meta, SERVER_AT, SERVER_AT) == '?' then
@@ -46,7 +47,7 @@ end
 if ARGV[3] == 'look' then
   return 'K' .. state
 end
-if check_turn(numbers) or has_caller and term < known_term then
+if check_sequence(numbers) or has_caller and term < known_term then
   enter_on_roll(PLEADS)
   return 'B' .. state
 end
@@ -61,7 +62,7 @@ end
 
 if score and score ~= APPLIES and string.byte(numbers) == 1 then
   enter_on_roll(score > 0 and TIME or UNSEEN)
-  redis.call('PEXPIRE', KEYS[4], NUMBERS_TTL_MS)
+  redis.call('PEXPIRE', KEYS[4], SEQUENCE_KEY_TTL_MS)
   return 'K' .. state
 end
 -- A gate has a deadline where a replaced primary can go on. A member that has left that would never hear.
@@ -73,5 +74,5 @@ if has_caller and (is_member_near or deadline > 0 and deadline < NEVER) then
   return 'W' .. state
 end
 enter_on_roll(UNSEEN)
-redis.call('PSETEX', KEYS[4], NUMBERS_TTL_MS, '\1' .. string.sub(numbers, 2))
+redis.call('PSETEX', KEYS[4], SEQUENCE_KEY_TTL_MS, '\1' .. string.sub(numbers, 2))
 return 'K' .. state

@@ -1,5 +1,5 @@
 -- Checks that the daemon still owns the session and that no call is missing, and reads the clock. Follows
--- turn.lua and meta.lua.
+-- sequence.lua and meta.lua.
 --
 -- KEYS[1]  the meta key (see attach.lua)
 -- KEYS[2]  the term (see roll_call.lua)
@@ -8,7 +8,7 @@
 -- KEYS[5]  under placement by customer: the barrier (see placement.lua)
 -- ARGV[1]  16 bytes: session and dataset. A replica sends session 0, and only reads.
 -- ARGV[2]  '<dd': the meta key's new TTL in microseconds (0: only read); the silence after which a replica
---          is listed (0: never). Then the turn.
+--          is listed (0: never). Then the sequence number.
 -- ARGV[3]  1: marks the dataset as full (see attach.lua)
 -- ARGV[4]  the clock checkpoint (see checkpoint.rs); if empty, the stored one stays
 -- Answer   F, B or D (see core.lua); otherwise K, '<dBd': time, the dataset's mark, `written_at` as it was;
@@ -21,7 +21,7 @@ local from = struct.unpack('<d', ARGV[1]) == 0 and 9 or 1
 if not meta or string.sub(meta, from, 16) ~= string.sub(ARGV[1], from) then
   return 'F'
 end
-local refusal = take_turn()
+local refusal = record_sequence()
 if refusal then
   return refusal
 end

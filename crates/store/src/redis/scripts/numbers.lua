@@ -5,19 +5,20 @@
 -- writers. A numbered call names that key, and ARGV[2] goes on after 16 bytes with '<ddd': the offset of its
 -- writer's number, the least that this may be, and the call's own. The least numbers of all writers may
 -- follow. A call with the number 0 only checks those.
-local TURN_AT, EXPECTED_AT = 17, 41
-local NUMBERS_TTL_MS = '2592000000'
+local SEQUENCE_AT, EXPECTED_AT = 17, 41
+local SEQUENCE_KEY_TTL_MS = '2592000000'
 
 -- Returns B if `numbers` lacks an answered call, and D if it has this one.
 ---@param numbers string
 ---@return string?
-local function check_turn(numbers)
-  local turn = ARGV[2]
-  local offset, after, number = struct.unpack('<ddd', turn, TURN_AT)
+local function check_sequence(numbers)
+  local sequence = ARGV[2]
+  local offset, after, number = struct.unpack('<ddd', sequence, SEQUENCE_AT)
   local stored = #numbers > offset and struct.unpack('<d', numbers, offset + 1) or 0
-  for at = EXPECTED_AT, #turn, 8 do
+  for at = EXPECTED_AT, #sequence, 8 do
     local place = at - EXPECTED_AT + 2
-    if (#numbers > place and struct.unpack('<d', numbers, place) or 0) < struct.unpack('<d', turn, at) then
+    if (#numbers > place and struct.unpack('<d', numbers, place) or 0)
+      < struct.unpack('<d', sequence, at) then
       return 'B'
     end
   end
@@ -27,8 +28,8 @@ end
 -- Returns `numbers` with that of this call.
 ---@param numbers string
 ---@return string
-local function with_turn(numbers)
-  local offset = struct.unpack('<d', ARGV[2], TURN_AT)
+local function with_sequence(numbers)
+  local offset = struct.unpack('<d', ARGV[2], SEQUENCE_AT)
   return string.sub(numbers, 1, offset) .. string.rep('\0', offset - #numbers)
-    .. string.sub(ARGV[2], TURN_AT + 16, EXPECTED_AT - 1) .. string.sub(numbers, offset + 9)
+    .. string.sub(ARGV[2], SEQUENCE_AT + 16, EXPECTED_AT - 1) .. string.sub(numbers, offset + 9)
 end

@@ -1,4 +1,5 @@
--- Hands the counts of usage.lua to the lease loop. Must match `store::usage`. Follows turn.lua and core.lua.
+-- Hands the counts of usage.lua to the lease loop. Must match `store::usage`. Follows sequence.lua and
+-- core.lua.
 --
 -- KEYS[2]    the set of unreported counts
 -- KEYS[3]    the set of those that the member has copied. One that has changed since is in both.
@@ -21,7 +22,7 @@
 local LIST, READ, CONFIRM, FIND, UNCOPIED, DROP, ERASE = 0, 1, 2, 3, 4, 6, 7
 local ID_CHARS = 22
 local SET_TTL_MS, REPORT_WITHIN_MS = '3456000000', '604800000'
-local refusal = enter() or take_turn()
+local refusal = enter() or record_sequence()
 if refusal then
   return refusal
 end

@@ -5,7 +5,7 @@
 -- ARGV[4]  the replica's id
 -- ARGV[5]  the score with which its entry stays for the member to see. Without one, the entry goes.
 -- Answer   K, '<d': now
-local refusal = enter(true) or take_turn()
+local refusal = enter(true) or record_sequence()
 if refusal then
   return refusal
 end

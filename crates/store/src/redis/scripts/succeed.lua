@@ -5,7 +5,7 @@
 -- ARGV[4]  '<ddd': the former session, the new one, and the TTL of both keys in microseconds
 -- Answer   F if another session has come between the two. Otherwise K, '<d': now.
 local calling, new = redis.call('GET', KEYS[2]) or '', string.sub(ARGV[4], 9, 16)
-local refusal = enter() or string.sub(calling, 1, 8) ~= string.sub(ARGV[4], 1, 8) and 'F' or take_turn()
+local refusal = enter() or string.sub(calling, 1, 8) ~= string.sub(ARGV[4], 1, 8) and 'F' or record_sequence()
 if refusal then
   return refusal
 end

@@ -2,8 +2,8 @@
 -- exactly. Follows the other files of its script, but for take_save.lua.
 --
 -- KEYS[2..]  buckets; leases of permits; counts of usage; with receipts two tallies and each step's page;
---            with a turn the daemon's numbers; counted limits; pages of reports' ids; with usage the set of
---            unreported counts; with ARGV[9] the key for a copy of the answer; the steps' own keys
+--            with a sequence number the daemon's numbers; counted limits; pages of reports' ids; with usage
+--            the set of unreported counts; with ARGV[9] the key for a copy of the answer; the steps' own keys
 -- ARGV[4]    doubles. First the numbers of buckets, leases of permits, counts of usage and steps; 1 if
 --            SETRANGE may be tried; 0 if all requests only release permits, which a full Redis allows; the
 --            number of own keys, which is that of the steps or 0.

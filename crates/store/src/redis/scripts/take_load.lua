@@ -23,14 +23,14 @@ local last_plain = 1 + requests[1]
 local last_bucket = last_plain + requests[2]
 local last_count = last_bucket + requests[3]
 local last_fetched = step_count > 0 and last_count + 2 + step_count or last_count
-local numbers_key = #ARGV[2] >= TURN_AT and last_fetched + 1 or last_fetched
+local numbers_key = #ARGV[2] >= SEQUENCE_AT and last_fetched + 1 or last_fetched
 
 ---@type (string|false)[]
 local stored = call('MGET', unpack(keys, 1, numbers_key))
--- False if the call has no turn.
+-- False if the call has no sequence number.
 local numbers = numbers_key > last_fetched and (stored[numbers_key] or '')
 local refusal = enter(false, stored[1])
-  or numbers and (check_turn(numbers) or is_replica and string.byte(numbers) ~= 1 and 'H')
+  or numbers and (check_sequence(numbers) or is_replica and string.byte(numbers) ~= 1 and 'H')
 if refusal then
   return refusal
 end

@@ -109,9 +109,9 @@ end
 
 -- A full Redis refuses only a script's first write. So a call whose number it refuses has changed nothing.
 if numbers then
-  local offset, _, number = unpack_at('<ddc8', ARGV[2], TURN_AT)
+  local offset, _, number = unpack_at('<ddc8', ARGV[2], SEQUENCE_AT)
   if not (#numbers > offset and patch(keys[numbers_key], numbers, format('%d', offset), number))
-    and try('PSETEX', keys[numbers_key], NUMBERS_TTL_MS, with_turn(numbers)).err
+    and try('PSETEX', keys[numbers_key], SEQUENCE_KEY_TTL_MS, with_sequence(numbers)).err
   then
     flags[1] = 2
   end

@@ -416,12 +416,14 @@ impl<'a> Trace<'a> {
         self.add_histories(&mut takes);
         let mut batch = if counted { TakeBatch::counted() } else { TakeBatch::default() };
         assert!(takes.iter().all(|take| batch.push(take)));
-        let (numbers, turn) = (self.keys.numbers(None), self.calls.begin().unwrap());
-        self.calls.end(turn);
-        when.inspect(|_| self.calls.answered(turn));
-        let copy = self.rng.random_bool(0.3).then(|| AnswerCopy::of(1, turn)).filter(|_| batch.has_usage());
-        let (lacks_setrange, lacks_own_keys) = (self.rng.random_bool(0.1), turn.number % 2 == 0);
-        let options = CallOptions { turn: Some((&numbers, turn)), copy, lacks_setrange, lacks_own_keys };
+        let (numbers, sequence) = (self.keys.numbers(None), self.calls.begin().unwrap());
+        self.calls.end(sequence);
+        when.inspect(|_| self.calls.answered(sequence));
+        let copy =
+            self.rng.random_bool(0.3).then(|| AnswerCopy::of(1, sequence)).filter(|_| batch.has_usage());
+        let (lacks_setrange, lacks_own_keys) = (self.rng.random_bool(0.1), sequence.number % 2 == 0);
+        let options =
+            CallOptions { sequence: Some((&numbers, sequence)), copy, lacks_setrange, lacks_own_keys };
         let (script, call, layout) = batch.into_call(&self.keys, time_range, options);
         assert_eq!(script == TakeScript::Counts, counted);
         let script = if counted { &self.scripts.take_counts } else { &self.scripts.take };

@@ -4,13 +4,13 @@ use super::calls::SessionKeys;
 use super::encoding::{SHAPE_BYTES, exact, put, put_allowance, put_shape};
 use super::histories::BatchHistories;
 use super::receipts::ReceiptSteps;
-use super::roll::with_turn;
+use super::roll::with_sequence;
 use super::taken::{BatchLayout, RequestLayout};
 use super::usage::{AnswerCopy, BatchUsage, usage_rule};
 use crate::maps::BucketMap;
 use crate::redis::clock::TimeRange;
 use crate::redis::scripts::ScriptCall;
-use crate::resend::Turn;
+use crate::resend::SequenceNumber;
 use crate::{CHARGES_MAX, Charge, CountCharge, IfLate, Take, TakeCharge, UsageCharge};
 use bytes::{BufMut, Bytes};
 use fred::types::Key;
@@ -72,7 +72,7 @@ pub(in crate::redis) struct TakeBatch {
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::redis) struct CallOptions<'a> {
     /// The key of the daemon's numbers, and the call's place among them.
-    pub turn: Option<(&'a Key, Turn)>,
+    pub sequence: Option<(&'a Key, SequenceNumber)>,
     /// Where Redis is to keep the answer, if the batch has usage.
     pub copy: Option<AnswerCopy>,
     /// The server has refused `SETRANGE`, so whole values are written.
@@ -210,8 +210,8 @@ impl TakeBatch {
             self.shapes.truncate(SHAPE_BYTES);
         }
         let mut call = session_keys.call(time_range, keys, self.shapes, requests);
-        if let Some((_, turn)) = options.turn {
-            call.args[1] = with_turn(&call.args[1], Some(turn), &[]);
+        if let Some((_, sequence)) = options.sequence {
+            call.args[1] = with_sequence(&call.args[1], Some(sequence), &[]);
         }
         if self.edition != 0 {
             call.args[0] = session_keys.under_edition(self.edition);
@@ -241,7 +241,7 @@ impl TakeBatch {
         keys.extend(self.permit_leases.iter().map(|id| session.permit_lease(id)));
         keys.extend(session.usage(self.usage.buckets()));
         self.receipts.push_pages(session, &mut keys);
-        keys.extend(options.turn.map(|(numbers, _)| numbers.clone()));
+        keys.extend(options.sequence.map(|(numbers, _)| numbers.clone()));
         keys.extend(self.count_order.iter().map(|id| session.bucket(id)));
         self.receipts.push_report_ids(session, &mut keys);
         keys.extend(self.has_usage().then(|| session.unreported()));

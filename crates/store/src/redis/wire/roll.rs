@@ -8,7 +8,9 @@ use crate::redis::error::CallError;
 use crate::redis::scripts::ScriptCall;
 use crate::redis::server_info::ServerInfo;
 use crate::redis::timeouts::META_TTL;
-use crate::resend::{Enrolment, Journal, Listed, Opened, RollChange, STRUCK_OFF_AFTER, Standing, Turn};
+use crate::resend::{
+    Enrolment, Journal, Listed, Opened, RollChange, STRUCK_OFF_AFTER, SequenceNumber, Standing,
+};
 use bytes::{Buf as _, Bytes};
 use fred::types::Key;
 use quorate_quota::amount::Micros;
@@ -17,15 +19,16 @@ use quorate_quota::bucket::EXACT_MAX;
 /// The scores of a replica that asks for a roll call, and of one that has stopped.
 const PLEADS: i64 = -2;
 const LEAVES: i64 = -4;
-/// Where the turn begins in a call's second argument.
-const TURN_AT: usize = 16;
+/// Where the sequence number begins in a call's second argument.
+const SEQUENCE_AT: usize = 16;
 
-/// Appends a `turn`, and the `expected` numbers of all writers, to a call's second argument.
-pub(super) fn with_turn(head: &[u8], turn: Option<Turn>, expected: &[u64]) -> Bytes {
-    let turn = turn.map_or([1, 0, 0], |turn| [1 + 8 * turn.writer as u64, turn.after, turn.number]);
-    let mut argument = Vec::with_capacity(head.len() + 8 * (turn.len() + expected.len()));
+/// Appends a `sequence`, and the `expected` numbers of all writers, to a call's second argument.
+pub(super) fn with_sequence(head: &[u8], sequence: Option<SequenceNumber>, expected: &[u64]) -> Bytes {
+    let sequence = sequence
+        .map_or([1, 0, 0], |sequence| [1 + 8 * sequence.writer as u64, sequence.after, sequence.number]);
+    let mut argument = Vec::with_capacity(head.len() + 8 * (sequence.len() + expected.len()));
     argument.extend_from_slice(head);
-    turn.iter().chain(expected).for_each(|number| put(&mut argument, exact_u64(*number)));
+    sequence.iter().chain(expected).for_each(|number| put(&mut argument, exact_u64(*number)));
     argument.into()
 }
 
@@ -35,10 +38,15 @@ pub(in crate::redis) fn resent_range(at: Micros) -> TimeRange {
 }
 
 impl ScriptCall {
-    /// The call as `turn.lua` takes it. Without a `turn`, it only checks the `expected` numbers.
-    pub(in crate::redis) fn numbered(mut self, key: &Key, turn: Option<Turn>, expected: &[u64]) -> Self {
+    /// The call as `sequence.lua` takes it. Without a `sequence`, it only checks the `expected` numbers.
+    pub(in crate::redis) fn numbered(
+        mut self,
+        key: &Key,
+        sequence: Option<SequenceNumber>,
+        expected: &[u64],
+    ) -> Self {
         self.keys.push(key.clone());
-        self.args[1] = with_turn(&self.args[1], turn, expected);
+        self.args[1] = with_sequence(&self.args[1], sequence, expected);
         self
     }
 
@@ -48,17 +56,21 @@ impl ScriptCall {
         self
     }
 
-    /// A numbered call with another time range and `turn`.
-    pub(in crate::redis) fn renumbered(mut self, (from, until): TimeRange, turn: Turn) -> Option<Self> {
-        *self.args.get_mut(1)? = with_turn(&doubles(&[from.0, until.0]), Some(turn), &[]);
+    /// A numbered call with another time range and `sequence`.
+    pub(in crate::redis) fn renumbered(
+        mut self,
+        (from, until): TimeRange,
+        sequence: SequenceNumber,
+    ) -> Option<Self> {
+        *self.args.get_mut(1)? = with_sequence(&doubles(&[from.0, until.0]), Some(sequence), &[]);
         Some(self)
     }
 
     /// That of a numbered call.
-    pub(in crate::redis) fn turn(&self) -> Option<Turn> {
-        let mut reader = AnswerReader(Bytes::copy_from_slice(self.args.get(1)?.get(TURN_AT..)?));
+    pub(in crate::redis) fn sequence(&self) -> Option<SequenceNumber> {
+        let mut reader = AnswerReader(Bytes::copy_from_slice(self.args.get(1)?.get(SEQUENCE_AT..)?));
         let mut next = || reader.unsigned().ok();
-        Some(Turn { writer: usize::try_from(next()? / 8).ok()?, after: next()?, number: next()? })
+        Some(SequenceNumber { writer: usize::try_from(next()? / 8).ok()?, after: next()?, number: next()? })
     }
 }
 
@@ -183,7 +195,7 @@ impl SessionKeys {
 
     pub fn enrol(&self, (replica, term): (u64, u64), expected: &[u64], step: EnrolStep) -> ScriptCall {
         let head = doubles(&[exact_u64(replica), exact_u64(term)]);
-        let mut args = vec![self.caller.clone(), with_turn(&head, None, expected)];
+        let mut args = vec![self.caller.clone(), with_sequence(&head, None, expected)];
         match step {
             EnrolStep::Sign => args.push("sign".into()),
             EnrolStep::Deposit(deposit) => args.extend(["deposit".into(), deposit.into()]),

@@ -6,7 +6,7 @@ use crate::maps::BucketMap;
 use crate::redis::clock::TimeRange;
 use crate::redis::error::CallError;
 use crate::redis::scripts::ScriptCall;
-use crate::resend::Turn;
+use crate::resend::SequenceNumber;
 use crate::{CountStatus, Listing, StoredCount, UsageCharge, UsageRefund};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -39,9 +39,9 @@ pub(in crate::redis) struct AnswerCopy {
 }
 
 impl AnswerCopy {
-    /// For the call that has this `turn` in the daemon with this id.
-    pub fn of(daemon: u64, turn: Turn) -> Self {
-        Self { place: daemon << 12 | turn.writer as u64, call: turn.number.to_le_bytes() }
+    /// For the call that has this `sequence` in the daemon with this id.
+    pub fn of(daemon: u64, sequence: SequenceNumber) -> Self {
+        Self { place: daemon << 12 | sequence.writer as u64, call: sequence.number.to_le_bytes() }
     }
 
     /// This call's answer, if that is what its key has `stored`.
