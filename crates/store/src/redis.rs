@@ -1,8 +1,8 @@
 //! Buckets in a region's Redis, read and written by atomic Lua scripts.
 //!
-//! **Requests** pass through `handle`, `shards` (for a Redis Cluster only), `lane` and `pump`, which batches
-//! concurrent requests into one call. `wire` encodes the call and `scripts` runs it. A call times out by
-//! its `patience`, and an answer that comes `late` is refunded.
+//! **Requests** pass through `handle`, `shards` (for a Redis Cluster only), `lane` and `batcher`, which
+//! batches concurrent requests into one call. `wire` encodes the call and `scripts` runs it. A call times out
+//! by its `patience`, and an answer that comes `late` is refunded.
 //!
 //! **Sessions.** A meta key records which daemon owns the buckets, on which run of which server, and when the
 //! data began. Every script checks it first. The `control` task takes it (`attach`). If the data is lost, a
@@ -30,6 +30,7 @@
 
 mod attach;
 mod backoff;
+mod batcher;
 mod checkpoint;
 mod clock;
 mod cluster_nodes;
@@ -64,7 +65,6 @@ mod placement;
 mod primary;
 mod probe;
 mod prolong;
-mod pump;
 mod receipt_room;
 mod roll_call;
 mod salvage;

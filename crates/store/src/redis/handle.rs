@@ -13,7 +13,7 @@ use super::split::by_shard;
 use super::state::{ConnectionCell, RedisState, Sharing, lock};
 use super::timeouts::{META_TTL, QUEUE_WAIT_MAX};
 use super::wire::{DatasetMark, KeyPrefix};
-use super::{control, installation, pump, slots, stop, succession, worker};
+use super::{batcher, control, installation, slots, stop, succession, worker};
 use crate::accounts::{self, AccountedStore, Accounts, Dataset};
 use crate::installation::{Folder, InstallationCheck, Refusal, Traces};
 use crate::link::Company;
@@ -148,14 +148,14 @@ impl RedisStore {
     }
 
     fn run(state: RedisState, history: SessionHistory) -> Self {
-        let (store, pumps) = Self::from_state(Arc::new(state));
+        let (store, batchers) = Self::from_state(Arc::new(state));
         let state = store.shards.state.clone();
         let cells: Vec<Arc<ConnectionCell>> =
             store.shards.lanes.iter().map(|lane| lane.cell.clone()).collect();
         tokio::spawn(async move {
             tokio::select! {
                 () = control::supervise(&state, &cells, history) => {}
-                _ = join_all(pumps) => {}
+                _ = join_all(batchers) => {}
                 () = state.until_closed() => {}
             }
             cells.iter().for_each(|cell| cell.live.store(None));
@@ -169,13 +169,13 @@ impl RedisStore {
     /// Outside a tokio runtime.
     #[must_use]
     pub fn worker(&self) -> Self {
-        let (store, pumps) = Self::from_state(self.shards.state.clone());
-        for (lane, pump) in store.shards.lanes.iter().zip(pumps) {
+        let (store, batchers) = Self::from_state(self.shards.state.clone());
+        for (lane, batcher) in store.shards.lanes.iter().zip(batchers) {
             let (state, shard, cell) = (store.shards.state.clone(), lane.shard.clone(), lane.cell.clone());
             tokio::spawn(async move {
                 tokio::select! {
                     () = worker::supervise(&shard, &cell) => {}
-                    () = pump => {}
+                    () = batcher => {}
                     () = state.until_closed() => {}
                 }
                 cell.live.store(None);
@@ -185,10 +185,10 @@ impl RedisStore {
     }
 
     fn from_state(state: Arc<RedisState>) -> (Self, Vec<impl Future<Output = ()> + Send + 'static>) {
-        let (mut lanes, mut pumps) = (Vec::new(), Vec::new());
+        let (mut lanes, mut batchers) = (Vec::new(), Vec::new());
         let arrivals = Arrivals::default();
         for shard in &state.shards {
-            let (jobs, queue) = mpsc::channel(pump::QUEUE_MAX);
+            let (jobs, queue) = mpsc::channel(batcher::QUEUE_MAX);
             let (shard, cell) = (shard.clone(), Arc::<ConnectionCell>::default());
             let (linger, arrivals) = (Linger::new(arrivals.clone()), arrivals.clone());
             lanes.push(Lane {
@@ -199,9 +199,9 @@ impl RedisStore {
                 only_placed: None,
                 arrivals,
             });
-            pumps.push(async move { pump::pump(&shard, &cell, queue, linger).await });
+            batchers.push(async move { batcher::run_batcher(&shard, &cell, queue, linger).await });
         }
-        (Self { shards: Shards { state, lanes: lanes.into() } }, pumps)
+        (Self { shards: Shards { state, lanes: lanes.into() } }, batchers)
     }
 
     /// The current session, or the reason why there is none. If only the control task has lost its

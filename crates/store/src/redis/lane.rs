@@ -9,7 +9,7 @@ use super::state::{ConnectionCell, LiveConnection, ShardState};
 use super::timeouts::{BUSY_MAX, META_TTL};
 use super::wire::{self, DatasetMark};
 use super::writers::{Call, write, write_as_is};
-use super::{patience, pump};
+use super::{batcher, patience};
 use crate::resend::{Effect, PrepareAgain};
 use crate::{
     CountPage, CountStatus, Install, KeyCursor, Listing, Prepare, Prepared, Session, StoreError, StoredCount,
@@ -36,7 +36,7 @@ const COUNTS_PER_TRIP: usize = 3 * BUCKETS_PER_CALL;
 pub(super) struct Lane {
     pub(super) shard: Arc<ShardState>,
     pub(super) cell: Arc<ConnectionCell>,
-    pub(super) jobs: mpsc::Sender<pump::Job>,
+    pub(super) jobs: mpsc::Sender<batcher::Job>,
     /// If set, calls that bypass the queue fail under any other session.
     pub(super) only_in: Option<Session>,
     /// If set, they fail under any other placement.
@@ -93,8 +93,8 @@ impl Lane {
         self.await_call(&live, StoreCall::Heartbeat, renew_on(&self.shard, &live, liveness)).await
     }
 
-    /// Queues a request's charges on this shard for the pump, and waits for the answer. It fails unless the
-    /// data has the `placement` that chose this shard.
+    /// Queues a request's charges on this shard for the batcher, and waits for the answer. It fails unless
+    /// the data has the `placement` that chose this shard.
     pub(super) async fn take(
         &self,
         take: Take,
@@ -108,13 +108,13 @@ impl Lane {
             return Err(StoreError::Unavailable);
         }
         let (reply, answer) = oneshot::channel();
-        let waiter = pump::Waiter { send_by, reply };
-        self.jobs.try_send(pump::Job { take, placement, waiter }).map_err(|_| StoreError::Unavailable)?;
+        let waiter = batcher::Waiter { send_by, reply };
+        self.jobs.try_send(batcher::Job { take, placement, waiter }).map_err(|_| StoreError::Unavailable)?;
         self.arrivals.add();
         answer.await.unwrap_or(Err(StoreError::Unknown))
     }
 
-    /// Runs a script directly, bypassing the pump and without a number.
+    /// Runs a script directly, bypassing the batcher and without a number.
     async fn call<T>(
         &self,
         script: &Script,

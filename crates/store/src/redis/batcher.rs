@@ -4,7 +4,7 @@
 //! call share the next one. They wait for it while Redis keeps answering, until [`Waiter::send_by`].
 //!
 //! **Circuit breaker.** A call that times out stays in flight, as a probe of the frozen Redis. Until its
-//! answer arrives or its session ends, the pump sends nothing and refuses requests at once.
+//! answer arrives or its session ends, the batcher sends nothing and refuses requests at once.
 
 use super::exchange::{self, Answered, Failure, MissedAnswer, SessionLane};
 use super::late;
@@ -65,7 +65,7 @@ struct Gathered {
 }
 
 /// Sends queued requests and delivers their answers, until all senders are dropped.
-pub(super) async fn pump(
+pub(super) async fn run_batcher(
     shard: &Arc<ShardState>,
     cell: &Arc<ConnectionCell>,
     mut jobs: mpsc::Receiver<Job>,
