@@ -30,6 +30,7 @@
 
 mod attach;
 mod backoff;
+mod batch_delay;
 mod batcher;
 mod checkpoint;
 mod clock;
@@ -53,7 +54,6 @@ mod keeper;
 mod lane;
 mod late;
 mod lifetimes;
-mod linger;
 mod link;
 mod location;
 mod login;

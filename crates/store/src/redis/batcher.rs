@@ -6,9 +6,9 @@
 //! **Circuit breaker.** A call that times out stays in flight, as a probe of the frozen Redis. Until its
 //! answer arrives or its session ends, the batcher sends nothing and refuses requests at once.
 
+use super::batch_delay::BatchDelay;
 use super::exchange::{self, Answered, Failure, MissedAnswer, SessionLane};
 use super::late;
-use super::linger::Linger;
 use super::patience::{Patience, Stalls};
 use super::placement::Placement;
 use super::state::{ConnectionCell, LiveConnection, ShardState};
@@ -69,7 +69,7 @@ pub(super) async fn run_batcher(
     shard: &Arc<ShardState>,
     cell: &Arc<ConnectionCell>,
     mut jobs: mpsc::Receiver<Job>,
-    mut linger: Linger,
+    mut batch_delay: BatchDelay,
 ) {
     let mut calls: FuturesUnordered<BoxFuture<'_, (u64, Outcomes)>> = FuturesUnordered::new();
     let (mut sent, mut stalls, mut sessions) = (0, Stalls::default(), shard.attached.subscribe());
@@ -77,7 +77,7 @@ pub(super) async fn run_batcher(
     let mut waiting: Option<Job> = None;
     // One timer serves all requests, because a timer for each would cost more than this loop.
     let mut timer = pin!(sleep_until(Instant::now()));
-    let (mut is_set, mut is_lingering) = (false, false);
+    let (mut is_set, mut is_delayed) = (false, false);
     loop {
         // Queued requests need no timer: they proceed when a pending call completes or times out.
         let next = pending.iter().filter(|call| !call.is_late()).map(|call| call.patience.next_check()).min();
@@ -105,17 +105,17 @@ pub(super) async fn run_batcher(
                 Some(job) => waiting = Some(job),
                 None => return,
             },
-            () = std::future::ready(()), if is_lingering => {}
+            () = std::future::ready(()), if is_delayed => {}
         }
-        is_lingering = false;
+        is_delayed = false;
         if cell.overdue.load(Ordering::Relaxed) {
             refuse_all(&mut waiting, &mut jobs);
             continue;
         }
         if pending.len() < CALLS_MAX && waiting.is_some() {
-            is_lingering = linger.waits(|| 1 + jobs.len()).await;
+            is_delayed = batch_delay.waits(|| 1 + jobs.len()).await;
         }
-        while !is_lingering && pending.len() < CALLS_MAX && waiting.is_some() {
+        while !is_delayed && pending.len() < CALLS_MAX && waiting.is_some() {
             let Some(live) = cell.live.load_full() else {
                 refuse_all(&mut waiting, &mut jobs);
                 break;

@@ -1,10 +1,10 @@
 //! The Redis store's public handle, which starts its tasks and routes each operation.
 
 use super::attach::SessionHistory;
+use super::batch_delay::{Arrivals, BatchDelay};
 use super::config::{RedisConfig, RedisConfigError};
 use super::deployment::Deployment;
 use super::lane::Lane;
-use super::linger::{Arrivals, Linger};
 use super::memo::Memo;
 use super::owner::{OwnerWatch, Sighting};
 use super::placement::Placement;
@@ -190,7 +190,7 @@ impl RedisStore {
         for shard in &state.shards {
             let (jobs, queue) = mpsc::channel(batcher::QUEUE_MAX);
             let (shard, cell) = (shard.clone(), Arc::<ConnectionCell>::default());
-            let (linger, arrivals) = (Linger::new(arrivals.clone()), arrivals.clone());
+            let (batch_delay, arrivals) = (BatchDelay::new(arrivals.clone()), arrivals.clone());
             lanes.push(Lane {
                 shard: shard.clone(),
                 cell: cell.clone(),
@@ -199,7 +199,7 @@ impl RedisStore {
                 only_placed: None,
                 arrivals,
             });
-            batchers.push(async move { batcher::run_batcher(&shard, &cell, queue, linger).await });
+            batchers.push(async move { batcher::run_batcher(&shard, &cell, queue, batch_delay).await });
         }
         (Self { shards: Shards { state, lanes: lanes.into() } }, batchers)
     }

@@ -1,8 +1,8 @@
 //! The store's operations on one shard.
 
+use super::batch_delay::Arrivals;
 use super::clock::TimeRange;
 use super::error::CallError;
-use super::linger::Arrivals;
 use super::placement::Placement;
 use super::scripts::{SCRIPTS, ScriptCall, run};
 use super::state::{ConnectionCell, LiveConnection, ShardState};

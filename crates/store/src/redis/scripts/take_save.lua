@@ -3,7 +3,7 @@
 
 -- Redis blocks while it removes expired keys, and those of a flood would expire as fast as they came. So a
 -- call with several buckets keeps its token buckets for up to 30 s longer. The clock's last digits choose.
-local linger = last_bucket > 2 and now % 31 * 1000000 or 0
+local ttl_jitter = last_bucket > 2 and now % 31 * 1000000 or 0
 -- Absent buckets of one shape mostly end at the same level, so they share the encoding of the last one.
 local shared_level, shared_until, shared_value = nil, 0, ''
 
@@ -28,9 +28,9 @@ for k = 2, last_bucket do
       level, rate, cap, length = 0, 0, 0, old and string.byte(old, -1)
       keep_until = log.last_at > now and log.last_at or now
     elseif rate >= 0 or initial < 0 then
-      keep_until = now + time_to_fill(level, rate, cap) + linger
+      keep_until = now + time_to_fill(level, rate, cap) + ttl_jitter
       if initial >= 0 or not dataset_full then
-        keep_until = max(keep_until, absent_full_at(rate, cap, initial, initial_at) + linger)
+        keep_until = max(keep_until, absent_full_at(rate, cap, initial, initial_at) + ttl_jitter)
       end
     elseif initial > now then
       keep_until = initial

@@ -26,13 +26,13 @@ impl Arrivals {
 }
 
 /// Decides for one shard whether its next batch waits.
-pub(super) struct Linger {
+pub(super) struct BatchDelay {
     arrivals: Arrivals,
     /// The arrivals when the batch began to wait.
     began: Option<usize>,
 }
 
-impl Linger {
+impl BatchDelay {
     pub(super) fn new(arrivals: Arrivals) -> Self {
         Self { arrivals, began: None }
     }
@@ -56,10 +56,10 @@ mod tests {
     /// How often a batch of this `size` waits, if the worker queues 10 requests in each of its first `turns`.
     async fn waits(size: usize, turns: usize) -> usize {
         let arrivals = Arrivals::default();
-        let (mut linger, mut waits) = (Linger::new(arrivals.clone()), 0);
+        let (mut batch_delay, mut waits) = (BatchDelay::new(arrivals.clone()), 0);
         loop {
             let worker = async { (0..if waits < turns { 10 } else { 0 }).for_each(|_| arrivals.add()) };
-            if !futures::future::join(linger.waits(|| size), worker).await.0 {
+            if !futures::future::join(batch_delay.waits(|| size), worker).await.0 {
                 return waits;
             }
             waits += 1;
