@@ -2,8 +2,8 @@
 
 use super::customers::{Reader, Recent};
 use super::edition::{Edition, LaterChanges};
+use super::liveness_socket::LivenessSocket;
 use super::messages::{Bulletin, Debt, PERIOD, Report, SILENT_AFTER, Status, decode, encode};
-use super::pulse::Pulse;
 use super::reporter::Reporter;
 use super::roster::take_outcomes;
 use super::signer::Signer;
@@ -47,7 +47,7 @@ const OTHER_REDACTION: &str = "its `redact` or `redact_key` differs; use the sam
 /// How a replica appears to its member.
 #[derive(Clone, Debug)]
 pub struct Identity {
-    /// New with each process. See [`Pulse`].
+    /// New with each process. See [`LivenessSocket`].
     pub id: u64,
     /// For operators.
     pub name: String,
@@ -98,17 +98,17 @@ impl<S: ReplicaLink> Follower<S> {
         Self { store, core, identity, signer, pool, accounts, published, started_at: clock::now(), state }
     }
 
-    /// Lets the member watch this `pulse`.
+    /// Lets the member watch this `liveness_socket`.
     #[must_use]
-    pub fn with_pulse(mut self, pulse: Arc<Pulse>) -> Self {
-        self.signer.pulse = Some(pulse);
+    pub fn with_liveness_socket(mut self, liveness_socket: Arc<LivenessSocket>) -> Self {
+        self.signer.liveness_socket = Some(liveness_socket);
         self
     }
 
     /// Wraps a worker's connection for its limiter.
     pub fn store(&self, store: S) -> ReplicaStore<S> {
         let (accounts, pool) = (Arc::clone(&self.accounts), Arc::clone(&self.pool));
-        ReplicaStore { store, accounts, pool, pulse: self.signer.pulse.clone() }
+        ReplicaStore { store, accounts, pool, liveness_socket: self.signer.liveness_socket.clone() }
     }
 
     /// Runs until it is dropped.

@@ -9,7 +9,7 @@
 //! | `customers`, in pieces | their `writer` | their `reader` |
 //! | demand one way, news of leases the other | `inbox` | `reporter` |
 //! | each replica's status and traffic | `roster` | `follower` |
-//! | who may hold usage in memory | `roll` | `signer`, and on the same host `pulse` |
+//! | who may hold usage in memory | `roll` | `signer`, and on the same host `liveness_socket` |
 //!
 //! The bound rests on the store's [`ReplicaGate`](quorate_store::link::ReplicaGate), and on the member's
 //! `history`. The `messages` may be lost or late. A standby's `lookout` decides when it runs the member's
@@ -21,10 +21,10 @@ mod follower;
 mod history;
 mod host;
 mod inbox;
+mod liveness_socket;
 mod lookout;
 mod messages;
 mod publisher;
-mod pulse;
 mod reporter;
 mod roll;
 mod roster;
@@ -34,8 +34,8 @@ mod store;
 pub use follower::{Follower, Identity};
 pub use history::{History, HistoryFile, HistoryOnDisk};
 pub use host::Host;
+pub use liveness_socket::LivenessSocket;
 pub use lookout::{Duty, Lookout, StandbyHistory};
 pub use publisher::HostConfig;
-pub use pulse::Pulse;
 pub use roster::{KnownReplica, Roster, take_outcomes};
 pub use store::ReplicaStore;

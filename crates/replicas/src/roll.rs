@@ -6,13 +6,13 @@
 //!
 //! | the member finds that a replica | the log gets |
 //! | --- | --- |
-//! | has ended with an empty backlog, by the roll, its last status or its [pulse] | nothing |
+//! | has ended with an empty backlog, by the roll, its last status or its liveness socket | nothing |
 //! | has ended otherwise, has dropped usage, or has a successor at its place | a gap that ends now |
 //! | is only silent | a gap without an end |
 //! | is heard again with an empty backlog | the withdrawal of that gap |
 
+use super::liveness_socket::{self, Watcher};
 use super::messages::{PERIOD, UsageStatus};
-use super::pulse::{self, Watcher};
 use quorate_clock as clock;
 use quorate_leases::ReplicaUsage;
 use quorate_pool::ReplicaFate;
@@ -190,10 +190,10 @@ impl Roll {
         let running = || all.values().filter(|heard| heard.is_running());
         let has_ended = |entry: u64| {
             let is_watched = all.values().any(|heard| heard.entry == entry && heard.watcher.is_some());
-            let has_successor = || running().any(|heard| pulse::have_one_place(heard.entry, entry));
+            let has_successor = || running().any(|heard| liveness_socket::have_one_place(heard.entry, entry));
             !is_watched
                 && !running().any(|heard| heard.entry == entry)
-                && (has_successor() || pulse::is_gone(entry))
+                && (has_successor() || liveness_socket::is_gone(entry))
         };
         if answering >= ABSENT_AFTER {
             fates.extend(call.absent.iter().map(|entry| (*entry, ReplicaFate::Silent)));

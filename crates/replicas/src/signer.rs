@@ -1,7 +1,7 @@
 //! A replica's side of the [roll](super::roll): it says until when the store has all its usage.
 
+use super::liveness_socket::LivenessSocket;
 use super::messages::{PERIOD, UsageStatus};
-use super::pulse::Pulse;
 use quorate_clock as clock;
 use quorate_leases::ANSWERED_WITHIN;
 use quorate_limiter::Core;
@@ -22,7 +22,7 @@ const ANSWERS_SPAN: Micros = Micros::seconds(8);
 #[derive(Debug)]
 pub(super) struct Signer {
     id: u64,
-    pub pulse: Option<Arc<Pulse>>,
+    pub liveness_socket: Option<Arc<LivenessSocket>>,
     /// The roll may have the replica's entry.
     may_be_listed: AtomicBool,
     datasets: Mutex<Datasets>,
@@ -37,7 +37,7 @@ struct Datasets {
 
 impl Signer {
     pub(super) fn new(id: u64) -> Self {
-        Self { id, pulse: None, may_be_listed: AtomicBool::new(false), datasets: Mutex::default() }
+        Self { id, liveness_socket: None, may_be_listed: AtomicBool::new(false), datasets: Mutex::default() }
     }
 
     /// A replica that drops usage abandons its entry, so that the member finds a gap.
@@ -47,11 +47,11 @@ impl Signer {
 
     /// Runs until it is dropped.
     pub(super) async fn run(&self, store: &impl ReplicaLink, core: &Core) -> Infallible {
-        let Some(pulse) = &self.pulse else { return self.sign(store, core).await };
+        let Some(liveness_socket) = &self.liveness_socket else { return self.sign(store, core).await };
         tokio::select! {
             biased;
             never = self.sign(store, core) => never,
-            never = pulse.run() => never,
+            never = liveness_socket.run() => never,
         }
     }
 
@@ -60,7 +60,9 @@ impl Signer {
         loop {
             let (now, has_backlog) = (clock::now(), core.has_backlog());
             empty_at = if has_backlog { empty_at } else { now };
-            self.pulse.iter().for_each(|pulse| pulse.update(|| core.has_backlog()));
+            self.liveness_socket
+                .iter()
+                .for_each(|liveness_socket| liveness_socket.update(|| core.has_backlog()));
             let must_sign = has_backlog || core.active().keeps_usage;
             if let Some(shared) = store.shared_clock().filter(|_| must_sign) {
                 self.may_be_listed.store(true, Ordering::Relaxed);
@@ -74,12 +76,13 @@ impl Signer {
         }
     }
 
-    /// Says that the replica has stopped, unless usage ends with it. It waits a while for a store that is away.
+    /// Says that the replica has stopped, unless usage ends with it. It waits a while for a store that is
+    /// away.
     pub(super) async fn sign_off(&self, store: &impl ReplicaLink, core: &Core) {
         if core.has_backlog() {
             return;
         }
-        self.pulse.iter().for_each(|pulse| pulse.finish());
+        self.liveness_socket.iter().for_each(|liveness_socket| liveness_socket.finish());
         let until = clock::now() + HAND_OVER_WITHIN;
         while self.may_be_listed.load(Ordering::Relaxed)
             && store.sign_roll(self.entry(core), Some(SIGNED_OFF)).await.is_err()

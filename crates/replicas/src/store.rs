@@ -1,7 +1,7 @@
 //! The store as a replica's limiter sees it: with the member's accounts in front of `split` quotas.
 
+use super::liveness_socket::LivenessSocket;
 use super::messages::decode;
-use super::pulse::Pulse;
 use quorate_limiter::remote_pool::RemotePool;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -17,19 +17,22 @@ pub struct ReplicaStore<S> {
     pub(super) accounts: Arc<RemoteAccounts>,
     pub(super) pool: Arc<RemotePool>,
     /// Hears of a failure before any request is admitted without the store.
-    pub(super) pulse: Option<Arc<Pulse>>,
+    pub(super) liveness_socket: Option<Arc<LivenessSocket>>,
 }
 
 impl<S: ReplicaLink> Store for ReplicaStore<S> {
     async fn take(&self, take: Take) -> Result<Taken, StoreError> {
-        let (store, pulse) = (&self.store, self.pulse.as_ref().filter(|_| !take.usage.is_empty()));
+        let (store, liveness_socket) =
+            (&self.store, self.liveness_socket.as_ref().filter(|_| !take.usage.is_empty()));
         let taken = if take.accounts.windows.is_empty() {
             store.take_direct(take).await
         } else {
             let read = |bucket| async move { Ok(decode(&store.read_opened(bucket).await?)) };
             Box::pin(self.accounts.take(store, take, self.pool.member_is_away(), read)).await
         };
-        taken.inspect_err(|_| pulse.iter().for_each(|pulse| pulse.note_failure()))
+        taken.inspect_err(|_| {
+            liveness_socket.iter().for_each(|liveness_socket| liveness_socket.note_failure())
+        })
     }
 
     fn emptied_at(&self) -> Option<Micros> {
@@ -38,7 +41,9 @@ impl<S: ReplicaLink> Store for ReplicaStore<S> {
 
     async fn contains(&self, buckets: Vec<BucketId>) -> Result<(u64, Vec<bool>), StoreError> {
         let found = self.store.contains(buckets).await;
-        found.inspect_err(|_| self.pulse.iter().for_each(|pulse| pulse.note_failure()))
+        found.inspect_err(|_| {
+            self.liveness_socket.iter().for_each(|liveness_socket| liveness_socket.note_failure())
+        })
     }
 
     /// Only the member changes leases.

@@ -59,7 +59,7 @@ fn address(id: u64) -> io::Result<String> {
 
 /// A replica's socket, on which it tells its member whether it may hold usage.
 #[derive(Debug)]
-pub struct Pulse {
+pub struct LivenessSocket {
     id: u64,
     listener: Option<UnixListener>,
     state: Mutex<State>,
@@ -72,7 +72,7 @@ struct State {
     failed_at: Micros,
 }
 
-impl Pulse {
+impl LivenessSocket {
     /// Chooses an id for the replica at this `place`.
     #[must_use]
     pub fn new(place: &str) -> Self {
@@ -221,29 +221,29 @@ mod tests {
     async fn a_watcher_learns_of_the_end_and_of_usage_that_ends_with_it() {
         for has_failed in [false, true] {
             let place = format!("test {}", rand::random::<u64>());
-            let pulse = Pulse::new(&place);
-            let (id, mut watcher) = (pulse.id(), Watcher::of(pulse.id()).unwrap());
+            let liveness_socket = LivenessSocket::new(&place);
+            let (id, mut watcher) = (liveness_socket.id(), Watcher::of(liveness_socket.id()).unwrap());
             let is_watched = async {
-                while pulse.state().watchers.is_empty() {
+                while liveness_socket.state().watchers.is_empty() {
                     tokio::task::yield_now().await;
                 }
             };
             tokio::select! {
                 () = is_watched => {}
-                never = pulse.run() => match never {},
+                never = liveness_socket.run() => match never {},
             }
             if has_failed {
-                pulse.note_failure();
-                pulse.update(|| false);
+                liveness_socket.note_failure();
+                liveness_socket.update(|| false);
             }
             assert!(watcher.end().is_none() && !is_gone(id));
-            assert!(!have_one_place(id, Pulse::new(&place).id()), "two cannot run at one place");
-            drop(pulse);
+            assert!(!have_one_place(id, LivenessSocket::new(&place).id()), "two cannot run at one place");
+            drop(liveness_socket);
             // A child that another test has forked may hold the socket until it executes its program.
             let has_ended = || std::future::ready(hold(watcher.end().is_some() && is_gone(id), String::new));
             eventually("the pulse to end", HANG, has_ended).await;
             assert_eq!(watcher.end(), Some(has_failed));
-            assert!(have_one_place(id, Pulse::new(&place).id()));
+            assert!(have_one_place(id, LivenessSocket::new(&place).id()));
         }
     }
 }
