@@ -18,6 +18,9 @@ macro_rules! event {
     ($level:ident, name: $name:expr, $($line:tt)+) => {
         $crate::tracing::event!(name: $name, target: $crate::target!(), $crate::tracing::Level::$level, $($line)+)
     };
+    ($level:ident, target: $target:expr, $($line:tt)+) => {
+        $crate::tracing::event!(target: $target, $crate::tracing::Level::$level, $($line)+)
+    };
     ($level:ident, $($line:tt)+) => {
         $crate::tracing::event!(target: $crate::target!(), $crate::tracing::Level::$level, $($line)+)
     };

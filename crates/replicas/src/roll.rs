@@ -24,6 +24,9 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::time::sleep;
 
+/// Operators filter by this, so it does not follow the name of the module.
+const LOG_TARGET: &str = "quorate::replicas::roll";
+
 /// A replica that has not signed for this long is late, and keeps windows from becoming final.
 const LATE_AFTER: Micros = Micros::seconds(3);
 /// How long a replica may fail to sign while the store answers its member.
@@ -250,9 +253,13 @@ impl Heard {
 fn log(fate: ReplicaFate) {
     match fate {
         ReplicaFate::Silent => {
-            quorate_logging::warn!("a replica is silent or behind, and may hold usage that Redis lacks")
+            quorate_logging::warn!(target: LOG_TARGET, "a replica is silent or behind, and may hold usage that Redis lacks")
         }
-        ReplicaFate::Ended => quorate_logging::warn!("a replica has ended, and usage may have gone with it"),
-        ReplicaFate::Delivered => quorate_logging::info!("a replica that was silent has lost no usage"),
+        ReplicaFate::Ended => {
+            quorate_logging::warn!(target: LOG_TARGET, "a replica has ended, and usage may have gone with it")
+        }
+        ReplicaFate::Delivered => {
+            quorate_logging::info!(target: LOG_TARGET, "a replica that was silent has lost no usage")
+        }
     }
 }
