@@ -6,8 +6,8 @@ use super::liveness_socket::LivenessSocket;
 use super::messages::{Bulletin, Debt, PERIOD, Report, SILENT_AFTER, Status, decode, encode};
 use super::reporter::Reporter;
 use super::roster::take_outcomes;
-use super::signer::Signer;
 use super::store::ReplicaStore;
+use super::usage_watermark::UsageWatermark;
 use quorate_clock as clock;
 use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::denial_log::Minute;
@@ -59,7 +59,7 @@ pub struct Follower<S> {
     store: S,
     core: Arc<Core>,
     identity: Identity,
-    signer: Signer,
+    usage_watermark: UsageWatermark,
     pool: Arc<RemotePool>,
     accounts: Arc<RemoteAccounts>,
     published: Notify,
@@ -94,21 +94,31 @@ impl<S: ReplicaLink> Follower<S> {
     pub fn new(store: S, core: Arc<Core>, identity: Identity) -> Self {
         let pool = core.pool().remote().cloned().unwrap_or_default();
         let (accounts, published, state) = Default::default();
-        let signer = Signer::new(identity.id);
-        Self { store, core, identity, signer, pool, accounts, published, started_at: clock::now(), state }
+        let usage_watermark = UsageWatermark::new(identity.id);
+        Self {
+            store,
+            core,
+            identity,
+            usage_watermark,
+            pool,
+            accounts,
+            published,
+            started_at: clock::now(),
+            state,
+        }
     }
 
     /// Lets the member watch this `liveness_socket`.
     #[must_use]
     pub fn with_liveness_socket(mut self, liveness_socket: Arc<LivenessSocket>) -> Self {
-        self.signer.liveness_socket = Some(liveness_socket);
+        self.usage_watermark.liveness_socket = Some(liveness_socket);
         self
     }
 
     /// Wraps a worker's connection for its limiter.
     pub fn store(&self, store: S) -> ReplicaStore<S> {
         let (accounts, pool) = (Arc::clone(&self.accounts), Arc::clone(&self.pool));
-        ReplicaStore { store, accounts, pool, liveness_socket: self.signer.liveness_socket.clone() }
+        ReplicaStore { store, accounts, pool, liveness_socket: self.usage_watermark.liveness_socket.clone() }
     }
 
     /// Runs until it is dropped.
@@ -121,7 +131,7 @@ impl<S: ReplicaLink> Follower<S> {
             never = self.follow() => never,
             never = reporter.run() => never,
             never = self.hand_back() => never,
-            never = self.signer.run(store, core) => never,
+            never = self.usage_watermark.run(store, core) => never,
         }
     }
 
@@ -132,7 +142,7 @@ impl<S: ReplicaLink> Follower<S> {
 
     /// Tells the member that this replica has stopped.
     pub async fn sign_off(&self) {
-        self.signer.sign_off(&self.store, &self.core).await;
+        self.usage_watermark.sign_off(&self.store, &self.core).await;
         self.send_status(true).await;
     }
 
@@ -359,7 +369,7 @@ impl<S: ReplicaLink> Follower<S> {
             bucket_denials,
             outcomes: take_outcomes(&self.core),
             unmatched: self.core.metrics().unmatched_requests.take(),
-            usage: self.signer.status(&self.store, &self.core),
+            usage: self.usage_watermark.status(&self.store, &self.core),
             ..Report::default()
         };
         let sent = self.store.send(Mailbox::Member, encode(&report)).await;

@@ -62,7 +62,7 @@ impl<S: ReplicaLink, H: HistoryFile> Host<S, H> {
                 biased;
                 () = publish => {}
                 never = inbox::run(&store, &core, &roster, accounts.as_deref(), &progress) => match never {},
-                never = roster.roll.run(&store) => match never {},
+                never = roster.unbilled.run(&store) => match never {},
             }
         }
     }
@@ -73,7 +73,8 @@ impl<S: ReplicaLink, H: HistoryFile> Host<S, H> {
 async fn answer_stop(publisher: &mut Publisher<impl ReplicaLink, impl HistoryFile>, asked_at: Micros) {
     let (store, roster) = (publisher.store.clone(), Arc::clone(&publisher.roster));
     let usage = Arc::clone(&publisher.config.usage);
-    let are_gone = || async { roster.roll.is_empty(&store).await && roster.roll.knows_all(&roster.ids()) };
+    let are_gone =
+        || async { roster.unbilled.is_empty(&store).await && roster.unbilled.knows_all(&roster.ids()) };
     if are_gone().await {
         // One may have started meanwhile.
         let are_gone = publisher.withdraw().await && are_gone().await;

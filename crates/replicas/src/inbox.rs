@@ -139,7 +139,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         );
         roster::add_bucket_denials(self.core, report.bucket_denials);
         if let Some(status) = &report.status {
-            self.roster.roll.hear(
+            self.roster.unbilled.hear(
                 self.store,
                 (report.from, report.sent_at),
                 report.usage,

@@ -9,7 +9,7 @@
 //! | `customers`, in pieces | their `writer` | their `reader` |
 //! | demand one way, news of leases the other | `inbox` | `reporter` |
 //! | each replica's status and traffic | `roster` | `follower` |
-//! | who may hold usage in memory | `roll` | `signer`, and on the same host `liveness_socket` |
+//! | who may hold usage in memory | `unbilled` | `usage_watermark`, and on the same host `liveness_socket` |
 //!
 //! The bound rests on the store's [`ReplicaGate`](quorate_store::link::ReplicaGate), and on the member's
 //! `history`. The `messages` may be lost or late. A standby's `lookout` decides when it runs the member's
@@ -26,10 +26,10 @@ mod lookout;
 mod messages;
 mod publisher;
 mod reporter;
-mod roll;
 mod roster;
-mod signer;
 mod store;
+mod unbilled;
+mod usage_watermark;
 
 pub use follower::{Follower, Identity};
 pub use history::{History, HistoryFile, HistoryOnDisk};

@@ -76,7 +76,7 @@ impl LivenessSocket {
     /// Chooses an id for the replica at this `place`.
     #[must_use]
     pub fn new(place: &str) -> Self {
-        // Entries on the roll count up from the id.
+        // Entries on the unbilled list count up from the id.
         let own = (hash(place) << RANDOM_BITS) | rand::random_range(0..1_u64 << (RANDOM_BITS - 1));
         let on = |host: u64| (host << (HASH_BITS + RANDOM_BITS)) | own;
         let id = on(own_host().unwrap_or_else(|| rand::random::<u64>() & HASH_MASK));

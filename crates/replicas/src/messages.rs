@@ -172,7 +172,7 @@ pub(super) struct Report {
 /// What a replica knows of usage that the log may lack.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct UsageStatus {
-    /// Its entry on the roll.
+    /// Its entry on the unbilled list.
     pub entry: u64,
     pub has_backlog: bool,
     /// Its last answers from data that was just lost.

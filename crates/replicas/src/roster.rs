@@ -1,7 +1,7 @@
 //! The replicas that a member has heard lately, and their part of the region's traffic.
 
 use super::messages::Status;
-use super::roll::Roll;
+use super::unbilled::UnbilledReplicas;
 use quorate_clock as clock;
 use quorate_leases::ReplicaUsage;
 use quorate_limiter::Core;
@@ -38,7 +38,7 @@ pub struct KnownReplica {
 #[derive(Debug, Default)]
 pub struct Roster {
     state: Mutex<State>,
-    pub(super) roll: Roll,
+    pub(super) unbilled: UnbilledReplicas,
 }
 
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ struct State {
 
 impl Roster {
     pub(super) fn new(usage: Arc<ReplicaUsage>) -> Self {
-        Self { state: Mutex::default(), roll: Roll::new(usage) }
+        Self { state: Mutex::default(), unbilled: UnbilledReplicas::new(usage) }
     }
 
     /// Those that are not ready come first, then all by name.

@@ -14,7 +14,7 @@ pub const UNATTENDED_MAX: Micros = Micros::seconds(30);
 pub const FAILOVER_GRACE: Micros = Micros::seconds(32);
 /// The most replicas in one answer of [`ReplicaLink::absent_since`].
 pub const ABSENT_MAX: usize = 64;
-/// On the roll, the time of a replica that has stopped with an empty backlog.
+/// On the unbilled list, the time of a replica that has stopped with an empty backlog.
 pub const SIGNED_OFF: Micros = Micros::ZERO;
 
 /// A store that several daemons share. Everything here belongs to one dataset, and is lost with it.
@@ -66,15 +66,16 @@ pub trait ReplicaLink: Store + AccountedStore {
     /// Delivers a message at most once. The store drops messages that nobody collects.
     fn send(&self, to: Mailbox, message: Bytes) -> impl Future<Output = Result<(), StoreError>> + Send;
 
-    /// Notes on the roll that a replica's backlog was empty at this time, or with `None` takes it off. That and
-    /// [`SIGNED_OFF`] outlast a failover.
-    fn sign_roll(
+    /// Notes on the unbilled list that a replica's backlog was empty at this time, or with `None` takes it
+    /// off. That and [`SIGNED_OFF`] outlast a failover.
+    fn note_unbilled(
         &self,
         replica: u64,
         at: Option<Micros>,
     ) -> impl Future<Output = Result<(), StoreError>> + Send;
 
-    /// Up to [`ABSENT_MAX`] replicas on the roll whose times are no later than this, with those times.
+    /// Up to [`ABSENT_MAX`] replicas on the unbilled list whose times are no later than this, with those
+    /// times.
     fn absent_since(
         &self,
         time: Micros,

@@ -201,7 +201,7 @@ impl ReplicaLink for SimStore {
         .await
     }
 
-    async fn sign_roll(&self, replica: u64, at: Option<Micros>) -> Result<(), StoreError> {
+    async fn note_unbilled(&self, replica: u64, at: Option<Micros>) -> Result<(), StoreError> {
         let Some(at) = at.filter(|at| *at != SIGNED_OFF) else {
             return self.write(self.attached(), Write::SignOff(replica, at)).await.map(drop);
         };

@@ -60,7 +60,7 @@ impl ReplicaLink for GateStore {
     async fn send(&self, _: Mailbox, _: Bytes) -> Answer<()> {
         unreachable!()
     }
-    async fn sign_roll(&self, _: u64, _: Option<Micros>) -> Answer<()> {
+    async fn note_unbilled(&self, _: u64, _: Option<Micros>) -> Answer<()> {
         unreachable!()
     }
     async fn absent_since(&self, _: Micros) -> Answer<Vec<(u64, Micros)>> {

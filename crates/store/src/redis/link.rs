@@ -173,23 +173,24 @@ impl ReplicaLink for RedisStore {
         within(CALL_TIMEOUT, run(&live.client, &SCRIPTS.send, call)).await.map(drop)
     }
 
-    async fn sign_roll(&self, replica: u64, at: Option<Micros>) -> Result<(), StoreError> {
+    async fn note_unbilled(&self, replica: u64, at: Option<Micros>) -> Result<(), StoreError> {
         let lane = self.first_lane()?;
         let live = lane.live()?;
-        let (roll, replica) = (live.attached.keys.roll(), replica.to_string());
+        let (unbilled, replica) = (live.attached.keys.unbilled(), replica.to_string());
         let Some(at) = at.filter(|at| *at != SIGNED_OFF) else {
-            let mut call = live.attached.keys.call_on_keys(lane.time_range()?, vec![roll], replica.into());
+            let mut call =
+                live.attached.keys.call_on_keys(lane.time_range()?, vec![unbilled], replica.into());
             call.args.extend(at.map(|at| at.0.to_string().into()));
             let removed = write_as_is(&live, &SCRIPTS.sign_off, call, decode_time);
             return within(CALL_TIMEOUT, removed).await.map(drop);
         };
-        let call = ScriptCall { keys: vec![roll], args: vec![replica.into(), at.0.to_string().into()] };
+        let call = ScriptCall { keys: vec![unbilled], args: vec![replica.into(), at.0.to_string().into()] };
         within(CALL_TIMEOUT, run(&live.client, &SCRIPTS.sign, call)).await.map(drop)
     }
 
     async fn absent_since(&self, time: Micros) -> Result<Vec<(u64, Micros)>, StoreError> {
         let live = self.first_lane()?.live()?;
-        let mut arguments = vec![name(live.attached.keys.roll()), "-inf".into(), time.0.into()];
+        let mut arguments = vec![name(live.attached.keys.unbilled()), "-inf".into(), time.0.into()];
         arguments.extend(["WITHSCORES", "LIMIT", "0", &ABSENT_MAX.to_string()].map(Value::from));
         let listed: Vec<String> =
             within(CALL_TIMEOUT, send_command(&live.client, "ZRANGEBYSCORE", arguments)).await?;

@@ -306,10 +306,10 @@ async fn the_calls_of_a_replica_that_has_stopped_are_sent_again() {
     let mut redis = Redis::start(&[]).await;
     let (store, first) = member(&redis.config()).await;
     let (replica, b) = (Replica::start(&redis.config()).await, bucket(1, 0, 10));
-    retry(|| replica.control.sign_roll(7, Some(Micros(1)))).await;
+    retry(|| replica.control.note_unbilled(7, Some(Micros(1)))).await;
     save(&redis).await;
     assert_eq!(spend(&replica, b, 3).await, Ok((true, 7)));
-    retry(|| replica.control.sign_roll(7, Some(SIGNED_OFF))).await;
+    retry(|| replica.control.note_unbilled(7, Some(SIGNED_OFF))).await;
     replica.stop(&redis).await;
     assert_eq!(crash(&mut redis, &store).await, first);
     assert_eq!(level(&store, b).await, 7);

@@ -1,6 +1,6 @@
--- Notes on the roll of replicas when one was last running. The roll lasts as long as unreported usage.
+-- Notes on the unbilled list when one was last running. The unbilled list lasts as long as unreported usage.
 --
--- KEYS[1]  the roll: a sorted set
+-- KEYS[1]  the unbilled list: a sorted set
 -- ARGV     the replica's id, and the time
 -- Answer   K
 redis.call('ZADD', KEYS[1], ARGV[2], ARGV[1])

@@ -26,7 +26,7 @@ impl SessionKeys {
         })
     }
 
-    pub fn roll(&self) -> Key {
+    pub fn unbilled(&self) -> Key {
         Key::from(format!("{}roll", self.prefix))
     }
 

@@ -1,4 +1,4 @@
-//! A replica's side of the [roll](super::roll): it says until when the store has all its usage.
+//! A replica's side of the [unbilled list](super::unbilled): it says until when the store has all its usage.
 
 use super::liveness_socket::LivenessSocket;
 use super::messages::{PERIOD, UsageStatus};
@@ -20,10 +20,10 @@ const ANSWERS_MAX: usize = 8_192;
 const ANSWERS_SPAN: Micros = Micros::seconds(8);
 
 #[derive(Debug)]
-pub(super) struct Signer {
+pub(super) struct UsageWatermark {
     id: u64,
     pub liveness_socket: Option<Arc<LivenessSocket>>,
-    /// The roll may have the replica's entry.
+    /// The unbilled list may have the replica's entry.
     may_be_listed: AtomicBool,
     datasets: Mutex<Datasets>,
 }
@@ -35,7 +35,7 @@ struct Datasets {
     lost: Option<(u64, Micros)>,
 }
 
-impl Signer {
+impl UsageWatermark {
     pub(super) fn new(id: u64) -> Self {
         Self { id, liveness_socket: None, may_be_listed: AtomicBool::new(false), datasets: Mutex::default() }
     }
@@ -66,9 +66,9 @@ impl Signer {
             let must_sign = has_backlog || core.active().keeps_usage;
             if let Some(shared) = store.shared_clock().filter(|_| must_sign) {
                 self.may_be_listed.store(true, Ordering::Relaxed);
-                let _ = store.sign_roll(self.entry(core), Some(shared.now() - (now - empty_at))).await;
+                let _ = store.note_unbilled(self.entry(core), Some(shared.now() - (now - empty_at))).await;
             } else if self.may_be_listed.load(Ordering::Relaxed) && !must_sign {
-                let removed = store.sign_roll(self.entry(core), None).await;
+                let removed = store.note_unbilled(self.entry(core), None).await;
                 self.may_be_listed.store(removed.is_err(), Ordering::Relaxed);
             }
             // The first signature follows the first policies closely.
@@ -85,7 +85,7 @@ impl Signer {
         self.liveness_socket.iter().for_each(|liveness_socket| liveness_socket.finish());
         let until = clock::now() + HAND_OVER_WITHIN;
         while self.may_be_listed.load(Ordering::Relaxed)
-            && store.sign_roll(self.entry(core), Some(SIGNED_OFF)).await.is_err()
+            && store.note_unbilled(self.entry(core), Some(SIGNED_OFF)).await.is_err()
             && clock::now() < until
         {
             sleep(PERIOD.percent(10).to_duration()).await;

@@ -1,12 +1,13 @@
 //! Finds replicas that may have gone with usage in their memory.
 //!
-//! A replica has no disk for its backlog. So while a policy has usage, it [signs](super::signer) a roll in
-//! the store every second with the time at which its backlog was last empty, and signs off when it stops
-//! with an empty one. The member also remembers their statuses, since the store may lose the roll.
+//! A replica has no disk for its backlog. So while a policy has usage, it [signs](super::usage_watermark) a
+//! unbilled list in the store every second with the time at which its backlog was last empty, and signs off
+//! when it stops with an empty one. The member also remembers their statuses, since the store may lose the
+//! unbilled list.
 //!
 //! | the member finds that a replica | the log gets |
 //! | --- | --- |
-//! | has ended with an empty backlog, by the roll, its last status or its liveness socket | nothing |
+//! | has ended with an empty backlog, by the unbilled list, its last status or its liveness socket | nothing |
 //! | has ended otherwise, has dropped usage, or has a successor at its place | a gap that ends now |
 //! | is only silent | a gap without an end |
 //! | is heard again with an empty backlog | the withdrawal of that gap |
@@ -33,12 +34,12 @@ const LATE_AFTER: Micros = Micros::seconds(3);
 const ABSENT_AFTER: Micros = Micros::seconds(15);
 /// A replica that can charge the store sends a status within this time.
 const STATUS_WITHIN: Micros = Micros::seconds(5);
-/// The most replicas whose statuses are remembered. The roll has the others.
+/// The most replicas whose statuses are remembered. The unbilled list has the others.
 const HEARD_MAX: usize = 10_000;
 
 /// The member's side.
 #[derive(Debug, Default)]
-pub(super) struct Roll {
+pub(super) struct UnbilledReplicas {
     usage: Arc<ReplicaUsage>,
     /// By id.
     heard: Mutex<BTreeMap<u64, Heard>>,
@@ -68,7 +69,7 @@ struct Call {
     signed_off: BTreeSet<u64>,
 }
 
-impl Roll {
+impl UnbilledReplicas {
     pub(super) fn new(usage: Arc<ReplicaUsage>) -> Self {
         Self { usage, heard: Mutex::default() }
     }
@@ -126,19 +127,20 @@ impl Roll {
                     self.usage.tell(entry, fate);
                 }
             }
-            // The roll keeps them until the log knows, in case the member stops too.
+            // The unbilled list keeps them until the log knows, in case the member stops too.
             for entry in judged.keys().copied().filter(|entry| self.usage.is_told(*entry)).collect::<Vec<_>>()
             {
                 judged.remove(&entry);
                 if self.forget(entry) {
-                    let _ = store.sign_roll(entry, None).await;
+                    let _ = store.note_unbilled(entry, None).await;
                 }
             }
             self.usage.set_in_doubt(!call.late.is_empty());
         }
     }
 
-    /// Returns whether the entry can leave the roll. A replica on this host stays in view until it ends.
+    /// Returns whether the entry can leave the unbilled list. A replica on this host stays in view until it
+    /// ends.
     fn forget(&self, entry: u64) -> bool {
         let mut all = self.heard();
         let Some((id, heard)) = all.iter_mut().find(|(_, heard)| heard.entry == entry) else { return true };
