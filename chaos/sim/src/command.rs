@@ -258,9 +258,9 @@ fn summary_line(summary: &Summary) -> String {
         0 => String::new(),
         denied => format!(", {denied} of {} requests denied within their limit", counts.judged),
     };
-    let failovers = match counts.roll_calls {
+    let failovers = match counts.recoveries {
         0 => String::new(),
-        roll_calls => format!(", {} calls resent after {roll_calls} failovers", counts.resent),
+        recoveries => format!(", {} calls resent after {recoveries} failovers", counts.resent),
     };
     format!(
         "{} seeds, {:.1} hours simulated: {} entries committed ({} refused), {} records of leases, {} changes of policies or members{failovers}{denials}; {}",

@@ -28,7 +28,7 @@ use std::sync::{Arc, Mutex};
 const FAILOVERS: usize = 3;
 /// The longest lags, in milliseconds. Daemons remember them all.
 const LAGS: [i64; 6] = [0, 100, 2_000, 2_000, 10_000, 45_000];
-/// Every roll call has ended this long after the daemons have reached the new server.
+/// Every recovery has ended this long after the daemons have reached the new server.
 const CALLED_AFTER: Micros = Micros::seconds(6);
 /// A member has judged a silent replica, and reported everything, within this time.
 const SETTLED_AFTER: Micros = Micros::seconds(20);
@@ -64,7 +64,8 @@ pub async fn run(world: Arc<World>) -> Option<Violation> {
     world.violation().or(failure).or(difference)
 }
 
-/// Fails the region's store over a few times, and checks F3. The region `is_deployed` while a daemon restarts.
+/// Fails the region's store over a few times, and checks F3. The region `is_deployed` while a daemon
+/// restarts.
 async fn maintain(world: &Arc<World>, region: &Region, is_deployed: &AtomicBool) -> Option<Violation> {
     let replaced = Arc::<Mutex<Option<Arc<StoreServer>>>>::default();
     let found = Arc::<Mutex<Option<Violation>>>::default();

@@ -80,7 +80,7 @@ pub struct Counts {
     /// Takeovers that a standby began.
     pub takeovers: u64,
     /// Failovers after which the data went on.
-    pub roll_calls: u64,
+    pub recoveries: u64,
     /// Calls that those have sent again.
     pub resent: u64,
 }
@@ -106,7 +106,7 @@ impl Counts {
         self.member_changes += other.member_changes;
         self.replica_spends += other.replica_spends;
         self.takeovers += other.takeovers;
-        self.roll_calls += other.roll_calls;
+        self.recoveries += other.recoveries;
         self.resent += other.resent;
     }
 }

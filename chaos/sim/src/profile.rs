@@ -166,7 +166,7 @@ impl FaultProfile {
             Self::IdleRegions => (rng.pick(&[5, 20, 50]), Unit::Minute),
             // A fast rate quickly fills the capacity that a change frees.
             Self::RacingChanges => (rng.pick(&[100, 300, 1_000, 3_000]), Unit::Second),
-            // A slow rate keeps a forgotten spend in the meter until the roll call has ended.
+            // A slow rate keeps a forgotten spend in the meter until the recovery has ended.
             Self::Failovers => (rng.pick(&[60, 300, 300, 1_200, 6_000]), Unit::Minute),
             // These limits are leased as rates.
             Self::TwoPrimaries | Self::Takeovers => (rng.pick(&[20, 100, 100]), Unit::Second),

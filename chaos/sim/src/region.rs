@@ -145,7 +145,7 @@ impl Region {
         (daemon, stop)
     }
 
-    /// Whether neither a gate nor a roll call can hold a take.
+    /// Whether neither a gate nor a recovery can hold a take.
     fn has_plain_store(&self) -> bool {
         self.replicas.is_empty() && !self.store.numbers_calls()
     }

@@ -266,8 +266,8 @@ fn collect_outcome(world: &World, violation: Option<Violation>) -> Outcome {
             .flat_map(|r| &r.standby)
             .map(|s| s.takeovers.load(Ordering::Relaxed))
             .sum(),
-        roll_calls: world.regions.iter().map(|region| region.store.roll_calls_and_resent().0).sum(),
-        resent: world.regions.iter().map(|region| region.store.roll_calls_and_resent().1).sum(),
+        recoveries: world.regions.iter().map(|region| region.store.recoveries_and_resent().0).sum(),
+        resent: world.regions.iter().map(|region| region.store.recoveries_and_resent().1).sum(),
         ..world.bound.counts()
     };
     let mut history = std::mem::take(&mut *world.history());

@@ -219,17 +219,17 @@ bugs! {
     ShortMemoryUnnoticed = "short-memory-unnoticed",
     /// A replica takes although it is not on the roll.
     TakesOffTheRoll = "takes-off-the-roll",
-    /// A replica takes on a new server before the member has opened a roll call there.
+    /// A replica takes on a new server before the member has opened a recovery there.
     TakesBeforeRollCall = "takes-before-roll-call",
-    /// The member ends a roll call without waiting for the replicas.
+    /// The member ends a recovery without waiting for the replicas.
     ReplicaNotAwaited = "replica-not-awaited",
     /// The member does not wait for a replica whose admission the new server lacks.
     ForgottenAdmissionIgnored = "forgotten-admission-ignored",
-    /// A replica that has answered a roll call goes back to the old server.
+    /// A replica that has answered a recovery goes back to the old server.
     OldServerNotLeft = "old-server-not-left",
     /// The member takes a replica that stops off the roll, and drops the calls that it has handed over.
     HandedCallsDropped = "handed-calls-dropped",
-    /// A member that was killed goes on with a server whose data is from before its last roll call.
+    /// A member that was killed goes on with a server whose data is from before its last recovery.
     FormerTermContinued = "former-term-continued",
     /// Credit pays for a check although the quota has room.
     CreditPaysFirst = "credit-pays-first",

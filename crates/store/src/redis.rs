@@ -11,7 +11,7 @@
 //!
 //! **Maintenance.** A daemon's `writers` number and remember its calls. Each shard's `keeper` watches it
 //! (`heartbeat`), and finds it again after a fault. On another server, or one that lacks calls, the member
-//! holds a `roll_call`, and sends again what is `forgotten`. A daemon that ends (`stop`) leaves its calls in
+//! holds a `recovery`, and sends again what is `forgotten`. A daemon that ends (`stop`) leaves its calls in
 //! a `handover`, with which the next member goes on (`succession`).
 //!
 //! **Replicas** open no session: they `follow` the member's dataset, behind a gate that it sets (`link`).
@@ -66,7 +66,7 @@ mod primary;
 mod probe;
 mod prolong;
 mod receipt_room;
-mod roll_call;
+mod recovery;
 mod salvage;
 mod sample;
 mod scripts;

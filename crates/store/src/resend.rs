@@ -26,7 +26,7 @@ use quorate_quota::amount::Micros;
 /// The member strikes a replica off the roll that has been silent for this long.
 pub const STRUCK_OFF_AFTER: Micros = Micros::seconds(5);
 /// How long a recovery waits for a replica. It outlasts a silent connection, which is given up after 5 s.
-pub const ROLL_CALL_MAX: Micros = Micros::seconds(8);
+pub const RECOVERY_MAX: Micros = Micros::seconds(8);
 /// How long a replica that stops waits for its member to take its calls.
 pub const HAND_OVER_WITHIN: Micros = Micros::seconds(8);
 /// Half of what the store keeps the numbers of a replica that is off the roll. Later, their absence proves

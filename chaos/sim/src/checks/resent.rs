@@ -1,4 +1,4 @@
-//! F3: after a roll call, each bucket lacks as many tokens as on the old primary, and has the same lease.
+//! F3: after a recovery, each bucket lacks as many tokens as on the old primary, and has the same lease.
 //!
 //! That holds only if no answer was lost, since nobody sends such a call again.
 

@@ -18,10 +18,10 @@ use std::sync::Arc;
 
 /// The longest lags, in milliseconds. The last exceeds what a daemon remembers.
 const LAGS: [i64; 8] = [0, 50, 500, 500, 3_000, 3_000, 20_000, 80_000];
-/// A roll call waits for a replica that stays with the old primary for this long.
+/// A recovery waits for a replica that stays with the old primary for this long.
 const BRIEFLY: Micros = Micros::seconds(4);
-/// Most roll calls are open at some time within this long after a failover.
-const DURING_ROLL_CALL: Micros = Micros::millis(900);
+/// Most recoveries are open at some time within this long after a failover.
+const DURING_RECOVERY: Micros = Micros::millis(900);
 
 /// What happens beside a failover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,13 +29,13 @@ pub enum Twist {
     None,
     /// A replica is struck off before the copy stops following, and admitted again after that.
     ReplicaJoins,
-    /// A replica returns to the old primary after the roll call.
+    /// A replica returns to the old primary after the recovery.
     ReplicaGoesBack,
-    /// The same copy, or a later one, is promoted during the roll call.
+    /// The same copy, or a later one, is promoted during the recovery.
     SecondFailover,
-    /// The same copy is promoted again after the roll call, like a dump from which Redis starts twice.
+    /// The same copy is promoted again after the recovery, like a dump from which Redis starts twice.
     SameCopyAgain,
-    /// A replica stays with the old primary for longer than a roll call waits.
+    /// A replica stays with the old primary for longer than a recovery waits.
     ReplicaStaysAway,
     ReplicaDies,
     ReplicaStops,
@@ -126,7 +126,7 @@ pub async fn fail_over(
         strand(&replica.route, &old, rng.time(Micros::ZERO, longest))
     });
     let meanwhile = async {
-        sleep(rng.time(Micros::ZERO, DURING_ROLL_CALL)).await;
+        sleep(rng.time(Micros::ZERO, DURING_RECOVERY)).await;
         if twist == Twist::SecondFailover && region.store.is_in_doubt() && world.phase() == Phase::Faults {
             if rng.percent(50) {
                 copy.promote()

@@ -297,7 +297,7 @@ impl RegionStore for SimStore {
     }
 
     fn generation(&self) -> u64 {
-        self.route.server().roll_calls_and_resent().0
+        self.route.server().recoveries_and_resent().0
     }
 
     fn hides_failovers(&self) -> bool {

@@ -112,7 +112,7 @@ pub fn lead(own: &mut Numbering, progress: &mut Progress, server: &StoreServer, 
             state.data.roll.close(identity, now);
             // These may have been collected already.
             state.data.mail.clear();
-            state.roll_calls += 1;
+            state.recoveries += 1;
             drop(state);
             server.on_resent.get().inspect(|on_resent| on_resent());
             own.server = Some(identity).filter(|_| !breaks_off);

@@ -1,6 +1,6 @@
 //! What a store keeps so that it can go on after a failover: numbers, the roll, and a recovery's deposits.
 //!
-//! These are the twins of `numbers.lua`, `enrol.lua`, `admit.lua` and `roll_call.lua`.
+//! These are the twins of `numbers.lua`, `enrol.lua`, `admit.lua` and `recovery.lua`.
 
 use super::change::{DaemonId, Placed};
 use quorate_bugs::{Bug, planted};

@@ -36,7 +36,7 @@ pub type OnFill = Box<dyn Fn(&Fill) + Send + Sync>;
 /// Called for every call that has run, with what it has spent.
 pub type OnTake = Box<dyn Fn(&Take, &[Spent]) + Send + Sync>;
 
-/// Called when a roll call has ended, before any other call runs.
+/// Called when a recovery has ended, before any other call runs.
 pub type OnResent = Box<dyn Fn() + Send + Sync>;
 
 /// How a command and its answer travel to and from a slow store.
@@ -97,7 +97,7 @@ impl StoreServer {
             replica_spends: 0,
             scripts: 0,
             lagging_copies: 0,
-            roll_calls: 0,
+            recoveries: 0,
             resent: 0,
             delay_max: Micros::ZERO,
             lost_percent: 0,
@@ -174,16 +174,16 @@ impl StoreServer {
         self.calls_remembered.get().is_some()
     }
 
-    /// Whether the member has yet to end a roll call here, or to declare the data lost.
+    /// Whether the member has yet to end a recovery here, or to declare the data lost.
     pub fn is_in_doubt(&self) -> bool {
         let state = self.state();
         state.data.roll.named != Some(state.identity)
     }
 
-    /// The roll calls that have ended without data loss, and the calls that they have resent.
-    pub fn roll_calls_and_resent(&self) -> (u64, u64) {
+    /// The recoveries that have ended without data loss, and the calls that they have resent.
+    pub fn recoveries_and_resent(&self) -> (u64, u64) {
         let state = self.state();
-        (state.roll_calls, state.resent)
+        (state.recoveries, state.resent)
     }
 
     pub fn stored_buckets(&self) -> Vec<(BucketId, ReserveShape)> {

@@ -43,8 +43,8 @@ pub struct StoreState {
     pub scripts: u64,
     /// The copies that will replace this server, and lack what it runs now.
     pub lagging_copies: u32,
-    /// The roll calls that have ended without data loss, and the calls that they have resent.
-    pub roll_calls: u64,
+    /// The recoveries that have ended without data loss, and the calls that they have resent.
+    pub recoveries: u64,
     pub resent: u64,
     pub delay_max: Micros,
     pub lost_percent: i64,

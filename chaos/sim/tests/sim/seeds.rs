@@ -431,7 +431,7 @@ fn quotas_and_permits_hold_with_replicas() {
 fn the_bound_holds_through_failovers_to_copies_that_lag() {
     let options = Options { failovers: true, replicas: true, ..Options::default() };
     run_active_seeds(7, 10, options, |seeds, counts| {
-        counts.roll_calls > 2 * seeds && counts.resent > 10 * seeds
+        counts.recoveries > 2 * seeds && counts.resent > 10 * seeds
     });
 }
 
@@ -467,7 +467,7 @@ fn a_failover_that_every_daemon_outlives_costs_nothing_with_replicas() {
 fn maintain(replicas: bool) {
     let options = Options { maintenance: true, replicas, ..Options::default() };
     run_active_seeds(1, 5, options, |seeds, counts| {
-        counts.roll_calls >= 3 * seeds && counts.resent > 50 * seeds
+        counts.recoveries >= 3 * seeds && counts.resent > 50 * seeds
     });
 }
 

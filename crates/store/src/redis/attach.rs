@@ -6,7 +6,7 @@ use super::connection::{Address, Connection};
 use super::error::{CallError, classify};
 use super::placement::Placement;
 use super::probe::probe;
-use super::roll_call::RollCall;
+use super::recovery::RedisRecovery;
 use super::scripts::{SCRIPTS, run};
 use super::state::{RedisState, ShardSession, ShardState, lock};
 use super::timeouts::{ABANDON_AFTER, META_TTL};
@@ -174,7 +174,7 @@ async fn begin(
     };
     writers.journal().begin_session(session.nonce);
     let attached = with(Some(shard.use_writers(Arc::clone(&writers))));
-    RollCall::new((state, index), (&attached, &writers), connection).begin().await?;
+    RedisRecovery::new((state, index), (&attached, &writers), connection).begin().await?;
     Ok(attached)
 }
 

@@ -25,7 +25,7 @@ pub(super) enum CallError {
     Repeated,
     /// The gate does not admit a replica's edition, or has a later one than a publication.
     OtherTerms,
-    /// A replica may not write, until a roll call has ended or it is admitted.
+    /// A replica may not write, until a recovery has ended or it is admitted.
     Held,
     /// The server's clock was outside the call's time range: the call was late, or the clock stepped.
     Clock,

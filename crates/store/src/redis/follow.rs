@@ -1,6 +1,6 @@
 //! Attaches a replica: it follows the member's dataset, and opens no session.
 //!
-//! Only the member may declare data lost, or move it to another server. A replica answers its roll calls,
+//! Only the member may declare data lost, or move it to another server. A replica answers its recoveries,
 //! and writes only while it is on the roll. If it doubts the data or the clock, it waits until the member
 //! vouches for them with a new publication, or replaces them.
 //!
@@ -90,7 +90,7 @@ pub(super) async fn rejoin(
     enrol(shard, connection, &attached.keys, attached.writers.as_ref().ok_or(CallError::Fenced)?).await
 }
 
-/// Answers a roll call if there is one, and returns once the replica is admitted and knows the clock.
+/// Answers a recovery if there is one, and returns once the replica is admitted and knows the clock.
 async fn enrol(
     shard: &ShardState,
     connection: &Connection,
@@ -108,7 +108,7 @@ async fn enrol(
         }
         let is_named = meta.names(&connection.info);
         let mut why = "Redis has restarted or failed over since it last attached";
-        if is_named || meta.is_in_roll_call() {
+        if is_named || meta.is_in_recovery() {
             let enrolment = call(&connection.client, keys, writers, EnrolStep::Sign).await?;
             let (term, now) = (enrolment.term, enrolment.time);
             let step = rejoin.signed(&mut writers.journal(), is_named, enrolment);

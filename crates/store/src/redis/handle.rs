@@ -103,7 +103,7 @@ impl RedisStore {
         Self::start(config, Sharing { is_replica: true, ..Sharing::default() }, SessionHistory::default())
     }
 
-    /// Watches the owner of the buckets. Only a standby with a `data_dir` answers roll calls.
+    /// Watches the owner of the buckets. Only a standby with a `data_dir` answers recoveries.
     ///
     /// # Errors
     /// If the configuration is invalid.

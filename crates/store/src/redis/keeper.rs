@@ -7,7 +7,7 @@ use super::backoff::Backoff;
 use super::connection::{Address, Connection};
 use super::error::CallError;
 use super::lane::renew_on;
-use super::roll_call::RollCall;
+use super::recovery::RedisRecovery;
 use super::shard_clock::ShardClock;
 use super::state::{ConnectionCell, LiveConnection, RedisState, ShardSession, ShardState};
 use super::timeouts::ABANDON_AFTER;
@@ -132,7 +132,7 @@ impl<'a> Keeper<'a> {
         if let Some(writers) = attached.writers.as_ref().filter(|_| why == CallError::Replaced && is_member) {
             shard.leave();
             self.has_former_stopped =
-                RollCall::new((state, index), (attached, writers), connection).stop_server().await;
+                RedisRecovery::new((state, index), (attached, writers), connection).stop_server().await;
         }
         Some(why)
     }
@@ -198,7 +198,7 @@ impl<'a> Keeper<'a> {
                         && *address != former.address
                         && !info.descends_from(&former.server);
                 let is_alone = is_alone && !info.hides_failovers();
-                self.call_roll(&connection, (&attached, writers), is_alone, has_moved).await?;
+                self.run_recovery(&connection, (&attached, writers), is_alone, has_moved).await?;
             }
             Some(_) => self.catch_up(&connection, &attached).await?,
         }
@@ -210,7 +210,7 @@ impl<'a> Keeper<'a> {
 
     /// The server `is_alone` if the former one is known not to go on beside it. The shard `has_moved` if it
     /// may have come here key by key.
-    async fn call_roll(
+    async fn run_recovery(
         &self,
         connection: &Connection,
         (attached, writers): (&Arc<ShardSession>, &Writers),
@@ -226,7 +226,7 @@ impl<'a> Keeper<'a> {
         if let Some(why) = doubt.filter(|_| !planted(Bug::RollbackUndetected)) {
             return Err(state.lose(why));
         }
-        let call = RollCall::new((state, self.index), (attached, writers), connection);
+        let call = RedisRecovery::new((state, self.index), (attached, writers), connection);
         let resent = call.restore(is_alone).await?;
         self.catch_up(connection, attached).await?;
         if has_moved {

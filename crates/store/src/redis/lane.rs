@@ -72,7 +72,7 @@ impl Lane {
         if live.attached.session != session || session.kept && mark == DatasetMark::Full {
             return Err(StoreError::Fenced);
         }
-        // A roll call restores the mark.
+        // A recovery restores the mark.
         let call = live.attached.keys.heartbeat(META_TTL, Micros::ZERO, mark, None);
         let marked =
             write(&live, &SCRIPTS.heartbeat, call, |answer| Ok((wire::decode_heartbeat(answer)?, None)));

@@ -29,7 +29,7 @@ pub struct Sighting {
     pub(super) run_ids: Vec<String>,
     /// That of the first shard.
     session: Option<u64>,
-    is_in_roll_call: bool,
+    is_in_recovery: bool,
 }
 
 impl OwnerWatch {
@@ -41,7 +41,7 @@ impl OwnerWatch {
         let seen = timeout(ABANDON_AFTER, self.read()).await;
         let seen = seen.unwrap_or_else(|_| Err(CallError::no_answer(ABANDON_AFTER)));
         let owner = seen.as_ref().ok().and_then(|seen| seen.owner);
-        let is_called = seen.as_ref().is_ok_and(|seen| seen.is_in_roll_call);
+        let is_called = seen.as_ref().is_ok_and(|seen| seen.is_in_recovery);
         if is_called || owner.is_none_or(|owner| owner.silent_for >= TAKEOVER_AFTER) {
             // The member may have moved to another primary.
             self.connections.clear();
@@ -65,7 +65,7 @@ impl OwnerWatch {
         let read = shards.map(|(index, connection)| read_owner((&self.state, index), connection));
         let (metas, owners): (Vec<_>, Vec<_>) = try_join_all(read).await?.into_iter().unzip();
         let session = metas.iter().flatten().next().map(|meta| meta.session);
-        let is_in_roll_call = metas.iter().flatten().any(Meta::is_in_roll_call);
+        let is_in_recovery = metas.iter().flatten().any(Meta::is_in_recovery);
         let common = owners.into_iter().reduce(|a, b| {
             a.zip(b).filter(|(a, b)| a.dataset_id == b.dataset_id).map(|(a, b)| Owner {
                 silent_for: a.silent_for.min(b.silent_for),
@@ -74,7 +74,7 @@ impl OwnerWatch {
             })
         });
         let run_ids = self.connections.iter().map(|connection| connection.info.run_id.clone()).collect();
-        Ok(Sighting { owner: common.flatten(), run_ids, session, is_in_roll_call })
+        Ok(Sighting { owner: common.flatten(), run_ids, session, is_in_recovery })
     }
 }
 

@@ -7,7 +7,7 @@ use super::connection::{Address, Connection};
 use super::error::CallError;
 use super::follow;
 use super::handover::{self, Handover};
-use super::roll_call::RollCall;
+use super::recovery::RedisRecovery;
 use super::scripts::{SCRIPTS, run_in_time};
 use super::state::{LiveConnection, RedisState, ShardSession, ShardState};
 use super::timeouts::{ABANDON_AFTER, BACKGROUND_TIMEOUT};
@@ -79,7 +79,7 @@ async fn complete_shard(
     let session = Session { nonce, kept: true, dataset_id: meta.dataset_id };
     let origin = DatasetOrigin { full: stopped.is_full, ..meta.dataset_origin };
     let former = ShardSession::new(session, keys, (info, address), (origin, Micros::ZERO), None);
-    let call = RollCall::new((state, index), (&former, &writers), connection);
+    let call = RedisRecovery::new((state, index), (&former, &writers), connection);
     call.close(call.restore(false).await?).await?;
     Ok(true)
 }

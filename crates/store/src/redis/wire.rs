@@ -23,7 +23,7 @@ pub(super) use installation::{FoundTraces, decode_recorded, decode_traces};
 pub(super) use receipts::decode_receipt_room;
 pub(super) use replicas::{Meta, decode_board, decode_meta};
 pub(super) use roll::{
-    EnrolStep, RollCallStep, decode_deposits, decode_enrolment, decode_numbers, decode_open, decode_term,
+    EnrolStep, RecoveryCall, decode_deposits, decode_enrolment, decode_numbers, decode_open, decode_term,
     resent_range,
 };
 pub(super) use taken::{BatchLayout, decode_take, is_numbered, lacks_own_keys, lacks_setrange};

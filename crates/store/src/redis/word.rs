@@ -1,4 +1,4 @@
-//! A standby's answer to a roll call: its word that it does not go on with the data on a former server.
+//! A standby's answer to a recovery: its word that it does not go on with the data on a former server.
 //!
 //! It has no calls to hand over. It says that it has never tried to end the member's session, and from then
 //! on takes over on no server with a lower term. Its disk has both facts before anything rests on them.
@@ -16,7 +16,7 @@ use super::wire::{EnrolStep, Meta, SessionKeys, decode_enrolment};
 use crate::Contender;
 use crate::resend::{Rest, STANDBY, Standing};
 
-/// Follows the terms of the session in `meta` while that `is_alive`, and answers its roll calls.
+/// Follows the terms of the session in `meta` while that `is_alive`, and answers its recoveries.
 ///
 /// # Errors
 /// Redis has failed, or the session has left this server.
@@ -29,7 +29,7 @@ pub(super) async fn attend(
     let (memo, prefix) = (&state.memo, &state.shards[index].prefix);
     let known = memo.watched(index).filter(|known| known.dataset == meta.dataset_id);
     let of_session = known.filter(|known| known.session == meta.session);
-    if is_alive && of_session.is_some() && !meta.is_in_roll_call() {
+    if is_alive && of_session.is_some() && !meta.is_in_recovery() {
         return Ok(());
     }
     let keys = SessionKeys::of_replica(prefix, meta.dataset_id).placed(prefix, meta.placement);

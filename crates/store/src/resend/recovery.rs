@@ -3,7 +3,7 @@
 //! [`Recovery`] is the member's side, and [`Rejoin`] a replica's. Each takes the store's answers, and says
 //! what to do next. After a failure of the store, either begins anew.
 
-use super::ROLL_CALL_MAX;
+use super::RECOVERY_MAX;
 use super::journal::Journal;
 use super::memory::{Call, Effect, Remembered};
 use quorate_bugs::{Bug, planted};
@@ -145,7 +145,7 @@ impl<C: Call> Recovery<C> {
         deposits: Vec<Deposit<C>>,
         now: Micros,
     ) -> Result<Step<C>, Loss> {
-        if deposits.is_empty() && now > self.heard_at + ROLL_CALL_MAX {
+        if deposits.is_empty() && now > self.heard_at + RECOVERY_MAX {
             return Err(if self.awaited.contains(&STANDBY) { Loss::TakenOver } else { Loss::SilentReplica });
         }
         for Deposit { replica, calls, rest } in deposits {
@@ -324,7 +324,7 @@ mod tests {
         assert_eq!(journal.keep_roll(Listed::default(), Micros::ZERO).unwrap().admit, [REPLICA]);
 
         recovery.opened(&mut journal, Opened::default(), false, Micros::ZERO).unwrap();
-        let late = recovery.collected(&mut journal, Vec::new(), ROLL_CALL_MAX + Micros(1));
+        let late = recovery.collected(&mut journal, Vec::new(), RECOVERY_MAX + Micros(1));
         assert_eq!(late.unwrap_err(), Loss::SilentReplica);
     }
 }

@@ -21,7 +21,7 @@
 --     F  fenced: another session owns the buckets, or the data is gone. Nothing changed.
 --     C  the clock is outside the time range. Nothing changed.
 --     T  the gate (see publish.lua) does not admit a replica's edition. Nothing changed.
---     H  the replica is held, by a roll call or because it is not admitted (see enrol.lua). Nothing changed.
+--     H  the replica is held, by a recovery or because it is not admitted (see enrol.lua). Nothing changed.
 --     B  the server lacks a call that it has answered (see numbers.lua). Nothing changed.
 --     D  the server has run this call before. Nothing changed.
 --
@@ -64,7 +64,7 @@ local LOG_END_BYTES = 25
 local KEPT_IN_STORE = 61 * 60 * 1000000
 local LEASE_MAX = 60000000
 local PUSHES = 4294967296
-local ROLL_CALL_AT, QUESTION_MARK = 34, 63
+local RECOVERY_AT, QUESTION_MARK = 34, 63
 local GATE_AT = 162
 local LIVENESS_AT = 194
 local RESERVE_LOST = 2147483648
@@ -99,7 +99,7 @@ local function enter(needs_no_edition, fetched_meta)
     end
     if not needs_no_edition then
       is_replica = true
-      if string.byte(meta, ROLL_CALL_AT) == QUESTION_MARK then
+      if string.byte(meta, RECOVERY_AT) == QUESTION_MARK then
         return 'H'
       elseif #meta < GATE_AT then
         return 'T'

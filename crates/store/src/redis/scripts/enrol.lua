@@ -1,19 +1,19 @@
 -- A replica's steps on the roll of those that may write. Follows numbers.lua and meta.lua.
 --
 -- The roll is a sorted set of ids. A score is the time of that replica's last signature, or a request to the
--- member: APPLIES for admission, PLEADS for a roll call, UNSEEN if it writes without the member's word, or
+-- member: APPLIES for admission, PLEADS for a recovery, UNSEEN if it writes without the member's word, or
 -- LEAVES if it has stopped and left its calls for the member.
 --
--- KEYS     the first six of roll_call.lua, with the replica's numbers in place of the member's
+-- KEYS     the first six of recovery.lua, with the replica's numbers in place of the member's
 -- KEYS[7]  the calls that the replica leaves
 -- ARGV[1]  16 bytes: 0 and the dataset
 -- ARGV[2]  '<dd': the replica's id, and the highest term that it knows. Then a sequence number with the
 --          number 0.
--- ARGV[3]  the step: sign, deposit (ARGV[4], in the roll call of that term), leave, or look for a standby
+-- ARGV[3]  the step: sign, deposit (ARGV[4], in the recovery of that term), leave, or look for a standby
 -- Answer   F if the dataset is gone. Otherwise a letter, '<dBd': time, the dataset's mark, the term.
 --          K: done
 --          W: it waits for admission, or for the member to take its calls
---          H: a roll call is open, and the replica's numbers follow
+--          H: a recovery is open, and the replica's numbers follow
 --          B: the server lacks calls or a term
 local APPLIES, PLEADS, UNSEEN, LEAVES = -1, -2, -3, -4
 local MEMBER_SILENT_AFTER = 3000000

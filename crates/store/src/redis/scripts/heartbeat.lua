@@ -2,7 +2,7 @@
 -- sequence.lua and meta.lua.
 --
 -- KEYS[1]  the meta key (see attach.lua)
--- KEYS[2]  the term (see roll_call.lua)
+-- KEYS[2]  the term (see recovery.lua)
 -- KEYS[3]  the roll (see enrol.lua)
 -- KEYS[4]  a key that never exists, so that a Cluster refuses the call for as long as its slot migrates
 -- KEYS[5]  under placement by customer: the barrier (see placement.lua)

@@ -1,7 +1,7 @@
 -- Lets a new session go on with the numbers of a member that has stopped in order. Follows core.lua and
 -- meta.lua. When it is sent again, it stands for that session's attach.lua too.
 --
--- KEYS[2]  the term (see roll_call.lua)
+-- KEYS[2]  the term (see recovery.lua)
 -- ARGV[4]  '<ddd': the former session, the new one, and the TTL of both keys in microseconds
 -- Answer   F if another session has come between the two. Otherwise K, '<d': now.
 local calling, new = redis.call('GET', KEYS[2]) or '', string.sub(ARGV[4], 9, 16)

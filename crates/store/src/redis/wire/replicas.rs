@@ -87,7 +87,7 @@ pub(in crate::redis) struct Meta {
 }
 
 impl Meta {
-    pub fn is_in_roll_call(&self) -> bool {
+    pub fn is_in_recovery(&self) -> bool {
         self.run_id.starts_with(b"?")
     }
 

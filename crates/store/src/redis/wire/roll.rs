@@ -1,4 +1,4 @@
-//! The keys, calls and answers of numbered calls, of the roll and of roll calls.
+//! The keys, calls and answers of numbered calls, of the roll and of recoveries.
 
 use super::calls::SessionKeys;
 use super::encoding::{AnswerReader, doubles, exact_u64, malformed, put};
@@ -16,7 +16,7 @@ use fred::types::Key;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::EXACT_MAX;
 
-/// The scores of a replica that asks for a roll call, and of one that has stopped.
+/// The scores of a replica that asks for a recovery, and of one that has stopped.
 const PLEADS: i64 = -2;
 const LEAVES: i64 = -4;
 /// Where the sequence number begins in a call's second argument.
@@ -89,9 +89,9 @@ impl AnswerReader {
     }
 }
 
-/// See `roll_call.lua`.
+/// See `recovery.lua`.
 #[derive(Clone, Copy)]
-pub(in crate::redis) enum RollCallStep<'a> {
+pub(in crate::redis) enum RecoveryCall<'a> {
     Begin,
     Open,
     Collect,
@@ -172,20 +172,20 @@ impl SessionKeys {
         self.call_on_keys(time_range, vec![self.term()], sessions.into())
     }
 
-    pub fn roll_call<C>(&self, journal: &Journal<C>, step: RollCallStep<'_>) -> ScriptCall {
+    pub fn recovery<C>(&self, journal: &Journal<C>, step: RecoveryCall<'_>) -> ScriptCall {
         let mut keys = self.roll_keys(None);
         keys.push(self.mailbox(Mailbox::Member));
         let mut known = vec![META_TTL.0, exact_u64(journal.term())];
         known.extend(journal.sessions().iter().map(|session| exact_u64(*session)));
         let mut args = vec![self.caller.clone(), doubles(&known)];
         match step {
-            RollCallStep::Begin => args.push("begin".into()),
-            RollCallStep::Open => {
+            RecoveryCall::Begin => args.push("begin".into()),
+            RecoveryCall::Open => {
                 keys.extend(journal.stopped().map(|id| self.numbers(Some(id))));
                 args.push("open".into());
             }
-            RollCallStep::Collect => args.push("collect".into()),
-            RollCallStep::Close { server, is_full } => {
+            RecoveryCall::Collect => args.push("collect".into()),
+            RecoveryCall::Close { server, is_full } => {
                 let ids = format!("{}{}", server.run_id, server.replication);
                 args.extend(["close".into(), ids.into(), u8::from(is_full).to_string().into()]);
             }
@@ -208,22 +208,22 @@ impl SessionKeys {
     }
 }
 
-/// The term after any step of `roll_call.lua`.
+/// The term after any step of `recovery.lua`.
 pub(in crate::redis) fn decode_term(answer: Bytes) -> Result<u64, CallError> {
-    open_roll_call(answer).map(|(_, term, _)| term)
+    open_recovery(answer).map(|(_, term, _)| term)
 }
 
-fn open_roll_call(answer: Bytes) -> Result<(Micros, u64, AnswerReader), CallError> {
+fn open_recovery(answer: Bytes) -> Result<(Micros, u64, AnswerReader), CallError> {
     let mut reader = AnswerReader::open(answer)?;
     Ok((Micros(reader.number()?), reader.unsigned()?, reader))
 }
 
-/// The answer to [`RollCallStep::Open`], which has asked for the numbers of these `stopped` replicas.
+/// The answer to [`RecoveryCall::Open`], which has asked for the numbers of these `stopped` replicas.
 pub(in crate::redis) fn decode_open(
     answer: Bytes,
     stopped: impl Iterator<Item = u64>,
 ) -> Result<Opened, CallError> {
-    let (time, term, mut reader) = open_roll_call(answer)?;
+    let (time, term, mut reader) = open_recovery(answer)?;
     let session = reader.unsigned()?;
     let roll = (0..reader.unsigned()?).map(|_| reader.unsigned()).collect::<Result<_, _>>()?;
     let mut each = values(reader.0)?.into_iter();
@@ -234,7 +234,7 @@ pub(in crate::redis) fn decode_open(
 }
 
 pub(in crate::redis) fn decode_deposits(answer: Bytes) -> Result<Vec<Bytes>, CallError> {
-    values(open_roll_call(answer)?.2.0)
+    values(open_recovery(answer)?.2.0)
 }
 
 /// Splits values that each follow their length.

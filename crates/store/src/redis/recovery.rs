@@ -1,6 +1,6 @@
 //! Runs the member's side of a [recovery](crate::resend::Recovery) on Redis.
 //!
-//! `roll_call.lua` has the steps, [`follow`](super::follow) a replica's side, and [`word`](super::word) the
+//! `recovery.lua` has the steps, [`follow`](super::follow) a replica's side, and [`word`](super::word) the
 //! standby's.
 
 use super::clock::ClockReading;
@@ -10,7 +10,7 @@ use super::forgotten::{Encoder, decode_deposit};
 use super::scripts::{SCRIPTS, run_in_time};
 use super::state::{RedisState, ShardSession, lock};
 use super::timeouts::BACKGROUND_TIMEOUT;
-use super::wire::{RollCallStep, decode_deposits, decode_open, decode_term};
+use super::wire::{RecoveryCall, decode_deposits, decode_open, decode_term};
 use super::writers::{Call, Writers};
 use crate::TAKEOVER_AFTER;
 use crate::resend::{Deposit, Loss, Opened, Recovery, Remembered, Step};
@@ -26,8 +26,8 @@ const COLLECT_INTERVAL: Duration = Duration::from_millis(20);
 const NO_TAKEOVER_WITHIN: Duration = Duration::from_millis(2_900);
 const _: () = assert!(TAKEOVER_AFTER.0 == 3_000_000);
 
-/// A roll call on one shard, whose server has one of the sessions of the member's journal.
-pub(super) struct RollCall<'a> {
+/// A recovery on one shard, whose server has one of the sessions of the member's journal.
+pub(super) struct RedisRecovery<'a> {
     state: &'a RedisState,
     index: usize,
     session: &'a ShardSession,
@@ -35,7 +35,7 @@ pub(super) struct RollCall<'a> {
     connection: &'a Connection,
 }
 
-impl<'a> RollCall<'a> {
+impl<'a> RedisRecovery<'a> {
     /// The member must have left the `session`'s former server.
     pub(super) fn new(
         (state, index): (&'a RedisState, usize),
@@ -47,7 +47,7 @@ impl<'a> RollCall<'a> {
 
     /// Makes a new session the one that calls the roll.
     pub(super) async fn begin(&self) -> Result<(), CallError> {
-        let term = decode_term(self.step(RollCallStep::Begin).await?)?;
+        let term = decode_term(self.step(RecoveryCall::Begin).await?)?;
         self.writers.journal().raise_term(term);
         // A member that was killed has left no calls with which to complete such a server.
         if term < self.state.memo.term(self.writers.dataset_id, self.index)
@@ -62,13 +62,13 @@ impl<'a> RollCall<'a> {
     /// Ends all use of a primary that has been replaced: no replica takes there, and no standby takes over.
     /// Returns whether it has.
     pub(super) async fn stop_server(&self) -> bool {
-        let opened = timeout(BACKGROUND_TIMEOUT, self.step(RollCallStep::Open)).await;
+        let opened = timeout(BACKGROUND_TIMEOUT, self.step(RecoveryCall::Open)).await;
         let term = opened.ok().and_then(|answer| decode_term(answer.ok()?).ok());
         term.inspect(|term| self.writers.journal().raise_term(*term)).is_some()
     }
 
-    /// Gives the server all calls that it lacks, and returns how many those were. [`Self::close`] must follow.
-    /// The server `is_alone` if the former one is known not to go on beside it.
+    /// Gives the server all calls that it lacks, and returns how many those were. [`Self::close`] must
+    /// follow. The server `is_alone` if the former one is known not to go on beside it.
     pub(super) async fn restore(&self, is_alone: bool) -> Result<usize, CallError> {
         let (mut recovery, mut step, mut now, mut resent) =
             (Recovery::default(), Step::Open, Micros::ZERO, 0);
@@ -99,7 +99,7 @@ impl<'a> RollCall<'a> {
     pub(super) async fn close(&self, resent: usize) -> Result<(), CallError> {
         self.state.memo.note_term(self.writers.dataset_id, self.index, self.writers.term()).await;
         let (server, is_full) = (&self.connection.info, self.session.dataset_origin().full);
-        decode_term(self.step(RollCallStep::Close { server, is_full }).await?)?;
+        decode_term(self.step(RecoveryCall::Close { server, is_full }).await?)?;
         if let Some(metrics) = self.state.metrics.get() {
             metrics.resent.inc_by(resent as u64);
         }
@@ -109,7 +109,7 @@ impl<'a> RollCall<'a> {
 
     async fn open(&self) -> Result<Opened, CallError> {
         let sent = clock::now();
-        let answer = self.step(RollCallStep::Open).await?;
+        let answer = self.step(RecoveryCall::Open).await?;
         let opened = decode_open(answer, self.writers.journal().stopped()).map_err(|error| match error {
             CallError::Fenced => self.state.lose("Redis has come back without the member's session"),
             error => error,
@@ -132,7 +132,7 @@ impl<'a> RollCall<'a> {
 
     /// `None` if a deposit cannot be read.
     async fn collect(&self) -> Result<Option<Vec<Deposit<Call>>>, CallError> {
-        let deposits = decode_deposits(self.step(RollCallStep::Collect).await?)?;
+        let deposits = decode_deposits(self.step(RecoveryCall::Collect).await?)?;
         if deposits.is_empty() {
             sleep(COLLECT_INTERVAL).await;
         }
@@ -150,8 +150,8 @@ impl<'a> RollCall<'a> {
         })
     }
 
-    async fn step(&self, step: RollCallStep<'_>) -> Result<Bytes, CallError> {
-        let call = self.session.keys.roll_call(&self.writers.journal(), step);
-        run_in_time(&self.connection.client, &SCRIPTS.roll_call, call).await
+    async fn step(&self, step: RecoveryCall<'_>) -> Result<Bytes, CallError> {
+        let call = self.session.keys.recovery(&self.writers.journal(), step);
+        run_in_time(&self.connection.client, &SCRIPTS.recovery, call).await
     }
 }

@@ -1,4 +1,4 @@
--- The member's steps of a roll call. Follows meta.lua.
+-- The member's steps of a recovery. Follows meta.lua.
 --
 -- While one is open, the meta key names no server: its run id is a question mark and the term. So replicas
 -- take nothing, and a daemon that starts presumes the data lost.
@@ -11,8 +11,8 @@
 -- KEYS[7]  the member's mailbox
 -- KEYS[8..]  the numbers of the stopped replicas whose calls the member holds
 -- ARGV[1]  16 bytes: session and dataset
--- ARGV[2]  '<dd': the meta key's TTL in microseconds, and the highest term that the member knows. Then '<d' for
---          each session whose calls it has.
+-- ARGV[2]  '<dd': the meta key's TTL in microseconds, and the highest term that the member knows. Then '<d'
+--          for each session whose calls it has.
 -- ARGV[3]  the step
 -- Answer   F if none of those sessions is there, and B if the open call is not. Otherwise K, '<dd': the time
 --          and the term.
