@@ -58,7 +58,7 @@ impl Replica {
                 () = follower.sign_off() => {}
                 never = daemon.store.supervise_as(Claim::Replica) => match never {},
             }
-            daemon.store.leave_roll().await;
+            daemon.store.leave_membership().await;
         };
         self.machine.run(leave).await;
         self.machine.crash();

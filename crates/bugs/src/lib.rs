@@ -217,7 +217,7 @@ bugs! {
     ResentOutOfOrder = "resent-out-of-order",
     /// A daemon does not notice that a server lacks more calls than it remembers.
     ShortMemoryUnnoticed = "short-memory-unnoticed",
-    /// A replica takes although it is not on the roll.
+    /// A replica takes although it is not in the membership.
     TakesOffTheRoll = "takes-off-the-roll",
     /// A replica takes on a new server before the member has opened a recovery there.
     TakesBeforeRollCall = "takes-before-roll-call",
@@ -227,7 +227,8 @@ bugs! {
     ForgottenAdmissionIgnored = "forgotten-admission-ignored",
     /// A replica that has answered a recovery goes back to the old server.
     OldServerNotLeft = "old-server-not-left",
-    /// The member takes a replica that stops off the roll, and drops the calls that it has handed over.
+    /// The member takes a replica that stops out of the membership, and drops the calls that it has handed
+    /// over.
     HandedCallsDropped = "handed-calls-dropped",
     /// A member that was killed goes on with a server whose data is from before its last recovery.
     FormerTermContinued = "former-term-continued",

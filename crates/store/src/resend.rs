@@ -15,7 +15,7 @@ mod recovery;
 
 pub use again::{PrepareAgain, takes_again};
 pub use answers::{Answers, LastAnswer};
-pub use journal::{Journal, Listed, RollChange};
+pub use journal::{Journal, Listed, MembershipChange};
 pub use memory::{Call, Effect, Memory, Remembered, SequenceNumber};
 pub use recovery::{
     Deposit, Enrolment, Loss, Opened, Recovery, Rejoin, RejoinStep, Rest, STANDBY, Standing, Step,
@@ -23,12 +23,12 @@ pub use recovery::{
 
 use quorate_quota::amount::Micros;
 
-/// The member strikes a replica off the roll that has been silent for this long.
+/// The member strikes a replica out of the membership that has been silent for this long.
 pub const STRUCK_OFF_AFTER: Micros = Micros::seconds(5);
 /// How long a recovery waits for a replica. It outlasts a silent connection, which is given up after 5 s.
 pub const RECOVERY_MAX: Micros = Micros::seconds(8);
 /// How long a replica that stops waits for its member to take its calls.
 pub const HAND_OVER_WITHIN: Micros = Micros::seconds(8);
-/// Half of what the store keeps the numbers of a replica that is off the roll. Later, their absence proves
-/// nothing.
+/// Half of what the store keeps the numbers of a replica that is out of the membership. Later, their absence
+/// proves nothing.
 pub const SEQUENCE_TTL: Micros = Micros::seconds(12 * 3_600);

@@ -3,11 +3,12 @@
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::{BucketId, Liveness};
 use quorate_store::link::{BookPart, Bytes, Publication};
-use quorate_store::resend::{Call, Effect, PrepareAgain, RollChange};
+use quorate_store::resend::{Call, Effect, MembershipChange, PrepareAgain};
 use quorate_store::{Install, Session, Take, Taken};
 use std::sync::Arc;
 
-/// Names a daemon's numbers in the store, and a replica on the roll. No two daemons of a region share one.
+/// Names a daemon's numbers in the store, and a replica in the membership. No two daemons of a region share
+/// one.
 pub type DaemonId = u64;
 
 #[derive(Debug)]
@@ -23,7 +24,7 @@ pub enum Change {
 impl Change {
     pub fn effect(&self) -> Effect {
         match self {
-            Self::Plain(Write::Roll(change)) => Effect::Admits(change.admit.clone()),
+            Self::Plain(Write::Membership(change)) => Effect::Admits(change.admit.clone()),
             Self::Succeed(session) => Effect::BeginsSession(session.nonce),
             _ => Effect::Data,
         }
@@ -39,7 +40,7 @@ pub enum Write {
     Publish(Option<Publication>),
     Book(BookPart, Bytes),
     Opened { bucket: BucketId, opened: Bytes, ttl: Micros },
-    Roll(RollChange),
+    Membership(MembershipChange),
     SignOff(u64, Option<Micros>),
 }
 

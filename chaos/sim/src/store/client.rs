@@ -157,7 +157,7 @@ impl AccountedStore for SimStore {
         let (usage, dataset_id) = (take.usage.clone(), attached.map(|session| session.dataset_id));
         let script = move |state: &mut StoreState, session, now, fate| {
             if is_replica
-                && !(state.admits(take.edition, now) && id.is_none_or(|id| state.data.roll.admits(id)))
+                && !(state.admits(take.edition, now) && id.is_none_or(|id| state.data.membership.admits(id)))
             {
                 return (Err(StoreError::Unavailable), None);
             }

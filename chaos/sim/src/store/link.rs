@@ -92,7 +92,7 @@ impl SimStore {
         Some(session)
     }
 
-    /// Takes the next step with the roll, if the daemon numbers its calls. A member erases lost data.
+    /// Takes the next step with the membership, if the daemon numbers its calls. A member erases lost data.
     fn has_whole_data(&self, server: &StoreServer, claim: Claim, progress: &mut Progress) -> bool {
         let Some(mut own) = self.numbering.as_deref().map(lock) else { return true };
         if claim == Claim::Replica {
@@ -111,7 +111,7 @@ impl SimStore {
     }
 
     /// Waits until the member has taken the calls of a replica that stops in order, but not for long.
-    pub async fn leave_roll(&self) {
+    pub async fn leave_membership(&self) {
         let Some(own) = &self.numbering else { return };
         lock(own).journal.memory.stop();
         let (mut progress, mut has_left, until) =

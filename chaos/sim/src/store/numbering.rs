@@ -1,7 +1,7 @@
 //! A daemon's numbered calls: its connection, its writers, and its [`Journal`].
 
 use super::change::{Change, DaemonId, Placed};
-use super::roll::Refusal;
+use super::membership::Refusal;
 use super::route::Route;
 use super::server::TIMEOUT;
 use super::state::{FOLLOWS, StoreState};
@@ -71,9 +71,10 @@ impl Numbering {
         Some(journal.memory.answers(dataset_id, span))
     }
 
-    /// Whether the roll lets this daemon take under its `session`.
+    /// Whether the membership lets this daemon take under its `session`.
     pub fn may_take(&self, state: &StoreState, session: Session) -> bool {
-        self.server == Some(state.identity) && (session.nonce != FOLLOWS || state.data.roll.admits(self.id))
+        self.server == Some(state.identity)
+            && (session.nonce != FOLLOWS || state.data.membership.admits(self.id))
     }
 
     /// Runs a call of the control task, which is answered at once.
@@ -101,7 +102,7 @@ impl Numbering {
         now: Micros,
         script: impl Script<T>,
     ) -> Result<T, StoreError> {
-        state.data.roll.enter(self.id, sequence).map_err(|refusal| match refusal {
+        state.data.membership.enter(self.id, sequence).map_err(|refusal| match refusal {
             Refusal::LacksEarlierCalls => StoreError::Unavailable,
             Refusal::HasRun => StoreError::Unknown,
         })?;

@@ -3,8 +3,8 @@
 //! A daemon takes one step with each heartbeat, so any fault can come between two of them.
 
 use super::change::{Change, Placed, Write};
+use super::membership::{Entry, Refusal};
 use super::numbering::Numbering;
-use super::roll::{Entry, Refusal};
 use super::server::StoreServer;
 use super::state::StoreState;
 use quorate_bugs::{Bug, planted};
@@ -53,30 +53,30 @@ pub fn begin_session(own: &mut Numbering, server: &StoreServer, session: Session
     }
     if !session.kept {
         // As the record of its installation tells a real member, all former data is older.
-        state.data.roll.term = server.disk.ended_term() + 1;
+        state.data.membership.term = server.disk.ended_term() + 1;
     }
     own.journal.begin_session(session.nonce);
-    own.journal.raise_term(state.data.roll.term);
-    server.disk.end_term(state.data.roll.term);
-    (own.server, state.data.roll.named) = (Some(state.identity), Some(state.identity));
+    own.journal.raise_term(state.data.membership.term);
+    server.disk.end_term(state.data.membership.term);
+    (own.server, state.data.membership.named) = (Some(state.identity), Some(state.identity));
 }
 
 /// The step of a member. Unless it `has_attached`, it has just started.
 pub fn lead(own: &mut Numbering, progress: &mut Progress, server: &StoreServer, has_attached: bool) -> Data {
     let (now, mut state) = (server.now(), server.state());
-    let (roll, progress) = (&state.data.roll, progress.on(&state));
+    let (membership, progress) = (&state.data.membership, progress.on(&state));
     let is_named =
-        roll.named == Some(state.identity) && (!has_attached || own.server == Some(state.identity));
-    let is_current = roll.term >= server.disk.ended_term() || planted(Bug::FormerTermContinued);
+        membership.named == Some(state.identity) && (!has_attached || own.server == Some(state.identity));
+    let is_current = membership.term >= server.disk.ended_term() || planted(Bug::FormerTermContinued);
     let Some(session) = state.session.filter(|found| own.journal.sessions().contains(&found.nonce)) else {
         own.journal.end_sessions();
         return if is_named && is_current { Data::Whole } else { Data::Lost };
     };
-    if is_named && progress.recovery.is_none() && roll.has_calls(own.id, &own.journal) {
+    if is_named && progress.recovery.is_none() && membership.has_calls(own.id, &own.journal) {
         if !has_attached {
             return if is_current { Data::Whole } else { Data::Lost };
         }
-        if keep_roll(own, &mut state, session, now) {
+        if update_membership(own, &mut state, session, now) {
             return Data::Whole;
         }
     }
@@ -85,14 +85,14 @@ pub fn lead(own: &mut Numbering, progress: &mut Progress, server: &StoreServer, 
     let breaks_off = !matches!(step, Step::Collect) && server.rng.percent(BROKEN_PERCENT);
     let next = match step {
         Step::Open => {
-            let opened = state.data.roll.open(own.id, &own.journal, session.nonce, now);
+            let opened = state.data.membership.open(own.id, &own.journal, session.nonce, now);
             if breaks_off {
                 return Data::InDoubt;
             }
             recovery.opened(&mut own.journal, opened, false, quorate_clock::now())
         }
         Step::Collect => {
-            let deposits = state.data.roll.deposits.as_mut().map(std::mem::take).unwrap_or_default();
+            let deposits = state.data.membership.deposits.as_mut().map(std::mem::take).unwrap_or_default();
             recovery.collected(&mut own.journal, deposits, quorate_clock::now())
         }
         Step::Resend(calls) => {
@@ -109,7 +109,7 @@ pub fn lead(own: &mut Numbering, progress: &mut Progress, server: &StoreServer, 
         Step::Close => {
             let identity = state.identity;
             server.disk.end_term(own.journal.term());
-            state.data.roll.close(identity, now);
+            state.data.membership.close(identity, now);
             // These may have been collected already.
             state.data.mail.clear();
             state.recoveries += 1;
@@ -125,26 +125,26 @@ pub fn lead(own: &mut Numbering, progress: &mut Progress, server: &StoreServer, 
 }
 
 /// Returns false if a replica asks for a recovery.
-fn keep_roll(own: &mut Numbering, state: &mut StoreState, session: Session, now: Micros) -> bool {
-    let listed = state.data.roll.listed(now);
+fn update_membership(own: &mut Numbering, state: &mut StoreState, session: Session, now: Micros) -> bool {
+    let listed = state.data.membership.listed(now);
     if listed.has_plea {
         return false;
     }
-    for (replica, entry) in &state.data.roll.replicas {
+    for (replica, entry) in &state.data.membership.replicas {
         if let Entry::Leaves(calls) = entry {
             own.journal.inherit(*replica, (**calls).clone(), now);
         }
     }
-    if let Some(change) = own.journal.keep_roll(listed, now) {
-        own.call_now(state, session, now, Change::Plain(Write::Roll(change)));
-        own.journal.confirm_roll();
+    if let Some(change) = own.journal.update_membership(listed, now) {
+        own.call_now(state, session, now, Change::Plain(Write::Membership(change)));
+        own.journal.confirm_membership();
     }
     true
 }
 
 /// Tells the checkers nothing, because they have counted the call when it first ran.
 fn resend(state: &mut StoreState, lacking: &Remembered<Placed>, session: Session, now: Micros) {
-    match state.data.roll.enter(lacking.call.daemon, lacking.sequence) {
+    match state.data.membership.enter(lacking.call.daemon, lacking.sequence) {
         Ok(()) => {}
         Err(Refusal::HasRun) if planted(Bug::ResentTwice) => {}
         Err(_) => return,
@@ -179,16 +179,16 @@ pub fn follow(own: &mut Numbering, progress: &mut Progress, server: &StoreServer
     let (time, mut state) = (server.now(), server.state());
     let (identity, progress) = (state.identity, progress.on(&state));
     own.server = None;
-    let is_named = state.data.roll.named == Some(identity) || planted(Bug::TakesBeforeRollCall);
-    let Some(session) = state.session.filter(|_| is_named || state.data.roll.deposits.is_some()) else {
+    let is_named = state.data.membership.named == Some(identity) || planted(Bug::TakesBeforeRollCall);
+    let Some(session) = state.session.filter(|_| is_named || state.data.membership.deposits.is_some()) else {
         return false;
     };
     if session.dataset_id != own.dataset_id {
         own.start_over(server.new_id(), session.dataset_id);
     }
-    let roll = &mut state.data.roll;
-    let standing = roll.sign(own.id, &own.journal, time);
-    let answer = Enrolment { time, full: false, term: roll.term, standing };
+    let membership = &mut state.data.membership;
+    let standing = membership.sign(own.id, &own.journal, time);
+    let answer = Enrolment { time, full: false, term: membership.term, standing };
     match progress.rejoin.signed(&mut own.journal, is_named, answer) {
         RejoinStep::Serve => own.server = Some(identity),
         RejoinStep::Deposit(numbers) => {
@@ -197,7 +197,7 @@ pub fn follow(own: &mut Numbering, progress: &mut Progress, server: &StoreServer
             let deposit = Deposit { replica: own.id, calls: calls.unwrap_or_default(), rest };
             // A replica whose call fails asks again, and so may deposit twice.
             let times = 1 + usize::from(server.rng.percent(BROKEN_PERCENT));
-            roll.deposits.get_or_insert_default().extend(std::iter::repeat_n(deposit, times));
+            membership.deposits.get_or_insert_default().extend(std::iter::repeat_n(deposit, times));
         }
         RejoinStep::Wait(_) => {}
     }
@@ -214,14 +214,23 @@ pub fn leave(
 ) -> bool {
     let (identity, is_listed, is_whole) = {
         let state = server.state();
-        let roll = &state.data.roll;
-        (state.identity, roll.replicas.contains_key(&own.id), roll.has_calls(own.id, &own.journal))
+        let membership = &state.data.membership;
+        (
+            state.identity,
+            membership.replicas.contains_key(&own.id),
+            membership.has_calls(own.id, &own.journal),
+        )
     };
     if *has_left == Some(identity) && !is_listed && is_whole {
         return true;
     }
     if follow(own, progress, server) {
-        server.state().data.roll.replicas.insert(own.id, Entry::Leaves(Box::new(own.journal.memory.clone())));
+        server
+            .state()
+            .data
+            .membership
+            .replicas
+            .insert(own.id, Entry::Leaves(Box::new(own.journal.memory.clone())));
         (own.server, *has_left) = (None, Some(identity));
     }
     false

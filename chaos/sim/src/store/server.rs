@@ -177,7 +177,7 @@ impl StoreServer {
     /// Whether the member has yet to end a recovery here, or to declare the data lost.
     pub fn is_in_doubt(&self) -> bool {
         let state = self.state();
-        state.data.roll.named != Some(state.identity)
+        state.data.membership.named != Some(state.identity)
     }
 
     /// The recoveries that have ended without data loss, and the calls that they have resent.

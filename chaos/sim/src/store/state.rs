@@ -1,7 +1,7 @@
 //! A store's data, and the commands that mirror the Redis scripts.
 
 use super::change::Write;
-use super::roll::Roll;
+use super::membership::StoreMembership;
 use crate::machine::Clock;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
@@ -84,7 +84,7 @@ pub struct StoredData {
     pub book: BTreeMap<BookPart, Bytes>,
     /// When each replica last signed for its usage.
     pub signatures: BTreeMap<u64, Micros>,
-    pub roll: Roll,
+    pub membership: StoreMembership,
     /// What the member has opened of `split` quotas, and when each entry expires.
     pub opened: BTreeMap<BucketId, (Bytes, Micros)>,
     pub mail: BTreeMap<Mailbox, VecDeque<Bytes>>,
@@ -258,7 +258,7 @@ impl StoreState {
             }
             Write::Book(part, content) => drop(data.book.insert(part, content)),
             Write::Opened { bucket, opened, ttl } => drop(data.opened.insert(bucket, (opened, now + ttl))),
-            Write::Roll(change) => data.roll.change(&change, now),
+            Write::Membership(change) => data.membership.change(&change, now),
             Write::SignOff(replica, Some(at)) => drop(data.signatures.insert(replica, at)),
             Write::SignOff(replica, None) => drop(data.signatures.remove(&replica)),
         }

@@ -1,11 +1,11 @@
 //! Attaches a replica: it follows the member's dataset, and opens no session.
 //!
 //! Only the member may declare data lost, or move it to another server. A replica answers its recoveries,
-//! and writes only while it is on the roll. If it doubts the data or the clock, it waits until the member
-//! vouches for them with a new publication, or replaces them.
+//! and writes only while it is in the membership. If it doubts the data or the clock, it waits until the
+//! member vouches for them with a new publication, or replaces them.
 //!
-//! The member normally puts a replica on the roll. Where no second primary is possible, a replica puts itself
-//! there once the member has been silent for 3 s.
+//! The member normally puts a replica in the membership. Where no second primary is possible, a replica puts
+//! itself there once the member has been silent for 3 s.
 
 use super::attach::{AttachedShard, inspect};
 use super::checkpoint::{ClockCheckpoint, MachineClocks};
@@ -171,7 +171,7 @@ pub(super) async fn call(
 }
 
 /// Sets the bounds on the shard's clock, once it can be trusted. The member has checked a server on which it
-/// `has_called` the roll.
+/// `has_called` the membership.
 async fn set_clock(
     shard: &ShardState,
     connection: &Connection,

@@ -109,7 +109,7 @@ struct Heart<'a> {
     live: &'a LiveConnection,
     /// Redis has refused the last one that wrote.
     is_refused: bool,
-    /// Since when replicas have been able to sign the roll, as far as the member can tell.
+    /// Since when replicas have been able to sign the membership, as far as the member can tell.
     writable_since: Micros,
 }
 
@@ -153,7 +153,7 @@ impl<'a> Heart<'a> {
         follow_clock(shard, (sent, received, answer.time))?;
         // After a freeze, the replicas have yet to sign.
         if !shard.is_down() {
-            self.keep_roll(answer.listed, answer.time).await?;
+            self.update_membership(answer.listed, answer.time).await?;
         }
         // A server that refuses writes may still serve reads, so only a write proves its recovery.
         if writes || !self.is_refused {
@@ -199,20 +199,20 @@ impl<'a> Heart<'a> {
 
     /// Admits the replicas that apply, and strikes off those that are silent or have stopped. `now` is the
     /// store's time.
-    async fn keep_roll(&self, mut listed: Listed, now: Micros) -> Result<(), CallError> {
+    async fn update_membership(&self, mut listed: Listed, now: Micros) -> Result<(), CallError> {
         let Some(writers) = &self.live.attached.writers else { return Ok(()) };
         if listed.has_plea {
             return Err(CallError::LacksCalls);
         }
         handover::collect(self.live, writers, &mut listed.leaving, now).await;
-        let change = writers.journal().keep_roll(listed, now);
+        let change = writers.journal().update_membership(listed, now);
         let Some((change, range)) = change.zip(self.shard.call_range(clock::now(), BACKGROUND_TIMEOUT))
         else {
             return Ok(());
         };
         let call = self.live.attached.keys.admit(range, &change);
         match write_with_effect(self.live, &SCRIPTS.admit, call, Effect::Admits(change.admit)).await {
-            Ok(()) => writers.journal().confirm_roll(),
+            Ok(()) => writers.journal().confirm_membership(),
             Err(error) if error.ends_connection() => return Err(error),
             Err(error) => quorate_logging::debug!(fault = %error, "the roll of replicas cannot be kept"),
         }

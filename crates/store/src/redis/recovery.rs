@@ -45,7 +45,7 @@ impl<'a> RedisRecovery<'a> {
         Self { state, index, session, writers, connection }
     }
 
-    /// Makes a new session the one that calls the roll.
+    /// Makes a new session the one that calls the membership.
     pub(super) async fn begin(&self) -> Result<(), CallError> {
         let term = decode_term(self.step(RecoveryCall::Begin).await?)?;
         self.writers.journal().raise_term(term);

@@ -57,7 +57,7 @@ pub(super) async fn last_call(
         // This collects the calls of replicas that have stopped together with their member.
         return heartbeat::once(state, shard, live).await;
     }
-    match leave_roll(state, shard, (live, writers)).await {
+    match leave_membership(state, shard, (live, writers)).await {
         // A full Redis would refuse again.
         Err(error @ CallError::Refused(_)) if !error.is_migration() => warn_of_calls(&error.to_string()),
         Err(error) => return Err(error),
@@ -66,7 +66,7 @@ pub(super) async fn last_call(
     Ok(())
 }
 
-async fn leave_roll(
+async fn leave_membership(
     state: &RedisState,
     shard: &ShardState,
     (live, writers): (&LiveConnection, &Writers),

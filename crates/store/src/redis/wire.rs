@@ -6,9 +6,9 @@ mod calls;
 mod encoding;
 mod histories;
 mod installation;
+mod membership;
 mod receipts;
 mod replicas;
-mod roll;
 mod taken;
 pub(super) mod usage;
 
@@ -20,11 +20,11 @@ pub(super) use batch::{CallOptions, TAKES_MAX, TakeBatch, TakeScript};
 pub(super) use calls::{AttachCall, DatasetMark, KeyPrefix, SessionKeys};
 pub(super) use encoding::AnswerReader;
 pub(super) use installation::{FoundTraces, decode_recorded, decode_traces};
-pub(super) use receipts::decode_receipt_room;
-pub(super) use replicas::{Meta, decode_board, decode_meta};
-pub(super) use roll::{
+pub(super) use membership::{
     EnrolStep, RecoveryCall, decode_deposits, decode_enrolment, decode_numbers, decode_open, decode_term,
     resent_range,
 };
+pub(super) use receipts::decode_receipt_room;
+pub(super) use replicas::{Meta, decode_board, decode_meta};
 pub(super) use taken::{BatchLayout, decode_take, is_numbered, lacks_own_keys, lacks_setrange};
 pub(super) use usage::AnswerCopy;

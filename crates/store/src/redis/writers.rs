@@ -53,12 +53,12 @@ impl resend::Call for Call {
 }
 
 pub(super) struct Writers {
-    /// Random. It is a replica's id on the roll.
+    /// Random. It is a replica's id in the membership.
     pub(super) id: u64,
     pub(super) dataset_id: u64,
     /// Where Redis keeps the numbers.
     pub(super) key: Key,
-    /// When a replica last signed the roll, on the daemon's clock.
+    /// When a replica last signed the membership, on the daemon's clock.
     signed_at: Mutex<Option<Micros>>,
     journal: Mutex<Journal<Call>>,
 }

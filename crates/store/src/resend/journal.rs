@@ -30,7 +30,7 @@ pub struct Journal<C> {
     bytes_max: usize,
 }
 
-/// The replicas that need their member, as a heartbeat finds them on the roll.
+/// The replicas that need their member, as a heartbeat finds them in the membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Listed {
     pub applying: Vec<u64>,
@@ -41,9 +41,9 @@ pub struct Listed {
     pub has_plea: bool,
 }
 
-/// A call of the member that changes the roll.
+/// A call of the member that changes the membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RollChange {
+pub struct MembershipChange {
     pub admit: Vec<u64>,
     /// They go unless they have signed meanwhile.
     pub strike_if_silent: Vec<u64>,
@@ -102,8 +102,8 @@ impl<C> Journal<C> {
         self.stopped.keys().copied()
     }
 
-    /// Call this once the store has answered the last [`RollChange`].
-    pub fn confirm_roll(&mut self) {
+    /// Call this once the store has answered the last [`MembershipChange`].
+    pub fn confirm_membership(&mut self) {
         self.unconfirmed.clear();
     }
 
@@ -149,14 +149,14 @@ impl<C: Call> Journal<C> {
         }
     }
 
-    /// What the member must change on the roll, at this store time. It has [inherited](Self::inherit) the
-    /// calls of those that are leaving, as far as the store still had them.
-    pub fn keep_roll(&mut self, listed: Listed, now: Micros) -> Option<RollChange> {
+    /// What the member must change in the membership, at this store time. It has [inherited](Self::inherit)
+    /// the calls of those that are leaving, as far as the store still had them.
+    pub fn update_membership(&mut self, listed: Listed, now: Micros) -> Option<MembershipChange> {
         self.stopped.retain(|_, (at, _)| now < *at + REMEMBERED_FOR);
         // A replica may write as soon as the call has run, even if its answer is lost.
         self.expect(listed.applying);
         let admit = self.unconfirmed.iter().copied().filter(|id| !listed.leaving.contains(id)).collect();
-        let change = RollChange { admit, strike_if_silent: listed.silent, strike: listed.leaving };
-        (change != RollChange::default()).then_some(change)
+        let change = MembershipChange { admit, strike_if_silent: listed.silent, strike: listed.leaving };
+        (change != MembershipChange::default()).then_some(change)
     }
 }

@@ -47,7 +47,7 @@ pub enum Effect {
     /// It has only changed data.
     #[default]
     Data,
-    /// It has put these replicas on the roll.
+    /// It has put these replicas in the membership.
     Admits(Vec<u64>),
     /// It has passed the store on to this session, whose member has the calls of the one before.
     BeginsSession(u64),

@@ -50,7 +50,7 @@ pub struct Opened {
     /// The one among [`Journal::sessions`] that the server has.
     pub session: u64,
     /// The replicas that may have written since the server stopped following.
-    pub roll: Vec<u64>,
+    pub membership: Vec<u64>,
     /// The member's numbers, and those of each of [`Journal::stopped`].
     pub numbers: Vec<u64>,
     pub numbers_of_stopped: BTreeMap<u64, Vec<u64>>,
@@ -111,7 +111,7 @@ impl<C: Call> Recovery<C> {
         journal.raise_term(opened.term);
         journal.expire(opened.time);
         let mut calls = journal.memory.lacking(&opened.numbers).ok_or(Loss::BeyondMember)?;
-        let mut awaited = BTreeSet::from_iter(opened.roll);
+        let mut awaited = BTreeSet::from_iter(opened.membership);
         awaited.extend(journal.unconfirmed());
         for call in calls.iter().filter(|_| !planted(Bug::ForgottenAdmissionIgnored)) {
             if let Effect::Admits(replicas) = &call.effect {
@@ -195,7 +195,7 @@ impl<C: Call> Recovery<C> {
     }
 }
 
-/// The store's answer to a replica that signs the roll.
+/// The store's answer to a replica that signs the membership.
 #[derive(Clone, Debug)]
 pub struct Enrolment {
     pub time: Micros,
@@ -209,7 +209,7 @@ pub struct Enrolment {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Standing {
     Admitted,
-    /// It waits for the member to put it on the roll, or to take it off.
+    /// It waits for the member to put it in the membership, or to take it off.
     Applies,
     /// A recovery is open. These are the replica's numbers.
     Called(Vec<u64>),
@@ -229,7 +229,7 @@ pub enum RejoinStep {
     Wait(&'static str),
 }
 
-/// A replica's way onto the roll of one server.
+/// A replica's way onto the membership of one server.
 #[derive(Debug, Default)]
 pub struct Rejoin {
     /// The term of the last recovery that it has answered.
@@ -299,7 +299,7 @@ mod tests {
         call(&mut replica, 2, Some('x'));
         call(&mut replica, 5, Some('y'));
         journal.inherit(REPLICA, replica, Micros::seconds(6));
-        let opened = Opened { session: 1, roll: vec![REPLICA], ..Opened::default() };
+        let opened = Opened { session: 1, membership: vec![REPLICA], ..Opened::default() };
         let step = Recovery::default().opened(&mut journal, opened, false, Micros::ZERO);
         assert_eq!(resent(step), [(1, 'a'), (1, 'x'), (1, 'b'), (2, 'c'), (2, 'y')]);
     }
@@ -318,10 +318,10 @@ mod tests {
     #[test]
     fn a_replica_that_has_answered_is_awaited_on_a_server_that_has_struck_it_off() {
         let (mut journal, mut recovery) = (Journal::new(1_000), Recovery::default());
-        let opened = Opened { roll: vec![REPLICA], ..Opened::default() };
+        let opened = Opened { membership: vec![REPLICA], ..Opened::default() };
         recovery.opened(&mut journal, opened, false, Micros::ZERO).unwrap();
         resent(recovery.collected(&mut journal, deposit(REPLICA, Rest::Nothing), Micros::ZERO));
-        assert_eq!(journal.keep_roll(Listed::default(), Micros::ZERO).unwrap().admit, [REPLICA]);
+        assert_eq!(journal.update_membership(Listed::default(), Micros::ZERO).unwrap().admit, [REPLICA]);
 
         recovery.opened(&mut journal, Opened::default(), false, Micros::ZERO).unwrap();
         let late = recovery.collected(&mut journal, Vec::new(), RECOVERY_MAX + Micros(1));

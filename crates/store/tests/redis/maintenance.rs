@@ -42,11 +42,11 @@ impl Replica {
     /// Returns once the member has taken its calls, even if the replica has not waited for that long.
     async fn stop(&self, redis: &Redis) {
         self.control.close().await;
-        empty_roll(redis).await;
+        empty_membership(redis).await;
     }
 }
 
-async fn empty_roll(redis: &Redis) {
+async fn empty_membership(redis: &Redis) {
     let admin = redis.admin().await;
     let is_empty = || async { command::<Vec<String>>(&admin, "KEYS", &["*writers"]).await.is_empty() };
     until("the roll is empty", is_empty).await;
@@ -270,7 +270,7 @@ async fn nobody_waits_for_a_replica_that_was_struck_off() {
     let (store, first) = member(&redis.config()).await;
     let (b, config) = (bucket(1, 0, 10), redis.config());
     assert_eq!(spend_and_die(config.clone(), b, 3).await, Ok((true, 7)));
-    empty_roll(&redis).await;
+    empty_membership(&redis).await;
     save(&redis).await;
     assert_eq!(crash(&mut redis, &store).await, first);
     assert_eq!(level(&store, b).await, 7);

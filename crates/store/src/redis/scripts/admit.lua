@@ -1,6 +1,7 @@
--- Admits replicas to the roll, and strikes others off it. Follows core.lua. enrol.lua describes the roll.
+-- Admits replicas to the membership, and strikes others off it. Follows core.lua. enrol.lua describes the
+-- membership.
 --
--- KEYS[2]    the roll
+-- KEYS[2]    the membership
 -- KEYS[3..]  for each replica: its numbers, and the calls that it leaves when it stops
 -- ARGV[4]    '<dd' for each replica: its id, and the silence after which it is struck off (0: at once). A
 --            negative one admits it.

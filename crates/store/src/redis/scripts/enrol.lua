@@ -1,8 +1,8 @@
--- A replica's steps on the roll of those that may write. Follows numbers.lua and meta.lua.
+-- A replica's steps in the membership of those that may write. Follows numbers.lua and meta.lua.
 --
--- The roll is a sorted set of ids. A score is the time of that replica's last signature, or a request to the
--- member: APPLIES for admission, PLEADS for a recovery, UNSEEN if it writes without the member's word, or
--- LEAVES if it has stopped and left its calls for the member.
+-- The membership is a sorted set of ids. A score is the time of that replica's last signature, or a request
+-- to the member: APPLIES for admission, PLEADS for a recovery, UNSEEN if it writes without the member's word,
+-- or LEAVES if it has stopped and left its calls for the member.
 --
 -- KEYS     the first six of recovery.lua, with the replica's numbers in place of the member's
 -- KEYS[7]  the calls that the replica leaves
@@ -31,7 +31,7 @@ local term = calling and struct.unpack('<d', calling, 9) or 0
 local state = struct.pack('<dBd', TIME, string.byte(meta, MARK_AT), term)
 
 ---@param score number
-local function enter_on_roll(score)
+local function set_membership(score)
   redis.call('ZADD', KEYS[3], string.format('%.0f', score), name)
   redis.call('PEXPIRE', KEYS[3], SEQUENCE_KEY_TTL_MS)
 end
@@ -48,7 +48,7 @@ if ARGV[3] == 'look' then
   return 'K' .. state
 end
 if check_sequence(numbers) or has_caller and term < known_term then
-  enter_on_roll(PLEADS)
+  set_membership(PLEADS)
   return 'B' .. state
 end
 local score = tonumber(redis.call('ZSCORE', KEYS[3], name))
@@ -56,12 +56,12 @@ if ARGV[3] == 'leave' then
   if not score and redis.call('EXISTS', KEYS[7]) == 0 then
     return 'K' .. state
   end
-  enter_on_roll(LEAVES)
+  set_membership(LEAVES)
   return 'W' .. state
 end
 
 if score and score ~= APPLIES and string.byte(numbers) == 1 then
-  enter_on_roll(score > 0 and TIME or UNSEEN)
+  set_membership(score > 0 and TIME or UNSEEN)
   redis.call('PEXPIRE', KEYS[4], SEQUENCE_KEY_TTL_MS)
   return 'K' .. state
 end
@@ -70,9 +70,9 @@ local deadline = #meta > GATE_UNTIL_AT and struct.unpack('<d', meta, GATE_UNTIL_
 -- While the calls of a member that has stopped are here, the next one relies on knowing every replica.
 local is_member_near = TIME < written_at(meta) + MEMBER_SILENT_AFTER or redis.call('EXISTS', KEYS[6]) == 1
 if has_caller and (is_member_near or deadline > 0 and deadline < NEVER) then
-  enter_on_roll(APPLIES)
+  set_membership(APPLIES)
   return 'W' .. state
 end
-enter_on_roll(UNSEEN)
+set_membership(UNSEEN)
 redis.call('PSETEX', KEYS[4], SEQUENCE_KEY_TTL_MS, '\1' .. string.sub(numbers, 2))
 return 'K' .. state

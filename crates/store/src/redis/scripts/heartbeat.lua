@@ -3,7 +3,7 @@
 --
 -- KEYS[1]  the meta key (see attach.lua)
 -- KEYS[2]  the term (see recovery.lua)
--- KEYS[3]  the roll (see enrol.lua)
+-- KEYS[3]  the membership (see enrol.lua)
 -- KEYS[4]  a key that never exists, so that a Cluster refuses the call for as long as its slot migrates
 -- KEYS[5]  under placement by customer: the barrier (see placement.lua)
 -- ARGV[1]  16 bytes: session and dataset. A replica sends session 0, and only reads.
@@ -12,7 +12,7 @@
 -- ARGV[3]  1: marks the dataset as full (see attach.lua)
 -- ARGV[4]  the clock checkpoint (see checkpoint.rs); if empty, the stored one stays
 -- Answer   F, B or D (see core.lua); otherwise K, '<dBd': time, the dataset's mark, `written_at` as it was;
---          '<dd' for up to 64 replicas that need the member: the id, and the score on the roll
+--          '<dd' for up to 64 replicas that need the member: the id, and the score in the membership
 local meta, in_place_of_barrier = unpack(redis.call('MGET', KEYS[1], KEYS[5] or KEYS[1]))
 if KEYS[5] and (in_place_of_barrier or redis.call('EXISTS', KEYS[5]) == 0) then
   return 'F'

@@ -3,8 +3,8 @@
 -- While one is open, the meta key names no server: its run id is a question mark and the term. So replicas
 -- take nothing, and a daemon that starts presumes the data lost.
 --
--- KEYS[2]  '<dd': the session that calls the roll, and the term of the last call
--- KEYS[3]  the roll (see enrol.lua)
+-- KEYS[2]  '<dd': the session that calls the membership, and the term of the last call
+-- KEYS[3]  the membership (see enrol.lua)
 -- KEYS[4]  the member's numbers
 -- KEYS[5]  the replicas' deposits: a list
 -- KEYS[6]  the calls that a member leaves when it stops
@@ -57,10 +57,10 @@ elseif step == 'open' then
   -- `written_at` was on another clock.
   meta = with_bytes(meta, WRITTEN_AT, struct.pack('<d', 0))
   meta = with_bytes(meta, SERVER_AT, string.format('?%039.0f', term))
-  local roll = redis.call('ZRANGE', KEYS[3], '0', '-1', 'WITHSCORES')
-  for i = 1, #roll, 2 do
-    local score = tonumber(roll[i + 1])
-    answer[#answer + 1] = score ~= APPLIES and score ~= LEAVES and struct.pack('<d', roll[i]) or nil
+  local membership = redis.call('ZRANGE', KEYS[3], '0', '-1', 'WITHSCORES')
+  for i = 1, #membership, 2 do
+    local score = tonumber(membership[i + 1])
+    answer[#answer + 1] = score ~= APPLIES and score ~= LEAVES and struct.pack('<d', membership[i]) or nil
   end
   answer = { string.sub(meta, 1, 8), struct.pack('<d', #answer), table.concat(answer) }
   for _, numbers in ipairs(redis.call('MGET', KEYS[4], unpack(KEYS, 8))) do

@@ -3,8 +3,8 @@
 use super::calls::SessionKeys;
 use super::encoding::{SHAPE_BYTES, exact, put, put_allowance, put_shape};
 use super::histories::BatchHistories;
+use super::membership::with_sequence;
 use super::receipts::ReceiptSteps;
-use super::roll::with_sequence;
 use super::taken::{BatchLayout, RequestLayout};
 use super::usage::{AnswerCopy, BatchUsage, usage_rule};
 use crate::maps::BucketMap;

@@ -1,4 +1,5 @@
-//! What a store keeps so that it can go on after a failover: numbers, the roll, and a recovery's deposits.
+//! What a store keeps so that it can go on after a failover: numbers, the membership, and a recovery's
+//! deposits.
 //!
 //! These are the twins of `numbers.lua`, `enrol.lua`, `admit.lua` and `recovery.lua`.
 
@@ -6,12 +7,12 @@ use super::change::{DaemonId, Placed};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_store::resend::{
-    Deposit, Journal, Listed, Memory, Opened, RollChange, STRUCK_OFF_AFTER, SequenceNumber, Standing,
+    Deposit, Journal, Listed, MembershipChange, Memory, Opened, STRUCK_OFF_AFTER, SequenceNumber, Standing,
 };
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default)]
-pub struct Roll {
+pub struct StoreMembership {
     /// The server that the member has recorded as the one with all data. `None` during a recovery.
     pub named: Option<u64>,
     pub term: u64,
@@ -22,7 +23,7 @@ pub struct Roll {
     numbers: BTreeMap<DaemonId, Vec<u64>>,
 }
 
-/// A replica on the roll.
+/// A replica in the membership.
 #[derive(Clone, Debug)]
 pub enum Entry {
     Applies,
@@ -40,7 +41,7 @@ pub enum Refusal {
     HasRun,
 }
 
-impl Roll {
+impl StoreMembership {
     /// Whether this replica may take.
     pub fn admits(&self, replica: DaemonId) -> bool {
         let is_admitted = matches!(self.replicas.get(&replica), Some(Entry::Admitted(_)));
@@ -104,7 +105,7 @@ impl Roll {
         listed
     }
 
-    pub fn change(&mut self, change: &RollChange, now: Micros) {
+    pub fn change(&mut self, change: &MembershipChange, now: Micros) {
         let silent = self.listed(now).silent;
         let is_silent = |replica| silent.contains(replica) && change.strike_if_silent.contains(replica);
         let struck = Vec::from_iter(change.strike.iter().chain(silent.iter().filter(|id| is_silent(*id))));
@@ -127,7 +128,7 @@ impl Roll {
             time,
             term: self.term,
             session,
-            roll: self.replicas.iter().filter(may_have_written).map(|(replica, _)| *replica).collect(),
+            membership: self.replicas.iter().filter(may_have_written).map(|(replica, _)| *replica).collect(),
             numbers: self.numbers_of(member),
             numbers_of_stopped: journal
                 .stopped()

@@ -1,4 +1,4 @@
-//! The keys, calls and answers of numbered calls, of the roll and of recoveries.
+//! The keys, calls and answers of numbered calls, of the membership and of recoveries.
 
 use super::calls::SessionKeys;
 use super::encoding::{AnswerReader, doubles, exact_u64, malformed, put};
@@ -9,7 +9,7 @@ use crate::redis::scripts::ScriptCall;
 use crate::redis::server_info::ServerInfo;
 use crate::redis::timeouts::META_TTL;
 use crate::resend::{
-    Enrolment, Journal, Listed, Opened, RollChange, STRUCK_OFF_AFTER, SequenceNumber, Standing,
+    Enrolment, Journal, Listed, MembershipChange, Opened, STRUCK_OFF_AFTER, SequenceNumber, Standing,
 };
 use bytes::{Buf as _, Bytes};
 use fred::types::Key;
@@ -119,7 +119,7 @@ impl SessionKeys {
         Key::from(format!("{}term", self.prefix))
     }
 
-    /// The key of the roll of replicas that may write.
+    /// The key of the membership of replicas that may write.
     pub(super) fn writers(&self) -> Key {
         Key::from(format!("{}writers", self.prefix))
     }
@@ -132,7 +132,7 @@ impl SessionKeys {
         })
     }
 
-    fn roll_keys(&self, replica: Option<u64>) -> Vec<Key> {
+    fn membership_keys(&self, replica: Option<u64>) -> Vec<Key> {
         let deposits = Key::from(format!("{}deposits", self.prefix));
         vec![
             self.meta.clone(),
@@ -153,7 +153,7 @@ impl SessionKeys {
     }
 
     /// A call of `admit.lua`.
-    pub fn admit(&self, time_range: TimeRange, change: &RollChange) -> ScriptCall {
+    pub fn admit(&self, time_range: TimeRange, change: &MembershipChange) -> ScriptCall {
         let (mut keys, mut replicas) = (vec![self.writers()], Vec::new());
         let silences =
             [(&change.admit, -1), (&change.strike_if_silent, STRUCK_OFF_AFTER.0), (&change.strike, 0)];
@@ -173,7 +173,7 @@ impl SessionKeys {
     }
 
     pub fn recovery<C>(&self, journal: &Journal<C>, step: RecoveryCall<'_>) -> ScriptCall {
-        let mut keys = self.roll_keys(None);
+        let mut keys = self.membership_keys(None);
         keys.push(self.mailbox(Mailbox::Member));
         let mut known = vec![META_TTL.0, exact_u64(journal.term())];
         known.extend(journal.sessions().iter().map(|session| exact_u64(*session)));
@@ -202,7 +202,7 @@ impl SessionKeys {
             EnrolStep::Leave => args.push("leave".into()),
             EnrolStep::Look => args.push("look".into()),
         }
-        let mut keys = self.roll_keys(Some(replica));
+        let mut keys = self.membership_keys(Some(replica));
         keys.push(self.handover(Some(replica)));
         ScriptCall { keys, args }
     }
@@ -225,12 +225,12 @@ pub(in crate::redis) fn decode_open(
 ) -> Result<Opened, CallError> {
     let (time, term, mut reader) = open_recovery(answer)?;
     let session = reader.unsigned()?;
-    let roll = (0..reader.unsigned()?).map(|_| reader.unsigned()).collect::<Result<_, _>>()?;
+    let membership = (0..reader.unsigned()?).map(|_| reader.unsigned()).collect::<Result<_, _>>()?;
     let mut each = values(reader.0)?.into_iter();
     let mut next = || decode_numbers(each.next().ok_or_else(malformed)?);
     let numbers = next()?;
     let numbers_of_stopped = stopped.map(|id| Ok((id, next()?))).collect::<Result<_, CallError>>()?;
-    Ok(Opened { time, term, session, roll, numbers, numbers_of_stopped })
+    Ok(Opened { time, term, session, membership, numbers, numbers_of_stopped })
 }
 
 pub(in crate::redis) fn decode_deposits(answer: Bytes) -> Result<Vec<Bytes>, CallError> {
