@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const UNTOLD_MAX: usize = 256;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct OrderBook {
+pub struct StoredOrders {
     pub orders: Vec<FailOpenOrder>,
     /// See [`Openings::revision`]. It follows the wall clock, so that it grows across lost data too.
     revision: u64,
@@ -31,7 +31,7 @@ pub struct OrderBook {
     untold: Vec<ResetNote>,
 }
 
-impl OrderBook {
+impl StoredOrders {
     /// Records that an operator has changed the orders.
     pub fn note(&mut self, note: ResetNote) {
         self.revision = now_ms().max(self.revision + 1);
@@ -62,38 +62,42 @@ impl OrderBook {
     }
 }
 
-pub struct Orders {
+pub struct FailOpenOrders {
     folder: PathBuf,
-    book: Mutex<OrderBook>,
+    stored_orders: Mutex<StoredOrders>,
     /// Held until a write has ended, so that none overtakes another.
     writing: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl Orders {
+impl FailOpenOrders {
     /// Reads what an earlier daemon has saved.
     pub fn open(data_dir: &Path) -> Self {
         let read = std::fs::read(data_dir.join(FILE)).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-        let book = read.unwrap_or_else(|error| {
+        let stored_orders = read.unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
                 quorate_logging::warn!(%error, "{FILE} in data_dir is ignored; repeat `quorate fail-open` if it is needed");
             }
-            OrderBook::default()
+            StoredOrders::default()
         });
-        Self { folder: data_dir.to_owned(), book: Mutex::new(book), writing: Arc::default() }
+        Self {
+            folder: data_dir.to_owned(),
+            stored_orders: Mutex::new(stored_orders),
+            writing: Arc::default(),
+        }
     }
 
     /// Without the orders that have run out.
-    pub fn book(&self) -> MutexGuard<'_, OrderBook> {
-        let mut book = self.book.lock().unwrap_or_else(PoisonError::into_inner);
-        book.orders.retain(|order| now_ms() < order.until_ms);
-        book
+    pub fn stored_orders(&self) -> MutexGuard<'_, StoredOrders> {
+        let mut stored_orders = self.stored_orders.lock().unwrap_or_else(PoisonError::into_inner);
+        stored_orders.orders.retain(|order| now_ms() < order.until_ms);
+        stored_orders
     }
 
     /// Returns once the book would survive a power failure.
     pub async fn save(&self) -> io::Result<()> {
         let saved = async {
             let turn = Arc::clone(&self.writing).lock_owned().await;
-            let (path, bytes) = (self.folder.join(FILE), serde_json::to_vec(&*self.book())?);
+            let (path, bytes) = (self.folder.join(FILE), serde_json::to_vec(&*self.stored_orders())?);
             let write = move || {
                 let _turn = turn;
                 durable::replace(&path, &bytes)?;
@@ -108,16 +112,16 @@ impl Orders {
 /// Takes over what operators have ordered while another daemon was in charge of the region. Returns whether
 /// the book has changed.
 pub fn inherit(daemon: &MemberDaemon) -> bool {
-    let mut book = daemon.orders().book();
+    let mut stored_orders = daemon.orders().stored_orders();
     let Some(core) = daemon.serving_core() else {
         // A standby has handed the region back, and its orders with it.
-        book.revision = 0;
-        return !std::mem::take(&mut book.orders).is_empty();
+        stored_orders.revision = 0;
+        return !std::mem::take(&mut stored_orders.orders).is_empty();
     };
     let found = core.faults().openings(clock::wall() - clock::now());
-    let is_newer = found.revision > book.revision;
+    let is_newer = found.revision > stored_orders.revision;
     if is_newer {
-        book.adopt(&found);
+        stored_orders.adopt(&found);
     }
     is_newer
 }
@@ -125,7 +129,8 @@ pub fn inherit(daemon: &MemberDaemon) -> bool {
 /// Passes the orders to the limiter, and so to the replicas.
 pub fn enforce(daemon: &MemberDaemon) {
     if let Some(core) = daemon.serving_core() {
-        core.faults().merge_openings(daemon.orders().book().openings(), clock::wall() - clock::now());
+        core.faults()
+            .merge_openings(daemon.orders().stored_orders().openings(), clock::wall() - clock::now());
     }
 }
 
@@ -144,13 +149,13 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
 }
 
 async fn tell_trail(daemon: &MemberDaemon) {
-    let (raft, notes) = (daemon.raft(), daemon.orders().book().untold.clone());
+    let (raft, notes) = (daemon.raft(), daemon.orders().stored_orders().untold.clone());
     if notes.is_empty() || !raft.pool().read().cluster().can_lease() {
         return;
     }
     let ops = notes.iter().map(|note| Op::NoteOrder(Box::new(note.clone()))).collect();
     if raft.propose(ops, Instant::now() + TIMEOUT).await.is_ok() {
-        daemon.orders().book().untold.retain(|note| !notes.contains(note));
+        daemon.orders().stored_orders().untold.retain(|note| !notes.contains(note));
         if let Err(error) = daemon.orders().save().await {
             quorate_logging::debug!(%error, "the next start tells the audit trail of the same orders again");
         }

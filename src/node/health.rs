@@ -218,7 +218,7 @@ fn clock(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
 }
 
 fn fail_open(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
-    let orders = list(daemon.orders().book().orders.iter())?;
+    let orders = list(daemon.orders().stored_orders().orders.iter())?;
     Some(format!(
         "fail-open for {orders}: while this region is cut off, limits may be exceeded; `quorate fail-open --end` ends it"
     ))

@@ -2,7 +2,7 @@
 
 use super::capacity::{self, Caps};
 use super::denials::{self, Denials};
-use super::fail_open::{self, Orders};
+use super::fail_open::{self, FailOpenOrders};
 use super::hot::HotBuckets;
 use super::overview::Overview;
 use super::parts::{Parts, count_keys, watch_partition};
@@ -41,7 +41,7 @@ pub struct MemberDaemon {
     overview: Overview,
     denials: Denials,
     hot: HotBuckets,
-    orders: Orders,
+    orders: FailOpenOrders,
     policy_file: PolicyFile,
     gateways: ArcSwap<Vec<GatewayState>>,
     replicas: Arc<Roster>,
@@ -82,7 +82,7 @@ impl MemberDaemon {
             overview: Overview::open(&config.data_dir),
             denials: Denials::open(&config.data_dir),
             hot: HotBuckets::default(),
-            orders: Orders::open(&config.data_dir),
+            orders: FailOpenOrders::open(&config.data_dir),
             policy_file: PolicyFile::open(config),
             gateways: ArcSwap::default(),
             replicas,
@@ -172,7 +172,7 @@ impl MemberDaemon {
         &self.hot
     }
 
-    pub fn orders(&self) -> &Orders {
+    pub fn orders(&self) -> &FailOpenOrders {
         &self.orders
     }
 

@@ -1,7 +1,7 @@
 //! Begins and ends a region's `fail-open` orders.
 
 use super::proposal::note;
-use crate::node::fail_open::{OrderBook, enforce, inherit};
+use crate::node::fail_open::{StoredOrders, enforce, inherit};
 use crate::node::health::list;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::now_ms;
@@ -22,7 +22,7 @@ const PERMITS: &str =
 impl FailOpenSource for MemberDaemon {
     fn fail_open_state(&self) -> FailOpenState {
         let region = self.standby().map_or(&self.config().region, |standby| standby.region()).to_string();
-        let (core, orders) = (self.serving_core(), self.orders().book().orders.clone());
+        let (core, orders) = (self.serving_core(), self.orders().stored_orders().orders.clone());
         let cut_off = core.as_ref().is_some_and(|core| core.link().is_cut_off());
         let warnings = core.map(|core| warnings(&core, &orders)).unwrap_or_default();
         FailOpenState { region, orders, cut_off, warnings }
@@ -47,18 +47,18 @@ fn record(daemon: &MemberDaemon, request: FailOpenRequest) -> Result<(), ApplyEr
     let FailOpenRequest { policy, length, by, reason } = request;
     let millis = u64::try_from(length.unwrap_or_default().as_millis()).unwrap_or(0);
     let order = FailOpenOrder { policy, until_ms: now_ms().saturating_add(millis), by, reason };
-    let mut book = daemon.orders().book();
+    let mut stored_orders = daemon.orders().stored_orders();
     let what = if length.is_some() {
         check(daemon, order.policy.as_deref())?;
-        begin(&mut book, &order)?;
+        begin(&mut stored_orders, &order)?;
         format!("fail-open of {} until {} was ordered", order.subject(), rfc3339(order.until_ms))
-    } else if end(&mut book, &order)? {
+    } else if end(&mut stored_orders, &order)? {
         format!("fail-open of {} was ended", order.subject())
     } else {
         return Ok(());
     };
     quorate_logging::warn!(by = order.by, reason = order.reason, "audit: {what}");
-    book.note(ResetNote::of_order(what, note(daemon, order.by, order.reason)));
+    stored_orders.note(ResetNote::of_order(what, note(daemon, order.by, order.reason)));
     Ok(())
 }
 
@@ -85,26 +85,26 @@ fn is_approximate(policy: &Policy) -> bool {
 }
 
 /// Replaces an earlier order for the same policies.
-fn begin(book: &mut OrderBook, order: &FailOpenOrder) -> Result<(), ApplyError> {
-    book.orders.retain(|earlier| earlier.policy != order.policy);
-    if book.orders.len() >= ORDERS_MAX && order.policy.is_some() {
+fn begin(stored_orders: &mut StoredOrders, order: &FailOpenOrder) -> Result<(), ApplyError> {
+    stored_orders.orders.retain(|earlier| earlier.policy != order.policy);
+    if stored_orders.orders.len() >= ORDERS_MAX && order.policy.is_some() {
         return Err(ApplyError::Refused(format!(
             "{ORDERS_MAX} orders are in force; give one for all policies"
         )));
     }
-    book.orders.push(order.clone());
+    stored_orders.orders.push(order.clone());
     Ok(())
 }
 
 /// Returns whether any order was in force.
-fn end(book: &mut OrderBook, order: &FailOpenOrder) -> Result<bool, ApplyError> {
-    if order.policy.is_some() && book.orders.iter().any(|earlier| earlier.policy.is_none()) {
+fn end(stored_orders: &mut StoredOrders, order: &FailOpenOrder) -> Result<bool, ApplyError> {
+    if order.policy.is_some() && stored_orders.orders.iter().any(|earlier| earlier.policy.is_none()) {
         let why = "all policies are open; end that order, and open those that need it one by one";
         return Err(ApplyError::Refused(why.into()));
     }
-    let before = book.orders.len();
-    book.orders.retain(|earlier| order.policy.is_some() && earlier.policy != order.policy);
-    Ok(book.orders.len() < before)
+    let before = stored_orders.orders.len();
+    stored_orders.orders.retain(|earlier| order.policy.is_some() && earlier.policy != order.policy);
+    Ok(stored_orders.orders.len() < before)
 }
 
 fn warnings(core: &Core, orders: &[FailOpenOrder]) -> Vec<String> {
