@@ -8,7 +8,7 @@
 //! unknown, so after a reduction only the former quota is certain to hold.
 
 use super::account::{Dataset, OpenRequest, Opened, advance, is_overdue, still_needed};
-use super::request::{AccountBook, AccountedStore, accounted, take_with};
+use super::request::{AccountSource, AccountedStore, accounted, take_with};
 use super::table::Opening;
 use crate::maps::BucketMap;
 use crate::{ChargeWindow, StoreError, Take, TakeCharge, Taken, TakenCharge};
@@ -66,7 +66,7 @@ impl RemoteAccounts {
     where
         F: Future<Output = Result<Option<Opened>, StoreError>> + Send,
     {
-        take_with(store, &RemoteBook { accounts: self, member_is_away, read }, take).await
+        take_with(store, &RemoteAccountSource { accounts: self, member_is_away, read }, take).await
     }
 
     /// Takes the requests for the member.
@@ -133,13 +133,13 @@ struct Capacity {
     is_overdue: bool,
 }
 
-struct RemoteBook<'a, R> {
+struct RemoteAccountSource<'a, R> {
     accounts: &'a RemoteAccounts,
     member_is_away: bool,
     read: R,
 }
 
-impl<R, F> AccountBook for RemoteBook<'_, R>
+impl<R, F> AccountSource for RemoteAccountSource<'_, R>
 where
     R: Fn(BucketId) -> F + Sync,
     F: Future<Output = Result<Option<Opened>, StoreError>> + Send,

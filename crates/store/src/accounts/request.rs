@@ -28,7 +28,7 @@ pub trait AccountedStore {
 }
 
 /// The accounts themselves, or a replica's view of them. [`Accounts`] describes the methods.
-pub(super) trait AccountBook: Sync {
+pub(super) trait AccountSource: Sync {
     /// Runs before each attempt, and may wait for another daemon to open more.
     fn catch_up(
         &self,
@@ -58,7 +58,7 @@ pub(super) trait AccountBook: Sync {
     fn finish(&self, charge: &TakeCharge);
 }
 
-impl AccountBook for Accounts {
+impl AccountSource for Accounts {
     fn open_for(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) {
         self.open_for(charge, window, dataset);
     }
@@ -111,7 +111,7 @@ pub async fn take<S: AccountedStore>(
 
 pub(super) async fn take_with<S: AccountedStore>(
     store: &S,
-    accounts: &impl AccountBook,
+    accounts: &impl AccountSource,
     take: Take,
 ) -> Result<Taken, StoreError> {
     let mut attempt = Attempt { take, positions: None, blocked: Vec::new() };
@@ -239,13 +239,13 @@ impl Attempt {
 }
 
 /// A request whose costs the accounts count as in flight until this is dropped.
-struct OpenedTake<'a, B: AccountBook> {
+struct OpenedTake<'a, B: AccountSource> {
     accounts: &'a B,
     take: &'a Take,
     openings: Vec<Opening>,
 }
 
-impl<'a, B: AccountBook> OpenedTake<'a, B> {
+impl<'a, B: AccountSource> OpenedTake<'a, B> {
     fn open(accounts: &'a B, take: &'a Take, dataset: &Dataset) -> Self {
         let mut opened = Self { accounts, take, openings: Vec::new() };
         opened.charges().for_each(|(charge, window)| accounts.open_for(charge, window, dataset));
@@ -316,7 +316,7 @@ impl<'a, B: AccountBook> OpenedTake<'a, B> {
 }
 
 /// Also runs if the request is cancelled.
-impl<B: AccountBook> Drop for OpenedTake<'_, B> {
+impl<B: AccountSource> Drop for OpenedTake<'_, B> {
     fn drop(&mut self) {
         self.charges().for_each(|(charge, _)| self.accounts.finish(charge));
     }
