@@ -182,12 +182,12 @@ async fn update<T: Send + 'static>(
     mut new: Vec<Tally>,
     then: impl FnOnce(&mut History) -> T + Send + 'static,
 ) -> Option<T> {
-    let book = daemon.raft().pool().read().customers().clone();
+    let customer_map = daemon.raft().pool().read().customers().clone();
     let now = minute(daemon);
     let erasures = daemon.raft().pool().read().erasures().clone();
     let work = move || {
         erasure::drop_late(&mut new, &erasures, now);
-        history.add(new, &book, now);
+        history.add(new, &customer_map, now);
         then(&mut history)
     };
     spawn_blocking(work).await.ok()

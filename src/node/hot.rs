@@ -135,12 +135,14 @@ impl Ranking {
                 counts.push((BucketResult { policy, bucket, result }, count.0 as f64 / 1e6));
             }
             refunds.push((label.clone(), ranked.refunded.0 as f64 / 1e6));
-            let bound = ranked.bound.update(policy, &active.customers.book, *bucket, now);
+            let bound = ranked.bound.update(policy, &active.customers.customer_map, *bucket, now);
             // Credit can spend again what its quotas have repaid.
             let quotas =
                 active.policies().filter(|quota| quota.policy.then.as_ref() == Some(&policy.policy.name));
             let repaid = quotas
-                .filter_map(|of| MinuteBound::default().update(of, &active.customers.book, *bucket, now))
+                .filter_map(|of| {
+                    MinuteBound::default().update(of, &active.customers.customer_map, *bucket, now)
+                })
                 .reduce(f64::max);
             bounds.extend(bound.map(|bound| (label, bound + repaid.unwrap_or_default())));
         }

@@ -84,7 +84,7 @@ async fn watch_daemons(world: Arc<World>) {
             world.customers.seen(
                 world.time.now(),
                 active.policies().map(|p| &*p.policy),
-                &active.customers.book,
+                &active.customers.customer_map,
             );
         }
         sleep(Micros::millis(20)).await;

@@ -4,7 +4,7 @@ use crate::workload::Load;
 use quorate_checks::oracle::{LimitVersion, Renewal};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::{Book, Customer, CustomerId, limit_of};
+use quorate_quota::customers::{Customer, CustomerId, Customers, limit_of};
 use quorate_quota::limit::{Algorithm, Limit};
 use quorate_quota::policy::{Division, OnPartition, Policy, RegionName};
 
@@ -124,10 +124,14 @@ fn spent(policy: &Policy, load: &Load) -> Tokens {
 pub fn renewal(policies: &[Policy], load: &Load, began: Micros, end: Micros) -> Option<Renewal> {
     let policy = policies.iter().find(|p| *p.name == *load.policy)?;
     let Limit::Quota(quota) = policy.limit else { return None };
-    let (mut book, name, length) =
-        (Book::default(), load.customer(policy).unwrap_or_default(), quota.per.shortest());
-    book.put(Customer::unknown(name).changed(load.terms_under(policy).cloned(), std::iter::empty(), began));
-    match book.window_at(policy, CustomerId::of(name).mark(BucketId([0; 16])), began - BOUNDARY) {
+    let (mut customer_map, name, length) =
+        (Customers::default(), load.customer(policy).unwrap_or_default(), quota.per.shortest());
+    customer_map.put(Customer::unknown(name).changed(
+        load.terms_under(policy).cloned(),
+        std::iter::empty(),
+        began,
+    ));
+    match customer_map.window_at(policy, CustomerId::of(name).mark(BucketId([0; 16])), began - BOUNDARY) {
         Some(window) => (window.end <= began + end + BOUNDARY)
             .then(|| Renewal::Fixed { first: window.end - began, length }),
         None => (length <= end || quota.algorithm == Algorithm::SlidingWindow)

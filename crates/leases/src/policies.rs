@@ -110,8 +110,8 @@ impl Policies {
         core.metrics().customers.set(i64::try_from(pool.customers().size()).unwrap_or(i64::MAX));
         let is_current = shares.are_in(&before) && !self.absent.lacks_gift(&pool, me);
         if (before.version, before.awaits_store) == (version, awaits_store) && is_current {
-            if before.customers.book.revision() != pool.customers().revision() {
-                if before.customers.book.adjusted() < OVERRIDES_MAX
+            if before.customers.customer_map.revision() != pool.customers().revision() {
+                if before.customers.customer_map.adjusted() < OVERRIDES_MAX
                     && pool.customers().adjusted() >= OVERRIDES_MAX
                 {
                     quorate_logging::error!(
@@ -119,7 +119,7 @@ impl Policies {
                     );
                 }
                 core.change_customers(|active| {
-                    active.customers.book = pool.customers().clone();
+                    active.customers.customer_map = pool.customers().clone();
                     true
                 });
             }
@@ -155,9 +155,10 @@ impl Policies {
         if let Some(noted) = self.absent.histories(version).filter(|_| is_news) {
             policies.iter_mut().for_each(|policy| noted.hand_to(policy, store_ahead));
         }
-        let (book, layouts) = (pool.customers().clone(), Arc::new(pool.usable_layouts().into_owned()));
+        let (customer_map, layouts) =
+            (pool.customers().clone(), Arc::new(pool.usable_layouts().into_owned()));
         let customers = ActiveCustomers {
-            book,
+            customer_map,
             layouts,
             schedules: Arc::new(
                 pool.limits().schedules().map(|(id, schedule)| (id, schedule.clone())).collect(),

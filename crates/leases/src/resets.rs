@@ -390,7 +390,7 @@ impl DueReset {
     }
 
     fn window(&self, policy: &ActivePolicy, core: &Core, start: Micros) -> Option<Window> {
-        core.active().customers.book.window_starting_at(&policy.policy, self.bucket, start)
+        core.active().customers.customer_map.window_starting_at(&policy.policy, self.bucket, start)
     }
 
     /// Whether the correction's window has ended. Returns `None` while cluster time is unknown.

@@ -325,7 +325,7 @@ impl Core {
         let (table, level) = (&self.demand, policy.pool_capacity);
         let demand = table.get_or_insert(policy.id, bucket, window, level).or_else(|| {
             self.faults().note_lack_of_memory();
-            let tenant = self.active.load().customers.book.tenant(&policy.policy, bucket);
+            let tenant = self.active.load().customers.customer_map.tenant(&policy.policy, bucket);
             table.insert_beyond_capacity(tenant, (policy.id, bucket), window, level)
         })?;
         self.pool.read_level(policy, bucket, window, Some(&demand));

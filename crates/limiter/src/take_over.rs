@@ -226,7 +226,7 @@ impl DebtFile {
     pub async fn close(self, core: &Core) {
         let (active, mut debts) = (core.active(), core.plan_debts().lend(Micros::MAX));
         // A debt's labels have its customer's name, which may have been erased. Only a customer has credit.
-        let is_customer = |id| active.customers.book.get(id).is_some();
+        let is_customer = |id| active.customers.customer_map.get(id).is_some();
         debts.retain(|debt| !active.is_known() || debt.plan.customer().is_some_and(is_customer));
         let is_saved = match &self.0 {
             _ if debts.is_empty() => true,

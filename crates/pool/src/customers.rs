@@ -11,7 +11,7 @@ use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::customers::{
-    Adjustment, Book, Change, Customer, CustomerId, CustomerTerms, Keeper, ScheduledChange, SharedMap,
+    Adjustment, Change, Customer, CustomerId, CustomerTerms, Customers, Keeper, ScheduledChange, SharedMap,
 };
 use quorate_quota::matching::bucket_id;
 use serde::{Deserialize, Serialize};
@@ -35,8 +35,8 @@ const ADJUSTMENT_MEMORY: Micros = Micros::seconds(60);
 const SWEEP_STEP: usize = 4_096;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Customers {
-    book: Book,
+pub(super) struct CustomerTable {
+    customer_map: Customers,
     /// How many customers have each plan.
     subscribers: BTreeMap<Arc<str>, u64>,
     /// How many have windows of their own.
@@ -119,9 +119,9 @@ impl Direction {
     }
 }
 
-impl Customers {
-    pub(super) fn book(&self) -> &Book {
-        &self.book
+impl CustomerTable {
+    pub(super) fn customer_map(&self) -> &Customers {
+        &self.customer_map
     }
 
     pub(super) fn reductions(&self) -> u64 {
@@ -144,7 +144,8 @@ impl Customers {
 
     /// Adds what has just changed for `count` customers to the audit trail.
     pub(super) fn record(&mut self, first: &str, count: u64, change: CustomerEventKind, note: &ChangeNote) {
-        let (revision, customer, note) = (self.book.revision(), first.to_owned(), trail::bounded(note));
+        let (revision, customer, note) =
+            (self.customer_map.revision(), first.to_owned(), trail::bounded(note));
         self.events.push_back(Arc::new(CustomerEvent { revision, customer, count, change, note }));
         if self.events.len() > EVENTS_KEPT {
             self.events.pop_front();
@@ -158,7 +159,7 @@ impl Customers {
     /// Replaces the customer's entry, or drops it if it says nothing.
     pub(super) fn put(&mut self, customer: Customer) {
         let id = CustomerId::of(&customer.name);
-        if let Some(before) = self.book.get(id).cloned() {
+        if let Some(before) = self.customer_map.get(id).cloned() {
             self.count(&before, -1);
         }
         self.count(&customer, 1);
@@ -167,17 +168,17 @@ impl Customers {
             self.expiring.insert_cow((until, Expiring::Bridges(id)), ());
         }
         match (&customer.terms, bridged_until) {
-            (None, None) => self.book.change(Change::Customer(id, None)),
-            _ => self.book.put(customer),
+            (None, None) => self.customer_map.change(Change::Customer(id, None)),
+            _ => self.customer_map.put(customer),
         }
     }
 
     /// Drops the customer's entry, top-ups and events. The hashes of its ids stay, so no retry pays twice.
     pub(super) fn erase(&mut self, id: CustomerId) {
-        if let Some(before) = self.book.get(id).cloned() {
+        if let Some(before) = self.customer_map.get(id).cloned() {
             self.count(&before, -1);
         }
-        self.book.erase(id);
+        self.customer_map.erase(id);
         self.events.retain(|event| CustomerId::of(&event.customer) != id);
         self.note_reduction();
     }
@@ -199,7 +200,7 @@ impl Customers {
     }
 
     pub(super) fn keep_credit(&mut self, policy: &Arc<str>, keeper: Keeper, credit: u64) {
-        self.book.change(Change::Credit(Arc::clone(policy), keeper, credit));
+        self.customer_map.change(Change::Credit(Arc::clone(policy), keeper, credit));
     }
 
     /// Whether this top-up has been made before.
@@ -233,7 +234,7 @@ impl Customers {
         now: Micros,
     ) {
         self.remember(receipt(top_up), direction.signed(top_up.amount), window.end.min(now + LONGEST_WINDOW));
-        let before = self.book.adjustment(bucket);
+        let before = self.customer_map.adjustment(bucket);
         let added = match direction {
             Direction::Add => before.added.saturating_add(top_up.amount),
             Direction::TakeBack => {
@@ -252,13 +253,13 @@ impl Customers {
 
     pub(super) fn adjust(&mut self, bucket: BucketId, window: Window, adjustment: Adjustment) {
         self.expiring.insert_cow((window.end + ADJUSTMENT_MEMORY, Expiring::Adjustment(bucket)), ());
-        self.book.change(Change::Bucket(bucket, Some(adjustment)));
+        self.customer_map.change(Change::Bucket(bucket, Some(adjustment)));
     }
 
     /// See [`Customer::set_back`].
     pub(super) fn set_back(&mut self, now: Micros) {
         let bridged = self.expiring.into_iter().filter_map(|((_, expiring), ())| match expiring {
-            Expiring::Bridges(id) => self.book.get(*id)?.set_back(now),
+            Expiring::Bridges(id) => self.customer_map.get(*id)?.set_back(now),
             Expiring::TopUp(_) | Expiring::Adjustment(_) => None,
         });
         for customer in bridged.collect::<Vec<_>>() {
@@ -273,9 +274,9 @@ impl Customers {
             self.expiring.remove_cow(&key);
             match key.1 {
                 Expiring::TopUp(receipt) => drop(self.top_ups.remove_cow(&receipt)),
-                Expiring::Adjustment(bucket) => self.book.change(Change::Bucket(bucket, None)),
+                Expiring::Adjustment(bucket) => self.customer_map.change(Change::Bucket(bucket, None)),
                 Expiring::Bridges(id) => {
-                    let Some(customer) = self.book.get(id) else { continue };
+                    let Some(customer) = self.customer_map.get(id) else { continue };
                     self.put(customer.changed(customer.terms.clone(), std::iter::empty(), now));
                 }
             }
@@ -293,15 +294,15 @@ fn restart_receipt(restart: &Restart) -> BucketId {
 
 /// From snapshot format 11 on, the customers are followed by the starting credits that they keep.
 pub(super) mod with_credits {
-    use super::Customers;
+    use super::CustomerTable;
     use serde::{Deserialize, Deserializer, Serialize as _, Serializer};
 
-    pub fn serialize<S: Serializer>(customers: &Customers, output: S) -> Result<S::Ok, S::Error> {
-        (customers, customers.book.credits()).serialize(output)
+    pub fn serialize<S: Serializer>(customers: &CustomerTable, output: S) -> Result<S::Ok, S::Error> {
+        (customers, customers.customer_map.credits()).serialize(output)
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Customers, D::Error> {
-        let (customers, credits): (Customers, _) = Deserialize::deserialize(input)?;
-        Ok(Customers { book: customers.book.with_credits(credits), ..customers })
+    pub fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<CustomerTable, D::Error> {
+        let (customers, credits): (CustomerTable, _) = Deserialize::deserialize(input)?;
+        Ok(CustomerTable { customer_map: customers.customer_map.with_credits(credits), ..customers })
     }
 }

@@ -775,7 +775,7 @@ pub enum PolicyOutcome {
     /// The bucket was reset, or an operator has given back or set back, under this reset number.
     Reset(u64),
     NotReset(ResetRefusal),
-    /// The customers' new [revision](quorate_quota::customers::Book::revision), or why nothing changed.
+    /// The customers' new [revision](quorate_quota::customers::Customers::revision), or why nothing changed.
     Customers(Result<u64, CustomerRefusal>),
     /// A top-up or restart has come again and changed nothing, so the customers keep this revision. Below
     /// [`SAFE_DEFAULTS`] that is told as [`Self::Customers`].

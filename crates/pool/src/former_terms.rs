@@ -6,7 +6,7 @@
 use super::usage::{Usage, UsageRow};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::{Book, CustomerId, CustomerTerms, Plan, SharedMap};
+use quorate_quota::customers::{CustomerId, CustomerTerms, Customers, Plan, SharedMap};
 use serde::{Deserialize, Serialize};
 
 /// The most changes that are kept. They serve the rows that are first reported after their window.
@@ -48,12 +48,12 @@ impl Former {
 impl FormerTerms {
     /// The plan with which the row's window has ended, or runs at cluster time `now`.
     #[must_use]
-    pub fn plan_of(&self, row: &UsageRow<'_>, book: &Book, now: Micros) -> Plan {
+    pub fn plan_of(&self, row: &UsageRow<'_>, customer_map: &Customers, now: Micros) -> Plan {
         if let Some(plan) = self.plans.get(&row.bucket) {
             return plan.clone();
         }
         let is_known = now < row.period.window.end || self.covers(row);
-        book.get(CustomerId::in_bucket(row.bucket)).filter(|_| is_known)?.terms.as_ref()?.plan.clone()
+        customer_map.get(CustomerId::in_bucket(row.bucket)).filter(|_| is_known)?.terms.as_ref()?.plan.clone()
     }
 
     pub(super) fn begin(&mut self, now: Micros) {

@@ -5,7 +5,7 @@ use super::calendars::LateRegions;
 use super::capacity::{Divided, Known, PoolCapacity};
 use super::cluster::Cluster;
 use super::corrections::Corrections;
-use super::customers::Customers;
+use super::customers::CustomerTable;
 use super::entry::{RegionId, SCHEDULES_LAYOUTS};
 use super::former_ttls::FormerTtls;
 use super::given_back::{Gift, GivenBack};
@@ -35,7 +35,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Limits {
     pub(super) policies: Policies,
     #[serde(with = "customers::with_credits")]
-    pub(super) customers: Customers,
+    pub(super) customers: CustomerTable,
     /// A quota has a schedule or `caps`, never both.
     pub(super) schedules: Schedules,
     pub(super) layouts: PolicyLayouts,
@@ -92,7 +92,7 @@ impl Limits {
 
     /// The bucket's limit, with its top-ups.
     pub(super) fn limit(&self, policy: &Policy, bucket: BucketId) -> Limit {
-        self.customers.book().limit(policy, bucket).unwrap_or_else(|| policy.limit.clone())
+        self.customers.customer_map().limit(policy, bucket).unwrap_or_else(|| policy.limit.clone())
     }
 
     /// What a bucket's pool may lease, in the window that begins at `start`. `None` if it has no limit.
@@ -216,7 +216,8 @@ impl Limits {
         match (self.policies.policy(id).filter(|policy| policy.period().is_some()), start) {
             (None, None) => Ok(None),
             (Some(policy), Some(start)) => {
-                let window = self.customers.book().window_starting_at(policy, bucket, start).ok_or(())?;
+                let window =
+                    self.customers.customer_map().window_starting_at(policy, bucket, start).ok_or(())?;
                 windows::is_open(window, cluster.now().ok_or(())?).then_some(Some(window)).ok_or(())
             }
             _ => Err(()),

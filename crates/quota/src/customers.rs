@@ -1,7 +1,7 @@
 //! Customers, and the limit and windows that each has under a policy.
 //!
 //! The buckets of a policy with a `customer_key` end in their customer's id. So whoever has a bucket, in the
-//! limiter, the lease loop or the pool, finds its terms in the [`Book`] without further messages.
+//! limiter, the lease loop or the pool, finds its terms in the [`Customers`] without further messages.
 
 mod credits;
 #[cfg(test)]
@@ -32,7 +32,7 @@ use windows::Bridge;
 /// An ordered map whose copies share their memory, so that readers of a large table need no lock.
 pub type SharedMap<K, V> = immutable_chunkmap::map::Map<K, V, 32>;
 
-/// The most changes that [`Book::changes_since`] can tell.
+/// The most changes that [`Customers::changes_since`] can tell.
 pub const JOURNAL_MAX: u64 = 1_024;
 
 /// A hash of a customer's name. It must be the same in every region and every version.
@@ -62,7 +62,7 @@ impl CustomerId {
     }
 }
 
-/// One entry of the [`Book`].
+/// One entry of the [`Customers`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Customer {
     pub name: Box<str>,
@@ -84,7 +84,7 @@ pub struct Adjustment {
 
 /// All customers, and the buckets with an adjustment. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Book {
+pub struct Customers {
     customers: SharedMap<CustomerId, Arc<Customer>>,
     /// The key begins with the customer, so that [`Self::knows`] needs no scan.
     adjustments: SharedMap<(CustomerId, BucketId), Adjustment>,
@@ -105,7 +105,7 @@ pub enum Change {
     Credit(Arc<str>, Keeper, u64),
 }
 
-impl Book {
+impl Customers {
     /// Grows with every change.
     #[must_use]
     pub fn revision(&self) -> u64 {

@@ -13,7 +13,7 @@ use quorate_limiter::customers::ActiveCustomers;
 use quorate_limiter::histories::Histories;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::InitialLevel;
-use quorate_quota::customers::{Book, Change, KeptCredits};
+use quorate_quota::customers::{Change, Customers, KeptCredits};
 use quorate_quota::policy::{Division, Policy, Schedule, Share};
 use quorate_store::link::{Bytes, SharedClock};
 use serde::{Deserialize, Serialize};
@@ -63,12 +63,14 @@ pub(super) struct LaterChanges {
 impl LaterChanges {
     /// Applies those that `active` lacks, if it has their edition. Returns whether there were any.
     pub fn apply_to(&self, active: &mut ActivePolicies) -> bool {
-        let book = &mut active.customers.book;
-        let known =
-            book.revision().checked_sub(self.since).filter(|_| active.overrides.edition == self.edition);
+        let customer_map = &mut active.customers.customer_map;
+        let known = customer_map
+            .revision()
+            .checked_sub(self.since)
+            .filter(|_| active.overrides.edition == self.edition);
         let new =
             known.and_then(|known| self.changes.get(usize::try_from(known).ok()?..)).unwrap_or_default();
-        new.iter().for_each(|change| book.change(change.clone()));
+        new.iter().for_each(|change| customer_map.change(change.clone()));
         !new.is_empty()
     }
 }
@@ -124,7 +126,7 @@ impl Edition {
             unmatched_allowed: active.unmatched_allowed,
             policies: active.in_order().map(edition).collect(),
             customers: active.customers.clone(),
-            credits: active.customers.book.credits().clone(),
+            credits: active.customers.customer_map.credits().clone(),
             schedules: active.customers.schedules.iter().filter_map(published).collect(),
             is_sole: active.policies().any(|p| p.is_sole),
             histories: Histories::of(active, clock.ahead_of_daemon.0),
@@ -136,7 +138,7 @@ impl Edition {
 
     /// Leaves the customers out.
     pub fn encode(self) -> Bytes {
-        [&[WITHOUT_CUSTOMERS][..], &encode(&self.with_customers(Book::default()))].concat().into()
+        [&[WITHOUT_CUSTOMERS][..], &encode(&self.with_customers(Customers::default()))].concat().into()
     }
 
     pub fn decode(bytes: &[u8]) -> Option<Self> {
@@ -144,10 +146,10 @@ impl Edition {
         Some(Self { lacks_customers: rest.is_some(), ..decode(rest.unwrap_or(bytes))? })
     }
 
-    pub fn with_customers(self, book: Book) -> Self {
+    pub fn with_customers(self, customer_map: Customers) -> Self {
         Self {
-            credits: book.credits().clone(),
-            customers: ActiveCustomers { book, ..self.customers },
+            credits: customer_map.credits().clone(),
+            customers: ActiveCustomers { customer_map, ..self.customers },
             ..self
         }
     }
@@ -179,8 +181,10 @@ impl Edition {
         let policies = self.policies.into_iter().map(activate).collect();
         let mut active = ActivePolicies::new(self.version, policies, self.unmatched_allowed, metrics);
         Arc::get_mut(&mut active.overrides).into_iter().for_each(|overrides| overrides.edition = self.number);
-        active.customers =
-            ActiveCustomers { book: self.customers.book.with_credits(self.credits), ..self.customers };
+        active.customers = ActiveCustomers {
+            customer_map: self.customers.customer_map.with_credits(self.credits),
+            ..self.customers
+        };
         active.customers.schedules =
             Arc::new(self.schedules.into_iter().map(|(id, own)| (id, own.schedule)).collect());
         active.is_closed = self.is_closed;

@@ -244,12 +244,13 @@ impl<S: ReplicaLink> Follower<S> {
             self.read_customers(customers, recent).await;
             if gate.newest == self.state().edition {
                 self.core.change_customers(|active| match customers {
-                    Some(reader) => {
-                        reader.changed_book().map(|book| active.customers.book = book.clone()).is_some()
-                    }
+                    Some(reader) => reader
+                        .changed_customer_map()
+                        .map(|customer_map| active.customers.customer_map = customer_map.clone())
+                        .is_some(),
                     None => later.apply_to(active),
                 });
-            } else if customers.as_ref().is_none_or(|reader| reader.book().is_some()) {
+            } else if customers.as_ref().is_none_or(|reader| reader.customer_map().is_some()) {
                 read =
                     self.adopt(&self.store.read_edition().await?, (&later, customers), gate.newest, shared);
                 // The member may have published again in between.
@@ -258,7 +259,7 @@ impl<S: ReplicaLink> Follower<S> {
         }
         let mut state = self.state();
         (state.gate, state.dataset_id) = (gate, dataset_id);
-        state.reads_customers = customers.as_ref().is_some_and(|reader| reader.book().is_none());
+        state.reads_customers = customers.as_ref().is_some_and(|reader| reader.customer_map().is_none());
         (state.edition, state.refusal) = read.unwrap_or((state.edition, state.refusal));
         Ok(())
     }
@@ -270,7 +271,7 @@ impl<S: ReplicaLink> Follower<S> {
         };
         let reader = customers.get_or_insert_with(|| {
             let active = self.core.active();
-            Reader::new(active.is_known().then(|| active.customers.book.clone()))
+            Reader::new(active.is_known().then(|| active.customers.customer_map.clone()))
         });
         match reader.step(&self.store, &recent).await {
             Ok(true) => self.wake(),
@@ -296,7 +297,7 @@ impl<S: ReplicaLink> Follower<S> {
             Some(mut edition) => {
                 let number = edition.number;
                 if edition.lacks_customers {
-                    edition = edition.with_customers(customers.as_ref()?.book()?.clone());
+                    edition = edition.with_customers(customers.as_ref()?.customer_map()?.clone());
                 } else {
                     *customers = None;
                 }
@@ -378,7 +379,7 @@ impl<S: ReplicaLink> Follower<S> {
             if sent.is_err() {
                 self.core.denial_log().merge(
                     (&report.denials, &report.particulars),
-                    &self.core.active().customers.book,
+                    &self.core.active().customers.customer_map,
                     Minute::now(),
                 );
                 self.core.bucket_denials().merge(report.bucket_denials);

@@ -134,7 +134,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         };
         self.core.denial_log().merge(
             (&report.denials, &report.particulars),
-            &self.core.active().customers.book,
+            &self.core.active().customers.customer_map,
             Minute::now(),
         );
         roster::add_bucket_denials(self.core, report.bucket_denials);

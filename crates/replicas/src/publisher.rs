@@ -259,8 +259,12 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         if !self.may_publish(&active, published) || active.is_known() && policies == 0 {
             return Err(StoreError::Unavailable);
         }
-        let (session, book) = (published.session, &active.customers.book);
-        published.customers.get_or_insert_with(|| Writer::new(session, book)).step(&self.store, book).await;
+        let (session, customer_map) = (published.session, &active.customers.customer_map);
+        published
+            .customers
+            .get_or_insert_with(|| Writer::new(session, customer_map))
+            .step(&self.store, customer_map)
+            .await;
         Ok(())
     }
 
@@ -275,7 +279,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             return Err(StoreError::Unavailable);
         }
         let is_new = !published.active.as_ref().is_some_and(|last| last.has_policies_of(&active));
-        let recent = published.customers.as_ref().map(|customers| customers.recent(&active.customers.book));
+        let recent =
+            published.customers.as_ref().map(|customers| customers.recent(&active.customers.customer_map));
         let told_recent = published.bulletin.recent_customers.as_ref();
         let has_changes = recent.as_ref().is_some_and(|recent| recent.is_news(told_recent));
         let debt_changes = self.core.pool().debts().changes();

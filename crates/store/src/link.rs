@@ -42,15 +42,19 @@ pub trait ReplicaLink: Store + AccountedStore {
     ) -> impl Future<Output = Result<bool, StoreError>> + Send;
 
     /// Stores a piece of the customers; an empty `content` removes it. Fails unless `session` is current.
-    fn write_book(
+    fn write_customers_part(
         &self,
         session: Session,
-        part: BookPart,
+        part: CustomersPart,
         content: Bytes,
     ) -> impl Future<Output = Result<(), StoreError>> + Send;
 
-    /// Reads what [`Self::write_book`] stored, perhaps for an earlier dataset. Empty if there is nothing.
-    fn read_book(&self, part: BookPart) -> impl Future<Output = Result<Bytes, StoreError>> + Send;
+    /// Reads what [`Self::write_customers_part`] stored, perhaps for an earlier dataset. Empty if there is
+    /// nothing.
+    fn read_customers_part(
+        &self,
+        part: CustomersPart,
+    ) -> impl Future<Output = Result<Bytes, StoreError>> + Send;
 
     /// Stores how much of a `split` quota the member has opened.
     fn write_opened(
@@ -96,9 +100,9 @@ pub enum Company {
     Standby,
 }
 
-/// A part of the customers' [`Book`](quorate_quota::customers::Book).
+/// A part of the customers' [`Book`](quorate_quota::customers::Customers).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum BookPart {
+pub enum CustomersPart {
     Index,
     Piece(usize),
 }

@@ -12,7 +12,7 @@ use quorate_limiter::active::{ActivePolicies, ActivePolicy};
 use quorate_limiter::cluster_time::Anchor;
 use quorate_limiter::{Core, Limiter};
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::{Adjustment, Book, Catalogue, Change, Customer, CustomerId};
+use quorate_quota::customers::{Adjustment, Catalogue, Change, Customer, CustomerId, Customers};
 use quorate_quota::matching::bucket_of;
 use quorate_quota::policy::{Fraction, Layouts, Mode, Policy, RegionName, Reserve};
 use quorate_store::memory::MemoryStore;
@@ -85,28 +85,29 @@ impl<'f> Region<'f> {
         fields: &serde_json::Value,
         has_begun: bool,
     ) -> Result<(), String> {
-        self.change_book(|book| {
-            let before = book.get(CustomerId::of(name)).cloned().unwrap_or_else(|| Customer::unknown(name));
+        self.change_customer_map(|customer_map| {
+            let before =
+                customer_map.get(CustomerId::of(name)).cloned().unwrap_or_else(|| Customer::unknown(name));
             let (had, catalogue) = (before.terms.as_ref(), Catalogue::of(self.policies));
             let terms = patched((name, had), had.cloned().unwrap_or_default(), fields, &catalogue)
                 .map_err(|fault| format!("`{}` {}", fault.path.join("."), fault.error))?;
             let running = self.policies.iter().filter(|policy| has_begun && policy.plans.is_some());
-            book.put(before.changed(Some(terms), running, clock::wall()));
+            customer_map.put(before.changed(Some(terms), running, clock::wall()));
             Ok(())
         })
     }
 
     pub(super) fn top_up(&self, customer: &str, policy: &str, tokens: u64) -> Result<(), String> {
-        self.change_book(|book| {
-            let bucket = book.get(CustomerId::of(customer)).and_then(|_| {
+        self.change_customer_map(|customer_map| {
+            let bucket = customer_map.get(CustomerId::of(customer)).and_then(|_| {
                 let policy = self.policies.iter().find(|of| *of.name == *policy)?;
                 let name = bucket_of(self.core.redaction(), policy, &policy.values_of_customer(customer)?)?;
-                policy.window_bucket(name, book.window_at(policy, name, clock::wall())?.start)
+                policy.window_bucket(name, customer_map.window_at(policy, name, clock::wall())?.start)
             });
             let bucket =
                 bucket.ok_or_else(|| format!("{customer:?} is no customer; add it to `customers`"))?;
-            let before = book.adjustment(bucket);
-            book.change(Change::Bucket(
+            let before = customer_map.adjustment(bucket);
+            customer_map.change(Change::Bucket(
                 bucket,
                 Some(Adjustment { added: before.added.saturating_add(tokens), ..before }),
             ));
@@ -114,11 +115,14 @@ impl<'f> Region<'f> {
         })
     }
 
-    fn change_book(&self, change: impl FnOnce(&mut Book) -> Result<(), String>) -> Result<(), String> {
-        let mut book = self.core.active().customers.book.clone();
-        change(&mut book)?;
+    fn change_customer_map(
+        &self,
+        change: impl FnOnce(&mut Customers) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let mut customer_map = self.core.active().customers.customer_map.clone();
+        change(&mut customer_map)?;
         self.core.change_customers(|active| {
-            active.customers.book = book;
+            active.customers.customer_map = customer_map;
             true
         });
         self.core.denials().invalidate_all();

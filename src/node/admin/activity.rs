@@ -99,15 +99,16 @@ struct Account<'a> {
 impl Account<'_> {
     /// Where requests bring further values, only the usage knows the customer's buckets.
     fn drafts(&self, id: u32, policy: &Policy) -> Vec<Draft> {
-        let book = self.pool.customers();
-        let window = self.now.and_then(|now| book.window_at(policy, self.id.mark(BucketId::default()), now));
+        let customer_map = self.pool.customers();
+        let window =
+            self.now.and_then(|now| customer_map.window_at(policy, self.id.mark(BucketId::default()), now));
         let is_running = |row: &UsageRow<'_>| {
             row.period.policy == policy.name
                 && window.is_some_and(|window| window.start == row.period.window.start)
         };
         let rows = || self.pool.usage().rows(Some(self.id), None).filter(is_running);
         let draft = |bucket: Option<BucketId>, values| {
-            let limit = bucket.and_then(|bucket| book.limit(policy, bucket));
+            let limit = bucket.and_then(|bucket| customer_map.limit(policy, bucket));
             let row = policy.keeps_usage.and(bucket).map(|bucket| rows().find(|row| row.bucket == bucket));
             let of_row =
                 |field: fn(&UsageRow<'_>) -> i64| row.as_ref().map(|row| row.as_ref().map_or(0, field));
@@ -118,8 +119,11 @@ impl Account<'_> {
                 policy: policy.name.to_string(),
                 unit: UnitState::of(policy),
                 values,
-                limit: limit.unwrap_or_else(|| book.base_limit(policy, self.id)).amount().map_or(0, size),
-                top_ups: bucket.map_or(0, |bucket| book.adjustment(bucket).added),
+                limit: limit
+                    .unwrap_or_else(|| customer_map.base_limit(policy, self.id))
+                    .amount()
+                    .map_or(0, size),
+                top_ups: bucket.map_or(0, |bucket| customer_map.adjustment(bucket).added),
                 expiring: bucket.map(|bucket| dated::expiring(self.pool, bucket)).unwrap_or_default(),
                 expired: bucket.map_or(0, |bucket| dated::expired(self.pool, bucket).unsigned_abs()),
                 used: of_row(|row| row.used),
@@ -132,7 +136,8 @@ impl Account<'_> {
             };
             let cover = bucket.and_then(|bucket| self.pool.dated_credit(bucket)).map_or(0, |of| of.cover());
             // A removed customer's credit is set aside, so its usage is no debt.
-            let is_set_aside = is_unpaid(book.get(self.id).and_then(|known| known.terms.as_ref()), policy);
+            let is_set_aside =
+                is_unpaid(customer_map.get(self.id).and_then(|known| known.terms.as_ref()), policy);
             let cover = if is_set_aside { u64::MAX } else { cover.unsigned_abs() };
             let corrected = bucket.map_or(0, |bucket| self.pool.corrected(bucket));
             Draft { balance, bucket: bucket.map(|bucket| (id, bucket)), cover, corrected }

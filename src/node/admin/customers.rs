@@ -18,7 +18,7 @@ use quorate_pool::{
     AllScheduled, CUSTOMERS_MAX, CustomerChange, CustomerRefusal, Op, PolicyOutcome, SetCustomers,
 };
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::{Book, Catalogue, Customer, CustomerId, CustomerTerms, Plan, Scheduled};
+use quorate_quota::customers::{Catalogue, Customer, CustomerId, CustomerTerms, Customers, Plan, Scheduled};
 use quorate_quota::limit::Period;
 use quorate_quota::policy::Policy;
 use quorate_quota::redaction::Redaction;
@@ -40,7 +40,7 @@ const FAULTS_MAX: usize = 100;
 
 /// The customers and the policies with a `customer_key`, at one log index.
 struct Shop<'a> {
-    book: Book,
+    customer_map: Customers,
     scheduled: AllScheduled,
     policies: Vec<Arc<Policy>>,
     /// Their `customer_key`s, of which most clusters have one.
@@ -58,7 +58,7 @@ impl<'a> Shop<'a> {
         let plans = policies.iter().filter_map(|policy| policy.plans.as_ref());
         Self {
             keys: plans.map(|plans| Arc::clone(&plans.customer_key)).collect(),
-            book: pool.customers().clone(),
+            customer_map: pool.customers().clone(),
             scheduled: pool.scheduled().clone(),
             policies,
             redaction: daemon.core().redaction(),
@@ -94,7 +94,7 @@ impl<'a> Shop<'a> {
     }
 
     fn find(&self, name: &str) -> Option<(&Customer, &CustomerTerms)> {
-        let known = self.book.get(CustomerId::of(name)).filter(|known| *known.name == *name)?;
+        let known = self.customer_map.get(CustomerId::of(name)).filter(|known| *known.name == *name)?;
         Some((known, known.terms.as_ref()?))
     }
 
@@ -109,7 +109,8 @@ impl<'a> Shop<'a> {
         let catalogue = Catalogue::of(self.policies.iter().map(|policy| &**policy));
         let (pool, now, mut planned) = (daemon.raft().pool(), daemon.core().time().now(), Planned::default());
         let now = now.or_else(|| Some(pool.read()).and_then(|pool| pool.cluster().time(pool.raft_time())));
-        planned.counts.room = u64::try_from(CUSTOMERS_MAX.saturating_sub(self.book.size())).unwrap_or(0);
+        planned.counts.room =
+            u64::try_from(CUSTOMERS_MAX.saturating_sub(self.customer_map.size())).unwrap_or(0);
         let (mut faults, mut names) = (Vec::new(), HashSet::new());
         for (index, edit) in edits.iter().enumerate() {
             let name = self.stored_name(&edit.name).map_err(CustomerError::Apply)?;
@@ -227,7 +228,7 @@ impl CustomerSource for MemberDaemon {
         let in_force = |policy: &Arc<Policy>| {
             Some((
                 policy.name.to_string(),
-                to_json(shop.book.base_limit(policy, CustomerId::of(&name)).amount()?),
+                to_json(shop.customer_map.base_limit(policy, CustomerId::of(&name)).amount()?),
             ))
         };
         let history = customer_history::of(&self.raft().pool().read(), CustomerId::of(&name));
@@ -251,7 +252,7 @@ impl CustomerSource for MemberDaemon {
         let shop = Shop::of(self);
         let wanted = plan.map(|name| shop.plan_named(name)).transpose()?;
         let present =
-            shop.book.after(after).filter_map(|(id, known)| Some((id, known, known.terms.as_ref()?)));
+            shop.customer_map.after(after).filter_map(|(id, known)| Some((id, known, known.terms.as_ref()?)));
         let mut selected =
             present.filter(|(.., terms)| wanted.as_ref().is_none_or(|plan| terms.plan == *plan));
         let page: Vec<_> = selected.by_ref().take(limit).collect();
@@ -269,7 +270,7 @@ impl CustomerSource for MemberDaemon {
             let plan = search.plan.as_deref().map(|name| shop.plan_named(name)).transpose();
             let stored = shop.stored_name(&search.name).unwrap_or_default();
             let directory = Directory {
-                book: shop.book,
+                customer_map: shop.customer_map,
                 usage: self.raft().pool().read().usage().clone(),
                 policies: shop
                     .policies
@@ -444,7 +445,7 @@ pub(super) async fn commit(
 
 async fn reach(daemon: &MemberDaemon, revision: u64) {
     let applied = || match daemon.core().active() {
-        active if active.is_known() => active.customers.book.revision(),
+        active if active.is_known() => active.customers.customer_map.revision(),
         _ => daemon.raft().pool().read().customers().revision(),
     };
     catch_up(|| applied() >= revision).await;

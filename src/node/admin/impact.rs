@@ -15,7 +15,7 @@ use quorate_gateway::blocking;
 use quorate_pool::{MemberPhase, Usage, UsageRow};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::Book;
+use quorate_quota::customers::Customers;
 use quorate_quota::limit::{Algorithm, Limit};
 use quorate_quota::policy::{Mode, Policy, STANDBY_SUFFIX};
 use quorate_server::admin::ApplyError;
@@ -42,7 +42,7 @@ struct Evidence {
     demand: BTreeMap<BucketId, BucketDemand>,
     observed: Micros,
     missing_regions: Vec<String>,
-    book: Book,
+    customer_map: Customers,
     usage: Usage,
     now: Micros,
 }
@@ -147,8 +147,8 @@ impl Evidence {
             let pool = pool.read();
             let serving = pool.members().filter(|of| of.phase == MemberPhase::Active && !of.witness);
             let missing = serving.filter(|of| !has_answered(&of.name)).map(|of| of.name.to_string());
-            let (book, usage) = (pool.customers().clone(), pool.usage().clone());
-            Self { missing_regions: missing.collect(), book, usage, now, ..Self::default() }
+            let (customer_map, usage) = (pool.customers().clone(), pool.usage().clone());
+            Self { missing_regions: missing.collect(), customer_map, usage, now, ..Self::default() }
         };
         answers.into_values().for_each(|answer| evidence.add(answer));
         evidence
@@ -178,7 +178,7 @@ impl Evidence {
         let enforced = old.as_ref().filter(|old| !old.shadow && charges_alike(old, source));
         let mut count = |bucket: BucketId, samples: &[_], used: Option<u64>, label: &dyn Fn() -> String| {
             let outcome = |policy: &Policy| {
-                let window = |age| self.book.window_at(policy, bucket, self.now - age);
+                let window = |age| self.customer_map.window_at(policy, bucket, self.now - age);
                 replay::outcome(&self.limit(policy, bucket), samples, used, window)
             };
             impact.tenants += 1;
@@ -212,18 +212,18 @@ impl Evidence {
 
     /// The limit of one bucket, with its customer's plan and top-ups.
     fn limit(&self, policy: &Policy, bucket: BucketId) -> Limit {
-        self.book.limit(policy, bucket).unwrap_or_else(|| policy.limit.clone())
+        self.customer_map.limit(policy, bucket).unwrap_or_else(|| policy.limit.clone())
     }
 
     fn is_running(&self, policy: &Policy, row: &UsageRow<'_>) -> bool {
         row.values.entries().map(|(key, _)| key).eq(policy.matches.iter().map(|rule| &*rule.key))
-            && self.book.window_at(policy, row.bucket, self.now) == Some(row.period.window)
+            && self.customer_map.window_at(policy, row.bucket, self.now) == Some(row.period.window)
     }
 
     /// What a tenant has used of a quota's running window, by what its last caller was told. Under `split`
     /// that is one region's remainder, which says too little.
     fn used(&self, policy: &Policy, bucket: BucketId, demand: &BucketDemand) -> Option<u64> {
-        let (last, window) = (demand.samples.last()?, self.book.window_at(policy, bucket, self.now)?);
+        let (last, window) = (demand.samples.last()?, self.customer_map.window_at(policy, bucket, self.now)?);
         let Limit::Quota(quota) = self.limit(policy, bucket) else { return None };
         let is_current = self.now - last.age - last.span >= window.start;
         let remaining = demand.remaining.filter(|_| is_current && policy.written_mode() != Mode::Split)?;

@@ -18,7 +18,7 @@ use cohorts::{Cohorts, Sample, TopUps};
 use quorate_pool::Usage;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::{Book, CustomerId, Plan, starting_credit};
+use quorate_quota::customers::{CustomerId, Customers, Plan, starting_credit};
 use quorate_quota::limit::{Amount, Limit};
 use quorate_quota::policy::{KeyMatch, Policy, ValueMatch};
 use quorate_quota::redaction::Redaction;
@@ -29,7 +29,7 @@ use std::sync::Arc;
 
 /// A copy of what the pool knows of the customers, at the cluster time `now`.
 pub(super) struct Accounts {
-    pub(super) book: Book,
+    pub(super) customer_map: Customers,
     pub(super) usage: Usage,
     pub(super) redaction: Redaction,
     pub(super) now: Micros,
@@ -73,7 +73,7 @@ pub(super) fn at_stake(accounts: &Accounts, before: &[Arc<Policy>], next: &[Arc<
         stakes.extend(kept.and_then(|new| other_unit(old, new)));
         stakes.extend(kept.and_then(|new| other_requests((old, new), (before, next))));
         stakes.extend(kept.and_then(|new| lowered_limit(cohorts, old, new)));
-        let has_customers = old.plans.is_some() && accounts.book.size() > 0;
+        let has_customers = old.plans.is_some() && accounts.customer_map.size() > 0;
         let has_rows = || with_rows.contains(&*old.name);
         let unenforced = kept.and_then(|new| unenforced(old, new)).filter(|_| has_customers || has_rows());
         stakes.extend(unenforced.or_else(|| unbilled(old, kept, &added_any).filter(|_| has_rows())));
@@ -152,7 +152,7 @@ fn narrows(old: &Policy, new: &Policy) -> bool {
 /// New credit that no quota names in `then` is charged on top of a quota with the same requests.
 fn credit_beside_quota(accounts: &Accounts, credit: &Policy, next: &[Arc<Policy>]) -> Option<MoneyState> {
     let is_followed = next.iter().any(|quota| quota.then.as_ref() == Some(&credit.name));
-    (credit.is_prepaid() && !is_followed && accounts.book.size() > 0).then_some(())?;
+    (credit.is_prepaid() && !is_followed && accounts.customer_map.size() > 0).then_some(())?;
     let charges_alike = |quota: &&Arc<Policy>| {
         (&quota.domain, &quota.matches, &quota.cost) == (&credit.domain, &credit.matches, &credit.cost)
     };
@@ -198,7 +198,7 @@ fn new_quota(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Vec<MoneyStat
     let (before, after) = (cohorts.balances(sample, old), cohorts.balances(sample, new));
     let left = |id: CustomerId| match after.of.get(&id) {
         Some(balance) => balance.left,
-        None => size(&cohorts.accounts.book.base_limit(new, id)),
+        None => size(&cohorts.accounts.customer_map.base_limit(new, id)),
     };
     let again = before.amounts(sample, |id, was| was.used.min(left(id)));
     let voided = lost_top_ups(sample, &before, old, Some(&after));
@@ -269,24 +269,25 @@ fn other_requests(
 
 /// A lower limit applies at once. Only registered customers can have paid for theirs.
 fn lowered_limit(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Option<MoneyState> {
-    let (book, offered, kept) =
-        (&cohorts.accounts.book, &old.plans.as_ref()?.amounts, &new.plans.as_ref()?.amounts);
+    let (customer_map, offered, kept) =
+        (&cohorts.accounts.customer_map, &old.plans.as_ref()?.amounts, &new.plans.as_ref()?.amounts);
     let is_resized = (&old.limit, offered) != (&new.limit, kept) && counts_alike(old, new);
     (is_resized && !new.shadow && !new.is_prepaid()).then_some(())?;
     let is_lower = |id: CustomerId| {
-        let [was, is] = [old, new].map(|policy| book.base_limit(policy, id).amount());
+        let [was, is] = [old, new].map(|policy| customer_map.base_limit(policy, id).amount());
         is.zip(was).is_some_and(|(is, was)| is.is_below(was))
     };
     let lowered = cohorts.sample(&[old, new], TopUps::CancelOut).filter(is_lower);
     let first = *lowered.customers.keys().next()?;
-    let mut plans = lowered.customers.keys().filter_map(|id| book.get(*id)?.terms.as_ref()?.plan.as_ref());
+    let mut plans =
+        lowered.customers.keys().filter_map(|id| customer_map.get(*id)?.terms.as_ref()?.plan.as_ref());
     let cause = match plans.find(|plan| offered.contains_key(*plan) && !kept.contains_key(*plan)) {
         Some(plan) => format!("no longer has the plan `{plan}`"),
         None => "has a lower limit".into(),
     };
     voided_quota(cohorts, (old, new), &lowered, &cause).or_else(|| {
-        let [was, is] = [old, new].map(|policy| policy.text_of(&book.base_limit(policy, first)));
-        let (count, name) = (lowered.total(), &book.get(first)?.name);
+        let [was, is] = [old, new].map(|policy| policy.text_of(&customer_map.base_limit(policy, first)));
+        let (count, name) = (lowered.total(), &customer_map.get(first)?.name);
         let text = format!(
             "`{}` {cause}: this lowers the limit of {}; {name:?} gets `{is}` in place of `{was}`",
             old.name,
@@ -328,10 +329,11 @@ fn raised_start(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Option<Mon
     let mut plans = plans.map(|plan| Some(Arc::clone(plan))).chain([Plan::None]);
     plans.find(|plan| starting_credit(old, plan) < starting_credit(new, plan))?;
     // A customer gets it once for each of its buckets.
-    let (before, book) =
-        (Balances { of: BTreeMap::new(), are_exact: old.matches.len() == 1 }, &cohorts.accounts.book);
+    let (before, customer_map) =
+        (Balances { of: BTreeMap::new(), are_exact: old.matches.len() == 1 }, &cohorts.accounts.customer_map);
     let sample = cohorts.sample(&[old, new], TopUps::CancelOut);
-    let raises = |id| size(&book.base_limit(new, id)).saturating_sub(size(&book.base_limit(old, id)));
+    let raises =
+        |id| size(&customer_map.base_limit(new, id)).saturating_sub(size(&customer_map.base_limit(old, id)));
     before.stake(old, MoneyState::GIVEN_AWAY, sample.amounts(raises), |sum, customers| {
         format!(
             "has a higher starting credit: this gives away {sum} to {customers} who are registered already"
@@ -362,8 +364,8 @@ impl Accounts {
     pub(super) fn of(daemon: &MemberDaemon) -> Self {
         let (core, pool) = (daemon.core(), daemon.raft().pool());
         let (now, pool) = (core.time().now().unwrap_or_else(quorate_clock::wall), pool.read());
-        let (book, usage) = (pool.customers().clone(), pool.usage().clone());
-        Self { book, usage, redaction: core.redaction().clone(), now }
+        let (customer_map, usage) = (pool.customers().clone(), pool.usage().clone());
+        Self { customer_map, usage, redaction: core.redaction().clone(), now }
     }
 
     /// The balances that these `buckets` have under the limits of a `policy`.
@@ -371,13 +373,13 @@ impl Accounts {
         let mut of = BTreeMap::<_, Balance>::new();
         for (&bucket, &used) in &buckets.used {
             let id = CustomerId::in_bucket(bucket);
-            let left = self.book.limit(policy, bucket).as_ref().map_or(0, size).saturating_sub(used);
+            let left = self.customer_map.limit(policy, bucket).as_ref().map_or(0, size).saturating_sub(used);
             let sum = of.entry(id).or_default();
             *sum = Balance {
                 left: sum.left.saturating_add(left),
                 used: sum.used.saturating_add(used),
-                bought: sum.bought.saturating_add(self.book.adjustment(bucket).added.min(left)),
-                base: sum.base.saturating_add(size(&self.book.base_limit(policy, id))),
+                bought: sum.bought.saturating_add(self.customer_map.adjustment(bucket).added.min(left)),
+                base: sum.base.saturating_add(size(&self.customer_map.base_limit(policy, id))),
             };
         }
         Balances { of, are_exact: buckets.are_exact }
@@ -391,10 +393,10 @@ impl Cohorts<'_> {
 
     /// The buckets of the `sample`, and all that have a row.
     fn buckets(&self, sample: &Sample, policy: &Policy) -> Buckets {
-        let Accounts { book, usage, redaction, now } = self.accounts;
-        let running = |id: CustomerId| book.window_at(policy, id.mark(BucketId::default()), *now);
+        let Accounts { customer_map, usage, redaction, now } = self.accounts;
+        let running = |id: CustomerId| customer_map.window_at(policy, id.mark(BucketId::default()), *now);
         let bucket_of = |id: CustomerId| {
-            let name = only_bucket(redaction, policy, (&book.get(id)?.name, id))?;
+            let name = only_bucket(redaction, policy, (&customer_map.get(id)?.name, id))?;
             policy.window_bucket(name, running(id)?.start)
         };
         let unused = sample.customers.keys().filter_map(|id| Some((bucket_of(*id)?, 0)));

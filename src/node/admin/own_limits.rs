@@ -1,6 +1,6 @@
 //! Warns of the customers' own limits that a changed policy cannot hold.
 
-use quorate_quota::customers::Book;
+use quorate_quota::customers::Customers;
 use quorate_quota::limit::Amount;
 use quorate_quota::policy::Policy;
 use std::collections::BTreeMap;
@@ -8,7 +8,11 @@ use std::mem::discriminant;
 use std::sync::Arc;
 
 /// One warning for each policy. It reads all customers only if a policy takes other amounts than `before`.
-pub(super) fn warnings(book: &Book, before: &[Arc<Policy>], next: &[Arc<Policy>]) -> Vec<String> {
+pub(super) fn warnings(
+    customer_map: &Customers,
+    before: &[Arc<Policy>],
+    next: &[Arc<Policy>],
+) -> Vec<String> {
     let before: BTreeMap<&str, &Policy> = before.iter().map(|old| (&*old.name, &**old)).collect();
     let narrowed: BTreeMap<&str, (&Policy, &Policy)> = next
         .iter()
@@ -20,7 +24,7 @@ pub(super) fn warnings(book: &Book, before: &[Arc<Policy>], next: &[Arc<Policy>]
     }
     // By policy: the number of customers, and one of them.
     let mut losers = BTreeMap::<&str, (usize, &str)>::new();
-    for (_, customer) in book.after(None) {
+    for (_, customer) in customer_map.after(None) {
         for (policy, amount) in customer.terms.iter().flat_map(|terms| &*terms.limits) {
             if narrowed.get(&**policy).is_some_and(|(old, new)| holds(old, *amount) && !holds(new, *amount)) {
                 losers.entry(policy).or_insert((0, &customer.name)).0 += 1;
@@ -62,17 +66,17 @@ mod tests {
 
     #[test]
     fn a_change_names_the_customers_who_lose_their_own_limits() {
-        let mut book = Book::default();
+        let mut customer_map = Customers::default();
         for (name, quota) in [("small", 500), ("large", 50_000)] {
             let mut customer = Customer::default();
             let limits = [("p".into(), Amount::Quota(quota))].into_iter().collect();
             (customer.name, customer.terms) =
                 (name.into(), Some(CustomerTerms { limits, ..CustomerTerms::default() }));
-            book.put(customer);
+            customer_map.put(customer);
         }
         let log =
             |mode| sold(&format!("mode: {mode}, limit: {{ quota: 100, per: 1m, algorithm: sliding_log }}"));
-        let after = |next: Vec<Arc<Policy>>| warnings(&book, &log("strict"), &next).concat();
+        let after = |next: Vec<Arc<Policy>>| warnings(&customer_map, &log("strict"), &next).concat();
         assert_eq!(after(log("approximate")), "");
         assert!(
             after(log("split")).starts_with("`p` cannot hold the own limit of customer \"large\", which")

@@ -201,7 +201,10 @@ async fn for_customers(
 ) -> Result<(Vec<MoneyState>, Vec<String>), ApplyError> {
     let accounts = Accounts::of(daemon);
     let effects = move || {
-        Ok((money::at_stake(&accounts, &before, &next), own_limits::warnings(&accounts.book, &before, &next)))
+        Ok((
+            money::at_stake(&accounts, &before, &next),
+            own_limits::warnings(&accounts.customer_map, &before, &next),
+        ))
     };
     blocking(effects).await.map_err(ApplyError::Refused)
 }

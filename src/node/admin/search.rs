@@ -3,7 +3,7 @@
 use crate::node::denials::Total;
 use quorate_pool::{Usage, UsageRow};
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::{Book, CustomerId, CustomerTerms, Plan};
+use quorate_quota::customers::{CustomerId, CustomerTerms, Customers, Plan};
 use quorate_quota::limit::Amount;
 use quorate_quota::policy::Policy;
 use quorate_server::admin::{CustomerSearch, SearchOrder};
@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 /// A copy of all that a search reads.
 pub(super) struct Directory {
-    pub book: Book,
+    pub customer_map: Customers,
     pub usage: Usage,
     /// The policies with a `customer_key`, by name.
     pub policies: BTreeMap<Arc<str>, Arc<Policy>>,
@@ -75,18 +75,18 @@ impl Directory {
     }
 
     fn registered(&self) -> impl Iterator<Item = Candidate<'_>> {
-        let entries = self.book.after(None).filter(|(_, known)| known.terms.is_some());
+        let entries = self.customer_map.after(None).filter(|(_, known)| known.terms.is_some());
         entries.map(|(id, known)| Candidate { id, name: &known.name, terms: known.terms.as_ref() })
     }
 
     fn is_registered(&self, id: CustomerId) -> bool {
-        self.book.get(id).is_some_and(|known| known.terms.is_some())
+        self.customer_map.get(id).is_some_and(|known| known.terms.is_some())
     }
 
     /// The name of a free user who was denied lately. A removed customer may still be in the book.
     fn denied_name(&self, id: CustomerId) -> Option<&str> {
         let total = self.denied.get(&id.0).filter(|_| !self.is_registered(id))?;
-        total.name.as_deref().or_else(|| Some(&self.book.get(id)?.name))
+        total.name.as_deref().or_else(|| Some(&self.customer_map.get(id)?.name))
     }
 
     fn denied_free_users(&self) -> impl Iterator<Item = Candidate<'_>> {
@@ -116,7 +116,9 @@ impl Directory {
 
     fn share(&self, row: &UsageRow<'_>) -> Option<Share<'_>> {
         let policy = self.policies.get(&row.period.policy).filter(|_| self.now < row.period.window.end)?;
-        let Amount::Quota(limit) = self.book.limit(policy, row.bucket)?.amount()? else { return None };
+        let Amount::Quota(limit) = self.customer_map.limit(policy, row.bucket)?.amount()? else {
+            return None;
+        };
         let used = row.used.max(0).unsigned_abs();
         let millionths = (u128::from(used) * 1_000_000).checked_div(limit.into())?;
         Some(Share { rank: (!policy.is_prepaid(), millionths), policy: &policy.name, used, limit })

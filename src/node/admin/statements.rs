@@ -7,7 +7,7 @@ use quorate_config::error::excerpt;
 use quorate_pool::{CreditAccount, CreditMonth, CreditStatements, HOLDS_ESTIMATES, Movements, Usage};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::{Book, CustomerId};
+use quorate_quota::customers::{CustomerId, Customers};
 use quorate_quota::policy::Policy;
 use quorate_server::admin::{ApplyError, StatementQuery, StatementScan};
 use quorate_server::state::{CreditStatement, StatementPage, UnitState};
@@ -17,7 +17,7 @@ use std::sync::Arc;
 struct Selection {
     query: StatementQuery,
     statements: CreditStatements,
-    book: Book,
+    customer_map: Customers,
     usage: Usage,
     /// The prepaid ones in force, by name. Statements outlive their policy.
     policies: BTreeMap<Arc<str>, Arc<Policy>>,
@@ -38,7 +38,7 @@ pub(super) fn scan(daemon: &MemberDaemon, query: StatementQuery) -> Result<State
     let selection = Selection {
         query,
         statements: pool.credit_statements().clone(),
-        book: pool.customers().clone(),
+        customer_map: pool.customers().clone(),
         usage: pool.usage().clone(),
         policies: prepaid.map(|view| (Arc::clone(&view.policy.name), Arc::clone(view.policy))).collect(),
         now: pool.cluster().time(pool.raft_time()).unwrap_or_default(),
@@ -80,7 +80,7 @@ impl Selection {
                     policy.name
                 )))
             }
-            (_, Some(name), _) if self.book.get(CustomerId::of(name)).is_none() => Err(unknown(name)),
+            (_, Some(name), _) if self.customer_map.get(CustomerId::of(name)).is_none() => Err(unknown(name)),
             _ => Ok(()),
         }
     }

@@ -55,7 +55,8 @@ pub(super) async fn top_up(daemon: &MemberDaemon, request: TopUpRequest) -> Resu
     let repeated = outcome.map_err(|refusal| in_unit(policy, refusal))?;
     let (bucket, window) = find_bucket(daemon, &name, &values)?;
     quorate_logging::info!(policy = name, %bucket, amount, id, repeated, expires = expires.map(time_text), by, reason, "a bucket was topped up through the admin listener");
-    let limit = daemon.core().active().customers.book.limit(policy, bucket).and_then(|limit| limit.amount());
+    let limit =
+        daemon.core().active().customers.customer_map.limit(policy, bucket).and_then(|limit| limit.amount());
     let limit = if let Some(Amount::Quota(quota)) = limit { quota } else { 0 };
     let end = window.filter(|_| !policy.is_prepaid()).map(|window| time_text(window.end));
     let expiring = dated::expiring(&daemon.raft().pool().read(), bucket);
@@ -127,7 +128,7 @@ pub(super) async fn restart(
         .core()
         .active()
         .customers
-        .book
+        .customer_map
         .get(CustomerId::of(&restart.customer))
         .and_then(Customer::anchor);
     catch_up(|| daemon.core().time().now().zip(anchor).is_none_or(|(now, anchor)| now >= anchor)).await;

@@ -12,7 +12,7 @@ use quorate_config::error::{did_you_mean, excerpt};
 use quorate_pool::{FormerTerms, NO_LIMIT, SetBacks, Usage, UsageGaps, UsageRow};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::{Book, CustomerId};
+use quorate_quota::customers::{CustomerId, Customers};
 use quorate_quota::limit::{Amount, Period};
 use quorate_quota::policy::Policy;
 use quorate_quota::redaction::Redaction;
@@ -63,7 +63,7 @@ pub(super) struct Selection {
     listed_gaps: Vec<UsageGap>,
     former_terms: FormerTerms,
     set_backs: SetBacks,
-    book: Book,
+    customer_map: Customers,
     /// What resets and corrections have added to running windows.
     corrected: BTreeMap<BucketId, i64>,
     /// The selected policies in force, by name. Rows outlive their policy.
@@ -82,7 +82,7 @@ pub(super) struct Selection {
 
 impl Selection {
     pub(super) fn new(daemon: &MemberDaemon, query: UsageQuery) -> Result<Self, ApplyError> {
-        let ((usage, gaps, set_backs), former_terms, book, mut policies) = {
+        let ((usage, gaps, set_backs), former_terms, customer_map, mut policies) = {
             let pool = daemon.raft().pool();
             let pool = pool.read();
             let policies: BTreeMap<_, _> = pool
@@ -127,7 +127,7 @@ impl Selection {
             listed_gaps: Vec::new(),
             former_terms,
             set_backs,
-            book,
+            customer_map,
             corrected,
             policies,
             query,
@@ -241,7 +241,7 @@ impl Selection {
     /// `None` for a meter.
     fn limit(&self, row: &UsageRow<'_>) -> Option<u64> {
         let limit = self.running_policy(row).and_then(|policy| {
-            self.book.limit(policy, row.bucket).as_ref().unwrap_or(&policy.limit).amount()
+            self.customer_map.limit(policy, row.bucket).as_ref().unwrap_or(&policy.limit).amount()
         });
         if let Some(Amount::Quota(quota)) = limit {
             Some(quota)
@@ -361,7 +361,7 @@ impl Selection {
             lost: self.lost(row),
             wrong_clock: self.set_backs.concerning(window).next().is_some(),
             incomplete: row.is_incomplete,
-            plan: self.former_terms.plan_of(row, &self.book, self.now).as_deref().map(str::to_owned),
+            plan: self.former_terms.plan_of(row, &self.customer_map, self.now).as_deref().map(str::to_owned),
         }
     }
 }

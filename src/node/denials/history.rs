@@ -6,7 +6,7 @@
 
 use super::hour::{Count, Group, Hour, MINUTE_COUNTS_MAX, MINUTES, NAMES_MAX, minutes};
 use quorate_limiter::denial_log::{Detail, Minute, Refused, Tally};
-use quorate_quota::customers::{Book, CustomerId, NAME_BYTES_MAX};
+use quorate_quota::customers::{CustomerId, Customers, NAME_BYTES_MAX};
 use quorate_quota::verdict::Reason;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -96,17 +96,17 @@ impl History {
     }
 
     /// Adds new counts, and makes room once a minute.
-    pub fn add(&mut self, tallies: Vec<Tally>, book: &Book, now: Minute) {
+    pub fn add(&mut self, tallies: Vec<Tally>, customer_map: &Customers, now: Minute) {
         let mut additions = BTreeMap::<HourNumber, Hour>::new();
         for Tally { minute, by_cause, names, refused } in tallies {
             let (number, at) = split(minute);
             let more = additions.entry(number).or_default();
-            more.revision = Some(book.revision());
+            more.revision = Some(customer_map.revision());
             more.names.extend(names);
             for ((customer, policy, reason), (requests, detail)) in by_cause {
                 let requests = requests.try_into().unwrap_or(u32::MAX);
                 let count = Count { customer, policy, reason, first: at, last: at, requests, detail };
-                more.parts[usize::from(book.get(customer).is_none())].push(count);
+                more.parts[usize::from(customer_map.get(customer).is_none())].push(count);
             }
             for (part, from) in more.parts.iter_mut().zip([Refused::Anybody, Refused::Strangers]) {
                 part.lose(if refused >= from { minutes(at, at) } else { 0 });

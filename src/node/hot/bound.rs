@@ -3,7 +3,7 @@
 use quorate_limiter::active::ActivePolicy;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::Book;
+use quorate_quota::customers::Customers;
 use quorate_quota::limit::{Algorithm, Limit};
 
 const MINUTE_S: i64 = 60;
@@ -23,12 +23,12 @@ impl MinuteBound {
     pub fn update(
         &mut self,
         active: &ActivePolicy,
-        book: &Book,
+        customer_map: &Customers,
         bucket: BucketId,
         now: Micros,
     ) -> Option<f64> {
         let policy = &*active.policy;
-        let limit = book.limit(policy, bucket).unwrap_or_else(|| policy.limit.clone());
+        let limit = customer_map.limit(policy, bucket).unwrap_or_else(|| policy.limit.clone());
         // The weights move the overshoot between regions, but do not add to it.
         let weights = vec![1; active.division.as_ref()?.shares.len()];
         let division = policy.layout(weights).divide(&limit, policy.scale)?;

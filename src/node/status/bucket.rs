@@ -234,7 +234,7 @@ pub async fn read_bucket(
 ) -> Option<PeerBucket> {
     let is_behind = || {
         let active = daemon.core().active();
-        Some(active.customers.book.revision()) < revision
+        Some(active.customers.customer_map.revision()) < revision
             && active.policies().any(|p| &*p.policy.name == policy && p.policy.is_sized())
     };
     let caught_up = async {

@@ -109,7 +109,7 @@ fn shown(label: &Label, policy: u32, active: &ActivePolicies) -> Values {
     }));
     Values::of(label.values.entries().zip(label.hashes()).map(|((key, kept), (_, hash))| {
         let in_policy = written.iter().map(String::as_str).find(|value| CustomerId::of(value) == hash);
-        (key, active.customers.book.get(hash).map(|known| &*known.name).or(in_policy).unwrap_or(kept))
+        (key, active.customers.customer_map.get(hash).map(|known| &*known.name).or(in_policy).unwrap_or(kept))
     }))
 }
 
@@ -166,7 +166,7 @@ fn busiest(series: Vec<Series>, id: u32, active: &ActivePolicies) -> Vec<BucketP
     let Some(policy) = active.policy(id).map(|active| &*active.policy) else { return Vec::new() };
     let mut sums = BTreeMap::<_, (Series, u64)>::new();
     for more in series {
-        let today = allowance(policy, &active.customers.book, more.latest.bucket);
+        let today = allowance(policy, &active.customers.customer_map, more.latest.bucket);
         let Some((_, limit)) = today.filter(|(per, _)| *per == more.latest.per) else { continue };
         match sums.get_mut(&more.tenant) {
             Some((sum, _)) => sum.absorb(more),

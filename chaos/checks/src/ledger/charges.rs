@@ -6,7 +6,7 @@ use crate::judge::size_of;
 use crate::observed::Outcome;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::{Book, Customer, CustomerId, limit_of};
+use quorate_quota::customers::{Customer, CustomerId, Customers, limit_of};
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::{Charging, OnStoreFailure, Policy};
 use quorate_quota::verdict::Reason;
@@ -154,12 +154,17 @@ impl Ledger {
     /// When a charge at this time has surely ended with its fixed window. `None` for other limits.
     #[must_use]
     pub fn window_end(&self, bucket: &Bucket, at: Micros) -> Option<Micros> {
-        let (mut book, owner) = (Book::default(), bucket.owner.map(|owner| &self.customers[owner]));
+        let (mut customer_map, owner) =
+            (Customers::default(), bucket.owner.map(|owner| &self.customers[owner]));
         let name = owner.map_or("", |owner| &owner.name);
         let terms = owner.map(|owner| owner.terms.clone());
-        book.put(Customer::unknown(name).changed(terms, std::iter::empty(), self.wall_start - BOUNDARY));
+        customer_map.put(Customer::unknown(name).changed(
+            terms,
+            std::iter::empty(),
+            self.wall_start - BOUNDARY,
+        ));
         let id = CustomerId::of(name).mark(BucketId([0; 16]));
-        let window = book.window_at(self.policy_of(bucket), id, self.wall_start + at + BOUNDARY)?;
+        let window = customer_map.window_at(self.policy_of(bucket), id, self.wall_start + at + BOUNDARY)?;
         Some(window.end - self.wall_start + BOUNDARY)
     }
 

@@ -14,7 +14,7 @@ use crate::violation::Violation;
 use quorate_pool::{CustomerEventKind, Entry, MemberPhase, Op, Pool};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::{Book, CustomerId};
+use quorate_quota::customers::{CustomerId, Customers};
 use quorate_quota::limit::{Amount, Period};
 use quorate_quota::policy::{Mode, Policy, RegionName};
 use quorate_quota::usage::Label;
@@ -78,8 +78,8 @@ struct WindowUse {
 }
 
 impl Size {
-    fn of(policy: &Policy, book: &Book, customer: CustomerId, credit: &mut u64) -> Option<Self> {
-        let terms = book.get(customer).and_then(|known| known.terms.as_ref());
+    fn of(policy: &Policy, customer_map: &Customers, customer: CustomerId, credit: &mut u64) -> Option<Self> {
+        let terms = customer_map.get(customer).and_then(|known| known.terms.as_ref());
         let own = terms
             .and_then(|terms| terms.limits.iter().find(|(name, _)| *name == policy.name))
             .map(|(_, own)| *own);
@@ -127,8 +127,13 @@ impl Watched {
 
 impl CustomerChecker {
     /// Notes the limits by which a daemon goes.
-    pub fn seen<'a>(&self, now: Micros, policies: impl Iterator<Item = &'a Policy>, book: &Book) {
-        self.inner().see(now, policies, book, |_, _| ());
+    pub fn seen<'a>(
+        &self,
+        now: Micros,
+        policies: impl Iterator<Item = &'a Policy>,
+        customer_map: &Customers,
+    ) {
+        self.inner().see(now, policies, customer_map, |_, _| ());
     }
 
     /// Reads the `pool` after this `entry`.
@@ -241,7 +246,7 @@ impl Inner {
         &mut self,
         now: Micros,
         policies: impl Iterator<Item = &'a Policy>,
-        book: &Book,
+        customer_map: &Customers,
         also: impl Fn(&mut Watched, Size),
     ) {
         for (name, policy) in policies
@@ -249,7 +254,9 @@ impl Inner {
         {
             for customer in *IDS {
                 let watched = self.by_customer.entry((name, customer)).or_default();
-                let Some(size) = Size::of(policy, book, customer, &mut watched.credit) else { continue };
+                let Some(size) = Size::of(policy, customer_map, customer, &mut watched.credit) else {
+                    continue;
+                };
                 watched.recent.insert(size, now);
                 watched.largest = watched.largest.map(|largest| largest.widened(size));
                 also(watched, size);

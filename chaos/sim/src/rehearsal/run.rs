@@ -20,7 +20,7 @@ use quorate_checks::judge::history::Sender;
 use quorate_pool::{ChangeNote, CustomerChange, Op, SetCustomers};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::{Book, CustomerId, CustomerTerms};
+use quorate_quota::customers::{CustomerId, CustomerTerms, Customers};
 use quorate_quota::policy::{KeyMatch, Plans, Policy, Sharing, ValueMatch, Yield};
 use quorate_quota::verdict::{Reason, Verdict};
 use std::sync::Arc;
@@ -46,7 +46,7 @@ pub struct Run<'a> {
 struct Callers {
     world: Arc<World>,
     policy: Policy,
-    book: Book,
+    customer_map: Customers,
 }
 
 impl Run<'_> {
@@ -81,9 +81,12 @@ impl Run<'_> {
             sleep(Micros::millis(2)).await;
         }
         world.time.until(START).await;
-        let book = world.bound.with_pool(|pool| pool.customers().clone());
-        anyhow::ensure!(book.size() == customers.len(), "the simulated cluster did not take the customers");
-        Ok(Callers { world, policy, book })
+        let customer_map = world.bound.with_pool(|pool| pool.customers().clone());
+        anyhow::ensure!(
+            customer_map.size() == customers.len(),
+            "the simulated cluster did not take the customers"
+        );
+        Ok(Callers { world, policy, customer_map })
     }
 
     /// The cluster has only this policy, so terms lose what they say of others.
@@ -166,7 +169,11 @@ impl Callers {
         let at = self.world.time.now();
         let window = self.policy.period().and_then(|_| {
             let bucket = CustomerId::of(tenant).mark(BucketId([0; 16]));
-            self.book.window_at(&self.policy, bucket, region.cluster_time().unwrap_or(WALL_START + at))
+            self.customer_map.window_at(
+                &self.policy,
+                bucket,
+                region.cluster_time().unwrap_or(WALL_START + at),
+            )
         });
         Moment { at, window: window.map(|window| window.start) }
     }

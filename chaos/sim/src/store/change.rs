@@ -2,7 +2,7 @@
 
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::{BucketId, Liveness};
-use quorate_store::link::{BookPart, Bytes, Publication};
+use quorate_store::link::{Bytes, CustomersPart, Publication};
 use quorate_store::resend::{Call, Effect, MembershipChange, PrepareAgain};
 use quorate_store::{Install, Session, Take, Taken};
 use std::sync::Arc;
@@ -38,7 +38,7 @@ pub enum Write {
     Renew(Liveness),
     Note(Vec<u8>),
     Publish(Option<Publication>),
-    Book(BookPart, Bytes),
+    SetCustomersPart(CustomersPart, Bytes),
     Opened { bucket: BucketId, opened: Bytes, ttl: Micros },
     Membership(MembershipChange),
     SignOff(u64, Option<Micros>),

@@ -11,7 +11,8 @@ use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_store::link::{
-    ABSENT_MAX, Board, BookPart, Bytes, Company, Mailbox, Publication, ReplicaLink, SIGNED_OFF, SharedClock,
+    ABSENT_MAX, Board, Bytes, Company, CustomersPart, Mailbox, Publication, ReplicaLink, SIGNED_OFF,
+    SharedClock,
 };
 use quorate_store::resend::HAND_OVER_WITHIN;
 use quorate_store::{Session, SessionState, StoreError};
@@ -167,13 +168,20 @@ impl ReplicaLink for SimStore {
         self.write(Some(session), Write::Publish(publication)).await.map(|_| true)
     }
 
-    async fn write_book(&self, session: Session, part: BookPart, content: Bytes) -> Result<(), StoreError> {
-        self.write(Some(session), Write::Book(part, content)).await.map(drop)
+    async fn write_customers_part(
+        &self,
+        session: Session,
+        part: CustomersPart,
+        content: Bytes,
+    ) -> Result<(), StoreError> {
+        self.write(Some(session), Write::SetCustomersPart(part, content)).await.map(drop)
     }
 
-    async fn read_book(&self, part: BookPart) -> Result<Bytes, StoreError> {
-        self.call(self.attached(), move |state, _, _| state.data.book.get(&part).cloned().unwrap_or_default())
-            .await
+    async fn read_customers_part(&self, part: CustomersPart) -> Result<Bytes, StoreError> {
+        self.call(self.attached(), move |state, _, _| {
+            state.data.customer_map.get(&part).cloned().unwrap_or_default()
+        })
+        .await
     }
 
     async fn write_opened(&self, bucket: BucketId, opened: Bytes, ttl: Micros) -> Result<(), StoreError> {

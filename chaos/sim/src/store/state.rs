@@ -11,7 +11,7 @@ use quorate_quota::bucket::{
 };
 use quorate_quota::counted::leased;
 use quorate_quota::counted::{self, Allowance, CountKind, CountState, LeasedPermits};
-use quorate_store::link::{BookPart, Bytes, Mailbox, Publication, ReplicaGate};
+use quorate_store::link::{Bytes, CustomersPart, Mailbox, Publication, ReplicaGate};
 use quorate_store::resend::PrepareAgain;
 use quorate_store::{
     ChargedBucket, ChargedCount, Install, Prepare, Prepared, Receipts, Session, StoreError, Take, Taken,
@@ -81,7 +81,7 @@ pub struct StoredData {
     pub liveness: Option<Liveness>,
     pub edition: Bytes,
     pub bulletin: Bytes,
-    pub book: BTreeMap<BookPart, Bytes>,
+    pub customer_map: BTreeMap<CustomersPart, Bytes>,
     /// When each replica last signed for its usage.
     pub signatures: BTreeMap<u64, Micros>,
     pub membership: StoreMembership,
@@ -256,7 +256,7 @@ impl StoreState {
                 data.gate = Some(ReplicaGate { oldest, newest, published_at: now, until });
                 (data.edition, data.bulletin) = (edition.unwrap_or_else(|| data.edition.clone()), bulletin);
             }
-            Write::Book(part, content) => drop(data.book.insert(part, content)),
+            Write::SetCustomersPart(part, content) => drop(data.customer_map.insert(part, content)),
             Write::Opened { bucket, opened, ttl } => drop(data.opened.insert(bucket, (opened, now + ttl))),
             Write::Membership(change) => data.membership.change(&change, now),
             Write::SignOff(replica, Some(at)) => drop(data.signatures.insert(replica, at)),

@@ -231,14 +231,14 @@ impl ActivePolicies {
         }
         if before.is_known() && self.policies().any(changes::follows_customers) {
             let (old, new) = (&before.customers, &mut self.customers);
-            new.changes = old.changes.updated(&old.book, &new.book, now);
+            new.changes = old.changes.updated(&old.customer_map, &new.customer_map, now);
         }
     }
 
     /// The window of a quota's bucket at cluster time `now`.
     #[must_use]
     pub fn window_at(&self, policy: &ActivePolicy, bucket: BucketId, now: Micros) -> Option<Window> {
-        self.customers.book.window_at(&policy.policy, bucket, now)
+        self.customers.customer_map.window_at(&policy.policy, bucket, now)
     }
 
     /// The policy `id` as it applies to `bucket`. A quota's bucket is that of the window from `start`.

@@ -8,7 +8,7 @@ use super::one::{ActivePolicy, pool_rate_of};
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::{History, KEEP_MAX, Moves, ReserveShape, Slowdowns};
-use quorate_quota::customers::{Book, Change, CustomerId, CustomerTerms, SharedMap, limit_of};
+use quorate_quota::customers::{Change, CustomerId, CustomerTerms, Customers, SharedMap, limit_of};
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::{Layouts, Mode, Policy};
 use std::sync::Arc;
@@ -44,12 +44,13 @@ pub struct PlanChanges {
 
 impl PlanChanges {
     /// A copy in which the customers whose limits differ in the `next` book have changed `now`.
-    pub(super) fn updated(&self, before: &Book, next: &Book, now: Micros) -> Self {
+    pub(super) fn updated(&self, before: &Customers, next: &Customers, now: Micros) -> Self {
         let Some(changes) = next.changes_since(before.revision()) else { return Self::default() };
         let mut all = if self.size < TERMS_MAX { self.clone() } else { Self::default() };
         for change in changes {
             let Change::Customer(id, _) = change else { continue };
-            let [old, new] = [before, next].map(|book| terms_in(book, id).cloned().unwrap_or_default());
+            let [old, new] =
+                [before, next].map(|customer_map| terms_in(customer_map, id).cloned().unwrap_or_default());
             let known = all.by_customer.get(&id).cloned().unwrap_or_default();
             if (&old.plan, &old.limits) != (&new.plan, &new.limits) && known.before(now).is_none() {
                 let former = known.with(now, old);
@@ -64,7 +65,7 @@ impl PlanChanges {
     pub(super) fn past_of<'a>(
         &'a self,
         shared: &'a ActivePolicy,
-        book: &'a Book,
+        customer_map: &'a Customers,
         id: CustomerId,
     ) -> Option<BucketPast<'a>> {
         if !follows_customers(shared) {
@@ -74,13 +75,13 @@ impl PlanChanges {
         if former_terms.is_none() && shared.versions.0.is_empty() {
             return None;
         }
-        let past = BucketPast::new(shared, terms_in(book, id), former_terms);
+        let past = BucketPast::new(shared, terms_in(customer_map, id), former_terms);
         (!past.is_that_of(&BucketPast::new(shared, None, None))).then_some(past)
     }
 }
 
-fn terms_in(book: &Book, id: CustomerId) -> Option<&CustomerTerms> {
-    book.get(id)?.terms.as_ref()
+fn terms_in(customer_map: &Customers, id: CustomerId) -> Option<&CustomerTerms> {
+    customer_map.get(id)?.terms.as_ref()
 }
 
 /// The limits that one bucket has had.

@@ -5,7 +5,7 @@ use super::one::ActivePolicy;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::{Book, CustomerId};
+use quorate_quota::customers::{CustomerId, Customers};
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::{Layouts, Policy, Schedule, Share};
 use serde::{Deserialize, Serialize};
@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// The customers, and what a region needs to find its share of a bucket's own limit.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct ActiveCustomers {
-    pub book: Book,
+    pub customer_map: Customers,
     /// By policy id.
     pub layouts: Arc<BTreeMap<u32, Layouts>>,
     /// By policy id. A schedule takes precedence over `layouts`. An edition has the schedules at its end.
@@ -59,10 +59,11 @@ impl ActiveCustomers {
         let policy = &*shared.policy;
         let schedule = self.schedules.get(&shared.id).zip(start);
         let layouts = || self.layouts.get(&shared.id).filter(|_| policy.is_sized());
-        let quota = quota.or_else(|| self.book.adjustment(bucket).quota);
-        let limit = self.book.limit_with(policy, bucket, quota).unwrap_or_else(|| policy.limit.clone());
+        let quota = quota.or_else(|| self.customer_map.adjustment(bucket).quota);
+        let limit =
+            self.customer_map.limit_with(policy, bucket, quota).unwrap_or_else(|| policy.limit.clone());
         let is_usual = limit == policy.limit || planted(Bug::DefaultReserveForAll);
-        let past = self.changes.past_of(shared, &self.book, CustomerId::in_bucket(bucket));
+        let past = self.changes.past_of(shared, &self.customer_map, CustomerId::in_bucket(bucket));
         let holdings = match schedule {
             Some((schedule, start)) if is_usual && schedule.is_newest(start) => return None,
             Some((schedule, start)) => schedule.holdings(&limit, policy.scale, start)?,
@@ -87,8 +88,9 @@ impl ActiveCustomers {
         own.settled_pool = settled.as_ref().map_or(holdings.pool.1, |division| division.pool().1);
         own.settled_share = settled.map_or(share, |division| division.share(self.region));
         if let Some(start) = start {
-            own.topped_up =
-                policy.scale.tokens(self.book.adjustment(bucket).added.try_into().unwrap_or(i64::MAX));
+            own.topped_up = policy
+                .scale
+                .tokens(self.customer_map.adjustment(bucket).added.try_into().unwrap_or(i64::MAX));
             // The policy's own cap stands for a missed change of time zone.
             let is_late = shared.previous_share.is_some_and(|(before, _)| start < before);
             let share = if is_late { Share::default() } else { share };

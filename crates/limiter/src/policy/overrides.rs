@@ -68,7 +68,7 @@ pub(crate) fn regional<'a>(
 /// Whether a charge that an override has `replaced` is that of a suspended customer.
 pub(crate) fn is_suspended(active: &ActivePolicies, replaced: &MatchedCharge) -> bool {
     let policy = replaced.policy().and_then(|id| active.policy(id));
-    policy.is_some_and(|policy| active.customers.book.is_suspended(&policy.policy, replaced.bucket))
+    policy.is_some_and(|policy| active.customers.customer_map.is_suspended(&policy.policy, replaced.bucket))
 }
 
 /// Says once for each set of policies that the one with this `id` has not given way to an override.

@@ -5,7 +5,7 @@ use super::changes::{BucketPast, follows_customers};
 use super::one::ActivePolicy;
 use quorate_quota::amount::Rate;
 use quorate_quota::bucket::{BucketId, Slowdowns};
-use quorate_quota::customers::{Book, Change, CustomerId, CustomerTerms, limit_of};
+use quorate_quota::customers::{Change, CustomerId, CustomerTerms, Customers, limit_of};
 use quorate_quota::limit::Limit;
 use quorate_quota::matching::bucket_id;
 
@@ -37,7 +37,7 @@ impl ActivePolicies {
     /// Their ids are known only where the customer is the policy's only key.
     #[must_use]
     pub fn slowed_customers_since(&self, before: &Self) -> Vec<(u32, BucketId)> {
-        let (old, new, mut all) = (&before.customers.book, &self.customers.book, Vec::new());
+        let (old, new, mut all) = (&before.customers.customer_map, &self.customers.customer_map, Vec::new());
         let changes =
             new.changes_since(old.revision()).filter(|changes| !changes.is_empty() && before.is_known());
         let Some(changes) = changes else { return all };
@@ -58,8 +58,8 @@ impl ActivePolicies {
     }
 }
 
-fn rate_of(book: &Book, policy: &ActivePolicy, customer: CustomerId) -> Rate {
-    match limit_of(book.get(customer).and_then(|known| known.terms.as_ref()), &policy.policy) {
+fn rate_of(customer_map: &Customers, policy: &ActivePolicy, customer: CustomerId) -> Rate {
+    match limit_of(customer_map.get(customer).and_then(|known| known.terms.as_ref()), &policy.policy) {
         Limit::TokenBucket(limit) => limit.rate(),
         _ => Rate::ZERO,
     }

@@ -8,7 +8,7 @@
 
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::{Book, CustomerId, NAME_BYTES_MAX};
+use quorate_quota::customers::{CustomerId, Customers, NAME_BYTES_MAX};
 use quorate_quota::verdict::Reason;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -150,10 +150,10 @@ impl DenialLog {
         &self,
         (cause, detail): (Cause, Detail),
         name: impl FnOnce() -> Option<Box<str>>,
-        book: &Book,
+        customer_map: &Customers,
         now: Minute,
     ) {
-        self.shard(shard_of(cause.0)).counts(now, now).add(cause, (1, detail), name, book);
+        self.shard(shard_of(cause.0)).counts(now, now).add(cause, (1, detail), name, customer_map);
     }
 
     /// Removes all counts.
@@ -184,7 +184,7 @@ impl DenialLog {
     }
 
     /// Adds what was [taken](Self::take), here or in another daemon.
-    pub fn merge(&self, (handover, rest): (&Handover, &Particulars), book: &Book, now: Minute) {
+    pub fn merge(&self, (handover, rest): (&Handover, &Particulars), customer_map: &Customers, now: Minute) {
         let none = Default::default();
         let all = handover.0.iter().zip(rest.0.iter().chain(repeat(&none)));
         for ((index, minute, more), (details, names)) in all.filter(|((_, minute, _), _)| minute.is_kept(now))
@@ -194,7 +194,7 @@ impl DenialLog {
             counts.has_overflowed |= more.has_overflowed;
             let details = details.iter().copied().chain(repeat(Detail::default()));
             for ((cause, count), detail) in more.by_cause.iter().zip(details) {
-                counts.add(*cause, (*count, detail), || names.get(&cause.0).cloned(), book);
+                counts.add(*cause, (*count, detail), || names.get(&cause.0).cloned(), customer_map);
             }
         }
     }
@@ -223,13 +223,13 @@ impl Counts {
         cause: Cause,
         more: (u64, Detail),
         name: impl FnOnce() -> Option<Box<str>>,
-        book: &Book,
+        customer_map: &Customers,
     ) {
         if let Some((count, detail)) = self.by_cause.get_mut(&cause) {
             *count = count.saturating_add(more.0);
             return detail.absorb(&more.1);
         }
-        let known = book.get(cause.0);
+        let known = customer_map.get(cause.0);
         if self.by_cause.len() >= if known.is_some() { COUNTS_MAX } else { COUNTS_MAX / 2 } {
             self.has_overflowed = true;
             return;
@@ -249,21 +249,22 @@ mod tests {
 
     #[test]
     fn a_flood_of_names_is_bounded_spares_customers_and_is_forgotten_after_an_hour() {
-        let (log, mut book, acme) = (DenialLog::default(), Book::default(), CustomerId::of("acme"));
-        book.put(Customer::unknown("acme"));
+        let (log, mut customer_map, acme) =
+            (DenialLog::default(), Customers::default(), CustomerId::of("acme"));
+        customer_map.put(Customer::unknown("acme"));
         let size = || -> usize {
             (0..SHARDS).map(|at| log.shard(at).0.values().map(|of| of.by_cause.len()).sum::<usize>()).sum()
         };
-        (0..10_000).for_each(|n| deny(&log, (CustomerId(n), 0, Reason::OverLimit), &book, Minute(0)));
+        (0..10_000).for_each(|n| deny(&log, (CustomerId(n), 0, Reason::OverLimit), &customer_map, Minute(0)));
         assert_eq!(size(), SHARDS * COUNTS_MAX / 2);
         for minute in [0, 0, 30] {
-            deny(&log, (acme, 7, Reason::NoLease), &book, Minute(minute));
+            deny(&log, (acme, 7, Reason::NoLease), &customer_map, Minute(minute));
         }
         let copy = DenialLog::default();
-        (0..2).for_each(|_| hand_over(&log, &copy, &book, Minute(30)));
+        (0..2).for_each(|_| hand_over(&log, &copy, &customer_map, Minute(30)));
         assert_eq!(of(&copy, acme), [(Minute(0), 2, Refused::Strangers), (Minute(30), 1, Refused::Nobody)]);
         for minute in [0, 30, 61] {
-            deny(&log, (acme, 7, Reason::NoLease), &book, Minute(minute));
+            deny(&log, (acme, 7, Reason::NoLease), &customer_map, Minute(minute));
         }
         assert_eq!(of(&log, acme), [(Minute(30), 1, Refused::Nobody), (Minute(61), 1, Refused::Nobody)]);
         assert_eq!(size(), 0);
@@ -271,36 +272,38 @@ mod tests {
 
     #[test]
     fn a_full_minute_says_that_customers_may_be_missing() {
-        let (log, mut book, acme) = (DenialLog::default(), Book::default(), CustomerId::of("acme"));
-        book.put(Customer::unknown("acme"));
-        (0..300).for_each(|policy| deny(&log, (acme, policy, Reason::OverLimit), &book, Minute(0)));
+        let (log, mut customer_map, acme) =
+            (DenialLog::default(), Customers::default(), CustomerId::of("acme"));
+        customer_map.put(Customer::unknown("acme"));
+        (0..300).for_each(|policy| deny(&log, (acme, policy, Reason::OverLimit), &customer_map, Minute(0)));
         assert_eq!(of(&log, acme), [(Minute(0), 256, Refused::Anybody)]);
     }
 
     #[test]
     fn a_member_gets_each_count_of_a_replica_once() {
-        let (replica, member, book) = (DenialLog::default(), DenialLog::default(), Book::default());
+        let (replica, member, customer_map) =
+            (DenialLog::default(), DenialLog::default(), Customers::default());
         for (log, minute) in [(&replica, 1), (&replica, 2), (&member, 2)] {
-            deny(log, (CustomerId(99), 0, Reason::Suspended), &book, Minute(minute));
+            deny(log, (CustomerId(99), 0, Reason::Suspended), &customer_map, Minute(minute));
         }
-        (0..3).for_each(|_| hand_over(&replica, &member, &book, Minute(2)));
+        (0..3).for_each(|_| hand_over(&replica, &member, &customer_map, Minute(2)));
         let counts = [(Minute(1), 1, Refused::Nobody), (Minute(2), 2, Refused::Nobody)];
         assert_eq!(of(&member, CustomerId(99)), counts);
     }
 
     #[test]
     fn a_member_gets_the_details_and_names_of_a_replica_unless_that_has_none() {
-        let (replica, book, cause) =
-            (DenialLog::default(), Book::default(), (CustomerId(9), 0, Reason::OverLimit));
+        let (replica, customer_map, cause) =
+            (DenialLog::default(), Customers::default(), (CustomerId(9), 0, Reason::OverLimit));
         let detail =
             |cost| Detail { repeats: 1, is_shared: true, cost: Some(cost).into(), left: Some(0).into() };
         for cost in [5, 7] {
-            replica.count((cause, detail(cost)), || Some("zoe".into()), &book, Minute(0));
+            replica.count((cause, detail(cost)), || Some("zoe".into()), &customer_map, Minute(0));
         }
         let (handover, rest) = replica.take();
         let received = |rest| {
             let member = DenialLog::default();
-            member.merge((&handover, &rest), &book, Minute(0));
+            member.merge((&handover, &rest), &customer_map, Minute(0));
             let Tally { by_cause, names, .. } = member.drain().remove(0);
             (by_cause[&cause], Vec::from_iter(names.into_values()))
         };
@@ -308,13 +311,13 @@ mod tests {
         assert_eq!(received(Particulars::default()), ((2, Detail::default()), vec![]));
     }
 
-    fn deny(log: &DenialLog, cause: Cause, book: &Book, now: Minute) {
-        log.count((cause, Detail::default()), || None, book, now);
+    fn deny(log: &DenialLog, cause: Cause, customer_map: &Customers, now: Minute) {
+        log.count((cause, Detail::default()), || None, customer_map, now);
     }
 
-    fn hand_over(from: &DenialLog, to: &DenialLog, book: &Book, now: Minute) {
+    fn hand_over(from: &DenialLog, to: &DenialLog, customer_map: &Customers, now: Minute) {
         let (handover, rest) = from.take();
-        to.merge((&handover, &rest), book, now);
+        to.merge((&handover, &rest), customer_map, now);
     }
 
     /// Drains the log, and returns a customer's sum in each minute.

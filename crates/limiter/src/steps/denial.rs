@@ -76,7 +76,7 @@ pub fn log(
                     .into(),
             };
             let cause = (id, line.policy.id, limit.reason);
-            core.denial_log().count((cause, detail), name, &active.customers.book, now);
+            core.denial_log().count((cause, detail), name, &active.customers.customer_map, now);
         }
     }
 }

@@ -246,8 +246,10 @@ fn apply_policy(
     time: &ClusterTime,
     now: impl FnOnce() -> Option<Micros>,
 ) -> Option<Resolved> {
-    let (is_override, book) = (matches!(matched.limit, ChargeLimit::Override { .. }), &active.customers.book);
-    let is_suspended = book.size() > 0 && !is_override && book.is_suspended(&shared.policy, matched.bucket);
+    let (is_override, customer_map) =
+        (matches!(matched.limit, ChargeLimit::Override { .. }), &active.customers.customer_map);
+    let is_suspended =
+        customer_map.size() > 0 && !is_override && customer_map.is_suspended(&shared.policy, matched.bucket);
     let (mut policy, name) = match matched.limit {
         ChargeLimit::Override { limit, former, .. } => {
             overrides::regional((active, shared), limit, (matched.bucket, former), time)

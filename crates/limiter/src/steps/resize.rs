@@ -14,9 +14,10 @@ pub async fn await_pool(core: &Core, lines: &[Line<'_>], deadline: Option<Instan
     let lacks = |line: &Line<'_>| {
         let ChargeLimit::Resized { policy, quota } = line.matched.limit else { return None };
         let (active, bucket) = (core.active(), line.bucket());
-        let (book, has_pool) = (&active.customers.book, line.policy.pooled);
-        let is_known = book.limit(&line.policy.shared.policy, bucket)? == line.policy.policy.limit;
-        let has_room = book.adjusted() < OVERRIDES_MAX || book.adjustment(bucket).quota.is_some();
+        let (customer_map, has_pool) = (&active.customers.customer_map, line.policy.pooled);
+        let is_known = customer_map.limit(&line.policy.shared.policy, bucket)? == line.policy.policy.limit;
+        let has_room =
+            customer_map.adjusted() < OVERRIDES_MAX || customer_map.adjustment(bucket).quota.is_some();
         (has_pool && has_room && !is_known).then_some(Resize {
             policy,
             bucket,

@@ -77,7 +77,7 @@ fn refuse(active: &ActivePolicies, order: &mut Order<'_>, refused: &[(BucketId, 
 fn tenant(active: &ActivePolicies, line: &Line<'_>) -> Tenant {
     match line.is_override() {
         true => Tenant::Stranger,
-        false => active.customers.book.tenant(&line.policy.shared.policy, line.name),
+        false => active.customers.customer_map.tenant(&line.policy.shared.policy, line.name),
     }
 }
 

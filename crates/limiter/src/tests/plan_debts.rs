@@ -6,7 +6,7 @@ use crate::testing::{Region, policy};
 use quorate_quota::amount::{Micros, Scale, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
-use quorate_quota::customers::{Book, Customer, CustomerId};
+use quorate_quota::customers::{Customer, CustomerId, Customers};
 use quorate_quota::matching::{ChargeLimit, MatchedCharge};
 use quorate_quota::policy::Mode;
 use quorate_quota::usage::{PaidFor, Payer};
@@ -34,9 +34,9 @@ fn region() -> Region {
     Region::new(&[policy("p", Mode::Split, Micros::ZERO)])
 }
 
-fn change_book(region: &Region, change: impl FnOnce(&mut Book)) {
+fn change_customer_map(region: &Region, change: impl FnOnce(&mut Customers)) {
     region.core.change_customers(|active| {
-        change(&mut active.customers.book);
+        change(&mut active.customers.customer_map);
         true
     });
 }
@@ -45,7 +45,7 @@ fn change_book(region: &Region, change: impl FnOnce(&mut Book)) {
 fn in_debt(customers: &[&str]) -> Region {
     let region = region();
     for name in customers {
-        change_book(&region, |book| book.put(Customer::unknown(name)));
+        change_customer_map(&region, |customer_map| customer_map.put(Customer::unknown(name)));
         region.core.plan_debts().add(debt(name, 60));
     }
     region
@@ -54,7 +54,7 @@ fn in_debt(customers: &[&str]) -> Region {
 #[tokio::test(start_paused = true)]
 async fn a_daemon_that_stops_writes_no_erased_name() {
     let (folder, region) = (tempfile::tempdir().unwrap(), in_debt(&["acme", "globex"]));
-    change_book(&region, |book| book.erase(CustomerId::of("acme")));
+    change_customer_map(&region, |customer_map| customer_map.erase(CustomerId::of("acme")));
     DebtFile::open(&region.core, folder.path()).close(&region.core).await;
     let saved = std::fs::read(folder.path().join("plan-debts")).unwrap();
     assert_eq!(["acme", "globex"].map(|name| String::from_utf8_lossy(&saved).contains(name)), [false, true]);

@@ -44,7 +44,7 @@ impl Pool {
             None => self.credit_statements.given(bucket).saturating_add(payment.unwrap_or_default().amount),
         };
         let totals = Totals { given, spent: self.credit_used(bucket).unwrap_or(0), expired, dated };
-        let known = self.limits.customers.book().get(CustomerId::in_bucket(bucket));
+        let known = self.limits.customers.customer_map().get(CustomerId::in_bucket(bucket));
         let customer = known.map_or("", |known| &known.name);
         self.credit_statements.update((&policy.name, bucket), customer, totals, payment, now);
     }

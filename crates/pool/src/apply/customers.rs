@@ -14,7 +14,7 @@ use crate::usage::{NO_LIMIT, Owner, Room};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{
-    Adjustment, Book, Catalogue, Customer, CustomerId, CustomerTerms, Scheduled, is_unpaid, limit_of,
+    Adjustment, Catalogue, Customer, CustomerId, CustomerTerms, Customers, Scheduled, is_unpaid, limit_of,
 };
 use quorate_quota::limit::{Limit, Period};
 use quorate_quota::policy::Policy;
@@ -109,11 +109,11 @@ impl Pool {
         (policies, catalogue): (&[Arc<Policy>], &Catalogue),
         now: Option<Micros>,
     ) -> Result<(), CustomerRefusal> {
-        let book = self.limits.customers.book();
-        let (mut named, mut size) = (BTreeSet::new(), book.size());
+        let customer_map = self.limits.customers.customer_map();
+        let (mut named, mut size) = (BTreeSet::new(), customer_map.size());
         let has_windows = policies.iter().any(|policy| policy.window_period().is_some());
         for CustomerChange { name, expected, terms } in changes {
-            let (id, known) = (CustomerId::of(name), book.get(CustomerId::of(name)));
+            let (id, known) = (CustomerId::of(name), customer_map.get(CustomerId::of(name)));
             if !named.insert(id) || known.is_some_and(|known| *known.name != **name) {
                 return Err(CustomerRefusal::NameTaken);
             }
@@ -203,9 +203,9 @@ impl Pool {
 
     /// A row keeps the quota with which its window ends, also if no request follows a change.
     pub(super) fn renew_usage_limits(&mut self, customer: CustomerId, policies: &[Arc<Policy>], now: Micros) {
-        let book = self.limits.customers.book();
+        let customer_map = self.limits.customers.customer_map();
         self.usage.renew_limits(customer, now, |name, bucket| {
-            quota_of(book, policies.iter().find(|policy| *policy.name == *name)?, bucket)
+            quota_of(customer_map, policies.iter().find(|policy| *policy.name == *name)?, bucket)
         });
     }
 
@@ -223,11 +223,11 @@ impl Pool {
         if self.limits.customers.has_added(top_up, direction)? {
             return Ok(self.record_repeat(&top_up.customer, change, &top_up.note));
         }
-        let book = self.limits.customers.book();
+        let customer_map = self.limits.customers.customer_map();
         let now = self.cluster.caught_up_time().ok_or(CustomerRefusal::NoTime)?;
-        let window = book.window_at(&policy, top_up.name, now).ok_or(CustomerRefusal::Invalid)?;
+        let window = customer_map.window_at(&policy, top_up.name, now).ok_or(CustomerRefusal::Invalid)?;
         let bucket = policy.window_bucket(top_up.name, window.start).ok_or(CustomerRefusal::Invalid)?;
-        check_top_up(book, &policy, bucket, (top_up.amount, direction))?;
+        check_top_up(customer_map, &policy, bucket, (top_up.amount, direction))?;
         self.check_date((&policy, bucket), (top_up.amount, direction), expires, now)?;
         self.cover_debt(bucket);
         self.update_statement(&policy, bucket, None);
@@ -243,15 +243,17 @@ impl Pool {
     /// `None` if nothing changed.
     pub(super) fn resize(&mut self, &Resize { policy, bucket, start, quota }: &Resize) -> Option<()> {
         let slot = self.limits.policies.slot(policy)?;
-        let (book, policy) =
-            (self.limits.customers.book(), slot.policy().filter(|policy| policy.takes_overrides())?);
+        let (customer_map, policy) =
+            (self.limits.customers.customer_map(), slot.policy().filter(|policy| policy.takes_overrides())?);
         let (window, before) = (
             self.limits.open_window(&self.cluster, slot.id, bucket, Some(start)).ok()??,
-            book.adjustment(bucket),
+            customer_map.adjustment(bucket),
         );
-        let has_room = before != Adjustment::default() || book.adjusted() < OVERRIDES_MAX;
-        let (old, new) =
-            (book.limit(policy, bucket)?.amount()?, book.limit_with(policy, bucket, Some(quota))?.amount()?);
+        let has_room = before != Adjustment::default() || customer_map.adjusted() < OVERRIDES_MAX;
+        let (old, new) = (
+            customer_map.limit(policy, bucket)?.amount()?,
+            customer_map.limit_with(policy, bucket, Some(quota))?.amount()?,
+        );
         (has_room && old != new).then_some(())?;
         if new.is_below(old) && self.ledgers.buckets.contains_key(&bucket) {
             self.limits.customers.note_reduction();
@@ -288,18 +290,22 @@ impl Pool {
         let counted = self.limits.policies.iter().filter(|(_, policy, _)| policy.keeps_usage.is_some());
         let counted: BTreeMap<&str, &Policy> =
             counted.map(|(_, policy, _)| (&*policy.name, &**policy)).collect();
-        let (book, now) = (self.limits.customers.book(), self.cluster.now().unwrap_or_default());
+        let (customer_map, now) =
+            (self.limits.customers.customer_map(), self.cluster.now().unwrap_or_default());
         let report = self.with_restarts(report, &counted);
         let owner_of = |policy: &str, bucket: BucketId| match counted.get(policy) {
-            Some(policy) => Owner { tenant: book.tenant(policy, bucket), is_meter: policy.meter.is_some() },
+            Some(policy) => {
+                Owner { tenant: customer_map.tenant(policy, bucket), is_meter: policy.meter.is_some() }
+            }
             None => Owner::STRANGER,
         };
         let room = match self.cluster.feature_level() >= KEEPS_ROOM {
             true => Room::new(rows_max, &owner_of),
             false => Room::for_all_alike(),
         };
-        self.usage
-            .add(&report, data, now, room, |policy, bucket| quota_of(book, counted.get(policy)?, bucket));
+        self.usage.add(&report, data, now, room, |policy, bucket| {
+            quota_of(customer_map, counted.get(policy)?, bucket)
+        });
         let ended = report.periods.iter().filter(|(period, _)| period.window.end <= now);
         for count in ended.flat_map(|(_, counts)| counts) {
             self.apply_former_terms(count.bucket);
@@ -348,16 +354,17 @@ fn top_up_event(
 
 /// Whether a window's `bucket` can take this top-up.
 fn check_top_up(
-    book: &Book,
+    customer_map: &Customers,
     policy: &Policy,
     bucket: BucketId,
     (amount, direction): (u64, Direction),
 ) -> Result<(), CustomerRefusal> {
-    let Some(limit @ Limit::Quota(quota)) = book.limit(policy, bucket) else {
+    let Some(limit @ Limit::Quota(quota)) = customer_map.limit(policy, bucket) else {
         return Err(CustomerRefusal::Invalid);
     };
-    let is_registered = book.get(CustomerId::in_bucket(bucket)).is_some_and(|known| known.terms.is_some());
-    let added = book.adjustment(bucket).added;
+    let is_registered =
+        customer_map.get(CustomerId::in_bucket(bucket)).is_some_and(|known| known.terms.is_some());
+    let added = customer_map.adjustment(bucket).added;
     match direction {
         Direction::Add if quota.quota.saturating_add(amount) > limit.size_max(policy.mode) => {
             Err(CustomerRefusal::TooLarge)
@@ -368,11 +375,11 @@ fn check_top_up(
     }
 }
 
-pub(super) fn quota_of(book: &Book, policy: &Policy, bucket: BucketId) -> Option<u64> {
+pub(super) fn quota_of(customer_map: &Customers, policy: &Policy, bucket: BucketId) -> Option<u64> {
     if policy.meter.is_some() {
         return Some(NO_LIMIT);
     }
-    quota_in(book.limit(policy, bucket).as_ref().unwrap_or(&policy.limit))
+    quota_in(customer_map.limit(policy, bucket).as_ref().unwrap_or(&policy.limit))
 }
 
 pub(crate) fn quota_in(limit: &Limit) -> Option<u64> {

@@ -189,8 +189,8 @@ impl Pool {
         }
     }
 
-    /// Ends the `region`'s estimates from before a restore that a search of its store has not found. The store
-    /// has settled those.
+    /// Ends the `region`'s estimates from before a restore that a search of its store has not found. The
+    /// store has settled those.
     pub(crate) fn release_restored_estimates(&mut self, region: RegionId) {
         let source = self.cluster.live_data(region).map(|data| (region, data));
         let is_settled =
@@ -237,14 +237,14 @@ impl Pool {
     /// The same `cost` in its windows as restarts have left them. The running one stands in for a final one.
     fn in_open_windows(&self, cost: &EstimatedCost) -> EstimatedCost {
         let moved = |charged: &Charged| {
-            let (book, PaidFor { payer, window, .. }) = (self.customers(), &charged.to);
+            let (customer_map, PaidFor { payer, window, .. }) = (self.customers(), &charged.to);
             let (_, policy) = self.policy_named(&payer.policy)?;
-            let window =
-                super::subscriptions::cut_short(book, policy, payer.bucket, *window).unwrap_or(*window);
+            let window = super::subscriptions::cut_short(customer_map, policy, payer.bucket, *window)
+                .unwrap_or(*window);
             if !self.usage.is_final(payer.bucket, window) {
                 return Some(Charged { to: PaidFor { window, ..charged.to.clone() }, ..charged.clone() });
             }
-            let window = book.window_at(policy, charged.name, self.cluster.now()?)?;
+            let window = customer_map.window_at(policy, charged.name, self.cluster.now()?)?;
             let bucket = policy.window_bucket(charged.name, window.start)?;
             let size = policy.scale.count(self.quota_size(policy, bucket));
             let values = self.usage.row(payer.bucket).map_or(&charged.values, |row| row.values).clone();

@@ -77,9 +77,9 @@ impl Pool {
     pub(super) fn add_usage_row(&mut self, label: &Label, applied: &Applied) -> Option<()> {
         let is_corrected = matches!(applied.policies, Some(PolicyOutcome::Reset(_)));
         (is_corrected && self.usage.row(label.bucket).is_none()).then_some(())?;
-        let ((_, policy), book) = (self.policy_named(&label.period.policy)?, self.customers());
-        let owner = Owner { tenant: book.tenant(policy, label.bucket), is_meter: false };
-        let limit = quota_of(book, policy, label.bucket);
+        let ((_, policy), customer_map) = (self.policy_named(&label.period.policy)?, self.customers());
+        let owner = Owner { tenant: customer_map.tenant(policy, label.bucket), is_meter: false };
+        let limit = quota_of(customer_map, policy, label.bucket);
         self.usage.add_from_pool(label.clone(), (owner, limit), (REPAID, 0));
         Some(())
     }

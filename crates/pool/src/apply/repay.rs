@@ -207,11 +207,12 @@ impl Pool {
         (window, size): (Window, Option<u64>),
         tokens: (Source, i64),
     ) -> Option<()> {
-        let ((_, policy), book, bucket) = (self.policy_named(&payer.policy)?, self.customers(), payer.bucket);
+        let ((_, policy), customer_map, bucket) =
+            (self.policy_named(&payer.policy)?, self.customers(), payer.bucket);
         let period = UsagePeriod { policy: payer.policy.clone(), window, keep: policy.keeps_usage? };
-        let owner = Owner { tenant: book.tenant(policy, bucket), is_meter: policy.meter.is_some() };
+        let owner = Owner { tenant: customer_map.tenant(policy, bucket), is_meter: policy.meter.is_some() };
         let is_running = self.cluster.now() < Some(window.end);
-        let limit = if is_running || owner.is_meter { quota_of(book, policy, bucket) } else { size };
+        let limit = if is_running || owner.is_meter { quota_of(customer_map, policy, bucket) } else { size };
         self.usage.add_from_pool(Label { period, bucket, values: values.clone() }, (owner, limit), tokens);
         Some(())
     }

@@ -100,10 +100,11 @@ impl Pool {
     /// override of the window that a region has `asked_in`.
     fn sizing(&self, id: u32, name: BucketId, asked_in: Option<Micros>) -> Option<Sizing> {
         let slot = self.limits.policies.slot(id).filter(|slot| slot.has_standing_allotments())?;
-        let (policy, book) = (slot.policy()?, self.customers());
-        let window = book.window_at(policy, name, self.cluster.now()?)?;
-        let overridden = asked_in.and_then(|start| book.adjustment(policy.window_bucket(name, start)?).quota);
-        let pool = match book.limit_with(policy, name, overridden) {
+        let (policy, customer_map) = (slot.policy()?, self.customers());
+        let window = customer_map.window_at(policy, name, self.cluster.now()?)?;
+        let overridden =
+            asked_in.and_then(|start| customer_map.adjustment(policy.window_bucket(name, start)?).quota);
+        let pool = match customer_map.limit_with(policy, name, overridden) {
             Some(limit) => self.limits.holdings(slot, &limit, Some(window.start))?.pool.1,
             None => slot.pool.1,
         };

@@ -7,7 +7,7 @@ use crate::resets::RESET_TEXT_MAX;
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
-use quorate_quota::customers::{Book, Customer, CustomerId, Keeper, Plan, starting_credit};
+use quorate_quota::customers::{Customer, CustomerId, Customers, Keeper, Plan, starting_credit};
 use quorate_quota::policy::Policy;
 use quorate_quota::usage::UsagePeriod;
 use std::borrow::Cow;
@@ -16,8 +16,9 @@ use std::sync::Arc;
 
 impl Pool {
     pub(super) fn restart(&mut self, restart: &Restart) -> Result<PolicyOutcome, CustomerRefusal> {
-        let (book, id) = (self.limits.customers.book(), CustomerId::of(&restart.customer));
-        let known = book.get(id).filter(|known| *known.name == *restart.customer && known.terms.is_some());
+        let (customer_map, id) = (self.limits.customers.customer_map(), CustomerId::of(&restart.customer));
+        let known =
+            customer_map.get(id).filter(|known| *known.name == *restart.customer && known.terms.is_some());
         let known = known.ok_or(CustomerRefusal::Unknown)?;
         if restart.id.len() > RESET_TEXT_MAX {
             return Err(CustomerRefusal::Invalid);
@@ -34,10 +35,10 @@ impl Pool {
         self.renew_usage_limits(id, &policies, now);
         self.former_terms.restart(id, at, self.used_on_calendar(id, &policies, now));
         self.limits.customers.restart(restart, next, now);
-        let book = self.limits.customers.book();
+        let customer_map = self.limits.customers.customer_map();
         self.usage.cut_short(id, |period, bucket| {
             let policy = policies.iter().find(|policy| policy.name == period.policy)?;
-            cut_short(book, policy, bucket, period.window)
+            cut_short(customer_map, policy, bucket, period.window)
         });
         self.cut_advances_short(id);
         let ended = self.usage.rows(Some(id), None).filter(|row| row.period.window.end == at);
@@ -115,6 +116,11 @@ impl Pool {
 }
 
 /// The bucket's `window` as a restart has ended it, if one has.
-pub(super) fn cut_short(book: &Book, policy: &Policy, bucket: BucketId, window: Window) -> Option<Window> {
-    book.bridged_window(policy, bucket, window.start).filter(|known| known.end < window.end)
+pub(super) fn cut_short(
+    customer_map: &Customers,
+    policy: &Policy,
+    bucket: BucketId,
+    window: Window,
+) -> Option<Window> {
+    customer_map.bridged_window(policy, bucket, window.start).filter(|known| known.end < window.end)
 }

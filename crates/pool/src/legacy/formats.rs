@@ -27,7 +27,7 @@ use crate::calendars::LateRegions;
 use crate::cluster::Cluster;
 use crate::cluster_time::{Lead, WallClocks};
 use crate::corrections::Corrections;
-use crate::customers::Customers;
+use crate::customers::CustomerTable;
 use crate::datasets::{DatasetNotes, Datasets};
 use crate::entry::{GatewayConfig, RegionId};
 use crate::expiries::Expiries;
@@ -185,7 +185,7 @@ pub struct PoolV10 {
     lives: BTreeMap<RegionId, Life>,
     standing: StandingV10,
     lead: Lead,
-    customers: Customers,
+    customers: CustomerTable,
     layouts: PolicyLayouts,
     usage: Usage,
     dataset_notes: DatasetNotes,

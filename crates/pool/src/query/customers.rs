@@ -11,7 +11,7 @@ use crate::usage::Usage;
 use quorate_quota::amount::Micros;
 use quorate_quota::amount::{Scale, Tokens};
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::{Book, Catalogue, CustomerTerms};
+use quorate_quota::customers::{Catalogue, CustomerTerms, Customers};
 use quorate_quota::policy::{Division, Policy, Share};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -36,8 +36,8 @@ pub enum NeededByCustomers {
 
 impl Pool {
     #[must_use]
-    pub fn customers(&self) -> &Book {
-        self.limits.customers.book()
+    pub fn customers(&self) -> &Customers {
+        self.limits.customers.customer_map()
     }
 
     #[must_use]

@@ -1,7 +1,7 @@
-//! Cuts a [`Book`] into pieces, and brings a copy of it up to date piece by piece.
+//! Cuts a [`Customers`] into pieces, and brings a copy of it up to date piece by piece.
 
 use super::credits::OwnCredits;
-use super::{Adjustment, Book, Change, Customer, CustomerId, KeptCredits, SharedMap};
+use super::{Adjustment, Change, Customer, CustomerId, Customers, KeptCredits, SharedMap};
 use crate::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 use std::ops::{Bound, RangeInclusive};
@@ -22,8 +22,14 @@ impl Cut {
 
     /// It changes only when the book has doubled.
     #[must_use]
-    pub fn of(book: &Book) -> Self {
-        Self::new(book.size().saturating_add(book.adjusted()).div_ceil(ENTRIES_PER_PIECE).next_power_of_two())
+    pub fn of(customer_map: &Customers) -> Self {
+        Self::new(
+            customer_map
+                .size()
+                .saturating_add(customer_map.adjusted())
+                .div_ceil(ENTRIES_PER_PIECE)
+                .next_power_of_two(),
+        )
     }
 
     #[must_use]
@@ -64,7 +70,7 @@ pub struct Outline {
     offers: KeptCredits,
 }
 
-impl Book {
+impl Customers {
     #[must_use]
     pub fn piece(&self, cut: Cut, piece: usize) -> Piece {
         let ids = cut.ids(piece);
@@ -138,11 +144,11 @@ mod tests {
     use rand::rngs::StdRng;
     use rand::{Rng as _, SeedableRng as _};
 
-    fn random_change(rng: &mut StdRng, book: &Book) -> Change {
+    fn random_change(rng: &mut StdRng, customer_map: &Customers) -> Change {
         let name = rng.random_range(0..300).to_string();
         let (id, policy) = (CustomerId::of(&name), Arc::from(["p", "q"][rng.random_range(0..2_usize)]));
         let bucket = id.mark(BucketId([rng.random_range(0..2); 16]));
-        let (terms, revision) = (Some(CustomerTerms::default()), book.revision() + 1);
+        let (terms, revision) = (Some(CustomerTerms::default()), customer_map.revision() + 1);
         match rng.random_range(0..20) {
             0 => Change::Credit(policy, Keeper::Subscribers(None), rng.random_range(1..99)),
             1 => Change::Credit(policy, Keeper::Customer(id), rng.random_range(1..99)),
@@ -159,19 +165,26 @@ mod tests {
     fn the_pieces_that_changes_name_turn_one_book_into_the_next_or_any_other() {
         for (seed, pieces) in (0..40).zip([1, 3, 64, 1_000].into_iter().cycle()) {
             let (mut rng, cut) = (StdRng::seed_from_u64(seed), Cut::new(pieces));
-            let [mut book, stranger] = [(); 2].map(|()| {
-                let mut book = Book::default();
-                (0..rng.random_range(0..500)).for_each(|_| book.change(random_change(&mut rng, &book)));
-                book
+            let [mut customer_map, stranger] = [(); 2].map(|()| {
+                let mut customer_map = Customers::default();
+                (0..rng.random_range(0..500))
+                    .for_each(|_| customer_map.change(random_change(&mut rng, &customer_map)));
+                customer_map
             });
-            let earlier = book.clone();
-            (0..20).for_each(|_| book.change(random_change(&mut rng, &book)));
-            let changes = book.last_changes_since(earlier.revision());
+            let earlier = customer_map.clone();
+            (0..20).for_each(|_| customer_map.change(random_change(&mut rng, &customer_map)));
+            let changes = customer_map.last_changes_since(earlier.revision());
             let named: Vec<usize> = changes.iter().filter_map(|change| cut.piece_of(change)).collect();
             for (mut copy, differing) in [(earlier, named), (stranger, (0..pieces).collect())] {
-                copy.set_outline(&book.outline());
-                differing.into_iter().for_each(|piece| copy.set_piece(cut, piece, book.piece(cut, piece)));
-                assert_eq!(copy, Book { journal: SharedMap::default(), ..book.clone() }, "seed {seed}");
+                copy.set_outline(&customer_map.outline());
+                differing
+                    .into_iter()
+                    .for_each(|piece| copy.set_piece(cut, piece, customer_map.piece(cut, piece)));
+                assert_eq!(
+                    copy,
+                    Customers { journal: SharedMap::default(), ..customer_map.clone() },
+                    "seed {seed}"
+                );
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Whose bucket it is, which decides whether a cap on memory falls on it.
 
-use super::{Book, CustomerId};
+use super::{CustomerId, Customers};
 use crate::bucket::BucketId;
 use crate::policy::{KeyMatch, Policy};
 
@@ -15,7 +15,7 @@ pub enum Tenant {
     FurtherKey(CustomerId),
 }
 
-impl Book {
+impl Customers {
     #[must_use]
     pub fn tenant(&self, policy: &Policy, bucket: BucketId) -> Tenant {
         let is_further = |m: &KeyMatch| m.value.has_many_buckets() && Some(&*m.key) != policy.customer_key();

@@ -125,15 +125,18 @@ fn no_series_of_anchors_gives_a_short_window_or_moves_a_running_one() {
 #[test]
 fn a_copy_of_the_book_catches_up_from_its_last_changes() {
     let named = |number: u64| registered(&number.to_string(), anchored(None));
-    let mut book = Book::default();
-    (0..10).for_each(|number| book.put(named(number)));
-    let mut copy = book.clone();
-    book.change(Change::Customer(CustomerId::of("3"), None));
-    book.change(Change::Bucket(BucketId([1; 16]), Some(Adjustment { quota: None, added: 5 })));
-    (2..JOURNAL_MAX).for_each(|number| book.put(named(100 + number)));
-    book.changes_since(10).unwrap().into_iter().for_each(|change| copy.change(change));
-    assert_eq!(copy, book);
-    assert_eq!([book.changes_since(9), book.changes_since(book.revision() + 1)], [None, None]);
+    let mut customer_map = Customers::default();
+    (0..10).for_each(|number| customer_map.put(named(number)));
+    let mut copy = customer_map.clone();
+    customer_map.change(Change::Customer(CustomerId::of("3"), None));
+    customer_map.change(Change::Bucket(BucketId([1; 16]), Some(Adjustment { quota: None, added: 5 })));
+    (2..JOURNAL_MAX).for_each(|number| customer_map.put(named(100 + number)));
+    customer_map.changes_since(10).unwrap().into_iter().for_each(|change| copy.change(change));
+    assert_eq!(copy, customer_map);
+    assert_eq!(
+        [customer_map.changes_since(9), customer_map.changes_since(customer_map.revision() + 1)],
+        [None, None]
+    );
 }
 
 /// Stored buckets end in it.

@@ -4,17 +4,17 @@ use super::{Digest, Index, Recent, digest};
 use crate::messages::decode;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::{Book, Cut};
+use quorate_quota::customers::{Customers, Cut};
 use quorate_store::StoreError;
-use quorate_store::link::{BookPart, ReplicaLink};
+use quorate_store::link::{CustomersPart, ReplicaLink};
 
 /// How long reading pieces may hold up the replica's next look at the publication.
 const STEP_MAX: Micros = Micros::millis(200);
 
 #[derive(Debug)]
 pub(crate) struct Reader {
-    book: Book,
-    /// The session whose book of that revision `book` is. `None` while it lacks pieces.
+    customer_map: Customers,
+    /// The session whose book of that revision `customer_map` is. `None` while it lacks pieces.
     session: Option<u64>,
     /// Of the pieces that are as they were read.
     digests: Vec<Option<Digest>>,
@@ -25,19 +25,19 @@ pub(crate) struct Reader {
 
 impl Reader {
     /// Begins with the book that the replica has, if any.
-    pub fn new(book: Option<Book>) -> Self {
-        let (is_usable, book) = (book.is_some(), book.unwrap_or_default());
-        Self { book, session: None, digests: Vec::new(), is_usable, has_changed: false }
+    pub fn new(customer_map: Option<Customers>) -> Self {
+        let (is_usable, customer_map) = (customer_map.is_some(), customer_map.unwrap_or_default());
+        Self { customer_map, session: None, digests: Vec::new(), is_usable, has_changed: false }
     }
 
     /// `None` until it has had all customers.
-    pub fn book(&self) -> Option<&Book> {
-        self.is_usable.then_some(&self.book)
+    pub fn customer_map(&self) -> Option<&Customers> {
+        self.is_usable.then_some(&self.customer_map)
     }
 
     /// The book, if it has changed since the last call.
-    pub fn changed_book(&mut self) -> Option<&Book> {
-        std::mem::take(&mut self.has_changed).then_some(&self.book).filter(|_| self.is_usable)
+    pub fn changed_customer_map(&mut self) -> Option<&Customers> {
+        std::mem::take(&mut self.has_changed).then_some(&self.customer_map).filter(|_| self.is_usable)
     }
 
     /// Follows the member as far as the store allows. Returns whether more can be read at once.
@@ -45,13 +45,13 @@ impl Reader {
         if self.apply(recent) {
             return Ok(false);
         }
-        let own = self.book.revision();
+        let own = self.customer_map.revision();
         let is_better =
             |indexed| self.session != Some(recent.session) || indexed > own || own > recent.revision();
         if !recent.indexed.is_some_and(is_better) {
             return Ok(false);
         }
-        let index = decode::<Index>(&store.read_book(BookPart::Index).await?);
+        let index = decode::<Index>(&store.read_customers_part(CustomersPart::Index).await?);
         let Some(index) = index.filter(|index| index.session == recent.session) else { return Ok(false) };
         let has_more = self.read_pieces(store, &index).await?;
         self.apply(recent);
@@ -60,7 +60,7 @@ impl Reader {
 
     /// Returns `false` unless the changes go on from the book.
     fn apply(&mut self, recent: &Recent) -> bool {
-        let known = self.book.revision().checked_sub(recent.since);
+        let known = self.customer_map.revision().checked_sub(recent.since);
         let known = known.filter(|_| self.session == Some(recent.session));
         let Some(new) = known.and_then(|known| recent.changes.get(usize::try_from(known).ok()?..)) else {
             return false;
@@ -70,7 +70,7 @@ impl Reader {
             if let Some(digest) = cut.piece_of(change).and_then(|piece| self.digests.get_mut(piece)) {
                 *digest = None;
             }
-            self.book.change(change.clone());
+            self.customer_map.change(change.clone());
             self.has_changed = true;
         }
         true
@@ -81,7 +81,7 @@ impl Reader {
         if self.digests.len() != index.digests.len() {
             self.digests = vec![None; index.digests.len()];
         }
-        self.book.set_outline(&index.outline);
+        self.customer_map.set_outline(&index.outline);
         (self.session, self.has_changed) = (None, true);
         for (piece, (known, listed)) in self.digests.iter_mut().zip(&index.digests).enumerate() {
             if *known == Some(*listed) {
@@ -90,12 +90,12 @@ impl Reader {
             if clock::now() > until {
                 return Ok(true);
             }
-            let bytes = store.read_book(BookPart::Piece(piece)).await?;
+            let bytes = store.read_customers_part(CustomersPart::Piece(piece)).await?;
             // Another digest shows that the member is writing the next revision, and will announce it.
             let Some(content) = (digest(&bytes) == *listed).then(|| decode(&bytes)).flatten() else {
                 return Ok(false);
             };
-            self.book.set_piece(cut, piece, content);
+            self.customer_map.set_piece(cut, piece, content);
             *known = Some(*listed);
         }
         (self.session, self.is_usable) = (Some(index.session), true);

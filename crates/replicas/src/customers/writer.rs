@@ -4,8 +4,8 @@ use super::{Digest, Index, Recent, digest};
 use crate::messages::{PERIOD, encode};
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::{Book, Cut};
-use quorate_store::link::{BookPart, Bytes, ReplicaLink};
+use quorate_quota::customers::{Customers, Cut};
+use quorate_store::link::{Bytes, CustomersPart, ReplicaLink};
 use quorate_store::{Session, StoreError};
 
 /// Fewer changes than this only travel in the bulletins.
@@ -29,7 +29,7 @@ pub(crate) struct Writer {
     is_stale: Vec<bool>,
     seen: u64,
     /// The book of the pass that is under way, and the pieces that remain.
-    pass: Option<(Book, Vec<usize>)>,
+    pass: Option<(Customers, Vec<usize>)>,
     /// How many pieces that pass began with.
     pass_size: usize,
     /// The revision of the last index, and when it was written.
@@ -41,48 +41,48 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    pub fn new(session: Session, book: &Book) -> Self {
-        let (cut, now) = (Cut::of(book), clock::now());
+    pub fn new(session: Session, customer_map: &Customers) -> Self {
+        let (cut, now) = (Cut::of(customer_map), clock::now());
         Self {
             session,
             cut,
             digests: vec![None; cut.pieces()],
             is_stale: vec![true; cut.pieces()],
-            seen: book.revision(),
+            seen: customer_map.revision(),
             pass: None,
             pass_size: 0,
             indexed: None,
-            since: book.revision(),
+            since: customer_map.revision(),
             pauses_until: now,
             renews_at: now + RENEW_EVERY,
         }
     }
 
-    /// What the next bulletin says of the `book`.
-    pub fn recent(&self, book: &Book) -> Recent {
-        let changes = book.last_changes_since(self.since);
+    /// What the next bulletin says of the `customer_map`.
+    pub fn recent(&self, customer_map: &Customers) -> Recent {
+        let changes = customer_map.last_changes_since(self.since);
         Recent {
             session: self.session.nonce,
             indexed: self.indexed.map(|(revision, _)| revision),
-            since: book.revision().saturating_sub(u64::try_from(changes.len()).unwrap_or(0)),
+            since: customer_map.revision().saturating_sub(u64::try_from(changes.len()).unwrap_or(0)),
             changes,
         }
     }
 
     /// Goes on with a pass, or begins one if that is due.
-    pub async fn step(&mut self, store: &impl ReplicaLink, book: &Book) {
+    pub async fn step(&mut self, store: &impl ReplicaLink, customer_map: &Customers) {
         let now = clock::now();
-        self.note_changes(book);
+        self.note_changes(customer_map);
         if let Some((revision, _)) = self.indexed.filter(|(_, at)| now >= *at + REPEAT_FOR) {
             self.since = revision;
         }
         if now < self.pauses_until {
             return;
         }
-        let behind = self.indexed.and_then(|(revision, _)| book.revision().checked_sub(revision));
+        let behind = self.indexed.and_then(|(revision, _)| customer_map.revision().checked_sub(revision));
         let is_due = behind.is_none_or(|changes| changes >= CHANGES_PER_PASS) || now >= self.renews_at;
         if self.pass.is_none() && is_due {
-            self.begin_pass(book, now);
+            self.begin_pass(customer_map, now);
         }
         if let Err(error) = self.write(store, now + STEP_MAX).await {
             quorate_logging::debug!(%error, "the customers cannot be written for replicas yet");
@@ -93,14 +93,16 @@ impl Writer {
 
     /// Frees the store's memory. What a failure leaves there expires.
     pub async fn remove(self, store: &impl ReplicaLink) -> Result<(), StoreError> {
-        for part in std::iter::once(BookPart::Index).chain((0..self.cut.pieces()).map(BookPart::Piece)) {
-            store.write_book(self.session, part, Bytes::new()).await?;
+        for part in
+            std::iter::once(CustomersPart::Index).chain((0..self.cut.pieces()).map(CustomersPart::Piece))
+        {
+            store.write_customers_part(self.session, part, Bytes::new()).await?;
         }
         Ok(())
     }
 
-    fn note_changes(&mut self, book: &Book) {
-        match book.changes_since(std::mem::replace(&mut self.seen, book.revision())) {
+    fn note_changes(&mut self, customer_map: &Customers) {
+        match customer_map.changes_since(std::mem::replace(&mut self.seen, customer_map.revision())) {
             Some(changes) => {
                 for piece in changes.iter().filter_map(|change| self.cut.piece_of(change)) {
                     self.is_stale[piece] = true;
@@ -110,8 +112,8 @@ impl Writer {
         }
     }
 
-    fn begin_pass(&mut self, book: &Book, now: Micros) {
-        let cut = self.cut.max(Cut::of(book));
+    fn begin_pass(&mut self, customer_map: &Customers, now: Micros) {
+        let cut = self.cut.max(Cut::of(customer_map));
         if cut != self.cut || now >= self.renews_at {
             (self.cut, self.renews_at) = (cut, now + RENEW_EVERY);
             (self.digests, self.is_stale) = (vec![None; cut.pieces()], vec![true; cut.pieces()]);
@@ -119,30 +121,30 @@ impl Writer {
         let stale: Vec<usize> = (0..cut.pieces()).rev().filter(|piece| self.is_stale[*piece]).collect();
         self.is_stale.fill(false);
         self.pass_size = stale.len();
-        self.pass = Some((book.clone(), stale));
+        self.pass = Some((customer_map.clone(), stale));
     }
 
     async fn write(&mut self, store: &impl ReplicaLink, until: Micros) -> Result<(), StoreError> {
-        let Some((book, stale)) = &mut self.pass else { return Ok(()) };
+        let Some((customer_map, stale)) = &mut self.pass else { return Ok(()) };
         while let Some(&piece) = stale.last() {
             if clock::now() > until {
                 return Ok(());
             }
-            let bytes = encode(&book.piece(self.cut, piece));
+            let bytes = encode(&customer_map.piece(self.cut, piece));
             let new = Some(digest(&bytes));
             if self.digests[piece].take() == new {
                 tokio::task::yield_now().await;
             } else {
-                store.write_book(self.session, BookPart::Piece(piece), bytes).await?;
+                store.write_customers_part(self.session, CustomersPart::Piece(piece), bytes).await?;
             }
             self.digests[piece] = new;
             stale.pop();
         }
         let digests = self.digests.iter().map(|digest| digest.unwrap_or_default()).collect();
-        let index = Index { session: self.session.nonce, outline: book.outline(), digests };
-        store.write_book(self.session, BookPart::Index, encode(&index)).await?;
+        let index = Index { session: self.session.nonce, outline: customer_map.outline(), digests };
+        store.write_customers_part(self.session, CustomersPart::Index, encode(&index)).await?;
         let now = clock::now();
-        self.indexed = Some((book.revision(), now));
+        self.indexed = Some((customer_map.revision(), now));
         self.pauses_until = now + PAUSE_PER_PIECE.mul_div(i64::try_from(self.pass_size).unwrap_or(0), 1);
         self.pass = None;
         Ok(())

@@ -9,7 +9,9 @@ use quorate_limiter::new_buckets::NewBucketConfig;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_store::accounts::{AccountedStore, Dataset};
-use quorate_store::link::{Board, BookPart, Bytes, Company, Mailbox, Publication, ReplicaLink, SharedClock};
+use quorate_store::link::{
+    Board, Bytes, Company, CustomersPart, Mailbox, Publication, ReplicaLink, SharedClock,
+};
 use quorate_store::memory::MemoryStore;
 use quorate_store::{Install, Prepare, Prepared, Session, Store, StoreError, Take, Taken};
 use quorate_telemetry::Metrics;
@@ -45,10 +47,10 @@ impl ReplicaLink for GateStore {
     async fn read_edition(&self) -> Answer<Bytes> {
         unreachable!()
     }
-    async fn write_book(&self, _: Session, _: BookPart, _: Bytes) -> Answer<()> {
+    async fn write_customers_part(&self, _: Session, _: CustomersPart, _: Bytes) -> Answer<()> {
         Ok(())
     }
-    async fn read_book(&self, _: BookPart) -> Answer<Bytes> {
+    async fn read_customers_part(&self, _: CustomersPart) -> Answer<Bytes> {
         unreachable!()
     }
     async fn write_opened(&self, _: BucketId, _: Bytes, _: Micros) -> Answer<()> {

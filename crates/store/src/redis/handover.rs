@@ -117,7 +117,7 @@ mod tests {
         let mut journal = Journal::new(1 << 20);
         let (sequence, range) = (journal.memory.begin().unwrap(), (Micros(5), Micros(6)));
         let call =
-            Call::Script(&SCRIPTS.book, keys.write_value(range, keys.note(), "a".into(), Micros(9_000)));
+            Call::Script(&SCRIPTS.set_value, keys.write_value(range, keys.note(), "a".into(), Micros(9_000)));
         journal.memory.remember(sequence, Micros(5), Effect::Admits(vec![7]), call);
         journal.begin_session(1);
         let handover = Handover { dataset_id: 2, stopped: Stopped { at: Micros(8), is_full: true }, journal };

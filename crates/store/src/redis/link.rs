@@ -13,7 +13,7 @@ use super::wire::{KeyPrefix, SessionKeys, decode_board, decode_time};
 use super::writers::write_as_is;
 use crate::Consent;
 use crate::link::{
-    ABSENT_MAX, Board, BookPart, Company, Mailbox, Publication, ReplicaLink, SIGNED_OFF, SharedClock,
+    ABSENT_MAX, Board, Company, CustomersPart, Mailbox, Publication, ReplicaLink, SIGNED_OFF, SharedClock,
 };
 use crate::{Session, StoreError};
 use bytes::Bytes;
@@ -65,7 +65,7 @@ impl RedisStore {
         }
         let keys = &live.attached.keys;
         let call = keys.write_value(lane.time_range()?, key(keys, &lane.shard.prefix), content, ttl);
-        within(CALL_TIMEOUT, write_as_is(&live, &SCRIPTS.book, call, decode_time)).await.map(drop)
+        within(CALL_TIMEOUT, write_as_is(&live, &SCRIPTS.set_value, call, decode_time)).await.map(drop)
     }
 
     async fn publish_on(
@@ -145,12 +145,17 @@ impl ReplicaLink for RedisStore {
         Ok(reached == self.shards.lanes.len())
     }
 
-    async fn write_book(&self, session: Session, part: BookPart, content: Bytes) -> Result<(), StoreError> {
-        self.write_value(Some(session), |_, prefix| prefix.book(part), content, META_TTL).await
+    async fn write_customers_part(
+        &self,
+        session: Session,
+        part: CustomersPart,
+        content: Bytes,
+    ) -> Result<(), StoreError> {
+        self.write_value(Some(session), |_, prefix| prefix.customers_part(part), content, META_TTL).await
     }
 
-    async fn read_book(&self, part: BookPart) -> Result<Bytes, StoreError> {
-        self.get(self.first_lane()?.shard.prefix.book(part)).await
+    async fn read_customers_part(&self, part: CustomersPart) -> Result<Bytes, StoreError> {
+        self.get(self.first_lane()?.shard.prefix.customers_part(part)).await
     }
 
     async fn write_opened(&self, bucket: BucketId, opened: Bytes, ttl: Micros) -> Result<(), StoreError> {

@@ -122,14 +122,14 @@ impl<'a> Cohorts<'a> {
 
     fn index(&self) -> &Index<'a> {
         self.index.get_or_init(|| {
-            let (Accounts { book, usage, .. }, mut index) = (self.accounts, Index::default());
+            let (Accounts { customer_map, usage, .. }, mut index) = (self.accounts, Index::default());
             if let Some(only) = self.only {
                 let ids = BTreeSet::from_iter(only.iter().copied());
                 index.rows = buckets_by_policy(ids.iter().flat_map(|id| usage.rows(Some(*id), None)));
-                self.add(&mut index, ids.into_iter().filter_map(|id| Some((id, book.get(id)?))));
+                self.add(&mut index, ids.into_iter().filter_map(|id| Some((id, customer_map.get(id)?))));
             } else {
                 index.rows = buckets_by_policy(usage.rows(None, None));
-                self.add(&mut index, book.after(None));
+                self.add(&mut index, customer_map.after(None));
             }
             index
         })
@@ -137,7 +137,7 @@ impl<'a> Cohorts<'a> {
 
     /// The `customers` are sorted.
     fn add(&self, index: &mut Index<'a>, customers: impl Iterator<Item = (CustomerId, &'a Customer)>) {
-        let (book, mut positions) = (&self.accounts.book, HashMap::new());
+        let (customer_map, mut positions) = (&self.accounts.customer_map, HashMap::new());
         for (id, customer) in customers {
             let plan = customer.terms.as_ref().map(|terms| &terms.plan);
             let matched = Vec::from_iter(self.rules.iter().map(|rule| rule.accepts(&customer.name)));
@@ -150,7 +150,8 @@ impl<'a> Cohorts<'a> {
             for (policy, _) in customer.terms.iter().flat_map(|terms| &*terms.limits) {
                 index.own_limits.entry(policy).or_default().push(id);
             }
-            for adjustment in book.adjusted_buckets(id).map(|bucket| book.adjustment(bucket)) {
+            for adjustment in customer_map.adjusted_buckets(id).map(|bucket| customer_map.adjustment(bucket))
+            {
                 index.top_ups.push((adjustment.added, id));
                 index.overridden.extend(adjustment.quota.map(|_| id));
             }

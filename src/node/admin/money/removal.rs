@@ -15,13 +15,13 @@ pub(in crate::node::admin) fn of_removal(
     policies: &[Arc<Policy>],
     customers: &[CustomerId],
 ) -> Vec<MoneyState> {
-    let mut book = accounts.book.clone();
-    for mut customer in customers.iter().filter_map(|id| accounts.book.get(*id)).cloned() {
+    let mut customer_map = accounts.customer_map.clone();
+    for mut customer in customers.iter().filter_map(|id| accounts.customer_map.get(*id)).cloned() {
         customer.terms = None;
-        book.put(customer);
+        customer_map.put(customer);
     }
     let (usage, redaction) = (accounts.usage.clone(), accounts.redaction.clone());
-    let after = Accounts { book, usage, redaction, now: accounts.now };
+    let after = Accounts { customer_map, usage, redaction, now: accounts.now };
     let removal =
         Removal { accounts, after, customers, cohorts: Cohorts::new(accounts, Some(customers), policies) };
     let enforced = || policies.iter().filter(|policy| !policy.shadow && policy.meter.is_none());
@@ -56,8 +56,9 @@ impl Removal<'_> {
 
     fn lowered(&self, policy: &Policy) -> Option<MoneyState> {
         let free = limit_of(None, policy).amount().filter(|_| !policy.is_prepaid())?;
-        let has_more =
-            |id| self.accounts.book.base_limit(policy, id).amount().is_some_and(|own| free.is_below(own));
+        let has_more = |id| {
+            self.accounts.customer_map.base_limit(policy, id).amount().is_some_and(|own| free.is_below(own))
+        };
         let count = self.cohorts.sample(&[policy], TopUps::CancelOut).filter(has_more).total();
         let text = format!("`{}` lowers the limit of {}", policy.name, customers_text(count));
         (count > 0).then(|| without_sum(policy, MoneyState::LOWERED, count, text))
@@ -83,7 +84,8 @@ impl Removal<'_> {
 
     /// A removal ends a suspension under every policy, of which this is one.
     fn resumed(&self, policy: &Policy) -> Option<MoneyState> {
-        let terms = self.customers.iter().filter_map(|id| self.accounts.book.get(*id)?.terms.as_ref());
+        let terms =
+            self.customers.iter().filter_map(|id| self.accounts.customer_map.get(*id)?.terms.as_ref());
         let count = terms.filter(|terms| terms.is_suspended).count() as u64;
         let text = format!("this ends the suspension of {}", customers_text(count));
         (count > 0).then(|| without_sum(policy, MoneyState::GIVEN_AWAY, count, text))

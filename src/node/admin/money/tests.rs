@@ -39,17 +39,17 @@ fn customer(n: u64) -> Customer {
 
 /// The customers with these `numbers`. Under one of the first three `policies`, some have usage or a top-up.
 fn accounts(numbers: Range<u64>, policies: &[Arc<Policy>]) -> Accounts {
-    let (mut book, redaction, mut periods) = (Book::default(), Redaction::default(), Vec::new());
+    let (mut customer_map, redaction, mut periods) = (Customers::default(), Redaction::default(), Vec::new());
     for n in numbers {
         let (customer, policy) = (customer(n), &policies[n as usize % 3]);
         let name = only_bucket(&redaction, policy, (&customer.name, CustomerId::of(&customer.name)));
         let window = customer.window_at(policy, NOW).unwrap();
         let values = Values::of([("c", &customer.name)].into_iter());
-        book.put(customer);
+        customer_map.put(customer);
         let Some(bucket) = name.and_then(|name| policy.window_bucket(name, window.start)) else { continue };
         if n % 4 == 1 || n.is_multiple_of(11) {
             let added = if n.is_multiple_of(11) { policy.limit.size_max(policy.mode) - 70 } else { n };
-            book.change(Change::Bucket(bucket, Some(Adjustment { quota: None, added })));
+            customer_map.change(Change::Bucket(bucket, Some(Adjustment { quota: None, added })));
         }
         if n.is_multiple_of(5) {
             let period = UsagePeriod { policy: Arc::clone(&policy.name), window, keep: DAY };
@@ -61,7 +61,7 @@ fn accounts(numbers: Range<u64>, policies: &[Arc<Policy>]) -> Accounts {
     let report = UsageReport { region: A, epoch, seq: 1, periods, complete_until: Micros::ZERO };
     apply(&mut pool, 1, vec![Op::ReportUsage(Box::new(report))]);
     assert_eq!(pool.usage().size(), rows);
-    Accounts { book, usage: pool.usage().clone(), redaction, now: NOW }
+    Accounts { customer_map, usage: pool.usage().clone(), redaction, now: NOW }
 }
 
 /// The amount and the number of customers, by policy and effect.
@@ -90,8 +90,9 @@ fn what_is_at_stake_for_all_is_the_sum_for_each_alone() {
         assert!(!together.is_empty());
         assert_eq!(together, sums(alone.iter().flat_map(|one| at_stake(one, &before, &next))));
     }
-    let remove =
-        |of: &Accounts| of_removal(of, &before, &Vec::from_iter(of.book.after(None).map(|(id, _)| id)));
+    let remove = |of: &Accounts| {
+        of_removal(of, &before, &Vec::from_iter(of.customer_map.after(None).map(|(id, _)| id)))
+    };
     assert_eq!(sums(remove(&all)), sums(alone.iter().flat_map(remove)));
 }
 
@@ -110,7 +111,10 @@ fn lowering_more_policies_reads_no_more_rows_and_few_more_customers() {
     let sample = cohorts.sample(&[&before[50], &next[50]], TopUps::CancelOut);
     // Each of six cohorts has an example. Only a top-up that fills its bucket makes an exception.
     let has_filled = |id: &&CustomerId| {
-        accounts.book.adjusted_buckets(**id).any(|bucket| accounts.book.adjustment(bucket).added > 2_000)
+        accounts
+            .customer_map
+            .adjusted_buckets(**id)
+            .any(|bucket| accounts.customer_map.adjustment(bucket).added > 2_000)
     };
     assert_eq!(sample.customers.keys().filter(|id| !has_filled(id)).count(), 6);
     assert_eq!(sample.total(), 2_000);

@@ -6,7 +6,7 @@ use quorate_limiter::bucket_denials::Label;
 use quorate_limiter::meter::{BucketReading, MeterReading};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::Book;
+use quorate_quota::customers::Customers;
 use quorate_quota::limit::{Limit, Period, Unit};
 use quorate_quota::policy::Policy;
 use quorate_quota::usage::Values;
@@ -62,8 +62,8 @@ pub struct Peaks {
 }
 
 /// A bucket's period, and the whole tokens that it allows in each. Permits and prepaid credit have none.
-pub fn allowance(policy: &Policy, book: &Book, bucket: BucketId) -> Option<(Period, u64)> {
-    match book.limit(policy, bucket).as_ref().unwrap_or(&policy.limit) {
+pub fn allowance(policy: &Policy, customer_map: &Customers, bucket: BucketId) -> Option<(Period, u64)> {
+    match customer_map.limit(policy, bucket).as_ref().unwrap_or(&policy.limit) {
         Limit::TokenBucket(limit) => Some((Period::Calendar(limit.per), limit.amount)),
         Limit::Quota(limit) if limit.per != Period::Never => Some((limit.per, limit.quota)),
         _ => None,
@@ -92,14 +92,14 @@ impl Peaks {
     /// Adds a `reading` that covers the `span` until `now`.
     pub fn add(&mut self, reading: &MeterReading, span: Micros, active: &ActivePolicies, now: Micros) {
         self.running.retain(|_, (_, end)| now < *end);
-        let book = &active.customers.book;
+        let customer_map = &active.customers.customer_map;
         for read in reading.buckets.iter().filter(|read| (read.admitted + read.denied).is_positive()) {
             let Some(policy) = active.policy(read.policy).map(|active| &*active.policy) else { continue };
-            let Some((per, limit)) = allowance(policy, book, read.bucket) else { continue };
+            let Some((per, limit)) = allowance(policy, customer_map, read.bucket) else { continue };
             let (asked, window) = match is_short(per) {
                 true => (self.in_short_period(read, (policy, per), span, now), HOUR.window_at(now)),
                 false => {
-                    let window = book.window_at(policy, read.bucket, now);
+                    let window = customer_map.window_at(policy, read.bucket, now);
                     (read.admitted + read.denied, window.unwrap_or_else(|| per.window_at(now)))
                 }
             };

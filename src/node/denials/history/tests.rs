@@ -9,15 +9,15 @@ const ALWAYS: Range<Minute> = Minute(0)..Minute(i64::MAX);
 
 struct Member {
     history: History,
-    book: Book,
+    customer_map: Customers,
     acme: CustomerId,
 }
 
 impl Member {
     fn new() -> Self {
-        let mut book = Book::default();
-        book.put(Customer::unknown("acme"));
-        Self { history: History::default(), book, acme: CustomerId::of("acme") }
+        let mut customer_map = Customers::default();
+        customer_map.put(Customer::unknown("acme"));
+        Self { history: History::default(), customer_map, acme: CustomerId::of("acme") }
     }
 
     fn deny(&mut self, names: impl IntoIterator<Item = CustomerId>, requests: u64, minute: i64) {
@@ -26,7 +26,7 @@ impl Member {
             .map(|name| ((name, 7, Reason::OverLimit), (requests, Detail::default())))
             .collect();
         let tally = Tally { minute: Minute(minute), by_cause, names: Names::new(), refused: Refused::Nobody };
-        self.history.add(vec![tally], &self.book, Minute(minute));
+        self.history.add(vec![tally], &self.customer_map, Minute(minute));
     }
 
     /// Each of these names is denied by a limit that had 1 left for this `cost`, and by a shared one.
@@ -37,12 +37,12 @@ impl Member {
         let counts = |id| details.map(|(policy, detail)| ((id, policy, Reason::OverLimit), (1, detail)));
         let by_cause = names.keys().copied().flat_map(counts).collect();
         let tally = Tally { minute: Minute(minute), by_cause, names, refused: Refused::Nobody };
-        self.history.add(vec![tally], &self.book, Minute(minute));
+        self.history.add(vec![tally], &self.customer_map, Minute(minute));
     }
 
     /// The first minute, the length and the requests of each count, and whether some may be missing.
     fn of(&self, name: CustomerId, within: Range<Minute>) -> (Vec<(i64, u32, u64)>, bool) {
-        let found = self.history.of(name, self.book.get(name).map(|known| known.revision), &within);
+        let found = self.history.of(name, self.customer_map.get(name).map(|known| known.revision), &within);
         (found.counts.iter().map(|span| (span.0.0, span.1, span.4)).collect(), found.is_incomplete)
     }
 
@@ -87,7 +87,7 @@ fn a_flood_of_strangers_takes_nothing_from_customers_or_from_other_hours() {
     assert_eq!(member.of(early, Minute(0)..Minute(60)), (vec![(0, 1, 1)], false));
     assert!(member.of(early, ALWAYS).1);
 
-    member.book.put(Customer::unknown("later"));
+    member.customer_map.put(Customer::unknown("later"));
     assert!(member.of(CustomerId::of("later"), ALWAYS).1, "it was a stranger then");
 }
 
@@ -235,7 +235,7 @@ fn a_file_of_0_6_0_opens_and_one_of_today_begins_like_it() {
     let (by_cause, names) = ([((id, 7, Reason::OverLimit), (300, detail))].into(), [(id, "z".into())].into());
     member.history = History::default();
     let tally = Tally { minute: Minute(125), by_cause, names, refused: Refused::Nobody };
-    member.history.add(vec![tally], &member.book, Minute(125));
+    member.history.add(vec![tally], &member.customer_map, Minute(125));
     member.save(folder.path());
     let rest = [1, 2, 1, 9, 1, 1, 2, 1, 0, 0, 0, 0, 0, 0, 1, b'z'];
     assert_eq!(fs::read(path).unwrap(), frame(&[&released[..], &rest].concat()));

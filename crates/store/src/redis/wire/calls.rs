@@ -1,7 +1,7 @@
 //! The names of a shard's keys, and the calls on them. Takes have their own module, `batch`.
 
 use super::encoding::{doubles, exact, exact_u64, put, put_allowance, put_shape};
-use crate::link::BookPart;
+use crate::link::CustomersPart;
 use crate::redis::checkpoint::ClockCheckpoint;
 use crate::redis::clock::TimeRange;
 use crate::redis::placement::Placement;
@@ -62,10 +62,10 @@ impl KeyPrefix {
     }
 
     /// The key of a part of the customers. Like the edition's, it is the same in all datasets.
-    pub fn book(&self, part: BookPart) -> Key {
+    pub fn customers_part(&self, part: CustomersPart) -> Key {
         Key::from(match part {
-            BookPart::Index => format!("{}customers", self.base),
-            BookPart::Piece(number) => format!("{}customers:{number}", self.base),
+            CustomersPart::Index => format!("{}customers", self.base),
+            CustomersPart::Piece(number) => format!("{}customers:{number}", self.base),
         })
     }
 

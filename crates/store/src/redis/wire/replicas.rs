@@ -44,7 +44,7 @@ impl SessionKeys {
         Key::from(format!("{}note", self.prefix))
     }
 
-    /// A call of `book.lua`.
+    /// A call of `set_value.lua`.
     pub fn write_value(&self, time_range: TimeRange, key: Key, content: Bytes, ttl: Micros) -> ScriptCall {
         let mut call = self.call_on_keys(time_range, vec![key], content.into());
         call.args.push((ttl.0 / 1_000).max(1).to_string().into());
