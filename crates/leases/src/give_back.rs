@@ -23,12 +23,12 @@ const RETRY_AFTER: Micros = Micros::seconds(2);
 const FOLLOWERS_AFTER: Micros = Micros::seconds(4);
 
 #[derive(Debug, Default)]
-pub(super) struct GivingBack {
+pub(super) struct AutomaticGiveBack {
     proposed: Last,
     due_since: Option<Micros>,
 }
 
-impl GivingBack {
+impl AutomaticGiveBack {
     pub(super) fn next(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,

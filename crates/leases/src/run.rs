@@ -7,7 +7,7 @@ use super::debts::Debts;
 use super::demand::Planner;
 use super::drain::{self, Drain};
 use super::expiries::Expiries;
-use super::give_back::GivingBack;
+use super::give_back::AutomaticGiveBack;
 use super::handover::{LastRenewals, Resumption};
 use super::install::{self, Installer};
 use super::leader::Leader;
@@ -94,7 +94,7 @@ pub struct LeaseLoop<L, S> {
     clock_reports: ClockReports,
     resumption: Resumption,
     leader: Leader,
-    giving_back: GivingBack,
+    giving_back: AutomaticGiveBack,
     /// When the region last had no policies, because the cluster was not founded or had not added it.
     unfounded: Last,
     losses: Last,
@@ -142,7 +142,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             clock_reports: ClockReports::default(),
             resumption: Resumption::default(),
             leader: Leader::default(),
-            giving_back: GivingBack::default(),
+            giving_back: AutomaticGiveBack::default(),
             unfounded: Last::default(),
             losses: Last::default(),
             moves: Moves::default(),

@@ -22,7 +22,7 @@ pub(super) fn step(size: usize, feature_level: u32) -> usize {
 pub(super) struct Walks {
     /// The Raft time of the next step.
     pub(super) next_at: Micros,
-    pub(super) giving: Option<Giving>,
+    pub(super) give_back_progress: Option<GiveBackProgress>,
     /// The walk over the advances, which follows a give-back.
     pub(super) repaying: Option<Cursor>,
 }
@@ -42,7 +42,7 @@ pub(super) enum Scope {
 
 /// A give-back under way.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Giving {
+pub(super) struct GiveBackProgress {
     pub(super) scope: Scope,
     /// The cluster time at which it began.
     pub(super) at: Micros,
@@ -69,7 +69,7 @@ pub(super) struct Basis {
     pub(super) data: Vec<Option<u64>>,
 }
 
-impl Giving {
+impl GiveBackProgress {
     pub(super) fn concerns(&self, policy: u32) -> bool {
         self.gifts.contains_key(&policy) || self.rest.contains(&policy)
     }

@@ -23,7 +23,7 @@ use crate::ledger::Ledger;
 use crate::members::{Member, MemberPhase};
 use crate::query::withheld::Withholding;
 use crate::usage::REPAID;
-use crate::walks::{Cursor, Giving, Scope};
+use crate::walks::{Cursor, GiveBackProgress, Scope};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -58,7 +58,7 @@ impl Pool {
         let is_rest = |id: &u32| named.contains(id) && !given.contains(id) && self.may_reconcile(*id);
         let rest = BTreeSet::from_iter(with_books.iter().copied().filter(is_rest));
         if !counted.is_empty() || !rest.is_empty() {
-            let giving = Giving {
+            let give_back_progress = GiveBackProgress {
                 scope,
                 at: now,
                 basis: self.basis(),
@@ -70,7 +70,9 @@ impl Pool {
                 rows: Cursor::default(),
             };
             // A walk that goes on may yet find a difference in any of the rest.
-            given.extend(self.give_on(giving, applied).map_or(rest, |done| done.mended));
+            given.extend(
+                self.continue_give_back(give_back_progress, applied).map_or(rest, |done| done.mended),
+            );
             self.pace_walks();
         }
         if given.is_empty() {

@@ -8,7 +8,7 @@ use crate::Pool;
 use crate::books::Account;
 use crate::entry::{Applied, KEEPS_BOOKS};
 use crate::given_back::Gift;
-use crate::walks::{Basis, Cursor, Giving, Scope, WALK_LOOKS, WALK_STEP, step};
+use crate::walks::{Basis, Cursor, GiveBackProgress, Scope, WALK_LOOKS, WALK_STEP, step};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
@@ -31,7 +31,7 @@ impl Pool {
     /// Whether the pool is still noting a loss of data, or giving back. No other give-back begins meanwhile.
     #[must_use]
     pub fn is_walking(&self) -> bool {
-        self.ledgers.noting.is_some() || self.walks.giving.is_some()
+        self.ledgers.noting.is_some() || self.walks.give_back_progress.is_some()
     }
 
     /// The same, or whether quotas have yet to repay credit from what they have got back.
@@ -46,8 +46,13 @@ impl Pool {
             return;
         }
         self.ledgers.note_losses((&self.limits, &self.cluster), WALK_LOOKS);
-        if let Some(giving) = self.walks.giving.take().filter(|giving| giving.basis == self.basis()) {
-            self.give_on(giving, applied);
+        if let Some(give_back_progress) = self
+            .walks
+            .give_back_progress
+            .take()
+            .filter(|give_back_progress| give_back_progress.basis == self.basis())
+        {
+            self.continue_give_back(give_back_progress, applied);
         }
         if let Some(Cursor { after }) = self.walks.repaying {
             let page = Vec::from_iter(self.advances.after(after).take(WALK_STEP));
@@ -71,36 +76,51 @@ impl Pool {
     }
 
     /// Takes a step of a give-back. Returns the give-back if that was the last.
-    pub(super) fn give_on(&mut self, mut giving: Giving, applied: &mut Applied) -> Option<Giving> {
+    pub(super) fn continue_give_back(
+        &mut self,
+        mut give_back_progress: GiveBackProgress,
+        applied: &mut Applied,
+    ) -> Option<GiveBackProgress> {
         if let Some(now) = self.cluster.agreed_time() {
-            let (page, is_last) = self.next_page(&mut giving, now);
+            let (page, is_last) = self.next_page(&mut give_back_progress, now);
             if is_last {
-                self.finish_giving(&mut giving, &page, now);
-                applied.acknowledged |= !giving.gifts.is_empty() || !giving.mended.is_empty();
-                return Some(giving);
+                self.finish_give_back(&mut give_back_progress, &page, now);
+                applied.acknowledged |=
+                    !give_back_progress.gifts.is_empty() || !give_back_progress.mended.is_empty();
+                return Some(give_back_progress);
             }
-            self.give_ahead(&mut giving, &page, now);
+            self.give_ahead(&mut give_back_progress, &page, now);
         }
-        self.walks.giving = Some(giving);
+        self.walks.give_back_progress = Some(give_back_progress);
         None
     }
 
     /// Call this after a correction. The walk may have passed the bucket before it had a ledger.
     pub(super) fn give_to_corrected(&mut self, policy: u32, bucket: BucketId) {
-        let Some(mut giving) = self.walks.giving.take().filter(|of| of.basis == self.basis()) else { return };
+        let Some(mut give_back_progress) =
+            self.walks.give_back_progress.take().filter(|of| of.basis == self.basis())
+        else {
+            return;
+        };
         // Without books, a second visit would take back what the correction has counted on.
         let is_due =
             self.limits.books.ahead(policy, bucket).is_none() || self.statement(policy, bucket).is_some();
-        if let Some(now) = self.cluster.agreed_time().filter(|_| is_due && giving.concerns(policy)) {
-            self.give_ahead(&mut giving, &[(policy, bucket)], now);
+        if let Some(now) =
+            self.cluster.agreed_time().filter(|_| is_due && give_back_progress.concerns(policy))
+        {
+            self.give_ahead(&mut give_back_progress, &[(policy, bucket)], now);
         }
-        self.walks.giving = Some(giving);
+        self.walks.give_back_progress = Some(give_back_progress);
     }
 
     /// The buckets of the next step with their policies, and whether they are the last. Those without a row
     /// come first, so that a bucket is not missed if it gets one meanwhile.
-    fn next_page(&self, giving: &mut Giving, now: Micros) -> (Vec<(u32, BucketId)>, bool) {
-        let policies = self.limits.policies.iter().filter(|(id, ..)| giving.concerns(*id));
+    fn next_page(
+        &self,
+        give_back_progress: &mut GiveBackProgress,
+        now: Micros,
+    ) -> (Vec<(u32, BucketId)>, bool) {
+        let policies = self.limits.policies.iter().filter(|(id, ..)| give_back_progress.concerns(*id));
         let ids: BTreeMap<&str, u32> = policies.map(|(id, policy, _)| (&*policy.name, id)).collect();
         let [most, mut looks] = [WALK_STEP, WALK_LOOKS].map(|size| step(size, self.cluster.feature_level()));
         let mut page = Vec::new();
@@ -111,31 +131,36 @@ impl Pool {
             looks = looks.saturating_sub(1);
             looks == 0 || page.len() >= most
         };
-        if let Some(Cursor { after }) = giving.ledgers.take() {
+        if let Some(Cursor { after }) = give_back_progress.ledgers.take() {
             for (bucket, id) in self.ledgers.buckets_after(after) {
                 let has_row =
                     || self.usage.row(bucket).is_some_and(|row| ids.get(&*row.period.policy) == Some(&id));
-                page.extend((giving.concerns(id) && !has_row()).then_some((id, bucket)));
+                page.extend((give_back_progress.concerns(id) && !has_row()).then_some((id, bucket)));
                 if is_full(&page) {
-                    giving.ledgers = Some(Cursor { after: Some(bucket) });
+                    give_back_progress.ledgers = Some(Cursor { after: Some(bucket) });
                     return (page, false);
                 }
             }
         }
-        for row in self.usage.rows(None, giving.rows.after) {
+        for row in self.usage.rows(None, give_back_progress.rows.after) {
             let is_open = || now < row.period.window.end || self.ledgers.policy_of(row.bucket).is_some();
             page.extend(ids.get(&*row.period.policy).filter(|_| is_open()).map(|id| (*id, row.bucket)));
             if is_full(&page) {
-                giving.rows.after = Some(row.bucket);
+                give_back_progress.rows.after = Some(row.bucket);
                 return (page, false);
             }
         }
         (page, true)
     }
 
-    fn finish_giving(&mut self, giving: &mut Giving, page: &[(u32, BucketId)], now: Micros) {
-        let visits = self.free_page(giving, page, now);
-        for (&id, unused) in &mut giving.gifts {
+    fn finish_give_back(
+        &mut self,
+        give_back_progress: &mut GiveBackProgress,
+        page: &[(u32, BucketId)],
+        now: Micros,
+    ) {
+        let visits = self.free_page(give_back_progress, page, now);
+        for (&id, unused) in &mut give_back_progress.gifts {
             let gift =
                 Gift { at: now, reserves: self.lost_reserves(id, now), unused: std::mem::take(unused) };
             self.limits.give_back(id, gift);
@@ -144,18 +169,19 @@ impl Pool {
                 self.give_back_slots(id);
             }
         }
-        self.balance_page(giving, &visits);
-        if !giving.gifts.is_empty() {
+        self.balance_page(give_back_progress, &visits);
+        if !give_back_progress.gifts.is_empty() {
             // A region must return a share that has come back, if the bucket's pool has spent it.
             self.limits.customers.note_reduction();
         }
         if self.cluster.feature_level() < KEEPS_BOOKS {
             return;
         }
-        let is_given = |id: &u32| giving.gifts.contains_key(id) || giving.mended.contains(id);
-        if giving.scope == Scope::All {
+        let is_given =
+            |id: &u32| give_back_progress.gifts.contains_key(id) || give_back_progress.mended.contains(id);
+        if give_back_progress.scope == Scope::All {
             for id in Vec::from_iter(self.statements().policies().filter(is_given)) {
-                self.limits.books.vouch(id, giving.at);
+                self.limits.books.vouch(id, give_back_progress.at);
             }
         }
         self.walks.repaying = Some(Cursor::default());
@@ -163,18 +189,23 @@ impl Pool {
 
     /// Gives these buckets' pools what they will gain by the last step. What they will lose by it, they keep
     /// until then.
-    fn give_ahead(&mut self, giving: &mut Giving, page: &[(u32, BucketId)], now: Micros) {
-        let visits = self.free_page(giving, page, now);
-        let gifts = Vec::from_iter(giving.gifts.iter_mut().map(|(&id, unused)| {
+    fn give_ahead(
+        &mut self,
+        give_back_progress: &mut GiveBackProgress,
+        page: &[(u32, BucketId)],
+        now: Micros,
+    ) {
+        let visits = self.free_page(give_back_progress, page, now);
+        let gifts = Vec::from_iter(give_back_progress.gifts.iter_mut().map(|(&id, unused)| {
             (id, Gift { at: now, reserves: self.lost_reserves(id, now), unused: std::mem::take(unused) })
         }));
         let former = self.limits.try_gifts(gifts);
-        self.balance_page(giving, &visits);
+        self.balance_page(give_back_progress, &visits);
         let sizes = Vec::from_iter(visits.iter().map(|visit| self.pool_size(visit.policy, visit.bucket)));
-        giving.gifts =
+        give_back_progress.gifts =
             self.limits.take_gifts_back(former).into_iter().map(|(id, gift)| (id, gift.unused)).collect();
         for (Visit { policy, bucket, size, .. }, last) in visits.into_iter().zip(sizes) {
-            if giving.gifts.contains_key(&policy)
+            if give_back_progress.gifts.contains_key(&policy)
                 && let Some(window) = self.window_of(bucket)
                 && let Some((due, present)) = size.max(last).zip(self.pool_size(policy, bucket))
             {
@@ -184,12 +215,19 @@ impl Pool {
     }
 
     /// Puts the buckets' lost allotments back into their pools, and notes their parts of the gifts.
-    fn free_page(&mut self, giving: &mut Giving, page: &[(u32, BucketId)], now: Micros) -> Vec<Visit> {
+    fn free_page(
+        &mut self,
+        give_back_progress: &mut GiveBackProgress,
+        page: &[(u32, BucketId)],
+        now: Micros,
+    ) -> Vec<Visit> {
         let visit = |&(policy, bucket): &(u32, BucketId)| {
-            let Some(unused) = giving.gifts.get_mut(&policy) else {
+            let Some(unused) = give_back_progress.gifts.get_mut(&policy) else {
                 return Visit { policy, bucket, kept: Tokens::ZERO, size: None };
             };
-            let found = (giving.scope == Scope::Counted).then(|| self.statement(policy, bucket)).flatten();
+            let found = (give_back_progress.scope == Scope::Counted)
+                .then(|| self.statement(policy, bucket))
+                .flatten();
             let kept = found.filter(|found| !found.is_proven).map_or(Tokens::ZERO, |of| of.difference);
             let (size, is_prepaid) = (self.pool_size(policy, bucket), self.keeps_lost_credit(policy));
             let freed =
@@ -204,19 +242,21 @@ impl Pool {
     }
 
     /// Leaves no difference in these buckets' books but what they must keep.
-    fn balance_page(&mut self, giving: &mut Giving, visits: &[Visit]) {
+    fn balance_page(&mut self, give_back_progress: &mut GiveBackProgress, visits: &[Visit]) {
         if self.cluster.feature_level() < KEEPS_BOOKS {
             return;
         }
         for &Visit { policy, bucket, kept, .. } in visits {
             let due = match self.statement(policy, bucket) {
                 Some(found) => Some((found.account(), found.difference - kept)),
-                None if giving.with_all_rows.contains(&policy) => self.lacking_unreported(policy, bucket),
+                None if give_back_progress.with_all_rows.contains(&policy) => {
+                    self.lacking_unreported(policy, bucket)
+                }
                 None => None,
             };
             if let Some((account, tokens)) = due.filter(|(_, tokens)| *tokens != Tokens::ZERO) {
                 self.limits.books.add(account, tokens);
-                giving.mended.extend(giving.rest.get(&policy));
+                give_back_progress.mended.extend(give_back_progress.rest.get(&policy));
             }
         }
     }

@@ -540,7 +540,11 @@ fn withheld(pool: &Pool, capacity: &PoolCapacity<'_>, ledger: &Ledger, bucket: B
         capacity.burst - pool.limits.corrections.added(&bucket) - booked + pool.intact_reserves(capacity);
     let allotments: Tokens = ledger.records.iter().filter_map(|r| Some(r.extra.orphan()?.burst)).sum();
     // A give-back has left out what the usage shows as spent.
-    let coming = pool.walks.giving.as_ref().and_then(|giving| giving.gifts.get(&id)?.get(&bucket).copied());
+    let coming = pool
+        .walks
+        .give_back_progress
+        .as_ref()
+        .and_then(|give_back_progress| give_back_progress.gifts.get(&id)?.get(&bucket).copied());
     let spent = -coming.unwrap_or_else(|| pool.limits.given_back.unused(id, bucket));
     (capacity.division.burst - held - spent.max(pool.ledgers.lost.not_lacking(bucket)) + allotments).or_zero()
 }
