@@ -12,7 +12,7 @@ use quorate_config::{Config, Role, StoreConfig};
 use quorate_limiter::Core;
 use quorate_quota::policy::RegionName;
 use quorate_raft::{LocalPool, Raft};
-use quorate_replicas::{Duty, Host, KnownReplica, Lookout, Roster, StandbyHistory};
+use quorate_replicas::{Host, KnownReplica, Roster, StandbyAction, StandbyHistory, TakeoverMonitor};
 use quorate_store::link::ReplicaLink as _;
 use quorate_store::redis::{OwnerWatch, RedisConfig, RedisStore, Sighting};
 use quorate_store::{AnyStore, Owner};
@@ -60,7 +60,7 @@ pub struct Standby {
     clock: ArcSwap<SteadyClock>,
 }
 
-/// A takeover that begins now, by the standby's own [duty](Duty::TakeOver) or an operator's word.
+/// A takeover that begins now, by the standby's own [duty](StandbyAction::TakeOver) or an operator's word.
 #[derive(Clone, Copy)]
 struct Due {
     /// The silent member.
@@ -184,12 +184,12 @@ impl Standby {
 
     /// Returns when a takeover is due.
     async fn watch(&self, owner: &mut OwnerWatch, raft: &Raft) -> (Due, Sighting) {
-        let mut lookout = Lookout::new(clock::now());
+        let mut takeover_monitor = TakeoverMonitor::new(clock::now());
         loop {
             let (began, seen) = (Instant::now(), owner.look().await);
             self.store.send_replace(StandbyStore::Watched(seen.clone().map(|_| began.elapsed())));
-            let duty = seen.clone().and_then(|seen| self.judge(&mut lookout, seen.owner, raft));
-            let pause = if matches!(duty, Ok(Duty::AskOperator { .. }) | Err(_)) {
+            let duty = seen.clone().and_then(|seen| self.judge(&mut takeover_monitor, seen.owner, raft));
+            let pause = if matches!(duty, Ok(StandbyAction::AskOperator { .. }) | Err(_)) {
                 BLOCKED_LOOK_INTERVAL
             } else {
                 LOOK_INTERVAL
@@ -202,13 +202,18 @@ impl Standby {
     }
 
     /// What to do about the `owner` of the region's Redis, or why this Redis may be another.
-    fn judge(&self, lookout: &mut Lookout, owner: Option<Owner>, raft: &Raft) -> Result<Duty, String> {
+    fn judge(
+        &self,
+        takeover_monitor: &mut TakeoverMonitor,
+        owner: Option<Owner>,
+        raft: &Raft,
+    ) -> Result<StandbyAction, String> {
         let (region, status) = (self.region(), raft.status());
         let (duty, named) = {
             let pool = raft.pool();
             let pool = pool.read();
             (
-                lookout.judge(owner, &pool, region, clock::now()),
+                takeover_monitor.judge(owner, &pool, region, clock::now()),
                 pool.region(region).and_then(|id| pool.cluster().dataset_id(id)),
             )
         };
@@ -218,28 +223,37 @@ impl Standby {
             _ if is_running && !has_data => Err(format!(
                 "the member of `{region}` runs, but this Redis lacks its data; if that lasts, give both the same `store.redis`"
             )),
-            Duty::Wait if !has_data => Err(format!("it has not found the data of `{region}` in this Redis")),
-            Duty::Wait => Ok(duty),
-            _ if status.is_partitioned() => Ok(Duty::Unable("no majority of the regions is reachable")),
+            StandbyAction::Wait if !has_data => {
+                Err(format!("it has not found the data of `{region}` in this Redis"))
+            }
+            StandbyAction::Wait => Ok(duty),
+            _ if status.is_partitioned() => {
+                Ok(StandbyAction::Unable("no majority of the regions is reachable"))
+            }
             _ => Ok(duty),
         }
     }
 
     /// Records the result of a look. Returns the takeover, if one begins.
-    fn advance(&self, duty: Result<Duty, &String>) -> Option<Due> {
+    fn advance(&self, duty: Result<StandbyAction, &String>) -> Option<Due> {
         let (region, mut state) = (self.region(), self.state());
         let next = match duty {
-            Ok(Duty::Wait) => State::Watching,
-            Ok(Duty::AskOperator { why, .. }) if *state != State::Approved => State::AwaitsOperator(format!(
-                "the member is silent, but {why}; make sure that it has stopped, then run \
+            Ok(StandbyAction::Wait) => State::Watching,
+            Ok(StandbyAction::AskOperator { why, .. }) if *state != State::Approved => {
+                State::AwaitsOperator(format!(
+                    "the member is silent, but {why}; make sure that it has stopped, then run \
                  `quorate region take-over {region} --presume-stopped --admin {}`",
-                self.wiring.admin_url()
-            )),
-            Ok(duty @ (Duty::TakeOver { node, .. } | Duty::AskOperator { node, .. })) => {
-                *state = State::Joining;
-                return Some(Due { node, on_offer: matches!(duty, Duty::TakeOver { on_offer: true, .. }) });
+                    self.wiring.admin_url()
+                ))
             }
-            Ok(Duty::Unable(why)) => State::Blocked(format!("the member is silent, but {why}")),
+            Ok(duty @ (StandbyAction::TakeOver { node, .. } | StandbyAction::AskOperator { node, .. })) => {
+                *state = State::Joining;
+                return Some(Due {
+                    node,
+                    on_offer: matches!(duty, StandbyAction::TakeOver { on_offer: true, .. }),
+                });
+            }
+            Ok(StandbyAction::Unable(why)) => State::Blocked(format!("the member is silent, but {why}")),
             Err(why) => State::Blocked(why.clone()),
         };
         if let State::AwaitsOperator(why) = &next

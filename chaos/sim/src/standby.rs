@@ -1,4 +1,4 @@
-//! A standby: a Raft learner with the real [`Lookout`], which runs a lease loop for each takeover.
+//! A standby: a Raft learner with the real [`TakeoverMonitor`], which runs a lease loop for each takeover.
 
 use super::consensus::{AnyLog, Consensus};
 use super::daemon::{new_core, new_lease_loop};
@@ -10,7 +10,7 @@ use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::RegionName;
 use quorate_raft::Log as _;
-use quorate_replicas::{Duty, Host, Lookout, StandbyHistory};
+use quorate_replicas::{Host, StandbyAction, StandbyHistory, TakeoverMonitor};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::watch;
@@ -61,17 +61,17 @@ impl Standby {
         }
     }
 
-    /// Returns the fields of [`Duty::TakeOver`] when one is due.
+    /// Returns the fields of [`StandbyAction::TakeOver`] when one is due.
     async fn watch(&self, region: &str, log: &AnyLog) -> (u64, bool) {
-        let mut lookout = Lookout::new(clock::now());
+        let mut takeover_monitor = TakeoverMonitor::new(clock::now());
         loop {
             sleep(LOOK_INTERVAL).await;
             let Some(server) = self.route.reach() else { continue };
             let is_approved = self.is_approved.load(Ordering::Relaxed) && !self.route.is_stranded();
-            match lookout.judge(server.owner(), &log.pool().read(), region, clock::now()) {
-                Duty::TakeOver { node, on_offer } => return (node, on_offer),
-                Duty::AskOperator { node, .. } if is_approved => return (node, false),
-                Duty::Wait | Duty::AskOperator { .. } | Duty::Unable(_) => {}
+            match takeover_monitor.judge(server.owner(), &log.pool().read(), region, clock::now()) {
+                StandbyAction::TakeOver { node, on_offer } => return (node, on_offer),
+                StandbyAction::AskOperator { node, .. } if is_approved => return (node, false),
+                StandbyAction::Wait | StandbyAction::AskOperator { .. } | StandbyAction::Unable(_) => {}
             }
         }
     }

@@ -12,8 +12,8 @@
 //! | who may hold usage in memory | `unbilled` | `usage_watermark`, and on the same host `liveness_socket` |
 //!
 //! The bound rests on the store's [`ReplicaGate`](quorate_store::link::ReplicaGate), and on the member's
-//! `history`. The `messages` may be lost or late. A standby's `lookout` decides when it runs the member's
-//! side.
+//! `history`. The `messages` may be lost or late. A standby's `takeover_monitor` decides when it runs the
+//! member's side.
 
 mod customers;
 mod edition;
@@ -22,12 +22,12 @@ mod history;
 mod host;
 mod inbox;
 mod liveness_socket;
-mod lookout;
 mod messages;
 mod publisher;
 mod reporter;
 mod roster;
 mod store;
+mod takeover_monitor;
 mod unbilled;
 mod usage_watermark;
 
@@ -35,7 +35,7 @@ pub use follower::{Follower, Identity};
 pub use history::{History, HistoryFile, HistoryOnDisk};
 pub use host::Host;
 pub use liveness_socket::LivenessSocket;
-pub use lookout::{Duty, Lookout, StandbyHistory};
 pub use publisher::HostConfig;
 pub use roster::{KnownReplica, Roster, take_outcomes};
 pub use store::ReplicaStore;
+pub use takeover_monitor::{StandbyAction, StandbyHistory, TakeoverMonitor};

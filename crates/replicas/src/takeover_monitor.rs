@@ -14,7 +14,7 @@ const LOOK_GAP_MAX: Micros = Micros::seconds(2);
 
 /// What a standby should do. `node` is the Raft node id of the region's member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Duty {
+pub enum StandbyAction {
     /// The member is alive, or has not been silent for long.
     Wait,
     TakeOver {
@@ -30,7 +30,7 @@ pub enum Duty {
 
 /// A standby's view of its member.
 #[derive(Debug)]
-pub struct Lookout {
+pub struct TakeoverMonitor {
     looked_at: Micros,
     /// Since when the looks have had no gap.
     watched_since: Micros,
@@ -38,35 +38,37 @@ pub struct Lookout {
     heard_at: Micros,
 }
 
-impl Lookout {
+impl TakeoverMonitor {
     #[must_use]
     pub fn new(now: Micros) -> Self {
         Self { looked_at: now, watched_since: now, heard_at: now }
     }
 
     /// Judges a successful look at the store. `owner` is `None` if its data is not valid.
-    pub fn judge(&mut self, owner: Option<Owner>, pool: &Pool, region: &str, now: Micros) -> Duty {
+    pub fn judge(&mut self, owner: Option<Owner>, pool: &Pool, region: &str, now: Micros) -> StandbyAction {
         if now > std::mem::replace(&mut self.looked_at, now) + LOOK_GAP_MAX {
             self.watched_since = now;
         }
         self.heard_at = owner.map_or(self.heard_at, |owner| now - owner.silent_for);
         if now < self.heard_at.max(self.watched_since) + TAKEOVER_AFTER {
-            return Duty::Wait;
+            return StandbyAction::Wait;
         }
         let member = pool.region(region).and_then(|id| pool.member(id));
         let Some(member) = member.filter(|member| member.phase == MemberPhase::Active) else {
-            return Duty::Unable("the region is not in the cluster");
+            return StandbyAction::Unable("the region is not in the cluster");
         };
         let (node, Some(dataset_id)) = (member.node, pool.cluster().dataset_id(member.id)) else {
-            return Duty::Unable("it must first join a cluster in which every region runs this version");
+            return StandbyAction::Unable(
+                "it must first join a cluster in which every region runs this version",
+            );
         };
-        let ask = |why| Duty::AskOperator { node, why };
+        let ask = |why| StandbyAction::AskOperator { node, why };
         match owner.filter(|owner| owner.dataset_id == dataset_id).map(|owner| owner.unattended_for) {
             None => ask("this Redis lacks the member's last data, or its clock disagrees"),
-            Some(None) => Duty::Unable("the region has no replicas to serve callers"),
-            Some(Some(time)) if time > FAILOVER_GRACE => Duty::TakeOver { node, on_offer: false },
+            Some(None) => StandbyAction::Unable("the region has no replicas to serve callers"),
+            Some(Some(time)) if time > FAILOVER_GRACE => StandbyAction::TakeOver { node, on_offer: false },
             Some(Some(_)) if pool.cluster().offered_dataset(member.id).is_some() => {
-                Duty::TakeOver { node, on_offer: true }
+                StandbyAction::TakeOver { node, on_offer: true }
             }
             Some(Some(_)) => ask("this Redis can fail over, and the member may be using another primary"),
         }
