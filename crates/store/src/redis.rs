@@ -2,7 +2,7 @@
 //!
 //! **Requests** pass through `handle`, `shards` (for a Redis Cluster only), `lane` and `batcher`, which
 //! batches concurrent requests into one call. `wire` encodes the call and `scripts` runs it. A call times out
-//! by its `patience`, and an answer that comes `late` is refunded.
+//! by its `call_timeout`, and an answer that comes `late` is refunded.
 //!
 //! **Sessions.** A meta key records which daemon owns the buckets, on which run of which server, and when the
 //! data began. Every script checks it first. The `control` task takes it (`attach`). If the data is lost, a
@@ -32,6 +32,7 @@ mod attach;
 mod backoff;
 mod batch_delay;
 mod batcher;
+mod call_timeout;
 mod checkpoint;
 mod clock;
 mod cluster_nodes;
@@ -60,7 +61,6 @@ mod login;
 mod memo;
 mod migration;
 mod owner;
-mod patience;
 mod placement;
 mod primary;
 mod probe;

@@ -7,9 +7,9 @@
 //! answer arrives or its session ends, the batcher sends nothing and refuses requests at once.
 
 use super::batch_delay::BatchDelay;
+use super::call_timeout::{CallTimeout, Stalls};
 use super::exchange::{self, Answered, Failure, MissedAnswer, SessionLane};
 use super::late;
-use super::patience::{Patience, Stalls};
 use super::placement::Placement;
 use super::state::{ConnectionCell, LiveConnection, ShardState};
 use super::wire::{TAKES_MAX, TakeBatch};
@@ -52,7 +52,7 @@ struct PendingCall {
     number: u64,
     live: Arc<LiveConnection>,
     sent_at: Instant,
-    patience: Patience,
+    patience: CallTimeout,
     /// Those of each script's requests, in order. `None` once the call is late, and they have had an error.
     waiters: Option<[Vec<Waiter>; 2]>,
 }
@@ -128,7 +128,7 @@ pub(super) async fn run_batcher(
             sent += 1;
             let (number, sent_at) = (sent, Instant::now());
             let waiters = Some([&mut plain.waiters, &mut counted.waiters].map(std::mem::take));
-            let patience = Patience::new(shard.timeout, sent_at);
+            let patience = CallTimeout::new(shard.timeout, sent_at);
             pending.push(PendingCall { number, live: Arc::clone(&live), sent_at, patience, waiters });
             calls.push(boxed(|| async move {
                 if counted.takes.is_empty() {

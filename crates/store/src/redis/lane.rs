@@ -9,7 +9,7 @@ use super::state::{ConnectionCell, LiveConnection, ShardState};
 use super::timeouts::{BUSY_MAX, META_TTL};
 use super::wire::{self, DatasetMark};
 use super::writers::{Call, write, write_as_is};
-use super::{batcher, patience};
+use super::{batcher, call_timeout};
 use crate::resend::{Effect, PrepareAgain};
 use crate::{
     CountPage, CountStatus, Install, KeyCursor, Listing, Prepare, Prepared, Session, StoreError, StoredCount,
@@ -167,7 +167,7 @@ impl Lane {
         let call = live.attached.keys.contains(time_range.ok_or(StoreError::Unavailable)?, buckets);
         let decode = |answer| wire::decode_contains(answer, buckets.len());
         let answer = self.call(&SCRIPTS.contains, &live, StoreCall::Known, call, decode);
-        patience::wait(self.shard.timeout, answer).await.ok_or(StoreError::Unknown)?
+        call_timeout::wait(self.shard.timeout, answer).await.ok_or(StoreError::Unknown)?
     }
 
     pub(super) async fn unreported(&self, max: usize, listing: Listing) -> Result<Unreported, StoreError> {

@@ -36,7 +36,7 @@ impl Stalls {
 }
 
 /// The timeout of one call.
-pub(super) struct Patience {
+pub(super) struct CallTimeout {
     timeout: Duration,
     /// The daemon has been listening since then.
     listens_since: Instant,
@@ -44,7 +44,7 @@ pub(super) struct Patience {
     next_check: Instant,
 }
 
-impl Patience {
+impl CallTimeout {
     pub(super) fn new(timeout: Duration, now: Instant) -> Self {
         Self {
             timeout,
@@ -81,7 +81,7 @@ impl Patience {
 
 /// Waits for the answer of a single call. `None` if it times out.
 pub(super) async fn wait<T>(timeout: Duration, answer: impl Future<Output = T>) -> Option<T> {
-    let (mut patience, mut stalls) = (Patience::new(timeout, Instant::now()), Stalls::default());
+    let (mut patience, mut stalls) = (CallTimeout::new(timeout, Instant::now()), Stalls::default());
     let mut answer = pin!(answer);
     loop {
         if let Ok(answer) = timeout_at(patience.next_check, &mut answer).await {
@@ -100,7 +100,7 @@ mod tests {
 
     /// When a call of 20 ms times out, if its first checks run late by these milliseconds.
     fn gives_up_after(stalls: &mut Stalls, sent: Instant, delays: &[u64]) -> u128 {
-        let (mut patience, mut delays) = (Patience::new(Duration::from_millis(20), sent), delays.iter());
+        let (mut patience, mut delays) = (CallTimeout::new(Duration::from_millis(20), sent), delays.iter());
         loop {
             let now = patience.next_check + Duration::from_millis(*delays.next().unwrap_or(&0));
             stalls.note(patience.next_check, now);
