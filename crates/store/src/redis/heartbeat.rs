@@ -41,7 +41,7 @@ pub(super) async fn watch(
     let is_replica = state.sharing.is_replica;
     let mut ticks = interval(if is_replica { REPLICA_INTERVAL } else { INTERVAL });
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut heart = Heart::new(state, shard, live);
+    let mut heart = Heartbeats::new(state, shard, live);
     // Where `INFO` hides failovers, only a missing write reveals one.
     let per_write = if connection.info.hides_failovers() { 1 } else { HEARTBEATS_PER_WRITE };
     let mut count = 0_u32;
@@ -82,7 +82,7 @@ pub(super) async fn once(
     shard: &ShardState,
     live: &LiveConnection,
 ) -> Result<(), CallError> {
-    await_answer(state, shard, Heart::new(state, shard, live).beat(true)).await
+    await_answer(state, shard, Heartbeats::new(state, shard, live).beat(true)).await
 }
 
 /// Waits for an answer. A slow server is reported down and doubted, and eventually given up.
@@ -103,7 +103,7 @@ async fn await_answer<T>(
 }
 
 /// The heartbeats of one connection.
-struct Heart<'a> {
+struct Heartbeats<'a> {
     state: &'a RedisState,
     shard: &'a ShardState,
     live: &'a LiveConnection,
@@ -113,7 +113,7 @@ struct Heart<'a> {
     writable_since: Micros,
 }
 
-impl<'a> Heart<'a> {
+impl<'a> Heartbeats<'a> {
     fn new(state: &'a RedisState, shard: &'a ShardState, live: &'a LiveConnection) -> Self {
         Self { state, shard, live, is_refused: false, writable_since: clock::now() }
     }
