@@ -14,7 +14,7 @@ use quorate_quota::policy::RegionName;
 use quorate_raft::{LocalPool, Raft};
 use quorate_replicas::{Host, KnownReplica, Roster, StandbyAction, StandbyHistory, TakeoverMonitor};
 use quorate_store::link::ReplicaLink as _;
-use quorate_store::redis::{OwnerWatch, RedisConfig, RedisStore, Sighting};
+use quorate_store::redis::{OwnerObservation, OwnerWatch, RedisConfig, RedisStore};
 use quorate_store::{AnyStore, Owner};
 use quorate_telemetry::Metrics;
 use quorate_wiring::{PoolAccess, Wiring};
@@ -183,7 +183,7 @@ impl Standby {
     }
 
     /// Returns when a takeover is due.
-    async fn watch(&self, owner: &mut OwnerWatch, raft: &Raft) -> (Due, Sighting) {
+    async fn watch(&self, owner: &mut OwnerWatch, raft: &Raft) -> (Due, OwnerObservation) {
         let mut takeover_monitor = TakeoverMonitor::new(clock::now());
         loop {
             let (began, seen) = (Instant::now(), owner.look().await);

@@ -93,5 +93,5 @@ mod writers;
 
 pub use config::{RedisConfig, RedisConfigError, STANDALONE_REGION, UrlSource};
 pub use handle::RedisStore;
-pub use owner::{OwnerWatch, Sighting};
+pub use owner::{OwnerObservation, OwnerWatch};
 pub use placement::{Placement, PlacementRule};

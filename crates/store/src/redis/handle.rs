@@ -6,7 +6,7 @@ use super::config::{RedisConfig, RedisConfigError};
 use super::deployment::Deployment;
 use super::lane::Lane;
 use super::memo::Memo;
-use super::owner::{OwnerWatch, Sighting};
+use super::owner::{OwnerObservation, OwnerWatch};
 use super::placement::Placement;
 use super::shards::Shards;
 use super::split::by_shard;
@@ -93,7 +93,11 @@ impl RedisStore {
 
     /// Like [`Self::connect_as`], also for errors, for the standby of `node`. It takes only the servers that
     /// it has `seen`, and only from a silent owner.
-    pub fn take_over(config: &RedisConfig, node: u64, seen: Sighting) -> Result<Self, RedisConfigError> {
+    pub fn take_over(
+        config: &RedisConfig,
+        node: u64,
+        seen: OwnerObservation,
+    ) -> Result<Self, RedisConfigError> {
         let sharing = Sharing { is_standby: true, ..Sharing::expecting(Company::Replicas) };
         Self::start(config, sharing, SessionHistory::new(Contender { node, standby: true }, seen.run_ids))
     }

@@ -22,7 +22,7 @@ pub struct OwnerWatch {
 
 /// What a standby saw.
 #[derive(Clone, Debug)]
-pub struct Sighting {
+pub struct OwnerObservation {
     /// `None` if a new session would not keep the data.
     pub owner: Option<Owner>,
     /// The servers that it saw. A takeover takes no others.
@@ -37,7 +37,7 @@ impl OwnerWatch {
     ///
     /// # Errors
     /// The reason why Redis is unusable, for operators.
-    pub async fn look(&mut self) -> Result<Sighting, String> {
+    pub async fn look(&mut self) -> Result<OwnerObservation, String> {
         let seen = timeout(ABANDON_AFTER, self.read()).await;
         let seen = seen.unwrap_or_else(|_| Err(CallError::no_answer(ABANDON_AFTER)));
         let owner = seen.as_ref().ok().and_then(|seen| seen.owner);
@@ -50,11 +50,11 @@ impl OwnerWatch {
     }
 
     /// Call this before a takeover of what was `seen`. Returns false if the disk cannot note that.
-    pub async fn contest(&self, seen: &Sighting) -> bool {
+    pub async fn contest(&self, seen: &OwnerObservation) -> bool {
         word::contest(&self.state.memo, seen.session).await
     }
 
-    async fn read(&mut self) -> Result<Sighting, CallError> {
+    async fn read(&mut self) -> Result<OwnerObservation, CallError> {
         let deployment = &self.state.deployment;
         if self.connections.is_empty() {
             let addresses = deployment.locate().await?;
@@ -74,7 +74,7 @@ impl OwnerWatch {
             })
         });
         let run_ids = self.connections.iter().map(|connection| connection.info.run_id.clone()).collect();
-        Ok(Sighting { owner: common.flatten(), run_ids, session, is_in_recovery })
+        Ok(OwnerObservation { owner: common.flatten(), run_ids, session, is_in_recovery })
     }
 }
 
