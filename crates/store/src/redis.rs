@@ -78,6 +78,7 @@ mod shards;
 mod slot_map;
 mod slots;
 mod split;
+mod standby_promise;
 mod state;
 mod stop;
 mod succession;
@@ -87,7 +88,6 @@ mod tls_names;
 #[cfg(test)]
 mod twin_tests;
 mod wire;
-mod word;
 mod worker;
 mod writers;
 

@@ -1,7 +1,7 @@
 //! What a member or a standby must still know after a crash about the servers that it has seen.
 //!
 //! A server that a recovery has left behind may go on with the same dataset, so `redis.json` has each shard's
-//! term. A standby keeps its [word](super::word) there.
+//! term. A standby keeps its [word](super::standby_promise) there.
 
 use super::state::lock;
 use quorate_os::durable;

@@ -4,10 +4,10 @@ use super::checkpoint::{ClockCheckpoint, MachineClocks};
 use super::connection::{Connection, info};
 use super::error::CallError;
 use super::scripts::{SCRIPTS, ScriptCall, run};
+use super::standby_promise;
 use super::state::RedisState;
 use super::timeouts::ABANDON_AFTER;
 use super::wire::{Meta, decode_meta};
-use super::word;
 use crate::{Owner, TAKEOVER_AFTER};
 use futures::future::try_join_all;
 use quorate_clock as clock;
@@ -51,7 +51,7 @@ impl OwnerWatch {
 
     /// Call this before a takeover of what was `seen`. Returns false if the disk cannot note that.
     pub async fn contest(&self, seen: &OwnerObservation) -> bool {
-        word::contest(&self.state.memo, seen.session).await
+        standby_promise::contest(&self.state.memo, seen.session).await
     }
 
     async fn read(&mut self) -> Result<OwnerObservation, CallError> {
@@ -102,6 +102,6 @@ async fn read_owner(
     let same_server = meta.names(&server) && !server.hides_restarts() && !server.may_have_evicted();
     let clock =
         ClockCheckpoint::resume(meta.checkpoint, MachineClocks::read(), (sent, clock::now(), meta.time));
-    word::attend((state, index), connection, &meta, is_alive).await?;
+    standby_promise::attend((state, index), connection, &meta, is_alive).await?;
     Ok((Some(meta), (is_alive || same_server && clock.is_ok()).then_some(owner)))
 }

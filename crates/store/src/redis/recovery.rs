@@ -1,7 +1,7 @@
 //! Runs the member's side of a [recovery](crate::resend::Recovery) on Redis.
 //!
-//! `recovery.lua` has the steps, [`follow`](super::follow) a replica's side, and [`word`](super::word) the
-//! standby's.
+//! `recovery.lua` has the steps, [`follow`](super::follow) a replica's side, and
+//! [`word`](super::standby_promise) the standby's.
 
 use super::clock::ClockReading;
 use super::connection::Connection;
