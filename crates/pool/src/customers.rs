@@ -11,7 +11,8 @@ use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::customers::{
-    Adjustment, Change, Customer, CustomerId, CustomerTerms, Customers, Keeper, ScheduledChange, SharedMap,
+    Adjustment, Change, CreditOwner, Customer, CustomerId, CustomerTerms, Customers, ScheduledChange,
+    SharedMap,
 };
 use quorate_quota::matching::bucket_id;
 use serde::{Deserialize, Serialize};
@@ -199,7 +200,7 @@ impl CustomerTable {
         }
     }
 
-    pub(super) fn keep_credit(&mut self, policy: &Arc<str>, keeper: Keeper, credit: u64) {
+    pub(super) fn keep_credit(&mut self, policy: &Arc<str>, keeper: CreditOwner, credit: u64) {
         self.customer_map.change(Change::Credit(Arc::clone(policy), keeper, credit));
     }
 

@@ -12,7 +12,7 @@ mod tenant;
 mod terms;
 mod windows;
 
-pub use credits::{Keeper, KeptCredits, Plan, starting_credit};
+pub use credits::{CreditOwner, KeptCredits, Plan, starting_credit};
 pub use pieces::{Cut, Outline, Piece};
 pub use scheduled::{SCHEDULED_MAX, Scheduled, ScheduledChange, Setting};
 pub use tenant::Tenant;
@@ -102,7 +102,7 @@ pub enum Change {
     Customer(CustomerId, Option<Arc<Customer>>),
     Bucket(BucketId, Option<Adjustment>),
     /// A starting credit of this policy stays.
-    Credit(Arc<str>, Keeper, u64),
+    Credit(Arc<str>, CreditOwner, u64),
 }
 
 impl Customers {

@@ -7,7 +7,7 @@ use crate::resets::RESET_TEXT_MAX;
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
-use quorate_quota::customers::{Customer, CustomerId, Customers, Keeper, Plan, starting_credit};
+use quorate_quota::customers::{CreditOwner, Customer, CustomerId, Customers, Plan, starting_credit};
 use quorate_quota::policy::Policy;
 use quorate_quota::usage::UsagePeriod;
 use std::borrow::Cow;
@@ -90,7 +90,7 @@ impl Pool {
                 if next.map_or(0, |next| starting_credit(next, plan)) < credit {
                     self.limits.customers.keep_credit(
                         &policy.name,
-                        Keeper::Subscribers(plan.clone()),
+                        CreditOwner::Subscribers(plan.clone()),
                         credit,
                     );
                 }
@@ -109,7 +109,7 @@ impl Pool {
                 |of: &Customer| of.terms.as_ref().map_or(0, |terms| starting_credit(policy, &terms.plan));
             let credit = self.customers().get(id).map_or(0, credit_of);
             if credit_of(next) < credit {
-                self.limits.customers.keep_credit(&policy.name, Keeper::Customer(id), credit);
+                self.limits.customers.keep_credit(&policy.name, CreditOwner::Customer(id), credit);
             }
         }
     }

@@ -22,7 +22,7 @@ pub(super) type OwnCredits = BTreeMap<Arc<str>, Vec<(CustomerId, u64)>>;
 
 /// Who keeps a starting credit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Keeper {
+pub enum CreditOwner {
     /// All who have this plan at present.
     Subscribers(Plan),
     Customer(CustomerId),
@@ -53,11 +53,11 @@ impl KeptCredits {
     }
 
     /// Lets `keeper` keep at least `credit`, from the book's `revision` on.
-    pub(super) fn keep(&mut self, policy: &Arc<str>, keeper: &Keeper, credit: u64, revision: u64) {
+    pub(super) fn keep(&mut self, policy: &Arc<str>, keeper: &CreditOwner, credit: u64, revision: u64) {
         let kept = Arc::make_mut(&mut self.0).entry(Arc::clone(policy)).or_default();
         match keeper {
-            Keeper::Customer(id) => kept.raise(*id, credit),
-            Keeper::Subscribers(plan) => {
+            CreditOwner::Customer(id) => kept.raise(*id, credit),
+            CreditOwner::Subscribers(plan) => {
                 let offers = kept.offers.get_or_insert_cow(plan.clone(), Vec::new);
                 offers.retain(|offer| offer.credit > credit);
                 offers.push(FormerOffer { until: revision, credit });

@@ -41,7 +41,7 @@ impl Cut {
     #[must_use]
     pub fn piece_of(self, change: &Change) -> Option<usize> {
         let id = match change {
-            Change::Customer(id, _) | Change::Credit(_, super::Keeper::Customer(id), _) => *id,
+            Change::Customer(id, _) | Change::Credit(_, super::CreditOwner::Customer(id), _) => *id,
             Change::Bucket(bucket, _) => CustomerId::in_bucket(*bucket),
             Change::Credit(..) => return None,
         };
@@ -140,7 +140,7 @@ pub(super) fn replace<K: Ord + Copy, V: Clone + PartialEq>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::customers::{CustomerTerms, Keeper};
+    use crate::customers::{CreditOwner, CustomerTerms};
     use rand::rngs::StdRng;
     use rand::{Rng as _, SeedableRng as _};
 
@@ -150,8 +150,8 @@ mod tests {
         let bucket = id.mark(BucketId([rng.random_range(0..2); 16]));
         let (terms, revision) = (Some(CustomerTerms::default()), customer_map.revision() + 1);
         match rng.random_range(0..20) {
-            0 => Change::Credit(policy, Keeper::Subscribers(None), rng.random_range(1..99)),
-            1 => Change::Credit(policy, Keeper::Customer(id), rng.random_range(1..99)),
+            0 => Change::Credit(policy, CreditOwner::Subscribers(None), rng.random_range(1..99)),
+            1 => Change::Credit(policy, CreditOwner::Customer(id), rng.random_range(1..99)),
             2..5 => Change::Bucket(bucket, Some(Adjustment { quota: None, added: rng.random() })),
             5..7 => Change::Bucket(bucket, None),
             7..10 => Change::Customer(id, None),

@@ -6,7 +6,7 @@ use super::backoff::Backoff;
 use super::connection::Address;
 use super::error::CallError;
 use super::follow::follow;
-use super::keeper::Keeper;
+use super::keeper::ShardSupervisor;
 use super::server_info::LONG_PAUSE_MS;
 use super::state::{ConnectionCell, LiveConnection, RedisState};
 use super::timeouts::ABANDON_AFTER;
@@ -91,7 +91,7 @@ impl Control<'_> {
         state.primary.set_in_doubt(false);
         let located = watch::Sender::new(Vec::new());
         let keep = |(index, (shard, stopping))| {
-            Keeper::new((state, index), cells, located.subscribe()).run(shard, stopping)
+            ShardSupervisor::new((state, index), cells, located.subscribe()).run(shard, stopping)
         };
         let mut keepers: FuturesUnordered<_> =
             shards.into_iter().zip(stopping).enumerate().map(keep).collect();

@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-pub(super) struct Keeper<'a> {
+pub(super) struct ShardSupervisor<'a> {
     state: &'a RedisState,
     index: usize,
     /// The control connections of all shards.
@@ -31,7 +31,7 @@ pub(super) struct Keeper<'a> {
     has_former_stopped: bool,
 }
 
-impl<'a> Keeper<'a> {
+impl<'a> ShardSupervisor<'a> {
     pub(super) fn new(
         (state, index): (&'a RedisState, usize),
         cells: &'a [Arc<ConnectionCell>],
