@@ -8,7 +8,7 @@ mod memo;
 mod refusal;
 
 use self::ban::Ban;
-use self::memo::{Memo, Unconfirmed};
+use self::memo::{InstallationRecord, Unconfirmed};
 use super::error::NodeError;
 use super::parts::{Parts, redis_config};
 use quorate_clock as clock;
@@ -99,7 +99,7 @@ pub struct InstallationGuard {
     raft: Raft,
     key_space: String,
     /// As it was at the start.
-    memo: Memo,
+    memo: InstallationRecord,
     start: Unconfirmed,
     /// Redis may hear of new commits only once the memo no longer holds the next daemon to an earlier one.
     tells_commits: AtomicBool,
@@ -119,7 +119,11 @@ impl InstallationGuard {
         let (key_space, (log, session)) =
             (redis_config(config, redis).key_space()?, logged(raft, &config.region));
         Ban::lift_from_empty_folder(&config.data_dir);
-        let mut memo = if empty.is_some() { Memo::default() } else { Memo::read(&config.data_dir) };
+        let mut memo = if empty.is_some() {
+            InstallationRecord::default()
+        } else {
+            InstallationRecord::read(&config.data_dir)
+        };
         if memo.session.is_some_and(|then| then != session) && !has_peers(raft) {
             // The log is a newer one, or a release that ignores the memo has served from it.
             memo.clear();

@@ -17,7 +17,7 @@ const REPLACED_MAX: usize = 16;
 /// This is a stored format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Memo {
+pub(super) struct InstallationRecord {
     /// Set while daemons have run on the folder without an answer from Redis.
     pub(super) unconfirmed: Option<Unconfirmed>,
     /// An old copy stays refused after Redis has lost the record that showed it. Without a `ban`, as 0.6.0
@@ -38,7 +38,7 @@ pub(super) struct Unconfirmed {
     pub(super) commit: u64,
 }
 
-impl Memo {
+impl InstallationRecord {
     pub(super) fn read(data_dir: &Path) -> Self {
         let path = data_dir.join(FILE);
         let read = std::fs::read(&path).and_then(|content| Ok(serde_json::from_slice(&content)?));

@@ -5,7 +5,7 @@ use super::batch_delay::{Arrivals, BatchDelay};
 use super::config::{RedisConfig, RedisConfigError};
 use super::deployment::Deployment;
 use super::lane::Lane;
-use super::memo::Memo;
+use super::memo::ServerRecord;
 use super::owner::{OwnerObservation, OwnerWatch};
 use super::placement::Placement;
 use super::shards::Shards;
@@ -74,7 +74,7 @@ impl RedisStore {
         let mut state = Self::configure(config)?;
         (state.sharing, state.installation) = (Sharing::expecting(company), check);
         if let Some((data_dir, stop_note)) = folder {
-            (state.memo, state.stop_note) = (Memo::open(data_dir), stop_note);
+            (state.memo, state.stop_note) = (ServerRecord::open(data_dir), stop_note);
             succession::read_note(&state);
         }
         Ok(Self::run(state, SessionHistory::new(Contender { node, standby: false }, Vec::new())))
@@ -116,7 +116,7 @@ impl RedisStore {
         data_dir: Option<&Path>,
     ) -> Result<OwnerWatch, RedisConfigError> {
         let mut state = Self::configure(config)?;
-        state.memo = data_dir.map(Memo::open).unwrap_or_default();
+        state.memo = data_dir.map(ServerRecord::open).unwrap_or_default();
         Ok(OwnerWatch { state, connections: Vec::new() })
     }
 

@@ -50,7 +50,7 @@ struct Stop {
 
 /// The default is that of a daemon without a disk.
 #[derive(Default)]
-pub(super) struct Memo {
+pub(super) struct ServerRecord {
     data_dir: Option<PathBuf>,
     stored: Arc<Mutex<Stored>>,
     /// Held while the file is written.
@@ -67,7 +67,7 @@ fn write(data_dir: &Path, stored: &Stored) -> std::io::Result<()> {
     durable::replace(&data_dir.join(FILE), &serde_json::to_vec(stored)?)
 }
 
-impl Memo {
+impl ServerRecord {
     /// Reads the file, and removes the last daemon's stop from it.
     pub(super) fn open(data_dir: &Path) -> Self {
         let content = std::fs::read(data_dir.join(FILE)).unwrap_or_default();
@@ -148,14 +148,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn terms_stay_but_a_stop_counts_once_and_never_in_a_copy() {
         let [folder, copy] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        Memo::open(folder.path()).note_term(5, 1, 77).await;
+        ServerRecord::open(folder.path()).note_term(5, 1, 77).await;
         let path = folder.path().join(FILE);
         let mut stored: serde_json::Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
         stored["stop"] =
             serde_json::json!({ "folder": identity(folder.path()), "session": 9, "written_at": { "1": 3 } });
         std::fs::write(&path, stored.to_string()).unwrap();
         std::fs::copy(folder.path().join(FILE), copy.path().join(FILE)).unwrap();
-        let memos = [&copy, &folder, &folder].map(|folder| Memo::open(folder.path()));
+        let memos = [&copy, &folder, &folder].map(|folder| ServerRecord::open(folder.path()));
         assert_eq!(memos.each_ref().map(|memo| memo.last_write(1)), [None, Some((9, Micros(3))), None]);
         assert_eq!(memos.each_ref().map(|memo| (memo.term(5, 1), memo.term(6, 1))), [(77, 0); 3]);
     }

@@ -9,7 +9,7 @@
 use super::connection::Connection;
 use super::error::CallError;
 use super::forgotten::empty_deposit;
-use super::memo::{Memo, Watched};
+use super::memo::{ServerRecord, Watched};
 use super::scripts::{SCRIPTS, run_in_time};
 use super::state::RedisState;
 use super::wire::{EnrolStep, Meta, SessionKeys, decode_enrolment};
@@ -54,7 +54,7 @@ pub(super) async fn attend(
 }
 
 /// Call this before a takeover from this `session`. Returns whether it may begin.
-pub(super) async fn contest(memo: &Memo, session: Option<u64>) -> bool {
+pub(super) async fn contest(memo: &ServerRecord, session: Option<u64>) -> bool {
     match session.filter(|session| !Contender::of(*session).standby) {
         Some(session) => memo.note_contested(session).await,
         None => true,

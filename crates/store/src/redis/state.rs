@@ -6,7 +6,7 @@ use super::connection::{Address, Connection};
 use super::deployment::Deployment;
 use super::error::CallError;
 use super::handover::Stopped;
-use super::memo::Memo;
+use super::memo::ServerRecord;
 use super::migration::Migration;
 use super::placement::{Placement, PlacementRule};
 use super::primary::PrimaryWatch;
@@ -45,7 +45,7 @@ pub(super) struct RedisState {
     /// Set before `closed`. Each shard's keeper holds a receiver until it has made its last call.
     pub(super) stopping: watch::Sender<bool>,
     pub(super) closed: watch::Sender<bool>,
-    pub(super) memo: Memo,
+    pub(super) memo: ServerRecord,
     pub(super) stop_note: Arc<StopNote>,
     /// See [`ShardState::lost`].
     pub(super) lost: Arc<AtomicBool>,
@@ -265,7 +265,7 @@ impl RedisState {
             session: watch::Sender::new(SessionState::Detached { why }),
             stopping: watch::Sender::new(false),
             closed: watch::Sender::new(false),
-            memo: Memo::default(),
+            memo: ServerRecord::default(),
             stop_note: Arc::default(),
             salvaged: Mutex::default(),
             liveness: Mutex::default(),
