@@ -1,7 +1,7 @@
 //! A member's durable record that its region has replicas. After a loss of the store's data, nothing else
 //! tells it that they may still be spending.
 
-use quorate_store::link::Company;
+use quorate_store::link::OtherDaemons;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -26,11 +26,11 @@ pub enum History {
 
 impl History {
     #[must_use]
-    pub fn company(self) -> Company {
+    pub fn company(self) -> OtherDaemons {
         match self {
-            Self::Never | Self::Past => Company::None,
-            Self::Present => Company::Replicas,
-            Self::Standby => Company::Standby,
+            Self::Never | Self::Past => OtherDaemons::None,
+            Self::Present => OtherDaemons::Replicas,
+            Self::Standby => OtherDaemons::Standby,
         }
     }
 }

@@ -28,7 +28,7 @@ use quorate_pool::UncoveredDebt;
 use quorate_quota::amount::Micros;
 use quorate_store::accounts::Accounts;
 use quorate_store::link::{
-    Company, Mailbox, Publication, ReplicaGate, ReplicaLink, SharedClock, UNATTENDED_MAX,
+    Mailbox, OtherDaemons, Publication, ReplicaGate, ReplicaLink, SharedClock, UNATTENDED_MAX,
 };
 use quorate_store::{Session, SessionState, StoreError};
 use std::collections::VecDeque;
@@ -126,7 +126,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
     fn apply(&mut self, history: History) {
         self.known = history;
         self.store.expect(history.company());
-        self.core.expect_replicas(history.company() != Company::None);
+        self.core.expect_replicas(history.company() != OtherDaemons::None);
         if let Some(accounts) = self.accounts.as_ref().filter(|_| history != History::Never) {
             accounts.grant_advances();
         }

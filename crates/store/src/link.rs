@@ -25,7 +25,7 @@ pub trait ReplicaLink: Store + AccountedStore {
     fn shared_clock(&self) -> Option<SharedClock>;
 
     /// Says which other daemons may use the store.
-    fn expect(&self, company: Company);
+    fn expect(&self, company: OtherDaemons);
 
     /// Reads the last publication, without its edition.
     fn read_board(&self) -> impl Future<Output = Result<Board, StoreError>> + Send;
@@ -91,7 +91,7 @@ pub trait ReplicaLink: Store + AccountedStore {
 
 /// The other daemons of a region, as far as they matter on a store that can fail over.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Company {
+pub enum OtherDaemons {
     #[default]
     None,
     /// They may be spending, so a new dataset starts [`FAILOVER_GRACE`] late.

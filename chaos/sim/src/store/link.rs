@@ -11,7 +11,7 @@ use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_store::link::{
-    ABSENT_MAX, Board, Bytes, Company, CustomersPart, Mailbox, Publication, ReplicaLink, SIGNED_OFF,
+    ABSENT_MAX, Board, Bytes, CustomersPart, Mailbox, OtherDaemons, Publication, ReplicaLink, SIGNED_OFF,
     SharedClock,
 };
 use quorate_store::resend::HAND_OVER_WITHIN;
@@ -146,9 +146,9 @@ impl ReplicaLink for SimStore {
         Some(SharedClock { ahead_of_daemon: (offset, offset), ..SharedClock::default() })
     }
 
-    fn expect(&self, company: Company) {
-        self.expects_replicas.store(company != Company::None, Ordering::Relaxed);
-        self.consent.require(company == Company::Standby);
+    fn expect(&self, company: OtherDaemons) {
+        self.expects_replicas.store(company != OtherDaemons::None, Ordering::Relaxed);
+        self.consent.require(company == OtherDaemons::Standby);
     }
 
     async fn read_board(&self) -> Result<Board, StoreError> {

@@ -10,7 +10,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_store::accounts::{AccountedStore, Dataset};
 use quorate_store::link::{
-    Board, Bytes, Company, CustomersPart, Mailbox, Publication, ReplicaLink, SharedClock,
+    Board, Bytes, CustomersPart, Mailbox, OtherDaemons, Publication, ReplicaLink, SharedClock,
 };
 use quorate_store::memory::MemoryStore;
 use quorate_store::{Install, Prepare, Prepared, Session, Store, StoreError, Take, Taken};
@@ -33,7 +33,7 @@ impl ReplicaLink for GateStore {
     fn shared_clock(&self) -> Option<SharedClock> {
         Some(SharedClock::default())
     }
-    fn expect(&self, _: Company) {}
+    fn expect(&self, _: OtherDaemons) {}
     async fn read_board(&self) -> Answer<Board> {
         Ok(Board { has_mail: true, ..Board::default() })
     }

@@ -16,7 +16,7 @@ use super::wire::{DatasetMark, KeyPrefix};
 use super::{batcher, control, installation, slots, stop, succession, worker};
 use crate::accounts::{self, AccountedStore, Accounts, Dataset};
 use crate::installation::{Folder, InstallationCheck, Refusal, Traces};
-use crate::link::Company;
+use crate::link::OtherDaemons;
 use crate::resend::Answers;
 use crate::{
     Contender, CountPage, CountStatus, Install, KeyCursor, Listing, Prepare, Prepared, Session, SessionState,
@@ -51,13 +51,17 @@ impl RedisStore {
     /// # Panics
     /// Outside a tokio runtime.
     pub fn connect(config: &RedisConfig) -> Result<Self, RedisConfigError> {
-        Self::connect_as(config, 0, Company::None)
+        Self::connect_as(config, 0, OtherDaemons::None)
     }
 
     /// Like [`Self::connect`], also for errors, for the member with this Raft node id. Its sessions inherit
     /// the leases of that node. It [expects](crate::link::ReplicaLink::expect) this `company` at
     /// first.
-    pub fn connect_as(config: &RedisConfig, node: u64, company: Company) -> Result<Self, RedisConfigError> {
+    pub fn connect_as(
+        config: &RedisConfig,
+        node: u64,
+        company: OtherDaemons,
+    ) -> Result<Self, RedisConfigError> {
         Self::connect_member(config, node, company, None, None)
     }
 
@@ -67,7 +71,7 @@ impl RedisStore {
     pub fn connect_member(
         config: &RedisConfig,
         node: u64,
-        company: Company,
+        company: OtherDaemons,
         check: Option<Arc<InstallationCheck>>,
         folder: Option<(&Path, Arc<StopNote>)>,
     ) -> Result<Self, RedisConfigError> {
@@ -98,7 +102,7 @@ impl RedisStore {
         node: u64,
         seen: OwnerObservation,
     ) -> Result<Self, RedisConfigError> {
-        let sharing = Sharing { is_standby: true, ..Sharing::expecting(Company::Replicas) };
+        let sharing = Sharing { is_standby: true, ..Sharing::expecting(OtherDaemons::Replicas) };
         Self::start(config, sharing, SessionHistory::new(Contender { node, standby: true }, seen.run_ids))
     }
 

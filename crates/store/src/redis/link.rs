@@ -13,7 +13,8 @@ use super::wire::{KeyPrefix, SessionKeys, decode_board, decode_time};
 use super::writers::write_as_is;
 use crate::Consent;
 use crate::link::{
-    ABSENT_MAX, Board, Company, CustomersPart, Mailbox, Publication, ReplicaLink, SIGNED_OFF, SharedClock,
+    ABSENT_MAX, Board, CustomersPart, Mailbox, OtherDaemons, Publication, ReplicaLink, SIGNED_OFF,
+    SharedClock,
 };
 use crate::{Session, StoreError};
 use bytes::Bytes;
@@ -103,7 +104,7 @@ impl ReplicaLink for RedisStore {
         Some(SharedClock { ahead_of_daemon: (low, high), ahead_of_store })
     }
 
-    fn expect(&self, company: Company) {
+    fn expect(&self, company: OtherDaemons) {
         self.shards.state.sharing.expect(company);
     }
 

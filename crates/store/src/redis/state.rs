@@ -19,7 +19,7 @@ use super::writers::Writers;
 use crate::Consent;
 use crate::accounts::Accounts;
 use crate::installation::InstallationCheck;
-use crate::link::Company;
+use crate::link::OtherDaemons;
 use crate::{Session, SessionState, StopNote, StoreHealth, StoredCount};
 use arc_swap::ArcSwapOption;
 use fred::clients::Client;
@@ -77,7 +77,7 @@ pub(super) struct RedisState {
 pub(super) struct Sharing {
     pub(super) is_replica: bool,
     pub(super) is_standby: bool,
-    /// See [`Company`].
+    /// See [`OtherDaemons`].
     pub(super) expects_replicas: AtomicBool,
     pub(super) consent: Consent,
     /// See [`RegionStore::read_note`](crate::RegionStore::read_note).
@@ -95,15 +95,15 @@ pub(super) struct Sharing {
 }
 
 impl Sharing {
-    pub(super) fn expecting(company: Company) -> Self {
+    pub(super) fn expecting(company: OtherDaemons) -> Self {
         let sharing = Self::default();
         sharing.expect(company);
         sharing
     }
 
-    pub(super) fn expect(&self, company: Company) {
-        self.expects_replicas.store(company != Company::None, Ordering::SeqCst);
-        self.consent.require(company == Company::Standby);
+    pub(super) fn expect(&self, company: OtherDaemons) {
+        self.expects_replicas.store(company != OtherDaemons::None, Ordering::SeqCst);
+        self.consent.require(company == OtherDaemons::Standby);
     }
 }
 

@@ -6,7 +6,7 @@ use crate::suite::prepare;
 use crate::support::*;
 use fred::prelude::*;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_store::link::{Bytes, Company, Publication, ReplicaLink, UNATTENDED_MAX};
+use quorate_store::link::{Bytes, OtherDaemons, Publication, ReplicaLink, UNATTENDED_MAX};
 use quorate_store::redis::RedisStore;
 use quorate_store::{AnyStore, Store};
 use quorate_testing::untimed;
@@ -18,7 +18,7 @@ const RELEASE: &str = "5fa11d65";
 #[tokio::test]
 async fn the_liveness_outlasts_every_other_write_of_the_meta_key() {
     let redis = Redis::start(&[]).await;
-    let connect = || RedisStore::connect_as(&redis.config(), 1, Company::None).unwrap();
+    let connect = || RedisStore::connect_as(&redis.config(), 1, OtherDaemons::None).unwrap();
     let (store, b) = (connect(), bucket(1, 0, 10));
     let first = session(&store, None).await;
     store.mark_full(first).await.unwrap();

@@ -10,7 +10,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{Initial, Lease, LeaseEnd, ReserveShape, StoreWindow, WindowStart};
 use quorate_quota::counted::{CountAction, CountKind};
 use quorate_store::ReceiptAction::{Issue, Read, Settle};
-use quorate_store::link::{Company, ReplicaLink, SIGNED_OFF};
+use quorate_store::link::{OtherDaemons, ReplicaLink, SIGNED_OFF};
 use quorate_store::redis::{RedisConfig, RedisStore};
 use quorate_store::{
     CountPage, CountStatus, Install, Keep, KeyCursor, Listing, Prepare, Prepared, ReceiptLimits,
@@ -287,7 +287,7 @@ impl OnDisk {
     async fn start(folder: &Path, config: &RedisConfig) -> Self {
         let note = Arc::new(StopNote::take(folder));
         let folder = Some((folder, Arc::clone(&note)));
-        let store = RedisStore::connect_member(config, 1, Company::None, None, folder).unwrap();
+        let store = RedisStore::connect_member(config, 1, OtherDaemons::None, None, folder).unwrap();
         let session = session(&store, None).await;
         if !session.kept {
             retry(|| store.mark_full(session)).await;
@@ -469,7 +469,7 @@ async fn crash_beside_standby(redis: &mut Redis, member: &RedisStore, folder: Op
 
 async fn goes_on_beside_a_standby(has_disk: bool, has_contested: bool) -> bool {
     let (mut redis, folder) = (Redis::start(&[]).await, tempfile::tempdir().unwrap());
-    let store = RedisStore::connect_as(&redis.config(), 1, Company::Standby).unwrap();
+    let store = RedisStore::connect_as(&redis.config(), 1, OtherDaemons::Standby).unwrap();
     let (first, folder) = (session(&store, None).await, Some(folder.path()).filter(|_| has_disk));
     if has_contested {
         let mut standby = RedisStore::watch_owner(&redis.config(), folder).unwrap();
@@ -498,7 +498,7 @@ async fn beside_a_standby_without_a_disk_a_restart_is_data_loss() {
 #[tokio::test]
 async fn a_standby_that_has_given_its_word_refuses_the_former_server() {
     let (mut redis, folder) = (Redis::start(&[]).await, tempfile::tempdir().unwrap());
-    let store = RedisStore::connect_as(&redis.config(), 1, Company::Standby).unwrap();
+    let store = RedisStore::connect_as(&redis.config(), 1, OtherDaemons::Standby).unwrap();
     let first = session(&store, None).await;
     save(&redis).await;
     assert_eq!(crash_beside_standby(&mut redis, &store, Some(folder.path())).await, first);
