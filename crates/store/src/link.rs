@@ -28,7 +28,7 @@ pub trait ReplicaLink: Store + AccountedStore {
     fn expect(&self, company: OtherDaemons);
 
     /// Reads the last publication, without its edition.
-    fn read_board(&self) -> impl Future<Output = Result<Board, StoreError>> + Send;
+    fn read_board(&self) -> impl Future<Output = Result<LastPublication, StoreError>> + Send;
 
     /// Reads the last published edition. Empty if there is none.
     fn read_edition(&self) -> impl Future<Output = Result<Bytes, StoreError>> + Send;
@@ -170,7 +170,7 @@ pub struct Publication {
 
 /// The answer of [`ReplicaLink::read_board`].
 #[derive(Clone, Debug, Default)]
-pub struct Board {
+pub struct LastPublication {
     pub gate: Option<ReplicaGate>,
     /// Whether a message waits for the member. This is how it learns of its first replica.
     pub has_mail: bool,

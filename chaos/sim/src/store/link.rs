@@ -11,8 +11,8 @@ use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_store::link::{
-    ABSENT_MAX, Board, Bytes, CustomersPart, Mailbox, OtherDaemons, Publication, ReplicaLink, SIGNED_OFF,
-    SharedClock,
+    ABSENT_MAX, Bytes, CustomersPart, LastPublication, Mailbox, OtherDaemons, Publication, ReplicaLink,
+    SIGNED_OFF, SharedClock,
 };
 use quorate_store::resend::HAND_OVER_WITHIN;
 use quorate_store::{Session, SessionState, StoreError};
@@ -151,8 +151,8 @@ impl ReplicaLink for SimStore {
         self.consent.require(company == OtherDaemons::Standby);
     }
 
-    async fn read_board(&self) -> Result<Board, StoreError> {
-        self.call(self.attached(), |state, _, _| Board {
+    async fn read_board(&self) -> Result<LastPublication, StoreError> {
+        self.call(self.attached(), |state, _, _| LastPublication {
             gate: state.data.gate,
             has_mail: state.data.mail.contains_key(&Mailbox::Member),
             bulletin: state.data.bulletin.clone(),

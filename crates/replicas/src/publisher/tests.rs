@@ -10,7 +10,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_store::accounts::{AccountedStore, Dataset};
 use quorate_store::link::{
-    Board, Bytes, CustomersPart, Mailbox, OtherDaemons, Publication, ReplicaLink, SharedClock,
+    Bytes, CustomersPart, LastPublication, Mailbox, OtherDaemons, Publication, ReplicaLink, SharedClock,
 };
 use quorate_store::memory::MemoryStore;
 use quorate_store::{Install, Prepare, Prepared, Session, Store, StoreError, Take, Taken};
@@ -34,8 +34,8 @@ impl ReplicaLink for GateStore {
         Some(SharedClock::default())
     }
     fn expect(&self, _: OtherDaemons) {}
-    async fn read_board(&self) -> Answer<Board> {
-        Ok(Board { has_mail: true, ..Board::default() })
+    async fn read_board(&self) -> Answer<LastPublication> {
+        Ok(LastPublication { has_mail: true, ..LastPublication::default() })
     }
     async fn publish(&self, _: Session, publication: Option<Publication>) -> Answer<bool> {
         if publication.is_none() && self.refuses_removal.load(SeqCst) {

@@ -13,7 +13,7 @@ use super::wire::{KeyPrefix, SessionKeys, decode_board, decode_time};
 use super::writers::write_as_is;
 use crate::Consent;
 use crate::link::{
-    ABSENT_MAX, Board, CustomersPart, Mailbox, OtherDaemons, Publication, ReplicaLink, SIGNED_OFF,
+    ABSENT_MAX, CustomersPart, LastPublication, Mailbox, OtherDaemons, Publication, ReplicaLink, SIGNED_OFF,
     SharedClock,
 };
 use crate::{Session, StoreError};
@@ -108,7 +108,7 @@ impl ReplicaLink for RedisStore {
         self.shards.state.sharing.expect(company);
     }
 
-    async fn read_board(&self) -> Result<Board, StoreError> {
+    async fn read_board(&self) -> Result<LastPublication, StoreError> {
         let (index, lane) = self.link_lane()?;
         let live = lane.live()?;
         let call = live.attached.keys.board(&lane.shard.prefix, lane.time_range()?);

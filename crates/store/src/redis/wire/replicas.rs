@@ -2,7 +2,7 @@
 
 use super::calls::{KeyPrefix, SessionKeys};
 use super::encoding::{AnswerReader, doubles, exact_u64};
-use crate::link::{Board, Mailbox, Publication, ReplicaGate};
+use crate::link::{LastPublication, Mailbox, Publication, ReplicaGate};
 use crate::redis::checkpoint::{CHECKPOINT_BYTES, ClockCheckpoint};
 use crate::redis::clock::TimeRange;
 use crate::redis::error::CallError;
@@ -122,9 +122,9 @@ pub(in crate::redis) fn decode_meta(answer: Bytes) -> Result<Meta, CallError> {
     })
 }
 
-pub(in crate::redis) fn decode_board(answer: Bytes) -> Result<Board, CallError> {
+pub(in crate::redis) fn decode_board(answer: Bytes) -> Result<LastPublication, CallError> {
     let mut reader = AnswerReader::open(answer)?;
-    Ok(Board { has_mail: reader.flag()?, gate: gate(&mut reader)?, bulletin: reader.0 })
+    Ok(LastPublication { has_mail: reader.flag()?, gate: gate(&mut reader)?, bulletin: reader.0 })
 }
 
 fn gate(reader: &mut AnswerReader) -> Result<Option<ReplicaGate>, CallError> {
