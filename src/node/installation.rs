@@ -16,8 +16,8 @@ use quorate_config::{Config, ReplaceInstallation, StoreConfig};
 use quorate_pool::MemberPhase;
 use quorate_raft::{self as raft, Log as _, Raft, RaftConfig};
 use quorate_store::installation::{
-    Condition, Finding, Folder, Grounds, Installation, InstallationCheck, LoggedData, MayReplace, Objection,
-    Origin, Phase, Record, Refusal, Traces,
+    Condition, Finding, Folder, Installation, InstallationBasis, InstallationCheck, LoggedData, MayReplace,
+    Objection, Origin, Phase, Record, Refusal, Traces,
 };
 use quorate_store::redis::RedisStore;
 use quorate_wiring::host_name;
@@ -198,7 +198,7 @@ impl InstallationGuard {
                     self.take_over(parts, *grounds, former.as_ref());
                     (is_confirmed, memo.home) = (true, Some(self.key_space.clone()));
                     memo.clear();
-                    memo.add_replaced(former.as_ref().filter(|_| *grounds != Grounds::Own));
+                    memo.add_replaced(former.as_ref().filter(|_| *grounds != InstallationBasis::Own));
                 }
                 Finding::Refused(refusal) => {
                     memo.unconfirmed = (!is_confirmed).then_some(self.start);
@@ -244,23 +244,23 @@ impl InstallationGuard {
     }
 
     /// Logs whose place the member takes, and carries over the gaps in usage that its log lacks.
-    fn take_over(&self, parts: &Parts, grounds: Grounds, former: Option<&Record>) {
+    fn take_over(&self, parts: &Parts, grounds: InstallationBasis, former: Option<&Record>) {
         let owner =
             former.map_or("one of 0.5.0 or older".into(), |record| refusal::name(&record.installation));
         match grounds {
-            Grounds::Own | Grounds::Unrecorded => {}
-            Grounds::Successor => {
+            InstallationBasis::Own | InstallationBasis::Unrecorded => {}
+            InstallationBasis::Successor => {
                 quorate_logging::info!(owner, "this installation continues its predecessor's data in Redis")
             }
-            Grounds::NothingToLose => quorate_logging::warn!(
+            InstallationBasis::NothingToLose => quorate_logging::warn!(
                 owner,
                 "this Redis belonged to another installation, which had no customers or usage; if this data_dir should have been that one's, stop the daemon and mount it"
             ),
-            Grounds::Allowed => quorate_logging::warn!(
+            InstallationBasis::Allowed => quorate_logging::warn!(
                 owner,
                 "`store.redis.replace_installation` lets this installation start without the customers and usage of another"
             ),
-            Grounds::Reclaimed => {
+            InstallationBasis::Reclaimed => {
                 parts.core().metrics().redis_contested.set(clock::wall().ceil_seconds());
                 quorate_logging::warn!(owner, "this installation takes its Redis back from another")
             }
@@ -268,13 +268,13 @@ impl InstallationGuard {
         let former = former.map(|record| record.condition).unwrap_or_default();
         let is_forgotten =
             self.start.origin == Origin::Restored && former.last_gap > self.raft.pool().read().last_gap_at();
-        let is_successor = grounds == Grounds::Successor;
+        let is_successor = grounds == InstallationBasis::Successor;
         if is_successor && former.phase != Phase::Stopped {
             quorate_logging::warn!(
                 "the last daemon did not stop in order, so charges that waited for Redis in its data_dir may be missing"
             );
         } else if is_successor && is_forgotten
-            || former.has_unlogged_gap && (is_successor || grounds == Grounds::Own)
+            || former.has_unlogged_gap && (is_successor || grounds == InstallationBasis::Own)
         {
             quorate_logging::warn!("Redis knows of missing usage, which the rows will now name");
         } else {

@@ -168,7 +168,7 @@ pub struct Refusal {
 
 /// On which grounds a member uses its Redis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Grounds {
+pub enum InstallationBasis {
     /// The record is its own.
     Own,
     /// There is no record of the last session, and the data is its own or absent.
@@ -192,7 +192,7 @@ pub enum Finding {
     /// The member waits to see whether another daemon is running.
     Watching,
     /// With the record that Redis had.
-    Confirmed(Grounds, Option<Record>),
+    Confirmed(InstallationBasis, Option<Record>),
     /// This is final.
     Refused(Refusal),
 }
@@ -292,11 +292,15 @@ impl Folder {
     }
 
     /// The grounds that do not depend on what the last daemon had. It must have stopped.
-    pub(super) fn grounds(&self, traces: &Traces) -> Option<Result<Grounds, Refusal>> {
+    pub(super) fn grounds(&self, traces: &Traces) -> Option<Result<InstallationBasis, Refusal>> {
         let is_outlived = self.has_outlived_record(traces);
         if let Some(own) = self.own_record(traces) {
             let is_old = self.last_written_at.is_none() && own.condition.commit > self.commit && !is_outlived;
-            return Some(if is_old { Err(traces.refusal(Objection::OldCopy)) } else { Ok(Grounds::Own) });
+            return Some(if is_old {
+                Err(traces.refusal(Objection::OldCopy))
+            } else {
+                Ok(InstallationBasis::Own)
+            });
         }
         let is_replaced = |other: &Record| {
             self.replaced
@@ -308,23 +312,29 @@ impl Folder {
             traces.session.is_none() || self.origin == Origin::Established || self.knows_data(traces);
         let is_added_again = self.origin == Origin::Joined && self.installation.node > traces.owner().node;
         match &traces.record {
-            _ if is_outlived => Some(Ok(Grounds::Unrecorded)),
-            None if is_own_data => Some(Ok(Grounds::Unrecorded)),
-            Some(other) if self.was_overtaken_by(other) || is_replaced(other) => Some(Ok(Grounds::Reclaimed)),
-            _ if self.origin == Origin::Restored || is_added_again => Some(Ok(Grounds::Successor)),
+            _ if is_outlived => Some(Ok(InstallationBasis::Unrecorded)),
+            None if is_own_data => Some(Ok(InstallationBasis::Unrecorded)),
+            Some(other) if self.was_overtaken_by(other) || is_replaced(other) => {
+                Some(Ok(InstallationBasis::Reclaimed))
+            }
+            _ if self.origin == Origin::Restored || is_added_again => Some(Ok(InstallationBasis::Successor)),
             _ => None,
         }
     }
 
     /// The grounds for replacing a stranger that has stopped. Redis `has_counts` of usage before any log
     /// does.
-    pub(super) fn grounds_against(&self, traces: &Traces, has_counts: bool) -> Result<Grounds, Refusal> {
+    pub(super) fn grounds_against(
+        &self,
+        traces: &Traces,
+        has_counts: bool,
+    ) -> Result<InstallationBasis, Refusal> {
         let is_recorded =
             traces.record.as_ref().is_some_and(|record| record.condition.has_customers_or_usage);
         if !is_recorded && !has_counts {
-            Ok(Grounds::NothingToLose)
+            Ok(InstallationBasis::NothingToLose)
         } else if self.may_replace.allows(&traces.owner()) {
-            Ok(Grounds::Allowed)
+            Ok(InstallationBasis::Allowed)
         } else {
             Err(traces.refusal(Objection::HadCustomersOrUsage))
         }
@@ -356,11 +366,13 @@ impl Folder {
 
     /// Whether the data in Redis must count as lost. A stranger's counts must not get into this log, but a
     /// container that starts with an empty folder each time keeps its buckets.
-    pub(super) fn discards_data(&self, grounds: Grounds, traces: &Traces) -> bool {
+    pub(super) fn discards_data(&self, grounds: InstallationBasis, traces: &Traces) -> bool {
         match grounds {
-            Grounds::Own | Grounds::Unrecorded | Grounds::Successor => self.has_left_data(traces),
-            Grounds::NothingToLose => self.origin == Origin::Established,
-            Grounds::Allowed | Grounds::Reclaimed => true,
+            InstallationBasis::Own | InstallationBasis::Unrecorded | InstallationBasis::Successor => {
+                self.has_left_data(traces)
+            }
+            InstallationBasis::NothingToLose => self.origin == Origin::Established,
+            InstallationBasis::Allowed | InstallationBasis::Reclaimed => true,
         }
     }
 }

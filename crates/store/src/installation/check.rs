@@ -1,6 +1,6 @@
 //! Carries the check's findings to the member, and the member's condition to Redis.
 
-use super::{Condition, Finding, Folder, Grounds, Origin, Record, Refusal};
+use super::{Condition, Finding, Folder, InstallationBasis, Origin, Record, Refusal};
 use quorate_quota::amount::Micros;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
@@ -78,10 +78,10 @@ impl InstallationCheck {
         Record { installation, condition, session: 0, owned_since, written_at: time, replaces }
     }
 
-    pub(crate) fn confirm(&self, grounds: Grounds, former: Option<Record>, record: Record) {
+    pub(crate) fn confirm(&self, grounds: InstallationBasis, former: Option<Record>, record: Record) {
         let mut folder = lock(&self.folder);
         let is_first = folder.last_written_at.replace(record.written_at).is_none();
-        let other = former.as_ref().filter(|_| grounds != Grounds::Own);
+        let other = former.as_ref().filter(|_| grounds != InstallationBasis::Own);
         folder.replaced.extend(other.map(Record::as_replaced));
         folder.origin = Origin::Established;
         *lock(&self.record) = record;

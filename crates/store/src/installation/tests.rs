@@ -37,7 +37,7 @@ fn with_record(mut traces: Traces, change: impl FnOnce(&mut Record)) -> Traces {
     traces
 }
 
-fn judge(folder: &Folder, traces: &Traces) -> Result<Grounds, Objection> {
+fn judge(folder: &Folder, traces: &Traces) -> Result<InstallationBasis, Objection> {
     let grounds = folder.grounds(traces).unwrap_or_else(|| folder.grounds_against(traces, false));
     grounds.map_err(|refusal| refusal.objection)
 }
@@ -73,7 +73,7 @@ fn a_running_member_regains_a_redis_that_a_stranger_found_empty() {
     let running =
         |at| Folder { last_written_at: Some(NOW - Micros::seconds(at)), ..folder(1, Origin::Established) };
     assert_eq!(running(9).silence_needed(&traces(2), NOW), Micros::ZERO);
-    assert_eq!(judge(&running(9), &traces(2)), Ok(Grounds::Reclaimed));
+    assert_eq!(judge(&running(9), &traces(2)), Ok(InstallationBasis::Reclaimed));
     let replaced = with_record(traces(2), |record| record.replaces = Some(1));
     let restored = with_record(traces(2), |record| record.installation.node = 512);
     for (folder, traces) in [(running(1), traces(2)), (running(9), replaced), (running(9), restored)] {
@@ -86,7 +86,7 @@ fn a_running_member_regains_a_redis_that_a_stranger_found_empty() {
 fn a_replaced_record_may_return_but_its_installation_may_not() {
     let replaced = Vec::from_iter(traces(1).record.map(|record| record.as_replaced()));
     let successor = Folder { replaced, ..folder(2, Origin::Established) };
-    assert_eq!(judge(&successor, &traces(1)), Ok(Grounds::Reclaimed));
+    assert_eq!(judge(&successor, &traces(1)), Ok(InstallationBasis::Reclaimed));
     let later = with_record(traces(1), |record| record.written_at += Micros(1));
     assert_eq!(judge(&successor, &later), Err(Objection::HadCustomersOrUsage));
 }
@@ -96,7 +96,7 @@ fn a_founder_that_comes_late_is_no_successor() {
     let mut joined = folder(2, Origin::Joined);
     assert_eq!(judge(&joined, &traces(1)), Err(Objection::HadCustomersOrUsage));
     joined.installation.node = 4;
-    assert_eq!(judge(&joined, &traces(1)), Ok(Grounds::Successor));
+    assert_eq!(judge(&joined, &traces(1)), Ok(InstallationBasis::Successor));
 }
 
 fn logged(dataset_id: u64, sessions: u32) -> LoggedData {
@@ -136,9 +136,9 @@ fn a_record_says_nothing_about_the_folder_of_a_later_session() {
         (later, Folder { session: nonce, commit: 49, ..folder(1, Origin::Established) })
     };
     let (later, its_folder) = after(false);
-    assert_eq!(judge(&its_folder, &later), Ok(Grounds::Own));
+    assert_eq!(judge(&its_folder, &later), Ok(InstallationBasis::Own));
     let restored = Folder { installation: installation(2, 1), ..its_folder.clone() };
-    assert_eq!(judge(&restored, &later), Ok(Grounds::Unrecorded));
+    assert_eq!(judge(&restored, &later), Ok(InstallationBasis::Unrecorded));
     assert_eq!(judge(&Folder { session: 1, ..its_folder }, &later), Err(Objection::OldCopy));
     let (of_standby, copy) = after(true);
     assert_eq!(judge(&copy, &of_standby), Err(Objection::OldCopy));

@@ -9,7 +9,7 @@ use super::state::{LiveConnection, RedisState, ShardState};
 use super::timeouts::ABANDON_AFTER;
 use super::wire::{FoundTraces, SessionKeys, decode_recorded, decode_traces};
 use crate::installation::{
-    Finding, Folder, Grounds, InstallationCheck, Objection, Origin, Phase, Refusal, Traces,
+    Finding, Folder, InstallationBasis, InstallationCheck, Objection, Origin, Phase, Refusal, Traces,
 };
 use bytes::Bytes;
 use fred::clients::Client;
@@ -56,14 +56,19 @@ pub(super) async fn await_permission(
     };
     let record = check.first_record(found.traces.record.as_ref(), found.time);
     let discards_data = folder.discards_data(grounds, &found.traces);
-    if discards_data && matches!(grounds, Grounds::Own | Grounds::Unrecorded | Grounds::Successor) {
+    if discards_data
+        && matches!(
+            grounds,
+            InstallationBasis::Own | InstallationBasis::Unrecorded | InstallationBasis::Successor
+        )
+    {
         quorate_logging::warn!(
             "this Redis has older data than the log names, as after a start on another Redis; it counts as lost"
         );
     }
     state.lost.fetch_or(discards_data, Ordering::SeqCst);
     // A member's own record is renewed under its session, which a standby may still have.
-    if grounds != Grounds::Own {
+    if grounds != InstallationBasis::Own {
         decode_recorded(call(client, shard.prefix.replace_record(&found, &record)).await?)?;
     }
     check.confirm(grounds, found.traces.record, record);
@@ -102,7 +107,7 @@ async fn judge(
     folder: &Folder,
     connections: &[Connection],
     on_wait: impl Fn(),
-) -> Result<(FoundTraces, Result<Grounds, Refusal>), CallError> {
+) -> Result<(FoundTraces, Result<InstallationBasis, Refusal>), CallError> {
     let (shard, client) = first_shard(state, connections)?;
     let read = || async { decode_traces(call(client, shard.prefix.read_traces()).await?) };
     let mut found = read().await?;
