@@ -16,8 +16,8 @@ use quorate_config::{Config, ReplaceInstallation, StoreConfig};
 use quorate_pool::MemberPhase;
 use quorate_raft::{self as raft, Log as _, Raft, RaftConfig};
 use quorate_store::installation::{
-    Condition, Finding, Folder, Installation, InstallationBasis, InstallationCheck, LoggedData, MayReplace,
-    Objection, Origin, Phase, Record, Refusal, Traces,
+    Condition, Finding, Folder, Installation, InstallationBasis, InstallationCheck, InstallationConflict,
+    LoggedData, MayReplace, Origin, Phase, Record, Refusal, Traces,
 };
 use quorate_store::redis::RedisStore;
 use quorate_wiring::host_name;
@@ -75,7 +75,7 @@ pub async fn check_empty_folder(
         (Err(refusal), ban) => {
             let why = refusal::of_empty_folder(config, &refusal);
             // Beside an owner that has stopped, this is most likely the place where its volume is missing.
-            if refusal.objection == Objection::InUse || ban.is_some() {
+            if refusal.objection == InstallationConflict::InUse || ban.is_some() {
                 Ban { key_space, refusal }.put_on_empty_folder(&config.data_dir);
             }
             why
@@ -202,7 +202,7 @@ impl InstallationGuard {
                 }
                 Finding::Refused(refusal) => {
                     memo.unconfirmed = (!is_confirmed).then_some(self.start);
-                    memo.is_old_copy = refusal.objection == Objection::OldCopy;
+                    memo.is_old_copy = refusal.objection == InstallationConflict::OldCopy;
                     // A stranger that has only found Redis empty does not lock out its owner.
                     let is_owner = memo.home.as_ref() == Some(&self.key_space)
                         && !refusal.has_superseded(&describe(config, &self.raft));
@@ -303,7 +303,7 @@ impl InstallationGuard {
 
     fn explain(&self, config: &Config, refusal: &Refusal) -> String {
         match refusal.objection {
-            Objection::OldCopy => refusal::of_old_copy(config, has_other_regions(&self.raft)),
+            InstallationConflict::OldCopy => refusal::of_old_copy(config, has_other_regions(&self.raft)),
             _ => refusal::of_folder(config, refusal, self.raft.instance(), self.start.origin),
         }
     }

@@ -147,7 +147,7 @@ pub(super) struct LastSession {
 /// Why a member must not use its Redis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Objection {
+pub enum InstallationConflict {
     /// Another installation, or the original of this folder, is running.
     InUse,
     /// Another installation had customers or usage.
@@ -159,7 +159,7 @@ pub enum Objection {
 /// Data folders store this.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal {
-    pub objection: Objection,
+    pub objection: InstallationConflict,
     /// Of an installation without a record, only an id is known: that of its dataset.
     pub owner: Installation,
     /// The installation whose place the owner has taken.
@@ -216,7 +216,7 @@ impl Traces {
         self.record.as_ref().map_or_else(unrecorded, |record| record.installation.clone())
     }
 
-    pub(super) fn refusal(&self, objection: Objection) -> Refusal {
+    pub(super) fn refusal(&self, objection: InstallationConflict) -> Refusal {
         let owner_replaces = self.record.as_ref().and_then(|record| record.replaces);
         Refusal { objection, owner: self.owner(), owner_replaces }
     }
@@ -297,7 +297,7 @@ impl Folder {
         if let Some(own) = self.own_record(traces) {
             let is_old = self.last_written_at.is_none() && own.condition.commit > self.commit && !is_outlived;
             return Some(if is_old {
-                Err(traces.refusal(Objection::OldCopy))
+                Err(traces.refusal(InstallationConflict::OldCopy))
             } else {
                 Ok(InstallationBasis::Own)
             });
@@ -336,7 +336,7 @@ impl Folder {
         } else if self.may_replace.allows(&traces.owner()) {
             Ok(InstallationBasis::Allowed)
         } else {
-            Err(traces.refusal(Objection::HadCustomersOrUsage))
+            Err(traces.refusal(InstallationConflict::HadCustomersOrUsage))
         }
     }
 

@@ -4,7 +4,7 @@
 //! empty. So a refusal lasts until the operator names another Redis, or allows the takeover.
 
 use quorate_os::durable;
-use quorate_store::installation::{MayReplace, Objection, Refusal};
+use quorate_store::installation::{InstallationConflict, MayReplace, Refusal};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::Path;
@@ -23,7 +23,8 @@ pub(super) struct Ban {
 impl Ban {
     pub(super) fn applies(&self, key_space: &str, may_replace: MayReplace) -> bool {
         let Refusal { objection, owner, .. } = &self.refusal;
-        self.key_space == key_space && (*objection == Objection::OldCopy || !may_replace.allows(owner))
+        self.key_space == key_space
+            && (*objection == InstallationConflict::OldCopy || !may_replace.allows(owner))
     }
 
     pub(super) fn of_empty_folder(data_dir: &Path) -> Option<Self> {

@@ -3,7 +3,7 @@
 use quorate_config::Config;
 use quorate_logging::text::printable;
 use quorate_raft::RaftError;
-use quorate_store::installation::{Installation, Objection, Origin, Refusal};
+use quorate_store::installation::{Installation, InstallationConflict, Origin, Refusal};
 
 const SEE: &str = "see docs/operating/recover.md#a-daemon-refuses-its-redis";
 /// What keeps an empty folder apart from another installation.
@@ -51,8 +51,8 @@ fn explain(config: &Config, refusal: &Refusal, state: &str, apart: &str, own: Op
     let (dir, region, cluster) = (config.data_dir.display(), &config.region, &config.cluster.name);
     let (owner, advice) = (name(&refusal.owner), advice(refusal, apart, own));
     let which = match refusal.objection {
-        Objection::InUse => "is running",
-        Objection::HadCustomersOrUsage | Objection::OldCopy => "had customers or usage",
+        InstallationConflict::InUse => "is running",
+        InstallationConflict::HadCustomersOrUsage | InstallationConflict::OldCopy => "had customers or usage",
     };
     format!(
         "data_dir {dir}: {state} in this Redis, region `{region}` of cluster `{cluster}` belongs to {owner}, which \
@@ -63,8 +63,8 @@ fn explain(config: &Config, refusal: &Refusal, state: &str, apart: &str, own: Op
 fn explain_ban(config: &Config, refusal: &Refusal, apart: &str, own: Option<u64>) -> String {
     let (dir, owner, advice) = (config.data_dir.display(), name(&refusal.owner), advice(refusal, apart, own));
     let which = match refusal.objection {
-        Objection::InUse => "was running",
-        Objection::HadCustomersOrUsage | Objection::OldCopy => "had customers or usage",
+        InstallationConflict::InUse => "was running",
+        InstallationConflict::HadCustomersOrUsage | InstallationConflict::OldCopy => "had customers or usage",
     };
     format!(
         "data_dir {dir}: it was refused before, and does not take over by itself: this Redis belonged to {owner}, \
@@ -77,14 +77,14 @@ fn advice(refusal: &Refusal, apart: &str, own: Option<u64>) -> String {
     let separate = format!("If this is a separate installation, such as staging or a drill, give it {apart}");
     let replace = format!("set `store.redis.replace_installation: {id}`");
     match refusal.objection {
-        Objection::InUse => {
+        InstallationConflict::InUse => {
             let then = if own == Some(id) { SYNC } else { &replace };
             format!(
                 "{separate}. If it is a second daemon of that region, give it `role: replica`. If it is to take the \
                  other's place, stop that one and its standby, and {then}; {SEE}"
             )
         }
-        Objection::HadCustomersOrUsage | Objection::OldCopy => format!(
+        InstallationConflict::HadCustomersOrUsage | InstallationConflict::OldCopy => format!(
             "Mount that installation's data_dir. If it is lost, run `quorate snapshot restore BACKUP --config FILE \
              --presume-stopped` with an empty data_dir. To start without its customers and usage, {replace}. \
              {separate}; {SEE}"

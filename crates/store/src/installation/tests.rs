@@ -37,7 +37,7 @@ fn with_record(mut traces: Traces, change: impl FnOnce(&mut Record)) -> Traces {
     traces
 }
 
-fn judge(folder: &Folder, traces: &Traces) -> Result<InstallationBasis, Objection> {
+fn judge(folder: &Folder, traces: &Traces) -> Result<InstallationBasis, InstallationConflict> {
     let grounds = folder.grounds(traces).unwrap_or_else(|| folder.grounds_against(traces, false));
     grounds.map_err(|refusal| refusal.objection)
 }
@@ -78,7 +78,7 @@ fn a_running_member_regains_a_redis_that_a_stranger_found_empty() {
     let restored = with_record(traces(2), |record| record.installation.node = 512);
     for (folder, traces) in [(running(1), traces(2)), (running(9), replaced), (running(9), restored)] {
         assert_eq!(folder.silence_needed(&traces, NOW), TAKEOVER_AFTER);
-        assert_eq!(judge(&folder, &traces), Err(Objection::HadCustomersOrUsage));
+        assert_eq!(judge(&folder, &traces), Err(InstallationConflict::HadCustomersOrUsage));
     }
 }
 
@@ -88,13 +88,13 @@ fn a_replaced_record_may_return_but_its_installation_may_not() {
     let successor = Folder { replaced, ..folder(2, Origin::Established) };
     assert_eq!(judge(&successor, &traces(1)), Ok(InstallationBasis::Reclaimed));
     let later = with_record(traces(1), |record| record.written_at += Micros(1));
-    assert_eq!(judge(&successor, &later), Err(Objection::HadCustomersOrUsage));
+    assert_eq!(judge(&successor, &later), Err(InstallationConflict::HadCustomersOrUsage));
 }
 
 #[test]
 fn a_founder_that_comes_late_is_no_successor() {
     let mut joined = folder(2, Origin::Joined);
-    assert_eq!(judge(&joined, &traces(1)), Err(Objection::HadCustomersOrUsage));
+    assert_eq!(judge(&joined, &traces(1)), Err(InstallationConflict::HadCustomersOrUsage));
     joined.installation.node = 4;
     assert_eq!(judge(&joined, &traces(1)), Ok(InstallationBasis::Successor));
 }
@@ -139,11 +139,11 @@ fn a_record_says_nothing_about_the_folder_of_a_later_session() {
     assert_eq!(judge(&its_folder, &later), Ok(InstallationBasis::Own));
     let restored = Folder { installation: installation(2, 1), ..its_folder.clone() };
     assert_eq!(judge(&restored, &later), Ok(InstallationBasis::Unrecorded));
-    assert_eq!(judge(&Folder { session: 1, ..its_folder }, &later), Err(Objection::OldCopy));
+    assert_eq!(judge(&Folder { session: 1, ..its_folder }, &later), Err(InstallationConflict::OldCopy));
     let (of_standby, copy) = after(true);
-    assert_eq!(judge(&copy, &of_standby), Err(Objection::OldCopy));
+    assert_eq!(judge(&copy, &of_standby), Err(InstallationConflict::OldCopy));
     let copy = Folder { session: traces(1).session.unwrap().nonce, ..copy };
-    assert_eq!(judge(&copy, &traces(1)), Err(Objection::OldCopy));
+    assert_eq!(judge(&copy, &traces(1)), Err(InstallationConflict::OldCopy));
 }
 
 #[test]

@@ -9,7 +9,8 @@ use super::state::{LiveConnection, RedisState, ShardState};
 use super::timeouts::ABANDON_AFTER;
 use super::wire::{FoundTraces, SessionKeys, decode_recorded, decode_traces};
 use crate::installation::{
-    Finding, Folder, InstallationBasis, InstallationCheck, Objection, Origin, Phase, Refusal, Traces,
+    Finding, Folder, InstallationBasis, InstallationCheck, InstallationConflict, Origin, Phase, Refusal,
+    Traces,
 };
 use bytes::Bytes;
 use fred::clients::Client;
@@ -45,8 +46,9 @@ pub(super) async fn await_permission(
     let grounds = match judged {
         Ok(grounds) => grounds,
         Err(refusal) => {
-            let is_in_its_place = refusal.objection == Objection::OldCopy
-                || refusal.objection == Objection::HadCustomersOrUsage && folder.origin == Origin::Founded;
+            let is_in_its_place = refusal.objection == InstallationConflict::OldCopy
+                || refusal.objection == InstallationConflict::HadCustomersOrUsage
+                    && folder.origin == Origin::Founded;
             if is_in_its_place && check.conditions().borrow().has_unlogged_gap {
                 leave_gap(shard, client, &found).await;
             }
@@ -124,7 +126,7 @@ async fn judge(
         if found.traces != before {
             let needed = folder.silence_needed(&found.traces, found.time);
             if needed > Micros::ZERO && found.traces.phase() == Phase::Running {
-                let refusal = found.traces.refusal(Objection::InUse);
+                let refusal = found.traces.refusal(InstallationConflict::InUse);
                 return Ok((found, Err(refusal)));
             }
             silent_at = clock::now() + needed;
