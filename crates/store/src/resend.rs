@@ -18,7 +18,7 @@ pub use answers::{Answers, LastAnswer};
 pub use journal::{Journal, Listed, MembershipChange};
 pub use memory::{Call, Effect, Memory, Remembered, SequenceNumber};
 pub use recovery::{
-    Deposit, Enrolment, Loss, Opened, Recovery, Rejoin, RejoinStep, Rest, STANDBY, Standing, Step,
+    AfterDeposit, Deposit, Enrolment, Loss, Opened, Recovery, Rejoin, RejoinStep, STANDBY, Standing, Step,
 };
 
 use quorate_quota::amount::Micros;

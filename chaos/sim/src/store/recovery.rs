@@ -11,7 +11,7 @@ use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_store::Session;
 use quorate_store::resend::{
-    Deposit, Enrolment, Recovery, Rejoin, RejoinStep, Remembered, Rest, Step, takes_again,
+    AfterDeposit, Deposit, Enrolment, Recovery, Rejoin, RejoinStep, Remembered, Step, takes_again,
 };
 
 /// How often a step breaks off, or its answer is lost. The recovery then begins anew.
@@ -193,7 +193,7 @@ pub fn follow(own: &mut Numbering, progress: &mut Progress, server: &StoreServer
         RejoinStep::Serve => own.server = Some(identity),
         RejoinStep::Deposit(numbers) => {
             let calls = own.journal.memory.lacking(&numbers);
-            let rest = if calls.is_some() { Rest::Nothing } else { Rest::Forgotten };
+            let rest = if calls.is_some() { AfterDeposit::Nothing } else { AfterDeposit::Forgotten };
             let deposit = Deposit { replica: own.id, calls: calls.unwrap_or_default(), rest };
             // A replica whose call fails asks again, and so may deposit twice.
             let times = 1 + usize::from(server.rng.percent(BROKEN_PERCENT));

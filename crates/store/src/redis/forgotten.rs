@@ -5,7 +5,7 @@ use super::scripts::{SCRIPTS, ScriptCall, run_in_time};
 use super::sent::PackedTakes;
 use super::wire::{AnswerReader, CallOptions, SessionKeys, TakeBatch, resent_range};
 use super::writers::Call;
-use crate::resend::{Deposit, Effect, Remembered, Rest, takes_again};
+use crate::resend::{AfterDeposit, Deposit, Effect, Remembered, takes_again};
 use bytes::Bytes;
 use fred::clients::Client;
 use fred::types::Key;
@@ -59,18 +59,18 @@ impl Encoder<'_> {
             Some(((one.at, one.sequence.number), Packed::new(script, call)))
         };
         let Some(packed) = calls.and_then(|calls| calls.iter().map(pack).collect::<Option<Vec<_>>>()) else {
-            return vec![empty_deposit(replica, Rest::Forgotten)];
+            return vec![empty_deposit(replica, AfterDeposit::Forgotten)];
         };
         let (mut deposits, mut calls, mut bytes) = (Vec::new(), Vec::new(), 0);
         for one in packed {
             bytes += one.1.keys.iter().chain(&one.1.args).map(|part| part.0.len()).sum::<usize>();
             calls.push(one);
             if bytes >= DEPOSIT_BYTES {
-                deposits.push(PackedDeposit { replica, rest: Rest::More, calls }.encode());
+                deposits.push(PackedDeposit { replica, rest: AfterDeposit::More, calls }.encode());
                 (calls, bytes) = (Vec::new(), 0);
             }
         }
-        deposits.push(PackedDeposit { replica, rest: Rest::Nothing, calls }.encode());
+        deposits.push(PackedDeposit { replica, rest: AfterDeposit::Nothing, calls }.encode());
         deposits
     }
 
@@ -148,7 +148,7 @@ fn scripts_of_replicas() -> [&'static Script; 3] {
 #[derive(Serialize, Deserialize)]
 struct PackedDeposit {
     replica: u64,
-    rest: Rest,
+    rest: AfterDeposit,
     /// Each with its store time and its number.
     calls: Vec<((Micros, u64), Packed)>,
 }
@@ -159,7 +159,7 @@ impl PackedDeposit {
     }
 }
 
-pub(super) fn empty_deposit(replica: u64, rest: Rest) -> Vec<u8> {
+pub(super) fn empty_deposit(replica: u64, rest: AfterDeposit) -> Vec<u8> {
     PackedDeposit { replica, rest, calls: Vec::new() }.encode()
 }
 

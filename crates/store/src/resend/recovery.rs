@@ -61,12 +61,12 @@ pub struct Opened {
 pub struct Deposit<C> {
     pub replica: u64,
     pub calls: Vec<Remembered<C>>,
-    pub rest: Rest,
+    pub rest: AfterDeposit,
 }
 
 /// What follows a deposit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Rest {
+pub enum AfterDeposit {
     More,
     Nothing,
     /// Calls that the replica no longer remembers. From the standby: it has tried to take over.
@@ -151,16 +151,16 @@ impl<C: Call> Recovery<C> {
         for Deposit { replica, calls, rest } in deposits {
             let was_awaited = self.awaited.remove(&replica);
             if replica == STANDBY {
-                if was_awaited && rest == Rest::Forgotten {
+                if was_awaited && rest == AfterDeposit::Forgotten {
                     return Err(Loss::TakenOver);
                 }
                 continue;
             }
             self.deposited_bytes += calls.iter().map(|one| one.call.bytes()).sum::<usize>();
-            if rest == Rest::Forgotten || self.deposited_bytes > DEPOSITED_MAX {
+            if rest == AfterDeposit::Forgotten || self.deposited_bytes > DEPOSITED_MAX {
                 return Err(Loss::BeyondReplicas);
             }
-            if rest == Rest::More {
+            if rest == AfterDeposit::More {
                 self.heard_at = now;
                 self.awaited.insert(replica);
             }
@@ -278,7 +278,7 @@ mod tests {
         calls.into_iter().map(|(session, one)| (session, one.call)).collect()
     }
 
-    fn deposit(replica: u64, rest: Rest) -> Vec<Deposit<char>> {
+    fn deposit(replica: u64, rest: AfterDeposit) -> Vec<Deposit<char>> {
         vec![Deposit { replica, calls: Vec::new(), rest }]
     }
 
@@ -310,7 +310,7 @@ mod tests {
         for (session, numbers, repeats) in [(1, vec![], true), (2, vec![3], false)] {
             let opened = Opened { session, numbers, ..Opened::default() };
             assert!(matches!(recovery.opened(&mut journal, opened, true, Micros::ZERO), Ok(Step::Collect)));
-            resent(recovery.collected(&mut journal, deposit(STANDBY, Rest::Nothing), Micros::ZERO));
+            resent(recovery.collected(&mut journal, deposit(STANDBY, AfterDeposit::Nothing), Micros::ZERO));
             assert_eq!(matches!(recovery.resent(), Step::Open), repeats);
         }
     }
@@ -320,7 +320,7 @@ mod tests {
         let (mut journal, mut recovery) = (Journal::new(1_000), Recovery::default());
         let opened = Opened { membership: vec![REPLICA], ..Opened::default() };
         recovery.opened(&mut journal, opened, false, Micros::ZERO).unwrap();
-        resent(recovery.collected(&mut journal, deposit(REPLICA, Rest::Nothing), Micros::ZERO));
+        resent(recovery.collected(&mut journal, deposit(REPLICA, AfterDeposit::Nothing), Micros::ZERO));
         assert_eq!(journal.update_membership(Listed::default(), Micros::ZERO).unwrap().admit, [REPLICA]);
 
         recovery.opened(&mut journal, Opened::default(), false, Micros::ZERO).unwrap();
