@@ -11,7 +11,7 @@ use super::split::{by_shard, scatter};
 use super::state::RedisState;
 use super::wire::KeyCount;
 use crate::{Charge, Install, Keep, Prepare, Prepared, ReceiptHome, Session, StoreError, Take, Taken};
-use across::Across;
+use across::CrossShardTake;
 use futures::future::{join_all, try_join_all};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, DatasetOrigin, Liveness};
@@ -73,7 +73,7 @@ impl Shards {
         let placement = self.placement()?;
         let Some(shard) = only_shard(placement, &take) else {
             // Boxed, because it would enlarge the future of every request.
-            return Box::pin(Across::new(self.clone(), placement).take(take, until)).await;
+            return Box::pin(CrossShardTake::new(self.clone(), placement).take(take, until)).await;
         };
         if let Some(step) = &mut take.receipt {
             step.limits = self.state.receipt_room.on_shard(placement, shard, step.limits);

@@ -39,12 +39,12 @@ struct ShardTake {
 
 /// The shards as one request sees them. Its steps fail once the data has another placement.
 #[derive(Clone)]
-pub(super) struct Across {
+pub(super) struct CrossShardTake {
     shards: Shards,
     placement: Placement,
 }
 
-impl Across {
+impl CrossShardTake {
     pub(super) fn new(shards: Shards, placement: Placement) -> Self {
         Self { shards, placement }
     }

@@ -9,7 +9,7 @@
 //! Only the request's receipt is held to its shard's share of the room. The parts may exceed that, since a
 //! busy tenant's all fall on one shard, and they are retired as soon as the request is complete.
 
-use super::Across;
+use super::CrossShardTake;
 use crate::redis::split::frees;
 use crate::redis::timeouts::QUEUE_WAIT_MAX;
 use crate::{
@@ -21,7 +21,7 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
 use tokio::time::Instant;
 
-impl Across {
+impl CrossShardTake {
     pub(super) async fn take_once(
         &self,
         take: Take,
