@@ -58,7 +58,7 @@ struct PendingCall {
 }
 
 /// The requests for one script.
-struct Gathered {
+struct ScriptBatch {
     batch: TakeBatch,
     takes: Vec<Take>,
     waiters: Vec<Waiter>,
@@ -211,8 +211,8 @@ fn gather(
     placement: Placement,
     waiting: &mut Option<Job>,
     jobs: &mut mpsc::Receiver<Job>,
-) -> [Gathered; 2] {
-    let empty = |batch| Gathered { batch, takes: Vec::new(), waiters: Vec::new() };
+) -> [ScriptBatch; 2] {
+    let empty = |batch| ScriptBatch { batch, takes: Vec::new(), waiters: Vec::new() };
     let (mut plain, mut counted) = (empty(TakeBatch::default()), empty(TakeBatch::counted()));
     let now = Instant::now();
     while let Some(job) = waiting.take().or_else(|| jobs.try_recv().ok()) {
@@ -221,7 +221,8 @@ fn gather(
             job.waiter.answer(Err(StoreError::Unavailable));
             continue;
         }
-        let Gathered { batch, takes, waiters } = if job.take.is_plain() { &mut plain } else { &mut counted };
+        let ScriptBatch { batch, takes, waiters } =
+            if job.take.is_plain() { &mut plain } else { &mut counted };
         if takes.is_empty() {
             let expected = TAKES_MAX.min(1 + jobs.len());
             batch.reserve(&job.take, expected);
@@ -253,7 +254,7 @@ async fn call(
     shard: &ShardState,
     cell: &ConnectionCell,
     live: &Arc<LiveConnection>,
-    Gathered { batch, takes, .. }: Gathered,
+    ScriptBatch { batch, takes, .. }: ScriptBatch,
 ) -> Option<Result<Answered, Failure>> {
     if takes.is_empty() {
         return None;
