@@ -6,7 +6,7 @@ use quorate_limiter::cluster_time::Anchor;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{BucketId, Incarnation, Initial, Lease, LeaseEnd, Liveness};
 use quorate_quota::matching::{Request, Subject, window_bucket};
-use quorate_store::{AnyStore, Install, Keep, Prepare, RegionStore as _, Store as _};
+use quorate_store::{AnyStore, Install, KeptLease, Prepare, RegionStore as _, Store as _};
 
 /// Each tenant's tokens. No run spends half of them, so no bucket runs low.
 const GRANTED: Tokens = Tokens::whole(1_000);
@@ -24,7 +24,7 @@ pub async fn grant(core: &Core, store: &AnyStore, domain: &str, tenants: &[Strin
         let install = plan(core, domain, tenant, liveness);
         if install.lease.end == LeaseEnd::WithWindow {
             let Install { bucket, shape, initial, lease, .. } = install;
-            let keep = Keep::Allotment { tokens: Tokens::MAX, counted: Tokens::ZERO };
+            let keep = KeptLease::Allotment { tokens: Tokens::MAX, counted: Tokens::ZERO };
             let prepare = Prepare { bucket, shape, initial, seq: lease.seq, keep };
             store.prepare(vec![prepare]).await.expect("the store is there");
         }

@@ -6,7 +6,7 @@ use quorate_pool::{FEATURE_LEVEL, LeaseRequest, NAMES_INCARNATIONS, Op, Pool, Re
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{DebtRule, Hold, Initial, Lease, LeaseEnd, ReserveShape};
 use quorate_store::memory::MemoryStore;
-use quorate_store::{Charge, Install, Keep, Prepare, SessionState, Store as _, Take, TakeCharge};
+use quorate_store::{Charge, Install, KeptLease, Prepare, SessionState, Store as _, Take, TakeCharge};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -67,7 +67,7 @@ impl Cluster {
         let (region, (shape, initial)) = (self.region(id), no_reserve());
         region.seq += 1;
         let (seq, (read_seq, read_granted)) = (region.seq, region.read);
-        let prepare = Prepare { bucket: BUCKET, shape, initial, seq, keep: Keep::Lease(hold) };
+        let prepare = Prepare { bucket: BUCKET, shape, initial, seq, keep: KeptLease::Lease(hold) };
         let held = region.store.prepare(vec![prepare]).await.unwrap().1.remove(0);
         let request = LeaseRequest {
             read_seq,

@@ -19,7 +19,7 @@ use quorate_quota::amount::{DRIFT_PPM, Micros, Tokens};
 use quorate_quota::bucket::{BucketId, Hold, Incarnation};
 use quorate_quota::customers::Tenant;
 use quorate_raft::{Log, ProposeError};
-use quorate_store::{Keep, Prepare, Prepared, RegionStore, StoreError};
+use quorate_store::{KeptLease, Prepare, Prepared, RegionStore, StoreError};
 use quorate_telemetry::trace;
 use quorate_telemetry::trace::CAUSES_MAX;
 use quorate_telemetry::trace_span;
@@ -199,7 +199,7 @@ fn store_calls(
         let keeping = if region.core().link().is_cut_off() { Pool::keeping_most } else { Pool::keeping };
         let keeping = keeping(&pool, tracked.demand.policy, bucket, region.id()?, region.failovers());
         let keep = match if planted(Bug::StopAfterSending) { plan.hold.everything() } else { plan.hold } {
-            Holding::Rate(hold) | Holding::Slots(hold) => Keep::Lease(Hold {
+            Holding::Rate(hold) | Holding::Slots(hold) => KeptLease::Lease(Hold {
                 rate: hold.rate.discount(DRIFT_PPM),
                 tokens: hold.tokens + spec.overdraft,
                 kept: if planted(Bug::KeptShrunkInPoolFirst) { hold.kept } else { keeping.own.discounted() },
@@ -212,12 +212,12 @@ fn store_calls(
                 let standing = tracked.standing(&pool, &spec, me);
                 shape = shape.with_standing(standing.usable);
                 let lost = if spec.is_lost { standing.counted } else { Tokens::ZERO };
-                Keep::Allotment {
+                KeptLease::Allotment {
                     tokens: tokens + spec.overdraft,
                     counted: pool.allotment(bucket, me, epoch)? + lost,
                 }
             }
-            Holding::Permits(permits) => Keep::Permits { allowance: spec.permits?, permits },
+            Holding::Permits(permits) => KeptLease::Permits { allowance: spec.permits?, permits },
         };
         let (initial, seq) = (spec.initial, tracked.borrower.next_seq());
         let held_in = pool.record_incarnation(bucket, region.id()?);

@@ -17,12 +17,12 @@ pub struct Prepare {
     /// The sequence number of the coming lease request. The store then ignores any [`Install`] with a smaller
     /// one.
     pub seq: u64,
-    pub keep: Keep,
+    pub keep: KeptLease,
 }
 
 /// What a bucket keeps in a [`Prepare`]. It gives up the rest.
 #[derive(Clone, Copy, Debug)]
-pub enum Keep {
+pub enum KeptLease {
     /// Part of a lease. The rate is discounted for drift, like the installed one.
     Lease(Hold),
     /// At most `tokens` of a quota, the reserve included. `counted` is the allotment's total as the pool
@@ -37,8 +37,8 @@ impl Prepare {
     #[must_use]
     pub fn allowance(&self) -> Option<Allowance> {
         match self.keep {
-            Keep::Permits { allowance, .. } => Some(allowance),
-            Keep::Lease(_) | Keep::Allotment { .. } => None,
+            KeptLease::Permits { allowance, .. } => Some(allowance),
+            KeptLease::Lease(_) | KeptLease::Allotment { .. } => None,
         }
     }
 
@@ -57,15 +57,15 @@ impl Prepare {
         when: Moment,
     ) -> Prepared {
         let Shrunk { returned, burst, rate } = match self.keep {
-            Keep::Lease(hold) => {
+            KeptLease::Lease(hold) => {
                 let shrunk = bucket.shrink(bucket.holdable(hold, when));
                 bucket.fence(self.seq, session, when);
                 shrunk
             }
-            Keep::Allotment { tokens, counted } => {
+            KeptLease::Allotment { tokens, counted } => {
                 bucket.shrink_allotment(tokens, counted, self.seq, session, when)
             }
-            Keep::Permits { allowance, permits } => {
+            KeptLease::Permits { allowance, permits } => {
                 let (count, allowance) = in_use(&allowance);
                 let ShrunkPermits { held, available } =
                     leased::shrink(bucket, &count, &allowance, permits, when.now);

@@ -33,7 +33,7 @@ pub use consent::{Consent, Ticket};
 pub use contender::{Contender, Owner, TAKEOVER_AFTER};
 pub use data_file::{Content, DataFile, Written};
 pub use interface::{RegionStore, Store, StoreError};
-pub use lease::{Install, Keep, Prepare, Prepared};
+pub use lease::{Install, KeptLease, Prepare, Prepared};
 pub use quorate_quota::matching::CHARGES_MAX;
 pub use receipt::{
     FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptKept, ReceiptLimits, ReceiptOutcome,

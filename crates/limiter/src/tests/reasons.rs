@@ -16,7 +16,7 @@ use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBuc
 use quorate_quota::matching::{Request, Subject, bucket_id};
 use quorate_quota::policy::{Fraction, Mode, OnPartition, Policy, Reserve, Share};
 use quorate_quota::verdict::Reason;
-use quorate_store::{Install, Keep, Prepare, Store as _};
+use quorate_store::{Install, KeptLease, Prepare, Store as _};
 use std::sync::Arc;
 
 const POLICY: u32 = 1;
@@ -149,7 +149,7 @@ async fn a_replica_without_its_member_does_not_take_a_returned_reserve_for_a_spe
         shape,
         initial: Initial::Window(replica.core.time().for_store(window).unwrap()),
         seq: 1,
-        keep: Keep::Allotment { tokens: Tokens::ZERO, counted: -shape.cap },
+        keep: KeptLease::Allotment { tokens: Tokens::ZERO, counted: -shape.cap },
     };
     assert!(replica.store.prepare(vec![has_returned_all]).await.unwrap().1[0].burst < Tokens::ZERO);
     replica.core.faults().set_cut_off(true);

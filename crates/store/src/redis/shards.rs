@@ -10,7 +10,7 @@ use super::shard_clock::ShardClock;
 use super::split::{by_shard, scatter};
 use super::state::RedisState;
 use super::wire::KeyCount;
-use crate::{Charge, Install, Keep, Prepare, Prepared, ReceiptHome, Session, StoreError, Take, Taken};
+use crate::{Charge, Install, KeptLease, Prepare, Prepared, ReceiptHome, Session, StoreError, Take, Taken};
 use across::CrossShardTake;
 use futures::future::{join_all, try_join_all};
 use quorate_quota::amount::{Micros, Tokens};
@@ -136,7 +136,7 @@ impl Shards {
             let (lane, clock) = self.lane(shard)?;
             for prepare in &mut prepares {
                 prepare.initial = clock.initial(prepare.initial);
-                if let Keep::Permits { allowance, .. } = &mut prepare.keep {
+                if let KeptLease::Permits { allowance, .. } = &mut prepare.keep {
                     *allowance = clock.allowance(*allowance);
                 }
             }

@@ -1,8 +1,8 @@
 //! Turns answered calls into ones that do what their answers said, whatever they find.
 
 use crate::{
-    Charge, ChargeOutcome, FoundReceipt, Keep, Prepare, Prepared, ReceiptAction, ReceiptKept, ReceiptOutcome,
-    ReceiptStep, Take, Taken,
+    Charge, ChargeOutcome, FoundReceipt, KeptLease, Prepare, Prepared, ReceiptAction, ReceiptKept,
+    ReceiptOutcome, ReceiptStep, Take, Taken,
 };
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
@@ -56,8 +56,8 @@ fn forced(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
     has_effect.then_some(again)
 }
 
-/// Whether a retry of this `age` is sent again for its first attempt, which nobody remembers if its answer was
-/// lost. Once the receipt that it has `found` may have expired, that could charge twice.
+/// Whether a retry of this `age` is sent again for its first attempt, which nobody remembers if its answer
+/// was lost. Once the receipt that it has `found` may have expired, that could charge twice.
 fn stands_for_first(step: &ReceiptStep, found: FoundReceipt, age: Micros) -> bool {
     found.is_same
         && matches!(step.action, ReceiptAction::Issue | ReceiptAction::Settle)
@@ -123,14 +123,14 @@ impl PrepareAgain {
     #[must_use]
     pub fn new(prepare: Prepare, prepared: &Prepared) -> Self {
         let (keep, answered) = match prepare.keep {
-            Keep::Lease(hold) => {
+            KeptLease::Lease(hold) => {
                 let hold = Hold { burst: prepared.burst, rate: prepared.rate, kept: hold.kept, ..Hold::ALL };
-                (Keep::Lease(hold), prepared.returned)
+                (KeptLease::Lease(hold), prepared.returned)
             }
-            Keep::Allotment { counted, .. } => {
-                (Keep::Allotment { tokens: Tokens::MAX, counted }, prepared.burst)
+            KeptLease::Allotment { counted, .. } => {
+                (KeptLease::Allotment { tokens: Tokens::MAX, counted }, prepared.burst)
             }
-            Keep::Permits { .. } => (prepare.keep, prepared.burst),
+            KeptLease::Permits { .. } => (prepare.keep, prepared.burst),
         };
         Self { prepare: Prepare { keep, ..prepare }, answered }
     }
@@ -145,10 +145,10 @@ impl PrepareAgain {
     ) -> Prepared {
         let prepared = self.prepare.apply_to(bucket, in_use, session, when);
         let more = match self.prepare.keep {
-            Keep::Lease(_) if bucket.shape().slide().is_none() => self.answered - prepared.returned,
-            Keep::Allotment { .. } => prepared.burst - self.answered,
-            Keep::Lease(_) => return prepared,
-            Keep::Permits { .. } => {
+            KeptLease::Lease(_) if bucket.shape().slide().is_none() => self.answered - prepared.returned,
+            KeptLease::Allotment { .. } => prepared.burst - self.answered,
+            KeptLease::Lease(_) => return prepared,
+            KeptLease::Permits { .. } => {
                 bucket.shrink(Hold { burst: self.answered, ..Hold::ALL });
                 return prepared;
             }

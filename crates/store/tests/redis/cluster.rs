@@ -17,8 +17,8 @@ use quorate_store::accounts::Accounts;
 use quorate_store::link::{Mailbox, ReplicaLink as _};
 use quorate_store::redis::{RedisConfig, RedisStore};
 use quorate_store::{
-    AnyStore, Charge, CountCharge, Install, Keep, Listing, Prepare, ReceiptId, ReceiptLimits, ReceiptStep,
-    Session, Store, StoreError, Take,
+    AnyStore, Charge, CountCharge, Install, KeptLease, Listing, Prepare, ReceiptId, ReceiptLimits,
+    ReceiptStep, Session, Store, StoreError, Take,
 };
 use quorate_testing::untimed;
 
@@ -310,7 +310,7 @@ async fn leases_reach_every_shard(store: &RedisStore) {
         shape: b.shape,
         initial: Initial::Full,
         seq: 1,
-        keep: permits.map_or(Keep::Lease(Hold::RESERVE), |allowance| Keep::Permits {
+        keep: permits.map_or(KeptLease::Lease(Hold::RESERVE), |allowance| KeptLease::Permits {
             allowance,
             permits: Tokens::ZERO,
         }),

@@ -13,7 +13,7 @@ use quorate_store::ReceiptAction::{Issue, Read, Settle};
 use quorate_store::link::{OtherDaemons, ReplicaLink, SIGNED_OFF};
 use quorate_store::redis::{RedisConfig, RedisStore};
 use quorate_store::{
-    CountPage, CountStatus, Install, Keep, KeyCursor, Listing, Prepare, Prepared, ReceiptLimits,
+    CountPage, CountStatus, Install, KeptLease, KeyCursor, Listing, Prepare, Prepared, ReceiptLimits,
     ReceiptOutcome, ReceiptStep, Session, StopNote, Store, StoreError, TAKEOVER_AFTER, Take, Taken,
 };
 use quorate_telemetry::Metrics;
@@ -181,7 +181,7 @@ async fn what_the_pool_has_granted_is_there_again_and_what_it_got_back_is_gone()
     let (shape, initial) = (ReserveShape::windowed(Tokens::whole(10)), Initial::Window(window));
     let quota = TestBucket { shape, initial, ..bucket(1, 0, 0) };
     let prepare = |seq, tokens| {
-        let keep = Keep::Allotment { tokens: Tokens::whole(tokens), counted: Tokens::ZERO };
+        let keep = KeptLease::Allotment { tokens: Tokens::whole(tokens), counted: Tokens::ZERO };
         store.prepare(vec![Prepare { bucket: quota.id, shape, initial, seq, keep }])
     };
     save(&redis).await;

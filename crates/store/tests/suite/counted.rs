@@ -6,7 +6,7 @@ use quorate_quota::bucket::{BucketId, Initial, Lease, LeaseEnd, ReserveShape};
 use quorate_quota::counted::{Allowance, CountAction, CountKind, CountOutcome, LeasedPermits, PermitId};
 use quorate_store::resend::takes_again;
 use quorate_store::{
-    AnyStore, Charge, ChargeOutcome, CountCharge, Install, Keep, Prepare, Store, StoreError, Take,
+    AnyStore, Charge, ChargeOutcome, CountCharge, Install, KeptLease, Prepare, Store, StoreError, Take,
     TakeCharge, Taken,
 };
 use std::cell::Cell;
@@ -132,7 +132,7 @@ async fn leased_permits(store: &AnyStore) {
             shape: ReserveShape::default(),
             initial: Initial::Full,
             seq,
-            keep: Keep::Permits { allowance: c.allowance, permits: Tokens::whole(hold) },
+            keep: KeptLease::Permits { allowance: c.allowance, permits: Tokens::whole(hold) },
         };
         let (now, prepared) = store.prepare(vec![request]).await.unwrap();
         (now, prepared[0].level.floor(), prepared[0].burst.floor())

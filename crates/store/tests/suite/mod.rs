@@ -13,7 +13,7 @@ use quorate_quota::bucket::{
 };
 use quorate_quota::calendar::Window;
 use quorate_store::{
-    AnyStore, Charge, Install, Keep, KeyCursor, Prepare, RegionStore, Session, Store, StoreError, Take,
+    AnyStore, Charge, Install, KeptLease, KeyCursor, Prepare, RegionStore, Session, Store, StoreError, Take,
 };
 use quorate_testing::HANG;
 use std::cell::Cell;
@@ -135,7 +135,7 @@ async fn policy_change_creates_no_tokens(store: &AnyStore) {
 
 pub fn prepare(b: TestBucket, burst: i64, rate: i64) -> Prepare {
     let hold = Hold { burst: Tokens::whole(burst), rate: Rate::per_second(rate), ..Hold::ALL };
-    Prepare { bucket: b.id, shape: b.shape, initial: b.initial, seq: 0, keep: Keep::Lease(hold) }
+    Prepare { bucket: b.id, shape: b.shape, initial: b.initial, seq: 0, keep: KeptLease::Lease(hold) }
 }
 
 fn install(b: TestBucket, (seq, push): (u64, u32), granted: i64, burst: i64, deadline: Micros) -> Install {

@@ -8,7 +8,9 @@ use super::{Scripts, Server, TEST_CLOCK, seeds};
 use crate::memory::MemoryStore;
 use crate::redis::checkpoint::{ClockCheckpoint, MachineClocks};
 use crate::redis::wire::{self, CallOptions, TakeBatch};
-use crate::{Charge, CountCharge, Install, Keep, Prepare, Session, SessionState, Store, Take, TakeCharge};
+use crate::{
+    Charge, CountCharge, Install, KeptLease, Prepare, Session, SessionState, Store, Take, TakeCharge,
+};
 use fred::prelude::*;
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -293,7 +295,7 @@ impl<'a> Crowd<'a> {
         let (bucket, shape, initial) = limit.bucket(self.now());
         self.redis.seq += 1;
         let (seq, keys, scripts) = (self.redis.seq, &self.redis.keys, self.redis.scripts);
-        let prepares = vec![Prepare { bucket, shape, initial, seq, keep: Keep::Lease(Hold::RESERVE) }];
+        let prepares = vec![Prepare { bucket, shape, initial, seq, keep: KeptLease::Lease(Hold::RESERVE) }];
         let answer = self.redis.run(&scripts.prepare, keys.prepare(self.time_range(), &prepares));
         let expected = wire::decode_prepare(answer.await.unwrap(), 1).unwrap();
         assert_eq!(self.memory.prepare(prepares).await.unwrap(), expected, "{limit:?}");

@@ -8,8 +8,8 @@ use crate::redis::scripts::{ScriptCall, Scripts, run};
 use crate::redis::wire::{self, AnswerCopy, CallOptions, KeyPrefix, SessionKeys, TakeBatch, TakeScript};
 use crate::resend::{Memory, PrepareAgain};
 use crate::{
-    Charge, ChargeOutcome, Install, Keep, Prepare, ReceiptAction, ReceiptStep, Receipts, Take, TakeCharge,
-    UsageCharge, UsageCounts, UsageRefund,
+    Charge, ChargeOutcome, Install, KeptLease, Prepare, ReceiptAction, ReceiptStep, Receipts, Take,
+    TakeCharge, UsageCharge, UsageCounts, UsageRefund,
 };
 use bytes::Bytes;
 use fred::prelude::*;
@@ -473,10 +473,16 @@ impl<'a> Trace<'a> {
             // The pool counts nothing, an allotment, or a returned reserve.
             let counted = Tokens([0, self.amount() / 4, -shape.cap.0 / 2][self.rng.random_range(0..3_usize)]);
             let keep = match self.rng.random_range(0..8) {
-                4.. if shape.is_windowed() => Keep::Allotment { tokens, counted },
-                0 => Keep::Lease(Hold::RESERVE),
-                1 => Keep::Lease(Hold::ALL),
-                n => Keep::Lease(Hold { burst, rate, tokens, keeps_empty_burst: n == 2, kept: self.kept() }),
+                4.. if shape.is_windowed() => KeptLease::Allotment { tokens, counted },
+                0 => KeptLease::Lease(Hold::RESERVE),
+                1 => KeptLease::Lease(Hold::ALL),
+                n => KeptLease::Lease(Hold {
+                    burst,
+                    rate,
+                    tokens,
+                    keeps_empty_burst: n == 2,
+                    kept: self.kept(),
+                }),
             };
             prepares.push(Prepare { bucket, shape, initial, seq: self.rng.random_range(1..6), keep });
         }
@@ -496,7 +502,7 @@ impl<'a> Trace<'a> {
         for (prepare, again) in prepares.iter().zip(&again) {
             let prepared = self.model.prepare(prepare, is_again.then_some(again), &self.counts, when);
             let has_room = prepared.level < self.model.buckets[&prepare.bucket].cap();
-            let is_lease = matches!(prepare.keep, Keep::Lease(_));
+            let is_lease = matches!(prepare.keep, KeptLease::Lease(_));
             self.coverage.returned_by_hold +=
                 u64::from(is_lease && has_room && prepared.returned.is_positive());
             self.coverage.forecasts += u64::from(prepared.forecast.steps().count() > 2);
@@ -607,7 +613,7 @@ impl<'a> Trace<'a> {
             let (bucket, allowance) = self.inputs.permits(&mut self.rng);
             self.seq += self.rng.random_range(0..2_u64);
             let permits = Tokens(self.rng.random_range(-8_000_000..8_000_000)).or_zero();
-            let keep = Keep::Permits { allowance, permits };
+            let keep = KeptLease::Permits { allowance, permits };
             prepares.push(Prepare {
                 bucket,
                 shape: ReserveShape::default(),
@@ -624,7 +630,7 @@ impl<'a> Trace<'a> {
         for prepare in &prepares {
             let prepared = self.model.prepare(prepare, None, &self.counts, when);
             let holds_more =
-                matches!(prepare.keep, Keep::Permits { permits, .. } if prepared.burst > permits);
+                matches!(prepare.keep, KeptLease::Permits { permits, .. } if prepared.burst > permits);
             let after = self.model.advanced(prepare.bucket, ReserveShape::default(), Initial::Full, when);
             self.coverage.kept += u64::from(holds_more && after.lease_burst_and_deadline().0.is_positive());
             expected.push(prepared);

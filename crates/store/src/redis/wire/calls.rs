@@ -8,7 +8,7 @@ use crate::redis::placement::Placement;
 use crate::redis::scripts::ScriptCall;
 use crate::redis::timeouts::META_TTL;
 use crate::resend::PrepareAgain;
-use crate::{Install, Keep, Prepare};
+use crate::{Install, KeptLease, Prepare};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
@@ -329,7 +329,7 @@ impl SessionKeys {
         self.call(time_range, keys, shapes, rest)
     }
 
-    /// Like [`Self::prepare`], for buckets with [`Keep::Permits`].
+    /// Like [`Self::prepare`], for buckets with [`KeptLease::Permits`].
     pub fn prepare_permits(&self, time_range: TimeRange, prepares: &[Prepare]) -> ScriptCall {
         let mut rest = Vec::new();
         for prepare in prepares {
@@ -378,14 +378,14 @@ impl SessionKeys {
 }
 
 /// See `prepare.lua`. `prepare_permits.lua` takes only the first number.
-fn keep_on_wire(keep: Keep) -> [i64; 5] {
+fn keep_on_wire(keep: KeptLease) -> [i64; 5] {
     match keep {
-        Keep::Lease(Hold { burst, rate, tokens, keeps_empty_burst, kept }) => {
+        KeptLease::Lease(Hold { burst, rate, tokens, keeps_empty_burst, kept }) => {
             let tokens = if keeps_empty_burst { -1 - exact(tokens.0) } else { exact(tokens.0) };
             [exact(burst.0), exact(rate.0), tokens, exact(kept.burst.0), exact(kept.rate.0)]
         }
-        Keep::Allotment { tokens, counted } => [counted.0, -1, exact(tokens.0), 0, 0],
-        Keep::Permits { permits, .. } => [exact(permits.0), 0, 0, 0, 0],
+        KeptLease::Allotment { tokens, counted } => [counted.0, -1, exact(tokens.0), 0, 0],
+        KeptLease::Permits { permits, .. } => [exact(permits.0), 0, 0, 0, 0],
     }
 }
 
