@@ -1,7 +1,7 @@
 //! Sends again what a store has forgotten, as after a failover to a copy that lagged. Nothing here does I/O,
 //! so the daemon and the simulation run the same code.
 //!
-//! A daemon numbers its calls and keeps the last ones in its [`Memory`]. The store keeps the numbers too, so
+//! A daemon numbers its calls and keeps the last ones in its [`CallLog`]. The store keeps the numbers too, so
 //! the daemon can tell which answered calls a server lacks. In a [`Recovery`] the member gathers those of all
 //! daemons, and sends them again at their former store times. They must then do what their answers said: see
 //! [`takes_again`] and [`PrepareAgain`]. A daemon that stops hands its [`Journal`] to a member.
@@ -16,7 +16,7 @@ mod recovery;
 pub use again::{PrepareAgain, takes_again};
 pub use answers::{Answers, LastAnswer};
 pub use journal::{Journal, Listed, MembershipChange};
-pub use memory::{Call, Effect, Memory, Remembered, SequenceNumber};
+pub use memory::{Call, CallLog, Effect, Remembered, SequenceNumber};
 pub use recovery::{
     AfterDeposit, Deposit, Enrolment, Loss, Opened, Recovery, Rejoin, RejoinStep, STANDBY, Standing, Step,
 };

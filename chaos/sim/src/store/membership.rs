@@ -7,7 +7,7 @@ use super::change::{DaemonId, Placed};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_store::resend::{
-    Deposit, Journal, Listed, MembershipChange, Memory, Opened, STRUCK_OFF_AFTER, SequenceNumber, Standing,
+    CallLog, Deposit, Journal, Listed, MembershipChange, Opened, STRUCK_OFF_AFTER, SequenceNumber, Standing,
 };
 use std::collections::BTreeMap;
 
@@ -31,7 +31,7 @@ pub enum Entry {
     Admitted(Micros),
     Pleads,
     /// It has stopped, and left these calls for the member.
-    Leaves(Box<Memory<Placed>>),
+    Leaves(Box<CallLog<Placed>>),
 }
 
 /// Why a script does not run a call.

@@ -89,7 +89,7 @@ impl Writers {
         Ok(BusyWriter { writers: Arc::clone(self), sequence })
     }
 
-    /// See [`Memory::expected`](resend::Memory::expected).
+    /// See [`Memory::expected`](resend::CallLog::expected).
     pub(super) fn expected(&self) -> Vec<u64> {
         self.journal().memory.expected().filter(|_| !planted(Bug::RollbackUndetected)).collect()
     }

@@ -3,7 +3,7 @@
 //! Each answer has the total of its count. So the daemons of a region together know what a store had not
 //! reported when it lost its data.
 
-use super::memory::{Call, Memory};
+use super::memory::{Call, CallLog};
 use crate::{Take, Taken, UsageCharge};
 use bytes::Bytes;
 use quorate_quota::amount::Micros;
@@ -53,7 +53,7 @@ impl Answers {
     }
 }
 
-impl<C: Call> Memory<C> {
+impl<C: Call> CallLog<C> {
     /// Notes charges of `usage` that have failed for their callers `at` this time, and may have counted.
     pub fn note_unanswered<'a>(&mut self, at: Micros, usage: impl IntoIterator<Item = &'a UsageCharge>) {
         let unanswered = &mut self.unanswered.0;
@@ -131,8 +131,8 @@ mod tests {
         }
     }
 
-    fn memory_of(calls_max: usize, calls: &[(i64, &[(u8, i64, i64)])]) -> Memory<Batch> {
-        let mut memory = Memory::new(calls_max);
+    fn memory_of(calls_max: usize, calls: &[(i64, &[(u8, i64, i64)])]) -> CallLog<Batch> {
+        let mut memory = CallLog::new(calls_max);
         for &(second, requests) in calls {
             let (sequence, at) = (memory.begin().unwrap(), Micros::seconds(second));
             memory.remember(sequence, at, Effect::Data, Batch(at, requests.to_vec()));

@@ -1,7 +1,7 @@
 //! All that a daemon knows about the calls on one shard: its own, and those that others have handed to it.
 
 use super::SEQUENCE_TTL;
-use super::memory::{Call, Memory, REMEMBERED_FOR, Remembered};
+use super::memory::{Call, CallLog, REMEMBERED_FOR, Remembered};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
@@ -17,7 +17,7 @@ const SESSIONS_MAX: usize = 64;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Journal<C> {
     /// A member's goes back to the first of `sessions`.
-    pub memory: Memory<C>,
+    pub memory: CallLog<C>,
     /// The highest term of a recovery that the daemon knows.
     term: u64,
     /// The members' sessions that have followed each other without a gap in `memory`, the oldest first.
@@ -25,7 +25,7 @@ pub struct Journal<C> {
     /// The replicas that may write, although no remembered call has admitted them.
     unconfirmed: BTreeSet<u64>,
     /// The calls of replicas that have stopped in order, and when a member has taken them.
-    pub(super) stopped: BTreeMap<u64, (Micros, Memory<C>)>,
+    pub(super) stopped: BTreeMap<u64, (Micros, CallLog<C>)>,
     #[serde(skip)]
     bytes_max: usize,
 }
@@ -55,10 +55,10 @@ impl<C> Journal<C> {
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         let (term, sessions, unconfirmed, stopped) = Default::default();
-        Self { memory: Memory::new(bytes_max), term, sessions, unconfirmed, stopped, bytes_max }
+        Self { memory: CallLog::new(bytes_max), term, sessions, unconfirmed, stopped, bytes_max }
     }
 
-    /// See [`Memory::convert`].
+    /// See [`CallLog::convert`].
     pub fn convert<D>(&self, mut convert: impl FnMut(&Remembered<C>) -> Option<D>) -> Option<Journal<D>> {
         let memory = self.memory.convert(&mut convert)?;
         let stopped = self.stopped.iter().map(|(id, (at, of))| Some((*id, (*at, of.convert(&mut convert)?))));
@@ -132,7 +132,7 @@ impl<C: Call> Journal<C> {
     }
 
     /// Takes the `calls` of a `replica` that has stopped, at this store time.
-    pub fn inherit(&mut self, replica: u64, mut calls: Memory<C>, now: Micros) {
+    pub fn inherit(&mut self, replica: u64, mut calls: CallLog<C>, now: Micros) {
         calls.resume(self.bytes_max);
         if planted(Bug::HandedCallsDropped) {
             calls.require_none();

@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 pub(super) const REMEMBERED_FOR: Micros = Micros::seconds(60);
 /// Each writer takes 8 bytes in the store, which every call reads.
 const WRITERS_MAX: usize = 4_096;
-/// The most calls whose [absence](Memory::disown) is remembered.
+/// The most calls whose [absence](CallLog::disown) is remembered.
 const DISOWNED_MAX: usize = 1_024;
 
 /// What a daemon needs to send a call again.
@@ -75,7 +75,7 @@ struct Writer {
 
 /// What a daemon knows of its calls. With serde it is a stored format: see [`Journal`](super::Journal).
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Memory<C> {
+pub struct CallLog<C> {
     writers: Vec<Writer>,
     pub(super) calls: VecDeque<Remembered<C>>,
     /// The store time of the last call that is forgotten.
@@ -94,7 +94,7 @@ pub struct Memory<C> {
     pub(super) unanswered: Unanswered,
 }
 
-impl<C> Memory<C> {
+impl<C> CallLog<C> {
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         let (writers, calls, dropped_at, disowned, idle, unanswered) = Default::default();
@@ -114,7 +114,7 @@ impl<C> Memory<C> {
     /// The same with each call in another form. `None` if one has none.
     ///
     /// It is as if it had been stored and read: [`Self::resume`] makes it usable.
-    pub fn convert<D>(&self, convert: &mut impl FnMut(&Remembered<C>) -> Option<D>) -> Option<Memory<D>> {
+    pub fn convert<D>(&self, convert: &mut impl FnMut(&Remembered<C>) -> Option<D>) -> Option<CallLog<D>> {
         let convert = |one: &Remembered<C>| {
             Some(Remembered {
                 sequence: one.sequence,
@@ -123,17 +123,17 @@ impl<C> Memory<C> {
                 call: convert(one)?,
             })
         };
-        Some(Memory {
+        Some(CallLog {
             writers: self.writers.clone(),
             calls: self.calls.iter().map(convert).collect::<Option<_>>()?,
             dropped_at: self.dropped_at,
             disowned: self.disowned.clone(),
-            ..Memory::new(0)
+            ..CallLog::new(0)
         })
     }
 }
 
-impl<C: Call> Memory<C> {
+impl<C: Call> CallLog<C> {
     /// Takes over from a daemon that has stopped.
     pub fn resume(&mut self, bytes_max: usize) {
         (self.idle, self.has_stopped) = ((0..self.writers.len()).rev().collect(), false);
@@ -278,7 +278,7 @@ pub(super) mod tests {
         }
     }
 
-    pub(in crate::resend) fn call(memory: &mut Memory<char>, second: i64, name: Option<char>) {
+    pub(in crate::resend) fn call(memory: &mut CallLog<char>, second: i64, name: Option<char>) {
         let sequence = memory.begin().unwrap();
         match name {
             Some(name) => memory.remember(sequence, Micros::seconds(second), Effect::Data, name),
@@ -288,7 +288,7 @@ pub(super) mod tests {
     }
 
     /// Each call's name, and the numbers of its sequence number.
-    fn lacking(memory: &mut Memory<char>, stored: &[u64]) -> Option<Vec<(char, u64, u64)>> {
+    fn lacking(memory: &mut CallLog<char>, stored: &[u64]) -> Option<Vec<(char, u64, u64)>> {
         Some(
             memory
                 .lacking(stored)?
@@ -300,7 +300,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_store_lacks_the_calls_after_its_numbers() {
-        let mut memory = Memory::new(1_000);
+        let mut memory = CallLog::new(1_000);
         let busy = memory.begin().unwrap();
         [Some('a'), None, Some('b'), None].into_iter().for_each(|name| call(&mut memory, 1, name));
         memory.remember(busy, Micros::seconds(1), Effect::Data, 'c');
@@ -313,12 +313,12 @@ pub(super) mod tests {
 
     #[test]
     fn a_store_that_lacks_a_forgotten_call_has_lost_data() {
-        let mut short = Memory::new(25);
+        let mut short = CallLog::new(25);
         "abc".chars().for_each(|name| call(&mut short, 1, Some(name)));
         assert_eq!(lacking(&mut short, &[0]), None);
         assert_eq!(lacking(&mut short, &[1]).unwrap().len(), 2);
 
-        let mut old = Memory::new(1_000);
+        let mut old = CallLog::new(1_000);
         call(&mut old, 1, Some('a'));
         call(&mut old, 900, None);
         assert_eq!(lacking(&mut old, &[0]).unwrap().len(), 1, "only a later change makes it forget");
@@ -328,7 +328,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_call_without_an_answer_is_not_expected_and_keeps_its_number() {
-        let mut memory = Memory::<char>::new(1_000);
+        let mut memory = CallLog::<char>::new(1_000);
         let lost = memory.begin().unwrap();
         memory.end(lost);
         assert_eq!(memory.begin(), Some(SequenceNumber { writer: 0, after: 0, number: 2 }));
@@ -337,7 +337,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_former_primary_that_has_run_a_disowned_call_will_not_do() {
-        let mut memory = Memory::new(1_000);
+        let mut memory = CallLog::new(1_000);
         call(&mut memory, 1, Some('a'));
         let unanswered = memory.begin().unwrap();
         memory.disown(unanswered);
@@ -349,7 +349,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_successor_goes_on_with_the_numbers_and_the_calls() {
-        let mut first = Memory::new(1_000);
+        let mut first = CallLog::new(1_000);
         call(&mut first, 1, Some('a'));
         first.stop();
         assert_eq!(first.begin(), None);

@@ -222,7 +222,7 @@ pub enum Standing {
 pub enum RejoinStep {
     /// Uses the server.
     Serve,
-    /// Leaves all servers, and deposits what this one [lacks](super::Memory::lacking) by these numbers. Then
+    /// Leaves all servers, and deposits what this one [lacks](super::CallLog::lacking) by these numbers. Then
     /// it signs again.
     Deposit(Vec<u64>),
     /// Signs again later. This says what the member has yet to do.
@@ -269,7 +269,7 @@ impl Rejoin {
 mod tests {
     use super::*;
     use crate::resend::memory::tests::call;
-    use crate::resend::{Listed, Memory};
+    use crate::resend::{CallLog, Listed};
 
     const REPLICA: u64 = 7;
 
@@ -295,7 +295,7 @@ mod tests {
 
     #[test]
     fn the_calls_of_stopped_daemons_are_resent_in_order_and_under_their_sessions() {
-        let (mut journal, mut replica) = (restarted_member(), Memory::new(1_000));
+        let (mut journal, mut replica) = (restarted_member(), CallLog::new(1_000));
         call(&mut replica, 2, Some('x'));
         call(&mut replica, 5, Some('y'));
         journal.inherit(REPLICA, replica, Micros::seconds(6));

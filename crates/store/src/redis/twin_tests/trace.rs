@@ -6,7 +6,7 @@ use super::model::{BucketModel, CountModel};
 use crate::redis::error::CallError;
 use crate::redis::scripts::{ScriptCall, Scripts, run};
 use crate::redis::wire::{self, AnswerCopy, CallOptions, KeyPrefix, SessionKeys, TakeBatch, TakeScript};
-use crate::resend::{Memory, PrepareAgain};
+use crate::resend::{CallLog, PrepareAgain};
 use crate::{
     Charge, ChargeOutcome, Install, KeptLease, Prepare, ReceiptAction, ReceiptStep, Receipts, Take,
     TakeCharge, UsageCharge, UsageCounts, UsageRefund,
@@ -34,7 +34,7 @@ fn usual_debt(shape: ReserveShape) -> DebtRule {
 
 /// One random history, applied to both Redis and the model.
 pub(super) struct Trace<'a> {
-    calls: Memory<crate::redis::writers::Call>,
+    calls: CallLog<crate::redis::writers::Call>,
     pub(super) rng: StdRng,
     pub(super) client: &'a Client,
     pub(super) scripts: &'a Scripts,
@@ -77,7 +77,7 @@ impl<'a> Trace<'a> {
         let shapes = vec![(ReserveShape::default(), Initial::Full); 5];
         let (dataset_id, counts) = (seed + 1, CountModel::default());
         let mut trace = Self {
-            calls: Memory::new(0),
+            calls: CallLog::new(0),
             rng,
             client,
             scripts,
