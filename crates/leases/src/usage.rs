@@ -106,7 +106,7 @@ pub(super) struct UsageReports {
 #[derive(Debug)]
 struct Sent {
     id: ReportId,
-    about: About,
+    about: ReportedDataset,
     counts: Vec<StoredCount>,
     read_at: Micros,
     sent_at: Micros,
@@ -122,7 +122,7 @@ struct Unsent {
 
 /// The data whose counts a report of usage carries.
 #[derive(Clone, Copy, Debug)]
-enum About {
+enum ReportedDataset {
     /// The counts of the store's dataset, and perhaps the gaps up to this number.
     Store { data: u64, gap: Option<u64> },
     /// The copied counts of this dataset.
@@ -334,7 +334,7 @@ impl UsageReports {
                 region,
                 (me, epoch),
                 session,
-                (About::LostData(data), counts, now),
+                (ReportedDataset::LostData(data), counts, now),
                 Micros::ZERO,
                 now,
             );
@@ -386,7 +386,7 @@ impl UsageReports {
                 region,
                 (me, epoch),
                 session,
-                (About::Store { data, gap }, counts, at),
+                (ReportedDataset::Store { data, gap }, counts, at),
                 complete_until,
                 now,
             );
@@ -402,7 +402,7 @@ impl UsageReports {
         region: &Region<impl Log, impl RegionStore>,
         (me, epoch): (RegionId, u64),
         session: Session,
-        (about, counts, read_at): (About, Vec<StoredCount>, Micros),
+        (about, counts, read_at): (ReportedDataset, Vec<StoredCount>, Micros),
         until: Micros,
         now: Micros,
     ) {
@@ -411,9 +411,9 @@ impl UsageReports {
         let report = Box::new(UsageReport { region: me, epoch, seq, periods, complete_until: until });
         self.unconfirmed_since.get_or_insert(now);
         let report = match about {
-            About::Store { gap: None, .. } => Op::ReportUsage(report),
-            About::Store { gap: Some(_), .. } => Op::ReportGap(report),
-            About::LostData(data) => Op::ReportFormerUsage(report, data),
+            ReportedDataset::Store { gap: None, .. } => Op::ReportUsage(report),
+            ReportedDataset::Store { gap: Some(_), .. } => Op::ReportGap(report),
+            ReportedDataset::LostData(data) => Op::ReportFormerUsage(report, data),
         };
         self.hold(region, (report, &counts), session, now);
         self.sent = Some(Sent { id: (epoch, seq), about, counts, read_at, sent_at: now });
@@ -453,9 +453,9 @@ impl UsageReports {
     fn confirm(&mut self, region: &Region<impl Log, impl RegionStore>, sent: Sent, now: Micros) {
         self.unconfirmed_since = None;
         self.pace.confirm(now - sent.sent_at);
-        let (About::Store { data, .. } | About::LostData(data)) = sent.about;
+        let (ReportedDataset::Store { data, .. } | ReportedDataset::LostData(data)) = sent.about;
         self.copies.confirm(data, &sent.counts);
-        if let About::Store { gap, .. } = sent.about {
+        if let ReportedDataset::Store { gap, .. } = sent.about {
             region.core().gaps().set_logged(gap.unwrap_or(0));
             self.settled_after_loss = used_before_loss(region, &sent.counts);
             let (store, age) = (region.session_store(), age_of(sent.read_at));

@@ -1,7 +1,7 @@
 //! Deletes the counts of erased customers from the store and from the copies, since their labels have the
 //! name. `pool/apply/erase.rs` has all steps of an erasure.
 
-use super::{About, UsageReports};
+use super::{ReportedDataset, UsageReports};
 use crate::region::Region;
 use bytes::Bytes;
 use quorate_pool::{ConfirmErasures, ErasedNames, Op, RegionId};
@@ -95,7 +95,7 @@ impl UsageReports {
         now: Micros,
     ) {
         self.copies.erase(|bucket, label| names.in_label(bucket, label));
-        let about = About::Store { data: session.dataset_id, gap: None };
+        let about = ReportedDataset::Store { data: session.dataset_id, gap: None };
         self.report(region, (me, epoch), session, (about, Vec::new(), now), Micros::ZERO, now);
         let confirm = ConfirmErasures { region: me, epoch, seq: self.seq, number };
         self.unsent.iter_mut().for_each(|unsent| unsent.report.push(Op::ConfirmErasures(confirm)));
