@@ -16,7 +16,7 @@ mod reading;
 pub use self::reading::{Reading, read_buckets};
 
 use super::borrowed::Borrowed;
-use super::borrower::Chore;
+use super::borrower::MaintenanceRequest;
 use super::region::Region;
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{KEEPS_BOOKS, Op, Pool, Reconcile, Reconciled, RegionId, Statement};
@@ -247,7 +247,7 @@ fn renew(
         if let Some(tracked) =
             borrowed.get_mut(&bucket).filter(|tracked| !tracked.borrower.awaits_answer(now))
         {
-            tracked.borrower.assign(Chore::Renew);
+            tracked.borrower.assign(MaintenanceRequest::Renew);
         }
     }
 }

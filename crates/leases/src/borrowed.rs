@@ -1,7 +1,7 @@
 //! The buckets that the lease loop tracks, with two queues: when to consider each, and which leases to
 //! install.
 
-use super::borrower::{Borrower, Chore, LeasePlan, LeaseUpdate, is_overstocked};
+use super::borrower::{Borrower, LeasePlan, LeaseUpdate, MaintenanceRequest, is_overstocked};
 use super::pace::{ROUND_GAP, ROUND_MAX};
 use super::region::Region;
 use super::spec::BucketSpec;
@@ -234,7 +234,7 @@ impl Borrowed {
                 && let Some(tracked) = self.track_unflagged(region.core(), &pool, me, (policy, bucket), now)
                 && is_pushed
             {
-                tracked.borrower.assign(Chore::Renew);
+                tracked.borrower.assign(MaintenanceRequest::Renew);
             }
         }
     }

@@ -49,7 +49,8 @@ use quorate_quota::bucket::{Liveness, Part};
 pub(super) use prepaid::is_overstocked;
 use refunds::Refunds;
 pub use types::{
-    Chore, Decision, Holding, Kind, LeasePlan, LeaseUpdate, PreparedBucket, RequestContext, Situation,
+    Decision, Holding, Kind, LeasePlan, LeaseUpdate, MaintenanceRequest, PreparedBucket, RequestContext,
+    Situation,
 };
 
 /// A bucket without demand or lease request for this long may be forgotten. Its lease stays.
@@ -76,7 +77,7 @@ pub struct Borrower {
     /// Set if the bucket has `yield` or `fair_by`.
     classes: Option<Box<Classes>>,
     refunds: Refunds,
-    chore: Option<Chore>,
+    chore: Option<MaintenanceRequest>,
     /// See [`Self::doubt_level`].
     doubts_level: bool,
     /// About how many requests the bucket has had. The largest number if it had a lease before.
@@ -108,7 +109,7 @@ impl Borrower {
     pub fn restart(&mut self, now: Micros) {
         if self.exchange.may_be_granted(now) {
             // The pool would count a lease that the store never gets.
-            self.chore.get_or_insert(Chore::Renew);
+            self.chore.get_or_insert(MaintenanceRequest::Renew);
         }
         self.doubts_level = self.may_have_unreported();
         self.exchange.restart(now);
@@ -124,7 +125,7 @@ impl Borrower {
     }
 
     /// Makes the next plan a lease request, whatever the demand.
-    pub fn assign(&mut self, chore: Chore) {
+    pub fn assign(&mut self, chore: MaintenanceRequest) {
         self.chore = Some(chore);
     }
 
@@ -224,7 +225,9 @@ impl Borrower {
             has_refund: !self.refunds.is_empty() && !s.is_cut_off,
             doubts_level: self.doubts_level,
             is_passing: self.requests <= PASSING_REQUESTS,
-            chore: self.chore.or_else(|| self.exchange.has_lost_return(s).then_some(Chore::Renew)),
+            chore: self
+                .chore
+                .or_else(|| self.exchange.has_lost_return(s).then_some(MaintenanceRequest::Renew)),
         };
         let advice = match s.kind {
             Kind::Rate => rate::advise(&outlook),

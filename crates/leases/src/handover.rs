@@ -4,7 +4,7 @@
 //! starts finds the timed ones in the pool's records, and renews them under its own epoch.
 
 use super::borrowed::Borrowed;
-use super::borrower::Chore;
+use super::borrower::MaintenanceRequest;
 use super::liveness::Renewals;
 use super::pace::Last;
 use super::region::Region;
@@ -44,7 +44,7 @@ impl Resumption {
             if pool.leases_permits(policy) {
                 tracked.demand.mark_permits();
             }
-            tracked.borrower.assign(Chore::Renew);
+            tracked.borrower.assign(MaintenanceRequest::Renew);
             leases += 1;
         }
         if leases > 0 {
@@ -83,7 +83,7 @@ impl LastRenewals {
             let is_allotted =
                 tracked.demand.window.is_some() && !tracked.is_window_over(region.core().time());
             if is_in_use && (is_timed || is_allotted) {
-                tracked.borrower.assign(Chore::Renew);
+                tracked.borrower.assign(MaintenanceRequest::Renew);
                 borrowed.wake(bucket, now);
                 pending.push(bucket);
             }

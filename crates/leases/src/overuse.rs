@@ -4,7 +4,7 @@
 //! the usage. A lease request then reports the debt, and the other regions stop spending.
 
 use super::borrowed::Borrowed;
-use super::borrower::Chore;
+use super::borrower::MaintenanceRequest;
 use super::memory;
 use super::region::Region;
 use quorate_bugs::{Bug, planted};
@@ -72,7 +72,7 @@ impl Overuse {
                 borrowed
                     .get_mut(&bucket)
                     .into_iter()
-                    .for_each(|tracked| tracked.borrower.assign(Chore::Renew));
+                    .for_each(|tracked| tracked.borrower.assign(MaintenanceRequest::Renew));
             }
         }
     }

@@ -4,7 +4,7 @@
 //! region must have stopped using it.
 
 use super::borrowed::Borrowed;
-use super::borrower::{Chore, Holding, Kind, LeasePlan, PreparedBucket, RequestContext};
+use super::borrower::{Holding, Kind, LeasePlan, MaintenanceRequest, PreparedBucket, RequestContext};
 use super::contact::Contact;
 use super::pace::{RETRY_INTERVAL, RETRY_STORE};
 use super::region::Region;
@@ -120,7 +120,7 @@ impl Round {
             tracked.demand.set_last_request(last);
             if error == StoreError::Unknown {
                 // The lease may have shrunk, and the pool must learn that even if the plan is dropped.
-                tracked.borrower.assign(Chore::Renew);
+                tracked.borrower.assign(MaintenanceRequest::Renew);
             }
             borrowed.reschedule(bucket, later, now);
         }

@@ -5,7 +5,7 @@
 //! at most once. What a token bucket then has no room for goes to the pool, like a refund.
 
 use super::borrowed::Borrowed;
-use super::borrower::Chore;
+use super::borrower::MaintenanceRequest;
 use super::install::Installer;
 use super::pace::Last;
 use super::region::Region;
@@ -446,7 +446,7 @@ impl DueReset {
             && let Some(tracked) =
                 borrowed.track_unflagged(region.core(), &pool, me, (self.policy, self.bucket), now)
         {
-            tracked.borrower.assign(Chore::Renew);
+            tracked.borrower.assign(MaintenanceRequest::Renew);
             borrowed.wake(self.bucket, now);
         }
     }
@@ -467,7 +467,7 @@ impl DueReset {
             let tracked =
                 borrowed.track_unflagged(region.core(), &region.pool(), me, (self.policy, key), clock::now());
             if let Some(tracked) = tracked.filter(|_| slides || self.correction.is_some()) {
-                tracked.borrower.assign(Chore::Renew);
+                tracked.borrower.assign(MaintenanceRequest::Renew);
             }
         }
         let stored = |first: &ChargeOutcome| first.as_bucket().map_or(first.level(), |b| b.stored_level());

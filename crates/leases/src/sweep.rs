@@ -16,7 +16,7 @@
 //! The bound depends on the first: a lease stays at its old size until its region changes it.
 
 use super::borrowed::Borrowed;
-use super::borrower::Chore;
+use super::borrower::MaintenanceRequest;
 use super::memory::{self, LedgerMemory};
 use super::region::Region;
 use quorate_bugs::{Bug, planted};
@@ -160,7 +160,7 @@ impl Sweep {
         (me, failovers): (RegionId, Failovers),
         is_short_of_memory: bool,
         now: Micros,
-    ) -> Vec<(BucketId, u32, Chore)> {
+    ) -> Vec<(BucketId, u32, MaintenanceRequest)> {
         if self.fitting.is_none() && self.seeks_overdrawn {
             let page: Vec<_> = pool.ledgers().buckets_after(self.after).take(PAGE).collect();
             self.after = page.get(PAGE - 1).map(|(bucket, _)| *bucket);
@@ -168,7 +168,7 @@ impl Sweep {
             let overdrawn = page.into_iter().filter(|&(bucket, policy)| {
                 pool.overdrawn_window(policy, bucket).is_some() || pool.has_overdrawn_slots(policy, bucket)
             });
-            return overdrawn.map(|(bucket, policy)| (bucket, policy, Chore::Renew)).collect();
+            return overdrawn.map(|(bucket, policy)| (bucket, policy, MaintenanceRequest::Renew)).collect();
         }
         let page: Vec<_> = pool.rate_leases(me, failovers, self.after).take(PAGE).collect();
         self.after = page.get(PAGE - 1).map(|(bucket, _)| *bucket);
@@ -182,17 +182,17 @@ impl Sweep {
                 self.fitting = None;
             }
             // The answers to one pass are in before the next.
-            (Chore::Renew, if self.after.is_some() { GAP_FITTING } else { GAP_SHORT_OF_MEMORY })
+            (MaintenanceRequest::Renew, if self.after.is_some() { GAP_FITTING } else { GAP_SHORT_OF_MEMORY })
         } else if is_short_of_memory {
             // A customer's own lease goes only when it would anyway.
             leases.retain(|(bucket, lease)| {
                 pool.tenant(lease.policy, *bucket) != Tenant::Customer
-                    || routine(lease, pool.raft_time()) == Some(Chore::Return)
+                    || routine(lease, pool.raft_time()) == Some(MaintenanceRequest::Return)
             });
             leases.sort_unstable_by_key(|(bucket, lease)| (lease.requested_at, *bucket));
             leases.truncate(leases.len().div_ceil(ONE_IN));
             leases.retain(|(_, lease)| lease.requested_at + YOUNG < pool.raft_time());
-            (Chore::Return, GAP_SHORT_OF_MEMORY)
+            (MaintenanceRequest::Return, GAP_SHORT_OF_MEMORY)
         } else {
             self.next_at = now + GAP_IDLE;
             let due = |(bucket, lease): (_, RateLease)| {
@@ -206,13 +206,13 @@ impl Sweep {
 }
 
 /// What a lease needs while no policy changes.
-fn routine(lease: &RateLease, raft_time: Micros) -> Option<Chore> {
+fn routine(lease: &RateLease, raft_time: Micros) -> Option<MaintenanceRequest> {
     let long_window = lease.unkept_window.filter(|window| *window > SHORT_WINDOW_MAX);
     let lasts = long_window.map_or(IDLE_LEASE_MAX, |window| (window + AFTER_WINDOW).min(IDLE_LEASE_MAX));
     if lease.requested_at + lasts < raft_time {
-        return Some(Chore::Return);
+        return Some(MaintenanceRequest::Return);
     }
-    (lease.is_miskept || lease.is_misstocked).then_some(Chore::Renew)
+    (lease.is_miskept || lease.is_misstocked).then_some(MaintenanceRequest::Renew)
 }
 
 impl Fitting {

@@ -2,7 +2,7 @@
 
 use super::denials::Retry;
 use super::exchange::Exchange;
-use super::types::{Chore, Holding, LeasePlan, Situation};
+use super::types::{Holding, LeasePlan, MaintenanceRequest, Situation};
 use quorate_pool::{Mix, QuotaView};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 pub(super) use quorate_quota::lease_times::IDLE_AFTER;
@@ -58,7 +58,7 @@ pub(super) struct Outlook<'a> {
     pub(super) doubts_level: bool,
     /// The bucket is new to the region, and has had only a few requests.
     pub(super) is_passing: bool,
-    pub(super) chore: Option<Chore>,
+    pub(super) chore: Option<MaintenanceRequest>,
 }
 
 /// A planner's output.

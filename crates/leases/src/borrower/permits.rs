@@ -8,7 +8,7 @@
 //! rest as remaining. Otherwise they only wait for those before they deny.
 
 use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN};
-use super::types::{Chore, Holding, LeasePlan};
+use super::types::{Holding, LeasePlan, MaintenanceRequest};
 use quorate_pool::PermitsView;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 
@@ -146,7 +146,7 @@ impl<'a> Planner<'a> {
             && now >= self.o.exchange.requested_at() + POLL_EVERY
             && self.o.s.pool.ends_permits_with_liveness(self.o.s.policy);
         if is_ended
-            || self.o.chore == Some(Chore::Renew)
+            || self.o.chore == Some(MaintenanceRequest::Renew)
                 && (self.held.is_positive() || self.view.offered.is_positive())
         {
             return Some(self.keep(self.held, Tokens::ZERO));

@@ -26,7 +26,7 @@ mod turns;
 
 use super::debts;
 use super::outlook::{Advice, IDLE_AFTER, Outlook, SERVED_WITHIN, fitted};
-use super::types::{Chore, Holding, LeasePlan};
+use super::types::{Holding, LeasePlan, MaintenanceRequest};
 use quorate_pool::{Mix, RateView, RegionDemand, Stock, TurnsView, goes_by_rate};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::Hold;
@@ -583,7 +583,7 @@ impl<'a> Planner<'a> {
     fn report(&self) -> Option<LeasePlan> {
         let (o, s) = (self.o, self.o.s);
         let is_in_use = s.now < o.last_demand + FILL_MAX;
-        if o.chore == Some(Chore::Return) && !is_in_use {
+        if o.chore == Some(MaintenanceRequest::Return) && !is_in_use {
             return Some(o.plan(Holding::Rate(Hold::RESERVE), Rate::ZERO));
         }
         let is_low = s.level < self.least() && o.is_used_since_request && self.burst.is_positive();

@@ -15,7 +15,7 @@
 //! | is idle | keeps its stock |
 
 use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN, SERVED_WITHIN, fitted};
-use super::types::{Chore, Holding, LeasePlan};
+use super::types::{Holding, LeasePlan, MaintenanceRequest};
 use quorate_pool::SlotView;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::Hold;
@@ -368,7 +368,7 @@ impl<'a> Planner<'a> {
     /// Reports, or does a chore. A report would void the claim of requests that wait.
     fn report(&self) -> Option<LeasePlan> {
         let (o, s) = (self.o, self.o.s);
-        if o.chore == Some(Chore::Return) && s.now >= o.last_demand + LAST_LOOK {
+        if o.chore == Some(MaintenanceRequest::Return) && s.now >= o.last_demand + LAST_LOOK {
             return Some(self.keep(Tokens::ZERO, Tokens::MAX));
         }
         let is_due = self.report_at().is_some_and(|at| at <= s.now) && !s.waiting().is_positive();

@@ -20,7 +20,7 @@ pub enum Kind {
 
 /// A lease request that demand does not call for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Chore {
+pub enum MaintenanceRequest {
     /// Confirms the lease, and fits it to the policy in force.
     Renew,
     /// Returns the lease, unless it is in use.

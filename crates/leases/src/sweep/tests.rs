@@ -4,7 +4,11 @@ use quorate_fixtures::kept;
 use quorate_fixtures::staying::{ask, keeping, leased, live};
 use quorate_pool::{Op, RemoveRegion};
 
-fn chores(sweep: &mut Sweep, pool: &Pool, is_short_of_memory: bool) -> Vec<(BucketId, u32, Chore)> {
+fn chores(
+    sweep: &mut Sweep,
+    pool: &Pool,
+    is_short_of_memory: bool,
+) -> Vec<(BucketId, u32, MaintenanceRequest)> {
     sweep.note_version(pool, A, pool.version());
     sweep.step(pool, (A, Failovers::Harmless), is_short_of_memory, Micros::ZERO)
 }
@@ -14,7 +18,7 @@ fn a_region_acknowledges_a_reduction_only_once_its_leases_fit() {
     let (mut pool, mut sweep) = (leased(), Sweep::default());
     apply(&mut pool, 1, set(vec![limit(10, 10, 0)]));
     for _ in 0..2 {
-        assert_eq!(chores(&mut sweep, &pool, false), [(BUCKET, 0, Chore::Renew)]);
+        assert_eq!(chores(&mut sweep, &pool, false), [(BUCKET, 0, MaintenanceRequest::Renew)]);
         assert!(!sweep.has_fitted(2));
     }
     ask(&mut pool, keeping(10));
@@ -40,9 +44,9 @@ fn an_idle_lease_is_returned_after_hours_or_when_memory_is_short() {
     assert_eq!(chores(&mut sweep, &pool, true), [], "it is young");
     live(&mut pool, 60, &[A, B]);
     assert_eq!(chores(&mut sweep, &pool, false), []);
-    assert_eq!(chores(&mut sweep, &pool, true), [(BUCKET, 0, Chore::Return)]);
+    assert_eq!(chores(&mut sweep, &pool, true), [(BUCKET, 0, MaintenanceRequest::Return)]);
     live(&mut pool, IDLE_LEASE_MAX.ceil_seconds(), &[A, B]);
-    assert_eq!(chores(&mut sweep, &pool, false), [(BUCKET, 0, Chore::Return)]);
+    assert_eq!(chores(&mut sweep, &pool, false), [(BUCKET, 0, MaintenanceRequest::Return)]);
 }
 
 #[test]
@@ -51,7 +55,7 @@ fn a_reduction_covers_the_kept_part_of_an_ended_incarnation() {
     live(&mut pool, 20, &[B]);
     apply(&mut pool, 1, set(vec![kept::keeps(10)]));
     live(&mut pool, 1, &[A, B]);
-    assert_eq!(chores(&mut sweep, &pool, false), [(BUCKET, 0, Chore::Renew)]);
+    assert_eq!(chores(&mut sweep, &pool, false), [(BUCKET, 0, MaintenanceRequest::Renew)]);
     assert!(!sweep.has_fitted(2));
     kept::ask(&mut pool, keeping(10));
     assert_eq!(chores(&mut sweep, &pool, false), []);
@@ -63,7 +67,7 @@ fn a_region_that_leaves_gives_up_its_kept_parts_first() {
     let (mut pool, mut sweep) = (kept::holding(100), Sweep::default());
     let node = pool.members().next().unwrap().node;
     apply(&mut pool, 1, vec![Op::RemoveRegion(RemoveRegion { region: A, node, presume_dead: false })]);
-    assert_eq!(chores(&mut sweep, &pool, false), [(BUCKET, 0, Chore::Renew)]);
+    assert_eq!(chores(&mut sweep, &pool, false), [(BUCKET, 0, MaintenanceRequest::Renew)]);
     assert!(!sweep.has_fitted(2));
     kept::ask(&mut pool, keeping(100));
     chores(&mut sweep, &pool, false);

@@ -8,7 +8,7 @@
 
 use super::{FILL_MAX, Planner, REST_PERCENT};
 use crate::borrower::outlook::IDLE_AFTER;
-use crate::borrower::types::{Chore, Holding, LeasePlan};
+use crate::borrower::types::{Holding, LeasePlan, MaintenanceRequest};
 use quorate_pool::Stock;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::Hold;
@@ -21,7 +21,7 @@ impl Planner<'_> {
     /// The plan of the first rule that applies.
     pub(super) fn plan_alone(&self, stock: Stock) -> Option<LeasePlan> {
         let (o, s) = (self.o, self.o.s);
-        if o.chore == Some(Chore::Return) && s.now >= o.last_demand + FILL_MAX {
+        if o.chore == Some(MaintenanceRequest::Return) && s.now >= o.last_demand + FILL_MAX {
             return Some(o.plan(Holding::Rate(Hold::RESERVE), Rate::ZERO));
         }
         let confirm = || (o.has_refund || o.chore.is_some()).then(|| self.hold_all());
