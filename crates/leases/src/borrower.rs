@@ -49,8 +49,8 @@ use quorate_quota::bucket::{Liveness, Part};
 pub(super) use prepaid::is_overstocked;
 use refunds::Refunds;
 pub use types::{
-    Decision, Holding, Kind, LeasePlan, LeaseUpdate, MaintenanceRequest, PreparedBucket, RequestContext,
-    Situation,
+    BorrowerInput, Decision, Holding, Kind, LeasePlan, LeaseUpdate, MaintenanceRequest, PreparedBucket,
+    RequestContext,
 };
 
 /// A bucket without demand or lease request for this long may be forgotten. Its lease stays.
@@ -185,15 +185,15 @@ impl Borrower {
     }
 
     /// Decides whether to send a lease request, and what becomes of the requests that wait.
-    pub fn consider(&mut self, s: &Situation<'_>) -> Decision {
+    pub fn consider(&mut self, s: &BorrowerInput<'_>) -> Decision {
         let kept_back =
             self.classes.as_ref().map_or(Tokens::ZERO, |of| of.kept_back(s.now).min(s.level.or_zero()));
-        let decision = self.decide(&Situation { level: s.level - kept_back, ..*s }, kept_back);
+        let decision = self.decide(&BorrowerInput { level: s.level - kept_back, ..*s }, kept_back);
         Decision { low_water: decision.low_water + kept_back, ..decision }
     }
 
     /// See [`Outlook::kept_back`].
-    fn decide(&mut self, s: &Situation<'_>, kept_back: Tokens) -> Decision {
+    fn decide(&mut self, s: &BorrowerInput<'_>, kept_back: Tokens) -> Decision {
         let largest_cost = self.demand.largest().max(s.queued_max).max(s.scale().one());
         let with_retry = self.with_retry(s);
         let denying_since = self.denials.as_ref().and_then(|denials| denials.since);
@@ -257,18 +257,18 @@ impl Borrower {
     }
 
     /// A denied caller stays queued until a lease request has left for it, which may have to wait its turn.
-    fn with_retry<'a>(&self, s: &Situation<'a>) -> Situation<'a> {
+    fn with_retry<'a>(&self, s: &BorrowerInput<'a>) -> BorrowerInput<'a> {
         let is_unasked = self.denials.as_ref().is_some_and(|denials| !denials.has_asked);
         match self.retry(s.now).filter(|_| s.queued == Tokens::ZERO && is_unasked) {
             Some(Retry { cost, .. }) if cost > s.level => {
-                Situation { queued: cost, denied: cost, queued_max: cost, ..*s }
+                BorrowerInput { queued: cost, denied: cost, queued_max: cost, ..*s }
             }
             _ => *s,
         }
     }
 
     /// Holds the advised plan back if it comes too soon after the last lease request.
-    fn pace(&mut self, s: &Situation<'_>, advice: &Advice) -> Decision {
+    fn pace(&mut self, s: &BorrowerInput<'_>, advice: &Advice) -> Decision {
         let due = advice.plan.map(|plan| self.exchange.next_chance(s, &plan));
         // A plan that is held back for nobody must leave the next caller able to wake the lease loop.
         let is_awaited = s.queued.is_positive() || s.falls_short();
@@ -304,7 +304,7 @@ impl Borrower {
     }
 
     /// Returns whether the callers have just begun to insist.
-    fn note_denials(&mut self, s: &Situation<'_>, advice: &Advice, is_denying: bool) -> bool {
+    fn note_denials(&mut self, s: &BorrowerInput<'_>, advice: &Advice, is_denying: bool) -> bool {
         if is_denying {
             let denials = self.denials.get_or_insert_default();
             (denials.since, denials.last_at) = (denials.since.or(Some(s.now)), s.now);

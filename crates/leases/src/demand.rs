@@ -1,7 +1,7 @@
 //! The demand step: lets the borrowers of due buckets plan lease requests.
 
 use super::borrowed::{Borrowed, BorrowedBucket, Eviction};
-use super::borrower::{Decision, Kind, LeasePlan, Situation};
+use super::borrower::{BorrowerInput, Decision, Kind, LeasePlan};
 use super::expiries::READ_AFTER;
 use super::memory::LedgerMemory;
 use super::pace::RETRY_INTERVAL;
@@ -222,7 +222,7 @@ impl<'a> Planner<'a> {
         let queued = sample.queued + sample.denied;
         // A request that waits for another bucket is queued here too, although it did fit.
         let largest_unfit = tracked.demand.take_largest_unfit().unwrap_or(queued);
-        let situation = Situation {
+        let situation = BorrowerInput {
             pool,
             policy: tracked.demand.policy,
             bucket,

@@ -49,7 +49,7 @@ impl Renewals {
         self.proposed_at.is_some() && self.unanswered.is_none()
     }
 
-    /// See [`Situation::doubted_before`](super::borrower::Situation::doubted_before).
+    /// See [`BorrowerInput::doubted_before`](super::borrower::BorrowerInput::doubted_before).
     pub(super) fn doubted_before(&self) -> Micros {
         self.doubted_before
     }

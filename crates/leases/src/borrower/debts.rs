@@ -1,14 +1,14 @@
 //! Decides when the pool must hear of a region's debt. It covers what it can, and other regions read the
 //! rest.
 
-use super::types::Situation;
+use super::types::BorrowerInput;
 
 /// Growth of a debt is reported once it exceeds this part of the limit.
 const REPORT_PERCENT: i64 = 5;
 
 /// Whether a debt has begun, grown or ended since the pool heard of it. While the region `awaits_returns` for
 /// requests that wait, a report would void their claim.
-pub(super) fn must_report(s: &Situation<'_>, awaits_returns: bool) -> bool {
+pub(super) fn must_report(s: &BorrowerInput<'_>, awaits_returns: bool) -> bool {
     if awaits_returns && s.waiting() > s.level.or_zero() {
         return false;
     }
@@ -18,11 +18,11 @@ pub(super) fn must_report(s: &Situation<'_>, awaits_returns: bool) -> bool {
 }
 
 /// Whether a refund has left the debt a token or more below what other regions deduct.
-pub(super) fn is_overstated(s: &Situation<'_>) -> bool {
+pub(super) fn is_overstated(s: &BorrowerInput<'_>) -> bool {
     s.debt() + s.scale().one() <= s.pool.debt_of(s.region, s.bucket, s.raft_time())
 }
 
 /// Whether the debt is half a token or more above what other regions deduct from their `remaining`.
-pub(super) fn is_understated(s: &Situation<'_>) -> bool {
+pub(super) fn is_understated(s: &BorrowerInput<'_>) -> bool {
     (s.debt() - s.pool.debt_of(s.region, s.bucket, s.raft_time())).percent(200) >= s.scale().one()
 }

@@ -3,7 +3,7 @@
 //! The global bound depends on this file. A request reports what the store may still use, and no deadline
 //! counts from later than the request that earned it.
 
-use super::types::{Holding, Kind, LeasePlan, LeaseUpdate, PreparedBucket, RequestContext, Situation};
+use super::types::{BorrowerInput, Holding, Kind, LeasePlan, LeaseUpdate, PreparedBucket, RequestContext};
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{
     LeaseRecord, LeaseRequest, Op, RateRequest, RateTerms, SlotRequest, Tenure, WindowLeaseRequest,
@@ -161,7 +161,7 @@ impl Exchange {
     }
 
     /// Whether the region's reserve or overdraft has another size than at its last request.
-    pub(super) fn is_resized(&self, s: &Situation<'_>) -> bool {
+    pub(super) fn is_resized(&self, s: &BorrowerInput<'_>) -> bool {
         self.sent.is_some_and(|sent| (sent.reserve, sent.overdraft) != (s.share.burst, s.overdraft))
     }
 
@@ -211,13 +211,13 @@ impl Exchange {
     }
 
     /// Whether the region has waited so briefly that a larger request may replace the one in flight.
-    pub(super) fn has_just_left(&self, s: &Situation<'_>) -> bool {
+    pub(super) fn has_just_left(&self, s: &BorrowerInput<'_>) -> bool {
         self.in_flight().is_some() && s.now - self.awaited_since <= s.rtt.percent(50)
     }
 
     /// Whether the request in flight may bring tokens for waiting requests. If it has returned some, those
     /// that wait now can have them back.
-    pub(super) fn serves_waiting(&self, s: &Situation<'_>) -> bool {
+    pub(super) fn serves_waiting(&self, s: &BorrowerInput<'_>) -> bool {
         let serves = |sent: Sent| sent.serves_waiting || sent.returns && s.waiting().is_positive();
         self.awaits_answer(s.now) && self.sent.is_some_and(serves)
     }
@@ -229,14 +229,14 @@ impl Exchange {
 
     /// Whether other regions may still give something back in response to the last request. That takes them
     /// one more round trip, and a new request would void what the pool pushes.
-    pub(super) fn awaits_pushes(&self, s: &Situation<'_>) -> bool {
+    pub(super) fn awaits_pushes(&self, s: &BorrowerInput<'_>) -> bool {
         let took = (self.answered_at - self.requested_at).max(s.rtt);
         self.sent.is_some_and(|sent| sent.asks_more) && s.now < self.answered_at + took + took.max(GAP_MIN)
     }
 
     /// Whether such a push has reached the pool since the lease loop read the region's record. Its tokens are
     /// then neither in other regions nor in the store.
-    pub(super) fn has_unread_push(&self, s: &Situation<'_>) -> bool {
+    pub(super) fn has_unread_push(&self, s: &BorrowerInput<'_>) -> bool {
         !self.is_in_flight
             && self.awaits_pushes(s)
             && s.pool.record(s.bucket, s.region).is_some_and(|record| self.accept(record).is_some())
@@ -244,7 +244,7 @@ impl Exchange {
 
     /// Whether the pool still counts what a lost request gave up of a lease or its kept part, and could hear
     /// of it now. The lease would otherwise be of use to nobody. Permits count until it ends.
-    pub(super) fn has_lost_return(&self, s: &Situation<'_>) -> bool {
+    pub(super) fn has_lost_return(&self, s: &BorrowerInput<'_>) -> bool {
         let is_lost = self.is_overdue(s.now) && s.stamp_age < TIMEOUT_MAX;
         let lease = || s.pool.lease(s.bucket, s.region);
         let counts_more = |record: &LeaseRecord| {
@@ -270,7 +270,7 @@ impl Exchange {
     }
 
     /// The earliest time at which `plan` may be sent.
-    pub(super) fn next_chance(&self, s: &Situation<'_>, plan: &LeasePlan) -> Micros {
+    pub(super) fn next_chance(&self, s: &BorrowerInput<'_>, plan: &LeasePlan) -> Micros {
         let Some(sent) = self.sent else { return s.now };
         let age = s.now - self.requested_at;
         if let Some(timeout_at) = self.timeout_at() {
@@ -286,7 +286,7 @@ impl Exchange {
 
     /// Whether `plan` should replace the request in flight. That ends by itself: the new request serves
     /// waiting requests, or is larger and follows within half a round trip of the first.
-    fn supersedes(&self, s: &Situation<'_>, plan: &LeasePlan, sent: Sent) -> bool {
+    fn supersedes(&self, s: &BorrowerInput<'_>, plan: &LeasePlan, sent: Sent) -> bool {
         let age = (s.now - self.requested_at).max(s.rtt.percent(10));
         let has_grown = if sent.serves_waiting {
             let crowd = plan.waiting.mul_div(s.rtt.0, age.0);

@@ -2,7 +2,7 @@
 
 use super::denials::Retry;
 use super::exchange::Exchange;
-use super::types::{Holding, LeasePlan, MaintenanceRequest, Situation};
+use super::types::{BorrowerInput, Holding, LeasePlan, MaintenanceRequest};
 use quorate_pool::{Mix, QuotaView};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 pub(super) use quorate_quota::lease_times::IDLE_AFTER;
@@ -25,7 +25,7 @@ const IDLE_REQUESTS: i64 = 2;
 
 /// A planner's input.
 pub(super) struct Outlook<'a> {
-    pub(super) s: &'a Situation<'a>,
+    pub(super) s: &'a BorrowerInput<'a>,
     pub(super) exchange: &'a Exchange,
     pub(super) demand: Rate,
     /// The same with less noise.

@@ -3,7 +3,7 @@
 mod permits;
 mod slots;
 
-use super::{Borrower, Holding, Kind, LeasePlan, PreparedBucket, RequestContext, Situation};
+use super::{Borrower, BorrowerInput, Holding, Kind, LeasePlan, PreparedBucket, RequestContext};
 use quorate_fixtures::cluster::{A, B, BUCKET, apply, limit, live_cluster_of, rate_ops, request, set};
 use quorate_pool::{FEATURE_LEVEL, Keeping, LeaseRequest, Op, Pool, ResetBucket, SetBucket, Stamp};
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -28,8 +28,8 @@ enum Caller {
 }
 
 /// Without callers or faults.
-fn situation(pool: &Pool, level: Tokens) -> Situation<'_> {
-    Situation {
+fn situation(pool: &Pool, level: Tokens) -> BorrowerInput<'_> {
+    BorrowerInput {
         pool,
         policy: 0,
         bucket: BUCKET,
@@ -73,7 +73,7 @@ impl Region {
         self.borrower.observe(now, queued, queued, Micros::ZERO);
         let quiet = situation(&self.pool, self.store.level);
         let situation =
-            Situation { queued, denied, queued_max: queued, is_cut_off: self.is_cut_off, ..quiet };
+            BorrowerInput { queued, denied, queued_max: queued, is_cut_off: self.is_cut_off, ..quiet };
         self.borrower.consider(&situation).plan
     }
 
@@ -236,7 +236,7 @@ fn a_quota_s_lost_return_is_repeated_although_a_later_request_was_lost_too() {
             region.request(&lost);
             apply(&mut region.pool, 6_100, Vec::new());
         }
-        let of_quota = Situation { kind: Kind::Quota, ..situation(&region.pool, region.store.level) };
+        let of_quota = BorrowerInput { kind: Kind::Quota, ..situation(&region.pool, region.store.level) };
         region.borrower.exchange.has_lost_return(&of_quota)
     });
     assert_eq!(repeats, [false, true]);
@@ -252,7 +252,7 @@ fn a_refund_of_slots_that_nobody_reads_lets_the_bucket_be_forgotten() {
     apply(&mut pool, 61_000, Vec::new());
 
     let plan =
-        borrower.consider(&Situation { kind: Kind::Slots, ..situation(&pool, Tokens::whole(100)) }).plan;
+        borrower.consider(&BorrowerInput { kind: Kind::Slots, ..situation(&pool, Tokens::whole(100)) }).plan;
     assert_eq!((plan, borrower.is_idle(pool.raft_time())), (None, true));
 }
 

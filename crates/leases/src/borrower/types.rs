@@ -29,7 +29,7 @@ pub enum MaintenanceRequest {
 
 /// The input of [`Borrower::consider`](super::Borrower::consider).
 #[derive(Clone, Copy, Debug)]
-pub struct Situation<'a> {
+pub struct BorrowerInput<'a> {
     /// The local pool.
     pub pool: &'a Pool,
     pub policy: u32,
@@ -66,7 +66,7 @@ pub struct Situation<'a> {
     pub saves_ledgers: bool,
 }
 
-impl Situation<'_> {
+impl BorrowerInput<'_> {
     /// The pool's estimate of the current Raft time.
     pub(super) fn raft_time(&self) -> Micros {
         self.pool.raft_time() + self.stamp_age.or_zero()
@@ -230,7 +230,7 @@ pub struct RequestContext {
     pub held_in: Option<Incarnation>,
     /// The reserve that was passed to `Store::prepare`.
     pub share: Share,
-    /// See [`Situation::overdraft`].
+    /// See [`BorrowerInput::overdraft`].
     pub overdraft: Tokens,
     /// The daemon's clock, before anything is sent.
     pub now: Micros,

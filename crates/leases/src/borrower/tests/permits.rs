@@ -1,6 +1,6 @@
 //! When a borrower requests and returns permits.
 
-use crate::borrower::{Borrower, Holding, Kind, PreparedBucket, RequestContext, Situation};
+use crate::borrower::{Borrower, BorrowerInput, Holding, Kind, PreparedBucket, RequestContext};
 use quorate_fixtures::cluster::{A, B, apply, cluster};
 use quorate_fixtures::permits::*;
 use quorate_pool::*;
@@ -15,7 +15,7 @@ fn run_borrower(borrower: &mut Borrower, pool: &mut Pool, later: i64, queued: i6
     let held = borrower.lease(now).1;
     borrower.observe(now, queued, queued.min(Tokens::whole(1)), Micros::ZERO);
     let plan = borrower
-        .consider(&Situation {
+        .consider(&BorrowerInput {
             pool,
             policy: 0,
             bucket: ID,

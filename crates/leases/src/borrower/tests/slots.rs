@@ -1,6 +1,6 @@
 //! What a borrower plans for a sliding limit.
 
-use crate::borrower::{Borrower, Holding, Kind, LeasePlan, PreparedBucket, RequestContext, Situation};
+use crate::borrower::{Borrower, BorrowerInput, Holding, Kind, LeasePlan, PreparedBucket, RequestContext};
 use quorate_fixtures::cluster::*;
 use quorate_fixtures::slots::*;
 use quorate_fixtures::staying::live;
@@ -19,7 +19,7 @@ fn plan(
     live(pool, 2, &[A, B]);
     let (now, queued) = (pool.raft_time(), Tokens(waiting + denied));
     borrower.observe(now, queued, queued.min(Tokens(1)), Micros::ZERO);
-    let situation = Situation {
+    let situation = BorrowerInput {
         pool,
         policy: 0,
         bucket: BUCKET,
