@@ -49,7 +49,7 @@ use quorate_quota::bucket::{Liveness, Part};
 pub(super) use prepaid::is_overstocked;
 use refunds::Refunds;
 pub use types::{
-    BorrowerInput, Decision, Holding, Kind, LeasePlan, LeaseUpdate, MaintenanceRequest, PreparedBucket,
+    BorrowerInput, Decision, Kind, LeaseCeiling, LeasePlan, LeaseUpdate, MaintenanceRequest, PreparedBucket,
     RequestContext,
 };
 
@@ -353,7 +353,7 @@ impl Borrower {
     pub fn request(&mut self, plan: &LeasePlan, store: &PreparedBucket, context: &RequestContext) -> Vec<Op> {
         (self.chore, self.doubts_level) = (None, false);
         // Each request for a token bucket tells of the demand, by which the pool divides the rate.
-        let asks = plan.asks_more || matches!(plan.hold, Holding::Rate(_));
+        let asks = plan.asks_more || matches!(plan.hold, LeaseCeiling::Rate(_));
         self.denials.iter_mut().for_each(|denials| denials.has_asked |= asks);
         let mix = self.shared_demand(context.now).map(|(_, mix)| mix.weighted(plan.weight));
         self.refunds.send(|refund| match (self.exchange.request(plan, store, refund, context), mix) {
@@ -476,6 +476,6 @@ impl Borrower {
     /// A plan that returns everything beyond the `reserve`.
     #[must_use]
     pub fn plan_return(&self, kind: Kind, reserve: Tokens) -> LeasePlan {
-        LeasePlan::holding(Holding::reserve(kind, reserve), self.demand.largest())
+        LeasePlan::holding(LeaseCeiling::reserve(kind, reserve), self.demand.largest())
     }
 }

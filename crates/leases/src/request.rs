@@ -4,7 +4,7 @@
 //! region must have stopped using it.
 
 use super::borrowed::Borrowed;
-use super::borrower::{Holding, Kind, LeasePlan, MaintenanceRequest, PreparedBucket, RequestContext};
+use super::borrower::{Kind, LeaseCeiling, LeasePlan, MaintenanceRequest, PreparedBucket, RequestContext};
 use super::contact::Contact;
 use super::pace::{RETRY_INTERVAL, RETRY_STORE};
 use super::region::Region;
@@ -60,7 +60,7 @@ impl Preparing {
     /// Tells the limiter what a token bucket is about to return. Callers may see the smaller lease before
     /// the lease loop does, and would take the difference for a grant on its way.
     fn announce(&self, borrowed: &Borrowed, store_now: Micros) {
-        let (Holding::Rate(hold), Some(tracked)) = (self.plan.hold, borrowed.get(&self.bucket)) else {
+        let (LeaseCeiling::Rate(hold), Some(tracked)) = (self.plan.hold, borrowed.get(&self.bucket)) else {
             return;
         };
         let kept = (self.spec.shape.cap + hold.burst).min(hold.tokens + self.spec.overdraft);
@@ -199,7 +199,7 @@ fn store_calls(
         let keeping = if region.core().link().is_cut_off() { Pool::keeping_most } else { Pool::keeping };
         let keeping = keeping(&pool, tracked.demand.policy, bucket, region.id()?, region.failovers());
         let keep = match if planted(Bug::StopAfterSending) { plan.hold.everything() } else { plan.hold } {
-            Holding::Rate(hold) | Holding::Slots(hold) => KeptLease::Lease(Hold {
+            LeaseCeiling::Rate(hold) | LeaseCeiling::Slots(hold) => KeptLease::Lease(Hold {
                 rate: hold.rate.discount(DRIFT_PPM),
                 tokens: hold.tokens + spec.overdraft,
                 kept: if planted(Bug::KeptShrunkInPoolFirst) { hold.kept } else { keeping.own.discounted() },
@@ -207,7 +207,7 @@ fn store_calls(
             }),
             // The store's total is never above this one: it installs only what this copy of the pool has
             // applied.
-            Holding::Quota(tokens) => {
+            LeaseCeiling::Quota(tokens) => {
                 let (me, epoch) = region.joined()?;
                 let standing = tracked.standing(&pool, &spec, me);
                 shape = shape.with_standing(standing.usable);
@@ -217,7 +217,7 @@ fn store_calls(
                     counted: pool.allotment(bucket, me, epoch)? + lost,
                 }
             }
-            Holding::Permits(permits) => KeptLease::Permits { allowance: spec.permits?, permits },
+            LeaseCeiling::Permits(permits) => KeptLease::Permits { allowance: spec.permits?, permits },
         };
         let (initial, seq) = (spec.initial, tracked.borrower.next_seq());
         let held_in = pool.record_incarnation(bucket, region.id()?);
@@ -236,7 +236,7 @@ fn plant_bugs(store: &mut PreparedBucket, plan: &LeasePlan, kind: Kind, is_own: 
         (store.burst, store.rate) = Default::default();
     }
     if planted(Bug::StopAfterSending)
-        && let Holding::Rate(hold) = plan.hold
+        && let LeaseCeiling::Rate(hold) = plan.hold
     {
         (store.burst, store.rate) = (store.burst.min(hold.burst), store.rate.min(hold.rate));
     }

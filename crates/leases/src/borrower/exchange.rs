@@ -3,7 +3,9 @@
 //! The global bound depends on this file. A request reports what the store may still use, and no deadline
 //! counts from later than the request that earned it.
 
-use super::types::{BorrowerInput, Holding, Kind, LeasePlan, LeaseUpdate, PreparedBucket, RequestContext};
+use super::types::{
+    BorrowerInput, Kind, LeaseCeiling, LeasePlan, LeaseUpdate, PreparedBucket, RequestContext,
+};
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{
     LeaseRecord, LeaseRequest, Op, RateRequest, RateTerms, SlotRequest, Tenure, WindowLeaseRequest,
@@ -308,10 +310,10 @@ impl Exchange {
         context: &RequestContext,
     ) -> Op {
         let returns = match plan.hold {
-            Holding::Rate(_) | Holding::Slots(_) => store.returned.is_positive(),
+            LeaseCeiling::Rate(_) | LeaseCeiling::Slots(_) => store.returned.is_positive(),
             // The pool may count a standing allotment that the store never had.
-            Holding::Quota(kept) => kept < Tokens::MAX,
-            Holding::Permits(_) => store.burst < self.held.burst,
+            LeaseCeiling::Quota(kept) => kept < Tokens::MAX,
+            LeaseCeiling::Permits(_) => store.burst < self.held.burst,
         };
         self.note_request(plan, returns, context);
         let debt = (-store.level).or_zero();
@@ -336,19 +338,19 @@ impl Exchange {
         };
         (self.held.rate, self.held.burst) = (store.rate, store.burst);
         match plan.hold {
-            Holding::Rate(hold) => {
+            LeaseCeiling::Rate(hold) => {
                 let want = if hold.keeps_empty_burst { store.burst } else { plan.want };
                 let request = LeaseRequest { level: request.level - plan.waiting, want, ..request };
                 let &RequestContext { held_in, keeping, .. } = context;
                 let terms = RateTerms { held_in, keeping, booking: plan.booking };
                 Op::RequestTokens(RateRequest { request, debt, refund }, Box::new(terms))
             }
-            Holding::Quota(_) => {
+            LeaseCeiling::Quota(_) => {
                 self.held.burst = request.level.or_zero();
                 let request = LeaseRequest { level: store.level, ..request };
                 Op::RequestAllotment(WindowLeaseRequest { start: context.window_start, request })
             }
-            Holding::Slots(_) => {
+            LeaseCeiling::Slots(_) => {
                 let lacks =
                     if plan.shortfall.is_positive() { plan.shortfall - store.level } else { Tokens::ZERO };
                 Op::RequestSlots(Box::new(SlotRequest {
@@ -360,7 +362,7 @@ impl Exchange {
                     is_denying: plan.is_denying,
                 }))
             }
-            Holding::Permits(_) => {
+            LeaseCeiling::Permits(_) => {
                 let in_use = store.burst - store.level;
                 let request = LeaseRequest { want: (in_use + plan.want).or_zero(), ..request };
                 // If no request lacks permits, all that the plan wants are spares.

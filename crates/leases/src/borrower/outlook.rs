@@ -2,7 +2,7 @@
 
 use super::denials::Retry;
 use super::exchange::Exchange;
-use super::types::{BorrowerInput, Holding, LeasePlan, MaintenanceRequest};
+use super::types::{BorrowerInput, LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::{Mix, QuotaView};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 pub(super) use quorate_quota::lease_times::IDLE_AFTER;
@@ -87,7 +87,7 @@ pub(super) struct Advice {
 
 impl Outlook<'_> {
     /// A plan that keeps `hold`, reports `demand`, and asks for nothing.
-    pub(super) fn plan(&self, hold: Holding, demand: Rate) -> LeasePlan {
+    pub(super) fn plan(&self, hold: LeaseCeiling, demand: Rate) -> LeasePlan {
         LeasePlan { demand, waiting: self.s.waiting(), ..LeasePlan::holding(hold, self.largest_cost) }
     }
 

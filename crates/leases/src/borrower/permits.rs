@@ -8,7 +8,7 @@
 //! rest as remaining. Otherwise they only wait for those before they deny.
 
 use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN};
-use super::types::{Holding, LeasePlan, MaintenanceRequest};
+use super::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::PermitsView;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 
@@ -71,7 +71,7 @@ impl<'a> Planner<'a> {
     fn keep(&self, held: Tokens, want: Tokens) -> LeasePlan {
         let (demand, want) =
             if self.has_callers() { (self.o.demand.max(Rate(1)), want) } else { Default::default() };
-        let plan = self.o.plan(Holding::Permits(Tokens::whole(held.or_zero().floor())), demand);
+        let plan = self.o.plan(LeaseCeiling::Permits(Tokens::whole(held.or_zero().floor())), demand);
         let shortfall = (self.o.s.queued - self.left).or_zero().ceil_to_whole();
         LeasePlan { want: want.ceil_to_whole(), shortfall, ..plan }
     }

@@ -12,7 +12,7 @@
 
 use super::outlook::{Advice, IDLE_AFTER, Outlook};
 use super::report::Report;
-use super::types::{Holding, LeasePlan};
+use super::types::{LeaseCeiling, LeasePlan};
 use quorate_pool::QuotaView;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 
@@ -89,7 +89,7 @@ impl<'a> Planner<'a> {
     /// A plan that returns the tokens above `level`.
     fn keep(&self, level: Tokens) -> LeasePlan {
         let demand = if self.is_active { self.o.demand.max(Rate(1)) } else { Rate::ZERO };
-        self.o.plan(Holding::Quota(level), demand)
+        self.o.plan(LeaseCeiling::Quota(level), demand)
     }
 
     /// A plan that asks for this level.

@@ -10,7 +10,7 @@
 
 use super::outlook::{Advice, IDLE_AFTER, Outlook};
 use super::report::Report;
-use super::types::{Holding, LeasePlan};
+use super::types::{LeaseCeiling, LeasePlan};
 use super::{debts, prepaid};
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{Known, QuotaView};
@@ -109,7 +109,7 @@ impl<'a> Planner<'a> {
     /// A plan that returns the tokens above `level`.
     fn keep(&self, level: Tokens) -> LeasePlan {
         let demand = if self.is_active { self.o.demand.max(Rate(1)) } else { Rate::ZERO };
-        self.o.plan(Holding::Quota(level), demand)
+        self.o.plan(LeaseCeiling::Quota(level), demand)
     }
 
     /// Returns everything, because regions hold more than the quota has left.

@@ -26,7 +26,7 @@ mod turns;
 
 use super::debts;
 use super::outlook::{Advice, IDLE_AFTER, Outlook, SERVED_WITHIN, fitted};
-use super::types::{Holding, LeasePlan, MaintenanceRequest};
+use super::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::{Mix, RateView, RegionDemand, Stock, TurnsView, goes_by_rate};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::Hold;
@@ -251,7 +251,7 @@ impl<'a> Planner<'a> {
     fn sparing_kept(&self, plan: LeasePlan) -> Option<LeasePlan> {
         let (s, exchange) = (self.o.s, self.o.exchange);
         let is_unanswered = exchange.unanswered().is_some() && !exchange.awaits_answer(s.now);
-        let returns = matches!(plan.hold, Holding::Rate(hold) if hold.burst < self.burst);
+        let returns = matches!(plan.hold, LeaseCeiling::Rate(hold) if hold.burst < self.burst);
         let is_fitting = || self.fit().is_some_and(|fit| fit.hold == plan.hold);
         if !(s.is_cut_off || is_unanswered && !is_fitting()) || !returns || !self.kept().is_positive() {
             return Some(plan);
@@ -309,7 +309,7 @@ impl<'a> Planner<'a> {
     fn keep(&self, burst: Tokens, level: Tokens) -> LeasePlan {
         let burst = burst.clamp(Tokens::ZERO, self.burst);
         let rate = if burst < self.burst { self.rate.mul_div(burst.0, self.burst.0) } else { Rate::MAX };
-        let hold = Holding::Rate(Hold { burst, rate, tokens: level, ..Hold::ALL });
+        let hold = LeaseCeiling::Rate(Hold { burst, rate, tokens: level, ..Hold::ALL });
         LeasePlan { want: burst, ..self.o.plan(hold, self.demand) }
     }
 
@@ -341,7 +341,7 @@ impl<'a> Planner<'a> {
             hold.rate = rate.mul_div(hold.burst.0, burst.0);
         }
         (hold.burst < self.burst || hold.rate < self.rate)
-            .then(|| LeasePlan { want: hold.burst, ..self.o.plan(Holding::Rate(hold), self.demand) })
+            .then(|| LeasePlan { want: hold.burst, ..self.o.plan(LeaseCeiling::Rate(hold), self.demand) })
     }
 
     /// A flood that stops at once has probably moved to another region.
@@ -362,7 +362,10 @@ impl<'a> Planner<'a> {
         }
         let is_urgent = self.view.lacked_elsewhere.is_positive();
         if is_urgent && self.is_unused() && !self.is_light || self.must_make_room() {
-            return Some(LeasePlan { is_urgent, ..self.o.plan(Holding::Rate(Hold::RESERVE), Rate::ZERO) });
+            return Some(LeasePlan {
+                is_urgent,
+                ..self.o.plan(LeaseCeiling::Rate(Hold::RESERVE), Rate::ZERO)
+            });
         }
         let tokens = self.tokens_to_give();
         let released = tokens.max(self.burst_above_share());
@@ -584,7 +587,7 @@ impl<'a> Planner<'a> {
         let (o, s) = (self.o, self.o.s);
         let is_in_use = s.now < o.last_demand + FILL_MAX;
         if o.chore == Some(MaintenanceRequest::Return) && !is_in_use {
-            return Some(o.plan(Holding::Rate(Hold::RESERVE), Rate::ZERO));
+            return Some(o.plan(LeaseCeiling::Rate(Hold::RESERVE), Rate::ZERO));
         }
         let is_low = s.level < self.least() && o.is_used_since_request && self.burst.is_positive();
         let is_hungry = self.demand > self.rate && s.now >= o.exchange.requested_at() + REPORT_EVERY;

@@ -15,7 +15,7 @@
 //! | is idle | keeps its stock |
 
 use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN, SERVED_WITHIN, fitted};
-use super::types::{Holding, LeasePlan, MaintenanceRequest};
+use super::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::SlotView;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::Hold;
@@ -136,7 +136,7 @@ impl<'a> Planner<'a> {
 
     /// A plan that keeps at most this `lease` and these `free` slots.
     fn keep(&self, lease: Tokens, free: Tokens) -> LeasePlan {
-        let hold = Holding::Slots(Hold { burst: lease, tokens: free, ..Hold::ALL });
+        let hold = LeaseCeiling::Slots(Hold { burst: lease, tokens: free, ..Hold::ALL });
         LeasePlan {
             shortfall: self.claim(lease),
             largest_cost: self.next_cost(),

@@ -3,7 +3,7 @@
 mod permits;
 mod slots;
 
-use super::{Borrower, BorrowerInput, Holding, Kind, LeasePlan, PreparedBucket, RequestContext};
+use super::{Borrower, BorrowerInput, Kind, LeaseCeiling, LeasePlan, PreparedBucket, RequestContext};
 use quorate_fixtures::cluster::{A, B, BUCKET, apply, limit, live_cluster_of, rate_ops, request, set};
 use quorate_pool::{FEATURE_LEVEL, Keeping, LeaseRequest, Op, Pool, ResetBucket, SetBucket, Stamp};
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -83,7 +83,7 @@ impl Region {
     }
 
     fn request(&mut self, plan: &LeasePlan) -> Vec<Op> {
-        let (Holding::Rate(hold), store) = (plan.hold, &mut self.store) else { panic!("{plan:?}") };
+        let (LeaseCeiling::Rate(hold), store) = (plan.hold, &mut self.store) else { panic!("{plan:?}") };
         (store.burst, store.rate) = (store.burst.min(hold.burst), store.rate.min(hold.rate));
         store.returned = (store.level - hold.tokens.min(store.burst)).or_zero();
         store.level -= store.returned;
@@ -139,7 +139,7 @@ fn the_tokens_of_a_lost_return_reach_the_pool_once() {
         let plan = region.plan(10, Caller::Waits(40)).expect("a plan");
         region.send(&plan);
         region.read();
-        let hold = Holding::Rate(Hold::RESERVE);
+        let hold = LeaseCeiling::Rate(Hold::RESERVE);
         let give_back = LeasePlan { hold, want: Tokens::ZERO, shortfall: Tokens::ZERO, ..plan };
         let first = region.request(&give_back);
         assert!(region.store.returned >= Tokens::whole(40));
@@ -186,7 +186,7 @@ fn a_region_that_is_cut_off_returns_nothing_of_a_kept_rate() {
         region.store.level -= Tokens::whole(30);
         region.is_cut_off = true;
         let plan = region.plan(4_000, Caller::None).map(|plan| plan.hold);
-        matches!(plan, Some(Holding::Rate(hold)) if hold.rate < region.store.rate)
+        matches!(plan, Some(LeaseCeiling::Rate(hold)) if hold.rate < region.store.rate)
     });
     assert_eq!(shrinks, [true, false]);
 }
@@ -230,9 +230,10 @@ fn a_quota_s_lost_return_is_repeated_although_a_later_request_was_lost_too() {
         region.send(&plan);
         region.read();
         let keeps = LeasePlan { hold: plan.hold.everything(), ..plan };
-        for lost in
-            [if returns { LeasePlan { hold: Holding::Rate(Hold::RESERVE), ..plan } } else { keeps }, keeps]
-        {
+        for lost in [
+            if returns { LeasePlan { hold: LeaseCeiling::Rate(Hold::RESERVE), ..plan } } else { keeps },
+            keeps,
+        ] {
             region.request(&lost);
             apply(&mut region.pool, 6_100, Vec::new());
         }
@@ -265,7 +266,7 @@ fn a_correction_replaces_a_refund_that_is_on_its_way() {
     apply(&mut region.pool, 1, vec![Op::SetBucket(set)]);
 
     region.borrower.add_refund(Tokens::whole(30));
-    region.send(&LeasePlan::holding(Holding::Rate(Hold::ALL), Tokens::whole(1)));
+    region.send(&LeasePlan::holding(LeaseCeiling::Rate(Hold::ALL), Tokens::whole(1)));
     let record = region.pool.record(BUCKET, A).unwrap();
     assert!((region.in_pool() + record.granted).floor() <= 5, "{:?} {record:?}", region.in_pool());
 }

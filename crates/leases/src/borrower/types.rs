@@ -112,7 +112,7 @@ pub struct Decision {
 
 /// The most that a region keeps. Rates are undiscounted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Holding {
+pub enum LeaseCeiling {
     Rate(Hold),
     /// The level of a quota's bucket, reserve included.
     Quota(Tokens),
@@ -122,7 +122,7 @@ pub enum Holding {
     Permits(Tokens),
 }
 
-impl Holding {
+impl LeaseCeiling {
     /// Nothing beyond the `reserve`.
     #[must_use]
     pub fn reserve(kind: Kind, reserve: Tokens) -> Self {
@@ -149,7 +149,7 @@ impl Holding {
 /// The decision to send a lease request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeasePlan {
-    pub hold: Holding,
+    pub hold: LeaseCeiling,
     /// The demand to report.
     pub demand: Rate,
     /// Each tenant with that demand counts as so many: see [`Mix::weighted`](quorate_pool::Mix::weighted).
@@ -178,7 +178,7 @@ pub struct LeasePlan {
 impl LeasePlan {
     /// A plan that asks for nothing.
     #[must_use]
-    pub fn holding(hold: Holding, largest_cost: Tokens) -> Self {
+    pub fn holding(hold: LeaseCeiling, largest_cost: Tokens) -> Self {
         let (demand, want, shortfall, waiting, asks_more, serves_waiting, is_urgent) = Default::default();
         Self {
             weight: 1,

@@ -8,7 +8,7 @@
 
 use super::{FILL_MAX, Planner, REST_PERCENT};
 use crate::borrower::outlook::IDLE_AFTER;
-use crate::borrower::types::{Holding, LeasePlan, MaintenanceRequest};
+use crate::borrower::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::Stock;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::Hold;
@@ -22,7 +22,7 @@ impl Planner<'_> {
     pub(super) fn plan_alone(&self, stock: Stock) -> Option<LeasePlan> {
         let (o, s) = (self.o, self.o.s);
         if o.chore == Some(MaintenanceRequest::Return) && s.now >= o.last_demand + FILL_MAX {
-            return Some(o.plan(Holding::Rate(Hold::RESERVE), Rate::ZERO));
+            return Some(o.plan(LeaseCeiling::Rate(Hold::RESERVE), Rate::ZERO));
         }
         let confirm = || (o.has_refund || o.chore.is_some()).then(|| self.hold_all());
         // A change may have left the pool tokens, which come with the answer or the request after it.
@@ -51,7 +51,7 @@ impl Planner<'_> {
     }
 
     fn hold_all(&self) -> LeasePlan {
-        LeasePlan { want: self.burst, ..self.o.plan(Holding::Rate(Hold::ALL), Rate::ZERO) }
+        LeasePlan { want: self.burst, ..self.o.plan(LeaseCeiling::Rate(Hold::ALL), Rate::ZERO) }
     }
 
     fn is_first_visit(&self) -> bool {
@@ -100,6 +100,6 @@ impl Planner<'_> {
         let burst = (self.burst - (self.spare() - stock.usual)).max(Tokens(1));
         let hold = Hold { burst, tokens: s.share.burst + stock.usual, keeps_empty_burst: true, ..Hold::ALL };
         (is_idle && self.spare() > stock.most && !s.is_cut_off)
-            .then(|| LeasePlan { want: burst, ..o.plan(Holding::Rate(hold), Rate::ZERO) })
+            .then(|| LeasePlan { want: burst, ..o.plan(LeaseCeiling::Rate(hold), Rate::ZERO) })
     }
 }

@@ -1,6 +1,6 @@
 //! When a borrower requests and returns permits.
 
-use crate::borrower::{Borrower, BorrowerInput, Holding, Kind, PreparedBucket, RequestContext};
+use crate::borrower::{Borrower, BorrowerInput, Kind, LeaseCeiling, PreparedBucket, RequestContext};
 use quorate_fixtures::cluster::{A, B, apply, cluster};
 use quorate_fixtures::permits::*;
 use quorate_pool::*;
@@ -36,7 +36,7 @@ fn run_borrower(borrower: &mut Borrower, pool: &mut Pool, later: i64, queued: i6
             saves_ledgers: false,
         })
         .plan?;
-    let Holding::Permits(kept) = plan.hold else { panic!("{plan:?}") };
+    let LeaseCeiling::Permits(kept) = plan.hold else { panic!("{plan:?}") };
     let held = held.min(kept);
     let store = PreparedBucket { level: held, burst: held, ..PreparedBucket::default() };
     let epoch = pool.epoch(A).0;

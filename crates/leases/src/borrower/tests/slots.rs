@@ -1,6 +1,8 @@
 //! What a borrower plans for a sliding limit.
 
-use crate::borrower::{Borrower, BorrowerInput, Holding, Kind, LeasePlan, PreparedBucket, RequestContext};
+use crate::borrower::{
+    Borrower, BorrowerInput, Kind, LeaseCeiling, LeasePlan, PreparedBucket, RequestContext,
+};
 use quorate_fixtures::cluster::*;
 use quorate_fixtures::slots::*;
 use quorate_fixtures::staying::live;
@@ -69,10 +71,10 @@ fn slots_shrink_to_a_lowered_limit_although_the_last_request_was_refused() {
     let mut borrower = Borrower::new(pool.raft_time());
     let store = PreparedBucket { burst: Tokens(4), ..PreparedBucket::default() };
     let context = RequestContext { region: B, bucket: BUCKET, now: pool.raft_time(), ..Default::default() };
-    borrower.request(&LeasePlan::holding(Holding::Slots(Hold::ALL), Tokens(1)), &store, &context);
+    borrower.request(&LeasePlan::holding(LeaseCeiling::Slots(Hold::ALL), Tokens(1)), &store, &context);
     borrower.void_request();
 
     apply(&mut pool, 1, set(vec![sliding(5)]));
     let hold = plan(&mut borrower, &mut pool, 4, 0, 0).map(|plan| plan.hold);
-    assert!(matches!(hold, Some(Holding::Slots(hold)) if hold.burst == Tokens(2)), "{hold:?}");
+    assert!(matches!(hold, Some(LeaseCeiling::Slots(hold)) if hold.burst == Tokens(2)), "{hold:?}");
 }
