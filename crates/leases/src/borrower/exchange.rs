@@ -37,7 +37,7 @@ pub(super) struct Exchange {
     /// record: the pool may have granted to others what the request gave up.
     is_in_flight: bool,
     read: ReadRecord,
-    held: Held,
+    held: HeldLease,
     /// When this exchange began, or its newest request was sent.
     requested_at: Micros,
     /// When the first of the requests that have replaced each other was sent.
@@ -85,7 +85,7 @@ struct ReadRecord {
 
 /// The lease, for planning. For an allotment, `burst` is the amount beyond the reserve.
 #[derive(Clone, Copy, Debug, Default)]
-struct Held {
+struct HeldLease {
     rate: Rate,
     burst: Tokens,
     /// The end of a timed lease.
@@ -100,7 +100,7 @@ impl Exchange {
             sent: None,
             is_in_flight: false,
             read: ReadRecord { seq, ..ReadRecord::default() },
-            held: Held::default(),
+            held: HeldLease::default(),
             requested_at: now,
             awaited_since: now,
             answered_at: now,
@@ -121,7 +121,7 @@ impl Exchange {
         if self.sent.is_none() {
             let timed = record.stays_in().is_none().then_some(until);
             let (rate, burst) = record.offer();
-            self.held = Held { rate: rate.min(most.rate), burst: burst.min(most.burst), timed };
+            self.held = HeldLease { rate: rate.min(most.rate), burst: burst.min(most.burst), timed };
         }
     }
 
@@ -468,7 +468,7 @@ impl Exchange {
             }
             Tenure::Stays(incarnation) => {
                 let liveness = liveness.filter(|liveness| liveness.incarnation == incarnation)?;
-                self.held = Held { rate, burst, timed: None };
+                self.held = HeldLease { rate, burst, timed: None };
                 // The store's fence must outlast the deadline, or a late install could add its tokens twice.
                 let until = liveness.until.min(read.store_time + LEASE_MAX);
                 let stays = LeaseEnd::WithLiveness(Liveness { until, ..liveness });
@@ -478,7 +478,7 @@ impl Exchange {
                 let lasts = Micros(length.into()).discount(DRIFT_PPM);
                 let (until, deadline) = (read.requested_at + lasts, read.store_time + lasts);
                 (now < until).then(|| {
-                    self.held = Held { rate, burst, timed: Some(until) };
+                    self.held = HeldLease { rate, burst, timed: Some(until) };
                     record.lease(LeaseEnd::At(deadline))
                 })
             }
@@ -486,7 +486,7 @@ impl Exchange {
     }
 }
 
-impl Held {
+impl HeldLease {
     fn is_any(self) -> bool {
         (self.rate, self.burst) != Default::default()
     }
