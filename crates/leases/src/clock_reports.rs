@@ -1,6 +1,6 @@
 //! Reports the region's wall clock to the cluster, and passes cluster time to the limiter.
 
-use super::pace::{Last, RETRY_INTERVAL};
+use super::pace::{LastOccurrence, RETRY_INTERVAL};
 use super::region::Region;
 use quorate_clock as clock;
 use quorate_limiter::cluster_time::Anchor;
@@ -23,7 +23,7 @@ const READINGS_MAX: usize = 8;
 #[derive(Debug, Default)]
 pub(super) struct ClockReports {
     readings: VecDeque<Micros>,
-    reported: Last,
+    reported: LastOccurrence,
     /// The newest term at the last report, and how often cluster time had been set back.
     term: u64,
     set_backs: u64,

@@ -7,7 +7,7 @@
 //!
 //! Both go by the region's own proposals. No caller's deadline counts, and no ping.
 
-use super::pace::Last;
+use super::pace::LastOccurrence;
 use quorate_quota::amount::Micros;
 use quorate_quota::lease_times::REJOIN_WITHIN;
 
@@ -33,10 +33,10 @@ pub(super) struct Contact {
     unanswered_since: Option<Micros>,
     /// `None` until the first answer.
     round_trip: Option<Micros>,
-    sent: Last,
+    sent: LastOccurrence,
     /// When the proposals were sent that are in flight and not overtaken, oldest first.
     awaited: Vec<Micros>,
-    late: Last,
+    late: LastOccurrence,
     /// A lease request is lost, and [`Self::finds_late`] has yet to say so.
     has_lost_request: bool,
     term: Option<u64>,
@@ -98,7 +98,7 @@ impl Contact {
 
     pub(super) fn forget_slowness(&mut self) {
         self.awaited.clear();
-        (self.late, self.has_lost_request) = (Last::default(), false);
+        (self.late, self.has_lost_request) = (LastOccurrence::default(), false);
     }
 
     /// Whether a proposal is late now. Call this regularly.

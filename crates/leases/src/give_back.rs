@@ -9,7 +9,7 @@
 //! The pool refuses a proposal that finds nothing to give back, so it is safe to repeat.
 
 use super::losses::Withheld;
-use super::pace::Last;
+use super::pace::LastOccurrence;
 use super::region::Region;
 use quorate_pool::{ChangeNote, GiveBack, Op, Pool, WithheldBy, Withholding};
 use quorate_quota::amount::Micros;
@@ -24,7 +24,7 @@ const FOLLOWERS_AFTER: Micros = Micros::seconds(4);
 
 #[derive(Debug, Default)]
 pub(super) struct AutomaticGiveBack {
-    proposed: Last,
+    proposed: LastOccurrence,
     due_since: Option<Micros>,
 }
 

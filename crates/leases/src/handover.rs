@@ -6,7 +6,7 @@
 use super::borrowed::Borrowed;
 use super::borrower::MaintenanceRequest;
 use super::liveness::Renewals;
-use super::pace::Last;
+use super::pace::LastOccurrence;
 use super::region::Region;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
@@ -68,7 +68,7 @@ impl LastRenewals {
         region: &Region<impl Log, impl RegionStore>,
         borrowed: &mut Borrowed,
         liveness: &mut Renewals,
-        joined: Last,
+        joined: LastOccurrence,
         within: Duration,
     ) -> Self {
         let (now, replicas) = (clock::now(), region.core().replicas());

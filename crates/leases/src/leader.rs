@@ -1,6 +1,6 @@
 //! What the lease loop proposes for the whole cluster while its region is the Raft leader.
 
-use super::pace::{Last, RETRY_INTERVAL};
+use super::pace::{LastOccurrence, RETRY_INTERVAL};
 use super::region::Region;
 use quorate_pool::{FEATURE_LEVEL, Op};
 use quorate_quota::amount::Micros;
@@ -10,11 +10,11 @@ use quorate_store::RegionStore;
 
 #[derive(Debug, Default)]
 pub(super) struct Leader {
-    ticked: Last,
-    raised_level: Last,
+    ticked: LastOccurrence,
+    raised_level: LastOccurrence,
     /// The first change that was due at the last proposal to make some, and when that was.
     due: Option<(Micros, CustomerId)>,
-    made_changes: Last,
+    made_changes: LastOccurrence,
 }
 
 impl Leader {

@@ -8,7 +8,7 @@
 //! registered customers, whose further keys share a [`Room`].
 
 use super::borrowed::{Borrowed, BorrowedBucket};
-use super::pace::Last;
+use super::pace::LastOccurrence;
 use super::region::Region;
 use quorate_clock as clock;
 use quorate_limiter::demand::DemandTable;
@@ -37,10 +37,10 @@ const LEDGER_LASTS: Micros = Micros::seconds(3_600);
 /// The result of the last check.
 #[derive(Debug, Default)]
 pub(super) struct LedgerMemory {
-    checked: Last,
+    checked: LastOccurrence,
     /// How much of their memory the ledgers took.
     percent: usize,
-    lacked: Last,
+    lacked: LastOccurrence,
     is_lacking: bool,
     beyond_cap: Room,
 }

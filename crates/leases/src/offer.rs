@@ -1,7 +1,7 @@
 //! A member's side of a takeover on a store that can fail over: it offers its data to the standby, and
 //! withdraws the offer before it starts other data.
 
-use super::pace::Last;
+use super::pace::LastOccurrence;
 use super::region::Region;
 use quorate_clock as clock;
 use quorate_pool::{Join, MemberPhase, OfferDataset, Op};
@@ -18,7 +18,7 @@ pub(super) struct Offer {
     offered_in: Option<Session>,
     /// The wait that a join with this nonce ends.
     withdrawal: Option<(Ticket, u64)>,
-    proposed: Last,
+    proposed: LastOccurrence,
 }
 
 impl Offer {

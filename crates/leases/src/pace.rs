@@ -16,9 +16,9 @@ pub(super) const RETRY_STORE: Micros = Micros::millis(20);
 
 /// When something last happened, if ever, on the daemon's monotonic clock.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Last(Option<Micros>);
+pub(super) struct LastOccurrence(Option<Micros>);
 
-impl Last {
+impl LastOccurrence {
     pub(super) fn set(&mut self, now: Micros) {
         self.0 = Some(now);
     }

@@ -1,7 +1,7 @@
 //! Compiles the pool's policies for the limiter, and acknowledges them.
 
 use super::absent::{AbsentLevels, IN_FLIGHT_MAX};
-use super::pace::Last;
+use super::pace::LastOccurrence;
 use super::region::Region;
 use super::sweep::Sweep;
 use quorate_bugs::{Bug, planted};
@@ -32,9 +32,9 @@ pub(super) struct Policies {
     /// The active shares are capped in all windows, until the pool knows which ones a change concerns.
     has_open_caps: bool,
     /// When reading the pool's policies last changed the active ones.
-    activated: Last,
-    acknowledged: Last,
-    kept_acknowledged: Last,
+    activated: LastOccurrence,
+    acknowledged: LastOccurrence,
+    kept_acknowledged: LastOccurrence,
     absent: AbsentLevels,
 }
 

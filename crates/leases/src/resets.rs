@@ -7,7 +7,7 @@
 use super::borrowed::Borrowed;
 use super::borrower::MaintenanceRequest;
 use super::install::Installer;
-use super::pace::Last;
+use super::pace::LastOccurrence;
 use super::region::Region;
 use quorate_clock as clock;
 use quorate_limiter::active::ActivePolicy;
@@ -31,7 +31,7 @@ pub(super) struct Resets {
     filled: BTreeMap<BucketId, u64>,
     lowered: BTreeMap<BucketId, Lowered>,
     /// When resets other than corrections were last confirmed.
-    confirmed: Last,
+    confirmed: LastOccurrence,
 }
 
 /// A bucket that holds no more than its target.
@@ -43,7 +43,7 @@ struct Lowered {
     /// The lease request that was under way. The confirmation follows it, or the tokens that it brings back
     /// would come on top of the target.
     follows: Option<u64>,
-    confirmed: Last,
+    confirmed: LastOccurrence,
 }
 
 /// What a bucket lacked of its target when it was lowered.

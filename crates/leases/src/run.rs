@@ -16,7 +16,7 @@ use super::losses::{self, Moves};
 use super::memory::LedgerMemory;
 use super::offer::Offer;
 use super::overuse::Overuse;
-use super::pace::{BATCH, Last, RETRY_INTERVAL, ROUND_GAP};
+use super::pace::{BATCH, LastOccurrence, RETRY_INTERVAL, ROUND_GAP};
 use super::pauses::PauseExchange;
 use super::policies::Policies;
 use super::region::Region;
@@ -96,13 +96,13 @@ pub struct LeaseLoop<L, S> {
     leader: Leader,
     giving_back: AutomaticGiveBack,
     /// When the region last had no policies, because the cluster was not founded or had not added it.
-    unfounded: Last,
-    losses: Last,
+    unfounded: LastOccurrence,
+    losses: LastOccurrence,
     moves: Moves,
     debts: Debts,
     /// What the region's data lacked at the last look.
     gaps: Option<Gaps>,
-    handed_back: Last,
+    handed_back: LastOccurrence,
     usage: UsageReports,
     gap_reports: GapReports,
     reconciler: Reconciler,
@@ -143,12 +143,12 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             resumption: Resumption::default(),
             leader: Leader::default(),
             giving_back: AutomaticGiveBack::default(),
-            unfounded: Last::default(),
-            losses: Last::default(),
+            unfounded: LastOccurrence::default(),
+            losses: LastOccurrence::default(),
             moves: Moves::default(),
             debts: Debts::default(),
             gaps: None,
-            handed_back: Last::default(),
+            handed_back: LastOccurrence::default(),
             usage: UsageReports::default(),
             gap_reports: GapReports::default(),
             reconciler: Reconciler::default(),

@@ -1,6 +1,6 @@
 //! Joins under a new epoch for each store session, and tells the store what to presume about absent buckets.
 
-use super::pace::Last;
+use super::pace::LastOccurrence;
 use super::region::Region;
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{DescribeDataset, Gaps, Join, MemberPhase, NameDataset, Op, RegionId, TakeOver};
@@ -34,9 +34,9 @@ fn cluster_time(region: &Region<impl Log, impl RegionStore>, me: RegionId, now: 
 /// How far the region is with one session.
 #[derive(Debug, Default)]
 pub(super) struct Joining {
-    joined: Last,
-    reported_data: Last,
-    described: Last,
+    joined: LastOccurrence,
+    reported_data: LastOccurrence,
+    described: LastOccurrence,
     /// Absent buckets are marked as full, or must not be.
     marked_full: bool,
 }
@@ -49,7 +49,7 @@ impl Joining {
     }
 
     /// When the join was last proposed.
-    pub(super) fn joined(&self) -> Last {
+    pub(super) fn joined(&self) -> LastOccurrence {
         self.joined
     }
 

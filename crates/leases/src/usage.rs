@@ -22,7 +22,7 @@ use self::ended::{EndedKeys, Pass};
 use self::erasure::Eraser;
 use self::pace::{COUNTS_MAX, Pace, REPORT_GAP};
 use self::recount::Recount;
-use super::pace::{Last, RETRY_INTERVAL, ROUND_GAP};
+use super::pace::{LastOccurrence, RETRY_INTERVAL, ROUND_GAP};
 use super::region::Region;
 use super::request::PROPOSE_WITHIN;
 use quorate_clock as clock;
@@ -76,10 +76,10 @@ pub(super) struct UsageReports {
     called: Option<Called>,
     unsent: Option<Unsent>,
     /// When the store last answered, and when it first did after an outage.
-    answered: Last,
-    resumed: Last,
+    answered: LastOccurrence,
+    resumed: LastOccurrence,
     /// When requests may last have passed without the store, and the store's generation at the last look.
-    disturbed: Last,
+    disturbed: LastOccurrence,
     generation: Option<u64>,
     sent: Option<Sent>,
     /// Since when the pool has confirmed nothing that was sent.

@@ -4,7 +4,7 @@ use super::last_totals::{LastTotals, Recovered};
 use super::of_replicas::ReplicaUsage;
 use super::pace::{COUNTS_MAX, keep_within_budget};
 use super::{ReportId, UsageReports, by_period, ops_of};
-use crate::pace::Last;
+use crate::pace::LastOccurrence;
 use crate::region::Region;
 use crate::request::PROPOSE_WITHIN;
 use quorate_clock as clock;
@@ -32,7 +32,7 @@ pub(crate) struct GapReports {
     recovered: Option<(u64, Vec<BucketId>)>,
     seq: u64,
     sent: Option<Sent>,
-    shown: Last,
+    shown: LastOccurrence,
     /// Since when a region that leaves has had nothing to report.
     quiet_since: Option<Micros>,
 }

@@ -4,7 +4,7 @@
 //! answers. Otherwise the gap stays as it is.
 
 use super::of_replicas::ReplicaUsage;
-use crate::pace::Last;
+use crate::pace::LastOccurrence;
 use crate::region::Region;
 use bytes::Bytes;
 use quorate_pool::COUNTS_EXACTLY;
@@ -58,7 +58,7 @@ pub(super) struct Recovered {
 #[derive(Default)]
 pub(super) struct LastTotals {
     watched: Option<Watched>,
-    looked: Last,
+    looked: LastOccurrence,
     /// Lost data, and when the member noticed that.
     lost: Option<(Watched, Micros)>,
 }
