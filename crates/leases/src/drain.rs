@@ -10,7 +10,7 @@ use super::borrowed::{Borrowed, BorrowedBucket};
 use super::borrower::LeasePlan;
 use super::pace::BATCH;
 use super::region::Region;
-use super::request::{self, PROPOSE_WITHIN, Proposals, Round};
+use super::request::{self, PROPOSE_WITHIN, ProposalBatch, Proposals};
 use super::resets::Resets;
 use super::spec::Specs;
 use quorate_clock as clock;
@@ -80,7 +80,7 @@ impl<'a, L: Log, S: RegionStore> Drain<'a, L, S> {
         let mut leased = self.plans_by_loss();
         leased.retain(|(bucket, _)| !kept.contains(bucket));
         for chunk in leased.chunks(BUCKETS_PER_PROPOSAL) {
-            let mut round = Round::default();
+            let mut round = ProposalBatch::default();
             let continues = self.wait_for_slot().await && self.prepare(chunk, &mut round).await;
             if let Some(me) = self.region.id().filter(|_| !round.is_empty()) {
                 let (raft, core) = (self.region.raft().clone(), Arc::clone(self.region.core()));
@@ -122,7 +122,7 @@ impl<'a, L: Log, S: RegionStore> Drain<'a, L, S> {
 
     /// Prepares the buckets and adds their lease requests to the round. Returns `false` if the drain must
     /// end.
-    async fn prepare(&mut self, chunk: &[(BucketId, LeasePlan)], round: &mut Round) -> bool {
+    async fn prepare(&mut self, chunk: &[(BucketId, LeasePlan)], round: &mut ProposalBatch) -> bool {
         for batch in chunk.chunks(BATCH) {
             loop {
                 let deadline = self.deadline();

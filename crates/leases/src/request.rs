@@ -35,7 +35,7 @@ pub(super) const PROPOSE_WITHIN: Duration = Duration::from_secs(3);
 
 /// Operations that share a proposal.
 #[derive(Default)]
-pub(super) struct Round {
+pub(super) struct ProposalBatch {
     ops: Vec<Op>,
     /// The bucket and sequence number of each lease request.
     requests: Vec<(BucketId, u64)>,
@@ -69,7 +69,7 @@ impl Preparing {
     }
 }
 
-impl Round {
+impl ProposalBatch {
     /// Operations other than lease requests.
     pub(super) fn of(ops: Vec<Op>) -> Self {
         Self { ops, ..Self::default() }
@@ -285,7 +285,7 @@ impl Proposals {
     }
 
     /// Proposes in the background.
-    pub(super) fn send(&mut self, region: &Region<impl Log, impl RegionStore>, round: Round) {
+    pub(super) fn send(&mut self, region: &Region<impl Log, impl RegionStore>, round: ProposalBatch) {
         let (raft, time) = (region.raft().clone(), region.core().metrics().proposal_latency.clone());
         let (deadline, span) = (Instant::now() + PROPOSE_WITHIN, round.span.unwrap_or_else(Span::none));
         let contact = Arc::clone(&self.contact);

@@ -20,7 +20,7 @@ use super::pace::{BATCH, LastOccurrence, RETRY_INTERVAL, ROUND_GAP};
 use super::pauses::PauseExchange;
 use super::policies::Policies;
 use super::region::Region;
-use super::request::{Proposals, Proposed, Round};
+use super::request::{ProposalBatch, Proposals, Proposed};
 use super::resets::Resets;
 use super::session::{self, Joining};
 use super::slowed::Slowed;
@@ -301,7 +301,8 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
 
     /// Plans the due buckets and proposes their lease requests.
     async fn run_round(&mut self) {
-        let (region, now, mut round) = (&self.region, clock::now(), Round::new(self.memory.is_short()));
+        let (region, now, mut round) =
+            (&self.region, clock::now(), ProposalBatch::new(self.memory.is_short()));
         let mut due = self.borrowed.take_due(region.core().demand(), now);
         self.expiries.divert(region, &mut self.borrowed, &mut due, now);
         if due.is_empty() {
@@ -378,7 +379,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             let withheld = losses::look(&self.region);
             losses::publish(&self.region, withheld.as_ref(), &mut self.moves, now);
             if let Some(op) = self.giving_back.next(&self.region, withheld.as_ref(), now) {
-                self.proposals.send(&self.region, Round::of(vec![op]));
+                self.proposals.send(&self.region, ProposalBatch::of(vec![op]));
             }
         }
         if self.handed_back.retry(now) {
@@ -426,21 +427,21 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         ops.extend(self.leader.make_due_changes(region, now));
         let probes = self.proposals.contact().needs_probe(now);
         if self.leader.ticks(region, now) || probes || !ops.is_empty() {
-            self.proposals.send(region, Round::of(ops));
+            self.proposals.send(region, ProposalBatch::of(ops));
         }
         self.joining.mark_full(region).await;
         self.resets.fill(region, borrowed).await;
         self.policies.write_note(region).await;
         self.slowed.run(region).await;
         if let Some(report) = self.gap_reports.next(region, &mut self.usage, clock::now()).await {
-            self.proposals.send(region, Round::of(vec![report]));
+            self.proposals.send(region, ProposalBatch::of(vec![report]));
         }
         if let Some(report) = self.usage.next(region, clock::now()).await {
-            self.proposals.send(region, Round::of(report));
+            self.proposals.send(region, ProposalBatch::of(report));
         }
         self.reconciler.suspect(self.usage.take_settled_after_loss(), now);
         if let Some(op) = self.reconciler.next(region, borrowed, clock::now()).await {
-            self.proposals.send(region, Round::of(vec![op]));
+            self.proposals.send(region, ProposalBatch::of(vec![op]));
         }
     }
 
