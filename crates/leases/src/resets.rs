@@ -29,14 +29,14 @@ const RECHECK_AFTER: Micros = Micros::millis(100);
 pub(super) struct Resets {
     /// Per bucket: the number of the last reset whose tokens were added, or may have been.
     filled: BTreeMap<BucketId, u64>,
-    lowered: BTreeMap<BucketId, Lowered>,
+    lowered: BTreeMap<BucketId, LoweredBucket>,
     /// When resets other than corrections were last confirmed.
     confirmed: LastOccurrence,
 }
 
 /// A bucket that holds no more than its target.
 #[derive(Debug, Default)]
-struct Lowered {
+struct LoweredBucket {
     /// The correction's number.
     number: u64,
     shortfall: Shortfall,
@@ -151,8 +151,10 @@ impl Resets {
                 tracked.borrower.drop_refunds();
                 tracked.borrower.unanswered()
             });
-            self.lowered
-                .insert(due.bucket, Lowered { number: due.number, shortfall, follows, ..Lowered::default() });
+            self.lowered.insert(
+                due.bucket,
+                LoweredBucket { number: due.number, shortfall, follows, ..LoweredBucket::default() },
+            );
         }
     }
 
@@ -194,7 +196,7 @@ impl Resets {
     }
 }
 
-impl Lowered {
+impl LoweredBucket {
     fn awaits_answer(&self, borrowed: &Borrowed, bucket: &BucketId, now: Micros) -> bool {
         let request = self.follows.zip(borrowed.get(bucket));
         request.is_some_and(|(seq, of)| !of.borrower.is_answered(seq) && of.borrower.awaits_answer(now))
@@ -522,7 +524,7 @@ mod tests {
         let set = SetBucket { reset, start: None, left: Some(Tokens::whole(80)), spent: Vec::new() };
         apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL), Op::SetBucket(set)]);
         let (number, lacks) = (pool.reset(&BUCKET).unwrap().number, Tokens::whole(5));
-        let lowered = Lowered { number, shortfall: lacks.into(), ..Lowered::default() };
+        let lowered = LoweredBucket { number, shortfall: lacks.into(), ..LoweredBucket::default() };
         let resets = Resets { lowered: [(BUCKET, lowered)].into(), ..Resets::default() };
         apply(&mut pool, 1, vec![Op::TakeReset(TakeReset { region: A, epoch: 1, bucket: BUCKET, number })]);
         assert_eq!([1, 2].map(|epoch| resets.pending_fill(&pool, &BUCKET, A, epoch)), [lacks, Tokens::ZERO]);
