@@ -51,7 +51,7 @@ pub(super) struct Sweep {
     /// The newest policy version that the region uses.
     version: u64,
     /// Set until all leases fit that version.
-    fitting: Option<Fitting>,
+    fitting: Option<ShrunkPolicies>,
     /// Set until a pass has looked for the windows and sliding limits that this version overdraws.
     seeks_overdrawn: bool,
     /// [`Pool::customer_reductions`] when the last such pass began.
@@ -61,7 +61,7 @@ pub(super) struct Sweep {
 }
 
 #[derive(Debug)]
-struct Fitting {
+struct ShrunkPolicies {
     /// The sorted ids of the policies that have shrunk or gone.
     policies: Vec<u32>,
     /// Leases requested until this Raft time were made for an earlier version. `None` if only customers have
@@ -100,7 +100,7 @@ impl Sweep {
             let leased = pool.policies().filter(|view| may_exceed(view.policy) && view.policy.leases_stay());
             let mut policies: Vec<u32> = leased.map(|view| view.id).collect();
             policies.sort_unstable();
-            let fitting = Fitting { policies, changed_at: None, is_leaving: false, has_found: false };
+            let fitting = ShrunkPolicies { policies, changed_at: None, is_leaving: false, has_found: false };
             self.fitting = Some(fitting).filter(|fitting| !fitting.policies.is_empty());
             (self.after, self.next_at) = (None, now);
         }
@@ -133,7 +133,8 @@ impl Sweep {
         let is_awaited = pool.cluster().leases_stay() && pool.unacked(version).any(|region| region == me);
         let policies = if is_awaited { pool.outdated_policies() } else { Vec::new() };
         let is_leaving = is_awaited && pool.members().any(|m| m.id == me && m.phase != MemberPhase::Active);
-        let fitting = Fitting { policies, changed_at: Some(pool.raft_time()), is_leaving, has_found: false };
+        let fitting =
+            ShrunkPolicies { policies, changed_at: Some(pool.raft_time()), is_leaving, has_found: false };
         let fitting = Some(fitting).filter(|fitting| is_leaving || !fitting.policies.is_empty());
         let has_quotas =
             pool.policies().any(|view| view.policy.period().is_some() || view.policy.slides_over().is_some());
@@ -215,7 +216,7 @@ fn routine(lease: &RateLease, raft_time: Micros) -> Option<MaintenanceRequest> {
     (lease.is_miskept || lease.is_misstocked).then_some(MaintenanceRequest::Renew)
 }
 
-impl Fitting {
+impl ShrunkPolicies {
     /// A lease that fits needs a request too: its stored bucket may hold the tokens of a larger reserve, and
     /// would still hold them if that reserve came back.
     fn is_outdated(&self, lease: &RateLease) -> bool {
