@@ -89,7 +89,7 @@ pub(super) struct UsageReports {
     copy_next: (Micros, usize),
     ended: EndedKeys,
     eraser: Eraser,
-    bookings: estimates::Bookings,
+    bookings: estimates::EstimateBookings,
     /// For the report that is being made: see [`quorate_pool::EstimateReport::heard_until`].
     heard_until: Option<Micros>,
     recount: Recount,

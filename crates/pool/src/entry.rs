@@ -157,7 +157,7 @@ pub enum Op {
     /// A region takes, resizes or returns its lease of a sliding limit.
     RequestSlots(Box<SlotRequest>),
     /// A [`Self::RequestKept`] of a region that takes turns.
-    RequestTurn(RateRequest, Box<(Keeping, Booking)>),
+    RequestTurn(RateRequest, Box<(Keeping, TurnBooking)>),
     /// A region goes by the reduced kept parts of its standing allotments.
     AckKept(AckKept),
     /// A region takes, resizes or returns its lease of a token bucket.
@@ -439,7 +439,7 @@ pub struct RateTerms {
     pub held_in: Option<Incarnation>,
     pub keeping: Keeping,
     /// A request without a booking gives the region's turn up.
-    pub booking: Option<Booking>,
+    pub booking: Option<TurnBooking>,
 }
 
 /// A [`LeaseRequest`] for slots of a sliding limit.
@@ -469,7 +469,7 @@ pub struct Keeping {
 
 /// The turn that a region asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Booking {
+pub enum TurnBooking {
     /// One of this length, after all others, unless the region has one already.
     New(Micros),
     /// The one that it has booked.

@@ -87,15 +87,15 @@ pub use credit_statements::{CreditAccount, CreditMonth, CreditStatements, MONTHS
 pub use customers::{CUSTOMERS_MAX, CustomerEvent, CustomerEventKind, OVERRIDES_MAX, TOP_UPS_MAX};
 pub use dated::{DATES_MAX, DatedCredit, DatedPart, Stage};
 pub use entry::{
-    Ack, AckKept, AddRegion, AdvanceReport, Applied, Booking, COUNTS_EXACTLY, ChangeNote, ClockReport,
-    Counted, CustomerChange, CustomerRefusal, DatedTopUp, DescribeDataset, EXPLAINS_LACKS, Entry,
-    EstimateReport, FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, GapReport, Gaps, GatewayConfig,
-    GiveBack, HOLDS_ESTIMATES, Join, KEEPS_BOOKS, KEEPS_ROOM, Keeping, LEASES_STAY, LeaseRequest,
-    LendReserve, NAMES_INCARNATIONS, NameDataset, OVERSHOOTS_BY_DEFAULT, OfferDataset, Op, OpenWindow,
-    PEER_LEVEL_MIN, PolicyOutcome, RECOVERS_LOSSES, RateRequest, RateTerms, Reconcile, Reconciled, Recounted,
-    RegionId, RemoveRegion, RenewLiveness, ReplicaFate, ResetBucket, ResetNote, ResetRefusal, Resize,
-    Restart, SAFE_DEFAULTS, SERVES_THROUGH_FAULTS, SetBack, SetBucket, SetCustomers, SetPolicies,
-    SlotRequest, Stamp, StandingAsk, TakeOver, TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
+    Ack, AckKept, AddRegion, AdvanceReport, Applied, COUNTS_EXACTLY, ChangeNote, ClockReport, Counted,
+    CustomerChange, CustomerRefusal, DatedTopUp, DescribeDataset, EXPLAINS_LACKS, Entry, EstimateReport,
+    FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, GapReport, Gaps, GatewayConfig, GiveBack,
+    HOLDS_ESTIMATES, Join, KEEPS_BOOKS, KEEPS_ROOM, Keeping, LEASES_STAY, LeaseRequest, LendReserve,
+    NAMES_INCARNATIONS, NameDataset, OVERSHOOTS_BY_DEFAULT, OfferDataset, Op, OpenWindow, PEER_LEVEL_MIN,
+    PolicyOutcome, RECOVERS_LOSSES, RateRequest, RateTerms, Reconcile, Reconciled, Recounted, RegionId,
+    RemoveRegion, RenewLiveness, ReplicaFate, ResetBucket, ResetNote, ResetRefusal, Resize, Restart,
+    SAFE_DEFAULTS, SERVES_THROUGH_FAULTS, SetBack, SetBucket, SetCustomers, SetPolicies, SlotRequest, Stamp,
+    StandingAsk, TakeOver, TakeReset, TopUp, TurnBooking, UsageCount, UsageReport, WindowLeaseRequest,
 };
 pub use entry::{ConfirmErasures, Erase};
 pub use erasures::{ERASED_BUCKETS_MAX, ERASURES_MAX, ErasedNames, Erasure, Erasures};

@@ -1,6 +1,6 @@
 //! The borrower's inputs and outputs, in the order of the protocol.
 
-use quorate_pool::{Booking, Keeping, Pool, RegionId, Stamp};
+use quorate_pool::{Keeping, Pool, RegionId, Stamp, TurnBooking};
 use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
 use quorate_quota::bucket::{BucketId, Forecast, Hold, Incarnation, Lease};
 use quorate_quota::calendar::Window;
@@ -172,7 +172,7 @@ pub struct LeasePlan {
     pub is_urgent: bool,
     /// See [`SlotRequest::is_denying`](quorate_pool::SlotRequest::is_denying).
     pub is_denying: bool,
-    pub booking: Option<Booking>,
+    pub booking: Option<TurnBooking>,
 }
 
 impl LeasePlan {

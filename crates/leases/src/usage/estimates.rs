@@ -34,13 +34,13 @@ pub(super) fn report(
 
 /// The bookings that the member has dealt with, and the counts that they have made obsolete.
 #[derive(Debug, Default)]
-pub(super) struct Bookings {
+pub(super) struct EstimateBookings {
     /// The number of the last one. A log that is replayed books nothing anew.
     seen: Option<u64>,
     obsolete: Vec<StoredCount>,
 }
 
-impl Bookings {
+impl EstimateBookings {
     /// Takes in what the pool has booked for the region `me`, if that `has_joined`.
     pub(super) fn follow(&mut self, core: &Core, pool: &Pool, me: RegionId, has_joined: bool) {
         let last = pool.last_estimate_booking();

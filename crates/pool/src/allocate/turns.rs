@@ -3,7 +3,7 @@
 
 use super::rate;
 use crate::capacity::PoolCapacity;
-use crate::entry::{BOOKS_ONCE, Booking, RegionId};
+use crate::entry::{BOOKS_ONCE, RegionId, TurnBooking};
 use crate::ledger::Ledger;
 use crate::liveness::Fate;
 use crate::record::{LeaseRecord, Shortage};
@@ -20,18 +20,18 @@ pub(super) fn meant(
     capacity: &PoolCapacity<'_>,
     ledger: &Ledger,
     region: RegionId,
-    booking: Booking,
-) -> Booking {
+    booking: TurnBooking,
+) -> TurnBooking {
     let has_turn = booked(capacity, ledger).any(|record| record.region == region);
-    if has_turn && capacity.feature_level >= BOOKS_ONCE { Booking::Same } else { booking }
+    if has_turn && capacity.feature_level >= BOOKS_ONCE { TurnBooking::Same } else { booking }
 }
 
 /// Notes the booking of a region whose record has just been renewed.
-pub(super) fn book(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, region: RegionId, booking: Booking) {
+pub(super) fn book(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, region: RegionId, booking: TurnBooking) {
     let begins = last_end(capacity, ledger);
     let Some(record) = ledger.record_mut(region) else { return };
     record.state.shortage = Shortage::Turn;
-    if let Booking::New(length) = booking {
+    if let TurnBooking::New(length) = booking {
         record.expires = record.expires.max(begins + length.clamp(Micros::ZERO, TURN_MAX));
     }
 }

@@ -18,7 +18,7 @@ fn a_region_that_repeats_a_new_booking_keeps_its_turn() {
         for (region, seq) in [(A, 1), (B, 1), (A, 2)] {
             let mut ops = rate_ops(&pool, request(region, seq));
             let [Op::RequestTokens(_, terms)] = &mut ops[..] else { panic!("{ops:?}") };
-            terms.booking = Some(Booking::New(Micros::seconds(4)));
+            terms.booking = Some(TurnBooking::New(Micros::seconds(4)));
             apply(&mut pool, 0, ops);
         }
         let ends = |region| pool.record(BUCKET, region).unwrap().turn_end().unwrap() - pool.raft_time();

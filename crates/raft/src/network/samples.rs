@@ -18,11 +18,11 @@ use openraft::raft::{SnapshotResponse, TransferLeaderRequest, TransferLeaderResp
 use openraft::{EntryPayload, Membership};
 use quorate_fixtures::customers;
 use quorate_pool::{
-    Ack, AckKept, AddRegion, Applied, Booking, ChangeNote, ClockReport, DescribeDataset, Entry,
-    FollowGateway, FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join, Keeping, LeaseRequest,
-    LendReserve, NameDataset, OfferDataset, Op, OpenWindow, PolicyOutcome, RateRequest, Recounted, RegionId,
-    RemoveRegion, RenewLiveness, ResetBucket, ResetNote, ResetRefusal, SetBucket, SetPolicies, SlotRequest,
-    Stamp, StandingAsk, TakeOver, TakeReset, WindowLeaseRequest,
+    Ack, AckKept, AddRegion, Applied, ChangeNote, ClockReport, DescribeDataset, Entry, FollowGateway,
+    FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join, Keeping, LeaseRequest, LendReserve, NameDataset,
+    OfferDataset, Op, OpenWindow, PolicyOutcome, RateRequest, Recounted, RegionId, RemoveRegion,
+    RenewLiveness, ResetBucket, ResetNote, ResetRefusal, SetBucket, SetPolicies, SlotRequest, Stamp,
+    StandingAsk, TakeOver, TakeReset, TurnBooking, WindowLeaseRequest,
 };
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{BucketId, Forecast, Part};
@@ -334,14 +334,14 @@ fn slots() -> Vec<Op> {
 fn turns() -> Vec<Op> {
     let request = || RateRequest { request: lease_request(), ..RateRequest::default() };
     let op = |booking| Op::RequestTurn(request(), Box::new((Keeping::default(), booking)));
-    vec![op(Booking::New(Micros::seconds(4))), op(Booking::Same)]
+    vec![op(TurnBooking::New(Micros::seconds(4))), op(TurnBooking::Same)]
 }
 
 fn tokens() -> Vec<Op> {
     let request = RateRequest { request: lease_request(), ..RateRequest::default() };
     let held_in = Some(quorate_quota::bucket::Incarnation::numbered(7));
     let terms =
-        quorate_pool::RateTerms { held_in, keeping: Keeping::default(), booking: Some(Booking::Same) };
+        quorate_pool::RateTerms { held_in, keeping: Keeping::default(), booking: Some(TurnBooking::Same) };
     vec![Op::RequestTokens(request, Box::new(terms))]
 }
 

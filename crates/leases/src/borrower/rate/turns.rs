@@ -10,7 +10,7 @@
 use super::{Planner, ROOM_PERCENT};
 use crate::borrower::outlook::IDLE_AFTER;
 use crate::borrower::types::LeasePlan;
-use quorate_pool::{Booking, Turn, TurnsView};
+use quorate_pool::{Turn, TurnBooking, TurnsView};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 
 /// A turn lasts about this long. Each handover loses a round trip's refill.
@@ -45,7 +45,7 @@ impl Planner<'_> {
             }
         };
         let plan = self.fit().or(moves).or_else(|| self.report())?;
-        Some(LeasePlan { booking: Some(Booking::Same), ..plan })
+        Some(LeasePlan { booking: Some(TurnBooking::Same), ..plan })
     }
 
     /// When [`Self::follow`] next has something to do.
@@ -77,7 +77,7 @@ impl Planner<'_> {
             return None;
         }
         let kept = if turns.booked_elsewhere.is_some() { Tokens::ZERO } else { self.burst };
-        let booking = Some(Booking::New(self.turn_length(&turns, largest)?));
+        let booking = Some(TurnBooking::New(self.turn_length(&turns, largest)?));
         Some(LeasePlan { booking, is_urgent: true, ..self.keep(kept, Tokens::MAX) })
     }
 
