@@ -26,11 +26,11 @@ pub enum Growth {
     /// As slots free.
     Forecast(Box<Freeing>),
     /// Once a bucket has the cost above a request's floor.
-    Above(Box<Above>),
+    Above(Box<AboveFloor>),
 }
 
 #[derive(Clone, Debug)]
-pub struct Above {
+pub struct AboveFloor {
     pub growth: Growth,
     pub floor: Floor,
     /// The burst that the floor is a part of, and the tokens of it that `growth` does not count.
@@ -120,7 +120,7 @@ impl Growth {
     }
 }
 
-impl Above {
+impl AboveFloor {
     /// The floor sinks while the bucket fills, so this searches for the time at which they meet.
     fn time_for(&self, cost: Tokens) -> Option<Micros> {
         let with_floor_after = |time: Micros| {

@@ -1,7 +1,7 @@
 //! What `yield`, `fair_by` and a pause leave of a bucket's funds.
 
 use super::funds::Funds;
-use super::growth::{Above, Growth};
+use super::growth::{AboveFloor, Growth};
 use super::view::View;
 use crate::charge::Kind;
 use crate::fair_share::{KeptBack, Paused};
@@ -26,8 +26,9 @@ pub(super) fn above_floor(mut funds: Funds, kept: &KeptBack, stored: &Stored, vi
     if here.is_positive() {
         funds.unseen = Tokens::ZERO;
     }
-    let above =
-        |growth, size, outside| Growth::Above(Box::new(Above { growth, floor: kept.floor, size, outside }));
+    let above = |growth, size, outside| {
+        Growth::Above(Box::new(AboveFloor { growth, floor: kept.floor, size, outside }))
+    };
     // A region that has its share of a flooded bucket gets no more of the refill.
     let has_share = view.reach().is_some_and(|reach| reach.claiming(view.least_claim).is_left_to_others());
     let own_growth = above(funds.own_growth.clone(), kept.size, kept.outside(stored.cap));
