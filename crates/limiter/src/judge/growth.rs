@@ -24,7 +24,7 @@ pub enum Growth {
     /// By the refill of a bucket that regions take turns with.
     Turns(Box<Turns>),
     /// As slots free.
-    Forecast(Box<Freeing>),
+    Forecast(Box<FreeingSlots>),
     /// Once a bucket has the cost above a request's floor.
     Above(Box<AboveFloor>),
 }
@@ -59,7 +59,7 @@ pub struct Turns {
 }
 
 #[derive(Clone, Debug)]
-pub struct Freeing {
+pub struct FreeingSlots {
     /// The slots that are free now.
     pub level: Tokens,
     /// When those of other regions come into reach, and the same with the region's own. Both are `age` old.
@@ -159,7 +159,7 @@ impl Turns {
     }
 }
 
-impl Freeing {
+impl FreeingSlots {
     /// `None` if the forecasts have too few slots.
     pub fn time_for(&self, cost: Tokens) -> Option<Micros> {
         let lacking = cost - self.level;

@@ -2,7 +2,7 @@
 //! tell of the other regions'.
 
 use super::funds::Funds;
-use super::growth::{Freeing, Growth};
+use super::growth::{FreeingSlots, Growth};
 use super::view::View;
 use crate::line::{Line, Source, Stored};
 use quorate_pool::SlotProspect;
@@ -85,7 +85,7 @@ impl Slots<'_> {
     }
 
     /// The region's own forecast may be old. If no slot can come from elsewhere, its store knows better.
-    fn growth(&self, freeing: Freeing) -> Growth {
+    fn growth(&self, freeing: FreeingSlots) -> Growth {
         let here = self.stored.level - self.line.policy.share.overdraft;
         let has_all = freeing.level <= here && freeing.elsewhere.end() <= self.age;
         let forecast = Growth::Forecast(Box::new(freeing));
@@ -121,7 +121,7 @@ impl Slots<'_> {
     }
 
     /// The free slots that the region holds or could lease, without its overdraft, and when they grow.
-    fn freeing(&self) -> Freeing {
+    fn freeing(&self) -> FreeingSlots {
         let Self { line, stored, view, prospect, age } = *self;
         let (level, elsewhere) = if line.terms.is_alone() {
             (self.unused(), &prospect.elsewhere)
@@ -140,7 +140,7 @@ impl Slots<'_> {
         // The region's forecast lacks what it has occupied since its last report.
         let until_empty =
             stored.until_empty.filter(|_| is_intact).map(|time| time.max(elsewhere.end() - age));
-        Freeing {
+        FreeingSlots {
             level,
             elsewhere: elsewhere.clone(),
             everywhere: Forecast::joined([elsewhere, &here]),
