@@ -67,7 +67,7 @@ pub struct ExpectedLease {
 
 /// What a charge that did not fit asks for.
 #[derive(Clone, Copy, Debug)]
-pub struct Ask {
+pub struct UnmetCharge {
     /// The tokens that the charge needs now. An unconditional cost is in the level already.
     pub now: Tokens,
     /// What the caller's retry will cost.
@@ -131,7 +131,7 @@ impl Funds {
         cost: Tokens,
         fits: bool,
     ) -> LimitVerdict {
-        let ask = Ask { now: cost, again: cost };
+        let ask = UnmetCharge { now: cost, again: cost };
         self.verdict_on(reported, descriptor, (!fits).then_some(ask))
     }
 
@@ -140,7 +140,7 @@ impl Funds {
         &self,
         reported: ReportedLimit<'_>,
         descriptor: usize,
-        ask: Option<Ask>,
+        ask: Option<UnmetCharge>,
     ) -> LimitVerdict {
         debug_assert!(self.stranded >= Tokens::ZERO && self.withheld >= Tokens::ZERO, "{self:?}");
         debug_assert!(
@@ -179,7 +179,7 @@ impl Funds {
     }
 
     /// Why a charge does not fit, and when to retry. The first rung that holds the cost decides.
-    fn ladder(&self, ask: Ask) -> (Reason, Option<Micros>) {
+    fn ladder(&self, ask: UnmetCharge) -> (Reason, Option<Micros>) {
         if ask.again > self.most {
             return (Reason::OverLimit, None);
         }

@@ -1,6 +1,6 @@
 //! The verdict on each line of an order.
 
-use super::funds::{Ask, Funds, retry_in_fault};
+use super::funds::{Funds, UnmetCharge, retry_in_fault};
 use super::view::View;
 use super::{bucket, permits, quota, sharing, slots, unpooled};
 use crate::charge::{ChargeRule, Duty, Kind};
@@ -148,11 +148,11 @@ fn is_solvent(order: &Order<'_>, line: &Line<'_>, funds: &Funds) -> Option<bool>
 }
 
 /// Two descriptors may share a bucket, so a cost must fit on top of the earlier ones.
-fn ask(order: &Order<'_>, index: usize) -> Ask {
+fn ask(order: &Order<'_>, index: usize) -> UnmetCharge {
     let line = &order.lines[index];
     let same =
         || order.lines[..=index].iter().filter(|other| other.is_limited() && other.bucket() == line.bucket());
-    Ask {
+    UnmetCharge {
         now: same().map(|other| other.cost_to_take().or_zero()).sum::<Tokens>().max(line.least_to_pass()),
         again: same().map(|other| other.cost_to_judge().or_zero()).sum(),
     }
