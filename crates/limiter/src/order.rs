@@ -3,7 +3,7 @@
 use super::charge::{ChargeRule, LineCharge};
 use super::line::Line;
 use super::state::counter::Counter;
-use super::state::last_use::Asking;
+use super::state::last_use::InFlightGuard;
 use quorate_quota::amount::Micros;
 use quorate_store::{ReceiptAction, ReceiptOutcome, ReceiptStep, StoreError, Taken};
 use smallvec::SmallVec;
@@ -23,7 +23,7 @@ pub struct Order<'a> {
     /// What the store has counted: for each line with a counter, and then for the local counts of credit.
     pub used: ThinVec<i64>,
     /// Keeps the fallback from the order's sliding limits, until the store has failed or the order ends.
-    pub asking: Option<Box<Asking>>,
+    pub asking: Option<Box<InFlightGuard>>,
     /// A line has a [fair share](Line::fair_share).
     pub is_shared: bool,
     /// The cache of denials has answered, and the store has not been asked since.

@@ -42,7 +42,7 @@ struct Cell {
 }
 
 /// Counts a request as being with the store, until it is dropped.
-pub struct Asking {
+pub struct InFlightGuard {
     last_use: Arc<LastUse>,
     cells: Vec<u32>,
     pub is_admitted: bool,
@@ -82,10 +82,10 @@ impl LastUse {
         (table.watched, table.first_new) = (watched, table.first_new.max(Some(newest.saturating_add(1))));
     }
 
-    pub fn ask(self: &Arc<Self>, buckets: impl Iterator<Item = BucketId>) -> Asking {
+    pub fn ask(self: &Arc<Self>, buckets: impl Iterator<Item = BucketId>) -> InFlightGuard {
         let (cells, mut table) = (Vec::from_iter(buckets.map(cell_of)), lock(&self.table));
         cells.iter().for_each(|cell| table.cell(*cell).asking += 1);
-        Asking { last_use: Arc::clone(self), cells, is_admitted: false }
+        InFlightGuard { last_use: Arc::clone(self), cells, is_admitted: false }
     }
 
     /// The last use of a bucket, apart from the fallback's in the outage that `began` then.
@@ -117,7 +117,7 @@ impl Table {
     }
 }
 
-impl Drop for Asking {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         let (now, mut table) = (self.last_use.clock.now(), lock(&self.last_use.table));
         for cell in &self.cells {
