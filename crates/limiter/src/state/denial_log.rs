@@ -68,8 +68,8 @@ pub struct Detail {
     /// The limit is not the customer's own.
     pub is_shared: bool,
     /// What the latest of them needed of the limit, and what that had left.
-    pub cost: Figure,
-    pub left: Figure,
+    pub cost: OptionalTokens,
+    pub left: OptionalTokens,
 }
 
 impl Detail {
@@ -84,16 +84,16 @@ impl Detail {
 
 /// Whole tokens, if they are known. It takes half the room of an `Option`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Figure(u64);
+pub struct OptionalTokens(u64);
 
-impl Figure {
+impl OptionalTokens {
     #[must_use]
     pub fn get(self) -> Option<u64> {
         self.0.checked_sub(1)
     }
 }
 
-impl From<Option<u64>> for Figure {
+impl From<Option<u64>> for OptionalTokens {
     fn from(tokens: Option<u64>) -> Self {
         Self(tokens.map_or(0, |tokens| tokens.saturating_add(1)))
     }
