@@ -10,7 +10,7 @@ use bytes::Bytes;
 use quorate_limiter::bucket_denials::{Cause, Count};
 use quorate_limiter::cluster_time::Agreed;
 use quorate_limiter::demand::DemandSample;
-use quorate_limiter::denial_log::{Handover, Particulars};
+use quorate_limiter::denial_log::{Handover, HandoverDetails};
 use quorate_limiter::faults::{Losses, Openings};
 use quorate_limiter::meter::{Decisions, MeterReading};
 use quorate_limiter::shares::{Overloads, ShareReport, Totals};
@@ -163,7 +163,7 @@ pub(super) struct Report {
     /// Those that no bulletin has had yet.
     pub pauses: Vec<(BucketId, Pause)>,
     /// The rest of `denials`.
-    pub particulars: Particulars,
+    pub particulars: HandoverDetails,
     /// A replica of 0.7.0 leaves it out.
     #[serde(deserialize_with = "if_present")]
     pub bucket_denials: Vec<(Cause, Count)>,

@@ -128,7 +128,7 @@ struct Sums {
 
 /// The rest of each entry of a [`Handover`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Particulars(Vec<(Vec<Detail>, Names)>);
+pub struct HandoverDetails(Vec<(Vec<Detail>, Names)>);
 
 #[derive(Debug, Default)]
 struct Counts {
@@ -172,7 +172,7 @@ impl DenialLog {
 
     /// Removes the oldest minute of each shard, which bounds the message.
     #[must_use]
-    pub fn take(&self) -> (Handover, Particulars) {
+    pub fn take(&self) -> (Handover, HandoverDetails) {
         let oldest = |index| {
             let (minute, Counts { by_cause, names, has_overflowed }) = self.shard(index).0.pop_first()?;
             let (by_cause, details) =
@@ -180,11 +180,16 @@ impl DenialLog {
             Some(((index, minute, Sums { by_cause, has_overflowed }), (details, names)))
         };
         let (sums, rest) = (0..SHARDS).filter_map(oldest).unzip();
-        (Handover(sums), Particulars(rest))
+        (Handover(sums), HandoverDetails(rest))
     }
 
     /// Adds what was [taken](Self::take), here or in another daemon.
-    pub fn merge(&self, (handover, rest): (&Handover, &Particulars), customer_map: &Customers, now: Minute) {
+    pub fn merge(
+        &self,
+        (handover, rest): (&Handover, &HandoverDetails),
+        customer_map: &Customers,
+        now: Minute,
+    ) {
         let none = Default::default();
         let all = handover.0.iter().zip(rest.0.iter().chain(repeat(&none)));
         for ((index, minute, more), (details, names)) in all.filter(|((_, minute, _), _)| minute.is_kept(now))
@@ -308,7 +313,7 @@ mod tests {
             (by_cause[&cause], Vec::from_iter(names.into_values()))
         };
         assert_eq!(received(rest), ((2, Detail { repeats: 2, ..detail(7) }), vec!["zoe".into()]));
-        assert_eq!(received(Particulars::default()), ((2, Detail::default()), vec![]));
+        assert_eq!(received(HandoverDetails::default()), ((2, Detail::default()), vec![]));
     }
 
     fn deny(log: &DenialLog, cause: Cause, customer_map: &Customers, now: Minute) {
