@@ -5,7 +5,7 @@ mod overload;
 mod room;
 mod tenants;
 
-pub use bucket::{ShareReport, SharedBucket, Surroundings};
+pub use bucket::{LastKnownParts, ShareReport, SharedBucket};
 pub use overload::Overloads;
 pub use tenants::{Counts, TenantRates, Totals};
 

@@ -34,7 +34,7 @@ pub struct SharedBucket {
 struct State {
     tenants: TenantTable,
     used_at: Micros,
-    surroundings: Surroundings,
+    surroundings: LastKnownParts,
     /// The last cost above zero.
     usual_cost: Tokens,
     classes: Vec<ClassSample>,
@@ -49,7 +49,7 @@ struct State {
 
 /// What was last known of a bucket's parts.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Surroundings {
+pub struct LastKnownParts {
     /// The capacity in the store's last answer.
     pub cap: Option<Tokens>,
     /// The region's lease as the pool counts it, and what nobody holds.
@@ -164,7 +164,7 @@ impl SharedBucket {
     }
 
     /// What is known, with this newer reading of the `pool`.
-    pub(crate) fn surroundings(&self, pool: Option<(Tokens, Unleased)>) -> Surroundings {
+    pub(crate) fn surroundings(&self, pool: Option<(Tokens, Unleased)>) -> LastKnownParts {
         let known = &mut lock(&self.state).surroundings;
         known.pool = pool.or(known.pool);
         *known
