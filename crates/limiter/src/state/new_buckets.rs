@@ -13,7 +13,7 @@
 //!
 //! [`Reason::TooManyBuckets`]: quorate_quota::verdict::Reason::TooManyBuckets
 
-use super::room::{Room, Taker};
+use super::room::{Room, RoomUser};
 use crate::lock;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
@@ -240,7 +240,7 @@ impl NewBucketLimit {
     pub(crate) fn take_room(
         &self,
         refusal: Refusal,
-        (taker, daemons): (Taker, usize),
+        (taker, daemons): (RoomUser, usize),
         lasts: Micros,
         now: Micros,
     ) -> Result<(), Micros> {

@@ -13,11 +13,11 @@ use std::sync::Mutex;
 const ALLOWED_MIN: usize = 16;
 /// The most tallies. Further customers share one.
 const TALLIES_MAX: usize = 65_536;
-const SHARED: Taker = (CustomerId(0), u32::MAX);
+const SHARED: RoomUser = (CustomerId(0), u32::MAX);
 const SWEEP_INTERVAL: Micros = Micros::seconds(1);
 
 /// A customer, and a policy's id. The buckets of one policy last about equally long.
-pub type Taker = (CustomerId, u32);
+pub type RoomUser = (CustomerId, u32);
 
 #[derive(Debug, Default)]
 pub struct Room(Mutex<Tallies>);
@@ -25,7 +25,7 @@ pub struct Room(Mutex<Tallies>);
 #[derive(Debug, Default)]
 struct Tallies {
     /// How much each has taken, and until when that counts.
-    of: BTreeMap<Taker, (usize, Micros)>,
+    of: BTreeMap<RoomUser, (usize, Micros)>,
     total: usize,
     swept: Micros,
 }
@@ -35,7 +35,7 @@ impl Room {
     ///
     /// # Errors
     /// The customer has had its part, and gets more after this time.
-    pub fn take(&self, taker: Taker, size: usize, lasts: Micros, now: Micros) -> Result<(), Micros> {
+    pub fn take(&self, taker: RoomUser, size: usize, lasts: Micros, now: Micros) -> Result<(), Micros> {
         let Tallies { of, total, swept } = &mut *lock(&self.0);
         if now >= *swept + SWEEP_INTERVAL {
             of.retain(|_, (_, until)| now < *until);

@@ -7,7 +7,7 @@ use crate::order::Order;
 use crate::policy::active::ActivePolicies;
 use crate::state::Core;
 use crate::state::new_buckets::{Caller, Refusal};
-use crate::state::room::Taker;
+use crate::state::room::RoomUser;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{CustomerId, Tenant};
@@ -146,7 +146,7 @@ fn without_room(
     let (customer, now) = (registered.map(|line| CustomerId::in_bucket(line.name)), limit.now());
     let one = |new: &NewBucket| {
         let line = order.lines.get(new.line)?;
-        let (taker, lasts): (Option<Taker>, _) = (customer.map(|id| (id, line.policy.id)), lifetime(line));
+        let (taker, lasts): (Option<RoomUser>, _) = (customer.map(|id| (id, line.policy.id)), lifetime(line));
         let wait = match taker.map(|taker| limit.take_room(refusal, (taker, daemons), lasts, now)) {
             Some(Ok(())) => {
                 limit.recent.insert(&new.name, now);
