@@ -50,7 +50,7 @@ pub struct Portion {
     pub is_credit: bool,
     /// What each quota and the credit pay together.
     pub whole: Tokens,
-    pub duty: Duty,
+    pub duty: PayerState,
     /// The cost is a refund that the store has failed to divide, so no `on_store_failure` serves it.
     pub is_undivided: bool,
     /// For credit: the quotas are charged unconditionally, and it has a balance for what they prove to lack.
@@ -65,7 +65,7 @@ pub struct Portion {
 
 /// Whether a quota or its credit pays for a request. In every state but `Pays` its line is *idle*.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Duty {
+pub enum PayerState {
     #[default]
     Pays,
     /// The line pays nothing, or nothing more, and is only read.
@@ -76,7 +76,7 @@ pub enum Duty {
     TooLittle,
 }
 
-impl Duty {
+impl PayerState {
     pub fn idle_if(is_idle: bool) -> Self {
         if is_idle { Self::Idle } else { Self::Pays }
     }
@@ -125,13 +125,13 @@ impl<'a> LineCharge<'a> {
     }
 
     /// A limit without `then` always pays.
-    pub fn duty(&self) -> Duty {
-        self.portion.as_ref().map_or(Duty::Pays, |portion| portion.duty)
+    pub fn duty(&self) -> PayerState {
+        self.portion.as_ref().map_or(PayerState::Pays, |portion| portion.duty)
     }
 
     /// Whether the line pays nothing, and is only read.
     pub fn is_idle(&self) -> bool {
-        self.duty() != Duty::Pays
+        self.duty() != PayerState::Pays
     }
 
     /// See [`Portion::is_undivided`].

@@ -15,7 +15,7 @@
 //!
 //! A reading may be outdated by the time of its charge, which `redivide` makes up for.
 
-use super::charge::{ChargeRule, Duty, LineCharge};
+use super::charge::{ChargeRule, LineCharge, PayerState};
 use super::fallback::alone;
 use super::judge::{self, View};
 use super::line::{Line, Stored, Waited};
@@ -131,7 +131,7 @@ pub async fn prepare(
         match findings.of(order, payers) {
             Some(Finding::Paid(tokens)) => {
                 sources::divide(order, payers, tokens);
-                order.lines[payers.quotas()].iter_mut().for_each(|quota| set_duty(quota, Duty::Idle));
+                order.lines[payers.quotas()].iter_mut().for_each(|quota| set_duty(quota, PayerState::Idle));
             }
             _ if !is_check(quota) => divide_by_reading(core, store, order, payers).await?,
             Some(Finding::Left(tokens)) => sources::divide(order, payers, tokens),
@@ -155,12 +155,12 @@ async fn skip_used_up_plan(core: &Core, order: &mut Order<'_>, payers: Payers) {
     for at in payers.quotas().filter(|_| !planted(Bug::CreditNotAsked)) {
         if let Some(spent) = spent_if_used_up(core, &order.lines[at]).await {
             sources::divide(order, payers, Tokens::ZERO);
-            return set_duty(&mut order.lines[at], Duty::IdleIfSpent(spent));
+            return set_duty(&mut order.lines[at], PayerState::IdleIfSpent(spent));
         }
     }
 }
 
-fn set_duty(line: &mut Line<'_>, duty: Duty) {
+fn set_duty(line: &mut Line<'_>, duty: PayerState) {
     sources::change_portion(line, |portion| portion.duty = duty);
 }
 
@@ -263,7 +263,7 @@ async fn let_credit_debt_deny(
     let (reading, read, views) = read_balances(core, store, order, payers).await?;
     let is_used_up = read.quotas().any(|at| !left(&reading, &views, at).is_positive());
     if is_used_up && left(&reading, &views, read.credit) < Tokens::ZERO {
-        set_duty(&mut order.lines[payers.credit], Duty::Pays);
+        set_duty(&mut order.lines[payers.credit], PayerState::Pays);
     }
     Ok(())
 }
@@ -295,7 +295,7 @@ fn as_reading<'a>(line: &Line<'a>) -> LineCharge<'a> {
     let mut charge = LineCharge { rule: ChargeRule::Fitting, ..LineCharge::clone(line) };
     charge.matched.cost = Tokens::ZERO;
     charge.counter.iter_mut().for_each(|counter| counter.label.clear());
-    let duty = if line.is_idle() { line.duty() } else { Duty::Idle };
+    let duty = if line.is_idle() { line.duty() } else { PayerState::Idle };
     charge.portion.iter_mut().for_each(|portion| (portion.whole, portion.duty) = (Tokens::ZERO, duty));
     charge
 }
@@ -444,10 +444,10 @@ fn deny_for_credit((order, views): (&mut Order<'_>, &[View]), payers: Payers) {
     let denying = payers.quotas().filter(|at| order.lines[*at].denies());
     let (enough, lacking): (Vec<_>, Vec<_>) = denying.partition(has_rest);
     if !lacking.is_empty() && order.lines[payers.first].rule == ChargeRule::Fitting {
-        enough.into_iter().for_each(|at| set_duty(&mut order.lines[at], Duty::Idle));
-        lacking.into_iter().for_each(|at| sources::assign(&mut order.lines[at], rest, Duty::Pays));
+        enough.into_iter().for_each(|at| set_duty(&mut order.lines[at], PayerState::Idle));
+        lacking.into_iter().for_each(|at| sources::assign(&mut order.lines[at], rest, PayerState::Pays));
     }
-    set_duty(&mut order.lines[payers.credit], Duty::TooLittle);
+    set_duty(&mut order.lines[payers.credit], PayerState::TooLittle);
 }
 
 /// Lets the next request know whether the quota in line `at` can pay anything.

@@ -11,7 +11,7 @@
 //! | the same, or tokens that are out of reach | would be denied, if they are checks | at once, if credit has enough |
 
 use super::attempt;
-use super::charge::{ChargeRule, Duty, Kind, LineCharge, Portion};
+use super::charge::{ChargeRule, Kind, LineCharge, PayerState, Portion};
 use super::fallback::deferred;
 use super::line::{Line, Stored};
 use super::order::{Order, Payers};
@@ -77,7 +77,7 @@ pub async fn pass_refunds_to_credit(core: &Core, store: &impl Store, order: &mut
             (own_step(core, &order.lines[payers.credit]), order_to_move(order, &[(payers, -tokens)]));
         // A quota that had room for more has got too much.
         for (quota, dropped) in passed.lines.iter_mut().zip(dropped) {
-            sources::assign(quota, (tokens - dropped).or_zero(), Duty::Pays);
+            sources::assign(quota, (tokens - dropped).or_zero(), PayerState::Pays);
         }
         let charges = passed
             .lines

@@ -3,7 +3,7 @@
 use super::funds::{Funds, UnmetCharge, retry_in_fault};
 use super::view::View;
 use super::{bucket, permits, quota, sharing, slots, unpooled};
-use crate::charge::{ChargeRule, Duty, Kind};
+use crate::charge::{ChargeRule, Kind, PayerState};
 use crate::line::{Fallback, Line, Stored, Waited};
 use crate::order::{Order, Outcome};
 use quorate_quota::amount::Tokens;
@@ -116,7 +116,7 @@ pub fn verdict_of(
     if !verdict.allowed && view.may_lack_customer {
         verdict = LimitVerdict::unavailable(reported, descriptor, Tokens::ZERO, false);
     }
-    if line.duty() == Duty::TooLittle {
+    if line.duty() == PayerState::TooLittle {
         (verdict.allowed, verdict.reason, verdict.retry_after) = (false, Reason::OverLimit, None);
     }
     // The customer may have bought more, or have got a refund elsewhere.

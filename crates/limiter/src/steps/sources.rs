@@ -2,7 +2,7 @@
 //! cost. This joins their charges, and divides the cost between them as [`credit`](crate::credit) has
 //! decided. Each quota is charged all of the plan's part.
 
-use crate::charge::{ChargeRule, Duty, LineCharge, Portion};
+use crate::charge::{ChargeRule, LineCharge, PayerState, Portion};
 use crate::line::Line;
 use crate::order::{Order, Payers};
 use crate::policy::active::ActivePolicies;
@@ -91,11 +91,11 @@ pub fn join(quotas: &mut [LineCharge<'_>], credit: &mut LineCharge<'_>, retried:
         let repeats_within = if is_report { step.limits.lifetime } else { ReceiptStep::BRIEF_LIFETIME };
         (count_id(plan, &step.id.0), repeats_within + COUNT_MARGIN)
     });
-    let duty = Duty::idle_if(credit_pays && first.cost() == Tokens::ZERO);
+    let duty = PayerState::idle_if(credit_pays && first.cost() == Tokens::ZERO);
     credit.portion = Some(Box::new(Portion {
         is_credit: true,
         whole,
-        duty: Duty::idle_if(!credit_pays),
+        duty: PayerState::idle_if(!credit_pays),
         paid_in_window,
         paid_for_id,
         ..Portion::default()
@@ -157,8 +157,8 @@ pub fn advance<'c, 'p: 'c>(
 /// Lets the plan pay all.
 pub fn plan_alone(order: &mut Order<'_>, payers: Payers) {
     let whole = order.lines[payers.credit].whole_cost();
-    order.lines[payers.quotas()].iter_mut().for_each(|quota| assign(quota, whole, Duty::Pays));
-    assign(&mut order.lines[payers.credit], Tokens::ZERO, Duty::Idle);
+    order.lines[payers.quotas()].iter_mut().for_each(|quota| assign(quota, whole, PayerState::Pays));
+    assign(&mut order.lines[payers.credit], Tokens::ZERO, PayerState::Idle);
 }
 
 /// Lets the plan pay these `tokens`, and its credit the rest.
@@ -170,9 +170,9 @@ pub fn divide(order: &mut Order<'_>, payers: Payers, tokens: Tokens) {
     for (ordinal, quota) in order.lines[payers.quotas()].iter_mut().enumerate() {
         let tokens =
             if ordinal > 0 && planted(Bug::CreditCountsAgainstPlan) { tokens + rest } else { tokens };
-        assign(quota, tokens, Duty::idle_if(tokens == Tokens::ZERO));
+        assign(quota, tokens, PayerState::idle_if(tokens == Tokens::ZERO));
     }
-    assign(&mut order.lines[payers.credit], rest, Duty::Pays);
+    assign(&mut order.lines[payers.credit], rest, PayerState::Pays);
     let (quotas, credit) = (&order.lines[payers.quotas()], &order.lines[payers.credit]);
     let settled_within = order.step.as_ref().map_or(Micros::ZERO, |step| step.limits.lifetime);
     let advance = advance(quotas.iter().map(|quota| (&**quota, paid_for(quota))), credit, settled_within);
@@ -184,7 +184,7 @@ pub fn is_plan_empty(order: &Order<'_>, payers: Payers) -> bool {
     order.lines[payers.quotas()].iter().any(|quota| quota.is_limited() && quota.size() == Tokens::ZERO)
 }
 
-pub fn assign(line: &mut Line<'_>, cost: Tokens, duty: Duty) {
+pub fn assign(line: &mut Line<'_>, cost: Tokens, duty: PayerState) {
     let mut charge = LineCharge::clone(line);
     charge.matched.cost = cost;
     charge.portion.iter_mut().for_each(|portion| portion.duty = duty);
