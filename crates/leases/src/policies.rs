@@ -7,7 +7,7 @@ use super::sweep::Sweep;
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
 use quorate_limiter::Core;
-use quorate_limiter::active::{ActivePolicies, ActivePolicy, Past};
+use quorate_limiter::active::{ActivePolicies, ActivePolicy, PastWindows};
 use quorate_limiter::customers::ActiveCustomers;
 use quorate_limiter::histories::Histories;
 use quorate_pool::{Ack, AckKept, MemberPhase, OVERRIDES_MAX, Op, PolicyView, Pool, RegionId, Until};
@@ -278,14 +278,14 @@ impl Shares<'_> {
         }
     }
 
-    fn past(&self, view: PolicyView<'_>) -> Past {
+    fn past(&self, view: PolicyView<'_>) -> PastWindows {
         if !self.pool.limits().may_be_split(view.id) {
-            return Past::default();
+            return PastWindows::default();
         }
         // A customer's share does not follow from the policy's own.
         let largest_share =
             self.pool.limits().largest_share(view.id, self.me).filter(|_| !view.policy.is_sized());
-        Past { largest_share, given_back_at: self.pool.limits().given_back_at(view.id) }
+        PastWindows { largest_share, given_back_at: self.pool.limits().given_back_at(view.id) }
     }
 
     fn compile(&self, view: PolicyView<'_>, initial: Option<InitialLevel>, core: &Core) -> ActivePolicy {

@@ -8,7 +8,7 @@
 
 use super::messages::{decode, encode, if_present};
 use quorate_limiter::Core;
-use quorate_limiter::active::{ActivePolicies, ActivePolicy, Past};
+use quorate_limiter::active::{ActivePolicies, ActivePolicy, PastWindows};
 use quorate_limiter::customers::ActiveCustomers;
 use quorate_limiter::histories::Histories;
 use quorate_quota::amount::Micros;
@@ -36,7 +36,7 @@ pub(super) struct Edition {
     customers: ActiveCustomers,
     /// By policy id.
     #[serde(deserialize_with = "if_present")]
-    pasts: BTreeMap<u32, Past>,
+    pasts: BTreeMap<u32, PastWindows>,
     #[serde(deserialize_with = "if_present")]
     credits: KeptCredits,
     #[serde(deserialize_with = "if_present")]
@@ -132,7 +132,11 @@ impl Edition {
             histories: Histories::of(active, clock.ahead_of_daemon.0),
             is_closed: active.is_closed,
             lacks_customers: false,
-            pasts: active.policies().filter(|p| p.past != Past::default()).map(|p| (p.id, p.past)).collect(),
+            pasts: active
+                .policies()
+                .filter(|p| p.past != PastWindows::default())
+                .map(|p| (p.id, p.past))
+                .collect(),
         }
     }
 

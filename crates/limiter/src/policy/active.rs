@@ -1,6 +1,6 @@
 //! The policies in force in this region, compiled for the decision path.
 
-pub use super::one::{ActivePolicy, Past};
+pub use super::one::{ActivePolicy, PastWindows};
 
 use super::changes::{self, BucketPast};
 use super::checked_first::CheckedFirst;

@@ -56,7 +56,7 @@ pub struct ActivePolicy {
     /// See [`ChargeWindow::may_be_pooled`].
     pub may_be_pooled: bool,
     /// What the region's accounts must know of a `split` quota's running windows.
-    pub past: Past,
+    pub past: PastWindows,
     /// Whether the limit has a pool.
     pub pooled: bool,
     /// See [`Cluster::has_one_holder`](quorate_pool::Cluster::has_one_holder).
@@ -76,7 +76,7 @@ pub struct ActivePolicy {
 
 /// See [`WindowPast`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Past {
+pub struct PastWindows {
     pub largest_share: Option<(Until, Tokens)>,
     pub given_back_at: Option<Micros>,
 }
@@ -210,7 +210,7 @@ impl ActivePolicy {
             previous_share: None,
             was_never_pooled: false,
             may_be_pooled: false,
-            past: Past::default(),
+            past: PastWindows::default(),
             pooled,
             is_sole: false,
             pool_capacity,
