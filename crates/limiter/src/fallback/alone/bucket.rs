@@ -19,13 +19,13 @@ use quorate_store::{Charge, ChargeOutcome, Store, StoreError, Take, TakeCharge, 
 const ATTEMPTS: usize = 3;
 
 /// One of the two buckets.
-struct Side<'a, S> {
+struct BucketSide<'a, S> {
     store: &'a S,
     policy: &'a ActivePolicy,
     stored: (BucketId, ReserveShape, Initial),
 }
 
-impl<'a, S: Store> Side<'a, S> {
+impl<'a, S: Store> BucketSide<'a, S> {
     fn local(store: &'a S, policy: &'a ActivePolicy, bucket: BucketId) -> Self {
         Self { store, policy, stored: (local_id(bucket), policy.whole_shape(), Initial::Full) }
     }
@@ -78,7 +78,8 @@ pub(super) async fn take_over<S: Store>(
     is_unheard: bool,
 ) -> Result<bool, StoreError> {
     let (policy, bucket, whole) = (&*line.policy, line.bucket(), line.policy.whole_shape());
-    let (local, pooled) = (Side::local(store, policy, bucket), Side::pooled(store, policy, bucket));
+    let (local, pooled) =
+        (BucketSide::local(store, policy, bucket), BucketSide::pooled(store, policy, bucket));
     let (read, now) = local.read().await?;
     if core.faults().lack_of(whole, Initial::Full, now).is_positive()
         && (!core.link().is_cut_off() || read.level < pooled.read().await?.0.level)
@@ -94,7 +95,7 @@ pub(super) async fn take_over<S: Store>(
 /// What one bucket of the whole limit would lack, as far as the region knows.
 async fn known_use<S: Store>(
     core: &Core,
-    pooled: &Side<'_, S>,
+    pooled: &BucketSide<'_, S>,
     line: &Line<'_>,
     is_unheard: bool,
 ) -> Result<Tokens, StoreError> {
@@ -116,8 +117,8 @@ pub(super) async fn hand_back<S: Store>(
     policy: &ActivePolicy,
     bucket: BucketId,
 ) -> Result<(), StoreError> {
-    let (whole, pooled) = (policy.whole_shape(), Side::pooled(store, policy, bucket));
-    let (local, now) = Side::local(store, policy, bucket).read().await?;
+    let (whole, pooled) = (policy.whole_shape(), BucketSide::pooled(store, policy, bucket));
+    let (local, now) = BucketSide::local(store, policy, bucket).read().await?;
     let left = local.level + core.faults().lack_of(whole, Initial::Full, now);
     if left >= whole.cap || policy.period.is_some() || planted(Bug::LocalUseForgotten) {
         return Ok(());
@@ -158,7 +159,7 @@ pub async fn refill<S: Store>(store: &S, policy: &ActivePolicy, bucket: BucketId
     }
     if store.contains(vec![local_id(bucket)]).await?.1 == [true] {
         let most = policy.whole_shape().cap;
-        Side::local(store, policy, bucket).take(-most - most, Tokens::ZERO).await?;
+        BucketSide::local(store, policy, bucket).take(-most - most, Tokens::ZERO).await?;
     }
     Ok(())
 }
