@@ -20,12 +20,12 @@ pub(super) struct Books {
     /// By policy id: the cluster time at which an operator last gave back, whatever its usage lacked.
     vouched: BTreeMap<u32, Micros>,
     /// By policy id.
-    ahead: BTreeMap<u32, Ahead>,
+    ahead: BTreeMap<u32, PendingGiveBack>,
 }
 
 /// What an unfinished give-back has added to a policy's buckets. The next one that finishes replaces it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Ahead {
+pub(super) struct PendingGiveBack {
     buckets: SharedMap<BucketId, Tokens>,
     /// The end of their last window.
     until: Micros,
@@ -69,7 +69,7 @@ impl Books {
         }
     }
 
-    /// See [`Ahead`]. `None` if no such give-back has come to the bucket.
+    /// See [`PendingGiveBack`]. `None` if no such give-back has come to the bucket.
     pub(super) fn ahead(&self, policy: u32, bucket: BucketId) -> Option<Tokens> {
         self.ahead.get(&policy)?.buckets.get(&bucket).copied()
     }
@@ -80,11 +80,11 @@ impl Books {
         ahead.until = ahead.until.max(end);
     }
 
-    pub(super) fn take_ahead(&mut self, policy: u32) -> Option<Ahead> {
+    pub(super) fn take_ahead(&mut self, policy: u32) -> Option<PendingGiveBack> {
         self.ahead.remove(&policy)
     }
 
-    pub(super) fn put_ahead(&mut self, policy: u32, ahead: Ahead) {
+    pub(super) fn put_ahead(&mut self, policy: u32, ahead: PendingGiveBack) {
         self.ahead.insert(policy, ahead);
     }
 

@@ -1,6 +1,6 @@
 //! The part of the pool that says what each holder may have of a bucket. It knows nothing of what they use.
 
-use super::books::{Ahead, Books};
+use super::books::{Books, PendingGiveBack};
 use super::calendars::LateRegions;
 use super::capacity::{Divided, Known, PoolCapacity};
 use super::cluster::Cluster;
@@ -55,7 +55,7 @@ pub struct Limits {
 /// All that [`Limits::give_back`] changes, as it was.
 pub(super) struct BeforeGifts {
     shares: (Caps, PolicyLayouts, Schedules, LateRegions),
-    gifts: Vec<(u32, Option<Gift>, Option<Ahead>)>,
+    gifts: Vec<(u32, Option<Gift>, Option<PendingGiveBack>)>,
 }
 
 impl Limits {
