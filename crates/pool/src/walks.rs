@@ -46,7 +46,7 @@ pub(super) struct GiveBackProgress {
     pub(super) scope: Scope,
     /// The cluster time at which it began.
     pub(super) at: Micros,
-    pub(super) basis: Basis,
+    pub(super) basis: GiveBackBasis,
     /// The policies that get a gift, each with its [`unused`](crate::given_back::Gift::unused) so far.
     pub(super) gifts: BTreeMap<u32, BTreeMap<BucketId, Tokens>>,
     /// The policies whose books are only balanced.
@@ -62,7 +62,7 @@ pub(super) struct GiveBackProgress {
 
 /// A give-back stops if any of this changes, since it would give what nobody has asked for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Basis {
+pub(super) struct GiveBackBasis {
     pub(super) version: u64,
     pub(super) set_backs: u64,
     /// Each region's dataset.

@@ -8,7 +8,7 @@ use crate::Pool;
 use crate::books::Account;
 use crate::entry::{Applied, KEEPS_BOOKS};
 use crate::given_back::Gift;
-use crate::walks::{Basis, Cursor, GiveBackProgress, Scope, WALK_LOOKS, WALK_STEP, step};
+use crate::walks::{Cursor, GiveBackBasis, GiveBackProgress, Scope, WALK_LOOKS, WALK_STEP, step};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
@@ -70,9 +70,9 @@ impl Pool {
         }
     }
 
-    pub(super) fn basis(&self) -> Basis {
+    pub(super) fn basis(&self) -> GiveBackBasis {
         let data = self.cluster.members.all().map(|member| self.cluster.live_data(member.id)).collect();
-        Basis { version: self.version(), set_backs: self.set_backs.count(), data }
+        GiveBackBasis { version: self.version(), set_backs: self.set_backs.count(), data }
     }
 
     /// Takes a step of a give-back. Returns the give-back if that was the last.
