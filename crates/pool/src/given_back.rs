@@ -16,13 +16,13 @@ const KEPT_FOR_BUCKETS: Micros = Micros::seconds(86_400);
 /// By policy id, for as long as a window runs that it concerns.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct GivenBack {
-    gifts: BTreeMap<u32, Gift>,
+    gifts: BTreeMap<u32, GiveBackAmount>,
     /// The cluster time at which a quota that had buckets already began to keep usage.
     counted_since: BTreeMap<u32, Micros>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Gift {
+pub(super) struct GiveBackAmount {
     /// In cluster time.
     pub(super) at: Micros,
     /// The pool has each of these regions' reserves, in the windows that began by its time.
@@ -32,7 +32,7 @@ pub(super) struct Gift {
     pub(super) unused: BTreeMap<BucketId, Tokens>,
 }
 
-impl Gift {
+impl GiveBackAmount {
     /// What it adds to the pool of a bucket whose window begins at `start`, if regions have this `reserve`.
     pub(super) fn tokens(
         &self,
@@ -51,20 +51,20 @@ impl Gift {
 }
 
 impl GivenBack {
-    pub(super) fn of(&self, policy: u32) -> Option<&Gift> {
+    pub(super) fn of(&self, policy: u32) -> Option<&GiveBackAmount> {
         self.gifts.get(&policy)
     }
 
-    /// See [`Gift::unused`].
+    /// See [`GiveBackAmount::unused`].
     pub(super) fn unused(&self, policy: u32, bucket: BucketId) -> Tokens {
         self.of(policy).and_then(|gift| gift.unused.get(&bucket)).copied().unwrap_or_default()
     }
 
-    pub(super) fn set(&mut self, policy: u32, gift: Gift) {
+    pub(super) fn set(&mut self, policy: u32, gift: GiveBackAmount) {
         self.gifts.insert(policy, gift);
     }
 
-    pub(super) fn take(&mut self, policy: u32) -> Option<Gift> {
+    pub(super) fn take(&mut self, policy: u32) -> Option<GiveBackAmount> {
         self.gifts.remove(&policy)
     }
 

@@ -8,7 +8,7 @@ use super::corrections::Corrections;
 use super::customers::CustomerTable;
 use super::entry::{RegionId, SCHEDULES_LAYOUTS};
 use super::former_ttls::FormerTtls;
-use super::given_back::{Gift, GivenBack};
+use super::given_back::{GiveBackAmount, GivenBack};
 use super::layouts::PolicyLayouts;
 use super::legacy::caps::Caps;
 use super::legacy::loans::Loans;
@@ -53,9 +53,9 @@ pub struct Limits {
 }
 
 /// All that [`Limits::give_back`] changes, as it was.
-pub(super) struct BeforeGifts {
+pub(super) struct BeforeGiveBack {
     shares: (Caps, PolicyLayouts, Schedules, LateRegions),
-    gifts: Vec<(u32, Option<Gift>, Option<PendingGiveBack>)>,
+    gifts: Vec<(u32, Option<GiveBackAmount>, Option<PendingGiveBack>)>,
 }
 
 impl Limits {
@@ -330,7 +330,7 @@ impl Limits {
     }
 
     /// Makes a quota's running windows whole.
-    pub(super) fn give_back(&mut self, id: u32, gift: Gift) {
+    pub(super) fn give_back(&mut self, id: u32, gift: GiveBackAmount) {
         self.caps.give_back(id, &self.policies);
         self.layouts.give_back(id);
         self.schedules.give_back(id, gift.at);
@@ -340,9 +340,9 @@ impl Limits {
     }
 
     /// Gives back until [`Self::take_gifts_back`].
-    pub(super) fn try_gifts(&mut self, gifts: Vec<(u32, Gift)>) -> BeforeGifts {
+    pub(super) fn try_gifts(&mut self, gifts: Vec<(u32, GiveBackAmount)>) -> BeforeGiveBack {
         let Self { caps, layouts, schedules, late_regions, given_back, books, .. } = self;
-        let before = BeforeGifts {
+        let before = BeforeGiveBack {
             shares: (caps.clone(), layouts.clone(), schedules.clone(), late_regions.clone()),
             gifts: gifts.iter().map(|(id, _)| (*id, given_back.take(*id), books.take_ahead(*id))).collect(),
         };
@@ -351,7 +351,7 @@ impl Limits {
     }
 
     /// Returns the gifts that were tried.
-    pub(super) fn take_gifts_back(&mut self, before: BeforeGifts) -> Vec<(u32, Gift)> {
+    pub(super) fn take_gifts_back(&mut self, before: BeforeGiveBack) -> Vec<(u32, GiveBackAmount)> {
         (self.caps, self.layouts, self.schedules, self.late_regions) = before.shares;
         let mut tried = Vec::new();
         for (id, gift, ahead) in before.gifts {

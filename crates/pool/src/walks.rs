@@ -47,7 +47,8 @@ pub(super) struct GiveBackProgress {
     /// The cluster time at which it began.
     pub(super) at: Micros,
     pub(super) basis: GiveBackBasis,
-    /// The policies that get a gift, each with its [`unused`](crate::given_back::Gift::unused) so far.
+    /// The policies that get a gift, each with its [`unused`](crate::given_back::GiveBackAmount::unused) so
+    /// far.
     pub(super) gifts: BTreeMap<u32, BTreeMap<BucketId, Tokens>>,
     /// The policies whose books are only balanced.
     pub(super) rest: BTreeSet<u32>,

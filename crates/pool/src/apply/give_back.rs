@@ -18,7 +18,7 @@ use crate::capacity::PoolCapacity;
 use crate::entry::{
     Applied, GiveBack, PolicyOutcome, RECOVERS_LOSSES, RegionId, ResetNote, SERVES_THROUGH_FAULTS,
 };
-use crate::given_back::Gift;
+use crate::given_back::GiveBackAmount;
 use crate::ledger::Ledger;
 use crate::members::{Member, MemberPhase};
 use crate::query::withheld::Withholding;
@@ -92,10 +92,10 @@ impl Pool {
             ledger.level.tokens += lacked;
             ledger.clip(capacity);
         });
-        self.limits.given_back.set(id, Gift { at: now, ..Gift::default() });
+        self.limits.given_back.set(id, GiveBackAmount { at: now, ..GiveBackAmount::default() });
     }
 
-    /// A bucket's part of [`Gift::unused`]. Call this once its lost allotments are free.
+    /// A bucket's part of [`GiveBackAmount::unused`]. Call this once its lost allotments are free.
     pub(super) fn unused_of(&self, id: u32, bucket: BucketId, now: Micros) -> Tokens {
         let unused = self.unused_in_lost_data(id, bucket, now).unwrap_or_default();
         self.not_to_give_back(id, bucket).map_or(unused, |tokens| unused.min(-tokens))

@@ -7,7 +7,7 @@
 use crate::Pool;
 use crate::books::Account;
 use crate::entry::{Applied, KEEPS_BOOKS};
-use crate::given_back::Gift;
+use crate::given_back::GiveBackAmount;
 use crate::walks::{Cursor, GiveBackBasis, GiveBackProgress, Scope, WALK_LOOKS, WALK_STEP, step};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -161,8 +161,11 @@ impl Pool {
     ) {
         let visits = self.free_page(give_back_progress, page, now);
         for (&id, unused) in &mut give_back_progress.gifts {
-            let gift =
-                Gift { at: now, reserves: self.lost_reserves(id, now), unused: std::mem::take(unused) };
+            let gift = GiveBackAmount {
+                at: now,
+                reserves: self.lost_reserves(id, now),
+                unused: std::mem::take(unused),
+            };
             self.limits.give_back(id, gift);
             self.ledgers.lost.give_back(id);
             if self.leases_slots(id) {
@@ -197,7 +200,14 @@ impl Pool {
     ) {
         let visits = self.free_page(give_back_progress, page, now);
         let gifts = Vec::from_iter(give_back_progress.gifts.iter_mut().map(|(&id, unused)| {
-            (id, Gift { at: now, reserves: self.lost_reserves(id, now), unused: std::mem::take(unused) })
+            (
+                id,
+                GiveBackAmount {
+                    at: now,
+                    reserves: self.lost_reserves(id, now),
+                    unused: std::mem::take(unused),
+                },
+            )
         }));
         let former = self.limits.try_gifts(gifts);
         self.balance_page(give_back_progress, &visits);
