@@ -28,12 +28,12 @@ pub struct AllScheduled {
     count: usize,
     last_id: u64,
     /// Customers whose changes came due by a cluster time that was in doubt.
-    early: SharedMap<CustomerId, Arc<Early>>,
+    early: SharedMap<CustomerId, Arc<BeforeEarlyChanges>>,
 }
 
 /// A customer before changes that a wrong clock may have brought on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Early {
+pub(super) struct BeforeEarlyChanges {
     pub terms: CustomerTerms,
     pub changes: Arc<NotedChanges>,
     /// When the last of them was due.
@@ -91,7 +91,8 @@ impl AllScheduled {
     pub(super) fn note_early(&mut self, customer: CustomerId, terms: &CustomerTerms, due: Micros) {
         let first = self.early.get(&customer).map(|first| (&first.terms, &first.changes));
         if let Some((terms, changes)) = first.or(self.of(customer).map(|changes| (terms, changes))) {
-            let early = Early { terms: terms.clone(), changes: Arc::clone(changes), last_due: due };
+            let early =
+                BeforeEarlyChanges { terms: terms.clone(), changes: Arc::clone(changes), last_due: due };
             self.early.insert_cow(customer, Arc::new(early));
         }
     }
@@ -103,7 +104,7 @@ impl AllScheduled {
         }
     }
 
-    pub(super) fn take_early(&mut self) -> SharedMap<CustomerId, Arc<Early>> {
+    pub(super) fn take_early(&mut self) -> SharedMap<CustomerId, Arc<BeforeEarlyChanges>> {
         std::mem::take(&mut self.early)
     }
 
