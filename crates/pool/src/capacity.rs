@@ -3,7 +3,7 @@
 use super::entry::RegionId;
 use super::ledger::Ledger;
 use super::legacy::loans::BucketLoans;
-use super::liveness::Lives;
+use super::liveness::LivenessTable;
 use super::members::Members;
 use super::policies::slot::PolicySlot;
 use quorate_bugs::{Bug, planted};
@@ -34,7 +34,7 @@ pub(super) struct PoolCapacity<'a> {
     /// Reserve rate that regions lend on top of `rate`.
     pub(super) loans: BucketLoans<'a>,
     /// Decides which leases still stay.
-    pub(super) liveness: &'a Lives,
+    pub(super) liveness: &'a LivenessTable,
     pub(super) members: &'a Members,
     pub(super) feature_level: u32,
 }

@@ -6,7 +6,7 @@ use super::cluster_time::{ClockSample, Lead, WallClocks};
 use super::datasets::{DatasetNotes, Datasets};
 use super::entry::{Applied, Gaps, Join, LeaseRequest, OfferDataset, RegionId, TakeOver};
 use super::ledger::Ledger;
-use super::liveness::{Fate, Lives};
+use super::liveness::{IncarnationFate, LivenessTable};
 use super::members::{Member, MemberPhase, Members};
 use super::record::{LeaseRecord, REQUEST_AGE_MAX};
 use quorate_bugs::{Bug, planted};
@@ -28,7 +28,7 @@ pub struct Cluster {
     pub(super) clocks: WallClocks,
     pub(super) lead: Lead,
     /// No incarnation outlasts its region's entry in `datasets`.
-    pub(super) liveness: Lives,
+    pub(super) liveness: LivenessTable,
     pub(super) datasets: Datasets,
     pub(super) dataset_notes: DatasetNotes,
 }
@@ -265,10 +265,10 @@ impl Cluster {
     #[must_use]
     pub fn held(&self, record: &LeaseRecord) -> Part {
         match record.stays_in().map(|incarnation| self.liveness.fate(record.region, incarnation)) {
-            Some(Fate::Live) => record.held(),
-            Some(Fate::Kept) => record.kept,
+            Some(IncarnationFate::Live) => record.held(),
+            Some(IncarnationFate::Kept) => record.kept,
             None if record.expires > self.raft_time && !record.is_allotment() => record.held(),
-            Some(Fate::Ended { .. }) | None => Part::NONE,
+            Some(IncarnationFate::Ended { .. }) | None => Part::NONE,
         }
     }
 

@@ -6,8 +6,8 @@
 //! or once nobody can use the lost data. Each ledger finds that out when it is next advanced, so nothing
 //! walks over them.
 //!
-//! The *kept part* of a lease hangs on a [`Run`] of incarnations in the same way. A run outlasts a lapse by
-//! an hour.
+//! The *kept part* of a lease hangs on a [`IncarnationRun`] of incarnations in the same way. A run outlasts a
+//! lapse by an hour.
 
 use super::entry::{RegionId, RenewLiveness};
 use super::presence::Presence;
@@ -20,10 +20,10 @@ use std::collections::BTreeMap;
 
 /// The liveness of every region that has ever renewed it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Lives {
-    pub(super) lives: BTreeMap<RegionId, Life>,
+pub(super) struct LivenessTable {
+    pub(super) lives: BTreeMap<RegionId, RegionLiveness>,
     /// Empty below feature level 7.
-    runs: BTreeMap<RegionId, Run>,
+    runs: BTreeMap<RegionId, IncarnationRun>,
     /// It is encoded with the cluster, which knows the feature level.
     #[serde(skip)]
     pub(super) presence: Presence,
@@ -31,14 +31,14 @@ pub(super) struct Lives {
 
 /// A region's incarnations on one dataset, with less than [`KEPT_IN_POOL`] between any two.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Run {
+struct IncarnationRun {
     /// Its first incarnation, and its deadline in Raft time. `None` once it has ended.
     current: Option<(Incarnation, Micros)>,
     /// The Raft time by which the kept parts of all earlier runs have ended.
     former_until: Micros,
 }
 
-impl Run {
+impl IncarnationRun {
     fn end(&mut self) {
         if let Some((_, until)) = self.current.take() {
             self.former_until = self.former_until.max(until);
@@ -48,9 +48,9 @@ impl Run {
 
 /// What has become of the leases of one incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum IncarnationFate {
     Live,
-    /// They shrink to their kept parts at the incarnation's [deadline](Lives::deadline).
+    /// They shrink to their kept parts at the incarnation's [deadline](LivenessTable::deadline).
     Kept,
     /// Their kept parts end too, by this Raft time.
     Ended {
@@ -59,7 +59,7 @@ pub(super) enum Fate {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Life {
+pub(super) struct RegionLiveness {
     incarnation: Incarnation,
     /// `None` until the incarnation's first renewal.
     renewed: Option<Renewal>,
@@ -77,7 +77,7 @@ struct Renewal {
     store_until: Micros,
 }
 
-impl Life {
+impl RegionLiveness {
     fn end_incarnation(&mut self) {
         if let Some(renewal) = self.renewed.take() {
             self.former_until = self.former_until.max(renewal.until);
@@ -86,13 +86,13 @@ impl Life {
     }
 }
 
-impl Lives {
+impl LivenessTable {
     /// Applies a renewal of the region's current `epoch`.
     pub(super) fn renew(&mut self, op: &RenewLiveness, epoch: u64, raft_time: Micros) {
         // Counting on from the store's clock keeps a cluster that is founded anew from renewing the leases
         // that its predecessor left in the store.
         let incarnation = Incarnation::numbered(op.sent.ceil_seconds().unsigned_abs());
-        let first = Life { incarnation, renewed: None, former_until: Micros::ZERO };
+        let first = RegionLiveness { incarnation, renewed: None, former_until: Micros::ZERO };
         let life = self.lives.entry(op.region).or_insert(first);
         if op.distrusts_leases && life.renewed.is_some_and(|last| last.epoch != epoch) {
             life.end_incarnation();
@@ -117,8 +117,8 @@ impl Lives {
 
     /// Ends the incarnations and runs whose deadline has passed.
     pub(super) fn lapse(&mut self, raft_time: Micros) {
-        let is_over = |run: &&mut Run| run.current.is_some_and(|(_, until)| until <= raft_time);
-        self.runs.values_mut().filter(is_over).for_each(Run::end);
+        let is_over = |run: &&mut IncarnationRun| run.current.is_some_and(|(_, until)| until <= raft_time);
+        self.runs.values_mut().filter(is_over).for_each(IncarnationRun::end);
         for life in self.lives.values_mut().filter(|life| life.renewed.is_some_and(|r| r.until <= raft_time))
         {
             let incarnation = life.incarnation;
@@ -151,17 +151,19 @@ impl Lives {
     }
 
     pub(super) fn end_run(&mut self, region: RegionId) {
-        self.runs.entry(region).and_modify(Run::end);
+        self.runs.entry(region).and_modify(IncarnationRun::end);
     }
 
-    pub(super) fn fate(&self, region: RegionId, incarnation: Incarnation) -> Fate {
+    pub(super) fn fate(&self, region: RegionId, incarnation: Incarnation) -> IncarnationFate {
         if self.incarnation(region) == Some(incarnation) {
-            return Fate::Live;
+            return IncarnationFate::Live;
         }
         let run = self.runs.get(&region).copied().unwrap_or_default();
         match run.current.zip(self.lives.get(&region)) {
-            Some(((first, _), life)) if incarnation.is_between(first, life.incarnation) => Fate::Kept,
-            _ => Fate::Ended { kept_until: run.former_until },
+            Some(((first, _), life)) if incarnation.is_between(first, life.incarnation) => {
+                IncarnationFate::Kept
+            }
+            _ => IncarnationFate::Ended { kept_until: run.former_until },
         }
     }
 
@@ -169,7 +171,7 @@ impl Lives {
     pub(super) fn end_all(&mut self) {
         self.runs.clear();
         self.presence.forget();
-        self.lives.values_mut().for_each(Life::end_incarnation);
+        self.lives.values_mut().for_each(RegionLiveness::end_incarnation);
     }
 
     /// The region's incarnation, if it is live.

@@ -14,7 +14,7 @@ pub use reserve::CountedReserve;
 
 use super::capacity::PoolCapacity;
 use super::entry::{RegionId, SERVES_THROUGH_FAULTS};
-use super::liveness::Fate;
+use super::liveness::IncarnationFate;
 use super::mix::RegionDemand;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
@@ -301,14 +301,14 @@ impl LeaseRecord {
     pub(super) fn note_liveness(&mut self, capacity: &PoolCapacity<'_>) {
         let (lives, Some(incarnation)) = (capacity.liveness, self.stays_in()) else { return };
         let fate = lives.fate(self.region, incarnation);
-        if fate == Fate::Live {
+        if fate == IncarnationFate::Live {
             return;
         }
         let until = self.expires.max(lives.deadline(self.region, incarnation));
         let kept = self.kept;
         let is_forfeit = self.holds_any() && capacity.feature_level >= SERVES_THROUGH_FAULTS;
         match fate {
-            Fate::Kept if kept.is_any() => {
+            IncarnationFate::Kept if kept.is_any() => {
                 // Unread tokens go with the burst that they came in. Beside the kept part they would pass
                 // for a refund, and be granted again.
                 self.granted = (self.granted - (self.burst - kept.burst)).or_zero();
@@ -316,7 +316,7 @@ impl LeaseRecord {
                 self.orphan_beyond(if planted(Bug::HalvedAtEachLapse) { halved } else { kept }, until);
                 return;
             }
-            Fate::Ended { kept_until } if kept.is_any() && !planted(Bug::KeptOrphansEndEarly) => {
+            IncarnationFate::Ended { kept_until } if kept.is_any() && !planted(Bug::KeptOrphansEndEarly) => {
                 self.orphan_beyond(Part::NONE, until);
                 self.extra.orphan_or_new().keep(kept, kept_until);
             }

@@ -5,7 +5,7 @@ use super::rate;
 use crate::capacity::PoolCapacity;
 use crate::entry::{BOOKS_ONCE, RegionId, TurnBooking};
 use crate::ledger::Ledger;
-use crate::liveness::Fate;
+use crate::liveness::IncarnationFate;
 use crate::record::{LeaseRecord, Shortage};
 use quorate_quota::amount::{Micros, Tokens};
 
@@ -93,7 +93,7 @@ pub(super) fn serve(
 }
 
 fn is_live(capacity: &PoolCapacity<'_>, record: &LeaseRecord) -> bool {
-    record
-        .stays_in()
-        .is_some_and(|incarnation| capacity.liveness.fate(record.region, incarnation) == Fate::Live)
+    record.stays_in().is_some_and(|incarnation| {
+        capacity.liveness.fate(record.region, incarnation) == IncarnationFate::Live
+    })
 }

@@ -40,7 +40,7 @@ use crate::ledger_map::LedgerMap;
 use crate::ledgers::Ledgers;
 use crate::legacy::caps::{Caps, WindowCaps};
 use crate::limits::Limits;
-use crate::liveness::Life;
+use crate::liveness::RegionLiveness;
 use crate::lost::Noting;
 use crate::members::{MemberState, Members};
 use crate::policies::Policies;
@@ -182,7 +182,7 @@ impl From<PoolV9> for Pool {
 pub struct PoolV10 {
     v9: PoolV9,
     peaks: Peaks,
-    lives: BTreeMap<RegionId, Life>,
+    lives: BTreeMap<RegionId, RegionLiveness>,
     standing: StandingV10,
     lead: Lead,
     customers: CustomerTable,

@@ -10,7 +10,7 @@
 
 use super::LeaseRecord;
 use crate::capacity::PoolCapacity;
-use crate::liveness::Fate;
+use crate::liveness::IncarnationFate;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{Forecast, Part};
@@ -113,9 +113,9 @@ impl LeaseRecord {
         let (Some(incarnation), Some(slots)) = (self.stays_in(), self.extra.slots_mut()) else { return };
         let deadline = capacity.liveness.deadline(self.region, incarnation);
         match capacity.liveness.fate(self.region, incarnation) {
-            Fate::Live => return,
-            Fate::Kept => slots.note_end(deadline, None),
-            Fate::Ended { kept_until } => slots.note_end(deadline, Some(kept_until)),
+            IncarnationFate::Live => return,
+            IncarnationFate::Kept => slots.note_end(deadline, None),
+            IncarnationFate::Ended { kept_until } => slots.note_end(deadline, Some(kept_until)),
         }
         let Some((lease, kept)) = slots.free_from() else { return };
         if kept.is_some_and(|end| end <= now) {
