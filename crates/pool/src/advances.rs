@@ -49,8 +49,8 @@ impl Part {
         self.totals.iter().fold(self.repaid.saturating_neg(), |sum, (_, total)| sum.saturating_add(*total))
     }
 
-    fn room(&self, fills: &[Fill]) -> i64 {
-        let room = |((fill, size), corrected): ((&Fill, &i64), &i64)| {
+    fn room(&self, fills: &[WindowFill]) -> i64 {
+        let room = |((fill, size), corrected): ((&WindowFill, &i64), &i64)| {
             fill.limit.min(size.saturating_add(*corrected)).saturating_sub(fill.spent)
         };
         fills.iter().zip(&self.sizes).zip(&self.corrected).map(room).min().unwrap_or(0)
@@ -59,7 +59,7 @@ impl Part {
 
 /// A quota's window in whole tokens. The default has no room.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Fill {
+pub(super) struct WindowFill {
     /// With its corrections.
     pub(super) limit: i64,
     pub(super) spent: i64,
@@ -82,7 +82,7 @@ impl Advance {
     }
 
     /// What quotas with these `fills` should repay now, if at `most` so much can move either way.
-    pub(super) fn due(&self, fills: &[Fill], most: i64) -> Repayment {
+    pub(super) fn due(&self, fills: &[WindowFill], most: i64) -> Repayment {
         let owed = self.owed();
         if owed < 0 {
             let mut left = self.overpaid().min(most).saturating_neg();

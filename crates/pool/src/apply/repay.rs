@@ -12,7 +12,7 @@
 use super::customers::quota_of;
 use super::subscriptions::cut_short;
 use crate::Pool;
-use crate::advances::{Fill, Repayment};
+use crate::advances::{Repayment, WindowFill};
 use crate::books::Account;
 use crate::entry::{AdvanceReport, Applied, Op, RegionId};
 use crate::usage::{Owner, REPAID, Source};
@@ -146,7 +146,7 @@ impl Pool {
             let (fill, others) = (self.fill(quota), self.advances.concerning(quota.payer.bucket));
             let carried = others.filter(|(other, of)| of.is_carried && *other != id).map(|(_, of)| of.owed());
             let is_open = quota.window.end > complete;
-            Fill { spent: carried.filter(|_| is_open).fold(fill.spent, i64::saturating_add), ..fill }
+            WindowFill { spent: carried.filter(|_| is_open).fold(fill.spent, i64::saturating_add), ..fill }
         };
         let due = advance.due(&Vec::from_iter(label.quotas.iter().map(fill)), i64::MAX);
         let open = Vec::from_iter(label.quotas.iter().map(|quota| quota.window.end > complete));

@@ -1,7 +1,7 @@
 //! What quotas owe the credit that has paid in their place.
 
 use crate::Pool;
-use crate::advances::{Advance, Fill, Repayment};
+use crate::advances::{Advance, Repayment, WindowFill};
 use crate::allocate::allotments;
 use crate::capacity::{Known, PoolCapacity};
 use crate::entry::RegionId;
@@ -41,7 +41,7 @@ impl Pool {
             return Some(Due { now: advance.due(&[], i64::MAX), awaits: Vec::new() });
         }
         // Other regions may have yet to report an ended window, so it is not known to have room.
-        let fill = |quota| if has_ended(quota) { Fill::default() } else { self.fill(quota) };
+        let fill = |quota| if has_ended(quota) { WindowFill::default() } else { self.fill(quota) };
         let fills = Vec::from_iter(quotas.iter().map(fill));
         // Credit keeps what it holds for open estimates, so that its row shows them.
         let (owed, held) = (advance.owed(), self.usage.held(credit.bucket));
@@ -70,18 +70,20 @@ impl Pool {
     }
 
     /// How full a quota's window is. If that is unknown, it has no room.
-    pub(crate) fn fill(&self, quota: &PaidFor) -> Fill {
+    pub(crate) fn fill(&self, quota: &PaidFor) -> WindowFill {
         self.known_fill(quota).unwrap_or_default()
     }
 
     /// An ended window has no ledger, so only usage tells how full it is.
-    pub(crate) fn known_fill(&self, PaidFor { payer, window, .. }: &PaidFor) -> Option<Fill> {
+    pub(crate) fn known_fill(&self, PaidFor { payer, window, .. }: &PaidFor) -> Option<WindowFill> {
         let ((id, policy), bucket) = (self.policy_named(&payer.policy)?, payer.bucket);
         let row = self.counts_usage(id, window.start).then(|| self.usage.row(bucket));
         if self.cluster.now() >= Some(window.end) {
             return Some(match row? {
-                Some(row) => Fill { limit: i64::try_from(row.limit).unwrap_or(i64::MAX), spent: row.used },
-                None => Fill { limit: i64::MAX, spent: 0 },
+                Some(row) => {
+                    WindowFill { limit: i64::try_from(row.limit).unwrap_or(i64::MAX), spent: row.used }
+                }
+                None => WindowFill { limit: i64::MAX, spent: 0 },
             });
         }
         let limit = self.quota_size(policy, bucket) + self.limits.corrections.added(&bucket);
@@ -89,7 +91,7 @@ impl Pool {
             let (capacity, ledger) = self.movable((id, bucket, *window))?;
             Some(policy.scale.count(limit - ledger.level.tokens - self.in_regions(&capacity, &ledger)))
         })?;
-        Some(Fill { limit: policy.scale.count(limit), spent })
+        Some(WindowFill { limit: policy.scale.count(limit), spent })
     }
 
     /// Whether the regions share this window through a pool.
