@@ -25,14 +25,14 @@ const KEPT_MAX: usize = 64;
 pub struct SetBacks {
     count: u64,
     /// Oldest first, as are the wrong times.
-    jumps: Vec<Jump>,
+    jumps: Vec<ClockJump>,
     wrong_times: Vec<WrongTime>,
     /// The Raft time until which a region's operations may name times from before the last set-back.
     unaware_until: BTreeMap<RegionId, Micros>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Jump {
+struct ClockJump {
     from: Micros,
     to: Micros,
     raft_time: Micros,
@@ -82,7 +82,7 @@ impl SetBacks {
 
     pub(super) fn note_time(&mut self, from: Micros, to: Micros, raft_time: Micros) {
         if from + FAR_OFF < to {
-            self.jumps.push(Jump { from, to, raft_time });
+            self.jumps.push(ClockJump { from, to, raft_time });
             self.jumps.drain(..self.jumps.len().saturating_sub(KEPT_MAX));
         }
     }
