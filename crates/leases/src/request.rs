@@ -14,7 +14,7 @@ use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
 use quorate_limiter::Core;
 use quorate_limiter::demand::RequestState;
-use quorate_pool::{Applied, Keeping, LastRequest, Op, Pool};
+use quorate_pool::{Applied, LastRequest, LeaseRetention, Op, Pool};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Tokens};
 use quorate_quota::bucket::{BucketId, Hold, Incarnation};
 use quorate_quota::customers::Tenant;
@@ -48,7 +48,7 @@ struct Preparing {
     bucket: BucketId,
     plan: LeasePlan,
     spec: BucketSpec,
-    keeping: Keeping,
+    keeping: LeaseRetention,
     held_in: Option<Incarnation>,
     /// The last known level before the call, and its time.
     known: (Tokens, Micros),

@@ -31,8 +31,8 @@ use super::Pool;
 use super::compression;
 use super::customers::Direction;
 use super::entry::{
-    Applied, ChangeNote, ClockReport, CustomerRefusal, Entry, FoundWithWitnesses, Keeping, Op, PolicyOutcome,
-    ResetRefusal, WindowLeaseRequest,
+    Applied, ChangeNote, ClockReport, CustomerRefusal, Entry, FoundWithWitnesses, LeaseRetention, Op,
+    PolicyOutcome, ResetRefusal, WindowLeaseRequest,
 };
 use super::members::MemberPhase;
 use super::usage::USAGE_ROWS_MAX;
@@ -120,7 +120,7 @@ impl Pool {
             }
             Op::Pause(pauses) => self.pause(pauses),
             Op::RequestRate(request) => {
-                self.request_without_incarnation(request, (Keeping::default(), None), applied)
+                self.request_without_incarnation(request, (LeaseRetention::default(), None), applied)
             }
             Op::RequestKept(request, keeping) => {
                 self.request_without_incarnation(request, (**keeping, None), applied)

@@ -147,7 +147,7 @@ pub enum Op {
     /// A region has reported its usage again, after a restore.
     Recounted(Recounted),
     /// A [`Self::RequestRate`] for a lease with a kept part.
-    RequestKept(RateRequest, Box<Keeping>),
+    RequestKept(RateRequest, Box<LeaseRetention>),
     /// Adds an operator's order to one region to the audit trail.
     NoteOrder(Box<ResetNote>),
     /// Lowers the top-ups of one window's bucket by this amount.
@@ -157,7 +157,7 @@ pub enum Op {
     /// A region takes, resizes or returns its lease of a sliding limit.
     RequestSlots(Box<SlotRequest>),
     /// A [`Self::RequestKept`] of a region that takes turns.
-    RequestTurn(RateRequest, Box<(Keeping, TurnBooking)>),
+    RequestTurn(RateRequest, Box<(LeaseRetention, TurnBooking)>),
     /// A region goes by the reduced kept parts of its standing allotments.
     AckKept(AckKept),
     /// A region takes, resizes or returns its lease of a token bucket.
@@ -437,7 +437,7 @@ pub struct RateTerms {
     /// The incarnation of the region's record, as its local pool had it before the prepare step. That record
     /// covers the returned tokens on their way, and one of a later incarnation does not.
     pub held_in: Option<Incarnation>,
-    pub keeping: Keeping,
+    pub keeping: LeaseRetention,
     /// A request without a booking gives the region's turn up.
     pub booking: Option<TurnBooking>,
 }
@@ -447,7 +447,7 @@ pub struct RateTerms {
 pub struct SlotRequest {
     /// Its `want` is the free slots to have, with those of the reserve.
     pub request: LeaseRequest,
-    pub keeping: Keeping,
+    pub keeping: LeaseRetention,
     /// All slots that the region has occupied, by its store's clock and from the prepare step.
     pub forecast: Forecast,
     /// False while lost data may have occupied its reserve.
@@ -460,7 +460,7 @@ pub struct SlotRequest {
 
 /// How much of a lease may outlast its region's liveness.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Keeping {
+pub struct LeaseRetention {
     /// The store has shrunk its kept part to this before the region sent the request.
     pub own: Part,
     /// Advisory: the most that all regions together should keep.

@@ -5,7 +5,7 @@ mod slots;
 
 use super::{Borrower, BorrowerInput, Kind, LeaseCeiling, LeasePlan, PreparedBucket, RequestContext};
 use quorate_fixtures::cluster::{A, B, BUCKET, apply, limit, live_cluster_of, rate_ops, request, set};
-use quorate_pool::{FEATURE_LEVEL, Keeping, LeaseRequest, Op, Pool, ResetBucket, SetBucket, Stamp};
+use quorate_pool::{FEATURE_LEVEL, LeaseRequest, LeaseRetention, Op, Pool, ResetBucket, SetBucket, Stamp};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{Hold, Part};
 use quorate_quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
@@ -93,7 +93,7 @@ impl Region {
             epoch: 1,
             bucket: BUCKET,
             held_in: self.pool.record_incarnation(BUCKET, A),
-            keeping: Keeping { own: self.kept, all: self.kept },
+            keeping: LeaseRetention { own: self.kept, all: self.kept },
             now,
             store_now: Micros::seconds(1_000),
             seen: Stamp { term: 1, raft_time: now },

@@ -1,6 +1,6 @@
 //! The borrower's inputs and outputs, in the order of the protocol.
 
-use quorate_pool::{Keeping, Pool, RegionId, Stamp, TurnBooking};
+use quorate_pool::{LeaseRetention, Pool, RegionId, Stamp, TurnBooking};
 use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
 use quorate_quota::bucket::{BucketId, Forecast, Hold, Incarnation, Lease};
 use quorate_quota::calendar::Window;
@@ -225,7 +225,7 @@ pub struct RequestContext {
     /// The start of a quota's window.
     pub window_start: Micros,
     /// The kept parts. The region's own was passed to `Store::prepare`.
-    pub keeping: Keeping,
+    pub keeping: LeaseRetention,
     /// See [`RateTerms::held_in`](quorate_pool::RateTerms::held_in).
     pub held_in: Option<Incarnation>,
     /// The reserve that was passed to `Store::prepare`.

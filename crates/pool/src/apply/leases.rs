@@ -6,8 +6,8 @@ use crate::allocate::offer::Answer;
 use crate::allocate::{allotments, permits, rate, slots};
 use crate::capacity::{Known, PoolCapacity};
 use crate::entry::{
-    Applied, KEEPS_BOOKS, Keeping, LeaseRequest, ORDERS_CORRECTIONS, RateRequest, RateTerms, RenewLiveness,
-    SERVES_THROUGH_FAULTS, SlotRequest, TurnBooking, WindowLeaseRequest,
+    Applied, KEEPS_BOOKS, LeaseRequest, LeaseRetention, ORDERS_CORRECTIONS, RateRequest, RateTerms,
+    RenewLiveness, SERVES_THROUGH_FAULTS, SlotRequest, TurnBooking, WindowLeaseRequest,
 };
 use crate::ledger::{Ledger, PendingCorrection, Sender};
 use crate::legacy::timed;
@@ -50,7 +50,7 @@ impl Pool {
     pub(super) fn request_without_incarnation(
         &mut self,
         op: &RateRequest,
-        (keeping, booking): (Keeping, Option<TurnBooking>),
+        (keeping, booking): (LeaseRetention, Option<TurnBooking>),
         applied: &mut Applied,
     ) {
         let held_in = self.record_incarnation(op.request.bucket, op.request.region);

@@ -5,7 +5,7 @@
 mod shares;
 
 use crate::Pool;
-use crate::entry::{Keeping, RegionId, SAFE_DEFAULTS};
+use crate::entry::{LeaseRetention, RegionId, SAFE_DEFAULTS};
 use crate::members::MemberPhase;
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::{BucketId, Part};
@@ -27,24 +27,38 @@ impl Pool {
     /// The kept parts that a lease request of this region should ask for: what the others leave, but only its
     /// share while one of them is short.
     #[must_use]
-    pub fn keeping(&self, policy: u32, bucket: BucketId, me: RegionId, failovers: Failovers) -> Keeping {
-        let Keeping { own: room, all } = self.keeping_most(policy, bucket, me, failovers);
+    pub fn keeping(
+        &self,
+        policy: u32,
+        bucket: BucketId,
+        me: RegionId,
+        failovers: Failovers,
+    ) -> LeaseRetention {
+        let LeaseRetention { own: room, all } = self.keeping_most(policy, bucket, me, failovers);
         let Some(burst) = self.share_beside_short_region((policy, bucket), me, all.burst) else {
-            return Keeping { own: room, all };
+            return LeaseRetention { own: room, all };
         };
         let own = room.at_most(Part { rate: all.rate.mul_div(burst.0, all.burst.0), burst });
         // The pool would raise the part again by whatever is left of `all`.
-        Keeping { own, all: all.less(room.less(own)) }
+        LeaseRetention { own, all: all.less(room.less(own)) }
     }
 
     /// The same for a region that is cut off. Nobody would get what it gave up.
     #[must_use]
-    pub fn keeping_most(&self, policy: u32, bucket: BucketId, me: RegionId, failovers: Failovers) -> Keeping {
-        let Some(all) = self.kept_by_all(policy, bucket, me, failovers) else { return Keeping::default() };
+    pub fn keeping_most(
+        &self,
+        policy: u32,
+        bucket: BucketId,
+        me: RegionId,
+        failovers: Failovers,
+    ) -> LeaseRetention {
+        let Some(all) = self.kept_by_all(policy, bucket, me, failovers) else {
+            return LeaseRetention::default();
+        };
         let records = self.ledgers.buckets.get(&bucket).into_iter().flat_map(|ledger| &ledger.records);
         let others = records.filter(|record| record.region != me);
         let own = others.fold(all, |left, other| left.less(other.kept.at_most(self.cluster.held(other))));
-        Keeping { own, all }
+        LeaseRetention { own, all }
     }
 
     /// The region's share of the burst that `all` keep. `None` unless another region is short of its own.

@@ -19,8 +19,8 @@ use openraft::{EntryPayload, Membership};
 use quorate_fixtures::customers;
 use quorate_pool::{
     Ack, AckKept, AddRegion, Applied, ChangeNote, ClockReport, DescribeDataset, Entry, FollowGateway,
-    FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join, Keeping, LeaseRequest, LendReserve, NameDataset,
-    OfferDataset, Op, OpenWindow, PolicyOutcome, RateRequest, Recounted, RegionId, RemoveRegion,
+    FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join, LeaseRequest, LeaseRetention, LendReserve,
+    NameDataset, OfferDataset, Op, OpenWindow, PolicyOutcome, RateRequest, Recounted, RegionId, RemoveRegion,
     RenewLiveness, ResetBucket, ResetNote, ResetRefusal, SetBucket, SetPolicies, SlotRequest, Stamp,
     StandingAsk, TakeOver, TakeReset, TurnBooking, WindowLeaseRequest,
 };
@@ -316,7 +316,7 @@ fn allotments() -> Vec<Op> {
 fn kept_lease() -> Vec<Op> {
     let [own, all] = [2, 5].map(|n| Part { rate: Rate::per_second(n), burst: Tokens::whole(n + 1) });
     let request = RateRequest { request: lease_request(), ..RateRequest::default() };
-    vec![Op::RequestKept(request, Box::new(Keeping { own, all }))]
+    vec![Op::RequestKept(request, Box::new(LeaseRetention { own, all }))]
 }
 
 fn slots() -> Vec<Op> {
@@ -333,15 +333,18 @@ fn slots() -> Vec<Op> {
 
 fn turns() -> Vec<Op> {
     let request = || RateRequest { request: lease_request(), ..RateRequest::default() };
-    let op = |booking| Op::RequestTurn(request(), Box::new((Keeping::default(), booking)));
+    let op = |booking| Op::RequestTurn(request(), Box::new((LeaseRetention::default(), booking)));
     vec![op(TurnBooking::New(Micros::seconds(4))), op(TurnBooking::Same)]
 }
 
 fn tokens() -> Vec<Op> {
     let request = RateRequest { request: lease_request(), ..RateRequest::default() };
     let held_in = Some(quorate_quota::bucket::Incarnation::numbered(7));
-    let terms =
-        quorate_pool::RateTerms { held_in, keeping: Keeping::default(), booking: Some(TurnBooking::Same) };
+    let terms = quorate_pool::RateTerms {
+        held_in,
+        keeping: LeaseRetention::default(),
+        booking: Some(TurnBooking::Same),
+    };
     vec![Op::RequestTokens(request, Box::new(terms))]
 }
 
