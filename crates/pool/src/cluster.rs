@@ -2,7 +2,7 @@
 
 mod wire;
 
-use super::cluster_time::{ClockSample, Lead, WallClocks};
+use super::cluster_time::{ClockLead, ClockSample, WallClocks};
 use super::datasets::{DatasetNotes, Datasets};
 use super::entry::{Applied, Gaps, Join, LeaseRequest, OfferDataset, RegionId, TakeOver};
 use super::ledger::Ledger;
@@ -26,7 +26,7 @@ pub struct Cluster {
     /// Never decreases, and is 0 until first raised. Read it through [`Self::feature_level()`].
     pub(super) feature_level: u32,
     pub(super) clocks: WallClocks,
-    pub(super) lead: Lead,
+    pub(super) lead: ClockLead,
     /// No incarnation outlasts its region's entry in `datasets`.
     pub(super) liveness: LivenessTable,
     pub(super) datasets: Datasets,
@@ -127,7 +127,7 @@ impl Cluster {
     /// Sets cluster time to `now`, and awaits every clock. Data that was lost later counts as lost now.
     pub(super) fn set_back(&mut self, now: Micros) {
         self.clocks.set_back(now, self.raft_time);
-        self.lead = Lead::default();
+        self.lead = ClockLead::default();
         for (_, gaps) in self.dataset_notes.gaps.values_mut() {
             (gaps.store, gaps.accounts) = (gaps.store.map(|until| until.min(now)), gaps.accounts.min(now));
         }

@@ -117,14 +117,14 @@ impl WallClocks {
 /// How far regions may be ahead of cluster time. A region that hears of no leader runs on by its own clock,
 /// while cluster time lags after an election and pauses for clocks that were set back.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Lead {
+pub(super) struct ClockLead {
     /// The latest time that any region had reached when it acknowledged a policy version.
     acknowledged: Micros,
     /// The members that have reported their clocks in the current term.
     reported: BTreeSet<RegionId>,
 }
 
-impl Lead {
+impl ClockLead {
     pub(super) fn note_ack(&mut self, reached: Micros) {
         self.acknowledged = self.acknowledged.max(reached.min(WALL_MAX));
     }

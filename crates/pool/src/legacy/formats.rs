@@ -25,7 +25,7 @@ use crate::apply::PauseList;
 use crate::books::Books;
 use crate::calendars::LateRegions;
 use crate::cluster::Cluster;
-use crate::cluster_time::{Lead, WallClocks};
+use crate::cluster_time::{ClockLead, WallClocks};
 use crate::corrections::Corrections;
 use crate::customers::CustomerTable;
 use crate::datasets::{DatasetNotes, Datasets};
@@ -184,7 +184,7 @@ pub struct PoolV10 {
     peaks: Peaks,
     lives: BTreeMap<RegionId, RegionLiveness>,
     standing: StandingV10,
-    lead: Lead,
+    lead: ClockLead,
     customers: CustomerTable,
     layouts: PolicyLayouts,
     usage: Usage,
