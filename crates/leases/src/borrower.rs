@@ -42,7 +42,7 @@ use denials::{Denials, Retry};
 use estimate::DemandEstimate;
 use exchange::Exchange;
 use outlook::{Advice, Outlook};
-use quorate_pool::{LastRequest, LeaseRecord, Mix, Op, ShareSample};
+use quorate_pool::{DemandMix, LastRequest, LeaseRecord, Op, ShareSample};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{Liveness, Part};
 
@@ -170,7 +170,7 @@ impl Borrower {
 
     /// The demand on a bucket with `yield` or `fair_by`, and whose it is.
     #[must_use]
-    pub fn shared_demand(&self, now: Micros) -> Option<(Rate, Mix)> {
+    pub fn shared_demand(&self, now: Micros) -> Option<(Rate, DemandMix)> {
         Some(self.classes.as_ref()?.demand(now))
     }
 

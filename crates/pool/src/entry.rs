@@ -19,7 +19,7 @@ pub use estimates::EstimateReport;
 pub use gaps::{GapReport, ReplicaFate};
 pub use recovery::{DescribeDataset, Gaps, GiveBack, OfferDataset, Recounted, SetBack, TakeOver};
 
-use super::mix::Mix;
+use super::demand_mix::DemandMix;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{BucketId, Forecast, Incarnation, Part};
@@ -185,7 +185,7 @@ pub enum Op {
     /// A [`Self::GiveBack`] of what the usage proves to be unspent. Buckets that a gap marks get nothing.
     GiveBackCounted(Box<GiveBack>),
     /// A [`Self::RequestTokens`] for a bucket with `yield` or `fair_by`.
-    RequestShare(RateRequest, Box<(RateTerms, Mix)>),
+    RequestShare(RateRequest, Box<(RateTerms, DemandMix)>),
     /// Callers have paused these buckets. Repeating it changes nothing.
     Pause(Vec<(BucketId, Pause)>),
     /// A [`Self::TopUp`] or [`Self::TakeBack`] of credit that expires.

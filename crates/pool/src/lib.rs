@@ -35,6 +35,7 @@ mod credit_statements;
 mod customers;
 mod datasets;
 mod dated;
+mod demand_mix;
 mod entry;
 mod erasures;
 mod estimates;
@@ -54,7 +55,6 @@ mod limits;
 mod liveness;
 mod lost;
 mod members;
-mod mix;
 mod policies;
 mod presence;
 pub mod probes;
@@ -86,6 +86,9 @@ pub use corrections::Correction;
 pub use credit_statements::{CreditAccount, CreditMonth, CreditStatements, MONTHS_KEPT, Movements};
 pub use customers::{CUSTOMERS_MAX, CustomerEvent, CustomerEventKind, OVERRIDES_MAX, TOP_UPS_MAX};
 pub use dated::{DATES_MAX, DatedCredit, DatedPart, Stage};
+pub use demand_mix::{
+    ClassSample, DemandMix, DemandMixPart, MIX_PARTS_MAX, RegionDemand, ShareSample, Tenants, goes_by_rate,
+};
 pub use entry::{
     Ack, AckKept, AddRegion, AdvanceReport, Applied, COUNTS_EXACTLY, ChangeNote, ClockReport, Counted,
     CustomerChange, CustomerRefusal, DatedTopUp, DescribeDataset, EXPLAINS_LACKS, Entry, EstimateReport,
@@ -110,7 +113,6 @@ pub use legacy::formats::{
 };
 pub use limits::Limits;
 pub use members::{Member, MemberPhase, NAMES_MAX, NODE_IDS, REGIONS_MAX};
-pub use mix::{ClassSample, MIX_PARTS_MAX, Mix, MixPart, RegionDemand, ShareSample, Tenants, goes_by_rate};
 pub use policies::{POLICIES_MAX, PolicyView, VERSIONS_MAX};
 pub use query::allotments::Standing;
 pub use query::balance::{LedgerBalance, LedgerView};

@@ -13,9 +13,9 @@ pub use orphan::OrphanedLease;
 pub use reserve::CountedReserve;
 
 use super::capacity::PoolCapacity;
+use super::demand_mix::RegionDemand;
 use super::entry::{RegionId, SERVES_THROUGH_FAULTS};
 use super::liveness::IncarnationFate;
-use super::mix::RegionDemand;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{Incarnation, Lease, LeaseEnd, Part};

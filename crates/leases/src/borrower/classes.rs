@@ -1,7 +1,7 @@
 //! The demand on a bucket with `yield` or `fair_by`, by class and tenant.
 
 use super::estimate::DemandEstimate;
-use quorate_pool::{Mix, MixPart, ShareSample, Tenants};
+use quorate_pool::{DemandMix, DemandMixPart, ShareSample, Tenants};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::policy::{Class, Fraction};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ pub(super) struct Classes {
     /// By the rank of the class.
     estimates: Vec<DemandEstimate>,
     /// Each is a part of its class's demand.
-    tenants: Arc<[MixPart]>,
+    tenants: Arc<[DemandMixPart]>,
     /// When the last sample was taken.
     sampled_at: Option<Micros>,
     /// See [`ShareSample::kept_back`], and its time.
@@ -53,20 +53,20 @@ impl Classes {
     }
 
     /// The demand of all classes, and whose it is.
-    pub(super) fn demand(&self, now: Micros) -> (Rate, Mix) {
+    pub(super) fn demand(&self, now: Micros) -> (Rate, DemandMix) {
         let rates = Vec::from_iter(self.estimates.iter().map(|estimate| estimate.steady_rate(now)));
         let all: Rate = rates.iter().copied().sum();
         let of_class = |(class, rate): (Class, Rate)| {
             let mut parts = Vec::from_iter(self.tenants.iter().copied().filter(|part| part.class == class));
             if parts.is_empty() {
-                parts.push(MixPart { class, tenants: Tenants::Several(1), part: Fraction::ALL });
+                parts.push(DemandMixPart { class, tenants: Tenants::Several(1), part: Fraction::ALL });
             }
             parts.into_iter().map(move |one| {
                 let part = Tokens(one.part.0.into()).mul_div_up(rate.0, all.0);
-                MixPart { part: Fraction(u32::try_from(part.0).unwrap_or(0)), ..one }
+                DemandMixPart { part: Fraction(u32::try_from(part.0).unwrap_or(0)), ..one }
             })
         };
         let classes = (0..=u8::MAX).map(Class).zip(rates).filter(|(_, rate)| rate.is_positive());
-        (all, Mix::of(classes.flat_map(of_class)))
+        (all, DemandMix::of(classes.flat_map(of_class)))
     }
 }

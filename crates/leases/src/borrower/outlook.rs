@@ -3,7 +3,7 @@
 use super::denials::Retry;
 use super::exchange::Exchange;
 use super::types::{BorrowerInput, LeaseCeiling, LeasePlan, MaintenanceRequest};
-use quorate_pool::{Mix, QuotaView};
+use quorate_pool::{DemandMix, QuotaView};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 pub(super) use quorate_quota::lease_times::IDLE_AFTER;
 
@@ -31,7 +31,7 @@ pub(super) struct Outlook<'a> {
     /// The same with less noise.
     pub(super) steady_demand: Rate,
     /// Whose demand it is, if the bucket has `yield` or `fair_by`.
-    pub(super) mix: Option<&'a Mix>,
+    pub(super) mix: Option<&'a DemandMix>,
     /// The tokens in the store that its denied callers must leave. The situation's level lacks them.
     pub(super) kept_back: Tokens,
     /// The largest cost of one request, and at least one token.

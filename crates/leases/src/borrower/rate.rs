@@ -27,7 +27,7 @@ mod turns;
 use super::debts;
 use super::outlook::{Advice, IDLE_AFTER, Outlook, SERVED_WITHIN, fitted};
 use super::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
-use quorate_pool::{Mix, RateView, RegionDemand, Stock, TurnsView, goes_by_rate};
+use quorate_pool::{DemandMix, RateView, RegionDemand, Stock, TurnsView, goes_by_rate};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::Hold;
 use quorate_quota::lease_times::{TURNS_WITHIN, UNEVEN_FOR};
@@ -152,7 +152,7 @@ impl<'a> Planner<'a> {
     fn new(o: &'a Outlook<'a>) -> Option<Self> {
         let s = o.s;
         let division = s.pool.division_of(s.policy, s.bucket)?;
-        let view_of = |rate, mix: Option<&Mix>| {
+        let view_of = |rate, mix: Option<&DemandMix>| {
             s.pool.rate(s.policy, s.bucket, s.raft_time(), s.region, RegionDemand { rate, mix })
         };
         let is_coarse = division.rate.during(TURNS_WITHIN) < o.largest_cost;

@@ -152,7 +152,8 @@ pub struct LeasePlan {
     pub hold: LeaseCeiling,
     /// The demand to report.
     pub demand: Rate,
-    /// Each tenant with that demand counts as so many: see [`Mix::weighted`](quorate_pool::Mix::weighted).
+    /// Each tenant with that demand counts as so many: see
+    /// [`Mix::weighted`](quorate_pool::DemandMix::weighted).
     pub weight: u32,
     /// The burst to lease, the level of a quota or sliding limit to reach, or the permits to have beyond
     /// those in use.

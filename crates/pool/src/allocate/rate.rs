@@ -10,11 +10,11 @@
 use super::offer::{Answer, max_min, note_demand};
 use super::{refunds, turns};
 use crate::capacity::PoolCapacity;
+use crate::demand_mix::{self, DemandMix, RegionDemand};
 use crate::entry::{
     EXPLAINS_LACKS, KEEPS_BALANCES, LeaseRequest, PAYS_DEBTS_IN_PARTS, RateRequest, RateTerms, RegionId,
 };
 use crate::ledger::{Breach, Ledger, Sender};
-use crate::mix::{self, Mix, RegionDemand};
 use crate::record::{LeaseFlags, LeaseRecord, Need, Shortage, Tenure};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{Incarnation, Part};
@@ -31,7 +31,7 @@ const HEADROOM_PERCENT: i64 = 125;
 pub(crate) fn answer(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
-    (RateRequest { request, debt, refund }, terms, mix): (&RateRequest, RateTerms, Option<&Mix>),
+    (RateRequest { request, debt, refund }, terms, mix): (&RateRequest, RateTerms, Option<&DemandMix>),
     (sender, incarnation): (Sender, Incarnation),
 ) -> Option<Answer> {
     let RateTerms { keeping, booking, .. } = terms;
@@ -58,7 +58,7 @@ pub(crate) fn answer(
     (record.offer_rate, record.granted) = (record.rate, Tokens::ZERO);
     record.clear_debt();
     note_demand(record, capacity, now, demand, claims(request.shortfall.max(*debt)), request.largest_cost);
-    let mix = mix.filter(|_| demand.is_positive()).map(|mix| Mix::of(mix.parts().iter().copied()));
+    let mix = mix.filter(|_| demand.is_positive()).map(|mix| DemandMix::of(mix.parts().iter().copied()));
     record.extra.set_mix(mix);
     if let Some(booking) = booking
         && sender.is_active
@@ -251,7 +251,7 @@ pub(crate) fn lacks(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
 }
 
 /// The fair shares of the pool's rate for these demands, with as much headroom as it can spare. They are
-/// max-min fair among the regions, or else by their [`mix`].
+/// max-min fair among the regions, or else by their [`demand_mix`].
 pub(crate) fn fair_rates<'a>(
     capacity: &PoolCapacity<'_>,
     demands: impl Iterator<Item = (RegionId, RegionDemand<'a>)> + Clone,
@@ -260,7 +260,7 @@ pub(crate) fn fair_rates<'a>(
         |(region, demand): (RegionId, RegionDemand<'_>)| capacity.share_of(region).rate.min(demand.rate);
     let bare: Vec<Rate> = if demands.clone().any(|(_, demand)| demand.mix.is_some()) {
         let total = capacity.rate.or_zero() + demands.clone().map(in_reserve).sum();
-        let shares = mix::divide(total, &Vec::from_iter(demands.clone().map(|(_, demand)| demand)));
+        let shares = demand_mix::divide(total, &Vec::from_iter(demands.clone().map(|(_, demand)| demand)));
         shares.into_iter().zip(demands).map(|(share, of)| (share - in_reserve(of)).or_zero()).collect()
     } else {
         let beyond_reserves = demands.map(|of| (of.1.rate - in_reserve(of)).0);

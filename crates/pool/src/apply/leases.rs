@@ -5,6 +5,7 @@ use crate::allocate::allotments::WindowFacts;
 use crate::allocate::offer::Answer;
 use crate::allocate::{allotments, permits, rate, slots};
 use crate::capacity::{Known, PoolCapacity};
+use crate::demand_mix::DemandMix;
 use crate::entry::{
     Applied, KEEPS_BOOKS, LeaseRequest, LeaseRetention, ORDERS_CORRECTIONS, RateRequest, RateTerms,
     RenewLiveness, SERVES_THROUGH_FAULTS, SlotRequest, TurnBooking, WindowLeaseRequest,
@@ -12,7 +13,6 @@ use crate::entry::{
 use crate::ledger::{Ledger, PendingCorrection, Sender};
 use crate::legacy::timed;
 use crate::members::MemberPhase;
-use crate::mix::Mix;
 use crate::policies::slot::PolicySlot;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
@@ -61,7 +61,7 @@ impl Pool {
     pub(super) fn request_rate(
         &mut self,
         op: &RateRequest,
-        (terms, mix): (RateTerms, Option<&Mix>),
+        (terms, mix): (RateTerms, Option<&DemandMix>),
         applied: &mut Applied,
     ) {
         let LeaseRequest { region, epoch, policy, bucket, .. } = op.request;

@@ -3,10 +3,10 @@
 use crate::Pool;
 use crate::allocate::{allotments, permits, rate};
 use crate::capacity::{Known, PoolCapacity};
+use crate::demand_mix::{RegionDemand, goes_by_rate};
 use crate::entry::RegionId;
 use crate::ledger::Ledger;
 use crate::members::Member;
-use crate::mix::{RegionDemand, goes_by_rate};
 use crate::record::LeaseRecord;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::BucketId;

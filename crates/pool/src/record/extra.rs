@@ -1,7 +1,7 @@
 //! What few records have. There are millions of records, so all of it lies behind one pointer.
 
 use super::{Occupancy, OrphanedLease};
-use crate::mix::Mix;
+use crate::demand_mix::DemandMix;
 
 /// `None` exactly if it has no part.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -11,7 +11,7 @@ pub struct Extra(Option<Box<Parts>>);
 struct Parts {
     orphan: Option<OrphanedLease>,
     slots: Option<Box<Occupancy>>,
-    mix: Option<Mix>,
+    mix: Option<DemandMix>,
 }
 
 impl Extra {
@@ -59,11 +59,11 @@ impl Extra {
     }
 
     /// Advisory: whose demand the record's is, if the bucket has `yield` or `fair_by`.
-    pub(crate) fn mix(&self) -> Option<&Mix> {
+    pub(crate) fn mix(&self) -> Option<&DemandMix> {
         self.0.as_ref()?.mix.as_ref()
     }
 
-    pub(crate) fn set_mix(&mut self, mix: Option<Mix>) {
+    pub(crate) fn set_mix(&mut self, mix: Option<DemandMix>) {
         if self.mix() != mix.as_ref() {
             self.change(|parts| parts.mix = mix);
         }

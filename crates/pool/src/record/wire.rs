@@ -1,7 +1,7 @@
 //! A [`LeaseRecord`] in snapshots. Records that do not stay are encoded as in every earlier format.
 
 use super::{CountedReserve, Extra, LeaseRecord, Occupancy, OrphanedLease, Tenure};
-use crate::mix::Mix;
+use crate::demand_mix::DemandMix;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{EXACT_MAX, Incarnation, Part};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -22,7 +22,7 @@ enum Tail {
     /// Like `Keeps`, with the occupied slots of a sliding limit.
     Slides(Option<OrphanedLease>, Option<Incarnation>, Option<(Part, Micros)>, Part, Box<Occupancy>),
     /// Like `Keeps`, with the mix of a shared bucket.
-    Shares(Option<OrphanedLease>, Option<Incarnation>, Option<(Part, Micros)>, Part, Mix),
+    Shares(Option<OrphanedLease>, Option<Incarnation>, Option<(Part, Micros)>, Part, DemandMix),
 }
 
 impl Serialize for LeaseRecord {

@@ -4,7 +4,7 @@ use super::room::Room;
 use super::tenants::{Counts, TenantRates, TenantTable, Totals};
 use crate::lock;
 use quorate_clock as clock;
-use quorate_pool::{ClassSample, MixPart, ShareSample, Unleased};
+use quorate_pool::{ClassSample, DemandMixPart, ShareSample, Unleased};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::limit::TokenBucket;
@@ -44,7 +44,7 @@ struct State {
     /// A request has come since the tenants were last ranked.
     has_news: bool,
     /// On a member: its last summary, and when it was made.
-    summary: Option<(Arc<[MixPart]>, Arc<Totals>, Micros)>,
+    summary: Option<(Arc<[DemandMixPart]>, Arc<Totals>, Micros)>,
 }
 
 /// What was last known of a bucket's parts.
@@ -238,7 +238,7 @@ impl State {
         self.kept_back = self.kept_back.into_iter().chain(tokens).min();
     }
 
-    fn summary(&mut self, is_fair: bool, daemons: usize) -> (Arc<[MixPart]>, Arc<Totals>) {
+    fn summary(&mut self, is_fair: bool, daemons: usize) -> (Arc<[DemandMixPart]>, Arc<Totals>) {
         let now = clock::now();
         self.summary.take_if(|(.., at)| now >= *at + SUMMARY_FOR);
         let (parts, totals, _) = self.summary.get_or_insert_with(|| {

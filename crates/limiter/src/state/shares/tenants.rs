@@ -5,7 +5,7 @@
 //! holds whether a tenant's connections stay with one daemon or not.
 
 use super::overload::{Asker, Overloads};
-use quorate_pool::{MixPart, Tenants};
+use quorate_pool::{DemandMixPart, Tenants};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::policy::{Class, Fraction, Sharer};
 use serde::{Deserialize, Serialize};
@@ -242,7 +242,7 @@ impl TenantTable {
 
     /// Each class's demand by tenant: the busiest by name, and the others in groups that ask for about the
     /// same.
-    pub(super) fn parts(&self, now: Micros) -> Vec<MixPart> {
+    pub(super) fn parts(&self, now: Micros) -> Vec<DemandMixPart> {
         let mut classes = BTreeMap::<Class, Vec<(u64, f64)>>::new();
         for (Sharer { class, tenant }, asked) in
             self.ranked(now).into_iter().filter(|(_, asked)| *asked >= 1.0)
@@ -253,7 +253,7 @@ impl TenantTable {
         let mut parts = Vec::new();
         for (class, tenants) in classes {
             let all: f64 = tenants.iter().map(|(_, asked)| asked).sum();
-            let part = |tenants, asked: f64| MixPart {
+            let part = |tenants, asked: f64| DemandMixPart {
                 class,
                 tenants,
                 part: Fraction((asked / all * f64::from(Fraction::ALL.0)) as u32),

@@ -21,7 +21,7 @@ pub struct ShareSample {
     /// The least that a request which did not fit had to leave in the store.
     pub kept_back: Option<Tokens>,
     /// Who has lately asked for how much of each class.
-    pub parts: Arc<[MixPart]>,
+    pub parts: Arc<[DemandMixPart]>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -32,10 +32,10 @@ pub struct ClassSample {
 
 /// How a region's demand is made up.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mix(Arc<[MixPart]>);
+pub struct DemandMix(Arc<[DemandMixPart]>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MixPart {
+pub struct DemandMixPart {
     pub class: Class,
     pub tenants: Tenants,
     /// Of the region's demand.
@@ -54,7 +54,7 @@ pub enum Tenants {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RegionDemand<'a> {
     pub rate: Rate,
-    pub mix: Option<&'a Mix>,
+    pub mix: Option<&'a DemandMix>,
 }
 
 /// The tenants that get one share each.
@@ -65,13 +65,13 @@ struct Claimant {
     demands: Vec<(usize, Rate)>,
 }
 
-impl Mix {
-    pub fn of(parts: impl IntoIterator<Item = MixPart>) -> Self {
+impl DemandMix {
+    pub fn of(parts: impl IntoIterator<Item = DemandMixPart>) -> Self {
         Self(parts.into_iter().take(MIX_PARTS_MAX).collect())
     }
 
     #[must_use]
-    pub fn parts(&self) -> &[MixPart] {
+    pub fn parts(&self) -> &[DemandMixPart] {
         &self.0
     }
 
@@ -79,7 +79,7 @@ impl Mix {
     #[must_use]
     pub fn weighted(&self, weight: u32) -> Self {
         let count = |tenants| if let Tenants::Several(count) = tenants { count } else { 1 };
-        let part = |one: &MixPart| MixPart {
+        let part = |one: &DemandMixPart| DemandMixPart {
             tenants: Tenants::Several(count(one.tenants).saturating_mul(weight)),
             ..*one
         };
@@ -90,10 +90,11 @@ impl Mix {
 impl RegionDemand<'_> {
     /// The demand of each part. Together they have no more than the region.
     fn parts(self) -> impl Iterator<Item = (Class, Tenants, Rate)> {
-        let parts = self.mix.map(Mix::parts).unwrap_or_default();
+        let parts = self.mix.map(DemandMix::parts).unwrap_or_default();
         let all = parts.iter().map(|one| i64::from(one.part.0)).fold(0, i64::saturating_add);
         let plain = (all == 0).then_some((Class::LIVE, Tenants::Several(1), self.rate));
-        let of = move |one: &MixPart| (one.class, one.tenants, self.rate.mul_div(one.part.0.into(), all));
+        let of =
+            move |one: &DemandMixPart| (one.class, one.tenants, self.rate.mul_div(one.part.0.into(), all));
         parts.iter().map(of).chain(plain).filter(|(.., rate)| rate.is_positive())
     }
 
@@ -117,7 +118,7 @@ impl RegionDemand<'_> {
 /// are too few to show a rate, and are better served from other regions' spare tokens, unless a `mix` says
 /// who comes first.
 #[must_use]
-pub fn goes_by_rate(rate: Rate, largest_cost: Tokens, mix: Option<&Mix>) -> bool {
+pub fn goes_by_rate(rate: Rate, largest_cost: Tokens, mix: Option<&DemandMix>) -> bool {
     mix.is_some() || rate.during(Micros::seconds(1)) >= largest_cost
 }
 
@@ -168,12 +169,16 @@ mod tests {
     /// Each part has its class, its tenants and their demand a second.
     type Parts<'a> = &'a [(u8, Tenants, u32)];
 
-    fn mix(parts: Parts<'_>) -> (Rate, Mix) {
-        let one = |&(class, tenants, rate)| MixPart { class: Class(class), tenants, part: Fraction(rate) };
-        (Rate::per_second(parts.iter().map(|part| i64::from(part.2)).sum()), Mix::of(parts.iter().map(one)))
+    fn mix(parts: Parts<'_>) -> (Rate, DemandMix) {
+        let one =
+            |&(class, tenants, rate)| DemandMixPart { class: Class(class), tenants, part: Fraction(rate) };
+        (
+            Rate::per_second(parts.iter().map(|part| i64::from(part.2)).sum()),
+            DemandMix::of(parts.iter().map(one)),
+        )
     }
 
-    fn demand((rate, mix): &(Rate, Mix)) -> RegionDemand<'_> {
+    fn demand((rate, mix): &(Rate, DemandMix)) -> RegionDemand<'_> {
         RegionDemand { rate: *rate, mix: Some(mix) }
     }
 
