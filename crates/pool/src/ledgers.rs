@@ -8,7 +8,7 @@ use super::entry::KEEPS_ROOM;
 use super::ledger::Ledger;
 use super::ledger_map::LedgerMap;
 use super::limits::Limits;
-use super::lost::{LostAllotments, Noting};
+use super::lost::{LossScan, LostAllotments};
 use super::policies::Policies;
 use super::policies::slot::KEEPS_UNSPENT;
 use super::resets::Resets;
@@ -46,7 +46,7 @@ pub struct Ledgers {
     pub(super) lost: LostAllotments,
     /// Snapshots have it near their end.
     #[serde(skip)]
-    pub(super) noting: Option<Noting>,
+    pub(super) noting: Option<LossScan>,
 }
 
 impl Ledgers {

@@ -78,13 +78,13 @@ impl LostAllotments {
 /// A walk over the ledgers that sets aside what lost data held. A ledger that is read or used before the walk
 /// gets there is treated then, and treating it again changes nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Noting {
+pub(super) struct LossScan {
     /// The regions that have lost data, each with the first epoch of its new data.
     since: BTreeMap<RegionId, u64>,
     after: Option<BucketId>,
 }
 
-impl Noting {
+impl LossScan {
     fn is_lost(&self, record: &LeaseRecord) -> bool {
         self.since.get(&record.region).is_some_and(|since| record.epoch < *since)
     }

@@ -41,7 +41,7 @@ use crate::ledgers::Ledgers;
 use crate::legacy::caps::{Caps, WindowCaps};
 use crate::limits::Limits;
 use crate::liveness::RegionLiveness;
-use crate::lost::Noting;
+use crate::lost::LossScan;
 use crate::members::{MemberState, Members};
 use crate::policies::Policies;
 use crate::resets::Resets;
@@ -265,7 +265,7 @@ pub struct PoolV14 {
     advances: Advances,
     pauses: PauseList,
     expiries: Expiries,
-    noting: Option<Noting>,
+    noting: Option<LossScan>,
     walks: Walks,
 }
 
