@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LostAllotments {
     /// By policy id, so that telling what is withheld needs no scan of the ledgers.
-    worst: BTreeMap<u32, Worst>,
+    worst: BTreeMap<u32, WorstShortfall>,
     /// What a bucket does not lack of the withheld tokens: its records showed them as spent, or a correction
     /// has made up for them. Only for buckets with a ledger.
     not_lacking: LedgerMap<Tokens>,
@@ -30,7 +30,7 @@ pub(super) struct LostAllotments {
 
 /// The bucket that lacks the largest part of its quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Worst {
+struct WorstShortfall {
     /// In proportion, for a bucket of the policy's own size.
     tokens: Tokens,
     /// The cluster time at which the last window with a loss ends.
@@ -160,8 +160,8 @@ impl Ledgers {
             if let Some(until) =
                 window.map(|window| window.end).filter(|end| now < *end && lost.is_positive())
             {
-                let worst = self.lost.worst.entry(ledger.policy).or_insert(Worst { tokens, until });
-                *worst = Worst { tokens: tokens.max(worst.tokens), until: until.max(worst.until) };
+                let worst = self.lost.worst.entry(ledger.policy).or_insert(WorstShortfall { tokens, until });
+                *worst = WorstShortfall { tokens: tokens.max(worst.tokens), until: until.max(worst.until) };
             }
         }
         self.noting = (left == 0).then_some(noting);
