@@ -82,7 +82,7 @@ struct Unsettled {
 
 /// What becomes of a policy that returns unchanged before its removal has settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Returning {
+pub(super) enum ReturningPolicy {
     /// It works at once, as an operator expects of a rollback.
     Resumes,
     /// Its buckets are empty and its reserves wait for settling, as a restore from a backup needs.
@@ -156,7 +156,7 @@ impl Policies {
 
     /// Replaces the policies, which must pass [`Self::accepts`], with a new version. The caller must
     /// advance all ledgers before and after.
-    pub(super) fn set(&mut self, policies: &[Policy], cluster: &Cluster, returning: Returning) {
+    pub(super) fn set(&mut self, policies: &[Policy], cluster: &Cluster, returning: ReturningPolicy) {
         self.advance(cluster.raft_time);
         self.version = self.version.saturating_add(1);
         self.order.clear();
@@ -169,11 +169,11 @@ impl Policies {
             let window = slot.latest_policy().map(Policy::slides_over);
             let policy = next.get(&*slot.name).copied().filter(|policy| Some(policy.slides_over()) == window);
             // The removal has emptied the buckets without a ledger, so they start full as in a new policy.
-            let resumes = returning == Returning::Resumes
+            let resumes = returning == ReturningPolicy::Resumes
                 && cluster.feature_level() >= CANCELS_REMOVALS
                 && policy.is_some_and(|policy| slot.cancel_removal(policy, cluster));
             let continues = policy.filter(|policy| {
-                returning == Returning::Resumes && cluster.leases_stay() && slot.had_windows_of(policy)
+                returning == ReturningPolicy::Resumes && cluster.leases_stay() && slot.had_windows_of(policy)
             });
             if let Some(policy) = continues {
                 slot.continue_quota(policy, cluster, self.version);

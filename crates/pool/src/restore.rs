@@ -24,7 +24,7 @@ use super::entry::{Applied, FEATURE_LEVEL, PolicyOutcome, Recounted, RegionId, S
 use super::legacy::loans::Loans;
 use super::limits::Limits;
 use super::members::{Member, MemberPhase, REGIONS_MAX};
-use super::policies::Returning;
+use super::policies::ReturningPolicy;
 use super::standing::StandingAllotments;
 use super::walks::Walks;
 use quorate_quota::amount::Micros;
@@ -216,7 +216,7 @@ impl Pool {
 
     fn try_set_policies(&mut self, policies: Vec<Policy>) -> Option<()> {
         let set = SetPolicies { expected: None, policies };
-        let outcome = self.set_policies(&set, Returning::StartsEmpty, &mut Applied::default());
+        let outcome = self.set_policies(&set, ReturningPolicy::StartsEmpty, &mut Applied::default());
         matches!(outcome, PolicyOutcome::Set(_)).then_some(())
     }
 }

@@ -14,7 +14,7 @@
 
 use super::Pool;
 use super::entry::{Applied, CustomerChange, SetPolicies};
-use super::policies::Returning;
+use super::policies::ReturningPolicy;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::CustomerTerms;
 use quorate_quota::limit::{Amount, TokenBucket};
@@ -53,17 +53,19 @@ pub(super) fn drop_pools(policies: &mut [Policy], need_pool: impl Fn(&Policy) ->
 
 impl Pool {
     /// Says for each of the `next` policies, which are as written, whether it has its pool.
-    pub(super) fn choose_pooling(&self, next: &mut [Policy], returning: Returning) {
+    pub(super) fn choose_pooling(&self, next: &mut [Policy], returning: ReturningPolicy) {
         let in_force: BTreeMap<&str, Pooling> =
             self.limits.policies.iter().map(|(_, policy, _)| (&*policy.name, policy.pooling)).collect();
         for policy in next.iter_mut() {
             policy.pooling = match (in_force.get(&*policy.name), returning) {
-                (Some(Pooling::Unneeded(_)), Returning::Grows) => Pooling::Since(self.cluster.raft_time),
+                (Some(Pooling::Unneeded(_)), ReturningPolicy::Grows) => {
+                    Pooling::Since(self.cluster.raft_time)
+                }
                 (Some(since @ Pooling::Since(_)), _) if policy.leases_rate() => *since,
                 _ => Pooling::AsWritten,
             };
         }
-        if returning == Returning::Grows || !self.cluster.has_one_holder() {
+        if returning == ReturningPolicy::Grows || !self.cluster.has_one_holder() {
             return;
         }
         let has_own_limits = next.iter().any(|policy| policy.plans.is_some() && may_run_unpooled(policy));
@@ -74,7 +76,7 @@ impl Pool {
 
     /// Call this before a region is added. Returns false if the policies cannot take another version.
     pub(super) fn pool_for_growth(&mut self, applied: &mut Applied) -> bool {
-        self.pool_again(|_| true, Returning::Grows, applied)
+        self.pool_again(|_| true, ReturningPolicy::Grows, applied)
     }
 
     /// Call this after these `changes` of customers.
@@ -85,7 +87,7 @@ impl Pool {
     ) {
         let slow: BTreeSet<&str> = changes.flat_map(|change| &change.terms).flat_map(slow_in).collect();
         if !slow.is_empty() {
-            self.pool_again(|policy| slow.contains(&*policy.name), Returning::Resumes, applied);
+            self.pool_again(|policy| slow.contains(&*policy.name), ReturningPolicy::Resumes, applied);
         }
     }
 
@@ -93,7 +95,7 @@ impl Pool {
     fn pool_again(
         &mut self,
         needs_pool: impl Fn(&Policy) -> bool,
-        how: Returning,
+        how: ReturningPolicy,
         applied: &mut Applied,
     ) -> bool {
         let all = || self.limits.policies.iter().map(|(_, policy, _)| &**policy);

@@ -12,7 +12,7 @@ use crate::entry::{
 use crate::limits::Limits;
 use crate::members::{MemberPhase, Members, REGIONS_MAX};
 use crate::policies::slot::KEEPS_UNSPENT;
-use crate::policies::{Policies, Returning};
+use crate::policies::{Policies, ReturningPolicy};
 use crate::{calendars, unpooled};
 use quorate_quota::amount::Micros;
 use quorate_quota::counted::CountKind;
@@ -51,7 +51,7 @@ impl Pool {
         let outcome = match self.conflict(set) {
             Some(conflict) => conflict,
             None if self.needed_by_customers(set.policies.iter()).is_some() => PolicyOutcome::Refused,
-            None => self.set_policies(set, Returning::Resumes, applied),
+            None => self.set_policies(set, ReturningPolicy::Resumes, applied),
         };
         if let PolicyOutcome::Set(version) = outcome
             && self.cluster.feature_level() >= ChangeNote::FEATURE_LEVEL
@@ -70,7 +70,7 @@ impl Pool {
     pub(crate) fn set_policies(
         &mut self,
         set: &SetPolicies,
-        returning: Returning,
+        returning: ReturningPolicy,
         applied: &mut Applied,
     ) -> PolicyOutcome {
         if let Some(conflict) = self.conflict(set) {
@@ -87,13 +87,13 @@ impl Pool {
         let mut policies =
             if self.cluster.leases_stay() { self.limits.policies.continued(policies) } else { policies };
         self.choose_pooling(&mut policies, returning);
-        let is_sole = returning != Returning::StartsEmpty
+        let is_sole = returning != ReturningPolicy::StartsEmpty
             && self.cluster.has_one_holder()
             && self.unsettled_restore().is_none();
         let changed = self.count_moves(&mut policies, is_sole);
         self.keep_starting_credits(&policies);
         self.note_former_policies(&policies);
-        if returning == Returning::Resumes && self.cluster.allots_quotas() {
+        if returning == ReturningPolicy::Resumes && self.cluster.allots_quotas() {
             let replaced = self.limits.policies.drop_replaced_quotas(&policies, &self.cluster);
             self.ledgers.drop_policies(&mut self.limits, &replaced);
         }

@@ -3,7 +3,7 @@
 use super::withheld::Running;
 use crate::Pool;
 use crate::entry::{Ack, Applied, ChangeNote, PolicyOutcome, SetPolicies};
-use crate::policies::{Returning, VERSIONS_MAX};
+use crate::policies::{ReturningPolicy, VERSIONS_MAX};
 use crate::query::schedules::LayoutChange;
 use crate::query::withheld::Withholding;
 use quorate_quota::amount::Micros;
@@ -27,7 +27,7 @@ impl ChangePreview {
         let (set, set_at) = (SetPolicies { expected: None, policies }, pool.cluster.raft_time);
         let list = |pool: &Pool| Vec::from_iter(pool.policies().map(|view| view.policy.clone()));
         let before = list(&pool);
-        let PolicyOutcome::Set(version) = pool.set_policies(&set, Returning::Resumes, applied) else {
+        let PolicyOutcome::Set(version) = pool.set_policies(&set, ReturningPolicy::Resumes, applied) else {
             return Default::default();
         };
         let (note, after) = (ChangeNote { at: now, ..ChangeNote::default() }, list(&pool));
