@@ -136,7 +136,7 @@ pub use resets::{RESET_TEXT_MAX, RESETS_MAX, Reset};
 pub use restore::AssumeSpent;
 pub use scheduled::{ALL_SCHEDULED_MAX, AllScheduled, NotedChanges};
 pub use set_backs::{SetBacks, WrongTime};
-pub use sole::Stock;
+pub use sole::TargetStock;
 pub use trail::{CHANGES_KEPT, RecordedChange, Trail};
 pub use usage::{Loss, NO_LIMIT, USAGE_ROWS_MAX, Usage, UsageRow};
 pub use walks::{WALK_LOOKS, WALK_STEP};

@@ -35,7 +35,7 @@ const FILL_MAX: Micros = Micros::seconds(60);
 
 /// The tokens beyond its reserve that the sole region wants in its store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stock {
+pub struct TargetStock {
     pub usual: Tokens,
     /// Above this, an idle region returns the rest.
     pub most: Tokens,
@@ -90,12 +90,12 @@ impl PoolCapacity<'_> {
         }
     }
 
-    fn stock(&self, ledger: &Ledger, largest_cost: Tokens, keeps: bool) -> Stock {
+    fn stock(&self, ledger: &Ledger, largest_cost: Tokens, keeps: bool) -> TargetStock {
         let (half, (rate, burst)) = (self.burst.percent(50), ledger.free(self));
         let is_slow = self.division.rate.during(FILL_MAX).percent(101) < self.division.burst && !keeps;
         let small = self.burst.percent(STOCK_PERCENT).max(largest_cost.mul_div(STOCK_REQUESTS, 1));
         let usual = if is_slow { small.min(half) } else { half };
-        Stock {
+        TargetStock {
             usual,
             most: usual + self.burst.percent(SURPLUS_PERCENT).max(self.scale.one()),
             is_incomplete: !ledger.frozen
@@ -113,7 +113,7 @@ impl Pool {
         bucket: BucketId,
         raft_time: Micros,
         largest_cost: Tokens,
-    ) -> Option<Stock> {
+    ) -> Option<TargetStock> {
         self.cluster.has_one_holder().then_some(())?;
         let (capacity, ledger) = self.ledger_at(policy, bucket, raft_time).filter(|(of, _)| of.is_sole())?;
         Some(capacity.stock(&ledger, largest_cost, self.plans_to_keep(policy)))

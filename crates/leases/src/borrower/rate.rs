@@ -27,7 +27,7 @@ mod turns;
 use super::debts;
 use super::outlook::{Advice, IDLE_AFTER, Outlook, SERVED_WITHIN, fitted};
 use super::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
-use quorate_pool::{DemandMix, RateView, RegionDemand, Stock, TurnsView, goes_by_rate};
+use quorate_pool::{DemandMix, RateView, RegionDemand, TargetStock, TurnsView, goes_by_rate};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::Hold;
 use quorate_quota::lease_times::{TURNS_WITHIN, UNEVEN_FOR};
@@ -80,7 +80,7 @@ struct Planner<'a> {
     /// `None` unless other regions use the bucket.
     turns: Option<TurnsView>,
     /// `None` unless the region is the only one that serves.
-    stock: Option<Stock>,
+    stock: Option<TargetStock>,
     /// The lease's rate and burst.
     rate: Rate,
     burst: Tokens,

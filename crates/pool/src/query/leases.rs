@@ -20,7 +20,7 @@ pub struct RateLease {
     pub is_oversized: bool,
     /// Its kept part is not what the policy and the regions' demand ask for.
     pub is_miskept: bool,
-    /// It is a sole region's, and not what its [`Stock`](crate::Stock) asks for.
+    /// It is a sole region's, and not what its [`TargetStock`](crate::TargetStock) asks for.
     pub is_misstocked: bool,
 }
 

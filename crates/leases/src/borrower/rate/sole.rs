@@ -1,4 +1,4 @@
-//! Plans the lease of a token bucket where [one region serves](quorate_pool::Stock).
+//! Plans the lease of a token bucket where [one region serves](quorate_pool::TargetStock).
 //!
 //! | when | the region |
 //! | --- | --- |
@@ -9,7 +9,7 @@
 use super::{FILL_MAX, Planner, REST_PERCENT};
 use crate::borrower::outlook::IDLE_AFTER;
 use crate::borrower::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
-use quorate_pool::Stock;
+use quorate_pool::TargetStock;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::Hold;
 use quorate_quota::policy::unleased_lack_max;
@@ -19,7 +19,7 @@ const STOCK_FOR: Micros = Micros::seconds(2);
 
 impl Planner<'_> {
     /// The plan of the first rule that applies.
-    pub(super) fn plan_alone(&self, stock: Stock) -> Option<LeasePlan> {
+    pub(super) fn plan_alone(&self, stock: TargetStock) -> Option<LeasePlan> {
         let (o, s) = (self.o, self.o.s);
         if o.chore == Some(MaintenanceRequest::Return) && s.now >= o.last_demand + FILL_MAX {
             return Some(o.plan(LeaseCeiling::Rate(Hold::RESERVE), Rate::ZERO));
@@ -35,12 +35,12 @@ impl Planner<'_> {
     }
 
     /// Below this level the bucket needs a lease request.
-    pub(super) fn low_water_alone(&self, stock: Stock) -> Tokens {
+    pub(super) fn low_water_alone(&self, stock: TargetStock) -> Tokens {
         let low = self.low_level(stock);
         if stock.is_incomplete { low.max(self.unleased_level()) } else { low }
     }
 
-    fn low_level(&self, stock: Stock) -> Tokens {
+    fn low_level(&self, stock: TargetStock) -> Tokens {
         (self.o.s.share.burst + stock.usual.min(self.burst)).percent(50).max(self.least())
     }
 
@@ -58,7 +58,7 @@ impl Planner<'_> {
         self.o.s.saves_ledgers && !self.burst.is_positive() && !self.o.s.queued.is_positive()
     }
 
-    fn restock(&self, stock: Stock) -> Option<LeasePlan> {
+    fn restock(&self, stock: TargetStock) -> Option<LeasePlan> {
         let (o, s, free) = (self.o, self.o.s, self.view.free_tokens);
         // A caller that the pool cannot serve either must not draw its tokens into the store.
         let wanted = if s.queued <= s.level + free { s.queued } else { s.waiting() };
@@ -83,7 +83,7 @@ impl Planner<'_> {
         })
     }
 
-    fn gather(&self, stock: Stock) -> Option<LeasePlan> {
+    fn gather(&self, stock: TargetStock) -> Option<LeasePlan> {
         let has_empty_burst = self.view.free_burst > self.view.free_tokens;
         let is_in_use = self.burst.is_positive() || has_empty_burst || self.o.s.level < self.unleased_level();
         (stock.is_incomplete && is_in_use && !self.is_first_visit()).then(|| LeasePlan {
@@ -94,7 +94,7 @@ impl Planner<'_> {
     }
 
     /// Callers may spend the surplus meanwhile. Its burst then stays, because answers take the pool for full.
-    fn return_surplus(&self, stock: Stock) -> Option<LeasePlan> {
+    fn return_surplus(&self, stock: TargetStock) -> Option<LeasePlan> {
         let (o, s) = (self.o, self.o.s);
         let is_idle = s.now >= self.idle_at() || o.chore.is_some() && s.now >= o.last_demand + IDLE_AFTER;
         let burst = (self.burst - (self.spare() - stock.usual)).max(Tokens(1));
