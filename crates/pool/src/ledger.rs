@@ -6,7 +6,7 @@
 
 use super::capacity::PoolCapacity;
 use super::entry::{EXPLAINS_LACKS, KEEPS_BOOKS, LeaseRequest, RegionId};
-use super::record::{LeaseRecord, Need, OrphanedLease, Tenure};
+use super::record::{LeaseRecord, LeaseTenure, Need, OrphanedLease};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Level, Micros, Rate, Tokens};
 use quorate_quota::bucket::Part;
@@ -245,7 +245,7 @@ impl Ledger {
                 || r.offer_rate > r.rate
                 || r.kept.at_most(r.held()) != r.kept
                 || r.granted < Tokens::ZERO
-                || matches!(r.tenure, Tenure::Timed(_)) && r.timed_offer() < Tokens::ZERO
+                || matches!(r.tenure, LeaseTenure::Timed(_)) && r.timed_offer() < Tokens::ZERO
                 || r.offer_rate < Rate::ZERO
         };
         if self.records.iter().any(bad) { Err(Breach::Offer) } else { Ok(()) }

@@ -130,7 +130,7 @@ pub use query::views::{PermitsView, QuotaView, RateView};
 pub use query::withheld::{WithheldBy, Withholding};
 pub use query::withheld_of_plans::PlanWithholding;
 pub use record::{
-    CountedReserve, LeaseFlags, LeaseRecord, Need, OrphanedLease, REQUEST_AGE_MAX, Shortage, Tenure,
+    CountedReserve, LeaseFlags, LeaseRecord, LeaseTenure, Need, OrphanedLease, REQUEST_AGE_MAX, Shortage,
 };
 pub use resets::{RESET_TEXT_MAX, RESETS_MAX, Reset};
 pub use restore::AssumeSpent;

@@ -51,7 +51,7 @@ pub struct LeaseRecord {
     pub offer_rate: Rate,
     /// Tokens granted under `seq`. The count is cumulative, so reading it twice adds nothing.
     pub granted: Tokens,
-    pub tenure: Tenure,
+    pub tenure: LeaseTenure,
     /// The Raft time at which the pool reclaims a timed lease. One that stays lasts at least as long.
     pub expires: Micros,
     /// The Raft time of the request. The advisory fields and the tombstone expire relative to it.
@@ -90,7 +90,7 @@ impl Need {
 
 /// How long a region may keep what a record grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tenure {
+pub enum LeaseTenure {
     /// For this many microseconds. The region counts from before it sent the request, the pool from the
     /// entry's stamp. Zero keeps the end of the current lease.
     Timed(u32),
@@ -100,13 +100,13 @@ pub enum Tenure {
     Allotment(CountedReserve),
 }
 
-impl Tenure {
+impl LeaseTenure {
     pub(super) fn timed(length: Micros) -> Self {
         Self::Timed(u32::try_from(length.or_zero().0).unwrap_or(u32::MAX))
     }
 }
 
-impl Default for Tenure {
+impl Default for LeaseTenure {
     fn default() -> Self {
         Self::Timed(0)
     }
@@ -169,7 +169,7 @@ impl LeaseRecord {
 
     #[must_use]
     pub fn is_allotment(&self) -> bool {
-        matches!(self.tenure, Tenure::Allotment(_))
+        matches!(self.tenure, LeaseTenure::Allotment(_))
     }
 
     /// Whether this is a standing allotment, and its region has sent no lease request in the window.
@@ -180,7 +180,7 @@ impl LeaseRecord {
     /// The incarnation of a lease that stays.
     #[must_use]
     pub fn stays_in(&self) -> Option<Incarnation> {
-        if let Tenure::Stays(incarnation) = self.tenure { Some(incarnation) } else { None }
+        if let LeaseTenure::Stays(incarnation) = self.tenure { Some(incarnation) } else { None }
     }
 
     /// Of a timed lease: the burst that the region should hold after reading this, at most the liability.
@@ -206,7 +206,10 @@ impl LeaseRecord {
     /// The rate and burst that the region should hold after reading this. For an allotment, the total.
     #[must_use]
     pub fn offer(&self) -> (Rate, Tokens) {
-        (self.offer_rate, if let Tenure::Timed(_) = self.tenure { self.timed_offer() } else { self.burst })
+        (
+            self.offer_rate,
+            if let LeaseTenure::Timed(_) = self.tenure { self.timed_offer() } else { self.burst },
+        )
     }
 
     /// The offer as a store installs it.
@@ -220,7 +223,7 @@ impl LeaseRecord {
     /// include the reserve.
     #[must_use]
     pub fn unspent(&self) -> Tokens {
-        if let Tenure::Timed(_) = self.tenure { self.granted } else { self.stated_balance().or_zero() }
+        if let LeaseTenure::Timed(_) = self.tenure { self.granted } else { self.stated_balance().or_zero() }
     }
 
     /// Like [`Self::unspent`], but negative while the region is in debt.
@@ -244,7 +247,7 @@ impl LeaseRecord {
     /// Moves an allotment's balance with the region's `reserve`, as its store does: what is spent stays
     /// spent.
     pub(super) fn follow_reserve(&mut self, reserve: Tokens) {
-        if let Tenure::Allotment(counted) = &mut self.tenure
+        if let LeaseTenure::Allotment(counted) = &mut self.tenure
             && let Some(before) = counted.tokens()
         {
             *counted = CountedReserve::of(reserve);
@@ -254,13 +257,13 @@ impl LeaseRecord {
 
     /// The reserve that an allotment's balance is known to include.
     pub(super) fn reserve(&self) -> Tokens {
-        let Tenure::Allotment(counted) = self.tenure else { return Tokens::ZERO };
+        let LeaseTenure::Allotment(counted) = self.tenure else { return Tokens::ZERO };
         counted.tokens().unwrap_or_default()
     }
 
     /// Notes that the region's reserve is gone, so that its size no longer matters.
     pub(super) fn lose_reserve(&mut self) {
-        if let Tenure::Allotment(counted) = &mut self.tenure {
+        if let LeaseTenure::Allotment(counted) = &mut self.tenure {
             *counted = CountedReserve::NONE;
         }
     }
@@ -325,7 +328,7 @@ impl LeaseRecord {
         if is_forfeit {
             self.state.shortage = Shortage::Forfeit;
         }
-        (self.tenure, self.offer_or_balance, self.expires) = (Tenure::default(), self.burst, until);
+        (self.tenure, self.offer_or_balance, self.expires) = (LeaseTenure::default(), self.burst, until);
     }
 
     /// Ends what a token bucket's region can no longer return, by the end that the pool knows now.

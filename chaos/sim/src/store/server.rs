@@ -7,7 +7,7 @@ use crate::lock::lock;
 use crate::machine::{Clock, TrueTime, sleep};
 use crate::rng::SimRng;
 use quorate_bugs::{Bug, planted};
-use quorate_pool::{Pool, Tenure};
+use quorate_pool::{LeaseTenure, Pool};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{
     self, BucketCharge, BucketId, DatasetOrigin, DebtRule, Initial, LeaseEnd, Liveness, Moment, ReserveShape,
@@ -364,8 +364,8 @@ impl StoreServer {
         };
         let now = state.clock.at(self.time.now());
         let lease = record.lease(match record.tenure {
-            Tenure::Timed(length) => LeaseEnd::At(*asked + Micros(length.into()).discount(DRIFT_PPM)),
-            Tenure::Stays(incarnation) => {
+            LeaseTenure::Timed(length) => LeaseEnd::At(*asked + Micros(length.into()).discount(DRIFT_PPM)),
+            LeaseTenure::Stays(incarnation) => {
                 let liveness = pool
                     .cluster()
                     .liveness(region, record.epoch)
@@ -373,7 +373,7 @@ impl StoreServer {
                 let until = liveness.map_or(now, |live| live.until.min(*asked + LEASE_MAX));
                 LeaseEnd::WithLiveness(Liveness::new(incarnation, until))
             }
-            Tenure::Allotment(_) => LeaseEnd::At(now),
+            LeaseTenure::Allotment(_) => LeaseEnd::At(now),
         });
         // The worst case: callers empty the bucket just before the lease arrives.
         let mut bucket = [state.advanced(id, shape, initial, session.nonce, now)];

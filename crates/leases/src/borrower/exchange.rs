@@ -8,7 +8,7 @@ use super::types::{
 };
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{
-    LeaseRecord, LeaseRequest, Op, RateRequest, RateTerms, SlotRequest, Tenure, WindowLeaseRequest,
+    LeaseRecord, LeaseRequest, LeaseTenure, Op, RateRequest, RateTerms, SlotRequest, WindowLeaseRequest,
 };
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{Lease, LeaseEnd, Liveness, Part};
@@ -462,11 +462,11 @@ impl Exchange {
         let (before, read) = (std::mem::take(&mut self.held), self.read);
         let (rate, burst) = record.offer();
         match record.tenure {
-            Tenure::Allotment(_) => {
+            LeaseTenure::Allotment(_) => {
                 self.held.burst = before.burst + tokens;
                 Some(record.lease(LeaseEnd::WithWindow))
             }
-            Tenure::Stays(incarnation) => {
+            LeaseTenure::Stays(incarnation) => {
                 let liveness = liveness.filter(|liveness| liveness.incarnation == incarnation)?;
                 self.held = HeldLease { rate, burst, timed: None };
                 // The store's fence must outlast the deadline, or a late install could add its tokens twice.
@@ -474,7 +474,7 @@ impl Exchange {
                 let stays = LeaseEnd::WithLiveness(Liveness { until, ..liveness });
                 Some(record.lease(if self.held.is_any() { stays } else { LeaseEnd::At(until) }))
             }
-            Tenure::Timed(length) => {
+            LeaseTenure::Timed(length) => {
                 let lasts = Micros(length.into()).discount(DRIFT_PPM);
                 let (until, deadline) = (read.requested_at + lasts, read.store_time + lasts);
                 (now < until).then(|| {

@@ -20,7 +20,7 @@ use super::offer::{Answer, max_min, note_demand};
 use crate::capacity::PoolCapacity;
 use crate::entry::{KEEPS_BALANCES, LEASES_STAY, LeaseRequest, RegionId};
 use crate::ledger::{Ledger, Sender};
-use crate::record::{CountedReserve, Extra, LeaseFlags, LeaseRecord, Need, Tenure};
+use crate::record::{CountedReserve, Extra, LeaseFlags, LeaseRecord, LeaseTenure, Need};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Scale, Tokens};
 
@@ -128,10 +128,10 @@ pub(crate) fn allot_unasked(
     ledger.level.tokens -= tokens;
 }
 
-fn tenure(capacity: &PoolCapacity<'_>, region: RegionId, has_reserve: bool) -> Tenure {
+fn tenure(capacity: &PoolCapacity<'_>, region: RegionId, has_reserve: bool) -> LeaseTenure {
     let follows = has_reserve && capacity.has_layout() && capacity.feature_level >= KEEPS_BALANCES;
     let reserve = CountedReserve::of(capacity.share_of(region).burst);
-    Tenure::Allotment(if follows { reserve } else { CountedReserve::NONE })
+    LeaseTenure::Allotment(if follows { reserve } else { CountedReserve::NONE })
 }
 
 fn allot(record: &mut LeaseRecord, more: Tokens) {

@@ -3,7 +3,7 @@
 use crate::capacity::PoolCapacity;
 use crate::entry::RegionId;
 use crate::ledger::Breach;
-use crate::record::{LeaseRecord, Need, Tenure};
+use crate::record::{LeaseRecord, LeaseTenure, Need};
 use quorate_quota::amount::{MICROS_PER_TOKEN, Micros, Rate, Tokens};
 
 /// The pool's offer to one region.
@@ -52,7 +52,7 @@ pub(crate) fn write(record: &mut LeaseRecord, now: Micros, older: Micros, alloca
     record.granted = allocation.tokens;
     record.burst = (record.burst + allocation.tokens).max(allocation.burst);
     record.rate = record.rate.max(allocation.rate);
-    record.tenure = Tenure::timed(allocation.lease);
+    record.tenure = LeaseTenure::timed(allocation.lease);
     record.expires = (now + allocation.lease).max(older);
 }
 

@@ -15,7 +15,7 @@ use crate::entry::{
     EXPLAINS_LACKS, KEEPS_BALANCES, LeaseRequest, PAYS_DEBTS_IN_PARTS, RateRequest, RateTerms, RegionId,
 };
 use crate::ledger::{Breach, Ledger, Sender};
-use crate::record::{LeaseFlags, LeaseRecord, Need, Shortage, Tenure};
+use crate::record::{LeaseFlags, LeaseRecord, LeaseTenure, Need, Shortage};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{Incarnation, Part};
 
@@ -50,7 +50,7 @@ pub(crate) fn answer(
     let claims = |amount: Tokens| if sender.is_active { amount } else { Tokens::ZERO };
     let demand = if sender.is_active { request.demand } else { Rate::ZERO };
     let record = ledger.record_mut(request.region)?;
-    record.tenure = Tenure::Stays(incarnation);
+    record.tenure = LeaseTenure::Stays(incarnation);
     record.kept = record.kept.at_most(record.held()).at_most(keeping.own);
     (record.epoch, record.seq, record.push) = (request.epoch, request.seq, 0);
     let state = LeaseFlags { live: true, shortage: shortage(capacity, request, *debt) };
@@ -244,9 +244,9 @@ pub(crate) fn awaits_share(ledger: &Ledger, record: &LeaseRecord) -> bool {
 pub(crate) fn lacks(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
     match record.tenure {
         _ if !is_claiming(ledger, record) => Tokens::ZERO,
-        Tenure::Stays(_) => record.need.wanted().max(record.debt()),
-        Tenure::Timed(_) if record.state.waits() => record.largest_cost,
-        Tenure::Timed(_) | Tenure::Allotment(_) => Tokens::ZERO,
+        LeaseTenure::Stays(_) => record.need.wanted().max(record.debt()),
+        LeaseTenure::Timed(_) if record.state.waits() => record.largest_cost,
+        LeaseTenure::Timed(_) | LeaseTenure::Allotment(_) => Tokens::ZERO,
     }
 }
 

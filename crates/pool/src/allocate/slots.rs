@@ -9,7 +9,7 @@ use super::rate::is_claiming;
 use crate::capacity::PoolCapacity;
 use crate::entry::{COUNTS_CORRECTED_SLOTS, RegionId, SlotRequest};
 use crate::ledger::{Breach, Ledger, PendingCorrection, Sender};
-use crate::record::{LeaseRecord, Need, Occupancy, Tenure};
+use crate::record::{LeaseRecord, LeaseTenure, Need, Occupancy};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Tokens};
 use quorate_quota::bucket::{Forecast, Incarnation};
@@ -29,7 +29,7 @@ pub(crate) fn answer(
     ledger.release(capacity, request, sender)?;
     let (now, leased_before) = (ledger.at, leased(capacity, ledger));
     let record = ledger.record_mut(request.region)?;
-    record.tenure = Tenure::Stays(incarnation);
+    record.tenure = LeaseTenure::Stays(incarnation);
     note_request(record, capacity, (op, sender), now);
     if !sender.is_active {
         record.need = Need::default();

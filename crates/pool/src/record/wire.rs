@@ -1,6 +1,6 @@
 //! A [`LeaseRecord`] in snapshots. Records that do not stay are encoded as in every earlier format.
 
-use super::{CountedReserve, Extra, LeaseRecord, Occupancy, OrphanedLease, Tenure};
+use super::{CountedReserve, Extra, LeaseRecord, LeaseTenure, Occupancy, OrphanedLease};
 use crate::demand_mix::DemandMix;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{EXACT_MAX, Incarnation, Part};
@@ -30,11 +30,11 @@ impl Serialize for LeaseRecord {
         let orphan = self.extra.orphan();
         let plain = orphan.map_or(Tail::Plain, Tail::Orphan);
         let (length, tail) = match self.tenure {
-            Tenure::Timed(length) => (Micros(length.into()), plain),
-            Tenure::Allotment(reserve) => {
+            LeaseTenure::Timed(length) => (Micros(length.into()), plain),
+            LeaseTenure::Allotment(reserve) => {
                 (ENDLESS, reserve.tokens().map_or(plain, |tokens| Tail::Allots(orphan, tokens)))
             }
-            Tenure::Stays(incarnation) => (Micros::ZERO, Tail::Stays(orphan, incarnation)),
+            LeaseTenure::Stays(incarnation) => (Micros::ZERO, Tail::Stays(orphan, incarnation)),
         };
         let (of_orphan, stays_in) = (orphan.and_then(|orphan| orphan.kept), self.stays_in());
         let tail = match (self.extra.slots(), self.extra.mix()) {
@@ -56,20 +56,23 @@ impl<'de> Deserialize<'de> for LeaseRecord {
         let (region, state, push, epoch, seq) = identity;
         let (burst, rate, offer_or_balance, offer_rate, granted) = amounts;
         let (requested_at, demand, need, largest_cost) = advice;
-        let timed =
-            if ENDLESS == length { Tenure::Allotment(CountedReserve::NONE) } else { Tenure::timed(length) };
+        let timed = if ENDLESS == length {
+            LeaseTenure::Allotment(CountedReserve::NONE)
+        } else {
+            LeaseTenure::timed(length)
+        };
         let (tenure, orphan, kept) = match tail {
             Tail::Allots(orphan, reserve) => {
-                (Tenure::Allotment(CountedReserve::of(reserve)), orphan, Part::NONE)
+                (LeaseTenure::Allotment(CountedReserve::of(reserve)), orphan, Part::NONE)
             }
             Tail::Plain => (timed, None, Part::NONE),
             Tail::Orphan(orphan) => (timed, Some(orphan), Part::NONE),
-            Tail::Stays(orphan, incarnation) => (Tenure::Stays(incarnation), orphan, Part::NONE),
+            Tail::Stays(orphan, incarnation) => (LeaseTenure::Stays(incarnation), orphan, Part::NONE),
             Tail::Keeps(orphan, incarnation, of_orphan, kept)
             | Tail::Slides(orphan, incarnation, of_orphan, kept, _)
             | Tail::Shares(orphan, incarnation, of_orphan, kept, _) => {
                 let orphan = orphan.map(|orphan| OrphanedLease { kept: of_orphan, ..orphan });
-                (incarnation.map_or(timed, Tenure::Stays), orphan, kept)
+                (incarnation.map_or(timed, LeaseTenure::Stays), orphan, kept)
             }
         };
         let mut extra = Extra::of(orphan, None);

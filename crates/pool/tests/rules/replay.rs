@@ -119,7 +119,7 @@ fn state(pool: &Pool) -> String {
             probes::offer_or_balance(r).0,
             r.offer_rate.0,
             r.granted.0,
-            if let Tenure::Timed(length) = r.tenure { length.into() } else { -1 },
+            if let LeaseTenure::Timed(length) = r.tenure { length.into() } else { -1 },
             r.expires.0,
             orphan.burst.0,
             orphan.rate.0,
