@@ -1,6 +1,7 @@
 //! What the [`Pool`] shows of its components. Questions that take more work are in [`query`](super::query).
 
 use super::Pool;
+use super::audit_trail::AuditTrail;
 use super::cluster::Cluster;
 use super::corrections::Correction;
 use super::entry::{GatewayConfig, RegionId};
@@ -11,7 +12,6 @@ use super::policies::PolicyView;
 use super::query::balance::LedgerView;
 use super::record::LeaseRecord;
 use super::resets::Reset;
-use super::trail::Trail;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::{BucketId, Incarnation, InitialLevel};
 use quorate_quota::counted::CountKind;
@@ -143,7 +143,7 @@ impl Pool {
 
     /// The last policy changes and resets.
     #[must_use]
-    pub fn trail(&self) -> &Trail {
+    pub fn trail(&self) -> &AuditTrail {
         &self.trail
     }
 

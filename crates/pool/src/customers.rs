@@ -4,8 +4,8 @@
 //! under one `customer_key` cannot be derived from those under another, which is why a new key starts new
 //! counts.
 
+use super::audit_trail;
 use super::entry::{ChangeNote, CustomerRefusal, Restart, TopUp};
-use super::trail;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -146,7 +146,7 @@ impl CustomerTable {
     /// Adds what has just changed for `count` customers to the audit trail.
     pub(super) fn record(&mut self, first: &str, count: u64, change: CustomerEventKind, note: &ChangeNote) {
         let (revision, customer, note) =
-            (self.customer_map.revision(), first.to_owned(), trail::bounded(note));
+            (self.customer_map.revision(), first.to_owned(), audit_trail::bounded(note));
         self.events.push_back(Arc::new(CustomerEvent { revision, customer, count, change, note }));
         if self.events.len() > EVENTS_KEPT {
             self.events.pop_front();

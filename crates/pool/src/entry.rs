@@ -573,7 +573,7 @@ pub struct SetPolicies {
     pub policies: Vec<Policy>,
 }
 
-/// Who made a change, when and why. The [trail](super::Trail) cuts off long texts.
+/// Who made a change, when and why. The [trail](super::AuditTrail) cuts off long texts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeNote {
     pub by: String,

@@ -1,8 +1,8 @@
 //! What people have done to each customer. Each has room of its own, so no import empties another's.
 
+use super::audit_trail;
 use super::customers::CustomerEventKind;
 use super::entry::ChangeNote;
-use super::trail;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::customers::{CustomerId, SharedMap};
 use serde::{Deserialize, Serialize};
@@ -62,7 +62,7 @@ impl Histories {
         changes: impl IntoIterator<Item = (CustomerId, HistoryChange)>,
         note: &ChangeNote,
     ) {
-        let (note_key, note) = (self.last_number.saturating_add(1), Arc::new(trail::bounded(note)));
+        let (note_key, note) = (self.last_number.saturating_add(1), Arc::new(audit_trail::bounded(note)));
         for (customer, change) in changes {
             if let Some(number) = self.giving_way(customer, &change) {
                 self.remove(customer, number);

@@ -23,6 +23,7 @@ mod advances;
 mod allocate;
 mod api;
 mod apply;
+mod audit_trail;
 mod books;
 mod calendars;
 mod capacity;
@@ -70,13 +71,13 @@ mod sole;
 mod sole_permits;
 mod split_corrections;
 mod standing;
-mod trail;
 mod unpooled;
 mod usage;
 mod walks;
 mod windows;
 
 pub use apply::APPLIED_OPS_MAX;
+pub use audit_trail::{AuditTrail, CHANGES_KEPT, RecordedChange};
 pub use capacity::Known;
 pub use clock::RaftClock;
 pub use cluster::Cluster;
@@ -137,7 +138,6 @@ pub use restore::AssumeSpent;
 pub use scheduled::{ALL_SCHEDULED_MAX, AllScheduled, NotedChanges};
 pub use set_backs::{SetBacks, WrongTime};
 pub use sole::TargetStock;
-pub use trail::{CHANGES_KEPT, RecordedChange, Trail};
 pub use usage::{Loss, NO_LIMIT, USAGE_ROWS_MAX, Usage, UsageRow};
 pub use walks::{WALK_LOOKS, WALK_STEP};
 pub use windows::Until;
@@ -165,7 +165,7 @@ pub struct Pool {
     limits: Limits,
     ledgers: Ledgers,
     usage: Usage,
-    trail: Trail,
+    trail: AuditTrail,
     gateways: Vec<GatewayConfig>,
     restore: Option<Restore>,
     former_terms: FormerTerms,

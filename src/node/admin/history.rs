@@ -3,7 +3,7 @@
 use super::differences::Differences;
 use crate::node::member::MemberDaemon;
 use quorate_config as config;
-use quorate_pool::{GatewayConfig, Trail};
+use quorate_pool::{AuditTrail, GatewayConfig};
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::Policy;
 use quorate_server::admin::ApplyError;
@@ -18,7 +18,7 @@ pub struct InForce {
     pub policies: Vec<Arc<Policy>>,
     /// Names a gateway that some region follows.
     pub gateway: Option<String>,
-    trail: Trail,
+    trail: AuditTrail,
 }
 
 impl InForce {

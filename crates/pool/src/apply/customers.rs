@@ -44,7 +44,7 @@ impl Pool {
         let catalogue = Catalogue::of(policies.iter().map(|policy| &**policy));
         self.check_changes(&set.changes, (&policies, &catalogue), now)?;
         self.check_scheduled(&set.changes, scheduled, &catalogue)?;
-        let note = Arc::new(crate::trail::bounded(&set.note));
+        let note = Arc::new(crate::audit_trail::bounded(&set.note));
         let edit = |change: &CustomerChange| {
             let given = scheduled.get(&CustomerId::of(&change.name));
             let events = self.reschedule(change, given, &note);

@@ -67,7 +67,8 @@ impl Pool {
     pub(super) fn record_correction(&mut self, reset: &ResetNote) {
         let is_sold = self.policy_named(&reset.policy).is_some_and(|(_, policy)| policy.plans.is_some());
         if is_sold && reset.bucket != BucketId::default() {
-            let (policy, values) = (crate::trail::cut(&reset.policy), crate::trail::cut(&reset.values));
+            let (policy, values) =
+                (crate::audit_trail::cut(&reset.policy), crate::audit_trail::cut(&reset.values));
             let change = HistoryChange::Corrected(Box::new(Corrected { policy, values, left: reset.left }));
             self.add_to_histories([(CustomerId::in_bucket(reset.bucket), change)], &reset.note);
         }

@@ -139,7 +139,7 @@ impl Pool {
     /// What has come due by a wrong clock is to come again at cluster time `now`.
     pub(super) fn set_scheduled_back(&mut self, now: Micros, note: &ChangeNote, applied: &mut Applied) {
         let reason = "cluster time was set back".into();
-        let note = Arc::new(crate::trail::bounded(&ChangeNote { reason, ..note.clone() }));
+        let note = Arc::new(crate::audit_trail::bounded(&ChangeNote { reason, ..note.clone() }));
         let offered = Catalogue::of(self.sold_policies().iter().map(|policy| &**policy)).plans;
         let mut edits = Vec::new();
         for (id, early) in &self.scheduled.take_early() {

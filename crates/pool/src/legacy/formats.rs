@@ -22,6 +22,7 @@ use super::peaks::Peaks;
 use crate::Pool;
 use crate::advances::Advances;
 use crate::apply::PauseList;
+use crate::audit_trail::AuditTrail;
 use crate::books::Books;
 use crate::calendars::LateRegions;
 use crate::cluster::Cluster;
@@ -49,7 +50,6 @@ use crate::restore::Restore;
 use crate::retired::Retired;
 use crate::set_backs::SetBacks;
 use crate::standing::StandingV10;
-use crate::trail::Trail;
 use crate::usage::Usage;
 use crate::walks::Walks;
 use crate::windows::LedgerWindow;
@@ -158,7 +158,7 @@ pub struct PoolV9 {
     v8: PoolV8,
     datasets: Datasets,
     corrections: Corrections,
-    trail: Trail,
+    trail: AuditTrail,
     late_regions: LateRegions,
     gateways: Vec<GatewayConfig>,
     never_pooled: BTreeSet<u32>,
@@ -219,7 +219,7 @@ pub struct PoolV11 {
     limits: Limits,
     ledgers: Ledgers,
     usage: Usage,
-    trail: Trail,
+    trail: AuditTrail,
     gateways: Vec<GatewayConfig>,
     restore: Option<Restore>,
 }

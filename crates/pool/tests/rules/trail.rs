@@ -63,7 +63,7 @@ fn the_history_is_bounded_in_bytes() {
 fn the_history_starts_when_all_members_support_it() {
     let mut pool = cluster(vec![named(0, 1)]);
     apply(&mut pool, 1, set(vec![named(0, 2)]));
-    assert_eq!(pool.trail(), &Trail::default(), "older members must be able to read the snapshot");
+    assert_eq!(pool.trail(), &AuditTrail::default(), "older members must be able to read the snapshot");
     apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)]);
     apply(&mut pool, 1, set(vec![]));
     assert_eq!((rebuilt(&pool, 1), rebuilt(&pool, 2)), (None, Some(vec![named(0, 2)])));

@@ -20,7 +20,7 @@ const RESETS_KEPT: usize = 256;
 
 /// The audit trail. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Trail {
+pub struct AuditTrail {
     /// The oldest version that can be rebuilt; 0 until all members support the trail.
     oldest: u64,
     /// Oldest first, each with its encoded size.
@@ -47,7 +47,7 @@ enum UndoStep {
     Restore(Arc<Policy>),
 }
 
-impl Trail {
+impl AuditTrail {
     /// The oldest version that can be rebuilt, or `None` while some member does not support the trail.
     #[must_use]
     pub fn oldest_version(&self) -> Option<u64> {
