@@ -10,7 +10,7 @@ use quorate_limiter::Core;
 use quorate_limiter::active::{ActivePolicies, ActivePolicy, PastWindows};
 use quorate_limiter::customers::ActiveCustomers;
 use quorate_limiter::histories::Histories;
-use quorate_pool::{Ack, AckKept, MemberPhase, OVERRIDES_MAX, Op, PolicyView, Pool, RegionId, Until};
+use quorate_pool::{Ack, AckKept, MemberPhase, OVERRIDES_MAX, Op, PolicyView, Pool, RegionId, WindowsUntil};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::InitialLevel;
 use quorate_quota::counted::CountKind;
@@ -191,7 +191,7 @@ impl Policies {
         }
         let is_open = |active: &ActivePolicy| {
             active.previous_share.is_some_and(|(before, _)| before == Micros::MAX)
-                || active.past.largest_share.is_some_and(|(until, _)| until == Until::Unsettled)
+                || active.past.largest_share.is_some_and(|(until, _)| until == WindowsUntil::Unsettled)
         };
         self.has_open_caps = next.policies().any(is_open)
             || next.customers.layouts.values().any(Layouts::is_changing)

@@ -140,7 +140,7 @@ pub use set_backs::{SetBacks, WrongTime};
 pub use sole::TargetStock;
 pub use usage::{Loss, NO_LIMIT, USAGE_ROWS_MAX, Usage, UsageRow};
 pub use walks::{WALK_LOOKS, WALK_STEP};
-pub use windows::Until;
+pub use windows::WindowsUntil;
 
 use advances::Advances;
 use apply::PauseList;

@@ -17,7 +17,7 @@ use super::policies::slot::PolicySlot;
 use super::retired::Retired;
 use super::schedules::Schedules;
 use super::standing::Revision;
-use super::windows::Until;
+use super::windows::WindowsUntil;
 use super::{calendars, customers, windows};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
@@ -250,7 +250,7 @@ impl Limits {
 
     /// The largest share that the region has had of a changed quota, and in which windows.
     #[must_use]
-    pub fn largest_share(&self, policy: u32, region: RegionId) -> Option<(Until, Tokens)> {
+    pub fn largest_share(&self, policy: u32, region: RegionId) -> Option<(WindowsUntil, Tokens)> {
         let scheduled = self.schedules.largest_share(self.policies.slot(policy)?, region);
         scheduled.or_else(|| {
             self.caps.peaks.largest_share(policy, region).map(|(before, share)| (before.into(), share))

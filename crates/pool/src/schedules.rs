@@ -10,7 +10,7 @@ use super::entry::RegionId;
 use super::members::Members;
 use super::policies::Policies;
 use super::policies::slot::PolicySlot;
-use super::windows::{Until, WINDOW_MAX_PERCENT, last_start};
+use super::windows::{WINDOW_MAX_PERCENT, WindowsUntil, last_start};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::limit::{Limit, Period, Quota, Unit};
 use quorate_quota::policy::{Policy, Schedule, Share, WindowLayout};
@@ -41,9 +41,9 @@ struct Scheduled {
     /// The policy's quota, as it was last in force with this period.
     quota: Quota,
     /// A larger quota that it has had.
-    lowered_from: Option<(u64, Until)>,
+    lowered_from: Option<(u64, WindowsUntil)>,
     /// Set while the policy has no windows of this period.
-    dormant: Option<Until>,
+    dormant: Option<WindowsUntil>,
 }
 
 impl Schedules {
@@ -62,7 +62,11 @@ impl Schedules {
     }
 
     /// The most that the region has had of a lowered quota, and in which windows.
-    pub(super) fn largest_share(&self, slot: &PolicySlot, region: RegionId) -> Option<(Until, Tokens)> {
+    pub(super) fn largest_share(
+        &self,
+        slot: &PolicySlot,
+        region: RegionId,
+    ) -> Option<(WindowsUntil, Tokens)> {
         let policy = slot.policy()?;
         let known = self.find(slot.id, policy)?;
         let (quota, until) = known.lowered_from?;
@@ -92,7 +96,7 @@ impl Schedules {
                 Some(shared) => shared.schedule.clone(),
                 None => Schedule::new(layout_of(policy, members)),
             };
-            let lowered_from = (largest > quota.quota).then_some((largest, Until::Unsettled));
+            let lowered_from = (largest > quota.quota).then_some((largest, WindowsUntil::Unsettled));
             let scheduled = Scheduled { schedule, quota, lowered_from, dormant: None };
             self.quotas.entry(slot.id).or_default().push(scheduled);
         }
@@ -102,7 +106,7 @@ impl Schedules {
     pub(super) fn exhaust(&mut self, of_policy: impl Fn(u32) -> bool) {
         for known in self.quotas.iter_mut().filter(|(id, _)| of_policy(**id)).flat_map(|(_, all)| all) {
             known.schedule.exhaust();
-            known.dormant = known.dormant.and(Some(Until::Unsettled));
+            known.dormant = known.dormant.and(Some(WindowsUntil::Unsettled));
         }
     }
 
@@ -113,12 +117,12 @@ impl Schedules {
             known.schedule.note_absent(&absent);
             let Some((policy, quota)) = in_force.zip(in_force.and_then(quota_of)) else {
                 known.schedule.withdraw();
-                known.dormant.get_or_insert(Until::Unsettled);
+                known.dormant.get_or_insert(WindowsUntil::Unsettled);
                 continue;
             };
             if quota.quota < known.quota.quota {
                 let earlier = known.lowered_from.map_or(0, |(from, _)| from);
-                known.lowered_from = Some((earlier.max(known.quota.quota), Until::Unsettled));
+                known.lowered_from = Some((earlier.max(known.quota.quota), WindowsUntil::Unsettled));
             }
             (known.quota, known.dormant) = (quota, None);
             let not_before = boundary(policy, &known.schedule, now + FIRST_NOTICE);
@@ -153,20 +157,20 @@ impl Schedules {
     /// Drops what concerns no window that runs at cluster time `now`.
     pub(super) fn drop_ended(&mut self, policies: &Policies, now: Micros, furthest: Option<Micros>) {
         let settled = match furthest {
-            Some(time) if policies.is_settled() => Until::Before(last_start(time) + Micros(1)),
-            _ => Until::Unsettled,
+            Some(time) if policies.is_settled() => WindowsUntil::Before(last_start(time) + Micros(1)),
+            _ => WindowsUntil::Unsettled,
         };
         self.quotas.retain(|id, all| {
             all.retain_mut(|known| {
                 let oldest = now - known.quota.per.shortest().percent(WINDOW_MAX_PERCENT);
                 let untils = known.lowered_from.iter_mut().map(|(_, until)| until).chain(&mut known.dormant);
                 untils.for_each(|until| *until = settled.min(*until));
-                if let Some(Until::Before(time)) = known.dormant {
+                if let Some(WindowsUntil::Before(time)) = known.dormant {
                     known.schedule.end_exhaustion(time);
                 }
                 known.schedule.forget_before(oldest);
-                known.lowered_from.take_if(|(_, until)| *until <= Until::Before(oldest));
-                known.dormant.is_none_or(|until| Until::Before(oldest) < until)
+                known.lowered_from.take_if(|(_, until)| *until <= WindowsUntil::Before(oldest));
+                known.dormant.is_none_or(|until| WindowsUntil::Before(oldest) < until)
             });
             policies.slot(*id).is_some()
         });

@@ -65,28 +65,28 @@ pub(super) fn is_open(window: Window, cluster_time: Micros) -> bool {
 /// The windows that something former concerns. Stored and sent as one time, the largest for `Unsettled`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "Micros", into = "Micros")]
-pub enum Until {
+pub enum WindowsUntil {
     /// Those that start before this cluster time.
     Before(Micros),
     /// All, since a region may still go by it.
     Unsettled,
 }
 
-impl Until {
+impl WindowsUntil {
     #[must_use]
     pub fn concerns(self, window: Window) -> bool {
         Self::Before(window.start) < self
     }
 }
 
-impl From<Micros> for Until {
+impl From<Micros> for WindowsUntil {
     fn from(before: Micros) -> Self {
         if before == Micros::MAX { Self::Unsettled } else { Self::Before(before) }
     }
 }
 
-impl From<Until> for Micros {
-    fn from(until: Until) -> Self {
-        if let Until::Before(time) = until { time } else { Self::MAX }
+impl From<WindowsUntil> for Micros {
+    fn from(until: WindowsUntil) -> Self {
+        if let WindowsUntil::Before(time) = until { time } else { Self::MAX }
     }
 }

@@ -3,7 +3,7 @@
 use super::checked_first::CheckedFirst;
 use super::cluster_time::ClusterTime;
 use super::former::{Changes, Former, Version};
-use quorate_pool::{Known, Until};
+use quorate_pool::{Known, WindowsUntil};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{
     BucketId, DebtRule, History, Initial, InitialLevel, Moves, ReserveShape, StoreWindow,
@@ -77,7 +77,7 @@ pub struct ActivePolicy {
 /// See [`WindowPast`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct PastWindows {
-    pub largest_share: Option<(Until, Tokens)>,
+    pub largest_share: Option<(WindowsUntil, Tokens)>,
     pub given_back_at: Option<Micros>,
 }
 

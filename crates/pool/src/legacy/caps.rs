@@ -12,7 +12,7 @@ use crate::limits::Limits;
 use crate::policies::Policies;
 use crate::policies::slot::PolicySlot;
 use crate::schedules::Schedules;
-use crate::windows::Until;
+use crate::windows::WindowsUntil;
 use crate::windows::last_start;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -122,7 +122,7 @@ impl Caps {
     }
 }
 
-impl Until {
+impl WindowsUntil {
     /// Caps and former layouts store `Micros::MAX` until their change has settled.
     pub(crate) fn stored(before: Option<Micros>) -> Self {
         before.unwrap_or_default().into()
@@ -138,7 +138,11 @@ impl Limits {
 
     /// What the holders of a capped quota have of the window that begins at `start`, and in which
     /// windows.
-    pub(crate) fn capped_holdings(&self, slot: &PolicySlot, start: Micros) -> Option<(Holdings, Until)> {
+    pub(crate) fn capped_holdings(
+        &self,
+        slot: &PolicySlot,
+        start: Micros,
+    ) -> Option<(Holdings, WindowsUntil)> {
         let (id, caps) = (slot.id, &self.caps.windows);
         let lack = Some(self.caps.lack(id));
         let before = caps.capped_before(id).filter(|before| start < *before);
@@ -148,7 +152,7 @@ impl Limits {
             *share = caps.share_in(id, start, RegionId(region), *share);
         }
         let has_had_pool = before.is_some() && !self.was_never_pooled(id);
-        Some((Holdings { division, pool, lack, has_had_pool }, Until::stored(before)))
+        Some((Holdings { division, pool, lack, has_had_pool }, WindowsUntil::stored(before)))
     }
 
     /// A region's share of such a window, and the most that this can become, with its overdraft.

@@ -4,7 +4,7 @@ use super::statements::CLOCK_SLACK;
 use crate::Pool;
 use crate::entry::{Gaps, RECOVERS_LOSSES, RegionId};
 use crate::members::Member;
-use crate::windows::{Until, last_end};
+use crate::windows::{WindowsUntil, last_end};
 use quorate_quota::amount::{Micros, Scale, Tokens};
 use quorate_quota::counted::CountKind;
 use quorate_quota::limit::{Amount, Limit};
@@ -79,7 +79,7 @@ pub(super) struct WithheldPart {
     cause: WithheldBy,
     tokens: Tokens,
     /// It concerns the windows that began by this cluster time.
-    at: Until,
+    at: WindowsUntil,
 }
 
 /// One size of a quota or counted limit, in its oldest running window.
@@ -93,7 +93,7 @@ pub(super) struct Running<'a> {
     end: Option<Micros>,
     entitled: Division,
     /// What the holders have of a quota instead, and in which windows.
-    held: Option<(Holdings, Until)>,
+    held: Option<(Holdings, WindowsUntil)>,
 }
 
 impl Pool {
@@ -136,11 +136,11 @@ impl<'a> Running<'a> {
         };
         let held = match (limits.holdings(slot, limit, Some(start)), limits.schedule(id)) {
             (Some(held), _) if policy.slides_over().is_some() => {
-                let until = match Until::stored(limits.layouts().get(&id)?.capped_until()) {
-                    Until::Before(end) if pool.is_settled() => {
-                        Until::Before(start + (end - pool.cluster.raft_time))
+                let until = match WindowsUntil::stored(limits.layouts().get(&id)?.capped_until()) {
+                    WindowsUntil::Before(end) if pool.is_settled() => {
+                        WindowsUntil::Before(start + (end - pool.cluster.raft_time))
                     }
-                    _ => Until::Unsettled,
+                    _ => WindowsUntil::Unsettled,
                 };
                 let is_restored = pool.is_restored() && !held.pool.1.is_positive();
                 Some((Holdings { lack: is_restored.then_some(Lack::Restored), ..held }, until))
@@ -149,10 +149,10 @@ impl<'a> Running<'a> {
             (Some(held), Some(schedule)) => {
                 let before = schedule.newest_from().unwrap_or_default().min(now - CLOCK_SLACK - Micros(1));
                 let is_settled = pool.is_settled() && schedule.awaited_version().is_none();
-                Some((held, if is_settled { Until::Before(before) } else { Until::Unsettled }))
+                Some((held, if is_settled { WindowsUntil::Before(before) } else { WindowsUntil::Unsettled }))
             }
             (Some(held), None) => {
-                let until = Until::stored(limits.layouts().get(&id)?.capped_before());
+                let until = WindowsUntil::stored(limits.layouts().get(&id)?.capped_before());
                 Some((Holdings { lack: Some(limits.caps.lack(id)), ..held }, until))
             }
             (None, _) => limits.capped_holdings(slot, start),
@@ -193,7 +193,7 @@ impl<'a> Running<'a> {
     pub(super) fn sum(&self, parts: Vec<WithheldPart>) -> Option<Withholding> {
         let (now, at, whole) = (self.now, parts.iter().map(|part| part.at).max()?, self.whole());
         let tokens = parts.iter().map(|part| part.tokens).sum::<Tokens>().min(whole);
-        let last = if let Until::Before(at) = at { at } else { now };
+        let last = if let WindowsUntil::Before(at) = at { at } else { now };
         let on_calendar = if self.end.is_none() { self.policy.window_at(last) } else { None };
         Some(Withholding {
             id: self.id,
@@ -205,7 +205,7 @@ impl<'a> Running<'a> {
             until: self.end.unwrap_or(last + (now - self.start)),
             calendar_until: on_calendar.map(|window| window.end),
             causes: parts.into_iter().map(|part| part.cause).collect(),
-            can_be_given_back: self.held.is_some() && at < Until::Before(now - CLOCK_SLACK),
+            can_be_given_back: self.held.is_some() && at < WindowsUntil::Before(now - CLOCK_SLACK),
             can_ever_be_given_back: self.held.is_some(),
             knows_usage: self.knows_usage(),
             is_counted: self.knows_usage() && self.pool.is_counted_since(self.id, self.start),
@@ -218,17 +218,17 @@ impl<'a> Running<'a> {
     }
 
     /// What a region has of the window, and in which windows.
-    fn share(&self, region: RegionId) -> Option<(Share, Until)> {
+    fn share(&self, region: RegionId) -> Option<(Share, WindowsUntil)> {
         let Self { pool, id, start, now, .. } = *self;
         let Some((held, until)) = &self.held else {
             // A counted limit's share that moves waits for one span.
             let cap = pool.initial_level(id, region).filter(|_| !pool.has_full_reserves(self.policy))?;
             let (share, at) =
                 (Share { burst: cap.level, ..Share::default() }, now + (cap.at - pool.cluster.raft_time));
-            return (start < at).then_some((share, Until::Before(at)));
+            return (start < at).then_some((share, WindowsUntil::Before(at)));
         };
         Some(match pool.limits.late_regions.until(id, region).filter(|late| start < *late) {
-            Some(late) => (Share::default(), Until::Before(late).max(*until)),
+            Some(late) => (Share::default(), WindowsUntil::Before(late).max(*until)),
             None => (held.share(region.0.into()), *until),
         })
     }
@@ -242,7 +242,7 @@ impl<'a> Running<'a> {
             Some(Lack::Moved) | None => WithheldBy::Change,
         };
         let tokens = held.map_or(Tokens::ZERO, |held| (self.entitled.pool().1 - held.pool.1).or_zero());
-        let mut part = WithheldPart { cause, tokens, at: Until::Before(Micros::ZERO) };
+        let mut part = WithheldPart { cause, tokens, at: WindowsUntil::Before(Micros::ZERO) };
         for member in self.pool.cluster.holders() {
             let Some((share, until)) = self.share(member.id) else { continue };
             part.tokens += (self.entitled.share(member.id.0.into()).cap() - share.cap()).or_zero();
@@ -272,7 +272,7 @@ impl<'a> Running<'a> {
         let part = |(member, _, at): (Member, Gaps, Micros)| WithheldPart {
             cause: WithheldBy::DataLoss(member.name),
             tokens: Tokens::ZERO,
-            at: Until::Before(at),
+            at: WindowsUntil::Before(at),
         };
         if is_missed { self.gaps().map(part).collect() } else { Vec::new() }
     }
@@ -284,7 +284,7 @@ impl<'a> Running<'a> {
             .filter_map(|(member, gaps, at)| Some((self.lost_share(member.id, gaps, at)?, member.name, at)));
         let gone = self.pool.gone_with_credit(self.id).filter(|member| !self.is_given_back(member.id));
         lost.chain(gone.map(|member| (Tokens::ZERO, member.name, self.start))).map(|(tokens, name, at)| {
-            WithheldPart { cause: WithheldBy::DataLoss(name), tokens, at: Until::Before(at) }
+            WithheldPart { cause: WithheldBy::DataLoss(name), tokens, at: WindowsUntil::Before(at) }
         })
     }
 
