@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 const STEP_GAP: Micros = Micros::millis(100);
 
 /// A bucket that a step gives back to.
-struct Visit {
+struct GiveBackBucket {
     policy: u32,
     bucket: BucketId,
     /// The difference that its books must keep, because its usage is in doubt.
@@ -214,7 +214,7 @@ impl Pool {
         let sizes = Vec::from_iter(visits.iter().map(|visit| self.pool_size(visit.policy, visit.bucket)));
         give_back_progress.gifts =
             self.limits.take_gifts_back(former).into_iter().map(|(id, gift)| (id, gift.unused)).collect();
-        for (Visit { policy, bucket, size, .. }, last) in visits.into_iter().zip(sizes) {
+        for (GiveBackBucket { policy, bucket, size, .. }, last) in visits.into_iter().zip(sizes) {
             if give_back_progress.gifts.contains_key(&policy)
                 && let Some(window) = self.window_of(bucket)
                 && let Some((due, present)) = size.max(last).zip(self.pool_size(policy, bucket))
@@ -230,10 +230,10 @@ impl Pool {
         give_back_progress: &mut GiveBackProgress,
         page: &[(u32, BucketId)],
         now: Micros,
-    ) -> Vec<Visit> {
+    ) -> Vec<GiveBackBucket> {
         let visit = |&(policy, bucket): &(u32, BucketId)| {
             let Some(unused) = give_back_progress.gifts.get_mut(&policy) else {
-                return Visit { policy, bucket, kept: Tokens::ZERO, size: None };
+                return GiveBackBucket { policy, bucket, kept: Tokens::ZERO, size: None };
             };
             let found = (give_back_progress.scope == Scope::Counted)
                 .then(|| self.statement(policy, bucket))
@@ -246,17 +246,17 @@ impl Pool {
                 Tokens::ZERO => unused.remove(&bucket),
                 tokens => unused.insert(bucket, tokens),
             };
-            Visit { policy, bucket, kept, size: size.map(|size| size - freed) }
+            GiveBackBucket { policy, bucket, kept, size: size.map(|size| size - freed) }
         };
         page.iter().map(visit).collect()
     }
 
     /// Leaves no difference in these buckets' books but what they must keep.
-    fn balance_page(&mut self, give_back_progress: &mut GiveBackProgress, visits: &[Visit]) {
+    fn balance_page(&mut self, give_back_progress: &mut GiveBackProgress, visits: &[GiveBackBucket]) {
         if self.cluster.feature_level() < KEEPS_BOOKS {
             return;
         }
-        for &Visit { policy, bucket, kept, .. } in visits {
+        for &GiveBackBucket { policy, bucket, kept, .. } in visits {
             let due = match self.statement(policy, bucket) {
                 Some(found) => Some((found.account(), found.difference - kept)),
                 None if give_back_progress.with_all_rows.contains(&policy) => {
