@@ -1,12 +1,12 @@
 //! The pool's record of one region's lease on one bucket.
 
-mod extra;
+mod extension;
 mod occupancy;
 mod orphan;
 mod reserve;
 mod wire;
 
-pub use extra::Extra;
+pub use extension::RecordExtension;
 pub use occupancy::Occupancy;
 pub(super) use occupancy::SAVED_FOR;
 pub use orphan::OrphanedLease;
@@ -62,7 +62,7 @@ pub struct LeaseRecord {
     pub need: Need,
     /// Advisory: the request's `largest_cost`, and at least one token.
     pub largest_cost: Tokens,
-    pub extra: Extra,
+    pub extra: RecordExtension,
 }
 
 /// What a region wants.

@@ -20,7 +20,7 @@ use super::offer::{Answer, max_min, note_demand};
 use crate::capacity::PoolCapacity;
 use crate::entry::{KEEPS_BALANCES, LEASES_STAY, LeaseRequest, RegionId};
 use crate::ledger::{Ledger, Sender};
-use crate::record::{CountedReserve, Extra, LeaseFlags, LeaseRecord, LeaseTenure, Need};
+use crate::record::{CountedReserve, LeaseFlags, LeaseRecord, LeaseTenure, Need, RecordExtension};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Scale, Tokens};
 
@@ -76,7 +76,7 @@ pub(crate) fn answer(
         tenure: tenure(capacity, request.region, has_reserve),
         // A record with a net allotment of zero may expire.
         expires: if held == Tokens::ZERO { now } else { Micros::MAX },
-        extra: Extra::of(record.take_lost(), None),
+        extra: RecordExtension::of(record.take_lost(), None),
         ..LeaseRecord::default()
     };
     let wants = if sender.is_active { (request.demand, request.want) } else { Default::default() };

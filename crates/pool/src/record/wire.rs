@@ -1,6 +1,6 @@
 //! A [`LeaseRecord`] in snapshots. Records that do not stay are encoded as in every earlier format.
 
-use super::{CountedReserve, Extra, LeaseRecord, LeaseTenure, Occupancy, OrphanedLease};
+use super::{CountedReserve, LeaseRecord, LeaseTenure, Occupancy, OrphanedLease, RecordExtension};
 use crate::demand_mix::DemandMix;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{EXACT_MAX, Incarnation, Part};
@@ -75,7 +75,7 @@ impl<'de> Deserialize<'de> for LeaseRecord {
                 (incarnation.map_or(timed, LeaseTenure::Stays), orphan, kept)
             }
         };
-        let mut extra = Extra::of(orphan, None);
+        let mut extra = RecordExtension::of(orphan, None);
         match tail {
             Tail::Slides(.., slots) => extra.set_slots(Some(*slots)),
             Tail::Shares(.., mix) => extra.set_mix(Some(mix)),

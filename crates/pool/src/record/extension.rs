@@ -5,7 +5,7 @@ use crate::demand_mix::DemandMix;
 
 /// `None` exactly if it has no part.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Extra(Option<Box<Parts>>);
+pub struct RecordExtension(Option<Box<Parts>>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Parts {
@@ -14,7 +14,7 @@ struct Parts {
     mix: Option<DemandMix>,
 }
 
-impl Extra {
+impl RecordExtension {
     pub(crate) fn of(orphan: Option<OrphanedLease>, slots: Option<Box<Occupancy>>) -> Self {
         let mut extra = Self::default();
         extra.change(|parts| (parts.orphan, parts.slots) = (orphan, slots));
