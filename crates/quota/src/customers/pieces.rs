@@ -12,9 +12,9 @@ const ENTRIES_PER_PIECE: usize = 1_024;
 
 /// Divides the customers' ids into equal ranges. Ids are hashes, so the pieces are about equally large.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Cut(u128);
+pub struct IdRanges(u128);
 
-impl Cut {
+impl IdRanges {
     #[must_use]
     pub fn new(pieces: usize) -> Self {
         Self(u128::try_from(pieces).unwrap_or(1).max(1))
@@ -72,7 +72,7 @@ pub struct Outline {
 
 impl Customers {
     #[must_use]
-    pub fn piece(&self, cut: Cut, piece: usize) -> Piece {
+    pub fn piece(&self, cut: IdRanges, piece: usize) -> Piece {
         let ids = cut.ids(piece);
         Piece {
             customers: entries(&self.customers, ids.clone()),
@@ -93,7 +93,7 @@ impl Customers {
     }
 
     /// Entries that stay the same keep their memory, which other copies of the book share.
-    pub fn set_piece(&mut self, cut: Cut, piece: usize, content: Piece) {
+    pub fn set_piece(&mut self, cut: IdRanges, piece: usize, content: Piece) {
         let ids = cut.ids(piece);
         replace(&mut self.customers, ids.clone(), content.customers);
         replace(&mut self.adjustments, buckets(&ids), content.adjustments);
@@ -164,7 +164,7 @@ mod tests {
     #[test]
     fn the_pieces_that_changes_name_turn_one_book_into_the_next_or_any_other() {
         for (seed, pieces) in (0..40).zip([1, 3, 64, 1_000].into_iter().cycle()) {
-            let (mut rng, cut) = (StdRng::seed_from_u64(seed), Cut::new(pieces));
+            let (mut rng, cut) = (StdRng::seed_from_u64(seed), IdRanges::new(pieces));
             let [mut customer_map, stranger] = [(); 2].map(|()| {
                 let mut customer_map = Customers::default();
                 (0..rng.random_range(0..500))

@@ -4,7 +4,7 @@ use super::{Digest, Index, Recent, digest};
 use crate::messages::decode;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::{Customers, Cut};
+use quorate_quota::customers::{Customers, IdRanges};
 use quorate_store::StoreError;
 use quorate_store::link::{CustomersPart, ReplicaLink};
 
@@ -65,7 +65,7 @@ impl Reader {
         let Some(new) = known.and_then(|known| recent.changes.get(usize::try_from(known).ok()?..)) else {
             return false;
         };
-        let cut = Cut::new(self.digests.len());
+        let cut = IdRanges::new(self.digests.len());
         for change in new {
             if let Some(digest) = cut.piece_of(change).and_then(|piece| self.digests.get_mut(piece)) {
                 *digest = None;
@@ -77,7 +77,7 @@ impl Reader {
     }
 
     async fn read_pieces(&mut self, store: &impl ReplicaLink, index: &Index) -> Result<bool, StoreError> {
-        let (cut, until) = (Cut::new(index.digests.len()), clock::now() + STEP_MAX);
+        let (cut, until) = (IdRanges::new(index.digests.len()), clock::now() + STEP_MAX);
         if self.digests.len() != index.digests.len() {
             self.digests = vec![None; index.digests.len()];
         }

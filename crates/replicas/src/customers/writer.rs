@@ -4,7 +4,7 @@ use super::{Digest, Index, Recent, digest};
 use crate::messages::{PERIOD, encode};
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::{Customers, Cut};
+use quorate_quota::customers::{Customers, IdRanges};
 use quorate_store::link::{Bytes, CustomersPart, ReplicaLink};
 use quorate_store::{Session, StoreError};
 
@@ -22,7 +22,7 @@ const RENEW_EVERY: Micros = Micros::seconds(86_400);
 /// The writer of one session.
 pub(crate) struct Writer {
     session: Session,
-    cut: Cut,
+    cut: IdRanges,
     /// Of the pieces that the store is known to hold.
     digests: Vec<Option<Digest>>,
     /// The pieces that have changed since the last pass began, up to the revision `seen`.
@@ -42,7 +42,7 @@ pub(crate) struct Writer {
 
 impl Writer {
     pub fn new(session: Session, customer_map: &Customers) -> Self {
-        let (cut, now) = (Cut::of(customer_map), clock::now());
+        let (cut, now) = (IdRanges::of(customer_map), clock::now());
         Self {
             session,
             cut,
@@ -113,7 +113,7 @@ impl Writer {
     }
 
     fn begin_pass(&mut self, customer_map: &Customers, now: Micros) {
-        let cut = self.cut.max(Cut::of(customer_map));
+        let cut = self.cut.max(IdRanges::of(customer_map));
         if cut != self.cut || now >= self.renews_at {
             (self.cut, self.renews_at) = (cut, now + RENEW_EVERY);
             (self.digests, self.is_stale) = (vec![None; cut.pieces()], vec![true; cut.pieces()]);
