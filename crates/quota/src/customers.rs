@@ -13,7 +13,7 @@ mod terms;
 mod windows;
 
 pub use credits::{CreditOwner, KeptCredits, Plan, starting_credit};
-pub use pieces::{IdRanges, Outline, Piece};
+pub use pieces::{CustomersHeader, IdRanges, Piece};
 pub use scheduled::{SCHEDULED_MAX, Scheduled, ScheduledChange, Setting};
 pub use tenant::Tenant;
 pub use terms::{Catalogue, CustomerTerms, NAME_BYTES_MAX, TermsError};

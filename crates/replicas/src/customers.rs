@@ -10,7 +10,7 @@ mod writer;
 pub(super) use reader::Reader;
 pub(super) use writer::Writer;
 
-use quorate_quota::customers::{Change, Outline};
+use quorate_quota::customers::{Change, CustomersHeader};
 use serde::{Deserialize, Serialize};
 
 type Digest = [u8; 16];
@@ -24,7 +24,7 @@ fn digest(piece: &[u8]) -> Digest {
 struct Index {
     /// See [`Recent::session`].
     session: u64,
-    outline: Outline,
+    outline: CustomersHeader,
     digests: Vec<Digest>,
 }
 

@@ -37,7 +37,7 @@ impl IdRanges {
         usize::try_from(self.0).unwrap_or(1)
     }
 
-    /// The piece that a change is in. `None` if it changes only the [`Outline`].
+    /// The piece that a change is in. `None` if it changes only the [`CustomersHeader`].
     #[must_use]
     pub fn piece_of(self, change: &Change) -> Option<usize> {
         let id = match change {
@@ -65,7 +65,7 @@ pub struct Piece {
 
 /// What a book has beside its pieces.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Outline {
+pub struct CustomersHeader {
     revision: u64,
     offers: KeptCredits,
 }
@@ -82,12 +82,12 @@ impl Customers {
     }
 
     #[must_use]
-    pub fn outline(&self) -> Outline {
-        Outline { revision: self.revision, offers: self.credits.without_own() }
+    pub fn outline(&self) -> CustomersHeader {
+        CustomersHeader { revision: self.revision, offers: self.credits.without_own() }
     }
 
     /// Begins to make this a copy of another book. It is one once it has all pieces that differ.
-    pub fn set_outline(&mut self, outline: &Outline) {
+    pub fn set_outline(&mut self, outline: &CustomersHeader) {
         (self.revision, self.journal) = (outline.revision, SharedMap::default());
         self.credits.set_offers(&outline.offers);
     }
