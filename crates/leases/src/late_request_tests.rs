@@ -4,7 +4,7 @@
 use quorate_fixtures::cluster::{A, B, BUCKET, apply, limit, live_cluster_of, rate_ops, request};
 use quorate_pool::{FEATURE_LEVEL, LeaseRequest, NAMES_INCARNATIONS, Op, Pool, RegionId, RenewLiveness};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
-use quorate_quota::bucket::{DebtRule, Hold, Initial, Lease, LeaseEnd, ReserveShape};
+use quorate_quota::bucket::{DebtRule, Initial, Lease, LeaseEnd, ReserveShape, ShrinkTarget};
 use quorate_store::memory::MemoryStore;
 use quorate_store::{Charge, Install, KeptLease, Prepare, SessionState, Store as _, Take, TakeCharge};
 use std::sync::Arc;
@@ -63,7 +63,7 @@ impl Cluster {
     }
 
     /// Makes the store `hold` no more, and returns the lease request, which asks for a burst of `want`.
-    async fn prepare(&mut self, id: RegionId, hold: Hold, want: i64) -> Vec<Op> {
+    async fn prepare(&mut self, id: RegionId, hold: ShrinkTarget, want: i64) -> Vec<Op> {
         let (region, (shape, initial)) = (self.region(id), no_reserve());
         region.seq += 1;
         let (seq, (read_seq, read_granted)) = (region.seq, region.read);
@@ -97,7 +97,7 @@ impl Cluster {
     }
 
     /// Lease requests without delays. Beside a claim, each gets only half of what is free.
-    async fn lease(&mut self, id: RegionId, hold: Hold, want: i64) {
+    async fn lease(&mut self, id: RegionId, hold: ShrinkTarget, want: i64) {
         for _ in 0..30 {
             let ops = self.prepare(id, hold, want).await;
             apply(&mut self.pool, 0, ops);
@@ -128,30 +128,31 @@ impl Cluster {
 /// Returns what is admitted at one instant.
 async fn late_return(feature_level: u32) -> u32 {
     let mut cluster = Cluster::at(feature_level);
-    cluster.lease(A, Hold::ALL, 100).await;
-    let wants = cluster.prepare(A, Hold::ALL, 100).await;
-    let returns = cluster.prepare(A, Hold::RESERVE, 0).await;
+    cluster.lease(A, ShrinkTarget::ALL, 100).await;
+    let wants = cluster.prepare(A, ShrinkTarget::ALL, 100).await;
+    let returns = cluster.prepare(A, ShrinkTarget::RESERVE, 0).await;
     cluster.lapse();
-    cluster.lease(B, Hold::ALL, 100).await;
+    cluster.lease(B, ShrinkTarget::ALL, 100).await;
     let first = cluster.flood(B).await;
-    cluster.lease(B, Hold::RESERVE, 0).await;
+    cluster.lease(B, ShrinkTarget::RESERVE, 0).await;
     apply(&mut cluster.pool, 0, [wants, returns].concat());
-    cluster.lease(B, Hold::ALL, 100).await;
+    cluster.lease(B, ShrinkTarget::ALL, 100).await;
     first + cluster.flood(B).await
 }
 
 /// Returns what is admitted at one instant.
 async fn late_retry(feature_level: u32) -> u32 {
     let mut cluster = Cluster::at(feature_level);
-    cluster.lease(A, Hold::ALL, 50).await;
-    cluster.lease(B, Hold::ALL, 50).await;
-    let late = [cluster.prepare(A, Hold::ALL, 50).await, cluster.prepare(A, Hold::ALL, 50).await];
+    cluster.lease(A, ShrinkTarget::ALL, 50).await;
+    cluster.lease(B, ShrinkTarget::ALL, 50).await;
+    let late =
+        [cluster.prepare(A, ShrinkTarget::ALL, 50).await, cluster.prepare(A, ShrinkTarget::ALL, 50).await];
     cluster.lapse();
     cluster.flood(B).await;
-    cluster.lease(B, Hold::ALL, 50).await;
+    cluster.lease(B, ShrinkTarget::ALL, 50).await;
     apply(&mut cluster.pool, 0, late.concat());
     let slow_install = cluster.read(B);
-    cluster.lease(A, Hold::ALL, 50).await;
+    cluster.lease(A, ShrinkTarget::ALL, 50).await;
     cluster.pass(2, &[A, B]);
     let first = cluster.flood(A).await + cluster.flood(B).await;
     cluster.install(B, slow_install).await;

@@ -16,7 +16,7 @@ use quorate_limiter::Core;
 use quorate_limiter::demand::RequestState;
 use quorate_pool::{Applied, LastRequest, LeaseRetention, Op, Pool};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Tokens};
-use quorate_quota::bucket::{BucketId, Hold, Incarnation};
+use quorate_quota::bucket::{BucketId, Incarnation, ShrinkTarget};
 use quorate_quota::customers::Tenant;
 use quorate_raft::{Log, ProposeError};
 use quorate_store::{KeptLease, Prepare, Prepared, RegionStore, StoreError};
@@ -199,7 +199,7 @@ fn store_calls(
         let keeping = if region.core().link().is_cut_off() { Pool::keeping_most } else { Pool::keeping };
         let keeping = keeping(&pool, tracked.demand.policy, bucket, region.id()?, region.failovers());
         let keep = match if planted(Bug::StopAfterSending) { plan.hold.everything() } else { plan.hold } {
-            LeaseCeiling::Rate(hold) | LeaseCeiling::Slots(hold) => KeptLease::Lease(Hold {
+            LeaseCeiling::Rate(hold) | LeaseCeiling::Slots(hold) => KeptLease::Lease(ShrinkTarget {
                 rate: hold.rate.discount(DRIFT_PPM),
                 tokens: hold.tokens + spec.overdraft,
                 kept: if planted(Bug::KeptShrunkInPoolFirst) { hold.kept } else { keeping.own.discounted() },

@@ -32,7 +32,7 @@ pub use charge::{BucketCharge, DebtRule, Overdraw, take, take_unconditional, wri
 pub use forecast::Forecast;
 pub use history::{History, STEPS_MAX, Step};
 pub use id::BucketId;
-pub use lease::{Hold, Incarnation, Lease, LeaseEnd, Liveness, SESSIONS_PER_NODE, Shrunk};
+pub use lease::{Incarnation, Lease, LeaseEnd, Liveness, SESSIONS_PER_NODE, ShrinkTarget, Shrunk};
 pub use part::Part;
 pub use shape::{EXACT_MAX, KEEP_MARGIN, KEEP_MAX, Moves, Refill, ReserveShape};
 pub use slots::{Slide, SlotOutcome};

@@ -1,7 +1,9 @@
 //! The two operations with which the lease loop changes a bucket's lease.
 
 use quorate_quota::amount::{Rate, Tokens};
-use quorate_quota::bucket::{Bucket, BucketId, Forecast, Hold, Initial, Lease, Moment, ReserveShape, Shrunk};
+use quorate_quota::bucket::{
+    Bucket, BucketId, Forecast, Initial, Lease, Moment, ReserveShape, ShrinkTarget, Shrunk,
+};
 use quorate_quota::counted::leased::{self, ShrunkPermits};
 use quorate_quota::counted::{Allowance, CountState};
 use quorate_quota::lease_times::PERMIT_LEASE_MAX;
@@ -24,7 +26,7 @@ pub struct Prepare {
 #[derive(Clone, Copy, Debug)]
 pub enum KeptLease {
     /// Part of a lease. The rate is discounted for drift, like the installed one.
-    Lease(Hold),
+    Lease(ShrinkTarget),
     /// At most `tokens` of a quota, the reserve included. `counted` is the allotment's total as the pool
     /// counts it: see [`Bucket::shrink_allotment`].
     Allotment { tokens: Tokens, counted: Tokens },

@@ -29,7 +29,7 @@ use super::outlook::{Advice, IDLE_AFTER, Outlook, SERVED_WITHIN, fitted};
 use super::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::{DemandMix, RateView, RegionDemand, TargetStock, TurnsView, goes_by_rate};
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::bucket::Hold;
+use quorate_quota::bucket::ShrinkTarget;
 use quorate_quota::lease_times::{TURNS_WITHIN, UNEVEN_FOR};
 use quorate_quota::policy::empty_burst_max;
 
@@ -309,7 +309,7 @@ impl<'a> Planner<'a> {
     fn keep(&self, burst: Tokens, level: Tokens) -> LeasePlan {
         let burst = burst.clamp(Tokens::ZERO, self.burst);
         let rate = if burst < self.burst { self.rate.mul_div(burst.0, self.burst.0) } else { Rate::MAX };
-        let hold = LeaseCeiling::Rate(Hold { burst, rate, tokens: level, ..Hold::ALL });
+        let hold = LeaseCeiling::Rate(ShrinkTarget { burst, rate, tokens: level, ..ShrinkTarget::ALL });
         LeasePlan { want: burst, ..self.o.plan(hold, self.demand) }
     }
 
@@ -331,10 +331,10 @@ impl<'a> Planner<'a> {
         let ((rate, burst), (other_rate, other_burst)) = (self.view.whole, self.view.held_elsewhere);
         let ([own, others, whole], regions) =
             ([self.rate, other_rate, rate].map(|rate| Tokens(rate.0)), self.o.s.pool.regions().len());
-        let mut hold = Hold {
+        let mut hold = ShrinkTarget {
             burst: fitted(self.burst, other_burst, burst, regions),
             rate: Rate(fitted(own, others, whole, regions).0),
-            ..Hold::ALL
+            ..ShrinkTarget::ALL
         };
         // A region that has served alone gives up the rate beyond its fraction.
         if self.stock.is_none() && hold.rate == rate && hold.burst < burst {
@@ -364,7 +364,7 @@ impl<'a> Planner<'a> {
         if is_urgent && self.is_unused() && !self.is_light || self.must_make_room() {
             return Some(LeasePlan {
                 is_urgent,
-                ..self.o.plan(LeaseCeiling::Rate(Hold::RESERVE), Rate::ZERO)
+                ..self.o.plan(LeaseCeiling::Rate(ShrinkTarget::RESERVE), Rate::ZERO)
             });
         }
         let tokens = self.tokens_to_give();
@@ -587,7 +587,7 @@ impl<'a> Planner<'a> {
         let (o, s) = (self.o, self.o.s);
         let is_in_use = s.now < o.last_demand + FILL_MAX;
         if o.chore == Some(MaintenanceRequest::Return) && !is_in_use {
-            return Some(o.plan(LeaseCeiling::Rate(Hold::RESERVE), Rate::ZERO));
+            return Some(o.plan(LeaseCeiling::Rate(ShrinkTarget::RESERVE), Rate::ZERO));
         }
         let is_low = s.level < self.least() && o.is_used_since_request && self.burst.is_positive();
         let is_hungry = self.demand > self.rate && s.now >= o.exchange.requested_at() + REPORT_EVERY;

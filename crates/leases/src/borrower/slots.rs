@@ -18,7 +18,7 @@ use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN, SERVED_WITHIN, 
 use super::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::SlotView;
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::bucket::Hold;
+use quorate_quota::bucket::ShrinkTarget;
 use quorate_quota::policy::SHORT_WINDOW_MAX;
 
 /// The stock of a long window is at most this part of the pool, unless requests are larger.
@@ -136,7 +136,7 @@ impl<'a> Planner<'a> {
 
     /// A plan that keeps at most this `lease` and these `free` slots.
     fn keep(&self, lease: Tokens, free: Tokens) -> LeasePlan {
-        let hold = LeaseCeiling::Slots(Hold { burst: lease, tokens: free, ..Hold::ALL });
+        let hold = LeaseCeiling::Slots(ShrinkTarget { burst: lease, tokens: free, ..ShrinkTarget::ALL });
         LeasePlan {
             shortfall: self.claim(lease),
             largest_cost: self.next_cost(),

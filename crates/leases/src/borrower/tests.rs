@@ -7,7 +7,7 @@ use super::{Borrower, BorrowerInput, Kind, LeaseCeiling, LeasePlan, PreparedBuck
 use quorate_fixtures::cluster::{A, B, BUCKET, apply, limit, live_cluster_of, rate_ops, request, set};
 use quorate_pool::{FEATURE_LEVEL, LeaseRequest, LeaseRetention, Op, Pool, ResetBucket, SetBucket, Stamp};
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::bucket::{Hold, Part};
+use quorate_quota::bucket::{Part, ShrinkTarget};
 use quorate_quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
 use quorate_quota::policy::{OnPartition, Policy, Share};
 
@@ -139,7 +139,7 @@ fn the_tokens_of_a_lost_return_reach_the_pool_once() {
         let plan = region.plan(10, Caller::Waits(40)).expect("a plan");
         region.send(&plan);
         region.read();
-        let hold = LeaseCeiling::Rate(Hold::RESERVE);
+        let hold = LeaseCeiling::Rate(ShrinkTarget::RESERVE);
         let give_back = LeasePlan { hold, want: Tokens::ZERO, shortfall: Tokens::ZERO, ..plan };
         let first = region.request(&give_back);
         assert!(region.store.returned >= Tokens::whole(40));
@@ -231,7 +231,11 @@ fn a_quota_s_lost_return_is_repeated_although_a_later_request_was_lost_too() {
         region.read();
         let keeps = LeasePlan { hold: plan.hold.everything(), ..plan };
         for lost in [
-            if returns { LeasePlan { hold: LeaseCeiling::Rate(Hold::RESERVE), ..plan } } else { keeps },
+            if returns {
+                LeasePlan { hold: LeaseCeiling::Rate(ShrinkTarget::RESERVE), ..plan }
+            } else {
+                keeps
+            },
             keeps,
         ] {
             region.request(&lost);
@@ -266,7 +270,7 @@ fn a_correction_replaces_a_refund_that_is_on_its_way() {
     apply(&mut region.pool, 1, vec![Op::SetBucket(set)]);
 
     region.borrower.add_refund(Tokens::whole(30));
-    region.send(&LeasePlan::holding(LeaseCeiling::Rate(Hold::ALL), Tokens::whole(1)));
+    region.send(&LeasePlan::holding(LeaseCeiling::Rate(ShrinkTarget::ALL), Tokens::whole(1)));
     let record = region.pool.record(BUCKET, A).unwrap();
     assert!((region.in_pool() + record.granted).floor() <= 5, "{:?} {record:?}", region.in_pool());
 }

@@ -2,7 +2,7 @@
 
 use quorate_pool::{LeaseRetention, Pool, RegionId, Stamp, TurnBooking};
 use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
-use quorate_quota::bucket::{BucketId, Forecast, Hold, Incarnation, Lease};
+use quorate_quota::bucket::{BucketId, Forecast, Incarnation, Lease, ShrinkTarget};
 use quorate_quota::calendar::Window;
 use quorate_quota::policy::Share;
 
@@ -113,11 +113,11 @@ pub struct Decision {
 /// The most that a region keeps. Rates are undiscounted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseCeiling {
-    Rate(Hold),
+    Rate(ShrinkTarget),
     /// The level of a quota's bucket, reserve included.
     Quota(Tokens),
     /// The lease, and the free slots with those of the reserve.
-    Slots(Hold),
+    Slots(ShrinkTarget),
     /// Leased permits. The store keeps those in use regardless.
     Permits(Tokens),
 }
@@ -127,8 +127,8 @@ impl LeaseCeiling {
     #[must_use]
     pub fn reserve(kind: Kind, reserve: Tokens) -> Self {
         match kind {
-            Kind::Rate => Self::Rate(Hold::RESERVE),
-            Kind::Slots => Self::Slots(Hold::RESERVE),
+            Kind::Rate => Self::Rate(ShrinkTarget::RESERVE),
+            Kind::Slots => Self::Slots(ShrinkTarget::RESERVE),
             Kind::Quota => Self::Quota(reserve),
             Kind::Permits => Self::Permits(Tokens::ZERO),
         }
@@ -138,8 +138,8 @@ impl LeaseCeiling {
     #[must_use]
     pub fn everything(self) -> Self {
         match self {
-            Self::Rate(_) => Self::Rate(Hold::ALL),
-            Self::Slots(_) => Self::Slots(Hold::ALL),
+            Self::Rate(_) => Self::Rate(ShrinkTarget::ALL),
+            Self::Slots(_) => Self::Slots(ShrinkTarget::ALL),
             Self::Quota(_) => Self::Quota(Tokens::MAX),
             Self::Permits(_) => Self::Permits(Tokens::MAX),
         }

@@ -203,7 +203,7 @@ pub struct Shrunk {
 
 /// What a token bucket keeps when it shrinks its lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Hold {
+pub struct ShrinkTarget {
     /// The most leased burst.
     pub burst: Tokens,
     /// The most leased rate.
@@ -216,7 +216,7 @@ pub struct Hold {
     pub kept: Part,
 }
 
-impl Hold {
+impl ShrinkTarget {
     /// Gives up nothing.
     pub const ALL: Self = Self {
         burst: Tokens::MAX,

@@ -1,7 +1,7 @@
 //! The state of one token bucket: refilling, and installing and shrinking leases.
 
 use super::absent::{DatasetOrigin, Initial, Since};
-use super::lease::{Hold, InstalledLease, Lease, LeaseEnd, Liveness, Shrunk};
+use super::lease::{InstalledLease, Lease, LeaseEnd, Liveness, ShrinkTarget, Shrunk};
 use super::part::Part;
 use super::shape::{EXACT_MAX, KEEP_MARGIN, KEEP_MAX, Refill, ReserveShape, clamp_exact};
 use super::slots::SlotLog;
@@ -353,17 +353,19 @@ impl Bucket {
 
     /// What `hold` leaves at `when`: past its deadline, a lease is no more than its kept part.
     #[must_use]
-    pub fn holdable(&self, hold: Hold, when: Moment) -> Hold {
+    pub fn holdable(&self, hold: ShrinkTarget, when: Moment) -> ShrinkTarget {
         match self.lease.is_some_and(|lease| lease.end.deadline() <= when.late) {
-            true => {
-                Hold { burst: hold.burst.min(hold.kept.burst), rate: hold.rate.min(hold.kept.rate), ..hold }
-            }
+            true => ShrinkTarget {
+                burst: hold.burst.min(hold.kept.burst),
+                rate: hold.rate.min(hold.kept.rate),
+                ..hold
+            },
             false => hold,
         }
     }
 
     /// Shrinks the lease to `hold`, and removes the tokens that go with it. Idempotent.
-    pub fn shrink(&mut self, hold: Hold) -> Shrunk {
+    pub fn shrink(&mut self, hold: ShrinkTarget) -> Shrunk {
         let Some(lease) = &mut self.lease else { return Shrunk::default() };
         // Free slots have no way back but with their burst.
         let surplus = self.shape.slide().map_or(Tokens::ZERO, |_| self.level.tokens - hold.tokens.or_zero());

@@ -120,14 +120,17 @@ fn new_session_voids_the_lease_but_keeps_the_reserve() {
 fn shrink_returns_excess_tokens_once() {
     let s = shape(0, 5);
     let mut b = bucket(s, 5);
-    assert_eq!(b.shrink(Hold::RESERVE), Shrunk::default());
+    assert_eq!(b.shrink(ShrinkTarget::RESERVE), Shrunk::default());
     b.install(&lease(1, 0, 8, 9), SESSION, at(0));
     let (burst, rate) = (Tokens::whole(4), Rate::per_second(1));
-    let first = b.shrink(Hold { burst, rate, ..Hold::ALL });
+    let first = b.shrink(ShrinkTarget { burst, rate, ..ShrinkTarget::ALL });
     assert_eq!(first, Shrunk { returned: Tokens::whole(4), burst, rate });
-    assert_eq!(b.shrink(Hold { burst, rate, ..Hold::ALL }), Shrunk { returned: Tokens::ZERO, ..first });
-    assert_eq!(b.shrink(Hold::RESERVE).returned, Tokens::whole(4));
-    assert_eq!(b.shrink(Hold::ALL), Shrunk::default(), "no lease is left");
+    assert_eq!(
+        b.shrink(ShrinkTarget { burst, rate, ..ShrinkTarget::ALL }),
+        Shrunk { returned: Tokens::ZERO, ..first }
+    );
+    assert_eq!(b.shrink(ShrinkTarget::RESERVE).returned, Tokens::whole(4));
+    assert_eq!(b.shrink(ShrinkTarget::ALL), Shrunk::default(), "no lease is left");
     b.install(&lease(1, 0, 8, 9), SESSION, at(1));
     assert_eq!(b.level(), Tokens::whole(5), "reinstalling does not restore returned tokens");
 }
@@ -137,7 +140,8 @@ fn shrink_returns_no_more_tokens_than_the_burst_that_it_gives_up() {
     let shrink = |burst, tokens| {
         let mut b = bucket(shape(0, 5), 0);
         b.install(&lease(1, 0, 8, 9), SESSION, at(0));
-        let hold = Hold { burst: Tokens::whole(burst), tokens: Tokens::whole(tokens), ..Hold::ALL };
+        let hold =
+            ShrinkTarget { burst: Tokens::whole(burst), tokens: Tokens::whole(tokens), ..ShrinkTarget::ALL };
         let returned = b.shrink(hold).returned;
         assert_eq!(b.shrink(hold).returned, Tokens::ZERO, "a second time");
         (returned.floor(), b.level().floor())

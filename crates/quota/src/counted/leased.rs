@@ -58,7 +58,7 @@ use super::allowance::Allowance;
 use super::allowance::LeasedPermits;
 use super::state::CountState;
 use crate::amount::{Micros, Tokens};
-use crate::bucket::{Bucket, Hold};
+use crate::bucket::{Bucket, ShrinkTarget};
 use quorate_bugs::{Bug, planted};
 
 /// The result of [`shrink`].
@@ -88,7 +88,7 @@ pub fn shrink(
         above_reserve = 0;
     }
     let burst = Tokens::whole(above_reserve.max(hold.floor()));
-    let leased = bucket.shrink(Hold { burst, ..Hold::RESERVE }).burst.floor();
+    let leased = bucket.shrink(ShrinkTarget { burst, ..ShrinkTarget::RESERVE }).burst.floor();
     ShrunkPermits {
         held: Tokens::whole(leased.max(above_reserve)),
         available: Tokens::whole(reserve.saturating_add(leased).saturating_sub(used).max(0)),

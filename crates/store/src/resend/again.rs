@@ -7,7 +7,7 @@ use crate::{
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{
-    Bucket, BucketId, DebtRule, EXACT_MAX, Hold, Initial, InitialLevel, Moment, Refill,
+    Bucket, BucketId, DebtRule, EXACT_MAX, Initial, InitialLevel, Moment, Refill, ShrinkTarget,
 };
 use quorate_quota::counted::{Allowance, CountAction, CountKind, CountState};
 use std::collections::BTreeMap;
@@ -124,7 +124,12 @@ impl PrepareAgain {
     pub fn new(prepare: Prepare, prepared: &Prepared) -> Self {
         let (keep, answered) = match prepare.keep {
             KeptLease::Lease(hold) => {
-                let hold = Hold { burst: prepared.burst, rate: prepared.rate, kept: hold.kept, ..Hold::ALL };
+                let hold = ShrinkTarget {
+                    burst: prepared.burst,
+                    rate: prepared.rate,
+                    kept: hold.kept,
+                    ..ShrinkTarget::ALL
+                };
                 (KeptLease::Lease(hold), prepared.returned)
             }
             KeptLease::Allotment { counted, .. } => {
@@ -149,7 +154,7 @@ impl PrepareAgain {
             KeptLease::Allotment { .. } => prepared.burst - self.answered,
             KeptLease::Lease(_) => return prepared,
             KeptLease::Permits { .. } => {
-                bucket.shrink(Hold { burst: self.answered, ..Hold::ALL });
+                bucket.shrink(ShrinkTarget { burst: self.answered, ..ShrinkTarget::ALL });
                 return prepared;
             }
         };

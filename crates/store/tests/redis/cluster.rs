@@ -9,7 +9,7 @@ use crate::support::*;
 use fred::prelude::*;
 use futures::future::join_all;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{Hold, Initial, Lease, LeaseEnd};
+use quorate_quota::bucket::{Initial, Lease, LeaseEnd, ShrinkTarget};
 use quorate_quota::counted::{Allowance, CountAction, CountKind, LeasedPermits, PermitId};
 use quorate_store::ReceiptAction::{Issue, Settle};
 use quorate_store::ReceiptOutcome::{Applied, Found, NoRoom};
@@ -310,7 +310,7 @@ async fn leases_reach_every_shard(store: &RedisStore) {
         shape: b.shape,
         initial: Initial::Full,
         seq: 1,
-        keep: permits.map_or(KeptLease::Lease(Hold::RESERVE), |allowance| KeptLease::Permits {
+        keep: permits.map_or(KeptLease::Lease(ShrinkTarget::RESERVE), |allowance| KeptLease::Permits {
             allowance,
             permits: Tokens::ZERO,
         }),

@@ -9,7 +9,8 @@ pub mod usage;
 
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{
-    BucketId, History, Hold, Initial, InitialLevel, Lease, LeaseEnd, ReserveShape, Slowdowns, StoreWindow,
+    BucketId, History, Initial, InitialLevel, Lease, LeaseEnd, ReserveShape, ShrinkTarget, Slowdowns,
+    StoreWindow,
 };
 use quorate_quota::calendar::Window;
 use quorate_store::{
@@ -134,7 +135,8 @@ async fn policy_change_creates_no_tokens(store: &AnyStore) {
 }
 
 pub fn prepare(b: TestBucket, burst: i64, rate: i64) -> Prepare {
-    let hold = Hold { burst: Tokens::whole(burst), rate: Rate::per_second(rate), ..Hold::ALL };
+    let hold =
+        ShrinkTarget { burst: Tokens::whole(burst), rate: Rate::per_second(rate), ..ShrinkTarget::ALL };
     Prepare { bucket: b.id, shape: b.shape, initial: b.initial, seq: 0, keep: KeptLease::Lease(hold) }
 }
 

@@ -11,7 +11,7 @@ use crate::borrower::outlook::IDLE_AFTER;
 use crate::borrower::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::TargetStock;
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::bucket::Hold;
+use quorate_quota::bucket::ShrinkTarget;
 use quorate_quota::policy::unleased_lack_max;
 
 /// A busy region takes what its demand spends in this time.
@@ -22,7 +22,7 @@ impl Planner<'_> {
     pub(super) fn plan_alone(&self, stock: TargetStock) -> Option<LeasePlan> {
         let (o, s) = (self.o, self.o.s);
         if o.chore == Some(MaintenanceRequest::Return) && s.now >= o.last_demand + FILL_MAX {
-            return Some(o.plan(LeaseCeiling::Rate(Hold::RESERVE), Rate::ZERO));
+            return Some(o.plan(LeaseCeiling::Rate(ShrinkTarget::RESERVE), Rate::ZERO));
         }
         let confirm = || (o.has_refund || o.chore.is_some()).then(|| self.hold_all());
         // A change may have left the pool tokens, which come with the answer or the request after it.
@@ -51,7 +51,7 @@ impl Planner<'_> {
     }
 
     fn hold_all(&self) -> LeasePlan {
-        LeasePlan { want: self.burst, ..self.o.plan(LeaseCeiling::Rate(Hold::ALL), Rate::ZERO) }
+        LeasePlan { want: self.burst, ..self.o.plan(LeaseCeiling::Rate(ShrinkTarget::ALL), Rate::ZERO) }
     }
 
     fn is_first_visit(&self) -> bool {
@@ -98,7 +98,12 @@ impl Planner<'_> {
         let (o, s) = (self.o, self.o.s);
         let is_idle = s.now >= self.idle_at() || o.chore.is_some() && s.now >= o.last_demand + IDLE_AFTER;
         let burst = (self.burst - (self.spare() - stock.usual)).max(Tokens(1));
-        let hold = Hold { burst, tokens: s.share.burst + stock.usual, keeps_empty_burst: true, ..Hold::ALL };
+        let hold = ShrinkTarget {
+            burst,
+            tokens: s.share.burst + stock.usual,
+            keeps_empty_burst: true,
+            ..ShrinkTarget::ALL
+        };
         (is_idle && self.spare() > stock.most && !s.is_cut_off)
             .then(|| LeasePlan { want: burst, ..o.plan(LeaseCeiling::Rate(hold), Rate::ZERO) })
     }

@@ -8,7 +8,7 @@ use quorate_fixtures::slots::*;
 use quorate_fixtures::staying::live;
 use quorate_pool::*;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::Hold;
+use quorate_quota::bucket::ShrinkTarget;
 
 /// What `B` plans two seconds later at this `level`, when requests for one slot each wait or were denied.
 fn plan(
@@ -71,7 +71,11 @@ fn slots_shrink_to_a_lowered_limit_although_the_last_request_was_refused() {
     let mut borrower = Borrower::new(pool.raft_time());
     let store = PreparedBucket { burst: Tokens(4), ..PreparedBucket::default() };
     let context = RequestContext { region: B, bucket: BUCKET, now: pool.raft_time(), ..Default::default() };
-    borrower.request(&LeasePlan::holding(LeaseCeiling::Slots(Hold::ALL), Tokens(1)), &store, &context);
+    borrower.request(
+        &LeasePlan::holding(LeaseCeiling::Slots(ShrinkTarget::ALL), Tokens(1)),
+        &store,
+        &context,
+    );
     borrower.void_request();
 
     apply(&mut pool, 1, set(vec![sliding(5)]));

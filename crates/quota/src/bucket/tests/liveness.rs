@@ -3,7 +3,8 @@
 use super::{FULL, SESSION, at, bucket, lease, shape};
 use crate::amount::{Micros, Rate, Tokens};
 use crate::bucket::{
-    Bucket, Hold, Incarnation, Initial, KEEP_MARGIN, Lease, LeaseEnd, Liveness, Part, SESSIONS_PER_NODE,
+    Bucket, Incarnation, Initial, KEEP_MARGIN, Lease, LeaseEnd, Liveness, Part, SESSIONS_PER_NODE,
+    ShrinkTarget,
 };
 use crate::lease_times::{KEPT_IN_STORE, LEASE_MAX, STORED_LEASE_MAX};
 
@@ -61,7 +62,7 @@ fn a_lease_ends_before_its_bucket_may_be_evicted() {
 #[test]
 fn a_bucket_that_returns_its_lease_is_not_kept_for_long() {
     let mut b = load(leased(Some(1), SESSION), live(1, 20), SESSION, 10);
-    b.shrink(Hold::RESERVE);
+    b.shrink(ShrinkTarget::RESERVE);
     b.fence(2, SESSION, at(10));
     assert_eq!(b.keep_until(), Micros::seconds(10) + LEASE_MAX + KEEP_MARGIN);
 }

@@ -3,7 +3,7 @@
 use super::{FULL, SESSION, at, lease};
 use crate::amount::{Micros, Rate, Tokens};
 use crate::bucket::{
-    Bucket, BucketCharge, DebtRule, Hold, Initial, Moves, Overdraw, ReserveShape, Slide, take,
+    Bucket, BucketCharge, DebtRule, Initial, Moves, Overdraw, ReserveShape, ShrinkTarget, Slide, take,
 };
 
 /// A reserve of this many `own` tokens, which refills one a second.
@@ -92,7 +92,8 @@ fn a_bucket_that_keeps_its_empty_burst_gives_up_only_as_much_as_it_returns() {
         let mut bucket = full(shape(5, 0));
         bucket.install(&lease(1, 0, granted, 9), SESSION, at(0));
         let (burst, tokens) = (Tokens::whole(4), Tokens::whole(5 + 4));
-        let shrunk = bucket.shrink(Hold { burst, tokens, keeps_empty_burst: true, ..Hold::ALL });
+        let shrunk =
+            bucket.shrink(ShrinkTarget { burst, tokens, keeps_empty_burst: true, ..ShrinkTarget::ALL });
         assert_eq!((shrunk.returned.floor(), shrunk.burst.floor()), (returned, 10 - returned));
     }
 }
@@ -218,7 +219,7 @@ fn an_empty_lease_does_not_hold_a_larger_burst_back() {
     let mut bucket = full(shape(5, 0));
     bucket.fence(1, SESSION, at(0));
     bucket.install(&lease(1, 0, 0, 9), SESSION, at(0));
-    bucket.shrink(Hold::RESERVE);
+    bucket.shrink(ShrinkTarget::RESERVE);
     let bucket = Bucket::load(Some(bucket), shape(10, 0), Initial::Full, FULL, SESSION, at(4));
     assert_eq!(bucket.level().floor(), 9);
 }

@@ -15,8 +15,8 @@ use fred::prelude::*;
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{
-    BucketId, DebtRule, Hold, Incarnation, Initial, Lease, LeaseEnd, Liveness, Part, ReserveShape, Slide,
-    StoreWindow,
+    BucketId, DebtRule, Incarnation, Initial, Lease, LeaseEnd, Liveness, Part, ReserveShape, ShrinkTarget,
+    Slide, StoreWindow,
 };
 use quorate_quota::counted::{Allowance, CountAction, CountKind, PermitId};
 use rand::Rng;
@@ -295,7 +295,8 @@ impl<'a> Crowd<'a> {
         let (bucket, shape, initial) = limit.bucket(self.now());
         self.redis.seq += 1;
         let (seq, keys, scripts) = (self.redis.seq, &self.redis.keys, self.redis.scripts);
-        let prepares = vec![Prepare { bucket, shape, initial, seq, keep: KeptLease::Lease(Hold::RESERVE) }];
+        let prepares =
+            vec![Prepare { bucket, shape, initial, seq, keep: KeptLease::Lease(ShrinkTarget::RESERVE) }];
         let answer = self.redis.run(&scripts.prepare, keys.prepare(self.time_range(), &prepares));
         let expected = wire::decode_prepare(answer.await.unwrap(), 1).unwrap();
         assert_eq!(self.memory.prepare(prepares).await.unwrap(), expected, "{limit:?}");

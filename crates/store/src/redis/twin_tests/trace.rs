@@ -15,8 +15,8 @@ use bytes::Bytes;
 use fred::prelude::*;
 use quorate_quota::amount::{Micros, QUOTA_MAX, Rate, Tokens};
 use quorate_quota::bucket::{
-    BucketId, DatasetOrigin, DebtRule, EXACT_MAX, History, Hold, Initial, InitialLevel, Lease, LeaseEnd,
-    Liveness, Moment, Moves, Overdraw, ReserveShape, SESSIONS_PER_NODE, Slide, StoreWindow, WindowStart,
+    BucketId, DatasetOrigin, DebtRule, EXACT_MAX, History, Initial, InitialLevel, Lease, LeaseEnd, Liveness,
+    Moment, Moves, Overdraw, ReserveShape, SESSIONS_PER_NODE, ShrinkTarget, Slide, StoreWindow, WindowStart,
 };
 use quorate_quota::counted::leased;
 use rand::rngs::StdRng;
@@ -474,9 +474,9 @@ impl<'a> Trace<'a> {
             let counted = Tokens([0, self.amount() / 4, -shape.cap.0 / 2][self.rng.random_range(0..3_usize)]);
             let keep = match self.rng.random_range(0..8) {
                 4.. if shape.is_windowed() => KeptLease::Allotment { tokens, counted },
-                0 => KeptLease::Lease(Hold::RESERVE),
-                1 => KeptLease::Lease(Hold::ALL),
-                n => KeptLease::Lease(Hold {
+                0 => KeptLease::Lease(ShrinkTarget::RESERVE),
+                1 => KeptLease::Lease(ShrinkTarget::ALL),
+                n => KeptLease::Lease(ShrinkTarget {
                     burst,
                     rate,
                     tokens,

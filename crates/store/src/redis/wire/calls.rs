@@ -14,7 +14,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use fred::types::Key;
 use quorate_quota::amount::Micros;
-use quorate_quota::bucket::{BucketId, Hold, Initial, LeaseEnd, Liveness, ReserveShape};
+use quorate_quota::bucket::{BucketId, Initial, LeaseEnd, Liveness, ReserveShape, ShrinkTarget};
 use quorate_quota::counted::{Allowance, CountKind};
 
 /// The length of the dataset's part of a key.
@@ -380,7 +380,7 @@ impl SessionKeys {
 /// See `prepare.lua`. `prepare_permits.lua` takes only the first number.
 fn keep_on_wire(keep: KeptLease) -> [i64; 5] {
     match keep {
-        KeptLease::Lease(Hold { burst, rate, tokens, keeps_empty_burst, kept }) => {
+        KeptLease::Lease(ShrinkTarget { burst, rate, tokens, keeps_empty_burst, kept }) => {
             let tokens = if keeps_empty_burst { -1 - exact(tokens.0) } else { exact(tokens.0) };
             [exact(burst.0), exact(rate.0), tokens, exact(kept.burst.0), exact(kept.rate.0)]
         }
