@@ -4,7 +4,7 @@ use quorate_clock as clock;
 use quorate_limiter::Core;
 use quorate_limiter::cluster_time::Anchor;
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::bucket::{BucketId, Incarnation, Initial, Lease, LeaseEnd, Liveness};
+use quorate_quota::bucket::{AbsentBucket, BucketId, Incarnation, Lease, LeaseEnd, Liveness};
 use quorate_quota::matching::{Request, Subject, window_bucket};
 use quorate_store::{AnyStore, Install, KeptLease, Prepare, RegionStore as _, Store as _};
 
@@ -40,13 +40,13 @@ fn plan(core: &Core, domain: &str, tenant: &str, liveness: Liveness) -> Install 
     let lease = Lease { seq: 1, granted: GRANTED, burst: GRANTED, ..Lease::default() };
     let Some(period) = policy.period else {
         let lease = Lease { rate: Rate::per_second(1), end: LeaseEnd::WithLiveness(liveness), ..lease };
-        return Install { bucket, shape: policy.shape, initial: Initial::Full, lease, permits: None };
+        return Install { bucket, shape: policy.shape, initial: AbsentBucket::Full, lease, permits: None };
     };
     let window = period.window_at(core.time().now().expect("the time is known"));
     Install {
         bucket: window_bucket(bucket, period, window.start),
         shape: policy.shape_in(window),
-        initial: Initial::Window(core.time().for_store(window).expect("the time is known")),
+        initial: AbsentBucket::Window(core.time().for_store(window).expect("the time is known")),
         lease: Lease { end: LeaseEnd::WithWindow, ..lease },
         permits: None,
     }

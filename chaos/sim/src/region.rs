@@ -17,7 +17,7 @@ use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::calls::{Answer, Call};
 use quorate_limiter::receipt::{ActualCosts, Settlement};
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{BucketId, Initial, InitialLevel, ReserveShape};
+use quorate_quota::bucket::{AbsentBucket, BucketId, InitialLevel, ReserveShape};
 use quorate_quota::calendar::Window;
 use quorate_quota::matching::{Request, Subject};
 use quorate_quota::policy::RegionName;
@@ -61,7 +61,7 @@ pub struct Region {
 pub struct UsableReserve {
     pub server: Arc<StoreServer>,
     pub shape: ReserveShape,
-    pub initial: Initial,
+    pub initial: AbsentBucket,
 }
 
 impl std::fmt::Debug for Region {
@@ -396,7 +396,7 @@ impl Region {
             let is_usable = self.has_plain_store() || daemon.store.may_take(own.edition);
             if is_usable && sliding::bucket(&own.policy) == bucket {
                 let most = by_server.entry(Arc::as_ptr(&server)).or_default();
-                *most = server.spendable(bucket, own.shape, Initial::Full).max(*most);
+                *most = server.spendable(bucket, own.shape, AbsentBucket::Full).max(*most);
             }
         }
         by_server.into_values().sum()

@@ -4,7 +4,7 @@
 use quorate_fixtures::cluster::{A, B, BUCKET, apply, limit, live_cluster_of, rate_ops, request};
 use quorate_pool::{FEATURE_LEVEL, LeaseRequest, NAMES_INCARNATIONS, Op, Pool, RegionId, RenewLiveness};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
-use quorate_quota::bucket::{DebtRule, Initial, Lease, LeaseEnd, ReserveShape, ShrinkTarget};
+use quorate_quota::bucket::{AbsentBucket, DebtRule, Lease, LeaseEnd, ReserveShape, ShrinkTarget};
 use quorate_store::memory::MemoryStore;
 use quorate_store::{Charge, Install, KeptLease, Prepare, SessionState, Store as _, Take, TakeCharge};
 use std::sync::Arc;
@@ -23,8 +23,8 @@ struct Region {
     read: (u64, Tokens),
 }
 
-fn no_reserve() -> (ReserveShape, Initial) {
-    (ReserveShape::refilling(Rate::ZERO, Tokens::ZERO), Initial::Full)
+fn no_reserve() -> (ReserveShape, AbsentBucket) {
+    (ReserveShape::refilling(Rate::ZERO, Tokens::ZERO), AbsentBucket::Full)
 }
 
 impl Cluster {

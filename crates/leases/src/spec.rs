@@ -7,7 +7,7 @@ use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::cluster_time::ClusterTime;
 use quorate_limiter::demand::BucketDemand;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{Bucket, BucketId, DatasetOrigin, Initial, Lease, Moment, ReserveShape};
+use quorate_quota::bucket::{AbsentBucket, Bucket, BucketId, DatasetOrigin, Lease, Moment, ReserveShape};
 use quorate_quota::calendar::Window;
 use quorate_quota::counted::Allowance;
 use quorate_quota::policy::Share;
@@ -22,7 +22,7 @@ pub struct BucketSpec {
     /// The bucket without a lease.
     pub shape: ReserveShape,
     /// The bucket's level if the store does not hold it.
-    pub initial: Initial,
+    pub initial: AbsentBucket,
     /// The region's usable reserve, without its overdraft.
     pub share: Share,
     /// The level at which the bucket has no tokens of its own and no debt.
@@ -97,7 +97,7 @@ impl<'a> Specs<'a> {
                 let window = self.active.window_at(&policy, bucket, known.start)?;
                 let is_same = window == known || policy.policy.plans.is_some() && window.start == known.start;
                 (is_same && !self.time.has_left(window)).then_some(())?;
-                let initial = Initial::Window(self.time.for_store(window)?);
+                let initial = AbsentBucket::Window(self.time.for_store(window)?);
                 (Kind::Quota, policy.shape_in(window), initial, policy.share_in(window))
             }
             None if policy.count.is_some() => {
@@ -105,7 +105,7 @@ impl<'a> Specs<'a> {
             }
             None if policy.period.is_some() => return None,
             None if policy.shape.slide().is_some() => {
-                (Kind::Slots, policy.shape, Initial::Full, policy.share)
+                (Kind::Slots, policy.shape, AbsentBucket::Full, policy.share)
             }
             None => (Kind::Rate, policy.shape, policy.initial_for_store(), policy.share),
         };

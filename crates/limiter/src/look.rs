@@ -14,7 +14,7 @@ use super::state::link::Link;
 use quorate_clock as clock;
 use quorate_pool::{Known, News, Reach};
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{BucketId, Initial};
+use quorate_quota::bucket::{AbsentBucket, BucketId};
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
@@ -50,7 +50,7 @@ fn outline(core: &Core, line: &Line<'_>, now: Micros) -> View {
 
 fn lost_overdraft(core: &Core, line: &Line<'_>, now: Micros) -> Option<Tokens> {
     let Kind::Quota(current) = &line.kind else { return None };
-    Some(core.faults().lost_overdraft(line.shape(), Initial::Window(current.for_store), now))
+    Some(core.faults().lost_overdraft(line.shape(), AbsentBucket::Window(current.for_store), now))
 }
 
 /// Adds the usage where the answer tells it, or where it must stand in for the pool's level.
@@ -161,9 +161,11 @@ fn losses(core: &Core, line: &Line<'_>, now: Micros) -> BucketLosses {
     let lack_of = |shape, initial| faults.lack_of(shape, initial, now);
     let (of_reserve, of_whole) = match line.kind {
         Kind::TokenBucket => {
-            (lack_of(policy.shape, policy.initial.into()), lack_of(policy.whole_shape(), Initial::Full))
+            (lack_of(policy.shape, policy.initial.into()), lack_of(policy.whole_shape(), AbsentBucket::Full))
         }
-        Kind::Quota(current) => (lack_of(line.shape(), Initial::Window(current.for_store)), Tokens::ZERO),
+        Kind::Quota(current) => {
+            (lack_of(line.shape(), AbsentBucket::Window(current.for_store)), Tokens::ZERO)
+        }
         _ => {
             let capped = policy.initial.and(policy.count).map(|(_, span)| policy.allowance(span));
             let unmoved = capped.filter(|of| now < of.capped_until).map_or(0, |of| of.limit - of.cap);

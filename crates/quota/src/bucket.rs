@@ -26,7 +26,7 @@ mod slots;
 mod slowdown;
 mod state;
 
-pub use absent::{DatasetOrigin, Initial, InitialLevel, Since, StoreWindow, WindowStart};
+pub use absent::{AbsentBucket, DatasetOrigin, InitialLevel, ReserveChangedAt, StoreWindow, WindowStart};
 pub use changes::{AbsentLevel, Change};
 pub use charge::{BucketCharge, DebtRule, Overdraw, take, take_unconditional, write_off};
 pub use forecast::Forecast;

@@ -2,7 +2,7 @@
 
 use quorate_quota::amount::{Rate, Tokens};
 use quorate_quota::bucket::{
-    Bucket, BucketId, Forecast, Initial, Lease, Moment, ReserveShape, ShrinkTarget, Shrunk,
+    AbsentBucket, Bucket, BucketId, Forecast, Lease, Moment, ReserveShape, ShrinkTarget, Shrunk,
 };
 use quorate_quota::counted::leased::{self, ShrunkPermits};
 use quorate_quota::counted::{Allowance, CountState};
@@ -15,7 +15,7 @@ pub struct Prepare {
     /// The bucket's reserve in this region.
     pub shape: ReserveShape,
     /// The bucket's level if the store does not hold it.
-    pub initial: Initial,
+    pub initial: AbsentBucket,
     /// The sequence number of the coming lease request. The store then ignores any [`Install`] with a smaller
     /// one.
     pub seq: u64,
@@ -80,7 +80,7 @@ impl Prepare {
 
     /// The reserve and the initial level under which a store loads the bucket. Permits have neither.
     #[must_use]
-    pub fn reserve(&self) -> (ReserveShape, Initial) {
+    pub fn reserve(&self) -> (ReserveShape, AbsentBucket) {
         if self.allowance().is_some() { Default::default() } else { (self.shape, self.initial) }
     }
 }
@@ -111,7 +111,7 @@ pub struct Install {
     /// The bucket's reserve in this region.
     pub shape: ReserveShape,
     /// The bucket's level if the store does not hold it.
-    pub initial: Initial,
+    pub initial: AbsentBucket,
     /// Its rate is discounted for drift. The store ignores a lease that is past its deadline.
     pub lease: Lease,
     /// The region's allowance, if the bucket counts permits.

@@ -15,8 +15,8 @@ use arc_swap::ArcSwapOption;
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{
-    self, Bucket, BucketCharge, BucketId, DatasetOrigin, Initial, Liveness, Moment, ReserveShape, Slowdowns,
-    take_unconditional, write_off,
+    self, AbsentBucket, Bucket, BucketCharge, BucketId, DatasetOrigin, Liveness, Moment, ReserveShape,
+    Slowdowns, take_unconditional, write_off,
 };
 use quorate_quota::counted::leased;
 use quorate_quota::counted::{self, Allowance, CountKind, CountState, LeasedPermits};
@@ -313,8 +313,8 @@ impl MemoryStore {
             let stored = shard.and_then(|shard| shard.take_count(id));
             let mut count = stored.unwrap_or_else(|| CountState::new(*kind));
             count.advance(allowance.span, when.now);
-            let lease =
-                lease.map(|lease| self.advanced(Some(lease), ReserveShape::default(), Initial::Full, when));
+            let lease = lease
+                .map(|lease| self.advanced(Some(lease), ReserveShape::default(), AbsentBucket::Full, when));
             let lease = lease.as_ref().map_or_else(LeasedPermits::default, LeasedPermits::of);
             (count, allowance.in_dataset(dataset_origin, when.now).with_leased(lease))
         };
@@ -352,7 +352,7 @@ impl MemoryStore {
         &self,
         stored: Option<Bucket>,
         shape: ReserveShape,
-        initial: Initial,
+        initial: AbsentBucket,
         when: Moment,
     ) -> Bucket {
         let initial = initial.on_store_clock(when.now - clock::now());

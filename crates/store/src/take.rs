@@ -4,7 +4,7 @@ use super::receipt::{ReceiptOutcome, ReceiptStep};
 use super::usage::UsageCharge;
 use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
 use quorate_quota::bucket::{
-    Bucket, BucketCharge, BucketId, DebtRule, History, Initial, Moment, ReserveShape, SlotOutcome,
+    AbsentBucket, Bucket, BucketCharge, BucketId, DebtRule, History, Moment, ReserveShape, SlotOutcome,
 };
 use quorate_quota::calendar::Window;
 use quorate_quota::counted::{self, Allowance, CountAction, CountKind, CountOutcome};
@@ -42,7 +42,7 @@ pub enum IfLate {
 }
 
 /// A token bucket that a request charges: its id, its reserve in this region, and its level if absent.
-pub type ChargedBucket = (BucketId, ReserveShape, Initial);
+pub type ChargedBucket = (BucketId, ReserveShape, AbsentBucket);
 
 /// A counted limit that a request charges: its bucket, its algorithm, and this region's allowance.
 pub type ChargedCount = (BucketId, CountKind, Allowance);
@@ -201,7 +201,7 @@ pub struct TakeCharge {
     /// The bucket's reserve in this region.
     pub shape: ReserveShape,
     /// The bucket's level if the store does not hold it.
-    pub initial: Initial,
+    pub initial: AbsentBucket,
     /// Tokens to take. Zero only reads the bucket. A negative cost is a refund, up to the bucket's capacity.
     pub cost: Tokens,
     /// Whether the request is denied if this charge does not fit. False for shadow policies: the store then

@@ -10,7 +10,8 @@ use quorate_bugs::{Bug, planted};
 use quorate_pool::{LeaseTenure, Pool};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{
-    self, BucketCharge, BucketId, DatasetOrigin, DebtRule, Initial, LeaseEnd, Liveness, Moment, ReserveShape,
+    self, AbsentBucket, BucketCharge, BucketId, DatasetOrigin, DebtRule, LeaseEnd, Liveness, Moment,
+    ReserveShape,
 };
 use quorate_quota::lease_times::LEASE_MAX;
 use quorate_quota::policy::RegionName;
@@ -196,7 +197,7 @@ impl StoreServer {
         let Some(session) = state.session.filter(|_| state.data.buckets.contains_key(&id)) else {
             return Default::default();
         };
-        let bucket = state.advanced(id, shape, Initial::Full, session.nonce, at);
+        let bucket = state.advanced(id, shape, AbsentBucket::Full, session.nonce, at);
         (bucket.cap() - bucket.level(), bucket.leased())
     }
 
@@ -313,7 +314,7 @@ impl StoreServer {
 
     /// The tokens that a request could take now.
     #[must_use]
-    pub fn spendable(&self, bucket: BucketId, shape: ReserveShape, initial: Initial) -> Tokens {
+    pub fn spendable(&self, bucket: BucketId, shape: ReserveShape, initial: AbsentBucket) -> Tokens {
         let state = self.state();
         let Some(session) = state.session else { return Tokens::ZERO };
         state.advanced(bucket, shape, initial, session.nonce, state.clock.at(self.time.now())).spendable()
@@ -333,7 +334,7 @@ impl StoreServer {
 
     /// The rate and burst of the bucket's installed lease.
     #[must_use]
-    pub fn lease(&self, bucket: BucketId, shape: ReserveShape, initial: Initial) -> (Rate, Tokens) {
+    pub fn lease(&self, bucket: BucketId, shape: ReserveShape, initial: AbsentBucket) -> (Rate, Tokens) {
         let state = self.state();
         let Some(session) = state.session else { return Default::default() };
         let now = state.clock.at(self.time.now());
@@ -347,7 +348,7 @@ impl StoreServer {
         &self,
         id: BucketId,
         shape: ReserveShape,
-        initial: Initial,
+        initial: AbsentBucket,
         pool: &Pool,
         region: &RegionName,
     ) -> Tokens {

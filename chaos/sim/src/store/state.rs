@@ -6,7 +6,7 @@ use crate::machine::Clock;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{
-    self, Bucket, BucketId, DatasetOrigin, Initial, InitialLevel, Liveness, Moment, ReserveShape,
+    self, AbsentBucket, Bucket, BucketId, DatasetOrigin, InitialLevel, Liveness, Moment, ReserveShape,
     take_unconditional, write_off,
 };
 use quorate_quota::counted::leased;
@@ -112,7 +112,7 @@ impl StoreState {
         &self,
         bucket: BucketId,
         shape: ReserveShape,
-        initial: Initial,
+        initial: AbsentBucket,
         session: u64,
         now: Micros,
     ) -> Bucket {
@@ -121,7 +121,7 @@ impl StoreState {
         let mut initial = initial;
         if planted(Bug::OverdraftForgottenOnLoss) && !dataset_origin.full {
             let level = self.overdrafts.get(&bucket).copied().unwrap_or_default();
-            initial = Initial::Level(InitialLevel { level, at: dataset_origin.start });
+            initial = AbsentBucket::Level(InitialLevel { level, at: dataset_origin.start });
             dataset_origin.full = true;
         }
         Bucket::load(stored, shape, initial, dataset_origin, session, Moment::at(now))
@@ -155,7 +155,7 @@ impl StoreState {
             let leased = LeasedPermits::of(&self.advanced(
                 *id,
                 ReserveShape::default(),
-                Initial::Full,
+                AbsentBucket::Full,
                 session.nonce,
                 now,
             ));

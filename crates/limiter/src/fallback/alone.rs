@@ -27,7 +27,7 @@ use crate::state::Core;
 use crate::state::served::Entry;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{Initial, WindowStart};
+use quorate_quota::bucket::{AbsentBucket, WindowStart};
 use quorate_quota::lease_times::CATCH_UP_MAX;
 use quorate_store::{Store, StoreError};
 
@@ -161,7 +161,7 @@ fn may_have_lost_debt(core: &Core, line: &Line<'_>, now: Micros) -> bool {
     if !core.faults().losses().is_untold || planted(Bug::LocalQuotaAfterLoss) {
         return false;
     }
-    let unused = core.faults().unused(line.shape(), Initial::Window(current.for_store), now);
+    let unused = core.faults().unused(line.shape(), AbsentBucket::Window(current.for_store), now);
     core.faults().has_lost_data()
         && (unused.is_reserve_lost() || current.for_store.start == WindowStart::Endless)
 }

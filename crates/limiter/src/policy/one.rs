@@ -6,7 +6,7 @@ use super::former::{Changes, Former, Version};
 use quorate_pool::{Known, WindowsUntil};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{
-    BucketId, DebtRule, History, Initial, InitialLevel, Moves, ReserveShape, StoreWindow,
+    AbsentBucket, BucketId, DebtRule, History, InitialLevel, Moves, ReserveShape, StoreWindow,
 };
 use quorate_quota::calendar::Window;
 use quorate_quota::counted::{Allowance, CountAction, CountKind, LeasedPermits};
@@ -98,8 +98,11 @@ impl ActivePolicy {
 
     /// What the store is to assume of a token bucket that it does not hold, or holds under a former limit.
     #[must_use]
-    pub fn initial_for_store(&self) -> Initial {
-        self.initial.map(Initial::Level).or(self.changes.last().map(Initial::Changed)).unwrap_or_default()
+    pub fn initial_for_store(&self) -> AbsentBucket {
+        self.initial
+            .map(AbsentBucket::Level)
+            .or(self.changes.last().map(AbsentBucket::Changed))
+            .unwrap_or_default()
     }
 
     /// What the store needs for a token bucket that has missed several changes, while it may hold one.
@@ -387,7 +390,7 @@ impl ActivePolicy {
             take.accounts = AccountedCharges::new(std::iter::once(self.account(0, window, now)));
         }
         if let [Charge::Bucket(charge)] = &mut take.charges[..] {
-            (charge.shape, charge.initial) = (self.shape_in(window), Initial::Window(for_store));
+            (charge.shape, charge.initial) = (self.shape_in(window), AbsentBucket::Window(for_store));
         }
         take
     }

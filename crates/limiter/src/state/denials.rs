@@ -23,7 +23,7 @@
 
 use crate::lock;
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
-use quorate_quota::bucket::{BucketId, Initial, ReserveShape};
+use quorate_quota::bucket::{AbsentBucket, BucketId, ReserveShape};
 use quorate_store::{ChargeOutcome, TakeCharge, Taken, TakenCharge};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
@@ -62,7 +62,7 @@ struct Denial {
     bucket: BucketId,
     /// The denial applies only to a charge with the same shape and initial level.
     shape: ReserveShape,
-    initial: Initial,
+    initial: AbsentBucket,
     cost: Tokens,
     /// The store's answer at store time `at`.
     result: TakenCharge,

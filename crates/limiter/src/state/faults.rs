@@ -6,7 +6,7 @@ use crate::policy::active::ActivePolicy;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{Bucket, DatasetOrigin, Initial, Moment, ReserveShape};
+use quorate_quota::bucket::{AbsentBucket, Bucket, DatasetOrigin, Moment, ReserveShape};
 use quorate_quota::lease_times::{CATCH_UP_MAX, LIVENESS_MIN, REJOIN_WITHIN};
 use quorate_quota::policy::{Fraction, Mode, OnPartition};
 use serde::{Deserialize, Serialize};
@@ -214,14 +214,14 @@ impl Faults {
     }
 
     /// An unused bucket at store time `now`.
-    pub(crate) fn unused(&self, shape: ReserveShape, initial: Initial, now: Micros) -> Bucket {
+    pub(crate) fn unused(&self, shape: ReserveShape, initial: AbsentBucket, now: Micros) -> Bucket {
         let intact = DatasetOrigin { full: true, ..DatasetOrigin::default() };
         let origin = self.origin.load().as_deref().copied().unwrap_or(intact);
         Bucket::load(None, shape, initial.on_store_clock(now - clock::now()), origin, 0, Moment::at(now))
     }
 
     /// The part of a quota's overdraft that the level of its bucket lacks, because data was lost.
-    pub fn lost_overdraft(&self, shape: ReserveShape, initial: Initial, now: Micros) -> Tokens {
+    pub fn lost_overdraft(&self, shape: ReserveShape, initial: AbsentBucket, now: Micros) -> Tokens {
         if !shape.is_windowed() || !shape.overdraft.is_positive() || self.lost_at().is_none() {
             return Tokens::ZERO;
         }
@@ -229,7 +229,7 @@ impl Faults {
     }
 
     /// What an unused bucket lacks at store time `now`, because data was lost or its policy has changed.
-    pub(crate) fn lack_of(&self, shape: ReserveShape, initial: Initial, now: Micros) -> Tokens {
+    pub(crate) fn lack_of(&self, shape: ReserveShape, initial: AbsentBucket, now: Micros) -> Tokens {
         let unused = self.unused(shape, initial, now);
         unused.cap() - unused.level()
     }

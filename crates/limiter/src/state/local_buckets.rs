@@ -16,7 +16,7 @@ use crate::lock;
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{BucketId, DebtRule, Initial, InitialLevel, ReserveShape};
+use quorate_quota::bucket::{AbsentBucket, BucketId, DebtRule, InitialLevel, ReserveShape};
 use quorate_quota::counted::{Allowance, CountAction, CountKind};
 use quorate_quota::matching::{CHARGES_MAX, MatchedCharge};
 use quorate_store::memory::MemoryStore;
@@ -172,11 +172,13 @@ impl LocalBuckets {
         let charges = take.charges.iter().map(|charge| match charge {
             Charge::Bucket(charge) => {
                 let (shape, initial) = match charge.shape.slide() {
-                    None => (charge.shape, Initial::Level(InitialLevel { level: Tokens::ZERO, at: began })),
-                    Some(slide) if now < last_use(charge.bucket) + slide.span => {
-                        (ReserveShape { cap: Tokens::ZERO, ..charge.shape }, Initial::Full)
+                    None => {
+                        (charge.shape, AbsentBucket::Level(InitialLevel { level: Tokens::ZERO, at: began }))
                     }
-                    Some(_) => (charge.shape, Initial::Full),
+                    Some(slide) if now < last_use(charge.bucket) + slide.span => {
+                        (ReserveShape { cap: Tokens::ZERO, ..charge.shape }, AbsentBucket::Full)
+                    }
+                    Some(_) => (charge.shape, AbsentBucket::Full),
                 };
                 Charge::Bucket(TakeCharge {
                     bucket: outage_bucket(charge.bucket, began),
@@ -423,7 +425,7 @@ mod tests {
         let charge = |bucket| TakeCharge {
             bucket,
             shape,
-            initial: Initial::Full,
+            initial: AbsentBucket::Full,
             cost: Tokens::ZERO,
             enforce: true,
             debt: DebtRule::default(),
@@ -449,7 +451,7 @@ mod tests {
         let allowance = Allowance { limit: 100, span: Micros::seconds(600), ..Allowance::default() };
         let (kind, action, debt) = (CountKind::Log, CountAction::Count, DebtRule::default());
         for charge in [
-            Charge::Bucket(TakeCharge { bucket, shape, initial: Initial::Full, cost, enforce, debt }),
+            Charge::Bucket(TakeCharge { bucket, shape, initial: AbsentBucket::Full, cost, enforce, debt }),
             Charge::Count(CountCharge { bucket, kind, allowance, cost, action, enforce, debt_max: None }),
         ] {
             let Region { mut store, core, .. } = Region::new(&[]);

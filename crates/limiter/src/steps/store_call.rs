@@ -7,7 +7,7 @@ use crate::line::{Fallback, Line, Source};
 use crate::order::Step;
 use crate::policy::active::ActivePolicy;
 use quorate_quota::amount::Tokens;
-use quorate_quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial};
+use quorate_quota::bucket::{AbsentBucket, BucketId, DebtRule, EXACT_MAX};
 use quorate_quota::counted::{Allowance, CountAction, whole_cost};
 use quorate_quota::policy::OnStoreFailure;
 use quorate_store::{CHARGES_MAX, Charge, CountCharge, IfLate, Store, StoreError, Take, TakeCharge, Taken};
@@ -98,10 +98,10 @@ pub fn bucket_charge(line: &Line<'_>) -> TakeCharge {
     let (policy, bucket, cost) = (&*line.policy, line.matched.bucket, line.cost_for_bucket());
     let (bucket, shape, initial) = match &line.kind {
         Kind::Quota(current) => {
-            (bucket, line.shape().with_standing(line.standing), Initial::Window(current.for_store))
+            (bucket, line.shape().with_standing(line.standing), AbsentBucket::Window(current.for_store))
         }
         _ if line.terms.source == Source::LocalBucket => {
-            (local_id(bucket), policy.whole_shape(), Initial::Full)
+            (local_id(bucket), policy.whole_shape(), AbsentBucket::Full)
         }
         _ => (bucket, policy.shape, policy.initial_for_store()),
     };

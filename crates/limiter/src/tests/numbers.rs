@@ -8,7 +8,7 @@ use crate::testing::{Region, policy};
 use quorate_clock as clock;
 use quorate_fixtures::customers::usage_of;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{Initial, Lease, LeaseEnd, ReserveShape};
+use quorate_quota::bucket::{AbsentBucket, Lease, LeaseEnd, ReserveShape};
 use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
 use quorate_quota::matching::{Request, Subject, bucket_id, window_bucket};
 use quorate_quota::policy::{Fraction, Mode, Policy};
@@ -99,7 +99,7 @@ async fn a_handle_ends_with_the_lease_even_if_a_shadow_bucket_is_refused() {
     let deadline = region.store.memory.now() + lease_length;
     let lease = Lease { seq: 1, burst: Tokens::whole(3), end: LeaseEnd::At(deadline), ..Lease::default() };
     let (shape, permits) = (ReserveShape::default(), Some(pooled.policy.allowance(ttl)));
-    let install = Install { bucket: pooled.bucket(), shape, initial: Initial::Full, lease, permits };
+    let install = Install { bucket: pooled.bucket(), shape, initial: AbsentBucket::Full, lease, permits };
     region.store.install(vec![install]).await.unwrap();
 
     // A full store admits only the bucket that it holds.

@@ -10,7 +10,7 @@ use futures::FutureExt as _;
 use quorate_fixtures::cluster::{A, B, apply, limit, live_cluster_of, rate_ops, request, set};
 use quorate_pool::*;
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::bucket::{BucketId, DatasetOrigin, Initial, Lease, LeaseEnd, ReserveShape};
+use quorate_quota::bucket::{AbsentBucket, BucketId, DatasetOrigin, Lease, LeaseEnd, ReserveShape};
 use quorate_quota::counted::CountKind;
 use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
 use quorate_quota::matching::{Request, Subject, bucket_id};
@@ -147,7 +147,7 @@ async fn a_replica_without_its_member_does_not_take_a_returned_reserve_for_a_spe
     let has_returned_all = Prepare {
         bucket: demand.bucket,
         shape,
-        initial: Initial::Window(replica.core.time().for_store(window).unwrap()),
+        initial: AbsentBucket::Window(replica.core.time().for_store(window).unwrap()),
         seq: 1,
         keep: KeptLease::Allotment { tokens: Tokens::ZERO, counted: -shape.cap },
     };
@@ -264,7 +264,7 @@ async fn a_cut_off_region_goes_by_the_permits_in_use_and_not_by_the_pool() {
         let lease = Lease { seq: 1, burst: Tokens::whole(held), end, ..Lease::default() };
         let permits = region.core.active().policy(POLICY).map(|active| active.allowance(ttl));
         let install =
-            Install { bucket, shape: ReserveShape::default(), initial: Initial::Full, lease, permits };
+            Install { bucket, shape: ReserveShape::default(), initial: AbsentBucket::Full, lease, permits };
         region.store.install(vec![install]).await.unwrap();
         region.core.faults().set_cut_off(true);
         let acquire =

@@ -43,10 +43,14 @@ impl DatasetOrigin {
     /// From when stored buckets have their present reserve. A larger one counts from the time at which absent
     /// buckets begin to refill to it.
     #[must_use]
-    pub fn since(self, initial: Initial) -> Since {
-        Since {
+    pub fn since(self, initial: AbsentBucket) -> ReserveChangedAt {
+        ReserveChangedAt {
             raised: initial.level().map_or(self.start, |initial| initial.at.max(self.start)),
-            changed: if let Initial::Changed(at) = initial { at.is_positive().then_some(at) } else { None },
+            changed: if let AbsentBucket::Changed(at) = initial {
+                at.is_positive().then_some(at)
+            } else {
+                None
+            },
         }
     }
 
@@ -69,7 +73,7 @@ impl DatasetOrigin {
 
 /// From when a stored token bucket has a reserve that differs from that of its last use, in store time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Since {
+pub struct ReserveChangedAt {
     /// For a larger capacity, and its rate.
     pub raised: Micros,
     /// For any other rate, if the time is known.
@@ -78,7 +82,7 @@ pub struct Since {
 
 /// What a store assumes of a bucket that it does not hold.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Initial {
+pub enum AbsentBucket {
     /// A token bucket that only data loss can have lowered.
     #[default]
     Full,
@@ -91,13 +95,13 @@ pub enum Initial {
     Window(StoreWindow),
 }
 
-impl From<Option<InitialLevel>> for Initial {
+impl From<Option<InitialLevel>> for AbsentBucket {
     fn from(level: Option<InitialLevel>) -> Self {
         level.map_or(Self::Full, Self::Level)
     }
 }
 
-impl Initial {
+impl AbsentBucket {
     #[must_use]
     pub fn level(self) -> Option<InitialLevel> {
         if let Self::Level(level) = self { Some(level) } else { None }

@@ -1,10 +1,10 @@
 //! The last changes of a token bucket's limit, where one region serves.
 //!
 //! A store hears of a change only at a bucket's next use. The time of the last one is enough for a bucket
-//! that has missed no other: see [`Initial::Changed`](super::Initial). One that has missed several is
-//! refilled through them all, so each counts from the same instant for every bucket.
+//! that has missed no other: see [`AbsentBucket::Changed`](super::AbsentBucket). One that has missed several
+//! is refilled through them all, so each counts from the same instant for every bucket.
 
-use super::absent::{DatasetOrigin, Since};
+use super::absent::{DatasetOrigin, ReserveChangedAt};
 use super::shape::ReserveShape;
 use super::state::{Bucket, Moment};
 use crate::amount::Micros;
@@ -17,8 +17,8 @@ pub const STEPS_MAX: usize = 16;
 /// The reserves that a token bucket has had. Clones are cheap.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
-    /// When the last step began. Like [`Initial::Changed`](super::Initial), it is on the daemon's monotonic
-    /// clock until a call is sent.
+    /// When the last step began. Like [`AbsentBucket::Changed`](super::AbsentBucket), it is on the daemon's
+    /// monotonic clock until a call is sent.
     changed_at: Micros,
     steps: Arc<[Step]>,
 }
@@ -78,7 +78,8 @@ impl Bucket {
                 continue;
             }
             let end = until.map_or(when, |until| Moment::at(until.min(when.now)));
-            let since = Since { raised: origin.start, changed: from.is_positive().then_some(from) };
+            let since =
+                ReserveChangedAt { raised: origin.start, changed: from.is_positive().then_some(from) };
             // A move has left the bucket without a lease, so only further moves give it the pool's rate.
             has_moved |= shape.moves.count != self.shape.moves.count;
             if has_moved {

@@ -1,6 +1,6 @@
 //! The state of one token bucket: refilling, and installing and shrinking leases.
 
-use super::absent::{DatasetOrigin, Initial, Since};
+use super::absent::{AbsentBucket, DatasetOrigin, ReserveChangedAt};
 use super::lease::{InstalledLease, Lease, LeaseEnd, Liveness, ShrinkTarget, Shrunk};
 use super::part::Part;
 use super::shape::{EXACT_MAX, KEEP_MARGIN, KEEP_MAX, Refill, ReserveShape, clamp_exact};
@@ -55,7 +55,7 @@ impl Bucket {
     pub fn load(
         mut stored: Option<Self>,
         shape: ReserveShape,
-        initial: Initial,
+        initial: AbsentBucket,
         dataset_origin: DatasetOrigin,
         session: u64,
         when: Moment,
@@ -63,7 +63,7 @@ impl Bucket {
         let log = stored.as_mut().map(Self::take_log).unwrap_or_default();
         if shape.slide().is_some() {
             let lease =
-                Self::load(stored, shape.of_lease_alone(), Initial::Full, dataset_origin, session, when);
+                Self::load(stored, shape.of_lease_alone(), AbsentBucket::Full, dataset_origin, session, when);
             return lease.with_log(log, shape, dataset_origin, when.now);
         }
         let (shape, standing) = shape.without_standing();
@@ -118,7 +118,12 @@ impl Bucket {
 
     /// Creates the state of a bucket that the store does not hold.
     #[must_use]
-    pub fn absent(shape: ReserveShape, initial: Initial, dataset_origin: DatasetOrigin, now: Micros) -> Self {
+    pub fn absent(
+        shape: ReserveShape,
+        initial: AbsentBucket,
+        dataset_origin: DatasetOrigin,
+        now: Micros,
+    ) -> Self {
         let shape = shape.clamped();
         let full = Self {
             shape,
@@ -190,11 +195,11 @@ impl Bucket {
     /// If the shape has changed at an unknown time, the elapsed time counts at the lower rate and the lower
     /// capacity. A bucket that was idle through several changes must [catch up](Self::catch_up) first.
     ///
-    /// A larger capacity and its rate count from [`Since::raised`], when absent buckets begin to refill to
-    /// it. Otherwise a tenant would have less for having called shortly before the change. A running lease
-    /// has been advanced through all of that time already. Until a change whose time is known, the bucket
-    /// gains no more by that than the capacity has.
-    pub fn advance(&mut self, (shape, since): (ReserveShape, Since), session: u64, when: Moment) {
+    /// A larger capacity and its rate count from [`ReserveChangedAt::raised`], when absent buckets begin to
+    /// refill to it. Otherwise a tenant would have less for having called shortly before the change. A
+    /// running lease has been advanced through all of that time already. Until a change whose time is known,
+    /// the bucket gains no more by that than the capacity has.
+    pub fn advance(&mut self, (shape, since): (ReserveShape, ReserveChangedAt), session: u64, when: Moment) {
         let shape = shape.clamped();
         if shape.refills() && self.shape.refills() && shape.moves.count != self.shape.moves.count {
             self.follow_move(shape, since.changed, when.now);

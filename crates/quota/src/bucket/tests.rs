@@ -19,7 +19,7 @@ const FULL: DatasetOrigin = DatasetOrigin { start: Micros::ZERO, full: true };
 impl Bucket {
     /// Like [`Self::advance`], if a larger `shape` counts only from `when`.
     fn advance_under(&mut self, shape: ReserveShape, session: u64, when: Moment) {
-        self.advance((shape, Since { raised: when.now, changed: None }), session, when);
+        self.advance((shape, ReserveChangedAt { raised: when.now, changed: None }), session, when);
     }
 }
 
@@ -33,7 +33,7 @@ fn at(seconds: i64) -> Moment {
 
 fn bucket(shape: ReserveShape, level: i64) -> Bucket {
     let initial = InitialLevel { level: Tokens::whole(level), at: Micros::ZERO };
-    Bucket::absent(shape, Initial::Level(initial), FULL, Micros::ZERO)
+    Bucket::absent(shape, AbsentBucket::Level(initial), FULL, Micros::ZERO)
 }
 
 fn lease(seq: u64, push: u32, granted: i64, deadline: i64) -> Lease {
@@ -53,7 +53,8 @@ fn lease(seq: u64, push: u32, granted: i64, deadline: i64) -> Lease {
 fn slots_stay_occupied_through_a_call_without_their_shape() {
     let slide = Slide { span: Micros::seconds(60), grain: Micros::seconds(1) };
     let sliding = ReserveShape::sliding(slide, Tokens::whole(5));
-    let load = |stored, shape, second| Bucket::load(stored, shape, Initial::Full, FULL, SESSION, at(second));
+    let load =
+        |stored, shape, second| Bucket::load(stored, shape, AbsentBucket::Full, FULL, SESSION, at(second));
     let mut used = load(None, sliding, 0);
     used.log(Tokens::whole(3), Micros::ZERO, at(0));
     let retired = load(Some(used), ReserveShape::default(), 1);
@@ -228,7 +229,7 @@ fn absent_bucket_starts_empty_after_data_loss() {
 #[test]
 fn extreme_values_do_not_overflow() {
     let largest = ReserveShape::refilling(Rate::MAX, Tokens::MAX);
-    let mut b = Bucket::absent(largest, Initial::Full, FULL, Micros::ZERO);
+    let mut b = Bucket::absent(largest, AbsentBucket::Full, FULL, Micros::ZERO);
     let offer = Lease { granted: Tokens::MAX, burst: Tokens::MAX, rate: Rate::MAX, ..lease(1, 0, 0, 9) };
     b.install(&offer, SESSION, at(0));
     b.advance_under(largest, SESSION, Moment { now: Micros(i64::MIN), late: Micros(i64::MIN) });
@@ -282,7 +283,7 @@ fn absent_buckets_refill_at_the_former_rate_while_the_region_keeps_its_part() {
 fn a_bucket_that_starts_with_tokens_refills_at_once() {
     for (level, later) in [(7, 12), (0, 0)] {
         let initial = InitialLevel { level: Tokens::whole(level), at: Micros::seconds(3_600) };
-        let mut b = Bucket::absent(shape(1, 100), Initial::Level(initial), FULL, Micros::ZERO);
+        let mut b = Bucket::absent(shape(1, 100), AbsentBucket::Level(initial), FULL, Micros::ZERO);
         b.advance_under(shape(1, 100), SESSION, Moment::at(Micros::seconds(5)));
         assert_eq!(b.level(), Tokens::whole(later));
     }
@@ -402,7 +403,7 @@ proptest! {
 fn window_remembers_spending_across_quota_changes() {
     let of = |cap| ReserveShape::windowed(Tokens::whole(cap));
     let window = Window { start: Micros::seconds(10), end: Micros::seconds(40) };
-    let initial = Initial::Window(StoreWindow::between(window.start, window.end));
+    let initial = AbsentBucket::Window(StoreWindow::between(window.start, window.end));
     let mut b = Bucket::absent(of(10), initial, FULL, Micros::seconds(20));
     let mut level_after = |cap, cost: i64| {
         b.advance_under(of(cap), SESSION, at(20));
@@ -424,7 +425,7 @@ fn window_remembers_spending_across_quota_changes() {
 fn a_window_is_full_only_if_it_began_after_a_loss_of_data() {
     let began = |start: i64, full| {
         let dataset_origin = DatasetOrigin { start: Micros::seconds(5), full };
-        let initial = Initial::Window(StoreWindow::between(Micros::seconds(start), Micros::seconds(99)));
+        let initial = AbsentBucket::Window(StoreWindow::between(Micros::seconds(start), Micros::seconds(99)));
         Bucket::absent(ReserveShape::windowed(Tokens::whole(3)), initial, dataset_origin, Micros::seconds(20))
             .level()
             .floor()
@@ -442,7 +443,7 @@ fn a_reserve_lost_with_the_data_stays_spent_at_any_size() {
         let bucket = Bucket::load(
             stored,
             shape,
-            Initial::Window(StoreWindow::between(window.start, window.end)),
+            AbsentBucket::Window(StoreWindow::between(window.start, window.end)),
             lost,
             SESSION,
             at(20),
@@ -455,7 +456,7 @@ fn a_reserve_lost_with_the_data_stays_spent_at_any_size() {
 #[test]
 fn a_quota_is_kept_until_the_newest_estimate_of_its_windows_end() {
     let load = |stored, end| {
-        let initial = Initial::Window(StoreWindow::between(Micros::seconds(10), end));
+        let initial = AbsentBucket::Window(StoreWindow::between(Micros::seconds(10), end));
         Bucket::load(stored, ReserveShape::windowed(Tokens::whole(5)), initial, FULL, SESSION, at(20))
     };
     let (first, later) = (Micros::seconds(40), Micros::seconds(70));
@@ -476,7 +477,7 @@ fn a_full_bucket_is_kept_until_absent_ones_are_full() {
 #[test]
 fn expired_lease_in_a_window_is_clipped_to_the_reserve() {
     let s = ReserveShape::windowed(Tokens::whole(4));
-    let mut b = Bucket::absent(s, Initial::Full, DatasetOrigin::default(), Micros::ZERO);
+    let mut b = Bucket::absent(s, AbsentBucket::Full, DatasetOrigin::default(), Micros::ZERO);
     let tokens_only = |seq| Lease { rate: Rate::ZERO, ..lease(seq, 0, 6, 5) };
     b.install(&tokens_only(1), SESSION, at(0));
     assert_eq!((b.level(), b.cap(), b.rate()), (Tokens::whole(6), Tokens::whole(14), Rate::ZERO));

@@ -2,7 +2,7 @@
 
 use crate::{ChargeWindow, TakeCharge, WindowPast};
 use quorate_quota::amount::{Micros, Scale, Tokens};
-use quorate_quota::bucket::{BucketId, DatasetOrigin, Initial, WindowStart};
+use quorate_quota::bucket::{AbsentBucket, BucketId, DatasetOrigin, WindowStart};
 use quorate_quota::calendar::Window;
 use quorate_quota::policy;
 use serde::{Deserialize, Serialize};
@@ -30,7 +30,7 @@ impl Dataset {
     }
 
     /// Whether this dataset records everything spent in the window that `initial` describes.
-    pub(super) fn covers(&self, initial: Initial) -> bool {
+    pub(super) fn covers(&self, initial: AbsentBucket) -> bool {
         let Some(WindowStart::At(began)) = initial.window().map(|window| window.start) else { return false };
         self.origin.full || began + self.clock_offset > self.origin.start
     }

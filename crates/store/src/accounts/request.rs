@@ -9,7 +9,7 @@ use crate::{
     AccountedCharges, Charge, ChargeOutcome, ChargeWindow, StoreError, Take, TakeCharge, Taken, TakenCharge,
 };
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{Initial, ReserveShape, WindowStart};
+use quorate_quota::bucket::{AbsentBucket, ReserveShape, WindowStart};
 use tokio::time::Instant;
 
 /// A spike on one bucket may need several attempts.
@@ -280,7 +280,7 @@ impl<'a, B: AccountSource> OpenedTake<'a, B> {
                 charge.debt.must_leave -= may_owe;
             }
             charge.shape = ReserveShape::windowed(cap);
-            if let Initial::Window(window) = &mut charge.initial {
+            if let AbsentBucket::Window(window) = &mut charge.initial {
                 window.start = WindowStart::Accounted;
                 window.end += if is_overdue { OVERDUE_RETENTION } else { Micros::ZERO };
             }

@@ -1,7 +1,7 @@
 use super::*;
 use crate::{Charge, CountCharge, TakeCharge};
 use quorate_quota::amount::Rate;
-use quorate_quota::bucket::{DebtRule, Initial};
+use quorate_quota::bucket::{AbsentBucket, DebtRule};
 use quorate_quota::counted::CountAction;
 use std::sync::atomic::AtomicI64;
 
@@ -10,7 +10,7 @@ fn take(id: u8) -> Take {
     // The first byte selects the shard.
     let bucket = BucketId([0, id, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
     let (cost, debt) = (Tokens::whole(5), DebtRule::default());
-    let charge = TakeCharge { bucket, shape, initial: Initial::Full, cost, enforce: true, debt };
+    let charge = TakeCharge { bucket, shape, initial: AbsentBucket::Full, cost, enforce: true, debt };
     Take::of([Charge::Bucket(charge)])
 }
 

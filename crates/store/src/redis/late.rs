@@ -143,7 +143,7 @@ mod tests {
     use super::*;
     use crate::{CountCharge, TakeCharge, TakenCharge};
     use quorate_quota::amount::Rate;
-    use quorate_quota::bucket::{BucketId, DebtRule, Initial, ReserveShape, Slide};
+    use quorate_quota::bucket::{AbsentBucket, BucketId, DebtRule, ReserveShape, Slide};
     use quorate_quota::counted::{Allowance, CountKind, CountOutcome};
 
     /// The refund of 10 tokens that left a bucket of 100 at `level`, which has refilled 4 since.
@@ -154,7 +154,7 @@ mod tests {
         let charge = TakeCharge {
             bucket: BucketId([1; 16]),
             shape,
-            initial: Initial::Full,
+            initial: AbsentBucket::Full,
             cost,
             enforce: true,
             debt,
@@ -180,7 +180,7 @@ mod tests {
         let charge = TakeCharge {
             bucket: BucketId([1; 16]),
             shape,
-            initial: Initial::Full,
+            initial: AbsentBucket::Full,
             cost,
             enforce: true,
             debt,

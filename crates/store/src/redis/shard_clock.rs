@@ -5,7 +5,7 @@
 use super::state::{RedisState, ShardState};
 use crate::{Charge, Take};
 use quorate_quota::amount::Micros;
-use quorate_quota::bucket::{Initial, InitialLevel, Liveness};
+use quorate_quota::bucket::{AbsentBucket, InitialLevel, Liveness};
 use quorate_quota::counted::Allowance;
 
 /// Start times on a shard's clock are rounded up to this, so that consecutive requests agree and can share a
@@ -68,9 +68,9 @@ impl ShardClock {
     }
 
     /// Leaves the times that are on the daemon's clock alone. They are converted when the call is sent.
-    pub(super) fn initial(self, initial: Initial) -> Initial {
-        let Initial::Level(from) = initial else { return initial };
-        Initial::Level(InitialLevel { at: self.latest(from.at), ..from })
+    pub(super) fn initial(self, initial: AbsentBucket) -> AbsentBucket {
+        let AbsentBucket::Level(from) = initial else { return initial };
+        AbsentBucket::Level(InitialLevel { at: self.latest(from.at), ..from })
     }
 }
 

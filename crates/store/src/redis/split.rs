@@ -3,7 +3,7 @@
 use super::placement::Placement;
 use crate::{Charge, CountCharge, IfLate, Take, TakeCharge, Taken};
 use quorate_quota::amount::Tokens;
-use quorate_quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial, ReserveShape};
+use quorate_quota::bucket::{AbsentBucket, BucketId, DebtRule, EXACT_MAX, ReserveShape};
 use quorate_quota::counted::CountAction;
 use std::collections::BTreeMap;
 
@@ -130,7 +130,7 @@ pub(super) fn as_dry_run(mut take: Take) -> Take {
     take.charges.push(Charge::Bucket(TakeCharge {
         bucket,
         shape,
-        initial: Initial::Full,
+        initial: AbsentBucket::Full,
         cost,
         enforce: true,
         debt,
@@ -149,7 +149,7 @@ mod tests {
         let charge = |cost| TakeCharge {
             bucket: BucketId([1; 16]),
             shape: ReserveShape::default(),
-            initial: Initial::Full,
+            initial: AbsentBucket::Full,
             cost: Tokens::whole(cost),
             enforce: true,
             debt: DebtRule::default(),

@@ -20,7 +20,8 @@ use coverage::Coverage;
 use fred::prelude::*;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{
-    self, BucketId, DatasetOrigin, DebtRule, Initial, Lease, LeaseEnd, ReserveShape, StoreWindow, WindowStart,
+    self, AbsentBucket, BucketId, DatasetOrigin, DebtRule, Lease, LeaseEnd, ReserveShape, StoreWindow,
+    WindowStart,
 };
 use quorate_quota::calendar::Window;
 use quorate_quota::lease_times::STORED_LEASE_MAX;
@@ -142,7 +143,7 @@ async fn quota_key_lives_until_its_window_ends() {
     {
         let bucket = BucketId([u8::try_from(i).unwrap(); 16]);
         let window = Window { start: Micros(trace.now - began_ago), end: Micros(trace.now + ends_in) };
-        let initial = Initial::Window(StoreWindow::between(window.start, window.end));
+        let initial = AbsentBucket::Window(StoreWindow::between(window.start, window.end));
         let debt = DebtRule::default();
         let take =
             |cost| TakeCharge { bucket, shape, initial, cost: Tokens::whole(cost), enforce: true, debt };
@@ -187,7 +188,8 @@ async fn bucket_key_lives_until_the_bucket_is_full() {
         let cost = Tokens::whole(100);
         let mut batch = TakeBatch::default();
         let debt = DebtRule::default();
-        let charges = vec![TakeCharge { bucket, shape, initial: Initial::Full, cost, enforce: true, debt }];
+        let charges =
+            vec![TakeCharge { bucket, shape, initial: AbsentBucket::Full, cost, enforce: true, debt }];
         batch.push(&Take::of(charges.into_iter().map(Charge::Bucket)));
         let (_, call, layout) = batch.into_call(&trace.keys, time_range, CallOptions::default());
         let answer = trace.run(&scripts.take, call).await.unwrap();
@@ -207,7 +209,7 @@ async fn bucket_key_lives_until_the_bucket_is_full() {
             end: LeaseEnd::At(deadline),
             ..Lease::default()
         };
-        let install = Install { bucket, shape, initial: Initial::Full, lease, permits: None };
+        let install = Install { bucket, shape, initial: AbsentBucket::Full, lease, permits: None };
         let answer = trace.run(&scripts.install, trace.keys.install(time_range, &[install])).await.unwrap();
         assert_eq!(wire::decode_install(answer, 1).unwrap(), [Tokens::whole(300)]);
         let left: i64 = client.pttl(trace.keys.bucket(&bucket)).await.unwrap();
@@ -222,7 +224,8 @@ async fn bucket_key_lives_until_the_bucket_is_full() {
         for costs in [&[][..], &[1], &[1, 2]] {
             let mut batch = TakeBatch::default();
             for cost in costs.iter().copied().map(Tokens::whole) {
-                let charge = TakeCharge { bucket, shape, initial: Initial::Full, cost, enforce: true, debt };
+                let charge =
+                    TakeCharge { bucket, shape, initial: AbsentBucket::Full, cost, enforce: true, debt };
                 batch.push(&Take::of([Charge::Bucket(charge)]));
             }
             trace
@@ -252,7 +255,7 @@ async fn a_key_is_patched_only_while_its_lifetime_covers_its_bucket() {
         let now = period + Micros::millis(after_ms);
         let _: () = client.set("now", now.0.to_string(), None, None, false).await.unwrap();
         let (mut batch, cost) = (TakeBatch::default(), Tokens::whole(cost));
-        let charge = TakeCharge { bucket, shape, initial: Initial::Full, cost, enforce: true, debt };
+        let charge = TakeCharge { bucket, shape, initial: AbsentBucket::Full, cost, enforce: true, debt };
         batch.push(&Take::of([Charge::Bucket(charge)]));
         trace
             .run(&scripts.take, batch.into_call(&trace.keys, (now, now), CallOptions::default()).1)
@@ -277,7 +280,7 @@ async fn a_long_quota_gets_a_new_lifetime_every_ten_minutes() {
     let windows =
         [(start, hours(24), seldom), (start, hours(23), often), (WindowStart::Accounted, hours(24), often)];
     for (number, (start, end, expected)) in (0..).zip(windows) {
-        let (bucket, initial) = (BucketId([number; 16]), Initial::Window(StoreWindow { start, end }));
+        let (bucket, initial) = (BucketId([number; 16]), AbsentBucket::Window(StoreWindow { start, end }));
         let mut are_patches = Vec::new();
         for now in [0, 1, 5, 599, 600].map(|seconds| began + Micros::seconds(seconds)) {
             let _: () = client.set("now", now.0.to_string(), None, None, false).await.unwrap();
@@ -308,7 +311,7 @@ async fn the_keys_of_a_flood_expire_over_half_a_minute() {
         let (mut batch, buckets) = (TakeBatch::default(), [call, !call].map(|n| BucketId([n; 16])));
         // In every second batch, both buckets end at the same level.
         for (bucket, cost) in buckets.into_iter().zip([1, 1 + i64::from(call % 2)].map(Tokens::whole)) {
-            let charge = TakeCharge { bucket, shape, initial: Initial::Full, cost, enforce: true, debt };
+            let charge = TakeCharge { bucket, shape, initial: AbsentBucket::Full, cost, enforce: true, debt };
             batch.push(&Take::of([Charge::Bucket(charge)]));
         }
         let (_, call, _) =
@@ -334,7 +337,7 @@ async fn after_data_loss_a_refunded_key_lives_until_absent_buckets_are_full() {
     for costs in [&[-1_000][..], &[1], &[1, 2]] {
         let mut batch = TakeBatch::default();
         for cost in costs.iter().copied().map(Tokens::whole) {
-            let charge = TakeCharge { bucket, shape, initial: Initial::Full, cost, enforce: true, debt };
+            let charge = TakeCharge { bucket, shape, initial: AbsentBucket::Full, cost, enforce: true, debt };
             batch.push(&Take::of([Charge::Bucket(charge)]));
         }
         let (_, call, layout) =

@@ -7,7 +7,7 @@ use crate::{
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{
-    Bucket, BucketId, DebtRule, EXACT_MAX, Initial, InitialLevel, Moment, Refill, ShrinkTarget,
+    AbsentBucket, Bucket, BucketId, DebtRule, EXACT_MAX, InitialLevel, Moment, Refill, ShrinkTarget,
 };
 use quorate_quota::counted::{Allowance, CountAction, CountKind, CountState};
 use std::collections::BTreeMap;
@@ -105,7 +105,7 @@ fn keep_levels(again: &mut Take, taken: &Taken, levels: &mut BTreeMap<BucketId, 
         let cost = if taken.is_skipped() { Tokens::ZERO } else { charge.cost };
         let level = *levels.entry(charge.bucket).or_insert((outcome.level + cost).or_zero());
         if matches!(charge.shape.refill, Refill::At(_)) && level < charge.shape.cap {
-            charge.initial = Initial::Level(InitialLevel { level, at: taken.now });
+            charge.initial = AbsentBucket::Level(InitialLevel { level, at: taken.now });
         }
     }
 }

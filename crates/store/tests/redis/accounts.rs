@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use quorate_quota::amount::Micros;
-use quorate_quota::bucket::{Initial, ReserveShape, StoreWindow};
+use quorate_quota::bucket::{AbsentBucket, ReserveShape, StoreWindow};
 use quorate_quota::calendar::Window;
 use quorate_store::accounts::Accounts;
 use quorate_store::redis::RedisStore;
@@ -25,7 +25,7 @@ fn quota_request(tenant: u8, cost: i64, enforce: bool) -> Take {
 
 /// A request on several quotas. Each bucket's capacity is the region's share.
 pub fn quotas_request(all: &[TestBucket], cost: i64) -> Take {
-    let initial = Initial::Window(StoreWindow::between(WHOLE_TEST.start, WHOLE_TEST.end));
+    let initial = AbsentBucket::Window(StoreWindow::between(WHOLE_TEST.start, WHOLE_TEST.end));
     let charge =
         |b: &TestBucket| TakeCharge { shape: ReserveShape::windowed(b.shape.cap), initial, ..b.charge(cost) };
     let now = TODAY.start + Micros::seconds(3_600);

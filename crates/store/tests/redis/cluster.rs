@@ -9,7 +9,7 @@ use crate::support::*;
 use fred::prelude::*;
 use futures::future::join_all;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{Initial, Lease, LeaseEnd, ShrinkTarget};
+use quorate_quota::bucket::{AbsentBucket, Lease, LeaseEnd, ShrinkTarget};
 use quorate_quota::counted::{Allowance, CountAction, CountKind, LeasedPermits, PermitId};
 use quorate_store::ReceiptAction::{Issue, Settle};
 use quorate_store::ReceiptOutcome::{Applied, Found, NoRoom};
@@ -294,7 +294,7 @@ async fn leases_reach_every_shard(store: &RedisStore) {
     };
     let installs = (0..12).map(|shard| {
         let b = on_shard(shard + 24, 10);
-        Install { bucket: b.id, shape: b.shape, initial: Initial::Full, lease, permits: None }
+        Install { bucket: b.id, shape: b.shape, initial: AbsentBucket::Full, lease, permits: None }
     });
     assert_eq!(store.install(installs.collect()).await.unwrap(), [Tokens::whole(15); 12]);
     // Permits and token buckets share a call, and the answers keep their order.
@@ -308,7 +308,7 @@ async fn leases_reach_every_shard(store: &RedisStore) {
     let requests = (0..12).map(of).map(|(b, permits)| Prepare {
         bucket: b.id,
         shape: b.shape,
-        initial: Initial::Full,
+        initial: AbsentBucket::Full,
         seq: 1,
         keep: permits.map_or(KeptLease::Lease(ShrinkTarget::RESERVE), |allowance| KeptLease::Permits {
             allowance,
@@ -323,7 +323,7 @@ async fn leases_reach_every_shard(store: &RedisStore) {
     let installs = (0..12).map(of).map(|(b, permits)| Install {
         bucket: b.id,
         shape: b.shape,
-        initial: Initial::Full,
+        initial: AbsentBucket::Full,
         lease,
         permits,
     });

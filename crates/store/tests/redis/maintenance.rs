@@ -7,7 +7,7 @@ use crate::suite::receipts::{LIMITS, send, step};
 use crate::suite::usage::counting;
 use crate::support::*;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{Initial, Lease, LeaseEnd, ReserveShape, StoreWindow, WindowStart};
+use quorate_quota::bucket::{AbsentBucket, Lease, LeaseEnd, ReserveShape, StoreWindow, WindowStart};
 use quorate_quota::counted::{CountAction, CountKind};
 use quorate_store::ReceiptAction::{Issue, Read, Settle};
 use quorate_store::link::{OtherDaemons, ReplicaLink, SIGNED_OFF};
@@ -178,7 +178,7 @@ async fn what_the_pool_has_granted_is_there_again_and_what_it_got_back_is_gone()
     let (store, first) = full_store(&redis.config()).await;
     let window =
         StoreWindow { start: WindowStart::Accounted, end: quorate_clock::now() + Micros::seconds(900) };
-    let (shape, initial) = (ReserveShape::windowed(Tokens::whole(10)), Initial::Window(window));
+    let (shape, initial) = (ReserveShape::windowed(Tokens::whole(10)), AbsentBucket::Window(window));
     let quota = TestBucket { shape, initial, ..bucket(1, 0, 0) };
     let prepare = |seq, tokens| {
         let keep = KeptLease::Allotment { tokens: Tokens::whole(tokens), counted: Tokens::ZERO };

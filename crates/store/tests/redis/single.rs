@@ -4,7 +4,7 @@ use crate::suite::suite;
 use crate::support::*;
 use fred::prelude::*;
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::bucket::{Initial, Lease, LeaseEnd};
+use quorate_quota::bucket::{AbsentBucket, Lease, LeaseEnd};
 use quorate_store::redis::{RedisConfig, RedisConfigError, RedisStore};
 use quorate_store::{AnyStore, Install, Store, StoreError};
 use std::io::{Read, Write};
@@ -172,7 +172,7 @@ async fn daemon_restart_keeps_levels_but_drops_leases() {
         end: LeaseEnd::At(deadline),
         ..Lease::default()
     };
-    let install = Install { bucket: b.id, shape: b.shape, initial: Initial::Full, lease, permits: None };
+    let install = Install { bucket: b.id, shape: b.shape, initial: AbsentBucket::Full, lease, permits: None };
     assert_eq!(store.install(vec![install]).await.unwrap(), [Tokens::whole(26)]);
     close(&store).await;
     assert_eq!(spend(&store, b, 1).await, Err(StoreError::Unavailable));

@@ -2,7 +2,7 @@
 
 use super::support::*;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{BucketId, Initial, Lease, LeaseEnd, ReserveShape};
+use quorate_quota::bucket::{AbsentBucket, BucketId, Lease, LeaseEnd, ReserveShape};
 use quorate_quota::counted::{Allowance, CountAction, CountKind, CountOutcome, LeasedPermits, PermitId};
 use quorate_store::resend::takes_again;
 use quorate_store::{
@@ -130,7 +130,7 @@ async fn leased_permits(store: &AnyStore) {
         let request = Prepare {
             bucket: c.id,
             shape: ReserveShape::default(),
-            initial: Initial::Full,
+            initial: AbsentBucket::Full,
             seq,
             keep: KeptLease::Permits { allowance: c.allowance, permits: Tokens::whole(hold) },
         };
@@ -142,7 +142,7 @@ async fn leased_permits(store: &AnyStore) {
             Lease { seq, burst: Tokens::whole(burst), end: LeaseEnd::At(deadline), ..Lease::default() };
         let shape = ReserveShape::default();
         let install =
-            Install { bucket: c.id, shape, initial: Initial::Full, lease, permits: Some(c.allowance) };
+            Install { bucket: c.id, shape, initial: AbsentBucket::Full, lease, permits: Some(c.allowance) };
         store.install(vec![install]).await.unwrap()[0].floor()
     };
     let (span, none) = (c.allowance.span, Micros::ZERO);

@@ -3,7 +3,7 @@
 use super::prepare;
 use super::support::*;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{BucketId, Incarnation, Initial, Lease, LeaseEnd, Liveness, Part};
+use quorate_quota::bucket::{AbsentBucket, BucketId, Incarnation, Lease, LeaseEnd, Liveness, Part};
 use quorate_store::{AnyStore, Install, RegionStore, Session, Store, StoreError};
 
 pub const HOUR: Micros = Micros::seconds(3_600);
@@ -33,7 +33,7 @@ pub async fn lease_keeping(
         let install = |b: &TestBucket| Install {
             bucket: b.id,
             shape: b.shape,
-            initial: Initial::Full,
+            initial: AbsentBucket::Full,
             lease,
             permits: None,
         };

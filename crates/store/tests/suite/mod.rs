@@ -9,7 +9,7 @@ pub mod usage;
 
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{
-    BucketId, History, Initial, InitialLevel, Lease, LeaseEnd, ReserveShape, ShrinkTarget, Slowdowns,
+    AbsentBucket, BucketId, History, InitialLevel, Lease, LeaseEnd, ReserveShape, ShrinkTarget, Slowdowns,
     StoreWindow,
 };
 use quorate_quota::calendar::Window;
@@ -230,12 +230,13 @@ async fn idle_buckets_are_refilled_through_their_history(store: &AnyStore) {
 async fn absent_bucket_starts_at_its_initial_level(store: &AnyStore) {
     let now = store.now();
     let mut b = bucket(12, 1, 1_000);
-    b.initial = Initial::Level(InitialLevel { level: Tokens::whole(7), at: now - Micros::seconds(100) });
+    b.initial = AbsentBucket::Level(InitialLevel { level: Tokens::whole(7), at: now - Micros::seconds(100) });
     let (_, level) = spend(store, b, 0).await.unwrap();
     // In a Redis Cluster, converting between clocks costs a little refill.
     assert!((106..200).contains(&level), "{level}");
     let mut b = bucket(13, 1, 1_000);
-    b.initial = Initial::Level(InitialLevel { level: Tokens::whole(7), at: now + Micros::seconds(3_600) });
+    b.initial =
+        AbsentBucket::Level(InitialLevel { level: Tokens::whole(7), at: now + Micros::seconds(3_600) });
     assert_eq!(spend(store, b, 8).await, Ok((false, 7)));
 }
 
@@ -259,7 +260,7 @@ async fn a_lowered_quota_counts_what_was_spent(store: &AnyStore) {
     let of = |number: u16, cap, window: Window| TestBucket {
         id: BucketId((1_u128 << 64 | u128::from(number)).to_le_bytes()),
         shape: ReserveShape::windowed(Tokens::whole(cap)),
-        initial: Initial::Window(StoreWindow::between(window.start, window.end)),
+        initial: AbsentBucket::Window(StoreWindow::between(window.start, window.end)),
     };
     assert_eq!(spend(store, of(1, 80, window), 35).await, Ok((true, 45)));
     assert_eq!(spend(store, of(1, 10, window), 0).await, Ok((false, -25)));

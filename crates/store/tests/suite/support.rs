@@ -1,7 +1,7 @@
 //! Shorthands for requests, and for waiting.
 
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::bucket::{BucketId, DebtRule, Initial, ReserveShape};
+use quorate_quota::bucket::{AbsentBucket, BucketId, DebtRule, ReserveShape};
 use quorate_store::{AnyStore, Charge, ChargeOutcome, Store, StoreError, Take, TakeCharge, Taken};
 use quorate_testing::{HANG, eventually, hold};
 
@@ -31,13 +31,13 @@ pub async fn whole(store: &AnyStore) -> &AnyStore {
 pub struct TestBucket {
     pub id: BucketId,
     pub shape: ReserveShape,
-    pub initial: Initial,
+    pub initial: AbsentBucket,
 }
 
 /// Bucket `id`, with a rate and a capacity in whole tokens.
 pub fn bucket(id: u8, rate: i64, cap: i64) -> TestBucket {
     let shape = ReserveShape::refilling(Rate::per_second(rate), Tokens::whole(cap));
-    TestBucket { id: BucketId([id; 16]), shape, initial: Initial::Full }
+    TestBucket { id: BucketId([id; 16]), shape, initial: AbsentBucket::Full }
 }
 
 /// A bucket on shard `shard % 12`, which the first two bytes of its id select.

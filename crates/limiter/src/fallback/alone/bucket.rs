@@ -11,7 +11,7 @@ use crate::steps::store_call::{self, local_id};
 use crate::{judge, look};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{BucketId, DebtRule, Initial, ReserveShape};
+use quorate_quota::bucket::{AbsentBucket, BucketId, DebtRule, ReserveShape};
 use quorate_quota::calendar::Window;
 use quorate_store::{Charge, ChargeOutcome, Store, StoreError, Take, TakeCharge, TakenCharge};
 
@@ -22,12 +22,12 @@ const ATTEMPTS: usize = 3;
 struct BucketSide<'a, S> {
     store: &'a S,
     policy: &'a ActivePolicy,
-    stored: (BucketId, ReserveShape, Initial),
+    stored: (BucketId, ReserveShape, AbsentBucket),
 }
 
 impl<'a, S: Store> BucketSide<'a, S> {
     fn local(store: &'a S, policy: &'a ActivePolicy, bucket: BucketId) -> Self {
-        Self { store, policy, stored: (local_id(bucket), policy.whole_shape(), Initial::Full) }
+        Self { store, policy, stored: (local_id(bucket), policy.whole_shape(), AbsentBucket::Full) }
     }
 
     fn pooled(store: &'a S, policy: &'a ActivePolicy, bucket: BucketId) -> Self {
@@ -81,7 +81,7 @@ pub(super) async fn take_over<S: Store>(
     let (local, pooled) =
         (BucketSide::local(store, policy, bucket), BucketSide::pooled(store, policy, bucket));
     let (read, now) = local.read().await?;
-    if core.faults().lack_of(whole, Initial::Full, now).is_positive()
+    if core.faults().lack_of(whole, AbsentBucket::Full, now).is_positive()
         && (!core.link().is_cut_off() || read.level < pooled.read().await?.0.level)
     {
         return Ok(false);
@@ -119,7 +119,7 @@ pub(super) async fn hand_back<S: Store>(
 ) -> Result<(), StoreError> {
     let (whole, pooled) = (policy.whole_shape(), BucketSide::pooled(store, policy, bucket));
     let (local, now) = BucketSide::local(store, policy, bucket).read().await?;
-    let left = local.level + core.faults().lack_of(whole, Initial::Full, now);
+    let left = local.level + core.faults().lack_of(whole, AbsentBucket::Full, now);
     if left >= whole.cap || policy.period.is_some() || planted(Bug::LocalUseForgotten) {
         return Ok(());
     }

@@ -3,7 +3,7 @@ use crate::Decide as _;
 use crate::calls::Call;
 use crate::demand::RequestState;
 use crate::testing::{Region, policy};
-use quorate_quota::bucket::{DebtRule, Initial, InitialLevel, Refill};
+use quorate_quota::bucket::{AbsentBucket, DebtRule, InitialLevel, Refill};
 use quorate_quota::matching::{Request, Subject};
 use quorate_quota::policy::{Mode, Policy};
 use quorate_quota::verdict::Reason;
@@ -20,7 +20,7 @@ fn charge(cost: Tokens) -> TakeCharge {
     TakeCharge {
         bucket: BUCKET,
         shape,
-        initial: Initial::Full,
+        initial: AbsentBucket::Full,
         cost,
         enforce: true,
         debt: DebtRule::default(),
@@ -104,7 +104,7 @@ fn an_entry_matches_only_the_same_bucket_and_shape() {
     assert!(other(&|_| ()).is_some());
     assert_eq!(other(&|c| c.shape.refill = Refill::At(Rate::per_second(11))), None);
     assert_eq!(other(&|c| c.shape.cap = Tokens::whole(9)), None);
-    assert_eq!(other(&|c| c.initial = Initial::Level(InitialLevel::default())), None);
+    assert_eq!(other(&|c| c.initial = AbsentBucket::Level(InitialLevel::default())), None);
     assert_eq!(other(&|c| c.bucket = BucketId([8; 16])), None);
     // Another bucket in the same slot.
     assert_eq!(other(&|c| c.bucket.0[15] = 0), None);

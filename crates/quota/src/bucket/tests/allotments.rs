@@ -2,7 +2,7 @@
 
 use crate::amount::{Micros, Rate, Tokens};
 use crate::bucket::{
-    Bucket, BucketCharge, DatasetOrigin, DebtRule, Initial, Lease, LeaseEnd, Moment, ReserveShape,
+    AbsentBucket, Bucket, BucketCharge, DatasetOrigin, DebtRule, Lease, LeaseEnd, Moment, ReserveShape,
     StoreWindow, WindowStart, take, write_off,
 };
 use crate::calendar::Window;
@@ -20,7 +20,7 @@ fn bucket(reserve: i64) -> (ReserveShape, Bucket) {
         shape,
         Bucket::absent(
             shape,
-            Initial::Window(StoreWindow::between(HOUR.start, HOUR.end)),
+            AbsentBucket::Window(StoreWindow::between(HOUR.start, HOUR.end)),
             full,
             Micros::seconds(1),
         ),
@@ -112,7 +112,7 @@ fn a_new_bucket_starts_from_the_pools_total_without_its_tokens() {
 fn prepaid_credit_that_was_marked_as_lost_gets_its_overshoot() {
     let load = |stored, start, cap| {
         let (shape, initial) =
-            (ReserveShape::windowed(Tokens(cap)), Initial::Window(StoreWindow { start, end: HOUR.end }));
+            (ReserveShape::windowed(Tokens(cap)), AbsentBucket::Window(StoreWindow { start, end: HOUR.end }));
         Bucket::load(stored, shape, initial, DatasetOrigin::default(), 1, at(1))
     };
     let marked = load(None, WindowStart::At(Micros::ZERO), 0);

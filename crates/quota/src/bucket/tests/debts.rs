@@ -2,7 +2,7 @@
 
 use crate::amount::{Micros, Rate, Tokens};
 use crate::bucket::{
-    Bucket, BucketCharge, DatasetOrigin, DebtRule, Initial, InitialLevel, Moment, ReserveShape, take,
+    AbsentBucket, Bucket, BucketCharge, DatasetOrigin, DebtRule, InitialLevel, Moment, ReserveShape, take,
     write_off,
 };
 
@@ -11,7 +11,7 @@ const FULL: DatasetOrigin = DatasetOrigin { start: Micros::ZERO, full: true };
 
 fn bucket(rate: i64, cap: i64) -> Bucket {
     let shape = ReserveShape::refilling(Rate::per_second(rate), Tokens::whole(cap));
-    Bucket::absent(shape, Initial::Full, FULL, Micros::ZERO)
+    Bucket::absent(shape, AbsentBucket::Full, FULL, Micros::ZERO)
 }
 
 fn fitting(bucket: usize, cost: i64) -> BucketCharge {
@@ -75,7 +75,7 @@ fn charge_leaves_tokens_for_other_regions_debts() {
     assert!(take(&mut one, &[charge(2, 8)]).0);
     assert_eq!(levels(&one), [8]);
     // The pool covers this region's debt, so a zero-cost check need not wait for the tokens to arrive.
-    let initial = Initial::Level(InitialLevel { level: Tokens::ZERO, at: Micros::ZERO });
+    let initial = AbsentBucket::Level(InitialLevel { level: Tokens::ZERO, at: Micros::ZERO });
     let shape = one[0].shape();
     let mut one = [Bucket::absent(shape, initial, FULL, Micros::ZERO)];
     take(&mut one, &[always(0, 5, 10)]);

@@ -2,14 +2,14 @@
 
 use super::{FULL, SESSION, at, bucket, shape};
 use crate::amount::{Micros, Rate, Tokens};
-use crate::bucket::{Bucket, History, Initial, Moves, ReserveShape, STEPS_MAX};
+use crate::bucket::{AbsentBucket, Bucket, History, Moves, ReserveShape, STEPS_MAX};
 
 /// The level in this `second`, after `changes` in theirs.
 fn level(mut bucket: Bucket, changes: &[(i64, ReserveShape)], second: i64) -> i64 {
     let changes = Vec::from_iter(changes.iter().map(|(at, shape)| (Micros::seconds(*at), *shape)));
     let (last, shape) = changes[changes.len() - 1];
     bucket.catch_up(&History::new(&changes), FULL, SESSION, at(second));
-    Bucket::load(Some(bucket), shape, Initial::Changed(last), FULL, SESSION, at(second)).level().floor()
+    Bucket::load(Some(bucket), shape, AbsentBucket::Changed(last), FULL, SESSION, at(second)).level().floor()
 }
 
 /// An empty bucket that was last written in this `second`.

@@ -3,7 +3,7 @@
 use super::{FULL, SESSION, at, bucket, lease, shape};
 use crate::amount::{Micros, Rate, Tokens};
 use crate::bucket::{
-    Bucket, Incarnation, Initial, KEEP_MARGIN, Lease, LeaseEnd, Liveness, Part, SESSIONS_PER_NODE,
+    AbsentBucket, Bucket, Incarnation, KEEP_MARGIN, Lease, LeaseEnd, Liveness, Part, SESSIONS_PER_NODE,
     ShrinkTarget,
 };
 use crate::lease_times::{KEPT_IN_STORE, LEASE_MAX, STORED_LEASE_MAX};
@@ -22,7 +22,7 @@ fn live(incarnation: u64, until: i64) -> Option<Liveness> {
 }
 
 fn load(b: Bucket, liveness: Option<Liveness>, session: u64, second: i64) -> Bucket {
-    Bucket::load(Some(b.extended(liveness)), shape(0, 5), Initial::Full, FULL, session, at(second))
+    Bucket::load(Some(b.extended(liveness)), shape(0, 5), AbsentBucket::Full, FULL, session, at(second))
 }
 
 #[test]

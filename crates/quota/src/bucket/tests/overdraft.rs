@@ -3,7 +3,7 @@
 use super::{FULL, SESSION, at, lease};
 use crate::amount::{Micros, Rate, Tokens};
 use crate::bucket::{
-    Bucket, BucketCharge, DebtRule, Initial, Moves, Overdraw, ReserveShape, ShrinkTarget, Slide, take,
+    AbsentBucket, Bucket, BucketCharge, DebtRule, Moves, Overdraw, ReserveShape, ShrinkTarget, Slide, take,
 };
 
 /// A reserve of this many `own` tokens, which refills one a second.
@@ -13,7 +13,7 @@ fn shape(own: i64, overdraft: i64) -> ReserveShape {
 }
 
 fn full(shape: ReserveShape) -> Bucket {
-    Bucket::absent(shape, Initial::Full, FULL, Micros::ZERO)
+    Bucket::absent(shape, AbsentBucket::Full, FULL, Micros::ZERO)
 }
 
 /// Takes single tokens until one is denied, and counts them.
@@ -137,7 +137,7 @@ fn a_decision_that_is_behind_a_sliding_limit_s_move_has_only_the_lease() {
     let slide = Slide { span: Micros::seconds(60), grain: Micros::seconds(1) };
     let before = ReserveShape::sliding(slide, Tokens::whole(5));
     let after = ReserveShape::sliding(slide, Tokens::whole(1)).after(Moves { count: 1, ..Moves::default() });
-    let load = |stored, shape| Bucket::load(stored, shape, Initial::Full, FULL, SESSION, at(0));
+    let load = |stored, shape| Bucket::load(stored, shape, AbsentBucket::Full, FULL, SESSION, at(0));
     let mut bucket = load(None, after);
     bucket.install(&lease(1, 0, 0, 9), SESSION, at(0));
     let behind = bucket.shape_for_decision(before);
@@ -187,7 +187,7 @@ fn a_bucket_that_missed_a_move_has_its_new_whole_rate_since_its_limit_changed() 
     let mut bucket = full(ReserveShape::refilling(Rate::per_second(10), Tokens::whole(100)));
     assert_eq!(drain(&mut bucket, None), 100);
     let moves = Moves { count: 1, pool: Tokens::whole(90), rate: Rate::per_second(3) };
-    let (slower, changed) = (shape(10, 0).after(moves), Initial::Changed(Micros::seconds(2)));
+    let (slower, changed) = (shape(10, 0).after(moves), AbsentBucket::Changed(Micros::seconds(2)));
     let bucket = Bucket::load(Some(bucket), slower, changed, FULL, SESSION, at(7));
     assert_eq!(bucket.level().floor() + 90, 2 * 10 + 5 * (1 + 3));
 }
@@ -195,8 +195,9 @@ fn a_bucket_that_missed_a_move_has_its_new_whole_rate_since_its_limit_changed() 
 #[test]
 fn a_rate_counts_from_the_time_of_its_change_if_that_is_known() {
     let of_rate = |rate| ReserveShape::refilling(Rate::per_second(rate), Tokens::whole(100));
-    let changed = Initial::Changed(Micros::seconds(3));
-    for (old, new, initial, level) in [(10, 1, changed, 32), (1, 10, changed, 23), (10, 1, Initial::Full, 5)]
+    let changed = AbsentBucket::Changed(Micros::seconds(3));
+    for (old, new, initial, level) in
+        [(10, 1, changed, 32), (1, 10, changed, 23), (10, 1, AbsentBucket::Full, 5)]
     {
         let mut bucket = full(of_rate(old));
         assert_eq!(drain(&mut bucket, None), 100);
@@ -210,7 +211,7 @@ fn a_larger_burst_keeps_the_refill_from_before_the_rate_fell() {
     let of = |rate, burst| ReserveShape::refilling(Rate::per_second(rate), Tokens::whole(burst));
     let mut bucket = full(of(10, 100));
     assert_eq!(drain(&mut bucket, None), 100);
-    let changed = Initial::Changed(Micros::seconds(3));
+    let changed = AbsentBucket::Changed(Micros::seconds(3));
     assert_eq!(Bucket::load(Some(bucket), of(1, 200), changed, FULL, SESSION, at(5)).level().floor(), 32);
 }
 
@@ -220,6 +221,6 @@ fn an_empty_lease_does_not_hold_a_larger_burst_back() {
     bucket.fence(1, SESSION, at(0));
     bucket.install(&lease(1, 0, 0, 9), SESSION, at(0));
     bucket.shrink(ShrinkTarget::RESERVE);
-    let bucket = Bucket::load(Some(bucket), shape(10, 0), Initial::Full, FULL, SESSION, at(4));
+    let bucket = Bucket::load(Some(bucket), shape(10, 0), AbsentBucket::Full, FULL, SESSION, at(4));
     assert_eq!(bucket.level().floor(), 9);
 }

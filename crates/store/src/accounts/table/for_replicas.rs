@@ -4,7 +4,7 @@ use super::{Accounts, CLOCK_SLACK, Opening};
 use crate::accounts::account::{Account, Dataset, OpenRequest, Opened, is_overdue};
 use crate::{ChargeWindow, TakeCharge};
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{DebtRule, Initial, ReserveShape, StoreWindow};
+use quorate_quota::bucket::{AbsentBucket, DebtRule, ReserveShape, StoreWindow};
 
 /// How long replicas remember that a bucket is closed. The region's first join opens it.
 const CLOSED_LIFETIME: Micros = Micros::seconds(1);
@@ -44,7 +44,7 @@ impl Accounts {
             past,
         };
         let (shape, initial, debt) =
-            (ReserveShape::windowed(share), Initial::Window(for_store), DebtRule::default());
+            (ReserveShape::windowed(share), AbsentBucket::Window(for_store), DebtRule::default());
         let charge = &TakeCharge { bucket, shape, initial, cost: Tokens(1), enforce: true, debt };
         self.open_for(charge, window, dataset);
         self.finish(charge);

@@ -6,7 +6,7 @@ use crate::memory::MemoryStore;
 use crate::{AccountedCharges, Charge, ChargeWindow, Store, Take, TakeCharge};
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{BucketId, DebtRule, Initial, ReserveShape, StoreWindow, WindowStart};
+use quorate_quota::bucket::{AbsentBucket, BucketId, DebtRule, ReserveShape, StoreWindow, WindowStart};
 use quorate_quota::calendar::Window;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -98,7 +98,7 @@ fn request(tenant: u8, share: i64, cost: i64, start: WindowStart) -> Take {
     let charge = TakeCharge {
         bucket: BucketId([tenant; 16]),
         shape: ReserveShape::windowed(Tokens::whole(share)),
-        initial: Initial::Window(StoreWindow { start, end: clock::now() + DAY }),
+        initial: AbsentBucket::Window(StoreWindow { start, end: clock::now() + DAY }),
         cost: Tokens::whole(cost),
         enforce: true,
         debt: DebtRule::default(),

@@ -15,8 +15,8 @@ use fred::prelude::*;
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{
-    BucketId, DebtRule, Incarnation, Initial, Lease, LeaseEnd, Liveness, Part, ReserveShape, ShrinkTarget,
-    Slide, StoreWindow,
+    AbsentBucket, BucketId, DebtRule, Incarnation, Lease, LeaseEnd, Liveness, Part, ReserveShape,
+    ShrinkTarget, Slide, StoreWindow,
 };
 use quorate_quota::counted::{Allowance, CountAction, CountKind, PermitId};
 use rand::Rng;
@@ -101,19 +101,19 @@ impl Limit {
         BucketId(id.try_into().unwrap())
     }
 
-    fn bucket(self, now: Micros) -> (BucketId, ReserveShape, Initial) {
+    fn bucket(self, now: Micros) -> (BucketId, ReserveShape, AbsentBucket) {
         let (cap, span) = (Tokens::whole(self.size()), self.span());
         match KINDS[self.kind] {
             Kind::Slots => {
                 let slide = Slide { span, grain: span.mul_div(1, 60) };
-                (self.id(0), ReserveShape::sliding(slide, Tokens(self.size())), Initial::Full)
+                (self.id(0), ReserveShape::sliding(slide, Tokens(self.size())), AbsentBucket::Full)
             }
             Kind::Quota => {
                 let start = Micros(now.0 - now.0 % QUOTA_WINDOW.0);
                 let window = StoreWindow::between(start, start + QUOTA_WINDOW);
-                (self.id(start.0), ReserveShape::windowed(cap), Initial::Window(window))
+                (self.id(start.0), ReserveShape::windowed(cap), AbsentBucket::Window(window))
             }
-            _ => (self.id(0), ReserveShape::refilling(self.rate(), cap), Initial::Full),
+            _ => (self.id(0), ReserveShape::refilling(self.rate(), cap), AbsentBucket::Full),
         }
     }
 

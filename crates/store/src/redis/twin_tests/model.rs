@@ -4,7 +4,7 @@ use crate::resend::PrepareAgain;
 use crate::{Charge, Install, Prepare, Prepared, Take, Taken, TakenCharge};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{
-    self, Bucket, BucketCharge, BucketId, DatasetOrigin, Initial, Liveness, Moment, ReserveShape,
+    self, AbsentBucket, Bucket, BucketCharge, BucketId, DatasetOrigin, Liveness, Moment, ReserveShape,
     take_unconditional, write_off,
 };
 use quorate_quota::counted::{self, Allowance, CountKind, CountState, LeasedPermits};
@@ -25,7 +25,7 @@ impl BucketModel {
         &self,
         id: BucketId,
         shape: ReserveShape,
-        initial: Initial,
+        initial: AbsentBucket,
         when: Moment,
     ) -> Bucket {
         let stored = self.buckets.get(&id).map(|stored| stored.clone().extended(self.liveness));
@@ -88,7 +88,7 @@ impl BucketModel {
             charges.push(BucketCharge { bucket, cost: c.cost, enforce: c.enforce, debt: c.debt });
         }
         let leased_permits =
-            |id| LeasedPermits::of(&self.advanced(id, ReserveShape::default(), Initial::Full, when));
+            |id| LeasedPermits::of(&self.advanced(id, ReserveShape::default(), AbsentBucket::Full, when));
         let drafted = counts.check(take, self.dataset_origin, leased_permits, when);
         let before = advanced.clone();
         let (mut allowed, fits) = bucket::take(&mut advanced, &charges);

@@ -15,8 +15,9 @@ use bytes::Bytes;
 use fred::prelude::*;
 use quorate_quota::amount::{Micros, QUOTA_MAX, Rate, Tokens};
 use quorate_quota::bucket::{
-    BucketId, DatasetOrigin, DebtRule, EXACT_MAX, History, Initial, InitialLevel, Lease, LeaseEnd, Liveness,
-    Moment, Moves, Overdraw, ReserveShape, SESSIONS_PER_NODE, ShrinkTarget, Slide, StoreWindow, WindowStart,
+    AbsentBucket, BucketId, DatasetOrigin, DebtRule, EXACT_MAX, History, InitialLevel, Lease, LeaseEnd,
+    Liveness, Moment, Moves, Overdraw, ReserveShape, SESSIONS_PER_NODE, ShrinkTarget, Slide, StoreWindow,
+    WindowStart,
 };
 use quorate_quota::counted::leased;
 use rand::rngs::StdRng;
@@ -49,7 +50,7 @@ pub(super) struct Trace<'a> {
     slides: bool,
     /// How often the clock has leapt by a day.
     pub(super) days: u8,
-    pub(super) shapes: Vec<(ReserveShape, Initial)>,
+    pub(super) shapes: Vec<(ReserveShape, AbsentBucket)>,
     pub(super) now: i64,
     pub(super) seq: u64,
     pub(super) inputs: CountInputs,
@@ -74,7 +75,7 @@ impl<'a> Trace<'a> {
             liveness: None,
         };
         let keys = SessionKeys::new(&prefix, session, seed + 1);
-        let shapes = vec![(ReserveShape::default(), Initial::Full); 5];
+        let shapes = vec![(ReserveShape::default(), AbsentBucket::Full); 5];
         let (dataset_id, counts) = (seed + 1, CountModel::default());
         let mut trace = Self {
             calls: CallLog::new(0),
@@ -149,7 +150,7 @@ impl<'a> Trace<'a> {
             let count = self.rng.random_range(0..9_u32).saturating_sub(6);
             let moves = Moves { count, pool: cap, rate: Rate(amount) };
             let shape = ReserveShape::sliding(slide, cap).with_overdraft(overdraft).after(moves);
-            self.shapes[i] = (shape, Initial::Full);
+            self.shapes[i] = (shape, AbsentBucket::Full);
             return;
         }
         let shape = match self.rng.random_range(0..10) {
@@ -179,11 +180,11 @@ impl<'a> Trace<'a> {
             ..shape
         };
         let (amount, at) = (self.amount(), Micros(self.now + self.rng.random_range(-10_000_000..10_000_000)));
-        let window = |start| Initial::Window(StoreWindow { start, end: Micros(amount) });
+        let window = |start| AbsentBucket::Window(StoreWindow { start, end: Micros(amount) });
         let initial = match self.rng.random_range(0..10) {
-            3 | 4 if shape.refills() => Initial::Changed(at),
-            0..5 => Initial::Full,
-            _ if !shape.is_windowed() => Initial::Level(InitialLevel { level: Tokens(amount), at }),
+            3 | 4 if shape.refills() => AbsentBucket::Changed(at),
+            0..5 => AbsentBucket::Full,
+            _ if !shape.is_windowed() => AbsentBucket::Level(InitialLevel { level: Tokens(amount), at }),
             5 => window(WindowStart::LongAgo),
             6 => window(WindowStart::Accounted),
             7 => window(WindowStart::Endless),
@@ -197,7 +198,7 @@ impl<'a> Trace<'a> {
         Tokens(self.rng.random_range(0..=most))
     }
 
-    pub(super) fn bucket(&mut self) -> (BucketId, ReserveShape, Initial) {
+    pub(super) fn bucket(&mut self) -> (BucketId, ReserveShape, AbsentBucket) {
         let i = self.rng.random_range(0..5_usize);
         let (shape, initial) = self.shapes[i];
         (BucketId([u8::try_from(i).unwrap(); 16]), shape, initial)
@@ -617,7 +618,7 @@ impl<'a> Trace<'a> {
             prepares.push(Prepare {
                 bucket,
                 shape: ReserveShape::default(),
-                initial: Initial::Full,
+                initial: AbsentBucket::Full,
                 seq: self.seq,
                 keep,
             });
@@ -631,7 +632,8 @@ impl<'a> Trace<'a> {
             let prepared = self.model.prepare(prepare, None, &self.counts, when);
             let holds_more =
                 matches!(prepare.keep, KeptLease::Permits { permits, .. } if prepared.burst > permits);
-            let after = self.model.advanced(prepare.bucket, ReserveShape::default(), Initial::Full, when);
+            let after =
+                self.model.advanced(prepare.bucket, ReserveShape::default(), AbsentBucket::Full, when);
             self.coverage.kept += u64::from(holds_more && after.lease_burst_and_deadline().0.is_positive());
             expected.push(prepared);
         }
@@ -655,20 +657,27 @@ impl<'a> Trace<'a> {
                 ..Lease::default()
             };
             let shape = ReserveShape::default();
-            installs.push(Install { bucket, shape, initial: Initial::Full, lease, permits: Some(allowance) });
+            installs.push(Install {
+                bucket,
+                shape,
+                initial: AbsentBucket::Full,
+                lease,
+                permits: Some(allowance),
+            });
         }
         let call = self.keys.install_permits(time_range, &installs);
         let answer = self.run(&self.scripts.install_permits, call).await;
         let levels = answer.and_then(|answer| wire::decode_install(answer, installs.len()));
         let Some(when) = when else { return assert_eq!(levels.unwrap_err(), CallError::Clock) };
         for install in &installs {
-            let before = self.model.advanced(install.bucket, ReserveShape::default(), Initial::Full, when);
+            let before =
+                self.model.advanced(install.bucket, ReserveShape::default(), AbsentBucket::Full, when);
             let mut b = before.clone();
             b.install(&install.lease, self.model.session, when);
             self.model.put(install.bucket, before != b, b);
         }
         let expected = installs.iter().map(|install| {
-            let b = self.model.advanced(install.bucket, ReserveShape::default(), Initial::Full, when);
+            let b = self.model.advanced(install.bucket, ReserveShape::default(), AbsentBucket::Full, when);
             let (count, allowance) = self.counts.in_use(
                 install.bucket,
                 &install.permits.unwrap(),

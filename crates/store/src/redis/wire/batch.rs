@@ -15,7 +15,7 @@ use crate::{CHARGES_MAX, Charge, CountCharge, IfLate, Take, TakeCharge, UsageCha
 use bytes::{BufMut, Bytes};
 use fred::types::Key;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{BucketId, EXACT_MAX, Initial, Overdraw, ReserveShape};
+use quorate_quota::bucket::{AbsentBucket, BucketId, EXACT_MAX, Overdraw, ReserveShape};
 use quorate_quota::counted::{self, Allowance, CountAction, CountKind};
 use std::collections::hash_map::Entry;
 
@@ -41,7 +41,7 @@ pub(in crate::redis) struct TakeBatch {
     /// A request on counted limits does more than release permits, so a full Redis must refuse the batch.
     needs_memory: bool,
     /// With each one's index in `order`.
-    buckets: BucketMap<(u16, ReserveShape, Initial)>,
+    buckets: BucketMap<(u16, ReserveShape, AbsentBucket)>,
     order: Vec<BucketId>,
     shapes: Vec<u8>,
     histories: BatchHistories,
@@ -157,12 +157,12 @@ impl TakeBatch {
     }
 
     /// Converts quota windows and the times of changes from the daemon's monotonic clock to Redis' clock: see
-    /// [`Initial::on_store_clock`].
+    /// [`AbsentBucket::on_store_clock`].
     pub fn convert_times(&mut self, clock_offset: Micros) {
         self.histories.convert_times(clock_offset);
         let mut bytes = Vec::new();
         for (index, shape, initial) in self.buckets.values() {
-            if !shape.is_windowed() && !matches!(initial, Initial::Changed(_)) {
+            if !shape.is_windowed() && !matches!(initial, AbsentBucket::Changed(_)) {
                 continue;
             }
             bytes.clear();
@@ -203,7 +203,7 @@ impl TakeBatch {
         let keys = self.keys(session_keys, CallOptions { copy, ..options });
         let requests = self.encoded_requests(options);
         for _ in &self.permit_leases {
-            put_shape(&mut self.shapes, ReserveShape::default(), Initial::Full);
+            put_shape(&mut self.shapes, ReserveShape::default(), AbsentBucket::Full);
         }
         // Each shape equals the next.
         if self.shapes.get(SHAPE_BYTES..).is_some_and(|rest| self.shapes.starts_with(rest)) {

@@ -14,7 +14,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use fred::types::Key;
 use quorate_quota::amount::Micros;
-use quorate_quota::bucket::{BucketId, Initial, LeaseEnd, Liveness, ReserveShape, ShrinkTarget};
+use quorate_quota::bucket::{AbsentBucket, BucketId, LeaseEnd, Liveness, ReserveShape, ShrinkTarget};
 use quorate_quota::counted::{Allowance, CountKind};
 
 /// The length of the dataset's part of a key.
@@ -368,7 +368,7 @@ impl SessionKeys {
         let keys = keys.chain(buckets.iter().map(|(id, _)| self.bucket(id)));
         let (mut shapes, mut allowances) = (Vec::new(), Vec::new());
         for (_, allowance) in &buckets {
-            put_shape(&mut shapes, ReserveShape::default(), Initial::Full);
+            put_shape(&mut shapes, ReserveShape::default(), AbsentBucket::Full);
             put_allowance(&mut allowances, CountKind::Permits, allowance);
         }
         let mut call = self.call(time_range, keys.collect(), shapes, rest);

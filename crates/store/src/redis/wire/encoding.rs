@@ -4,7 +4,7 @@ use crate::redis::error::CallError;
 use crate::redis::placement::Placement;
 use bytes::{Buf, BufMut, Bytes};
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{EXACT_MAX, Forecast, Initial, Refill, ReserveShape, WindowStart};
+use quorate_quota::bucket::{AbsentBucket, EXACT_MAX, Forecast, Refill, ReserveShape, WindowStart};
 use quorate_quota::counted::{Allowance, CountKind};
 
 /// A cursor over a script's answer, after its status letter.
@@ -76,7 +76,7 @@ pub(super) fn put_allowance(to: &mut Vec<u8>, kind: CountKind, allowance: &Allow
 pub(super) const SHAPE_BYTES: usize = 56;
 
 /// Encodes a bucket's reserve as `core.lua` describes it.
-pub(super) fn put_shape(to: &mut Vec<u8>, shape: ReserveShape, initial: Initial) {
+pub(super) fn put_shape(to: &mut Vec<u8>, shape: ReserveShape, initial: AbsentBucket) {
     const SLIDING: i64 = EXACT_MAX + 1;
     const UNSTATED: i64 = -1;
     let shape = shape.clamped();
@@ -87,7 +87,7 @@ pub(super) fn put_shape(to: &mut Vec<u8>, shape: ReserveShape, initial: Initial)
             (-1 - standing.0, initial.window().map(|window| [window.end.0, start_on_wire(window.start)]))
         }
     };
-    let changed_at = if let Initial::Changed(at) = initial { exact(at.0) } else { 0 };
+    let changed_at = if let AbsentBucket::Changed(at) = initial { exact(at.0) } else { 0 };
     let [level, at] = absent.map_or([UNSTATED - shape.moves.rate.0, changed_at], |absent| absent.map(exact));
     let numbers =
         [rate, shape.cap.0, shape.overdraft.0, shape.moves.count.into(), level, at, shape.moves.pool.0];
