@@ -7,7 +7,9 @@ use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::cluster_time::ClusterTime;
 use quorate_limiter::demand::BucketDemand;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{AbsentBucket, Bucket, BucketId, DatasetOrigin, Lease, Moment, ReserveShape};
+use quorate_quota::bucket::{
+    AbsentBucket, Bucket, BucketId, ClockInterval, DatasetOrigin, Lease, ReserveShape,
+};
 use quorate_quota::calendar::Window;
 use quorate_quota::counted::Allowance;
 use quorate_quota::policy::Share;
@@ -111,7 +113,8 @@ impl<'a> Specs<'a> {
         };
         let now = self.store_now;
         let on_store_clock = initial.on_store_clock(now - clock::now());
-        let absent = Bucket::load(None, shape, on_store_clock, self.dataset_origin, 0, Moment::at(now));
+        let absent =
+            Bucket::load(None, shape, on_store_clock, self.dataset_origin, 0, ClockInterval::at(now));
         Some(BucketSpec {
             kind,
             shape,

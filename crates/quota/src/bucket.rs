@@ -37,7 +37,7 @@ pub use part::Part;
 pub use shape::{EXACT_MAX, KEEP_MARGIN, KEEP_MAX, Moves, Refill, ReserveShape};
 pub use slots::{Slide, SlotOutcome};
 pub use slowdown::Slowdowns;
-pub use state::{Bucket, Moment};
+pub use state::{Bucket, ClockInterval};
 
 #[cfg(test)]
 mod tests;

@@ -2,7 +2,7 @@
 
 use quorate_quota::amount::{Rate, Tokens};
 use quorate_quota::bucket::{
-    AbsentBucket, Bucket, BucketId, Forecast, Lease, Moment, ReserveShape, ShrinkTarget, Shrunk,
+    AbsentBucket, Bucket, BucketId, ClockInterval, Forecast, Lease, ReserveShape, ShrinkTarget, Shrunk,
 };
 use quorate_quota::counted::leased::{self, ShrunkPermits};
 use quorate_quota::counted::{Allowance, CountState};
@@ -56,7 +56,7 @@ impl Prepare {
         bucket: &mut Bucket,
         in_use: impl FnOnce(&Allowance) -> (CountState, Allowance),
         session: u64,
-        when: Moment,
+        when: ClockInterval,
     ) -> Prepared {
         let Shrunk { returned, burst, rate } = match self.keep {
             KeptLease::Lease(hold) => {

@@ -15,7 +15,7 @@ use arc_swap::ArcSwapOption;
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{
-    self, AbsentBucket, Bucket, BucketCharge, BucketId, DatasetOrigin, Liveness, Moment, ReserveShape,
+    self, AbsentBucket, Bucket, BucketCharge, BucketId, ClockInterval, DatasetOrigin, Liveness, ReserveShape,
     Slowdowns, take_unconditional, write_off,
 };
 use quorate_quota::counted::leased;
@@ -229,7 +229,7 @@ impl MemoryStore {
         let ((charged, charges), (charged_counts, count_charges)) = (take.indexed(), take.indexed_counts());
         let buckets = charged.iter().map(|(id, ..)| id).chain(charged_counts.iter().map(|(id, ..)| id));
         let mut shards = self.lock(buckets.clone().map(shard_of).collect());
-        let when = Moment::at(self.now());
+        let when = ClockInterval::at(self.now());
         // The sweep must come first. The charges below take their counts out of the shard, and a later sweep
         // would remove the empty counts that stand in for them.
         for id in buckets {
@@ -287,7 +287,12 @@ impl MemoryStore {
     }
 
     /// Advances the stored buckets of a request through their histories.
-    fn catch_up(&self, shards: &mut [(usize, MutexGuard<'_, MemoryShard>)], take: &Take, when: Moment) {
+    fn catch_up(
+        &self,
+        shards: &mut [(usize, MutexGuard<'_, MemoryShard>)],
+        take: &Take,
+        when: ClockInterval,
+    ) {
         for id in take.charges.iter().map(Charge::bucket) {
             let stored = find_locked(shards, &id).and_then(|shard| shard.buckets.get_mut(&id));
             let Some((stored, history)) = stored.zip(take.history_of(&id)) else { continue };
@@ -304,7 +309,7 @@ impl MemoryStore {
         &self,
         shards: &mut [(usize, MutexGuard<'_, MemoryShard>)],
         charged: &[ChargedCount],
-        when: Moment,
+        when: ClockInterval,
     ) -> Vec<(CountState, Allowance)> {
         let dataset_origin = self.dataset_origin();
         let take_one = |(id, kind, allowance): &ChargedCount| {
@@ -321,7 +326,7 @@ impl MemoryStore {
         charged.iter().map(take_one).collect()
     }
 
-    fn prepare_one(&self, prepare: &Prepare, when: Moment) -> Result<Prepared, StoreError> {
+    fn prepare_one(&self, prepare: &Prepare, when: ClockInterval) -> Result<Prepared, StoreError> {
         let mut shard = self.shard(&prepare.bucket);
         shard.sweep(when.now, SWEEP_STEP);
         let stored = shard.buckets.get(&prepare.bucket).cloned();
@@ -334,7 +339,7 @@ impl MemoryStore {
         Ok(prepared)
     }
 
-    fn install_one(&self, install: &Install, when: Moment) -> Result<Tokens, StoreError> {
+    fn install_one(&self, install: &Install, when: ClockInterval) -> Result<Tokens, StoreError> {
         let mut shard = self.shard(&install.bucket);
         shard.sweep(when.now, SWEEP_STEP);
         let stored = shard.buckets.get(&install.bucket).cloned();
@@ -353,7 +358,7 @@ impl MemoryStore {
         stored: Option<Bucket>,
         shape: ReserveShape,
         initial: AbsentBucket,
-        when: Moment,
+        when: ClockInterval,
     ) -> Bucket {
         let initial = initial.on_store_clock(when.now - clock::now());
         let stored = stored.map(|bucket| bucket.extended(self.inner.liveness.load().as_deref().copied()));
@@ -400,14 +405,14 @@ impl Store for MemoryStore {
     }
 
     async fn prepare(&self, prepares: Vec<Prepare>) -> Result<(Micros, Vec<Prepared>), StoreError> {
-        let when = Moment::at(self.now());
+        let when = ClockInterval::at(self.now());
         let prepared =
             prepares.iter().map(|prepare| self.prepare_one(prepare, when)).collect::<Result<_, _>>()?;
         Ok((when.now, prepared))
     }
 
     async fn install(&self, installs: Vec<Install>) -> Result<Vec<Tokens>, StoreError> {
-        let when = Moment::at(self.now());
+        let when = ClockInterval::at(self.now());
         installs.iter().map(|install| self.install_one(install, when)).collect()
     }
 }
@@ -454,7 +459,7 @@ impl MemoryShard {
         id: &BucketId,
         allowance: &Allowance,
         dataset_origin: DatasetOrigin,
-        when: Moment,
+        when: ClockInterval,
     ) -> (CountState, Allowance) {
         let stored = self.counts.get(id).map(|(count, _)| count.clone());
         let count = stored.unwrap_or_else(|| CountState::new(CountKind::Permits));

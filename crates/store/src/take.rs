@@ -4,7 +4,7 @@ use super::receipt::{ReceiptOutcome, ReceiptStep};
 use super::usage::UsageCharge;
 use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
 use quorate_quota::bucket::{
-    AbsentBucket, Bucket, BucketCharge, BucketId, DebtRule, History, Moment, ReserveShape, SlotOutcome,
+    AbsentBucket, Bucket, BucketCharge, BucketId, ClockInterval, DebtRule, History, ReserveShape, SlotOutcome,
 };
 use quorate_quota::calendar::Window;
 use quorate_quota::counted::{self, Allowance, CountAction, CountKind, CountOutcome};
@@ -395,7 +395,7 @@ impl TakenCharge {
         buckets: &mut [Bucket],
         charges: &[BucketCharge],
         (allowed, fits): (bool, &[bool]),
-        when: Moment,
+        when: ClockInterval,
     ) -> Vec<Self> {
         let log = |(charge, &fits): (&BucketCharge, _)| {
             let is_taken = allowed && fits || charge.debt.debt_max.is_some();

@@ -10,7 +10,7 @@ use quorate_bugs::{Bug, planted};
 use quorate_pool::{LeaseTenure, Pool};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{
-    self, AbsentBucket, BucketCharge, BucketId, DatasetOrigin, DebtRule, LeaseEnd, Liveness, Moment,
+    self, AbsentBucket, BucketCharge, BucketId, ClockInterval, DatasetOrigin, DebtRule, LeaseEnd, Liveness,
     ReserveShape,
 };
 use quorate_quota::lease_times::LEASE_MAX;
@@ -381,7 +381,7 @@ impl StoreServer {
         let all =
             BucketCharge { bucket: 0, cost: bucket[0].spendable(), enforce: true, debt: DebtRule::default() };
         bucket::take(&mut bucket, &[all]);
-        bucket[0].install(&lease, session.nonce, Moment::at(now));
+        bucket[0].install(&lease, session.nonce, ClockInterval::at(now));
         bucket[0].spendable()
     }
 

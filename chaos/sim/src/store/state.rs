@@ -6,7 +6,7 @@ use crate::machine::Clock;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{
-    self, AbsentBucket, Bucket, BucketId, DatasetOrigin, InitialLevel, Liveness, Moment, ReserveShape,
+    self, AbsentBucket, Bucket, BucketId, ClockInterval, DatasetOrigin, InitialLevel, Liveness, ReserveShape,
     take_unconditional, write_off,
 };
 use quorate_quota::counted::leased;
@@ -124,7 +124,7 @@ impl StoreState {
             initial = AbsentBucket::Level(InitialLevel { level, at: dataset_origin.start });
             dataset_origin.full = true;
         }
-        Bucket::load(stored, shape, initial, dataset_origin, session, Moment::at(now))
+        Bucket::load(stored, shape, initial, dataset_origin, session, ClockInterval::at(now))
     }
 
     pub fn take(&mut self, take: &Take, session: Session, now: Micros) -> Taken {
@@ -138,7 +138,7 @@ impl StoreState {
 
     fn charge(&mut self, take: &Take, session: Session, now: Micros) -> Taken {
         let (charged, charges) = take.indexed();
-        let when = Moment::at(now);
+        let when = ClockInterval::at(now);
         for (id, ..) in &charged {
             let Some((stored, history)) = self.data.buckets.get_mut(id).zip(take.history_of(id)) else {
                 continue;
@@ -222,7 +222,7 @@ impl StoreState {
     pub fn prepare(&mut self, request: &Prepare, session: Session, now: Micros) -> Prepared {
         let mut bucket = self.to_prepare(request, session, now);
         let in_use = |allowance: &Allowance| self.permits(&request.bucket, allowance, now);
-        let prepared = request.apply_to(&mut bucket, in_use, session.nonce, Moment::at(now));
+        let prepared = request.apply_to(&mut bucket, in_use, session.nonce, ClockInterval::at(now));
         self.data.buckets.insert(request.bucket, bucket);
         prepared
     }
@@ -230,7 +230,7 @@ impl StoreState {
     pub fn prepare_again(&mut self, step: &PrepareAgain, session: Session, at: Micros) {
         let mut bucket = self.to_prepare(&step.prepare, session, at);
         let in_use = |allowance: &Allowance| self.permits(&step.prepare.bucket, allowance, at);
-        step.apply_to(&mut bucket, in_use, session.nonce, Moment::at(at));
+        step.apply_to(&mut bucket, in_use, session.nonce, ClockInterval::at(at));
         self.data.buckets.insert(step.prepare.bucket, bucket);
     }
 
@@ -268,7 +268,7 @@ impl StoreState {
     pub fn install(&mut self, record: &Install, session: Session, now: Micros) -> Tokens {
         let shape = if record.permits.is_some() { ReserveShape::default() } else { record.shape };
         let mut bucket = self.advanced(record.bucket, shape, record.initial, session.nonce, now);
-        bucket.install(&record.lease, session.nonce, Moment::at(now));
+        bucket.install(&record.lease, session.nonce, ClockInterval::at(now));
         self.data.buckets.insert(record.bucket, bucket.clone());
         let Some(allowance) = &record.permits else { return bucket.level() };
         let (count, allowance) = self.permits(&record.bucket, allowance, now);

@@ -5,7 +5,7 @@ use quorate_clock as clock;
 use quorate_limiter::Core;
 use quorate_pool::{Gaps, Statement};
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{AbsentBucket, Bucket, Moment, ReserveShape, WindowStart};
+use quorate_quota::bucket::{AbsentBucket, Bucket, ClockInterval, ReserveShape, WindowStart};
 use quorate_quota::policy::OnStoreFailure;
 use quorate_store::{RegionStore, StoreError, Take, UsageCharge};
 
@@ -85,7 +85,13 @@ fn read_of(core: &Core, store: &impl RegionStore, found: Statement) -> Option<(S
     let (now, take) =
         (store.now(), policy.take_in((window, core.time().now()?), for_store, bucket, Tokens::ZERO));
     let initial = AbsentBucket::Window(for_store).on_store_clock(now - clock::now());
-    let absent =
-        Bucket::load(None, policy.shape_in(window), initial, store.dataset_origin(), 0, Moment::at(now));
+    let absent = Bucket::load(
+        None,
+        policy.shape_in(window),
+        initial,
+        store.dataset_origin(),
+        0,
+        ClockInterval::at(now),
+    );
     Some((found, take, absent.is_reserve_lost()))
 }

@@ -6,7 +6,7 @@ use crate::policy::active::ActivePolicy;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{AbsentBucket, Bucket, DatasetOrigin, Moment, ReserveShape};
+use quorate_quota::bucket::{AbsentBucket, Bucket, ClockInterval, DatasetOrigin, ReserveShape};
 use quorate_quota::lease_times::{CATCH_UP_MAX, LIVENESS_MIN, REJOIN_WITHIN};
 use quorate_quota::policy::{Fraction, Mode, OnPartition};
 use serde::{Deserialize, Serialize};
@@ -217,7 +217,14 @@ impl Faults {
     pub(crate) fn unused(&self, shape: ReserveShape, initial: AbsentBucket, now: Micros) -> Bucket {
         let intact = DatasetOrigin { full: true, ..DatasetOrigin::default() };
         let origin = self.origin.load().as_deref().copied().unwrap_or(intact);
-        Bucket::load(None, shape, initial.on_store_clock(now - clock::now()), origin, 0, Moment::at(now))
+        Bucket::load(
+            None,
+            shape,
+            initial.on_store_clock(now - clock::now()),
+            origin,
+            0,
+            ClockInterval::at(now),
+        )
     }
 
     /// The part of a quota's overdraft that the level of its bucket lacks, because data was lost.

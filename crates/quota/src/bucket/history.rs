@@ -6,7 +6,7 @@
 
 use super::absent::{DatasetOrigin, ReserveChangedAt};
 use super::shape::ReserveShape;
-use super::state::{Bucket, Moment};
+use super::state::{Bucket, ClockInterval};
 use crate::amount::Micros;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -65,7 +65,13 @@ impl Bucket {
     ///
     /// Daemons hear of a change at different moments, so a bucket may have been written under the step before
     /// or after that of its time. It follows the steps of which more than half lay ahead, and undoes no move.
-    pub fn catch_up(&mut self, history: &History, origin: DatasetOrigin, session: u64, when: Moment) -> bool {
+    pub fn catch_up(
+        &mut self,
+        history: &History,
+        origin: DatasetOrigin,
+        session: u64,
+        when: ClockInterval,
+    ) -> bool {
         let (written_at, last) = (self.advanced_to, history.changed_at);
         if !self.shape.refills() || written_at < origin.start || written_at >= last.min(when.now) {
             return false;
@@ -77,7 +83,7 @@ impl Bucket {
             if is_over || shape.moves.count < self.shape.moves.count {
                 continue;
             }
-            let end = until.map_or(when, |until| Moment::at(until.min(when.now)));
+            let end = until.map_or(when, |until| ClockInterval::at(until.min(when.now)));
             let since =
                 ReserveChangedAt { raised: origin.start, changed: from.is_positive().then_some(from) };
             // A move has left the bucket without a lease, so only further moves give it the pool's rate.

@@ -4,7 +4,7 @@
 use super::absent::DatasetOrigin;
 use super::forecast::Forecast;
 use super::shape::{EXACT_MAX, ReserveShape};
-use super::state::{Bucket, Moment, cap_sum};
+use super::state::{Bucket, ClockInterval, cap_sum};
 use crate::amount::{DRIFT_PPM, Micros, Tokens};
 use crate::limit::{Algorithm, Quota};
 use quorate_bugs::{Bug, planted};
@@ -79,7 +79,7 @@ impl SlotLog {
         self.entries.retain(|(at, _)| *at > now);
     }
 
-    fn occupy(&mut self, tokens: Tokens, Slide { span, grain }: Slide, when: Moment) {
+    fn occupy(&mut self, tokens: Tokens, Slide { span, grain }: Slide, when: ClockInterval) {
         let (tokens, frees_at) = (tokens.min(USED_MAX - self.used()), when.late + span);
         let grain_start = frees_at - Micros(frees_at.0.checked_rem(grain.0).unwrap_or(0));
         match self.entries.last_mut() {
@@ -153,7 +153,7 @@ impl Bucket {
     }
 
     /// Writes a `cost` that was taken to the log. Returns the part of a refund that found no slot.
-    pub fn log(&mut self, cost: Tokens, refund_age: Micros, when: Moment) -> Tokens {
+    pub fn log(&mut self, cost: Tokens, refund_age: Micros, when: ClockInterval) -> Tokens {
         let Some(slide) = self.shape.slide() else { return Tokens::ZERO };
         let mut not_refunded = Tokens::ZERO;
         if cost < Tokens::ZERO {

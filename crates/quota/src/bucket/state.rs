@@ -11,14 +11,14 @@ use quorate_bugs::{Bug, planted};
 
 /// One reading of the store's clock, as an interval that contains the true time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Moment {
+pub struct ClockInterval {
     /// The lower bound. Buckets refill up to this time.
     pub now: Micros,
     /// The upper bound, never below `now`. Leases expire by this time.
     pub late: Micros,
 }
 
-impl Moment {
+impl ClockInterval {
     /// A reading with no uncertainty.
     #[must_use]
     pub const fn at(now: Micros) -> Self {
@@ -58,7 +58,7 @@ impl Bucket {
         initial: AbsentBucket,
         dataset_origin: DatasetOrigin,
         session: u64,
-        when: Moment,
+        when: ClockInterval,
     ) -> Self {
         let log = stored.as_mut().map(Self::take_log).unwrap_or_default();
         if shape.slide().is_some() {
@@ -86,7 +86,7 @@ impl Bucket {
     }
 
     /// Starts a window's allotment with these `tokens`, unless it has one or may have had one.
-    pub fn take_standing(&mut self, tokens: Tokens, session: u64, when: Moment) {
+    pub fn take_standing(&mut self, tokens: Tokens, session: u64, when: ClockInterval) {
         let may_be_spent = self.is_reserve_lost && !planted(Bug::StandingAfterLoss);
         if tokens.is_positive() && self.lease.is_none() && !may_be_spent {
             let empty = InstalledLease::empty(session, LeaseEnd::WithWindow, when.now);
@@ -199,7 +199,12 @@ impl Bucket {
     /// refill to it. Otherwise a tenant would have less for having called shortly before the change. A
     /// running lease has been advanced through all of that time already. Until a change whose time is known,
     /// the bucket gains no more by that than the capacity has.
-    pub fn advance(&mut self, (shape, since): (ReserveShape, ReserveChangedAt), session: u64, when: Moment) {
+    pub fn advance(
+        &mut self,
+        (shape, since): (ReserveShape, ReserveChangedAt),
+        session: u64,
+        when: ClockInterval,
+    ) {
         let shape = shape.clamped();
         if shape.refills() && self.shape.refills() && shape.moves.count != self.shape.moves.count {
             self.follow_move(shape, since.changed, when.now);
@@ -273,7 +278,7 @@ impl Bucket {
     }
 
     /// Refills with the lease until `end`, and shrinks it to its `rest` if that time has come.
-    fn run_lease(&mut self, (rate, cap): (Rate, Tokens), end: Micros, rest: Part, when: Moment) {
+    fn run_lease(&mut self, (rate, cap): (Rate, Tokens), end: Micros, rest: Part, when: ClockInterval) {
         let Some(lease) = &mut self.lease else { return };
         let (until, leased_rate, cap) = (when.now.min(end), lease.rate, cap_sum(cap, lease.burst));
         if end <= when.late {
@@ -358,7 +363,7 @@ impl Bucket {
 
     /// What `hold` leaves at `when`: past its deadline, a lease is no more than its kept part.
     #[must_use]
-    pub fn holdable(&self, hold: ShrinkTarget, when: Moment) -> ShrinkTarget {
+    pub fn holdable(&self, hold: ShrinkTarget, when: ClockInterval) -> ShrinkTarget {
         match self.lease.is_some_and(|lease| lease.end.deadline() <= when.late) {
             true => ShrinkTarget {
                 burst: hold.burst.min(hold.kept.burst),
@@ -394,12 +399,12 @@ impl Bucket {
 
     /// Prepares for lease request `seq`: the bucket ignores leases that answer older requests, which may
     /// still be in flight.
-    pub fn fence(&mut self, seq: u64, session: u64, when: Moment) {
+    pub fn fence(&mut self, seq: u64, session: u64, when: ClockInterval) {
         self.fence_for(LEASE_MAX, seq, session, when);
     }
 
     /// Like [`Self::fence`], for leases that last at most `longest`.
-    pub fn fence_for(&mut self, longest: Micros, seq: u64, session: u64, when: Moment) {
+    pub fn fence_for(&mut self, longest: Micros, seq: u64, session: u64, when: ClockInterval) {
         if planted(Bug::NoFence) {
             return;
         }
@@ -414,7 +419,7 @@ impl Bucket {
     }
 
     /// Installs a lease, unless it has expired or is no newer than the last one installed in this session.
-    pub fn install(&mut self, lease: &Lease, session: u64, when: Moment) {
+    pub fn install(&mut self, lease: &Lease, session: u64, when: ClockInterval) {
         if lease.end.deadline() <= when.late {
             return;
         }
@@ -474,7 +479,7 @@ impl Bucket {
         counted: Tokens,
         seq: u64,
         session: u64,
-        when: Moment,
+        when: ClockInterval,
     ) -> Shrunk {
         let known = self.lease.filter(InstalledLease::is_allotment);
         let mut allotment = known.unwrap_or_else(|| {

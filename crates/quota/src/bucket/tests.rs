@@ -18,7 +18,7 @@ const FULL: DatasetOrigin = DatasetOrigin { start: Micros::ZERO, full: true };
 
 impl Bucket {
     /// Like [`Self::advance`], if a larger `shape` counts only from `when`.
-    fn advance_under(&mut self, shape: ReserveShape, session: u64, when: Moment) {
+    fn advance_under(&mut self, shape: ReserveShape, session: u64, when: ClockInterval) {
         self.advance((shape, ReserveChangedAt { raised: when.now, changed: None }), session, when);
     }
 }
@@ -27,8 +27,8 @@ fn shape(rate: i64, cap: i64) -> ReserveShape {
     ReserveShape::refilling(Rate::per_second(rate), Tokens::whole(cap))
 }
 
-fn at(seconds: i64) -> Moment {
-    Moment::at(Micros::seconds(seconds))
+fn at(seconds: i64) -> ClockInterval {
+    ClockInterval::at(Micros::seconds(seconds))
 }
 
 fn bucket(shape: ReserveShape, level: i64) -> Bucket {
@@ -80,7 +80,7 @@ fn a_lease_ends_by_the_later_clock_and_refills_by_the_earlier() {
     let s = shape(1, 5);
     let mut b = bucket(s, 0);
     b.install(&lease(1, 0, 0, 4), SESSION, at(0));
-    b.advance_under(s, SESSION, Moment { now: Micros::seconds(1), late: Micros::seconds(4) });
+    b.advance_under(s, SESSION, ClockInterval { now: Micros::seconds(1), late: Micros::seconds(4) });
     assert_eq!((b.level(), b.cap(), b.rate()), (Tokens::whole(3), Tokens::whole(5), Rate::per_second(1)));
 }
 
@@ -232,8 +232,8 @@ fn extreme_values_do_not_overflow() {
     let mut b = Bucket::absent(largest, AbsentBucket::Full, FULL, Micros::ZERO);
     let offer = Lease { granted: Tokens::MAX, burst: Tokens::MAX, rate: Rate::MAX, ..lease(1, 0, 0, 9) };
     b.install(&offer, SESSION, at(0));
-    b.advance_under(largest, SESSION, Moment { now: Micros(i64::MIN), late: Micros(i64::MIN) });
-    b.advance_under(largest, SESSION, Moment::at(Micros::MAX));
+    b.advance_under(largest, SESSION, ClockInterval { now: Micros(i64::MIN), late: Micros(i64::MIN) });
+    b.advance_under(largest, SESSION, ClockInterval::at(Micros::MAX));
     assert_eq!(b.level(), Tokens(EXACT_MAX));
     let refund = BucketCharge { bucket: 0, cost: Tokens(i64::MIN), enforce: true, debt: DebtRule::default() };
     assert!(take(std::slice::from_mut(&mut b), &[refund]).0);
@@ -284,7 +284,7 @@ fn a_bucket_that_starts_with_tokens_refills_at_once() {
     for (level, later) in [(7, 12), (0, 0)] {
         let initial = InitialLevel { level: Tokens::whole(level), at: Micros::seconds(3_600) };
         let mut b = Bucket::absent(shape(1, 100), AbsentBucket::Level(initial), FULL, Micros::ZERO);
-        b.advance_under(shape(1, 100), SESSION, Moment::at(Micros::seconds(5)));
+        b.advance_under(shape(1, 100), SESSION, ClockInterval::at(Micros::seconds(5)));
         assert_eq!(b.level(), Tokens::whole(later));
     }
 }
@@ -355,8 +355,8 @@ proptest! {
                     initial = if asks_pool { InitialLevel::after_change(model.shape, new, Micros::ZERO, before, now) } else { absent.levels()[0] };
                     // Advance every bucket, because one that is idle through two changes misses the first.
                     for (b, _) in stored.values_mut() {
-                        b.advance_under(model.shape, SESSION, Moment::at(now));
-                        b.advance_under(new, SESSION, Moment::at(now));
+                        b.advance_under(model.shape, SESSION, ClockInterval::at(now));
+                        b.advance_under(new, SESSION, ClockInterval::at(now));
                     }
                     model.change(new);
                 }
@@ -366,7 +366,7 @@ proptest! {
                 }
                 Step::Spend(id, cost) => {
                     let mut b = stored.get(&id).map(|(b, _)| b.clone()).unwrap_or_else(|| Bucket::absent(model.shape, initial.into(), dataset_origin, now));
-                    b.advance_under(model.shape, SESSION, Moment::at(now));
+                    b.advance_under(model.shape, SESSION, ClockInterval::at(now));
                     let expected = model.buckets.get_mut(&id).unwrap();
                     prop_assert!(b.level() <= expected.tokens, "{} > {}", b.level().0, expected.tokens.0);
                     let cost = Tokens(cost).min(b.level());
@@ -392,9 +392,9 @@ proptest! {
         often.install(&offer, SESSION, at(0));
         let mut once = often.clone();
         for time in &times {
-            often.advance_under(s, SESSION, Moment::at(Micros(*time)));
+            often.advance_under(s, SESSION, ClockInterval::at(Micros(*time)));
         }
-        once.advance_under(s, SESSION, Moment::at(Micros(times[times.len() - 1])));
+        once.advance_under(s, SESSION, ClockInterval::at(Micros(times[times.len() - 1])));
         prop_assert_eq!(often, once);
     }
 }

@@ -1,7 +1,7 @@
 //! How much of a counted limit a region may use at a given time.
 
 use crate::amount::Micros;
-use crate::bucket::{Bucket, DatasetOrigin, Moment};
+use crate::bucket::{Bucket, ClockInterval, DatasetOrigin};
 use quorate_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 
@@ -65,12 +65,12 @@ impl Allowance {
     }
 
     /// The leased permits that can back new acquisitions.
-    pub(super) fn leased_for_new(&self, when: Moment) -> i64 {
+    pub(super) fn leased_for_new(&self, when: ClockInterval) -> i64 {
         self.leased.map_or(0, |leased| leased.for_new(self.span, when.late))
     }
 
     /// The leased permits that can back permits already in use.
-    pub(super) fn leased_now(&self, when: Moment) -> i64 {
+    pub(super) fn leased_now(&self, when: ClockInterval) -> i64 {
         self.leased.map_or(0, |leased| leased.live(when.late))
     }
 
@@ -79,7 +79,7 @@ impl Allowance {
     pub(super) fn wait(
         &self,
         wanted: i64,
-        when: Moment,
+        when: ClockInterval,
         until_at_most: impl Fn(i64) -> Micros,
     ) -> Option<Micros> {
         let (now, leased) = (when.now, self.leased_for_new(when));
@@ -113,7 +113,7 @@ impl LeasedPermits {
     }
 
     /// The permits that can back new acquisitions: none if the lease is about to end. `late` is
-    /// [`Moment::late`].
+    /// [`ClockInterval::late`].
     #[must_use]
     pub(super) fn for_new(&self, span: Micros, late: Micros) -> i64 {
         let long_enough = self.until - late >= span.mul_div(1, NEW_LIFETIME_DIVISOR);

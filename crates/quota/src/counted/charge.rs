@@ -8,7 +8,7 @@ use super::allowance::Allowance;
 use super::kind::CountKind;
 use super::state::CountState;
 use crate::amount::{MICROS_PER_TOKEN, Micros, Tokens};
-use crate::bucket::Moment;
+use crate::bucket::ClockInterval;
 
 /// One charge of a request against a counted limit.
 #[derive(Clone, Copy, Debug)]
@@ -110,7 +110,11 @@ impl Draft {
 /// Checks a request's charges against advanced counts, each against the usage that earlier charges leave.
 /// Nothing changes until [`CheckedCharges::commit`].
 #[must_use]
-pub fn check(counts: &[(CountState, Allowance)], charges: &[CountedCharge], when: Moment) -> CheckedCharges {
+pub fn check(
+    counts: &[(CountState, Allowance)],
+    charges: &[CountedCharge],
+    when: ClockInterval,
+) -> CheckedCharges {
     let draft = |(count, allowance): &(CountState, Allowance)| {
         let (carried, stored) = count.used(allowance.span, when.now);
         Draft { carried, stored, ..Draft::default() }
@@ -142,7 +146,7 @@ fn check_one(
     allowance: &Allowance,
     draft: &mut Draft,
     charge: &CountedCharge,
-    when: Moment,
+    when: ClockInterval,
 ) -> (bool, Option<Micros>) {
     let (now, cost) = (when.now, charge.cost);
     if charge.action == CountAction::Forget {
@@ -191,7 +195,7 @@ impl CheckedCharges {
         allowed: bool,
         counts: &mut [(CountState, Allowance)],
         charges: &[CountedCharge],
-        when: Moment,
+        when: ClockInterval,
     ) -> (Vec<CountOutcome>, Vec<bool>) {
         let mut changed = vec![false; counts.len()];
         let mut lifetimes = vec![Micros::ZERO; charges.len()];

@@ -4,7 +4,7 @@
 //! Entries carry running sums, so a binary search finds both the usage and the wait.
 
 use crate::amount::Micros;
-use crate::bucket::Moment;
+use crate::bucket::ClockInterval;
 use std::collections::VecDeque;
 
 /// One bucket's log.
@@ -45,7 +45,7 @@ impl SlidingLog {
     }
 
     /// Keeps the oldest `stored` tokens of live usage, then appends `added`. Timestamps never decrease.
-    pub(super) fn update(&mut self, stored: i64, added: i64, span: Micros, when: Moment) {
+    pub(super) fn update(&mut self, stored: i64, added: i64, span: Micros, when: ClockInterval) {
         self.entries.drain(..self.first_live(span, when.now));
         let sum = self.entries.front().map_or(0, |oldest| oldest.before.saturating_add(stored));
         while self.entries.back().is_some_and(|newest| newest.before >= sum) {

@@ -7,7 +7,7 @@ use super::action::PermitId;
 use super::action::CountAction;
 use super::allowance::Allowance;
 use crate::amount::Micros;
-use crate::bucket::Moment;
+use crate::bucket::ClockInterval;
 use quorate_bugs::{Bug, planted};
 use std::collections::{BTreeMap, HashMap};
 
@@ -52,7 +52,13 @@ impl Permits {
     }
 
     /// The expiry of permits acquired or renewed at `when`. See rule 2 in [`super::leased`].
-    fn expiry_for(&self, action: CountAction, count: i64, allowance: &Allowance, when: Moment) -> Micros {
+    fn expiry_for(
+        &self,
+        action: CountAction,
+        count: i64,
+        allowance: &Allowance,
+        when: ClockInterval,
+    ) -> Micros {
         let end = when.late + allowance.span;
         let Some(leased) = allowance.leased.filter(|leased| leased.live(when.late) > 0) else { return end };
         let before = match action {
@@ -75,7 +81,7 @@ impl Permits {
         action: CountAction,
         count: i64,
         allowance: &Allowance,
-        when: Moment,
+        when: ClockInterval,
     ) -> Option<Micros> {
         let (id, end) = match action {
             CountAction::Count => return None,

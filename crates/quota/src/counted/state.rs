@@ -6,7 +6,7 @@ use super::kind::CountKind;
 use super::log::SlidingLog;
 use super::permits::Permits;
 use crate::amount::Micros;
-use crate::bucket::{KEEP_MARGIN, Moment};
+use crate::bucket::{ClockInterval, KEEP_MARGIN};
 
 /// The stored state of one bucket of a counted limit. Call [`Self::advance`] before any other operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,7 +96,7 @@ impl CountState {
     }
 
     /// The unused allowance. A negative value is a debt; permits never go below zero.
-    pub(super) fn remaining(&self, allowance: &Allowance, when: Moment) -> i64 {
+    pub(super) fn remaining(&self, allowance: &Allowance, when: ClockInterval) -> i64 {
         let (carried, stored) = self.used(allowance.span, when.now);
         let limit = allowance.limit_at(when.now).saturating_add(allowance.leased_now(when));
         let remaining = limit.saturating_sub(carried).saturating_sub(stored);
@@ -104,7 +104,7 @@ impl CountState {
     }
 
     /// The time until `cost` fits, or `None` if it never does.
-    pub(super) fn until_fits(&self, cost: i64, allowance: &Allowance, when: Moment) -> Option<Micros> {
+    pub(super) fn until_fits(&self, cost: i64, allowance: &Allowance, when: ClockInterval) -> Option<Micros> {
         let (_, stored) = self.used(allowance.span, when.now);
         allowance.wait(cost, when, |target| self.until_at_most(target, stored, allowance.span, when.now))
     }
@@ -116,7 +116,7 @@ impl CountState {
         cost: i64,
         debt_max: i64,
         allowance: &Allowance,
-        when: Moment,
+        when: ClockInterval,
     ) -> bool {
         let excess = self.remaining(allowance, when).saturating_neg().saturating_sub(debt_max).min(cost);
         if excess <= 0 {

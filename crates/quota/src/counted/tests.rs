@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::amount::{Micros, Tokens};
-use crate::bucket::{BucketId, DatasetOrigin, Moment};
+use crate::bucket::{BucketId, ClockInterval, DatasetOrigin};
 use proptest::prelude::*;
 
 const SECOND: i64 = 1_000_000;
@@ -26,7 +26,7 @@ impl Recorder {
     }
 
     fn charge(&mut self, at: i64, charge @ CountedCharge { cost, .. }: CountedCharge) -> CountOutcome {
-        let when = Moment::at(Micros(at));
+        let when = ClockInterval::at(Micros(at));
         self.count.advance(self.allowance.span, when.now);
         let charges = [charge];
         let mut counts = [(self.count.clone(), self.allowance)];
@@ -329,7 +329,7 @@ fn renewals_are_refused_above_a_lowered_limit() {
 
 #[test]
 fn request_is_charged_atomically() {
-    let when = Moment::at(Micros(1_700_000_000 * SECOND));
+    let when = ClockInterval::at(Micros(1_700_000_000 * SECOND));
     let allowance = |limit| Allowance { limit, span: Micros(SECOND), ..Allowance::default() };
     let mut counts = [
         (CountState::new(CountKind::Log), allowance(5)),

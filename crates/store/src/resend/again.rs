@@ -7,7 +7,7 @@ use crate::{
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{
-    AbsentBucket, Bucket, BucketId, DebtRule, EXACT_MAX, InitialLevel, Moment, Refill, ShrinkTarget,
+    AbsentBucket, Bucket, BucketId, ClockInterval, DebtRule, EXACT_MAX, InitialLevel, Refill, ShrinkTarget,
 };
 use quorate_quota::counted::{Allowance, CountAction, CountKind, CountState};
 use std::collections::BTreeMap;
@@ -146,7 +146,7 @@ impl PrepareAgain {
         bucket: &mut Bucket,
         in_use: impl FnOnce(&Allowance) -> (CountState, Allowance),
         session: u64,
-        when: Moment,
+        when: ClockInterval,
     ) -> Prepared {
         let prepared = self.prepare.apply_to(bucket, in_use, session, when);
         let more = match self.prepare.keep {

@@ -2,15 +2,15 @@
 
 use crate::amount::{Micros, Rate, Tokens};
 use crate::bucket::{
-    AbsentBucket, Bucket, BucketCharge, DatasetOrigin, DebtRule, Lease, LeaseEnd, Moment, ReserveShape,
-    StoreWindow, WindowStart, take, write_off,
+    AbsentBucket, Bucket, BucketCharge, ClockInterval, DatasetOrigin, DebtRule, Lease, LeaseEnd,
+    ReserveShape, StoreWindow, WindowStart, take, write_off,
 };
 use crate::calendar::Window;
 
 const HOUR: Window = Window { start: Micros(1), end: Micros::seconds(3_600) };
 
-fn at(second: i64) -> Moment {
-    Moment::at(Micros::seconds(second))
+fn at(second: i64) -> ClockInterval {
+    ClockInterval::at(Micros::seconds(second))
 }
 
 fn bucket(reserve: i64) -> (ReserveShape, Bucket) {

@@ -2,8 +2,8 @@
 
 use crate::amount::{Micros, Rate, Tokens};
 use crate::bucket::{
-    AbsentBucket, Bucket, BucketCharge, DatasetOrigin, DebtRule, InitialLevel, Moment, ReserveShape, take,
-    write_off,
+    AbsentBucket, Bucket, BucketCharge, ClockInterval, DatasetOrigin, DebtRule, InitialLevel, ReserveShape,
+    take, write_off,
 };
 
 const SESSION: u64 = 7;
@@ -35,9 +35,9 @@ fn unconditional_charge_creates_debt_that_refill_repays() {
     assert_eq!(take(&mut one, &[fitting(0, 0)]), (false, vec![false]), "debt denies even a zero cost");
     assert_eq!(take(&mut one, &[fitting(0, -5)]), (true, vec![true]), "debt does not block a refund");
     let shape = one[0].shape();
-    one[0].advance_under(shape, SESSION, Moment::at(Micros::millis(2_400)));
+    one[0].advance_under(shape, SESSION, ClockInterval::at(Micros::millis(2_400)));
     assert!(!take(&mut one, &[fitting(0, 0)]).0);
-    one[0].advance_under(shape, SESSION, Moment::at(Micros::millis(2_500)));
+    one[0].advance_under(shape, SESSION, ClockInterval::at(Micros::millis(2_500)));
     assert_eq!(take(&mut one, &[fitting(0, 0)]), (true, vec![true]));
 }
 

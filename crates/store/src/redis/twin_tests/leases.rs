@@ -8,7 +8,7 @@ use crate::{Charge, Take};
 use bytes::Bytes;
 use fred::prelude::*;
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::bucket::{Incarnation, Liveness, Moment, Part};
+use quorate_quota::bucket::{ClockInterval, Incarnation, Liveness, Part};
 use quorate_quota::lease_times::KEPT_IN_STORE;
 use rand::Rng;
 
@@ -68,7 +68,7 @@ impl Trace<'_> {
     }
 
     /// Counts what a request is about to find of leases that stay.
-    pub(super) fn count_leases(&mut self, take: &Take, when: Moment) {
+    pub(super) fn count_leases(&mut self, take: &Take, when: ClockInterval) {
         for charge in take.charges.iter().filter_map(Charge::as_bucket) {
             let stored = self.model.buckets.get(&charge.bucket);
             let Some(stored) = stored.filter(|stored| stored.has_staying_lease()) else { continue };

@@ -4,7 +4,7 @@ use crate::resend::PrepareAgain;
 use crate::{Charge, Install, Prepare, Prepared, Take, Taken, TakenCharge};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{
-    self, AbsentBucket, Bucket, BucketCharge, BucketId, DatasetOrigin, Liveness, Moment, ReserveShape,
+    self, AbsentBucket, Bucket, BucketCharge, BucketId, ClockInterval, DatasetOrigin, Liveness, ReserveShape,
     take_unconditional, write_off,
 };
 use quorate_quota::counted::{self, Allowance, CountKind, CountState, LeasedPermits};
@@ -26,7 +26,7 @@ impl BucketModel {
         id: BucketId,
         shape: ReserveShape,
         initial: AbsentBucket,
-        when: Moment,
+        when: ClockInterval,
     ) -> Bucket {
         let stored = self.buckets.get(&id).map(|stored| stored.clone().extended(self.liveness));
         if shape.slide().is_some()
@@ -58,7 +58,7 @@ impl BucketModel {
     }
 
     /// Advances the request's stored buckets through their histories. Returns how many had missed a step.
-    pub(super) fn catch_up(&mut self, take: &Take, when: Moment) -> u64 {
+    pub(super) fn catch_up(&mut self, take: &Take, when: ClockInterval) -> u64 {
         let mut caught_up = 0;
         for (id, history) in &take.histories {
             let Some(mut bucket) = self.buckets.get(id).map(|b| b.clone().extended(self.liveness)) else {
@@ -73,7 +73,7 @@ impl BucketModel {
         caught_up
     }
 
-    pub(super) fn take(&mut self, take: &Take, counts: &mut CountModel, when: Moment) -> Taken {
+    pub(super) fn take(&mut self, take: &Take, counts: &mut CountModel, when: ClockInterval) -> Taken {
         let mut ids: Vec<BucketId> = Vec::new();
         let mut advanced = Vec::new();
         let mut charges = Vec::new();
@@ -120,7 +120,7 @@ impl BucketModel {
         prepare: &Prepare,
         again: Option<&PrepareAgain>,
         counts: &CountModel,
-        when: Moment,
+        when: ClockInterval,
     ) -> Prepared {
         let (shape, initial) = prepare.reserve();
         let mut b = self.advanced(prepare.bucket, shape, initial, when);
@@ -134,7 +134,7 @@ impl BucketModel {
         prepared
     }
 
-    pub(super) fn install(&mut self, install: &Install, when: Moment) -> Tokens {
+    pub(super) fn install(&mut self, install: &Install, when: ClockInterval) -> Tokens {
         let before = self.advanced(install.bucket, install.shape, install.initial, when);
         let mut b = before.clone();
         b.install(&install.lease, self.session, when);
@@ -162,7 +162,7 @@ impl CountModel {
         id: BucketId,
         allowance: &Allowance,
         dataset_origin: DatasetOrigin,
-        when: Moment,
+        when: ClockInterval,
     ) -> (CountState, Allowance) {
         let count = self.stored.get(&id).cloned().unwrap_or_else(|| CountState::new(CountKind::Permits));
         (count, allowance.in_dataset(dataset_origin, when.now))
@@ -174,7 +174,7 @@ impl CountModel {
         take: &Take,
         dataset_origin: DatasetOrigin,
         leased_permits: impl Fn(BucketId) -> LeasedPermits,
-        when: Moment,
+        when: ClockInterval,
     ) -> CheckedCounts {
         let (charged, charges) = take.indexed_counts();
         let advanced = charged.iter().map(|(id, kind, allowance)| {
@@ -191,7 +191,7 @@ impl CountModel {
         &mut self,
         mut draft: CheckedCounts,
         allowed: bool,
-        when: Moment,
+        when: ClockInterval,
     ) -> Vec<counted::CountOutcome> {
         let (outcome, changed) = draft.checked.commit(allowed, &mut draft.advanced, &draft.charges, when);
         for ((id, (count, allowance)), _) in

@@ -15,8 +15,8 @@ use bytes::Bytes;
 use fred::prelude::*;
 use quorate_quota::amount::{Micros, QUOTA_MAX, Rate, Tokens};
 use quorate_quota::bucket::{
-    AbsentBucket, BucketId, DatasetOrigin, DebtRule, EXACT_MAX, History, InitialLevel, Lease, LeaseEnd,
-    Liveness, Moment, Moves, Overdraw, ReserveShape, SESSIONS_PER_NODE, ShrinkTarget, Slide, StoreWindow,
+    AbsentBucket, BucketId, ClockInterval, DatasetOrigin, DebtRule, EXACT_MAX, History, InitialLevel, Lease,
+    LeaseEnd, Liveness, Moves, Overdraw, ReserveShape, SESSIONS_PER_NODE, ShrinkTarget, Slide, StoreWindow,
     WindowStart,
 };
 use quorate_quota::counted::leased;
@@ -206,7 +206,7 @@ impl<'a> Trace<'a> {
 
     /// Moves Redis' clock. Returns the next call's time range, and its moment unless the script must refuse
     /// it.
-    pub(super) async fn tick(&mut self) -> ((Micros, Micros), Option<Moment>) {
+    pub(super) async fn tick(&mut self) -> ((Micros, Micros), Option<ClockInterval>) {
         self.model.before_call.clone_from(&self.model.buckets);
         self.now += match self.rng.random_range(0..6) {
             0 => self.rng.random_range(0..2) * 1_000_000,
@@ -232,7 +232,7 @@ impl<'a> Trace<'a> {
         let _: () = self.client.set("now", text, None, None, false).await.unwrap();
         let inside = lo - STEP_BACK_MAX <= self.now && self.now <= hi + TOLERANCE;
         let now = self.now.min(hi).max(lo);
-        let when = Moment { now: Micros(now), late: Micros(now.max(self.now)) };
+        let when = ClockInterval { now: Micros(now), late: Micros(now.max(self.now)) };
         ((Micros(lo), Micros(hi)), inside.then_some(when))
     }
 
