@@ -35,7 +35,7 @@ pub use id::BucketId;
 pub use lease::{Incarnation, Lease, LeaseEnd, Liveness, SESSIONS_PER_NODE, ShrinkTarget, Shrunk};
 pub use part::Part;
 pub use shape::{EXACT_MAX, KEEP_MARGIN, KEEP_MAX, Moves, Refill, ReserveShape};
-pub use slots::{Slide, SlotOutcome};
+pub use slots::{SlotExpiry, SlotOutcome};
 pub use slowdown::Slowdowns;
 pub use state::{Bucket, ClockInterval};
 

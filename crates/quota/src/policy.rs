@@ -22,7 +22,7 @@ pub use route::{Route, RouteError, loose_path};
 pub use scope::{Clause, Condition, Pattern, Price, Scope};
 
 use super::amount::{Micros, Rate, Scale, Tokens};
-use super::bucket::Slide;
+use super::bucket::SlotExpiry;
 use super::calendar::Window;
 use super::lease_times::permit_lease_length;
 use super::lease_times::{LEASE_MAX, LEASE_MIN};
@@ -684,9 +684,9 @@ impl Policy {
 
     /// How a store frees the slots of a sliding limit that regions lease from a pool.
     #[must_use]
-    pub fn slide(&self) -> Option<Slide> {
+    pub fn slide(&self) -> Option<SlotExpiry> {
         match &self.limit {
-            Limit::Quota(quota) if self.mode != Mode::Split => Slide::of(quota),
+            Limit::Quota(quota) if self.mode != Mode::Split => SlotExpiry::of(quota),
             _ => None,
         }
     }

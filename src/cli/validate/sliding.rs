@@ -3,7 +3,7 @@
 use super::caveats::{charge_name, describe_failure, describe_overshoot, holds_without_store};
 use super::topology::Topology;
 use super::waits;
-use quorate_quota::bucket::Slide;
+use quorate_quota::bucket::SlotExpiry;
 use quorate_quota::lease_times::LIVENESS_DEFAULT;
 use quorate_quota::limit::{Limit, Quota};
 use quorate_quota::policy::{Division, Policy, RegionName};
@@ -14,7 +14,7 @@ pub(super) struct Sliding<'a> {
     policy: &'a Policy,
     regions: &'a [RegionName],
     quota: Quota,
-    slide: Slide,
+    slide: SlotExpiry,
     division: Division,
 }
 

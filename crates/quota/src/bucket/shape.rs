@@ -1,6 +1,6 @@
 //! The rate and capacity of a region's reserve, and the bounds on a bucket's amounts and lifetime.
 
-use super::slots::Slide;
+use super::slots::SlotExpiry;
 use crate::amount::{Micros, Rate, Tokens};
 use serde::{Deserialize, Serialize};
 
@@ -46,7 +46,7 @@ pub enum Refill {
     /// A quota's window does not refill. The store adds the `standing` allotment to its bucket once.
     Never { standing: Tokens },
     /// A sliding limit gets each token back one span after its use.
-    After(Slide),
+    After(SlotExpiry),
 }
 
 impl Default for ReserveShape {
@@ -79,7 +79,7 @@ impl ReserveShape {
 
     /// The shape of a pooled sliding limit.
     #[must_use]
-    pub const fn sliding(slide: Slide, cap: Tokens) -> Self {
+    pub const fn sliding(slide: SlotExpiry, cap: Tokens) -> Self {
         Self::new(Refill::After(slide), cap)
     }
 
@@ -108,7 +108,7 @@ impl ReserveShape {
     }
 
     #[must_use]
-    pub fn slide(&self) -> Option<Slide> {
+    pub fn slide(&self) -> Option<SlotExpiry> {
         if let Refill::After(slide) = self.refill { Some(slide) } else { None }
     }
 

@@ -16,14 +16,14 @@ const USED_MAX: Tokens = Tokens(EXACT_MAX / 2);
 
 /// How a store frees the slots of one limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Slide {
+pub struct SlotExpiry {
     /// The window, lengthened so that a fast clock frees no slot early.
     pub span: Micros,
     /// The admissions within one grain share an entry, and free with the last of them.
     pub grain: Micros,
 }
 
-impl Slide {
+impl SlotExpiry {
     /// `None` for a fixed window.
     #[must_use]
     pub fn of(quota: &Quota) -> Option<Self> {
@@ -79,7 +79,7 @@ impl SlotLog {
         self.entries.retain(|(at, _)| *at > now);
     }
 
-    fn occupy(&mut self, tokens: Tokens, Slide { span, grain }: Slide, when: ClockInterval) {
+    fn occupy(&mut self, tokens: Tokens, SlotExpiry { span, grain }: SlotExpiry, when: ClockInterval) {
         let (tokens, frees_at) = (tokens.min(USED_MAX - self.used()), when.late + span);
         let grain_start = frees_at - Micros(frees_at.0.checked_rem(grain.0).unwrap_or(0));
         match self.entries.last_mut() {
@@ -135,7 +135,7 @@ impl Bucket {
         data: DatasetOrigin,
         now: Micros,
     ) -> Self {
-        let follows_loss = |slide: Slide| !data.full && now < data.start + slide.span;
+        let follows_loss = |slide: SlotExpiry| !data.full && now < data.start + slide.span;
         self.is_reserve_lost =
             shape.slide().is_some_and(follows_loss) && !planted(Bug::SlidingReserveAfterLoss);
         (self.shape, self.log) = (shape.clamped(), log);

@@ -51,7 +51,7 @@ fn lease(seq: u64, push: u32, granted: i64, deadline: i64) -> Lease {
 
 #[test]
 fn slots_stay_occupied_through_a_call_without_their_shape() {
-    let slide = Slide { span: Micros::seconds(60), grain: Micros::seconds(1) };
+    let slide = SlotExpiry { span: Micros::seconds(60), grain: Micros::seconds(1) };
     let sliding = ReserveShape::sliding(slide, Tokens::whole(5));
     let load =
         |stored, shape, second| Bucket::load(stored, shape, AbsentBucket::Full, FULL, SESSION, at(second));

@@ -143,7 +143,7 @@ mod tests {
     use super::*;
     use crate::{CountCharge, TakeCharge, TakenCharge};
     use quorate_quota::amount::Rate;
-    use quorate_quota::bucket::{AbsentBucket, BucketId, DebtRule, ReserveShape, Slide};
+    use quorate_quota::bucket::{AbsentBucket, BucketId, DebtRule, ReserveShape, SlotExpiry};
     use quorate_quota::counted::{Allowance, CountKind, CountOutcome};
 
     /// The refund of 10 tokens that left a bucket of 100 at `level`, which has refilled 4 since.
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn a_late_use_of_a_sliding_limit_frees_its_own_slot_and_no_later_one() {
-        let slide = Slide { span: Micros::seconds(5), grain: Micros::millis(1) };
+        let slide = SlotExpiry { span: Micros::seconds(5), grain: Micros::millis(1) };
         let (cap, debt) = (Tokens::whole(9), DebtRule::default());
         let (shape, cost) = (ReserveShape::sliding(slide, cap), Tokens::whole(1));
         let charge = TakeCharge {

@@ -3,7 +3,8 @@
 use super::{FULL, SESSION, at, lease};
 use crate::amount::{Micros, Rate, Tokens};
 use crate::bucket::{
-    AbsentBucket, Bucket, BucketCharge, DebtRule, Moves, Overdraw, ReserveShape, ShrinkTarget, Slide, take,
+    AbsentBucket, Bucket, BucketCharge, DebtRule, Moves, Overdraw, ReserveShape, ShrinkTarget, SlotExpiry,
+    take,
 };
 
 /// A reserve of this many `own` tokens, which refills one a second.
@@ -134,7 +135,7 @@ fn a_decision_that_is_behind_a_move_has_its_own_overdraft() {
 
 #[test]
 fn a_decision_that_is_behind_a_sliding_limit_s_move_has_only_the_lease() {
-    let slide = Slide { span: Micros::seconds(60), grain: Micros::seconds(1) };
+    let slide = SlotExpiry { span: Micros::seconds(60), grain: Micros::seconds(1) };
     let before = ReserveShape::sliding(slide, Tokens::whole(5));
     let after = ReserveShape::sliding(slide, Tokens::whole(1)).after(Moves { count: 1, ..Moves::default() });
     let load = |stored, shape| Bucket::load(stored, shape, AbsentBucket::Full, FULL, SESSION, at(0));

@@ -16,7 +16,7 @@ use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{
     AbsentBucket, BucketId, DebtRule, Incarnation, Lease, LeaseEnd, Liveness, Part, ReserveShape,
-    ShrinkTarget, Slide, StoreWindow,
+    ShrinkTarget, SlotExpiry, StoreWindow,
 };
 use quorate_quota::counted::{Allowance, CountAction, CountKind, PermitId};
 use rand::Rng;
@@ -105,7 +105,7 @@ impl Limit {
         let (cap, span) = (Tokens::whole(self.size()), self.span());
         match KINDS[self.kind] {
             Kind::Slots => {
-                let slide = Slide { span, grain: span.mul_div(1, 60) };
+                let slide = SlotExpiry { span, grain: span.mul_div(1, 60) };
                 (self.id(0), ReserveShape::sliding(slide, Tokens(self.size())), AbsentBucket::Full)
             }
             Kind::Quota => {

@@ -16,8 +16,8 @@ use fred::prelude::*;
 use quorate_quota::amount::{Micros, QUOTA_MAX, Rate, Tokens};
 use quorate_quota::bucket::{
     AbsentBucket, BucketId, ClockInterval, DatasetOrigin, DebtRule, EXACT_MAX, History, InitialLevel, Lease,
-    LeaseEnd, Liveness, Moves, Overdraw, ReserveShape, SESSIONS_PER_NODE, ShrinkTarget, Slide, StoreWindow,
-    WindowStart,
+    LeaseEnd, Liveness, Moves, Overdraw, ReserveShape, SESSIONS_PER_NODE, ShrinkTarget, SlotExpiry,
+    StoreWindow, WindowStart,
 };
 use quorate_quota::counted::leased;
 use rand::rngs::StdRng;
@@ -145,7 +145,7 @@ impl<'a> Trace<'a> {
         let (amount, cap) = (self.amount(), Tokens(self.amount()));
         if self.slides && self.rng.random_bool(0.9) {
             let span = Micros(self.rng.random_range(1..60) * 1_000_000);
-            let slide = Slide { span, grain: span.mul_div(1, self.rng.random_range(1..200)) };
+            let slide = SlotExpiry { span, grain: span.mul_div(1, self.rng.random_range(1..200)) };
             let overdraft = self.overdraft(cap);
             let count = self.rng.random_range(0..9_u32).saturating_sub(6);
             let moves = Moves { count, pool: cap, rate: Rate(amount) };
