@@ -6,7 +6,7 @@ use super::request::{
     CHARGES_MAX, ChargeLimit, Descriptor, Matched, MatchedCharge, MatchedPrice, Request, Subject, value_of,
 };
 use super::role::Role;
-use super::rule::{Choice, Chosen, Rule, priced};
+use super::rule::{Choice, ChosenRule, Rule, priced};
 use super::validate::RequestError;
 use crate::amount::Scale;
 use crate::limit::TokenBucket;
@@ -86,7 +86,7 @@ impl<'a> Charges<'a> {
         let (Descriptor { entries, limit, .. }, redaction) = (*descriptor, self.redaction);
         let value = |key: &str| value_of(entries, key).or_else(|| value_of(of_others, key));
         let choice = self.domain.for_descriptor(entries, value);
-        let charge = |(rule, price): Chosen<'a>| {
+        let charge = |(rule, price): ChosenRule<'a>| {
             rule.charge(&mut None, entries.iter().copied(), (priced(part.0, price), part.1), redaction)
         };
         if let Some(rule) = choice.exempting {
@@ -99,7 +99,7 @@ impl<'a> Charges<'a> {
         }
         let rules = choice.rules.iter().copied().chain(of_gateway.map(|rule| (rule, None)));
         if let Some(limit) = limit {
-            let regional = |replaced: Option<Chosen<'a>>| {
+            let regional = |replaced: Option<ChosenRule<'a>>| {
                 let (policy, price) =
                     (replaced.map(|(rule, _)| rule.id), replaced.and_then(|(_, price)| price));
                 let bucket = redaction.override_bucket_id(self.request.domain, entries, limit.per);
@@ -153,7 +153,7 @@ impl<'a> Charges<'a> {
         let mut exemption = None;
         for reading in readings::each(entries) {
             let choice = self.domain.for_attributes(&reading);
-            let charge = |(rule, price): Chosen<'a>| {
+            let charge = |(rule, price): ChosenRule<'a>| {
                 rule.charge(&mut None, rule.entries(&reading), (priced(cost, price), index), self.redaction)
             };
             exemption = exemption.or_else(|| Some(charge((choice.exempting?, None))));
@@ -205,15 +205,18 @@ impl<'a> Charges<'a> {
 #[cold]
 fn charge_override<'r>(
     limit: TokenBucket,
-    (rules, of_gateway): (&[Chosen<'r>], Option<&'r Rule>),
-    (charge, regional): (impl Fn(Chosen<'r>) -> MatchedCharge, impl Fn(Option<Chosen<'r>>) -> MatchedCharge),
+    (rules, of_gateway): (&[ChosenRule<'r>], Option<&'r Rule>),
+    (charge, regional): (
+        impl Fn(ChosenRule<'r>) -> MatchedCharge,
+        impl Fn(Option<ChosenRule<'r>>) -> MatchedCharge,
+    ),
     matched: &mut Matched,
 ) {
-    let resized = |chosen: Chosen<'r>| MatchedCharge {
+    let resized = |chosen: ChosenRule<'r>| MatchedCharge {
         limit: ChargeLimit::Resized { policy: chosen.0.id, quota: limit.amount },
         ..charge(chosen)
     };
-    let (replaced, staying): (Vec<Chosen<'r>>, Vec<Chosen<'r>>) =
+    let (replaced, staying): (Vec<ChosenRule<'r>>, Vec<ChosenRule<'r>>) =
         rules.iter().copied().partition(|(rule, _)| rule.gives_way);
     let unreplaced = staying.iter().find(|(rule, _)| rule.role.is_enforced()).map(|(rule, _)| rule.id);
     let mut takers = replaced.iter().copied().chain(of_gateway.map(|rule| (rule, None)));
@@ -223,9 +226,9 @@ fn charge_override<'r>(
     } else if unreplaced.is_none() || !replaced.is_empty() || of_gateway.is_some() {
         matched.charges.push(regional(replaced.first().copied()));
     }
-    let own = |chosen: Chosen<'r>| if chosen.0.takes(limit) { resized(chosen) } else { charge(chosen) };
+    let own = |chosen: ChosenRule<'r>| if chosen.0.takes(limit) { resized(chosen) } else { charge(chosen) };
     matched.charges.extend(staying.into_iter().map(own));
-    let still_counts = |(rule, _): &Chosen<'r>| {
+    let still_counts = |(rule, _): &ChosenRule<'r>| {
         (rule.role == Role::Billing || rule.customer_key.is_some())
             && taker.is_none_or(|(taker, _)| taker.id != rule.id)
     };

@@ -115,13 +115,13 @@ pub fn priced(cost: i64, price: Option<u32>) -> i64 {
 }
 
 /// A rule that applies, with the first of its prices that fits.
-pub(super) type Chosen<'r> = (&'r Rule, Option<u32>);
+pub(super) type ChosenRule<'r> = (&'r Rule, Option<u32>);
 
 /// What applies to a descriptor, or to attributes.
 #[derive(Default)]
 pub(super) struct Choice<'r> {
     /// They exempt nothing, and none of the choice replaces them.
-    pub(super) rules: SmallVec<[Chosen<'r>; 4]>,
+    pub(super) rules: SmallVec<[ChosenRule<'r>; 4]>,
     /// The first rule that exempts the request.
     pub(super) exempting: Option<&'r Rule>,
     /// The rules that replace others, which other descriptors may have matched.
