@@ -35,13 +35,22 @@ enum Tail {
     Metered(bool, Extension, Metering),
     Partitioned(bool, Extension, Metering, OnPartition),
     Moved(bool, Extension, Metering, Option<OnPartition>, u32),
-    Sold(bool, Extension, Metering, Option<OnPartition>, u32, Selling),
-    Shared(bool, Extension, Metering, Option<OnPartition>, u32, Selling, Arc<Sharing>),
-    Worded(bool, Extension, Metering, Option<OnPartition>, u32, Selling, Option<Arc<Sharing>>, Arc<Wording>),
+    Sold(bool, Extension, Metering, Option<OnPartition>, u32, Level9Fields),
+    Shared(bool, Extension, Metering, Option<OnPartition>, u32, Level9Fields, Arc<Sharing>),
+    Worded(
+        bool,
+        Extension,
+        Metering,
+        Option<OnPartition>,
+        u32,
+        Level9Fields,
+        Option<Arc<Sharing>>,
+        Arc<Wording>,
+    ),
     /// A policy that says `limit_override: regional`.
-    Regional(bool, Extension, Metering, Option<OnPartition>, u32, Selling, Extras),
+    Regional(bool, Extension, Metering, Option<OnPartition>, u32, Level9Fields, Extras),
     /// A policy with a scope. The last flag says `limit_override: regional`.
-    Scoped(bool, Extension, Metering, Option<OnPartition>, u32, Selling, Extras, Arc<Scope>, bool),
+    Scoped(bool, Extension, Metering, Option<OnPartition>, u32, Level9Fields, Extras, Arc<Scope>, bool),
 }
 
 type Extras = (Option<Arc<Sharing>>, Option<Arc<Wording>>);
@@ -67,7 +76,7 @@ struct Metering {
 
 /// The fields of feature level 9, apart from the count of moves.
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Selling {
+struct Level9Fields {
     then: Option<Arc<str>>,
     meter: Option<Period>,
     pooling: Pooling,
@@ -82,7 +91,7 @@ impl From<Policy> for WirePolicy {
         let Policy { cost, plans, keeps_usage, scale, counted_as, .. } = policy;
         let extension = Extension { charge, calendar, gateway };
         let metering = Metering { cost, plans, keeps_usage, scale, takes_overrides, counted_as };
-        let selling = Selling { then: policy.then, meter: policy.meter, pooling: policy.pooling };
+        let selling = Level9Fields { then: policy.then, meter: policy.meter, pooling: policy.pooling };
         let (moves, is_regional) = (policy.moves, policy.limit_override == Some(LimitOverride::Regional));
         let tail = match (policy.on_partition, (policy.sharing, policy.wording), policy.scope) {
             (chosen, extras, Some(scope)) => {
@@ -97,7 +106,7 @@ impl From<Policy> for WirePolicy {
             (chosen, (Some(sharing), _), _) => {
                 Tail::Shared(shadow, extension, metering, chosen, moves, selling, sharing)
             }
-            (chosen, ..) if selling != Selling::default() => {
+            (chosen, ..) if selling != Level9Fields::default() => {
                 Tail::Sold(shadow, extension, metering, chosen, moves, selling)
             }
             (chosen, ..) if moves > 0 => Tail::Moved(shadow, extension, metering, chosen, moves),
@@ -151,7 +160,7 @@ impl From<WirePolicy> for Policy {
                 (shadow, extension, metering, chosen)
             }
         };
-        let Selling { then, meter, pooling } = selling;
+        let Level9Fields { then, meter, pooling } = selling;
         let Extension { charge, calendar, gateway } = extension;
         let Metering { cost, plans, keeps_usage, scale, takes_overrides, counted_as } = metering;
         Self {
