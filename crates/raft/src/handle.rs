@@ -7,7 +7,7 @@ use super::error::{MemberError, ProposeError, RaftError};
 use super::local_pool::{AppliedAt, LocalPool};
 use super::network::wire::MemberChange;
 use super::node::{QueryHandler, RaftNode};
-use super::replay::Saving;
+use super::replay::SnapshotBenefit;
 use super::replicated_log::Log;
 use super::shared_pool::SharedPool;
 use super::status::{self, RaftStatus};
@@ -241,7 +241,7 @@ impl Raft {
 
     /// Takes a snapshot if the next start would otherwise replay for long. Gives up after `within`.
     pub async fn prepare_restart(&self, within: std::time::Duration) {
-        if self.node.local.replay.saving() > Saving::Little {
+        if self.node.local.replay.saving() > SnapshotBenefit::Little {
             maintenance::take_snapshot(&self.node, within).await;
         }
     }

@@ -4,7 +4,7 @@ use super::network::client::PeerLane;
 use super::network::peers::Peer;
 use super::network::wire::{self, Hello, HelloReply, path};
 use super::node::RaftNode;
-use super::replay::Saving;
+use super::replay::SnapshotBenefit;
 use super::task::on_current_host;
 use super::{data_dir, node_id};
 use openraft::Instant as _;
@@ -44,16 +44,16 @@ pub(super) async fn take_snapshots(node: Arc<RaftNode>) {
     let replay = &node.local.replay;
     let (mut was_busy, mut rests_until) = (false, Instant::now());
     loop {
-        if replay.saving() == Saving::Little {
+        if replay.saving() == SnapshotBenefit::Little {
             replay.has_grown.notified().await;
         }
         let before = replay.time();
         tokio::time::sleep(LOOK_INTERVAL).await;
         let is_busy = (replay.time() - before).to_duration() >= BUSY_TIME;
         let is_due = match replay.saving() {
-            Saving::Little => false,
-            Saving::Some => was_busy && !is_busy,
-            Saving::Much => !is_busy || Instant::now() >= rests_until,
+            SnapshotBenefit::Little => false,
+            SnapshotBenefit::Some => was_busy && !is_busy,
+            SnapshotBenefit::Much => !is_busy || Instant::now() >= rests_until,
         };
         was_busy |= is_busy;
         if is_due {

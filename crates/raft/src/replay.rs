@@ -23,7 +23,7 @@ const BUSY_FACTOR: i64 = 4;
 
 /// How much a snapshot would save a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Saving {
+pub(super) enum SnapshotBenefit {
     Little,
     /// Enough for a snapshot once a burst of work is over, or the node stops.
     Some,
@@ -50,14 +50,14 @@ struct Measured {
 }
 
 impl Measured {
-    fn saving(&self) -> Saving {
+    fn saving(&self) -> SnapshotBenefit {
         let read = READ_TIME.mul_div(i64::try_from(self.items).unwrap_or(i64::MAX), 1).max(REPLAY_MIN);
         if self.bytes > LOG_BYTES_MAX || self.time >= read.mul_div(BUSY_FACTOR, 1) {
-            Saving::Much
+            SnapshotBenefit::Much
         } else if self.time >= read {
-            Saving::Some
+            SnapshotBenefit::Some
         } else {
-            Saving::Little
+            SnapshotBenefit::Little
         }
     }
 }
@@ -74,7 +74,7 @@ impl Replay {
         while log.runs.iter().map(|(_, run)| run).sum::<usize>() > KEPT_BYTES_MAX {
             log.beyond_kept = log.runs.pop_front().map(|(last, _)| last);
         }
-        if log.saving() > Saving::Little {
+        if log.saving() > SnapshotBenefit::Little {
             self.has_grown.notify_one();
         }
     }
@@ -89,7 +89,7 @@ impl Replay {
         self.log().time
     }
 
-    pub(super) fn saving(&self) -> Saving {
+    pub(super) fn saving(&self) -> SnapshotBenefit {
         self.log().saving()
     }
 
@@ -114,19 +114,22 @@ mod tests {
             replay.add((1, 100), Micros::millis(millis), items);
             replay.saving()
         };
-        assert_eq!([200, 300, 1_000].map(|ms| saving(ms, 10)), [Saving::Little, Saving::Some, Saving::Much]);
+        assert_eq!(
+            [200, 300, 1_000].map(|ms| saving(ms, 10)),
+            [SnapshotBenefit::Little, SnapshotBenefit::Some, SnapshotBenefit::Much]
+        );
         let large = [900, 1_000, 4_000].map(|ms| saving(ms, 1_000_000));
-        assert_eq!(large, [Saving::Little, Saving::Some, Saving::Much]);
+        assert_eq!(large, [SnapshotBenefit::Little, SnapshotBenefit::Some, SnapshotBenefit::Much]);
     }
 
     #[test]
     fn large_entries_need_a_snapshot_and_few_of_them_stay() {
         let replay = Replay::default();
         (1..=16).for_each(|index| replay.add((index, RUN_BYTES), Micros::ZERO, 0));
-        assert_eq!((replay.saving(), replay.beyond_kept()), (Saving::Little, None));
+        assert_eq!((replay.saving(), replay.beyond_kept()), (SnapshotBenefit::Little, None));
         (17..=65).for_each(|index| replay.add((index, RUN_BYTES), Micros::ZERO, 0));
-        assert_eq!((replay.saving(), replay.beyond_kept()), (Saving::Much, Some(49)));
+        assert_eq!((replay.saving(), replay.beyond_kept()), (SnapshotBenefit::Much, Some(49)));
         replay.clear();
-        assert_eq!((replay.saving(), replay.beyond_kept()), (Saving::Little, Some(49)));
+        assert_eq!((replay.saving(), replay.beyond_kept()), (SnapshotBenefit::Little, Some(49)));
     }
 }
