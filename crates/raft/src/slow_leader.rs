@@ -23,7 +23,7 @@ const PING_GAP: Duration = Duration::from_millis(50);
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
 /// How a voter has answered pings.
-struct Trial {
+struct PingResults {
     node: u64,
     region: RegionName,
     /// The time spent on pings that failed, or took longer than distance explains.
@@ -57,10 +57,10 @@ fn voters(node: &RaftNode) -> Vec<(u64, RegionName)> {
     members.voter_ids().filter_map(|id| Some((id, members.get_node(&id)?.region.clone()))).collect()
 }
 
-async fn try_out(node: &RaftNode, id: u64, region: RegionName) -> Trial {
+async fn try_out(node: &RaftNode, id: u64, region: RegionName) -> PingResults {
     let (peer, until) = (node.client.peers.get(&region), Instant::now() + TRIAL);
-    let mut trial = Trial { node: id, region, stalled: Duration::ZERO, slowest: Duration::ZERO };
-    let Some(peer) = peer else { return Trial { stalled: TRIAL, ..trial } };
+    let mut trial = PingResults { node: id, region, stalled: Duration::ZERO, slowest: Duration::ZERO };
+    let Some(peer) = peer else { return PingResults { stalled: TRIAL, ..trial } };
     while Instant::now() < until {
         let sent = Instant::now();
         let has_failed = node.client.hello(&peer, node.voters_digest).await.is_err();
