@@ -42,12 +42,12 @@ const HEARD_MAX: usize = 10_000;
 pub(super) struct UnbilledReplicas {
     usage: Arc<ReplicaUsage>,
     /// By id.
-    heard: Mutex<BTreeMap<u64, Heard>>,
+    heard: Mutex<BTreeMap<u64, LastStatus>>,
 }
 
 /// A replica, as of its last status.
 #[derive(Debug)]
-struct Heard {
+struct LastStatus {
     entry: u64,
     /// The dataset that it used.
     data: u64,
@@ -99,7 +99,7 @@ impl UnbilledReplicas {
         let end = has_stopped.then_some(has_backlog);
         if all.len() < HEARD_MAX {
             let (data, is_in_log) = (dataset.id, false);
-            all.insert(id, Heard { entry, data, at, empty_at, has_backlog, end, watcher, is_in_log });
+            all.insert(id, LastStatus { entry, data, at, empty_at, has_backlog, end, watcher, is_in_log });
         }
     }
 
@@ -241,12 +241,12 @@ impl UnbilledReplicas {
         ids.iter().all(|id| all.contains_key(id))
     }
 
-    fn heard(&self) -> MutexGuard<'_, BTreeMap<u64, Heard>> {
+    fn heard(&self) -> MutexGuard<'_, BTreeMap<u64, LastStatus>> {
         self.heard.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Heard {
+impl LastStatus {
     fn is_running(&self) -> bool {
         self.end.is_none() && clock::now() < self.at + LATE_AFTER
     }
