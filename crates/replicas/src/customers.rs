@@ -1,8 +1,8 @@
 //! How customers reach replicas, apart from the policies.
 //!
-//! The store holds the book in pieces, and an [`Index`] with their digests. Each bulletin has the [`Recent`]
-//! changes, so a replica that keeps up reads nothing else. One that starts, has missed changes or has a new
-//! member reads the index, and then the pieces that it lacks.
+//! The store holds the book in pieces, and an [`Index`] with their digests. Each bulletin has the
+//! [`RecentChanges`] changes, so a replica that keeps up reads nothing else. One that starts, has missed
+//! changes or has a new member reads the index, and then the pieces that it lacks.
 
 mod reader;
 mod writer;
@@ -22,7 +22,7 @@ fn digest(piece: &[u8]) -> Digest {
 /// The book at one revision. It is written after its pieces.
 #[derive(Debug, Serialize, Deserialize)]
 struct Index {
-    /// See [`Recent::session`].
+    /// See [`RecentChanges::session`].
     session: u64,
     outline: CustomersHeader,
     digests: Vec<Digest>,
@@ -30,7 +30,7 @@ struct Index {
 
 /// The last changes of the book.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Recent {
+pub(super) struct RecentChanges {
     /// The nonce of the member's session. After a restore, another session has other books under the same
     /// revisions.
     session: u64,
@@ -41,7 +41,7 @@ pub(super) struct Recent {
     changes: Vec<Change>,
 }
 
-impl Recent {
+impl RecentChanges {
     /// The revision after the last change.
     fn revision(&self) -> u64 {
         self.since.saturating_add(u64::try_from(self.changes.len()).unwrap_or(0))

@@ -1,6 +1,6 @@
 //! A replica's task: adopts what the member publishes, and reports its own status.
 
-use super::customers::{Reader, Recent};
+use super::customers::{Reader, RecentChanges};
 use super::edition::{Edition, LaterChanges};
 use super::liveness_socket::LivenessSocket;
 use super::messages::{Bulletin, Debt, PERIOD, Report, SILENT_AFTER, Status, decode, encode};
@@ -264,7 +264,7 @@ impl<S: ReplicaLink> Follower<S> {
         Ok(())
     }
 
-    async fn read_customers(&self, customers: &mut Option<Reader>, recent: Option<Recent>) {
+    async fn read_customers(&self, customers: &mut Option<Reader>, recent: Option<RecentChanges>) {
         let Some(recent) = recent else {
             *customers = None;
             return;

@@ -4,7 +4,7 @@
 //! A reader ignores bytes behind the fields that it knows, so a later version may append to a message. Any
 //! other change needs a new [`FORMAT`].
 
-use super::customers::Recent;
+use super::customers::RecentChanges;
 use super::edition::LaterChanges;
 use bytes::Bytes;
 use quorate_limiter::bucket_denials::{Cause, Count};
@@ -75,7 +75,7 @@ pub(super) struct Bulletin {
     pub is_slow: bool,
     /// Set if the edition lacks the customers. It then takes the place of `customers`.
     #[serde(deserialize_with = "if_present")]
-    pub recent_customers: Option<Recent>,
+    pub recent_customers: Option<RecentChanges>,
     #[serde(deserialize_with = "if_present")]
     pub second_unused_flag: bool,
     /// See [`Faults::lacks_memory`](quorate_limiter::faults::Faults::lacks_memory).

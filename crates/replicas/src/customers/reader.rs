@@ -1,6 +1,6 @@
 //! Keeps a replica's copy of the book. It changes in place, so the replica never holds two.
 
-use super::{Digest, Index, Recent, digest};
+use super::{Digest, Index, RecentChanges, digest};
 use crate::messages::decode;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
@@ -41,7 +41,11 @@ impl Reader {
     }
 
     /// Follows the member as far as the store allows. Returns whether more can be read at once.
-    pub async fn step(&mut self, store: &impl ReplicaLink, recent: &Recent) -> Result<bool, StoreError> {
+    pub async fn step(
+        &mut self,
+        store: &impl ReplicaLink,
+        recent: &RecentChanges,
+    ) -> Result<bool, StoreError> {
         if self.apply(recent) {
             return Ok(false);
         }
@@ -59,7 +63,7 @@ impl Reader {
     }
 
     /// Returns `false` unless the changes go on from the book.
-    fn apply(&mut self, recent: &Recent) -> bool {
+    fn apply(&mut self, recent: &RecentChanges) -> bool {
         let known = self.customer_map.revision().checked_sub(recent.since);
         let known = known.filter(|_| self.session == Some(recent.session));
         let Some(new) = known.and_then(|known| recent.changes.get(usize::try_from(known).ok()?..)) else {

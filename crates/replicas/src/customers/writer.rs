@@ -1,6 +1,6 @@
 //! Keeps the member's book in the store. A *pass* writes the stale pieces of one revision, and their index.
 
-use super::{Digest, Index, Recent, digest};
+use super::{Digest, Index, RecentChanges, digest};
 use crate::messages::{PERIOD, encode};
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
@@ -59,9 +59,9 @@ impl Writer {
     }
 
     /// What the next bulletin says of the `customer_map`.
-    pub fn recent(&self, customer_map: &Customers) -> Recent {
+    pub fn recent(&self, customer_map: &Customers) -> RecentChanges {
         let changes = customer_map.last_changes_since(self.since);
-        Recent {
+        RecentChanges {
             session: self.session.nonce,
             indexed: self.indexed.map(|(revision, _)| revision),
             since: customer_map.revision().saturating_sub(u64::try_from(changes.len()).unwrap_or(0)),
