@@ -39,7 +39,7 @@ use tokio::time::Instant;
 const FAULTS_MAX: usize = 100;
 
 /// The customers and the policies with a `customer_key`, at one log index.
-struct Shop<'a> {
+struct CustomerCatalog<'a> {
     customer_map: Customers,
     scheduled: AllScheduled,
     policies: Vec<Arc<Policy>>,
@@ -48,7 +48,7 @@ struct Shop<'a> {
     redaction: &'a Redaction,
 }
 
-impl<'a> Shop<'a> {
+impl<'a> CustomerCatalog<'a> {
     fn of(daemon: &'a MemberDaemon) -> Self {
         let pool = daemon.raft().pool();
         let pool = pool.read();
@@ -222,7 +222,7 @@ impl Planned {
 
 impl CustomerSource for MemberDaemon {
     fn customer(&self, name: &str) -> Result<CustomerState, ApplyError> {
-        let shop = Shop::of(self);
+        let shop = CustomerCatalog::of(self);
         let name = shop.stored_name(name)?;
         let (known, terms) = shop.find(&name).ok_or_else(|| unknown(&name))?;
         let in_force = |policy: &Arc<Policy>| {
@@ -249,7 +249,7 @@ impl CustomerSource for MemberDaemon {
             |_| ApplyError::Invalid(vec!["after: is no cursor; send the `next` of the last page".into()]);
         let after =
             after.map(|after| u64::from_str_radix(after, 16).map(CustomerId)).transpose().map_err(invalid)?;
-        let shop = Shop::of(self);
+        let shop = CustomerCatalog::of(self);
         let wanted = plan.map(|name| shop.plan_named(name)).transpose()?;
         let present =
             shop.customer_map.after(after).filter_map(|(id, known)| Some((id, known, known.terms.as_ref()?)));
@@ -266,7 +266,7 @@ impl CustomerSource for MemberDaemon {
     fn search(&self, search: CustomerSearch) -> BoxFuture<'_, SearchWalk> {
         async move {
             let denied = denials::last_day(self).await;
-            let shop = Shop::of(self);
+            let shop = CustomerCatalog::of(self);
             let plan = search.plan.as_deref().map(|name| shop.plan_named(name)).transpose();
             let stored = shop.stored_name(&search.name).unwrap_or_default();
             let directory = Directory {
@@ -308,7 +308,7 @@ impl CustomerSource for MemberDaemon {
         options: WriteOptions,
     ) -> BoxFuture<'a, Result<bool, ApplyError>> {
         async move {
-            let shop = Shop::of(self);
+            let shop = CustomerCatalog::of(self);
             if !shop.policies.iter().any(|policy| policy.window_period().is_some_and(Period::follows_anchors))
             {
                 let problem =
@@ -324,7 +324,7 @@ impl CustomerSource for MemberDaemon {
 
     fn erase(&self, request: EraseRequest) -> BoxFuture<'_, Result<CustomerErased, ApplyError>> {
         async move {
-            let stored = Shop::of(self).stored_name(&request.name)?;
+            let stored = CustomerCatalog::of(self).stored_name(&request.name)?;
             erasure::erase(self, &stored, request).await
         }
         .boxed()
@@ -336,7 +336,7 @@ impl CustomerSource for MemberDaemon {
         range: TimeRange,
     ) -> BoxFuture<'a, Result<CustomerActivity, ApplyError>> {
         async move {
-            let stored = Shop::of(self).stored_name(name)?;
+            let stored = CustomerCatalog::of(self).stored_name(name)?;
             let (activity, id) = (activity::of(self, name, &stored, range).await, CustomerId::of(&stored));
             let pool = self.raft().pool();
             let pool = pool.read();
@@ -353,7 +353,8 @@ impl CustomerSource for MemberDaemon {
     }
 
     fn statements(&self, query: StatementQuery) -> Result<StatementScan, ApplyError> {
-        let customer = query.customer.as_deref().map(|name| Shop::of(self).stored_name(name)).transpose()?;
+        let customer =
+            query.customer.as_deref().map(|name| CustomerCatalog::of(self).stored_name(name)).transpose()?;
         super::statements::scan(self, StatementQuery { customer, ..query })
     }
 
@@ -373,7 +374,7 @@ async fn edit(
         reach(daemon, revision).await;
     }
     loop {
-        let Planned { changes, scheduled, counts } = Shop::of(daemon).plan(daemon, &edits)?;
+        let Planned { changes, scheduled, counts } = CustomerCatalog::of(daemon).plan(daemon, &edits)?;
         let set = Box::new(SetCustomers { changes, note: note(daemon, by.clone(), reason.clone()) });
         let op =
             if scheduled.is_empty() { Op::SetCustomers(set) } else { Op::ScheduleCustomers(set, scheduled) };
@@ -401,7 +402,7 @@ async fn edit(
 }
 
 async fn remove(daemon: &MemberDaemon, request: RemovalRequest) -> Result<CustomersRemoved, ApplyError> {
-    let (RemovalRequest { names, max_at_stake, options }, shop) = (request, Shop::of(daemon));
+    let (RemovalRequest { names, max_at_stake, options }, shop) = (request, CustomerCatalog::of(daemon));
     let mut names = names.iter().map(|name| shop.stored_name(name)).collect::<Result<BTreeSet<_>, _>>()?;
     names.retain(|name| shop.find(name).is_some());
     let (accounts, ids) =
