@@ -29,7 +29,7 @@ const ESTIMATES_MAX: usize = 32;
 const EXAMPLES_MAX: usize = 3;
 
 /// One policy's change, and the policy in force whose buckets tell of its requests.
-struct Question {
+struct ImpactQuery {
     old: Option<Policy>,
     new: Policy,
     source: Policy,
@@ -37,7 +37,7 @@ struct Question {
 
 /// What the cluster knows of its tenants, at the cluster time `now`.
 #[derive(Default)]
-struct Evidence {
+struct TenantData {
     /// By tenant, added up over the regions.
     demand: BTreeMap<BucketId, BucketDemand>,
     observed: Micros,
@@ -57,7 +57,7 @@ pub(super) async fn of_changes(
     for (at, &(old, new)) in differences.0.iter().enumerate() {
         let new = new.filter(|new| new.limit.amount().is_some() && old.is_none_or(|old| matters(old, new)));
         let question = new.map(|new| match questions.len() < ESTIMATES_MAX {
-            true => Question::of(old, new, in_force),
+            true => ImpactQuery::of(old, new, in_force),
             false => Err("a dry run estimates that for only so many policies"),
         });
         impacts.push(match question {
@@ -73,7 +73,7 @@ pub(super) async fn of_changes(
         return Ok(impacts);
     }
     let sources = questions.iter().map(|(_, question)| question.source.name.to_string());
-    let evidence = Evidence::gather(daemon, sources.collect()).await;
+    let evidence = TenantData::gather(daemon, sources.collect()).await;
     let answer = move || {
         let reads_usage = questions.iter().any(|(_, question)| question.reads_usage());
         let counted = buckets_by_policy(evidence.usage.rows(None, None).take_while(|_| reads_usage));
@@ -101,7 +101,7 @@ fn unknown(why: &str) -> Impact {
     Impact { text: format!("whom it would deny is not known: {why}"), ..Impact::default() }
 }
 
-impl Question {
+impl ImpactQuery {
     /// Fails with the reason why nothing can be known.
     fn of(old: Option<&Policy>, new: &Policy, in_force: &[Arc<Policy>]) -> Result<Self, &'static str> {
         if new.permits().is_some() {
@@ -133,7 +133,7 @@ impl Question {
     }
 }
 
-impl Evidence {
+impl TenantData {
     async fn gather(daemon: &MemberDaemon, policies: Vec<String>) -> Self {
         let mine = daemon.overview().demand(&policies);
         let mut answers = ask_peers::<RegionDemand>(daemon, &StatusQuery::Demand { policies }).await;
@@ -172,8 +172,8 @@ impl Evidence {
     }
 
     /// `counted` are the buckets whose rows of usage tell of the question.
-    fn impact(&self, question: &Question, counted: &[BucketId]) -> Impact {
-        let Question { old, new, source } = question;
+    fn impact(&self, question: &ImpactQuery, counted: &[BucketId]) -> Impact {
+        let ImpactQuery { old, new, source } = question;
         let mut impact = Impact { missing_regions: self.missing_regions.clone(), ..Impact::default() };
         let enforced = old.as_ref().filter(|old| !old.shadow && charges_alike(old, source));
         let mut count = |bucket: BucketId, samples: &[_], used: Option<u64>, label: &dyn Fn() -> String| {
@@ -230,9 +230,9 @@ impl Evidence {
         Some(quota.quota.saturating_sub(remaining))
     }
 
-    fn describe(&self, question: &Question, impact: &Impact) -> String {
+    fn describe(&self, question: &ImpactQuery, impact: &Impact) -> String {
         let Impact { tenants, denied, denied_before, denied_later, examples, missing_regions, .. } = impact;
-        let Question { new, source, .. } = question;
+        let ImpactQuery { new, source, .. } = question;
         let time = match self.observed < KEPT_FOR {
             true => format!("{} s", self.observed.ceil_seconds()),
             false => format!("{} minutes", KEPT_FOR.ceil_seconds() / 60),
