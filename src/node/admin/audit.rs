@@ -1,15 +1,15 @@
 //! Checks one page of buckets: the pool's statement of each, plus what the stores know and the pool does not.
 
+mod blockers;
 mod check;
-mod outlook;
 
 use super::dated;
 use super::usage::Selection;
 use crate::node::member::MemberDaemon;
 use crate::node::status::books::BUCKETS_MAX;
 use crate::node::status::bucket::parse_bucket_id;
+use blockers::Outlooks;
 use check::{Check, Subject, Verdict, check};
-use outlook::Outlooks;
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::BucketId;
 use quorate_server::admin::{ApplyError, AuditQuery, UsageQuery};

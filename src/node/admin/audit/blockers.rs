@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 /// What holds a policy's differences back.
 #[derive(Clone, Copy, Debug)]
-enum Hindrance {
+enum AuditBlocker {
     Upgrade,
     Restore,
     Unsettled,
@@ -15,18 +15,18 @@ enum Hindrance {
 
 /// Asks the pool once about each policy.
 #[derive(Debug, Default)]
-pub(super) struct Outlooks(BTreeMap<u32, Option<Hindrance>>);
+pub(super) struct Outlooks(BTreeMap<u32, Option<AuditBlocker>>);
 
 impl Outlooks {
     pub(super) fn of(&mut self, daemon: &MemberDaemon, found: &Statement) -> (bool, &'static str) {
         let known = self.0.entry(found.policy);
         match *known.or_insert_with(|| hindrance(&daemon.raft().pool().read(), found.policy)) {
-            Some(Hindrance::Upgrade) => (false, "no books are mended before `quorate upgrade finish`"),
+            Some(AuditBlocker::Upgrade) => (false, "no books are mended before `quorate upgrade finish`"),
             _ if found.difference == Tokens::ZERO => (true, "a store's own count of usage proves it"),
-            Some(Hindrance::Restore) => (false, "what a restore withholds is the operator's choice"),
+            Some(AuditBlocker::Restore) => (false, "what a restore withholds is the operator's choice"),
             _ if !found.is_proven => (false, "a gap may have left its usage short"),
             _ if !found.is_complete => (true, "its usage shows a debt that Redis has lost"),
-            Some(Hindrance::Unsettled) => {
+            Some(AuditBlocker::Unsettled) => {
                 (true, "its usage is complete, but a loss or change has yet to settle")
             }
             None => (true, "its usage is complete"),
@@ -34,16 +34,16 @@ impl Outlooks {
     }
 }
 
-fn hindrance(pool: &Pool, policy: u32) -> Option<Hindrance> {
+fn hindrance(pool: &Pool, policy: u32) -> Option<AuditBlocker> {
     if pool.cluster().feature_level() < KEEPS_BOOKS {
-        return Some(Hindrance::Upgrade);
+        return Some(AuditBlocker::Upgrade);
     }
     (!pool.may_reconcile(policy)).then(|| {
         let mut withheld =
             pool.cluster().time(pool.raft_time()).into_iter().flat_map(|now| pool.withheld(now));
         match withheld.any(|part| part.id == policy && part.causes.contains(&WithheldBy::Restore)) {
-            true => Hindrance::Restore,
-            false => Hindrance::Unsettled,
+            true => AuditBlocker::Restore,
+            false => AuditBlocker::Unsettled,
         }
     })
 }
