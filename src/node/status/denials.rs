@@ -23,7 +23,7 @@ const COUNTS_MAX: usize = 900;
 
 /// One region's answer about a customer.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Told<T> {
+pub struct RegionDenials<T> {
     /// Newest first.
     counts: Vec<T>,
     is_incomplete: bool,
@@ -34,7 +34,7 @@ pub struct Told<T> {
 /// A count of [`StatusQuery::Denials`]: the minute, the policy's id, the reason and the number of requests.
 type OfMinute = (Minute, u32, Reason, u64);
 
-impl<T> Told<T> {
+impl<T> RegionDenials<T> {
     fn of(Spans { counts, is_incomplete }: Spans, count: impl Fn(Span) -> T) -> Self {
         let details = counts.iter().map(|span| span.5).collect();
         Self { counts: counts.into_iter().map(count).collect(), is_incomplete, details }
@@ -61,13 +61,19 @@ pub fn minutes_of(range: TimeRange) -> Range<Minute> {
     start..range.to.map_or(kept.end, |to| Minute::at(to - Micros(1)).plus(1)).max(start)
 }
 
-pub async fn last_hour_here(daemon: &MemberDaemon, customer: CustomerId) -> Option<Told<OfMinute>> {
+pub async fn last_hour_here(daemon: &MemberDaemon, customer: CustomerId) -> Option<RegionDenials<OfMinute>> {
     let spans = read(daemon, customer, last(60)).await?.newest(COUNTS_MAX);
-    Some(Told::of(spans, |Span(minute, _, policy, reason, count, _)| (minute, policy, reason, count)))
+    Some(RegionDenials::of(spans, |Span(minute, _, policy, reason, count, _)| {
+        (minute, policy, reason, count)
+    }))
 }
 
-pub async fn here(daemon: &MemberDaemon, customer: CustomerId, within: Range<Minute>) -> Option<Told<Span>> {
-    Some(Told::of(read(daemon, customer, within).await?.coarsened(COUNTS_MAX), |span| span))
+pub async fn here(
+    daemon: &MemberDaemon,
+    customer: CustomerId,
+    within: Range<Minute>,
+) -> Option<RegionDenials<Span>> {
+    Some(RegionDenials::of(read(daemon, customer, within).await?.coarsened(COUNTS_MAX), |span| span))
 }
 
 async fn read(daemon: &MemberDaemon, customer: CustomerId, within: Range<Minute>) -> Option<Spans> {
@@ -78,11 +84,11 @@ async fn read(daemon: &MemberDaemon, customer: CustomerId, within: Range<Minute>
 /// The answers of this region and of its peers to a `query`.
 async fn gather<T: DeserializeOwned>(
     daemon: &MemberDaemon,
-    mine: impl Future<Output = Option<Told<T>>>,
+    mine: impl Future<Output = Option<RegionDenials<T>>>,
     query: StatusQuery,
     span: fn(T, Detail) -> Span,
 ) -> BTreeMap<RegionName, Spans> {
-    let (mine, others) = tokio::join!(mine, ask_peers::<Told<T>>(daemon, &query));
+    let (mine, others) = tokio::join!(mine, ask_peers::<RegionDenials<T>>(daemon, &query));
     let all = others.into_iter().chain(mine.map(|mine| (daemon.config().region.clone(), mine)));
     all.map(|(node, told)| (node, told.spans(span))).collect()
 }
