@@ -72,14 +72,14 @@ pub enum Change {
 
 #[derive(Debug, Default)]
 pub struct History {
-    hours: BTreeMap<HourNumber, Kept>,
+    hours: BTreeMap<HourNumber, KeptHour>,
     /// The hours whose files are out of date.
     changed: BTreeSet<HourNumber>,
     tidied_at: Option<Minute>,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct KeptHour {
     hour: Hour,
     /// What was added since the file was last written.
     unsaved: Hour,
@@ -91,7 +91,7 @@ struct Kept {
 impl History {
     /// Takes an hour from its file, which is replaced unless it `is_compact`.
     pub fn restore(&mut self, number: HourNumber, hour: Hour, is_compact: bool) {
-        self.hours.insert(number, Kept { hour, ..Kept::default() });
+        self.hours.insert(number, KeptHour { hour, ..KeptHour::default() });
         self.changed.extend((!is_compact).then_some(number));
     }
 
@@ -187,7 +187,8 @@ impl History {
 
     /// What brings the files up to date.
     pub fn take_changes(&mut self) -> Vec<(HourNumber, Change)> {
-        let change = |number| (number, self.hours.get_mut(&number).map_or(Change::Remove, Kept::take_change));
+        let change =
+            |number| (number, self.hours.get_mut(&number).map_or(Change::Remove, KeptHour::take_change));
         std::mem::take(&mut self.changed).into_iter().map(change).collect()
     }
 
@@ -244,7 +245,7 @@ impl History {
     }
 }
 
-impl Kept {
+impl KeptHour {
     fn take_change(&mut self) -> Change {
         let more = std::mem::take(&mut self.unsaved).encode();
         let left = self.room.checked_sub(more.len() + super::files::HEAD_BYTES);
