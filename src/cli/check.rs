@@ -1,8 +1,8 @@
 //! `quorate check`: requests one decision, or reports usage, and prints the verdict.
 
 use super::client;
+use super::durations;
 use super::out::EXIT_NO;
-use super::spoken;
 use anyhow::{Context as _, bail};
 use quorate_quota::policy::EXEMPT;
 use serde::Deserialize;
@@ -198,11 +198,11 @@ fn print(answer: &Answer) {
         }
         if limit.allowed {
             if limit.reset_ms > 0 {
-                line.push_str(&format!(", more in {}", spoken::duration(limit.reset_ms)));
+                line.push_str(&format!(", more in {}", durations::duration(limit.reset_ms)));
             }
         } else {
             match limit.retry_after_ms {
-                Some(ms) if ms > 0 => line.push_str(&format!(", try again in {}", spoken::duration(ms))),
+                Some(ms) if ms > 0 => line.push_str(&format!(", try again in {}", durations::duration(ms))),
                 _ => line.push_str(", this cost never fits"),
             }
         }

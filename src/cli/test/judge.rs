@@ -1,6 +1,6 @@
 //! Holds a verdict against what a step expects, and puts the difference into words.
 
-use crate::cli::spoken;
+use crate::cli::durations;
 use quorate_config::policy_tests::Expected;
 use quorate_quota::matching::PolicyReason;
 use quorate_quota::policy::Policy;
@@ -84,7 +84,7 @@ fn state(limit: &LimitVerdict) -> String {
         (Reason::Ok, _) => String::new(),
         (Reason::Shadow, _) => ", would deny".into(),
         (Reason::Suspended, _) => ", denies a suspended customer".into(),
-        (_, Some(time)) => format!(", denies for {}", spoken::duration(time.ceil_millis().unsigned_abs())),
+        (_, Some(time)) => format!(", denies for {}", durations::duration(time.ceil_millis().unsigned_abs())),
         (_, None) => ", denies this cost for good".into(),
     };
     format!(": {} of {} left{said}", limit.remaining, limit.burst)
