@@ -10,7 +10,7 @@ mod erasure;
 mod fail_open;
 pub(super) mod history;
 mod impact;
-mod known;
+mod known_names;
 mod money;
 mod own_limits;
 mod policies;

@@ -6,7 +6,7 @@ use super::proposal::{
 };
 use super::search::Directory;
 use super::usage::Selection;
-use super::{activity, customer_history, erasure, known, scheduled, subscriptions};
+use super::{activity, customer_history, erasure, known_names, scheduled, subscriptions};
 use crate::node::member::MemberDaemon;
 use crate::node::status::denials;
 use futures::FutureExt as _;
@@ -341,8 +341,9 @@ impl CustomerSource for MemberDaemon {
             let pool = self.raft().pool();
             let pool = pool.read();
             let history = customer_history::of(&pool, id);
-            let unknown =
-                history.is_empty() && !known::is_customer(&pool, id) && !known::has_called(&activity);
+            let unknown = history.is_empty()
+                && !known_names::is_customer(&pool, id)
+                && !known_names::has_called(&activity);
             Ok(CustomerActivity { history, unknown, ..activity })
         }
         .boxed()

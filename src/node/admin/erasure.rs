@@ -4,7 +4,7 @@ mod stakes;
 
 use super::activity::{self, only_bucket};
 use super::customers::{commit, refused, time_text};
-use super::known;
+use super::known_names;
 use super::proposal::{COMMIT_TIMEOUT, catch_up, check_level, note};
 use super::resets::spent_by_region;
 use crate::node::denials::KEPT_MINUTES;
@@ -61,8 +61,8 @@ pub(super) async fn erase(
     let (rows, money, size) = {
         let pool = daemon.raft().pool();
         let pool = pool.read();
-        let has_called = is_recorded || known::has_called(&activity);
-        if other_rows.is_empty() && !known::has_trace(&pool, id, &names) && !has_called {
+        let has_called = is_recorded || known_names::has_called(&activity);
+        if other_rows.is_empty() && !known_names::has_trace(&pool, id, &names) && !has_called {
             return Err(nothing_known(&name, &activity.incomplete));
         }
         let others = other_rows.iter().filter_map(|bucket| pool.usage().row(*bucket));

@@ -1,6 +1,6 @@
 //! Resets a bucket or sets its remaining tokens, at an operator's request.
 
-use super::known;
+use super::known_names;
 use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, check_level, note};
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::{find_bucket, policy_id, read_in_all_regions};
@@ -39,7 +39,8 @@ pub async fn commit_reset(daemon: &MemberDaemon, request: ResetRequest) -> Resul
     let is_counted = known.mode != Mode::Split || known.keeps_usage.is_some();
     let spent = if window.is_some() && is_counted { spending(&epochs, &held) } else { Vec::new() };
     let is_unused = is_unused(daemon, (id, bucket, start), &held);
-    let is_stranger = || !known::is_customer(&daemon.raft().pool().read(), CustomerId::in_bucket(bucket));
+    let is_stranger =
+        || !known_names::is_customer(&daemon.raft().pool().read(), CustomerId::in_bucket(bucket));
     let unknown = is_unused && known.plans.is_some() && is_stranger();
     let row =
         window.filter(|_| left.is_some()).and_then(|of| usage_row(daemon, &known, &values, (bucket, of)));

@@ -2,7 +2,7 @@
 
 use super::customers::{commit, refused, time_text, unknown};
 use super::proposal::{CATCH_UP_TIMEOUT, COMMIT_TIMEOUT, catch_up, note};
-use super::{dated, known};
+use super::{dated, known_names};
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::{find_bucket, policy_id};
 use quorate_config::error::excerpt;
@@ -90,7 +90,7 @@ fn in_unit(policy: &Policy, refusal: CustomerRefusal) -> ApplyError {
 
 /// A warning if nothing is known of this name, which may then be misspelt.
 fn stranger(daemon: &MemberDaemon, name: &str) -> Option<String> {
-    let is_known = known::is_customer(&daemon.raft().pool().read(), CustomerId::of(name));
+    let is_known = known_names::is_customer(&daemon.raft().pool().read(), CustomerId::of(name));
     let mend = "if the name is misspelt, take the top-up back with a negative amount and another id";
     (!is_known).then(|| format!("{} is not registered and has no usage; {mend}", excerpt(name)))
 }
