@@ -8,7 +8,7 @@ pub mod denials;
 mod erasure;
 mod keep_events;
 mod lapses;
-mod lawful;
+mod lawful_denials;
 pub mod layouts;
 mod ledger;
 mod observe;

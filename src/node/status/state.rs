@@ -96,7 +96,7 @@ pub fn describe(daemon: &MemberDaemon) -> State {
         ..State::default()
     };
     describe_cluster(daemon, &mut state, mine, &status, &pool_at);
-    state.lawful_denials = super::lawful::denials(&state);
+    state.lawful_denials = super::lawful_denials::denials(&state);
     // The reports are still those of the partition.
     if daemon.overview().data().rates.has_just_healed(contact(&status)) {
         state.lawful_denials.retain(|denials| denials.reason != Reason::NoLease.name());
