@@ -28,26 +28,26 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
 }
 
 /// A whole number, also if it is written as `2.0` or `1e6`. Its range is not checked yet, and saturates.
-pub struct Whole(pub i64);
+pub struct WholeNumber(pub i64);
 
-impl<'de> Deserialize<'de> for Whole {
+impl<'de> Deserialize<'de> for WholeNumber {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Number;
         impl Visitor<'_> for Number {
-            type Value = Whole;
+            type Value = WholeNumber;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a whole number")
             }
-            fn visit_i64<E: Error>(self, number: i64) -> Result<Whole, E> {
-                Ok(Whole(number))
+            fn visit_i64<E: Error>(self, number: i64) -> Result<WholeNumber, E> {
+                Ok(WholeNumber(number))
             }
-            fn visit_u64<E: Error>(self, number: u64) -> Result<Whole, E> {
-                Ok(Whole(i64::try_from(number).unwrap_or(i64::MAX)))
+            fn visit_u64<E: Error>(self, number: u64) -> Result<WholeNumber, E> {
+                Ok(WholeNumber(i64::try_from(number).unwrap_or(i64::MAX)))
             }
-            fn visit_f64<E: Error>(self, number: f64) -> Result<Whole, E> {
+            fn visit_f64<E: Error>(self, number: f64) -> Result<WholeNumber, E> {
                 let is_whole = number.fract() == 0.0 && number.abs() < EXACT_FLOATS;
                 is_whole
-                    .then_some(Whole(number as i64))
+                    .then_some(WholeNumber(number as i64))
                     .ok_or_else(|| E::invalid_type(Unexpected::Float(number), &self))
             }
         }
@@ -55,8 +55,8 @@ impl<'de> Deserialize<'de> for Whole {
     }
 }
 
-/// Reads a [`Whole`] number that is not negative, for `deserialize_with`.
+/// Reads a [`WholeNumber`] number that is not negative, for `deserialize_with`.
 pub fn unsigned<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
-    let Whole(number) = Whole::deserialize(deserializer)?;
+    let WholeNumber(number) = WholeNumber::deserialize(deserializer)?;
     u64::try_from(number).map_err(|_| D::Error::invalid_value(Unexpected::Signed(number), &"0 or more"))
 }

@@ -4,7 +4,7 @@ use super::buckets::bucket_problem;
 use super::customers::{BackOffice, Parameters, TopUpRequest, WriteOptions, with_etag};
 use super::handler::{REASON_MAX, bad_request, checked_reason, flag, read_fields, refusal, requester};
 use super::source::ResetError;
-use crate::json::Whole;
+use crate::json::WholeNumber;
 use crate::problem::Problem;
 use crate::state::{CustomerState, ToppedUp};
 use axum::Json;
@@ -25,7 +25,7 @@ const ID_BYTES_MAX: usize = 256;
 pub(super) struct TopUp {
     /// Not 0. A negative amount takes back that much of the running window's top-ups.
     #[schemars(with = "i64", range(min = -QUOTA_MAX, max = QUOTA_MAX))]
-    amount: Whole,
+    amount: WholeNumber,
     /// Makes the top-up count once, such as an invoice's number. Its length counts in bytes.
     #[schemars(length(min = 1, max = ID_BYTES_MAX))]
     id: String,
@@ -59,7 +59,7 @@ pub(super) async fn top_up(
     body: Bytes,
 ) -> Result<Json<ToppedUp>, Problem> {
     office.access.check_back_office(peer.ip(), &headers)?;
-    let TopUp { amount: Whole(amount), id, expires, reason } =
+    let TopUp { amount: WholeNumber(amount), id, expires, reason } =
         read_fields(&body, r#"{"amount": 500000, "id": "invoice-7", "reason": "why"}"#)?;
     if !(1..=QUOTA_MAX).contains(&amount.saturating_abs()) {
         let mend = format!("it may be from 1 to {QUOTA_MAX}, or negative to take a top-up back");

@@ -1,7 +1,7 @@
 //! Parses JSON request bodies and passes them to the limiter. Errors carry a JSON pointer.
 
 use super::response::permit_problem;
-use crate::json::{Object, Whole};
+use crate::json::{Object, WholeNumber};
 use crate::problem::{Problem, child, push_escaped};
 use http::StatusCode;
 use quorate_limiter::Decide;
@@ -94,7 +94,7 @@ pub struct DecisionBody<'a> {
     /// For a report: how long ago the usage was. It is billed in the window of that time, unless that is
     /// final.
     #[schemars(with = "Option<i64>", range(min = 0, max = AGE_MS_MAX))]
-    age_ms: Option<Whole>,
+    age_ms: Option<WholeNumber>,
 }
 
 /// The oldest usage that a report may date.
@@ -168,7 +168,7 @@ impl DecisionBody<'_> {
             Some(_) if !is_report => {
                 return Err(Problem::at("#/age_ms", "is for past usage; send that to /v1/report"));
             }
-            Some(Whole(age @ 0..=AGE_MS_MAX)) => Micros::millis(age),
+            Some(WholeNumber(age @ 0..=AGE_MS_MAX)) => Micros::millis(age),
             Some(_) => {
                 let error = format!(
                     "is out of range; it may be from 0 to {AGE_MS_MAX}, so leave it out for older usage"
@@ -184,7 +184,7 @@ impl DecisionBody<'_> {
         match &self.cost {
             None if operation == Operation::Report && self.costs.is_some() => Ok(0),
             None => Ok(1),
-            Some(Cost(Whole(..1))) if operation == Operation::Acquire => {
+            Some(Cost(WholeNumber(..1))) if operation == Operation::Acquire => {
                 Err(Problem::at("#/cost", "is less than 1; say how many permits to take"))
             }
             Some(cost) => cost.tokens(-COST_MAX).map_err(|error| Problem::at("#/cost", error)),
@@ -280,7 +280,7 @@ pub struct PauseBody<'a> {
     descriptors: Option<Descriptors<'a>>,
     /// Each policy cuts it to its `pause_max`.
     #[schemars(with = "i64", range(min = 1, max = PAUSE_MS_MAX))]
-    for_ms: Whole,
+    for_ms: WholeNumber,
 }
 
 /// Over 30 years. A caller may pass on whatever its provider has said.
@@ -288,7 +288,7 @@ const PAUSE_MS_MAX: i64 = 1_000_000_000_000;
 
 impl PauseBody<'_> {
     pub fn pause(&self, decide: &impl Decide) -> Result<Vec<PausedLimit>, Problem> {
-        let (domain, Whole(millis)) = (self.domain.as_ref().map_or("", Text::as_str), &self.for_ms);
+        let (domain, WholeNumber(millis)) = (self.domain.as_ref().map_or("", Text::as_str), &self.for_ms);
         if *millis < 1 {
             return Err(Problem::at("#/for_ms", "is less than 1; `quorate bucket reset` ends a pause"));
         }
@@ -451,11 +451,11 @@ fn error_pointer(error: &RequestError) -> String {
 /// A cost whose range is not checked yet.
 #[derive(serde::Deserialize)]
 #[serde(transparent)]
-struct Cost(Whole);
+struct Cost(WholeNumber);
 
 impl Cost {
     fn tokens(&self, least: i64) -> Result<i64, String> {
-        let Self(Whole(cost)) = *self;
+        let Self(WholeNumber(cost)) = *self;
         (least..=COST_MAX)
             .contains(&cost)
             .then_some(cost)
