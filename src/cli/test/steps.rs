@@ -6,7 +6,7 @@ use quorate_config::Position;
 use quorate_config::policy_tests::{Action, Ask, Request, Step, Test, TestFile};
 use quorate_limiter::Decide as _;
 use quorate_limiter::calls::Operation;
-use quorate_server::http::offline::Asked;
+use quorate_server::http::offline::OfflineRequest;
 use serde::Serialize;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -67,10 +67,12 @@ impl Run<'_> {
 
     async fn ask(&mut self, Ask { request, times, every, expected }: &Ask) -> Result<(), Failure> {
         let asked = match (request, &self.file.forward_auth) {
-            (Request::Check(body), _) => Asked::Body(Operation::Check, body.as_bytes()),
-            (Request::Report(body), _) => Asked::Body(Operation::Report, body.as_bytes()),
-            (Request::Acquire(body), _) => Asked::Body(Operation::Acquire, body.as_bytes()),
-            (Request::Forwarded(headers, client), Some(config)) => Asked::Forwarded(config, headers, *client),
+            (Request::Check(body), _) => OfflineRequest::Body(Operation::Check, body.as_bytes()),
+            (Request::Report(body), _) => OfflineRequest::Body(Operation::Report, body.as_bytes()),
+            (Request::Acquire(body), _) => OfflineRequest::Body(Operation::Acquire, body.as_bytes()),
+            (Request::Forwarded(headers, client), Some(config)) => {
+                OfflineRequest::Forwarded(config, headers, *client)
+            }
             (Request::Forwarded(..), None) => return Err("the file has no `forward_auth`".to_owned().into()),
         };
         for number in 1..=*times {

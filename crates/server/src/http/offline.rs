@@ -12,14 +12,14 @@ use std::net::IpAddr;
 
 /// A request as a listener would get it.
 #[derive(Clone, Copy, Debug)]
-pub enum Asked<'a> {
+pub enum OfflineRequest<'a> {
     /// The JSON body of a check, a report or an acquisition.
     Body(Operation, &'a [u8]),
     /// A proxy's headers, and its address.
     Forwarded(&'a ForwardAuth, &'a HeaderMap, IpAddr),
 }
 
-impl Asked<'_> {
+impl OfflineRequest<'_> {
     /// Decides it.
     ///
     /// # Errors

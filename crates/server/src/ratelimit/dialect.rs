@@ -65,7 +65,7 @@ impl Dialect {
     /// A standalone daemon cannot decide. It reports an error, so that the caller's failure mode applies.
     pub fn answer(
         &self,
-        request: metadata::Asked<'_>,
+        request: metadata::SentRequest<'_>,
         verdict: &Verdict,
     ) -> Result<RateLimitResponse, &'static str> {
         self.values.count(request, verdict);

@@ -6,7 +6,7 @@ use quorate_quota::verdict::Verdict;
 use serde_json::{Map, Value as Json, json};
 
 /// A request's domain, descriptors and `hits_addend`, as they were sent.
-pub type Asked<'a> = (&'a str, &'a [Descriptor<'a>], u32);
+pub type SentRequest<'a> = (&'a str, &'a [Descriptor<'a>], u32);
 
 /// The field `metadata`, merged from the limits that have room. `None` if they have no metadata.
 pub fn of_limits(verdict: &Verdict) -> Option<Struct> {
@@ -21,7 +21,7 @@ pub fn of_limits(verdict: &Verdict) -> Option<Struct> {
 }
 
 /// Like [`of_limits`], with the request's domain, descriptors and cost.
-pub fn of_request((domain, descriptors, hits_addend): Asked<'_>, verdict: &Verdict) -> Struct {
+pub fn of_request((domain, descriptors, hits_addend): SentRequest<'_>, verdict: &Verdict) -> Struct {
     let fields = [("domain", json!(domain)), ("descriptors", descriptors.iter().map(echo).collect())];
     let fields = fields.into_iter().chain((hits_addend != 0).then(|| ("hitsAddend", json!(hits_addend))));
     let mut all = of_limits(verdict).unwrap_or_default();

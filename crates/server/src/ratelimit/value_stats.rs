@@ -1,6 +1,6 @@
 //! Counts hits by descriptor value, for limits with `detailed_metric` or `value_to_metric`.
 
-use super::metadata::Asked;
+use super::metadata::SentRequest;
 use quorate_quota::policy::GatewayRule;
 use quorate_quota::redaction::Redaction;
 use quorate_quota::verdict::{Reason, Verdict};
@@ -47,7 +47,7 @@ impl ValueStats {
     }
 
     /// Like a policy's metrics, leaves out a request that only another limit denied.
-    pub(super) fn count(&self, (domain, descriptors, hits_addend): Asked<'_>, verdict: &Verdict) {
+    pub(super) fn count(&self, (domain, descriptors, hits_addend): SentRequest<'_>, verdict: &Verdict) {
         for limit in verdict.limits.iter().filter(|l| !l.unlimited && (verdict.allowed || !l.allowed)) {
             let rule = limit.gateway.as_deref().filter(|rule| rule.has_value_stats());
             if rule.is_none() && !limit.is_override {

@@ -109,10 +109,10 @@ pub(super) async fn check(daemon: &MemberDaemon, buckets: &[BucketId]) -> Vec<Ch
 }
 
 /// A bucket that has a statement, with its policy and that policy's id.
-type Asked = (u32, Arc<Policy>, BucketId);
+type AuditedBucket = (u32, Arc<Policy>, BucketId);
 
 /// The buckets that have a statement, and the checks of those that have none.
-fn sort_out(pool: &Pool, buckets: &[BucketId]) -> (Vec<Asked>, Vec<Check>) {
+fn sort_out(pool: &Pool, buckets: &[BucketId]) -> (Vec<AuditedBucket>, Vec<Check>) {
     let policies =
         BTreeMap::from_iter(pool.policies().map(|view| (&*view.policy.name, (view.id, view.policy))));
     let (mut asked, mut without, now) = (Vec::new(), Vec::new(), pool.cluster().time(pool.raft_time()));
