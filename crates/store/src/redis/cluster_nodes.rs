@@ -29,7 +29,7 @@ static LAST_MAPS: Mutex<Vec<(Vec<Address>, Arc<SlotMap>)>> = Mutex::new(Vec::new
 
 pub(super) struct ClusterNodes {
     shared: Arc<Shared>,
-    askers: Mutex<Vec<Asker>>,
+    askers: Mutex<Vec<NodePoller>>,
 }
 
 struct Shared {
@@ -41,7 +41,7 @@ struct Shared {
 }
 
 /// The task that asks one node. Dropping this aborts it.
-struct Asker(Address, JoinHandle<()>);
+struct NodePoller(Address, JoinHandle<()>);
 
 impl ClusterNodes {
     pub(super) fn new(dialer: Arc<Dialer>, configured: Vec<Address>) -> Self {
@@ -84,11 +84,11 @@ impl ClusterNodes {
         self.shared.round.send_replace(Some(began));
         let addresses: Vec<Address> = self.shared.tally.borrow().addresses().cloned().collect();
         // A task ends with the runtime of the call that has spawned it.
-        askers.retain(|Asker(address, task)| addresses.contains(address) && !task.is_finished());
+        askers.retain(|NodePoller(address, task)| addresses.contains(address) && !task.is_finished());
         for address in addresses {
             if askers.iter().all(|asker| asker.0 != address) {
                 let task = tokio::spawn(Arc::clone(&self.shared).ask_each_round(address.clone()));
-                askers.push(Asker(address, task));
+                askers.push(NodePoller(address, task));
             }
         }
         began
@@ -149,7 +149,7 @@ impl Shared {
     }
 }
 
-impl Drop for Asker {
+impl Drop for NodePoller {
     fn drop(&mut self) {
         self.1.abort();
     }

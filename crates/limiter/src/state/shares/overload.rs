@@ -13,7 +13,7 @@ const DENIED_MIN: f64 = 0.01;
 
 /// What one tenant has lately asked for and got.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Asker {
+pub(super) struct TenantDemand {
     pub class: Class,
     pub asked: f64,
     pub admitted: f64,
@@ -43,13 +43,14 @@ impl Overloads {
     }
 
     /// Those that follow these, by what all `askers` have done since.
-    pub(super) fn next(&self, mut askers: Vec<Asker>) -> Self {
+    pub(super) fn next(&self, mut askers: Vec<TenantDemand>) -> Self {
         askers.sort_by(|a, b| a.class.cmp(&b.class).then(b.asked.total_cmp(&a.asked)));
         let (mut next, mut count) = (BTreeMap::new(), 0);
         let (mut greedy_cost, mut modest_cost) = (Tokens::ZERO, Tokens::ZERO);
-        let largest = |askers: &[Asker], least| askers.iter().map(|of| of.largest).fold(least, Tokens::max);
+        let largest =
+            |askers: &[TenantDemand], least| askers.iter().map(|of| of.largest).fold(least, Tokens::max);
         for own in askers.chunk_by(|a, b| a.class == b.class) {
-            let Some(&Asker { class, .. }) = own.first() else { continue };
+            let Some(&TenantDemand { class, .. }) = own.first() else { continue };
             count += own.len();
             let asked: f64 = own.iter().map(|of| of.asked).sum();
             let denied = asked - own.iter().map(|of| of.admitted).sum::<f64>();
@@ -70,7 +71,7 @@ impl Overloads {
 }
 
 /// What each gets, if all that is `denied` is taken from those who ask for most. They come first in `askers`.
-fn equal_part(askers: &[Asker], denied: f64) -> f64 {
+fn equal_part(askers: &[TenantDemand], denied: f64) -> f64 {
     let (mut asked, mut part) = (0.0, 0.0);
     for (asker, count) in askers.iter().zip(1..) {
         if asker.asked <= part {
@@ -88,13 +89,13 @@ mod tests {
 
     const BATCH: Class = Class(1);
 
-    fn live(asked: f64, admitted: f64, largest: i64) -> Asker {
-        Asker { class: Class::LIVE, asked, admitted, largest: Tokens(largest) }
+    fn live(asked: f64, admitted: f64, largest: i64) -> TenantDemand {
+        TenantDemand { class: Class::LIVE, asked, admitted, largest: Tokens(largest) }
     }
 
     #[test]
     fn only_greedy_tenants_and_lower_classes_leave_room() {
-        let batch = Asker { class: BATCH, ..live(10.0, 10.0, 1) };
+        let batch = TenantDemand { class: BATCH, ..live(10.0, 10.0, 1) };
         let askers = vec![live(90.0, 90.0, 5), live(9_000.0, 1_400.0, 50), live(800.0, 400.0, 400), batch];
         let overloads = Overloads::default().next(askers);
         let thresholds = [90.0, 800.0, 9_000.0].map(|asked| overloads.threshold_for(Class::LIVE, asked).0);

@@ -4,7 +4,7 @@
 //! its *spread*: what the tenant asks for in all daemons and regions, divided by what it asks for here. That
 //! holds whether a tenant's connections stay with one daemon or not.
 
-use super::overload::{Asker, Overloads};
+use super::overload::{Overloads, TenantDemand};
 use quorate_pool::{DemandMixPart, Tenants};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::policy::{Class, Fraction, Sharer};
@@ -220,7 +220,7 @@ impl TenantTable {
         let asker = |(sharer, of): (&Sharer, &Tenant)| {
             let (left, largest) = (faded(now - of.at, self.half_lives.1), of.largest(self.lifetime(), now));
             let (asked, admitted) = (of.asked * left, of.admitted * left);
-            largest.is_positive().then_some(Asker { class: sharer.class, asked, admitted, largest })
+            largest.is_positive().then_some(TenantDemand { class: sharer.class, asked, admitted, largest })
         };
         let overloads = self.overloads.0.next(self.all.iter().filter_map(asker).collect());
         Totals { busiest: busiest.iter().map(everywhere).collect(), rest, overloads }
