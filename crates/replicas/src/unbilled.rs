@@ -63,7 +63,7 @@ struct LastStatus {
 }
 
 /// What the store and the statuses say at one time.
-struct Call {
+struct UnbilledReading {
     late: BTreeSet<u64>,
     absent: BTreeSet<u64>,
     signed_off: BTreeSet<u64>,
@@ -162,7 +162,7 @@ impl UnbilledReplicas {
         }
     }
 
-    async fn call(&self, store: &impl ReplicaLink) -> Result<Call, StoreError> {
+    async fn call(&self, store: &impl ReplicaLink) -> Result<UnbilledReading, StoreError> {
         let time = store.shared_clock().ok_or(StoreError::Unavailable)?.now();
         let listed = store.absent_since(time - LATE_AFTER).await?;
         let signed_off = self.note_signed_off(&listed);
@@ -176,7 +176,7 @@ impl UnbilledReplicas {
             late.extend((now >= heard.empty_at + LATE_AFTER).then_some(heard.entry));
             absent.extend((now >= heard.empty_at + ABSENT_AFTER).then_some(heard.entry));
         }
-        Ok(Call { late, absent, signed_off })
+        Ok(UnbilledReading { late, absent, signed_off })
     }
 
     /// Returns the `listed` entries that have signed off. Their last statuses may have got lost.
@@ -190,7 +190,7 @@ impl UnbilledReplicas {
     }
 
     /// What the log should know. The store has been answering for this long.
-    fn judge(&self, call: &Call, answering: Micros) -> BTreeMap<u64, ReplicaFate> {
+    fn judge(&self, call: &UnbilledReading, answering: Micros) -> BTreeMap<u64, ReplicaFate> {
         let (all, in_log, mut fates) = (self.heard(), self.usage.in_log(), BTreeMap::new());
         let running = || all.values().filter(|heard| heard.is_running());
         let has_ended = |entry: u64| {

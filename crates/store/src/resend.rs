@@ -16,7 +16,7 @@ mod recovery;
 pub use again::{PrepareAgain, takes_again};
 pub use answers::{Answers, LastAnswer};
 pub use journal::{Journal, Listed, MembershipChange};
-pub use memory::{Call, CallLog, Effect, Remembered, SequenceNumber};
+pub use memory::{CallLog, Effect, Remembered, Resendable, SequenceNumber};
 pub use recovery::{
     AfterDeposit, Deposit, Enrolment, Loss, Opened, Recovery, Rejoin, RejoinStep, STANDBY, Standing, Step,
 };

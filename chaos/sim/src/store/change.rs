@@ -3,7 +3,7 @@
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::{BucketId, Liveness};
 use quorate_store::link::{Bytes, CustomersPart, Publication};
-use quorate_store::resend::{Call, Effect, MembershipChange, PrepareAgain};
+use quorate_store::resend::{Effect, MembershipChange, PrepareAgain, Resendable};
 use quorate_store::{Install, Session, Take, Taken};
 use std::sync::Arc;
 
@@ -52,7 +52,7 @@ pub struct Placed {
     pub change: Arc<Change>,
 }
 
-impl Call for Placed {
+impl Resendable for Placed {
     fn bytes(&self) -> usize {
         1
     }

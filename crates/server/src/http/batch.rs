@@ -75,14 +75,14 @@ impl Kind {
 }
 
 /// One call of a batch, parsed.
-enum Call<'b> {
+enum BatchCall<'b> {
     Decision(DecisionBody<'b>, Operation, ReceiptWanted),
     Settlement(SettleBody<'b>),
     Release(PermitBody<'b>),
     Invalid(Problem),
 }
 
-impl<'b> Call<'b> {
+impl<'b> BatchCall<'b> {
     fn parse(kind: Kind, receipt: ReceiptWanted, text: &'b RawValue) -> Self {
         let bytes = text.get().as_bytes();
         let parsed = match kind {
@@ -125,10 +125,10 @@ impl<D: Decide> Endpoints<D> {
         let bytes = self.read_body(request, BATCH_BODY_MAX).await?;
         let began = Instant::now();
         let calls =
-            Vec::from_iter(list(kind, &bytes)?.into_iter().map(|text| Call::parse(kind, receipt, text)));
+            Vec::from_iter(list(kind, &bytes)?.into_iter().map(|text| BatchCall::parse(kind, receipt, text)));
         // A caller that asks for `stall_ms` has merged calls that have no order.
         let buckets_of =
-            |call: &Call<'_>| if stall.is_none() { call.buckets(&self.decide) } else { Buckets::new() };
+            |call: &BatchCall<'_>| if stall.is_none() { call.buckets(&self.decide) } else { Buckets::new() };
         let buckets = Vec::from_iter(calls.iter().map(buckets_of));
         let start = |index: usize| {
             self.answer(&calls[index], began).instrument(trace::child(|| verdict_span("call", "internal")))
@@ -146,22 +146,22 @@ impl<D: Decide> Endpoints<D> {
         Ok(json(Response::default(), [br#"{"answers":["#, &answers.join(&b',')[..], b"]}"].concat()))
     }
 
-    async fn answer(&self, call: &Call<'_>, began: Instant) -> Result<Vec<u8>, Problem> {
+    async fn answer(&self, call: &BatchCall<'_>, began: Instant) -> Result<Vec<u8>, Problem> {
         match call {
-            Call::Decision(body, operation, receipt) => {
+            BatchCall::Decision(body, operation, receipt) => {
                 let answer = pin!(body.decide(&self.decide, *operation, *receipt)).await?;
                 Ok(self.count_decision(body.domain(), *operation, &answer, began)?.in_batch(&self.fields))
             }
             // Boxed, because they would enlarge the future of every check.
-            Call::Settlement(body) => {
+            BatchCall::Settlement(body) => {
                 let settlement = Box::pin(body.settle(&self.decide)).await?;
                 Ok(self.count_settlement(&settlement, began).in_batch(&self.fields))
             }
-            Call::Release(body) => {
+            BatchCall::Release(body) => {
                 Box::pin(body.release(&self.decide)).await?;
                 Ok(Reply::Released.in_batch(&self.fields))
             }
-            Call::Invalid(problem) => Err(problem.clone()),
+            BatchCall::Invalid(problem) => Err(problem.clone()),
         }
     }
 }
@@ -256,7 +256,7 @@ fn require_only_the_head(schema: &mut Schema) {
 pub(super) fn read_any(bytes: &[u8], decide: &impl Decide) {
     for kind in [Kind::Decisions(Operation::Check), Kind::Settlements] {
         for text in list(kind, bytes).unwrap_or_default() {
-            drop(Call::parse(kind, ReceiptWanted::Always, text).buckets(decide));
+            drop(BatchCall::parse(kind, ReceiptWanted::Always, text).buckets(decide));
         }
     }
 }

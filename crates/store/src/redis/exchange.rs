@@ -14,7 +14,7 @@ use super::wire::{
     AnswerCopy, CallOptions, TakeBatch, decode_numbers, decode_take, is_numbered, lacks_own_keys,
     lacks_setrange,
 };
-use super::writers::{BusyWriter, Call};
+use super::writers::{AnsweredCall, BusyWriter};
 use crate::resend::Effect;
 use crate::{Charge, Session, Take, Taken};
 use bytes::Bytes;
@@ -59,7 +59,7 @@ impl Answered {
         let at = self.taken.first().filter(|_| has_changed).map(|taken| taken.now);
         writer.answered(
             on,
-            at.map(|at| (at, Effect::Data, Call::Takes(PackedTakes::new(&self.sent, &self.answer)))),
+            at.map(|at| (at, Effect::Data, AnsweredCall::Takes(PackedTakes::new(&self.sent, &self.answer)))),
         )
     }
 }

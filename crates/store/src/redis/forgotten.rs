@@ -4,7 +4,7 @@ use super::error::CallError;
 use super::scripts::{SCRIPTS, ScriptCall, run_in_time};
 use super::sent::PackedTakes;
 use super::wire::{AnswerReader, CallOptions, SessionKeys, TakeBatch, resent_range};
-use super::writers::Call;
+use super::writers::AnsweredCall;
 use crate::resend::{AfterDeposit, Deposit, Effect, Remembered, takes_again};
 use bytes::Bytes;
 use fred::clients::Client;
@@ -31,29 +31,38 @@ pub(super) struct Encoder<'a> {
 
 impl Encoder<'_> {
     /// `None` if the call cannot be sent again.
-    pub(super) fn encode<'c>(&self, remembered: &'c Remembered<Call>) -> Option<(&'c Script, ScriptCall)> {
+    pub(super) fn encode<'c>(
+        &self,
+        remembered: &'c Remembered<AnsweredCall>,
+    ) -> Option<(&'c Script, ScriptCall)> {
         let (sequence, range) = (remembered.sequence, resent_range(remembered.at));
         let (script, call) = match &remembered.call {
-            Call::Takes(takes) => {
+            AnsweredCall::Takes(takes) => {
                 let options =
                     CallOptions { sequence: Some((self.numbers, sequence)), ..CallOptions::default() };
                 let batch = batch_again(takes, self.now - remembered.at)?;
                 let (script, call, _) = batch.into_call(self.keys, range, options);
                 return Some((SCRIPTS.of_takes(script), call));
             }
-            Call::Encoded(script, call) => return Some((script, call.clone().renumbered(range, sequence)?)),
-            Call::Prepares(prepares) => {
+            AnsweredCall::Encoded(script, call) => {
+                return Some((script, call.clone().renumbered(range, sequence)?));
+            }
+            AnsweredCall::Prepares(prepares) => {
                 let are_permits = prepares.iter().any(|again| again.prepare.is_of_permits());
                 (SCRIPTS.of_prepares(are_permits), self.keys.prepare_again(range, prepares))
             }
-            Call::Script(script, call) => (*script, call.clone().within(range)),
+            AnsweredCall::Script(script, call) => (*script, call.clone().within(range)),
         };
         Some((script, call.numbered(self.numbers, Some(sequence), &[])))
     }
 
     /// A replica's answer to a recovery, in parts. Without `calls` it says that it remembers too little.
-    pub(super) fn deposits(&self, replica: u64, calls: Option<Vec<Remembered<Call>>>) -> Vec<Vec<u8>> {
-        let pack = |one: &Remembered<Call>| {
+    pub(super) fn deposits(
+        &self,
+        replica: u64,
+        calls: Option<Vec<Remembered<AnsweredCall>>>,
+    ) -> Vec<Vec<u8>> {
+        let pack = |one: &Remembered<AnsweredCall>| {
             let (script, call) = self.encode(one)?;
             let script = scripts_of_replicas().iter().position(|known| known.sha1() == script.sha1())?;
             Some(((one.at, one.sequence.number), Packed::new(script, call)))
@@ -78,7 +87,7 @@ impl Encoder<'_> {
     pub(super) async fn send_again(
         &self,
         client: &Client,
-        calls: &[(u64, Remembered<Call>)],
+        calls: &[(u64, Remembered<AnsweredCall>)],
     ) -> Result<(), CallError> {
         let (mut loaded, mut in_flight) = (Vec::new(), FuturesOrdered::new());
         for (session, remembered) in calls {
@@ -163,7 +172,7 @@ pub(super) fn empty_deposit(replica: u64, rest: AfterDeposit) -> Vec<u8> {
     PackedDeposit { replica, rest, calls: Vec::new() }.encode()
 }
 
-pub(super) fn decode_deposit(bytes: &[u8]) -> Option<Deposit<Call>> {
+pub(super) fn decode_deposit(bytes: &[u8]) -> Option<Deposit<AnsweredCall>> {
     let PackedDeposit { replica, rest, calls } = postcard::from_bytes(bytes).ok()?;
     let unpack = |((at, _), packed): ((Micros, u64), Packed)| {
         let (script, call) = packed.unpack(&scripts_of_replicas())?;
@@ -171,7 +180,7 @@ pub(super) fn decode_deposit(bytes: &[u8]) -> Option<Deposit<Call>> {
             sequence: call.sequence()?,
             at,
             effect: Effect::Data,
-            call: Call::Encoded(script, call),
+            call: AnsweredCall::Encoded(script, call),
         })
     };
     Some(Deposit { replica, rest, calls: calls.into_iter().map(unpack).collect::<Option<_>>()? })

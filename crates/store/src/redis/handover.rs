@@ -8,7 +8,7 @@ use super::error::CallError;
 use super::forgotten::{Encoder, Packed};
 use super::state::LiveConnection;
 use super::wire::SessionKeys;
-use super::writers::{Call, Writers};
+use super::writers::{AnsweredCall, Writers};
 use crate::resend::{Journal, Remembered};
 use bytes::Bytes;
 use fred::clients::Client;
@@ -46,14 +46,14 @@ pub(super) struct Stopped {
 pub(super) struct Handover {
     pub(super) dataset_id: u64,
     pub(super) stopped: Stopped,
-    pub(super) journal: Journal<Call>,
+    pub(super) journal: Journal<AnsweredCall>,
 }
 
 impl Handover {
     /// `keys` and `numbers` are those of the daemon's own calls. `None` if one cannot be sent again.
     pub(super) fn encode(&self, keys: &SessionKeys, numbers: &Key) -> Option<Vec<u8>> {
         let (encoder, mut scripts) = (Encoder { keys, numbers, now: Micros::MAX }, Vec::<Script>::new());
-        let journal = self.journal.convert(|remembered: &Remembered<Call>| {
+        let journal = self.journal.convert(|remembered: &Remembered<AnsweredCall>| {
             let (script, call) = encoder.encode(remembered)?;
             let known = scripts.iter().position(|known| known.sha1() == script.sha1());
             scripts.extend(known.is_none().then(|| script.clone()));
@@ -73,7 +73,7 @@ impl Handover {
         let scripts = Vec::from_iter(scripts.into_iter().map(Script::from_lua));
         let scripts = Vec::from_iter(&scripts);
         let journal = journal.convert(|packed: &Remembered<Packed>| {
-            packed.call.unpack(&scripts).map(|(script, call)| Call::Encoded(script, call))
+            packed.call.unpack(&scripts).map(|(script, call)| AnsweredCall::Encoded(script, call))
         })?;
         Some(Self { dataset_id, stopped, journal })
     }
@@ -116,8 +116,10 @@ mod tests {
         let keys = SessionKeys::new(&KeyPrefix::new("prod", "us", None), 1, 2);
         let mut journal = Journal::new(1 << 20);
         let (sequence, range) = (journal.memory.begin().unwrap(), (Micros(5), Micros(6)));
-        let call =
-            Call::Script(&SCRIPTS.set_value, keys.write_value(range, keys.note(), "a".into(), Micros(9_000)));
+        let call = AnsweredCall::Script(
+            &SCRIPTS.set_value,
+            keys.write_value(range, keys.note(), "a".into(), Micros(9_000)),
+        );
         journal.memory.remember(sequence, Micros(5), Effect::Admits(vec![7]), call);
         journal.begin_session(1);
         let handover = Handover { dataset_id: 2, stopped: Stopped { at: Micros(8), is_full: true }, journal };

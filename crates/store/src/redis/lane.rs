@@ -8,7 +8,7 @@ use super::scripts::{SCRIPTS, ScriptCall, run};
 use super::state::{ConnectionCell, LiveConnection, ShardState};
 use super::timeouts::{BUSY_MAX, META_TTL};
 use super::wire::{self, DatasetMark};
-use super::writers::{Call, write, write_as_is};
+use super::writers::{AnsweredCall, write, write_as_is};
 use super::{batcher, call_timeout};
 use crate::resend::{Effect, PrepareAgain};
 use crate::{
@@ -254,7 +254,7 @@ impl Lane {
                 let decode = if are_permits { wire::decode_prepare_permits } else { wire::decode_prepare };
                 let (now, prepared) = decode(answer, prepares.len())?;
                 let again = prepares.iter().zip(&prepared).map(|(one, got)| PrepareAgain::new(*one, got));
-                let again = (Effect::Data, Call::Prepares(again.collect()));
+                let again = (Effect::Data, AnsweredCall::Prepares(again.collect()));
                 Ok(((now, prepared), Some(again)))
             };
             let call = live.attached.keys.prepare_any(self.time_range()?, prepares);

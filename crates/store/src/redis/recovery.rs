@@ -11,7 +11,7 @@ use super::scripts::{SCRIPTS, run_in_time};
 use super::state::{RedisState, ShardSession, lock};
 use super::timeouts::BACKGROUND_TIMEOUT;
 use super::wire::{RecoveryCall, decode_deposits, decode_open, decode_term};
-use super::writers::{Call, Writers};
+use super::writers::{AnsweredCall, Writers};
 use crate::TAKEOVER_AFTER;
 use crate::resend::{Deposit, Loss, Opened, Recovery, Remembered, Step};
 use bytes::Bytes;
@@ -131,7 +131,7 @@ impl<'a> RedisRecovery<'a> {
     }
 
     /// `None` if a deposit cannot be read.
-    async fn collect(&self) -> Result<Option<Vec<Deposit<Call>>>, CallError> {
+    async fn collect(&self) -> Result<Option<Vec<Deposit<AnsweredCall>>>, CallError> {
         let deposits = decode_deposits(self.step(RecoveryCall::Collect).await?)?;
         if deposits.is_empty() {
             sleep(COLLECT_INTERVAL).await;
@@ -139,7 +139,7 @@ impl<'a> RedisRecovery<'a> {
         Ok(deposits.iter().map(|bytes| decode_deposit(bytes)).collect())
     }
 
-    async fn resend(&self, calls: &[(u64, Remembered<Call>)], now: Micros) -> Result<(), CallError> {
+    async fn resend(&self, calls: &[(u64, Remembered<AnsweredCall>)], now: Micros) -> Result<(), CallError> {
         let encoder = Encoder { keys: &self.session.keys, numbers: &self.writers.key, now };
         encoder.send_again(&self.connection.client, calls).await.map_err(|error| match error {
             // Unlike a full or busy server's refusal, this would recur for good.

@@ -22,7 +22,7 @@ const CALL_BYTES: usize = 256;
 
 /// An answered call that has changed Redis.
 #[derive(Clone)]
-pub(super) enum Call {
+pub(super) enum AnsweredCall {
     Takes(PackedTakes),
     Prepares(Vec<PrepareAgain>),
     /// It does the same whenever it is sent.
@@ -31,7 +31,7 @@ pub(super) enum Call {
     Encoded(Script, ScriptCall),
 }
 
-impl resend::Call for Call {
+impl resend::Resendable for AnsweredCall {
     fn bytes(&self) -> usize {
         let held = match self {
             Self::Takes(call) => call.bytes(),
@@ -60,7 +60,7 @@ pub(super) struct Writers {
     pub(super) key: Key,
     /// When a replica last signed the membership, on the daemon's clock.
     signed_at: Mutex<Option<Micros>>,
-    journal: Mutex<Journal<Call>>,
+    journal: Mutex<Journal<AnsweredCall>>,
 }
 
 /// A writer that is busy with a call. Dropping this frees it.
@@ -71,7 +71,11 @@ pub(super) struct BusyWriter {
 
 impl Writers {
     /// For the dataset of these `keys`. A member may go on with the `journal` of the last one.
-    pub(super) fn new(state: &RedisState, keys: &SessionKeys, journal: Option<Journal<Call>>) -> Arc<Self> {
+    pub(super) fn new(
+        state: &RedisState,
+        keys: &SessionKeys,
+        journal: Option<Journal<AnsweredCall>>,
+    ) -> Arc<Self> {
         let (id, bytes_max) = (new_nonce(), MEMORY_BYTES / state.shards.len());
         let mut journal = journal.unwrap_or_else(|| Journal::new(bytes_max));
         journal.resume(bytes_max);
@@ -107,7 +111,7 @@ impl Writers {
     }
 
     /// Before it asks which calls a server lacks, the daemon must have left all servers.
-    pub(super) fn journal(&self) -> MutexGuard<'_, Journal<Call>> {
+    pub(super) fn journal(&self) -> MutexGuard<'_, Journal<AnsweredCall>> {
         lock(&self.journal)
     }
 }
@@ -118,7 +122,11 @@ impl BusyWriter {
     /// Returns `false` if the daemon has left that server. The answer must then count as lost, because a
     /// recovery may have gone without it.
     #[must_use]
-    pub(super) fn answered(&self, on: &ShardSession, changed: Option<(Micros, Effect, Call)>) -> bool {
+    pub(super) fn answered(
+        &self,
+        on: &ShardSession,
+        changed: Option<(Micros, Effect, AnsweredCall)>,
+    ) -> bool {
         // A recovery takes this lock after the daemon has left.
         let memory = &mut self.writers.journal().memory;
         if on.is_over() {
@@ -144,7 +152,7 @@ pub(super) async fn write<T>(
     live: &LiveConnection,
     script: &Script,
     call: ScriptCall,
-    decode: impl FnOnce(Bytes) -> Result<(T, Option<(Effect, Call)>), CallError>,
+    decode: impl FnOnce(Bytes) -> Result<(T, Option<(Effect, AnsweredCall)>), CallError>,
 ) -> Result<T, CallError> {
     let Some(writers) = &live.attached.writers else {
         return decode(run(&live.client, script, call).await?).map(|(decoded, _)| decoded);
@@ -167,7 +175,7 @@ pub(super) async fn write_as_is<T>(
     call: ScriptCall,
     decode: impl FnOnce(Bytes) -> Result<T, CallError>,
 ) -> Result<T, CallError> {
-    let again = (Effect::Data, Call::Script(script, call.clone()));
+    let again = (Effect::Data, AnsweredCall::Script(script, call.clone()));
     write(live, script, call, |answer| Ok((decode(answer)?, Some(again)))).await
 }
 
@@ -178,6 +186,6 @@ pub(super) async fn write_with_effect(
     call: ScriptCall,
     effect: Effect,
 ) -> Result<(), CallError> {
-    let again = (effect, Call::Script(script, call.clone()));
+    let again = (effect, AnsweredCall::Script(script, call.clone()));
     write(live, script, call, |_| Ok(((), Some(again)))).await
 }

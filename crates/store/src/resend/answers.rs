@@ -3,7 +3,7 @@
 //! Each answer has the total of its count. So the daemons of a region together know what a store had not
 //! reported when it lost its data.
 
-use super::memory::{Call, CallLog};
+use super::memory::{CallLog, Resendable};
 use crate::{Take, Taken, UsageCharge};
 use bytes::Bytes;
 use quorate_quota::amount::Micros;
@@ -53,7 +53,7 @@ impl Answers {
     }
 }
 
-impl<C: Call> CallLog<C> {
+impl<C: Resendable> CallLog<C> {
     /// Notes charges of `usage` that have failed for their callers `at` this time, and may have counted.
     pub fn note_unanswered<'a>(&mut self, at: Micros, usage: impl IntoIterator<Item = &'a UsageCharge>) {
         let unanswered = &mut self.unanswered.0;
@@ -116,7 +116,7 @@ mod tests {
         UsageCharge { bucket, cost, is_unconditional: false, refund, ttl: Micros::ZERO, label }
     }
 
-    impl Call for Batch {
+    impl Resendable for Batch {
         fn bytes(&self) -> usize {
             1
         }

@@ -1,7 +1,7 @@
 //! All that a daemon knows about the calls on one shard: its own, and those that others have handed to it.
 
 use super::SEQUENCE_TTL;
-use super::memory::{Call, CallLog, REMEMBERED_FOR, Remembered};
+use super::memory::{CallLog, REMEMBERED_FOR, Remembered, Resendable};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
@@ -123,7 +123,7 @@ impl<C> Journal<C> {
     }
 }
 
-impl<C: Call> Journal<C> {
+impl<C: Resendable> Journal<C> {
     /// Takes over from a member that has stopped.
     pub fn resume(&mut self, bytes_max: usize) {
         self.bytes_max = bytes_max;

@@ -18,7 +18,7 @@ const WRITERS_MAX: usize = 4_096;
 const DISOWNED_MAX: usize = 1_024;
 
 /// What a daemon needs to send a call again.
-pub trait Call: Clone {
+pub trait Resendable: Clone {
     /// The memory that it takes.
     fn bytes(&self) -> usize;
 
@@ -133,7 +133,7 @@ impl<C> CallLog<C> {
     }
 }
 
-impl<C: Call> CallLog<C> {
+impl<C: Resendable> CallLog<C> {
     /// Takes over from a daemon that has stopped.
     pub fn resume(&mut self, bytes_max: usize) {
         (self.idle, self.has_stopped) = ((0..self.writers.len()).rev().collect(), false);
@@ -268,7 +268,7 @@ impl<C: Call> CallLog<C> {
 pub(super) mod tests {
     use super::*;
 
-    impl Call for char {
+    impl Resendable for char {
         fn bytes(&self) -> usize {
             10
         }

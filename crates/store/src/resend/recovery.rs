@@ -5,7 +5,7 @@
 
 use super::RECOVERY_MAX;
 use super::journal::Journal;
-use super::memory::{Call, Effect, Remembered};
+use super::memory::{Effect, Remembered, Resendable};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
@@ -95,7 +95,7 @@ impl<C> Default for Recovery<C> {
     }
 }
 
-impl<C: Call> Recovery<C> {
+impl<C: Resendable> Recovery<C> {
     /// Takes the answer to [`Step::Open`]. It `awaits_standby` if that may have taken over on another server.
     /// `now` is on the daemon's clock.
     ///

@@ -35,7 +35,7 @@ fn usual_debt(shape: ReserveShape) -> DebtRule {
 
 /// One random history, applied to both Redis and the model.
 pub(super) struct Trace<'a> {
-    calls: CallLog<crate::redis::writers::Call>,
+    calls: CallLog<crate::redis::writers::AnsweredCall>,
     pub(super) rng: StdRng,
     pub(super) client: &'a Client,
     pub(super) scripts: &'a Scripts,
