@@ -196,7 +196,7 @@ pub enum CountPage {
 }
 
 #[derive(Clone, Debug)]
-struct Count {
+struct StoredUsageCount {
     total: i64,
     label: Bytes,
     expires: Micros,
@@ -205,7 +205,7 @@ struct Count {
 /// The counts of the embedded store.
 #[derive(Clone, Debug, Default)]
 pub struct UsageCounts {
-    counts: BTreeMap<BucketId, Count>,
+    counts: BTreeMap<BucketId, StoredUsageCount>,
     unreported: Queue,
     copied: Queue,
     expiring: BTreeSet<(Micros, BucketId)>,
@@ -254,7 +254,7 @@ impl UsageCounts {
     fn add_one(&mut self, charge: &UsageCharge, now: Micros) {
         let UsageCharge { bucket, cost, ttl, ref label, .. } = *charge;
         if !label.is_empty() && !self.counts.contains_key(&bucket) {
-            let count = Count { total: 0, label: label.clone(), expires: now + ttl };
+            let count = StoredUsageCount { total: 0, label: label.clone(), expires: now + ttl };
             self.expiring.insert((count.expires, bucket));
             self.counts.insert(bucket, count);
         }
@@ -305,7 +305,7 @@ impl UsageCounts {
     /// bucket's id.
     pub(super) fn find(&self, from: KeyCursor) -> CountPage {
         let mut rest = self.counts.range(BucketId((u128::from(from.at) << 64).to_be_bytes())..);
-        let stored = |(&bucket, count): (&BucketId, &Count)| StoredCount {
+        let stored = |(&bucket, count): (&BucketId, &StoredUsageCount)| StoredCount {
             bucket,
             total: count.total,
             label: count.label.clone(),

@@ -4,7 +4,7 @@
 //! share one. When that is full, the oldest hours are folded, and only then do the largest lose counts. So a
 //! flood costs only the hours in which it lasts.
 
-use super::hour::{Count, Group, Hour, MINUTE_COUNTS_MAX, MINUTES, NAMES_MAX, minutes};
+use super::hour::{Group, Hour, HourCount, MINUTE_COUNTS_MAX, MINUTES, NAMES_MAX, minutes};
 use quorate_limiter::denial_log::{Detail, Minute, Refused, Tally};
 use quorate_quota::customers::{CustomerId, Customers, NAME_BYTES_MAX};
 use quorate_quota::verdict::Reason;
@@ -105,7 +105,7 @@ impl History {
             more.names.extend(names);
             for ((customer, policy, reason), (requests, detail)) in by_cause {
                 let requests = requests.try_into().unwrap_or(u32::MAX);
-                let count = Count { customer, policy, reason, first: at, last: at, requests, detail };
+                let count = HourCount { customer, policy, reason, first: at, last: at, requests, detail };
                 more.parts[usize::from(customer_map.get(customer).is_none())].push(count);
             }
             for (part, from) in more.parts.iter_mut().zip([Refused::Anybody, Refused::Strangers]) {
@@ -204,7 +204,7 @@ impl History {
         for (start, wanted, hour) in self.hours_in(within) {
             let counts = hour.parts.iter().flat_map(|part| part.of(customer));
             found.counts.extend(counts.filter(|count| minutes(count.first, count.last) & wanted != 0).map(
-                |&Count { policy, reason, first, last, requests, detail, .. }| {
+                |&HourCount { policy, reason, first, last, requests, detail, .. }| {
                     let length = u32::from(last.saturating_sub(first)) + 1;
                     Span(start.plus(first.into()), length, policy, reason, requests.into(), detail)
                 },

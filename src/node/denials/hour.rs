@@ -16,7 +16,7 @@ pub const NAMES_MAX: usize = 1_024;
 
 /// The requests of one name that one policy denied for one reason. It is stored, so it must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Count {
+pub struct HourCount {
     pub customer: CustomerId,
     pub policy: u32,
     pub reason: Reason,
@@ -32,8 +32,8 @@ pub struct Count {
 /// The denials of the customers, or those of the strangers. It is stored, so it must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
-    /// Sorted by [`Count::key`], which is unique.
-    counts: Vec<Count>,
+    /// Sorted by [`HourCount::key`], which is unique.
+    counts: Vec<HourCount>,
     /// A bit for each minute of which counts are missing.
     lost: u64,
 }
@@ -51,7 +51,7 @@ pub struct Hour {
     pub names: Names,
 }
 
-impl Count {
+impl HourCount {
     fn cause(&self) -> (CustomerId, u32, Reason) {
         (self.customer, self.policy, self.reason)
     }
@@ -82,11 +82,11 @@ impl Group {
         self.counts.len()
     }
 
-    pub fn counts(&self) -> &[Count] {
+    pub fn counts(&self) -> &[HourCount] {
         &self.counts
     }
 
-    pub fn of(&self, customer: CustomerId) -> impl Iterator<Item = &Count> {
+    pub fn of(&self, customer: CustomerId) -> impl Iterator<Item = &HourCount> {
         let from = self.counts.partition_point(|count| count.customer < customer);
         self.counts.iter().skip(from).take_while(move |count| count.customer == customer)
     }
@@ -100,13 +100,13 @@ impl Group {
     }
 
     /// Adds a count in any place, until the next [`Self::sort`].
-    pub fn push(&mut self, count: Count) {
+    pub fn push(&mut self, count: HourCount) {
         self.counts.push(count);
     }
 
     pub fn sort(&mut self) {
         // This sort merges runs, so adding a few counts to many takes linear time.
-        self.counts.sort_by_key(Count::key);
+        self.counts.sort_by_key(HourCount::key);
         self.join(|count, later| count.key() == later.key());
     }
 
@@ -115,7 +115,7 @@ impl Group {
         let mut taken = [0_usize; 1 << u8::BITS];
         self.counts.iter().for_each(|count| taken[usize::from(count.first)] += 1);
         more.counts.retain(|count| {
-            let is_new = self.counts.binary_search_by_key(&count.key(), Count::key).is_err();
+            let is_new = self.counts.binary_search_by_key(&count.key(), HourCount::key).is_err();
             taken[usize::from(count.first)] += usize::from(is_new);
             let fits = !is_new || taken[usize::from(count.first)] <= room;
             more.lost |= if fits { 0 } else { minutes(count.first, count.last) };
@@ -142,7 +142,7 @@ impl Group {
         self.counts.shrink_to_fit();
     }
 
-    fn join(&mut self, are_one: impl Fn(&Count, &Count) -> bool) {
+    fn join(&mut self, are_one: impl Fn(&HourCount, &HourCount) -> bool) {
         self.counts.dedup_by(|later, count| are_one(count, later).then(|| count.absorb(later)).is_some());
     }
 }
@@ -196,7 +196,7 @@ impl Hour {
     fn keep_most_denied_names(&mut self) {
         let [_, strangers] = &self.parts;
         let mut ids = Vec::from_iter(self.names.keys().copied());
-        ids.sort_by_cached_key(|id| Reverse(strangers.of(*id).map(Count::distinct).sum::<u64>()));
+        ids.sort_by_cached_key(|id| Reverse(strangers.of(*id).map(HourCount::distinct).sum::<u64>()));
         let kept = BTreeSet::from_iter(ids.into_iter().take(NAMES_MAX / 2));
         self.names.retain(|id, _| kept.contains(id));
     }

@@ -22,14 +22,14 @@ const COUNT_BYTES: usize = 80;
 const FINAL: ReportId = (u64::MAX, u64::MAX);
 
 /// A total with its encoded [`Label`](quorate_quota::usage::Label).
-type Count = (i64, Arc<[u8]>);
+type LabelledTotal = (i64, Arc<[u8]>);
 
 /// Unreported counts of one dataset. Clones are cheap.
 #[derive(Clone, Debug, Default)]
 struct DatasetCopy {
     data: u64,
     follows: ReportId,
-    counts: SharedMap<BucketId, Count>,
+    counts: SharedMap<BucketId, LabelledTotal>,
     bytes: usize,
     /// The nonce of the session that may add to it. A report of an earlier one may still be on its way.
     session: Option<u64>,
@@ -40,15 +40,15 @@ struct DatasetCopy {
 struct Change {
     copy: usize,
     follows: ReportId,
-    counts: Vec<(BucketId, Option<Count>)>,
+    counts: Vec<(BucketId, Option<LabelledTotal>)>,
 }
 
-fn bytes_of(count: Option<&Count>) -> usize {
+fn bytes_of(count: Option<&LabelledTotal>) -> usize {
     count.map_or(0, |(_, label)| COUNT_BYTES + label.len())
 }
 
 impl DatasetCopy {
-    fn set(&mut self, bucket: BucketId, count: Option<Count>) {
+    fn set(&mut self, bucket: BucketId, count: Option<LabelledTotal>) {
         self.bytes += bytes_of(count.as_ref());
         let former = match count {
             Some(count) => self.counts.insert_cow(bucket, count),
@@ -172,7 +172,7 @@ impl Copies {
     /// A lost dataset, and at most `max` counts for its next report.
     pub(super) fn of_lost_data(&self, max: usize) -> Option<(u64, Vec<StoredCount>)> {
         let copy = self.all.iter().find(|copy| copy.follows == FINAL)?;
-        let count = |(bucket, (total, label)): (&BucketId, &Count)| StoredCount {
+        let count = |(bucket, (total, label)): (&BucketId, &LabelledTotal)| StoredCount {
             bucket: *bucket,
             total: *total,
             label: Bytes::copy_from_slice(label),

@@ -35,7 +35,7 @@ pub struct Cause {
 
 /// The denials of one cause. It is stored and sent, so it must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Count {
+pub struct CauseCount {
     pub requests: u64,
     /// The bucket's id in its latest window.
     pub bucket: BucketId,
@@ -86,7 +86,7 @@ impl Cause {
     }
 }
 
-impl Count {
+impl CauseCount {
     /// About the bytes that it takes once it is encoded.
     #[must_use]
     pub fn size(&self) -> usize {
@@ -99,7 +99,7 @@ pub struct BucketDenials([Mutex<Shard>; SHARDS]);
 
 #[derive(Debug, Default)]
 struct Shard {
-    counts: BTreeMap<Cause, Count>,
+    counts: BTreeMap<Cause, CauseCount>,
     /// Of the counts with a name, in all and by policy.
     bytes: usize,
     bytes_by_policy: BTreeMap<u32, usize>,
@@ -113,13 +113,13 @@ impl BucketDenials {
 
     /// Removes all counts.
     #[must_use]
-    pub fn take(&self) -> Vec<(Cause, Count)> {
+    pub fn take(&self) -> Vec<(Cause, CauseCount)> {
         self.0.iter().flat_map(|shard| std::mem::take(&mut *lock(shard)).counts).collect()
     }
 
     /// Adds what was [taken](Self::take), here or in another daemon.
-    pub fn merge(&self, counts: Vec<(Cause, Count)>) {
-        for (cause, Count { requests, bucket, label }) in counts {
+    pub fn merge(&self, counts: Vec<(Cause, CauseCount)>) {
+        for (cause, CauseCount { requests, bucket, label }) in counts {
             self.add(cause, (requests, bucket), || label.values);
         }
     }
@@ -132,7 +132,7 @@ impl BucketDenials {
         }
         let of_policy = shard.bytes_by_policy.entry(cause.policy).or_default();
         if cause.name.is_some() && shard.bytes < SHARD_BYTES_MAX && *of_policy < POLICY_BYTES_MAX {
-            let count = Count { requests, bucket, label: Label::of(values()) };
+            let count = CauseCount { requests, bucket, label: Label::of(values()) };
             (shard.bytes, *of_policy) = (shard.bytes + count.size(), *of_policy + count.size());
             shard.counts.insert(cause, count);
         } else {

@@ -3,7 +3,7 @@
 
 use super::News;
 use super::peaks::{Peak, PeakKey};
-use quorate_limiter::bucket_denials::{Cause, Count};
+use quorate_limiter::bucket_denials::{Cause, CauseCount};
 use quorate_limiter::meter::rank_hottest;
 use quorate_pool::ErasedNames;
 use serde::{Deserialize, Serialize};
@@ -24,7 +24,7 @@ struct Room {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hour {
     /// Each count with the first and the last minute of the hour that added to it.
-    pub denials: BTreeMap<Cause, (Count, [u8; 2])>,
+    pub denials: BTreeMap<Cause, (CauseCount, [u8; 2])>,
     pub peaks: BTreeMap<PeakKey, Peak>,
     /// Its file could not be read, so counts may be missing.
     pub is_damaged: bool,
@@ -82,13 +82,13 @@ impl Hour {
         postcard::from_bytes(bytes).ok()
     }
 
-    fn count(&mut self, cause: Cause, more: Count, [first, last]: [u8; 2]) {
-        let (count, minutes) = self.denials.entry(cause).or_insert((Count::default(), [first, last]));
-        *count = Count { requests: count.requests.saturating_add(more.requests), ..more };
+    fn count(&mut self, cause: Cause, more: CauseCount, [first, last]: [u8; 2]) {
+        let (count, minutes) = self.denials.entry(cause).or_insert((CauseCount::default(), [first, last]));
+        *count = CauseCount { requests: count.requests.saturating_add(more.requests), ..more };
         *minutes = [minutes[0].min(first), minutes[1].max(last)];
     }
 
-    fn named(&self) -> impl Iterator<Item = (Cause, &Count)> {
+    fn named(&self) -> impl Iterator<Item = (Cause, &CauseCount)> {
         self.denials
             .iter()
             .filter(|(cause, _)| cause.name.is_some())
@@ -96,8 +96,8 @@ impl Hour {
     }
 
     fn drop_name(&mut self, cause: Cause) {
-        if let Some((Count { requests, .. }, minutes)) = self.denials.remove(&cause) {
-            self.count(cause.unnamed(), Count { requests, ..Count::default() }, minutes);
+        if let Some((CauseCount { requests, .. }, minutes)) = self.denials.remove(&cause) {
+            self.count(cause.unnamed(), CauseCount { requests, ..CauseCount::default() }, minutes);
         }
     }
 

@@ -5,7 +5,7 @@ use super::peaks::{Peak, PeakKey};
 use crate::node::denials::history::HourNumber;
 use crate::node::denials::hour::MINUTES;
 use crate::node::status::bucket::parse_bucket_id;
-use quorate_limiter::bucket_denials::{Cause, Count};
+use quorate_limiter::bucket_denials::{Cause, CauseCount};
 use quorate_limiter::denial_log::Minute;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -37,7 +37,7 @@ pub struct Found {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Denied {
     pub cause: Cause,
-    pub count: Count,
+    pub count: CauseCount,
     pub first: Minute,
     pub last: Minute,
 }
@@ -92,8 +92,9 @@ pub(super) fn search<'a>(
 ) -> Found {
     let bucket = bucket.as_deref().and_then(parse_bucket_id);
     let is_bucket = |ids: [BucketId; 2]| bucket.is_none_or(|bucket| ids.contains(&bucket));
-    let has_values =
-        |count: &Count| values.iter().all(|any| count.label.hashes().any(|(_, hash)| any.contains(&hash.0)));
+    let has_values = |count: &CauseCount| {
+        values.iter().all(|any| count.label.hashes().any(|(_, hash)| any.contains(&hash.0)))
+    };
     let (mut denials, mut series) = (HashMap::<Cause, Denied>::new(), HashMap::<BucketId, Series>::new());
     let (mut totals, mut is_incomplete) = (BTreeMap::<_, [u64; 2]>::new(), false);
     for (number, hour) in hours {

@@ -18,15 +18,19 @@ fn bucket(name: &str) -> BucketId {
     BucketId(*blake3::hash(name.as_bytes()).as_bytes().first_chunk().unwrap())
 }
 
-fn denial(policy: u32, name: &str, requests: u64) -> (Cause, Count) {
+fn denial(policy: u32, name: &str, requests: u64) -> (Cause, CauseCount) {
     let cause = Cause { policy, name: Some(bucket(name)), reason: Reason::Shadow };
     (
         cause,
-        Count { requests, bucket: bucket(name), label: Label::of(Values::of([("user", name)].into_iter())) },
+        CauseCount {
+            requests,
+            bucket: bucket(name),
+            label: Label::of(Values::of([("user", name)].into_iter())),
+        },
     )
 }
 
-fn deny(archive: &mut Archive, denials: impl IntoIterator<Item = (Cause, Count)>, now: Minute) {
+fn deny(archive: &mut Archive, denials: impl IntoIterator<Item = (Cause, CauseCount)>, now: Minute) {
     let news = News { denials: denials.into_iter().collect(), ..News::default() };
     archive.add(news, &ErasedNames::default(), now);
     archive.save(now).unwrap();

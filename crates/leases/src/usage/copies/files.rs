@@ -3,7 +3,7 @@
 //! The second begins with the checksum of the first. Each change follows with its length and its checksum.
 //! So a crash leaves the copies as they were after some change, with the report that they followed then.
 
-use super::{Change, Count, DatasetCopy, ReportId, bytes_of};
+use super::{Change, DatasetCopy, LabelledTotal, ReportId, bytes_of};
 use quorate_quota::usage::Label;
 use quorate_store::{Content, DataFile, Written};
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 struct StoredCopy {
     data: u64,
     follows: ReportId,
-    counts: Vec<Count>,
+    counts: Vec<LabelledTotal>,
 }
 
 #[derive(Debug)]
