@@ -16,8 +16,8 @@ use quorate_config::{Config, ReplaceInstallation, StoreConfig};
 use quorate_pool::MemberPhase;
 use quorate_raft::{self as raft, Log as _, Raft, RaftConfig};
 use quorate_store::installation::{
-    Condition, Finding, Folder, Installation, InstallationBasis, InstallationCheck, InstallationConflict,
-    LoggedData, MayReplace, Origin, Phase, Record, Refusal, Traces,
+    CheckProgress, Condition, Folder, Installation, InstallationBasis, InstallationCheck,
+    InstallationConflict, LoggedData, MayReplace, Origin, Phase, Record, Refusal, Traces,
 };
 use quorate_store::redis::RedisStore;
 use quorate_wiring::host_name;
@@ -171,7 +171,8 @@ impl InstallationGuard {
 
     /// Why a new installation is not ready.
     pub fn problem(&self) -> Option<String> {
-        let is_open = matches!(*self.check.findings().borrow(), Finding::Pending | Finding::Watching);
+        let is_open =
+            matches!(*self.check.findings().borrow(), CheckProgress::Pending | CheckProgress::Watching);
         (is_open && self.start.origin == Origin::Founded).then(|| UNCONFIRMED.to_owned())
     }
 
@@ -179,9 +180,10 @@ impl InstallationGuard {
     /// [`Self::run`] fail the daemon.
     pub async fn admission(&self) {
         let mut findings = self.check.findings();
-        let _ = timeout(ANSWER_WITHIN, findings.wait_for(|finding| *finding != Finding::Pending)).await;
-        let _ =
-            findings.wait_for(|finding| matches!(finding, Finding::Pending | Finding::Confirmed(..))).await;
+        let _ = timeout(ANSWER_WITHIN, findings.wait_for(|finding| *finding != CheckProgress::Pending)).await;
+        let _ = findings
+            .wait_for(|finding| matches!(finding, CheckProgress::Pending | CheckProgress::Confirmed(..)))
+            .await;
     }
 
     /// Runs until it is dropped, or the member is refused.
@@ -190,17 +192,17 @@ impl InstallationGuard {
         let (mut saved, mut is_confirmed, began) = (memo.clone(), false, Instant::now());
         let (mut findings, mut commits, mut told_at) =
             (self.check.findings(), self.raft.synced_commits(), began);
-        let mut finding = Finding::Pending;
+        let mut finding = CheckProgress::Pending;
         loop {
             let has_news = std::mem::replace(&mut finding, findings.borrow_and_update().clone()) != finding;
             match &finding {
-                Finding::Confirmed(grounds, former) if has_news => {
+                CheckProgress::Confirmed(grounds, former) if has_news => {
                     self.take_over(parts, *grounds, former.as_ref());
                     (is_confirmed, memo.home) = (true, Some(self.key_space.clone()));
                     memo.clear();
                     memo.add_replaced(former.as_ref().filter(|_| *grounds != InstallationBasis::Own));
                 }
-                Finding::Refused(refusal) => {
+                CheckProgress::Refused(refusal) => {
                     memo.unconfirmed = (!is_confirmed).then_some(self.start);
                     memo.is_old_copy = refusal.objection == InstallationConflict::OldCopy;
                     // A stranger that has only found Redis empty does not lock out its owner.
@@ -209,7 +211,7 @@ impl InstallationGuard {
                     let ban = Ban { key_space: self.key_space.clone(), refusal: refusal.clone() };
                     memo.ban = (!is_owner).then_some(ban);
                 }
-                Finding::Pending | Finding::Watching if began.elapsed() >= ANSWER_WITHIN => {
+                CheckProgress::Pending | CheckProgress::Watching if began.elapsed() >= ANSWER_WITHIN => {
                     memo.unconfirmed = Some(self.start);
                 }
                 _ => {}
@@ -220,7 +222,7 @@ impl InstallationGuard {
             if memo != saved && memo.write(&config.data_dir).await {
                 saved = memo.clone();
             }
-            if let Finding::Refused(refusal) = &finding {
+            if let CheckProgress::Refused(refusal) = &finding {
                 return parts.fail(self.explain(config, refusal));
             }
             self.tells_commits.store(is_confirmed && saved.unconfirmed.is_none(), Ordering::SeqCst);

@@ -65,12 +65,12 @@ struct Suspect {
     policy: u32,
     due: Micros,
     until: Micros,
-    seen: Option<Finding>,
+    seen: Option<BooksMismatch>,
 }
 
 /// What is amiss with a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Finding {
+struct BooksMismatch {
     reading: Reading,
     /// The region's allotment as the pool counts it.
     on_record: Tokens,
@@ -150,13 +150,13 @@ impl Reconciler {
         (pool, me): (&Pool, RegionId),
         (Statement { policy, bucket, .. }, reading): (Statement, Reading),
         now: Micros,
-    ) -> Option<Finding> {
+    ) -> Option<BooksMismatch> {
         let found = pool.statement(policy, bucket)?;
         let is_due = found.difference != Tokens::ZERO
             && found.is_proven
             && region.raft().is_leader()
             && pool.may_reconcile(policy);
-        let finding = Finding {
+        let finding = BooksMismatch {
             reading,
             on_record: pool.allotment(bucket, me, region.epoch()?)?,
             has_untold_refund: pool.record(bucket, me).is_some_and(|own| reading.level > own.unspent()),
@@ -252,7 +252,7 @@ fn renew(
     }
 }
 
-fn log(region: &Region<impl Log, impl RegionStore>, pool: &Pool, found: Statement, finding: Finding) {
+fn log(region: &Region<impl Log, impl RegionStore>, pool: &Pool, found: Statement, finding: BooksMismatch) {
     let Some(row) = pool.usage().row(found.bucket) else { return };
     let tokens = (finding.difference + finding.reading.drift - finding.stated_drift).0;
     let values = Vec::from_iter(row.values.entries().map(|(key, value)| format!("{key}={value}"))).join(", ");

@@ -44,7 +44,7 @@ const UNREACHABLE_FOR: Micros = Micros::seconds(30);
 
 /// What a check has learnt of one plan, or of one of its quotas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Finding {
+enum PlanFinding {
     /// The quota that seemed used up has tokens again.
     Refilled,
     /// It can pay only these tokens.
@@ -75,7 +75,7 @@ impl SizedPlan {
 /// What a check has learnt in its earlier attempts.
 #[derive(Debug, Default)]
 pub struct Findings {
-    of_plans: Vec<(SizedPlan, Finding)>,
+    of_plans: Vec<(SizedPlan, PlanFinding)>,
     attempts: u32,
     /// The end of the time that all further attempts may wait.
     until: Option<Instant>,
@@ -84,7 +84,7 @@ pub struct Findings {
 }
 
 impl Findings {
-    fn of(&self, order: &Order<'_>, payers: Payers) -> Option<Finding> {
+    fn of(&self, order: &Order<'_>, payers: Payers) -> Option<PlanFinding> {
         let mut latest_first = self.of_plans.iter().rev();
         latest_first.find(|(of, _)| *of == SizedPlan::of(order, payers)).map(|(_, finding)| *finding)
     }
@@ -95,7 +95,7 @@ impl Findings {
         for payers in order.with_credit().into_iter().filter(|payers| !is_check(&order.lines[payers.first])) {
             let moved =
                 excesses.iter().find(|(of, _)| *of == payers).map_or(Tokens::ZERO, |(_, tokens)| *tokens);
-            let paid = Finding::Paid(order.lines[payers.first].cost() - moved);
+            let paid = PlanFinding::Paid(order.lines[payers.first].cost() - moved);
             self.of_plans.push((SizedPlan::of(order, payers), paid));
         }
     }
@@ -129,12 +129,12 @@ pub async fn prepare(
         let quota = &order.lines[payers.first];
         let is_paid_check = quota.cost().is_positive();
         match findings.of(order, payers) {
-            Some(Finding::Paid(tokens)) => {
+            Some(PlanFinding::Paid(tokens)) => {
                 sources::divide(order, payers, tokens);
                 order.lines[payers.quotas()].iter_mut().for_each(|quota| set_duty(quota, PayerState::Idle));
             }
             _ if !is_check(quota) => divide_by_reading(core, store, order, payers).await?,
-            Some(Finding::Left(tokens)) => sources::divide(order, payers, tokens),
+            Some(PlanFinding::Left(tokens)) => sources::divide(order, payers, tokens),
             None if is_paid_check
                 && (sources::is_plan_empty(order, payers) || planted(Bug::CreditPaysFirst)) =>
             {
@@ -144,7 +144,7 @@ pub async fn prepare(
             None if quota.rule != ChargeRule::Reported => {
                 let_credit_debt_deny(core, store, order, payers).await?
             }
-            None | Some(Finding::Refilled | Finding::NoCredit) => {}
+            None | Some(PlanFinding::Refilled | PlanFinding::NoCredit) => {}
         }
     }
     Ok(())
@@ -330,7 +330,7 @@ pub async fn review(
             let mut quotas = order.lines[payers.quotas()].iter();
             has_rivals |= quotas.any(|quota| quota.denies() && quota.waited == Waited::Outbid);
             match find((order, views), payers, findings) {
-                Some(Finding::NoCredit) if order.lines[payers.credit].is_idle() => {
+                Some(PlanFinding::NoCredit) if order.lines[payers.credit].is_idle() => {
                     deny_for_credit((order, views), payers);
                     has_rivals = false;
                 }
@@ -374,16 +374,16 @@ fn reason((order, views): Denied<'_, '_>, at: usize) -> Option<Reason> {
 }
 
 /// What a denial tells of a plan. `None` if the denial stands.
-fn find(denied @ (order, views): Denied<'_, '_>, payers: Payers, findings: &Findings) -> Option<Finding> {
+fn find(denied @ (order, views): Denied<'_, '_>, payers: Payers, findings: &Findings) -> Option<PlanFinding> {
     let is_refilled = |quota: &Line<'_>| {
         quota.duty().spent_min().zip(quota.stored()).is_some_and(|(least, got)| got.cap - got.level < least)
     };
     if order.lines[payers.quotas()].iter().any(is_refilled) {
-        return Some(Finding::Refilled);
+        return Some(PlanFinding::Refilled);
     }
     if reason(denied, payers.credit) == Some(Reason::OverLimit) {
         // Without a cost, it is the credit's debt that denies.
-        return order.lines[payers.credit].whole_cost().is_positive().then_some(Finding::NoCredit);
+        return order.lines[payers.credit].whole_cost().is_positive().then_some(PlanFinding::NoCredit);
     }
     // A quota that a lease would have served has not waited for it, if another limit denies.
     let excuses = judge::excuses(order, views);
@@ -392,8 +392,8 @@ fn find(denied @ (order, views): Denied<'_, '_>, payers: Payers, findings: &Find
         .filter(|at| excuses.get(*at) != Some(&true))
         .filter_map(|at| find_of_quota(denied, (payers, at), findings));
     each.reduce(|a, b| match (a, b) {
-        (Finding::Left(a), Finding::Left(b)) => Finding::Left(a.min(b)),
-        _ => Finding::NoCredit,
+        (PlanFinding::Left(a), PlanFinding::Left(b)) => PlanFinding::Left(a.min(b)),
+        _ => PlanFinding::NoCredit,
     })
 }
 
@@ -402,7 +402,7 @@ fn find_of_quota(
     denied @ (order, views): Denied<'_, '_>,
     (payers, at): (Payers, usize),
     findings: &Findings,
-) -> Option<Finding> {
+) -> Option<PlanFinding> {
     let is_over = match reason(denied, at).filter(|_| !planted(Bug::CreditNotAsked))? {
         Reason::OverLimit => true,
         Reason::NoLease | Reason::Withheld => false,
@@ -419,15 +419,15 @@ fn find_of_quota(
     let suffices = |tokens: Tokens| {
         left(order, views, payers.credit) >= (quota.whole_cost() - tokens).max(quota.scale().one())
     };
-    let has_credit_failed = findings.of(order, payers) == Some(Finding::NoCredit);
+    let has_credit_failed = findings.of(order, payers) == Some(PlanFinding::NoCredit);
     if !has_credit_failed && (suffices(tokens) || is_over && !order.lines[payers.credit].is_idle()) {
-        Some(Finding::Left(tokens))
+        Some(PlanFinding::Left(tokens))
     } else if is_over && is_untried(&anywhere) && suffices(anywhere) {
         // Only a fault keeps the tenant from paying, and this attempt will name it. Credit may have failed
         // because it was asked for the plan's tokens that are out of reach.
-        Some(Finding::Left(anywhere))
+        Some(PlanFinding::Left(anywhere))
     } else {
-        is_over.then_some(Finding::NoCredit)
+        is_over.then_some(PlanFinding::NoCredit)
     }
 }
 

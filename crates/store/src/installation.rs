@@ -185,7 +185,7 @@ pub enum InstallationBasis {
 
 /// How far the check has come.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Finding {
+pub enum CheckProgress {
     /// Redis has not answered.
     #[default]
     Pending,

@@ -1,6 +1,6 @@
 //! Carries the check's findings to the member, and the member's condition to Redis.
 
-use super::{Condition, Finding, Folder, InstallationBasis, Origin, Record, Refusal};
+use super::{CheckProgress, Condition, Folder, InstallationBasis, Origin, Record, Refusal};
 use quorate_quota::amount::Micros;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
@@ -11,7 +11,7 @@ pub struct InstallationCheck {
     folder: Mutex<Folder>,
     /// The record that this daemon keeps in Redis.
     record: Mutex<Record>,
-    finding: watch::Sender<Finding>,
+    finding: watch::Sender<CheckProgress>,
     condition: watch::Sender<Condition>,
     /// The last condition that Redis has taken.
     written: watch::Sender<Option<Condition>>,
@@ -25,7 +25,7 @@ impl InstallationCheck {
     }
 
     #[must_use]
-    pub fn findings(&self) -> watch::Receiver<Finding> {
+    pub fn findings(&self) -> watch::Receiver<CheckProgress> {
         self.finding.subscribe()
     }
 
@@ -57,14 +57,14 @@ impl InstallationCheck {
     /// Marks the beginning or the end of a wait, unless the folder is confirmed or refused.
     pub(crate) fn set_watching(&self, is_watching: bool) {
         let (from, to) = match is_watching {
-            true => (Finding::Pending, Finding::Watching),
-            false => (Finding::Watching, Finding::Pending),
+            true => (CheckProgress::Pending, CheckProgress::Watching),
+            false => (CheckProgress::Watching, CheckProgress::Pending),
         };
         self.finding.send_if_modified(|finding| (*finding == from).then(|| *finding = to).is_some());
     }
 
     pub(crate) fn refuse(&self, refusal: Refusal) {
-        self.finding.send_replace(Finding::Refused(refusal));
+        self.finding.send_replace(CheckProgress::Refused(refusal));
     }
 
     /// The record with which this daemon takes the place of the `former` one, at Redis' `time`.
@@ -86,7 +86,7 @@ impl InstallationCheck {
         folder.origin = Origin::Established;
         *lock(&self.record) = record;
         if is_first || other.is_some() {
-            self.finding.send_replace(Finding::Confirmed(grounds, former));
+            self.finding.send_replace(CheckProgress::Confirmed(grounds, former));
         }
     }
 

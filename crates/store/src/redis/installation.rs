@@ -9,8 +9,8 @@ use super::state::{LiveConnection, RedisState, ShardState};
 use super::timeouts::ABANDON_AFTER;
 use super::wire::{FoundTraces, SessionKeys, decode_recorded, decode_traces};
 use crate::installation::{
-    Finding, Folder, InstallationBasis, InstallationCheck, InstallationConflict, Origin, Phase, Refusal,
-    Traces,
+    CheckProgress, Folder, InstallationBasis, InstallationCheck, InstallationConflict, Origin, Phase,
+    Refusal, Traces,
 };
 use bytes::Bytes;
 use fred::clients::Client;
@@ -36,7 +36,7 @@ pub(super) async fn await_permission(
     check: &InstallationCheck,
     connections: &[Connection],
 ) -> Result<(), CallError> {
-    if matches!(*check.findings().borrow(), Finding::Refused(_)) {
+    if matches!(*check.findings().borrow(), CheckProgress::Refused(_)) {
         return Err(CallError::Fenced);
     }
     let (shard, client) = first_shard(state, connections)?;
