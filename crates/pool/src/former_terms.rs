@@ -22,7 +22,7 @@ pub struct FormerTerms {
     /// Every key has a row of usage, whose window has ended.
     plans: SharedMap<BucketId, Plan>,
     /// By customer and number. A customer's `until` never falls.
-    changes: SharedMap<(CustomerId, u64), Former>,
+    changes: SharedMap<(CustomerId, u64), FormerCustomer>,
     /// The customer of each number.
     customers: SharedMap<u64, CustomerId>,
     last_number: u64,
@@ -30,7 +30,7 @@ pub struct FormerTerms {
 
 /// A customer before one change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Former {
+pub(super) struct FormerCustomer {
     /// `None` if it was not registered.
     pub terms: Option<CustomerTerms>,
     /// Its terms for the windows that end by this time.
@@ -39,7 +39,7 @@ pub(super) struct Former {
     pub used: i64,
 }
 
-impl Former {
+impl FormerCustomer {
     pub(super) fn plan(&self) -> Plan {
         self.terms.as_ref()?.plan.clone()
     }
@@ -98,11 +98,11 @@ impl FormerTerms {
             }
         }
         for (key, former) in changes.into_iter().filter(|(_, former)| now < former.until) {
-            self.changes.insert_cow(*key, Former { until: now, ..former.clone() });
+            self.changes.insert_cow(*key, FormerCustomer { until: now, ..former.clone() });
         }
     }
 
-    pub(super) fn record(&mut self, customer: CustomerId, former: Former) {
+    pub(super) fn record(&mut self, customer: CustomerId, former: FormerCustomer) {
         self.last_number = self.last_number.saturating_add(1);
         self.changes.insert_cow((customer, self.last_number), former);
         self.customers.insert_cow(self.last_number, customer);
@@ -118,7 +118,7 @@ impl FormerTerms {
     }
 
     /// The customer in a window that has ended at `end`, if it has changed since.
-    pub(super) fn at(&self, customer: CustomerId, end: Micros) -> Option<&Former> {
+    pub(super) fn at(&self, customer: CustomerId, end: Micros) -> Option<&FormerCustomer> {
         self.of(customer).map(|(_, former)| former).find(|former| end <= former.until)
     }
 
@@ -134,11 +134,11 @@ impl FormerTerms {
             is_of_next &= at <= former.until + SUBSCRIBES_WITHIN
                 && (0..former.used).contains(&used.saturating_sub(former.used));
             let until = if is_of_next { at } else { former.until.min(at - Micros(1)) };
-            self.changes.insert_cow(key, Former { until, used: 0, ..former });
+            self.changes.insert_cow(key, FormerCustomer { until, used: 0, ..former });
         }
     }
 
-    fn of(&self, customer: CustomerId) -> impl Iterator<Item = (&(CustomerId, u64), &Former)> {
+    fn of(&self, customer: CustomerId) -> impl Iterator<Item = (&(CustomerId, u64), &FormerCustomer)> {
         self.changes.range((customer, 0)..=(customer, u64::MAX))
     }
 }

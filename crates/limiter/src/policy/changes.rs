@@ -3,7 +3,7 @@
 //! A policy keeps its former versions, and a customer its former terms. Together they give a bucket's
 //! [`Changes`], by which the store refills it at its next use.
 
-use super::former::{Changes, Former, Version};
+use super::former::{Changes, FormerValues, Version};
 use super::one::{ActivePolicy, pool_rate_of};
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
@@ -23,10 +23,10 @@ pub(super) fn versions(
     (former, layouts): (&ActivePolicy, Option<&Layouts>),
     policy: &ActivePolicy,
     now: Micros,
-) -> Former<Version> {
+) -> FormerValues<Version> {
     let (old, new) = (&former.policy, &policy.policy);
     if !is_timed(former) || !is_timed(policy) {
-        Former::default()
+        FormerValues::default()
     } else if (&old.limit, &old.plans, layout(old)) == (&new.limit, &new.plans, layout(new)) {
         former.versions.clone()
     } else {
@@ -38,7 +38,7 @@ pub(super) fn versions(
 /// The former terms of the customers that have got another plan or limit.
 #[derive(Clone, Debug, Default)]
 pub struct PlanChanges {
-    by_customer: SharedMap<CustomerId, Former<CustomerTerms>>,
+    by_customer: SharedMap<CustomerId, FormerValues<CustomerTerms>>,
     size: usize,
 }
 
@@ -112,10 +112,11 @@ impl<'a> BucketPast<'a> {
     fn new(
         shared: &'a ActivePolicy,
         terms: Option<&CustomerTerms>,
-        former_terms: Option<&Former<CustomerTerms>>,
+        former_terms: Option<&FormerValues<CustomerTerms>>,
     ) -> Self {
-        let mut times =
-            Vec::from_iter(shared.versions.times().chain(former_terms.into_iter().flat_map(Former::times)));
+        let mut times = Vec::from_iter(
+            shared.versions.times().chain(former_terms.into_iter().flat_map(FormerValues::times)),
+        );
         times.sort_unstable();
         times.dedup();
         let (present, mut periods) = (limit_of(terms, &shared.policy), Vec::<Period<'a>>::new());

@@ -9,21 +9,21 @@ use std::sync::Arc;
 /// What a policy or a customer had `until` each of its last changes, oldest first. The times are on the
 /// monotonic clock.
 #[derive(Debug)]
-pub(super) struct Former<T>(pub(super) Vec<(Micros, Arc<T>)>);
+pub(super) struct FormerValues<T>(pub(super) Vec<(Micros, Arc<T>)>);
 
-impl<T> Default for Former<T> {
+impl<T> Default for FormerValues<T> {
     fn default() -> Self {
         Self(Vec::new())
     }
 }
 
-impl<T> Clone for Former<T> {
+impl<T> Clone for FormerValues<T> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
     }
 }
 
-impl<T> Former<T> {
+impl<T> FormerValues<T> {
     pub(super) fn with(&self, until: Micros, value: T) -> Self {
         let kept = self.0.iter().skip((self.0.len() + 1).saturating_sub(STEPS_MAX)).cloned();
         Self(kept.chain([(until, Arc::new(value))]).collect())

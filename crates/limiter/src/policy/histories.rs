@@ -5,7 +5,7 @@
 
 use super::active::ActivePolicies;
 use super::changes::{is_timed, settling_time};
-use super::former::{Former, Version};
+use super::former::{FormerValues, Version};
 use super::one::ActivePolicy;
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -82,7 +82,7 @@ impl Histories {
         let Some((former, present)) = self.0.get(&policy.id) else { return };
         if is_timed(policy) && policy.policy.plans.is_none() && *present == Sizing::of(&policy.policy) {
             let version = |of: &FormerVersion| (of.until - ahead, Arc::new(of.as_version_of(&policy.policy)));
-            policy.versions = Former(former.iter().map(version).collect());
+            policy.versions = FormerValues(former.iter().map(version).collect());
         }
     }
 }

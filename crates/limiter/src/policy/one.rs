@@ -2,7 +2,7 @@
 
 use super::checked_first::CheckedFirst;
 use super::cluster_time::ClusterTime;
-use super::former::{Changes, Former, Version};
+use super::former::{Changes, FormerValues, Version};
 use quorate_pool::{Known, WindowsUntil};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{
@@ -43,7 +43,7 @@ pub struct ActivePolicy {
     /// after its time. Quotas use a [`StoreWindow`] instead.
     pub initial: Option<InitialLevel>,
     /// Empty in the copy for one bucket.
-    pub(super) versions: Former<Version>,
+    pub(super) versions: FormerValues<Version>,
     pub(super) changes: Changes,
     /// The period of a fixed-window quota.
     pub period: Option<Period>,
@@ -206,7 +206,7 @@ impl ActivePolicy {
             }
             .with_overdraft(share.overdraft),
             initial,
-            versions: Former::default(),
+            versions: FormerValues::default(),
             changes: Changes::default(),
             period,
             permit_lifetime: Micros::ZERO,

@@ -2,7 +2,7 @@
 
 use super::customers::quota_in;
 use crate::Pool;
-use crate::former_terms::Former;
+use crate::former_terms::FormerCustomer;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{CustomerId, CustomerTerms};
@@ -28,7 +28,8 @@ impl Pool {
             return;
         }
         let until = due.or(self.cluster.caught_up_time()).or(self.cluster.now()).unwrap_or_default();
-        let former = Former { terms: terms.cloned(), until, used: self.used_on_calendar(id, sold, until) };
+        let former =
+            FormerCustomer { terms: terms.cloned(), until, used: self.used_on_calendar(id, sold, until) };
         for row in self.usage.rows(Some(id), None) {
             if (row.is_final || row.period.window.end <= until) && self.former_terms.follows_customer(&row) {
                 self.former_terms.keep_plan(row.bucket, former.plan());

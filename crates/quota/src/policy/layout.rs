@@ -28,12 +28,12 @@ pub struct Layout {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layouts {
     current: Layout,
-    former: Vec<Former>,
+    former: Vec<FormerLayout>,
 }
 
 /// Both times are `Micros::MAX` until all regions have given the layout up.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Former {
+struct FormerLayout {
     layout: Layout,
     /// It concerns the windows that start before this cluster time.
     windows_before: Option<Micros>,
@@ -142,7 +142,7 @@ impl Layout {
     }
 }
 
-impl Former {
+impl FormerLayout {
     fn new(layout: Layout) -> Self {
         Self { layout, windows_before: Some(Micros::MAX), until: Some(Micros::MAX) }
     }
@@ -167,7 +167,7 @@ impl Layouts {
         let before = std::mem::replace(&mut self.current, next);
         if !before.divides_like(&self.current) {
             self.former.retain(|former| former.layout != before);
-            self.former.push(Former::new(before));
+            self.former.push(FormerLayout::new(before));
         }
         if self.former.len() > FORMER_MAX {
             self.exhaust();
@@ -185,8 +185,11 @@ impl Layouts {
 
     /// Leaves nothing until the change has settled, nor of the windows that begin before.
     pub fn exhaust(&mut self) {
-        self.former =
-            vec![Former::new(Layout { mode: Mode::Split, reserve: Reserve::default(), weights: Vec::new() })];
+        self.former = vec![FormerLayout::new(Layout {
+            mode: Mode::Split,
+            reserve: Reserve::default(),
+            weights: Vec::new(),
+        })];
     }
 
     /// Notes that no region has used a former layout in windows that start at `before` or later.
