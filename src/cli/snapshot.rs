@@ -245,7 +245,7 @@ fn restore(
 }
 
 /// A snapshot that was read.
-struct Found<T> {
+struct LoadedSnapshot<T> {
     file: PathBuf,
     content: Vec<u8>,
     parsed: T,
@@ -253,14 +253,17 @@ struct Found<T> {
 
 /// Reads a file, standard input, or the newest snapshot of a folder. The outer error means that it is
 /// unreadable, the inner one invalid content.
-fn read<T>(from: &Path, parse: fn(&[u8]) -> io::Result<T>) -> anyhow::Result<Result<Found<T>, String>> {
+fn read<T>(
+    from: &Path,
+    parse: fn(&[u8]) -> io::Result<T>,
+) -> anyhow::Result<Result<LoadedSnapshot<T>, String>> {
     let file = match if files::is_folder(from) { folder::newest(from)? } else { Ok(from.to_owned()) } {
         Ok(file) => file,
         Err(why) => return Ok(Err(why)),
     };
     let content = files::read(&file)?;
     Ok(match parse(&content) {
-        Ok(parsed) => Ok(Found { file, content, parsed }),
+        Ok(parsed) => Ok(LoadedSnapshot { file, content, parsed }),
         Err(_) if files::is_stream(&file) && content.is_empty() => {
             Err("standard input is empty; `kubectl exec` and `docker exec` pass it on only with -i".into())
         }

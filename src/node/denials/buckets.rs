@@ -8,7 +8,7 @@ mod peaks;
 mod search;
 
 pub use peaks::{Peaks, allowance};
-pub use search::{Denied, Found, Series};
+pub use search::{Denied, RegionMatches, Series};
 
 use super::files;
 use super::history::{HourNumber, KEPT_MINUTES, split};
@@ -124,7 +124,7 @@ impl Archive {
         numbers.any(|number| self.read(number).has(names))
     }
 
-    pub fn search(&self, selection: &DenialSelection) -> Found {
+    pub fn search(&self, selection: &DenialSelection) -> RegionMatches {
         let (first, last) = selection.hours;
         let numbers = (first..=last).take(split(Minute(KEPT_MINUTES)).0 as usize + 3);
         search::search(numbers.map(|number| (number, self.read(number))), selection)

@@ -3,7 +3,7 @@
 use super::bucket::{ask_peers, checked_bucket_id, policy_id};
 use super::cluster::present;
 use super::denials::{policy_name, text};
-use crate::node::denials::buckets::{Denied, Found, Series, allowance};
+use crate::node::denials::buckets::{Denied, RegionMatches, Series, allowance};
 use crate::node::denials::{self, KEPT_MINUTES, MINUTES, split};
 use crate::node::member::MemberDaemon;
 use quorate_limiter::active::ActivePolicies;
@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 const BUSIEST_SHOWN: usize = 10;
 
-pub async fn here(daemon: &MemberDaemon, selection: DenialSelection) -> Option<Found> {
+pub async fn here(daemon: &MemberDaemon, selection: DenialSelection) -> Option<RegionMatches> {
     denials::read_buckets(daemon, move |archive| archive.search(&selection)).await
 }
 
@@ -49,7 +49,7 @@ pub async fn everywhere(daemon: &MemberDaemon, query: DenialQuery) -> Result<Den
     let (active, selection) = (daemon.core().active(), selection(daemon, &query)?);
     let asked = StatusQuery::BucketDenials(selection.clone());
     let (mine, mut answers) =
-        tokio::join!(here(daemon, selection.clone()), ask_peers::<Found>(daemon, &asked));
+        tokio::join!(here(daemon, selection.clone()), ask_peers::<RegionMatches>(daemon, &asked));
     answers.extend(mine.map(|mine| (daemon.config().region.clone(), mine)));
     let serving = Vec::from_iter(present(&daemon.raft().pool().read()).filter(|member| !member.witness));
     let unsure = serving.iter().filter(|of| answers.get(&of.name).is_none_or(|found| found.is_incomplete));
@@ -117,7 +117,7 @@ fn reason_name(reason: Reason) -> String {
     if reason == Reason::Shadow { DenialReport::WOULD_DENY } else { reason.name() }.into()
 }
 
-fn totals(answers: &BTreeMap<RegionName, Found>, active: &ActivePolicies) -> Vec<DenialTotal> {
+fn totals(answers: &BTreeMap<RegionName, RegionMatches>, active: &ActivePolicies) -> Vec<DenialTotal> {
     let mut sums = BTreeMap::<_, [u64; 2]>::new();
     for ((policy, reason), more) in answers.values().flat_map(|found| &found.totals) {
         let sum = sums.entry((policy_name(active, *policy), *reason)).or_default();
@@ -133,7 +133,7 @@ fn totals(answers: &BTreeMap<RegionName, Found>, active: &ActivePolicies) -> Vec
 }
 
 /// The most requests first.
-fn buckets(answers: BTreeMap<RegionName, Found>, active: &ActivePolicies) -> Vec<BucketDenials> {
+fn buckets(answers: BTreeMap<RegionName, RegionMatches>, active: &ActivePolicies) -> Vec<BucketDenials> {
     let mut sums = HashMap::<_, (Denied, BTreeSet<String>)>::new();
     for (node, found) in answers {
         let region = node.strip_suffix(STANDBY_SUFFIX).unwrap_or(&node);

@@ -48,7 +48,7 @@ struct TrieNode {
     next: AHashMap<Arc<str>, ValueIndex<TrieNode>>,
 }
 
-type Found = SmallVec<[usize; 8]>;
+type IndexMatches = SmallVec<[usize; 8]>;
 
 impl DomainIndex {
     /// Adds a policy that selects requests by `scope`, and `replaces` the policies with these ids.
@@ -107,7 +107,7 @@ impl DomainIndex {
         self.choose(value_of, |facts, choice| {
             let mut open = self.roles;
             let _ = self.root.visit(entries, &mut |candidates| {
-                let (wanted, mut found) = (open, Found::new());
+                let (wanted, mut found) = (open, IndexMatches::new());
                 candidates.find(facts, &mut found);
                 for rule in self.in_order(&mut found).filter(|rule| wanted.has(rule.role)) {
                     if rule.is_excepted(facts) {
@@ -128,7 +128,7 @@ impl DomainIndex {
         self.choose(
             |key| super::request::value_of(attributes, key),
             |facts, choice| {
-                let mut found = Found::new();
+                let mut found = IndexMatches::new();
                 for (key, value) in attributes {
                     let Some(values) = self.anchors.get(*key) else { continue };
                     values.matching(value).for_each(|candidates| candidates.find(facts, &mut found));
@@ -167,7 +167,7 @@ impl DomainIndex {
     }
 
     #[inline]
-    fn in_order<'s>(&'s self, found: &mut Found) -> impl Iterator<Item = &'s Rule> {
+    fn in_order<'s>(&'s self, found: &mut IndexMatches) -> impl Iterator<Item = &'s Rule> {
         if found.len() > 1 {
             found.sort_unstable();
             found.dedup();
@@ -184,7 +184,7 @@ impl Candidates {
 
     /// Adds the rules whose `only` holds.
     #[inline]
-    fn find(&self, facts: &[ClauseId], found: &mut Found) {
+    fn find(&self, facts: &[ClauseId], found: &mut IndexMatches) {
         self.without_only.iter().for_each(|rule| found.push(*rule));
         self.by_only.holding(facts).for_each(|rule| found.push(rule));
     }

@@ -23,7 +23,7 @@ const SERIES_MAX: usize = 20;
 
 /// One region's answer.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Found {
+pub struct RegionMatches {
     /// The most requests first.
     pub denials: Vec<Denied>,
     /// Some of those were left out.
@@ -89,7 +89,7 @@ impl Series {
 pub(super) fn search<'a>(
     hours: impl Iterator<Item = (HourNumber, Cow<'a, Hour>)>,
     DenialSelection { policy, bucket, values, .. }: &DenialSelection,
-) -> Found {
+) -> RegionMatches {
     let bucket = bucket.as_deref().and_then(parse_bucket_id);
     let is_bucket = |ids: [BucketId; 2]| bucket.is_none_or(|bucket| ids.contains(&bucket));
     let has_values = |count: &CauseCount| {
@@ -140,5 +140,5 @@ pub(super) fn search<'a>(
     series.truncate(SERIES_MAX);
     is_incomplete |= totals.len() > TOTALS_MAX;
     let totals = totals.into_iter().take(TOTALS_MAX).collect();
-    Found { more: denials.len() < found, denials, totals, series, is_incomplete }
+    RegionMatches { more: denials.len() < found, denials, totals, series, is_incomplete }
 }

@@ -36,12 +36,12 @@ fn deny(archive: &mut Archive, denials: impl IntoIterator<Item = (Cause, CauseCo
     archive.save(now).unwrap();
 }
 
-fn search(archive: &Archive, policy: u32, now: Minute) -> Found {
+fn search(archive: &Archive, policy: u32, now: Minute) -> RegionMatches {
     let hours = (split(now.plus(-KEPT_MINUTES)).0, split(now).0);
     archive.search(&DenialSelection { policy: Some(policy), hours, ..DenialSelection::default() })
 }
 
-fn names(found: &Found) -> Vec<(String, u64)> {
+fn names(found: &RegionMatches) -> Vec<(String, u64)> {
     found.denials.iter().map(|of| (of.count.label.values.to_string(), of.count.requests)).collect()
 }
 
