@@ -47,7 +47,7 @@ pub use upgrading::is_upgrading;
 use credentials::Credentials;
 use installation::InstallationGuard;
 use member::MemberDaemon;
-use parts::{Kind, Parts};
+use parts::{DaemonKind, Parts};
 use quorate_config::Config;
 use quorate_quota::policy::Policy;
 use quorate_raft::Raft;
@@ -87,16 +87,16 @@ impl Node {
     /// # Errors
     /// See [`NodeError`].
     pub async fn start(mut config: Config, first_policies: Vec<Policy>) -> Result<Self, NodeError> {
-        let kind = Kind::of(&config);
+        let kind = DaemonKind::of(&config);
         log_start(&config, kind);
-        let is_member = kind == Kind::Member;
+        let is_member = kind == DaemonKind::Member;
         let standby = if is_member { Standby::split_off(&mut config)? } else { None };
         let (credentials, listen) = (Credentials::new(&config)?, &config.listen);
         if is_member {
             // Fail before the wait for admission if the address is taken. Raft binds it again later.
             drop(bind(listen.peer)?);
         }
-        let admin = (kind != Kind::Standalone).then(|| bind(listen.admin)).transpose()?;
+        let admin = (kind != DaemonKind::Standalone).then(|| bind(listen.admin)).transpose()?;
         let admitted = match admin.as_ref().filter(|_| is_member) {
             Some(admin) => Some(membership::await_admission(&config, admin, &credentials).await?),
             None => None,
@@ -119,7 +119,7 @@ impl Node {
         let (mut leasing, mut tasks) = (Tasks::default(), Tasks::default());
         let role = match raft {
             Some(raft) => Role::Member(MemberDaemon::start(&parts, raft, standby, &mut leasing, &mut tasks)),
-            None if kind == Kind::Replica => Role::Replica(Replica::start(&parts, &mut tasks)?),
+            None if kind == DaemonKind::Replica => Role::Replica(Replica::start(&parts, &mut tasks)?),
             None => {
                 standalone::start(&parts, &mut tasks);
                 Role::Standalone(parts)
@@ -235,8 +235,8 @@ fn spawn_common_tasks(role: &Role, admin: Option<TcpListener>, tasks: &mut Tasks
 }
 
 /// Logs what this daemon is and where it listens.
-fn log_start(config: &Config, kind: Kind) {
-    let (has_callers, is_member) = (!config.is_witness(), kind == Kind::Member);
+fn log_start(config: &Config, kind: DaemonKind) {
+    let (has_callers, is_member) = (!config.is_witness(), kind == DaemonKind::Member);
     quorate_logging::info!(
         version = env!("CARGO_PKG_VERSION"),
         cluster = %config.cluster.name,
@@ -244,7 +244,7 @@ fn log_start(config: &Config, kind: Kind) {
         http = has_callers.then(|| display(&config.listen.http)),
         grpc = has_callers.then(|| display(&config.listen.grpc)),
         peer = is_member.then(|| display(config.listen.peer)),
-        admin = (kind != Kind::Standalone).then(|| display(config.listen.admin)),
+        admin = (kind != DaemonKind::Standalone).then(|| display(config.listen.admin)),
         data_dir = is_member.then(|| display(config.data_dir.display())),
         "quorate starts"
     );

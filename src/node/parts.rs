@@ -36,14 +36,14 @@ const DEFERRED_GRACE: Duration = Duration::from_secs(4);
 const PARTITION_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum DaemonKind {
     /// Takes part in Raft. Witnesses and standbys are members too.
     Member,
     Replica,
     Standalone,
 }
 
-impl Kind {
+impl DaemonKind {
     pub fn of(config: &Config) -> Self {
         match config.role {
             _ if config.ratelimit.as_ref().is_some_and(|options| options.standalone) => Self::Standalone,
@@ -73,14 +73,16 @@ impl Parts {
     /// A member has `raft`, and with a Redis also `installation`.
     pub fn new(
         config: Config,
-        kind: Kind,
+        kind: DaemonKind,
         credentials: Credentials,
         raft: Option<&Raft>,
         installation: Option<Arc<InstallationGuard>>,
     ) -> Result<Self, NodeError> {
         let (metrics, pool) = match raft {
             Some(raft) => (Metrics::new(&config.region), PoolAccess::Local(raft.local_pool())),
-            None if kind == Kind::Replica => (Metrics::of_replica(&config.region), PoolAccess::ThroughMember),
+            None if kind == DaemonKind::Replica => {
+                (Metrics::of_replica(&config.region), PoolAccess::ThroughMember)
+            }
             None => (Metrics::of_standalone(&config.region), PoolAccess::Absent),
         };
         let stop_note = Arc::new(raft.map(|_| StopNote::take(&config.data_dir)).unwrap_or_default());
@@ -147,10 +149,10 @@ impl Parts {
     }
 
     /// Only a member has a disk.
-    pub fn open_backlog(&self, kind: Kind) -> BacklogFile {
+    pub fn open_backlog(&self, kind: DaemonKind) -> BacklogFile {
         match kind {
-            Kind::Member => BacklogFile::open(&self.core, &self.config.data_dir),
-            Kind::Replica | Kind::Standalone => BacklogFile::default(),
+            DaemonKind::Member => BacklogFile::open(&self.core, &self.config.data_dir),
+            DaemonKind::Replica | DaemonKind::Standalone => BacklogFile::default(),
         }
     }
 
@@ -158,7 +160,7 @@ impl Parts {
     /// passed beyond its plans.
     pub async fn await_deferred(&self) {
         // A replica has no disk for them, so it waits through a failover.
-        let grace = if Kind::of(&self.config) == Kind::Replica {
+        let grace = if DaemonKind::of(&self.config) == DaemonKind::Replica {
             HAND_OVER_WITHIN.to_duration()
         } else {
             DEFERRED_GRACE
@@ -241,7 +243,7 @@ impl Parts {
 
 fn open_store(
     config: &Config,
-    kind: Kind,
+    kind: DaemonKind,
     raft: Option<&Raft>,
     installation: Option<&InstallationGuard>,
     stop_note: &Arc<StopNote>,
@@ -262,7 +264,7 @@ fn open_store(
                 Some((&config.data_dir, Arc::clone(stop_note))),
             )?
         }
-        None if kind == Kind::Replica => RedisStore::follow(&redis)?,
+        None if kind == DaemonKind::Replica => RedisStore::follow(&redis)?,
         None => {
             // Standalone daemons have no customers.
             let (region, placement) = (STANDALONE_REGION.into(), PlacementRule::default());

@@ -49,8 +49,8 @@ use quorate_quota::bucket::{Liveness, Part};
 pub(super) use prepaid::is_overstocked;
 use refunds::Refunds;
 pub use types::{
-    BorrowerInput, Decision, Kind, LeaseCeiling, LeasePlan, LeaseUpdate, MaintenanceRequest, PreparedBucket,
-    RequestContext,
+    BorrowerInput, Decision, LeaseCeiling, LeaseKind, LeasePlan, LeaseUpdate, MaintenanceRequest,
+    PreparedBucket, RequestContext,
 };
 
 /// A bucket without demand or lease request for this long may be forgotten. Its lease stays.
@@ -230,10 +230,10 @@ impl Borrower {
                 .or_else(|| self.exchange.has_lost_return(s).then_some(MaintenanceRequest::Renew)),
         };
         let advice = match s.kind {
-            Kind::Rate => rate::advise(&outlook),
-            Kind::Slots => slots::advise(&outlook),
-            Kind::Quota => quota::advise(&outlook),
-            Kind::Permits => permits::advise(&outlook),
+            LeaseKind::Rate => rate::advise(&outlook),
+            LeaseKind::Slots => slots::advise(&outlook),
+            LeaseKind::Quota => quota::advise(&outlook),
+            LeaseKind::Permits => permits::advise(&outlook),
         };
         let has_spare = s.level >= s.queued + largest_cost + demand.during(WAITING_GAP);
         if has_spare && !self.demand.is_pausing(s.now) && !advice.is_flooded || advice.ends_denials {
@@ -287,7 +287,7 @@ impl Borrower {
         // No event tells that a refund was lost on its way, or what waiting requests have spent.
         let is_open = !self.refunds.is_empty() || s.waiting().is_positive();
         let later = is_open.then_some(s.now + outlook::REPORT_WITHIN);
-        let retry = self.retry(s.now).filter(|_| s.kind == Kind::Quota).map(denials::Retry::until);
+        let retry = self.retry(s.now).filter(|_| s.kind == LeaseKind::Quota).map(denials::Retry::until);
         let times =
             [due, poll, later, retry, advice.again_at, self.exchange.timeout_at()].into_iter().flatten();
         Decision {
@@ -475,7 +475,7 @@ impl Borrower {
 
     /// A plan that returns everything beyond the `reserve`.
     #[must_use]
-    pub fn plan_return(&self, kind: Kind, reserve: Tokens) -> LeasePlan {
+    pub fn plan_return(&self, kind: LeaseKind, reserve: Tokens) -> LeasePlan {
         LeasePlan::holding(LeaseCeiling::reserve(kind, reserve), self.demand.largest())
     }
 }

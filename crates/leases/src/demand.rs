@@ -1,7 +1,7 @@
 //! The demand step: lets the borrowers of due buckets plan lease requests.
 
 use super::borrowed::{Borrowed, BorrowedBucket, Eviction};
-use super::borrower::{BorrowerInput, Decision, Kind, LeasePlan};
+use super::borrower::{BorrowerInput, Decision, LeaseKind, LeasePlan};
 use super::expiries::READ_AFTER;
 use super::memory::LedgerMemory;
 use super::pace::RETRY_INTERVAL;
@@ -133,7 +133,7 @@ impl<'a> Planner<'a> {
         }
         let return_all = tracked.borrower.plan_return(spec.kind, spec.share.burst);
         let is_answered = match spec.kind {
-            Kind::Rate | Kind::Slots => pool.cluster().liveness(me, epoch).is_some(),
+            LeaseKind::Rate | LeaseKind::Slots => pool.cluster().liveness(me, epoch).is_some(),
             _ => pool.cluster().knows_dataset(me),
         };
         if !spec.is_pooled {

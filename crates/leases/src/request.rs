@@ -4,7 +4,9 @@
 //! region must have stopped using it.
 
 use super::borrowed::Borrowed;
-use super::borrower::{Kind, LeaseCeiling, LeasePlan, MaintenanceRequest, PreparedBucket, RequestContext};
+use super::borrower::{
+    LeaseCeiling, LeaseKind, LeasePlan, MaintenanceRequest, PreparedBucket, RequestContext,
+};
 use super::contact::Contact;
 use super::pace::{RETRY_INTERVAL, RETRY_STORE};
 use super::region::Region;
@@ -231,8 +233,8 @@ fn store_calls(
 }
 
 /// Reports less than the store holds, if such a bug is planted.
-fn plant_bugs(store: &mut PreparedBucket, plan: &LeasePlan, kind: Kind, is_own: bool) {
-    if planted(Bug::InheritedLeaseUnreported) && kind == Kind::Rate && !is_own {
+fn plant_bugs(store: &mut PreparedBucket, plan: &LeasePlan, kind: LeaseKind, is_own: bool) {
+    if planted(Bug::InheritedLeaseUnreported) && kind == LeaseKind::Rate && !is_own {
         (store.burst, store.rate) = Default::default();
     }
     if planted(Bug::StopAfterSending)

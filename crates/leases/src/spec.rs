@@ -1,6 +1,6 @@
 //! What the store must be told of a bucket, and what its levels mean, under the policies in force.
 
-use super::borrower::Kind;
+use super::borrower::LeaseKind;
 use super::region::Region;
 use quorate_clock as clock;
 use quorate_limiter::active::ActivePolicies;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 /// The parameters of a bucket for calls to the store.
 #[derive(Clone, Copy, Debug)]
 pub struct BucketSpec {
-    pub kind: Kind,
+    pub kind: LeaseKind,
     /// The bucket without a lease.
     pub shape: ReserveShape,
     /// The bucket's level if the store does not hold it.
@@ -43,12 +43,12 @@ impl BucketSpec {
     /// A bucket whose policy is gone, or limits something else.
     fn retired() -> Self {
         let (shape, initial, share, overdraft, pool, is_lost, permits, is_pooled) = Default::default();
-        Self { kind: Kind::Rate, shape, initial, share, overdraft, pool, is_lost, permits, is_pooled }
+        Self { kind: LeaseKind::Rate, shape, initial, share, overdraft, pool, is_lost, permits, is_pooled }
     }
 
     /// The reserve to plan with. A leased token bucket has none until the store's dataset `has_started`.
     pub fn share_if(&self, has_started: bool) -> Share {
-        if has_started || self.kind != Kind::Rate { self.share } else { Share::default() }
+        if has_started || self.kind != LeaseKind::Rate { self.share } else { Share::default() }
     }
 
     pub fn install(&self, bucket: BucketId, lease: Lease) -> Install {
@@ -81,9 +81,9 @@ impl<'a> Specs<'a> {
         let spec = self.of_policy(bucket.policy, bucket.bucket, bucket.window);
         match bucket.window {
             Some(_) => spec,
-            None if bucket.is_permits() => spec.filter(|spec| spec.kind == Kind::Permits),
+            None if bucket.is_permits() => spec.filter(|spec| spec.kind == LeaseKind::Permits),
             None => spec
-                .filter(|spec| matches!(spec.kind, Kind::Rate | Kind::Slots))
+                .filter(|spec| matches!(spec.kind, LeaseKind::Rate | LeaseKind::Slots))
                 .or(self.active.is_known().then(BucketSpec::retired)),
         }
     }
@@ -100,16 +100,16 @@ impl<'a> Specs<'a> {
                 let is_same = window == known || policy.policy.plans.is_some() && window.start == known.start;
                 (is_same && !self.time.has_left(window)).then_some(())?;
                 let initial = AbsentBucket::Window(self.time.for_store(window)?);
-                (Kind::Quota, policy.shape_in(window), initial, policy.share_in(window))
+                (LeaseKind::Quota, policy.shape_in(window), initial, policy.share_in(window))
             }
             None if policy.count.is_some() => {
-                (Kind::Permits, policy.shape, policy.initial.into(), policy.share)
+                (LeaseKind::Permits, policy.shape, policy.initial.into(), policy.share)
             }
             None if policy.period.is_some() => return None,
             None if policy.shape.slide().is_some() => {
-                (Kind::Slots, policy.shape, AbsentBucket::Full, policy.share)
+                (LeaseKind::Slots, policy.shape, AbsentBucket::Full, policy.share)
             }
-            None => (Kind::Rate, policy.shape, policy.initial_for_store(), policy.share),
+            None => (LeaseKind::Rate, policy.shape, policy.initial_for_store(), policy.share),
         };
         let now = self.store_now;
         let on_store_clock = initial.on_store_clock(now - clock::now());
@@ -123,7 +123,7 @@ impl<'a> Specs<'a> {
             // An overdraft that was lost with the store's data is no debt. A token bucket's level allows for
             // that.
             overdraft: match kind {
-                Kind::Rate => share.overdraft,
+                LeaseKind::Rate => share.overdraft,
                 _ => (absent.level() - share.burst).clamp(Tokens::ZERO, share.overdraft),
             },
             pool: policy.pool_capacity,

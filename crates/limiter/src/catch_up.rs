@@ -5,7 +5,7 @@ mod file;
 pub use file::BacklogFile;
 
 use self::file::Inherited;
-use super::charge::{ChargeRule, Kind, LineCharge};
+use super::charge::{ChargeKind, ChargeRule, LineCharge};
 use super::fallback::lost_receipts::{self, Sender};
 use super::line::Line;
 use super::order::Order;
@@ -267,7 +267,7 @@ fn as_reports<'a>(
         };
         if cost.bucket != Some(charge.bucket()) {
             // The window has ended, so only its usage changes.
-            charge.kind = Kind::Unlimited;
+            charge.kind = ChargeKind::Unlimited;
         }
         usage::label_anew(&mut charge);
         charges.push(charge);

@@ -23,7 +23,7 @@ pub struct LineCharge<'a> {
     /// The bucket's id without a window, so that it is the same in all windows of a quota.
     pub name: BucketId,
     pub policy: PolicyRef<'a>,
-    pub kind: Kind,
+    pub kind: ChargeKind,
     /// The action on a counted limit.
     pub action: CountAction,
     pub rule: ChargeRule,
@@ -89,7 +89,7 @@ impl PayerState {
 
 /// How the store keeps a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum ChargeKind {
     /// No limit applies. The charge may still count as usage.
     Unlimited,
     /// The caller may not create the bucket before this time has passed, if ever.
@@ -159,19 +159,23 @@ impl<'a> LineCharge<'a> {
 
     pub fn bucket(&self) -> BucketId {
         match self.kind {
-            Kind::Count(kind, span) => kind.bucket_id(self.matched.bucket, span),
+            ChargeKind::Count(kind, span) => kind.bucket_id(self.matched.bucket, span),
             _ => self.matched.bucket,
         }
     }
 
     /// The window of a quota charge.
     pub fn window(&self) -> Option<Window> {
-        if let Kind::Quota(current) = &self.kind { Some(current.window) } else { None }
+        if let ChargeKind::Quota(current) = &self.kind { Some(current.window) } else { None }
     }
 
     /// For how long a quota's window runs after the request.
     pub fn window_left(&self) -> Option<Micros> {
-        if let Kind::Quota(current) = &self.kind { Some(current.window.end - current.now) } else { None }
+        if let ChargeKind::Quota(current) = &self.kind {
+            Some(current.window.end - current.now)
+        } else {
+            None
+        }
     }
 
     /// The window, if regions may have standing allotments in it.
@@ -191,7 +195,7 @@ impl<'a> LineCharge<'a> {
 
     /// Whether the store is asked about this charge.
     pub fn is_limited(&self) -> bool {
-        !matches!(self.kind, Kind::Unlimited | Kind::Refused(_))
+        !matches!(self.kind, ChargeKind::Unlimited | ChargeKind::Refused(_))
     }
 
     /// Whether the store has a limit for this charge, or a count of its usage.
@@ -201,15 +205,15 @@ impl<'a> LineCharge<'a> {
 
     /// Whether the store keeps the limit as a bucket of tokens.
     pub fn has_bucket(&self) -> bool {
-        matches!(self.kind, Kind::TokenBucket | Kind::Quota(_) | Kind::Slots)
+        matches!(self.kind, ChargeKind::TokenBucket | ChargeKind::Quota(_) | ChargeKind::Slots)
     }
 
     pub fn slides(&self) -> bool {
-        matches!(self.kind, Kind::Slots)
+        matches!(self.kind, ChargeKind::Slots)
     }
 
     pub fn is_permits(&self) -> bool {
-        matches!(self.kind, Kind::Count(CountKind::Permits, _))
+        matches!(self.kind, ChargeKind::Count(CountKind::Permits, _))
     }
 
     /// Whether the descriptor brought its own limit (an Envoy override), which is local to the region.

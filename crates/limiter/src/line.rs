@@ -1,6 +1,6 @@
 //! A charge on its way: the terms on which the store is asked, and what it has answered.
 
-use super::charge::{ChargeRule, Kind, LineCharge};
+use super::charge::{ChargeKind, ChargeRule, LineCharge};
 use super::fair_share::{FairShare, KeptBack, Paused, SharingState};
 use super::state::demand::BucketDemand;
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -317,7 +317,8 @@ impl<'a> Line<'a> {
     /// On a paused sliding limit: the cost that the line has dropped. Only the store knows when that fits, so
     /// it is asked to leave as much, which takes nothing.
     pub fn cost_of_retry(&self) -> Option<Tokens> {
-        let (pause, is_counted) = (self.paused()?, matches!(self.kind, Kind::Slots | Kind::Count(..)));
+        let (pause, is_counted) =
+            (self.paused()?, matches!(self.kind, ChargeKind::Slots | ChargeKind::Count(..)));
         let is_dropped =
             self.cost() == Tokens::ZERO && pause.cost.is_positive() && pause.cost <= self.bound();
         (is_counted && is_dropped && !self.is_permits()).then_some(pause.cost)
@@ -340,17 +341,17 @@ impl<'a> Line<'a> {
             return None;
         }
         match self.kind {
-            Kind::TokenBucket if self.policy.pooled => {
+            ChargeKind::TokenBucket if self.policy.pooled => {
                 Some((self.size() + self.in_pool.or_zero() - self.overdraft()).or_zero())
             }
-            Kind::TokenBucket => Some(self.bound()),
+            ChargeKind::TokenBucket => Some(self.bound()),
             // The debt ends with the window, so none of it need be forgiven.
-            Kind::Quota(_) | Kind::Slots => Some(Tokens(EXACT_MAX)),
-            Kind::Count(..) if !self.is_permits() => {
+            ChargeKind::Quota(_) | ChargeKind::Slots => Some(Tokens(EXACT_MAX)),
+            ChargeKind::Count(..) if !self.is_permits() => {
                 let limit = self.policy.share.burst.floor();
                 Some(Tokens::whole(limit.min(COUNT_MAX.saturating_sub(limit)).max(0)))
             }
-            Kind::Count(..) | Kind::Unlimited | Kind::Refused(_) => None,
+            ChargeKind::Count(..) | ChargeKind::Unlimited | ChargeKind::Refused(_) => None,
         }
     }
 

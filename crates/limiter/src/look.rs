@@ -3,7 +3,7 @@
 //! Every verdict and every wait goes by one [`View`], which is filled here once for each answer of the
 //! store.
 
-use super::charge::{ChargeRule, Kind};
+use super::charge::{ChargeKind, ChargeRule};
 use super::judge::{BucketLosses, View};
 use super::line::Line;
 use super::order::{Order, Payers};
@@ -49,7 +49,7 @@ fn outline(core: &Core, line: &Line<'_>, now: Micros) -> View {
 }
 
 fn lost_overdraft(core: &Core, line: &Line<'_>, now: Micros) -> Option<Tokens> {
-    let Kind::Quota(current) = &line.kind else { return None };
+    let ChargeKind::Quota(current) = &line.kind else { return None };
     Some(core.faults().lost_overdraft(line.shape(), AbsentBucket::Window(current.for_store), now))
 }
 
@@ -130,7 +130,7 @@ fn add_news(core: &Core, line: &Line<'_>, view: &mut View) {
         view.prospect =
             line.slides().then(|| pool.prospect(id, bucket)).flatten().map(|all| (all, Micros::ZERO));
     }
-    let stored = line.stored().filter(|_| line.policy.is_sole && line.kind == Kind::TokenBucket);
+    let stored = line.stored().filter(|_| line.policy.is_sole && line.kind == ChargeKind::TokenBucket);
     let leased = stored.map(|stored| stored.cap - line.shape().cap);
     view.with_lease = view.recent_reach().map(|reach| {
         let empty = leased.map(|leased| reach.empty_on_its_way(leased, view.last_request));
@@ -160,10 +160,10 @@ fn losses(core: &Core, line: &Line<'_>, now: Micros) -> BucketLosses {
     let (faults, policy) = (core.faults(), &*line.policy);
     let lack_of = |shape, initial| faults.lack_of(shape, initial, now);
     let (of_reserve, of_whole) = match line.kind {
-        Kind::TokenBucket => {
+        ChargeKind::TokenBucket => {
             (lack_of(policy.shape, policy.initial.into()), lack_of(policy.whole_shape(), AbsentBucket::Full))
         }
-        Kind::Quota(current) => {
+        ChargeKind::Quota(current) => {
             (lack_of(line.shape(), AbsentBucket::Window(current.for_store)), Tokens::ZERO)
         }
         _ => {
@@ -222,8 +222,8 @@ fn stale_plans(core: &Core, order: &Order<'_>, views: &[View]) -> SmallVec<[Paye
 /// Whether a replica's news is old, or tells of another lease than its store has.
 fn is_stale(line: &Line<'_>, view: &View) -> bool {
     let leased = line.stored().and_then(|got| match line.kind {
-        Kind::TokenBucket => Some(got.cap - line.shape().cap),
-        Kind::Count(..) => got.level.is_positive().then(|| got.level + got.in_use - line.share().burst),
+        ChargeKind::TokenBucket => Some(got.cap - line.shape().cap),
+        ChargeKind::Count(..) => got.level.is_positive().then(|| got.level + got.in_use - line.share().burst),
         _ => None,
     });
     let is_current =

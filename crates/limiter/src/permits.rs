@@ -2,7 +2,7 @@
 
 pub use super::calls::{PermitError, PermitHandle};
 
-use super::charge::Kind;
+use super::charge::ChargeKind;
 use super::fallback::{alone, unsent_permits};
 use super::line::Line;
 use super::order::Order;
@@ -34,7 +34,7 @@ pub(super) fn issue(core: &Core, id: PermitId, order: &Order<'_>) -> PermitHandl
     let expires = lifetime(order).map_or(TTL_DEFAULT, lease_times::reported_ttl);
     let mut is_uncounted = false;
     for line in order.lines.iter().filter(|line| order.is_store_down() && line.is_counted_later()) {
-        if let (CountAction::Acquire(id), Kind::Count(_, span)) = (line.action, line.kind) {
+        if let (CountAction::Acquire(id), ChargeKind::Count(_, span)) = (line.action, line.kind) {
             let note = Note::new(line.policy.id, line.cost(), true, clock::now() + span);
             core.unsent_permits().insert((line.bucket(), id), note);
             is_uncounted = true;

@@ -11,7 +11,7 @@
 //! | the same, or tokens that are out of reach | would be denied, if they are checks | at once, if credit has enough |
 
 use super::attempt;
-use super::charge::{ChargeRule, Kind, LineCharge, PayerState, Portion};
+use super::charge::{ChargeKind, ChargeRule, LineCharge, PayerState, Portion};
 use super::fallback::deferred;
 use super::line::{Line, Stored};
 use super::order::{Order, Payers};
@@ -47,7 +47,7 @@ pub async fn pass_refunds_on<'a>(core: &Core, store: &impl Store, order: &mut Or
         let mut charges = Vec::from_iter(order.lines[payers.quotas()].iter().map(|of| alone(of, -tokens)));
         // The refund has taken all of credit's part out of its advance.
         let mut advance = alone(credit, tokens);
-        (advance.kind, advance.counter) = (Kind::Unlimited, advance.advance.take());
+        (advance.kind, advance.counter) = (ChargeKind::Unlimited, advance.advance.take());
         // A retry of the refund must find the same division.
         let paid_for_id = credit.portion.as_ref().and_then(|portion| portion.paid_for_id);
         advance.portion = Some(Box::new(Portion { paid_for_id, ..Portion::default() }));

@@ -1,6 +1,6 @@
 //! What to do next about an order that the store has not plainly admitted: wait, change the terms, or answer.
 
-use super::charge::Kind;
+use super::charge::ChargeKind;
 use super::fallback::{alone, debts, gateway, overshoot, recovery, shadow};
 use super::judge::View;
 use super::line::{TakeTerms, Waited};
@@ -238,7 +238,7 @@ impl<'c> RetryPlan<'c> {
 }
 
 fn has_refusal(order: &Order<'_>) -> bool {
-    order.lines.iter().any(|line| matches!(line.kind, Kind::Refused(_)))
+    order.lines.iter().any(|line| matches!(line.kind, ChargeKind::Refused(_)))
 }
 
 /// Gives lines their waivers at once, and returns the attempt that the others need.

@@ -1,6 +1,6 @@
 //! Settles a receipt: replaces a request's estimate with what it really cost, as a report of the difference.
 
-use super::charge::{ChargeRule, Kind, LineCharge};
+use super::charge::{ChargeKind, ChargeRule, LineCharge};
 use super::fallback::lost_receipts::{self, Sender};
 use super::fallback::{alone, debts, deferred, store_down};
 use super::open_estimates;
@@ -122,7 +122,7 @@ async fn take<S: Store>(
         Box::pin(store_down::decide(core, order, error)).await;
     } else if let Err(error) = screen::buckets(core, store, caller, active, order).await {
         store_down::forget_answer(order, error);
-    } else if order.lines.iter().any(|line| matches!(line.kind, Kind::Refused(_))) {
+    } else if order.lines.iter().any(|line| matches!(line.kind, ChargeKind::Refused(_))) {
         return Err(SettleError::Unavailable);
     } else if let Err(error) = attempt::first(core, store, order, None).await {
         Box::pin(store_down::decide(core, order, error)).await;
@@ -253,7 +253,7 @@ fn move_to_estimate(
         _ => {}
     }
     if estimate.is_only_counted {
-        charge.kind = Kind::Unlimited;
+        charge.kind = ChargeKind::Unlimited;
     }
     if let Some(now) = core.time().now().filter(|_| receipt.windows_at.is_positive()) {
         date_refund(charge, now - receipt.windows_at);

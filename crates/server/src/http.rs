@@ -21,7 +21,7 @@ use super::openapi;
 use super::problem::Problem;
 use super::ratelimit::{self, Dialect};
 use super::span::record_verdict;
-use batch::Kind;
+use batch::BatchKind;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -214,7 +214,7 @@ impl<D: Decide> Endpoints<D> {
                 Ok(json(Response::default(), operations::DOCUMENT.as_bytes().into()))
             }
             (openapi::PATH, _) => return not_allowed("GET", "use GET"),
-            (path, method) => match Kind::at(path) {
+            (path, method) => match BatchKind::at(path) {
                 // Boxed, because it would enlarge the future of every request.
                 Some(kind) if method == Method::POST => Box::pin(self.batch(request, kind)).await,
                 Some(_) => return not_allowed("POST", USE_POST),

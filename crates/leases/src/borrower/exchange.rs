@@ -4,7 +4,7 @@
 //! counts from later than the request that earned it.
 
 use super::types::{
-    BorrowerInput, Kind, LeaseCeiling, LeasePlan, LeaseUpdate, PreparedBucket, RequestContext,
+    BorrowerInput, LeaseCeiling, LeaseKind, LeasePlan, LeaseUpdate, PreparedBucket, RequestContext,
 };
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{
@@ -255,12 +255,12 @@ impl Exchange {
         };
         is_lost
             && match s.kind {
-                Kind::Rate | Kind::Slots => {
+                LeaseKind::Rate | LeaseKind::Slots => {
                     lease().is_some_and(|record| record.stays_in().is_some() && counts_more(record))
                 }
-                Kind::Permits => lease().is_some_and(counts_more),
+                LeaseKind::Permits => lease().is_some_and(counts_more),
                 // Its record need not show the tokens: a refund may have brought them.
-                Kind::Quota => {
+                LeaseKind::Quota => {
                     self.sent.is_some_and(|sent| sent.has_returned)
                         && s.pool.record(s.bucket, s.region).is_some()
                 }

@@ -3,7 +3,7 @@
 mod permits;
 mod slots;
 
-use super::{Borrower, BorrowerInput, Kind, LeaseCeiling, LeasePlan, PreparedBucket, RequestContext};
+use super::{Borrower, BorrowerInput, LeaseCeiling, LeaseKind, LeasePlan, PreparedBucket, RequestContext};
 use quorate_fixtures::cluster::{A, B, BUCKET, apply, limit, live_cluster_of, rate_ops, request, set};
 use quorate_pool::{FEATURE_LEVEL, LeaseRequest, LeaseRetention, Op, Pool, ResetBucket, SetBucket, Stamp};
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -34,7 +34,7 @@ fn situation(pool: &Pool, level: Tokens) -> BorrowerInput<'_> {
         policy: 0,
         bucket: BUCKET,
         window: None,
-        kind: Kind::Rate,
+        kind: LeaseKind::Rate,
         region: A,
         share: Share::default(),
         now: pool.raft_time(),
@@ -241,7 +241,8 @@ fn a_quota_s_lost_return_is_repeated_although_a_later_request_was_lost_too() {
             region.request(&lost);
             apply(&mut region.pool, 6_100, Vec::new());
         }
-        let of_quota = BorrowerInput { kind: Kind::Quota, ..situation(&region.pool, region.store.level) };
+        let of_quota =
+            BorrowerInput { kind: LeaseKind::Quota, ..situation(&region.pool, region.store.level) };
         region.borrower.exchange.has_lost_return(&of_quota)
     });
     assert_eq!(repeats, [false, true]);
@@ -256,8 +257,9 @@ fn a_refund_of_slots_that_nobody_reads_lets_the_bucket_be_forgotten() {
     borrower.add_refund(Tokens::whole(1));
     apply(&mut pool, 61_000, Vec::new());
 
-    let plan =
-        borrower.consider(&BorrowerInput { kind: Kind::Slots, ..situation(&pool, Tokens::whole(100)) }).plan;
+    let plan = borrower
+        .consider(&BorrowerInput { kind: LeaseKind::Slots, ..situation(&pool, Tokens::whole(100)) })
+        .plan;
     assert_eq!((plan, borrower.is_idle(pool.raft_time())), (None, true));
 }
 

@@ -8,7 +8,7 @@ use quorate_quota::policy::Share;
 
 /// What a region leases of a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum LeaseKind {
     /// A fraction of a token bucket.
     Rate,
     /// An allotment of one window.
@@ -36,7 +36,7 @@ pub struct BorrowerInput<'a> {
     pub bucket: BucketId,
     /// A quota's window, which the pool's clock may have yet to reach.
     pub window: Option<Window>,
-    pub kind: Kind,
+    pub kind: LeaseKind,
     /// This region.
     pub region: RegionId,
     /// The region's usable reserve: see [`quorate_pool::Limits::usable_reserve`].
@@ -85,7 +85,7 @@ impl BorrowerInput<'_> {
     /// Whether callers want more than the bucket has. A debt of slots is no sign of that: it lasts a whole
     /// window, and giving up occupied slots leaves one too.
     pub(super) fn falls_short(&self) -> bool {
-        self.waiting() > if self.kind == Kind::Slots { self.level.or_zero() } else { self.level }
+        self.waiting() > if self.kind == LeaseKind::Slots { self.level.or_zero() } else { self.level }
     }
 
     /// The region's debt on the bucket.
@@ -125,12 +125,12 @@ pub enum LeaseCeiling {
 impl LeaseCeiling {
     /// Nothing beyond the `reserve`.
     #[must_use]
-    pub fn reserve(kind: Kind, reserve: Tokens) -> Self {
+    pub fn reserve(kind: LeaseKind, reserve: Tokens) -> Self {
         match kind {
-            Kind::Rate => Self::Rate(ShrinkTarget::RESERVE),
-            Kind::Slots => Self::Slots(ShrinkTarget::RESERVE),
-            Kind::Quota => Self::Quota(reserve),
-            Kind::Permits => Self::Permits(Tokens::ZERO),
+            LeaseKind::Rate => Self::Rate(ShrinkTarget::RESERVE),
+            LeaseKind::Slots => Self::Slots(ShrinkTarget::RESERVE),
+            LeaseKind::Quota => Self::Quota(reserve),
+            LeaseKind::Permits => Self::Permits(Tokens::ZERO),
         }
     }
 

@@ -18,7 +18,7 @@ pub(crate) mod permits;
 pub use bucket::refill;
 pub use hand_back::hand_back;
 
-use crate::charge::Kind;
+use crate::charge::ChargeKind;
 use crate::judge::{self, View};
 use crate::line::{Fallback, Line, Source, TakeTerms};
 use crate::look::{BUDGET_AGE_MAX, LEVEL_AGE_MAX};
@@ -88,20 +88,20 @@ async fn source_of<S: Store>(
     let (policy, id) = (&*line.policy, line.bucket());
     let is_unheard = core.faults().decides_alone(policy);
     match (line.kind, is_unheard || is_crowded_out) {
-        (Kind::Quota(_) | Kind::Slots, true) => {
+        (ChargeKind::Quota(_) | ChargeKind::Slots, true) => {
             core.pool()
                 .refresh(policy.id, id, if line.slides() { LEVEL_AGE_MAX } else { BUDGET_AGE_MAX })
                 .await;
             Ok(Some(Source::Owing { up_to: Tokens::ZERO, why: Fallback::Alone }))
         }
-        (Kind::Count(..), true) => Ok(Some(permits::source(core, line))),
-        (Kind::TokenBucket, true)
+        (ChargeKind::Count(..), true) => Ok(Some(permits::source(core, line))),
+        (ChargeKind::TokenBucket, true)
             if core.served().contains(&id) || bucket::take_over(core, store, line, is_unheard).await? =>
         {
             remember(core, line);
             Ok(Some(Source::LocalBucket))
         }
-        (Kind::TokenBucket, false) if !core.link().is_cut_off() && core.served().contains(&id) => {
+        (ChargeKind::TokenBucket, false) if !core.link().is_cut_off() && core.served().contains(&id) => {
             if bucket::hand_back(core, store, policy, id).await.is_ok() {
                 core.served().remove(&id);
             }
@@ -154,7 +154,7 @@ fn may_owe(core: &Core, line: &Line<'_>, now: Micros) -> bool {
 
 /// Whether the store may have forgotten a debt of this window that the pool has not heard of.
 fn may_have_lost_debt(core: &Core, line: &Line<'_>, now: Micros) -> bool {
-    let Kind::Quota(current) = line.kind else { return false };
+    let ChargeKind::Quota(current) = line.kind else { return false };
     if current.for_store.start == WindowStart::LongAgo {
         return true;
     }

@@ -4,7 +4,7 @@
 //! So the limit is exceeded only by what the region cannot know: what other regions have spent and not yet
 //! reported.
 
-use crate::charge::Kind;
+use crate::charge::ChargeKind;
 use crate::judge::{self, View};
 use crate::line::{Line, Source, TakeTerms};
 use crate::order::{Order, Outcome};
@@ -33,7 +33,7 @@ pub fn source(line: &Line<'_>, view: &View) -> Option<Source> {
     let stored = line.stored().filter(|_| is_within_overdraft(line))?;
     let funds = judge::funds_of(line, view);
     // Tokens that a flooded region leaves to others would not come to repay it.
-    let is_leaving = line.kind == Kind::TokenBucket && funds.maybe < Tokens::ZERO;
+    let is_leaving = line.kind == ChargeKind::TokenBucket && funds.maybe < Tokens::ZERO;
     let most = if is_leaving { funds.in_reach() } else { Tokens::MAX };
     let left = funds.known_left().min(most);
     let tokens = left - (stored.level - line.overdraft() - line.kept_in_store());

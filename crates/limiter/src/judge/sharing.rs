@@ -3,7 +3,7 @@
 use super::funds::Funds;
 use super::growth::{AboveFloor, Growth};
 use super::view::View;
-use crate::charge::Kind;
+use crate::charge::ChargeKind;
 use crate::fair_share::{KeptBack, Paused};
 use crate::line::{Line, Stored};
 use quorate_quota::amount::{Micros, Tokens};
@@ -46,20 +46,20 @@ pub(super) fn wait_after(line: &Line<'_>, pause: Paused, funds: Option<Funds>) -
     let most = funds.as_ref().map_or(line.size(), |funds| funds.most);
     let kept = pause.floor.map_or(Tokens::ZERO, |floor| floor.after(pause.left).tokens(most, pause.cost));
     let by_limit = match (funds.filter(|funds| pause.cost + kept > funds.in_reach()), line.kind) {
-        (Some(funds), Kind::Quota(_)) if pause.cost > funds.unspent() && line.portion.is_none() => {
+        (Some(funds), ChargeKind::Quota(_)) if pause.cost > funds.unspent() && line.portion.is_none() => {
             // No wait brings more credit.
             if line.policy.policy.is_prepaid() {
                 return None;
             }
             line.window_left()
         }
-        (Some(_), Kind::Quota(_)) => None,
+        (Some(_), ChargeKind::Quota(_)) => None,
         // The store's level is less the cost already. It tells no time while a loss caps its share.
-        (Some(funds), Kind::Count(..)) if line.cost_of_retry().is_some() => {
+        (Some(funds), ChargeKind::Count(..)) if line.cost_of_retry().is_some() => {
             let until_fits = line.stored().and_then(|stored| stored.until_fits);
             until_fits.or(funds.withheld.is_positive().then_some(funds.reset))
         }
-        (Some(funds), kind) if kind == Kind::TokenBucket || line.cost_of_retry().is_some() => {
+        (Some(funds), kind) if kind == ChargeKind::TokenBucket || line.cost_of_retry().is_some() => {
             funds.verdict(line.reported_limit(), 0, pause.cost + kept, false).retry_after
         }
         (funds, _) => funds.map(|funds| funds.reset),

@@ -4,7 +4,7 @@
 use super::funds::Funds;
 use super::growth::{Growth, IdleBucket};
 use super::view::{BucketLosses, View};
-use crate::charge::Kind;
+use crate::charge::ChargeKind;
 use crate::line::{Line, Source, Stored};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::lease_times::LEASE_MAX;
@@ -51,29 +51,29 @@ pub fn of_fallback(line: &Line<'_>, stored: &Stored, lasted: Micros) -> Funds {
     let span =
         line.policy.policy.slides_over().or(line.policy.count.map(|(_, span)| span)).unwrap_or_default();
     let (funds, kept_back) = match line.kind {
-        Kind::TokenBucket => {
+        ChargeKind::TokenBucket => {
             let kept_back = (stored.cap - stored.rate.during(lasted)).or_zero();
             (Funds::of_bucket(stored.level, stored.rate, stored.cap), kept_back)
         }
-        Kind::Quota(current) => {
+        ChargeKind::Quota(current) => {
             let left = current.window.end - current.now;
             (
                 Funds { here: stored.level, growth: Growth::After(left), reset: left, ..Funds::default() },
                 stored.cap,
             )
         }
-        Kind::Slots => (of_count(line, stored, &none, span), share.cap() - stored.cap),
+        ChargeKind::Slots => (of_count(line, stored, &none, span), share.cap() - stored.cap),
         _ => (of_count(line, stored, &none, span), if lasted < span { share.burst } else { Tokens::ZERO }),
     };
     let whole = if line.policy.pooled { line.size() } else { share.cap() };
     let stranded = (kept_back + whole - share.cap()).or_zero();
     let growth = match line.kind {
-        Kind::TokenBucket => {
+        ChargeKind::TokenBucket => {
             let rate = if line.policy.pooled { line.policy.whole_shape().rate() } else { stored.rate };
             Growth::Rate(IdleBucket { level: funds.here + stranded, rate, cap: line.bound() }, Micros::ZERO)
         }
         // Slots that were taken before the outage free no later than the fallback's own.
-        Kind::Slots => Growth::After(stored.until_empty.unwrap_or(span)),
+        ChargeKind::Slots => Growth::After(stored.until_empty.unwrap_or(span)),
         _ => funds.growth.clone(),
     };
     Funds {

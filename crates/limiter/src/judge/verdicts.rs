@@ -3,7 +3,7 @@
 use super::funds::{Funds, UnmetCharge, retry_in_fault};
 use super::view::View;
 use super::{bucket, permits, quota, sharing, slots, unpooled};
-use crate::charge::{ChargeRule, Kind, PayerState};
+use crate::charge::{ChargeKind, ChargeRule, PayerState};
 use crate::line::{Fallback, Line, Stored, Waited};
 use crate::order::{Order, Outcome};
 use quorate_quota::amount::Tokens;
@@ -46,14 +46,16 @@ fn whole_funds(line: &Line<'_>, stored: &Stored, view: &View, used: Option<i64>)
         return unpooled::of_fallback(line, stored, lasted);
     }
     let funds = match (&line.kind, line.is_pooled()) {
-        (Kind::TokenBucket, true) => bucket::funds(line, stored, view),
-        (Kind::TokenBucket, false) => unpooled::of_bucket(line, stored, view),
-        (Kind::Quota(current), _) => quota::funds(line, stored, view, current, used),
-        (Kind::Slots, _) => slots::funds(line, stored, view),
-        (Kind::Count(_, span), true) => permits::funds(line, stored, view, *span),
-        (Kind::Count(_, span), false) if line.terms.is_alone() => permits::alone(line, stored, view, *span),
-        (Kind::Count(_, span), false) => unpooled::of_count(line, stored, view, *span),
-        (Kind::Unlimited | Kind::Refused(_), _) => Funds::default(),
+        (ChargeKind::TokenBucket, true) => bucket::funds(line, stored, view),
+        (ChargeKind::TokenBucket, false) => unpooled::of_bucket(line, stored, view),
+        (ChargeKind::Quota(current), _) => quota::funds(line, stored, view, current, used),
+        (ChargeKind::Slots, _) => slots::funds(line, stored, view),
+        (ChargeKind::Count(_, span), true) => permits::funds(line, stored, view, *span),
+        (ChargeKind::Count(_, span), false) if line.terms.is_alone() => {
+            permits::alone(line, stored, view, *span)
+        }
+        (ChargeKind::Count(_, span), false) => unpooled::of_count(line, stored, view, *span),
+        (ChargeKind::Unlimited | ChargeKind::Refused(_), _) => Funds::default(),
     };
     // The overshoot may admit a cost above the limit, but no retry can count on it.
     Funds { most: funds.most.min(line.ceiling()), ..funds }
@@ -90,8 +92,10 @@ pub fn verdict_of(
     let used = view.used_everywhere(used_here);
     let on_failure = line.policy.policy.on_store_failure;
     let mut verdict = match (&line.kind, line.stored()) {
-        (Kind::Unlimited, _) => LimitVerdict::unlimited(reported, descriptor),
-        (Kind::Refused(wait), _) => LimitVerdict::too_many_buckets(reported, descriptor, line.cost(), *wait),
+        (ChargeKind::Unlimited, _) => LimitVerdict::unlimited(reported, descriptor),
+        (ChargeKind::Refused(wait), _) => {
+            LimitVerdict::too_many_buckets(reported, descriptor, line.cost(), *wait)
+        }
         (_, Some(stored)) => {
             let funds = funds(line, stored, view, used);
             let fits =
@@ -171,7 +175,7 @@ fn not_refunded(order: &Order<'_>, line: &Line<'_>, stored: &Stored, view: &View
         return 0;
     }
     // A quota's bucket has room for all that the region has charged.
-    let has_pool = line.kind == Kind::TokenBucket && line.is_pooled();
+    let has_pool = line.kind == ChargeKind::TokenBucket && line.is_pooled();
     let room = if has_pool { bucket::room_elsewhere(line, stored, view) } else { Tokens::ZERO };
     u64::try_from(line.scale().count(overflow - room)).unwrap_or(0)
 }

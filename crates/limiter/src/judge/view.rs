@@ -1,7 +1,7 @@
 //! All that the region knows of a bucket beyond its store's answer.
 
 use super::funds::ExpectedLease;
-use crate::charge::Kind;
+use crate::charge::ChargeKind;
 use crate::line::{Line, Waited};
 use quorate_pool::{Details, LastRequest, News, Reach, SlotProspect, UncoveredDebt};
 use quorate_quota::amount::{Micros, Tokens};
@@ -124,13 +124,17 @@ impl View {
         let stored = line.stored().filter(|_| line.policy.is_sole && !self.is_blocked)?;
         let (pool, reserve) = (line.policy.pool_capacity, line.share().cap());
         // A token bucket's lease takes all empty burst along, and a replica's copy may be older than that.
-        let is_outdated =
-            self.is_replica && self.news.is_none() && line.kind == Kind::TokenBucket && stored.cap > reserve;
+        let is_outdated = self.is_replica
+            && self.news.is_none()
+            && line.kind == ChargeKind::TokenBucket
+            && stored.cap > reserve;
         let with_lease = self.with_lease.filter(|_| !is_outdated).unwrap_or(pool);
         Some(match line.has_bucket() {
             // The store holds all debts, so only a lease from before a lowered limit exceeds the pool. A
             // replica's news may be of a later policy, with a larger pool.
-            true if line.kind == Kind::TokenBucket => (with_lease.min(pool) + reserve - stored.cap).or_zero(),
+            true if line.kind == ChargeKind::TokenBucket => {
+                (with_lease.min(pool) + reserve - stored.cap).or_zero()
+            }
             true => with_lease + reserve - stored.cap,
             // The store uses a lease of permits only as far as the pool has room for it.
             false => with_lease.min(pool) + reserve - stored.level - stored.in_use,

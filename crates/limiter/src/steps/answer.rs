@@ -1,7 +1,7 @@
 //! Has the judge rule on each line, and joins the rulings into the request's verdict.
 
 use super::sources;
-use crate::charge::{ChargeRule, Kind};
+use crate::charge::{ChargeKind, ChargeRule};
 use crate::judge::{self, View};
 use crate::line::Fallback;
 use crate::look;
@@ -42,7 +42,7 @@ pub fn verdict(
     let is_gateways = order.lines.iter().any(|line| line.gateway_rule().is_some());
     for (limit, line) in limits.iter_mut().zip(&order.lines).filter(|_| is_gateways) {
         limit.gateway.clone_from(&line.policy.policy.gateway);
-        limit.unlimited |= line.kind == Kind::Unlimited;
+        limit.unlimited |= line.kind == ChargeKind::Unlimited;
     }
     let mut verdict = Verdict::new(limits, descriptors, allow_unmatched);
     if is_gateways {

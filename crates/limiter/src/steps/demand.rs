@@ -1,6 +1,6 @@
 //! Tells the lease loop what a request has asked for, and flags the buckets that run low.
 
-use crate::charge::{ChargeRule, Kind};
+use crate::charge::{ChargeKind, ChargeRule};
 use crate::line::{Line, Stored};
 use crate::look;
 use crate::order::Order;
@@ -42,8 +42,9 @@ pub fn report(core: &Core, order: &mut Order<'_>) {
             continue;
         }
         // Charges on one bucket all see the same level, so a refund's overflow counts only once.
-        let goes_to_pool =
-            line.kind == Kind::TokenBucket && stored.overflow.is_positive() && !core.link().is_pool_stale();
+        let goes_to_pool = line.kind == ChargeKind::TokenBucket
+            && stored.overflow.is_positive()
+            && !core.link().is_pool_stale();
         let overflow =
             if goes_to_pool && !refunded.contains(&line.bucket()) { stored.overflow } else { Tokens::ZERO };
         // What has no room now must not fill the room that later requests make.
@@ -130,15 +131,16 @@ fn is_worth_tracking(line: &Line<'_>, stored: &Stored) -> bool {
 /// Whether a sole region's bucket refills too slowly. A change of the reserve drops its lease, of which the
 /// lease loop hears only from a request.
 fn lacks_rate(line: &Line<'_>, stored: &Stored) -> bool {
-    line.kind == Kind::TokenBucket && line.policy.needs_whole_rate(stored.cap - stored.level, stored.rate)
+    line.kind == ChargeKind::TokenBucket
+        && line.policy.needs_whole_rate(stored.cap - stored.level, stored.rate)
 }
 
 /// What a refund has paid of a quota's debt, or freed of slots. The lease loop must hear of that by itself:
 /// the new level may lose a race against an install's, and other regions would go on denying.
 fn paid_debt(line: &Line<'_>, stored: &Stored) -> Tokens {
     match line.kind {
-        Kind::Slots => -line.cost() - stored.overflow,
-        Kind::Quota(_) => {
+        ChargeKind::Slots => -line.cost() - stored.overflow,
+        ChargeKind::Quota(_) => {
             let refund = -line.cost() - line.excess_refund;
             let before = stored.level + stored.overflow - refund;
             (line.policy.share.overdraft - before).min(refund).or_zero()

@@ -1,7 +1,7 @@
 //! Gives an [open estimate](quorate_quota::estimates) its count in the store, and keeps a denial from taking
 //! what estimates hold for spent.
 
-use crate::charge::{ChargeRule, Kind};
+use crate::charge::{ChargeKind, ChargeRule};
 use crate::judge::View;
 use crate::line::Line;
 use crate::order::{EstimateStep, Order, Step};
@@ -108,7 +108,10 @@ pub fn shorten_retries(
     for (at, line) in order.lines.iter().enumerate() {
         let is_long = limits[at].retry_after.is_none_or(|retry| retry > RETRY_AFTER);
         let is_denied = !limits[at].allowed && limits[at].reason == Reason::OverLimit;
-        if !is_denied || !is_long || !matches!(line.kind, Kind::Quota(_)) || line.rule == ChargeRule::Reported
+        if !is_denied
+            || !is_long
+            || !matches!(line.kind, ChargeKind::Quota(_))
+            || line.rule == ChargeRule::Reported
         {
             continue;
         }

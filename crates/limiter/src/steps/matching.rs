@@ -1,7 +1,7 @@
 //! Turns a request into one charge per matching limit.
 
 use super::{sharing, sources, usage};
-use crate::charge::{ChargeRule, Kind, LineCharge};
+use crate::charge::{ChargeKind, ChargeRule, LineCharge};
 use crate::fair_share::Paused;
 use crate::idempotency::Idempotency;
 use crate::order::Order;
@@ -185,7 +185,7 @@ pub fn resolve<'a>(
     let kind = match (window, policy.count) {
         (Some((window, bucket)), _) if policy.period.is_none() => {
             counter = Some(Counter::new(bucket, window, (*now)?));
-            Kind::Unlimited
+            ChargeKind::Unlimited
         }
         (Some((window, bucket)), _) => {
             let now = (*now)?;
@@ -197,12 +197,12 @@ pub fn resolve<'a>(
                 Some(_) => policy.store_window(window, time)?,
                 None => time.for_store(window)?,
             };
-            Kind::Quota(CurrentWindow { window, now, for_store })
+            ChargeKind::Quota(CurrentWindow { window, now, for_store })
         }
-        (_, Some((kind, span))) => Kind::Count(kind, span),
-        _ if policy.policy.is_token_bucket() => Kind::TokenBucket,
-        _ if policy.shape.slide().is_some() => Kind::Slots,
-        _ => Kind::Unlimited,
+        (_, Some((kind, span))) => ChargeKind::Count(kind, span),
+        _ if policy.policy.is_token_bucket() => ChargeKind::TokenBucket,
+        _ if policy.shape.slide().is_some() => ChargeKind::Slots,
+        _ => ChargeKind::Unlimited,
     };
     let rule =
         if shared.policy.charge == Charging::Always { ChargeRule::Always } else { ChargeRule::Fitting };
@@ -288,7 +288,7 @@ fn apply_gateway_rules(request: &Request<'_>, charges: &mut [LineCharge<'_>]) {
         charges.iter().filter_map(LineCharge::gateway_rule).flat_map(|rule| &rule.replaces).collect();
     for charge in charges {
         match charge.gateway_rule() {
-            Some(rule) if replaced.contains(&&rule.name) => charge.kind = Kind::Unlimited,
+            Some(rule) if replaced.contains(&&rule.name) => charge.kind = ChargeKind::Unlimited,
             Some(rule) if rule.charges_usage => charge_usage(request, charge),
             None if charge.is_override() => charge_usage(request, charge),
             _ => {}
@@ -307,7 +307,7 @@ fn charge_usage(request: &Request<'_>, charge: &mut LineCharge<'_>) {
     let Some(cost) = descriptor.cost.filter(|cost| cost.is_positive()) else {
         return checked_first.set(request.domain, descriptor);
     };
-    let refills = charge.kind == Kind::TokenBucket;
+    let refills = charge.kind == ChargeKind::TokenBucket;
     if !refills || checked_first.is_set(request.domain, descriptor) {
         (charge.rule, charge.matched.cost) = (ChargeRule::Always, charge.scale().tokens(cost));
     }

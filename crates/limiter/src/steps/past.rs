@@ -1,7 +1,7 @@
 //! Charges usage in the time that it is from: that of a settlement's check, or that of a late report.
 
 use super::sources;
-use crate::charge::{Kind, LineCharge};
+use crate::charge::{ChargeKind, LineCharge};
 use crate::policy::active::ActivePolicies;
 use crate::state::Core;
 use crate::state::counter::Counter;
@@ -19,7 +19,7 @@ pub fn window_at(active: &ActivePolicies, charge: &LineCharge<'_>, at: Micros) -
 
 /// Moves a `charge` to a window that has ended before cluster time `now`. Only its usage changes there.
 pub fn move_to(charge: &mut LineCharge<'_>, (window, bucket): (Window, BucketId), now: Micros) {
-    charge.kind = Kind::Unlimited;
+    charge.kind = ChargeKind::Unlimited;
     charge.counter = charge.counter.take().map(|running| {
         let moved = |label: Label| Label { period: UsagePeriod { window, ..label.period }, bucket, ..label };
         let label = Label::decode(&running.label).map(|label| moved(label).encode()).unwrap_or_default();

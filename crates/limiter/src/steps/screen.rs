@@ -1,7 +1,7 @@
 //! Refuses buckets that the caller may not create. See [`crate::new_buckets`] for the limit.
 
 use super::usage;
-use crate::charge::{Kind, LineCharge};
+use crate::charge::{ChargeKind, LineCharge};
 use crate::line::Line;
 use crate::order::Order;
 use crate::policy::active::ActivePolicies;
@@ -64,8 +64,11 @@ fn refuse(active: &ActivePolicies, order: &mut Order<'_>, refused: &[(BucketId, 
             *line = line.with(other.unwrap_or_else(|| LineCharge::clone(line)));
         }
         if let Some(wait) = wait_of(line) {
-            *line =
-                line.with(LineCharge { kind: Kind::Refused(wait), counter: None, ..LineCharge::clone(line) });
+            *line = line.with(LineCharge {
+                kind: ChargeKind::Refused(wait),
+                counter: None,
+                ..LineCharge::clone(line)
+            });
         } else if is_denied {
             *line = line.as_reading();
         }
@@ -168,10 +171,10 @@ fn without_room(
 /// About how long the store would keep the line's bucket.
 fn lifetime(line: &Line<'_>) -> Micros {
     match line.kind {
-        Kind::Quota(_) => line.window_left().unwrap_or_default(),
-        Kind::Count(_, span) => span,
-        Kind::Unlimited => line.counter.as_ref().map_or(Micros::ZERO, |counter| counter.ttl),
-        Kind::Slots => line.policy.policy.slides_over().unwrap_or_default(),
+        ChargeKind::Quota(_) => line.window_left().unwrap_or_default(),
+        ChargeKind::Count(_, span) => span,
+        ChargeKind::Unlimited => line.counter.as_ref().map_or(Micros::ZERO, |counter| counter.ttl),
+        ChargeKind::Slots => line.policy.policy.slides_over().unwrap_or_default(),
         _ => line.policy.whole_shape().rate().time_for(line.size()).unwrap_or_default() + LINGERS,
     }
 }

@@ -1,6 +1,6 @@
 //! `yield`, `fair_by` and pauses: gives lines their places, and each attempt what it must leave.
 
-use crate::charge::{ChargeRule, Kind, LineCharge};
+use crate::charge::{ChargeKind, ChargeRule, LineCharge};
 use crate::fair_share::{FairShare, KeptBack, Paused, SharingState};
 use crate::line::{Line, Source, TakeTerms};
 use crate::order::{Order, Outcome};
@@ -54,7 +54,7 @@ fn floor(core: &Core, request: &Request<'_>, line: &Line<'_>) -> Option<Floor> {
 
 fn fair_share(core: &Core, request: &Request<'_>, line: &Line<'_>) -> Option<FairShare> {
     let policy = &line.policy.policy;
-    let (Some(sharing), Limit::TokenBucket(limit), Kind::TokenBucket) =
+    let (Some(sharing), Limit::TokenBucket(limit), ChargeKind::TokenBucket) =
         (policy.floors(), &policy.limit, line.kind)
     else {
         return None;

@@ -1,7 +1,7 @@
 //! Converts lines into a call to the store.
 
 use super::{sources, usage};
-use crate::charge::{ChargeRule, Kind};
+use crate::charge::{ChargeKind, ChargeRule};
 use crate::fair_share::KeptBack;
 use crate::line::{Fallback, Line, Source};
 use crate::order::Step;
@@ -63,7 +63,7 @@ pub fn build<'c, 'a: 'c>(lines: impl Iterator<Item = &'c Line<'a>> + Clone, step
         // edition.
         take.edition = take.edition.max(line.policy.edition);
         // A `split` quota has an account, because only the store would know its usage otherwise.
-        if let Kind::Quota(current) = &line.kind
+        if let ChargeKind::Quota(current) = &line.kind
             && !line.policy.pooled
         {
             take.accounts.windows.push(line.policy.account(take.charges.len(), current.window, current.now));
@@ -97,7 +97,7 @@ pub fn local_id(BucketId(mut id): BucketId) -> BucketId {
 pub fn bucket_charge(line: &Line<'_>) -> TakeCharge {
     let (policy, bucket, cost) = (&*line.policy, line.matched.bucket, line.cost_for_bucket());
     let (bucket, shape, initial) = match &line.kind {
-        Kind::Quota(current) => {
+        ChargeKind::Quota(current) => {
             (bucket, line.shape().with_standing(line.standing), AbsentBucket::Window(current.for_store))
         }
         _ if line.terms.source == Source::LocalBucket => {
@@ -144,7 +144,7 @@ fn keep_back(debt: &mut DebtRule, line: &Line<'_>, kept: &KeptBack) {
 }
 
 fn count_charge(line: &Line<'_>) -> Option<CountCharge> {
-    let Kind::Count(kind, span) = line.kind else { return None };
+    let ChargeKind::Count(kind, span) = line.kind else { return None };
     // A usage report only checks whether permits are free.
     let checks_only = line.is_permits() && line.rule == ChargeRule::Reported;
     let is_alone = line.terms.source == Source::LocalBucket;

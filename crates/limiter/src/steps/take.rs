@@ -1,7 +1,7 @@
 //! Takes all lines of an order from the store, or none.
 
 use super::{demand, sharing, store_call};
-use crate::charge::{ChargeRule, Kind, LineCharge};
+use crate::charge::{ChargeKind, ChargeRule, LineCharge};
 use crate::line::{Fallback, Line, Source, TakeTerms};
 use crate::order::{Order, Outcome};
 use crate::policy::active::{ActivePolicies, ActivePolicy};
@@ -83,7 +83,7 @@ async fn from_cache_or_store<S: Store>(
 }
 
 fn has_cached_kind(line: &Line<'_>) -> bool {
-    matches!(line.kind, Kind::TokenBucket | Kind::Slots)
+    matches!(line.kind, ChargeKind::TokenBucket | ChargeKind::Slots)
 }
 
 fn is_cacheable(line: &Line<'_>) -> bool {

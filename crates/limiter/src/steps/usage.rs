@@ -1,6 +1,6 @@
 //! Counts what requests use of the policies that keep usage.
 
-use crate::charge::{Kind, LineCharge};
+use crate::charge::{ChargeKind, LineCharge};
 use crate::line::Line;
 use crate::state::Core;
 use crate::state::counter::Counter;
@@ -125,7 +125,9 @@ pub fn find_lost_usage(core: &Core, store: &impl Store, lines: &mut [Line<'_>]) 
 pub fn refunded_after_loss(core: &Core, store: &impl Store, line: &Line<'_>) -> Option<BucketId> {
     let counter = line.counter.as_deref().filter(|_| line.cost() < Tokens::ZERO)?;
     let has_lost = |at: Micros| match line.kind {
-        Kind::Quota(current) => !matches!(current.for_store.start, WindowStart::At(start) if at < start),
+        ChargeKind::Quota(current) => {
+            !matches!(current.for_store.start, WindowStart::At(start) if at < start)
+        }
         _ => core.time().now().is_none_or(|now| clock::now() - at <= now - counter.window.start),
     };
     store.emptied_at().is_some_and(has_lost).then_some(counter.bucket)

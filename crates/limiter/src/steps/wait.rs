@@ -1,7 +1,7 @@
 //! A denied request waits for a lease that is on its way.
 
 use super::{demand, restart};
-use crate::charge::Kind;
+use crate::charge::ChargeKind;
 use crate::judge::{self, View};
 use crate::line::{Line, TakeTerms, Waited};
 use crate::look;
@@ -226,7 +226,7 @@ impl<'c> Wait<'c> {
         let had_rivals = decided(order) != self.decided_before;
         for line in order.lines.iter_mut().filter(|line| line.denies()) {
             let Some(demand) = &line.demand else { continue };
-            if line.kind == Kind::TokenBucket {
+            if line.kind == ChargeKind::TokenBucket {
                 // The region keeps a late lease for the caller's retry.
                 demand.count_denial(line.cost());
             }
@@ -298,12 +298,12 @@ pub fn may_fit_within(core: &Core, line: &Line<'_>, time: Micros) -> bool {
     let by_lease =
         if lacks_standing(core, line) { Micros::ZERO } else { core.pool().quickest_lease() - awaited };
     let by_itself = match line.kind {
-        Kind::Quota(current) => core.time().now().map(|now| current.window.end - now),
-        Kind::TokenBucket => {
+        ChargeKind::Quota(current) => core.time().now().map(|now| current.window.end - now),
+        ChargeKind::TokenBucket => {
             stored.rate.time_for(line.cost_to_take() + line.overdraft() + line.kept_in_store() - stored.level)
         }
-        Kind::Count(..) => stored.until_fits,
-        Kind::Slots | Kind::Unlimited | Kind::Refused(_) => None,
+        ChargeKind::Count(..) => stored.until_fits,
+        ChargeKind::Slots | ChargeKind::Unlimited | ChargeKind::Refused(_) => None,
     };
     time.is_positive() && by_itself.map_or(by_lease, |by_itself| by_itself.min(by_lease)) <= time
 }

@@ -37,13 +37,13 @@ pub const STALL_MS_MAX: u64 = 10_000;
 
 /// What all calls of a batch are.
 #[derive(Clone, Copy, Debug)]
-pub enum Kind {
+pub enum BatchKind {
     Decisions(Operation),
     Settlements,
     Releases,
 }
 
-impl Kind {
+impl BatchKind {
     const ALL: [Self; 5] = [
         Self::Decisions(Operation::Check),
         Self::Decisions(Operation::Report),
@@ -83,13 +83,15 @@ enum BatchCall<'b> {
 }
 
 impl<'b> BatchCall<'b> {
-    fn parse(kind: Kind, receipt: ReceiptWanted, text: &'b RawValue) -> Self {
+    fn parse(kind: BatchKind, receipt: ReceiptWanted, text: &'b RawValue) -> Self {
         let bytes = text.get().as_bytes();
         let parsed = match kind {
             _ if bytes.len() > BODY_MAX => Err(too_large(BODY_MAX)),
-            Kind::Decisions(operation) => parse(bytes).map(|body| Self::Decision(body, operation, receipt)),
-            Kind::Settlements => parse(bytes).map(Self::Settlement),
-            Kind::Releases => parse(bytes).map(Self::Release),
+            BatchKind::Decisions(operation) => {
+                parse(bytes).map(|body| Self::Decision(body, operation, receipt))
+            }
+            BatchKind::Settlements => parse(bytes).map(Self::Settlement),
+            BatchKind::Releases => parse(bytes).map(Self::Release),
         };
         parsed.unwrap_or_else(Self::Invalid)
     }
@@ -109,7 +111,7 @@ impl<D: Decide> Endpoints<D> {
     pub(super) async fn batch(
         &self,
         request: http::Request<Incoming>,
-        kind: Kind,
+        kind: BatchKind,
     ) -> Result<Response<Full<Bytes>>, Problem> {
         let span = span(request.headers(), kind.request());
         self.answer_all(request, kind).instrument(span).await
@@ -118,7 +120,7 @@ impl<D: Decide> Endpoints<D> {
     async fn answer_all(
         &self,
         request: http::Request<Incoming>,
-        kind: Kind,
+        kind: BatchKind,
     ) -> Result<Response<Full<Bytes>>, Problem> {
         let query = request.uri().query();
         let (receipt, stall) = (receipt_wanted(query)?, stall(query)?);
@@ -183,7 +185,7 @@ impl Member for Vec<&RawValue> {
 }
 
 /// The calls of a batch. They stay text for now, so that a bad one spoils no other.
-fn list(kind: Kind, bytes: &[u8]) -> Result<Vec<&RawValue>, Problem> {
+fn list(kind: BatchKind, bytes: &[u8]) -> Result<Vec<&RawValue>, Problem> {
     let name = kind.name();
     let hint = || format!(r#"send {{"{name}": [...]}} with nothing beside it"#);
     let Members::<'_, Vec<&RawValue>>(mut members) =
@@ -254,7 +256,7 @@ fn require_only_the_head(schema: &mut Schema) {
 
 /// Splits an arbitrary body into calls and parses them, for fuzzing.
 pub(super) fn read_any(bytes: &[u8], decide: &impl Decide) {
-    for kind in [Kind::Decisions(Operation::Check), Kind::Settlements] {
+    for kind in [BatchKind::Decisions(Operation::Check), BatchKind::Settlements] {
         for text in list(kind, bytes).unwrap_or_default() {
             drop(BatchCall::parse(kind, ReceiptWanted::Always, text).buckets(decide));
         }

@@ -1,7 +1,7 @@
 //! The OpenAPI document of the decision listener.
 
 use super::answer::AnswerJson;
-use super::batch::{AnswersJson, CALLS_MAX, Kind, STALL_MS_MAX};
+use super::batch::{AnswersJson, BatchKind, CALLS_MAX, STALL_MS_MAX};
 use super::request::{DecisionBody, PauseBody, PermitBody, SettleBody};
 use super::response::{Granted, Paused, Released};
 use crate::openapi::{Document, JSON, Operation};
@@ -122,20 +122,20 @@ fn batches(api: &mut Document) {
         (calls::Operation::Acquire, "acquire"),
         (calls::Operation::Report, "report"),
     ] {
-        let batch = batch::<DecisionBody<'_>>(api, Kind::Decisions(operation), single, &charge);
+        let batch = batch::<DecisionBody<'_>>(api, BatchKind::Decisions(operation), single, &charge);
         if operation != calls::Operation::Report {
             with_receipt(batch);
         }
     }
     let settlement = json!({ "receipt": "from-the-check", "costs": { "tokens": 2650 } });
-    batch::<SettleBody<'_>>(api, Kind::Settlements, "settle", &settlement);
-    batch::<PermitBody<'_>>(api, Kind::Releases, "release", &json!({ "lease": "from-the-acquisition" }));
+    batch::<SettleBody<'_>>(api, BatchKind::Settlements, "settle", &settlement);
+    batch::<PermitBody<'_>>(api, BatchKind::Releases, "release", &json!({ "lease": "from-the-acquisition" }));
 }
 
 /// A batch of calls to `/v1/{single}`, each of which is a `T`.
 fn batch<'d, T: JsonSchema>(
     api: &'d mut Document,
-    kind: Kind,
+    kind: BatchKind,
     single: &str,
     example: &Value,
 ) -> Operation<'d> {

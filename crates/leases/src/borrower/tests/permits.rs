@@ -1,6 +1,6 @@
 //! When a borrower requests and returns permits.
 
-use crate::borrower::{Borrower, BorrowerInput, Kind, LeaseCeiling, PreparedBucket, RequestContext};
+use crate::borrower::{Borrower, BorrowerInput, LeaseCeiling, LeaseKind, PreparedBucket, RequestContext};
 use quorate_fixtures::cluster::{A, B, apply, cluster};
 use quorate_fixtures::permits::*;
 use quorate_pool::*;
@@ -30,7 +30,7 @@ fn run_borrower(borrower: &mut Borrower, pool: &mut Pool, later: i64, queued: i6
             rtt: Micros::millis(50),
             stamp_age: Micros::ZERO,
             window: None,
-            kind: Kind::Permits,
+            kind: LeaseKind::Permits,
             doubted_before: Micros::ZERO,
             is_cut_off: false,
             saves_ledgers: false,
@@ -95,7 +95,7 @@ fn a_region_repeats_a_return_of_permits_that_was_lost() {
     assert_eq!(run_borrower(&mut borrower, &mut pool, 1_000, 9), Some(9));
     let context = RequestContext { now: pool.raft_time(), ..RequestContext::default() };
     borrower.request(
-        &borrower.plan_return(Kind::Permits, Tokens::ZERO),
+        &borrower.plan_return(LeaseKind::Permits, Tokens::ZERO),
         &PreparedBucket::default(),
         &context,
     );

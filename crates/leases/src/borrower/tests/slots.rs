@@ -1,7 +1,7 @@
 //! What a borrower plans for a sliding limit.
 
 use crate::borrower::{
-    Borrower, BorrowerInput, Kind, LeaseCeiling, LeasePlan, PreparedBucket, RequestContext,
+    Borrower, BorrowerInput, LeaseCeiling, LeaseKind, LeasePlan, PreparedBucket, RequestContext,
 };
 use quorate_fixtures::cluster::*;
 use quorate_fixtures::slots::*;
@@ -26,7 +26,7 @@ fn plan(
         policy: 0,
         bucket: BUCKET,
         window: None,
-        kind: Kind::Slots,
+        kind: LeaseKind::Slots,
         region: B,
         share: Default::default(),
         now,
