@@ -9,7 +9,7 @@ use quorate_clock as clock;
 use quorate_limiter::Core;
 use quorate_limiter::cluster_time::ClusterTime;
 use quorate_limiter::demand::{BucketDemand, DemandSample, DemandTable};
-use quorate_pool::{Known, Op, OpenWindow, Pool, RegionDemand, RegionId, Standing, StandingAsk};
+use quorate_pool::{KnownCapacity, Op, OpenWindow, Pool, RegionDemand, RegionId, Standing, StandingAsk};
 use quorate_quota::amount::{DRIFT_PPM, Level, Micros, Tokens};
 use quorate_quota::bucket::{BucketId, Lease};
 use quorate_raft::Log;
@@ -131,7 +131,8 @@ impl BorrowedBucket {
     /// Tells the limiter how many tokens the region could get.
     pub fn publish_pool_level(&self, pool: &Pool, raft_time: Micros, me: RegionId) {
         let BucketDemand { policy, bucket, window, .. } = *self.demand;
-        if let Some(reach) = pool.reach_knowing((policy, bucket, Known::only(window)), raft_time, me) {
+        if let Some(reach) = pool.reach_knowing((policy, bucket, KnownCapacity::only(window)), raft_time, me)
+        {
             self.demand.set_reach(reach);
         }
     }
@@ -211,7 +212,7 @@ impl Borrowed {
                 continue;
             };
             let is_claimed = if pool.ledgers().window(bucket).is_some() {
-                let view = pool.quota((policy, bucket, Known::default()), raft_time, me);
+                let view = pool.quota((policy, bucket, KnownCapacity::default()), raft_time, me);
                 view.is_some_and(|view| {
                     (view.others_wait || view.is_drained || is_overstocked(&view))
                         && view.unspent_here.is_positive()

@@ -12,7 +12,7 @@ use super::region::Region;
 use quorate_clock as clock;
 use quorate_limiter::active::ActivePolicy;
 use quorate_limiter::{Core, alone};
-use quorate_pool::{Correction, Known, Op, Pool, RegionId, Reset, TakeReset};
+use quorate_pool::{Correction, KnownCapacity, Op, Pool, RegionId, Reset, TakeReset};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, EXACT_MAX};
 use quorate_quota::calendar::Window;
@@ -316,7 +316,7 @@ impl DueReset {
             if let Some(tracked) = borrowed.get(&self.bucket) {
                 tracked.publish_pool_level(&pool, pool.raft_time(), me);
             }
-            pool.quota_in_reach((self.policy, self.bucket, Known::default()), pool.raft_time(), me)
+            pool.quota_in_reach((self.policy, self.bucket, KnownCapacity::default()), pool.raft_time(), me)
         };
         if view.is_none_or(|view| !view.overdrawn || !view.unspent_here.is_positive()) {
             return true;

@@ -12,7 +12,7 @@ use super::state::demand::{BucketDemand, PoolCopy};
 use super::state::last_use;
 use super::state::link::Link;
 use quorate_clock as clock;
-use quorate_pool::{Known, News, Reach};
+use quorate_pool::{KnownCapacity, News, Reach};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{AbsentBucket, BucketId};
 use smallvec::SmallVec;
@@ -122,7 +122,7 @@ pub fn at(core: &Core, line: &Line<'_>, now: Micros) -> View {
 fn add_news(core: &Core, line: &Line<'_>, view: &mut View) {
     let (pool, id, bucket) = (core.pool(), line.policy.id, line.bucket());
     // The pool may be ahead of the policies in force, and a denial must go by the pool.
-    view.news = pool.news(id, bucket, Known::only(line.window()));
+    view.news = pool.news(id, bucket, KnownCapacity::only(line.window()));
     if let Some(remote) = pool.remote() {
         (view.level, view.prospect) = (remote.level(id, bucket), remote.prospect(&bucket));
     } else if let Some(reach) = view.reach() {
@@ -236,8 +236,10 @@ pub async fn current_reach(core: &Core, policy: u32, bucket: BucketId) -> Option
     core.pool().refresh(policy, bucket, Micros::ZERO).await;
     let until = Instant::now() + BUSY_WAIT_MAX.to_duration();
     loop {
-        let news =
-            core.pool().news(policy, bucket, Known::default()).filter(|news| news.age <= LEVEL_AGE_MAX);
+        let news = core
+            .pool()
+            .news(policy, bucket, KnownCapacity::default())
+            .filter(|news| news.age <= LEVEL_AGE_MAX);
         if news.is_some() || !core.pool().is_local() || Instant::now() >= until {
             return news.map(|news| news.reach);
         }

@@ -41,14 +41,14 @@ pub(super) struct PoolCapacity<'a> {
 
 /// What a request has worked out of its bucket already.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Known<'a> {
+pub struct KnownCapacity<'a> {
     /// The start of a quota's window. The pool's clock may still be in the one before.
     pub start: Option<Micros>,
     /// How a limit of the bucket's own is divided, and the burst of its pool.
     pub holdings: Option<(&'a Division, Tokens)>,
 }
 
-impl Known<'_> {
+impl KnownCapacity<'_> {
     /// The bucket's `window`, if it has one.
     #[must_use]
     pub fn only(window: Option<Window>) -> Self {

@@ -28,12 +28,12 @@ const LAST: BucketId = BucketId([u8::MAX; 16]);
 /// Empty below feature level 11. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Estimates {
-    all: SharedMap<(CustomerId, BucketId), Arc<Known>>,
+    all: SharedMap<(CustomerId, BucketId), Arc<KnownEstimate>>,
     /// The open ones, by their region and the time at which they lapse.
     open: SharedMap<(RegionId, Micros, BucketId), ()>,
-    /// The others, by [`Known::at`].
+    /// The others, by [`KnownEstimate::at`].
     ended: SharedMap<(Micros, BucketId), ()>,
-    /// The latest [`Known::at`] of those that are forgotten.
+    /// The latest [`KnownEstimate::at`] of those that are forgotten.
     forgotten_until: Micros,
     /// By their numbers.
     bookings: SharedMap<u64, Arc<EstimateBooking>>,
@@ -55,7 +55,7 @@ pub(super) struct Pending {
 
 /// One estimate, as far as the pool has heard of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Known {
+pub(super) struct KnownEstimate {
     pub(super) source: Source,
     /// The cluster time of its check, or else of the first news of it.
     pub(super) at: Micros,
@@ -102,7 +102,7 @@ pub struct BookedChange {
     pub is_for_store: bool,
 }
 
-impl Known {
+impl KnownEstimate {
     pub(super) fn is_open(&self) -> bool {
         matches!(self.stage, EstimateStage::Open | EstimateStage::Restored)
     }
@@ -122,12 +122,15 @@ impl Estimates {
         self.all.len() == 0
     }
 
-    pub(super) fn get(&self, id: BucketId) -> Option<&Known> {
+    pub(super) fn get(&self, id: BucketId) -> Option<&KnownEstimate> {
         self.all.get(&key(id)).map(|known| &**known)
     }
 
     /// Each with its id. A request of several customers belongs to one of them.
-    pub(super) fn of_customer(&self, customer: CustomerId) -> impl Iterator<Item = (BucketId, &Known)> {
+    pub(super) fn of_customer(
+        &self,
+        customer: CustomerId,
+    ) -> impl Iterator<Item = (BucketId, &KnownEstimate)> {
         self.all.range((customer, FIRST)..=(customer, LAST)).map(|((_, id), known)| (*id, &**known))
     }
 
@@ -136,7 +139,7 @@ impl Estimates {
         self.all.len() < ESTIMATES_MAX || self.forget_oldest(Micros::MAX)
     }
 
-    pub(super) fn put(&mut self, id: BucketId, known: Known) {
+    pub(super) fn put(&mut self, id: BucketId, known: KnownEstimate) {
         self.take(id);
         match known.is_open() {
             true => _ = self.open.insert_cow((known.source.0, known.lapses_at(), id), ()),
@@ -145,7 +148,7 @@ impl Estimates {
         self.all.insert_cow(key(id), Arc::new(known));
     }
 
-    pub(super) fn take(&mut self, id: BucketId) -> Option<Known> {
+    pub(super) fn take(&mut self, id: BucketId) -> Option<KnownEstimate> {
         let known = Arc::unwrap_or_clone(self.all.remove_cow(&key(id))?);
         match known.is_open() {
             true => self.open.remove_cow(&(known.source.0, known.lapses_at(), id)),
@@ -182,7 +185,7 @@ impl Estimates {
     }
 
     /// Takes out those of which `is_erased` holds, with their bookings.
-    pub(super) fn erase(&mut self, is_erased: impl Fn(&OpenEstimate) -> bool) -> Vec<Known> {
+    pub(super) fn erase(&mut self, is_erased: impl Fn(&OpenEstimate) -> bool) -> Vec<KnownEstimate> {
         let erased =
             self.all.into_iter().filter(|(_, known)| known.estimate.as_ref().is_some_and(&is_erased));
         let ids = BTreeSet::from_iter(erased.map(|((_, id), _)| *id));
@@ -215,7 +218,7 @@ impl Estimates {
         }
     }
 
-    pub(super) fn change(&mut self, id: BucketId, change: impl FnOnce(&mut Known)) {
+    pub(super) fn change(&mut self, id: BucketId, change: impl FnOnce(&mut KnownEstimate)) {
         if let Some(mut known) = self.take(id) {
             change(&mut known);
             self.put(id, known);

@@ -78,7 +78,7 @@ mod windows;
 
 pub use apply::APPLIED_OPS_MAX;
 pub use audit_trail::{AuditTrail, CHANGES_KEPT, RecordedChange};
-pub use capacity::Known;
+pub use capacity::KnownCapacity;
 pub use clock::RaftClock;
 pub use cluster::Cluster;
 pub use cluster_time::ClockSample;

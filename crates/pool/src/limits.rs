@@ -2,7 +2,7 @@
 
 use super::books::{Books, PendingGiveBack};
 use super::calendars::LateRegions;
-use super::capacity::{Divided, Known, PoolCapacity};
+use super::capacity::{Divided, KnownCapacity, PoolCapacity};
 use super::cluster::Cluster;
 use super::corrections::Corrections;
 use super::customers::CustomerTable;
@@ -103,7 +103,7 @@ impl Limits {
         bucket: BucketId,
         start: Option<Micros>,
     ) -> Option<PoolCapacity<'a>> {
-        self.capacity_knowing(cluster, id, bucket, Known { start, holdings: None })
+        self.capacity_knowing(cluster, id, bucket, KnownCapacity { start, holdings: None })
     }
 
     pub(super) fn capacity_knowing<'a>(
@@ -111,7 +111,7 @@ impl Limits {
         cluster: &'a Cluster,
         id: u32,
         bucket: BucketId,
-        Known { start, holdings }: Known<'a>,
+        KnownCapacity { start, holdings }: KnownCapacity<'a>,
     ) -> Option<PoolCapacity<'a>> {
         crate::probes::note_work();
         let slot = self.policies.slot(id)?;

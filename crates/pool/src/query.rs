@@ -23,7 +23,7 @@ pub(super) mod withheld;
 pub(super) mod withheld_of_plans;
 
 use super::Pool;
-use super::capacity::{Known, PoolCapacity};
+use super::capacity::{KnownCapacity, PoolCapacity};
 use super::ledger::Ledger;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -31,7 +31,7 @@ use quorate_quota::bucket::BucketId;
 impl Pool {
     /// A bucket's capacity. A quota's bucket without a ledger is in the window that runs at `raft_time`.
     pub(super) fn capacity(&self, id: u32, bucket: BucketId, raft_time: Micros) -> Option<PoolCapacity<'_>> {
-        self.capacity_knowing(id, bucket, raft_time, Known::default())
+        self.capacity_knowing(id, bucket, raft_time, KnownCapacity::default())
     }
 
     fn capacity_knowing<'a>(
@@ -39,13 +39,13 @@ impl Pool {
         id: u32,
         bucket: BucketId,
         raft_time: Micros,
-        known: Known<'a>,
+        known: KnownCapacity<'a>,
     ) -> Option<PoolCapacity<'a>> {
         let start = self.ledgers.window(bucket).map(|window| window.start).or(known.start).or_else(|| {
             let quota = self.limits.policies.policy(id).filter(|policy| policy.period().is_some())?;
             Some(self.customers().window_at(quota, bucket, self.cluster.time(raft_time)?)?.start)
         });
-        self.limits.capacity_knowing(&self.cluster, id, bucket, Known { start, ..known })
+        self.limits.capacity_knowing(&self.cluster, id, bucket, KnownCapacity { start, ..known })
     }
 
     /// The same, with a copy of its ledger as it is then.
@@ -55,7 +55,7 @@ impl Pool {
         bucket: BucketId,
         raft_time: Micros,
     ) -> Option<(PoolCapacity<'_>, Ledger)> {
-        self.ledger_knowing(id, bucket, raft_time, Known::default())
+        self.ledger_knowing(id, bucket, raft_time, KnownCapacity::default())
     }
 
     pub(super) fn ledger_knowing<'a>(
@@ -63,7 +63,7 @@ impl Pool {
         id: u32,
         bucket: BucketId,
         raft_time: Micros,
-        known: Known<'a>,
+        known: KnownCapacity<'a>,
     ) -> Option<(PoolCapacity<'a>, Ledger)> {
         let capacity = self.capacity_knowing(id, bucket, raft_time, known)?;
         let ledger = self.ledgers.at(&self.limits.policies, &capacity, bucket, raft_time);

@@ -14,7 +14,7 @@ use quorate_limiter::Core;
 use quorate_limiter::demand::{BucketDemand, Queue, RequestState, WaitGuard};
 use quorate_limiter::denial_log::Minute;
 use quorate_limiter::shares::ShareReport;
-use quorate_pool::{Known, Reach};
+use quorate_pool::{KnownCapacity, Reach};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
@@ -317,7 +317,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         let demand = self.core.demand().get(policy, &bucket);
         let window =
             demand.as_ref().map_or_else(|| self.running_window(policy, bucket), |demand| demand.window);
-        let mut reach = self.core.pool().reach(policy, bucket, Known::only(window));
+        let mut reach = self.core.pool().reach(policy, bucket, KnownCapacity::only(window));
         if let Some(demand) = &demand {
             reach = reach.map(|reach| reach.claiming(demand.least_claim()).returning(demand.last_request()));
         }

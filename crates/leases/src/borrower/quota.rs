@@ -13,7 +13,7 @@ use super::report::Report;
 use super::types::{LeaseCeiling, LeasePlan};
 use super::{debts, prepaid};
 use quorate_bugs::{Bug, planted};
-use quorate_pool::{Known, QuotaView};
+use quorate_pool::{KnownCapacity, QuotaView};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::guarantee::ALLOTMENT_MAX_PERCENT;
 
@@ -46,7 +46,7 @@ struct Planner<'a> {
 pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let s = o.s;
     let Some(view) =
-        s.pool.quota_in_reach((s.policy, s.bucket, Known::only(s.window)), s.raft_time(), s.region)
+        s.pool.quota_in_reach((s.policy, s.bucket, KnownCapacity::only(s.window)), s.raft_time(), s.region)
     else {
         return Advice::default();
     };

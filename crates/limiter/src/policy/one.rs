@@ -3,7 +3,7 @@
 use super::checked_first::CheckedFirst;
 use super::cluster_time::ClusterTime;
 use super::former::{Changes, FormerValues, Version};
-use quorate_pool::{Known, WindowsUntil};
+use quorate_pool::{KnownCapacity, WindowsUntil};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{
     AbsentBucket, BucketId, DebtRule, History, InitialLevel, Moves, ReserveShape, StoreWindow,
@@ -235,10 +235,10 @@ impl ActivePolicy {
     }
 
     /// What the pool need not work out again for a bucket in this `window`.
-    pub(crate) fn known_in(&self, window: Option<Window>) -> Known<'_> {
+    pub(crate) fn known_in(&self, window: Option<Window>) -> KnownCapacity<'_> {
         let division = self.division.as_ref().filter(|_| self.policy.plans.is_some());
         let holdings = division.map(|division| (division, self.pool_capacity));
-        Known { holdings, ..Known::only(window) }
+        KnownCapacity { holdings, ..KnownCapacity::only(window) }
     }
 
     /// How long a request may wait for a lease.

@@ -7,7 +7,7 @@ use super::link::Link;
 use super::remote_pool::{RemotePool, UsageElsewhere};
 use crate::policy::active::ActivePolicy;
 use arc_swap::ArcSwap;
-use quorate_pool::{self as pool, Known, News, Pool, PoolReader, Reach, RegionId, SlotProspect};
+use quorate_pool::{self as pool, KnownCapacity, News, Pool, PoolReader, Reach, RegionId, SlotProspect};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
@@ -83,7 +83,7 @@ impl PoolView {
     }
 
     /// On a member: what waiting could bring a bucket. `None` if the pool is busy or the limit is gone.
-    pub fn reach(&self, policy: u32, bucket: BucketId, known: Known<'_>) -> Option<Reach> {
+    pub fn reach(&self, policy: u32, bucket: BucketId, known: KnownCapacity<'_>) -> Option<Reach> {
         self.read(|pool, now, me| pool.reach_knowing((policy, bucket, known), self.time_in(pool, now), me))?
     }
 
@@ -104,7 +104,7 @@ impl PoolView {
     }
 
     /// The last reach that is known.
-    pub(crate) fn news(&self, policy: u32, bucket: BucketId, known: Known<'_>) -> Option<News> {
+    pub(crate) fn news(&self, policy: u32, bucket: BucketId, known: KnownCapacity<'_>) -> Option<News> {
         match self.remote() {
             Some(pool) => pool.news(&bucket),
             None => Some(News { reach: self.reach(policy, bucket, known)?, ..News::default() }),

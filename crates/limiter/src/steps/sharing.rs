@@ -8,7 +8,7 @@ use crate::state::Core;
 use crate::state::meter;
 use crate::state::shares::Counts;
 use quorate_bugs::{Bug, planted};
-use quorate_pool::{Known, Unleased};
+use quorate_pool::{KnownCapacity, Unleased};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::{BucketId, Overdraw};
 use quorate_quota::limit::Limit;
@@ -116,7 +116,7 @@ fn surroundings(
     }
     // Asking for the level keeps a replica's news fresh.
     let is_known = pool.remote().is_none_or(|remote| remote.level(policy.id, line.bucket()).is_some());
-    let news = is_known.then(|| pool.news(policy.id, line.bucket(), Known::default())).flatten();
+    let news = is_known.then(|| pool.news(policy.id, line.bucket(), KnownCapacity::default())).flatten();
     let read = news.map(|news| (news.reach.counted(), news.reach.details().unleased));
     let untouched = (Tokens::ZERO, Unleased { burst: policy.pool_capacity, tokens: policy.pool_capacity });
     let (leased, unleased) = fair_share.bucket.surroundings(read).pool.unwrap_or(untouched);

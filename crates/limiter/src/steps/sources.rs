@@ -10,7 +10,7 @@ use crate::state::Core;
 use crate::state::counter::Counter;
 use crate::state::plan_debts::{ChargedPlan, DebtPayer, PlanDebt};
 use quorate_bugs::{Bug, planted};
-use quorate_pool::Known;
+use quorate_pool::KnownCapacity;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
@@ -234,7 +234,7 @@ pub fn note_debts(core: &Core, order: &Order<'_>) {
 /// These `payers` as the `order` has found them.
 pub fn charged_plan(core: &Core, order: &Order<'_>, payers: Payers) -> Option<ChargedPlan> {
     let found = |line: &Line<'_>| {
-        let news = || core.pool().news(line.policy.id, line.bucket(), Known::only(line.window()));
+        let news = || core.pool().news(line.policy.id, line.bucket(), KnownCapacity::only(line.window()));
         let news = (line.is_limited() && !line.is_credit()).then(news).flatten();
         Some(DebtPayer {
             matched: MatchedCharge { bucket: line.name, cost: Tokens::ZERO, ..line.matched },

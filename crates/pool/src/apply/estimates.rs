@@ -7,7 +7,7 @@
 use crate::Pool;
 use crate::entry::{Applied, EstimateReport, RegionId};
 use crate::erasures::ErasedNames;
-use crate::estimates::{BookedChange, EstimateBooking, EstimateStage, Known, STEP};
+use crate::estimates::{BookedChange, EstimateBooking, EstimateStage, KnownEstimate, STEP};
 use crate::members::MemberPhase;
 use crate::usage::{ESTIMATES, Source};
 use quorate_bugs::{Bug, planted};
@@ -25,7 +25,7 @@ impl Pool {
         }
         let (source, now) = ((report.region, report.data), self.cluster.now().unwrap_or_default());
         let unknown =
-            |stage| Known { source, at: now, estimate: None, told: None, booked: Vec::new(), stage };
+            |stage| KnownEstimate { source, at: now, estimate: None, told: None, booked: Vec::new(), stage };
         report.opened.iter().for_each(|(id, estimate)| self.open_estimate(*id, estimate, source));
         for &(id, is_early) in &report.closed {
             self.close_estimate(id);
@@ -46,8 +46,10 @@ impl Pool {
     fn open_estimate(&mut self, id: BucketId, estimate: &OpenEstimate, source: Source) {
         let is_found_again = self.awaits_recount(source.0) && self.estimates.may_have_forgotten(estimate.at);
         let told = match self.estimates.get(id) {
-            Some(Known { estimate: None, stage: EstimateStage::SettledInPool, told, .. }) => told.clone(),
-            Some(Known { stage: EstimateStage::Restored, .. }) => {
+            Some(KnownEstimate { estimate: None, stage: EstimateStage::SettledInPool, told, .. }) => {
+                told.clone()
+            }
+            Some(KnownEstimate { stage: EstimateStage::Restored, .. }) => {
                 return self.estimates.change(id, |known| known.stage = EstimateStage::Open);
             }
             Some(_) => return,
@@ -70,14 +72,14 @@ impl Pool {
         }
         let (at, booked) = (estimate.at, estimate.costs.iter().map(EstimatedCost::parts).collect());
         let (estimate, stage) = (Some(estimate), EstimateStage::Open);
-        self.estimates.put(id, Known { source, at, estimate, told, booked, stage });
+        self.estimates.put(id, KnownEstimate { source, at, estimate, told, booked, stage });
     }
 
     /// The store has charged the difference from the estimate. So what the pool has booked must be undone.
     fn close_estimate(&mut self, id: BucketId) {
         match self.estimates.get(id).filter(|_| !planted(Bug::SettledEstimateLapses)) {
             Some(known) if known.is_open() => self.estimates.take(id).iter().for_each(|of| self.release(of)),
-            Some(Known { stage: EstimateStage::SettledInStore, .. }) | None => {}
+            Some(KnownEstimate { stage: EstimateStage::SettledInStore, .. }) | None => {}
             Some(_) => {
                 self.estimates.change(id, |known| known.told = None);
                 self.estimates.pending.told.push_back(id);
@@ -173,7 +175,7 @@ impl Pool {
             let request_id = request_id.clone();
             self.estimates.record(EstimateBooking { region, estimate: id, request_id, is_lapse, changes });
         }
-        self.estimates.put(id, Known { stage, ..known });
+        self.estimates.put(id, KnownEstimate { stage, ..known });
     }
 
     /// Forgets the estimates of erased customers, who have these `names` and `rows`, sorted. Limits that they
@@ -194,7 +196,7 @@ impl Pool {
     pub(crate) fn release_restored_estimates(&mut self, region: RegionId) {
         let source = self.cluster.live_data(region).map(|data| (region, data));
         let is_settled =
-            |known: &Known| known.stage == EstimateStage::Restored && Some(known.source) == source;
+            |known: &KnownEstimate| known.stage == EstimateStage::Restored && Some(known.source) == source;
         for id in Vec::from_iter(self.estimates.due(region, Micros::MAX)) {
             if self.estimates.get(id).is_some_and(is_settled) {
                 self.estimates.take(id).iter().for_each(|known| self.release(known));
@@ -203,7 +205,7 @@ impl Pool {
     }
 
     /// The rows no longer hold an estimate that was open.
-    fn release(&mut self, known: &Known) {
+    fn release(&mut self, known: &KnownEstimate) {
         for payer in known.estimate.iter().flat_map(|of| &of.costs).flat_map(EstimatedCost::payers) {
             self.usage.hold(payer.to.payer.bucket, -1, payer.tokens.saturating_neg());
             self.note_ended(payer, known.at, payer.tokens);

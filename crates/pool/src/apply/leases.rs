@@ -4,7 +4,7 @@ use crate::Pool;
 use crate::allocate::allotments::WindowFacts;
 use crate::allocate::offer::Answer;
 use crate::allocate::{allotments, permits, rate, slots};
-use crate::capacity::{Known, PoolCapacity};
+use crate::capacity::{KnownCapacity, PoolCapacity};
 use crate::demand_mix::DemandMix;
 use crate::entry::{
     Applied, KEEPS_BOOKS, LeaseRequest, LeaseRetention, ORDERS_CORRECTIONS, RateRequest, RateTerms,
@@ -139,7 +139,7 @@ impl Pool {
         let is_budget =
             self.cluster.leases_stay() && policy.is_some_and(|policy| !policy.has_short_windows());
         let sender = self.sender(request, since);
-        let of = (request.policy, request.bucket, Known { start: Some(*start), holdings: None });
+        let of = (request.policy, request.bucket, KnownCapacity { start: Some(*start), holdings: None });
         let facts = WindowFacts {
             is_budget,
             has_reserve: self.cluster.has_reserve(request.region, *start),

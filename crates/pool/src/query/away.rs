@@ -7,7 +7,7 @@ use super::reach::Viewpoint;
 use super::views::QuotaView;
 use crate::Pool;
 use crate::allocate::allotments;
-use crate::capacity::Known;
+use crate::capacity::KnownCapacity;
 use crate::entry::RegionId;
 use crate::record::LeaseRecord;
 use quorate_quota::amount::{Micros, Tokens};
@@ -18,7 +18,7 @@ impl Pool {
     #[must_use]
     pub fn quota_in_reach(
         &self,
-        of: (u32, BucketId, Known<'_>),
+        of: (u32, BucketId, KnownCapacity<'_>),
         raft_time: Micros,
         me: RegionId,
     ) -> Option<QuotaView> {
@@ -43,7 +43,7 @@ impl Pool {
     }
 
     /// What regions that are away hold of a quota's window, as far as the pool may allot it to `me`.
-    pub(crate) fn held_by_away(&self, of: (u32, BucketId, Known<'_>), me: RegionId) -> Tokens {
+    pub(crate) fn held_by_away(&self, of: (u32, BucketId, KnownCapacity<'_>), me: RegionId) -> Tokens {
         self.beside_away(of, self.cluster.raft_time, me)
             .map_or(Tokens::ZERO, |viewpoint| viewpoint.held_by_away())
     }
@@ -51,7 +51,7 @@ impl Pool {
     /// `None` unless a region is away, and the policy spares it.
     fn beside_away<'a>(
         &'a self,
-        (policy, bucket, known): (u32, BucketId, Known<'a>),
+        (policy, bucket, known): (u32, BucketId, KnownCapacity<'a>),
         raft_time: Micros,
         me: RegionId,
     ) -> Option<Viewpoint<'a>> {

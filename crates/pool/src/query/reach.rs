@@ -5,7 +5,7 @@ use super::turns::Turn;
 use super::views;
 use crate::Pool;
 use crate::allocate::{rate, refunds};
-use crate::capacity::{Known, PoolCapacity};
+use crate::capacity::{KnownCapacity, PoolCapacity};
 use crate::entry::RegionId;
 use crate::ledger::Ledger;
 use crate::record::{LeaseRecord, REQUEST_AGE_MAX, Shortage};
@@ -124,7 +124,7 @@ impl Pool {
     /// The tokens that `region` could get at `raft_time`, as far as the pool knows.
     #[must_use]
     pub fn reach(&self, policy: u32, bucket: BucketId, raft_time: Micros, region: RegionId) -> Reach {
-        self.reach_knowing((policy, bucket, Known::default()), raft_time, region).unwrap_or_default()
+        self.reach_knowing((policy, bucket, KnownCapacity::default()), raft_time, region).unwrap_or_default()
     }
 
     /// The same for a request, which need not have its limit divided again. `None` if the policy has been
@@ -132,7 +132,7 @@ impl Pool {
     #[must_use]
     pub fn reach_knowing(
         &self,
-        (policy, bucket, known): (u32, BucketId, Known<'_>),
+        (policy, bucket, known): (u32, BucketId, KnownCapacity<'_>),
         raft_time: Micros,
         region: RegionId,
     ) -> Option<Reach> {

@@ -3,7 +3,7 @@
 use crate::Pool;
 use crate::advances::{Advance, Repayment, WindowFill};
 use crate::allocate::allotments;
-use crate::capacity::{Known, PoolCapacity};
+use crate::capacity::{KnownCapacity, PoolCapacity};
 use crate::entry::RegionId;
 use crate::ledger::Ledger;
 use crate::record::LeaseRecord;
@@ -96,7 +96,8 @@ impl Pool {
 
     /// Whether the regions share this window through a pool.
     pub(crate) fn has_pool(&self, (policy, bucket, window): BucketInWindow) -> bool {
-        let found = self.ledger_knowing(policy, bucket, self.cluster.raft_time, Known::only(Some(window)));
+        let found =
+            self.ledger_knowing(policy, bucket, self.cluster.raft_time, KnownCapacity::only(Some(window)));
         found.is_some_and(|(capacity, _)| capacity.division.pooled)
     }
 
@@ -104,7 +105,8 @@ impl Pool {
     fn movable(&self, (policy, bucket, window): BucketInWindow) -> Option<(PoolCapacity<'_>, Ledger)> {
         // Standing allotments come out of a short window only when its ledger opens.
         let is_open = window.is_budget() || self.ledgers.window(bucket).is_some();
-        let found = self.ledger_knowing(policy, bucket, self.cluster.raft_time, Known::only(Some(window)));
+        let found =
+            self.ledger_knowing(policy, bucket, self.cluster.raft_time, KnownCapacity::only(Some(window)));
         let is_running = self.cluster.now()? < window.end;
         found.filter(|(capacity, ledger)| is_running && is_open && capacity.division.pooled && !ledger.frozen)
     }

@@ -11,7 +11,7 @@
 use super::withheld::{WithheldBy, Withholding};
 use crate::Pool;
 use crate::books::Account;
-use crate::capacity::{Known, PoolCapacity};
+use crate::capacity::{KnownCapacity, PoolCapacity};
 use crate::entry::{KEEPS_BOOKS, RegionId};
 use crate::gaps::{Gap, GapCause};
 use crate::ledger::Ledger;
@@ -132,7 +132,7 @@ impl Pool {
     pub(crate) fn difference(&self, id: u32, bucket: BucketId, window: Window) -> Option<(Tokens, bool)> {
         let policy = self.limits.policies.policy(id).filter(|policy| keeps_books(policy))?;
         let (capacity, ledger) =
-            self.ledger_knowing(id, bucket, self.cluster.raft_time, Known::only(Some(window)))?;
+            self.ledger_knowing(id, bucket, self.cluster.raft_time, KnownCapacity::only(Some(window)))?;
         (capacity.division.pooled && self.limits.given_back.has_counted(id, window.start)).then_some(())?;
         let is_lost = |(region, data): (RegionId, u64)| self.cluster.live_data(region) != Some(data);
         let totals = self.usage.row(bucket).into_iter().flat_map(|row| row.totals);

@@ -2,7 +2,7 @@
 
 use crate::Pool;
 use crate::allocate::{allotments, permits, rate};
-use crate::capacity::{Known, PoolCapacity};
+use crate::capacity::{KnownCapacity, PoolCapacity};
 use crate::demand_mix::{RegionDemand, goes_by_rate};
 use crate::entry::RegionId;
 use crate::ledger::Ledger;
@@ -223,7 +223,7 @@ impl Pool {
     #[must_use]
     pub fn quota(
         &self,
-        (policy, bucket, known): (u32, BucketId, Known<'_>),
+        (policy, bucket, known): (u32, BucketId, KnownCapacity<'_>),
         raft_time: Micros,
         region: RegionId,
     ) -> Option<QuotaView> {

@@ -86,7 +86,7 @@ fn a_correction_allows_for_what_a_settling_change_adds() {
 fn a_correction_lasts_until_its_window_ends() {
     let mut pool = QuotaCluster::new(quota(1_000), 1);
     set(&mut pool, Some(7), &[(A, 0), (B, 0)]);
-    let view = pool.0.quota((0, BUCKET, Known::default()), pool.0.raft_time(), A).unwrap();
+    let view = pool.0.quota((0, BUCKET, KnownCapacity::default()), pool.0.raft_time(), A).unwrap();
     assert!(view.overdrawn && view.unspent_here.is_positive(), "reserves hold more than that: {view:?}");
     let later = |pool: &mut QuotaCluster, seconds| {
         let stamp = Stamp { term: 1, raft_time: pool.0.raft_time() + Micros::seconds(seconds) };

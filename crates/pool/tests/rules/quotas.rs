@@ -78,7 +78,7 @@ impl QuotaCluster {
 
     pub(super) fn left(&self) -> i64 {
         self.0
-            .quota((0, BUCKET, Known::default()), self.0.raft_time(), A)
+            .quota((0, BUCKET, KnownCapacity::default()), self.0.raft_time(), A)
             .map_or(-1, |view| view.left.floor())
     }
 }
@@ -139,7 +139,7 @@ fn returned_tokens_go_to_a_waiting_region() {
     let mut pool = QuotaCluster::new(without_reserve(10), 1);
     let all = pool.request(A, 1, 0, 10).unwrap();
     assert_eq!((all, pool.request(B, 1, 0, 3)), (10, Some(0)));
-    let view = pool.0.quota((0, BUCKET, Known::default()), pool.0.raft_time(), A).unwrap();
+    let view = pool.0.quota((0, BUCKET, KnownCapacity::default()), pool.0.raft_time(), A).unwrap();
     assert!(view.others_wait && view.unspent_here == Tokens::whole(10), "{view:?}");
     assert_eq!(pool.request(A, 2, 5, 0), Some(5));
     let record = pool.0.record(BUCKET, B).unwrap();
