@@ -99,8 +99,8 @@ async fn move_debt(core: &Core, store: &impl Store, debt: &PlanDebt) -> Tokens {
         return debt.tokens();
     };
     let lacks = payers.quotas().map(|at| lack_of(core, (&reading, &views), at, (debt, has_ended)));
-    let Lack { sure, most } =
-        lacks.fold(Lack::default(), |a, b| Lack { sure: a.sure.max(b.sure), most: a.most.max(b.most) });
+    let QuotaDebt { sure, most } = lacks
+        .fold(QuotaDebt::default(), |a, b| QuotaDebt { sure: a.sure.max(b.sure), most: a.most.max(b.most) });
     let moved = sure.min(credit::left(&reading, &views, payers.credit));
     if moved.is_positive() {
         let step = own_step(core, &order.lines[payers.credit]);
@@ -123,7 +123,7 @@ fn may_be_final(core: &Core, debt: &PlanDebt, now: Micros) -> bool {
 
 /// A quota's part of a debt.
 #[derive(Clone, Copy, Default)]
-struct Lack {
+struct QuotaDebt {
     sure: Tokens,
     /// With what depends on a lease, a settlement, or news from the log.
     most: Tokens,
@@ -135,7 +135,7 @@ fn lack_of(
     (reading, views): (&Order<'_>, &[View]),
     at: usize,
     (debt, has_ended): (&PlanDebt, bool),
-) -> Lack {
+) -> QuotaDebt {
     let (quota, payer, tokens) = (&reading.lines[at], &debt.plan.payers[at], debt.tokens());
     let (scale, logged) = (quota.scale(), core.pool().usage_elsewhere(quota.bucket()));
     let used = reading.used_of(at).zip(logged).map(|(here, logged)| here.saturating_add(logged.used));
@@ -157,7 +157,7 @@ fn lack_of(
         .filter(|_| has_ended || debt.is_deferred)
         .map_or(0, |logged| used.map_or(0, |used| used.saturating_sub(logged.settled)).max(logged.held));
     let sure = (lacking - scale.tokens(unsettled)).min(tokens).or_zero();
-    Lack { sure, most: (lacking.or_zero() + open).min(tokens) }
+    QuotaDebt { sure, most: (lacking.or_zero() + open).min(tokens) }
 }
 
 /// The plan and its credit without a cost, in the `debt`'s windows. `None` if they are no longer one plan.

@@ -28,7 +28,7 @@ use super::lease_times::permit_lease_length;
 use super::lease_times::{LEASE_MAX, LEASE_MIN};
 use super::limit::{Algorithm, Amount, Concurrent, Limit, Period, Quota};
 use super::zone::{Calendar, Zone, ZoneChange};
-pub use layout::{Holdings, Lack, Layout, Layouts};
+pub use layout::{Holdings, Layout, Layouts, ShortfallCause};
 pub use schedule::{Schedule, WindowLayout};
 pub use sharing::{Class, Floor, LEAVE_DEFAULT, Sharer, Sharing, YIELDS_MAX, Yield};
 pub use succession::share_counts;

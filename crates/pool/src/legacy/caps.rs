@@ -16,7 +16,7 @@ use crate::windows::WindowsUntil;
 use crate::windows::last_start;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::policy::{Division, Holdings, Lack, Layout, Policy, Share};
+use quorate_quota::policy::{Division, Holdings, Layout, Policy, Share, ShortfallCause};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -91,8 +91,8 @@ impl Caps {
     }
 
     /// Why a quota without a schedule may lack something.
-    pub(crate) fn lack(&self, policy: u32) -> Lack {
-        if self.restored.contains(&policy) { Lack::Restored } else { Lack::Moved }
+    pub(crate) fn lack(&self, policy: u32) -> ShortfallCause {
+        if self.restored.contains(&policy) { ShortfallCause::Restored } else { ShortfallCause::Moved }
     }
 
     /// The policy's caps apply to windows that start before this cluster time.

@@ -9,7 +9,7 @@ use quorate_quota::amount::{Micros, Scale, Tokens};
 use quorate_quota::counted::CountKind;
 use quorate_quota::limit::{Amount, Limit};
 use quorate_quota::policy::{
-    Division, Holdings, Lack, OnStoreFailure, Policy, RegionName, SHORT_WINDOW_MAX, Share, advance,
+    Division, Holdings, OnStoreFailure, Policy, RegionName, SHORT_WINDOW_MAX, Share, ShortfallCause, advance,
 };
 use std::sync::Arc;
 
@@ -143,7 +143,7 @@ impl<'a> Running<'a> {
                     _ => WindowsUntil::Unsettled,
                 };
                 let is_restored = pool.is_restored() && !held.pool.1.is_positive();
-                Some((Holdings { lack: is_restored.then_some(Lack::Restored), ..held }, until))
+                Some((Holdings { lack: is_restored.then_some(ShortfallCause::Restored), ..held }, until))
             }
             _ if !slot.has_windows() => None,
             (Some(held), Some(schedule)) => {
@@ -237,9 +237,9 @@ impl<'a> Running<'a> {
     pub(super) fn moved(&self) -> Option<WithheldPart> {
         let held = self.held.as_ref().map(|(held, _)| held);
         let cause = match held.and_then(|held| held.lack) {
-            Some(Lack::Undecided) => return None,
-            Some(Lack::Restored) => WithheldBy::Restore,
-            Some(Lack::Moved) | None => WithheldBy::Change,
+            Some(ShortfallCause::Undecided) => return None,
+            Some(ShortfallCause::Restored) => WithheldBy::Restore,
+            Some(ShortfallCause::Moved) | None => WithheldBy::Change,
         };
         let tokens = held.map_or(Tokens::ZERO, |held| (self.entitled.pool().1 - held.pool.1).or_zero());
         let mut part = WithheldPart { cause, tokens, at: WindowsUntil::Before(Micros::ZERO) };

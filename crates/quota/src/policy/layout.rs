@@ -48,14 +48,14 @@ pub struct Holdings {
     pub division: Division,
     pub pool: (Rate, Tokens),
     /// `None` if together they have the whole limit.
-    pub lack: Option<Lack>,
+    pub lack: Option<ShortfallCause>,
     /// One of its layouts has a pool.
     pub has_had_pool: bool,
 }
 
 /// Why the holders of a bucket may have less than its limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lack {
+pub enum ShortfallCause {
     /// The region has not heard which of two layouts the window got.
     Undecided,
     /// A share has moved, and its former holder may have spent it.
@@ -71,7 +71,7 @@ impl Holdings {
     }
 
     /// Leaves each holder no more than it has under another `division`, with this `pool`.
-    pub(super) fn cap_by(&mut self, division: &Division, pool: (Rate, Tokens), lack: Lack) {
+    pub(super) fn cap_by(&mut self, division: &Division, pool: (Rate, Tokens), lack: ShortfallCause) {
         for (region, share) in self.division.shares.iter_mut().enumerate() {
             *share = share.capped_by(&division.share(region));
         }
@@ -255,7 +255,7 @@ impl Layouts {
             self.former.iter().filter(|former| former.concerns(start) && !planted(Bug::LayoutAtOnce))
         {
             let former = former.layout.divide(limit, scale)?;
-            least.cap_by(&former, former.pool(), Lack::Moved);
+            least.cap_by(&former, former.pool(), ShortfallCause::Moved);
         }
         Some(least)
     }

@@ -3,7 +3,7 @@
 //! A window keeps the layout that it began with, so no share ever moves between holders who may have spent
 //! it. Sizes and the overshoot change at once: under one layout no part shrinks when they grow.
 
-use super::{Division, Holdings, Lack, Layout, Mode, Reserve, Share};
+use super::{Division, Holdings, Layout, Mode, Reserve, Share, ShortfallCause};
 use crate::amount::{Micros, Scale};
 use crate::limit::Limit;
 use quorate_bugs::{Bug, planted};
@@ -93,7 +93,7 @@ impl WindowLayout {
         let mut holdings = Holdings { has_had_pool: division.pooled, division, pool, lack: None };
         if self.is_exhausted {
             holdings.division.shares.fill(Share::default());
-            (holdings.pool, holdings.lack) = (Default::default(), Some(Lack::Restored));
+            (holdings.pool, holdings.lack) = (Default::default(), Some(ShortfallCause::Restored));
         }
         Some(holdings)
     }
@@ -136,11 +136,11 @@ impl Schedule {
         let layout = self.layout_at(start);
         let mut holdings = layout.holdings(limit, scale)?;
         if layout.has_other_regions(self.newest()) {
-            holdings.lack.get_or_insert(Lack::Moved);
+            holdings.lack.get_or_insert(ShortfallCause::Moved);
         }
         if let Some(proposal) = self.proposal.as_ref().filter(|proposal| start >= proposal.not_before) {
             let proposed = proposal.layout.holdings(limit, scale)?;
-            holdings.cap_by(&proposed.division, proposed.pool, Lack::Undecided);
+            holdings.cap_by(&proposed.division, proposed.pool, ShortfallCause::Undecided);
             holdings.division.pooled &= proposed.division.pooled;
         }
         Some(holdings)
