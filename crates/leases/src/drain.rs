@@ -40,9 +40,9 @@ const PROPOSALS_MAX: usize = 8;
 const RETRY: Duration = Duration::from_millis(50);
 
 /// The cost of losing a lease: the time to refill its tokens, and their part of the burst in millionths.
-type Loss = (Micros, i64);
+type LeaseLossCost = (Micros, i64);
 
-fn loss(division: &Division, leased: Tokens) -> Loss {
+fn loss(division: &Division, leased: Tokens) -> LeaseLossCost {
     // A quota never refills.
     let refill = division.rate.time_for(leased).unwrap_or(Micros::MAX);
     (refill, Tokens(1_000_000).mul_div(leased.0, division.burst.0).0)

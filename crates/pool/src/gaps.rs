@@ -1,7 +1,7 @@
 //! The times for which regions may have lost usage, and the rows that those mark.
 //!
 //! A gap marks a row only if the row could have been charged within it. Below feature level 9 a gap is a
-//! [`Loss`](super::Loss), which marks every row of its time.
+//! [`Loss`](super::LegacyGap), which marks every row of its time.
 
 use super::entry::{GapReport, RegionId};
 use super::usage::UsageRow;

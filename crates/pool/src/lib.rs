@@ -138,7 +138,7 @@ pub use restore::AssumeSpent;
 pub use scheduled::{ALL_SCHEDULED_MAX, AllScheduled, NotedChanges};
 pub use set_backs::{SetBacks, WrongTime};
 pub use sole::TargetStock;
-pub use usage::{Loss, NO_LIMIT, USAGE_ROWS_MAX, Usage, UsageRow};
+pub use usage::{LegacyGap, NO_LIMIT, USAGE_ROWS_MAX, Usage, UsageRow};
 pub use walks::{WALK_LOOKS, WALK_STEP};
 pub use windows::WindowsUntil;
 

@@ -71,7 +71,7 @@ pub struct Usage {
     orphans: usize,
     sweep_after: Option<RowKey>,
     reporters: BTreeMap<RegionId, Reporter>,
-    losses: Arc<Vec<Loss>>,
+    losses: Arc<Vec<LegacyGap>>,
     /// Windows that end by this cluster time are final.
     final_until: Micros,
     dropped: u64,
@@ -106,7 +106,7 @@ struct Reporter {
 
 /// A gap from below feature level 9. It marks all rows of the windows that overlap its `span`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Loss {
+pub struct LegacyGap {
     pub region: RegionName,
     /// It starts at zero if the region had not yet reported any time completely.
     pub span: Window,
@@ -249,7 +249,7 @@ impl Usage {
     /// The regions that may have lost usage of this window before they could report it.
     #[must_use]
     pub fn lost_in(&self, window: Window) -> Vec<RegionName> {
-        let overlaps = |loss: &&Loss| window.end > loss.span.start && window.start <= loss.span.end;
+        let overlaps = |loss: &&LegacyGap| window.end > loss.span.start && window.start <= loss.span.end;
         let mut regions: Vec<RegionName> =
             self.losses.iter().filter(overlaps).map(|loss| Arc::clone(&loss.region)).collect();
         regions.extend(planted(Bug::EveryRowMarked).then(RegionName::default));
@@ -260,7 +260,7 @@ impl Usage {
 
     /// The losses by their start. Those of a region that overlap are joined.
     #[must_use]
-    pub fn gaps(&self) -> Vec<Loss> {
+    pub fn gaps(&self) -> Vec<LegacyGap> {
         let mut gaps = Vec::clone(&self.losses);
         gaps.sort_by(|a, b| (&a.region, a.span.start).cmp(&(&b.region, b.span.start)));
         gaps.dedup_by(|later, gap| {
@@ -446,7 +446,7 @@ impl Usage {
     pub(super) fn lose(&mut self, region: RegionId, name: &RegionName, now: Micros) {
         let span = Window { start: self.complete_until(region), end: now };
         let losses = Arc::make_mut(&mut self.losses);
-        losses.push(Loss { region: Arc::clone(name), span });
+        losses.push(LegacyGap { region: Arc::clone(name), span });
         let mut own = losses.iter().enumerate().filter(|(_, loss)| loss.region == *name);
         if let (true, Some((at, oldest)), Some((next, _))) =
             (losses.len() > LOSSES_MAX, own.next(), own.next())

@@ -18,7 +18,8 @@ pub use answers::{Answers, LastAnswer};
 pub use journal::{Journal, Listed, MembershipChange};
 pub use memory::{CallLog, Effect, Remembered, Resendable, SequenceNumber};
 pub use recovery::{
-    AfterDeposit, Deposit, Enrolment, Loss, Opened, Recovery, Rejoin, RejoinStep, STANDBY, Standing, Step,
+    AfterDeposit, Deposit, Enrolment, LossReason, Opened, Recovery, Rejoin, RejoinStep, STANDBY, Standing,
+    Step,
 };
 
 use quorate_quota::amount::Micros;

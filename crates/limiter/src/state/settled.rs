@@ -28,7 +28,7 @@ struct State {
     young: HashMap<ReceiptId, Settled, ProcessKeyed>,
     old: HashMap<ReceiptId, Settled, ProcessKeyed>,
     last_at: Micros,
-    loss: Option<Loss>,
+    loss: Option<LastDataLoss>,
 }
 
 /// What tells a repeat of a settlement.
@@ -42,7 +42,7 @@ struct Settled {
 
 /// The store's last loss of data.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Loss {
+pub struct LastDataLoss {
     /// See [`Store::emptied_at`].
     emptied_at: Micros,
     /// The new data has been in use since this time, or longer.
@@ -89,16 +89,16 @@ impl SettledReceipts {
     }
 
     /// The `store`'s last loss. All calls return the same until there is another.
-    pub fn loss_of(&self, store: &impl Store) -> Option<Loss> {
+    pub fn loss_of(&self, store: &impl Store) -> Option<LastDataLoss> {
         let (emptied_at, mut state) = (store.emptied_at()?, lock(&self.state));
-        let is_same = |loss: &Loss| (loss.emptied_at - emptied_at).0.abs() < CLOCK_ERROR.0;
-        let new = Loss { emptied_at, since: emptied_at.min(clock::now()) };
+        let is_same = |loss: &LastDataLoss| (loss.emptied_at - emptied_at).0.abs() < CLOCK_ERROR.0;
+        let new = LastDataLoss { emptied_at, since: emptied_at.min(clock::now()) };
         state.loss = state.loss.filter(is_same).or(Some(new));
         state.loss
     }
 
     /// The settlements that a `loss` may have taken from the store, the newest last.
-    pub fn lost_in(&self, loss: Loss, limits: ReceiptLimits) -> Vec<ReceiptStep> {
+    pub fn lost_in(&self, loss: LastDataLoss, limits: ReceiptLimits) -> Vec<ReceiptStep> {
         let mut all = {
             let state = lock(&self.state);
             Vec::from_iter(state.old.iter().chain(&state.young).map(|(id, settled)| (*id, *settled)))

@@ -13,7 +13,7 @@ use super::timeouts::BACKGROUND_TIMEOUT;
 use super::wire::{RecoveryCall, decode_deposits, decode_open, decode_term};
 use super::writers::{AnsweredCall, Writers};
 use crate::TAKEOVER_AFTER;
-use crate::resend::{Deposit, Loss, Opened, Recovery, Remembered, Step};
+use crate::resend::{Deposit, LossReason, Opened, Recovery, Remembered, Step};
 use bytes::Bytes;
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
@@ -82,7 +82,7 @@ impl<'a> RedisRecovery<'a> {
                 }
                 Step::Collect => match self.collect().await? {
                     Some(deposits) => recovery.collected(&mut self.writers.journal(), deposits, clock::now()),
-                    None => Err(Loss::BeyondReplicas),
+                    None => Err(LossReason::BeyondReplicas),
                 },
                 Step::Resend(calls) => {
                     self.resend(&calls, now).await?;

@@ -18,7 +18,7 @@ const DEPOSITED_MAX: usize = 512 << 20;
 
 /// Why the data counts as lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Loss {
+pub enum LossReason {
     #[error("Redis lacks more than the member remembers")]
     BeyondMember,
     #[error("Redis lacks more than the replicas remember")]
@@ -107,10 +107,10 @@ impl<C: Resendable> Recovery<C> {
         opened: Opened,
         awaits_standby: bool,
         now: Micros,
-    ) -> Result<Step<C>, Loss> {
+    ) -> Result<Step<C>, LossReason> {
         journal.raise_term(opened.term);
         journal.expire(opened.time);
-        let mut calls = journal.memory.lacking(&opened.numbers).ok_or(Loss::BeyondMember)?;
+        let mut calls = journal.memory.lacking(&opened.numbers).ok_or(LossReason::BeyondMember)?;
         let mut awaited = BTreeSet::from_iter(opened.membership);
         awaited.extend(journal.unconfirmed());
         for call in calls.iter().filter(|_| !planted(Bug::ForgottenAdmissionIgnored)) {
@@ -120,7 +120,7 @@ impl<C: Resendable> Recovery<C> {
         }
         for (replica, (_, memory)) in &mut journal.stopped {
             let numbers = opened.numbers_of_stopped.get(replica).map_or(&[][..], Vec::as_slice);
-            calls.extend(memory.lacking(numbers).ok_or(Loss::BeyondReplicas)?);
+            calls.extend(memory.lacking(numbers).ok_or(LossReason::BeyondReplicas)?);
             awaited.remove(replica);
         }
         awaited.extend(awaits_standby.then_some(STANDBY));
@@ -144,21 +144,25 @@ impl<C: Resendable> Recovery<C> {
         journal: &mut Journal<C>,
         deposits: Vec<Deposit<C>>,
         now: Micros,
-    ) -> Result<Step<C>, Loss> {
+    ) -> Result<Step<C>, LossReason> {
         if deposits.is_empty() && now > self.heard_at + RECOVERY_MAX {
-            return Err(if self.awaited.contains(&STANDBY) { Loss::TakenOver } else { Loss::SilentReplica });
+            return Err(if self.awaited.contains(&STANDBY) {
+                LossReason::TakenOver
+            } else {
+                LossReason::SilentReplica
+            });
         }
         for Deposit { replica, calls, rest } in deposits {
             let was_awaited = self.awaited.remove(&replica);
             if replica == STANDBY {
                 if was_awaited && rest == AfterDeposit::Forgotten {
-                    return Err(Loss::TakenOver);
+                    return Err(LossReason::TakenOver);
                 }
                 continue;
             }
             self.deposited_bytes += calls.iter().map(|one| one.call.bytes()).sum::<usize>();
             if rest == AfterDeposit::Forgotten || self.deposited_bytes > DEPOSITED_MAX {
-                return Err(Loss::BeyondReplicas);
+                return Err(LossReason::BeyondReplicas);
             }
             if rest == AfterDeposit::More {
                 self.heard_at = now;
@@ -273,7 +277,7 @@ mod tests {
 
     const REPLICA: u64 = 7;
 
-    fn resent(step: Result<Step<char>, Loss>) -> Vec<(u64, char)> {
+    fn resent(step: Result<Step<char>, LossReason>) -> Vec<(u64, char)> {
         let Ok(Step::Resend(calls)) = step else { panic!("{step:?}") };
         calls.into_iter().map(|(session, one)| (session, one.call)).collect()
     }
@@ -325,6 +329,6 @@ mod tests {
 
         recovery.opened(&mut journal, Opened::default(), false, Micros::ZERO).unwrap();
         let late = recovery.collected(&mut journal, Vec::new(), RECOVERY_MAX + Micros(1));
-        assert_eq!(late.unwrap_err(), Loss::SilentReplica);
+        assert_eq!(late.unwrap_err(), LossReason::SilentReplica);
     }
 }
