@@ -37,9 +37,9 @@ pub(super) fn look(region: &Region<impl Log, impl RegionStore>) -> Option<Withhe
 /// The pool does not keep when a change has settled. This has, by policy id, the last cluster time at which
 /// the lease loop saw its shares move.
 #[derive(Debug, Default)]
-pub(super) struct Moves(BTreeMap<u32, Micros>);
+pub(super) struct MoveTimes(BTreeMap<u32, Micros>);
 
-impl Moves {
+impl MoveTimes {
     /// See [`Pool::moved_of_customers`].
     fn lacking(&mut self, pool: &Pool, now: Micros) -> Vec<(u32, Tokens, Tokens)> {
         self.0.retain(|id, _| pool.division(*id).is_some());
@@ -51,7 +51,7 @@ impl Moves {
 pub(super) fn publish(
     region: &Region<impl Log, impl RegionStore>,
     withheld: Option<&Withheld>,
-    moves: &mut Moves,
+    moves: &mut MoveTimes,
     now: Micros,
 ) {
     let (Some(me), Some(session)) = (region.id(), region.session()) else { return };

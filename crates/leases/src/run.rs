@@ -12,7 +12,7 @@ use super::handover::{LastRenewals, Resumption};
 use super::install::{self, Installer};
 use super::leader::Leader;
 use super::liveness::Renewals;
-use super::losses::{self, Moves};
+use super::losses::{self, MoveTimes};
 use super::memory::LedgerMemory;
 use super::offer::Offer;
 use super::overuse::Overuse;
@@ -98,7 +98,7 @@ pub struct LeaseLoop<L, S> {
     /// When the region last had no policies, because the cluster was not founded or had not added it.
     unfounded: LastOccurrence,
     losses: LastOccurrence,
-    moves: Moves,
+    moves: MoveTimes,
     debts: Debts,
     /// What the region's data lacked at the last look.
     gaps: Option<Gaps>,
@@ -145,7 +145,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             giving_back: AutomaticGiveBack::default(),
             unfounded: LastOccurrence::default(),
             losses: LastOccurrence::default(),
-            moves: Moves::default(),
+            moves: MoveTimes::default(),
             debts: Debts::default(),
             gaps: None,
             handed_back: LastOccurrence::default(),

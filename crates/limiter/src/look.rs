@@ -138,8 +138,8 @@ fn add_news(core: &Core, line: &Line<'_>, view: &mut View) {
     });
 }
 
-/// Whether the daemon knows of a later [move](quorate_quota::bucket::Moves) than the line does. A replica's
-/// news follows its policies.
+/// Whether the daemon knows of a later [move](quorate_quota::bucket::CapacityMoves) than the line does. A
+/// replica's news follows its policies.
 fn is_behind_move(core: &Core, line: &Line<'_>) -> bool {
     let (id, pool) = (line.policy.id, core.pool());
     line.policy.differs_in_moves(|| match pool.is_replica() {

@@ -333,8 +333,8 @@ impl Core {
     }
 
     /// Call this with what the store has `found` at its time `now`, for a reading that is no request. That
-    /// may have made a token bucket follow a [move](quorate_quota::bucket::Moves), which drops its lease. It
-    /// would refill at the reserve's rate until its tenant calls again.
+    /// may have made a token bucket follow a [move](quorate_quota::bucket::CapacityMoves), which drops its
+    /// lease. It would refill at the reserve's rate until its tenant calls again.
     pub fn note_reading(&self, policy: u32, bucket: BucketId, found: &TakenCharge, now: Micros) {
         let active = self.active();
         let shared = active.policy(policy).filter(|of| of.pooled && of.policy.is_token_bucket());

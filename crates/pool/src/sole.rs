@@ -4,8 +4,8 @@
 //! *sole* region leases all of the rate and all empty burst, and its store refills like one plain bucket. The
 //! pool is left with full burst, which is what survives the store's data.
 //!
-//! The store thus knows all that a bucket lacks. When capacity [moves](quorate_quota::bucket::Moves) between
-//! reserve and pool, the store keeps that lack, and the pool starts anew.
+//! The store thus knows all that a bucket lacks. When capacity [moves](quorate_quota::bucket::CapacityMoves)
+//! between reserve and pool, the store keeps that lack, and the pool starts anew.
 
 use super::Pool;
 use super::capacity::PoolCapacity;

@@ -109,7 +109,7 @@ pub struct Policy {
     /// As written. [`Self::in_partition`] fills in the default.
     pub on_partition: Option<OnPartition>,
     /// How often the capacity of a token bucket or sliding limit has moved between reserve and pool while one
-    /// region served. The pool counts that, and stored buckets [follow](super::bucket::Moves).
+    /// region served. The pool counts that, and stored buckets [follow](super::bucket::CapacityMoves).
     pub moves: u32,
     /// The name of the prepaid credit that pays once this quota is used up.
     pub then: Option<Arc<str>>,

@@ -7,7 +7,7 @@ use super::former::{Changes, FormerValues, Version};
 use super::one::{ActivePolicy, pool_rate_of};
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
-use quorate_quota::bucket::{History, KEEP_MAX, Moves, ReserveShape, Slowdowns};
+use quorate_quota::bucket::{CapacityMoves, History, KEEP_MAX, ReserveShape, Slowdowns};
 use quorate_quota::customers::{Change, CustomerId, CustomerTerms, Customers, SharedMap, limit_of};
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::{Layouts, Mode, Policy};
@@ -204,7 +204,7 @@ impl Period<'_> {
         };
         let holdings = layouts?.holdings(&self.limit, self.policy.scale, None)?;
         let (share, rate) = (holdings.share(region), pool_rate_of(&holdings.division));
-        let moves = Moves { count: self.policy.moves, pool: holdings.pool.1, rate };
+        let moves = CapacityMoves { count: self.policy.moves, pool: holdings.pool.1, rate };
         Some(share.sole_shape(&holdings.division).with_overdraft(share.overdraft).after(moves))
     }
 }

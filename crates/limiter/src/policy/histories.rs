@@ -9,7 +9,7 @@ use super::former::{FormerValues, Version};
 use super::one::ActivePolicy;
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::bucket::{Moves, ReserveShape};
+use quorate_quota::bucket::{CapacityMoves, ReserveShape};
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::{Mode, Policy};
 use serde::{Deserialize, Serialize};
@@ -55,7 +55,7 @@ impl FormerVersion {
     fn as_version_of(&self, present: &Policy) -> Version {
         let (Sizing { limit, mode, moves }, (rate, cap)) = (self.sizing.clone(), self.reserve);
         let shape = ReserveShape::refilling(rate, cap).with_overdraft(self.overdraft);
-        let shape = shape.after(Moves { count: moves, rate: self.pool.0, pool: self.pool.1 });
+        let shape = shape.after(CapacityMoves { count: moves, rate: self.pool.0, pool: self.pool.1 });
         Version { policy: Arc::new(Policy { limit, mode, moves, ..present.clone() }), shape, layouts: None }
     }
 }

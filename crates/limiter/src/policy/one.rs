@@ -6,7 +6,7 @@ use super::former::{Changes, FormerValues, Version};
 use quorate_pool::{KnownCapacity, WindowsUntil};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{
-    AbsentBucket, BucketId, DebtRule, History, InitialLevel, Moves, ReserveShape, StoreWindow,
+    AbsentBucket, BucketId, CapacityMoves, DebtRule, History, InitialLevel, ReserveShape, StoreWindow,
 };
 use quorate_quota::calendar::Window;
 use quorate_quota::counted::{Allowance, CountAction, CountKind, LeasedPermits};
@@ -165,8 +165,9 @@ impl ActivePolicy {
     /// This policy where one region serves, or several do. Call this once [`Self::pool_capacity`] is set.
     #[must_use]
     pub fn where_sole(self, is_sole: bool) -> Self {
-        let moves = Moves { count: self.policy.moves, pool: self.pool_capacity, rate: self.pool_rate() };
-        let moves = if is_sole || moves.count > 0 { moves } else { Moves::default() };
+        let moves =
+            CapacityMoves { count: self.policy.moves, pool: self.pool_capacity, rate: self.pool_rate() };
+        let moves = if is_sole || moves.count > 0 { moves } else { CapacityMoves::default() };
         let policy = if is_sole { self.with_whole_rate() } else { self };
         Self { is_sole, shape: policy.shape.after(moves), ..policy }
     }
@@ -270,8 +271,9 @@ impl ActivePolicy {
         self.division.as_ref().map_or(Rate::ZERO, pool_rate_of)
     }
 
-    /// Whether the pool has seen another `count` of [moves](Moves) than this policy. Its level and the
-    /// reserve's then belong to different layouts, and must not be added. Only a sole region counts moves.
+    /// Whether the pool has seen another `count` of [moves](CapacityMoves) than this policy. Its level and
+    /// the reserve's then belong to different layouts, and must not be added. Only a sole region counts
+    /// moves.
     pub fn differs_in_moves(&self, count: impl FnOnce() -> Option<u32>) -> bool {
         self.is_sole && count().is_some_and(|count| count != self.policy.moves)
     }

@@ -21,7 +21,7 @@ pub struct ReserveShape {
     pub cap: Tokens,
     /// The bottom of the capacity, which a charge spends only by an [`Overdraw`](super::Overdraw).
     pub overdraft: Tokens,
-    pub moves: Moves,
+    pub moves: CapacityMoves,
 }
 
 /// Tells a stored token bucket or sliding limit that capacity has moved between its reserve and the pool,
@@ -29,7 +29,7 @@ pub struct ReserveShape {
 ///
 /// All amounts are zero if several regions serve and nothing has ever moved.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Moves {
+pub struct CapacityMoves {
     /// See [`Policy::moves`](crate::policy::Policy::moves).
     pub count: u32,
     /// The pool's burst. A bucket keeps it, to tell at a move whether its limit has shrunk too.
@@ -61,7 +61,7 @@ impl ReserveShape {
             refill,
             cap,
             overdraft: Tokens::ZERO,
-            moves: Moves { count: 0, pool: Tokens::ZERO, rate: Rate::ZERO },
+            moves: CapacityMoves { count: 0, pool: Tokens::ZERO, rate: Rate::ZERO },
         }
     }
 
@@ -91,14 +91,14 @@ impl ReserveShape {
 
     /// This shape, after these `moves`.
     #[must_use]
-    pub const fn after(self, moves: Moves) -> Self {
+    pub const fn after(self, moves: CapacityMoves) -> Self {
         Self { moves, ..self }
     }
 
     /// The shape under which a store keeps the lease of a sliding limit, apart from its log.
     #[must_use]
     pub fn of_lease_alone(&self) -> Self {
-        Self::default().after(Moves { count: self.moves.count, ..Moves::default() })
+        Self::default().after(CapacityMoves { count: self.moves.count, ..CapacityMoves::default() })
     }
 
     /// Whether it is a token bucket's.
@@ -148,7 +148,7 @@ impl ReserveShape {
         };
         let cap = Tokens(clamp_exact(self.cap.0));
         let (pool, rate) = (Tokens(clamp_exact(self.moves.pool.0)), Rate(clamp_exact(self.moves.rate.0)));
-        let moves = Moves { pool, rate, ..self.moves };
+        let moves = CapacityMoves { pool, rate, ..self.moves };
         Self { refill, cap, overdraft: self.overdraft.min(cap).or_zero(), moves }
     }
 }

@@ -166,8 +166,8 @@ impl Bucket {
 
     /// The shape under which a decision that has `asked` for one loads this stored bucket.
     ///
-    /// A daemon that has yet to hear of a [move](super::Moves) must not undo it: that would drop a lease
-    /// that the pool counts. It keeps its own overdraft, by which it reads the answer. The reserve of a
+    /// A daemon that has yet to hear of a [move](super::CapacityMoves) must not undo it: that would drop a
+    /// lease that the pool counts. It keeps its own overdraft, by which it reads the answer. The reserve of a
     /// sliding limit is not stored, so such a daemon has only the lease. The lease loop is never behind, so
     /// its calls take any count.
     #[must_use]
@@ -252,8 +252,8 @@ impl Bucket {
         self.restore_overdraft(held);
     }
 
-    /// Gives the bucket the same lack under its new shape: see [`Moves`](super::Moves). If the limit has
-    /// shrunk too, it keeps its tokens instead, with those of the burst that the region had not leased.
+    /// Gives the bucket the same lack under its new shape: see [`Moves`](super::CapacityMoves). If the limit
+    /// has shrunk too, it keeps its tokens instead, with those of the burst that the region had not leased.
     ///
     /// A move leaves the whole rate as it is. So the bucket has refilled at its stored rate until its limit
     /// changed, and at the new whole rate since. Without that time it gets the larger part that is known. The

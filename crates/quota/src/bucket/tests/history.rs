@@ -2,7 +2,7 @@
 
 use super::{FULL, SESSION, at, bucket, shape};
 use crate::amount::{Micros, Rate, Tokens};
-use crate::bucket::{AbsentBucket, Bucket, History, Moves, ReserveShape, STEPS_MAX};
+use crate::bucket::{AbsentBucket, Bucket, CapacityMoves, History, ReserveShape, STEPS_MAX};
 
 /// The level in this `second`, after `changes` in theirs.
 fn level(mut bucket: Bucket, changes: &[(i64, ReserveShape)], second: i64) -> i64 {
@@ -21,7 +21,7 @@ fn written(shape: ReserveShape, second: i64) -> Bucket {
 
 /// A reserve of 10 tokens without a rate, beside a pool of 90 with this `rate`.
 fn pooled(count: u32, rate: i64) -> ReserveShape {
-    shape(0, 10).after(Moves { count, pool: Tokens::whole(90), rate: Rate::per_second(rate) })
+    shape(0, 10).after(CapacityMoves { count, pool: Tokens::whole(90), rate: Rate::per_second(rate) })
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn a_larger_burst_adds_at_most_its_difference() {
 fn a_bucket_has_the_pool_s_rate_in_every_step_since_a_move() {
     let (usual, changes) = (shape(1, 100), [(1, pooled(1, 2)), (6, pooled(1, 3))]);
     assert_eq!(level(written(usual, 0), &changes, 10) + 90, 1 + 10 + 12);
-    let back = (10, usual.after(Moves { count: 2, ..Moves::default() }));
+    let back = (10, usual.after(CapacityMoves { count: 2, ..CapacityMoves::default() }));
     assert_eq!(level(written(usual, 0), &[changes[0], changes[1], back], 12), 1 + 10 + 12 + 2);
 }
 

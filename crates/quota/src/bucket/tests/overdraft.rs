@@ -3,8 +3,8 @@
 use super::{FULL, SESSION, at, lease};
 use crate::amount::{Micros, Rate, Tokens};
 use crate::bucket::{
-    AbsentBucket, Bucket, BucketCharge, DebtRule, Moves, Overdraw, ReserveShape, ShrinkTarget, SlotExpiry,
-    take,
+    AbsentBucket, Bucket, BucketCharge, CapacityMoves, DebtRule, Overdraw, ReserveShape, ShrinkTarget,
+    SlotExpiry, take,
 };
 
 /// A reserve of this many `own` tokens, which refills one a second.
@@ -65,7 +65,8 @@ fn another_overdraft_neither_adds_nor_takes_own_tokens() {
 #[test]
 fn a_lowered_limit_s_first_overdraft_takes_no_tokens_if_the_capacity_stays() {
     let faster = ReserveShape::refilling(Rate::per_second(2), Tokens::whole(10));
-    let beside_pool = shape(10, 0).after(Moves { pool: Tokens::whole(90), ..Moves::default() });
+    let beside_pool =
+        shape(10, 0).after(CapacityMoves { pool: Tokens::whole(90), ..CapacityMoves::default() });
     for (before, left) in [(faster, 3), (beside_pool, 3), (shape(10, 0), 0)] {
         let mut bucket = full(before);
         let charge =
@@ -105,7 +106,7 @@ fn a_bucket_lacks_as_much_after_a_move_as_before() {
     bucket.install(&lease(1, 0, 3, 9), SESSION, at(0));
     assert_eq!((bucket.level().floor(), bucket.cap().floor()), (8, 15));
     for (count, reserve, level) in [(1, 20, 13), (2, 1, -6), (3, 20, 13)] {
-        let moves = Moves { count, pool: Tokens::whole(20 - reserve), rate: Rate::ZERO };
+        let moves = CapacityMoves { count, pool: Tokens::whole(20 - reserve), rate: Rate::ZERO };
         bucket.advance_under(shape(reserve, 0).after(moves), SESSION, at(0));
         assert_eq!((bucket.level().floor(), bucket.cap().floor()), (level, reserve));
     }
@@ -114,19 +115,19 @@ fn a_bucket_lacks_as_much_after_a_move_as_before() {
 #[test]
 fn a_decision_that_is_behind_a_move_leaves_the_lease_alone() {
     let before = shape(5, 0);
-    let after = shape(1, 0).after(Moves { count: 1, pool: Tokens::whole(19), rate: Rate::ZERO });
+    let after = shape(1, 0).after(CapacityMoves { count: 1, pool: Tokens::whole(19), rate: Rate::ZERO });
     let mut bucket = full(after);
     assert_eq!(bucket.shape_for_decision(before), before, "without a lease a move back loses nothing");
     bucket.install(&lease(1, 0, 10, 9), SESSION, at(0));
     bucket.advance_under(bucket.shape_for_decision(before), SESSION, at(0));
     assert_eq!((bucket.level().floor(), bucket.cap().floor()), (11, 11));
-    let next = shape(2, 0).after(Moves { count: 2, pool: Tokens::whole(18), rate: Rate::ZERO });
+    let next = shape(2, 0).after(CapacityMoves { count: 2, pool: Tokens::whole(18), rate: Rate::ZERO });
     assert_eq!(bucket.shape_for_decision(next), next);
 }
 
 #[test]
 fn a_decision_that_is_behind_a_move_has_its_own_overdraft() {
-    let after = shape(30, 5).after(Moves { count: 1, pool: Tokens::whole(70), rate: Rate::ZERO });
+    let after = shape(30, 5).after(CapacityMoves { count: 1, pool: Tokens::whole(70), rate: Rate::ZERO });
     let mut bucket = full(after);
     bucket.install(&lease(1, 0, 10, 9), SESSION, at(0));
     bucket.advance_under(bucket.shape_for_decision(shape(5, 1)), SESSION, at(0));
@@ -137,7 +138,8 @@ fn a_decision_that_is_behind_a_move_has_its_own_overdraft() {
 fn a_decision_that_is_behind_a_sliding_limit_s_move_has_only_the_lease() {
     let slide = SlotExpiry { span: Micros::seconds(60), grain: Micros::seconds(1) };
     let before = ReserveShape::sliding(slide, Tokens::whole(5));
-    let after = ReserveShape::sliding(slide, Tokens::whole(1)).after(Moves { count: 1, ..Moves::default() });
+    let after = ReserveShape::sliding(slide, Tokens::whole(1))
+        .after(CapacityMoves { count: 1, ..CapacityMoves::default() });
     let load = |stored, shape| Bucket::load(stored, shape, AbsentBucket::Full, FULL, SESSION, at(0));
     let mut bucket = load(None, after);
     bucket.install(&lease(1, 0, 0, 9), SESSION, at(0));
@@ -152,7 +154,7 @@ fn a_bucket_keeps_its_tokens_if_it_shrinks_as_it_moves() {
     let mut bucket = full(shape(100, 0));
     assert_eq!(drain(&mut bucket, None), 100);
     bucket.advance_under(
-        shape(1, 0).after(Moves { count: 1, pool: Tokens::whole(9), rate: Rate::ZERO }),
+        shape(1, 0).after(CapacityMoves { count: 1, pool: Tokens::whole(9), rate: Rate::ZERO }),
         SESSION,
         at(6),
     );
@@ -161,7 +163,7 @@ fn a_bucket_keeps_its_tokens_if_it_shrinks_as_it_moves() {
 
 #[test]
 fn a_bucket_keeps_the_tokens_of_its_pool_if_it_shrinks_as_it_moves() {
-    let moves = |count, pool| Moves { count, pool: Tokens::whole(pool), rate: Rate::ZERO };
+    let moves = |count, pool| CapacityMoves { count, pool: Tokens::whole(pool), rate: Rate::ZERO };
     for (pool, tokens) in [(95, 70), (75, 70), (45, 50), (195, 170)] {
         let mut bucket = full(shape(30, 0).after(moves(0, 70)));
         assert_eq!(drain(&mut bucket, None), 30);
@@ -176,7 +178,7 @@ fn a_bucket_has_refilled_at_the_whole_rate_before_a_move() {
     assert_eq!(drain(&mut bucket, None), 50);
     let whole = ReserveShape::refilling(Rate::per_second(20), Tokens::whole(1_000));
     bucket.advance_under(
-        whole.after(Moves { count: 1, pool: Tokens::ZERO, rate: Rate::ZERO }),
+        whole.after(CapacityMoves { count: 1, pool: Tokens::ZERO, rate: Rate::ZERO }),
         SESSION,
         at(2),
     );
@@ -187,7 +189,7 @@ fn a_bucket_has_refilled_at_the_whole_rate_before_a_move() {
 fn a_bucket_that_missed_a_move_has_its_new_whole_rate_since_its_limit_changed() {
     let mut bucket = full(ReserveShape::refilling(Rate::per_second(10), Tokens::whole(100)));
     assert_eq!(drain(&mut bucket, None), 100);
-    let moves = Moves { count: 1, pool: Tokens::whole(90), rate: Rate::per_second(3) };
+    let moves = CapacityMoves { count: 1, pool: Tokens::whole(90), rate: Rate::per_second(3) };
     let (slower, changed) = (shape(10, 0).after(moves), AbsentBucket::Changed(Micros::seconds(2)));
     let bucket = Bucket::load(Some(bucket), slower, changed, FULL, SESSION, at(7));
     assert_eq!(bucket.level().floor() + 90, 2 * 10 + 5 * (1 + 3));

@@ -15,9 +15,9 @@ use bytes::Bytes;
 use fred::prelude::*;
 use quorate_quota::amount::{Micros, QUOTA_MAX, Rate, Tokens};
 use quorate_quota::bucket::{
-    AbsentBucket, BucketId, ClockInterval, DatasetOrigin, DebtRule, EXACT_MAX, History, InitialLevel, Lease,
-    LeaseEnd, Liveness, Moves, Overdraw, ReserveShape, SESSIONS_PER_NODE, ShrinkTarget, SlotExpiry,
-    StoreWindow, WindowStart,
+    AbsentBucket, BucketId, CapacityMoves, ClockInterval, DatasetOrigin, DebtRule, EXACT_MAX, History,
+    InitialLevel, Lease, LeaseEnd, Liveness, Overdraw, ReserveShape, SESSIONS_PER_NODE, ShrinkTarget,
+    SlotExpiry, StoreWindow, WindowStart,
 };
 use quorate_quota::counted::leased;
 use rand::rngs::StdRng;
@@ -148,7 +148,7 @@ impl<'a> Trace<'a> {
             let slide = SlotExpiry { span, grain: span.mul_div(1, self.rng.random_range(1..200)) };
             let overdraft = self.overdraft(cap);
             let count = self.rng.random_range(0..9_u32).saturating_sub(6);
-            let moves = Moves { count, pool: cap, rate: Rate(amount) };
+            let moves = CapacityMoves { count, pool: cap, rate: Rate(amount) };
             let shape = ReserveShape::sliding(slide, cap).with_overdraft(overdraft).after(moves);
             self.shapes[i] = (shape, AbsentBucket::Full);
             return;
@@ -165,17 +165,17 @@ impl<'a> Trace<'a> {
         let shape =
             if former.refills() && !self.slides && self.rng.random_bool(0.2) { former } else { shape };
         let moves = match self.rng.random_range(0..6_u32).checked_sub(3) {
-            Some(count) => Moves { count, pool: Tokens(amount / 4), rate: Rate(amount / 3) },
-            None => Moves::default(),
+            Some(count) => CapacityMoves { count, pool: Tokens(amount / 4), rate: Rate(amount / 3) },
+            None => CapacityMoves::default(),
         };
         // Lua is inexact for a debt above the largest limit.
         let is_small = shape.cap.max(former.cap).0 < EXACT_MAX / 4 && !self.slides;
         let shape = ReserveShape {
             overdraft: self.overdraft(shape.cap),
             moves: if is_small {
-                Moves { pool: moves.pool.min(Tokens(1 << 40)), ..moves }
+                CapacityMoves { pool: moves.pool.min(Tokens(1 << 40)), ..moves }
             } else {
-                Moves::default()
+                CapacityMoves::default()
             },
             ..shape
         };
@@ -400,7 +400,7 @@ impl<'a> Trace<'a> {
                 let [rate, cap, pool] = [(); 3].map(|()| self.rng.random_range(0..50_000_000));
                 let cap = if self.rng.random() { shape.cap } else { Tokens(cap) };
                 let count = shape.moves.count.saturating_sub(self.rng.random_range(0..2));
-                let moves = Moves { count, pool: Tokens(pool * (rate % 2)), rate: Rate(pool / 3) };
+                let moves = CapacityMoves { count, pool: Tokens(pool * (rate % 2)), rate: Rate(pool / 3) };
                 let overdraft = self.overdraft(cap);
                 shape = ReserveShape::refilling(Rate(rate / 8), cap).with_overdraft(overdraft).after(moves);
             }
