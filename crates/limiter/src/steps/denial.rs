@@ -12,7 +12,7 @@ use quorate_quota::verdict::{Explanation, LimitVerdict, Reason, Verdict};
 use smallvec::SmallVec;
 
 /// A customer that a request names.
-struct Named<'a> {
+struct NamedCustomer<'a> {
     id: CustomerId,
     key: &'a str,
     /// The descriptor in which the key has the name.
@@ -53,7 +53,7 @@ pub fn log(
         return;
     }
     let now = Minute::at(core.time().steady_clock().read());
-    for Named { id, key, descriptor } in named((core, active), request, order) {
+    for NamedCustomer { id, key, descriptor } in named((core, active), request, order) {
         let name = || {
             let mut names =
                 request.values_of(key, descriptor).map(|value| core.redaction().display(key, value));
@@ -121,17 +121,17 @@ fn named<'a>(
     (core, active): (&Core, &'a ActivePolicies),
     request: &Request<'_>,
     order: &'a Order<'_>,
-) -> SmallVec<[Named<'a>; 2]> {
-    let mut all = SmallVec::<[Named<'a>; 2]>::new();
+) -> SmallVec<[NamedCustomer<'a>; 2]> {
+    let mut all = SmallVec::<[NamedCustomer<'a>; 2]>::new();
     let own = order.lines.iter().filter_map(|line| {
         let key = line.policy.policy.customer_key()?;
-        Some(Named { id: customer_of(line)?, key, descriptor: line.matched.descriptor })
+        Some(NamedCustomer { id: customer_of(line)?, key, descriptor: line.matched.descriptor })
     });
     let is_matched =
         |key: &str| order.lines.iter().any(|line| line.policy.policy.customer_key() == Some(key));
     let others = active.customer_keys().iter().filter(|key| !is_matched(key)).filter_map(|key| {
         let value = request.values_of(key, 0).find(|value| !value.is_empty())?;
-        Some(Named { id: CustomerId::of(&core.redaction().display(key, value)), key, descriptor: 0 })
+        Some(NamedCustomer { id: CustomerId::of(&core.redaction().display(key, value)), key, descriptor: 0 })
     });
     for found in own.chain(others) {
         if all.iter().all(|known| known.id != found.id) {

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 const LONG_PAUSE: Duration = Duration::from_secs(2);
 
 /// Whom a Sentinel names, or why it does not.
-pub(super) type Named = Result<Address, CallError>;
+pub(super) type SentinelAnswer = Result<Address, CallError>;
 
 /// The pause before the next question.
 pub(super) type Interval<'a> = &'a (dyn Fn() -> Duration + Sync);
@@ -21,7 +21,7 @@ pub(super) type Interval<'a> = &'a (dyn Fn() -> Duration + Sync);
 /// Whom most of the Sentinels that answer name.
 #[derive(Clone)]
 pub(super) struct Verdict {
-    pub(super) named: Named,
+    pub(super) named: SentinelAnswer,
     /// They are more than half of all.
     pub(super) is_majority: bool,
 }
@@ -35,7 +35,7 @@ struct Sentinel<'a> {
 }
 
 impl Sentinel<'_> {
-    async fn ask(&mut self) -> Named {
+    async fn ask(&mut self) -> SentinelAnswer {
         // The connection is put back only after an answer.
         let (client, task) = match self.connection.take() {
             Some(connection) => connection,
@@ -78,7 +78,7 @@ pub(super) fn poll<'a>(
 
 /// The address that most Sentinels name, since a partitioned one may be stale. The first wins a tie. `None`
 /// while there is no majority and some have yet to answer or fail.
-fn verdict(answers: &[Option<Named>], service: &str) -> Option<Named> {
+fn verdict(answers: &[Option<SentinelAnswer>], service: &str) -> Option<SentinelAnswer> {
     let named = || answers.iter().flatten().flatten();
     let votes = |address: &&Address| named().filter(|other| other == address).count();
     match named().rev().max_by_key(votes) {
