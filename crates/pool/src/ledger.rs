@@ -6,7 +6,7 @@
 
 use super::capacity::PoolCapacity;
 use super::entry::{EXPLAINS_LACKS, KEEPS_BOOKS, LeaseRequest, RegionId};
-use super::record::{LeaseRecord, LeaseTenure, Need, OrphanedLease};
+use super::record::{LeaseRecord, LeaseTenure, OrphanedLease, RegionNeed};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Level, Micros, Rate, Tokens};
 use quorate_quota::bucket::Part;
@@ -121,7 +121,7 @@ impl Ledger {
             if !in_debt(record) {
                 record.clear_debt();
             }
-            (record.demand, record.need) = (Rate::ZERO, Need::owing(record.need.owed()));
+            (record.demand, record.need) = (Rate::ZERO, RegionNeed::owing(record.need.owed()));
             record.extra.set_mix(None);
         }
         let has_forfeit = self.records.iter().any(|r| r.forfeit_since(now).is_some());

@@ -131,7 +131,8 @@ pub use query::views::{PermitsView, QuotaView, RateView};
 pub use query::withheld::{WithheldBy, Withholding};
 pub use query::withheld_of_plans::PlanWithholding;
 pub use record::{
-    CountedReserve, LeaseFlags, LeaseRecord, LeaseTenure, Need, OrphanedLease, REQUEST_AGE_MAX, Shortage,
+    CountedReserve, LeaseFlags, LeaseRecord, LeaseTenure, OrphanedLease, REQUEST_AGE_MAX, RegionNeed,
+    Shortage,
 };
 pub use resets::{RESET_TEXT_MAX, RESETS_MAX, Reset};
 pub use restore::AssumeSpent;

@@ -59,7 +59,7 @@ pub struct LeaseRecord {
     /// Advisory: the request's `demand`.
     pub demand: Rate,
     /// Advisory.
-    pub need: Need,
+    pub need: RegionNeed,
     /// Advisory: the request's `largest_cost`, and at least one token.
     pub largest_cost: Tokens,
     pub extra: RecordExtension,
@@ -68,9 +68,9 @@ pub struct LeaseRecord {
 /// What a region wants.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Need(pub(super) Tokens);
+pub struct RegionNeed(pub(super) Tokens);
 
-impl Need {
+impl RegionNeed {
     pub(super) fn wanting(tokens: Tokens) -> Self {
         Self(tokens.or_zero())
     }
@@ -241,7 +241,7 @@ impl LeaseRecord {
 
     pub(super) fn clear_debt(&mut self) {
         (self.need, self.offer_or_balance) =
-            (Need::wanting(self.need.wanted()), self.offer_or_balance.or_zero());
+            (RegionNeed::wanting(self.need.wanted()), self.offer_or_balance.or_zero());
     }
 
     /// Moves an allotment's balance with the region's `reserve`, as its store does: what is spent stays

@@ -20,7 +20,7 @@ use super::offer::{Answer, max_min, note_demand};
 use crate::capacity::PoolCapacity;
 use crate::entry::{KEEPS_BALANCES, LEASES_STAY, LeaseRequest, RegionId};
 use crate::ledger::{Ledger, Sender};
-use crate::record::{CountedReserve, LeaseFlags, LeaseRecord, LeaseTenure, Need, RecordExtension};
+use crate::record::{CountedReserve, LeaseFlags, LeaseRecord, LeaseTenure, RecordExtension, RegionNeed};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Scale, Tokens};
 
@@ -99,10 +99,10 @@ pub(crate) fn answer(
     let may_owe = capacity.feature_level >= KEEPS_BALANCES && sender.is_active;
     record.set_stated_balance(if may_owe { request.level } else { request.level.or_zero() });
     record.need = match capacity.feature_level {
-        KEEPS_BALANCES.. => Need::wanting(shortfall - more),
-        LEASES_STAY.. => Need::after_grant(shortfall - more, -request.level, more),
-        _ if request.want < Tokens::ZERO => Need::owing(-request.want),
-        _ => Need::wanting(shortfall - more),
+        KEEPS_BALANCES.. => RegionNeed::wanting(shortfall - more),
+        LEASES_STAY.. => RegionNeed::after_grant(shortfall - more, -request.level, more),
+        _ if request.want < Tokens::ZERO => RegionNeed::owing(-request.want),
+        _ => RegionNeed::wanting(shortfall - more),
     };
     allot(record, more);
     ledger.level.tokens -= more;

@@ -3,7 +3,7 @@
 use crate::capacity::PoolCapacity;
 use crate::entry::RegionId;
 use crate::ledger::Breach;
-use crate::record::{LeaseRecord, LeaseTenure, Need};
+use crate::record::{LeaseRecord, LeaseTenure, RegionNeed};
 use quorate_quota::amount::{MICROS_PER_TOKEN, Micros, Rate, Tokens};
 
 /// The pool's offer to one region.
@@ -36,7 +36,7 @@ pub(crate) fn note_demand(
     let one = Tokens(MICROS_PER_TOKEN);
     record.requested_at = now;
     record.demand = demand.or_zero();
-    record.need = Need::wanting(want);
+    record.need = RegionNeed::wanting(want);
     record.largest_cost = largest_cost.clamp(one, capacity.division.burst.max(one));
 }
 

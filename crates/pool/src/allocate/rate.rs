@@ -15,7 +15,7 @@ use crate::entry::{
     EXPLAINS_LACKS, KEEPS_BALANCES, LeaseRequest, PAYS_DEBTS_IN_PARTS, RateRequest, RateTerms, RegionId,
 };
 use crate::ledger::{Breach, Ledger, Sender};
-use crate::record::{LeaseFlags, LeaseRecord, LeaseTenure, Need, Shortage};
+use crate::record::{LeaseFlags, LeaseRecord, LeaseTenure, RegionNeed, Shortage};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{Incarnation, Part};
 
@@ -86,7 +86,7 @@ pub(crate) fn answer(
     let record = ledger.record_mut(request.region)?;
     record.set_stated_balance((request.level + record.granted).min(record.burst).or_zero());
     if capacity.feature_level < KEEPS_BALANCES {
-        record.need = Need::after_grant(record.need.wanted(), claims(*debt), record.granted);
+        record.need = RegionNeed::after_grant(record.need.wanted(), claims(*debt), record.granted);
     } else if claims(*debt) > record.granted {
         record.set_stated_balance(record.granted - *debt);
     }

@@ -9,7 +9,7 @@ use super::rate::is_claiming;
 use crate::capacity::PoolCapacity;
 use crate::entry::{COUNTS_CORRECTED_SLOTS, RegionId, SlotRequest};
 use crate::ledger::{Breach, Ledger, PendingCorrection, Sender};
-use crate::record::{LeaseRecord, LeaseTenure, Need, Occupancy};
+use crate::record::{LeaseRecord, LeaseTenure, Occupancy, RegionNeed};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Tokens};
 use quorate_quota::bucket::{Forecast, Incarnation};
@@ -32,7 +32,7 @@ pub(crate) fn answer(
     record.tenure = LeaseTenure::Stays(incarnation);
     note_request(record, capacity, (op, sender), now);
     if !sender.is_active {
-        record.need = Need::default();
+        record.need = RegionNeed::default();
     }
 
     let regions = serve_claims(capacity, ledger, request.region);
@@ -59,7 +59,7 @@ fn note_request(
     (record.epoch, record.seq, record.push, record.state.live) = (request.epoch, request.seq, 0, true);
     (record.requested_at, record.demand, record.largest_cost) = (now, request.demand, request.largest_cost);
     record.kept = record.kept.at_most(record.held()).at_most(op.keeping.own);
-    record.need = Need::wanting(request.shortfall);
+    record.need = RegionNeed::wanting(request.shortfall);
     // The store's span allows for a fast clock, which the Raft clock never is.
     let on_raft_clock =
         |time: Micros| now + time.mul_div(1_000_000, DRIFT_PPM.saturating_add(1_000_000)) + Micros(1);

@@ -31,7 +31,7 @@ pub(super) struct MaxMinShare {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Need {
+pub(super) struct LegacyNeed {
     /// The demand beyond the reserve's rate.
     pub(super) bare: Rate,
     /// The part of `bare` that the region has itself lent to the pool.
@@ -78,8 +78,8 @@ fn shares(
     (pool_rate, pool_burst): (Rate, Tokens),
     selected: impl Fn(&LeaseRecord) -> bool,
 ) -> Vec<MaxMinShare> {
-    let needs = |r: &LeaseRecord| if selected(r) { need(capacity, ledger, r) } else { Need::default() };
-    let needs: Vec<Need> = ledger.records.iter().map(needs).collect();
+    let needs = |r: &LeaseRecord| if selected(r) { need(capacity, ledger, r) } else { LegacyNeed::default() };
+    let needs: Vec<LegacyNeed> = ledger.records.iter().map(needs).collect();
     let own = max_min(pool_rate.0, needs.iter().map(|n| n.own.0));
     let beyond = max_min(pool_rate.0.saturating_sub(sum(&own)), needs.iter().map(|n| (n.bare - n.own).0));
     let bare: Vec<i64> = own.iter().zip(beyond).map(|(own, beyond)| own.saturating_add(beyond)).collect();
@@ -103,9 +103,9 @@ fn shares(
 }
 
 /// A region's need beyond its reserve.
-pub(super) fn need(capacity: &PoolCapacity<'_>, ledger: &Ledger, record: &LeaseRecord) -> Need {
+pub(super) fn need(capacity: &PoolCapacity<'_>, ledger: &Ledger, record: &LeaseRecord) -> LegacyNeed {
     if !record.demand.is_positive() {
-        return Need::default();
+        return LegacyNeed::default();
     }
     // A lender cannot use the lent rate until the loan ends, even if the loan is void.
     let lent = capacity.loans.kept(ledger.at).find(|loan| loan.region == record.region);
@@ -118,7 +118,7 @@ pub(super) fn need(capacity: &PoolCapacity<'_>, ledger: &Ledger, record: &LeaseR
     let loan =
         capacity.loans.by(record.region, ledger.at).filter(|_| capacity.feature_level >= LENDERS_FIRST);
     let own = loan.map_or(Rate::ZERO, |loan| loan.rate.min(bare));
-    Need { bare, own, headroom: with_headroom - bare, burst }
+    LegacyNeed { bare, own, headroom: with_headroom - bare, burst }
 }
 
 /// Whether to grant tokens on demand instead of rate.

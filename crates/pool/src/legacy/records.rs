@@ -1,11 +1,11 @@
 //! What only the lease records of earlier releases hold.
 
 use crate::entry::LeaseRequest;
-use crate::record::{LeaseFlags, LeaseRecord, Need, Shortage};
+use crate::record::{LeaseFlags, LeaseRecord, RegionNeed, Shortage};
 use quorate_quota::amount::{Micros, Tokens};
 
 /// Below feature level 7 a debt takes the place of a claim, as a negative number.
-impl Need {
+impl RegionNeed {
     pub(crate) fn owing(debt: Tokens) -> Self {
         Self(-debt.or_zero())
     }

@@ -5,7 +5,7 @@ use crate::capacity::PoolCapacity;
 use crate::entry::{LeaseRequest, RegionId};
 use crate::ledger::{Breach, Ledger, Sender};
 use crate::legacy::{contention, rate, window};
-use crate::record::Need;
+use crate::record::RegionNeed;
 use crate::resets::Reset;
 use quorate_quota::amount::{Rate, Tokens};
 
@@ -129,7 +129,7 @@ impl Ledger {
     /// Records the debt that the request reports.
     fn note_debt(&mut self, region: RegionId, debt: Tokens) {
         if let Some(record) = self.record_mut(region).filter(|_| debt.is_positive()) {
-            record.need = Need::owing(debt);
+            record.need = RegionNeed::owing(debt);
         }
     }
 }
