@@ -15,7 +15,7 @@ pub use history::{History, KEPT_MINUTES, RANKED_MINUTES, Span, Spans, Total, spl
 pub use hour::MINUTES;
 
 use super::member::MemberDaemon;
-use buckets::{Archive, News, Peaks};
+use buckets::{Archive, NewDenials, Peaks};
 use quorate_limiter::denial_log::{Minute, Tally};
 use quorate_limiter::meter::MeterReading;
 use quorate_quota::amount::Micros;
@@ -154,16 +154,16 @@ fn new_counts(daemon: &MemberDaemon) -> Vec<Tally> {
     daemon.serving_core().map(|core| core.denial_log().drain()).unwrap_or_default()
 }
 
-fn bucket_news(daemon: &MemberDaemon) -> News {
+fn bucket_news(daemon: &MemberDaemon) -> NewDenials {
     let denials = daemon.serving_core().map(|core| core.bucket_denials().take()).unwrap_or_default();
-    News { denials, peaks: daemon.denials().peaks().take() }
+    NewDenials { denials, peaks: daemon.denials().peaks().take() }
 }
 
 /// Like [`update`], for the denials by bucket.
 async fn update_buckets<T: Send + 'static>(
     daemon: &MemberDaemon,
     mut archive: OwnedMutexGuard<Archive>,
-    news: News,
+    news: NewDenials,
     then: impl FnOnce(&mut Archive) -> T + Send + 'static,
 ) -> Option<T> {
     let now = minute(daemon);

@@ -12,7 +12,7 @@ use super::state::demand::{BucketDemand, PoolCopy};
 use super::state::last_use;
 use super::state::link::Link;
 use quorate_clock as clock;
-use quorate_pool::{KnownCapacity, News, Reach};
+use quorate_pool::{KnownCapacity, Reach, ReachReading};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{AbsentBucket, BucketId};
 use smallvec::SmallVec;
@@ -226,8 +226,9 @@ fn is_stale(line: &Line<'_>, view: &View) -> bool {
         ChargeKind::Count(..) => got.level.is_positive().then(|| got.level + got.in_use - line.share().burst),
         _ => None,
     });
-    let is_current =
-        |news: News| news.age <= LEVEL_AGE_MAX && leased.is_none_or(|leased| leased == news.reach.counted());
+    let is_current = |news: ReachReading| {
+        news.age <= LEVEL_AGE_MAX && leased.is_none_or(|leased| leased == news.reach.counted())
+    };
     line.is_pooled() && view.is_replica && !view.news.is_some_and(is_current)
 }
 

@@ -31,7 +31,7 @@ const PEAKS_SAVED_AFTER: Duration = Duration::from_secs(60);
 
 /// What has happened since the last [`Archive::add`].
 #[derive(Debug, Default)]
-pub struct News {
+pub struct NewDenials {
     pub denials: Vec<(Cause, CauseCount)>,
     pub peaks: BTreeMap<PeakKey, Peak>,
 }
@@ -49,7 +49,7 @@ pub struct Archive {
     tidied_in: Option<HourNumber>,
 }
 
-impl News {
+impl NewDenials {
     pub fn is_empty(&self) -> bool {
         self.denials.is_empty() && self.peaks.is_empty()
     }
@@ -62,7 +62,7 @@ impl Archive {
     }
 
     /// Adds the `news`, without the names that were lately `erased`: replicas hand those over late.
-    pub fn add(&mut self, news: News, erased: &ErasedNames, now: Minute) {
+    pub fn add(&mut self, news: NewDenials, erased: &ErasedNames, now: Minute) {
         if news.is_empty() {
             return;
         }

@@ -4,7 +4,7 @@ use super::funds::Funds;
 use super::growth::{Growth, IdleBucket, Turns};
 use super::view::{BucketLosses, View};
 use crate::line::{Line, Stored};
-use quorate_pool::{News, Reach, Turn, UncoveredDebt};
+use quorate_pool::{Reach, ReachReading, Turn, UncoveredDebt};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::lease_times::{LIVENESS_MIN, TURNS_WITHIN, UNEVEN_FOR};
 use quorate_quota::policy::KEPT_PERCENT;
@@ -94,7 +94,7 @@ fn growth(line: &Line<'_>, view: &View, own: IdleBucket, level: Tokens) -> Growt
     let rate_of = |refill| Growth::Rate(refill, view.lease_time + view.lease_time);
     let uneven = Some(until_even(line, view, own, level)).filter(|time| time.is_positive());
     let after = rate_of(refill).and(kept_refill(line, own).map(rate_of)).and(uneven.map(Growth::After));
-    let turn = |News { reach, age, .. }| Some(reach.turn()?.after(age));
+    let turn = |ReachReading { reach, age, .. }| Some(reach.turn()?.after(age));
     let Some(turn) = view.news.and_then(turn) else { return after };
     let overdraft = policy.share.overdraft;
     Growth::Turns(Box::new(Turns {
@@ -170,7 +170,7 @@ fn in_remote_debt(line: &Line<'_>, view: &View, own: IdleBucket, debt: Uncovered
 pub fn known_use(line: &Line<'_>, own: &Stored, view: &View, lasted: Micros) -> Tokens {
     let (policy, whole) = (&*line.policy, line.policy.whole_shape());
     let after = |used: Tokens, time: Micros| (used - whole.rate().during(time)).or_zero();
-    let News { reach, age, .. } = view.news.unwrap_or_default();
+    let ReachReading { reach, age, .. } = view.news.unwrap_or_default();
     let (mut outside, mut here, mut most) = (reach.used(), Tokens::ZERO, whole.cap);
     let has_lease = lasted < LIVENESS_MIN;
     if has_lease || policy.is_slow() {

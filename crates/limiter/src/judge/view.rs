@@ -3,7 +3,7 @@
 use super::funds::ExpectedLease;
 use crate::charge::ChargeKind;
 use crate::line::{Line, Waited};
-use quorate_pool::{Details, LastRequest, News, Reach, SlotProspect, UncoveredDebt};
+use quorate_pool::{Details, LastRequest, Reach, ReachReading, SlotProspect, UncoveredDebt};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::lease_times::LEASE_MAX;
 use quorate_quota::policy::Fraction;
@@ -34,7 +34,7 @@ pub struct View {
     pub lost_overdraft: Tokens,
 
     /// `None` while a member's pool is busy or lacks the limit, or if a replica has not heard of the bucket.
-    pub news: Option<News>,
+    pub news: Option<ReachReading>,
     /// The request meets other limits too, as the tenant's requests in other regions then probably do.
     pub is_stacked: bool,
     /// For a pooled sliding limit, with its age.
@@ -177,7 +177,7 @@ impl View {
     /// Holders of slots answer a claim, so what is in doubt after a wait is still being waited for there. A
     /// request that has got its tokens spends them, unless another limit denies it or it could not wait.
     fn contested(&self, line: &Line<'_>) -> Tokens {
-        let News { reach, age, .. } = self.news.unwrap_or_default();
+        let ReachReading { reach, age, .. } = self.news.unwrap_or_default();
         let Details { contested, contested_since, .. } = reach.details();
         let waits = line.policy.wait() > self.lease_time;
         let has_waited = line.slides() && line.waited != Waited::Not && waits;
@@ -189,8 +189,10 @@ impl View {
     /// The most that waiting may bring a store that has `leased` this much capacity. In doubt, anything.
     pub fn at_best(&self, leased: Tokens) -> Tokens {
         match self.news.filter(|news| news.age < NEWS_AGE_MAX) {
-            Some(News { is_in_vain: true, reach, .. }) => reach.moving(leased, self.last_request).or_zero(),
-            Some(News { reach, age, .. }) => {
+            Some(ReachReading { is_in_vain: true, reach, .. }) => {
+                reach.moving(leased, self.last_request).or_zero()
+            }
+            Some(ReachReading { reach, age, .. }) => {
                 reach.after(age).claiming(self.least_claim).at_best(leased, self.last_request)
             }
             None => Tokens::MAX,

@@ -7,7 +7,9 @@ use super::link::Link;
 use super::remote_pool::{RemotePool, UsageElsewhere};
 use crate::policy::active::ActivePolicy;
 use arc_swap::ArcSwap;
-use quorate_pool::{self as pool, KnownCapacity, News, Pool, PoolReader, Reach, RegionId, SlotProspect};
+use quorate_pool::{
+    self as pool, KnownCapacity, Pool, PoolReader, Reach, ReachReading, RegionId, SlotProspect,
+};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
@@ -104,10 +106,17 @@ impl PoolView {
     }
 
     /// The last reach that is known.
-    pub(crate) fn news(&self, policy: u32, bucket: BucketId, known: KnownCapacity<'_>) -> Option<News> {
+    pub(crate) fn news(
+        &self,
+        policy: u32,
+        bucket: BucketId,
+        known: KnownCapacity<'_>,
+    ) -> Option<ReachReading> {
         match self.remote() {
             Some(pool) => pool.news(&bucket),
-            None => Some(News { reach: self.reach(policy, bucket, known)?, ..News::default() }),
+            None => {
+                Some(ReachReading { reach: self.reach(policy, bucket, known)?, ..ReachReading::default() })
+            }
         }
     }
 

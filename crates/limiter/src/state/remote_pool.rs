@@ -2,7 +2,7 @@
 
 use crate::lock;
 use quorate_clock as clock;
-use quorate_pool::{News, Reach, SlotProspect};
+use quorate_pool::{Reach, ReachReading, SlotProspect};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_store::maps::BucketMap;
@@ -153,9 +153,9 @@ impl RemotePool {
     }
 
     /// The last reach that the member has sent.
-    pub(crate) fn news(&self, bucket: &BucketId) -> Option<News> {
+    pub(crate) fn news(&self, bucket: &BucketId) -> Option<ReachReading> {
         let cached = *lock(&self.state).levels.get(bucket)?;
-        Some(News {
+        Some(ReachReading {
             reach: cached.reach?,
             age: clock::now() - cached.level?.1,
             is_in_vain: cached.is_in_vain,

@@ -87,7 +87,7 @@ pub struct Unleased {
 
 /// A reach as a request finds it. A member's is always new.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct News {
+pub struct ReachReading {
     pub reach: Reach,
     pub age: Micros,
     /// The lease loop got nothing, whatever other regions seem to hold.

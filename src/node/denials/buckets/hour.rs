@@ -1,7 +1,7 @@
 //! One hour's denials by bucket, and its peaks. Callers choose values freely, so it has a bounded room, in
 //! which a flood on one policy displaces only that policy's smallest counts.
 
-use super::News;
+use super::NewDenials;
 use super::peaks::{Peak, PeakKey};
 use quorate_limiter::bucket_denials::{Cause, CauseCount};
 use quorate_limiter::meter::rank_hottest;
@@ -36,7 +36,7 @@ impl Hour {
     }
 
     /// The `news` of one `minute`.
-    pub fn of(News { denials, peaks }: News, minute: u8) -> Self {
+    pub fn of(NewDenials { denials, peaks }: NewDenials, minute: u8) -> Self {
         let mut hour = Self { peaks, ..Self::default() };
         denials.into_iter().for_each(|(cause, count)| hour.count(cause, count, [minute; 2]));
         hour

@@ -31,7 +31,7 @@ fn denial(policy: u32, name: &str, requests: u64) -> (Cause, CauseCount) {
 }
 
 fn deny(archive: &mut Archive, denials: impl IntoIterator<Item = (Cause, CauseCount)>, now: Minute) {
-    let news = News { denials: denials.into_iter().collect(), ..News::default() };
+    let news = NewDenials { denials: denials.into_iter().collect(), ..NewDenials::default() };
     archive.add(news, &ErasedNames::default(), now);
     archive.save(now).unwrap();
 }
@@ -98,7 +98,7 @@ fn an_erased_name_leaves_every_file_and_does_not_come_back_late() {
     let erasure = Erasure { customer: CustomerId::of("ada"), keys: vec!["user".into()], at: Micros::ZERO };
     let erased = ErasedNames::from_iter([&erasure]);
     archive.erase(&erased).unwrap();
-    archive.add(News { denials: vec![denial(1, "ada", 1)], ..News::default() }, &erased, later);
+    archive.add(NewDenials { denials: vec![denial(1, "ada", 1)], ..NewDenials::default() }, &erased, later);
     assert_eq!(names(&search(&archive, 1, later)), [("user=bob".into(), 2)]);
     assert_eq!(names(&search(&open(&folder), 1, later)), [("user=b…".into(), 2)]);
     assert_eq!(search(&archive, 1, later).totals, [((1, Reason::Shadow), [9, 7])]);
@@ -156,7 +156,7 @@ fn peak(limit: &str, window: i64) -> i64 {
             now,
         );
         archive.add(
-            News { peaks: peaks.take(), ..News::default() },
+            NewDenials { peaks: peaks.take(), ..NewDenials::default() },
             &ErasedNames::default(),
             Minute::at(now),
         );
