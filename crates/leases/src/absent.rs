@@ -22,17 +22,17 @@ pub(super) struct AbsentLevels {
     /// By policy id. Empty while the daemon does not know the store.
     by_policy: BTreeMap<u32, AbsentLevel>,
     /// The note in the store, or `None` until it is read.
-    noted: Option<Note>,
+    noted: Option<LevelsAfterChange>,
     /// The note that the store should hold. `None` until the daemon has caught up with the policies and read
     /// the stored note, which it must not erase before.
-    to_note: Option<Note>,
+    to_note: Option<LevelsAfterChange>,
     /// See [`upgraded_at`].
     upgraded_at: Micros,
 }
 
 /// The levels after each change that the pool still remembers, on the store's clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-struct Note {
+struct LevelsAfterChange {
     levels: Vec<(Option<InitialLevel>, ShareChange)>,
     /// For each of them: the region's part of the rate, and the level if that falls. 0.2.0 wrote none,
     /// because its levels held for any part.
@@ -68,7 +68,11 @@ impl AbsentLevels {
     pub(super) fn update(&mut self, pool: &Pool, me: RegionId, raft_time: Micros, store: &impl RegionStore) {
         let before = std::mem::take(&mut self.by_policy);
         let version = self.noted.as_ref().map_or(0, |noted| noted.version).max(pool.version());
-        let mut note = Note { upgraded_at: Some(self.upgraded_at), version, ..Note::default() };
+        let mut note = LevelsAfterChange {
+            upgraded_at: Some(self.upgraded_at),
+            version,
+            ..LevelsAfterChange::default()
+        };
         let (dataset_origin, now) = (store.dataset_origin(), store.now());
         // A restart may have lost changes, under which used buckets have expired early.
         let later = self.noted.as_ref().filter(|_| version > pool.version());
@@ -147,7 +151,7 @@ impl AbsentLevels {
 
     /// Call this when the store has lost its data.
     pub(super) fn clear_note(&mut self) {
-        (self.noted, self.upgraded_at) = (Some(Note::default()), Micros::ZERO);
+        (self.noted, self.upgraded_at) = (Some(LevelsAfterChange::default()), Micros::ZERO);
     }
 
     /// Reads the note of an earlier daemon, which the limiter waits for. Returns whether this call read it.
@@ -157,7 +161,7 @@ impl AbsentLevels {
         }
         match store.read_note().await {
             Ok(bytes) => {
-                let noted = self.noted.insert(Note::decode(&bytes).unwrap_or_default());
+                let noted = self.noted.insert(LevelsAfterChange::decode(&bytes).unwrap_or_default());
                 self.upgraded_at = noted.upgraded_at.unwrap_or_else(|| upgraded_at(store));
             }
             Err(error) => quorate_logging::debug!(%error, "what an earlier daemon noted cannot be read yet"),
@@ -189,7 +193,7 @@ impl AbsentLevels {
     }
 }
 
-impl Note {
+impl LevelsAfterChange {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (levels, rest) = postcard::take_from_bytes(bytes).ok()?;
         let ((if_moved, upgraded_at), rest) =
@@ -264,7 +268,7 @@ mod tests {
     }
 
     fn restarted(note: &[u8]) -> AbsentLevels {
-        AbsentLevels { noted: Note::decode(note), ..AbsentLevels::default() }
+        AbsentLevels { noted: LevelsAfterChange::decode(note), ..AbsentLevels::default() }
     }
 
     #[tokio::test]

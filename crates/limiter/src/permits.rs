@@ -9,7 +9,7 @@ use super::order::Order;
 use super::permit_token::{self, BucketPermits, HandleToken};
 use super::state::Core;
 use super::state::demand::RequestState;
-use super::state::unsent_permits::{Key, Note};
+use super::state::unsent_permits::{Key, UnsentPermit};
 use super::steps::demand;
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
@@ -35,7 +35,7 @@ pub(super) fn issue(core: &Core, id: PermitId, order: &Order<'_>) -> PermitHandl
     let mut is_uncounted = false;
     for line in order.lines.iter().filter(|line| order.is_store_down() && line.is_counted_later()) {
         if let (CountAction::Acquire(id), ChargeKind::Count(_, span)) = (line.action, line.kind) {
-            let note = Note::new(line.policy.id, line.cost(), true, clock::now() + span);
+            let note = UnsentPermit::new(line.policy.id, line.cost(), true, clock::now() + span);
             core.unsent_permits().insert((line.bucket(), id), note);
             is_uncounted = true;
         }
@@ -339,7 +339,7 @@ impl PermitUpdate {
         let Allowance { span, loss_span, .. } = self.charge.allowance;
         let until = clock::now() + if self.is_release() { span.max(loss_span) } else { span };
         core.unsent_permits()
-            .insert(self.key(), Note::new(self.policy, self.charge.cost, !self.is_release(), until));
+            .insert(self.key(), UnsentPermit::new(self.policy, self.charge.cost, !self.is_release(), until));
     }
 
     /// The lifetime after a successful renewal.

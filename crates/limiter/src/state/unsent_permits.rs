@@ -22,7 +22,7 @@ pub type Key = (BucketId, PermitId);
 
 /// Times are on the daemon's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Note {
+pub struct UnsentPermit {
     pub policy: u32,
     pub cost: Tokens,
     /// Whether the permit is held, and not released.
@@ -32,7 +32,7 @@ pub struct Note {
     repeat: Option<(Micros, Micros)>,
 }
 
-impl Note {
+impl UnsentPermit {
     pub fn new(policy: u32, cost: Tokens, is_held: bool, until: Micros) -> Self {
         Self { policy, cost, is_held, until, repeat: None }
     }
@@ -42,7 +42,7 @@ impl Note {
 pub struct UnsentPermits {
     /// Lets requests skip the lock.
     has_any: AtomicBool,
-    notes: Mutex<BTreeMap<Key, Note>>,
+    notes: Mutex<BTreeMap<Key, UnsentPermit>>,
     has_grown: Notify,
 }
 
@@ -62,7 +62,7 @@ impl UnsentPermits {
         self.has_any() && lock(&self.notes).contains_key(key)
     }
 
-    pub fn insert(&self, key: Key, note: Note) {
+    pub fn insert(&self, key: Key, note: UnsentPermit) {
         let mut notes = lock(&self.notes);
         if notes.len() < NOTES_MAX || notes.contains_key(&key) {
             notes.insert(key, note);
@@ -72,7 +72,7 @@ impl UnsentPermits {
     }
 
     /// Up to `count` notes of a bucket that the store has never had.
-    pub fn of_bucket(&self, bucket: BucketId, count: usize) -> Vec<(Key, Note)> {
+    pub fn of_bucket(&self, bucket: BucketId, count: usize) -> Vec<(Key, UnsentPermit)> {
         let notes = lock(&self.notes);
         let own = notes.range((bucket, PermitId([0; 16]))..=(bucket, PermitId([u8::MAX; 16])));
         own.filter(|(_, note)| note.repeat.is_none()).take(count).map(|(key, note)| (*key, *note)).collect()
@@ -80,7 +80,12 @@ impl UnsentPermits {
 
     /// Reads up to `count` notes `after` a key, and drops those that have ended. Returns those that are due,
     /// and the key to go on after unless these were the last.
-    pub fn page(&self, after: Option<Key>, count: usize, now: Micros) -> (Vec<(Key, Note)>, Option<Key>) {
+    pub fn page(
+        &self,
+        after: Option<Key>,
+        count: usize,
+        now: Micros,
+    ) -> (Vec<(Key, UnsentPermit)>, Option<Key>) {
         let mut notes = lock(&self.notes);
         let rest = notes.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
         let mut page: Vec<_> = rest.take(count).map(|(key, note)| (*key, *note)).collect();
@@ -94,7 +99,7 @@ impl UnsentPermits {
     }
 
     /// Call this when the store has had a note. One that has replaced it meanwhile stays.
-    pub fn sent(&self, key: Key, note: Note, now: Micros) {
+    pub fn sent(&self, key: Key, note: UnsentPermit, now: Micros) {
         let mut notes = lock(&self.notes);
         let Some(known) = notes.get_mut(&key).filter(|known| **known == note) else { return };
         let pause = note.repeat.map_or(REPEAT_AFTER, |(_, pause)| pause.mul_div(4, 1));
@@ -115,7 +120,7 @@ mod tests {
     fn a_release_replaces_a_hold_in_flight_and_is_repeated_until_the_permit_would_have_ended() {
         let (unsent, key) = (UnsentPermits::default(), (BucketId([1; 16]), PermitId([2; 16])));
         let [held, released] =
-            [true, false].map(|is| Note::new(0, Tokens::whole(1), is, Micros::seconds(10)));
+            [true, false].map(|is| UnsentPermit::new(0, Tokens::whole(1), is, Micros::seconds(10)));
         unsent.insert(key, held);
         unsent.insert(key, released);
         unsent.sent(key, held, Micros::ZERO);
