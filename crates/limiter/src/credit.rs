@@ -19,7 +19,7 @@ use super::charge::{ChargeRule, LineCharge, PayerState};
 use super::fallback::alone;
 use super::judge::{self, View};
 use super::line::{Line, Stored, Waited};
-use super::order::{Order, Outcome, Payers};
+use super::order::{Order, OrderOutcome, Payers};
 use super::state::Core;
 use super::state::resolved::UsedUp;
 use super::steps::{restart, sources};
@@ -324,7 +324,7 @@ pub async fn review(
             repeat_division(order, payers);
         } else if order.is_answered() && !views.is_empty() && is_check(&order.lines[payers.first]) {
             payers.quotas().for_each(|at| remember(order, views, at));
-            if order.outcome == Outcome::Admitted {
+            if order.outcome == OrderOutcome::Admitted {
                 continue;
             }
             let mut quotas = order.lines[payers.quotas()].iter();

@@ -11,7 +11,7 @@ use super::fallback::{deferred, store_down, unsent_permits};
 use super::fallback::{repayment, settled_before};
 use super::idempotency::Idempotency;
 use super::judge::View;
-use super::order::{Order, Outcome};
+use super::order::{Order, OrderOutcome};
 use super::policy::active::ActivePolicies;
 use super::receipt::{ActualCosts, Receipt, SettleError, Settlement};
 use super::retry_plan::{NextAttempt, RetryPlan};
@@ -259,7 +259,7 @@ impl<S: Store> Limiter<S> {
                 if redivide::has_dropped_refund(&order) {
                     Box::pin(redivide::pass_refunds_on(core, store, &mut order)).await;
                 }
-                if order.outcome == Outcome::Denied
+                if order.outcome == OrderOutcome::Denied
                     && Box::pin(self.move_excesses((&active, &order), findings, &mut deadline, &mut waited))
                         .await
                 {
@@ -295,12 +295,12 @@ impl<S: Store> Limiter<S> {
         let mut order = redivide::order_to_move(check, &excesses);
         *deadline = Some(findings.end_of_waits(check, *deadline));
         let taken = attempt::first(&self.core, &self.store, &mut order, *deadline).await;
-        if taken.is_ok() && order.outcome == Outcome::Denied {
+        if taken.is_ok() && order.outcome == OrderOutcome::Denied {
             // After a change of its limits nothing is moved, and the denial stands.
             let retry_plan = RetryPlan::new(&self.core, active, *deadline, false);
             let _ = self.pursue(retry_plan, &mut order, taken, waited).await;
         }
-        let has_moved = order.outcome == Outcome::Admitted;
+        let has_moved = order.outcome == OrderOutcome::Admitted;
         if has_moved {
             findings.note_moved(check, &excesses);
         }
@@ -337,7 +337,7 @@ impl<S: Store> Limiter<S> {
 
 /// Whether the store's first answer is the last word, and a glance at the pool will do for the verdict.
 fn is_plainly_admitted(core: &Core, order: &Order<'_>) -> bool {
-    order.outcome != Outcome::Denied && !order.lines.iter().any(|line| look::needs_more(core, line))
+    order.outcome != OrderOutcome::Denied && !order.lines.iter().any(|line| look::needs_more(core, line))
 }
 
 /// Builds the verdict, and notes it wherever it must be remembered.

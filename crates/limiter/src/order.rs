@@ -15,7 +15,7 @@ pub struct Order<'a> {
     pub lines: Vec<Line<'a>>,
     /// Makes the store take the lines only once.
     pub step: Option<Box<Step>>,
-    pub outcome: Outcome,
+    pub outcome: OrderOutcome,
     /// What the store has made of the step.
     pub receipt: Option<ReceiptOutcome>,
     /// The time of the store's last answer, on its clock.
@@ -63,7 +63,7 @@ impl std::ops::Deref for Step {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum OrderOutcome {
     /// The store has not been called. If no line has a limit, it need not be.
     Unasked,
     Admitted,
@@ -100,7 +100,7 @@ impl<'a> Order<'a> {
         Self {
             lines,
             step: None,
-            outcome: Outcome::Unasked,
+            outcome: OrderOutcome::Unasked,
             receipt: None,
             now: Micros::ZERO,
             used,
@@ -176,18 +176,18 @@ impl<'a> Order<'a> {
         if !taken.used.is_empty() && taken.receipt != Some(ReceiptOutcome::Absent) {
             self.lines.iter_mut().filter(|line| !line.is_limited()).for_each(Line::note_paid);
         }
-        self.outcome = if taken.allowed { Outcome::Admitted } else { Outcome::Denied };
+        self.outcome = if taken.allowed { OrderOutcome::Admitted } else { OrderOutcome::Denied };
         self.asking.iter_mut().for_each(|asking| asking.is_admitted |= taken.allowed);
         (self.receipt, self.now, self.used) = (taken.receipt.or(self.receipt), taken.now, taken.used);
     }
 
     /// Whether the lines have the answer of the region's store.
     pub fn is_answered(&self) -> bool {
-        matches!(self.outcome, Outcome::Admitted | Outcome::Denied | Outcome::DeniedForGood)
+        matches!(self.outcome, OrderOutcome::Admitted | OrderOutcome::Denied | OrderOutcome::DeniedForGood)
     }
 
     pub fn is_store_down(&self) -> bool {
-        matches!(self.outcome, Outcome::StoreDown(_))
+        matches!(self.outcome, OrderOutcome::StoreDown(_))
     }
 
     /// Whether a receipt made the store leave the charges out.

@@ -5,7 +5,7 @@ use super::fallback::{alone, debts, gateway, overshoot, recovery, shadow};
 use super::judge::View;
 use super::line::{TakeTerms, Waited};
 use super::look;
-use super::order::{Order, Outcome};
+use super::order::{Order, OrderOutcome};
 use super::policy::active::ActivePolicies;
 use super::state::Core;
 use super::state::recovery::SetAside;
@@ -150,7 +150,7 @@ impl<'c> RetryPlan<'c> {
         store: &impl Store,
         order: &mut Order<'_>,
     ) -> Option<NextAttempt<'c>> {
-        let (core, deadline, is_denied) = (self.core, self.deadline, order.outcome == Outcome::Denied);
+        let (core, deadline, is_denied) = (self.core, self.deadline, order.outcome == OrderOutcome::Denied);
         let retake = match remedy {
             Remedy::Recount => {
                 let terms = debts::recount(core, order).await?;
@@ -173,7 +173,7 @@ impl<'c> RetryPlan<'c> {
                 self.remedies.extend(matches!(retake, Retake::On(_)).then_some(remedy));
                 retake
             }
-            Remedy::Wait if order.outcome != Outcome::Admitted => {
+            Remedy::Wait if order.outcome != OrderOutcome::Admitted => {
                 self.look(order);
                 self.wait = Wait::begin(core, order, &self.views, deadline);
                 self.has_waited |= self.wait.is_some();

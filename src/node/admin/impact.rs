@@ -20,7 +20,7 @@ use quorate_quota::limit::{Algorithm, Limit};
 use quorate_quota::policy::{Mode, Policy, STANDBY_SUFFIX};
 use quorate_server::admin::ApplyError;
 use quorate_server::state::{Impact, StatusQuery};
-use replay::Outcome;
+use replay::ReplayOutcome;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -182,11 +182,12 @@ impl TenantData {
                 replay::outcome(&self.limit(policy, bucket), samples, used, window)
             };
             impact.tenants += 1;
-            impact.denied_before += u64::from(enforced.is_some_and(|old| outcome(old) == Outcome::Denied));
+            impact.denied_before +=
+                u64::from(enforced.is_some_and(|old| outcome(old) == ReplayOutcome::Denied));
             match outcome(new) {
-                Outcome::Fits => return,
-                Outcome::DeniedLater => impact.denied_later += 1,
-                Outcome::Denied => impact.denied += 1,
+                ReplayOutcome::Fits => return,
+                ReplayOutcome::DeniedLater => impact.denied_later += 1,
+                ReplayOutcome::Denied => impact.denied += 1,
             }
             if impact.examples.len() < EXAMPLES_MAX {
                 impact

@@ -17,7 +17,7 @@ use crate::charge::ChargeRule;
 use crate::judge::View;
 use crate::line::{Fallback, Line, Source, TakeTerms};
 use crate::look;
-use crate::order::{Order, Outcome};
+use crate::order::{Order, OrderOutcome};
 use crate::state::Core;
 use quorate_quota::amount::{Micros, Tokens};
 use std::time::Duration;
@@ -61,7 +61,7 @@ pub async fn recount(core: &Core, order: &Order<'_>) -> Option<Vec<TakeTerms>> {
         line.terms.has(Fallback::Pool) && line.stored().is_some_and(|got| got.level < line.overdraft())
     };
     let is_reading = order.lines.iter().all(|line| line.cost() == Tokens::ZERO);
-    if order.outcome != Outcome::Admitted
+    if order.outcome != OrderOutcome::Admitted
         || order.is_skipped()
         || !is_reading
         || !order.lines.iter().any(is_covered)

@@ -7,13 +7,13 @@
 use crate::charge::ChargeKind;
 use crate::judge::{self, View};
 use crate::line::{Line, Source, TakeTerms};
-use crate::order::{Order, Outcome};
+use crate::order::{Order, OrderOutcome};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::Overdraw;
 
 /// Whether [`terms`] may have any.
 pub fn applies(order: &Order<'_>) -> bool {
-    order.outcome == Outcome::Denied && order.denying().any(is_within_overdraft)
+    order.outcome == OrderOutcome::Denied && order.denying().any(is_within_overdraft)
 }
 
 /// The terms of each line, if one that denies would fit on them.

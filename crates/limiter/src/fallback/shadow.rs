@@ -9,7 +9,7 @@ use crate::charge::ChargeRule;
 use crate::judge::{self, View};
 use crate::line::{Fallback, Line, TakeTerms};
 use crate::look;
-use crate::order::{Order, Outcome};
+use crate::order::{Order, OrderOutcome};
 use crate::state::Core;
 use crate::steps::wait;
 use tokio::time::Instant;
@@ -54,7 +54,7 @@ pub fn terms(
         };
         // Only the store knows the permits that are held without a lease, so it answers a mere check too.
         let takes =
-            order.outcome == Outcome::Admitted && line.cost_to_take().is_positive() || line.is_permits();
+            order.outcome == OrderOutcome::Admitted && line.cost_to_take().is_positive() || line.is_permits();
         Some((index, if takes { terms } else { TakeTerms { waiver: Some(Fallback::Shadow), ..line.terms } }))
     };
     order.lines.iter().zip(views).enumerate().filter_map(one).collect()
@@ -64,8 +64,8 @@ pub fn terms(
 /// The request has passed, and its usage is counted.
 pub fn billing(order: &Order<'_>, views: &[View]) -> Vec<(usize, TakeTerms)> {
     let one = |(index, (line, view)): (usize, (&Line<'_>, &View))| {
-        let is_billed =
-            (line.counter.is_some() || line.policy.policy.is_prepaid()) && order.outcome == Outcome::Admitted;
+        let is_billed = (line.counter.is_some() || line.policy.policy.is_prepaid())
+            && order.outcome == OrderOutcome::Admitted;
         let level = line.stored().filter(|_| lacks_tokens(line) && is_billed)?.level - line.overdraft();
         let (cost, left) = (line.cost_to_take(), judge::funds_of(line, view).unspent());
         // Enforcement would have denied a cost above the limit for good, whatever corrections have left.

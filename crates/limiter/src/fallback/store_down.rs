@@ -3,7 +3,7 @@
 use super::deferred;
 use crate::charge::{ChargeRule, LineCharge};
 use crate::line::{Line, Source};
-use crate::order::{Order, Outcome};
+use crate::order::{Order, OrderOutcome};
 use crate::state::Core;
 use crate::steps::{sharing, sources, store_call};
 use quorate_quota::amount::Tokens;
@@ -60,7 +60,7 @@ async fn without_store(core: &Core, order: &mut Order<'_>, error: StoreError) {
 
 /// Leaves the order without an answer, and on terms that need no store.
 pub fn forget_answer(order: &mut Order<'_>, error: StoreError) {
-    (order.outcome, order.receipt, order.asking) = (Outcome::StoreDown(error), None, None);
+    (order.outcome, order.receipt, order.asking) = (OrderOutcome::StoreDown(error), None, None);
     order.used.clear();
     for line in &mut order.lines {
         // The store may hold the standing allotment already.

@@ -5,7 +5,7 @@ use super::view::View;
 use super::{bucket, permits, quota, sharing, slots, unpooled};
 use crate::charge::{ChargeKind, ChargeRule, PayerState};
 use crate::line::{Fallback, Line, Stored, Waited};
-use crate::order::{Order, Outcome};
+use crate::order::{Order, OrderOutcome};
 use quorate_quota::amount::Tokens;
 use quorate_quota::policy::OnStoreFailure;
 use quorate_quota::verdict::{LimitVerdict, Reason};
@@ -147,7 +147,9 @@ fn is_solvent(order: &Order<'_>, line: &Line<'_>, funds: &Funds) -> Option<bool>
     let is_report = line.rule == ChargeRule::Reported;
     match funds.here + funds.sure >= line.least_to_pass() {
         true => is_report.then_some(true),
-        false => (line.policy.is_sole && (is_report || order.outcome != Outcome::Admitted)).then_some(false),
+        false => {
+            (line.policy.is_sole && (is_report || order.outcome != OrderOutcome::Admitted)).then_some(false)
+        }
     }
 }
 
@@ -168,7 +170,7 @@ fn not_refunded(order: &Order<'_>, line: &Line<'_>, stored: &Stored, view: &View
         return 0;
     }
     let is_taken =
-        order.outcome == Outcome::Admitted || order.is_answered() && line.rule != ChargeRule::Fitting;
+        order.outcome == OrderOutcome::Admitted || order.is_answered() && line.rule != ChargeRule::Fitting;
     let excess = if is_taken && !order.is_skipped() { line.excess_refund } else { Tokens::ZERO };
     let overflow = (stored.overflow + excess).min(-line.cost());
     if !overflow.is_positive() {

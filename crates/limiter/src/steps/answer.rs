@@ -5,7 +5,7 @@ use crate::charge::{ChargeKind, ChargeRule};
 use crate::judge::{self, View};
 use crate::line::Fallback;
 use crate::look;
-use crate::order::{Order, Outcome};
+use crate::order::{Order, OrderOutcome};
 use crate::state::Core;
 use quorate_quota::verdict::{LimitVerdict, Verdict};
 use quorate_store::StoreError;
@@ -56,7 +56,9 @@ pub fn verdict(
             verdict.limits.iter_mut().zip(&order.lines).filter(|(_, line)| line.rule == ChargeRule::Fitting);
         unpaid.flat_map(|(limit, _)| &mut limit.payment).for_each(|payment| payment.paid = 0);
     }
-    debug_assert!(!verdict.allowed || !matches!(order.outcome, Outcome::Denied | Outcome::DeniedForGood));
-    verdict.is_uncertain = order.outcome == Outcome::StoreDown(StoreError::Unknown);
+    debug_assert!(
+        !verdict.allowed || !matches!(order.outcome, OrderOutcome::Denied | OrderOutcome::DeniedForGood)
+    );
+    verdict.is_uncertain = order.outcome == OrderOutcome::StoreDown(StoreError::Unknown);
     verdict
 }

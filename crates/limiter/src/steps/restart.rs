@@ -10,7 +10,7 @@ use crate::charge::ChargeRule;
 use crate::judge::View;
 use crate::line::Line;
 use crate::look;
-use crate::order::{Order, Outcome};
+use crate::order::{Order, OrderOutcome};
 use crate::policy::active::ActivePolicies;
 use crate::state::Core;
 use quorate_pool::Reach;
@@ -67,11 +67,11 @@ fn is_denied_below_pool(line: &Line<'_>, view: &View) -> bool {
 
 fn has_taken_nothing(order: &Order<'_>) -> bool {
     match order.outcome {
-        Outcome::Denied | Outcome::DeniedForGood => {
+        OrderOutcome::Denied | OrderOutcome::DeniedForGood => {
             order.lines.iter().all(|line| line.rule == ChargeRule::Fitting)
         }
         // A receipt would make the next attempt look like a retry.
-        Outcome::Admitted => {
+        OrderOutcome::Admitted => {
             order.step.is_none() && order.lines.iter().all(|line| line.cost() == Tokens::ZERO)
         }
         _ => false,

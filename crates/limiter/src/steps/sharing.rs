@@ -3,7 +3,7 @@
 use crate::charge::{ChargeKind, ChargeRule, LineCharge};
 use crate::fair_share::{FairShare, KeptBack, Paused, SharingState};
 use crate::line::{Line, Source, TakeTerms};
-use crate::order::{Order, Outcome};
+use crate::order::{Order, OrderOutcome};
 use crate::state::Core;
 use crate::state::meter;
 use crate::state::shares::Counts;
@@ -133,7 +133,7 @@ pub fn after_take(core: &Core, order: &mut Order<'_>) {
     };
     let is_admitted = !is_repeat
         && if is_stored {
-            order.outcome == Outcome::Admitted
+            order.outcome == OrderOutcome::Admitted
         } else {
             !order.limited().any(denies_without_store)
         };

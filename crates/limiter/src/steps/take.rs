@@ -3,7 +3,7 @@
 use super::{demand, sharing, store_call};
 use crate::charge::{ChargeKind, ChargeRule, LineCharge};
 use crate::line::{Fallback, Line, Source, TakeTerms};
-use crate::order::{Order, Outcome};
+use crate::order::{Order, OrderOutcome};
 use crate::policy::active::{ActivePolicies, ActivePolicy};
 use crate::state::Core;
 use crate::state::denials::Lookup;
@@ -109,7 +109,7 @@ pub async fn again<S: Store>(
     if quietly(core, store, order, retake).await? {
         order.lines.iter_mut().for_each(|line| demand::track_if_low(core, line));
         for (line, was_fitting) in order.lines.iter().zip(was_fitting) {
-            note_level(core, line, order, order.outcome == Outcome::Admitted && was_fitting);
+            note_level(core, line, order, order.outcome == OrderOutcome::Admitted && was_fitting);
         }
     }
     Ok(())
@@ -167,7 +167,9 @@ pub async fn quietly<S: Store>(
         Err(error) if overdraws => return Err(error),
         // The lease cannot arrive either, which is no reason to deny under `allow_and_count`.
         Err(_) if order.is_served_without_store() => return Err(StoreError::Unknown),
-        Ok(None) | Err(_) if order.outcome == Outcome::Denied => order.outcome = Outcome::DeniedForGood,
+        Ok(None) | Err(_) if order.outcome == OrderOutcome::Denied => {
+            order.outcome = OrderOutcome::DeniedForGood
+        }
         Ok(None) | Err(_) => {}
     }
     if order.is_shared {
@@ -178,7 +180,7 @@ pub async fn quietly<S: Store>(
 
 /// The first attempt has counted these lines' usage. A request that is denied holds no permits.
 async fn apart<S: Store>(core: &Core, store: &S, order: &mut Order<'_>, chosen: Vec<(usize, TakeTerms)>) {
-    let (active, is_admitted) = (core.active(), order.outcome == Outcome::Admitted);
+    let (active, is_admitted) = (core.active(), order.outcome == OrderOutcome::Admitted);
     let alone = |&(index, terms): &(usize, TakeTerms)| {
         let line = rebind(&order.lines[index], terms, &active)?;
         let action = if is_admitted { line.action } else { CountAction::Count };
@@ -201,7 +203,7 @@ fn note_level(core: &Core, line: &Line<'_>, order: &Order<'_>, is_late: bool) {
     let Some((demand, stored)) = line.demand.as_ref().zip(line.stored()) else { return };
     let owing = [Fallback::Alone, Fallback::Recovery, Fallback::Shadow, Fallback::Billing];
     let is_overdrawn =
-        matches!(line.terms.source, Source::Overdraft(_)) && order.outcome == Outcome::Admitted;
+        matches!(line.terms.source, Source::Overdraft(_)) && order.outcome == OrderOutcome::Admitted;
     if is_late || is_overdrawn || owing.into_iter().any(|why| line.terms.has(why)) {
         if line.cost().is_positive() {
             demand.mark_used();

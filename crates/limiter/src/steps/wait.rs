@@ -5,7 +5,7 @@ use crate::charge::ChargeKind;
 use crate::judge::{self, View};
 use crate::line::{Line, TakeTerms, Waited};
 use crate::look;
-use crate::order::{Order, Outcome};
+use crate::order::{Order, OrderOutcome};
 use crate::state::Core;
 use crate::state::demand::{Queue, RequestState, WaitGuard};
 use quorate_quota::amount::{Micros, Tokens};
@@ -117,7 +117,7 @@ impl<'c> Wait<'c> {
     /// Waits until another attempt may pass, no lease is coming, or the time is up. Returns whether to make
     /// one.
     pub async fn pause(&mut self, core: &Core, order: &mut Order<'_>) -> bool {
-        if order.outcome != Outcome::Denied || self.ending.is_some() {
+        if order.outcome != OrderOutcome::Denied || self.ending.is_some() {
             return false;
         }
         // A flood that one limit denies must not draw the tokens of the others into this region.
@@ -209,7 +209,7 @@ impl<'c> Wait<'c> {
     ///
     /// If the request must start again, returns until when it may wait then.
     pub fn end(self, core: &Core, order: &mut Order<'_>, names: &mut Vec<BucketId>) -> Option<Instant> {
-        let is_admitted = order.outcome == Outcome::Admitted;
+        let is_admitted = order.outcome == OrderOutcome::Admitted;
         let outcome =
             self.ending.unwrap_or(if is_admitted { WaitOutcome::Granted } else { WaitOutcome::Denied });
         self.span.record("outcome", outcome.name());
@@ -221,7 +221,7 @@ impl<'c> Wait<'c> {
         if has_lasted && order.denying().any(|line| is_member_silent(core, line)) {
             core.faults().note_slowness();
         }
-        let is_cut_short = outcome == WaitOutcome::TimedOut || order.outcome == Outcome::DeniedForGood;
+        let is_cut_short = outcome == WaitOutcome::TimedOut || order.outcome == OrderOutcome::DeniedForGood;
         let is_stopped = order.denying().any(|line| !line.may_wait());
         let had_rivals = decided(order) != self.decided_before;
         for line in order.lines.iter_mut().filter(|line| line.denies()) {

@@ -21,7 +21,7 @@ use quorate_limiter::Decide;
 use quorate_limiter::calls::{Buckets, Operation, ReceiptWanted};
 use quorate_quota::verdict::Header;
 use quorate_telemetry::trace;
-use schedule::Outcome;
+use schedule::CallOutcome;
 use schemars::{JsonSchema, Schema};
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
@@ -137,13 +137,13 @@ impl<D: Decide> Endpoints<D> {
         };
         let outcomes = schedule::run(&buckets, stall, began + self.timeout, start).await;
         let answers = Vec::from_iter(outcomes.into_iter().map(|outcome| match outcome {
-            Outcome::Done(Ok(answer)) => answer,
-            Outcome::Done(Err(problem)) => {
+            CallOutcome::Done(Ok(answer)) => answer,
+            CallOutcome::Done(Err(problem)) => {
                 self.count_refusal(&problem, began);
                 problem_json(&problem)
             }
-            Outcome::Stalled => problem_json(&stalled()),
-            Outcome::TimedOut => problem_json(&self.timed_out()),
+            CallOutcome::Stalled => problem_json(&stalled()),
+            CallOutcome::TimedOut => problem_json(&self.timed_out()),
         }));
         Ok(json(Response::default(), [br#"{"answers":["#, &answers.join(&b',')[..], b"]}"].concat()))
     }

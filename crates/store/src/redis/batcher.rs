@@ -39,10 +39,10 @@ pub(super) struct Job {
 /// The task that waits for a request's answer.
 pub(super) struct Waiter {
     pub(super) send_by: Instant,
-    pub(super) reply: oneshot::Sender<Outcome<Taken>>,
+    pub(super) reply: oneshot::Sender<BatchOutcome<Taken>>,
 }
 
-type Outcome<T> = Result<T, StoreError>;
+type BatchOutcome<T> = Result<T, StoreError>;
 /// The answers of `take.lua` and `take_counts.lua`.
 /// `None` for a script that had no requests.
 type Outcomes = [Option<Result<Answered, Failure>>; 2];
@@ -198,7 +198,7 @@ fn fail(waiters: Vec<Waiter>, error: StoreError) {
 }
 
 impl Waiter {
-    fn answer(self, outcome: Outcome<Taken>) {
+    fn answer(self, outcome: BatchOutcome<Taken>) {
         // The receiver may have been cancelled.
         let _ = self.reply.send(outcome);
     }

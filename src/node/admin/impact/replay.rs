@@ -13,7 +13,7 @@ const PACE_SAMPLES_MIN: usize = 3;
 const PACE_TIME_MIN: Micros = Micros::seconds(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum ReplayOutcome {
     Fits,
     /// The demand has fitted so far, but comes faster than the limit allows.
     DeniedLater,
@@ -27,7 +27,7 @@ pub fn outcome(
     samples: &[Sample],
     used: Option<u64>,
     window: impl Fn(Micros) -> Option<Window>,
-) -> Outcome {
+) -> ReplayOutcome {
     let (is_denied, amount, seconds) = match limit {
         Limit::TokenBucket(bucket) => (empties(bucket, samples), bucket.amount, bucket.per.seconds()),
         Limit::Quota(quota) => {
@@ -38,12 +38,12 @@ pub fn outcome(
             let is_used_up = used.is_some_and(|used| used >= quota.quota);
             (is_used_up || most > quota.tokens(), quota.quota, quota.per.seconds())
         }
-        Limit::Concurrent(_) | Limit::Unlimited | Limit::Exempt => return Outcome::Fits,
+        Limit::Concurrent(_) | Limit::Unlimited | Limit::Exempt => return ReplayOutcome::Fits,
     };
     match () {
-        () if is_denied => Outcome::Denied,
-        () if outpaces(samples, amount, seconds) => Outcome::DeniedLater,
-        () => Outcome::Fits,
+        () if is_denied => ReplayOutcome::Denied,
+        () if outpaces(samples, amount, seconds) => ReplayOutcome::DeniedLater,
+        () => ReplayOutcome::Fits,
     }
 }
 
@@ -92,14 +92,14 @@ fn outpaces(samples: &[Sample], amount: u64, seconds: i64) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::Outcome::{Denied, DeniedLater, Fits};
+    use super::ReplayOutcome::{Denied, DeniedLater, Fits};
     use super::*;
     use quorate_quota::limit::{Period, Quota, Unit};
 
     const MINUTE: Period = Period::Calendar(Unit::Minute);
 
     /// The outcome of these tokens in each of the last seconds. A minute began 30.5 s ago.
-    fn of(limit: &Limit, each_second: &[i64], used: Option<u64>) -> Outcome {
+    fn of(limit: &Limit, each_second: &[i64], used: Option<u64>) -> ReplayOutcome {
         let sample = |(tokens, age): (&i64, i64)| Sample {
             age: Micros::seconds(age),
             span: Micros::seconds(1),

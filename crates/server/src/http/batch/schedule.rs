@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout_at};
 const RUNNING_MAX: usize = 128;
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Outcome<T> {
+pub enum CallOutcome<T> {
     Done(T),
     /// It was dropped, so that the others could be answered. It has charged nothing.
     Stalled,
@@ -34,7 +34,7 @@ pub async fn run<F: Future>(
     stall: Option<Duration>,
     deadline: Instant,
     start: impl Fn(usize) -> F,
-) -> Vec<Outcome<F::Output>> {
+) -> Vec<CallOutcome<F::Output>> {
     let (mut queue, mut running) = (Queue::new(buckets), FuturesUnordered::new());
     let mut results = Vec::from_iter(buckets.iter().map(|_| None));
     let (waits, mut has_result) = (UnchargedWaits::default(), false);
@@ -55,8 +55,8 @@ pub async fn run<F: Future>(
             Ok(None) | Err(_) => break until < deadline,
         }
     };
-    let missing = || if has_stalled { Outcome::Stalled } else { Outcome::TimedOut };
-    results.into_iter().map(|result| result.map_or_else(missing, Outcome::Done)).collect()
+    let missing = || if has_stalled { CallOutcome::Stalled } else { CallOutcome::TimedOut };
+    results.into_iter().map(|result| result.map_or_else(missing, CallOutcome::Done)).collect()
 }
 
 /// The calls that have not started, by their indices.
@@ -97,7 +97,7 @@ impl Queue {
 
 #[cfg(test)]
 mod tests {
-    use super::Outcome::{Done, Stalled, TimedOut};
+    use super::CallOutcome::{Done, Stalled, TimedOut};
     use super::*;
     use quorate_limiter::uncharged::UnchargedWait;
     use quorate_quota::bucket::BucketId;
@@ -106,7 +106,7 @@ mod tests {
 
     /// Each call has a letter for each bucket, `?` if it waits uncharged, and the milliseconds that it
     /// takes. Returns when each call has ended, and when the batch has.
-    async fn ends(stall: Option<Duration>, calls: &[(&str, u64)]) -> (Vec<Outcome<u128>>, u128) {
+    async fn ends(stall: Option<Duration>, calls: &[(&str, u64)]) -> (Vec<CallOutcome<u128>>, u128) {
         let named = |text: &str| {
             text.bytes().filter(u8::is_ascii_alphabetic).map(|name| BucketId([name; 16])).collect()
         };
