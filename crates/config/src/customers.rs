@@ -2,7 +2,7 @@
 
 mod scheduled;
 
-pub use scheduled::{Intent, Outlook, Reader, has_dates, settings_to_json};
+pub use scheduled::{Intent, Reader, TermsAndSchedule, has_dates, settings_to_json};
 
 use super::decode::{self, ValueError};
 use super::error::{did_you_mean, excerpt};

@@ -25,8 +25,8 @@ mod debts;
 mod denials;
 mod estimate;
 mod exchange;
-mod outlook;
 mod permits;
+mod planner_input;
 mod prepaid;
 mod quota;
 mod rate;
@@ -41,7 +41,7 @@ use classes::Classes;
 use denials::{Denials, Retry};
 use estimate::DemandEstimate;
 use exchange::Exchange;
-use outlook::{Advice, Outlook};
+use planner_input::{Advice, PlannerInput};
 use quorate_pool::{DemandMix, LastRequest, LeaseRecord, Op, ShareSample};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{Liveness, Part};
@@ -192,7 +192,7 @@ impl Borrower {
         Decision { low_water: decision.low_water + kept_back, ..decision }
     }
 
-    /// See [`Outlook::kept_back`].
+    /// See [`PlannerInput::kept_back`].
     fn decide(&mut self, s: &BorrowerInput<'_>, kept_back: Tokens) -> Decision {
         let largest_cost = self.demand.largest().max(s.queued_max).max(s.scale().one());
         let with_retry = self.with_retry(s);
@@ -202,7 +202,7 @@ impl Borrower {
         let demand = shared.unwrap_or_else(|| self.demand.rate(s.now));
         self.exchange.expire(s.now);
         self.refunds.confirm(s.pool.record(s.bucket, s.region), s.pool.raft_time());
-        let outlook = Outlook {
+        let outlook = PlannerInput {
             s: &with_retry,
             exchange: &self.exchange,
             demand,
@@ -286,7 +286,7 @@ impl Borrower {
         let forget = self.last_use() + FORGET_AFTER + Micros(1);
         // No event tells that a refund was lost on its way, or what waiting requests have spent.
         let is_open = !self.refunds.is_empty() || s.waiting().is_positive();
-        let later = is_open.then_some(s.now + outlook::REPORT_WITHIN);
+        let later = is_open.then_some(s.now + planner_input::REPORT_WITHIN);
         let retry = self.retry(s.now).filter(|_| s.kind == LeaseKind::Quota).map(denials::Retry::until);
         let times =
             [due, poll, later, retry, advice.again_at, self.exchange.timeout_at()].into_iter().flatten();

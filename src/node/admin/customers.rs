@@ -12,7 +12,7 @@ use crate::node::status::denials;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use quorate_config::ValueError;
-use quorate_config::customers::{FieldError, Intent, Outlook, Reader, has_dates, to_json};
+use quorate_config::customers::{FieldError, Intent, Reader, TermsAndSchedule, has_dates, to_json};
 use quorate_config::error::excerpt;
 use quorate_pool::{
     AllScheduled, CUSTOMERS_MAX, CustomerChange, CustomerRefusal, Op, PolicyOutcome, SetCustomers,
@@ -98,10 +98,13 @@ impl<'a> CustomerCatalog<'a> {
         Some((known, known.terms.as_ref()?))
     }
 
-    fn outlook(&self, name: &str) -> Option<(u64, Outlook)> {
+    fn outlook(&self, name: &str) -> Option<(u64, TermsAndSchedule)> {
         let (known, terms) = self.find(name)?;
         let scheduled = self.scheduled.of(CustomerId::of(name)).map(|noted| noted.scheduled.clone());
-        Some((known.revision, Outlook { terms: terms.clone(), scheduled: scheduled.unwrap_or_default() }))
+        Some((
+            known.revision,
+            TermsAndSchedule { terms: terms.clone(), scheduled: scheduled.unwrap_or_default() },
+        ))
     }
 
     /// What `edits` ask for.
@@ -195,8 +198,8 @@ impl Planned {
         &mut self,
         name: String,
         (revision, is_blind): (u64, bool),
-        before: Option<Outlook>,
-        next: Option<Outlook>,
+        before: Option<TermsAndSchedule>,
+        next: Option<TermsAndSchedule>,
     ) {
         *match before {
             None => &mut self.counts.added,

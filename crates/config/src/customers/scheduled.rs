@@ -14,7 +14,7 @@ const ENTRY_FIELDS: &[&str] = &["at", "until", "set", "before", "period_end", "i
 
 /// A customer's terms, and what is to come.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Outlook {
+pub struct TermsAndSchedule {
     pub terms: CustomerTerms,
     pub scheduled: Scheduled,
 }
@@ -35,7 +35,7 @@ pub enum Intent {
 pub struct Reader<'a> {
     pub name: &'a str,
     /// `None` if it is not registered.
-    pub before: Option<&'a Outlook>,
+    pub before: Option<&'a TermsAndSchedule>,
     pub catalogue: &'a Catalogue,
     /// The cluster time.
     pub now: Micros,
@@ -54,7 +54,12 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// The first fault.
-    pub fn read(&self, base: CustomerTerms, fields: &Value, intent: Intent) -> Result<Outlook, FieldError> {
+    pub fn read(
+        &self,
+        base: CustomerTerms,
+        fields: &Value,
+        intent: Intent,
+    ) -> Result<TermsAndSchedule, FieldError> {
         let mut undated = fields.clone();
         undated
             .as_object_mut()
@@ -130,7 +135,7 @@ impl Reader<'_> {
 
     /// The customer of a row with `scheduled`, whose other `fields` make the terms `shown`. The changes whose
     /// time has passed since the row was saved are made.
-    fn imported(&self, fields: &Value, shown: &CustomerTerms) -> Result<Outlook, FieldError> {
+    fn imported(&self, fields: &Value, shown: &CustomerTerms) -> Result<TermsAndSchedule, FieldError> {
         let entries = fields["scheduled"].as_array().filter(|entries| entries.len() <= SCHEDULED_MAX);
         let entries = entries.ok_or_else(|| {
             let problem = format!("is no list of up to {SCHEDULED_MAX} changes");
@@ -149,7 +154,7 @@ impl Reader<'_> {
         let mut scheduled = Scheduled::of(changes, &mut terms);
         while scheduled.step(&mut terms, self.now).is_some() {}
         self.before.into_iter().for_each(|before| scheduled.recognize(&before.scheduled));
-        Ok(Outlook { terms, scheduled })
+        Ok(TermsAndSchedule { terms, scheduled })
     }
 
     /// An entry of `scheduled`, and what it hides.
@@ -160,7 +165,7 @@ impl Reader<'_> {
             return Err(fault(&[other], "is no field of a scheduled change", example));
         }
         // A limit that is scheduled already may outlive its policy, like one that is in force.
-        let known = self.before.map(Outlook::with_all_limits);
+        let known = self.before.map(TermsAndSchedule::with_all_limits);
         let settings = |key: &str| {
             let Some(fields) = entry.get(key).filter(|fields| !fields.is_null()) else {
                 return Ok(Vec::new());
@@ -179,7 +184,7 @@ impl Reader<'_> {
     }
 }
 
-impl Outlook {
+impl TermsAndSchedule {
     /// Its terms with every own limit that it has or will get.
     fn with_all_limits(&self) -> CustomerTerms {
         let settings = self.scheduled.changes().iter().flat_map(|change| &change.settings);

@@ -7,7 +7,7 @@
 //! A region reports how many of its permits are in use. If it has no callers, other regions count the
 //! rest as remaining. Otherwise they only wait for those before they deny.
 
-use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN};
+use super::planner_input::{Advice, IDLE_AFTER, PlannerInput, REPORT_WITHIN};
 use super::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::PermitsView;
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -23,7 +23,7 @@ const POLL_EVERY: Micros = Micros::seconds(1);
 
 /// One evaluation of a bucket.
 struct Planner<'a> {
-    o: &'a Outlook<'a>,
+    o: &'a PlannerInput<'a>,
     view: PermitsView,
     held: Tokens,
     /// The permits that are not in use, reserve included.
@@ -33,7 +33,7 @@ struct Planner<'a> {
     low: Tokens,
 }
 
-pub(super) fn advise(o: &Outlook<'_>) -> Advice {
+pub(super) fn advise(o: &PlannerInput<'_>) -> Advice {
     let s = o.s;
     let Some(p) = Planner::new(o) else { return Advice::default() };
     let is_starved = s.queued > p.left;
@@ -50,7 +50,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
 }
 
 impl<'a> Planner<'a> {
-    fn new(o: &'a Outlook<'a>) -> Option<Self> {
+    fn new(o: &'a PlannerInput<'a>) -> Option<Self> {
         let s = o.s;
         let view = s.pool.permits(s.policy, s.bucket, s.raft_time(), s.region)?;
         let most = s.pool.whole(s.policy, s.bucket)?.percent(SPARE_PERCENT).max(o.largest_cost);

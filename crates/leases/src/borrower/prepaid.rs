@@ -10,7 +10,7 @@
 //! | is cut off | returns nothing |
 //! | is idle | keeps its stock, so that a rare caller does not wait |
 
-use super::outlook::{Advice, IDLE_AFTER, Outlook};
+use super::planner_input::{Advice, IDLE_AFTER, PlannerInput};
 use super::report::Report;
 use super::types::{LeaseCeiling, LeasePlan};
 use quorate_pool::QuotaView;
@@ -32,7 +32,7 @@ const LOW_PERCENT: i64 = 70;
 
 /// One evaluation of a bucket.
 struct Planner<'a> {
-    o: &'a Outlook<'a>,
+    o: &'a PlannerInput<'a>,
     view: QuotaView,
     is_active: bool,
     /// The level below which the region asks for more.
@@ -44,7 +44,7 @@ struct Planner<'a> {
 }
 
 /// The most that a region holds of this `balance`.
-fn most_of(o: &Outlook<'_>, balance: Tokens) -> Tokens {
+fn most_of(o: &PlannerInput<'_>, balance: Tokens) -> Tokens {
     let few = o.largest_charge.mul_div(FEW_REQUESTS, 1);
     let is_sole = o.s.pool.cluster().has_one_holder() && balance.is_positive();
     let few = if is_sole { few } else { few.min(balance.percent(SHARED_PERCENT)) };
@@ -57,7 +57,7 @@ pub(crate) fn is_overstocked(view: &QuotaView) -> bool {
     view.is_prepaid && view.unspent_here > (view.left + view.unspent_here).percent(CREDIT_HELD_PERCENT)
 }
 
-pub(super) fn advise(o: &Outlook<'_>, view: QuotaView) -> Advice {
+pub(super) fn advise(o: &PlannerInput<'_>, view: QuotaView) -> Advice {
     let p = Planner::new(o, view);
     let rules = [Planner::serve, Planner::give, Planner::fill, Planner::report];
     let again_at = p.timer().again_at();
@@ -72,7 +72,7 @@ pub(super) fn advise(o: &Outlook<'_>, view: QuotaView) -> Advice {
 }
 
 impl<'a> Planner<'a> {
-    fn new(o: &'a Outlook<'a>, view: QuotaView) -> Self {
+    fn new(o: &'a PlannerInput<'a>, view: QuotaView) -> Self {
         let s = o.s;
         let is_active = s.queued.is_positive() || s.now < o.last_demand + IDLE_AFTER;
         let is_wanted_elsewhere =

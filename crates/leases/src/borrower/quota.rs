@@ -8,7 +8,7 @@
 //! Other regions count on what the region's record shows beyond its reserve. So in a long window it reports
 //! its level once that has fallen by more than the reserve, or has risen.
 
-use super::outlook::{Advice, IDLE_AFTER, Outlook};
+use super::planner_input::{Advice, IDLE_AFTER, PlannerInput};
 use super::report::Report;
 use super::types::{LeaseCeiling, LeasePlan};
 use super::{debts, prepaid};
@@ -29,7 +29,7 @@ const SCARCE_REQUESTS: i64 = 8;
 
 /// One evaluation of a bucket. Amounts include the reserve.
 struct Planner<'a> {
-    o: &'a Outlook<'a>,
+    o: &'a PlannerInput<'a>,
     view: QuotaView,
     is_active: bool,
     /// No other region uses this short window. The region takes half of the pool at a time, and keeps it.
@@ -43,7 +43,7 @@ struct Planner<'a> {
     most: Tokens,
 }
 
-pub(super) fn advise(o: &Outlook<'_>) -> Advice {
+pub(super) fn advise(o: &PlannerInput<'_>) -> Advice {
     let s = o.s;
     let Some(view) =
         s.pool.quota_in_reach((s.policy, s.bucket, KnownCapacity::only(s.window)), s.raft_time(), s.region)
@@ -77,7 +77,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
 }
 
 impl<'a> Planner<'a> {
-    fn new(o: &'a Outlook<'a>, view: QuotaView) -> Option<Self> {
+    fn new(o: &'a PlannerInput<'a>, view: QuotaView) -> Option<Self> {
         let s = o.s;
         let quota = s.pool.whole(s.policy, s.bucket)?;
         let is_active = s.queued.is_positive() || s.now < o.last_demand + IDLE_AFTER;

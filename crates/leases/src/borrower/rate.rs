@@ -25,7 +25,7 @@ mod sole;
 mod turns;
 
 use super::debts;
-use super::outlook::{Advice, IDLE_AFTER, Outlook, SERVED_WITHIN, fitted};
+use super::planner_input::{Advice, IDLE_AFTER, PlannerInput, SERVED_WITHIN, fitted};
 use super::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::{DemandMix, RateView, RegionDemand, TargetStock, TurnsView, goes_by_rate};
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -75,7 +75,7 @@ const GRACE: Micros = Micros::seconds(1);
 
 /// One evaluation of a bucket.
 struct Planner<'a> {
-    o: &'a Outlook<'a>,
+    o: &'a PlannerInput<'a>,
     view: RateView,
     /// `None` unless other regions use the bucket.
     turns: Option<TurnsView>,
@@ -104,7 +104,7 @@ struct Planner<'a> {
     is_beyond_share: bool,
 }
 
-pub(super) fn advise(o: &Outlook<'_>) -> Advice {
+pub(super) fn advise(o: &PlannerInput<'_>) -> Advice {
     let Some(p) = Planner::new(o) else { return Advice::default() };
     let (wanted, turn) = (p.plan().map(|plan| LeasePlan { weight: p.weight, ..plan }), p.turn());
     let plan = wanted.and_then(|plan| p.sparing_kept(plan));
@@ -149,7 +149,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
 }
 
 impl<'a> Planner<'a> {
-    fn new(o: &'a Outlook<'a>) -> Option<Self> {
+    fn new(o: &'a PlannerInput<'a>) -> Option<Self> {
         let s = o.s;
         let division = s.pool.division_of(s.policy, s.bucket)?;
         let view_of = |rate, mix: Option<&DemandMix>| {

@@ -1,17 +1,17 @@
 //! When a region tells the pool the level of a quota's bucket, although it neither asks nor returns.
 
 use super::debts;
-use super::outlook::{Outlook, REPORT_WITHIN};
+use super::planner_input::{PlannerInput, REPORT_WITHIN};
 use quorate_quota::amount::Micros;
 
 pub(super) struct Report<'a> {
-    o: &'a Outlook<'a>,
+    o: &'a PlannerInput<'a>,
     /// `None` while the pool knows the level.
     at: Option<Micros>,
 }
 
 impl<'a> Report<'a> {
-    pub(super) fn new(o: &'a Outlook<'a>, is_level_untold: bool) -> Self {
+    pub(super) fn new(o: &'a PlannerInput<'a>, is_level_untold: bool) -> Self {
         Self { o, at: is_level_untold.then(|| o.exchange.requested_at() + REPORT_WITHIN) }
     }
 

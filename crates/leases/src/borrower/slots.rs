@@ -14,7 +14,7 @@
 //! | has had only a few requests, and none for a short window | returns its lease |
 //! | is idle | keeps its stock |
 
-use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN, SERVED_WITHIN, fitted};
+use super::planner_input::{Advice, IDLE_AFTER, PlannerInput, REPORT_WITHIN, SERVED_WITHIN, fitted};
 use super::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::SlotView;
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -38,13 +38,13 @@ const LAST_LOOK: Micros = Micros::seconds(55);
 
 /// One evaluation of a bucket.
 struct Planner<'a> {
-    o: &'a Outlook<'a>,
+    o: &'a PlannerInput<'a>,
     view: SlotView,
     /// The free slots to have.
     stock: Tokens,
 }
 
-pub(super) fn advise(o: &Outlook<'_>) -> Advice {
+pub(super) fn advise(o: &PlannerInput<'_>) -> Advice {
     let Some(p) = Planner::new(o) else { return Advice::default() };
     let rules = [
         Planner::fit,
@@ -85,7 +85,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
 }
 
 impl<'a> Planner<'a> {
-    fn new(o: &'a Outlook<'a>) -> Option<Self> {
+    fn new(o: &'a PlannerInput<'a>) -> Option<Self> {
         let s = o.s;
         let view = s.pool.slots(s.policy, s.bucket, s.raft_time(), s.region)?;
         let half = view.whole.percent(50);
@@ -116,7 +116,7 @@ impl<'a> Planner<'a> {
         self.view.has_turn && o.s.level >= o.largest_cost && o.s.level < o.requests(2) && o.chore.is_none()
     }
 
-    /// [`Outlook::denial_times`], for as long as the last denied caller may still retry.
+    /// [`PlannerInput::denial_times`], for as long as the last denied caller may still retry.
     fn recent_denials(&self) -> Option<(Micros, Micros)> {
         let back_within = self.view.window.percent(RETRY_WINDOW_PERCENT) + RETRY_SLACK;
         self.o.denial_times.filter(|(_, last)| self.o.s.now <= *last + back_within)

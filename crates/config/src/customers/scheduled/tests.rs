@@ -17,7 +17,12 @@ fn day(number: u8) -> String {
 }
 
 /// A customer's `fields` are read on this day, and the new changes get their ids.
-fn read_on(number: u8, before: &Outlook, fields: &Value, intent: Intent) -> Result<Outlook, FieldError> {
+fn read_on(
+    number: u8,
+    before: &TermsAndSchedule,
+    fields: &Value,
+    intent: Intent,
+) -> Result<TermsAndSchedule, FieldError> {
     let policies = crate::policies::parse("p.yaml".as_ref(), POLICIES, None).unwrap();
     let (catalogue, now) = (&Catalogue::of(&policies), time(&day(number)).unwrap());
     let period_end = &|terms: &CustomerTerms, wall| {
@@ -41,13 +46,13 @@ fn fields((quota, at, until): Dated) -> Value {
 }
 
 /// A customer with an own limit of 1, after these changes on the first day.
-fn after(changes: &[Dated]) -> Outlook {
+fn after(changes: &[Dated]) -> TermsAndSchedule {
     let make = |before, change: &Dated| read_on(1, &before, &fields(*change), Intent::Patch).unwrap();
-    [(1, 0, 0)].iter().chain(changes).fold(Outlook::default(), make)
+    [(1, 0, 0)].iter().chain(changes).fold(TermsAndSchedule::default(), make)
 }
 
 /// Its limit on each of the first eight days, as digits.
-fn days(Outlook { mut terms, mut scheduled }: Outlook) -> String {
+fn days(TermsAndSchedule { mut terms, mut scheduled }: TermsAndSchedule) -> String {
     let limit_on = |number| {
         while scheduled.step(&mut terms, time(&day(number)).unwrap()).is_some() {}
         let [(_, Amount::Quota(quota))] = terms.limits[..] else { panic!("{terms:?}") };
@@ -115,10 +120,10 @@ fn a_saved_row_brings_its_changes_and_makes_those_that_have_passed() {
     let scheduled = json!([{ "until": day(4), "set": five, "before": one }, { "at": day(6), "set": nine }]);
     let (row, customer) =
         (json!({ "limits": five["limits"], "scheduled": scheduled }), after(&[(5, 0, 4), (9, 6, 0)]));
-    for before in [&customer, &Outlook::default()] {
+    for before in [&customer, &TermsAndSchedule::default()] {
         assert_eq!(read_on(1, before, &row, Intent::Import).unwrap(), customer);
     }
-    assert_eq!(days(read_on(5, &Outlook::default(), &row, Intent::Import).unwrap()), "11111999");
+    assert_eq!(days(read_on(5, &TermsAndSchedule::default(), &row, Intent::Import).unwrap()), "11111999");
     assert_eq!(read_on(1, &customer, &row, Intent::Patch).unwrap(), customer, "an answer that is sent back");
 }
 
@@ -129,7 +134,7 @@ fn dates_and_periods_are_in_the_policies_zone() {
         (json!({ "plan": "pro", "at": "period-end" }), "2041-03-31T22:00:00Z"),
         (json!({ "anchor": "2041-01-17", "until": "period-end" }), "2041-03-16T23:00:00Z"),
     ] {
-        let next = read_on(2, &Outlook::default(), &fields, Intent::Patch).unwrap();
+        let next = read_on(2, &TermsAndSchedule::default(), &fields, Intent::Patch).unwrap();
         assert_eq!(next.scheduled.due(), time(due).ok(), "{fields}");
     }
 }

@@ -5,7 +5,7 @@
 //! half empty, and gives back to a little less when that is nearly full.
 
 use super::{Planner, REPORT_EVERY};
-use crate::borrower::outlook::IDLE_AFTER;
+use crate::borrower::planner_input::IDLE_AFTER;
 use crate::borrower::types::LeasePlan;
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
 

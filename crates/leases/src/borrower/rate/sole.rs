@@ -7,7 +7,7 @@
 //! | it is idle, and has far more than its stock | returns full burst, and no rate |
 
 use super::{FILL_MAX, Planner, REST_PERCENT};
-use crate::borrower::outlook::IDLE_AFTER;
+use crate::borrower::planner_input::IDLE_AFTER;
 use crate::borrower::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::TargetStock;
 use quorate_quota::amount::{Micros, Rate, Tokens};

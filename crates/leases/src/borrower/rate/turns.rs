@@ -8,7 +8,7 @@
 //! | without a turn, while others take them | keeps only what they can spare |
 
 use super::{Planner, ROOM_PERCENT};
-use crate::borrower::outlook::IDLE_AFTER;
+use crate::borrower::planner_input::IDLE_AFTER;
 use crate::borrower::types::LeasePlan;
 use quorate_pool::{Turn, TurnBooking, TurnsView};
 use quorate_quota::amount::{Micros, Rate, Tokens};

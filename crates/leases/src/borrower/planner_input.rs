@@ -24,7 +24,7 @@ const IDLE_PERCENT: i64 = 2;
 const IDLE_REQUESTS: i64 = 2;
 
 /// A planner's input.
-pub(super) struct Outlook<'a> {
+pub(super) struct PlannerInput<'a> {
     pub(super) s: &'a BorrowerInput<'a>,
     pub(super) exchange: &'a Exchange,
     pub(super) demand: Rate,
@@ -85,7 +85,7 @@ pub(super) struct Advice {
     pub(super) again_at: Option<Micros>,
 }
 
-impl Outlook<'_> {
+impl PlannerInput<'_> {
     /// A plan that keeps `hold`, reports `demand`, and asks for nothing.
     pub(super) fn plan(&self, hold: LeaseCeiling, demand: Rate) -> LeasePlan {
         LeasePlan { demand, waiting: self.s.waiting(), ..LeasePlan::holding(hold, self.largest_cost) }
