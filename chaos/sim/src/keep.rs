@@ -12,7 +12,7 @@ use super::violation::Violation;
 use super::world::World;
 use quorate_pool::{Failovers, MemberPhase, Pool};
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::Part;
+use quorate_quota::bucket::RateAndBurst;
 use quorate_quota::lease_times::KEPT_IN_POOL;
 use std::sync::atomic::Ordering;
 
@@ -26,7 +26,7 @@ const HOUR_PERCENT: i64 = 1;
 struct Promise<'w> {
     region: &'w Region,
     target: &'w Target,
-    kept: Part,
+    kept: RateAndBurst,
 }
 
 pub async fn check_kept_parts(world: &World) -> Option<Violation> {
@@ -111,8 +111,8 @@ impl<'w> Promise<'w> {
     }
 }
 
-fn stored(region: &Region, target: &Target) -> Option<Part> {
+fn stored(region: &Region, target: &Target) -> Option<RateAndBurst> {
     let (shape, initial) = region.reserve(&target.policy)?;
     let (rate, burst) = region.store.lease(target.bucket, shape, initial.into());
-    Some(Part { rate, burst })
+    Some(RateAndBurst { rate, burst })
 }

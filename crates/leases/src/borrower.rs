@@ -44,7 +44,7 @@ use exchange::Exchange;
 use planner_input::{Advice, PlannerInput};
 use quorate_pool::{DemandMix, LastRequest, LeaseRecord, Op, ShareSample};
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::bucket::{Liveness, Part};
+use quorate_quota::bucket::{Liveness, RateAndBurst};
 
 pub(super) use prepaid::is_overstocked;
 use refunds::Refunds;
@@ -117,7 +117,7 @@ impl Borrower {
 
     /// Takes on a lease that an earlier borrower has left, unless this one has asked for its own. A timed one
     /// ends at about `until`. The pool still counts at `most` this much of it.
-    pub fn adopt(&mut self, record: &LeaseRecord, most: Part, until: Micros) {
+    pub fn adopt(&mut self, record: &LeaseRecord, most: RateAndBurst, until: Micros) {
         if !self.exchange.has_asked() {
             self.requests = u8::MAX;
         }

@@ -29,14 +29,14 @@ pub(super) struct Advance {
     /// That of its first count, without the quotas whose windows are closed.
     pub(super) label: AdvanceLabel,
     /// The smallest sizes first.
-    parts: Vec<Part>,
+    parts: Vec<AdvancePart>,
     /// One of its windows is closed, so no count changes it any more.
     pub(super) is_carried: bool,
 }
 
 /// What credit has paid while each quota had one size. All are in whole tokens, and in the label's order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Part {
+struct AdvancePart {
     sizes: Vec<i64>,
     /// What corrections had added to the quotas when credit last paid.
     corrected: Vec<i64>,
@@ -44,7 +44,7 @@ struct Part {
     repaid: i64,
 }
 
-impl Part {
+impl AdvancePart {
     fn owed(&self) -> i64 {
         self.totals.iter().fold(self.repaid.saturating_neg(), |sum, (_, total)| sum.saturating_add(*total))
     }
@@ -78,7 +78,7 @@ impl Repayment {
 
 impl Advance {
     pub(super) fn owed(&self) -> i64 {
-        self.parts.iter().map(Part::owed).fold(0, i64::saturating_add)
+        self.parts.iter().map(AdvancePart::owed).fold(0, i64::saturating_add)
     }
 
     /// What quotas with these `fills` should repay now, if at `most` so much can move either way.
@@ -86,7 +86,7 @@ impl Advance {
         let owed = self.owed();
         if owed < 0 {
             let mut left = self.overpaid().min(most).saturating_neg();
-            let undone = |part: &Part| {
+            let undone = |part: &AdvancePart| {
                 let tokens = part.owed().max(left).min(0);
                 left = left.saturating_sub(tokens);
                 tokens
@@ -94,7 +94,7 @@ impl Advance {
             return Repayment(self.parts.iter().map(undone).collect());
         }
         let mut moved = 0_i64;
-        let repaid = |part: &Part| {
+        let repaid = |part: &AdvancePart| {
             let tokens = part.room(fills).min(owed).min(most).saturating_sub(moved).min(part.owed()).max(0);
             moved = moved.saturating_add(tokens);
             tokens
@@ -178,7 +178,10 @@ impl Advances {
         if let (Err(at), true) =
             (parts.binary_search_by(|part| part.sizes.cmp(&sizes)), parts.len() < PARTS_MAX)
         {
-            parts.insert(at, Part { sizes: sizes.clone(), corrected: corrected.clone(), ..Part::default() });
+            parts.insert(
+                at,
+                AdvancePart { sizes: sizes.clone(), corrected: corrected.clone(), ..AdvancePart::default() },
+            );
         }
         let Some(part) = parts.iter_mut().find(|part| part.sizes == sizes) else { return };
         if has_paid {
@@ -204,7 +207,7 @@ impl Advances {
             all.iter().zip(open).filter(|(_, is_open)| **is_open).map(|(of, _)| of.clone()).collect()
         }
         self.change(id, |advance| {
-            let carried = advance.parts.iter().zip(&due.0).map(|(part, tokens)| Part {
+            let carried = advance.parts.iter().zip(&due.0).map(|(part, tokens)| AdvancePart {
                 sizes: kept(&part.sizes, open),
                 corrected: kept(&part.corrected, open),
                 totals: vec![(REPAID, *tokens)],

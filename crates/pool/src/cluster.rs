@@ -11,7 +11,7 @@ use super::members::{Member, MemberPhase, Members};
 use super::record::{LeaseRecord, REQUEST_AGE_MAX};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
-use quorate_quota::bucket::{Liveness, Part};
+use quorate_quota::bucket::{Liveness, RateAndBurst};
 use quorate_quota::policy::{Division, Policy, RegionName};
 use serde::{Deserialize, Serialize};
 
@@ -263,12 +263,12 @@ impl Cluster {
 
     /// What the record's region can still renew or return of its lease.
     #[must_use]
-    pub fn held(&self, record: &LeaseRecord) -> Part {
+    pub fn held(&self, record: &LeaseRecord) -> RateAndBurst {
         match record.stays_in().map(|incarnation| self.liveness.fate(record.region, incarnation)) {
             Some(IncarnationFate::Live) => record.held(),
             Some(IncarnationFate::Kept) => record.kept,
             None if record.expires > self.raft_time && !record.is_allotment() => record.held(),
-            Some(IncarnationFate::Ended { .. }) | None => Part::NONE,
+            Some(IncarnationFate::Ended { .. }) | None => RateAndBurst::NONE,
         }
     }
 

@@ -22,7 +22,7 @@ pub use recovery::{DescribeDataset, Gaps, GiveBack, OfferDataset, Recounted, Set
 use super::demand_mix::DemandMix;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::bucket::{BucketId, Forecast, Incarnation, Part};
+use quorate_quota::bucket::{BucketId, Forecast, Incarnation, RateAndBurst};
 use quorate_quota::customers::{CustomerId, Scheduled};
 use quorate_quota::pauses::Pause;
 use quorate_quota::policy::{Policy, RegionName};
@@ -462,9 +462,9 @@ pub struct SlotRequest {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseRetention {
     /// The store has shrunk its kept part to this before the region sent the request.
-    pub own: Part,
+    pub own: RateAndBurst,
     /// Advisory: the most that all regions together should keep.
-    pub all: Part,
+    pub all: RateAndBurst,
 }
 
 /// The turn that a region asks for.

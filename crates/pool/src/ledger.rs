@@ -9,7 +9,7 @@ use super::entry::{EXPLAINS_LACKS, KEEPS_BOOKS, LeaseRequest, RegionId};
 use super::record::{LeaseRecord, LeaseTenure, OrphanedLease, RegionNeed};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Level, Micros, Rate, Tokens};
-use quorate_quota::bucket::Part;
+use quorate_quota::bucket::RateAndBurst;
 use serde::{Deserialize, Deserializer, Serialize};
 use smallvec::SmallVec;
 
@@ -177,7 +177,7 @@ impl Ledger {
         let continues = same_epoch || record.epoch >= sender.since || planted(Bug::LeaseResumedAfterLoss);
         let mut expires = if record.state.live && continues { record.expires } else { now };
         if !continues && record.state.live {
-            record.orphan_beyond(Part::NONE, record.expires);
+            record.orphan_beyond(RateAndBurst::NONE, record.expires);
             record.end();
         }
         if capacity.feature_level >= EXPLAINS_LACKS
@@ -225,7 +225,7 @@ impl Ledger {
     }
 
     /// Raises the kept part of the region's lease, as far as the others leave some of `all`.
-    pub(super) fn keep(&mut self, region: RegionId, all: Part) {
+    pub(super) fn keep(&mut self, region: RegionId, all: RateAndBurst) {
         let others = self.records.iter().filter(|record| record.region != region);
         let keepable = others.fold(all, |left, other| left.less(other.kept));
         if let Some(record) = self.record_mut(region) {

@@ -18,7 +18,7 @@ use super::entry::{RegionId, SERVES_THROUGH_FAULTS};
 use super::liveness::IncarnationFate;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
-use quorate_quota::bucket::{Incarnation, Lease, LeaseEnd, Part};
+use quorate_quota::bucket::{Incarnation, Lease, LeaseEnd, RateAndBurst};
 use quorate_quota::lease_times::CATCH_UP_MAX;
 use serde::{Deserialize, Serialize};
 
@@ -43,7 +43,7 @@ pub struct LeaseRecord {
     pub rate: Rate,
     /// Liability: the most that the region may hold once its incarnation has ended. At most `burst` and
     /// `rate`. It falls only to what a prepare step has left in the store.
-    pub kept: Part,
+    pub kept: RateAndBurst,
     /// [`Self::timed_offer`] or [`Self::stated_balance`], by the `tenure`. Snapshots have one number for
     /// both.
     pub(super) offer_or_balance: Tokens,
@@ -296,8 +296,8 @@ impl LeaseRecord {
 
     /// The leased rate and burst, without orphans.
     #[must_use]
-    pub fn held(&self) -> Part {
-        Part { rate: self.rate, burst: self.burst }
+    pub fn held(&self) -> RateAndBurst {
+        RateAndBurst { rate: self.rate, burst: self.burst }
     }
 
     /// Gives a fixed end to what does not outlast the lease's incarnation, once that is over. Idempotent.
@@ -315,12 +315,12 @@ impl LeaseRecord {
                 // Unread tokens go with the burst that they came in. Beside the kept part they would pass
                 // for a refund, and be granted again.
                 self.granted = (self.granted - (self.burst - kept.burst)).or_zero();
-                let halved = Part { rate: self.rate.percent(50), burst: self.burst.percent(50) };
+                let halved = RateAndBurst { rate: self.rate.percent(50), burst: self.burst.percent(50) };
                 self.orphan_beyond(if planted(Bug::HalvedAtEachLapse) { halved } else { kept }, until);
                 return;
             }
             IncarnationFate::Ended { kept_until } if kept.is_any() && !planted(Bug::KeptOrphansEndEarly) => {
-                self.orphan_beyond(Part::NONE, until);
+                self.orphan_beyond(RateAndBurst::NONE, until);
                 self.extra.orphan_or_new().keep(kept, kept_until);
             }
             _ => {}
@@ -366,7 +366,7 @@ impl LeaseRecord {
     }
 
     /// Leaves the region `rest`, and counts the remainder of the lease `until` a Raft time.
-    pub(super) fn orphan_beyond(&mut self, rest: Part, until: Micros) {
+    pub(super) fn orphan_beyond(&mut self, rest: RateAndBurst, until: Micros) {
         let orphaned = self.held().less(rest);
         // An empty lease must not extend an earlier orphaned lease.
         if orphaned.is_any() {

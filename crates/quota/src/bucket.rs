@@ -33,7 +33,7 @@ pub use forecast::Forecast;
 pub use history::{History, STEPS_MAX, Step};
 pub use id::BucketId;
 pub use lease::{Incarnation, Lease, LeaseEnd, Liveness, SESSIONS_PER_NODE, ShrinkTarget, Shrunk};
-pub use part::Part;
+pub use part::RateAndBurst;
 pub use shape::{CapacityMoves, EXACT_MAX, KEEP_MARGIN, KEEP_MAX, Refill, ReserveShape};
 pub use slots::{SlotExpiry, SlotOutcome};
 pub use slowdown::Slowdowns;

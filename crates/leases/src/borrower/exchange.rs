@@ -11,7 +11,7 @@ use quorate_pool::{
     LeaseRecord, LeaseRequest, LeaseTenure, Op, RateRequest, RateTerms, SlotRequest, WindowLeaseRequest,
 };
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
-use quorate_quota::bucket::{Lease, LeaseEnd, Liveness, Part};
+use quorate_quota::bucket::{Lease, LeaseEnd, Liveness, RateAndBurst};
 use quorate_quota::lease_times::LEASE_MAX;
 
 /// The least time between two lease requests, unless callers wait for the second.
@@ -68,7 +68,7 @@ struct Sent {
     has_returned: bool,
     /// The largest kept part that this request, and the unanswered requests before it, have left in the
     /// store.
-    kept: Part,
+    kept: RateAndBurst,
     /// The request certainly never takes effect.
     is_void: bool,
 }
@@ -117,7 +117,7 @@ impl Exchange {
         *self = Self { seq: new.seq.max(self.seq), read: self.read, ..new };
     }
 
-    pub(super) fn adopt(&mut self, record: &LeaseRecord, most: Part, until: Micros) {
+    pub(super) fn adopt(&mut self, record: &LeaseRecord, most: RateAndBurst, until: Micros) {
         if self.sent.is_none() {
             let timed = record.stays_in().is_none().then_some(until);
             let (rate, burst) = record.offer();
@@ -374,7 +374,7 @@ impl Exchange {
 
     fn note_request(&mut self, plan: &LeasePlan, returns: bool, context: &RequestContext) {
         let unanswered = self.sent.filter(|_| self.is_in_flight);
-        let kept = context.keeping.own.at_most(unanswered.map_or(Part::ALL, |sent| sent.kept));
+        let kept = context.keeping.own.at_most(unanswered.map_or(RateAndBurst::ALL, |sent| sent.kept));
         let age = context.now - self.requested_at;
         if self.in_flight().is_some() && age >= self.timeout {
             self.timeout = (self.timeout + self.timeout).min(TIMEOUT_MAX);

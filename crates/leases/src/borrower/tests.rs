@@ -7,7 +7,7 @@ use super::{Borrower, BorrowerInput, LeaseCeiling, LeaseKind, LeasePlan, Prepare
 use quorate_fixtures::cluster::{A, B, BUCKET, apply, limit, live_cluster_of, rate_ops, request, set};
 use quorate_pool::{FEATURE_LEVEL, LeaseRequest, LeaseRetention, Op, Pool, ResetBucket, SetBucket, Stamp};
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::bucket::{Part, ShrinkTarget};
+use quorate_quota::bucket::{RateAndBurst, ShrinkTarget};
 use quorate_quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
 use quorate_quota::policy::{OnPartition, Policy, Share};
 
@@ -16,7 +16,7 @@ struct Region {
     borrower: Borrower,
     store: PreparedBucket,
     /// The largest kept part.
-    kept: Part,
+    kept: RateAndBurst,
     is_cut_off: bool,
 }
 
@@ -58,7 +58,7 @@ impl Region {
             Policy { limit: limit_per, on_partition: Some(OnPartition::Reserve), ..limit(100, 100, 0) };
         let pool = live_cluster_of(vec![policy], FEATURE_LEVEL, Micros::seconds(1_800_000_000));
         let (borrower, store) = (Borrower::new(pool.raft_time()), PreparedBucket::default());
-        Self { borrower, pool, store, kept: Part::NONE, is_cut_off: false }
+        Self { borrower, pool, store, kept: RateAndBurst::NONE, is_cut_off: false }
     }
 
     /// The plan after this many milliseconds.
@@ -175,11 +175,11 @@ fn a_region_asks_for_a_denied_caller_once_it_may_ask_again() {
 }
 
 /// Other regions have taken all the burst that may be kept, but not all the rate.
-const RATE_ALONE: Part = Part { rate: Rate(100), burst: Tokens::ZERO };
+const RATE_ALONE: RateAndBurst = RateAndBurst { rate: Rate(100), burst: Tokens::ZERO };
 
 #[test]
 fn a_region_that_is_cut_off_returns_nothing_of_a_kept_rate() {
-    let shrinks = [Part::NONE, RATE_ALONE].map(|kept| {
+    let shrinks = [RateAndBurst::NONE, RATE_ALONE].map(|kept| {
         let mut region = Region { kept, ..Region::refilling_per(Unit::Day) };
         region.lease(10, Caller::Waits(30));
         assert_eq!(region.pool.lease(BUCKET, A).unwrap().kept, kept);
@@ -193,7 +193,7 @@ fn a_region_that_is_cut_off_returns_nothing_of_a_kept_rate() {
 
 #[test]
 fn a_kept_lease_shrinks_to_a_lowered_limit_although_the_last_request_was_refused() {
-    let kept = Part { burst: Tokens::whole(30), ..RATE_ALONE };
+    let kept = RateAndBurst { burst: Tokens::whole(30), ..RATE_ALONE };
     let mut region = Region { kept, ..Region::refilling_per(Unit::Second) };
     let plan = region.plan(10, Caller::Waits(30)).expect("a plan");
     region.send(&plan);
@@ -208,8 +208,8 @@ fn a_kept_lease_shrinks_to_a_lowered_limit_although_the_last_request_was_refused
 
 #[test]
 fn a_lost_request_is_repeated_if_it_has_lowered_a_kept_part() {
-    let whole = Part { burst: Tokens::whole(1), ..RATE_ALONE };
-    let repeats = [whole, RATE_ALONE, Part { rate: Rate(1), ..whole }].map(|lowered| {
+    let whole = RateAndBurst { burst: Tokens::whole(1), ..RATE_ALONE };
+    let repeats = [whole, RATE_ALONE, RateAndBurst { rate: Rate(1), ..whole }].map(|lowered| {
         let mut region = Region { kept: whole, ..Region::refilling_per(Unit::Minute) };
         let plan = region.plan(10, Caller::Waits(1)).expect("a plan");
         region.send(&plan);

@@ -17,7 +17,7 @@ use crate::entry::{
 use crate::ledger::{Breach, Ledger, Sender};
 use crate::record::{LeaseFlags, LeaseRecord, LeaseTenure, RegionNeed, Shortage};
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::bucket::{Incarnation, Part};
+use quorate_quota::bucket::{Incarnation, RateAndBurst};
 
 /// A claim counts for this long. A region that is silent for longer may be partitioned, and would keep what
 /// it gets until its liveness lapses.
@@ -122,7 +122,7 @@ pub(crate) fn take_back(ledger: &mut Ledger, request: &LeaseRequest, since: u64)
     };
     (record.epoch, record.seq, record.push) = (request.epoch, request.seq, 0);
     (record.burst, record.rate, record.offer_or_balance, record.offer_rate) = Default::default();
-    record.kept = Part::NONE;
+    record.kept = RateAndBurst::NONE;
     (record.granted, record.demand, record.need) = Default::default();
     record.extra.set_mix(None);
     true

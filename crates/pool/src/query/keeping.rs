@@ -8,7 +8,7 @@ use crate::Pool;
 use crate::entry::{LeaseRetention, RegionId, SAFE_DEFAULTS};
 use crate::members::MemberPhase;
 use quorate_quota::amount::Tokens;
-use quorate_quota::bucket::{BucketId, Part};
+use quorate_quota::bucket::{BucketId, RateAndBurst};
 use quorate_quota::policy::{KEPT_PERCENT, OnPartition, Policy};
 use shares::Share;
 
@@ -38,7 +38,7 @@ impl Pool {
         let Some(burst) = self.share_beside_short_region((policy, bucket), me, all.burst) else {
             return LeaseRetention { own: room, all };
         };
-        let own = room.at_most(Part { rate: all.rate.mul_div(burst.0, all.burst.0), burst });
+        let own = room.at_most(RateAndBurst { rate: all.rate.mul_div(burst.0, all.burst.0), burst });
         // The pool would raise the part again by whatever is left of `all`.
         LeaseRetention { own, all: all.less(room.less(own)) }
     }
@@ -100,14 +100,20 @@ impl Pool {
         policy.in_partition() == OnPartition::Keep && (policy.on_partition.is_some() || has_default())
     }
 
-    fn kept_by_all(&self, policy: u32, bucket: BucketId, me: RegionId, failovers: Failovers) -> Option<Part> {
+    fn kept_by_all(
+        &self,
+        policy: u32,
+        bucket: BucketId,
+        me: RegionId,
+        failovers: Failovers,
+    ) -> Option<RateAndBurst> {
         if self.cluster.members.phase(me) != MemberPhase::Active {
             return None;
         }
         let slot = self.limits.policies.slot(policy).filter(|slot| slot.leases_stay())?;
         let percent = self.kept_percent(slot.policy()?, failovers)?;
         let (rate, burst) = self.capacity(policy, bucket, self.cluster.raft_time)?.settled();
-        Some(Part { rate: rate.or_zero().percent(percent), burst: burst.or_zero().percent(percent) })
+        Some(RateAndBurst { rate: rate.or_zero().percent(percent), burst: burst.or_zero().percent(percent) })
     }
 
     /// The part of a bucket's pool that all regions together keep, if any.

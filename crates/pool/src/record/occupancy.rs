@@ -13,7 +13,7 @@ use crate::capacity::PoolCapacity;
 use crate::liveness::IncarnationFate;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{Forecast, Part};
+use quorate_quota::bucket::{Forecast, RateAndBurst};
 use serde::{Deserialize, Serialize};
 
 /// A region reports sooner than this what became of the slots that requests waited for.
@@ -119,7 +119,7 @@ impl LeaseRecord {
         }
         let Some((lease, kept)) = slots.free_from() else { return };
         if kept.is_some_and(|end| end <= now) {
-            self.kept = Part::NONE;
+            self.kept = RateAndBurst::NONE;
         }
         if lease <= now {
             self.burst = self.kept.burst;
@@ -137,7 +137,7 @@ impl LeaseRecord {
         debug_assert!(slots.ended.is_some() || !self.holds_any(), "new data ends the incarnation");
         let (lease, kept) = slots.free_from().filter(|_| self.holds_any()).unwrap_or_default();
         let orphan = self.extra.orphan_or_new();
-        orphan.add(Part { burst, ..Part::NONE }, lease.max(slots.forecast.end()));
+        orphan.add(RateAndBurst { burst, ..RateAndBurst::NONE }, lease.max(slots.forecast.end()));
         if let Some(until) = kept.filter(|_| self.kept.is_any()) {
             orphan.keep(self.kept, until);
         }

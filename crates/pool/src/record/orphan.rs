@@ -1,7 +1,7 @@
 //! What a store may still use of a lease that its region can no longer return.
 
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::bucket::Part;
+use quorate_quota::bucket::RateAndBurst;
 use quorate_quota::lease_times::CATCH_UP_MAX;
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +15,7 @@ pub struct OrphanedLease {
     pub until: Micros,
     /// The part of it that lasts longer, and its expiry. Only a record's newest encoding has this.
     #[serde(skip)]
-    pub(super) kept: Option<(Part, Micros)>,
+    pub(super) kept: Option<(RateAndBurst, Micros)>,
 }
 
 impl OrphanedLease {
@@ -34,21 +34,21 @@ impl OrphanedLease {
         self.is_trace().then(|| self.until - CATCH_UP_MAX)
     }
 
-    pub(super) fn add(&mut self, lease: Part, until: Micros) {
+    pub(super) fn add(&mut self, lease: RateAndBurst, until: Micros) {
         self.until = if self.is_trace() { until } else { self.until.max(until) };
         self.burst += lease.burst;
         self.rate += lease.rate;
     }
 
     /// Lets a part of what was [added](Self::add) last `until` a later time.
-    pub(super) fn keep(&mut self, more: Part, until: Micros) {
+    pub(super) fn keep(&mut self, more: RateAndBurst, until: Micros) {
         let (kept, kept_until) = self.kept.unwrap_or_default();
         self.kept = Some((kept.plus(more), kept_until.max(until)));
     }
 
     /// What is left after [`Self::until`].
     pub(crate) fn rest(&self) -> Option<Self> {
-        self.kept.map(|(Part { rate, burst }, until)| Self { burst, rate, until, kept: None })
+        self.kept.map(|(RateAndBurst { rate, burst }, until)| Self { burst, rate, until, kept: None })
     }
 
     pub(crate) fn end_by(&mut self, end: Micros) {

@@ -3,7 +3,7 @@
 use super::{CountedReserve, LeaseRecord, LeaseTenure, Occupancy, OrphanedLease, RecordExtension};
 use crate::demand_mix::DemandMix;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{EXACT_MAX, Incarnation, Part};
+use quorate_quota::bucket::{EXACT_MAX, Incarnation, RateAndBurst};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The length of an allotment.
@@ -16,13 +16,25 @@ enum Tail {
     Orphan(OrphanedLease),
     Stays(Option<OrphanedLease>, Incarnation),
     /// With the kept parts of the orphaned lease and of the lease.
-    Keeps(Option<OrphanedLease>, Option<Incarnation>, Option<(Part, Micros)>, Part),
+    Keeps(Option<OrphanedLease>, Option<Incarnation>, Option<(RateAndBurst, Micros)>, RateAndBurst),
     /// With the reserve that an allotment's balance includes.
     Allots(Option<OrphanedLease>, Tokens),
     /// Like `Keeps`, with the occupied slots of a sliding limit.
-    Slides(Option<OrphanedLease>, Option<Incarnation>, Option<(Part, Micros)>, Part, Box<Occupancy>),
+    Slides(
+        Option<OrphanedLease>,
+        Option<Incarnation>,
+        Option<(RateAndBurst, Micros)>,
+        RateAndBurst,
+        Box<Occupancy>,
+    ),
     /// Like `Keeps`, with the mix of a shared bucket.
-    Shares(Option<OrphanedLease>, Option<Incarnation>, Option<(Part, Micros)>, Part, DemandMix),
+    Shares(
+        Option<OrphanedLease>,
+        Option<Incarnation>,
+        Option<(RateAndBurst, Micros)>,
+        RateAndBurst,
+        DemandMix,
+    ),
 }
 
 impl Serialize for LeaseRecord {
@@ -63,11 +75,11 @@ impl<'de> Deserialize<'de> for LeaseRecord {
         };
         let (tenure, orphan, kept) = match tail {
             Tail::Allots(orphan, reserve) => {
-                (LeaseTenure::Allotment(CountedReserve::of(reserve)), orphan, Part::NONE)
+                (LeaseTenure::Allotment(CountedReserve::of(reserve)), orphan, RateAndBurst::NONE)
             }
-            Tail::Plain => (timed, None, Part::NONE),
-            Tail::Orphan(orphan) => (timed, Some(orphan), Part::NONE),
-            Tail::Stays(orphan, incarnation) => (LeaseTenure::Stays(incarnation), orphan, Part::NONE),
+            Tail::Plain => (timed, None, RateAndBurst::NONE),
+            Tail::Orphan(orphan) => (timed, Some(orphan), RateAndBurst::NONE),
+            Tail::Stays(orphan, incarnation) => (LeaseTenure::Stays(incarnation), orphan, RateAndBurst::NONE),
             Tail::Keeps(orphan, incarnation, of_orphan, kept)
             | Tail::Slides(orphan, incarnation, of_orphan, kept, _)
             | Tail::Shares(orphan, incarnation, of_orphan, kept, _) => {

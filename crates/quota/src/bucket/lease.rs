@@ -10,7 +10,7 @@
 //! The bucket tracks its net allotment: all tokens allotted minus all returned. The region and the pool
 //! exchange only that total, so a lost message loses no tokens.
 
-use super::part::Part;
+use super::part::RateAndBurst;
 use crate::amount::{Micros, Rate, Tokens};
 use serde::{Deserialize, Serialize};
 use std::num::NonZeroU32;
@@ -128,7 +128,7 @@ pub struct Lease {
     pub rate: Rate,
     pub end: LeaseEnd,
     /// What outlasts the liveness of a lease that stays.
-    pub kept: Part,
+    pub kept: RateAndBurst,
 }
 
 impl Lease {
@@ -156,7 +156,7 @@ pub(super) struct InstalledLease {
     pub(super) rate: Rate,
     pub(super) end: LeaseEnd,
     /// At most `burst` and `rate`. It grows only by an install.
-    pub(super) kept: Part,
+    pub(super) kept: RateAndBurst,
     /// When the kept part ends. It follows from the region's liveness, each time that the bucket is read.
     pub(super) kept_until: Micros,
     /// The latest deadline that any lease of this session has or can get. After it no stale lease can be
@@ -170,8 +170,8 @@ impl InstalledLease {
         Self { session, seq: 0, push: 0, granted, burst, rate, end, kept, kept_until, fenced_until }
     }
 
-    pub(super) fn held(&self) -> Part {
-        Part { rate: self.rate, burst: self.burst }
+    pub(super) fn held(&self) -> RateAndBurst {
+        RateAndBurst { rate: self.rate, burst: self.burst }
     }
 
     pub(super) fn is_allotment(&self) -> bool {
@@ -213,7 +213,7 @@ pub struct ShrinkTarget {
     /// The bucket gives up only burst that is full of such tokens, and so may keep more than `burst`.
     pub keeps_empty_burst: bool,
     /// The largest kept part.
-    pub kept: Part,
+    pub kept: RateAndBurst,
 }
 
 impl ShrinkTarget {
@@ -223,7 +223,7 @@ impl ShrinkTarget {
         rate: Rate::MAX,
         tokens: Tokens::MAX,
         keeps_empty_burst: false,
-        kept: Part::ALL,
+        kept: RateAndBurst::ALL,
     };
     /// Gives up the whole lease, and keeps what the reserve holds.
     pub const RESERVE: Self = Self { burst: Tokens::ZERO, rate: Rate::ZERO, ..Self::ALL };

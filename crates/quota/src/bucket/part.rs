@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 
 /// Some of a token bucket's rate and burst. Each operation treats the two separately.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Part {
+pub struct RateAndBurst {
     pub rate: Rate,
     pub burst: Tokens,
 }
 
-impl Part {
+impl RateAndBurst {
     pub const NONE: Self = Self { rate: Rate::ZERO, burst: Tokens::ZERO };
     pub const ALL: Self = Self { rate: Rate::MAX, burst: Tokens::MAX };
 

@@ -2,7 +2,7 @@
 
 use super::absent::{AbsentBucket, DatasetOrigin, ReserveChangedAt};
 use super::lease::{InstalledLease, Lease, LeaseEnd, Liveness, ShrinkTarget, Shrunk};
-use super::part::Part;
+use super::part::RateAndBurst;
 use super::shape::{EXACT_MAX, KEEP_MARGIN, KEEP_MAX, Refill, ReserveShape, clamp_exact};
 use super::slots::SlotLog;
 use crate::amount::{Level, Micros, Rate, Tokens};
@@ -232,7 +232,7 @@ impl Bucket {
         if let Some(lease) = running {
             self.run_lease((rate, cap), lease.end.deadline(), lease.kept, when);
             if lease.end.deadline() <= when.late && lease.kept.is_any() {
-                self.run_lease((rate, cap), lease.kept_until, Part::NONE, when);
+                self.run_lease((rate, cap), lease.kept_until, RateAndBurst::NONE, when);
             }
         }
         self.lease = self.lease.filter(|lease| lease.fenced_until > when.late || lease.is_allotment());
@@ -271,14 +271,20 @@ impl Bucket {
         let most = (cap_sum(own, shape.moves.pool) - tokens).clamp(Tokens::ZERO, Tokens(EXACT_MAX));
         let lack = (self.cap() - self.level.tokens).min(most);
         if let Some(lease) = &mut self.lease {
-            (lease.burst, lease.rate, lease.kept) = (Tokens::ZERO, Rate::ZERO, Part::NONE);
+            (lease.burst, lease.rate, lease.kept) = (Tokens::ZERO, Rate::ZERO, RateAndBurst::NONE);
         }
         (self.shape, self.level, self.missing) = (shape, Level::new(own - lack), Tokens::ZERO);
         self.restore_overdraft(Tokens::ZERO);
     }
 
     /// Refills with the lease until `end`, and shrinks it to its `rest` if that time has come.
-    fn run_lease(&mut self, (rate, cap): (Rate, Tokens), end: Micros, rest: Part, when: ClockInterval) {
+    fn run_lease(
+        &mut self,
+        (rate, cap): (Rate, Tokens),
+        end: Micros,
+        rest: RateAndBurst,
+        when: ClockInterval,
+    ) {
         let Some(lease) = &mut self.lease else { return };
         let (until, leased_rate, cap) = (when.now.min(end), lease.rate, cap_sum(cap, lease.burst));
         if end <= when.late {
@@ -436,7 +442,7 @@ impl Bucket {
         let granted = Tokens(clamp_exact(lease.granted.0));
         let latest_end =
             lease.end.deadline() + if lease.end.stays() { STORED_LEASE_MAX } else { Micros::ZERO };
-        let held = Part { rate: lease.rate, burst: lease.burst }.clamped();
+        let held = RateAndBurst { rate: lease.rate, burst: lease.burst }.clamped();
         self.lease = Some(InstalledLease {
             session,
             seq: lease.seq,
@@ -445,7 +451,7 @@ impl Bucket {
             burst: held.burst,
             rate: held.rate,
             end: lease.end,
-            kept: if lease.end.stays() { held.at_most(lease.kept) } else { Part::NONE },
+            kept: if lease.end.stays() { held.at_most(lease.kept) } else { RateAndBurst::NONE },
             kept_until: Micros::ZERO,
             fenced_until: last.map_or(latest_end, |last| last.fenced_until.max(latest_end)),
         });

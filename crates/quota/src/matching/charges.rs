@@ -26,7 +26,7 @@ pub(super) struct Charges<'a> {
 /// It breaks with the single charge of an exempt request.
 type Step = ControlFlow<MatchedCharge>;
 /// The cost of a descriptor or of attributes, and its index.
-type Part = (i64, usize);
+type DescriptorCost = (i64, usize);
 
 impl<'a> Charges<'a> {
     #[inline]
@@ -81,7 +81,7 @@ impl<'a> Charges<'a> {
         &mut self,
         descriptor: &Descriptor<'a>,
         of_others: &[(&str, &str)],
-        part: Part,
+        part: DescriptorCost,
     ) -> Step {
         let (Descriptor { entries, limit, .. }, redaction) = (*descriptor, self.redaction);
         let value = |key: &str| value_of(entries, key).or_else(|| value_of(of_others, key));
@@ -124,7 +124,7 @@ impl<'a> Charges<'a> {
     }
 
     #[inline]
-    fn add_attributes(&mut self, attributes: &[(&'a str, &'a str)], (cost, index): Part) -> Step {
+    fn add_attributes(&mut self, attributes: &[(&'a str, &'a str)], (cost, index): DescriptorCost) -> Step {
         let (choice, before) = (self.domain.for_attributes(attributes), self.matched.charges.len());
         if let Some(rule) = choice.exempting {
             return Step::Break(rule.charge(
@@ -145,7 +145,7 @@ impl<'a> Charges<'a> {
     }
 
     /// Charges each bucket that any reading matches once, at its highest price.
-    fn add_readings(&mut self, entries: &[(&'a str, &'a str)], (cost, index): Part) -> Step {
+    fn add_readings(&mut self, entries: &[(&'a str, &'a str)], (cost, index): DescriptorCost) -> Step {
         if readings::count(entries) == 1 {
             return self.add_attributes(entries, (cost, index));
         }
@@ -189,7 +189,7 @@ impl<'a> Charges<'a> {
 
     /// `before` is the number of charges that the earlier parts have.
     #[inline]
-    fn end_part(&mut self, choice: Choice<'a>, before: usize, (_, index): Part) {
+    fn end_part(&mut self, choice: Choice<'a>, before: usize, (_, index): DescriptorCost) {
         if self.matched.charges.len() == before {
             self.matched.unmatched.push(index);
             self.matched.is_excepted |= choice.is_excepted;

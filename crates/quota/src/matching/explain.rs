@@ -87,21 +87,27 @@ fn applied(id: u32, matched: &Matched) -> String {
 }
 
 /// A descriptor, or one reading of attributes.
-struct Part<'a> {
+struct ExplainedDescriptor<'a> {
     entries: Entries<'a>,
     /// The index of a descriptor whose order counts.
     descriptor: Option<usize>,
 }
 
-fn parts<'a>(request: &Request<'a>) -> Vec<Part<'a>> {
-    let flat =
-        |entries| Vec::from_iter(readings::each(entries).map(|entries| Part { entries, descriptor: None }));
+fn parts<'a>(request: &Request<'a>) -> Vec<ExplainedDescriptor<'a>> {
+    let flat = |entries| {
+        Vec::from_iter(
+            readings::each(entries).map(|entries| ExplainedDescriptor { entries, descriptor: None }),
+        )
+    };
     match request.subject {
         Subject::Attributes(entries) | Subject::Readings(entries) => flat(entries),
         Subject::Descriptors(all) => (all.iter().enumerate())
             .flat_map(|(index, descriptor)| match descriptor.whole_request() {
                 Some(entries) => flat(entries),
-                None => vec![Part { entries: descriptor.entries.to_vec(), descriptor: Some(index) }],
+                None => vec![ExplainedDescriptor {
+                    entries: descriptor.entries.to_vec(),
+                    descriptor: Some(index),
+                }],
             })
             .collect(),
     }
@@ -109,7 +115,7 @@ fn parts<'a>(request: &Request<'a>) -> Vec<Part<'a>> {
 
 struct Case<'a> {
     request: &'a Request<'a>,
-    parts: Vec<Part<'a>>,
+    parts: Vec<ExplainedDescriptor<'a>>,
     audience: Audience,
 }
 
@@ -133,7 +139,7 @@ impl Case<'_> {
     }
 
     /// How far the part gets in the policy's `match`, and what stops it.
-    fn missed_match(&self, policy: &Policy, part: &Part<'_>) -> Option<(u8, String)> {
+    fn missed_match(&self, policy: &Policy, part: &ExplainedDescriptor<'_>) -> Option<(u8, String)> {
         let differs = |wanted: &KeyMatch| match self.audience {
             Audience::Operator => (2, format!("`match` wants {wanted}")),
             Audience::Caller => (2, format!("`match` wants another `{}`", wanted.key)),
@@ -160,7 +166,7 @@ impl Case<'_> {
         })
     }
 
-    fn missed_condition(&self, policy: &Policy, part: &Part<'_>) -> Option<String> {
+    fn missed_condition(&self, policy: &Policy, part: &ExplainedDescriptor<'_>) -> Option<String> {
         let value = |key: &str| match part.descriptor {
             Some(index) => self.request.values_of(key, index).next(),
             None => value_of(&part.entries, key),

@@ -25,7 +25,7 @@ use quorate_pool::{
     StandingAsk, TakeOver, TakeReset, TurnBooking, WindowLeaseRequest,
 };
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::bucket::{BucketId, Forecast, Part};
+use quorate_quota::bucket::{BucketId, Forecast, RateAndBurst};
 use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
 use quorate_quota::policy::{
     Charging, Fraction, GatewayLevel, GatewayRule, KeyMatch, Mode, OnStoreFailure, Policy, Pooling, Reserve,
@@ -314,7 +314,7 @@ fn allotments() -> Vec<Op> {
 }
 
 fn kept_lease() -> Vec<Op> {
-    let [own, all] = [2, 5].map(|n| Part { rate: Rate::per_second(n), burst: Tokens::whole(n + 1) });
+    let [own, all] = [2, 5].map(|n| RateAndBurst { rate: Rate::per_second(n), burst: Tokens::whole(n + 1) });
     let request = RateRequest { request: lease_request(), ..RateRequest::default() };
     vec![Op::RequestKept(request, Box::new(LeaseRetention { own, all }))]
 }

@@ -3,11 +3,11 @@
 use super::prepare;
 use super::support::*;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{AbsentBucket, BucketId, Incarnation, Lease, LeaseEnd, Liveness, Part};
+use quorate_quota::bucket::{AbsentBucket, BucketId, Incarnation, Lease, LeaseEnd, Liveness, RateAndBurst};
 use quorate_store::{AnyStore, Install, RegionStore, Session, Store, StoreError};
 
 pub const HOUR: Micros = Micros::seconds(3_600);
-pub const KEPT: Part = Part { burst: Tokens::whole(7), ..Part::NONE };
+pub const KEPT: RateAndBurst = RateAndBurst { burst: Tokens::whole(7), ..RateAndBurst::NONE };
 
 pub fn live(incarnation: u64, until: Micros) -> Option<Liveness> {
     Some(Liveness::new(Incarnation::numbered(incarnation), until))
@@ -15,14 +15,14 @@ pub fn live(incarnation: u64, until: Micros) -> Option<Liveness> {
 
 /// Gives full buckets a lease of 20 tokens each. Returns its own deadline, which is near.
 pub async fn lease(store: &impl Store, buckets: &[TestBucket], incarnation: u64) -> Micros {
-    lease_keeping(store, buckets, incarnation, Part::NONE).await
+    lease_keeping(store, buckets, incarnation, RateAndBurst::NONE).await
 }
 
 pub async fn lease_keeping(
     store: &impl Store,
     buckets: &[TestBucket],
     incarnation: u64,
-    kept: Part,
+    kept: RateAndBurst,
 ) -> Micros {
     // A slow machine may miss the deadline, which installs nothing: retry with a longer lease.
     for seq in 1..10 {

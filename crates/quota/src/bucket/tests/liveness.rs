@@ -3,8 +3,8 @@
 use super::{FULL, SESSION, at, bucket, lease, shape};
 use crate::amount::{Micros, Rate, Tokens};
 use crate::bucket::{
-    AbsentBucket, Bucket, Incarnation, KEEP_MARGIN, Lease, LeaseEnd, Liveness, Part, SESSIONS_PER_NODE,
-    ShrinkTarget,
+    AbsentBucket, Bucket, Incarnation, KEEP_MARGIN, Lease, LeaseEnd, Liveness, RateAndBurst,
+    SESSIONS_PER_NODE, ShrinkTarget,
 };
 use crate::lease_times::{KEPT_IN_STORE, LEASE_MAX, STORED_LEASE_MAX};
 
@@ -75,7 +75,7 @@ fn incarnations_wrap_without_reaching_zero() {
     assert!(first.is_between(last, second) && !third.is_between(last, second));
 }
 
-const KEPT: Part = Part { rate: Rate::per_second(1), burst: Tokens::whole(5) };
+const KEPT: RateAndBurst = RateAndBurst { rate: Rate::per_second(1), burst: Tokens::whole(5) };
 
 /// Like [`leased`] in incarnation 1, of which half is kept.
 fn half_kept() -> Bucket {

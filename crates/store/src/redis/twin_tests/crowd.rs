@@ -15,7 +15,7 @@ use fred::prelude::*;
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{
-    AbsentBucket, BucketId, DebtRule, Incarnation, Lease, LeaseEnd, Liveness, Part, ReserveShape,
+    AbsentBucket, BucketId, DebtRule, Incarnation, Lease, LeaseEnd, Liveness, RateAndBurst, ReserveShape,
     ShrinkTarget, SlotExpiry, StoreWindow,
 };
 use quorate_quota::counted::{Allowance, CountAction, CountKind, PermitId};
@@ -305,7 +305,11 @@ impl<'a> Crowd<'a> {
         }
         let (burst, is_rate) = (limit.tokens(4), KINDS[limit.kind] == Kind::Rate);
         let (rate, granted) = if is_rate { (limit.rate(), limit.tokens(2)) } else { Default::default() };
-        let kept = if self.redis.rng.random() { Part { rate, burst: limit.tokens(1) } } else { Part::NONE };
+        let kept = if self.redis.rng.random() {
+            RateAndBurst { rate, burst: limit.tokens(1) }
+        } else {
+            RateAndBurst::NONE
+        };
         let end = LeaseEnd::WithLiveness(self.liveness);
         let lease = Lease { seq, push: 0, granted, burst, rate, end, kept };
         let installs = vec![Install { bucket, shape, initial, lease, permits: None }];

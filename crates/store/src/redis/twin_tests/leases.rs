@@ -8,7 +8,7 @@ use crate::{Charge, Take};
 use bytes::Bytes;
 use fred::prelude::*;
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::bucket::{ClockInterval, Incarnation, Liveness, Part};
+use quorate_quota::bucket::{ClockInterval, Incarnation, Liveness, RateAndBurst};
 use quorate_quota::lease_times::KEPT_IN_STORE;
 use rand::Rng;
 
@@ -18,9 +18,9 @@ impl Trace<'_> {
         Incarnation::numbered([1, 2, Incarnation::MAX.into()][self.rng.random_range(0..3_usize)])
     }
 
-    pub(super) fn kept(&mut self) -> Part {
-        let any = Part { rate: Rate(self.amount()), burst: Tokens(self.amount()) };
-        [Part::NONE, Part::NONE, Part::ALL, any][self.rng.random_range(0..4_usize)]
+    pub(super) fn kept(&mut self) -> RateAndBurst {
+        let any = RateAndBurst { rate: Rate(self.amount()), burst: Tokens(self.amount()) };
+        [RateAndBurst::NONE, RateAndBurst::NONE, RateAndBurst::ALL, any][self.rng.random_range(0..4_usize)]
     }
 
     /// Mostly the live one.
