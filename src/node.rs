@@ -47,7 +47,7 @@ pub use upgrading::is_upgrading;
 use credentials::Credentials;
 use installation::InstallationGuard;
 use member::MemberDaemon;
-use parts::{DaemonKind, Parts};
+use parts::{DaemonKind, NodeParts};
 use quorate_config::Config;
 use quorate_quota::policy::Policy;
 use quorate_raft::Raft;
@@ -114,7 +114,7 @@ impl Node {
         raft.iter().try_for_each(|raft| redacted_names::check(&config, raft))?;
         let guard = raft.as_ref().map(|raft| InstallationGuard::open(&config, raft, empty_folder));
         let guard = guard.transpose()?.flatten();
-        let parts = Arc::new(Parts::new(config, kind, credentials, raft.as_ref(), guard)?);
+        let parts = Arc::new(NodeParts::new(config, kind, credentials, raft.as_ref(), guard)?);
         let backlog = parts.open_backlog(kind);
         let (mut leasing, mut tasks) = (Tasks::default(), Tasks::default());
         let role = match raft {

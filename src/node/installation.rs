@@ -10,7 +10,7 @@ mod refusal;
 use self::ban::Ban;
 use self::memo::{InstallationRecord, Unconfirmed};
 use super::error::NodeError;
-use super::parts::{Parts, redis_config};
+use super::parts::{NodeParts, redis_config};
 use quorate_clock as clock;
 use quorate_config::{Config, ReplaceInstallation, StoreConfig};
 use quorate_pool::MemberPhase;
@@ -187,7 +187,7 @@ impl InstallationGuard {
     }
 
     /// Runs until it is dropped, or the member is refused.
-    pub async fn run(&self, parts: &Parts) {
+    pub async fn run(&self, parts: &NodeParts) {
         let (config, core, mut memo) = (parts.config(), parts.core(), self.memo.clone());
         let (mut saved, mut is_confirmed, began) = (memo.clone(), false, Instant::now());
         let (mut findings, mut commits, mut told_at) =
@@ -246,7 +246,7 @@ impl InstallationGuard {
     }
 
     /// Logs whose place the member takes, and carries over the gaps in usage that its log lacks.
-    fn take_over(&self, parts: &Parts, grounds: InstallationBasis, former: Option<&Record>) {
+    fn take_over(&self, parts: &NodeParts, grounds: InstallationBasis, former: Option<&Record>) {
         let owner =
             former.map_or("one of 0.5.0 or older".into(), |record| refusal::name(&record.installation));
         match grounds {
@@ -317,7 +317,7 @@ impl InstallationGuard {
 
     /// Tells a successor that it need not wait, and that the data folder has no backlog. Call this after the
     /// last commit.
-    pub async fn finish_stop(&self, parts: &Parts) {
+    pub async fn finish_stop(&self, parts: &NodeParts) {
         self.update(parts.config(), parts.core().gaps().unlogged().is_some(), true);
         if !parts.core().has_backlog() {
             self.check.update(|condition| condition.phase = Phase::Stopped);

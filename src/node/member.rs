@@ -5,7 +5,7 @@ use super::denials::{self, Denials};
 use super::fail_open::{self, FailOpenOrders};
 use super::hot::HotBuckets;
 use super::overview::Overview;
-use super::parts::{Parts, count_keys, watch_partition};
+use super::parts::{NodeParts, count_keys, watch_partition};
 use super::policy_file::{self, PolicyFile};
 use super::standby::Standby;
 use super::tasks::Tasks;
@@ -35,7 +35,7 @@ const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
 
 /// Shared by a member's background tasks and its admin listener.
 pub struct MemberDaemon {
-    parts: Arc<Parts>,
+    parts: Arc<NodeParts>,
     raft: Raft,
     progress: watch::Receiver<Progress>,
     overview: Overview,
@@ -55,7 +55,7 @@ pub struct MemberDaemon {
 
 impl MemberDaemon {
     pub fn start(
-        parts: &Arc<Parts>,
+        parts: &Arc<NodeParts>,
         raft: Raft,
         standby: Option<(Arc<Standby>, OwnerWatch)>,
         leasing: &mut Tasks,
@@ -116,7 +116,7 @@ impl MemberDaemon {
         daemon
     }
 
-    pub fn parts(&self) -> &Parts {
+    pub fn parts(&self) -> &NodeParts {
         &self.parts
     }
 

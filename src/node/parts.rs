@@ -54,7 +54,7 @@ impl DaemonKind {
 }
 
 /// Shared by the node, its role and their tasks.
-pub struct Parts {
+pub struct NodeParts {
     config: Config,
     credentials: Arc<Credentials>,
     store: AnyStore,
@@ -69,7 +69,7 @@ pub struct Parts {
     failure: SetOnce<String>,
 }
 
-impl Parts {
+impl NodeParts {
     /// A member has `raft`, and with a Redis also `installation`.
     pub fn new(
         config: Config,

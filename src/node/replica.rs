@@ -2,7 +2,7 @@
 
 use super::error::NodeError;
 use super::health::{ENFORCEMENT, ENFORCEMENT_AFTER, Episode, QUORUM_AFTER, shards_away};
-use super::parts::Parts;
+use super::parts::NodeParts;
 use super::tasks::Tasks;
 use quorate_quota::amount::Micros;
 use quorate_replicas::{Follower, Identity, LivenessSocket, ReplicaStore};
@@ -19,13 +19,13 @@ const MEMBER_SILENT_AFTER: Micros = Micros::seconds(3);
 const NO_LEASES: &str = "this region's member is away or has no quorum, so pooled limits follow their `on_partition`; run `quorate status` against the member";
 
 pub struct Replica {
-    parts: Arc<Parts>,
+    parts: Arc<NodeParts>,
     store: RedisStore,
     follower: Follower<RedisStore>,
 }
 
 impl Replica {
-    pub fn start(parts: &Arc<Parts>, tasks: &mut Tasks) -> Result<Arc<Self>, NodeError> {
+    pub fn start(parts: &Arc<NodeParts>, tasks: &mut Tasks) -> Result<Arc<Self>, NodeError> {
         let AnyStore::Redis(store) = parts.store().clone() else {
             return Err(RedisConfigError::Url("a replica needs its member's Redis".into()).into());
         };
@@ -41,7 +41,7 @@ impl Replica {
         Ok(replica)
     }
 
-    pub fn parts(&self) -> &Parts {
+    pub fn parts(&self) -> &NodeParts {
         &self.parts
     }
 

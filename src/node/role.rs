@@ -1,7 +1,7 @@
 //! What differs between the kinds of daemon once they have their parts.
 
 use super::member::MemberDaemon;
-use super::parts::Parts;
+use super::parts::NodeParts;
 use super::replica::Replica;
 use super::{membership, standalone};
 use axum::Router;
@@ -18,11 +18,11 @@ use tokio::sync::watch;
 pub enum Role {
     Member(Arc<MemberDaemon>),
     Replica(Arc<Replica>),
-    Standalone(Arc<Parts>),
+    Standalone(Arc<NodeParts>),
 }
 
 impl Role {
-    pub fn parts(&self) -> &Parts {
+    pub fn parts(&self) -> &NodeParts {
         match self {
             Self::Member(member) => member.parts(),
             Self::Replica(replica) => replica.parts(),

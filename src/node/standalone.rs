@@ -6,24 +6,24 @@
 mod limits;
 mod time;
 
-use super::parts::{Parts, count_keys};
+use super::parts::{NodeParts, count_keys};
 use super::tasks::Tasks;
 use std::sync::Arc;
 
-pub fn start(parts: &Parts, tasks: &mut Tasks) {
+pub fn start(parts: &NodeParts, tasks: &mut Tasks) {
     let (store, core) = (parts.store(), parts.core());
     tasks.spawn(count_keys(store.clone(), Arc::clone(core)));
     tasks.spawn(super::capacity::watch(Arc::clone(core), None, parts.config().caller_limits, Arc::default()));
     tasks.spawn(limits::follow(parts.config().clone(), Arc::clone(core), store.clone()));
 }
 
-pub fn can_decide(parts: &Parts) -> bool {
+pub fn can_decide(parts: &NodeParts) -> bool {
     parts.core().active().is_known() && parts.core().time().now().is_some()
 }
 
 /// Why the daemon is not ready. Gateways also use `/healthcheck` for liveness, so by default it stays ready
 /// while Redis is down.
-pub fn problem(parts: &Parts) -> Option<String> {
+pub fn problem(parts: &NodeParts) -> Option<String> {
     let (core, options) = (parts.core(), parts.config().ratelimit.as_ref()?);
     let (active, down) = (core.active(), parts.store().health().down);
     if core.time().now().is_none() || options.health_needs_redis && down.is_some() {

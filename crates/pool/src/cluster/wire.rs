@@ -23,13 +23,13 @@ impl Serialize for Cluster {
 
 impl<'de> Deserialize<'de> for Cluster {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_tuple(2, Parts)
+        deserializer.deserialize_tuple(2, ClusterParts)
     }
 }
 
-struct Parts;
+struct ClusterParts;
 
-impl<'de> Visitor<'de> for Parts {
+impl<'de> Visitor<'de> for ClusterParts {
     type Value = Cluster;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

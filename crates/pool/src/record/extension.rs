@@ -5,10 +5,10 @@ use crate::demand_mix::DemandMix;
 
 /// `None` exactly if it has no part.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RecordExtension(Option<Box<Parts>>);
+pub struct RecordExtension(Option<Box<ExtensionParts>>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Parts {
+struct ExtensionParts {
     orphan: Option<OrphanedLease>,
     slots: Option<Box<Occupancy>>,
     mix: Option<DemandMix>,
@@ -21,10 +21,10 @@ impl RecordExtension {
         extra
     }
 
-    fn change(&mut self, change: impl FnOnce(&mut Parts)) {
+    fn change(&mut self, change: impl FnOnce(&mut ExtensionParts)) {
         let mut parts = self.0.take().map(|parts| *parts).unwrap_or_default();
         change(&mut parts);
-        self.0 = (parts != Parts::default()).then(|| Box::new(parts));
+        self.0 = (parts != ExtensionParts::default()).then(|| Box::new(parts));
     }
 
     /// The unexpired leases of the region's earlier epochs.

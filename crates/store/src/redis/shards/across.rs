@@ -25,7 +25,7 @@ use crate::redis::wire::TakeBatch;
 use crate::usage::for_later_step;
 use crate::{Charge, ChargeOutcome, IfLate, StoreError, Take, Taken, UsageCharge};
 use futures::future::join_all;
-use receipts::Parts;
+use receipts::PartReceipts;
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
@@ -55,7 +55,7 @@ impl CrossShardTake {
         }
         match take.receipt.as_deref().copied() {
             Some(step) => self.take_once(take, step, until).await,
-            None => self.take_parts(take, until, &mut Parts::default()).await,
+            None => self.take_parts(take, until, &mut PartReceipts::default()).await,
         }
     }
 
@@ -63,7 +63,7 @@ impl CrossShardTake {
         &self,
         mut take: Take,
         until: Instant,
-        marked: &mut Parts,
+        marked: &mut PartReceipts,
     ) -> Result<Taken, StoreError> {
         let (mut standing, began) = (Vec::new(), Instant::now());
         let taken = async {
@@ -98,7 +98,7 @@ impl CrossShardTake {
         is_allowed: bool,
         until: Instant,
         standing: &mut Vec<ShardTake>,
-        marked: &mut Parts,
+        marked: &mut PartReceipts,
     ) -> Result<Vec<i64>, StoreError> {
         let counts = |usage: &UsageCharge| {
             if is_allowed || usage.is_unconditional { usage.clone() } else { usage.as_reading() }
@@ -137,7 +137,7 @@ impl CrossShardTake {
         take: &Take,
         until: Instant,
         done: &mut Vec<ShardTake>,
-        marked: &mut Parts,
+        marked: &mut PartReceipts,
     ) -> Result<Taken, StoreError> {
         let parts = split_by_shard(self.placement, take, |_| true);
         let outcomes = take.outcomes(std::iter::empty(), &[]);
@@ -222,7 +222,13 @@ impl CrossShardTake {
     }
 
     /// Applies refunds and releases, after every shard has allowed the request.
-    async fn apply_refunds(&self, take: &Take, until: Instant, merged: &mut Taken, marked: &mut Parts) {
+    async fn apply_refunds(
+        &self,
+        take: &Take,
+        until: Instant,
+        merged: &mut Taken,
+        marked: &mut PartReceipts,
+    ) {
         let parts = split_by_shard(self.placement, take, frees);
         marked.begin_refunds();
         let refunds = parts

@@ -30,10 +30,10 @@ impl CrossShardTake {
     ) -> Result<Taken, StoreError> {
         let home = self.placement.shard_of_receipt(&step);
         let limits = self.shards.state.receipt_room.on_shard(self.placement, home, step.limits);
-        let mut parts = Parts {
+        let mut parts = PartReceipts {
             step: Some(ReceiptStep { limits: ReceiptLimits { max: step.limits.max, ..limits }, ..step }),
             customer: self.placement.customer_of(&step),
-            ..Parts::default()
+            ..PartReceipts::default()
         };
         let (step, edition, if_late) = (ReceiptStep { limits, ..step }, take.edition, take.if_late);
         let at_home = |action| {
@@ -45,8 +45,9 @@ impl CrossShardTake {
         let refusal = match (step.action, found) {
             (ReceiptAction::Issue, Some(ReceiptOutcome::Absent)) => None,
             (ReceiptAction::Issue, Some(ReceiptOutcome::NoRoom)) => {
-                let taken =
-                    self.take_parts(Take { receipt: None, ..take }, until, &mut Parts::default()).await?;
+                let taken = self
+                    .take_parts(Take { receipt: None, ..take }, until, &mut PartReceipts::default())
+                    .await?;
                 return Ok(Taken { receipt: found.filter(|_| taken.allowed), ..taken });
             }
             (ReceiptAction::Settle, Some(ReceiptOutcome::Found(found))) if !found.is_settled => None,
@@ -55,7 +56,7 @@ impl CrossShardTake {
         };
         if refusal.is_some() {
             return Ok(self
-                .take_parts(take.as_reading(), until, &mut Parts::default())
+                .take_parts(take.as_reading(), until, &mut PartReceipts::default())
                 .await?
                 .with_receipt(refusal));
         }
@@ -79,7 +80,7 @@ impl CrossShardTake {
     }
 
     /// The request does not wait for this. A part that it misses keeps its room for a whole lifetime.
-    fn retire(&self, parts: Parts, edition: u64) {
+    fn retire(&self, parts: PartReceipts, edition: u64) {
         let (store, until) = (self.clone(), Instant::now() + QUEUE_WAIT_MAX);
         tokio::spawn(async move {
             let retire = |(shard, step)| {
@@ -93,7 +94,7 @@ impl CrossShardTake {
 
 /// The receipts of a request's parts. The default is for a request without a receipt.
 #[derive(Default)]
-pub(super) struct Parts {
+pub(super) struct PartReceipts {
     /// The request's, with the limits of its parts.
     step: Option<ReceiptStep>,
     /// Set if all of its buckets lie beside the request's receipt.
@@ -106,7 +107,7 @@ pub(super) struct Parts {
     lacks_room: bool,
 }
 
-impl Parts {
+impl PartReceipts {
     /// Gives one shard's `part` its own receipt.
     pub(super) fn mark(&mut self, shard: usize, part: Take) -> Take {
         let Some(whole) = &self.step else { return part };
