@@ -32,14 +32,14 @@ pub struct UsageGaps {
     /// The epoch and number of each region's last [`GapReport`].
     reporters: BTreeMap<RegionId, (u64, u64)>,
     /// The cluster time at which a policy stopped keeping usage in a place.
-    former: Arc<BTreeMap<(Arc<str>, Place), Micros>>,
+    former: Arc<BTreeMap<(Arc<str>, UsageLocation), Micros>>,
     /// When customers without any usage were registered, if that was after a gap.
     newcomers: SharedMap<CustomerId, Micros>,
 }
 
 /// Where usage waits until the log has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) enum Place {
+pub(super) enum UsageLocation {
     /// All policies with `usage` count there.
     Store,
     /// Only those with `allow_and_count` do.
@@ -279,18 +279,18 @@ impl UsageGaps {
     }
 
     /// The policies that have stopped keeping usage in this `place` since a cluster time.
-    pub(super) fn formerly_in(&self, place: Place, since: Micros) -> impl Iterator<Item = &Arc<str>> {
+    pub(super) fn formerly_in(&self, place: UsageLocation, since: Micros) -> impl Iterator<Item = &Arc<str>> {
         let former = self.former.iter().filter(move |((_, of), until)| *of == place && since <= **until);
         former.map(|((name, _), _)| name)
     }
 
     /// When the policy has last stopped counting usage.
     pub(super) fn counted_until(&self, policy: &Arc<str>) -> Option<Micros> {
-        self.former.get(&(Arc::clone(policy), Place::Store)).copied()
+        self.former.get(&(Arc::clone(policy), UsageLocation::Store)).copied()
     }
 
     /// Notes that a policy stops keeping usage in a place `now`. No new gap begins before `final_until`.
-    pub(super) fn note_former(&mut self, key: (Arc<str>, Place), now: Micros, final_until: Micros) {
+    pub(super) fn note_former(&mut self, key: (Arc<str>, UsageLocation), now: Micros, final_until: Micros) {
         let former = Arc::make_mut(&mut self.former);
         if former.len() >= FORMER_MAX {
             let oldest = former.values().copied().min().unwrap_or_default();

@@ -21,19 +21,19 @@ const SEARCH_MAX: Micros = Micros::millis(100);
 pub(super) struct Recount {
     epoch: u64,
     /// The pool has every count before this.
-    place: Place,
+    place: RecountCursor,
     /// The store has dropped counts of windows that are not final in the backup.
     lacks_counts: bool,
     sent: Option<Sent>,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Place {
+enum RecountCursor {
     At(KeyCursor),
     End { is_whole: bool },
 }
 
-impl Default for Place {
+impl Default for RecountCursor {
     fn default() -> Self {
         Self::At(KeyCursor::default())
     }
@@ -43,7 +43,7 @@ impl Default for Place {
 struct Sent {
     seq: u64,
     at: Micros,
-    reaches: Place,
+    reaches: RecountCursor,
 }
 
 impl Recount {
@@ -63,7 +63,7 @@ impl Recount {
             Some(sent) if now < sent.at + Micros::from_duration(PROPOSE_WITHIN) => return None,
             _ => {}
         }
-        if let Place::End { is_whole } = self.place {
+        if let RecountCursor::End { is_whole } = self.place {
             let recounted = Recounted { region: me, is_whole: is_whole && !self.lacks_counts };
             return Some((Op::Recounted(recounted), Vec::new()));
         }
@@ -79,12 +79,12 @@ impl Recount {
 /// The next counts that the pool lacks, and the place behind them.
 async fn search(
     region: &Region<impl Log, impl RegionStore>,
-    mut place: Place,
+    mut place: RecountCursor,
     lacks_counts: &mut bool,
-) -> Option<(Vec<StoredCount>, Place)> {
+) -> Option<(Vec<StoredCount>, RecountCursor)> {
     let (store, source) = (region.session_store(), (region.id()?, region.session()?.dataset_id));
     let (mut lacking, until) = (Vec::new(), clock::now() + SEARCH_MAX);
-    while let Place::At(cursor) = place
+    while let RecountCursor::At(cursor) = place
         && lacking.len() < COUNTS_USUAL
         && clock::now() < until
     {
@@ -95,7 +95,7 @@ async fn search(
             quorate_logging::warn!(
                 "Redis refuses SCAN, so usage since the snapshot is reported again only for buckets that are used again"
             );
-            return Some((lacking, Place::End { is_whole: false }));
+            return Some((lacking, RecountCursor::End { is_whole: false }));
         };
         let pool = region.pool();
         *lacks_counts |= dropped_until > pool.usage().final_until();
@@ -106,7 +106,7 @@ async fn search(
                 .is_some_and(|of| pool.lacks_advance(source, &of, count.total))
                 || EstimateLabel::marks(&count.label)
         }));
-        place = next.map_or(Place::End { is_whole: true }, Place::At);
+        place = next.map_or(RecountCursor::End { is_whole: true }, RecountCursor::At);
     }
     Some((lacking, place))
 }

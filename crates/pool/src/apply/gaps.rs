@@ -2,14 +2,14 @@
 
 use crate::Pool;
 use crate::entry::{COUNTS_EXACTLY, GapReport, RegionId, ReplicaFate, SAFE_DEFAULTS, UsageReport};
-use crate::gaps::{End, GAP_BUCKETS_MAX, Gap, GapCause, GapPolicies, Place};
+use crate::gaps::{End, GAP_BUCKETS_MAX, Gap, GapCause, GapPolicies, UsageLocation};
 use quorate_quota::amount::Micros;
 use quorate_quota::calendar::WALL_MAX;
 use quorate_quota::policy::{OnStoreFailure, Policy};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-impl Place {
+impl UsageLocation {
     fn is_used_by(self, policy: &Policy) -> bool {
         policy.keeps_usage.is_some()
             && (self == Self::Store || policy.on_store_failure == OnStoreFailure::AllowAndCount)
@@ -26,15 +26,17 @@ impl Pool {
     pub(super) fn add_gap(&mut self, region: RegionId, cause: GapCause, end: End) {
         let Some(member) = self.cluster.members.get(region).filter(|member| !member.witness) else { return };
         if self.cluster.feature_level() < COUNTS_EXACTLY {
-            if self.policies_in(Place::Store).next().is_some() {
+            if self.policies_in(UsageLocation::Store).next().is_some() {
                 let now = self.cluster.furthest_time().or(self.cluster.now()).unwrap_or(WALL_MAX);
                 self.usage.lose(region, &member.name, now);
             }
             return;
         }
         let is_backlog = matches!(cause, GapCause::Backlog | GapCause::Replica(_));
-        let (place, start) =
-            (if is_backlog { Place::Backlog } else { Place::Store }, self.usage.complete_until(region));
+        let (place, start) = (
+            if is_backlog { UsageLocation::Backlog } else { UsageLocation::Store },
+            self.usage.complete_until(region),
+        );
         let named: BTreeSet<Arc<str>> =
             self.policies_in(place).chain(self.gaps.formerly_in(place, start)).cloned().collect();
         if named.is_empty() {
@@ -44,7 +46,7 @@ impl Pool {
         let policies = match knows_customers {
             true => GapPolicies::Only(named),
             false => {
-                let spared = self.policies_in(Place::Store).filter(|name| !named.contains(*name));
+                let spared = self.policies_in(UsageLocation::Store).filter(|name| !named.contains(*name));
                 GapPolicies::AllBut(spared.cloned().collect())
             }
         };
@@ -52,7 +54,7 @@ impl Pool {
         self.gaps.add(Gap { region, cause, start, end, noted_at, policies, buckets: None, knows_customers });
     }
 
-    fn policies_in(&self, place: Place) -> impl Iterator<Item = &Arc<str>> {
+    fn policies_in(&self, place: UsageLocation) -> impl Iterator<Item = &Arc<str>> {
         let all = self.limits.policies.iter().map(|(_, policy, _)| policy);
         all.filter(move |policy| place.is_used_by(policy)).map(|policy| &policy.name)
     }
@@ -69,7 +71,7 @@ impl Pool {
             self.note_uncounted(policy);
         }
         let now = self.cluster.furthest_time().unwrap_or(WALL_MAX);
-        for place in [Place::Store, Place::Backlog] {
+        for place in [UsageLocation::Store, UsageLocation::Backlog] {
             let staying = next.iter().filter(|policy| place.is_used_by(policy));
             let staying: BTreeSet<&str> = staying.map(|policy| &*policy.name).collect();
             let leaving = self.policies_in(place).filter(|name| !staying.contains(&***name));
