@@ -13,7 +13,7 @@
 
 mod reading;
 
-pub use self::reading::{Reading, read_buckets};
+pub use self::reading::{StoreBalance, read_buckets};
 
 use super::borrowed::Borrowed;
 use super::borrower::MaintenanceRequest;
@@ -71,7 +71,7 @@ struct Suspect {
 /// What is amiss with a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct BooksMismatch {
-    reading: Reading,
+    reading: StoreBalance,
     /// The region's allotment as the pool counts it.
     on_record: Tokens,
     /// A crash has kept the region from telling of a refund, so the others cannot ask for it.
@@ -148,7 +148,7 @@ impl Reconciler {
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
         (pool, me): (&Pool, RegionId),
-        (Statement { policy, bucket, .. }, reading): (Statement, Reading),
+        (Statement { policy, bucket, .. }, reading): (Statement, StoreBalance),
         now: Micros,
     ) -> Option<BooksMismatch> {
         let found = pool.statement(policy, bucket)?;

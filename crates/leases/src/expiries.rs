@@ -18,10 +18,10 @@ pub(super) const READ_AFTER: Micros = Micros::seconds(2);
 
 /// The readings in flight. They run in the background, so that no other bucket waits for them.
 #[derive(Default)]
-pub(super) struct Expiries(JoinSet<Reading>);
+pub(super) struct Expiries(JoinSet<ExpiryReading>);
 
 /// The store's answer for one bucket.
-pub(super) struct Reading {
+pub(super) struct ExpiryReading {
     bucket: BucketId,
     /// The last known level before the call, and its time.
     known: (Tokens, Micros),
@@ -49,7 +49,7 @@ impl Expiries {
             let (store, known) = (region.store().clone(), tracked.demand.level());
             tracked.read_permits_at = now + READ_AFTER;
             self.0.spawn(async move {
-                Reading { bucket, known, taken: store.take(count_of(bucket, allowance)).await }
+                ExpiryReading { bucket, known, taken: store.take(count_of(bucket, allowance)).await }
             });
             borrowed.reschedule(bucket, now + RETRY_INTERVAL, now);
             Some(())
@@ -58,17 +58,17 @@ impl Expiries {
     }
 
     /// The next reading to finish, or `None` at once if there is none.
-    pub(super) async fn next(&mut self) -> Option<Reading> {
+    pub(super) async fn next(&mut self) -> Option<ExpiryReading> {
         self.0.join_next().await?.ok()
     }
 
     /// A reading that has finished already.
-    pub(super) fn try_next(&mut self) -> Option<Reading> {
+    pub(super) fn try_next(&mut self) -> Option<ExpiryReading> {
         self.0.try_join_next()?.ok()
     }
 }
 
-impl Reading {
+impl ExpiryReading {
     /// Passes the level on, unless a caller or a lease request has brought one that may be newer.
     pub(super) fn note(self, borrowed: &mut Borrowed) {
         let now = clock::now();

@@ -75,6 +75,6 @@ mod standby;
 mod sweep;
 mod usage;
 
-pub use books::{Reading, read_buckets};
+pub use books::{StoreBalance, read_buckets};
 pub use run::{LATE_LINE, LeaseLoop, Progress};
 pub use usage::{ANSWERED_WITHIN, ReplicaUsage};

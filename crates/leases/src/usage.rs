@@ -134,14 +134,14 @@ enum ReportedDataset {
 enum Called {
     /// The store has read counts for a report of this epoch, at this cluster time.
     Read {
-        read: Reading,
+        read: UsageReading,
         epoch: u64,
         cluster_time: Micros,
     },
     /// The store has read counts for the copy, after this report. Unless it `has_marked` them, it lists them
     /// again.
     Copied {
-        read: Reading,
+        read: UsageReading,
         last_read: ReportId,
         has_marked: bool,
     },
@@ -150,7 +150,7 @@ enum Called {
 }
 
 #[derive(Debug)]
-struct Reading {
+struct UsageReading {
     session: Session,
     at: Micros,
     found: Unreported,
@@ -295,10 +295,10 @@ impl UsageReports {
         region: &Region<impl Log, impl RegionStore>,
         called: Called,
         now: Micros,
-    ) -> Option<(Reading, u64, Micros)> {
+    ) -> Option<(UsageReading, u64, Micros)> {
         match called {
             Called::Read { read, epoch, cluster_time } => return Some((read, epoch, cluster_time)),
-            Called::Copied { read: Reading { session, at, found }, last_read, has_marked } => {
+            Called::Copied { read: UsageReading { session, at, found }, last_read, has_marked } => {
                 self.copies.add(session, last_read, &found.counts, has_marked || self.has_room(region));
                 self.copy_next = match (found.backlog.is_positive(), has_marked) {
                     (false, _) => (at + RETRY_INTERVAL, 0),
@@ -343,7 +343,7 @@ impl UsageReports {
                 (region.session_store(), region.core().time().now().unwrap_or_default());
             self.call.spawn(async move {
                 let found = store.unreported(max, Listing::Oldest).await?;
-                Ok(Called::Read { read: Reading { session, at: now, found }, epoch, cluster_time })
+                Ok(Called::Read { read: UsageReading { session, at: now, found }, epoch, cluster_time })
             });
         }
     }
@@ -353,7 +353,7 @@ impl UsageReports {
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
         (me, epoch): (RegionId, u64),
-        Reading { session, at, found: Unreported { mut counts, backlog, is_partial } }: Reading,
+        UsageReading { session, at, found: Unreported { mut counts, backlog, is_partial } }: UsageReading,
         cluster_time: Micros,
         now: Micros,
     ) {
@@ -494,7 +494,7 @@ impl UsageReports {
             let has_marked = marks
                 && found.backlog.is_positive()
                 && store.mark_counts(found.counts.clone(), mark).await.is_ok();
-            Ok(Called::Copied { read: Reading { session, at: now, found }, last_read, has_marked })
+            Ok(Called::Copied { read: UsageReading { session, at: now, found }, last_read, has_marked })
         });
     }
 

@@ -11,7 +11,7 @@ use quorate_store::{RegionStore, StoreError, Take, UsageCharge};
 
 /// One bucket in a region's store, in whole tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Reading {
+pub struct StoreBalance {
     /// The region's total allotment.
     pub allotted: Tokens,
     pub used: Tokens,
@@ -31,7 +31,7 @@ pub async fn read_buckets(
     store: &impl RegionStore,
     gaps: Gaps,
     statements: Vec<Statement>,
-) -> Result<Vec<(Statement, Reading)>, StoreError> {
+) -> Result<Vec<(Statement, StoreBalance)>, StoreError> {
     let mut all = Vec::with_capacity(statements.len());
     for batch in statements.chunks(BATCH) {
         let (mut take, mut asked) = (Take::default(), Vec::new());
@@ -52,7 +52,7 @@ pub async fn read_buckets(
             let (allotted, used) = (stored.cap - shape.cap, Tokens(*used));
             (
                 found,
-                Reading {
+                StoreBalance {
                     allotted,
                     used,
                     level: stored.stored_level() - shape.overdraft,

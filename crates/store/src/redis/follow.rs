@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const POLL_MAX: Duration = Duration::from_millis(2_500);
 
 /// A shard's meta key, and when the call that read it was sent and answered.
-type Reading = (Meta, Micros, Micros);
+type MetaReading = (Meta, Micros, Micros);
 
 /// Connects to every shard.
 pub(super) async fn follow(
@@ -175,7 +175,7 @@ pub(super) async fn call(
 async fn set_clock(
     shard: &ShardState,
     connection: &Connection,
-    (first, sent, received): &Reading,
+    (first, sent, received): &MetaReading,
     has_called: bool,
 ) -> Result<(), CallError> {
     let (sent, received, known) = (*sent, *received, *shard.clock());
@@ -226,7 +226,7 @@ async fn await_publication(
     Err(CallError::AwaitsMember("only it can tell whether Redis' clock has stepped or its data is old"))
 }
 
-pub(super) async fn read(shard: &ShardState, connection: &Connection) -> Result<Reading, CallError> {
+pub(super) async fn read(shard: &ShardState, connection: &Connection) -> Result<MetaReading, CallError> {
     let (call, sent) = (ScriptCall { keys: shard.prefix.metas(), args: Vec::new() }, clock::now());
     let meta = decode_meta(run_in_time(&connection.client, &SCRIPTS.follow, call).await?)?;
     Ok((meta, sent, clock::now()))
