@@ -72,7 +72,7 @@ use self::new_buckets::{NewBucketConfig, NewBucketLimit};
 use self::pauses::KnownPauses;
 use self::plan_debts::PlanDebts;
 use self::pool_view::PoolView;
-use self::recovery::Recovery;
+use self::recovery::AfterOutage;
 use self::replica_state::ReplicaState;
 use self::resizes::Resizes;
 use self::resolved::ResolvedCache;
@@ -121,7 +121,7 @@ pub struct Core {
     denials: DenialCache,
     local_buckets: LocalBuckets,
     backlog: SharedBacklog,
-    recovery: Recovery,
+    recovery: AfterOutage,
     settled: SettledReceipts,
     unsent_permits: UnsentPermits,
     plan_debts: PlanDebts,
@@ -165,7 +165,7 @@ impl Core {
             denials: DenialCache::default(),
             local_buckets: LocalBuckets::new(local),
             backlog: SharedBacklog::new(Arc::clone(&metrics)),
-            recovery: Recovery::default(),
+            recovery: AfterOutage::default(),
             settled: SettledReceipts::default(),
             unsent_permits: UnsentPermits::default(),
             plan_debts: PlanDebts::default(),
@@ -459,7 +459,7 @@ impl Core {
         &self.backlog
     }
 
-    pub(super) fn recovery(&self) -> &Recovery {
+    pub(super) fn recovery(&self) -> &AfterOutage {
         &self.recovery
     }
 

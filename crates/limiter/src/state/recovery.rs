@@ -22,7 +22,7 @@ const GENERATION_MAX: usize = 50_000;
 
 /// Times are on the daemon's clock.
 #[derive(Default)]
-pub struct Recovery {
+pub struct AfterOutage {
     loss_until: AtomicI64,
     backlog_until: AtomicI64,
     spent: Mutex<Spent>,
@@ -53,7 +53,7 @@ impl Spent {
     }
 }
 
-impl Recovery {
+impl AfterOutage {
     pub fn note_backlog(&self, store: &impl Store) {
         self.backlog_until.store((clock::now() + AFTER_BACKLOG).0, Relaxed);
         self.look_at(store);
