@@ -5,7 +5,7 @@
 //!
 //! A ledger records spending, so it cannot be evicted early. Above half of their memory the region opens
 //! fewer, and [returns old leases](super::sweep). When ledgers run full, it opens them only for
-//! registered customers, whose further keys share a [`Room`].
+//! registered customers, whose further keys share a [`KeyRoom`].
 
 use super::borrowed::{Borrowed, BorrowedBucket};
 use super::pace::LastOccurrence;
@@ -13,7 +13,7 @@ use super::region::Region;
 use quorate_clock as clock;
 use quorate_limiter::demand::DemandTable;
 use quorate_limiter::faults::LACK_LASTS;
-use quorate_limiter::room::Room;
+use quorate_limiter::room::KeyRoom;
 use quorate_pool::Pool;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::Tenant;
@@ -42,7 +42,7 @@ pub(super) struct LedgerMemory {
     percent: usize,
     lacked: LastOccurrence,
     is_lacking: bool,
-    beyond_cap: Room,
+    beyond_cap: KeyRoom,
 }
 
 impl LedgerMemory {

@@ -9,7 +9,7 @@ mod room;
 mod set_back;
 
 pub(super) use self::held::Estimated;
-pub(super) use self::room::{Owner, Room};
+pub(super) use self::room::{Owner, UsageRoom};
 use super::entry::{RegionId, UsageCount, UsageReport};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
@@ -312,7 +312,7 @@ impl Usage {
         report: &UsageReport,
         data: u64,
         now: Micros,
-        mut room: Room<'_>,
+        mut room: UsageRoom<'_>,
         limit: impl Fn(&str, BucketId) -> Option<u64>,
     ) {
         if !self.is_news(report) {
@@ -380,7 +380,7 @@ impl Usage {
         let count =
             UsageCount { bucket, values, total: self.of_source(bucket, source).saturating_add(tokens) };
         let (limit, owner_of) = (limit.filter(|_| self.row(bucket).is_none()), |_: &str, _| owner);
-        self.add_count(&period, &count, source, limit, &mut Room::new(usize::MAX, &owner_of));
+        self.add_count(&period, &count, source, limit, &mut UsageRoom::new(usize::MAX, &owner_of));
         self.revision = self.revision.saturating_add(1);
     }
 
@@ -390,7 +390,7 @@ impl Usage {
         count: &UsageCount,
         data: Source,
         limit: Option<u64>,
-        room: &mut Room<'_>,
+        room: &mut UsageRoom<'_>,
     ) -> bool {
         let key = RowKey::of(count.bucket);
         if of.window.end <= self.final_until && data.0 != REPAID.0 {

@@ -10,7 +10,7 @@ use serde_json::{Value as Json, json};
 const CLUSTER: i64 = 5;
 
 /// What one class can take of a full bucket.
-struct Room {
+struct ClassRoom {
     name: String,
     leaves: i64,
     /// By one tenant, in small requests.
@@ -19,7 +19,7 @@ struct Room {
 
 /// The figures of a token bucket with `yield` or `fair_by`, in whole tokens.
 struct Figures {
-    classes: Vec<Room>,
+    classes: Vec<ClassRoom>,
     /// The least that a flood leaves to those who come before it, if one region has all of the bucket.
     kept: i64,
 }
@@ -39,7 +39,11 @@ impl Figures {
         let room = |&(class, floor): &(Class, Floor)| {
             let leaves = floor.fixed.of_tokens(burst);
             let at_once = (burst - leaves).mul_div(all, all + i64::from(floor.for_tenants().0));
-            Room { name: sharing.name_of(class), leaves: leaves.floor(), at_once: at_once.floor().max(1) }
+            ClassRoom {
+                name: sharing.name_of(class),
+                leaves: leaves.floor(),
+                at_once: at_once.floor().max(1),
+            }
         };
         // A tenant that takes all of the rate has half of the burst as its recent use.
         let by_tenant = floors.iter().map(|(_, floor)| floor.for_tenants().of_tokens(burst).percent(50));
@@ -63,10 +67,9 @@ pub(super) fn lines(policy: &Policy) -> Vec<(&'static str, Option<String>)> {
     let Some((figures, sharing)) = Figures::of(policy).zip(policy.floors()) else {
         return vec![("pause:", pause)];
     };
-    let yields =
-        figures.classes.iter().skip(1).map(|Room { name, leaves, .. }| {
-            format!("{} leaves {leaves} in the bucket", name.escape_debug())
-        });
+    let yields = figures.classes.iter().skip(1).map(|ClassRoom { name, leaves, .. }| {
+        format!("{} leaves {leaves} in the bucket", name.escape_debug())
+    });
     let yields = Some(Vec::from_iter(yields).join("; ")).filter(|line| !line.is_empty());
     vec![
         ("yield:", yields),
@@ -100,7 +103,7 @@ pub(super) fn to_json(policy: &Policy) -> Option<Json> {
         json!({ "pause_max_ms": policy.sharing.as_ref()?.pause_max.map(|most| most.ceil_millis()) });
     if let Some(figures) = Figures::of(policy) {
         let class =
-            |room: &Room| json!({ "class": room.name, "leaves": room.leaves, "at_once": room.at_once });
+            |room: &ClassRoom| json!({ "class": room.name, "leaves": room.leaves, "at_once": room.at_once });
         json["classes"] = figures.classes.iter().map(class).collect();
         json["kept_from_a_flood"] = figures.kept.into();
         json["largest_protected_cost"] = figures.largest_protected().into();

@@ -6,7 +6,7 @@
 mod latecomers;
 
 use self::latecomers::Latecomers;
-use super::room::Room;
+use super::room::KeyRoom;
 use crate::lock;
 use quorate_clock as clock;
 use quorate_pool::{LastRequest, Reach};
@@ -512,7 +512,7 @@ pub struct DemandTable {
     len: AtomicUsize,
     capacity: usize,
     /// For customers' further keys.
-    beyond_capacity: Room,
+    beyond_capacity: KeyRoom,
     has_refused: AtomicBool,
     wait_slots: Semaphore,
 }

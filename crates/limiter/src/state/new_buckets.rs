@@ -9,11 +9,11 @@
 //! limit, and it does not affect existing buckets.
 //!
 //! A registered customer's own buckets need no voucher, because the number of customers has its own limit.
-//! Their further keys have a [`Room`] beyond each cap.
+//! Their further keys have a [`KeyRoom`] beyond each cap.
 //!
 //! [`Reason::TooManyBuckets`]: quorate_quota::verdict::Reason::TooManyBuckets
 
-use super::room::{Room, RoomUser};
+use super::room::{KeyRoom, RoomUser};
 use crate::lock;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
@@ -120,8 +120,8 @@ pub struct NewBucketLimit {
     room_at: AtomicI64,
     /// The new buckets that the region's callers have brought so far.
     brought: AtomicU64,
-    beyond_cap: Room,
-    beyond_rate: Room,
+    beyond_cap: KeyRoom,
+    beyond_rate: KeyRoom,
     warned_at: AtomicI64,
 }
 
@@ -137,8 +137,8 @@ impl NewBucketLimit {
             stored: AtomicU64::new(0),
             room_at: AtomicI64::new(UNKNOWN),
             brought: AtomicU64::new(0),
-            beyond_cap: Room::default(),
-            beyond_rate: Room::default(),
+            beyond_cap: KeyRoom::default(),
+            beyond_rate: KeyRoom::default(),
             warned_at: AtomicI64::new(-WARN_EVERY.0),
         }
     }
@@ -236,7 +236,7 @@ impl NewBucketLimit {
     }
 
     /// Takes room beyond the cap that has refused a customer's further key, whose bucket `lasts` this long.
-    /// So many `daemons` share the store. See [`Room::take`].
+    /// So many `daemons` share the store. See [`KeyRoom::take`].
     pub(crate) fn take_room(
         &self,
         refusal: Refusal,

@@ -20,7 +20,7 @@ const SWEEP_INTERVAL: Micros = Micros::seconds(1);
 pub type RoomUser = (CustomerId, u32);
 
 #[derive(Debug, Default)]
-pub struct Room(Mutex<Tallies>);
+pub struct KeyRoom(Mutex<Tallies>);
 
 #[derive(Debug, Default)]
 struct Tallies {
@@ -30,7 +30,7 @@ struct Tallies {
     swept: Micros,
 }
 
-impl Room {
+impl KeyRoom {
     /// Takes one place in a room of this `size`, for something that `lasts` this long.
     ///
     /// # Errors
@@ -57,20 +57,20 @@ mod tests {
 
     const HOUR: Micros = Micros::seconds(3_600);
 
-    fn taken(room: &Room, customer: u64, now: Micros) -> usize {
+    fn taken(room: &KeyRoom, customer: u64, now: Micros) -> usize {
         (0..10_000).filter(|_| room.take((CustomerId(customer), 1), 1_000, HOUR, now).is_ok()).count()
     }
 
     #[test]
     fn each_greedy_customer_leaves_room_for_the_next() {
-        let room = Room::default();
+        let room = KeyRoom::default();
         assert_eq!([1, 2, 3].map(|customer| taken(&room, customer, HOUR)), [200, 160, 128]);
         assert!((4..100).all(|customer| taken(&room, customer, HOUR) >= ALLOWED_MIN));
     }
 
     #[test]
     fn a_customer_gets_more_at_the_time_that_it_was_told() {
-        let room = Room::default();
+        let room = KeyRoom::default();
         taken(&room, 1, HOUR);
         let wait = room.take((CustomerId(1), 1), 1_000, HOUR, HOUR).unwrap_err();
         assert_eq!(taken(&room, 1, HOUR + wait - Micros::millis(1_001)), 0);

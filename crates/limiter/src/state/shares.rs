@@ -14,7 +14,7 @@ use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::limit::TokenBucket;
-use room::{ENTRIES_MAX, Room};
+use room::{ENTRIES_MAX, SharingRoom};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
@@ -29,7 +29,7 @@ const RANKED_MAX: usize = 1_024;
 #[derive(Debug, Default)]
 pub struct Shares {
     shards: [Mutex<Shard>; SHARDS],
-    room: Arc<Room>,
+    room: Arc<SharingRoom>,
     /// On a replica: the buckets that have counts for the member.
     unreported: Mutex<BTreeSet<BucketId>>,
     /// On a member: the buckets with `fair_by` that have had requests since they were ranked, each with the

@@ -10,7 +10,7 @@ use crate::entry::{
 use crate::gaps::{End, GapCause};
 use crate::histories::HistoryChange;
 use crate::resets::RESET_TEXT_MAX;
-use crate::usage::{NO_LIMIT, Owner, Room};
+use crate::usage::{NO_LIMIT, Owner, UsageRoom};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{
@@ -300,8 +300,8 @@ impl Pool {
             None => Owner::STRANGER,
         };
         let room = match self.cluster.feature_level() >= KEEPS_ROOM {
-            true => Room::new(rows_max, &owner_of),
-            false => Room::for_all_alike(),
+            true => UsageRoom::new(rows_max, &owner_of),
+            false => UsageRoom::for_all_alike(),
         };
         self.usage.add(&report, data, now, room, |policy, bucket| {
             quota_of(customer_map, counted.get(policy)?, bucket)

@@ -52,7 +52,7 @@ impl Owner {
 type OwnerOf<'a> = &'a dyn Fn(&str, BucketId) -> Owner;
 
 /// The rules for one report.
-pub(crate) struct Room<'a> {
+pub(crate) struct UsageRoom<'a> {
     rows_max: usize,
     /// `None` below feature level 9, where all rows are alike.
     owner_of: Option<OwnerOf<'a>>,
@@ -62,7 +62,7 @@ pub(crate) struct Room<'a> {
     has_no_final_meter: bool,
 }
 
-impl<'a> Room<'a> {
+impl<'a> UsageRoom<'a> {
     pub(crate) fn for_all_alike() -> Self {
         let (has_only_customers, has_no_meter, has_no_final_meter) = (false, true, true);
         Self {
@@ -97,7 +97,12 @@ pub(super) fn split(name: &str) -> (&str, &str) {
 
 impl Usage {
     /// The number of the period that a count belongs to, and whether the table has room for its row.
-    pub(super) fn place(&mut self, of: &UsagePeriod, bucket: BucketId, room: &mut Room<'_>) -> (u64, bool) {
+    pub(super) fn place(
+        &mut self,
+        of: &UsagePeriod,
+        bucket: BucketId,
+        room: &mut UsageRoom<'_>,
+    ) -> (u64, bool) {
         let Some(number) = self.rows.get(&RowKey::of(bucket)).map(|row| row.period) else {
             return self.place_new(of, room.owner(of, bucket), room);
         };
@@ -113,7 +118,7 @@ impl Usage {
         (number, true)
     }
 
-    fn place_new(&mut self, of: &UsagePeriod, owner: Owner, room: &mut Room<'_>) -> (u64, bool) {
+    fn place_new(&mut self, of: &UsagePeriod, owner: Owner, room: &mut UsageRoom<'_>) -> (u64, bool) {
         let most = room.rows_max;
         match owner.tenant {
             Tenant::Stranger => {
@@ -136,7 +141,7 @@ impl Usage {
 
     /// Drops the oldest period of a meter that may go for a new row of this `owner`. Returns whether there
     /// was one.
-    fn drop_meter(&mut self, owner: Owner, room: &mut Room<'_>) -> bool {
+    fn drop_meter(&mut self, owner: Owner, room: &mut UsageRoom<'_>) -> bool {
         let has_none = if owner.is_meter { &mut room.has_no_final_meter } else { &mut room.has_no_meter };
         let may_go = |((end, _, name), number): &(&PeriodKey, &u64)| {
             split(name).1.starts_with(METERS)
@@ -162,7 +167,7 @@ impl Usage {
     }
 
     /// Drops periods until the table has less than `most` rows. Returns whether it has.
-    fn make_room(&mut self, most: usize, owner: Owner, room: &mut Room<'_>) -> bool {
+    fn make_room(&mut self, most: usize, owner: Owner, room: &mut UsageRoom<'_>) -> bool {
         while self.size() >= most {
             if self.drop_meter(owner, room) {
                 continue;

@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What a file holds: about 1,400 addresses, and the peaks. The files of 14 days take at most 64 MiB.
-const FILE: Room = Room { denial_bytes: 96 << 10, peaks: 256 };
+const FILE: HourRoom = HourRoom { denial_bytes: 96 << 10, peaks: 256 };
 /// The running hour has more, since small counts may yet grow.
-const MEMORY: Room = Room { denial_bytes: 1 << 20, peaks: 4_096 };
+const MEMORY: HourRoom = HourRoom { denial_bytes: 1 << 20, peaks: 4_096 };
 
 #[derive(Clone, Copy)]
-struct Room {
+struct HourRoom {
     denial_bytes: usize,
     peaks: usize,
 }
@@ -48,7 +48,7 @@ impl Hour {
         let bytes: usize = self.denials.values().map(|(count, _)| count.size()).sum();
         if bytes > MEMORY.denial_bytes || self.peaks.len() > MEMORY.peaks {
             // Half, so that the next additions need no sorting.
-            self.fit(Room { denial_bytes: MEMORY.denial_bytes / 2, peaks: MEMORY.peaks / 2 });
+            self.fit(HourRoom { denial_bytes: MEMORY.denial_bytes / 2, peaks: MEMORY.peaks / 2 });
         }
     }
 
@@ -102,7 +102,7 @@ impl Hour {
     }
 
     /// Keeps the largest counts and peaks of each policy in turn.
-    fn fit(&mut self, room: Room) {
+    fn fit(&mut self, room: HourRoom) {
         let mut counts =
             Vec::from_iter(self.named().map(|(cause, count)| (cause, count.requests, count.size())));
         rank_hottest(&mut counts, |(cause, requests, _)| (cause.policy, [0, *requests]));

@@ -1,6 +1,6 @@
 //! One shared bucket: what its requests need to know, and what they tell the lease loop and the member.
 
-use super::room::Room;
+use super::room::SharingRoom;
 use super::tenants::{Counts, TenantRates, TenantTable, Totals};
 use crate::lock;
 use quorate_clock as clock;
@@ -26,7 +26,7 @@ pub struct SharedBucket {
     pub policy: u32,
     pub bucket: BucketId,
     pub limit: TokenBucket,
-    room: Arc<Room>,
+    room: Arc<SharingRoom>,
     state: Mutex<State>,
 }
 
@@ -66,7 +66,7 @@ pub struct ShareReport {
 }
 
 impl SharedBucket {
-    pub(super) fn new((policy, bucket): (u32, BucketId), limit: TokenBucket, room: Arc<Room>) -> Self {
+    pub(super) fn new((policy, bucket): (u32, BucketId), limit: TokenBucket, room: Arc<SharingRoom>) -> Self {
         let (surroundings, usual_cost, classes, kept_back, unreported, has_news, summary) =
             Default::default();
         let (tenants, used_at) = (TenantTable::new(Sharing::half_life(limit)), clock::now());

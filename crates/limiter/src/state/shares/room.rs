@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 pub(super) const ENTRIES_MAX: usize = 200_000;
 
 #[derive(Debug, Default)]
-pub(super) struct Room(AtomicUsize);
+pub(super) struct SharingRoom(AtomicUsize);
 
-impl Room {
+impl SharingRoom {
     pub(super) fn is_full(&self) -> bool {
         self.0.load(Relaxed) >= ENTRIES_MAX
     }
