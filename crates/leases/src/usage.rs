@@ -81,7 +81,7 @@ pub(super) struct UsageReports {
     /// When requests may last have passed without the store, and the store's generation at the last look.
     disturbed: LastOccurrence,
     generation: Option<u64>,
-    sent: Option<Sent>,
+    sent: Option<SentUsage>,
     /// Since when the pool has confirmed nothing that was sent.
     unconfirmed_since: Option<Micros>,
     copies: Copies,
@@ -104,7 +104,7 @@ pub(super) struct UsageReports {
 }
 
 #[derive(Debug)]
-struct Sent {
+struct SentUsage {
     id: ReportId,
     about: ReportedDataset,
     counts: Vec<StoredCount>,
@@ -216,7 +216,7 @@ impl UsageReports {
     /// When a backlog needs the next step.
     pub(super) fn next_at(&self, now: Micros) -> Micros {
         // No event tells of the disk's progress, or that the local pool has a report.
-        let expects = |sent: &Sent| self.pace.has_more() && now < sent.sent_at + REPORT_GAP;
+        let expects = |sent: &SentUsage| self.pace.has_more() && now < sent.sent_at + REPORT_GAP;
         if self.unsent.is_some() || self.sent.as_ref().is_some_and(expects) {
             return now;
         }
@@ -416,7 +416,7 @@ impl UsageReports {
             ReportedDataset::LostData(data) => Op::ReportFormerUsage(report, data),
         };
         self.hold(region, (report, &counts), session, now);
-        self.sent = Some(Sent { id: (epoch, seq), about, counts, read_at, sent_at: now });
+        self.sent = Some(SentUsage { id: (epoch, seq), about, counts, read_at, sent_at: now });
     }
 
     /// Lets the copies follow a `report` of these `counts`. It then waits until the disk knows that.
@@ -450,7 +450,7 @@ impl UsageReports {
     }
 
     /// The pool has applied this report.
-    fn confirm(&mut self, region: &Region<impl Log, impl RegionStore>, sent: Sent, now: Micros) {
+    fn confirm(&mut self, region: &Region<impl Log, impl RegionStore>, sent: SentUsage, now: Micros) {
         self.unconfirmed_since = None;
         self.pace.confirm(now - sent.sent_at);
         let (ReportedDataset::Store { data, .. } | ReportedDataset::LostData(data)) = sent.about;

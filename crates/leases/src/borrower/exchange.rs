@@ -32,7 +32,7 @@ pub(super) struct Exchange {
     /// is dropped and recreated.
     seq: u64,
     /// The newest request. `None` before the first.
-    sent: Option<Sent>,
+    sent: Option<SentLeaseRequest>,
     /// Whether `sent` is unanswered. Until it is answered, the region must ignore pushes of the previous
     /// record: the pool may have granted to others what the request gave up.
     is_in_flight: bool,
@@ -51,7 +51,7 @@ pub(super) struct Exchange {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Sent {
+struct SentLeaseRequest {
     /// The store's clock before the request was sent.
     store_time: Micros,
     /// The region's reserve at the time. The reported level includes it, and leaves out the overdraft.
@@ -189,7 +189,7 @@ impl Exchange {
         self.read.seq >= seq
     }
 
-    fn in_flight(&self) -> Option<Sent> {
+    fn in_flight(&self) -> Option<SentLeaseRequest> {
         self.sent.filter(|sent| self.is_in_flight && !sent.is_void)
     }
 
@@ -220,7 +220,8 @@ impl Exchange {
     /// Whether the request in flight may bring tokens for waiting requests. If it has returned some, those
     /// that wait now can have them back.
     pub(super) fn serves_waiting(&self, s: &BorrowerInput<'_>) -> bool {
-        let serves = |sent: Sent| sent.serves_waiting || sent.returns && s.waiting().is_positive();
+        let serves =
+            |sent: SentLeaseRequest| sent.serves_waiting || sent.returns && s.waiting().is_positive();
         self.awaits_answer(s.now) && self.sent.is_some_and(serves)
     }
 
@@ -288,7 +289,7 @@ impl Exchange {
 
     /// Whether `plan` should replace the request in flight. That ends by itself: the new request serves
     /// waiting requests, or is larger and follows within half a round trip of the first.
-    fn supersedes(&self, s: &BorrowerInput<'_>, plan: &LeasePlan, sent: Sent) -> bool {
+    fn supersedes(&self, s: &BorrowerInput<'_>, plan: &LeasePlan, sent: SentLeaseRequest) -> bool {
         let age = (s.now - self.requested_at).max(s.rtt.percent(10));
         let has_grown = if sent.serves_waiting {
             let crowd = plan.waiting.mul_div(s.rtt.0, age.0);
@@ -388,7 +389,7 @@ impl Exchange {
         // The plan has not seen the tokens that the replaced request returns, and will get them back.
         let follows_return = self.in_flight().is_some_and(|sent| sent.returns && age < self.timeout);
         let serves_waiting = plan.serves_waiting || asks_more && follows_return;
-        self.sent = Some(Sent {
+        self.sent = Some(SentLeaseRequest {
             kept,
             store_time: context.store_now,
             reserve: context.share.burst,
@@ -410,7 +411,7 @@ impl Exchange {
         let &LeaseRecord { seq, push, granted, .. } = record;
         let is_awaited = self.is_in_flight && !(planted(Bug::ForgetUnanswered) && seq != self.seq);
         match self.sent {
-            Some(Sent { store_time, .. }) if is_awaited && seq == self.seq => Some((
+            Some(SentLeaseRequest { store_time, .. }) if is_awaited && seq == self.seq => Some((
                 ReadRecord { seq, push, granted, requested_at: self.requested_at, store_time },
                 granted,
             )),

@@ -31,13 +31,13 @@ pub(crate) struct GapReports {
     /// Lost data whose totals are on their way to the log, and the buckets that stay in doubt.
     recovered: Option<(u64, Vec<BucketId>)>,
     seq: u64,
-    sent: Option<Sent>,
+    sent: Option<SentGaps>,
     shown: LastOccurrence,
     /// Since when a region that leaves has had nothing to report.
     quiet_since: Option<Micros>,
 }
 
-struct Sent {
+struct SentGaps {
     id: ReportId,
     at: Micros,
     fates: Vec<(u64, ReplicaFate)>,
@@ -70,7 +70,7 @@ impl GapReports {
         if self.shown.retry(now) {
             self.show(region);
         }
-        let is_awaited = |sent: &Sent| now < sent.at + Micros::from_duration(PROPOSE_WITHIN);
+        let is_awaited = |sent: &SentGaps| now < sent.at + Micros::from_duration(PROPOSE_WITHIN);
         let (me, epoch) = region.joined().filter(|_| !self.sent.as_ref().is_some_and(is_awaited))?;
         let mut fates = self.replicas.untold();
         fates.truncate(FATES_MAX);
@@ -81,7 +81,7 @@ impl GapReports {
         }
         self.seq += 1;
         let (id, data) = ((epoch, self.seq), recovered.as_ref().map(|(data, _)| *data));
-        self.sent = Some(Sent { id, at: now, fates: fates.clone(), recovered: data });
+        self.sent = Some(SentGaps { id, at: now, fates: fates.clone(), recovered: data });
         Some(Op::ReportGaps(Box::new(GapReport {
             region: me,
             epoch,
@@ -92,7 +92,7 @@ impl GapReports {
     }
 
     fn confirm(&mut self, region: &Region<impl Log, impl RegionStore>) {
-        let is_applied = |sent: &mut Sent| {
+        let is_applied = |sent: &mut SentGaps| {
             region.id().is_some_and(|me| region.pool().usage_gaps().last_report(me) == sent.id)
         };
         if let Some(sent) = self.sent.take_if(is_applied) {

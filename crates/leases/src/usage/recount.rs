@@ -24,7 +24,7 @@ pub(super) struct Recount {
     place: RecountCursor,
     /// The store has dropped counts of windows that are not final in the backup.
     lacks_counts: bool,
-    sent: Option<Sent>,
+    sent: Option<SentRecount>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -40,7 +40,7 @@ impl Default for RecountCursor {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Sent {
+struct SentRecount {
     seq: u64,
     at: Micros,
     reaches: RecountCursor,
@@ -69,7 +69,7 @@ impl Recount {
         }
         let (mut counts, reached) = search(region, self.place, &mut self.lacks_counts).await?;
         let reaches = if keep_within_budget(&mut counts) { reached } else { self.place };
-        self.sent = Some(Sent { seq, at: now, reaches });
+        self.sent = Some(SentRecount { seq, at: now, reaches });
         let periods = by_period(&region.pool(), &counts);
         let report = UsageReport { region: me, epoch, seq, periods, complete_until: Micros::ZERO };
         Some((Op::ReportUsage(Box::new(report)), counts))
