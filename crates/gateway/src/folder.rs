@@ -1,6 +1,6 @@
 //! Polls a folder of envoyproxy/ratelimit's files. Polling also sees swapped links and mounted ConfigMaps.
 
-use super::source::Source;
+use super::source::SourcePublisher;
 use quorate_config as config;
 use quorate_config::envoy_ratelimit::{GatewayPolicies, from_files};
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ pub fn load(folder: &Path) -> Result<GatewayPolicies, String> {
     from_files(&read(folder)?)
 }
 
-pub(super) async fn follow(folder: PathBuf, source: Source) {
+pub(super) async fn follow(folder: PathBuf, source: SourcePublisher) {
     let (mut previous, mut is_handled) = (None, false);
     loop {
         let folder = folder.clone();

@@ -1,6 +1,6 @@
 //! Runs a daemon's sources, and completes their policies with the operator's defaults.
 
-use super::source::{SizeCheck, Source, SourceState};
+use super::source::{SizeCheck, SourcePublisher, SourceState};
 use super::{folder, xds};
 use quorate_config::envoy_ratelimit::Defaults;
 use quorate_config::{Gateway, GatewaySource};
@@ -41,7 +41,7 @@ impl Follower {
         let start = |source: &GatewaySource| {
             let (name, origin) = (source.name().into(), source.origin().into());
             let (sender, state) = watch::channel(SourceState { name, origin, ..SourceState::default() });
-            let sink = Source { state: sender, size_check: size_check.clone() };
+            let sink = SourcePublisher { state: sender, size_check: size_check.clone() };
             match source.clone() {
                 GatewaySource::Folder(path) => tasks.spawn(folder::follow(path, sink)),
                 GatewaySource::Xds(server) => tasks.spawn(xds::follow(*server, sink)),

@@ -24,12 +24,12 @@ pub type SizeCheck = Arc<dyn Fn(SourceState) -> Result<(), String> + Send + Sync
 
 /// Publishes the changes of one source.
 #[derive(Clone)]
-pub(super) struct Source {
+pub(super) struct SourcePublisher {
     pub(super) state: watch::Sender<SourceState>,
     pub(super) size_check: Option<SizeCheck>,
 }
 
-impl Source {
+impl SourcePublisher {
     /// Refuses a configuration that cannot be committed, so that its gateway learns of it.
     pub(super) fn check_size(&self, config: GatewayPolicies) -> Result<GatewayPolicies, String> {
         if let Some(check) = &self.size_check {

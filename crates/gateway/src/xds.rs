@@ -1,7 +1,7 @@
 //! An xDS client for `RateLimitConfig`: state of the world, over the aggregated discovery service.
 
 use super::folder::blocking;
-use super::source::Source;
+use super::source::SourcePublisher;
 use anyhow::Context as _;
 use envoy_types::pb::envoy::config::core::v3::Node;
 use envoy_types::pb::envoy::service::discovery::v3::aggregated_discovery_service_client::AggregatedDiscoveryServiceClient;
@@ -34,7 +34,7 @@ const MESSAGE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// The longest reason for a refusal.
 const REFUSAL_CHARS_MAX: usize = 4_000;
 
-pub(super) async fn follow(xds: Xds, source: Source) {
+pub(super) async fn follow(xds: Xds, source: SourcePublisher) {
     let mut backoff = BACKOFF_MIN;
     loop {
         let began = Instant::now();
@@ -49,7 +49,7 @@ pub(super) async fn follow(xds: Xds, source: Source) {
 ///
 /// After a refusal, a server may believe that the client holds parts of that version, and send only the rest
 /// of the next. It also sends nothing if it returns to the last good one. A new stream gets the whole state.
-async fn stream(xds: &Xds, source: &Source) -> anyhow::Result<()> {
+async fn stream(xds: &Xds, source: &SourcePublisher) -> anyhow::Result<()> {
     let mut connection = timeout(CONNECT_TIMEOUT, connect(xds)).await.context("cannot connect")??;
     let service = tower::service_fn(move |request| connection.send_request(request));
     let mut client = AggregatedDiscoveryServiceClient::with_origin(service, xds.url.to_string().parse()?)

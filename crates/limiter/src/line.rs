@@ -36,14 +36,14 @@ pub struct Line<'a> {
 /// How the store is asked for a charge. Every exception to the plain rules is a change of terms.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TakeTerms {
-    pub source: Source,
+    pub source: TokenSource,
     /// Set if the request may pass although this charge does not fit.
     pub waiver: Option<Fallback>,
 }
 
 /// Where a charge finds its tokens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Source {
+pub enum TokenSource {
     /// In the region's bucket, above its overdraft.
     #[default]
     Own,
@@ -116,17 +116,18 @@ pub struct Stored {
 
 impl TakeTerms {
     pub fn owing(up_to: Tokens, why: Fallback) -> Self {
-        Self { source: Source::Owing { up_to, why }, waiver: None }
+        Self { source: TokenSource::Owing { up_to, why }, waiver: None }
     }
 
     /// Whether the region decides without the pool.
     pub fn is_alone(self) -> bool {
-        matches!(self.source, Source::LocalBucket | Source::Owing { why: Fallback::Alone, .. })
+        matches!(self.source, TokenSource::LocalBucket | TokenSource::Owing { why: Fallback::Alone, .. })
     }
 
     /// Whether this relief has set the terms.
     pub fn has(self, fallback: Fallback) -> bool {
-        self.waiver == Some(fallback) || matches!(self.source, Source::Owing { why, .. } if why == fallback)
+        self.waiver == Some(fallback)
+            || matches!(self.source, TokenSource::Owing { why, .. } if why == fallback)
     }
 }
 
@@ -261,7 +262,7 @@ impl<'a> Line<'a> {
 
     /// Whether the store is asked for a bucket that the region leases for.
     pub fn is_pooled(&self) -> bool {
-        self.policy.pooled && self.is_limited() && self.terms.source != Source::LocalBucket
+        self.policy.pooled && self.is_limited() && self.terms.source != TokenSource::LocalBucket
     }
 
     /// Whether an unconditional charge is still outstanding.
@@ -286,14 +287,14 @@ impl<'a> Line<'a> {
 
     /// The bottom of the stored level, which is not the region's own.
     pub fn overdraft(&self) -> Tokens {
-        let has_any = self.has_bucket() && self.terms.source != Source::LocalBucket;
+        let has_any = self.has_bucket() && self.terms.source != TokenSource::LocalBucket;
         if has_any { self.share().overdraft } else { Tokens::ZERO }
     }
 
     /// The level that must remain after the charge, apart from an [`Overdraw`] and what is kept back.
     pub fn must_leave(&self) -> Tokens {
         match self.terms.source {
-            Source::Owing { up_to, .. } if up_to != Tokens::ZERO => self.overdraft() - up_to,
+            TokenSource::Owing { up_to, .. } if up_to != Tokens::ZERO => self.overdraft() - up_to,
             _ => self.overdraft() + self.owed,
         }
     }

@@ -3,7 +3,7 @@
 //! Stores count it like usage, apart for each size that the quotas had when credit paid. Only room below that
 //! size repays, so a raised quota gives no credit back. Each of the quotas must have the room.
 
-use super::usage::{REPAID, Source};
+use super::usage::{REPAID, UsageSource};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{CustomerId, SharedMap};
@@ -40,7 +40,7 @@ struct AdvancePart {
     sizes: Vec<i64>,
     /// What corrections had added to the quotas when credit last paid.
     corrected: Vec<i64>,
-    totals: Vec<(Source, i64)>,
+    totals: Vec<(UsageSource, i64)>,
     repaid: i64,
 }
 
@@ -158,14 +158,19 @@ impl Advances {
     }
 
     /// What this dataset has counted under a `label`.
-    pub(super) fn total(&self, label: &AdvanceLabel, source: Source) -> i64 {
+    pub(super) fn total(&self, label: &AdvanceLabel, source: UsageSource) -> i64 {
         let (parts, sizes) = (self.get(label.id()).into_iter().flat_map(|of| &of.parts), sizes(label));
         let mut totals = parts.filter(|part| part.sizes == sizes).flat_map(|part| &part.totals);
         totals.find(|(of, _)| *of == source).map_or(0, |(_, total)| *total)
     }
 
     /// Notes the `total` of a dataset, while corrections have `corrected` the quotas by so much.
-    pub(super) fn count(&mut self, label: AdvanceLabel, (source, total): (Source, i64), corrected: Vec<i64>) {
+    pub(super) fn count(
+        &mut self,
+        label: AdvanceLabel,
+        (source, total): (UsageSource, i64),
+        corrected: Vec<i64>,
+    ) {
         let (id, sizes, has_paid) = (label.id(), sizes(&label), total > self.total(&label, source));
         match self.get(id) {
             Some(advance) if advance.is_carried => return,

@@ -1,7 +1,7 @@
 //! What the pool has added to buckets so that their books balance. `query/statements.rs` has the equation.
 
 use super::entry::RegionId;
-use super::usage::Source;
+use super::usage::UsageSource;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::SharedMap;
@@ -36,7 +36,7 @@ struct Entry {
     policy: u32,
     added: Tokens,
     /// The last drift that each region has stated, with its dataset.
-    drifts: Vec<(Source, Tokens)>,
+    drifts: Vec<(UsageSource, Tokens)>,
 }
 
 /// A quota's bucket in one window.
@@ -54,7 +54,7 @@ impl Books {
     }
 
     /// What this dataset has taken from its bucket beyond the usage that it has counted.
-    pub(super) fn drift(&self, bucket: BucketId, source: Source) -> Tokens {
+    pub(super) fn drift(&self, bucket: BucketId, source: UsageSource) -> Tokens {
         let mut drifts = self.entries.get(&bucket).into_iter().flat_map(|entry| &entry.drifts);
         drifts.find(|(of, _)| *of == source).map_or(Tokens::ZERO, |(_, drift)| *drift)
     }

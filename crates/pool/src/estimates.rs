@@ -4,7 +4,7 @@
 //! after its receipt has expired, stays for as long as its caller may still tell its cost.
 
 use crate::entry::RegionId;
-use crate::usage::Source;
+use crate::usage::UsageSource;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{CustomerId, SharedMap};
@@ -56,7 +56,7 @@ pub(super) struct Pending {
 /// One estimate, as far as the pool has heard of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct KnownEstimate {
-    pub(super) source: Source,
+    pub(super) source: UsageSource,
     /// The cluster time of its check, or else of the first news of it.
     pub(super) at: Micros,
     /// `None` if its settlement has come first.

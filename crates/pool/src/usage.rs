@@ -35,12 +35,12 @@ const SWEEP_STEP: usize = 16_384;
 const LOSSES_MAX: usize = 1_024;
 
 /// A region and one of its datasets.
-pub type Source = (RegionId, u64);
+pub type UsageSource = (RegionId, u64);
 
 /// In a row's totals: what the pool has moved between a quota and its credit.
-pub(super) const REPAID: Source = (RegionId(u16::MAX), 0);
+pub(super) const REPAID: UsageSource = (RegionId(u16::MAX), 0);
 /// The same for what it has booked in the place of open estimates.
-pub(super) const ESTIMATES: Source = (REPAID.0, 1);
+pub(super) const ESTIMATES: UsageSource = (REPAID.0, 1);
 
 /// A bucket's id with its halves swapped, so that a customer's rows are neighbours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -86,7 +86,7 @@ struct Row {
     values: Values,
     /// See [`UsageRow::limit`].
     limit: u64,
-    totals: SmallVec<[(Source, i64); 1]>,
+    totals: SmallVec<[(UsageSource, i64); 1]>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,7 +124,7 @@ pub struct UsageRow<'a> {
     /// What estimates have given back when they lapsed.
     pub abandoned: i64,
     /// What each dataset has counted of it.
-    pub totals: &'a [(Source, i64)],
+    pub totals: &'a [(UsageSource, i64)],
     /// The quota at the last report, top-up or change of the customer within the window.
     pub limit: u64,
     pub is_final: bool,
@@ -184,7 +184,7 @@ impl Usage {
 
     /// What datasets other than `own` have counted in a bucket.
     #[must_use]
-    pub fn elsewhere(&self, bucket: BucketId, own: Option<Source>) -> i64 {
+    pub fn elsewhere(&self, bucket: BucketId, own: Option<UsageSource>) -> i64 {
         let totals = self.rows.get(&RowKey::of(bucket)).into_iter().flat_map(|row| &row.totals);
         totals.filter(|(data, _)| Some(*data) != own).map(|(_, total)| *total).fold(0, i64::saturating_add)
     }
@@ -197,14 +197,14 @@ impl Usage {
 
     /// What one dataset has counted in a bucket.
     #[must_use]
-    pub fn of_source(&self, bucket: BucketId, source: Source) -> i64 {
+    pub fn of_source(&self, bucket: BucketId, source: UsageSource) -> i64 {
         let mut totals = self.rows.get(&RowKey::of(bucket)).into_iter().flat_map(|row| &row.totals);
         totals.find(|(of, _)| *of == source).map_or(0, |(_, total)| *total)
     }
 
     /// Whether a report that `source` has counted `total` in a bucket of `window` would change its row.
     #[must_use]
-    pub fn lacks(&self, source: Source, bucket: BucketId, window: Window, total: i64) -> bool {
+    pub fn lacks(&self, source: UsageSource, bucket: BucketId, window: Window, total: i64) -> bool {
         self.of_source(bucket, source) != total && window.end > self.final_until
     }
 
@@ -374,7 +374,7 @@ impl Usage {
         &mut self,
         of: Label,
         (owner, limit): (Owner, Option<u64>),
-        (source, tokens): (Source, i64),
+        (source, tokens): (UsageSource, i64),
     ) {
         let Label { period, bucket, values } = of;
         let count =
@@ -388,7 +388,7 @@ impl Usage {
         &mut self,
         of: &UsagePeriod,
         count: &UsageCount,
-        data: Source,
+        data: UsageSource,
         limit: Option<u64>,
         room: &mut UsageRoom<'_>,
     ) -> bool {

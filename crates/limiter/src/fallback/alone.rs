@@ -20,7 +20,7 @@ pub use hand_back::hand_back;
 
 use crate::charge::ChargeKind;
 use crate::judge::{self, View};
-use crate::line::{Fallback, Line, Source, TakeTerms};
+use crate::line::{Fallback, Line, TakeTerms, TokenSource};
 use crate::look::{BUDGET_AGE_MAX, LEVEL_AGE_MAX};
 use crate::order::Order;
 use crate::state::Core;
@@ -84,7 +84,7 @@ async fn source_of<S: Store>(
     store: &S,
     line: &Line<'_>,
     is_crowded_out: bool,
-) -> Result<Option<Source>, StoreError> {
+) -> Result<Option<TokenSource>, StoreError> {
     let (policy, id) = (&*line.policy, line.bucket());
     let is_unheard = core.faults().decides_alone(policy);
     match (line.kind, is_unheard || is_crowded_out) {
@@ -92,14 +92,14 @@ async fn source_of<S: Store>(
             core.pool()
                 .refresh(policy.id, id, if line.slides() { LEVEL_AGE_MAX } else { BUDGET_AGE_MAX })
                 .await;
-            Ok(Some(Source::Owing { up_to: Tokens::ZERO, why: Fallback::Alone }))
+            Ok(Some(TokenSource::Owing { up_to: Tokens::ZERO, why: Fallback::Alone }))
         }
         (ChargeKind::Count(..), true) => Ok(Some(permits::source(core, line))),
         (ChargeKind::TokenBucket, true)
             if core.served().contains(&id) || bucket::take_over(core, store, line, is_unheard).await? =>
         {
             remember(core, line);
-            Ok(Some(Source::LocalBucket))
+            Ok(Some(TokenSource::LocalBucket))
         }
         (ChargeKind::TokenBucket, false) if !core.link().is_cut_off() && core.served().contains(&id) => {
             if bucket::hand_back(core, store, policy, id).await.is_ok() {
@@ -129,14 +129,14 @@ pub(crate) fn allow_debts(core: &Core, order: &mut Order<'_>, views: &[View]) ->
     for (line, view) in order.lines.iter_mut().zip(views).filter(|(line, _)| line.terms.has(Fallback::Alone))
     {
         let Some(level) = line.stored().map(|stored| stored.level - line.overdraft()) else { continue };
-        line.terms.source = Source::Owing { up_to: Tokens::ZERO, why: Fallback::Alone };
+        line.terms.source = TokenSource::Owing { up_to: Tokens::ZERO, why: Fallback::Alone };
         // The rest of the limit outside the region's store.
         let up_to = (judge::funds_of(line, view).unspent() - level).min(line.size());
         if !up_to.is_positive() || !may_owe(core, line, order.now) {
-            line.terms.source = Source::Own;
+            line.terms.source = TokenSource::Own;
             continue;
         }
-        line.terms.source = Source::Owing { up_to, why: Fallback::Alone };
+        line.terms.source = TokenSource::Owing { up_to, why: Fallback::Alone };
         may_pass |= line.denies() && line.cost_to_take() <= level + up_to;
         if line.short_window().is_none() {
             remember(core, line);

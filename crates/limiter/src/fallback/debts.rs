@@ -15,7 +15,7 @@
 
 use crate::charge::ChargeRule;
 use crate::judge::View;
-use crate::line::{Fallback, Line, Source, TakeTerms};
+use crate::line::{Fallback, Line, TakeTerms, TokenSource};
 use crate::look;
 use crate::order::{Order, OrderOutcome};
 use crate::state::Core;
@@ -76,7 +76,7 @@ pub async fn recount(core: &Core, order: &Order<'_>) -> Option<Vec<TakeTerms>> {
         }
     }
     let anew = |line: &Line<'_>| match line.terms.source {
-        Source::Owing { why: Fallback::Pool, .. } => {
+        TokenSource::Owing { why: Fallback::Pool, .. } => {
             // A replica's copy of the pool may be older than the lease that the store has named.
             let view = line.policy.is_sole.then(|| look::cached_view(core, line, order.now));
             let outside = view.and_then(|view| view.outside_sole_store(line));

@@ -6,7 +6,7 @@
 
 use crate::charge::ChargeKind;
 use crate::judge::{self, View};
-use crate::line::{Line, Source, TakeTerms};
+use crate::line::{Line, TakeTerms, TokenSource};
 use crate::order::{Order, OrderOutcome};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::Overdraw;
@@ -29,7 +29,7 @@ pub fn terms(order: &Order<'_>, views: &[View]) -> Option<Vec<TakeTerms>> {
 }
 
 /// The overdraft with which a line would fit.
-pub fn source(line: &Line<'_>, view: &View) -> Option<Source> {
+pub fn source(line: &Line<'_>, view: &View) -> Option<TokenSource> {
     let stored = line.stored().filter(|_| is_within_overdraft(line))?;
     let funds = judge::funds_of(line, view);
     // Tokens that a flooded region leaves to others would not come to repay it.
@@ -37,7 +37,8 @@ pub fn source(line: &Line<'_>, view: &View) -> Option<Source> {
     let most = if is_leaving { funds.in_reach() } else { Tokens::MAX };
     let left = funds.known_left().min(most);
     let tokens = left - (stored.level - line.overdraft() - line.kept_in_store());
-    (line.cost_to_take() <= left).then_some(Source::Overdraft(Overdraw { tokens, beside_cap: stored.cap }))
+    (line.cost_to_take() <= left)
+        .then_some(TokenSource::Overdraft(Overdraw { tokens, beside_cap: stored.cap }))
 }
 
 /// A region that decides alone has the whole limit already.

@@ -10,7 +10,7 @@
 
 use super::alone;
 use crate::judge::View;
-use crate::line::{Fallback, Line, Source, TakeTerms};
+use crate::line::{Fallback, Line, TakeTerms, TokenSource};
 use crate::order::Order;
 use crate::state::Core;
 use crate::state::recovery::SetAside;
@@ -58,7 +58,7 @@ pub fn terms<'c>(
         if let Some(stored) = line.stored().filter(|_| is_excused && (has_waited || is_short(line))) {
             let up_to = promised(line, view);
             if up_to.is_positive() {
-                terms.source = Source::Owing { up_to, why: Fallback::Recovery };
+                terms.source = TokenSource::Owing { up_to, why: Fallback::Recovery };
                 may_pass |= line.cost_to_take() <= stored.level - line.overdraft() + up_to;
             }
             let cost =

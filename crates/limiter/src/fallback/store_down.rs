@@ -2,7 +2,7 @@
 
 use super::deferred;
 use crate::charge::{ChargeRule, LineCharge};
-use crate::line::{Line, Source};
+use crate::line::{Line, TokenSource};
 use crate::order::{Order, OrderOutcome};
 use crate::state::Core;
 use crate::steps::{sharing, sources, store_call};
@@ -47,7 +47,8 @@ async fn without_store(core: &Core, order: &mut Order<'_>, error: StoreError) {
     let is_local = |line: &Line<'_>| chooses(line, OnStoreFailure::Local) && !line.is_idle();
     // Without its store the region knows nothing of the tenant, so all of the overdraft may be used.
     for line in order.limited_mut().filter(|line| is_local(line) && line.overdraft().is_positive()) {
-        line.terms.source = Source::Overdraft(Overdraw { tokens: line.overdraft(), beside_cap: Tokens::MAX });
+        line.terms.source =
+            TokenSource::Overdraft(Overdraw { tokens: line.overdraft(), beside_cap: Tokens::MAX });
     }
     let take = store_call::build(order.limited().filter(|line| is_local(line)), None);
     let matched = |line: &Line<'_>| MatchedCharge { bucket: line.name, ..line.matched };
@@ -68,7 +69,7 @@ pub fn forget_answer(order: &mut Order<'_>, error: StoreError) {
         line.note(None);
         if line.terms.is_alone() {
             // Only the store knows what the region has admitted alone.
-            (line.terms.source, line.owed) = (Source::Own, Tokens::ZERO);
+            (line.terms.source, line.owed) = (TokenSource::Own, Tokens::ZERO);
         }
     }
 }

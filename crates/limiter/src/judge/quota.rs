@@ -3,7 +3,7 @@
 use super::funds::{ExpectedLease, Funds};
 use super::growth::Growth;
 use super::view::View;
-use crate::line::{Line, Source, Stored};
+use crate::line::{Line, Stored, TokenSource};
 use crate::policy::cluster_time::CurrentWindow;
 use quorate_pool::{LastRequest, Reach};
 use quorate_quota::amount::Tokens;
@@ -67,7 +67,7 @@ fn pooled(line: &Line<'_>, stored: &Stored, view: &View, own: Funds) -> Funds {
     let allotted = stored.cap - line.share().cap();
     let funds = Funds { is_balance: line.policy.policy.is_prepaid(), ..own };
     match line.terms.source {
-        Source::Owing { up_to, .. } if line.terms.is_alone() && up_to.is_positive() => {
+        TokenSource::Owing { up_to, .. } if line.terms.is_alone() && up_to.is_positive() => {
             // An allotment may have come since `up_to` was set.
             let unspent =
                 known_outside(line, view, allotted).map_or(Tokens::MAX, |outside| funds.here + outside);

@@ -4,7 +4,7 @@
 use super::funds::Funds;
 use super::growth::{FreeingSlots, Growth};
 use super::view::View;
-use crate::line::{Line, Source, Stored};
+use crate::line::{Line, Stored, TokenSource};
 use quorate_pool::SlotProspect;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::Forecast;
@@ -57,7 +57,7 @@ impl Slots<'_> {
             ..own
         };
         let funds = match line.terms.source {
-            Source::Owing { up_to, .. } if is_alone && up_to.is_positive() => {
+            TokenSource::Owing { up_to, .. } if is_alone && up_to.is_positive() => {
                 // A lease may have come since `up_to` was set.
                 let here = self.unused().min(stored.level - line.overdraft() + up_to);
                 Funds { here, stranded: Tokens::ZERO, withheld: Tokens::ZERO, ..funds }

@@ -5,13 +5,13 @@ use super::funds::Funds;
 use super::growth::{Growth, IdleBucket};
 use super::view::{BucketLosses, View};
 use crate::charge::ChargeKind;
-use crate::line::{Line, Source, Stored};
+use crate::line::{Line, Stored, TokenSource};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::lease_times::LEASE_MAX;
 
 pub fn of_bucket(line: &Line<'_>, stored: &Stored, view: &View) -> Funds {
     let funds = Funds::of_bucket(stored.level - line.owed, stored.rate, stored.cap);
-    if line.terms.source == Source::LocalBucket {
+    if line.terms.source == TokenSource::LocalBucket {
         return Funds { withheld: view.losses.of_whole, ..funds };
     }
     // A larger share comes once the other regions have given up theirs.

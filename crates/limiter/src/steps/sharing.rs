@@ -2,7 +2,7 @@
 
 use crate::charge::{ChargeKind, ChargeRule, LineCharge};
 use crate::fair_share::{FairShare, KeptBack, Paused, SharingState};
-use crate::line::{Line, Source, TakeTerms};
+use crate::line::{Line, TakeTerms, TokenSource};
 use crate::order::{Order, OrderOutcome};
 use crate::state::Core;
 use crate::state::meter;
@@ -98,13 +98,13 @@ fn surroundings(
     core: &Core,
     line: &Line<'_>,
     fair_share: &FairShare,
-    (source, is_fallback): (Source, bool),
+    (source, is_fallback): (TokenSource, bool),
 ) -> (Tokens, Overdraw, Tokens) {
     let (policy, pool) = (&*line.policy, core.pool());
     let only =
         |size: Tokens, whole_size| (size, Overdraw { tokens: Tokens::ZERO, beside_cap: size }, whole_size);
     let whole_size = policy.share.burst + policy.pool_capacity;
-    if source == Source::LocalBucket {
+    if source == TokenSource::LocalBucket {
         return only(line.size(), line.size());
     }
     if is_fallback || !policy.pooled {
@@ -145,7 +145,7 @@ pub fn after_take(core: &Core, order: &mut Order<'_>) {
         if !is_taken {
             fair_share.bucket.take(fair_share.named_sharer(), -line.cost());
         }
-        let is_own = is_stored && line.terms.source != Source::LocalBucket;
+        let is_own = is_stored && line.terms.source != TokenSource::LocalBucket;
         let cap = line.stored().filter(|_| is_own).map(|stored| stored.cap);
         fair_share
             .bucket

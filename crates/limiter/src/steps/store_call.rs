@@ -3,7 +3,7 @@
 use super::{sources, usage};
 use crate::charge::{ChargeKind, ChargeRule};
 use crate::fair_share::KeptBack;
-use crate::line::{Fallback, Line, Source};
+use crate::line::{Fallback, Line, TokenSource};
 use crate::order::Step;
 use crate::policy::active::ActivePolicy;
 use quorate_quota::amount::Tokens;
@@ -100,7 +100,7 @@ pub fn bucket_charge(line: &Line<'_>) -> TakeCharge {
         ChargeKind::Quota(current) => {
             (bucket, line.shape().with_standing(line.standing), AbsentBucket::Window(current.for_store))
         }
-        _ if line.terms.source == Source::LocalBucket => {
+        _ if line.terms.source == TokenSource::LocalBucket => {
             (local_id(bucket), policy.whole_shape(), AbsentBucket::Full)
         }
         _ => (bucket, policy.shape, policy.initial_for_store()),
@@ -112,7 +112,11 @@ pub fn bucket_charge(line: &Line<'_>) -> TakeCharge {
     let mut debt = DebtRule {
         must_leave: if fits_any_level { Tokens(-EXACT_MAX) } else { line.must_leave() + must_find },
         spent_min,
-        overdraw: if let Source::Overdraft(overdraw) = line.terms.source { Some(overdraw) } else { None },
+        overdraw: if let TokenSource::Overdraft(overdraw) = line.terms.source {
+            Some(overdraw)
+        } else {
+            None
+        },
         debt_max: line.debt_max(),
         refund_age: line.refund_age,
     };
@@ -128,18 +132,18 @@ pub fn bucket_charge(line: &Line<'_>) -> TakeCharge {
 
 fn keep_back(debt: &mut DebtRule, line: &Line<'_>, kept: &KeptBack) {
     match line.terms.source {
-        Source::Own | Source::LocalBucket => {
+        TokenSource::Own | TokenSource::LocalBucket => {
             (debt.must_leave, debt.overdraw) = (debt.must_leave + kept.tokens(), kept.overdraw())
         }
-        Source::Overdraft(_) => debt.must_leave += line.kept_in_store(),
+        TokenSource::Overdraft(_) => debt.must_leave += line.kept_in_store(),
         // What a shadow may owe has come from funds above the mark.
-        Source::Owing { why: Fallback::Shadow, .. } => {}
+        TokenSource::Owing { why: Fallback::Shadow, .. } => {}
         // The tokens of other regions must not stand in for the mark.
-        Source::Owing { why: Fallback::Pool, .. } if kept.tokens().is_positive() => {
+        TokenSource::Owing { why: Fallback::Pool, .. } if kept.tokens().is_positive() => {
             debt.must_leave = debt.must_leave.max(line.overdraft()) + kept.tokens();
             debt.overdraw = Some(kept.in_pool).filter(|in_pool| in_pool.tokens.is_positive());
         }
-        Source::Owing { .. } => debt.must_leave += kept.tokens(),
+        TokenSource::Owing { .. } => debt.must_leave += kept.tokens(),
     }
 }
 
@@ -147,7 +151,7 @@ fn count_charge(line: &Line<'_>) -> Option<CountCharge> {
     let ChargeKind::Count(kind, span) = line.kind else { return None };
     // A usage report only checks whether permits are free.
     let checks_only = line.is_permits() && line.rule == ChargeRule::Reported;
-    let is_alone = line.terms.source == Source::LocalBucket;
+    let is_alone = line.terms.source == TokenSource::LocalBucket;
     let mut allowance =
         if is_alone { line.policy.allowance_alone(span) } else { line.policy.allowance(span) };
     allowance.limit = (allowance.limit - line.must_leave().floor()).max(0);

@@ -2,7 +2,7 @@
 
 use super::{demand, sharing, store_call};
 use crate::charge::{ChargeKind, ChargeRule, LineCharge};
-use crate::line::{Fallback, Line, Source, TakeTerms};
+use crate::line::{Fallback, Line, TakeTerms, TokenSource};
 use crate::order::{Order, OrderOutcome};
 use crate::policy::active::{ActivePolicies, ActivePolicy};
 use crate::state::Core;
@@ -148,7 +148,8 @@ pub async fn quietly<S: Store>(
         None => Ok(None),
     };
     let mut overdraws = false;
-    for (line, _) in order.lines.iter().zip(&terms).filter(|(_, t)| matches!(t.source, Source::Overdraft(_)))
+    for (line, _) in
+        order.lines.iter().zip(&terms).filter(|(_, t)| matches!(t.source, TokenSource::Overdraft(_)))
     {
         // The cached denial has a level that is now too high.
         core.denials().invalidate(&line.bucket());
@@ -203,7 +204,7 @@ fn note_level(core: &Core, line: &Line<'_>, order: &Order<'_>, is_late: bool) {
     let Some((demand, stored)) = line.demand.as_ref().zip(line.stored()) else { return };
     let owing = [Fallback::Alone, Fallback::Recovery, Fallback::Shadow, Fallback::Billing];
     let is_overdrawn =
-        matches!(line.terms.source, Source::Overdraft(_)) && order.outcome == OrderOutcome::Admitted;
+        matches!(line.terms.source, TokenSource::Overdraft(_)) && order.outcome == OrderOutcome::Admitted;
     if is_late || is_overdrawn || owing.into_iter().any(|why| line.terms.has(why)) {
         if line.cost().is_positive() {
             demand.mark_used();

@@ -9,7 +9,7 @@ use crate::entry::{Applied, EstimateReport, RegionId};
 use crate::erasures::ErasedNames;
 use crate::estimates::{BookedChange, EstimateBooking, EstimateStage, KnownEstimate, STEP};
 use crate::members::MemberPhase;
-use crate::usage::{ESTIMATES, Source};
+use crate::usage::{ESTIMATES, UsageSource};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -43,7 +43,7 @@ impl Pool {
         self.estimates.pending.heard_until.extend(report.heard_until.map(|until| (report.region, until)));
     }
 
-    fn open_estimate(&mut self, id: BucketId, estimate: &OpenEstimate, source: Source) {
+    fn open_estimate(&mut self, id: BucketId, estimate: &OpenEstimate, source: UsageSource) {
         let is_found_again = self.awaits_recount(source.0) && self.estimates.may_have_forgotten(estimate.at);
         let told = match self.estimates.get(id) {
             Some(KnownEstimate { estimate: None, stage: EstimateStage::SettledInPool, told, .. }) => {

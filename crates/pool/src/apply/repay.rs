@@ -15,7 +15,7 @@ use crate::Pool;
 use crate::advances::{Repayment, WindowFill};
 use crate::books::Account;
 use crate::entry::{AdvanceReport, Applied, Op, RegionId};
-use crate::usage::{Owner, REPAID, Source};
+use crate::usage::{Owner, REPAID, UsageSource};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -205,7 +205,7 @@ impl Pool {
         &mut self,
         (payer, values): (&Payer, &Values),
         (window, size): (Window, Option<u64>),
-        tokens: (Source, i64),
+        tokens: (UsageSource, i64),
     ) -> Option<()> {
         let ((_, policy), customer_map, bucket) =
             (self.policy_named(&payer.policy)?, self.customers(), payer.bucket);

@@ -7,7 +7,7 @@ use crate::capacity::{KnownCapacity, PoolCapacity};
 use crate::entry::RegionId;
 use crate::ledger::Ledger;
 use crate::record::LeaseRecord;
-use crate::usage::{REPAID, Source};
+use crate::usage::{REPAID, UsageSource};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -162,7 +162,7 @@ impl Pool {
 
     /// Whether a report that `source` has counted this `total` of an advance would be news.
     #[must_use]
-    pub fn lacks_advance(&self, source: Source, label: &AdvanceLabel, total: i64) -> bool {
+    pub fn lacks_advance(&self, source: UsageSource, label: &AdvanceLabel, total: i64) -> bool {
         self.advances.total(label, source) != total && label.window().end > self.usage.final_until()
     }
 

@@ -4,7 +4,7 @@
 //! other regions, whose holders may have released theirs at any time. Afterwards the region leases as many as
 //! are in use. Those that the pool cannot cover are not renewed, and end with their `ttl`.
 
-use crate::line::{Line, Source};
+use crate::line::{Line, TokenSource};
 use crate::policy::active::ActivePolicy;
 use crate::state::Core;
 use crate::state::served::Entry;
@@ -15,9 +15,9 @@ use quorate_quota::counted::CountAction;
 use quorate_store::{Charge, ChargeOutcome, CountCharge, Store, StoreError, Take};
 
 /// Gives a line the whole limit.
-pub fn source(core: &Core, line: &Line<'_>) -> Source {
+pub fn source(core: &Core, line: &Line<'_>) -> TokenSource {
     remember(core, line.policy.id, line.bucket());
-    Source::LocalBucket
+    TokenSource::LocalBucket
 }
 
 /// Notes that the bucket may have permits in use that no lease covers.
