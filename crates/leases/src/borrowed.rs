@@ -9,7 +9,9 @@ use quorate_clock as clock;
 use quorate_limiter::Core;
 use quorate_limiter::cluster_time::ClusterTime;
 use quorate_limiter::demand::{BucketDemand, DemandSample, DemandTable};
-use quorate_pool::{KnownCapacity, Op, OpenWindow, Pool, RegionDemand, RegionId, Standing, StandingAsk};
+use quorate_pool::{
+    KnownCapacity, Op, OpenWindow, Pool, RegionDemand, RegionId, StandingAllotment, StandingAsk,
+};
 use quorate_quota::amount::{DRIFT_PPM, Level, Micros, Tokens};
 use quorate_quota::bucket::{BucketId, Lease};
 use quorate_raft::Log;
@@ -94,7 +96,7 @@ impl BorrowedBucket {
     }
 
     /// The region's standing allotment, if this is a window in which it has sent no lease request.
-    pub fn standing(&self, pool: &Pool, spec: &BucketSpec, me: RegionId) -> Standing {
+    pub fn standing(&self, pool: &Pool, spec: &BucketSpec, me: RegionId) -> StandingAllotment {
         let BucketDemand { policy, bucket, window, .. } = *self.demand;
         window
             .map(|window| pool.standing((policy, self.demand.name()), (bucket, window), me, spec.pool))

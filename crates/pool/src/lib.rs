@@ -115,7 +115,7 @@ pub use legacy::formats::{
 pub use limits::Limits;
 pub use members::{Member, MemberPhase, NAMES_MAX, NODE_IDS, REGIONS_MAX};
 pub use policies::{POLICIES_MAX, PolicyView, VERSIONS_MAX};
-pub use query::allotments::Standing;
+pub use query::allotments::StandingAllotment;
 pub use query::balance::{LedgerBalance, LedgerView};
 pub use query::customers::NeededByCustomers;
 pub use query::debts::UncoveredDebt;

@@ -7,7 +7,8 @@ use super::change::{DaemonId, Placed};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_store::resend::{
-    CallLog, Deposit, Journal, Listed, MembershipChange, Opened, STRUCK_OFF_AFTER, SequenceNumber, Standing,
+    CallLog, Deposit, Journal, Listed, MembershipChange, MembershipStatus, Opened, STRUCK_OFF_AFTER,
+    SequenceNumber,
 };
 use std::collections::BTreeMap;
 
@@ -73,17 +74,19 @@ impl StoreMembership {
         Ok(())
     }
 
-    pub fn sign(&mut self, replica: DaemonId, journal: &Journal<Placed>, now: Micros) -> Standing {
+    pub fn sign(&mut self, replica: DaemonId, journal: &Journal<Placed>, now: Micros) -> MembershipStatus {
         if self.deposits.is_some() {
-            return Standing::Called(self.numbers_of(replica));
+            return MembershipStatus::Called(self.numbers_of(replica));
         }
         let is_former = self.term < journal.term() && !planted(Bug::OldServerNotLeft);
         let (entry, standing) = match () {
-            () if is_former || !self.has_calls(replica, journal) => (Entry::Pleads, Standing::Pleads),
-            () if planted(Bug::TakesOffTheRoll) => return Standing::Admitted,
-            () if self.admits(replica) => (Entry::Admitted(now), Standing::Admitted),
-            () if matches!(self.replicas.get(&replica), Some(Entry::Leaves(_))) => return Standing::Applies,
-            () => (Entry::Applies, Standing::Applies),
+            () if is_former || !self.has_calls(replica, journal) => (Entry::Pleads, MembershipStatus::Pleads),
+            () if planted(Bug::TakesOffTheRoll) => return MembershipStatus::Admitted,
+            () if self.admits(replica) => (Entry::Admitted(now), MembershipStatus::Admitted),
+            () if matches!(self.replicas.get(&replica), Some(Entry::Leaves(_))) => {
+                return MembershipStatus::Applies;
+            }
+            () => (Entry::Applies, MembershipStatus::Applies),
         };
         self.replicas.insert(replica, entry);
         standing

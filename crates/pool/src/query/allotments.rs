@@ -9,7 +9,7 @@ use quorate_quota::calendar::Window;
 
 /// A region's standing allotment in one window, until it sends a lease request there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct StandingAllotment {
     /// What the region's store may add to the window's bucket.
     pub usable: Tokens,
     /// The most that it may have added.
@@ -36,9 +36,9 @@ impl Pool {
         (bucket, window): (BucketId, Window),
         region: RegionId,
         pool: Tokens,
-    ) -> Standing {
+    ) -> StandingAllotment {
         let Some(counted) = self.counted_standing((policy, name), (bucket, window), region) else {
-            return Standing::default();
+            return StandingAllotment::default();
         };
         let revision =
             self.limits.policies.slot(policy).and_then(|slot| self.limits.standing_revision(slot, window));
@@ -46,7 +46,7 @@ impl Pool {
             self.ledgers.standing.usable((name, window), (revision, pool), region)
         });
         let most = if planted(Bug::StandingBeyondCover) { Tokens::MAX } else { counted };
-        Standing { usable: usable.min(most), counted }
+        StandingAllotment { usable: usable.min(most), counted }
     }
 
     fn counted_standing(

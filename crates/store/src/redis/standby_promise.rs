@@ -14,7 +14,7 @@ use super::scripts::{SCRIPTS, run_in_time};
 use super::state::RedisState;
 use super::wire::{EnrolStep, Meta, SessionKeys, decode_enrolment};
 use crate::Contender;
-use crate::resend::{AfterDeposit, STANDBY, Standing};
+use crate::resend::{AfterDeposit, MembershipStatus, STANDBY};
 
 /// Follows the terms of the session in `meta` while that `is_alive`, and answers its recoveries.
 ///
@@ -46,7 +46,7 @@ pub(super) async fn attend(
     }
     let term = of_session.map_or(0, |known| known.term).max(found.term);
     let watched = Watched { dataset: meta.dataset_id, session: meta.session, term };
-    if memo.note_watched(index, watched).await && matches!(found.standing, Standing::Called(_)) {
+    if memo.note_watched(index, watched).await && matches!(found.standing, MembershipStatus::Called(_)) {
         let rest =
             if memo.contested() == meta.session { AfterDeposit::Forgotten } else { AfterDeposit::Nothing };
         call(found.term, EnrolStep::Deposit(empty_deposit(STANDBY, rest))).await?;

@@ -13,7 +13,7 @@ use super::succession::SUCCESSOR_WITHIN;
 use super::wire::{EnrolStep, SessionKeys};
 use super::writers::Writers;
 use super::{follow, heartbeat};
-use crate::resend::{HAND_OVER_WITHIN, Standing};
+use crate::resend::{HAND_OVER_WITHIN, MembershipStatus};
 use futures::future::join_all;
 use quorate_quota::amount::Micros;
 use std::sync::atomic::Ordering;
@@ -77,15 +77,15 @@ async fn leave_membership(
     handover::store(&live.client, keys.handover(Some(writers.id)), calls.into(), KEPT_FOR).await?;
     loop {
         match follow::call(&live.client, keys, writers, EnrolStep::Leave).await?.standing {
-            Standing::Admitted => return Ok(()),
-            Standing::Applies if !state.can_fail_over() && began.elapsed() > BRIEF_WAIT => {
+            MembershipStatus::Admitted => return Ok(()),
+            MembershipStatus::Applies if !state.can_fail_over() && began.elapsed() > BRIEF_WAIT => {
                 quorate_logging::info!(
                     "the member is away, so Redis keeps this replica's last calls for it; save Redis' data before you stop it"
                 );
                 return Ok(());
             }
-            Standing::Applies => sleep(POLL_INTERVAL).await,
-            Standing::Called(_) | Standing::Pleads => return Err(CallError::Held),
+            MembershipStatus::Applies => sleep(POLL_INTERVAL).await,
+            MembershipStatus::Called(_) | MembershipStatus::Pleads => return Err(CallError::Held),
         }
     }
 }

@@ -206,12 +206,12 @@ pub struct Enrolment {
     /// See [`DatasetOrigin::full`](quorate_quota::bucket::DatasetOrigin::full).
     pub full: bool,
     pub term: u64,
-    pub standing: Standing,
+    pub standing: MembershipStatus,
 }
 
 /// Whether a replica may write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum MembershipStatus {
     Admitted,
     /// It waits for the member to put it in the membership, or to take it off.
     Applies,
@@ -246,17 +246,17 @@ impl Rejoin {
     pub fn signed<C>(&mut self, journal: &mut Journal<C>, is_named: bool, answer: Enrolment) -> RejoinStep {
         match answer.standing {
             // The recovery that this has found may have ended on another server.
-            Standing::Admitted if is_named => {
+            MembershipStatus::Admitted if is_named => {
                 journal.raise_term(answer.term);
                 RejoinStep::Serve
             }
-            Standing::Called(numbers) if self.answered != Some(answer.term) => {
+            MembershipStatus::Called(numbers) if self.answered != Some(answer.term) => {
                 journal.raise_term(answer.term);
                 self.answered = Some(answer.term);
                 RejoinStep::Deposit(numbers)
             }
-            Standing::Applies => RejoinStep::Wait("it has yet to admit this replica; is it running?"),
-            Standing::Admitted | Standing::Called(_) | Standing::Pleads => {
+            MembershipStatus::Applies => RejoinStep::Wait("it has yet to admit this replica; is it running?"),
+            MembershipStatus::Admitted | MembershipStatus::Called(_) | MembershipStatus::Pleads => {
                 RejoinStep::Wait("it is checking that Redis has all calls")
             }
         }

@@ -9,7 +9,7 @@ use crate::redis::scripts::ScriptCall;
 use crate::redis::server_info::ServerInfo;
 use crate::redis::timeouts::META_TTL;
 use crate::resend::{
-    Enrolment, Journal, Listed, MembershipChange, Opened, STRUCK_OFF_AFTER, SequenceNumber, Standing,
+    Enrolment, Journal, Listed, MembershipChange, MembershipStatus, Opened, STRUCK_OFF_AFTER, SequenceNumber,
 };
 use bytes::{Buf as _, Bytes};
 use fred::types::Key;
@@ -262,10 +262,10 @@ pub(in crate::redis) fn decode_enrolment(answer: Bytes) -> Result<Enrolment, Cal
     }
     let (time, full, term) = (Micros(reader.number()?), reader.flag()?, reader.unsigned()?);
     let standing = match letter {
-        b'K' => Standing::Admitted,
-        b'W' => Standing::Applies,
-        b'H' => Standing::Called(decode_numbers(reader.0)?),
-        b'B' => Standing::Pleads,
+        b'K' => MembershipStatus::Admitted,
+        b'W' => MembershipStatus::Applies,
+        b'H' => MembershipStatus::Called(decode_numbers(reader.0)?),
+        b'B' => MembershipStatus::Pleads,
         _ => return Err(malformed()),
     };
     Ok(Enrolment { time, full, term, standing })
