@@ -36,7 +36,7 @@ pub struct SteadyState {
     offset: Micros,
     /// The monotonic time of the last look.
     at: Micros,
-    held: Option<Step>,
+    held: Option<ClockStep>,
     /// The offset comes from cluster time, and from no wall clock.
     is_borrowed: bool,
     /// How often cluster time had been set back.
@@ -45,7 +45,7 @@ pub struct SteadyState {
 
 /// The wall clock's own offset, and the monotonic time since which it has had that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Step {
+struct ClockStep {
     offset: Micros,
     since: Micros,
 }
@@ -99,7 +99,7 @@ impl SteadyState {
         if let Some(cluster) = cluster.filter(|cluster| self.offset + lag_max < *cluster) {
             (self.offset, self.is_borrowed) = (cluster, true);
         }
-        self.held = (self.offset != shown).then_some(Step { offset: shown, since });
+        self.held = (self.offset != shown).then_some(ClockStep { offset: shown, since });
     }
 }
 

@@ -42,7 +42,7 @@ pub(super) struct Planner<'a> {
 }
 
 /// What becomes of one bucket.
-struct Step {
+struct DemandStep {
     plan: Option<LeasePlan>,
     again_at: Micros,
     /// The loop need not track the bucket any more.
@@ -93,7 +93,7 @@ impl<'a> Planner<'a> {
                 borrowed.reschedule(bucket, self.now + RETRY_INTERVAL, self.now);
                 return None;
             }
-            let Step { plan, again_at, is_over } = self.step(tracked, spec);
+            let DemandStep { plan, again_at, is_over } = self.step(tracked, spec);
             borrowed.reschedule(bucket, again_at, self.now);
             if is_over {
                 borrowed.forget(&bucket, self.core.demand());
@@ -103,7 +103,7 @@ impl<'a> Planner<'a> {
         buckets.iter().filter_map(plan).collect()
     }
 
-    fn step(&self, tracked: &mut BorrowedBucket, spec: Option<BucketSpec>) -> Step {
+    fn step(&self, tracked: &mut BorrowedBucket, spec: Option<BucketSpec>) -> DemandStep {
         let (&Self { core, pool, now, .. }, bucket) = (self, tracked.demand.bucket);
         let sample = tracked.demand.take_sample();
         tracked.borrower.observe(now, sample.cost, sample.largest, core.replicas().demand_lag());
@@ -139,7 +139,7 @@ impl<'a> Planner<'a> {
         if !spec.is_pooled {
             let stays = pool.lease(bucket, me).is_some_and(|record| record.stays_in().is_some());
             let may_return = stays && is_answered && !tracked.borrower.awaits_answer(now);
-            return Step { plan: may_return.then_some(return_all), ..self.rest(tracked, !stays) };
+            return DemandStep { plan: may_return.then_some(return_all), ..self.rest(tracked, !stays) };
         }
         if !is_answered {
             return self.await_pool(tracked, &sample);
@@ -148,7 +148,7 @@ impl<'a> Planner<'a> {
             Some(Eviction::Forget) => self.rest(tracked, true),
             // A partitioned region would lose what it returns.
             Some(Eviction::Return) if !core.link().is_pool_stale() => {
-                Step { plan: Some(return_all), ..self.rest(tracked, false) }
+                DemandStep { plan: Some(return_all), ..self.rest(tracked, false) }
             }
             _ if !self.memory.has_room_for(tracked, pool, core.time().now()) => {
                 tracked.demand.set_blocked(true);
@@ -195,18 +195,18 @@ impl<'a> Planner<'a> {
     }
 
     /// The region's join or renewal is on its way, and requests wait for that.
-    fn await_pool(&self, tracked: &BorrowedBucket, sample: &DemandSample) -> Step {
+    fn await_pool(&self, tracked: &BorrowedBucket, sample: &DemandSample) -> DemandStep {
         if self.core.link().is_pool_stale() {
             return self.rest(tracked, false);
         }
         let pause = if sample.queued.is_positive() { RETRY_JOINING } else { RETRY_INTERVAL };
-        Step { plan: None, again_at: self.now + pause, is_over: false }
+        DemandStep { plan: None, again_at: self.now + pause, is_over: false }
     }
 
     /// Ends the waits for a bucket that gets no tokens.
-    fn rest(&self, tracked: &BorrowedBucket, is_over: bool) -> Step {
+    fn rest(&self, tracked: &BorrowedBucket, is_over: bool) -> DemandStep {
         tracked.demand.set_request_state(RequestState::Idle);
-        Step { plan: None, again_at: self.now + RETRY_INTERVAL, is_over }
+        DemandStep { plan: None, again_at: self.now + RETRY_INTERVAL, is_over }
     }
 
     /// Asks the bucket's borrower, and passes its decision on to the limiter.
@@ -216,7 +216,7 @@ impl<'a> Planner<'a> {
         spec: &BucketSpec,
         (me, epoch): (RegionId, u64),
         sample: &DemandSample,
-    ) -> Step {
+    ) -> DemandStep {
         let (&Self { pool, now, raft_time, .. }, bucket) = (self, tracked.demand.bucket);
         let pending_fill = self.resets.pending_fill(pool, &bucket, me, epoch);
         let queued = sample.queued + sample.denied;
@@ -256,11 +256,11 @@ impl<'a> Planner<'a> {
         let is_over = plan.is_none() && tracked.borrower.is_idle(now) && !situation.is_cut_off;
         if self.resets.holds_lease(pool, &bucket, me, epoch) {
             let plan = plan.map(|plan| LeasePlan { hold: plan.hold.everything(), ..plan });
-            return Step { plan, again_at: again_at.min(now + RETRY_INTERVAL), is_over };
+            return DemandStep { plan, again_at: again_at.min(now + RETRY_INTERVAL), is_over };
         }
         if !keeps_waiting && !tracked.is_installing() {
             tracked.demand.set_request_state(RequestState::Idle);
         }
-        Step { plan, again_at, is_over }
+        DemandStep { plan, again_at, is_over }
     }
 }

@@ -4,7 +4,7 @@ use super::charge::LineCharge;
 use super::fallback::{alone, debts, overshoot, unsent_permits};
 use super::line::Line;
 use super::look;
-use super::order::{Order, Step};
+use super::order::{Order, OrderStep};
 use super::policy::active::ActivePolicies;
 use super::state::Core;
 use super::steps::take::Retake;
@@ -147,7 +147,7 @@ pub async fn report<'a, S: Store>(
     for charge in &mut charges {
         spare_debt(core, store, charge).await?;
     }
-    let mut order = Order { step: Some(Step::of(step)), ..Order::of(charges) };
+    let mut order = Order { step: Some(OrderStep::of(step)), ..Order::of(charges) };
     of_any(core, store, &mut order).await?;
     if alone::has_debts(&order) {
         let views = look::at_all(core, &order);

@@ -4,7 +4,7 @@
 use super::calls::{Answer, Call, IdConflict, Operation, REPEAT_WITHIN, ReceiptWanted};
 use super::charge::{ChargeRule, LineCharge};
 use super::line::Line;
-use super::order::{EstimateStep, Order, Step};
+use super::order::{EstimateStep, Order, OrderStep};
 use super::policy::active::ActivePolicies;
 use super::receipt::{Estimate, Receipt, Role, check_names, cost_of, digest, mend_roles, shares_cost};
 use super::state::Core;
@@ -122,7 +122,7 @@ impl<'a> Idempotency<'a> {
     }
 
     /// The step that makes the store take these charges only once.
-    pub fn attach(&mut self, charges: &[LineCharge<'_>], core: &Core) -> Option<Box<Step>> {
+    pub fn attach(&mut self, charges: &[LineCharge<'_>], core: &Core) -> Option<Box<OrderStep>> {
         let (is_brief, time) = (self.may_be_brief(charges), core.time());
         self.is_open = self.is_estimate()
             && core.estimates().are_held()
@@ -144,7 +144,7 @@ impl<'a> Idempotency<'a> {
             step.windows_at = lasts.fold(time.now().unwrap_or_default(), Micros::min).max(step.windows_at);
         }
         let estimate = self.is_open.then(|| EstimateStep::Open(self.call.id.unwrap_or_default().into()));
-        Some(Box::new(Step { receipt: *step, estimate }))
+        Some(Box::new(OrderStep { receipt: *step, estimate }))
     }
 
     fn needs_receipt<'c, 'p: 'c>(&self, mut charges: impl Iterator<Item = &'c LineCharge<'p>>) -> bool {

@@ -14,7 +14,7 @@ pub struct Order<'a> {
     /// In the order of the verdict's limits.
     pub lines: Vec<Line<'a>>,
     /// Makes the store take the lines only once.
-    pub step: Option<Box<Step>>,
+    pub step: Option<Box<OrderStep>>,
     pub outcome: OrderOutcome,
     /// What the store has made of the step.
     pub receipt: Option<ReceiptOutcome>,
@@ -34,7 +34,7 @@ pub struct Order<'a> {
 
 /// What an order does with its receipt, and with its open estimate. It reads as the former.
 #[derive(Clone, Debug)]
-pub struct Step {
+pub struct OrderStep {
     pub receipt: ReceiptStep,
     pub estimate: Option<EstimateStep>,
 }
@@ -47,14 +47,14 @@ pub enum EstimateStep {
     Close(Option<Box<Counter>>),
 }
 
-impl Step {
+impl OrderStep {
     /// The step of an order without an open estimate.
     pub fn of(receipt: ReceiptStep) -> Box<Self> {
         Box::new(Self { receipt, estimate: None })
     }
 }
 
-impl std::ops::Deref for Step {
+impl std::ops::Deref for OrderStep {
     type Target = ReceiptStep;
 
     fn deref(&self) -> &ReceiptStep {

@@ -4,7 +4,7 @@ use super::charge::{ChargeKind, ChargeRule, LineCharge};
 use super::fallback::lost_receipts::{self, Sender};
 use super::fallback::{alone, debts, deferred, store_down};
 use super::open_estimates;
-use super::order::{EstimateStep, Order, Step};
+use super::order::{EstimateStep, Order, OrderStep};
 use super::policy::active::ActivePolicies;
 use super::receipt::{
     ActualCosts, Estimate, Receipt, Role, SettleError, Settlement, digest, parts, shares_cost,
@@ -64,7 +64,7 @@ pub async fn settle<S: Store>(
     };
     let estimate = receipt.is_open.then_some(EstimateStep::Close(None));
     let mut order = Order {
-        step: Some(Box::new(Step { receipt: step, estimate })),
+        step: Some(Box::new(OrderStep { receipt: step, estimate })),
         ..Order::of(charges.ok_or(SettleError::Unavailable)?)
     };
     take(core, store, caller, &active, &mut order).await?;
@@ -73,7 +73,8 @@ pub async fn settle<S: Store>(
     }
     if receipt.is_open && order.is_store_down() {
         let told = Box::new(open_estimates::final_count(&active, &receipt, actual));
-        order.step = Some(Box::new(Step { receipt: step, estimate: Some(EstimateStep::Close(Some(told))) }));
+        order.step =
+            Some(Box::new(OrderStep { receipt: step, estimate: Some(EstimateStep::Close(Some(told))) }));
     }
     sources::note_debts(core, &order);
     let found = count(core, store, &mut order, step).await?;

@@ -15,7 +15,7 @@
 use super::charge::{ChargeRule, LineCharge};
 use super::credit;
 use super::judge::View;
-use super::order::{Order, Payers, Step};
+use super::order::{Order, OrderStep, Payers};
 use super::policy::active::ActivePolicies;
 use super::redivide::{own_step, report_or_defer};
 use super::state::Core;
@@ -104,7 +104,7 @@ async fn move_debt(core: &Core, store: &impl Store, debt: &PlanDebt) -> Tokens {
     let moved = sure.min(credit::left(&reading, &views, payers.credit));
     if moved.is_positive() {
         let step = own_step(core, &order.lines[payers.credit]);
-        order.step = Some(Step::of(step));
+        order.step = Some(OrderStep::of(step));
         sources::divide(&mut order, payers, -moved);
         let mut charges = Vec::from_iter(order.lines.iter().map(|line| LineCharge::clone(line)));
         charges.iter_mut().for_each(usage::label_anew);

@@ -11,7 +11,7 @@ use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_store::Session;
 use quorate_store::resend::{
-    AfterDeposit, Deposit, Enrolment, Recovery, Rejoin, RejoinStep, Remembered, Step, takes_again,
+    AfterDeposit, Deposit, Enrolment, Recovery, RecoveryStep, Rejoin, RejoinStep, Remembered, takes_again,
 };
 
 /// How often a step breaks off, or its answer is lost. The recovery then begins anew.
@@ -21,7 +21,7 @@ const BROKEN_PERCENT: i64 = 10;
 #[derive(Debug, Default)]
 pub struct Progress {
     server: u64,
-    recovery: Option<(Recovery<Placed>, Step<Placed>)>,
+    recovery: Option<(Recovery<Placed>, RecoveryStep<Placed>)>,
     rejoin: Rejoin,
 }
 
@@ -81,21 +81,21 @@ pub fn lead(own: &mut Numbering, progress: &mut Progress, server: &StoreServer, 
         }
     }
     own.server = None;
-    let (mut recovery, step) = progress.recovery.take().unwrap_or((Recovery::default(), Step::Open));
-    let breaks_off = !matches!(step, Step::Collect) && server.rng.percent(BROKEN_PERCENT);
+    let (mut recovery, step) = progress.recovery.take().unwrap_or((Recovery::default(), RecoveryStep::Open));
+    let breaks_off = !matches!(step, RecoveryStep::Collect) && server.rng.percent(BROKEN_PERCENT);
     let next = match step {
-        Step::Open => {
+        RecoveryStep::Open => {
             let opened = state.data.membership.open(own.id, &own.journal, session.nonce, now);
             if breaks_off {
                 return Data::InDoubt;
             }
             recovery.opened(&mut own.journal, opened, false, quorate_clock::now())
         }
-        Step::Collect => {
+        RecoveryStep::Collect => {
             let deposits = state.data.membership.deposits.as_mut().map(std::mem::take).unwrap_or_default();
             recovery.collected(&mut own.journal, deposits, quorate_clock::now())
         }
-        Step::Resend(calls) => {
+        RecoveryStep::Resend(calls) => {
             let sent = if breaks_off { server.rng.index(calls.len() + 1) } else { calls.len() };
             for (nonce, call) in &calls[..sent] {
                 let Some(session) = state.session.filter(|found| found.nonce == *nonce) else {
@@ -106,7 +106,7 @@ pub fn lead(own: &mut Numbering, progress: &mut Progress, server: &StoreServer, 
             state.resent += sent as u64;
             Ok(recovery.resent())
         }
-        Step::Close => {
+        RecoveryStep::Close => {
             let identity = state.identity;
             server.disk.end_term(own.journal.term());
             state.data.membership.close(identity, now);

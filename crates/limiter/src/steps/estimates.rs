@@ -4,7 +4,7 @@
 use crate::charge::{ChargeKind, ChargeRule};
 use crate::judge::View;
 use crate::line::Line;
-use crate::order::{EstimateStep, Order, Step};
+use crate::order::{EstimateStep, Order, OrderStep};
 use crate::state::Core;
 use crate::state::counter::Counter;
 use quorate_quota::amount::{Micros, Tokens};
@@ -31,7 +31,10 @@ pub fn count_id((id, home): (ReceiptId, ReceiptHome), at: Micros, purpose: &[u8]
 }
 
 /// The count of the `step`'s estimate, and what the step adds to it. The estimate covers these `lines`.
-pub fn counter<'c, 'a: 'c>(step: &Step, lines: impl Iterator<Item = &'c Line<'a>>) -> Option<(Counter, i64)> {
+pub fn counter<'c, 'a: 'c>(
+    step: &OrderStep,
+    lines: impl Iterator<Item = &'c Line<'a>>,
+) -> Option<(Counter, i64)> {
     let at = step.windows_at;
     let (label, ttl, cost) = match step.estimate.as_ref()? {
         EstimateStep::Close(_) => (EstimateLabel::Closed, CLOSED_FOR, -1),
@@ -49,7 +52,10 @@ pub fn counter<'c, 'a: 'c>(step: &Step, lines: impl Iterator<Item = &'c Line<'a>
 }
 
 /// The same as the store takes it.
-pub fn charge<'c, 'a: 'c>(step: &Step, lines: impl Iterator<Item = &'c Line<'a>>) -> Option<UsageCharge> {
+pub fn charge<'c, 'a: 'c>(
+    step: &OrderStep,
+    lines: impl Iterator<Item = &'c Line<'a>>,
+) -> Option<UsageCharge> {
     let (Counter { bucket, ttl, label, .. }, cost) = counter(step, lines)?;
     Some(UsageCharge { bucket, cost, is_unconditional: false, refund: UsageRefund::Whole, ttl, label })
 }

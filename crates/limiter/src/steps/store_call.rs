@@ -4,7 +4,7 @@ use super::{sources, usage};
 use crate::charge::{ChargeKind, ChargeRule};
 use crate::fair_share::KeptBack;
 use crate::line::{Fallback, Line, TokenSource};
-use crate::order::Step;
+use crate::order::OrderStep;
 use crate::policy::active::ActivePolicy;
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::{AbsentBucket, BucketId, DebtRule, EXACT_MAX};
@@ -16,7 +16,11 @@ use quorate_telemetry::trace_span;
 use tracing::Instrument as _;
 
 /// Takes all lines or none, in one traced call.
-pub async fn send<S: Store>(store: &S, lines: &[Line<'_>], step: Option<&Step>) -> Result<Taken, StoreError> {
+pub async fn send<S: Store>(
+    store: &S,
+    lines: &[Line<'_>],
+    step: Option<&OrderStep>,
+) -> Result<Taken, StoreError> {
     let span = trace::child(|| {
         trace_span!("store take", "otel.kind" = "client", "db.operation.name" = "take", charges = lines.len())
     });
@@ -49,7 +53,10 @@ pub async fn for_policy<S: Store>(store: &S, policy: &ActivePolicy, take: Take) 
 }
 
 /// One charge for each of the `lines` that has a limit.
-pub fn build<'c, 'a: 'c>(lines: impl Iterator<Item = &'c Line<'a>> + Clone, step: Option<&Step>) -> Take {
+pub fn build<'c, 'a: 'c>(
+    lines: impl Iterator<Item = &'c Line<'a>> + Clone,
+    step: Option<&OrderStep>,
+) -> Take {
     let (charges, receipt) =
         (Vec::with_capacity(lines.size_hint().0), step.map(|step| Box::new(step.receipt)));
     let mut take = Take { charges, receipt, ..Take::default() };

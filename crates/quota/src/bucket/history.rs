@@ -20,12 +20,12 @@ pub struct History {
     /// When the last step began. Like [`AbsentBucket::Changed`](super::AbsentBucket), it is on the daemon's
     /// monotonic clock until a call is sent.
     changed_at: Micros,
-    steps: Arc<[Step]>,
+    steps: Arc<[HistoryStep]>,
 }
 
 /// One reserve of a [`History`], which lasts until the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Step {
+pub struct HistoryStep {
     /// How long before the last step it began.
     pub lead: Micros,
     pub shape: ReserveShape,
@@ -37,7 +37,7 @@ impl History {
     pub fn new(changes: &[(Micros, ReserveShape)]) -> Self {
         let changed_at = changes.last().map_or(Micros::ZERO, |(at, _)| *at);
         let newest = changes.iter().skip(changes.len().saturating_sub(STEPS_MAX));
-        let steps = newest.map(|(at, shape)| Step { lead: changed_at - *at, shape: shape.clamped() });
+        let steps = newest.map(|(at, shape)| HistoryStep { lead: changed_at - *at, shape: shape.clamped() });
         Self { changed_at, steps: steps.collect() }
     }
 
@@ -48,7 +48,7 @@ impl History {
 
     /// Oldest first. Clones share them.
     #[must_use]
-    pub fn steps(&self) -> &Arc<[Step]> {
+    pub fn steps(&self) -> &Arc<[HistoryStep]> {
         &self.steps
     }
 
@@ -77,7 +77,7 @@ impl Bucket {
             return false;
         }
         let (mut steps, mut has_moved) = (history.steps.iter().peekable(), false);
-        while let Some(&Step { lead, shape }) = steps.next() {
+        while let Some(&HistoryStep { lead, shape }) = steps.next() {
             let (from, until) = (last - lead, steps.peek().map(|next| last - next.lead));
             let is_over = until.is_some_and(|until| until - written_at <= written_at - from);
             if is_over || shape.moves.count < self.shape.moves.count {

@@ -24,7 +24,7 @@ pub(super) struct Charges<'a> {
 }
 
 /// It breaks with the single charge of an exempt request.
-type Step = ControlFlow<MatchedCharge>;
+type MatchFlow = ControlFlow<MatchedCharge>;
 /// The cost of a descriptor or of attributes, and its index.
 type DescriptorCost = (i64, usize);
 
@@ -43,7 +43,7 @@ impl<'a> Charges<'a> {
             Subject::Readings(entries) => this.add_readings(entries, (request.cost, 0)),
         };
         match step {
-            Step::Break(charge) => {
+            MatchFlow::Break(charge) => {
                 Ok(Matched { charges: vec![charge], domain_known: true, ..Matched::default() })
             }
             _ if this.matched.charges.len() > CHARGES_MAX => Err(RequestError::TooManyCharges),
@@ -52,7 +52,7 @@ impl<'a> Charges<'a> {
     }
 
     /// If several policies exempt the request, the first descriptor wins, then the first policy.
-    fn add_descriptors(&mut self, descriptors: &'a [Descriptor<'a>]) -> Step {
+    fn add_descriptors(&mut self, descriptors: &'a [Descriptor<'a>]) -> MatchFlow {
         let (request, keys) = (self.request, self.domain.condition_keys());
         let of_others = Vec::from_iter(keys.filter_map(|key| Some((key, request.values_of(key, 0).next()?))));
         self.matched.charges.reserve_exact(descriptors.len());
@@ -72,7 +72,7 @@ impl<'a> Charges<'a> {
             self.matched.charges.retain(stays);
             self.matched.replaced.retain(stays);
         }
-        Step::Continue(())
+        MatchFlow::Continue(())
     }
 
     /// A condition reads a key that the descriptor lacks from `of_others`.
@@ -82,7 +82,7 @@ impl<'a> Charges<'a> {
         descriptor: &Descriptor<'a>,
         of_others: &[(&str, &str)],
         part: DescriptorCost,
-    ) -> Step {
+    ) -> MatchFlow {
         let (Descriptor { entries, limit, .. }, redaction) = (*descriptor, self.redaction);
         let value = |key: &str| value_of(entries, key).or_else(|| value_of(of_others, key));
         let choice = self.domain.for_descriptor(entries, value);
@@ -90,12 +90,12 @@ impl<'a> Charges<'a> {
             rule.charge(&mut None, entries.iter().copied(), (priced(part.0, price), part.1), redaction)
         };
         if let Some(rule) = choice.exempting {
-            return Step::Break(charge((rule, None)));
+            return MatchFlow::Break(charge((rule, None)));
         }
         let (before, of_gateway) = (self.matched.charges.len(), self.domain.of_gateway(entries));
         if before > CHARGES_MAX {
             // The request is refused, unless a later descriptor exempts it.
-            return Step::Continue(());
+            return MatchFlow::Continue(());
         }
         let rules = choice.rules.iter().copied().chain(of_gateway.map(|rule| (rule, None)));
         if let Some(limit) = limit {
@@ -120,14 +120,18 @@ impl<'a> Charges<'a> {
             rules.for_each(|chosen| self.push(charge(chosen), chosen.1));
         }
         self.end_part(choice, before, part);
-        Step::Continue(())
+        MatchFlow::Continue(())
     }
 
     #[inline]
-    fn add_attributes(&mut self, attributes: &[(&'a str, &'a str)], (cost, index): DescriptorCost) -> Step {
+    fn add_attributes(
+        &mut self,
+        attributes: &[(&'a str, &'a str)],
+        (cost, index): DescriptorCost,
+    ) -> MatchFlow {
         let (choice, before) = (self.domain.for_attributes(attributes), self.matched.charges.len());
         if let Some(rule) = choice.exempting {
-            return Step::Break(rule.charge(
+            return MatchFlow::Break(rule.charge(
                 &mut None,
                 rule.entries(attributes),
                 (cost, index),
@@ -141,11 +145,11 @@ impl<'a> Charges<'a> {
             self.push(rule.charge(&mut customer, rule.entries(attributes), part, self.redaction), price);
         }
         self.end_part(choice, before, (cost, index));
-        Step::Continue(())
+        MatchFlow::Continue(())
     }
 
     /// Charges each bucket that any reading matches once, at its highest price.
-    fn add_readings(&mut self, entries: &[(&'a str, &'a str)], (cost, index): DescriptorCost) -> Step {
+    fn add_readings(&mut self, entries: &[(&'a str, &'a str)], (cost, index): DescriptorCost) -> MatchFlow {
         if readings::count(entries) == 1 {
             return self.add_attributes(entries, (cost, index));
         }
@@ -172,11 +176,11 @@ impl<'a> Charges<'a> {
         }
         let (common, before) = (common.unwrap_or_default(), self.matched.charges.len());
         if let Some(charge) = common.exempting.and(exemption) {
-            return Step::Break(charge);
+            return MatchFlow::Break(charge);
         }
         found.into_iter().for_each(|(charge, price)| self.push(charge, price));
         self.end_part(common, before, (cost, index));
-        Step::Continue(())
+        MatchFlow::Continue(())
     }
 
     #[inline]

@@ -13,7 +13,7 @@ use super::timeouts::BACKGROUND_TIMEOUT;
 use super::wire::{RecoveryCall, decode_deposits, decode_open, decode_term};
 use super::writers::{AnsweredCall, Writers};
 use crate::TAKEOVER_AFTER;
-use crate::resend::{Deposit, LossReason, Opened, Recovery, Remembered, Step};
+use crate::resend::{Deposit, LossReason, Opened, Recovery, RecoveryStep, Remembered};
 use bytes::Bytes;
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
@@ -71,25 +71,25 @@ impl<'a> RedisRecovery<'a> {
     /// follow. The server `is_alone` if the former one is known not to go on beside it.
     pub(super) async fn restore(&self, is_alone: bool) -> Result<usize, CallError> {
         let (mut recovery, mut step, mut now, mut resent) =
-            (Recovery::default(), Step::Open, Micros::ZERO, 0);
+            (Recovery::default(), RecoveryStep::Open, Micros::ZERO, 0);
         loop {
             let next = match step {
-                Step::Open => {
+                RecoveryStep::Open => {
                     let opened = self.open().await?;
                     now = opened.time;
                     let awaits_standby = self.awaits_standby(is_alone);
                     recovery.opened(&mut self.writers.journal(), opened, awaits_standby, clock::now())
                 }
-                Step::Collect => match self.collect().await? {
+                RecoveryStep::Collect => match self.collect().await? {
                     Some(deposits) => recovery.collected(&mut self.writers.journal(), deposits, clock::now()),
                     None => Err(LossReason::BeyondReplicas),
                 },
-                Step::Resend(calls) => {
+                RecoveryStep::Resend(calls) => {
                     self.resend(&calls, now).await?;
                     resent += calls.len();
                     Ok(recovery.resent())
                 }
-                Step::Close => return Ok(resent),
+                RecoveryStep::Close => return Ok(resent),
             };
             step = next.map_err(|loss| self.state.lose(&loss.to_string()))?;
         }

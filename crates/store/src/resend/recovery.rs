@@ -29,9 +29,9 @@ pub enum LossReason {
     TakenOver,
 }
 
-/// What the member does next. It must have left all other servers, and begins with [`Step::Open`].
+/// What the member does next. It must have left all other servers, and begins with [`RecoveryStep::Open`].
 #[derive(Debug)]
-pub enum Step<C> {
+pub enum RecoveryStep<C> {
     /// Holds the replicas, and asks them for their calls under a higher term. See [`Recovery::opened`].
     Open,
     /// Takes what the replicas have deposited. See [`Recovery::collected`].
@@ -42,7 +42,7 @@ pub enum Step<C> {
     Close,
 }
 
-/// The store's answer to [`Step::Open`].
+/// The store's answer to [`RecoveryStep::Open`].
 #[derive(Clone, Debug, Default)]
 pub struct Opened {
     pub time: Micros,
@@ -96,8 +96,8 @@ impl<C> Default for Recovery<C> {
 }
 
 impl<C: Resendable> Recovery<C> {
-    /// Takes the answer to [`Step::Open`]. It `awaits_standby` if that may have taken over on another server.
-    /// `now` is on the daemon's clock.
+    /// Takes the answer to [`RecoveryStep::Open`]. It `awaits_standby` if that may have taken over on another
+    /// server. `now` is on the daemon's clock.
     ///
     /// # Errors
     /// The data cannot be completed.
@@ -107,7 +107,7 @@ impl<C: Resendable> Recovery<C> {
         opened: Opened,
         awaits_standby: bool,
         now: Micros,
-    ) -> Result<Step<C>, LossReason> {
+    ) -> Result<RecoveryStep<C>, LossReason> {
         journal.raise_term(opened.term);
         journal.expire(opened.time);
         let mut calls = journal.memory.lacking(&opened.numbers).ok_or(LossReason::BeyondMember)?;
@@ -135,7 +135,7 @@ impl<C: Resendable> Recovery<C> {
         Ok(self.next())
     }
 
-    /// Takes the answer to [`Step::Collect`].
+    /// Takes the answer to [`RecoveryStep::Collect`].
     ///
     /// # Errors
     /// The data cannot be completed.
@@ -144,7 +144,7 @@ impl<C: Resendable> Recovery<C> {
         journal: &mut Journal<C>,
         deposits: Vec<Deposit<C>>,
         now: Micros,
-    ) -> Result<Step<C>, LossReason> {
+    ) -> Result<RecoveryStep<C>, LossReason> {
         if deposits.is_empty() && now > self.heard_at + RECOVERY_MAX {
             return Err(if self.awaited.contains(&STANDBY) {
                 LossReason::TakenOver
@@ -175,15 +175,15 @@ impl<C: Resendable> Recovery<C> {
         Ok(self.next())
     }
 
-    /// Call this once the server has run all of [`Step::Resend`].
+    /// Call this once the server has run all of [`RecoveryStep::Resend`].
     #[must_use]
-    pub fn resent(&self) -> Step<C> {
-        if self.must_repeat { Step::Open } else { Step::Close }
+    pub fn resent(&self) -> RecoveryStep<C> {
+        if self.must_repeat { RecoveryStep::Open } else { RecoveryStep::Close }
     }
 
-    fn next(&mut self) -> Step<C> {
+    fn next(&mut self) -> RecoveryStep<C> {
         if !self.awaited.is_empty() && !planted(Bug::ReplicaNotAwaited) {
-            return Step::Collect;
+            return RecoveryStep::Collect;
         }
         let (mut calls, mut session) = (std::mem::take(&mut self.calls), self.session);
         if !planted(Bug::ResentOutOfOrder) {
@@ -195,7 +195,7 @@ impl<C: Resendable> Recovery<C> {
         };
         let calls = calls.into_iter().map(under_its_session).collect();
         self.must_repeat = self.awaits_standby && session != self.session;
-        Step::Resend(calls)
+        RecoveryStep::Resend(calls)
     }
 }
 
@@ -277,8 +277,8 @@ mod tests {
 
     const REPLICA: u64 = 7;
 
-    fn resent(step: Result<Step<char>, LossReason>) -> Vec<(u64, char)> {
-        let Ok(Step::Resend(calls)) = step else { panic!("{step:?}") };
+    fn resent(step: Result<RecoveryStep<char>, LossReason>) -> Vec<(u64, char)> {
+        let Ok(RecoveryStep::Resend(calls)) = step else { panic!("{step:?}") };
         calls.into_iter().map(|(session, one)| (session, one.call)).collect()
     }
 
@@ -313,9 +313,12 @@ mod tests {
         let (mut journal, mut recovery) = (restarted_member(), Recovery::default());
         for (session, numbers, repeats) in [(1, vec![], true), (2, vec![3], false)] {
             let opened = Opened { session, numbers, ..Opened::default() };
-            assert!(matches!(recovery.opened(&mut journal, opened, true, Micros::ZERO), Ok(Step::Collect)));
+            assert!(matches!(
+                recovery.opened(&mut journal, opened, true, Micros::ZERO),
+                Ok(RecoveryStep::Collect)
+            ));
             resent(recovery.collected(&mut journal, deposit(STANDBY, AfterDeposit::Nothing), Micros::ZERO));
-            assert_eq!(matches!(recovery.resent(), Step::Open), repeats);
+            assert_eq!(matches!(recovery.resent(), RecoveryStep::Open), repeats);
         }
     }
 

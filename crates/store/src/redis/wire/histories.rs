@@ -3,7 +3,7 @@
 use super::encoding::{exact, put};
 use bytes::BufMut;
 use quorate_quota::amount::Micros;
-use quorate_quota::bucket::{History, Step};
+use quorate_quota::bucket::{History, HistoryStep};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ impl BatchHistories {
         let (mut arg, mut places) = (vec![0; buckets * HEAD_BYTES], BTreeMap::new());
         for (index, history) in &self.0 {
             let steps = history.steps();
-            let place = *places.entry(Arc::as_ptr(steps).cast::<Step>()).or_insert_with(|| {
+            let place = *places.entry(Arc::as_ptr(steps).cast::<HistoryStep>()).or_insert_with(|| {
                 let place = arg.len() + 1;
                 steps.iter().for_each(|step| put_step(&mut arg, step));
                 place
@@ -46,7 +46,7 @@ impl BatchHistories {
     }
 }
 
-fn put_step(to: &mut Vec<u8>, Step { lead, shape }: &Step) {
+fn put_step(to: &mut Vec<u8>, HistoryStep { lead, shape }: &HistoryStep) {
     let (rate, moves) = (shape.rate(), shape.moves);
     let numbers =
         [lead.0, rate.0, shape.cap.0, shape.overdraft.0, moves.count.into(), moves.pool.0, moves.rate.0];
