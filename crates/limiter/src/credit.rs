@@ -18,7 +18,7 @@
 use super::charge::{ChargeRule, LineCharge, PayerState};
 use super::fallback::alone;
 use super::judge::{self, View};
-use super::line::{Line, Stored, Waited};
+use super::line::{Line, StoreAnswer, Waited};
 use super::order::{Order, OrderOutcome, Payers};
 use super::state::Core;
 use super::state::resolved::UsedUp;
@@ -177,7 +177,7 @@ async fn spent_if_used_up(core: &Core, quota: &Line<'_>) -> Option<Tokens> {
     let UsedUp { level, cap, at, unreachable_until } = quota.resolved.as_ref()?.used_up()?;
     // The store sees only this region's refunds. A replica learns of the others' by asking.
     core.pool().refresh(quota.policy.id, quota.bucket(), look::BUDGET_AGE_MAX).await;
-    let presumed = quota.presuming(Stored { fits: true, level, cap, ..Stored::default() });
+    let presumed = quota.presuming(StoreAnswer { fits: true, level, cap, ..StoreAnswer::default() });
     (!can_pay(&presumed, &look::at(core, &presumed, at), unreachable_until)).then_some(cap - level)
 }
 
@@ -460,7 +460,7 @@ fn remember(order: &Order<'_>, views: &[View], at: usize) {
     };
     let stored =
         quota.stored().filter(|_| quota.is_pooled() && !can_pay(quota, &views[at], unreachable_until));
-    resolved.set_used_up(stored.map(|&Stored { level, cap, .. }| UsedUp {
+    resolved.set_used_up(stored.map(|&StoreAnswer { level, cap, .. }| UsedUp {
         level,
         cap,
         at: order.now,

@@ -28,7 +28,7 @@ pub struct Line<'a> {
     pub waited: Waited,
     /// Set if the bucket is paused, or has `yield` or `fair_by`.
     pub place: Option<Box<SharingState>>,
-    stored: Option<Stored>,
+    stored: Option<StoreAnswer>,
     /// The store has taken an unconditional cost, so a further attempt takes nothing.
     is_paid: bool,
 }
@@ -88,7 +88,7 @@ pub enum Waited {
 
 /// The store's answer to one charge, in the same form for every kind.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Stored {
+pub struct StoreAnswer {
     /// Whether the charge fitted, regardless of the others.
     pub fits: bool,
     /// What the store holds afterwards.
@@ -171,7 +171,7 @@ impl<'a> Line<'a> {
     }
 
     /// The store's last answer. `None` if it was not asked, or has failed and no fallback serves.
-    pub fn stored(&self) -> Option<&Stored> {
+    pub fn stored(&self) -> Option<&StoreAnswer> {
         self.stored.as_ref()
     }
 
@@ -187,7 +187,7 @@ impl<'a> Line<'a> {
     }
 
     /// The same line as if the store had given this answer.
-    pub fn presuming(&self, stored: Stored) -> Self {
+    pub fn presuming(&self, stored: StoreAnswer) -> Self {
         Self { stored: Some(stored), ..self.clone() }
     }
 
@@ -196,9 +196,9 @@ impl<'a> Line<'a> {
         self.stored = outcome.map(|outcome| self.read(outcome));
     }
 
-    fn read(&self, outcome: &ChargeOutcome) -> Stored {
+    fn read(&self, outcome: &ChargeOutcome) -> StoreAnswer {
         let mut stored = match *outcome {
-            ChargeOutcome::Bucket(got) => Stored {
+            ChargeOutcome::Bucket(got) => StoreAnswer {
                 fits: got.fits,
                 level: got.stored_level(),
                 withheld: got.withheld,
@@ -208,10 +208,10 @@ impl<'a> Line<'a> {
                 next_free: got.slots.next_free,
                 until_fits: Some(got.slots.until_fits).filter(|time| time.is_positive()),
                 until_empty: Some(got.slots.until_empty).filter(|time| time.is_positive()),
-                ..Stored::default()
+                ..StoreAnswer::default()
             },
             // The store has counted what the line may owe as part of the allowance.
-            ChargeOutcome::Count(got) => Stored {
+            ChargeOutcome::Count(got) => StoreAnswer {
                 fits: got.fits,
                 level: Tokens::whole(got.remaining.saturating_add(self.must_leave().floor().min(0))),
                 next_free: got.reset,
@@ -219,7 +219,7 @@ impl<'a> Line<'a> {
                 in_use: Tokens::whole(got.used),
                 lifetime: got.lifetime,
                 overflow: Tokens::whole(got.not_refunded),
-                ..Stored::default()
+                ..StoreAnswer::default()
             },
         };
         stored.fits |= self.cost_of_retry().is_some();

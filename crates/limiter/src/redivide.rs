@@ -13,7 +13,7 @@
 use super::attempt;
 use super::charge::{ChargeKind, ChargeRule, LineCharge, PayerState, Portion};
 use super::fallback::deferred;
-use super::line::{Line, Stored};
+use super::line::{Line, StoreAnswer};
 use super::order::{Order, Payers};
 use super::state::Core;
 use super::steps::sources;
@@ -54,7 +54,7 @@ pub async fn pass_refunds_on<'a>(core: &Core, store: &impl Store, order: &mut Or
         charges.push(advance);
         let passed = report_or_defer(core, store, charges, own_step(core, credit)).await;
         sources::divide(order, payers, order.lines[payers.first].cost() - tokens);
-        change_stored(&mut order.lines[payers.credit], |got| Stored { overflow: Tokens::ZERO, ..got });
+        change_stored(&mut order.lines[payers.credit], |got| StoreAnswer { overflow: Tokens::ZERO, ..got });
         if let Some(passed) = passed {
             note_passed(order, payers, &passed);
         }
@@ -85,7 +85,7 @@ pub async fn pass_refunds_to_credit(core: &Core, store: &impl Store, order: &mut
             .map(|line| LineCharge { rule: ChargeRule::Reported, ..LineCharge::clone(line) });
         Box::pin(report_or_defer(core, store, charges.collect(), step)).await;
         for quota in &mut order.lines[payers.quotas()] {
-            change_stored(quota, |got| Stored { overflow: (got.overflow - tokens).or_zero(), ..got });
+            change_stored(quota, |got| StoreAnswer { overflow: (got.overflow - tokens).or_zero(), ..got });
         }
         sources::divide(order, payers, order.lines[payers.first].cost() + tokens);
     }
@@ -95,13 +95,13 @@ pub async fn pass_refunds_to_credit(core: &Core, store: &impl Store, order: &mut
 fn note_passed(order: &mut Order<'_>, payers: Payers, passed: &Order<'_>) {
     for (ordinal, at) in payers.quotas().enumerate() {
         let Some(&later) = passed.lines[ordinal].stored() else { continue };
-        let merged = |got: Stored| Stored { overflow: got.overflow + later.overflow, ..later };
+        let merged = |got: StoreAnswer| StoreAnswer { overflow: got.overflow + later.overflow, ..later };
         change_stored(&mut order.lines[at], merged);
         order.note_used(at, passed.used_of(ordinal));
     }
 }
 
-fn change_stored(line: &mut Line<'_>, change: impl FnOnce(Stored) -> Stored) {
+fn change_stored(line: &mut Line<'_>, change: impl FnOnce(StoreAnswer) -> StoreAnswer) {
     if let Some(&stored) = line.stored() {
         *line = line.presuming(change(stored));
     }

@@ -3,13 +3,13 @@
 use super::funds::Funds;
 use super::growth::{Growth, IdleBucket, Turns};
 use super::view::{BucketLosses, View};
-use crate::line::{Line, Stored};
+use crate::line::{Line, StoreAnswer};
 use quorate_pool::{Reach, ReachReading, Turn, UncoveredDebt};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::lease_times::{LIVENESS_MIN, TURNS_WITHIN, UNEVEN_FOR};
 use quorate_quota::policy::KEPT_PERCENT;
 
-pub(super) fn funds(line: &Line<'_>, stored: &Stored, view: &View) -> Funds {
+pub(super) fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Funds {
     let policy = &*line.policy;
     let own = IdleBucket { level: stored.level - policy.share.overdraft, rate: stored.rate, cap: stored.cap };
     let funds = match view.debt.filter(|_| line.has_remote_debt()) {
@@ -38,7 +38,7 @@ fn with_level(line: &Line<'_>, level: Tokens) -> Funds {
     Funds { reset: refill.until_next_token(), until_full: refill.time_for(whole.cap), ..Funds::default() }
 }
 
-fn connected(line: &Line<'_>, stored: &Stored, view: &View, own: IdleBucket) -> Funds {
+fn connected(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: IdleBucket) -> Funds {
     let (here, leased) = (own.level, stored.cap - line.policy.shape.cap);
     let reach = view.recent_reach();
     let in_pool = |reach: Reach| reach.balance() + reach.moving(leased, view.last_request);
@@ -132,7 +132,7 @@ fn kept_refill(line: &Line<'_>, own: IdleBucket) -> Option<IdleBucket> {
     (is_kept && rate.is_positive()).then_some(IdleBucket { level, rate, cap: Tokens::MAX })
 }
 
-fn blocked(line: &Line<'_>, stored: &Stored, view: &View, own: IdleBucket) -> Funds {
+fn blocked(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: IdleBucket) -> Funds {
     let lacks_here = stored.cap - stored.level - view.losses.of_reserve;
     let stranded_before = view.reach().map_or(Tokens::ZERO, |reach| reach.out_of_reach());
     let used = (known_use(line, stored, view, view.cut_off_for) - stranded_before).max(lacks_here).or_zero();
@@ -167,7 +167,7 @@ fn in_remote_debt(line: &Line<'_>, view: &View, own: IdleBucket, debt: Uncovered
 }
 
 /// What one bucket of the whole limit would lack, as far as a region knows whose outage has `lasted` so long.
-pub fn known_use(line: &Line<'_>, own: &Stored, view: &View, lasted: Micros) -> Tokens {
+pub fn known_use(line: &Line<'_>, own: &StoreAnswer, view: &View, lasted: Micros) -> Tokens {
     let (policy, whole) = (&*line.policy, line.policy.whole_shape());
     let after = |used: Tokens, time: Micros| (used - whole.rate().during(time)).or_zero();
     let ReachReading { reach, age, .. } = view.news.unwrap_or_default();
@@ -192,7 +192,7 @@ pub fn known_use(line: &Line<'_>, own: &Stored, view: &View, lasted: Micros) -> 
 }
 
 /// What the pool and the other regions can take of a refund that has overflowed the region's bucket.
-pub(super) fn room_elsewhere(line: &Line<'_>, stored: &Stored, view: &View) -> Tokens {
+pub(super) fn room_elsewhere(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Tokens {
     let leased = stored.cap - line.policy.shape.cap;
     if let Some(outside) = view.outside_sole_store(line) {
         return (line.policy.pool_capacity - leased - outside).or_zero();

@@ -2,12 +2,12 @@
 
 use super::funds::{ExpectedLease, Funds};
 use super::view::View;
-use crate::line::{Line, Stored};
+use crate::line::{Line, StoreAnswer};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::verdict::RETRY_HINT;
 
 /// `span` is the time for which the store keeps a permit.
-pub fn funds(line: &Line<'_>, stored: &Stored, view: &View, span: Micros) -> Funds {
+pub fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -> Funds {
     let (policy, reach) = (&*line.policy, view.reach().unwrap_or_default());
     let lost_here = if view.losses.is_within(span) { policy.share.burst } else { view.losses.of_reserve };
     let (most, in_pool) = (policy.settled_cap().max(line.max_level()), view.level_or_guess(line).or_zero());
@@ -49,7 +49,7 @@ pub fn funds(line: &Line<'_>, stored: &Stored, view: &View, span: Micros) -> Fun
 }
 
 /// The funds of a region that decides alone. Its store has answered by the whole limit.
-pub fn alone(line: &Line<'_>, stored: &Stored, view: &View, span: Micros) -> Funds {
+pub fn alone(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -> Funds {
     let is_lost = view.losses.is_within(span) && !line.is_counted_later();
     Funds {
         here: stored.level,

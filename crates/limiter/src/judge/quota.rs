@@ -3,7 +3,7 @@
 use super::funds::{ExpectedLease, Funds};
 use super::growth::Growth;
 use super::view::View;
-use crate::line::{Line, Stored, TokenSource};
+use crate::line::{Line, StoreAnswer, TokenSource};
 use crate::policy::cluster_time::CurrentWindow;
 use quorate_pool::{LastRequest, Reach};
 use quorate_quota::amount::Tokens;
@@ -11,7 +11,7 @@ use quorate_quota::amount::Tokens;
 /// `used` is what all regions have used of the window, if the policy counts that.
 pub fn funds(
     line: &Line<'_>,
-    stored: &Stored,
+    stored: &StoreAnswer,
     view: &View,
     current: &CurrentWindow,
     used: Option<i64>,
@@ -46,7 +46,7 @@ pub fn funds(
 pub fn withheld_beside(
     funds: &Funds,
     line: &Line<'_>,
-    stored: &Stored,
+    stored: &StoreAnswer,
     view: &View,
     used: Option<i64>,
 ) -> Tokens {
@@ -63,7 +63,7 @@ fn fits_next_window(line: &Line<'_>, view: &View) -> bool {
     line.cost_to_judge() <= if next.pooled { size } else { view.split_share.unwrap_or_else(share) }
 }
 
-fn pooled(line: &Line<'_>, stored: &Stored, view: &View, own: Funds) -> Funds {
+fn pooled(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: Funds) -> Funds {
     let allotted = stored.cap - line.share().cap();
     let funds = Funds { is_balance: line.policy.policy.is_prepaid(), ..own };
     match line.terms.source {

@@ -5,12 +5,12 @@ use super::growth::{AboveFloor, Growth};
 use super::view::View;
 use crate::charge::ChargeKind;
 use crate::fair_share::{KeptBack, Paused};
-use crate::line::{Line, Stored};
+use crate::line::{Line, StoreAnswer};
 use quorate_quota::amount::{Micros, Tokens};
 
 /// The `funds` without what the request must leave. Of the tokens outside the store, it may wait only for
 /// those above the floor of the whole bucket.
-pub(super) fn above_floor(mut funds: Funds, kept: &KeptBack, stored: &Stored, view: &View) -> Funds {
+pub(super) fn above_floor(mut funds: Funds, kept: &KeptBack, stored: &StoreAnswer, view: &View) -> Funds {
     if !kept.everywhere().is_positive() {
         return funds;
     }

@@ -4,7 +4,7 @@
 use super::funds::Funds;
 use super::growth::{FreeingSlots, Growth};
 use super::view::View;
-use crate::line::{Line, Stored, TokenSource};
+use crate::line::{Line, StoreAnswer, TokenSource};
 use quorate_pool::SlotProspect;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::Forecast;
@@ -14,7 +14,7 @@ use quorate_quota::policy::Share;
 /// The lease loop must read that a debt has shrunk, and tell the replicas. The rest is for the store's calls.
 const DEBT_SEEN_WITHIN: Micros = Micros(LOOP_PAUSE_MAX.0 + PUBLISH_EVERY.0 + Micros::millis(150).0);
 
-pub fn funds(line: &Line<'_>, stored: &Stored, view: &View) -> Funds {
+pub fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Funds {
     let here = stored.level - line.policy.share.overdraft;
     let own = Funds { here, reset: stored.next_free, ..Funds::default() };
     let Some((prospect, age)) = &view.prospect else {
@@ -31,7 +31,7 @@ pub fn funds(line: &Line<'_>, stored: &Stored, view: &View) -> Funds {
 /// The store's answer beside the pool's forecasts, which are `age` old.
 struct Slots<'a> {
     line: &'a Line<'a>,
-    stored: &'a Stored,
+    stored: &'a StoreAnswer,
     view: &'a View,
     prospect: &'a SlotProspect,
     age: Micros,

@@ -5,11 +5,11 @@ use super::funds::Funds;
 use super::growth::{Growth, IdleBucket};
 use super::view::{BucketLosses, View};
 use crate::charge::ChargeKind;
-use crate::line::{Line, Stored, TokenSource};
+use crate::line::{Line, StoreAnswer, TokenSource};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::lease_times::LEASE_MAX;
 
-pub fn of_bucket(line: &Line<'_>, stored: &Stored, view: &View) -> Funds {
+pub fn of_bucket(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Funds {
     let funds = Funds::of_bucket(stored.level - line.owed, stored.rate, stored.cap);
     if line.terms.source == TokenSource::LocalBucket {
         return Funds { withheld: view.losses.of_whole, ..funds };
@@ -29,7 +29,7 @@ pub fn of_bucket(line: &Line<'_>, stored: &Stored, view: &View) -> Funds {
 }
 
 /// Permits or a sliding limit in `split`, or the fallback's slots.
-pub fn of_count(line: &Line<'_>, stored: &Stored, view: &View, span: Micros) -> Funds {
+pub fn of_count(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -> Funds {
     let (share, settled) = (line.policy.share.burst, line.policy.settled_share.burst);
     let is_lost = view.losses.is_within(span) && !line.policy.policy.counts_permits_later();
     let lost = if is_lost { share } else { view.losses.of_reserve };
@@ -46,7 +46,7 @@ pub fn of_count(line: &Line<'_>, stored: &Stored, view: &View, span: Micros) -> 
 
 /// The fallback knows what was admitted only for as long as it has `lasted`. It keeps the rest back, since
 /// the store may have admitted that before.
-pub fn of_fallback(line: &Line<'_>, stored: &Stored, lasted: Micros) -> Funds {
+pub fn of_fallback(line: &Line<'_>, stored: &StoreAnswer, lasted: Micros) -> Funds {
     let (share, none) = (line.share(), View::default());
     let span =
         line.policy.policy.slides_over().or(line.policy.count.map(|(_, span)| span)).unwrap_or_default();

@@ -4,7 +4,7 @@ use super::funds::{Funds, UnmetCharge, retry_in_fault};
 use super::view::View;
 use super::{bucket, permits, quota, sharing, slots, unpooled};
 use crate::charge::{ChargeKind, ChargeRule, PayerState};
-use crate::line::{Fallback, Line, Stored, Waited};
+use crate::line::{Fallback, Line, StoreAnswer, Waited};
 use crate::order::{Order, OrderOutcome};
 use quorate_quota::amount::Tokens;
 use quorate_quota::policy::OnStoreFailure;
@@ -32,7 +32,7 @@ pub fn payable_of(line: &Line<'_>, view: &View) -> [Tokens; 3] {
     [funds.in_reach(), at_hand, funds.here.min(at_hand)]
 }
 
-fn funds(line: &Line<'_>, stored: &Stored, view: &View, used: Option<i64>) -> Funds {
+fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, used: Option<i64>) -> Funds {
     let funds = whole_funds(line, stored, view, used);
     match line.kept_back() {
         Some(kept) => sharing::above_floor(funds, kept, stored, view),
@@ -41,7 +41,7 @@ fn funds(line: &Line<'_>, stored: &Stored, view: &View, used: Option<i64>) -> Fu
 }
 
 /// With what the line must leave to others.
-fn whole_funds(line: &Line<'_>, stored: &Stored, view: &View, used: Option<i64>) -> Funds {
+fn whole_funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, used: Option<i64>) -> Funds {
     if let Some(lasted) = view.fallback_for {
         return unpooled::of_fallback(line, stored, lasted);
     }
@@ -165,7 +165,7 @@ fn ask(order: &Order<'_>, index: usize) -> UnmetCharge {
 }
 
 /// The whole tokens of a refund that have no room anywhere.
-fn not_refunded(order: &Order<'_>, line: &Line<'_>, stored: &Stored, view: &View) -> u64 {
+fn not_refunded(order: &Order<'_>, line: &Line<'_>, stored: &StoreAnswer, view: &View) -> u64 {
     if line.cost() >= Tokens::ZERO {
         return 0;
     }

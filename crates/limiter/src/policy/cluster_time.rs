@@ -131,7 +131,7 @@ pub struct CurrentWindow {
 
 /// The current anchor, and the earlier ones that still matter.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(from = "stored::Stored", into = "stored::Stored")]
+#[serde(from = "stored::StoredAnchors", into = "stored::StoredAnchors")]
 pub struct Agreed {
     anchor: Anchor,
     /// The anchors that were further ahead than `anchor`, oldest first.

@@ -1,7 +1,7 @@
 //! Tells the lease loop what a request has asked for, and flags the buckets that run low.
 
 use crate::charge::{ChargeKind, ChargeRule};
-use crate::line::{Line, Stored};
+use crate::line::{Line, StoreAnswer};
 use crate::look;
 use crate::order::Order;
 use crate::policy::active::ActivePolicy;
@@ -109,7 +109,7 @@ fn attach(line: &mut Line<'_>, demand: Option<Arc<BucketDemand>>) {
     line.demand = demand;
 }
 
-fn is_worth_tracking(line: &Line<'_>, stored: &Stored) -> bool {
+fn is_worth_tracking(line: &Line<'_>, stored: &StoreAnswer) -> bool {
     let (policy, lacks, has_lease) =
         (&*line.policy, stored.cap - stored.level, stored.cap > line.shape().cap);
     // A refund may have ended a debt that the pool still tells other regions of.
@@ -130,14 +130,14 @@ fn is_worth_tracking(line: &Line<'_>, stored: &Stored) -> bool {
 
 /// Whether a sole region's bucket refills too slowly. A change of the reserve drops its lease, of which the
 /// lease loop hears only from a request.
-fn lacks_rate(line: &Line<'_>, stored: &Stored) -> bool {
+fn lacks_rate(line: &Line<'_>, stored: &StoreAnswer) -> bool {
     line.kind == ChargeKind::TokenBucket
         && line.policy.needs_whole_rate(stored.cap - stored.level, stored.rate)
 }
 
 /// What a refund has paid of a quota's debt, or freed of slots. The lease loop must hear of that by itself:
 /// the new level may lose a race against an install's, and other regions would go on denying.
-fn paid_debt(line: &Line<'_>, stored: &Stored) -> Tokens {
+fn paid_debt(line: &Line<'_>, stored: &StoreAnswer) -> Tokens {
     match line.kind {
         ChargeKind::Slots => -line.cost() - stored.overflow,
         ChargeKind::Quota(_) => {

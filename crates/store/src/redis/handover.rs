@@ -26,7 +26,7 @@ const COLLECTED_MAX: usize = 16 << 20;
 
 /// This is a stored format. It follows [`FORMAT`], serialized with postcard and compressed with LZ4.
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct StoredHandover {
     dataset_id: u64,
     stopped: Stopped,
     scripts: Vec<String>,
@@ -61,7 +61,7 @@ impl Handover {
         })?;
         let scripts = scripts.iter().map(|script| Some(script.lua()?.to_string())).collect::<Option<_>>()?;
         let Self { dataset_id, stopped, .. } = *self;
-        let bytes = postcard::to_stdvec(&Stored { dataset_id, stopped, scripts, journal }).ok()?;
+        let bytes = postcard::to_stdvec(&StoredHandover { dataset_id, stopped, scripts, journal }).ok()?;
         Some([&[FORMAT], &lz4_flex::block::compress_prepend_size(&bytes)[..]].concat())
     }
 
@@ -69,7 +69,8 @@ impl Handover {
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let (size, compressed) = lz4_flex::block::uncompressed_size(bytes.strip_prefix(&[FORMAT])?).ok()?;
         let bytes = lz4_flex::block::decompress(compressed, Some(size).filter(|size| *size <= UNPACKED_MAX)?);
-        let Stored { dataset_id, stopped, scripts, journal } = postcard::from_bytes(&bytes.ok()?).ok()?;
+        let StoredHandover { dataset_id, stopped, scripts, journal } =
+            postcard::from_bytes(&bytes.ok()?).ok()?;
         let scripts = Vec::from_iter(scripts.into_iter().map(Script::from_lua));
         let scripts = Vec::from_iter(&scripts);
         let journal = journal.convert(|packed: &Remembered<Packed>| {

@@ -21,7 +21,7 @@ const WRITE_WITHIN: Duration = Duration::from_secs(1);
 /// This is a stored format. Its maps are by shard.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Stored {
+struct StoredServerRecord {
     dataset: u64,
     terms: BTreeMap<usize, u64>,
     #[serde(skip_serializing)]
@@ -52,7 +52,7 @@ struct Stop {
 #[derive(Default)]
 pub(super) struct ServerRecord {
     data_dir: Option<PathBuf>,
-    stored: Arc<Mutex<Stored>>,
+    stored: Arc<Mutex<StoredServerRecord>>,
     /// Held while the file is written.
     turn: Arc<Mutex<()>>,
     /// That of the last daemon.
@@ -63,7 +63,7 @@ fn identity(folder: &Path) -> Option<(u64, Option<SystemTime>)> {
     folder.metadata().ok().map(|metadata| (metadata.ino(), metadata.created().ok()))
 }
 
-fn write(data_dir: &Path, stored: &Stored) -> std::io::Result<()> {
+fn write(data_dir: &Path, stored: &StoredServerRecord) -> std::io::Result<()> {
     durable::replace(&data_dir.join(FILE), &serde_json::to_vec(stored)?)
 }
 
@@ -71,7 +71,7 @@ impl ServerRecord {
     /// Reads the file, and removes the last daemon's stop from it.
     pub(super) fn open(data_dir: &Path) -> Self {
         let content = std::fs::read(data_dir.join(FILE)).unwrap_or_default();
-        let mut stored: Stored = serde_json::from_slice(&content).unwrap_or_default();
+        let mut stored: StoredServerRecord = serde_json::from_slice(&content).unwrap_or_default();
         let found = stored.stop.take().filter(|_| write(data_dir, &stored).is_ok());
         Self {
             found: found.filter(|stop| Some(stop.folder) == identity(data_dir)),

@@ -4,7 +4,7 @@
 //! takes over is first lowered to the level of the other. That never adds a token, and a second daemon finds
 //! nothing left to lower.
 
-use crate::line::{Line, Stored};
+use crate::line::{Line, StoreAnswer};
 use crate::policy::active::ActivePolicy;
 use crate::state::Core;
 use crate::steps::store_call::{self, local_id};
@@ -106,7 +106,7 @@ async fn known_use<S: Store>(
     }
     look::current_reach(core, line.policy.id, line.bucket()).await;
     let (own, now) = pooled.read().await?;
-    let own = Stored { level: own.level, cap: own.cap, ..Stored::default() };
+    let own = StoreAnswer { level: own.level, cap: own.cap, ..StoreAnswer::default() };
     Ok(judge::bucket::known_use(line, &own, &look::at(core, line, now), lasted))
 }
 

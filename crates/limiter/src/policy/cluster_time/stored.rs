@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 const COUNT: Micros = Micros(i64::MIN);
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Stored(Anchor, Vec<FormerAnchor>);
+pub(super) struct StoredAnchors(Anchor, Vec<FormerAnchor>);
 
-impl From<Agreed> for Stored {
+impl From<Agreed> for StoredAnchors {
     fn from(Agreed { anchor, mut former, set_backs }: Agreed) -> Self {
         former.extend(
             (set_backs > 0)
@@ -20,8 +20,8 @@ impl From<Agreed> for Stored {
     }
 }
 
-impl From<Stored> for Agreed {
-    fn from(Stored(anchor, mut former): Stored) -> Self {
+impl From<StoredAnchors> for Agreed {
+    fn from(StoredAnchors(anchor, mut former): StoredAnchors) -> Self {
         let count = former.pop_if(|last| last.ahead == COUNT);
         Self { anchor, former, set_backs: count.map_or(0, |count| count.reached.0.cast_unsigned()) }
     }
