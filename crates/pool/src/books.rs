@@ -41,7 +41,7 @@ struct Entry {
 
 /// A quota's bucket in one window.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Account {
+pub(super) struct WindowAccount {
     pub(super) policy: u32,
     pub(super) bucket: BucketId,
     pub(super) end: Micros,
@@ -63,7 +63,7 @@ impl Books {
         self.vouched.get(&policy).copied()
     }
 
-    pub(super) fn add(&mut self, account: Account, tokens: Tokens) {
+    pub(super) fn add(&mut self, account: WindowAccount, tokens: Tokens) {
         if tokens != Tokens::ZERO {
             self.entry(account).added += tokens;
         }
@@ -74,7 +74,7 @@ impl Books {
         self.ahead.get(&policy)?.buckets.get(&bucket).copied()
     }
 
-    pub(super) fn add_ahead(&mut self, Account { policy, bucket, end }: Account, tokens: Tokens) {
+    pub(super) fn add_ahead(&mut self, WindowAccount { policy, bucket, end }: WindowAccount, tokens: Tokens) {
         let ahead = self.ahead.entry(policy).or_default();
         *ahead.buckets.get_or_insert_cow(bucket, Tokens::default) += tokens;
         ahead.until = ahead.until.max(end);
@@ -90,7 +90,7 @@ impl Books {
 
     pub(super) fn set_drift(
         &mut self,
-        account: Account,
+        account: WindowAccount,
         source @ (region, _): (RegionId, u64),
         drift: Tokens,
     ) {
@@ -103,7 +103,7 @@ impl Books {
         self.vouched.insert(policy, now);
     }
 
-    fn entry(&mut self, Account { policy, bucket, end }: Account) -> &mut Entry {
+    fn entry(&mut self, WindowAccount { policy, bucket, end }: WindowAccount) -> &mut Entry {
         if self.entries.get(&bucket).is_none() {
             self.ending.insert_cow((end, bucket), ());
         }

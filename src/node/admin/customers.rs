@@ -1,6 +1,6 @@
 //! Shows and changes customers through the log.
 
-use super::money::{self, Accounts};
+use super::money::{self, CustomerSnapshot};
 use super::proposal::{
     CATCH_UP_TIMEOUT, COMMIT_TIMEOUT, POLL_INTERVAL, apply_error, catch_up, check_level, note,
 };
@@ -410,7 +410,7 @@ async fn remove(daemon: &MemberDaemon, request: RemovalRequest) -> Result<Custom
     let mut names = names.iter().map(|name| shop.stored_name(name)).collect::<Result<BTreeSet<_>, _>>()?;
     names.retain(|name| shop.find(name).is_some());
     let (accounts, ids) =
-        (Accounts::of(daemon), Vec::from_iter(names.iter().map(|name| CustomerId::of(name))));
+        (CustomerSnapshot::of(daemon), Vec::from_iter(names.iter().map(|name| CustomerId::of(name))));
     let money = tokio::task::spawn_blocking(move || money::of_removal(&accounts, &shop.policies, &ids)).await;
     let money =
         money.map_err(|_| ApplyError::Unavailable("the daemon is stopping; ask another region".into()))?;

@@ -28,7 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// A copy of what the pool knows of the customers, at the cluster time `now`.
-pub(super) struct Accounts {
+pub(super) struct CustomerSnapshot {
     pub(super) customer_map: Customers,
     pub(super) usage: Usage,
     pub(super) redaction: Redaction,
@@ -59,7 +59,11 @@ struct Balances {
 }
 
 /// The amounts that a change from the policies `before` to `next` puts at stake.
-pub(super) fn at_stake(accounts: &Accounts, before: &[Arc<Policy>], next: &[Arc<Policy>]) -> Vec<MoneyState> {
+pub(super) fn at_stake(
+    accounts: &CustomerSnapshot,
+    before: &[Arc<Policy>],
+    next: &[Arc<Policy>],
+) -> Vec<MoneyState> {
     let known: BTreeSet<&str> = before.iter().map(|old| &*old.name).collect();
     let by_name: BTreeMap<&str, &Policy> = next.iter().map(|new| (&*new.name, &**new)).collect();
     let added_any = Vec::from_iter(next.iter().filter(|new| !known.contains(&*new.name)).map(|new| &**new));
@@ -150,7 +154,11 @@ fn narrows(old: &Policy, new: &Policy) -> bool {
 }
 
 /// New credit that no quota names in `then` is charged on top of a quota with the same requests.
-fn credit_beside_quota(accounts: &Accounts, credit: &Policy, next: &[Arc<Policy>]) -> Option<MoneyState> {
+fn credit_beside_quota(
+    accounts: &CustomerSnapshot,
+    credit: &Policy,
+    next: &[Arc<Policy>],
+) -> Option<MoneyState> {
     let is_followed = next.iter().any(|quota| quota.then.as_ref() == Some(&credit.name));
     (credit.is_prepaid() && !is_followed && accounts.customer_map.size() > 0).then_some(())?;
     let charges_alike = |quota: &&Arc<Policy>| {
@@ -360,7 +368,7 @@ fn lost_quota(
     }))
 }
 
-impl Accounts {
+impl CustomerSnapshot {
     pub(super) fn of(daemon: &MemberDaemon) -> Self {
         let (core, pool) = (daemon.core(), daemon.raft().pool());
         let (now, pool) = (core.time().now().unwrap_or_else(quorate_clock::wall), pool.read());
@@ -393,7 +401,7 @@ impl Cohorts<'_> {
 
     /// The buckets of the `sample`, and all that have a row.
     fn buckets(&self, sample: &Sample, policy: &Policy) -> Buckets {
-        let Accounts { customer_map, usage, redaction, now } = self.accounts;
+        let CustomerSnapshot { customer_map, usage, redaction, now } = self.accounts;
         let running = |id: CustomerId| customer_map.window_at(policy, id.mark(BucketId::default()), *now);
         let bucket_of = |id: CustomerId| {
             let name = only_bucket(redaction, policy, (&customer_map.get(id)?.name, id))?;

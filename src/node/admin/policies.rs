@@ -3,7 +3,7 @@
 use super::differences::Differences;
 use super::history::InForce;
 use super::impact;
-use super::money::{self, Accounts};
+use super::money::{self, CustomerSnapshot};
 use super::own_limits;
 use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, check_level, note};
 use crate::node::eviction;
@@ -199,7 +199,7 @@ async fn for_customers(
     before: Vec<Arc<Policy>>,
     next: Vec<Arc<Policy>>,
 ) -> Result<(Vec<MoneyState>, Vec<String>), ApplyError> {
-    let accounts = Accounts::of(daemon);
+    let accounts = CustomerSnapshot::of(daemon);
     let effects = move || {
         Ok((
             money::at_stake(&accounts, &before, &next),

@@ -2,7 +2,7 @@
 
 use crate::Pool;
 use crate::allocate::allotments;
-use crate::books::Account;
+use crate::books::WindowAccount;
 use crate::entry::{Applied, Reconcile, Reconciled};
 use crate::gaps::GapCause;
 use quorate_bugs::{Bug, planted};
@@ -30,9 +30,9 @@ impl Pool {
     }
 
     /// Adds `tokens` to a bucket's pool, and serves or tells the regions whom that concerns.
-    pub(super) fn adjust(&mut self, account: Account, tokens: Tokens, applied: &mut Applied) {
+    pub(super) fn adjust(&mut self, account: WindowAccount, tokens: Tokens, applied: &mut Applied) {
         self.limits.books.add(account, tokens);
-        let Account { policy, bucket, .. } = account;
+        let WindowAccount { policy, bucket, .. } = account;
         let Some(window) = self.ledgers.window(bucket).filter(|_| tokens != Tokens::ZERO) else { return };
         let Some((capacity, ledger)) = self.ledger_mut(policy, bucket, Some(window)) else { return };
         allotments::distribute(&capacity, ledger, None);
@@ -52,10 +52,14 @@ impl Pool {
     }
 
     /// What a bucket lacks that has a ledger and no row.
-    pub(super) fn lacking_unreported(&self, policy: u32, bucket: BucketId) -> Option<(Account, Tokens)> {
+    pub(super) fn lacking_unreported(
+        &self,
+        policy: u32,
+        bucket: BucketId,
+    ) -> Option<(WindowAccount, Tokens)> {
         self.usage.row(bucket).is_none().then_some(())?;
         let window = self.ledgers.window(bucket).filter(|window| self.runs_unbroken(policy, *window))?;
-        Some((Account { policy, bucket, end: window.end }, self.lacking(policy, bucket, window)?))
+        Some((WindowAccount { policy, bucket, end: window.end }, self.lacking(policy, bucket, window)?))
     }
 
     /// A correction replaces what its bucket lacked. This books that part as given back, so that the rest is
@@ -63,7 +67,7 @@ impl Pool {
     pub(crate) fn book_correction(&mut self, policy: u32, bucket: BucketId) {
         let Some(window) = self.ledgers.window(bucket) else { return };
         let Some((difference, _)) = self.difference(policy, bucket, window) else { return };
-        self.limits.books.add(Account { policy, bucket, end: window.end }, difference);
+        self.limits.books.add(WindowAccount { policy, bucket, end: window.end }, difference);
         self.limits.corrections.add(bucket, -difference);
     }
 }

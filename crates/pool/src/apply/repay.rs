@@ -13,7 +13,7 @@ use super::customers::quota_of;
 use super::subscriptions::cut_short;
 use crate::Pool;
 use crate::advances::{Repayment, WindowFill};
-use crate::books::Account;
+use crate::books::WindowAccount;
 use crate::entry::{AdvanceReport, Applied, Op, RegionId};
 use crate::usage::{Owner, REPAID, UsageSource};
 use quorate_bugs::{Bug, planted};
@@ -226,7 +226,7 @@ impl Pool {
         applied: &mut Applied,
     ) {
         if let Some((id, policy)) = self.policy_named(&payer.policy) {
-            let account = Account { policy: id, bucket: payer.bucket, end: window.end };
+            let account = WindowAccount { policy: id, bucket: payer.bucket, end: window.end };
             self.adjust(account, -policy.scale.tokens(tokens), applied);
         }
     }

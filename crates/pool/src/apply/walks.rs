@@ -5,7 +5,7 @@
 //! step tries it out for its own buckets, and advances their pools what they will gain.
 
 use crate::Pool;
-use crate::books::Account;
+use crate::books::WindowAccount;
 use crate::entry::{Applied, KEEPS_BOOKS};
 use crate::given_back::GiveBackAmount;
 use crate::walks::{Cursor, GiveBackBasis, GiveBackProgress, Scope, WALK_LOOKS, WALK_STEP, step};
@@ -219,7 +219,7 @@ impl Pool {
                 && let Some(window) = self.window_of(bucket)
                 && let Some((due, present)) = size.max(last).zip(self.pool_size(policy, bucket))
             {
-                self.limits.books.add_ahead(Account { policy, bucket, end: window.end }, due - present);
+                self.limits.books.add_ahead(WindowAccount { policy, bucket, end: window.end }, due - present);
             }
         }
     }

@@ -10,7 +10,7 @@
 
 use super::withheld::{WithheldBy, Withholding};
 use crate::Pool;
-use crate::books::Account;
+use crate::books::WindowAccount;
 use crate::capacity::{KnownCapacity, PoolCapacity};
 use crate::entry::{KEEPS_BOOKS, RegionId};
 use crate::gaps::{Gap, GapCause};
@@ -49,8 +49,8 @@ pub struct Statement {
 }
 
 impl Statement {
-    pub(crate) fn account(&self) -> Account {
-        Account { policy: self.policy, bucket: self.bucket, end: self.window.end }
+    pub(crate) fn account(&self) -> WindowAccount {
+        WindowAccount { policy: self.policy, bucket: self.bucket, end: self.window.end }
     }
 }
 

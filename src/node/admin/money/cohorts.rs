@@ -4,7 +4,7 @@
 //! all, except those with a row of usage, a limit or a top-up of their own. So a change of many policies
 //! reads each customer and each row once, and not once for each policy.
 
-use super::{Accounts, size};
+use super::{CustomerSnapshot, size};
 use crate::node::admin::usage::buckets_by_policy;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{Customer, CustomerId};
@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 /// The cohorts of some customers. They are read at the first question.
 pub(super) struct Cohorts<'a> {
-    pub(super) accounts: &'a Accounts,
+    pub(super) accounts: &'a CustomerSnapshot,
     /// `None` is all customers, and also the rows of free users.
     only: Option<&'a [CustomerId]>,
     /// What the policies ask of a customer's name.
@@ -58,7 +58,7 @@ pub(super) struct Sample {
 impl<'a> Cohorts<'a> {
     /// Questions may be about these `policies`.
     pub(super) fn new(
-        accounts: &'a Accounts,
+        accounts: &'a CustomerSnapshot,
         only: Option<&'a [CustomerId]>,
         policies: impl IntoIterator<Item = &'a Arc<Policy>>,
     ) -> Self {
@@ -122,7 +122,7 @@ impl<'a> Cohorts<'a> {
 
     fn index(&self) -> &Index<'a> {
         self.index.get_or_init(|| {
-            let (Accounts { customer_map, usage, .. }, mut index) = (self.accounts, Index::default());
+            let (CustomerSnapshot { customer_map, usage, .. }, mut index) = (self.accounts, Index::default());
             if let Some(only) = self.only {
                 let ids = BTreeSet::from_iter(only.iter().copied());
                 index.rows = buckets_by_policy(ids.iter().flat_map(|id| usage.rows(Some(*id), None)));

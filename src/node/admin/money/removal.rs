@@ -1,7 +1,7 @@
 //! What the removal of customers does to their money.
 
 use super::cohorts::{Cohorts, TopUps};
-use super::{Accounts, Balances, customers_text, is_sold, without_sum};
+use super::{Balances, CustomerSnapshot, customers_text, is_sold, without_sum};
 use quorate_pool::UsageRow;
 use quorate_quota::customers::{CustomerId, limit_of};
 use quorate_quota::policy::Policy;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 /// For the registered `customers`, under the `policies` that have a `customer_key`.
 pub(in crate::node::admin) fn of_removal(
-    accounts: &Accounts,
+    accounts: &CustomerSnapshot,
     policies: &[Arc<Policy>],
     customers: &[CustomerId],
 ) -> Vec<MoneyState> {
@@ -21,7 +21,7 @@ pub(in crate::node::admin) fn of_removal(
         customer_map.put(customer);
     }
     let (usage, redaction) = (accounts.usage.clone(), accounts.redaction.clone());
-    let after = Accounts { customer_map, usage, redaction, now: accounts.now };
+    let after = CustomerSnapshot { customer_map, usage, redaction, now: accounts.now };
     let removal =
         Removal { accounts, after, customers, cohorts: Cohorts::new(accounts, Some(customers), policies) };
     let enforced = || policies.iter().filter(|policy| !policy.shadow && policy.meter.is_none());
@@ -34,8 +34,8 @@ pub(in crate::node::admin) fn of_removal(
 }
 
 struct Removal<'a> {
-    accounts: &'a Accounts,
-    after: Accounts,
+    accounts: &'a CustomerSnapshot,
+    after: CustomerSnapshot,
     customers: &'a [CustomerId],
     cohorts: Cohorts<'a>,
 }

@@ -38,7 +38,7 @@ fn customer(n: u64) -> Customer {
 }
 
 /// The customers with these `numbers`. Under one of the first three `policies`, some have usage or a top-up.
-fn accounts(numbers: Range<u64>, policies: &[Arc<Policy>]) -> Accounts {
+fn accounts(numbers: Range<u64>, policies: &[Arc<Policy>]) -> CustomerSnapshot {
     let (mut customer_map, redaction, mut periods) = (Customers::default(), Redaction::default(), Vec::new());
     for n in numbers {
         let (customer, policy) = (customer(n), &policies[n as usize % 3]);
@@ -61,7 +61,7 @@ fn accounts(numbers: Range<u64>, policies: &[Arc<Policy>]) -> Accounts {
     let report = UsageReport { region: A, epoch, seq: 1, periods, complete_until: Micros::ZERO };
     apply(&mut pool, 1, vec![Op::ReportUsage(Box::new(report))]);
     assert_eq!(pool.usage().size(), rows);
-    Accounts { customer_map, usage: pool.usage().clone(), redaction, now: NOW }
+    CustomerSnapshot { customer_map, usage: pool.usage().clone(), redaction, now: NOW }
 }
 
 /// The amount and the number of customers, by policy and effect.
@@ -90,7 +90,7 @@ fn what_is_at_stake_for_all_is_the_sum_for_each_alone() {
         assert!(!together.is_empty());
         assert_eq!(together, sums(alone.iter().flat_map(|one| at_stake(one, &before, &next))));
     }
-    let remove = |of: &Accounts| {
+    let remove = |of: &CustomerSnapshot| {
         of_removal(of, &before, &Vec::from_iter(of.customer_map.after(None).map(|(id, _)| id)))
     };
     assert_eq!(sums(remove(&all)), sums(alone.iter().flat_map(remove)));
