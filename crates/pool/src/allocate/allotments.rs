@@ -16,7 +16,7 @@
 //! share of the remainder. When the pool is empty, regions with unspent tokens see in their local pools that
 //! callers wait elsewhere, and return them. The same entry allots them to the waiting regions.
 
-use super::offer::{Answer, max_min, note_demand};
+use super::offer::{LeaseEffect, max_min, note_demand};
 use crate::capacity::PoolCapacity;
 use crate::entry::{KEEPS_BALANCES, LEASES_STAY, LeaseRequest, RegionId};
 use crate::ledger::{Ledger, Sender};
@@ -57,7 +57,7 @@ pub(crate) fn answer(
     request: &LeaseRequest,
     sender: Sender,
     WindowFacts { is_budget, has_reserve, held_by_away }: WindowFacts,
-) -> Option<Answer> {
+) -> Option<LeaseEffect> {
     let now = ledger.at;
     let record = ledger.record_mut(request.region)?;
     if record.epoch == request.epoch && request.seq <= record.seq && !planted(Bug::NoSeqCheck) {
@@ -109,7 +109,7 @@ pub(crate) fn answer(
     let mut regions = vec![request.region];
     regions.extend(distribute(capacity, ledger, Some(request.region)));
     ledger.level.tokens -= held_by_away;
-    Some(Answer { regions, balance: Ok(()) })
+    Some(LeaseEffect { regions, balance: Ok(()) })
 }
 
 /// Takes a region's standing allotment out of a new ledger, even if that overdraws it: the region may have

@@ -17,7 +17,7 @@ pub(crate) struct Allocation {
 }
 
 /// The effect of one lease request on a ledger.
-pub(crate) struct Answer {
+pub(crate) struct LeaseEffect {
     /// The regions whose records changed.
     pub(crate) regions: Vec<RegionId>,
     /// An error if the pool granted more than it had.

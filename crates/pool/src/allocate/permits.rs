@@ -5,7 +5,7 @@
 //! another region waits, and returns them. The pool then pushes them to the waiting region.
 //! [`quorate_quota::counted`] enforces the limit in the stores.
 
-use super::offer::{Allocation, Answer, max_min, note_demand, write};
+use super::offer::{Allocation, LeaseEffect, max_min, note_demand, write};
 use crate::capacity::PoolCapacity;
 use crate::entry::{EXPLAINS_LACKS, LeaseRequest, RegionId};
 use crate::ledger::{Breach, Ledger, Sender};
@@ -21,7 +21,7 @@ pub(crate) fn answer(
     ledger: &mut Ledger,
     request: &LeaseRequest,
     sender: Sender,
-) -> Option<Answer> {
+) -> Option<LeaseEffect> {
     let (now, released) = (ledger.at, ledger.release(capacity, request, sender)?);
     let (_, free_before) = ledger.free(capacity);
     let record = ledger.record_mut(request.region)?;
@@ -40,7 +40,7 @@ pub(crate) fn answer(
     }
     let regions = distribute(capacity, ledger, request.region);
     let is_overcommitted = ledger.free(capacity).1 < free_before.min(Tokens::ZERO);
-    Some(Answer { regions, balance: if is_overcommitted { Err(Breach::Overcommitted) } else { Ok(()) } })
+    Some(LeaseEffect { regions, balance: if is_overcommitted { Err(Breach::Overcommitted) } else { Ok(()) } })
 }
 
 /// Grants free permits up to the region's shortfall or its fair share, whichever is larger.

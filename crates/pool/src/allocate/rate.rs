@@ -7,7 +7,7 @@
 //! burst that can hold them. What a region asks for in vain stays on its record as a *claim*: the holders see
 //! it in their own copies of the pool and give something back, which the same entry passes on.
 
-use super::offer::{Answer, max_min, note_demand};
+use super::offer::{LeaseEffect, max_min, note_demand};
 use super::{refunds, turns};
 use crate::capacity::PoolCapacity;
 use crate::demand_mix::{self, DemandMix, RegionDemand};
@@ -33,7 +33,7 @@ pub(crate) fn answer(
     ledger: &mut Ledger,
     (RateRequest { request, debt, refund }, terms, mix): (&RateRequest, RateTerms, Option<&DemandMix>),
     (sender, incarnation): (Sender, Incarnation),
-) -> Option<Answer> {
+) -> Option<LeaseEffect> {
     let RateTerms { keeping, booking, .. } = terms;
     let is_sole = capacity.is_sole() && sender.is_active;
     let booking = booking.map(|booking| turns::meant(capacity, ledger, request.region, booking));
@@ -102,7 +102,7 @@ pub(crate) fn answer(
         Ok(())
     };
     refunds::add_to_leases(capacity, ledger, request, excess, &mut regions);
-    Some(Answer { regions, balance })
+    Some(LeaseEffect { regions, balance })
 }
 
 /// Whether callers wait for more than the region has. The request's level counts them as served.

@@ -4,7 +4,7 @@
 //! A busy region would use its slots again and again. So one that has more than a *starved* region gives up
 //! some that are occupied, and the pool saves them briefly for that region when they free.
 
-use super::offer::Answer;
+use super::offer::LeaseEffect;
 use super::rate::is_claiming;
 use crate::capacity::PoolCapacity;
 use crate::entry::{COUNTS_CORRECTED_SLOTS, RegionId, SlotRequest};
@@ -20,7 +20,7 @@ pub(crate) fn answer(
     ledger: &mut Ledger,
     op: &SlotRequest,
     (sender, incarnation): (Sender, Incarnation),
-) -> Option<Answer> {
+) -> Option<LeaseEffect> {
     let SlotRequest { request, keeping, .. } = op;
     let record = ledger.record_mut(request.region)?;
     if record.epoch < sender.since && !planted(Bug::LeaseResumedAfterLoss) {
@@ -42,7 +42,7 @@ pub(crate) fn answer(
     }
     ledger.clip(capacity);
     let is_overcommitted = leased(capacity, ledger) > capacity.burst.max(leased_before);
-    Some(Answer { regions, balance: if is_overcommitted { Err(Breach::Overcommitted) } else { Ok(()) } })
+    Some(LeaseEffect { regions, balance: if is_overcommitted { Err(Breach::Overcommitted) } else { Ok(()) } })
 }
 
 fn leased(capacity: &PoolCapacity<'_>, ledger: &Ledger) -> Tokens {

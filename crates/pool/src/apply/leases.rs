@@ -2,7 +2,7 @@
 
 use crate::Pool;
 use crate::allocate::allotments::WindowFacts;
-use crate::allocate::offer::Answer;
+use crate::allocate::offer::LeaseEffect;
 use crate::allocate::{allotments, permits, rate, slots};
 use crate::capacity::{KnownCapacity, PoolCapacity};
 use crate::demand_mix::DemandMix;
@@ -156,7 +156,7 @@ impl Pool {
         request: &LeaseRequest,
         start: Option<Micros>,
         applied: &mut Applied,
-        answer: impl FnOnce(&PoolCapacity<'_>, &mut Ledger) -> Option<Answer>,
+        answer: impl FnOnce(&PoolCapacity<'_>, &mut Ledger) -> Option<LeaseEffect>,
     ) {
         let Ok(window) = self.valid_window(request, start) else { return };
         if self.cluster.liveness.is_any_live() {
@@ -165,7 +165,7 @@ impl Pool {
         let Some((capacity, ledger)) = self.ledger_mut(request.policy, request.bucket, window) else {
             return;
         };
-        let Some(Answer { regions, balance }) = answer(&capacity, ledger) else { return };
+        let Some(LeaseEffect { regions, balance }) = answer(&capacity, ledger) else { return };
         applied.records.extend(regions.into_iter().map(|region| (region, request.bucket)));
         if balance.and_then(|()| ledger.check(&capacity)).is_err() {
             ledger.frozen = true;

@@ -1,6 +1,6 @@
 //! Leases of token buckets and quotas that end at a fixed time.
 
-use crate::allocate::offer::{Allocation, Answer, note_demand, write};
+use crate::allocate::offer::{Allocation, LeaseEffect, note_demand, write};
 use crate::capacity::PoolCapacity;
 use crate::entry::{LeaseRequest, RegionId};
 use crate::ledger::{Breach, Ledger, Sender};
@@ -25,7 +25,7 @@ pub(crate) fn answer(
     request: &LeaseRequest,
     sender: Sender,
     reset: Option<&Reset>,
-) -> Option<Answer> {
+) -> Option<LeaseEffect> {
     let plain = without_debt(request, capacity).filter(|_| capacity.feature_level >= TRACKS_DEBTS);
     let debt = plain.as_ref().filter(|_| sender.is_active).map(|_| -request.want);
     let request = plain.as_ref().unwrap_or(request);
@@ -80,7 +80,7 @@ pub(crate) fn answer(
         Ok(())
     };
     debt.into_iter().for_each(|debt| ledger.note_debt(request.region, debt));
-    Some(Answer { regions, balance })
+    Some(LeaseEffect { regions, balance })
 }
 
 /// Allocates to a region whose record already has its holdings and demand. `level` and `shortfall` come from

@@ -5,7 +5,7 @@
 
 mod tally;
 
-use self::tally::{Answer, Tally};
+use self::tally::{NodeAnswer, Tally};
 use super::connection::{Address, ask};
 use super::dialer::Dialer;
 use super::error::CallError;
@@ -137,7 +137,7 @@ impl Shared {
         }
     }
 
-    async fn read_map(&self, client: &Client, address: &Address) -> Answer {
+    async fn read_map(&self, client: &Client, address: &Address) -> NodeAnswer {
         let is_only_node = self.configured == std::slice::from_ref(address);
         let map = match ask(client, "CLUSTER", vec![Value::from_static_str("SLOTS")]).await {
             Err(CallError::Refused(why)) if is_only_node && why.starts_with("ERR") => {

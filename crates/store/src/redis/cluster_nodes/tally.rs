@@ -9,7 +9,7 @@ use crate::redis::slot_map::{NODES_MAX, SlotMap};
 use std::sync::Arc;
 use tokio::time::Instant;
 
-pub(super) type Answer = Result<Arc<SlotMap>, CallError>;
+pub(super) type NodeAnswer = Result<Arc<SlotMap>, CallError>;
 
 /// The nodes to ask, beginning with those of the URL, and what they have said.
 pub(super) struct Tally {
@@ -22,7 +22,7 @@ struct Voter {
     address: Address,
     is_configured: bool,
     /// With the time of the question, or of the failure.
-    answer: Option<(Answer, Instant)>,
+    answer: Option<(NodeAnswer, Instant)>,
     /// Its last map, or the one that told of it.
     map: Option<Arc<SlotMap>>,
     /// When its owners last changed.
@@ -58,7 +58,7 @@ impl Tally {
         self.voters.iter().map(|voter| &voter.address)
     }
 
-    pub(super) fn record(&mut self, address: &Address, answer: Answer, at: Instant) {
+    pub(super) fn record(&mut self, address: &Address, answer: NodeAnswer, at: Instant) {
         let Some(voter) = self.voters.iter_mut().find(|voter| voter.address == *address) else { return };
         if let Ok(map) = &answer
             && voter.map.replace(Arc::clone(map)).is_some_and(|last| last.owners != map.owners)
@@ -87,7 +87,7 @@ impl Tally {
 
     /// The outcome of a look-up that began at `since`, or `None` while more answers are needed. Earlier
     /// answers vote too, so that a stale node does not win by being the quickest.
-    pub(super) fn outcome(&self, since: Instant, awaits_all: bool) -> Option<Answer> {
+    pub(super) fn outcome(&self, since: Instant, awaits_all: bool) -> Option<NodeAnswer> {
         let is_complete = self.voters.iter().all(|voter| voter.has_answered(since));
         if awaits_all && !is_complete {
             return None;
