@@ -1,7 +1,7 @@
 //! The entry point of the decision path.
 
 use super::calls::{
-    Answer, Buckets, Call, CallError, IdConflict, MatchError, Operation, PausedLimit, PermitError,
+    AllowedBuckets, Answer, Call, CallError, IdConflict, MatchError, Operation, PausedLimit, PermitError,
     PermitHandle,
 };
 use super::catch_up::{self, BacklogFile};
@@ -109,15 +109,15 @@ pub trait Decide: Clone + Send + Sync + 'static {
     }
 
     /// The buckets that the `request` matches. Calls that share none can be decided in any order.
-    fn buckets(&self, request: &Request<'_>) -> Buckets {
+    fn buckets(&self, request: &Request<'_>) -> AllowedBuckets {
         let _ = request;
-        Buckets::new()
+        AllowedBuckets::new()
     }
 
     /// The same for the settlement of a `receipt`.
-    fn buckets_of_receipt(&self, receipt: &str) -> Buckets {
+    fn buckets_of_receipt(&self, receipt: &str) -> AllowedBuckets {
         let _ = receipt;
-        Buckets::new()
+        AllowedBuckets::new()
     }
 
     /// A clone that attributes new buckets to `caller`. The default implementation ignores the caller.
@@ -433,12 +433,12 @@ impl<S: Store> Decide for Limiter<S> {
         pause::pause(&self.core, request, length)
     }
 
-    fn buckets(&self, request: &Request<'_>) -> Buckets {
+    fn buckets(&self, request: &Request<'_>) -> AllowedBuckets {
         let matched = self.core.active().matcher.charges(request).unwrap_or_default();
         matched.charges.iter().map(|charge| charge.bucket).collect()
     }
 
-    fn buckets_of_receipt(&self, receipt: &str) -> Buckets {
+    fn buckets_of_receipt(&self, receipt: &str) -> AllowedBuckets {
         let estimates = Receipt::read(&self.core, receipt).map(|receipt| receipt.estimates);
         estimates.iter().flatten().map(|estimate| estimate.name).collect()
     }

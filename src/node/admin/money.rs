@@ -47,7 +47,7 @@ struct Balance {
 }
 
 /// A policy's buckets in their running windows.
-struct Buckets {
+struct RunningBuckets {
     used: BTreeMap<BucketId, u64>,
     /// The usage is known, and no bucket can be missing.
     are_exact: bool,
@@ -377,7 +377,7 @@ impl CustomerSnapshot {
     }
 
     /// The balances that these `buckets` have under the limits of a `policy`.
-    fn balances_in(&self, buckets: &Buckets, policy: &Policy) -> Balances {
+    fn balances_in(&self, buckets: &RunningBuckets, policy: &Policy) -> Balances {
         let mut of = BTreeMap::<_, Balance>::new();
         for (&bucket, &used) in &buckets.used {
             let id = CustomerId::in_bucket(bucket);
@@ -400,7 +400,7 @@ impl Cohorts<'_> {
     }
 
     /// The buckets of the `sample`, and all that have a row.
-    fn buckets(&self, sample: &Sample, policy: &Policy) -> Buckets {
+    fn buckets(&self, sample: &Sample, policy: &Policy) -> RunningBuckets {
         let CustomerSnapshot { customer_map, usage, redaction, now } = self.accounts;
         let running = |id: CustomerId| customer_map.window_at(policy, id.mark(BucketId::default()), *now);
         let bucket_of = |id: CustomerId| {
@@ -419,7 +419,7 @@ impl Cohorts<'_> {
             }
         }
         let are_exact = policy.keeps_usage.is_some() && self.examples().all(|id| bucket_of(id).is_some());
-        Buckets { used, are_exact }
+        RunningBuckets { used, are_exact }
     }
 }
 

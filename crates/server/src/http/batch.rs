@@ -18,7 +18,7 @@ use http::{Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use quorate_limiter::Decide;
-use quorate_limiter::calls::{Buckets, Operation, ReceiptWanted};
+use quorate_limiter::calls::{AllowedBuckets, Operation, ReceiptWanted};
 use quorate_quota::verdict::Header;
 use quorate_telemetry::trace;
 use schedule::CallOutcome;
@@ -96,12 +96,12 @@ impl<'b> BatchCall<'b> {
         parsed.unwrap_or_else(Self::Invalid)
     }
 
-    fn buckets(&self, decide: &impl Decide) -> Buckets {
+    fn buckets(&self, decide: &impl Decide) -> AllowedBuckets {
         match self {
             Self::Decision(body, ..) => body.buckets(decide),
             Self::Settlement(body) => body.buckets(decide),
             // Releases have the same effect in any order.
-            Self::Release(_) | Self::Invalid(_) => Buckets::new(),
+            Self::Release(_) | Self::Invalid(_) => AllowedBuckets::new(),
         }
     }
 }
@@ -129,8 +129,9 @@ impl<D: Decide> Endpoints<D> {
         let calls =
             Vec::from_iter(list(kind, &bytes)?.into_iter().map(|text| BatchCall::parse(kind, receipt, text)));
         // A caller that asks for `stall_ms` has merged calls that have no order.
-        let buckets_of =
-            |call: &BatchCall<'_>| if stall.is_none() { call.buckets(&self.decide) } else { Buckets::new() };
+        let buckets_of = |call: &BatchCall<'_>| {
+            if stall.is_none() { call.buckets(&self.decide) } else { AllowedBuckets::new() }
+        };
         let buckets = Vec::from_iter(calls.iter().map(buckets_of));
         let start = |index: usize| {
             self.answer(&calls[index], began).instrument(trace::child(|| verdict_span("call", "internal")))

@@ -6,7 +6,7 @@ use crate::problem::{Problem, child, push_escaped};
 use http::StatusCode;
 use quorate_limiter::Decide;
 use quorate_limiter::calls::{
-    Answer, Buckets, Call, CallError, MatchError, Operation, PausedLimit, ReceiptWanted,
+    AllowedBuckets, Answer, Call, CallError, MatchError, Operation, PausedLimit, ReceiptWanted,
 };
 use quorate_limiter::receipt::{ActualCosts, SettleError, Settlement};
 use quorate_quota::amount::{Micros, QUOTA_MAX};
@@ -138,7 +138,7 @@ impl DecisionBody<'_> {
     }
 
     /// An invalid request has none.
-    pub fn buckets(&self, decide: &impl Decide) -> Buckets {
+    pub fn buckets(&self, decide: &impl Decide) -> AllowedBuckets {
         self.without_cost(|request| decide.buckets(request)).unwrap_or_default()
     }
 
@@ -341,7 +341,7 @@ impl SettleBody<'_> {
             .map_err(not_settled)
     }
 
-    pub fn buckets(&self, decide: &impl Decide) -> Buckets {
+    pub fn buckets(&self, decide: &impl Decide) -> AllowedBuckets {
         decide.buckets_of_receipt(self.receipt.as_str())
     }
 
