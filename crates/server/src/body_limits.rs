@@ -18,12 +18,12 @@ pub const BATCH_BODY_MAX: usize = 1024 * 1024;
 /// The budget for all partial bodies together.
 pub const PARTIAL_BODIES_MAX_BYTES: usize = 32 * 1024 * 1024;
 
-static PARTIAL_BODIES: Budget = Budget::new(PARTIAL_BODIES_MAX_BYTES);
+static PARTIAL_BODIES: BodyBudget = BodyBudget::new(PARTIAL_BODIES_MAX_BYTES);
 
 /// One body's part of the budget, released on drop.
 #[derive(Debug)]
 pub struct BodyReservation {
-    budget: &'static Budget,
+    budget: &'static BodyBudget,
     bytes: usize,
 }
 
@@ -52,12 +52,12 @@ impl Drop for BodyReservation {
 }
 
 #[derive(Debug)]
-struct Budget {
+struct BodyBudget {
     max: usize,
     used: AtomicUsize,
 }
 
-impl Budget {
+impl BodyBudget {
     const fn new(max: usize) -> Self {
         Self { max, used: AtomicUsize::new(0) }
     }
@@ -74,7 +74,7 @@ mod tests {
 
     #[test]
     fn dropping_a_reservation_frees_its_bytes() {
-        static SMALL: Budget = Budget::new(100);
+        static SMALL: BodyBudget = BodyBudget::new(100);
         let reservation = || BodyReservation { budget: &SMALL, bytes: 0 };
         let (mut one, mut other) = (reservation(), reservation());
         assert!(one.grow(60) && !other.grow(41) && other.grow(40) && !one.grow(1));

@@ -114,7 +114,7 @@ pub struct NewBucketLimit {
     stored_max: AtomicU64,
     began: Instant,
     pub(crate) recent: RecentBuckets,
-    budget: Mutex<Budget>,
+    budget: Mutex<CreationBudget>,
     stored: AtomicU64,
     /// When a full store will have room, on the daemon's clock.
     room_at: AtomicI64,
@@ -133,7 +133,7 @@ impl NewBucketLimit {
             stored_max: AtomicU64::new(limits.stored_max),
             began: Instant::now(),
             recent: RecentBuckets::default(),
-            budget: Mutex::new(Budget::new(limits.per_second)),
+            budget: Mutex::new(CreationBudget::new(limits.per_second)),
             stored: AtomicU64::new(0),
             room_at: AtomicI64::new(UNKNOWN),
             brought: AtomicU64::new(0),
@@ -290,7 +290,7 @@ impl NewBucketLimit {
 /// refills at `1/n` of the rate. A caller that needs at most `1/n` is thus always served, and the others get
 /// what it leaves.
 #[derive(Debug)]
-struct Budget {
+struct CreationBudget {
     rate: i64,
     level: i64,
     at: Micros,
@@ -305,7 +305,7 @@ struct CallerBudget {
     at: Micros,
 }
 
-impl Budget {
+impl CreationBudget {
     fn new(per_second: u32) -> Self {
         let (rate, callers) = (i64::from(per_second), HashMap::new());
         let mut budget = Self { rate, level: 0, at: Micros::ZERO, callers, swept: Micros::ZERO, wanted: 0 };
@@ -434,7 +434,7 @@ mod tests {
     const B: Caller = Caller(2);
 
     /// The vouchers that each caller gets in a minute, given how many it wants per millisecond.
-    fn vouchers_in_a_minute(budget: &mut Budget, wants: &[(Caller, usize)]) -> Vec<usize> {
+    fn vouchers_in_a_minute(budget: &mut CreationBudget, wants: &[(Caller, usize)]) -> Vec<usize> {
         let mut got = vec![0; wants.len()];
         for ms in 1..=60_000 {
             for (got, (caller, want)) in got.iter_mut().zip(wants) {
@@ -446,7 +446,7 @@ mod tests {
 
     #[test]
     fn a_single_caller_gets_the_whole_rate() {
-        let mut budget = Budget::new(100);
+        let mut budget = CreationBudget::new(100);
         let got = vouchers_in_a_minute(&mut budget, &[(A, 3)]);
         // The common half, the caller's part of the other half, and a minute's refill.
         assert!((6_400..=7_000).contains(&got[0]), "{got:?}");
@@ -454,7 +454,7 @@ mod tests {
 
     #[test]
     fn a_greedy_caller_does_not_starve_a_modest_one() {
-        let mut budget = Budget::new(2_000);
+        let mut budget = CreationBudget::new(2_000);
         // B wants exactly half of the rate, and A far more than the rest.
         let got = vouchers_in_a_minute(&mut budget, &[(A, 9), (B, 1)]);
         assert!(got[1] >= 59_900, "{got:?}");
@@ -464,8 +464,8 @@ mod tests {
 
     #[test]
     fn a_late_caller_gets_its_share() {
-        let mut budget = Budget::new(1_000);
-        let greedy = |budget: &mut Budget, ms| {
+        let mut budget = CreationBudget::new(1_000);
+        let greedy = |budget: &mut CreationBudget, ms| {
             for _ in 0..100 {
                 budget.take(A, 1, Micros::millis(ms));
             }
@@ -482,7 +482,7 @@ mod tests {
 
     #[test]
     fn excess_callers_share_one_budget() {
-        let mut budget = Budget::new(10);
+        let mut budget = CreationBudget::new(10);
         for caller in 1..100_000 {
             budget.take(Caller(caller), 1, Micros::ZERO);
         }
@@ -493,7 +493,7 @@ mod tests {
 
     #[test]
     fn vouchers_are_taken_all_or_none() {
-        let mut budget = Budget::new(10);
+        let mut budget = CreationBudget::new(10);
         assert!(!budget.take(A, 51, Micros::ZERO), "a new caller gets only the common half");
         assert!(budget.take(A, 50, Micros::ZERO));
         assert!(!budget.take(A, 1, Micros::ZERO));
