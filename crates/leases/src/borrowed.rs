@@ -16,7 +16,7 @@ use quorate_quota::amount::{DRIFT_PPM, Level, Micros, Tokens};
 use quorate_quota::bucket::{BucketId, Lease};
 use quorate_raft::Log;
 use quorate_store::RegionStore;
-use quorate_telemetry::trace::Cause;
+use quorate_telemetry::trace::SpanLink;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
@@ -49,7 +49,7 @@ pub struct BorrowedBucket {
     /// The bucket has taken room for a ledger beyond the cap: see [`super::memory`].
     pub has_room: bool,
     /// The trace of the lease request in flight.
-    cause: Option<Box<Cause>>,
+    cause: Option<Box<SpanLink>>,
     tracked_at: Micros,
     has_standing: bool,
     /// Marked for eviction: see [`super::memory`].
@@ -71,7 +71,7 @@ impl BorrowedBucket {
     }
 
     /// Sets the trace of the lease request in flight, and returns the former one.
-    pub fn replace_cause(&mut self, cause: Option<Cause>) -> Option<Box<Cause>> {
+    pub fn replace_cause(&mut self, cause: Option<SpanLink>) -> Option<Box<SpanLink>> {
         std::mem::replace(&mut self.cause, cause.map(Box::new))
     }
 

@@ -16,7 +16,7 @@ use openraft::impls::ProgressResponder;
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{Applied, Entry, Op, Stamp};
 use quorate_telemetry::metrics::RaftMetrics;
-use quorate_telemetry::trace::{self, CAUSES_MAX, Cause};
+use quorate_telemetry::trace::{self, CAUSES_MAX, SpanLink};
 use quorate_telemetry::trace_span;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -57,7 +57,7 @@ struct Proposal {
     reply: oneshot::Sender<ProposeResult>,
     queue_bytes: OwnedSemaphorePermit,
     /// The proposer's trace context.
-    cause: Option<Cause>,
+    cause: Option<SpanLink>,
 }
 
 impl ProposalQueue {
@@ -213,7 +213,7 @@ struct Batch {
     has_policy_outcome: bool,
     replies: Vec<oneshot::Sender<ProposeResult>>,
     queue_bytes: Vec<OwnedSemaphorePermit>,
-    causes: Vec<Cause>,
+    causes: Vec<SpanLink>,
 }
 
 impl Batch {
@@ -279,7 +279,7 @@ async fn write(
     batch.reply_to_all(&outcome);
 }
 
-fn commit_span(cause: &Cause, stamp: Stamp, operations: usize) -> Span {
+fn commit_span(cause: &SpanLink, stamp: Stamp, operations: usize) -> Span {
     trace::caused_by(cause, || {
         trace_span!("commit", term = stamp.term, tau_us = stamp.raft_time.0, operations, applied = Empty)
     })

@@ -7,7 +7,7 @@
 use super::customers::RecentChanges;
 use super::edition::LaterChanges;
 use bytes::Bytes;
-use quorate_limiter::bucket_denials::{Cause, CauseCount};
+use quorate_limiter::bucket_denials::{BucketDenialCause, CauseCount};
 use quorate_limiter::cluster_time::Agreed;
 use quorate_limiter::demand::DemandSample;
 use quorate_limiter::denial_log::{Handover, HandoverDetails};
@@ -166,7 +166,7 @@ pub(super) struct Report {
     pub particulars: HandoverDetails,
     /// A replica of 0.7.0 leaves it out.
     #[serde(deserialize_with = "if_present")]
-    pub bucket_denials: Vec<(Cause, CauseCount)>,
+    pub bucket_denials: Vec<(BucketDenialCause, CauseCount)>,
 }
 
 /// What a replica knows of usage that the log may lack.

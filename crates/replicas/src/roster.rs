@@ -5,7 +5,7 @@ use super::unbilled::UnbilledReplicas;
 use quorate_clock as clock;
 use quorate_leases::ReplicaUsage;
 use quorate_limiter::Core;
-use quorate_limiter::bucket_denials::{Cause, CauseCount};
+use quorate_limiter::bucket_denials::{BucketDenialCause, CauseCount};
 use quorate_limiter::meter::MeterReading;
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros};
 use quorate_quota::verdict::Reason;
@@ -147,7 +147,7 @@ pub(super) fn add_outcomes(core: &Core, outcomes: &[(u32, Outcomes)]) {
     }
 }
 
-pub(super) fn add_bucket_denials(core: &Core, denials: Vec<(Cause, CauseCount)>) {
+pub(super) fn add_bucket_denials(core: &Core, denials: Vec<(BucketDenialCause, CauseCount)>) {
     let active = core.active();
     for (cause, count) in denials.iter().filter(|(cause, _)| cause.reason == Reason::Shadow) {
         active.policy(cause.policy).inspect(|policy| policy.metrics.add_shadowed(count.requests));

@@ -5,8 +5,8 @@
 //! disabled one. Spans never carry descriptor values.
 //!
 //! A lease that a traced request waits for joins its trace, across regions. The bucket's demand carries a
-//! [`Cause`] to the lease loop, and `traceparent` carries it to the leader. The replicated log holds no trace
-//! context.
+//! [`SpanLink`] to the lease loop, and `traceparent` carries it to the leader. The replicated log holds no
+//! trace context.
 
 use http::HeaderMap;
 use opentelemetry::Context;
@@ -60,7 +60,7 @@ macro_rules! trace_span {
 
 /// A span's context, which lets later work or another task join its trace.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cause(SpanContext);
+pub struct SpanLink(SpanContext);
 
 /// The span of a caller's request. Calls `make` only if the request is sampled.
 pub fn request(headers: &HeaderMap, make: impl FnOnce() -> Span) -> Span {
@@ -94,7 +94,7 @@ pub fn child(make: impl FnOnce() -> Span) -> Span {
 
 /// The span of a batched step: a child of the first cause, linked to the others. Without causes, the sampling
 /// rate decides.
-pub fn caused_by_all(causes: &[Cause], make: impl FnOnce() -> Span) -> Span {
+pub fn caused_by_all(causes: &[SpanLink], make: impl FnOnce() -> Span) -> Span {
     let sampling = SAMPLING_PPM.load(Ordering::Relaxed);
     if sampling == OFF {
         return Span::none();
@@ -110,30 +110,30 @@ pub fn caused_by_all(causes: &[Cause], make: impl FnOnce() -> Span) -> Span {
 }
 
 /// A child of the span that `cause` identifies.
-pub fn caused_by(cause: &Cause, make: impl FnOnce() -> Span) -> Span {
+pub fn caused_by(cause: &SpanLink, make: impl FnOnce() -> Span) -> Span {
     if is_enabled() { with_parent(cause, make()) } else { Span::none() }
 }
 
 /// The context of the current span, if it is sampled.
 #[must_use]
-pub fn current_cause() -> Option<Cause> {
+pub fn current_cause() -> Option<SpanLink> {
     is_traced().then(|| cause_of(&Span::current())).flatten()
 }
 
 /// The context of `span`, if it is sampled.
 #[must_use]
-pub fn cause_of(span: &Span) -> Option<Cause> {
+pub fn cause_of(span: &Span) -> Option<SpanLink> {
     if span.is_disabled() {
         return None;
     }
     let context = span.context().span().span_context().clone();
-    context.is_sampled().then_some(Cause(context))
+    context.is_sampled().then_some(SpanLink(context))
 }
 
 /// The `traceparent` value that continues the current trace in another region.
 #[must_use]
 pub fn traceparent() -> Option<String> {
-    let Cause(context) = current_cause()?;
+    let SpanLink(context) = current_cause()?;
     let context = Context::new().with_remote_span_context(context);
     let mut headers = HashMap::new();
     TraceContextPropagator::new().inject_context(&context, &mut headers);
@@ -146,7 +146,7 @@ pub fn is_traced() -> bool {
     is_enabled() && Span::current().metadata().is_some_and(|metadata| metadata.target() == TARGET)
 }
 
-fn with_parent(cause: &Cause, span: Span) -> Span {
+fn with_parent(cause: &SpanLink, span: Span) -> Span {
     // Without the OpenTelemetry layer this fails, and the span is not exported anyway.
     let _ = span.set_parent(Context::new().with_remote_span_context(cause.0.clone()));
     span
@@ -157,12 +157,12 @@ fn sample(sampling_ppm: u32) -> bool {
 }
 
 /// The caller's span context. A malformed or repeated header counts as absent, so a new trace may start here.
-fn parent(headers: &HeaderMap) -> Option<Cause> {
+fn parent(headers: &HeaderMap) -> Option<SpanLink> {
     let mut values = headers.get_all(PARENT_HEADER).iter();
     let (only, None) = (values.next()?, values.next()) else { return None };
     let parent = parse_traceparent(only.to_str().ok()?.trim())?;
     let state = if parent.is_sampled() { state(headers) } else { TraceState::default() };
-    Some(Cause(SpanContext::new(parent.trace_id(), parent.span_id(), parent.trace_flags(), true, state)))
+    Some(SpanLink(SpanContext::new(parent.trace_id(), parent.span_id(), parent.trace_flags(), true, state)))
 }
 
 fn parse_traceparent(value: &str) -> Option<SpanContext> {

@@ -14,7 +14,7 @@ use super::files;
 use super::history::{HourNumber, KEPT_MINUTES, split};
 use hour::Hour;
 use peaks::{Peak, PeakKey};
-use quorate_limiter::bucket_denials::{Cause, CauseCount};
+use quorate_limiter::bucket_denials::{BucketDenialCause, CauseCount};
 use quorate_limiter::denial_log::Minute;
 use quorate_pool::ErasedNames;
 use quorate_server::state::DenialSelection;
@@ -32,7 +32,7 @@ const PEAKS_SAVED_AFTER: Duration = Duration::from_secs(60);
 /// What has happened since the last [`Archive::add`].
 #[derive(Debug, Default)]
 pub struct NewDenials {
-    pub denials: Vec<(Cause, CauseCount)>,
+    pub denials: Vec<(BucketDenialCause, CauseCount)>,
     pub peaks: BTreeMap<PeakKey, Peak>,
 }
 

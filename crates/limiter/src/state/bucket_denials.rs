@@ -25,7 +25,7 @@ const PREFIX_MAX: usize = 8;
 
 /// Which limit has denied, and why. It is stored and sent, so it must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Cause {
+pub struct BucketDenialCause {
     /// The policy's id.
     pub policy: u32,
     /// The bucket's id without a window. `None` stands for all buckets that found no room.
@@ -78,7 +78,7 @@ impl Label {
     }
 }
 
-impl Cause {
+impl BucketDenialCause {
     /// The cause under which these denials count if their bucket finds no room.
     #[must_use]
     pub fn unnamed(self) -> Self {
@@ -99,7 +99,7 @@ pub struct BucketDenials([Mutex<Shard>; SHARDS]);
 
 #[derive(Debug, Default)]
 struct Shard {
-    counts: BTreeMap<Cause, CauseCount>,
+    counts: BTreeMap<BucketDenialCause, CauseCount>,
     /// Of the counts with a name, in all and by policy.
     bytes: usize,
     bytes_by_policy: BTreeMap<u32, usize>,
@@ -107,24 +107,29 @@ struct Shard {
 
 impl BucketDenials {
     /// Counts one request to this `bucket`. `values` is called only for a new count.
-    pub fn count(&self, cause: Cause, bucket: BucketId, values: impl FnOnce() -> Values) {
+    pub fn count(&self, cause: BucketDenialCause, bucket: BucketId, values: impl FnOnce() -> Values) {
         self.add(cause, (1, bucket), values);
     }
 
     /// Removes all counts.
     #[must_use]
-    pub fn take(&self) -> Vec<(Cause, CauseCount)> {
+    pub fn take(&self) -> Vec<(BucketDenialCause, CauseCount)> {
         self.0.iter().flat_map(|shard| std::mem::take(&mut *lock(shard)).counts).collect()
     }
 
     /// Adds what was [taken](Self::take), here or in another daemon.
-    pub fn merge(&self, counts: Vec<(Cause, CauseCount)>) {
+    pub fn merge(&self, counts: Vec<(BucketDenialCause, CauseCount)>) {
         for (cause, CauseCount { requests, bucket, label }) in counts {
             self.add(cause, (requests, bucket), || label.values);
         }
     }
 
-    fn add(&self, cause: Cause, (requests, bucket): (u64, BucketId), values: impl FnOnce() -> Values) {
+    fn add(
+        &self,
+        cause: BucketDenialCause,
+        (requests, bucket): (u64, BucketId),
+        values: impl FnOnce() -> Values,
+    ) {
         let shard = &mut *lock(&self.0[usize::from(cause.name.unwrap_or_default().0[0]) % SHARDS]);
         if let Some(count) = shard.counts.get_mut(&cause) {
             (count.requests, count.bucket) = (count.requests.saturating_add(requests), bucket);
@@ -152,7 +157,11 @@ mod tests {
         let deny = |policy, number: u128| {
             let bucket = BucketId(number.to_le_bytes());
             let values = || Values::of([("ip", number.to_string())].into_iter());
-            replica.count(Cause { policy, name: Some(bucket), reason: Reason::OverLimit }, bucket, values);
+            replica.count(
+                BucketDenialCause { policy, name: Some(bucket), reason: Reason::OverLimit },
+                bucket,
+                values,
+            );
         };
         (0..50_000).for_each(|number| deny(1, number));
         (0..43).for_each(|_| deny(2, 7));

@@ -15,7 +15,7 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::customers::Tenant;
 use quorate_store::maps::BucketMap;
-use quorate_telemetry::trace::Cause;
+use quorate_telemetry::trace::SpanLink;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -109,7 +109,7 @@ pub struct BucketDemand {
     permits: AtomicBool,
     installs: AtomicU64,
     /// A traced request that needs a lease: see [`quorate_telemetry::trace`].
-    cause: Mutex<Option<Box<Cause>>>,
+    cause: Mutex<Option<Box<SpanLink>>>,
     /// Notified when a lease is installed or the request state becomes idle.
     pub changed: Notify,
 }
@@ -468,12 +468,12 @@ impl BucketDemand {
     }
 
     /// Attaches the next lease request to a request's trace. The first request wins.
-    pub fn set_cause(&self, cause: Cause) {
+    pub fn set_cause(&self, cause: SpanLink) {
         lock(&self.cause).get_or_insert_with(|| Box::new(cause));
     }
 
     /// Takes the trace that the next lease request belongs to.
-    pub fn take_cause(&self) -> Option<Cause> {
+    pub fn take_cause(&self) -> Option<SpanLink> {
         lock(&self.cause).take().map(|cause| *cause)
     }
 

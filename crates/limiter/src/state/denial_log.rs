@@ -54,7 +54,7 @@ impl Minute {
 }
 
 /// Who was denied, by the policy with which id, and why.
-pub type Cause = (CustomerId, u32, Reason);
+pub type CustomerDenialCause = (CustomerId, u32, Reason);
 
 /// The names of those that are not registered, which nothing else may know.
 pub type Names = BTreeMap<CustomerId, Box<str>>;
@@ -103,7 +103,7 @@ impl From<Option<u64>> for OptionalTokens {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tally {
     pub minute: Minute,
-    pub by_cause: BTreeMap<Cause, (u64, Detail)>,
+    pub by_cause: BTreeMap<CustomerDenialCause, (u64, Detail)>,
     pub names: Names,
     pub refused: Refused,
 }
@@ -122,7 +122,7 @@ pub struct Handover(Vec<(usize, Minute, Sums)>);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Sums {
-    by_cause: BTreeMap<Cause, u64>,
+    by_cause: BTreeMap<CustomerDenialCause, u64>,
     has_overflowed: bool,
 }
 
@@ -133,7 +133,7 @@ pub struct HandoverDetails(Vec<(Vec<Detail>, Names)>);
 #[derive(Debug, Default)]
 struct Counts {
     /// At most [`COUNTS_MAX`].
-    by_cause: BTreeMap<Cause, (u64, Detail)>,
+    by_cause: BTreeMap<CustomerDenialCause, (u64, Detail)>,
     names: Names,
     has_overflowed: bool,
 }
@@ -148,7 +148,7 @@ impl DenialLog {
     /// Counts one limit's denial of a request. `name` is asked only for a new count of a stranger.
     pub fn count(
         &self,
-        (cause, detail): (Cause, Detail),
+        (cause, detail): (CustomerDenialCause, Detail),
         name: impl FnOnce() -> Option<Box<str>>,
         customer_map: &Customers,
         now: Minute,
@@ -225,7 +225,7 @@ impl Shard {
 impl Counts {
     fn add(
         &mut self,
-        cause: Cause,
+        cause: CustomerDenialCause,
         more: (u64, Detail),
         name: impl FnOnce() -> Option<Box<str>>,
         customer_map: &Customers,
@@ -316,7 +316,7 @@ mod tests {
         assert_eq!(received(HandoverDetails::default()), ((2, Detail::default()), vec![]));
     }
 
-    fn deny(log: &DenialLog, cause: Cause, customer_map: &Customers, now: Minute) {
+    fn deny(log: &DenialLog, cause: CustomerDenialCause, customer_map: &Customers, now: Minute) {
         log.count((cause, Detail::default()), || None, customer_map, now);
     }
 

@@ -5,7 +5,7 @@ use crate::charge::ChargeRule;
 use crate::line::Line;
 use crate::order::Order;
 use crate::state::Core;
-use crate::state::bucket_denials::Cause;
+use crate::state::bucket_denials::BucketDenialCause;
 use crate::state::meter::{Decisions, MeteredCharge};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::matching::Request;
@@ -67,6 +67,6 @@ fn count_denial(core: &Core, request: &Request<'_>, line: &Line<'_>, reason: Rea
         let entries = line.entries(request, core.redaction());
         Values::of(entries.map(|entry| (entry.key, entry.shown(core.redaction()).into_owned())))
     };
-    let cause = Cause { policy: line.policy.id, name: Some(line.name), reason };
+    let cause = BucketDenialCause { policy: line.policy.id, name: Some(line.name), reason };
     core.bucket_denials().count(cause, line.matched.bucket, values);
 }

@@ -3,7 +3,7 @@
 
 use super::NewDenials;
 use super::peaks::{Peak, PeakKey};
-use quorate_limiter::bucket_denials::{Cause, CauseCount};
+use quorate_limiter::bucket_denials::{BucketDenialCause, CauseCount};
 use quorate_limiter::meter::rank_hottest;
 use quorate_pool::ErasedNames;
 use serde::{Deserialize, Serialize};
@@ -24,7 +24,7 @@ struct HourRoom {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hour {
     /// Each count with the first and the last minute of the hour that added to it.
-    pub denials: BTreeMap<Cause, (CauseCount, [u8; 2])>,
+    pub denials: BTreeMap<BucketDenialCause, (CauseCount, [u8; 2])>,
     pub peaks: BTreeMap<PeakKey, Peak>,
     /// Its file could not be read, so counts may be missing.
     pub is_damaged: bool,
@@ -82,20 +82,20 @@ impl Hour {
         postcard::from_bytes(bytes).ok()
     }
 
-    fn count(&mut self, cause: Cause, more: CauseCount, [first, last]: [u8; 2]) {
+    fn count(&mut self, cause: BucketDenialCause, more: CauseCount, [first, last]: [u8; 2]) {
         let (count, minutes) = self.denials.entry(cause).or_insert((CauseCount::default(), [first, last]));
         *count = CauseCount { requests: count.requests.saturating_add(more.requests), ..more };
         *minutes = [minutes[0].min(first), minutes[1].max(last)];
     }
 
-    fn named(&self) -> impl Iterator<Item = (Cause, &CauseCount)> {
+    fn named(&self) -> impl Iterator<Item = (BucketDenialCause, &CauseCount)> {
         self.denials
             .iter()
             .filter(|(cause, _)| cause.name.is_some())
             .map(|(cause, (count, _))| (*cause, count))
     }
 
-    fn drop_name(&mut self, cause: Cause) {
+    fn drop_name(&mut self, cause: BucketDenialCause) {
         if let Some((CauseCount { requests, .. }, minutes)) = self.denials.remove(&cause) {
             self.count(cause.unnamed(), CauseCount { requests, ..CauseCount::default() }, minutes);
         }

@@ -5,7 +5,7 @@ use super::peaks::{Peak, PeakKey};
 use crate::node::denials::history::HourNumber;
 use crate::node::denials::hour::MINUTES;
 use crate::node::status::bucket::parse_bucket_id;
-use quorate_limiter::bucket_denials::{Cause, CauseCount};
+use quorate_limiter::bucket_denials::{BucketDenialCause, CauseCount};
 use quorate_limiter::denial_log::Minute;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -36,7 +36,7 @@ pub struct RegionMatches {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Denied {
-    pub cause: Cause,
+    pub cause: BucketDenialCause,
     pub count: CauseCount,
     pub first: Minute,
     pub last: Minute,
@@ -95,7 +95,8 @@ pub(super) fn search<'a>(
     let has_values = |count: &CauseCount| {
         values.iter().all(|any| count.label.hashes().any(|(_, hash)| any.contains(&hash.0)))
     };
-    let (mut denials, mut series) = (HashMap::<Cause, Denied>::new(), HashMap::<BucketId, Series>::new());
+    let (mut denials, mut series) =
+        (HashMap::<BucketDenialCause, Denied>::new(), HashMap::<BucketId, Series>::new());
     let (mut totals, mut is_incomplete) = (BTreeMap::<_, [u64; 2]>::new(), false);
     for (number, hour) in hours {
         is_incomplete |= hour.is_damaged;

@@ -18,8 +18,8 @@ fn bucket(name: &str) -> BucketId {
     BucketId(*blake3::hash(name.as_bytes()).as_bytes().first_chunk().unwrap())
 }
 
-fn denial(policy: u32, name: &str, requests: u64) -> (Cause, CauseCount) {
-    let cause = Cause { policy, name: Some(bucket(name)), reason: Reason::Shadow };
+fn denial(policy: u32, name: &str, requests: u64) -> (BucketDenialCause, CauseCount) {
+    let cause = BucketDenialCause { policy, name: Some(bucket(name)), reason: Reason::Shadow };
     (
         cause,
         CauseCount {
@@ -30,7 +30,11 @@ fn denial(policy: u32, name: &str, requests: u64) -> (Cause, CauseCount) {
     )
 }
 
-fn deny(archive: &mut Archive, denials: impl IntoIterator<Item = (Cause, CauseCount)>, now: Minute) {
+fn deny(
+    archive: &mut Archive,
+    denials: impl IntoIterator<Item = (BucketDenialCause, CauseCount)>,
+    now: Minute,
+) {
     let news = NewDenials { denials: denials.into_iter().collect(), ..NewDenials::default() };
     archive.add(news, &ErasedNames::default(), now);
     archive.save(now).unwrap();
