@@ -7,7 +7,7 @@ use quorate_limiter::histories::Histories;
 use quorate_limiter::overrides::upgraded_at;
 use quorate_pool::{MemberPhase, PolicyView, Pool, RegionId};
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::bucket::{AbsentLevel, Change, InitialLevel, ReserveShape};
+use quorate_quota::bucket::{AbsentLevel, ChangeContext, InitialLevel, ReserveShape};
 use quorate_quota::policy::Fraction;
 use quorate_store::RegionStore;
 use serde::{Deserialize, Serialize};
@@ -92,7 +92,7 @@ impl AbsentLevels {
             };
             let known = before.get(&policy).copied().or_else(|| self.noted.as_ref()?.find(key?));
             let known = known.filter(|_| !is_given_back(pool, policy, me));
-            let change = Change {
+            let change = ChangeContext {
                 dataset_origin,
                 now,
                 delay: IN_FLIGHT_MAX,

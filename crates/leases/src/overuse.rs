@@ -11,7 +11,7 @@ use quorate_bugs::{Bug, planted};
 use quorate_pool::{Pool, UsageRow};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::{Change, CreditOwner, CustomerId};
+use quorate_quota::customers::{CreditOwner, CustomerId, EntryChange};
 use quorate_raft::Log;
 use quorate_store::RegionStore;
 use std::collections::{BTreeMap, BTreeSet};
@@ -116,10 +116,10 @@ impl Overuse {
     }
 }
 
-fn rows_of(change: &Change) -> Rows {
+fn rows_of(change: &EntryChange) -> Rows {
     match change {
-        Change::Customer(id, _) | Change::Credit(_, CreditOwner::Customer(id), _) => Some(*id),
-        Change::Bucket(bucket, _) => Some(CustomerId::in_bucket(*bucket)),
-        Change::Credit(..) => None,
+        EntryChange::Customer(id, _) | EntryChange::Credit(_, CreditOwner::Customer(id), _) => Some(*id),
+        EntryChange::Bucket(bucket, _) => Some(CustomerId::in_bucket(*bucket)),
+        EntryChange::Credit(..) => None,
     }
 }

@@ -11,7 +11,7 @@ use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::customers::{
-    Adjustment, Change, CreditOwner, Customer, CustomerId, CustomerTerms, Customers, ScheduledChange,
+    Adjustment, CreditOwner, Customer, CustomerId, CustomerTerms, Customers, EntryChange, ScheduledChange,
     SharedMap,
 };
 use quorate_quota::matching::bucket_id;
@@ -169,7 +169,7 @@ impl CustomerTable {
             self.expiring.insert_cow((until, Expiring::Bridges(id)), ());
         }
         match (&customer.terms, bridged_until) {
-            (None, None) => self.customer_map.change(Change::Customer(id, None)),
+            (None, None) => self.customer_map.change(EntryChange::Customer(id, None)),
             _ => self.customer_map.put(customer),
         }
     }
@@ -201,7 +201,7 @@ impl CustomerTable {
     }
 
     pub(super) fn keep_credit(&mut self, policy: &Arc<str>, keeper: CreditOwner, credit: u64) {
-        self.customer_map.change(Change::Credit(Arc::clone(policy), keeper, credit));
+        self.customer_map.change(EntryChange::Credit(Arc::clone(policy), keeper, credit));
     }
 
     /// Whether this top-up has been made before.
@@ -254,7 +254,7 @@ impl CustomerTable {
 
     pub(super) fn adjust(&mut self, bucket: BucketId, window: Window, adjustment: Adjustment) {
         self.expiring.insert_cow((window.end + ADJUSTMENT_MEMORY, Expiring::Adjustment(bucket)), ());
-        self.customer_map.change(Change::Bucket(bucket, Some(adjustment)));
+        self.customer_map.change(EntryChange::Bucket(bucket, Some(adjustment)));
     }
 
     /// See [`Customer::set_back`].
@@ -275,7 +275,7 @@ impl CustomerTable {
             self.expiring.remove_cow(&key);
             match key.1 {
                 Expiring::TopUp(receipt) => drop(self.top_ups.remove_cow(&receipt)),
-                Expiring::Adjustment(bucket) => self.customer_map.change(Change::Bucket(bucket, None)),
+                Expiring::Adjustment(bucket) => self.customer_map.change(EntryChange::Bucket(bucket, None)),
                 Expiring::Bridges(id) => {
                     let Some(customer) = self.customer_map.get(id) else { continue };
                     self.put(customer.changed(customer.terms.clone(), std::iter::empty(), now));

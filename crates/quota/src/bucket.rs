@@ -27,7 +27,7 @@ mod slowdown;
 mod state;
 
 pub use absent::{AbsentBucket, DatasetOrigin, InitialLevel, ReserveChangedAt, StoreWindow, WindowStart};
-pub use changes::{AbsentLevel, Change};
+pub use changes::{AbsentLevel, ChangeContext};
 pub use charge::{BucketCharge, DebtRule, Overdraw, take, take_unconditional, write_off};
 pub use forecast::Forecast;
 pub use history::{History, HistoryStep, STEPS_MAX};

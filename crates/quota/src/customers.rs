@@ -90,7 +90,7 @@ pub struct Customers {
     adjustments: SharedMap<(CustomerId, BucketId), Adjustment>,
     revision: u64,
     /// The last changes, by their revision.
-    journal: SharedMap<u64, Change>,
+    journal: SharedMap<u64, EntryChange>,
     /// Empty below feature level 7. Whoever stores a book appends them, since the books of 0.3.0 lack them.
     #[serde(skip)]
     credits: KeptCredits,
@@ -98,7 +98,7 @@ pub struct Customers {
 
 /// The new state of one entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Change {
+pub enum EntryChange {
     Customer(CustomerId, Option<Arc<Customer>>),
     Bucket(BucketId, Option<Adjustment>),
     /// A starting credit of this policy stays.
@@ -143,26 +143,26 @@ impl Customers {
     /// Adds or replaces an entry, under the next revision.
     pub fn put(&mut self, customer: Customer) {
         let customer = Customer { revision: self.revision.saturating_add(1), ..customer };
-        self.change(Change::Customer(CustomerId::of(&customer.name), Some(Arc::new(customer))));
+        self.change(EntryChange::Customer(CustomerId::of(&customer.name), Some(Arc::new(customer))));
     }
 
     /// Makes the next revision.
-    pub fn change(&mut self, change: Change) {
+    pub fn change(&mut self, change: EntryChange) {
         match &change {
-            Change::Customer(id, next) => {
+            EntryChange::Customer(id, next) => {
                 let former = match next {
                     Some(customer) => self.customers.insert_cow(*id, Arc::clone(customer)),
                     None => self.customers.remove_cow(id),
                 };
                 former.inspect(|former| self.credits.carry_over(*id, former));
             }
-            Change::Credit(policy, keeper, credit) => {
+            EntryChange::Credit(policy, keeper, credit) => {
                 self.credits.keep(policy, keeper, *credit, self.revision)
             }
-            Change::Bucket(id, Some(adjustment)) => {
+            EntryChange::Bucket(id, Some(adjustment)) => {
                 _ = self.adjustments.insert_cow(by_customer(*id), *adjustment);
             }
-            Change::Bucket(id, None) => drop(self.adjustments.remove_cow(&by_customer(*id))),
+            EntryChange::Bucket(id, None) => drop(self.adjustments.remove_cow(&by_customer(*id))),
         }
         self.revision = self.revision.saturating_add(1);
         self.journal.insert_cow(self.revision, change);
@@ -189,7 +189,7 @@ impl Customers {
 
     /// The changes that lead from an earlier `revision` to this one, unless they are too many.
     #[must_use]
-    pub fn changes_since(&self, revision: u64) -> Option<Vec<Change>> {
+    pub fn changes_since(&self, revision: u64) -> Option<Vec<EntryChange>> {
         let later = || self.journal.range((Bound::Excluded(revision), Bound::Unbounded));
         (self.revision.checked_sub(revision)? <= JOURNAL_MAX)
             .then(|| later().map(|(_, change)| change.clone()).collect())

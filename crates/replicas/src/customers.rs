@@ -10,7 +10,7 @@ mod writer;
 pub(super) use reader::Reader;
 pub(super) use writer::Writer;
 
-use quorate_quota::customers::{Change, CustomersHeader};
+use quorate_quota::customers::{CustomersHeader, EntryChange};
 use serde::{Deserialize, Serialize};
 
 type Digest = [u8; 16];
@@ -38,7 +38,7 @@ pub(super) struct RecentChanges {
     indexed: Option<u64>,
     /// The revision before the first of `changes`.
     since: u64,
-    changes: Vec<Change>,
+    changes: Vec<EntryChange>,
 }
 
 impl RecentChanges {

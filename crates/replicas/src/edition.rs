@@ -13,7 +13,7 @@ use quorate_limiter::customers::ActiveCustomers;
 use quorate_limiter::histories::Histories;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::InitialLevel;
-use quorate_quota::customers::{Change, Customers, KeptCredits};
+use quorate_quota::customers::{Customers, EntryChange, KeptCredits};
 use quorate_quota::policy::{Division, Policy, Schedule, Share};
 use quorate_store::link::{Bytes, SharedClock};
 use serde::{Deserialize, Serialize};
@@ -57,7 +57,7 @@ pub(super) struct LaterChanges {
     pub edition: u64,
     /// The customers' revision in that edition.
     pub since: u64,
-    pub changes: Vec<Change>,
+    pub changes: Vec<EntryChange>,
 }
 
 impl LaterChanges {

@@ -12,7 +12,7 @@ use quorate_limiter::active::{ActivePolicies, ActivePolicy};
 use quorate_limiter::cluster_time::Anchor;
 use quorate_limiter::{Core, Limiter};
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::{Adjustment, Catalogue, Change, Customer, CustomerId, Customers};
+use quorate_quota::customers::{Adjustment, Catalogue, Customer, CustomerId, Customers, EntryChange};
 use quorate_quota::matching::bucket_of;
 use quorate_quota::policy::{Fraction, Layouts, Mode, Policy, RegionName, Reserve};
 use quorate_store::memory::MemoryStore;
@@ -107,7 +107,7 @@ impl<'f> Region<'f> {
             let bucket =
                 bucket.ok_or_else(|| format!("{customer:?} is no customer; add it to `customers`"))?;
             let before = customer_map.adjustment(bucket);
-            customer_map.change(Change::Bucket(
+            customer_map.change(EntryChange::Bucket(
                 bucket,
                 Some(Adjustment { added: before.added.saturating_add(tokens), ..before }),
             ));

@@ -4,7 +4,7 @@
 //! [`Hour`]. Damage costs the rest of one file. Appends are not synced, because the log needs the disk more.
 //! The files of the denials by bucket have one frame each.
 
-use super::history::{Change, History, HourNumber};
+use super::history::{History, HourFileChange, HourNumber};
 use super::hour::Hour;
 use quorate_os::durable;
 use std::fs::{self, DirBuilder, File};
@@ -80,13 +80,13 @@ fn read(path: &Path) -> (Hour, bool) {
 }
 
 /// Makes all the changes that it can, and returns the hours of the others.
-pub fn save(folder: &Path, changes: Vec<(HourNumber, Change)>) -> Vec<(HourNumber, io::Error)> {
+pub fn save(folder: &Path, changes: Vec<(HourNumber, HourFileChange)>) -> Vec<(HourNumber, io::Error)> {
     let make = |number, change| match change {
-        Change::Append(more) => {
+        HourFileChange::Append(more) => {
             File::options().append(true).open(folder.join(name(number)))?.write_all(&framed(&more))
         }
-        Change::Replace(whole) => replace(folder, number, &whole),
-        Change::Remove => remove(folder, number),
+        HourFileChange::Replace(whole) => replace(folder, number, &whole),
+        HourFileChange::Remove => remove(folder, number),
     };
     changes.into_iter().filter_map(|(number, change)| Some((number, make(number, change).err()?))).collect()
 }

@@ -64,7 +64,7 @@ pub struct Spans {
 
 /// What to do with an hour's file. The bytes are an encoded [`Hour`].
 #[derive(Debug)]
-pub enum Change {
+pub enum HourFileChange {
     Append(Vec<u8>),
     Replace(Vec<u8>),
     Remove,
@@ -186,9 +186,10 @@ impl History {
     }
 
     /// What brings the files up to date.
-    pub fn take_changes(&mut self) -> Vec<(HourNumber, Change)> {
-        let change =
-            |number| (number, self.hours.get_mut(&number).map_or(Change::Remove, KeptHour::take_change));
+    pub fn take_changes(&mut self) -> Vec<(HourNumber, HourFileChange)> {
+        let change = |number| {
+            (number, self.hours.get_mut(&number).map_or(HourFileChange::Remove, KeptHour::take_change))
+        };
         std::mem::take(&mut self.changed).into_iter().map(change).collect()
     }
 
@@ -246,17 +247,17 @@ impl History {
 }
 
 impl KeptHour {
-    fn take_change(&mut self) -> Change {
+    fn take_change(&mut self) -> HourFileChange {
         let more = std::mem::take(&mut self.unsaved).encode();
         let left = self.room.checked_sub(more.len() + super::files::HEAD_BYTES);
         self.has_appendix = left.is_some();
         if let Some(left) = left {
             self.room = left;
-            return Change::Append(more);
+            return HourFileChange::Append(more);
         }
         let whole = self.hour.encode();
         self.room = whole.len() / 4 + APPEND_BYTES;
-        Change::Replace(whole)
+        HourFileChange::Replace(whole)
     }
 }
 

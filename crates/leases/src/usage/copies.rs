@@ -37,7 +37,7 @@ struct DatasetCopy {
 
 /// New counts for the copy with this index, or `None` for those that leave it. This is a stored format.
 #[derive(Debug, Serialize, Deserialize)]
-struct Change {
+struct CopyChange {
     copy: usize,
     follows: ReportId,
     counts: Vec<(BucketId, Option<LabelledTotal>)>,
@@ -57,7 +57,7 @@ impl DatasetCopy {
         self.bytes -= bytes_of(former.as_ref());
     }
 
-    fn apply(&mut self, change: &Change) {
+    fn apply(&mut self, change: &CopyChange) {
         self.follows = change.follows;
         change.counts.iter().for_each(|(bucket, count)| self.set(*bucket, count.clone()));
     }
@@ -103,7 +103,7 @@ impl Copies {
         };
         let copied = |count: &StoredCount| (count.bucket, Some((count.total, Arc::from(&*count.label))));
         let (follows, counts) = (copy.follows.max(last_read), counts.iter().filter(is_news).map(copied));
-        let change = Change { copy: known.unwrap_or(self.all.len()), follows, counts: counts.collect() };
+        let change = CopyChange { copy: known.unwrap_or(self.all.len()), follows, counts: counts.collect() };
         if known.is_some() {
             self.change(change);
         } else if !change.counts.is_empty() {
@@ -145,7 +145,7 @@ impl Copies {
             let (_, label) = copy.counts.get(&bucket).filter(|(copied, _)| *copied != total)?;
             Some((bucket, Some((total, Arc::clone(label)))))
         });
-        self.change(Change { copy: at, follows: copy.follows.max(id), counts: renewed.collect() });
+        self.change(CopyChange { copy: at, follows: copy.follows.max(id), counts: renewed.collect() });
     }
 
     /// Notes that these `counts` are all that is unreported of the dataset `data`.
@@ -154,7 +154,7 @@ impl Copies {
         let unreported = std::collections::BTreeSet::from_iter(counts.iter().map(|count| count.bucket));
         let reported = copy.counts.into_iter().filter(|(bucket, _)| !unreported.contains(bucket));
         let counts = reported.map(|(bucket, _)| (*bucket, None)).collect();
-        self.change(Change { copy: at, follows: copy.follows, counts });
+        self.change(CopyChange { copy: at, follows: copy.follows, counts });
     }
 
     /// Adds later `counts` of the lost dataset `data`. The next review joins them with its copy.
@@ -189,7 +189,7 @@ impl Copies {
             copy.total(&count.bucket).is_some_and(|total| total == count.total || copy.follows != FINAL)
         };
         let counts = counts.iter().filter(goes).map(|count| (count.bucket, None)).collect();
-        self.change(Change { copy: at, follows: copy.follows, counts });
+        self.change(CopyChange { copy: at, follows: copy.follows, counts });
     }
 
     /// Drops the counts that `is_erased` selects by their buckets and labels.
@@ -207,7 +207,7 @@ impl Copies {
         self.all.iter().enumerate().find(|(_, copy)| copy.data == data)
     }
 
-    fn change(&mut self, change: Change) {
+    fn change(&mut self, change: CopyChange) {
         let Some(copy) = self.all.get_mut(change.copy) else { return };
         if change.counts.is_empty() && change.follows == copy.follows {
             return;

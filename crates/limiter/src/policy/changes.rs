@@ -8,7 +8,7 @@ use super::one::{ActivePolicy, pool_rate_of};
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::{CapacityMoves, History, KEEP_MAX, ReserveShape, Slowdowns};
-use quorate_quota::customers::{Change, CustomerId, CustomerTerms, Customers, SharedMap, limit_of};
+use quorate_quota::customers::{CustomerId, CustomerTerms, Customers, EntryChange, SharedMap, limit_of};
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::{Layouts, Mode, Policy};
 use std::sync::Arc;
@@ -48,7 +48,7 @@ impl PlanChanges {
         let Some(changes) = next.changes_since(before.revision()) else { return Self::default() };
         let mut all = if self.size < TERMS_MAX { self.clone() } else { Self::default() };
         for change in changes {
-            let Change::Customer(id, _) = change else { continue };
+            let EntryChange::Customer(id, _) = change else { continue };
             let [old, new] =
                 [before, next].map(|customer_map| terms_in(customer_map, id).cloned().unwrap_or_default());
             let known = all.by_customer.get(&id).cloned().unwrap_or_default();

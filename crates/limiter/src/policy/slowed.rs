@@ -5,7 +5,7 @@ use super::changes::{BucketPast, follows_customers};
 use super::one::ActivePolicy;
 use quorate_quota::amount::Rate;
 use quorate_quota::bucket::{BucketId, Slowdowns};
-use quorate_quota::customers::{Change, CustomerId, CustomerTerms, Customers, limit_of};
+use quorate_quota::customers::{CustomerId, CustomerTerms, Customers, EntryChange, limit_of};
 use quorate_quota::limit::Limit;
 use quorate_quota::matching::bucket_id;
 
@@ -46,7 +46,7 @@ impl ActivePolicies {
                 continue;
             };
             for change in &changes {
-                let Change::Customer(id, _) = *change else { continue };
+                let EntryChange::Customer(id, _) = *change else { continue };
                 let Some(customer) = new.get(id).or(old.get(id)) else { continue };
                 if rate_of(new, policy, id) < rate_of(old, former, id) {
                     let name = bucket_id(&policy.policy.bucket_name(), [(&*only.key, &*customer.name)]);

@@ -25,7 +25,7 @@ pub struct AbsentLevel {
 
 /// The circumstances of a change.
 #[derive(Clone, Copy, Debug)]
-pub struct Change {
+pub struct ChangeContext {
     pub dataset_origin: DatasetOrigin,
     /// On the store's clock.
     pub now: Micros,
@@ -51,7 +51,7 @@ impl AbsentLevel {
     /// Follows a change to the reserve `shape`. `part` is the region's part of the limit's rate under the
     /// newest policies, whatever their size.
     #[must_use]
-    pub fn changed(self, shape: ReserveShape, part: Fraction, when: Change) -> Self {
+    pub fn changed(self, shape: ReserveShape, part: Fraction, when: ChangeContext) -> Self {
         let keeps_part = when.is_part_held && part >= self.part;
         let level = if keeps_part { self.level } else { self.if_moved };
         if shape == self.shape {
@@ -67,8 +67,8 @@ impl AbsentLevel {
     ///
     /// The worst one is empty at the change, and expires when the former rate would have filled it. So the
     /// level stays at what that bucket then holds, until it has caught up. A larger capacity adds no tokens.
-    fn worst_bucket(&self, before: Option<InitialLevel>, rate: Rate, when: Change) -> InitialLevel {
-        let (old, Change { dataset_origin, now, delay, .. }) = (self.shape, when);
+    fn worst_bucket(&self, before: Option<InitialLevel>, rate: Rate, when: ChangeContext) -> InitialLevel {
+        let (old, ChangeContext { dataset_origin, now, delay, .. }) = (self.shape, when);
         let at_expiry =
             |level: Tokens| if rate < old.rate() { level.mul_div(rate.0, old.rate().0) } else { level };
         let level = match dataset_origin.initial_level(old, before, now) {

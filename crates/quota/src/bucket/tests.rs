@@ -258,7 +258,7 @@ fn lower_rate_scales_the_initial_level_and_a_raise_preserves_it() {
 #[test]
 fn absent_buckets_refill_at_the_former_rate_while_the_region_keeps_its_part() {
     let (half, third) = (Fraction::percent(50), Fraction::percent(33));
-    let at = |seconds| Change {
+    let at = |seconds| ChangeContext {
         dataset_origin: FULL,
         now: Micros::seconds(seconds),
         delay: Micros::ZERO,
@@ -351,7 +351,7 @@ proptest! {
                 Step::Change(rate, cap) => {
                     let new = ReserveShape::refilling(Rate(rate), Tokens(cap));
                     let before = dataset_origin.initial_level(model.shape, initial, now);
-                    absent = absent.changed(new, Fraction::ALL, Change { dataset_origin, now, delay: Micros::ZERO, is_part_held });
+                    absent = absent.changed(new, Fraction::ALL, ChangeContext { dataset_origin, now, delay: Micros::ZERO, is_part_held });
                     initial = if asks_pool { InitialLevel::after_change(model.shape, new, Micros::ZERO, before, now) } else { absent.levels()[0] };
                     // Advance every bucket, because one that is idle through two changes misses the first.
                     for (b, _) in stored.values_mut() {

@@ -1,7 +1,7 @@
 //! Cuts a [`Customers`] into pieces, and brings a copy of it up to date piece by piece.
 
 use super::credits::OwnCredits;
-use super::{Adjustment, Change, Customer, CustomerId, Customers, KeptCredits, SharedMap};
+use super::{Adjustment, Customer, CustomerId, Customers, EntryChange, KeptCredits, SharedMap};
 use crate::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 use std::ops::{Bound, RangeInclusive};
@@ -39,11 +39,11 @@ impl IdRanges {
 
     /// The piece that a change is in. `None` if it changes only the [`CustomersHeader`].
     #[must_use]
-    pub fn piece_of(self, change: &Change) -> Option<usize> {
+    pub fn piece_of(self, change: &EntryChange) -> Option<usize> {
         let id = match change {
-            Change::Customer(id, _) | Change::Credit(_, super::CreditOwner::Customer(id), _) => *id,
-            Change::Bucket(bucket, _) => CustomerId::in_bucket(*bucket),
-            Change::Credit(..) => return None,
+            EntryChange::Customer(id, _) | EntryChange::Credit(_, super::CreditOwner::Customer(id), _) => *id,
+            EntryChange::Bucket(bucket, _) => CustomerId::in_bucket(*bucket),
+            EntryChange::Credit(..) => return None,
         };
         usize::try_from(u128::from(id.0).saturating_mul(self.0) >> 64).ok()
     }
@@ -102,7 +102,7 @@ impl Customers {
 
     /// Like [`Self::changes_since`], but only the last ones if they are too many.
     #[must_use]
-    pub fn last_changes_since(&self, revision: u64) -> Vec<Change> {
+    pub fn last_changes_since(&self, revision: u64) -> Vec<EntryChange> {
         let later = self.journal.range((Bound::Excluded(revision), Bound::Unbounded));
         later.map(|(_, change)| change.clone()).collect()
     }
@@ -144,20 +144,21 @@ mod tests {
     use rand::rngs::StdRng;
     use rand::{Rng as _, SeedableRng as _};
 
-    fn random_change(rng: &mut StdRng, customer_map: &Customers) -> Change {
+    fn random_change(rng: &mut StdRng, customer_map: &Customers) -> EntryChange {
         let name = rng.random_range(0..300).to_string();
         let (id, policy) = (CustomerId::of(&name), Arc::from(["p", "q"][rng.random_range(0..2_usize)]));
         let bucket = id.mark(BucketId([rng.random_range(0..2); 16]));
         let (terms, revision) = (Some(CustomerTerms::default()), customer_map.revision() + 1);
         match rng.random_range(0..20) {
-            0 => Change::Credit(policy, CreditOwner::Subscribers(None), rng.random_range(1..99)),
-            1 => Change::Credit(policy, CreditOwner::Customer(id), rng.random_range(1..99)),
-            2..5 => Change::Bucket(bucket, Some(Adjustment { quota: None, added: rng.random() })),
-            5..7 => Change::Bucket(bucket, None),
-            7..10 => Change::Customer(id, None),
-            _ => {
-                Change::Customer(id, Some(Arc::new(Customer { terms, revision, ..Customer::unknown(&name) })))
-            }
+            0 => EntryChange::Credit(policy, CreditOwner::Subscribers(None), rng.random_range(1..99)),
+            1 => EntryChange::Credit(policy, CreditOwner::Customer(id), rng.random_range(1..99)),
+            2..5 => EntryChange::Bucket(bucket, Some(Adjustment { quota: None, added: rng.random() })),
+            5..7 => EntryChange::Bucket(bucket, None),
+            7..10 => EntryChange::Customer(id, None),
+            _ => EntryChange::Customer(
+                id,
+                Some(Arc::new(Customer { terms, revision, ..Customer::unknown(&name) })),
+            ),
         }
     }
 

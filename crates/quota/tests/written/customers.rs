@@ -128,8 +128,8 @@ fn a_copy_of_the_book_catches_up_from_its_last_changes() {
     let mut customer_map = Customers::default();
     (0..10).for_each(|number| customer_map.put(named(number)));
     let mut copy = customer_map.clone();
-    customer_map.change(Change::Customer(CustomerId::of("3"), None));
-    customer_map.change(Change::Bucket(BucketId([1; 16]), Some(Adjustment { quota: None, added: 5 })));
+    customer_map.change(EntryChange::Customer(CustomerId::of("3"), None));
+    customer_map.change(EntryChange::Bucket(BucketId([1; 16]), Some(Adjustment { quota: None, added: 5 })));
     (2..JOURNAL_MAX).for_each(|number| customer_map.put(named(100 + number)));
     customer_map.changes_since(10).unwrap().into_iter().for_each(|change| copy.change(change));
     assert_eq!(copy, customer_map);

@@ -3,7 +3,7 @@ use crate::fuzz::examples;
 use quorate_fixtures::cluster::{A, apply, live_cluster_of};
 use quorate_pool::probes::take_work;
 use quorate_pool::{FEATURE_LEVEL, Op, UsageCount, UsageReport};
-use quorate_quota::customers::{Adjustment, Change, Customer, CustomerTerms};
+use quorate_quota::customers::{Adjustment, Customer, CustomerTerms, EntryChange};
 use quorate_quota::usage::{UsagePeriod, Values};
 use std::ops::Range;
 
@@ -49,7 +49,7 @@ fn accounts(numbers: Range<u64>, policies: &[Arc<Policy>]) -> CustomerSnapshot {
         let Some(bucket) = name.and_then(|name| policy.window_bucket(name, window.start)) else { continue };
         if n % 4 == 1 || n.is_multiple_of(11) {
             let added = if n.is_multiple_of(11) { policy.limit.size_max(policy.mode) - 70 } else { n };
-            customer_map.change(Change::Bucket(bucket, Some(Adjustment { quota: None, added })));
+            customer_map.change(EntryChange::Bucket(bucket, Some(Adjustment { quota: None, added })));
         }
         if n.is_multiple_of(5) {
             let period = UsagePeriod { policy: Arc::clone(&policy.name), window, keep: DAY };

@@ -3,7 +3,7 @@
 //! The second begins with the checksum of the first. Each change follows with its length and its checksum.
 //! So a crash leaves the copies as they were after some change, with the report that they followed then.
 
-use super::{Change, DatasetCopy, LabelledTotal, ReportId, bytes_of};
+use super::{CopyChange, DatasetCopy, LabelledTotal, ReportId, bytes_of};
 use quorate_quota::usage::Label;
 use quorate_store::{Content, DataFile, Written};
 use serde::{Deserialize, Serialize};
@@ -49,7 +49,7 @@ struct Writer {
 struct Queue {
     whole: Option<Vec<DatasetCopy>>,
     /// The changes to write after `whole`.
-    changes: Vec<Change>,
+    changes: Vec<CopyChange>,
     /// The numbers of the last change that was queued, and of the last that is done with.
     queued: u64,
     done: u64,
@@ -88,7 +88,7 @@ impl Files {
     }
 
     /// Saves the `change` that has led to `all` copies, or those if that is not much more.
-    pub(super) fn save_change(&mut self, change: Change, all: &[DatasetCopy]) {
+    pub(super) fn save_change(&mut self, change: CopyChange, all: &[DatasetCopy]) {
         let bytes = change.counts.iter().map(|(_, count)| BUCKET_BYTES + bytes_of(count.as_ref()));
         self.changed_bytes += BUCKET_BYTES + bytes.sum::<usize>();
         let whole_bytes: usize = all.iter().map(|copy| copy.bytes).sum();
@@ -152,7 +152,7 @@ impl Writer {
         removed.err().is_none_or(|error| error.kind() == io::ErrorKind::NotFound)
     }
 
-    fn append(&self, changes: &[Change]) -> io::Result<()> {
+    fn append(&self, changes: &[CopyChange]) -> io::Result<()> {
         if changes.is_empty() {
             return Ok(());
         }
@@ -177,7 +177,7 @@ impl Writer {
     }
 
     /// The saved changes, up to the first that is torn or damaged.
-    fn read_changes(&self) -> Option<Vec<Change>> {
+    fn read_changes(&self) -> Option<Vec<CopyChange>> {
         let bytes = fs::read(self.data_dir.join(CHANGES)).ok()?;
         let mut rest = bytes.strip_prefix(&self.checksum_of_whole().ok()?)?;
         let next = || {
