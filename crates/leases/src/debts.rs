@@ -6,7 +6,7 @@ use quorate_clock as clock;
 use quorate_pool::Pool;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_raft::{Changes, Log};
+use quorate_raft::{Log, PoolChanges};
 use quorate_store::RegionStore;
 use std::collections::{BTreeSet, HashMap};
 
@@ -20,7 +20,7 @@ pub(super) struct Debts {
 
 impl Debts {
     /// Call this after records or policies have changed.
-    pub(super) fn follow(&mut self, region: &Region<impl Log, impl RegionStore>, changes: &Changes) {
+    pub(super) fn follow(&mut self, region: &Region<impl Log, impl RegionStore>, changes: &PoolChanges) {
         let pool = region.pool();
         let mut publish = |bucket| self.publish(region, &pool, bucket);
         // An acknowledgement gives the pool what a region's reserve has shrunk by, which may cover a debt.

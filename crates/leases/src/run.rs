@@ -35,7 +35,7 @@ use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::lease_times::LIVENESS_DEFAULT;
 use quorate_quota::policy::RegionName;
-use quorate_raft::{Changes, Log};
+use quorate_raft::{Log, PoolChanges};
 use quorate_store::link::UNATTENDED_MAX;
 use quorate_store::{RegionStore, Session};
 use quorate_telemetry::metrics::InvariantCheck;
@@ -216,7 +216,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     /// usage. A standby's loop also ends with its takeover.
     pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
         let (mut feed, mut sessions) = (self.region.raft().changes(), self.region.store().session());
-        self.on_applied(&Changes { everything: true, policies: true, ..Changes::default() });
+        self.on_applied(&PoolChanges { everything: true, policies: true, ..PoolChanges::default() });
         self.on_session(sessions.borrow_and_update().session());
         let (mut stops, mut renewals) = (*stop.borrow(), None);
         loop {
@@ -446,7 +446,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     }
 
     /// Handles entries that the local pool has applied.
-    fn on_applied(&mut self, changes: &Changes) {
+    fn on_applied(&mut self, changes: &PoolChanges) {
         let has_joined = self.region.id().is_some_and(|me| changes.joined.contains(&me));
         if changes.policies || changes.acknowledged || changes.everything || has_joined {
             self.read_policies();

@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use tokio::sync::Notify;
 
-/// The most lease records that a feed lists. Beyond that, it sets [`Changes::everything`].
+/// The most lease records that a feed lists. Beyond that, it sets [`PoolChanges::everything`].
 pub const RECORDS_MAX: usize = 65_536;
 
 /// The changes since the reader's previous call of [`ChangeFeed::next`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Changes {
+pub struct PoolChanges {
     /// The reader must rescan the pool, because a snapshot was installed or the changes were too many to
     /// list.
     pub everything: bool,
@@ -32,7 +32,7 @@ pub struct Changes {
     pub refunds: Vec<(RegionId, u32, BucketId, Tokens)>,
 }
 
-impl Changes {
+impl PoolChanges {
     fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -64,13 +64,13 @@ pub struct ChangeFeed(Arc<Subscription>);
 
 #[derive(Debug, Default)]
 struct Subscription {
-    pending: Mutex<Changes>,
+    pending: Mutex<PoolChanges>,
     changed: Notify,
 }
 
 impl ChangeFeed {
     /// Waits for changes and takes all that are pending. Cancel-safe.
-    pub async fn next(&mut self) -> Changes {
+    pub async fn next(&mut self) -> PoolChanges {
         loop {
             let changed = self.0.changed.notified();
             let changes = std::mem::take(&mut *lock(&self.0.pending));
@@ -109,10 +109,10 @@ impl Feeds {
     }
 
     pub fn everything(&self) {
-        self.publish(Changes::add_everything);
+        self.publish(PoolChanges::add_everything);
     }
 
-    fn publish(&self, change: impl Fn(&mut Changes)) {
+    fn publish(&self, change: impl Fn(&mut PoolChanges)) {
         for subscription in lock(&self.0).iter().filter_map(Weak::upgrade) {
             let empty = {
                 let mut pending = lock(&subscription.pending);

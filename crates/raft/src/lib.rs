@@ -52,7 +52,7 @@ mod types;
 mod unfinished;
 mod watermarks;
 
-pub use changes::{ChangeFeed, Changes};
+pub use changes::{ChangeFeed, PoolChanges};
 pub use config::{LogLimits, PeerTls, RTT_MAX_DEFAULT, RaftConfig, UPGRADE_ADVICE};
 pub use data_dir::{has_lost_log, is_data_dir};
 pub use error::{MemberError, ProposeError, RaftError};

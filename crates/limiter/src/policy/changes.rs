@@ -1,9 +1,9 @@
 //! How token buckets' limits have changed where one region serves, as far as this daemon knows.
 //!
 //! A policy keeps its former versions, and a customer its former terms. Together they give a bucket's
-//! [`Changes`], by which the store refills it at its next use.
+//! [`LimitChanges`], by which the store refills it at its next use.
 
-use super::former::{Changes, FormerValues, Version};
+use super::former::{FormerValues, LimitChanges, Version};
 use super::one::{ActivePolicy, pool_rate_of};
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
@@ -141,7 +141,12 @@ impl<'a> BucketPast<'a> {
 
     /// What the store must know, if the bucket has this `shape` now. `layouts` are those in force, and
     /// `region` is the index in them.
-    pub(super) fn changes(&self, shape: ReserveShape, layouts: Option<&Layouts>, region: usize) -> Changes {
+    pub(super) fn changes(
+        &self,
+        shape: ReserveShape,
+        layouts: Option<&Layouts>,
+        region: usize,
+    ) -> LimitChanges {
         let last = self.periods.last().map(|period| period.until);
         let history = self.needed().and_then(|(periods, needed_until)| {
             let shapes = periods.iter().skip(1).map(|period| period.shape(layouts, region));
@@ -149,7 +154,7 @@ impl<'a> BucketPast<'a> {
             let changes: Option<Vec<_>> = changes.map(|(ended, next)| Some((ended.until, next?))).collect();
             Some((History::new(&changes?), needed_until))
         });
-        Changes { last, history }
+        LimitChanges { last, history }
     }
 
     /// Adds the former reserves that were faster than the present limit. The other arguments are those of

@@ -49,13 +49,13 @@ pub(super) struct Version {
 
 /// What the store is told of the changes of a bucket's limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Changes {
+pub(super) struct LimitChanges {
     pub(super) last: Option<Micros>,
     /// With the time after which no bucket needs it.
     pub(super) history: Option<(History, Micros)>,
 }
 
-impl Changes {
+impl LimitChanges {
     pub(super) fn last(&self) -> Option<Micros> {
         self.last
     }

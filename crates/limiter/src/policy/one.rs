@@ -2,7 +2,7 @@
 
 use super::checked_first::CheckedFirst;
 use super::cluster_time::ClusterTime;
-use super::former::{Changes, FormerValues, Version};
+use super::former::{FormerValues, LimitChanges, Version};
 use quorate_pool::{KnownCapacity, WindowsUntil};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{
@@ -44,7 +44,7 @@ pub struct ActivePolicy {
     pub initial: Option<InitialLevel>,
     /// Empty in the copy for one bucket.
     pub(super) versions: FormerValues<Version>,
-    pub(super) changes: Changes,
+    pub(super) changes: LimitChanges,
     /// The period of a fixed-window quota.
     pub period: Option<Period>,
     /// How long callers may still hold permits that the store has lost.
@@ -208,7 +208,7 @@ impl ActivePolicy {
             .with_overdraft(share.overdraft),
             initial,
             versions: FormerValues::default(),
-            changes: Changes::default(),
+            changes: LimitChanges::default(),
             period,
             permit_lifetime: Micros::ZERO,
             previous_share: None,
