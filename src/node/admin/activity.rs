@@ -25,7 +25,7 @@ const READS_MAX: usize = 64;
 const VIEWED_MAX: u64 = 1_000_000_000_000;
 
 /// A balance as far as the pool knows it.
-struct Draft {
+struct DraftBalance {
     balance: Balance,
     /// The policy's id and the bucket, if it is about one.
     bucket: Option<(u32, BucketId)>,
@@ -45,7 +45,7 @@ pub(super) async fn of(
     let id = CustomerId::of(stored);
     let registered =
         daemon.raft().pool().read().customers().get(id).is_some_and(|known| known.terms.is_some());
-    let drafts: Vec<Draft> = {
+    let drafts: Vec<DraftBalance> = {
         let (core, pool) = (daemon.core(), daemon.raft().pool());
         let pool = pool.read();
         let now = core.time().now().or_else(|| pool.cluster().time(pool.raft_time()));
@@ -54,7 +54,7 @@ pub(super) async fn of(
         sold.flat_map(|view| account.drafts(view.id, view.policy)).collect()
     };
     let balances = drafts.into_iter().enumerate().map(|(at, draft)| {
-        completed(daemon, Draft { bucket: draft.bucket.filter(|_| at < READS_MAX), ..draft })
+        completed(daemon, DraftBalance { bucket: draft.bucket.filter(|_| at < READS_MAX), ..draft })
     });
     let ((denials, incomplete), balances) =
         tokio::join!(denials::everywhere(daemon, id, range), join_all(balances));
@@ -72,7 +72,10 @@ pub(super) async fn of(
 }
 
 /// Adds what the regions hold. Without an answer from all of them, the usage tells what is left.
-async fn completed(daemon: &MemberDaemon, Draft { balance, bucket, cover, corrected }: Draft) -> Balance {
+async fn completed(
+    daemon: &MemberDaemon,
+    DraftBalance { balance, bucket, cover, corrected }: DraftBalance,
+) -> Balance {
     let left = match bucket.filter(|_| balance.limit <= VIEWED_MAX) {
         Some((policy, bucket)) => bucket_view(daemon, &balance.policy, policy, bucket).await.left,
         None => None,
@@ -98,7 +101,7 @@ struct Account<'a> {
 
 impl Account<'_> {
     /// Where requests bring further values, only the usage knows the customer's buckets.
-    fn drafts(&self, id: u32, policy: &Policy) -> Vec<Draft> {
+    fn drafts(&self, id: u32, policy: &Policy) -> Vec<DraftBalance> {
         let customer_map = self.pool.customers();
         let window =
             self.now.and_then(|now| customer_map.window_at(policy, self.id.mark(BucketId::default()), now));
@@ -140,7 +143,7 @@ impl Account<'_> {
                 is_unpaid(customer_map.get(self.id).and_then(|known| known.terms.as_ref()), policy);
             let cover = if is_set_aside { u64::MAX } else { cover.unsigned_abs() };
             let corrected = bucket.map_or(0, |bucket| self.pool.corrected(bucket));
-            Draft { balance, bucket: bucket.map(|bucket| (id, bucket)), cover, corrected }
+            DraftBalance { balance, bucket: bucket.map(|bucket| (id, bucket)), cover, corrected }
         };
         let only = only_bucket(self.redaction, policy, (self.given, self.id)).and_then(|name| {
             match policy.period() {

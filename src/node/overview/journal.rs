@@ -86,7 +86,7 @@ pub struct ObservedRegion {
 
 /// An event that has no id or time yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Draft {
+struct DraftEvent {
     kind: &'static str,
     level: &'static str,
     region: Option<String>,
@@ -114,7 +114,9 @@ impl EventLog {
             further.map(|count| format!("{count} more estimates were never settled; the log names them"));
         let lapses = now.lapses.values().take(LAPSES_MAX).cloned().map(|of| (of.text, Some(of.names)));
         let lapses = lapses.chain(further.map(|text| (text, None)));
-        drafts.extend(lapses.map(|(text, names)| Draft { names, ..draft("estimate", "warn", None, text) }));
+        drafts.extend(
+            lapses.map(|(text, names)| DraftEvent { names, ..draft("estimate", "warn", None, text) }),
+        );
         self.seen_booking = self.seen_booking.max(now.last_booking);
 
         if let Some(before) = &self.previous {
@@ -154,9 +156,9 @@ impl EventLog {
         self.events.iter()
     }
 
-    fn add(&mut self, draft: Draft, at_ms: u64) -> Event {
+    fn add(&mut self, draft: DraftEvent, at_ms: u64) -> Event {
         self.last_id = self.last_id.saturating_add(1);
-        let Draft { kind, level, region, text, names } = draft;
+        let DraftEvent { kind, level, region, text, names } = draft;
         self.names.extend(names.map(|names| (self.last_id, names)));
         let event = Event {
             id: self.last_id,
@@ -177,11 +179,11 @@ impl EventLog {
     }
 }
 
-fn draft(kind: &'static str, level: &'static str, region: Option<&str>, text: String) -> Draft {
-    Draft { kind, level, region: region.map(str::to_owned), text, names: None }
+fn draft(kind: &'static str, level: &'static str, region: Option<&str>, text: String) -> DraftEvent {
+    DraftEvent { kind, level, region: region.map(str::to_owned), text, names: None }
 }
 
-fn differences(before: &Observed, now: &Observed) -> Vec<Draft> {
+fn differences(before: &Observed, now: &Observed) -> Vec<DraftEvent> {
     let mut drafts = Vec::new();
     if before.leader != now.leader || before.term != now.term && now.leader.is_some() {
         drafts.push(match &now.leader {
@@ -224,7 +226,7 @@ fn differences(before: &Observed, now: &Observed) -> Vec<Draft> {
     drafts
 }
 
-fn region_differences(name: &str, was: &ObservedRegion, is: &ObservedRegion, drafts: &mut Vec<Draft>) {
+fn region_differences(name: &str, was: &ObservedRegion, is: &ObservedRegion, drafts: &mut Vec<DraftEvent>) {
     let mut add = |kind, level, text| drafts.push(draft(kind, level, Some(name), text));
     if was.standing != is.standing {
         add(

@@ -53,14 +53,14 @@ pub struct CheckedCharges {
     /// For each charge, whether it fits and the time until it does.
     fits: Vec<(bool, Option<Micros>)>,
     not_refunded: Vec<i64>,
-    drafts: Vec<Draft>,
+    drafts: Vec<DraftUsage>,
     /// The drafts to commit if the request is denied. `None` if there is no unconditional charge.
-    denied: Option<Vec<Draft>>,
+    denied: Option<Vec<DraftUsage>>,
 }
 
 /// A bucket's usage after the charges checked so far.
 #[derive(Clone, Copy, Debug, Default)]
-struct Draft {
+struct DraftUsage {
     /// Usage carried over from the previous window, which is not refundable.
     carried: i64,
     /// Refundable usage from earlier requests.
@@ -72,7 +72,7 @@ struct Draft {
     clears_carried: bool,
 }
 
-impl Draft {
+impl DraftUsage {
     fn used(&self) -> i64 {
         self.carried.saturating_add(self.stored).saturating_add(self.added)
     }
@@ -117,9 +117,9 @@ pub fn check(
 ) -> CheckedCharges {
     let draft = |(count, allowance): &(CountState, Allowance)| {
         let (carried, stored) = count.used(allowance.span, when.now);
-        Draft { carried, stored, ..Draft::default() }
+        DraftUsage { carried, stored, ..DraftUsage::default() }
     };
-    let mut drafts: Vec<Draft> = counts.iter().map(draft).collect();
+    let mut drafts: Vec<DraftUsage> = counts.iter().map(draft).collect();
     let unconditional = charges.iter().filter(|charge| charge.debt_max.is_some() && charge.cost != 0);
     let denied = unconditional.clone().next().map(|_| {
         let mut drafts = drafts.clone();
@@ -144,7 +144,7 @@ pub fn check(
 fn check_one(
     count: &CountState,
     allowance: &Allowance,
-    draft: &mut Draft,
+    draft: &mut DraftUsage,
     charge: &CountedCharge,
     when: ClockInterval,
 ) -> (bool, Option<Micros>) {
