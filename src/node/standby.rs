@@ -62,7 +62,7 @@ pub struct Standby {
 
 /// A takeover that begins now, by the standby's own [duty](StandbyAction::TakeOver) or an operator's word.
 #[derive(Clone, Copy)]
-struct Due {
+struct DueTakeover {
     /// The silent member.
     node: u64,
     /// It lasts only as long as the member's offer.
@@ -183,7 +183,7 @@ impl Standby {
     }
 
     /// Returns when a takeover is due.
-    async fn watch(&self, owner: &mut OwnerWatch, raft: &Raft) -> (Due, OwnerObservation) {
+    async fn watch(&self, owner: &mut OwnerWatch, raft: &Raft) -> (DueTakeover, OwnerObservation) {
         let mut takeover_monitor = TakeoverMonitor::new(clock::now());
         loop {
             let (began, seen) = (Instant::now(), owner.look().await);
@@ -235,7 +235,7 @@ impl Standby {
     }
 
     /// Records the result of a look. Returns the takeover, if one begins.
-    fn advance(&self, duty: Result<StandbyAction, &String>) -> Option<Due> {
+    fn advance(&self, duty: Result<StandbyAction, &String>) -> Option<DueTakeover> {
         let (region, mut state) = (self.region(), self.state());
         let next = match duty {
             Ok(StandbyAction::Wait) => State::Watching,
@@ -248,7 +248,7 @@ impl Standby {
             }
             Ok(duty @ (StandbyAction::TakeOver { node, .. } | StandbyAction::AskOperator { node, .. })) => {
                 *state = State::Joining;
-                return Some(Due {
+                return Some(DueTakeover {
                     node,
                     on_offer: matches!(duty, StandbyAction::TakeOver { on_offer: true, .. }),
                 });
@@ -268,7 +268,7 @@ impl Standby {
     async fn stand_in(
         &self,
         store: &RedisStore,
-        Due { node, on_offer }: Due,
+        DueTakeover { node, on_offer }: DueTakeover,
         raft: &Raft,
         metrics: &Arc<Metrics>,
         stop: watch::Receiver<bool>,

@@ -17,7 +17,7 @@ use quorate_quota::usage::{AdvanceLabel, PaidFor};
 
 /// What moves between quotas and their credit now.
 #[derive(Debug)]
-pub(crate) struct Due {
+pub(crate) struct DueRepayments {
     pub(crate) now: Repayment,
     /// The buckets of which the regions must return their tokens, so that more can move.
     pub(crate) awaits: Vec<BucketInWindow>,
@@ -34,11 +34,11 @@ impl Pool {
     }
 
     /// Only tokens that are free in a pool move, so that quotas and credit together keep their bound.
-    pub(crate) fn due_to_credit(&self, advance: &Advance) -> Option<Due> {
+    pub(crate) fn due_to_credit(&self, advance: &Advance) -> Option<DueRepayments> {
         let (AdvanceLabel { quotas, credit, .. }, now) = (&advance.label, self.cluster.now()?);
         let has_ended = |quota: &PaidFor| quota.window.end <= now;
         if quotas.iter().all(has_ended) {
-            return Some(Due { now: advance.due(&[], i64::MAX), awaits: Vec::new() });
+            return Some(DueRepayments { now: advance.due(&[], i64::MAX), awaits: Vec::new() });
         }
         // Other regions may have yet to report an ended window, so it is not known to have room.
         let fill = |quota| if has_ended(quota) { WindowFill::default() } else { self.fill(quota) };
@@ -62,7 +62,7 @@ impl Pool {
             most = most.min(free);
             awaits.extend((free < wanted.saturating_abs()).then_some(payer));
         }
-        Some(Due { now: advance.due(&fills, most), awaits })
+        Some(DueRepayments { now: advance.due(&fills, most), awaits })
     }
 
     fn account_of(&self, quota: &PaidFor) -> Option<BucketInWindow> {
