@@ -1,6 +1,6 @@
 //! Certificates and tokens, which the daemon reloads when their files change and on SIGHUP.
 
-use super::expiries::Expiries;
+use super::expiries::CertificateExpiries;
 use quorate_config::{self as config, Config};
 use quorate_os::tls::{TlsError, TlsFiles, WatchedFiles};
 use quorate_raft::Raft;
@@ -25,7 +25,7 @@ pub struct Credentials {
     admin_token: Option<PathBuf>,
     back_office_token: Option<PathBuf>,
     caller_tokens: Option<PathBuf>,
-    expiries: Expiries,
+    expiries: CertificateExpiries,
 }
 
 /// A credential could not be loaded.
@@ -73,7 +73,7 @@ impl Credentials {
             }),
             admin_token: config.admin_token_file.clone(),
             caller_tokens: config.caller_tokens_file.clone(),
-            expiries: Expiries::of(config),
+            expiries: CertificateExpiries::of(config),
             back_office_token: config.back_office_token_file.clone(),
         };
         all.reload_one(Credential::BackOfficeToken, None).map(|()| all)
@@ -88,7 +88,7 @@ impl Credentials {
         self.admin_tls.clone()
     }
 
-    pub fn expiries(&self) -> &Expiries {
+    pub fn expiries(&self) -> &CertificateExpiries {
         &self.expiries
     }
 

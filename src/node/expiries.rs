@@ -14,12 +14,12 @@ const WARN_BEFORE_S: i64 = 14 * 86_400;
 
 /// The ends of a daemon's certificates, by their keys in the region file.
 #[derive(Debug)]
-pub struct Expiries {
+pub struct CertificateExpiries {
     files: Vec<(&'static str, PathBuf)>,
     ends: Mutex<BTreeMap<&'static str, i64>>,
 }
 
-impl Expiries {
+impl CertificateExpiries {
     pub fn of(config: &Config) -> Self {
         let redis = if let StoreConfig::Redis(redis) = &config.store { redis.tls.as_ref() } else { None };
         let (peer, caller) = (config.peer_tls.as_ref(), config.caller_tls.as_ref());

@@ -18,7 +18,7 @@ pub(super) const READ_AFTER: Micros = Micros::seconds(2);
 
 /// The readings in flight. They run in the background, so that no other bucket waits for them.
 #[derive(Default)]
-pub(super) struct Expiries(JoinSet<ExpiryReading>);
+pub(super) struct ExpiryReadings(JoinSet<ExpiryReading>);
 
 /// The store's answer for one bucket.
 pub(super) struct ExpiryReading {
@@ -28,7 +28,7 @@ pub(super) struct ExpiryReading {
     taken: Result<Taken, StoreError>,
 }
 
-impl Expiries {
+impl ExpiryReadings {
     /// Reads those of the `due` buckets in which a permit may have expired. They are due again afterwards.
     pub(super) fn divert(
         &mut self,

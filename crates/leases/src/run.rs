@@ -6,7 +6,7 @@ use super::clock_reports::ClockReports;
 use super::debts::Debts;
 use super::demand::Planner;
 use super::drain::{self, Drain};
-use super::expiries::Expiries;
+use super::expiries::ExpiryReadings;
 use super::give_back::AutomaticGiveBack;
 use super::handover::{LastRenewals, Resumption};
 use super::install::{self, Installer};
@@ -78,7 +78,7 @@ pub struct LeaseLoop<L, S> {
     region: Region<L, S>,
     borrowed: Borrowed,
     proposals: Proposals,
-    expiries: Expiries,
+    expiries: ExpiryReadings,
     installer: Installer,
     joining: Joining,
     offer: Offer,
@@ -128,7 +128,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             region: Region::new(raft, store, core, region),
             borrowed: Borrowed::default(),
             proposals: Proposals::new(Micros::from_duration(rtt_max)),
-            expiries: Expiries::default(),
+            expiries: ExpiryReadings::default(),
             installer: Installer::default(),
             joining: Joining::default(),
             offer: Offer::default(),
