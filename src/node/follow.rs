@@ -3,7 +3,7 @@
 use super::member::MemberDaemon;
 use quorate_clock as clock;
 use quorate_gateway::merge::{self, Proposal, Recorded};
-use quorate_gateway::{Followed, Follower, SourceState, blocking};
+use quorate_gateway::{Followed, GatewayFollower, SourceState, blocking};
 use quorate_pool::{
     ChangeNote, FollowGateway, MemberPhase, Op, POLICIES_MAX, PolicyOutcome, Pool, SetPolicies, compress,
 };
@@ -29,7 +29,7 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
     let all_quota_mode = config.ratelimit.as_ref().is_some_and(|options| options.quota_mode);
     let member = Arc::clone(&daemon);
     let size_check = Arc::new(move |source| check_size(&member, source));
-    let mut follower = Follower::start(&gateway, all_quota_mode, Some(size_check));
+    let mut follower = GatewayFollower::start(&gateway, all_quota_mode, Some(size_check));
     let (mut followed, mut recorded, mut version) = (Followed::default(), Recorded::default(), 0);
     let (mut is_due, mut failure) = (false, None);
     loop {

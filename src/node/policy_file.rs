@@ -81,7 +81,7 @@ impl Content {
     }
 }
 
-struct Follower<'a> {
+struct PolicyFileFollower<'a> {
     daemon: &'a MemberDaemon,
     path: &'a Path,
     last_read: Option<Vec<Policy>>,
@@ -92,7 +92,8 @@ pub async fn follow(daemon: Arc<MemberDaemon>) {
     // A pipe cannot be read again.
     let Some(path) = daemon.config().policies.as_deref().filter(|path| path.is_file()) else { return };
     let copy = Content::read(daemon.config().data_dir.join(COPY)).await;
-    let mut follower = Follower { daemon: &daemon, path, last_read: copy.ok().map(|copy| copy.policies) };
+    let mut follower =
+        PolicyFileFollower { daemon: &daemon, path, last_read: copy.ok().map(|copy| copy.policies) };
     if follower.last_read.is_none() {
         follower.begin().await;
     }
@@ -105,7 +106,7 @@ pub async fn follow(daemon: Arc<MemberDaemon>) {
     }
 }
 
-impl Follower<'_> {
+impl PolicyFileFollower<'_> {
     /// Takes the first copy. Nothing tells whether the file is newer than the policies in force.
     async fn begin(&mut self) {
         let Ok(file) = Content::read(self.path.to_owned()).await else { return };

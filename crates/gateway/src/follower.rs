@@ -20,7 +20,7 @@ pub struct Followed {
 
 /// Follows sources until it is dropped.
 #[derive(Debug)]
-pub struct Follower {
+pub struct GatewayFollower {
     sources: Vec<watch::Receiver<SourceState>>,
     defaults_file: Option<(PathBuf, WatchedFiles)>,
     /// The last valid defaults. Without any, no policies are passed on: their modes would be wrong.
@@ -33,7 +33,7 @@ pub struct Follower {
     _tasks: JoinSet<()>,
 }
 
-impl Follower {
+impl GatewayFollower {
     /// Starts a task for each source on the current runtime. xDS versions must pass the `size_check`.
     #[must_use]
     pub fn start(gateway: &Gateway, all_quota_mode: bool, size_check: Option<SizeCheck>) -> Self {

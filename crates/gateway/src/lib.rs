@@ -10,5 +10,5 @@ mod source;
 mod xds;
 
 pub use folder::blocking;
-pub use follower::{Followed, Follower, check};
+pub use follower::{Followed, GatewayFollower, check};
 pub use source::{SizeCheck, SourceState};

@@ -2,7 +2,7 @@
 
 use super::time::RedisTime;
 use quorate_config::{Config, GatewaySource, Unmatched};
-use quorate_gateway::{Followed, Follower};
+use quorate_gateway::{Followed, GatewayFollower};
 use quorate_limiter::Core;
 use quorate_limiter::active::{ActivePolicies, ActivePolicy};
 use quorate_limiter::overrides::upgraded_at;
@@ -48,7 +48,7 @@ impl Counts {
 pub(super) async fn follow(config: Config, core: Arc<Core>, store: AnyStore) {
     let gateway = config.gateway.clone().unwrap_or_default();
     let mut follower =
-        Follower::start(&gateway, config.ratelimit.as_ref().is_some_and(|o| o.quota_mode), None);
+        GatewayFollower::start(&gateway, config.ratelimit.as_ref().is_some_and(|o| o.quota_mode), None);
     // A folder is there when a pod starts, and its path does not identify a gateway.
     let saves = gateway.sources.iter().all(|source| matches!(source, GatewaySource::Xds(_)));
     let (mut followed, mut save_at) = (Followed::default(), Instant::now());
