@@ -10,7 +10,7 @@ use bytes::Bytes;
 use quorate_limiter::bucket_denials::{BucketDenialCause, CauseCount};
 use quorate_limiter::cluster_time::Agreed;
 use quorate_limiter::demand::DemandSample;
-use quorate_limiter::denial_log::{Handover, HandoverDetails};
+use quorate_limiter::denial_log::{DenialHandover, HandoverDetails};
 use quorate_limiter::faults::{Losses, Openings};
 use quorate_limiter::meter::{Decisions, MeterReading};
 use quorate_limiter::shares::{Overloads, ShareReport, Totals};
@@ -153,7 +153,7 @@ pub(super) struct Report {
     /// The rest of each of `open`.
     pub windows: Vec<(Scale, WindowPast)>,
     pub resizes: Vec<Resize>,
-    pub denials: Handover,
+    pub denials: DenialHandover,
     /// By policy id, since the last status.
     pub outcomes: Vec<(u32, Outcomes)>,
     pub unmatched: Vec<UnmatchedKind>,

@@ -118,7 +118,7 @@ pub enum Refused {
 
 /// Counts on their way from a replica to its member, each with its shard and minute.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Handover(Vec<(usize, Minute, Sums)>);
+pub struct DenialHandover(Vec<(usize, Minute, Sums)>);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Sums {
@@ -126,7 +126,7 @@ struct Sums {
     has_overflowed: bool,
 }
 
-/// The rest of each entry of a [`Handover`].
+/// The rest of each entry of a [`DenialHandover`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct HandoverDetails(Vec<(Vec<Detail>, Names)>);
 
@@ -172,7 +172,7 @@ impl DenialLog {
 
     /// Removes the oldest minute of each shard, which bounds the message.
     #[must_use]
-    pub fn take(&self) -> (Handover, HandoverDetails) {
+    pub fn take(&self) -> (DenialHandover, HandoverDetails) {
         let oldest = |index| {
             let (minute, Counts { by_cause, names, has_overflowed }) = self.shard(index).0.pop_first()?;
             let (by_cause, details) =
@@ -180,13 +180,13 @@ impl DenialLog {
             Some(((index, minute, Sums { by_cause, has_overflowed }), (details, names)))
         };
         let (sums, rest) = (0..SHARDS).filter_map(oldest).unzip();
-        (Handover(sums), HandoverDetails(rest))
+        (DenialHandover(sums), HandoverDetails(rest))
     }
 
     /// Adds what was [taken](Self::take), here or in another daemon.
     pub fn merge(
         &self,
-        (handover, rest): (&Handover, &HandoverDetails),
+        (handover, rest): (&DenialHandover, &HandoverDetails),
         customer_map: &Customers,
         now: Minute,
     ) {
