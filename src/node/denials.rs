@@ -1,5 +1,5 @@
-//! Keeps a member's counts of denials for 14 days: by customer and minute in the [`History`], and by bucket
-//! and hour in [`buckets`]. No decision depends on them, and they are no part of the log.
+//! Keeps a member's counts of denials for 14 days: by customer and minute in the [`DenialHistory`], and by
+//! bucket and hour in [`buckets`]. No decision depends on them, and they are no part of the log.
 //!
 //! A task moves the limiter's new counts there, and copies the changes to `files`. So a disk that is slow,
 //! full or damaged delays no answer.
@@ -11,7 +11,7 @@ mod history;
 mod hour;
 
 pub use erasure::was_just_erased;
-pub use history::{History, KEPT_MINUTES, RANKED_MINUTES, Span, Spans, Total, split};
+pub use history::{DenialHistory, KEPT_MINUTES, RANKED_MINUTES, Span, Spans, Total, split};
 pub use hour::MINUTES;
 
 use super::member::MemberDaemon;
@@ -37,7 +37,7 @@ const PATIENCE: Duration = Duration::from_secs(2);
 
 pub struct Denials {
     /// Locked until it is read from the disk.
-    history: Arc<Mutex<History>>,
+    history: Arc<Mutex<DenialHistory>>,
     buckets: Arc<Mutex<Archive>>,
     peaks: std::sync::Mutex<Peaks>,
 }
@@ -45,7 +45,7 @@ pub struct Denials {
 impl Denials {
     /// Begins to read what earlier daemons left in `data_dir`.
     pub fn open(data_dir: &Path) -> Self {
-        let (history, folder) = (Arc::<Mutex<History>>::default(), data_dir.join(FOLDER));
+        let (history, folder) = (Arc::<Mutex<DenialHistory>>::default(), data_dir.join(FOLDER));
         if let Ok(mut unread) = Arc::clone(&history).try_lock_owned() {
             spawn_blocking(move || *unread = files::load(&folder));
         }
@@ -77,7 +77,7 @@ pub async fn read_buckets<T: Send + 'static>(
 /// Lets `reader` see all denials until now, unless the history is busy for too long.
 pub async fn read<T: Send + 'static>(
     daemon: &MemberDaemon,
-    reader: impl FnOnce(&History) -> T + Send + 'static,
+    reader: impl FnOnce(&DenialHistory) -> T + Send + 'static,
 ) -> Option<T> {
     let history = timeout(PATIENCE, lock(daemon)).await.ok()?;
     update(daemon, history, new_counts(daemon), |history| reader(history)).await
@@ -118,7 +118,7 @@ async fn save(daemon: &MemberDaemon) -> Option<std::io::Error> {
     if new.is_empty() && history.is_saved(minute(daemon)) {
         return None;
     }
-    let changes = update(daemon, history, new, History::take_changes).await?;
+    let changes = update(daemon, history, new, DenialHistory::take_changes).await?;
     let folder = daemon.config().data_dir.join(FOLDER);
     let failures = spawn_blocking(move || files::save(&folder, changes)).await.ok()?;
     let mut history = lock(daemon).await;
@@ -141,7 +141,7 @@ pub fn minute(daemon: &MemberDaemon) -> Minute {
     Minute::at(daemon.core().time().steady_clock().read())
 }
 
-async fn lock(daemon: &MemberDaemon) -> OwnedMutexGuard<History> {
+async fn lock(daemon: &MemberDaemon) -> OwnedMutexGuard<DenialHistory> {
     Arc::clone(&daemon.denials().history).lock_owned().await
 }
 
@@ -178,9 +178,9 @@ async fn update_buckets<T: Send + 'static>(
 /// Adds the `new` counts, and goes on with `then`. Both run beside the runtime, which also leases.
 async fn update<T: Send + 'static>(
     daemon: &MemberDaemon,
-    mut history: OwnedMutexGuard<History>,
+    mut history: OwnedMutexGuard<DenialHistory>,
     mut new: Vec<Tally>,
-    then: impl FnOnce(&mut History) -> T + Send + 'static,
+    then: impl FnOnce(&mut DenialHistory) -> T + Send + 'static,
 ) -> Option<T> {
     let customer_map = daemon.raft().pool().read().customers().clone();
     let now = minute(daemon);

@@ -10,7 +10,7 @@ pub mod journal;
 mod outcomes;
 pub mod report;
 
-use history::History;
+use history::TrafficHistory;
 use journal::EventLog;
 use quorate_server::admin::Feed;
 use quorate_server::state::{Event, HistoriesState, PeerReport};
@@ -38,7 +38,7 @@ pub struct OverviewData {
     pub descriptions: BTreeMap<String, String>,
     /// Each peer's latest report, with the time at which it was requested.
     pub peer_reports: BTreeMap<String, (Instant, PeerReport)>,
-    pub history: History,
+    pub history: TrafficHistory,
     pub journal: EventLog,
     pub rates: report::SmoothedRates,
     pub demand: demand::RecentDemand,

@@ -30,7 +30,7 @@ pub use absent::{AbsentBucket, DatasetOrigin, InitialLevel, ReserveChangedAt, St
 pub use changes::{AbsentLevel, ChangeContext};
 pub use charge::{BucketCharge, DebtRule, Overdraw, take, take_unconditional, write_off};
 pub use forecast::Forecast;
-pub use history::{History, HistoryStep, STEPS_MAX};
+pub use history::{HistoryStep, ReserveHistory, STEPS_MAX};
 pub use id::BucketId;
 pub use lease::{Incarnation, Lease, LeaseEnd, Liveness, SESSIONS_PER_NODE, ShrinkTarget, Shrunk};
 pub use part::RateAndBurst;

@@ -14,7 +14,7 @@ const STANDBY: &str = "present\nstandby\n";
 
 /// Whether the member has ever admitted replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum History {
+pub enum ReplicaHistory {
     #[default]
     Never,
     /// None can spend any more, but they may have spent the advances of quotas.
@@ -24,7 +24,7 @@ pub enum History {
     Standby,
 }
 
-impl History {
+impl ReplicaHistory {
     #[must_use]
     pub fn company(self) -> OtherDaemons {
         match self {
@@ -35,12 +35,12 @@ impl History {
     }
 }
 
-/// Where the [`History`] is kept.
+/// Where the [`ReplicaHistory`] is kept.
 pub trait HistoryFile: Send + Sync + 'static {
-    fn read(&self) -> History;
+    fn read(&self) -> ReplicaHistory;
 
     /// Returns once the history would survive a power failure.
-    fn write(&self, history: History) -> impl Future<Output = io::Result<()>> + Send;
+    fn write(&self, history: ReplicaHistory) -> impl Future<Output = io::Result<()>> + Send;
 }
 
 /// The history in a member's data folder.
@@ -55,24 +55,24 @@ impl HistoryOnDisk {
 }
 
 impl HistoryFile for HistoryOnDisk {
-    /// A damaged or unreadable file counts as [`History::Standby`], which is always safe.
-    fn read(&self) -> History {
+    /// A damaged or unreadable file counts as [`ReplicaHistory::Standby`], which is always safe.
+    fn read(&self) -> ReplicaHistory {
         match std::fs::read_to_string(self.0.join(FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => History::Never,
-            Ok(text) if text == PAST => History::Past,
-            Ok(text) if text == PRESENT => History::Present,
-            _ => History::Standby,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => ReplicaHistory::Never,
+            Ok(text) if text == PAST => ReplicaHistory::Past,
+            Ok(text) if text == PRESENT => ReplicaHistory::Present,
+            _ => ReplicaHistory::Standby,
         }
     }
 
-    async fn write(&self, history: History) -> io::Result<()> {
+    async fn write(&self, history: ReplicaHistory) -> io::Result<()> {
         let folder = self.0.clone();
         let write = move || {
             let mut file = File::create(folder.join(FILE))?;
             let text = match history {
-                History::Never | History::Past => PAST,
-                History::Present => PRESENT,
-                History::Standby => STANDBY,
+                ReplicaHistory::Never | ReplicaHistory::Past => PAST,
+                ReplicaHistory::Present => PRESENT,
+                ReplicaHistory::Standby => STANDBY,
             };
             file.write_all(text.as_bytes())?;
             file.sync_all()?;

@@ -32,7 +32,7 @@ mod unbilled;
 mod usage_watermark;
 
 pub use follower::{Follower, Identity};
-pub use history::{History, HistoryFile, HistoryOnDisk};
+pub use history::{HistoryFile, HistoryOnDisk, ReplicaHistory};
 pub use host::Host;
 pub use liveness_socket::LivenessSocket;
 pub use publisher::HostConfig;

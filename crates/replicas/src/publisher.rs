@@ -12,7 +12,7 @@ mod tests;
 
 use super::customers::Writer;
 use super::edition::{Edition, LaterChanges};
-use super::history::{History, HistoryFile};
+use super::history::{HistoryFile, ReplicaHistory};
 use super::messages::{
     Bulletin, Debt, KnownFaults, NewBuckets, NewsBatch, PERIOD, SILENT_AFTER, decode, encode,
 };
@@ -67,7 +67,7 @@ pub(super) struct Publisher<S, H> {
     pub roster: Arc<Roster>,
     history: H,
     /// What `history` holds.
-    known: History,
+    known: ReplicaHistory,
     pub config: HostConfig,
     /// `None` before the first publication of a session.
     published: Option<Published>,
@@ -123,11 +123,11 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         publisher
     }
 
-    fn apply(&mut self, history: History) {
+    fn apply(&mut self, history: ReplicaHistory) {
         self.known = history;
         self.store.expect(history.company());
         self.core.expect_replicas(history.company() != OtherDaemons::None);
-        if let Some(accounts) = self.accounts.as_ref().filter(|_| history != History::Never) {
+        if let Some(accounts) = self.accounts.as_ref().filter(|_| history != ReplicaHistory::Never) {
             accounts.grant_advances();
         }
     }
@@ -138,8 +138,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let mut sessions = self.config.sessions.clone();
         while !is_recorded {
             if self.store.read_board().await.is_ok_and(|board| board.has_mail || board.gate.is_some()) {
-                self.apply(History::Present);
-                match self.history.write(History::Present).await {
+                self.apply(ReplicaHistory::Present);
+                match self.history.write(ReplicaHistory::Present).await {
                     Ok(()) => {
                         quorate_logging::info!(
                             "this region has replicas, so `on_store_failure: local` now means `deny`"
@@ -163,7 +163,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
     /// Notes on disk whether the region has a standby. Only then may the lease loop offer it the data.
     async fn follow_standby(&mut self) {
         let has_standby = self.config.progress.borrow().has_standby;
-        let history = has_standby.map(|has| if has { History::Standby } else { History::Present });
+        let history =
+            has_standby.map(|has| if has { ReplicaHistory::Standby } else { ReplicaHistory::Present });
         if let Some(history) = history.filter(|history| *history != self.known)
             && self.history.write(history).await.is_ok()
         {
@@ -174,7 +175,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
     /// Publishes if something has changed or the last publication is a period old.
     pub async fn step(&mut self) -> Result<(), StoreError> {
         self.follow_standby().await;
-        let alone_since = self.alone_since.take().filter(|_| self.known != History::Standby);
+        let alone_since = self.alone_since.take().filter(|_| self.known != ReplicaHistory::Standby);
         let session = self.config.sessions.borrow().session().ok_or(StoreError::Unavailable)?;
         let mut published = match self.published.take().filter(|published| published.session == session) {
             Some(published) => published,
@@ -191,10 +192,10 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             if !self.store.publish(session, None).await? {
                 return Err(StoreError::Unavailable);
             }
-            if self.history.write(History::Past).await.is_ok() {
+            if self.history.write(ReplicaHistory::Past).await.is_ok() {
                 quorate_logging::info!("this region no longer has replicas");
             }
-            self.apply(History::Past);
+            self.apply(ReplicaHistory::Past);
             self.core.time().set_published(None, Micros::ZERO);
             self.core.new_buckets().set_limits(self.config.new_buckets);
             if let Some(customers) = customers {
@@ -207,7 +208,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
     /// Shuts out replicas that start before the next member, unless a standby may need them. Returns whether
     /// it has.
     pub async fn withdraw(&mut self) -> bool {
-        let session = self.config.sessions.borrow().session().filter(|_| self.known != History::Standby);
+        let session =
+            self.config.sessions.borrow().session().filter(|_| self.known != ReplicaHistory::Standby);
         let Some(session) = session.filter(|_| self.config.progress.borrow().has_standby == Some(false))
         else {
             return false;

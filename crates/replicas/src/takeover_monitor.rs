@@ -3,7 +3,7 @@
 //! The store fences a member that was only slow. So a takeover is safe if the member can have no other store,
 //! or has [offered](quorate_pool::OfferDataset) this one's data. Otherwise it needs an operator's word.
 
-use super::history::{History, HistoryFile};
+use super::history::{HistoryFile, ReplicaHistory};
 use quorate_pool::{MemberPhase, Pool};
 use quorate_quota::amount::Micros;
 use quorate_store::link::FAILOVER_GRACE;
@@ -80,11 +80,11 @@ impl TakeoverMonitor {
 pub struct StandbyHistory;
 
 impl HistoryFile for StandbyHistory {
-    fn read(&self) -> History {
-        History::Present
+    fn read(&self) -> ReplicaHistory {
+        ReplicaHistory::Present
     }
 
-    async fn write(&self, _: History) -> std::io::Result<()> {
+    async fn write(&self, _: ReplicaHistory) -> std::io::Result<()> {
         Ok(())
     }
 }

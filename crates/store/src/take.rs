@@ -4,7 +4,8 @@ use super::receipt::{ReceiptOutcome, ReceiptStep};
 use super::usage::UsageCharge;
 use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
 use quorate_quota::bucket::{
-    AbsentBucket, Bucket, BucketCharge, BucketId, ClockInterval, DebtRule, History, ReserveShape, SlotOutcome,
+    AbsentBucket, Bucket, BucketCharge, BucketId, ClockInterval, DebtRule, ReserveHistory, ReserveShape,
+    SlotOutcome,
 };
 use quorate_quota::calendar::Window;
 use quorate_quota::counted::{self, Allowance, CountAction, CountKind, CountOutcome};
@@ -27,7 +28,7 @@ pub struct Take {
     /// The usage to count, with the charges or not at all. Thin, since a request's future has several copies.
     pub usage: ThinVec<UsageCharge>,
     /// For the token buckets that may have missed several changes of their limit. Nearly always empty.
-    pub histories: ThinVec<(BucketId, History)>,
+    pub histories: ThinVec<(BucketId, ReserveHistory)>,
     pub if_late: IfLate,
 }
 
@@ -55,7 +56,7 @@ impl Take {
     }
 
     #[must_use]
-    pub fn history_of(&self, bucket: &BucketId) -> Option<&History> {
+    pub fn history_of(&self, bucket: &BucketId) -> Option<&ReserveHistory> {
         self.histories.iter().find(|(id, _)| id == bucket).map(|(_, history)| history)
     }
 

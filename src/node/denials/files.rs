@@ -4,7 +4,7 @@
 //! [`Hour`]. Damage costs the rest of one file. Appends are not synced, because the log needs the disk more.
 //! The files of the denials by bucket have one frame each.
 
-use super::history::{History, HourFileChange, HourNumber};
+use super::history::{DenialHistory, HourFileChange, HourNumber};
 use super::hour::Hour;
 use quorate_os::durable;
 use std::fs::{self, DirBuilder, File};
@@ -19,8 +19,8 @@ pub const HEAD_BYTES: usize = 8;
 const FILE_BYTES_MAX: u64 = 32 << 20;
 
 /// Reads what can be read: a daemon must start without its denials.
-pub fn load(folder: &Path) -> History {
-    let mut history = History::default();
+pub fn load(folder: &Path) -> DenialHistory {
+    let mut history = DenialHistory::default();
     for number in numbers(folder) {
         let (hour, is_compact) = read(&folder.join(name(number)));
         history.restore(number, hour, is_compact);

@@ -71,7 +71,7 @@ pub enum HourFileChange {
 }
 
 #[derive(Debug, Default)]
-pub struct History {
+pub struct DenialHistory {
     hours: BTreeMap<HourNumber, KeptHour>,
     /// The hours whose files are out of date.
     changed: BTreeSet<HourNumber>,
@@ -88,7 +88,7 @@ struct KeptHour {
     has_appendix: bool,
 }
 
-impl History {
+impl DenialHistory {
     /// Takes an hour from its file, which is replaced unless it `is_compact`.
     pub fn restore(&mut self, number: HourNumber, hour: Hour, is_compact: bool) {
         self.hours.insert(number, KeptHour { hour, ..KeptHour::default() });

@@ -17,7 +17,7 @@ pub type Sample<'s> = BTreeMap<&'s str, BTreeMap<&'s str, Option<RateState>>>;
 
 /// Traffic, averaged per step.
 #[derive(Debug, Default)]
-pub struct History {
+pub struct TrafficHistory {
     policies: BTreeMap<String, PolicyHistory>,
     samples: u32,
     end_ms: u64,
@@ -38,7 +38,7 @@ struct Series {
     samples: u32,
 }
 
-impl History {
+impl TrafficHistory {
     /// Adds a sample that covers every policy with traffic. `regions` says whether each region has a fresh
     /// report.
     pub fn add(&mut self, sample: &Sample<'_>, regions: &[(&str, bool)], now_ms: u64) {
@@ -131,7 +131,7 @@ mod tests {
 
     #[test]
     fn steps_are_averages_and_missing_reports_are_gaps() {
-        let mut history = History::default();
+        let mut history = TrafficHistory::default();
         for second in 0..9_u64 {
             let b = if second < 3 { rate(50) } else { None };
             let sample: Sample<'_> = [("p", [("a", rate(100 * (second + 1))), ("b", b)].into())].into();
@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn history_is_bounded_in_steps_and_policies() {
-        let mut history = History::default();
+        let mut history = TrafficHistory::default();
         // The busiest policy comes last, when the history is already full.
         let names: Vec<String> = (0..200).map(|n| format!("p{n:03}")).collect();
         for _ in 0..STEPS_MAX * 4 {
@@ -176,7 +176,7 @@ mod tests {
 
     #[test]
     fn idle_policies_are_dropped() {
-        let mut history = History::default();
+        let mut history = TrafficHistory::default();
         history.add(&[("p", [("a", rate(5))].into())].into(), &[("a", true)], 1);
         for _ in 0..(STEPS_MAX + 1) * 3 {
             history.add(&Sample::new(), &[("a", true)], 1);

@@ -6,7 +6,7 @@ use crate::machine::sleep;
 use quorate_limiter::Core;
 use quorate_limiter::cluster_time::{Agreed, SAVE_INTERVAL};
 use quorate_quota::amount::Micros;
-use quorate_replicas::{History, HistoryFile};
+use quorate_replicas::{HistoryFile, ReplicaHistory};
 use quorate_store::accounts::{Accounts, Saved};
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -25,7 +25,7 @@ struct Inner {
     power_failed: bool,
     /// The last daemon was killed with a backlog.
     has_backlog_file: bool,
-    history: History,
+    history: ReplicaHistory,
     horizon: Micros,
     anchors: Option<Agreed>,
     /// The term of the member's last session or recovery.
@@ -118,11 +118,11 @@ impl AccountsDisk {
 }
 
 impl HistoryFile for AccountsDisk {
-    fn read(&self) -> History {
+    fn read(&self) -> ReplicaHistory {
         self.inner().history
     }
 
-    async fn write(&self, history: History) -> std::io::Result<()> {
+    async fn write(&self, history: ReplicaHistory) -> std::io::Result<()> {
         self.inner().history = history;
         Ok(())
     }

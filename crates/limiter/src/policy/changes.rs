@@ -7,7 +7,7 @@ use super::former::{FormerValues, LimitChanges, Version};
 use super::one::{ActivePolicy, pool_rate_of};
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
-use quorate_quota::bucket::{CapacityMoves, History, KEEP_MAX, ReserveShape, Slowdowns};
+use quorate_quota::bucket::{CapacityMoves, KEEP_MAX, ReserveHistory, ReserveShape, Slowdowns};
 use quorate_quota::customers::{CustomerId, CustomerTerms, Customers, EntryChange, SharedMap, limit_of};
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::{Layouts, Mode, Policy};
@@ -152,7 +152,7 @@ impl<'a> BucketPast<'a> {
             let shapes = periods.iter().skip(1).map(|period| period.shape(layouts, region));
             let changes = periods.iter().zip(shapes.chain([Some(shape)]));
             let changes: Option<Vec<_>> = changes.map(|(ended, next)| Some((ended.until, next?))).collect();
-            Some((History::new(&changes?), needed_until))
+            Some((ReserveHistory::new(&changes?), needed_until))
         });
         LimitChanges { last, history }
     }

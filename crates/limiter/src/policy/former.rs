@@ -2,7 +2,7 @@
 
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
-use quorate_quota::bucket::{History, ReserveShape, STEPS_MAX};
+use quorate_quota::bucket::{ReserveHistory, ReserveShape, STEPS_MAX};
 use quorate_quota::policy::{Layouts, Policy};
 use std::sync::Arc;
 
@@ -52,7 +52,7 @@ pub(super) struct Version {
 pub(super) struct LimitChanges {
     pub(super) last: Option<Micros>,
     /// With the time after which no bucket needs it.
-    pub(super) history: Option<(History, Micros)>,
+    pub(super) history: Option<(ReserveHistory, Micros)>,
 }
 
 impl LimitChanges {
@@ -61,7 +61,7 @@ impl LimitChanges {
     }
 
     #[inline]
-    pub(super) fn history(&self) -> Option<&History> {
+    pub(super) fn history(&self) -> Option<&ReserveHistory> {
         self.history.as_ref().filter(|(_, until)| clock::now() < *until).map(|(history, _)| history)
     }
 }

@@ -6,7 +6,7 @@ use super::former::{FormerValues, LimitChanges, Version};
 use quorate_pool::{KnownCapacity, WindowsUntil};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{
-    AbsentBucket, BucketId, CapacityMoves, DebtRule, History, InitialLevel, ReserveShape, StoreWindow,
+    AbsentBucket, BucketId, CapacityMoves, DebtRule, InitialLevel, ReserveHistory, ReserveShape, StoreWindow,
 };
 use quorate_quota::calendar::Window;
 use quorate_quota::counted::{Allowance, CountAction, CountKind, LeasedPermits};
@@ -107,7 +107,7 @@ impl ActivePolicy {
 
     /// What the store needs for a token bucket that has missed several changes, while it may hold one.
     #[inline]
-    pub(crate) fn history(&self) -> Option<&History> {
+    pub(crate) fn history(&self) -> Option<&ReserveHistory> {
         self.changes.history().filter(|_| self.initial.is_none())
     }
 

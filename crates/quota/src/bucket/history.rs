@@ -16,14 +16,14 @@ pub const STEPS_MAX: usize = 16;
 
 /// The reserves that a token bucket has had. Clones are cheap.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct History {
+pub struct ReserveHistory {
     /// When the last step began. Like [`AbsentBucket::Changed`](super::AbsentBucket), it is on the daemon's
     /// monotonic clock until a call is sent.
     changed_at: Micros,
     steps: Arc<[HistoryStep]>,
 }
 
-/// One reserve of a [`History`], which lasts until the next.
+/// One reserve of a [`ReserveHistory`], which lasts until the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryStep {
     /// How long before the last step it began.
@@ -31,7 +31,7 @@ pub struct HistoryStep {
     pub shape: ReserveShape,
 }
 
-impl History {
+impl ReserveHistory {
     /// Takes the time and the new reserve of each change, oldest first.
     #[must_use]
     pub fn new(changes: &[(Micros, ReserveShape)]) -> Self {
@@ -67,7 +67,7 @@ impl Bucket {
     /// or after that of its time. It follows the steps of which more than half lay ahead, and undoes no move.
     pub fn catch_up(
         &mut self,
-        history: &History,
+        history: &ReserveHistory,
         origin: DatasetOrigin,
         session: u64,
         when: ClockInterval,

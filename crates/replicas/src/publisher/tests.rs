@@ -1,7 +1,7 @@
 //! A region's return to a single daemon, which takes too long for a test with real processes.
 
 use super::{HostConfig, Publisher, RETIRE_AFTER};
-use crate::history::{History, HistoryFile as _, HistoryOnDisk};
+use crate::history::{HistoryFile as _, HistoryOnDisk, ReplicaHistory};
 use quorate_leases::Progress;
 use quorate_limiter::Core;
 use quorate_limiter::active::ActivePolicies;
@@ -125,17 +125,21 @@ async fn a_member_is_alone_again_only_after_a_long_silence_and_without_a_gate() 
     // The second round is a replica that comes back.
     for _ in 0..2 {
         publisher.wait_for_replicas().await;
-        assert_eq!(state(), (History::Present, true, false), "the disk knows before a replica can spend");
+        assert_eq!(
+            state(),
+            (ReplicaHistory::Present, true, false),
+            "the disk knows before a replica can spend"
+        );
         for alive in [0, 1, 0] {
             core.replicas().set_alive(alive);
             pass(&mut publisher, RETIRE_AFTER.percent(60)).await.unwrap();
-            assert_eq!(state(), (History::Present, true, true), "a replica restarts the count");
+            assert_eq!(state(), (ReplicaHistory::Present, true, true), "a replica restarts the count");
         }
         store.refuses_removal.store(true, SeqCst);
         pass(&mut publisher, RETIRE_AFTER).await.unwrap_err();
-        assert_eq!(state(), (History::Present, true, true), "a paused replica could still spend");
+        assert_eq!(state(), (ReplicaHistory::Present, true, true), "a paused replica could still spend");
         store.refuses_removal.store(false, SeqCst);
         pass(&mut publisher, RETIRE_AFTER).await.unwrap();
-        assert_eq!(state(), (History::Past, false, false));
+        assert_eq!(state(), (ReplicaHistory::Past, false, false));
     }
 }

@@ -9,8 +9,8 @@ pub mod usage;
 
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{
-    AbsentBucket, BucketId, History, InitialLevel, Lease, LeaseEnd, ReserveShape, ShrinkTarget, Slowdowns,
-    StoreWindow,
+    AbsentBucket, BucketId, InitialLevel, Lease, LeaseEnd, ReserveHistory, ReserveShape, ShrinkTarget,
+    Slowdowns, StoreWindow,
 };
 use quorate_quota::calendar::Window;
 use quorate_store::{
@@ -220,7 +220,7 @@ async fn idle_buckets_are_refilled_through_their_history(store: &AnyStore) {
     let (began, faster) = (quorate_clock::now(), bucket(217, 100, 100).shape);
     let changes = [(began + Micros::millis(300), faster), (began + Micros::millis(500), a.shape)];
     pass(Micros::millis(800)).await;
-    let histories = [a.id, b.id].map(|id| (id, History::new(&changes))).into();
+    let histories = [a.id, b.id].map(|id| (id, ReserveHistory::new(&changes))).into();
     let take = Take { histories, ..Take::of([a.charge(1), b.charge(0)].map(Charge::Bucket)) };
     let taken = store.take(take).await.unwrap();
     assert_eq!(Vec::from_iter(taken.outcomes.iter().map(|outcome| outcome.level().floor())), [19, 20]);

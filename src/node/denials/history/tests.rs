@@ -8,7 +8,7 @@ use std::path::Path;
 const ALWAYS: Range<Minute> = Minute(0)..Minute(i64::MAX);
 
 struct Member {
-    history: History,
+    history: DenialHistory,
     customer_map: Customers,
     acme: CustomerId,
 }
@@ -17,7 +17,7 @@ impl Member {
     fn new() -> Self {
         let mut customer_map = Customers::default();
         customer_map.put(Customer::unknown("acme"));
-        Self { history: History::default(), customer_map, acme: CustomerId::of("acme") }
+        Self { history: DenialHistory::default(), customer_map, acme: CustomerId::of("acme") }
     }
 
     fn deny(&mut self, names: impl IntoIterator<Item = CustomerId>, requests: u64, minute: i64) {
@@ -233,7 +233,7 @@ fn a_file_of_0_6_0_opens_and_one_of_today_begins_like_it() {
 
     let detail = Detail { repeats: 2, is_shared: true, cost: Some(8).into(), left: Some(0).into() };
     let (by_cause, names) = ([((id, 7, Reason::OverLimit), (300, detail))].into(), [(id, "z".into())].into());
-    member.history = History::default();
+    member.history = DenialHistory::default();
     let tally = Tally { minute: Minute(125), by_cause, names, refused: Refused::Nobody };
     member.history.add(vec![tally], &member.customer_map, Minute(125));
     member.save(folder.path());

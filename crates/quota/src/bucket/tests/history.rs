@@ -2,13 +2,13 @@
 
 use super::{FULL, SESSION, at, bucket, shape};
 use crate::amount::{Micros, Rate, Tokens};
-use crate::bucket::{AbsentBucket, Bucket, CapacityMoves, History, ReserveShape, STEPS_MAX};
+use crate::bucket::{AbsentBucket, Bucket, CapacityMoves, ReserveHistory, ReserveShape, STEPS_MAX};
 
 /// The level in this `second`, after `changes` in theirs.
 fn level(mut bucket: Bucket, changes: &[(i64, ReserveShape)], second: i64) -> i64 {
     let changes = Vec::from_iter(changes.iter().map(|(at, shape)| (Micros::seconds(*at), *shape)));
     let (last, shape) = changes[changes.len() - 1];
-    bucket.catch_up(&History::new(&changes), FULL, SESSION, at(second));
+    bucket.catch_up(&ReserveHistory::new(&changes), FULL, SESSION, at(second));
     Bucket::load(Some(bucket), shape, AbsentBucket::Changed(last), FULL, SESSION, at(second)).level().floor()
 }
 
@@ -62,7 +62,8 @@ fn a_daemon_that_has_heard_of_a_change_earlier_or_later_does_no_harm() {
 
 #[test]
 fn a_history_keeps_its_newest_steps() {
-    let history = History::new(&Vec::from_iter((1..=40).map(|at| (Micros::seconds(at), shape(at, 100)))));
+    let history =
+        ReserveHistory::new(&Vec::from_iter((1..=40).map(|at| (Micros::seconds(at), shape(at, 100)))));
     assert_eq!((history.steps().len(), history.changed_at()), (STEPS_MAX, Micros::seconds(40)));
     assert_eq!(history.steps()[STEPS_MAX - 1].shape, shape(40, 100));
 }

@@ -15,8 +15,8 @@ use bytes::Bytes;
 use fred::prelude::*;
 use quorate_quota::amount::{Micros, QUOTA_MAX, Rate, Tokens};
 use quorate_quota::bucket::{
-    AbsentBucket, BucketId, CapacityMoves, ClockInterval, DatasetOrigin, DebtRule, EXACT_MAX, History,
-    InitialLevel, Lease, LeaseEnd, Liveness, Overdraw, ReserveShape, SESSIONS_PER_NODE, ShrinkTarget,
+    AbsentBucket, BucketId, CapacityMoves, ClockInterval, DatasetOrigin, DebtRule, EXACT_MAX, InitialLevel,
+    Lease, LeaseEnd, Liveness, Overdraw, ReserveHistory, ReserveShape, SESSIONS_PER_NODE, ShrinkTarget,
     SlotExpiry, StoreWindow, WindowStart,
 };
 use quorate_quota::counted::leased;
@@ -392,7 +392,7 @@ impl<'a> Trace<'a> {
     }
 
     /// It mostly ends with the `present` shape.
-    fn history(&mut self, present: ReserveShape) -> History {
+    fn history(&mut self, present: ReserveShape) -> ReserveHistory {
         let mut at = self.now + self.rng.random_range(-2_000_000..200_000);
         let (mut shape, mut changes) = (present, Vec::new());
         for _ in 0..self.rng.random_range(2..6) {
@@ -407,7 +407,7 @@ impl<'a> Trace<'a> {
             changes.insert(0, (Micros(at), shape));
             at -= self.rng.random_range(0..3_000_000);
         }
-        History::new(&changes)
+        ReserveHistory::new(&changes)
     }
 
     async fn takes(&mut self, mut takes: Vec<Take>, counted: bool) {

@@ -3,18 +3,18 @@
 use super::encoding::{exact, put};
 use bytes::BufMut;
 use quorate_quota::amount::Micros;
-use quorate_quota::bucket::{History, HistoryStep};
+use quorate_quota::bucket::{HistoryStep, ReserveHistory};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const HEAD_BYTES: usize = 16;
 
 #[derive(Debug, Default)]
-pub(super) struct BatchHistories(BTreeMap<u16, History>);
+pub(super) struct BatchHistories(BTreeMap<u16, ReserveHistory>);
 
 impl BatchHistories {
     /// The bucket of this `index` keeps its first history.
-    pub(super) fn add(&mut self, index: u16, history: &History) {
+    pub(super) fn add(&mut self, index: u16, history: &ReserveHistory) {
         self.0.entry(index).or_insert_with(|| history.clone());
     }
 
