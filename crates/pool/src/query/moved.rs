@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 const SETTLED_WITHIN: Micros = Micros::seconds(20);
 
 /// The pool's or one region's part of an unused bucket, once the change has settled.
-struct Holder {
+struct HolderPart {
     rate: Rate,
     cap: Tokens,
     level: Tokens,
@@ -100,7 +100,7 @@ impl Pool {
     fn withheld_since(&self, view: PolicyView<'_>, moved_at: Micros, now: Micros) -> Option<Withholding> {
         let is_settled = self.limits.policies.slot(view.id)?.is_settled();
         let refills_from = if is_settled { moved_at + SETTLED_WITHIN } else { now };
-        let lack = |Holder { rate, cap, level, delay }| {
+        let lack = |HolderPart { rate, cap, level, delay }| {
             // The pool presumes the worst of a reserve, but no refill takes longer than from empty.
             let until = (now + delay + rate.time_for(cap - level)?).min(refills_from + rate.time_for(cap)?);
             (level < cap && now < until).then(|| ((cap - level).min(rate.during(until - now)), until))
@@ -127,25 +127,30 @@ impl Pool {
         })
     }
 
-    fn parts(&self, policy: u32) -> impl Iterator<Item = Holder> {
+    fn parts(&self, policy: u32) -> impl Iterator<Item = HolderPart> {
         self.limits.policies.slot(policy).into_iter().flat_map(move |slot| {
             let regions = (0..=u16::MAX).map_while(move |region| self.reserve_part(slot, RegionId(region)));
             regions.chain(self.pool_part(slot))
         })
     }
 
-    fn pool_part(&self, slot: &PolicySlot) -> Option<Holder> {
+    fn pool_part(&self, slot: &PolicySlot) -> Option<HolderPart> {
         let (rate, cap) = slot.division().filter(|division| division.pooled)?.pool();
-        Some(Holder { rate, cap, level: slot.unspent(self.cluster.raft_time).tokens, delay: Micros::ZERO })
+        Some(HolderPart {
+            rate,
+            cap,
+            level: slot.unspent(self.cluster.raft_time).tokens,
+            delay: Micros::ZERO,
+        })
     }
 
-    fn reserve_part(&self, slot: &PolicySlot, region: RegionId) -> Option<Holder> {
+    fn reserve_part(&self, slot: &PolicySlot, region: RegionId) -> Option<HolderPart> {
         let (now, usable) = (self.cluster.raft_time, slot.usable(region)?);
         let (settled, initial) = (slot.division()?.share(region.0.into()), slot.initial_level(region, now));
         let since = initial.map_or(Micros::ZERO, |initial| now - initial.at);
         let mut level = Level::new(initial.map_or(usable.cap(), |initial| initial.level));
         level.accrue(usable.rate, since.or_zero(), usable.cap());
-        Some(Holder {
+        Some(HolderPart {
             rate: settled.rate,
             cap: settled.cap(),
             level: level.tokens,

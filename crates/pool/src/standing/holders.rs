@@ -26,12 +26,12 @@ pub(crate) type Revision = (u32, u64);
 pub(crate) struct Holders {
     /// The allotments were sized for this. Under another they still count, but no region uses them.
     revision: Revision,
-    all: SmallVec<[Holder; 1]>,
+    all: SmallVec<[StandingHolder; 1]>,
 }
 
 /// One region's standing allotment. Times are cluster times.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Holder {
+struct StandingHolder {
     region: RegionId,
     tokens: Tokens,
     asked_at: Micros,
@@ -40,7 +40,7 @@ struct Holder {
     former_before: Micros,
 }
 
-impl Holder {
+impl StandingHolder {
     fn counted_in(&self, window: Window) -> Tokens {
         if window.start < self.former_before { self.tokens.max(self.former) } else { self.tokens }
     }
@@ -113,7 +113,7 @@ pub(super) struct Resizing<'a> {
 
 impl Resizing<'_> {
     /// Lowers each allotment to what `most` says, in the order in which the regions came.
-    fn reduce(&mut self, mut most: impl FnMut(&Holder) -> Tokens) {
+    fn reduce(&mut self, mut most: impl FnMut(&StandingHolder) -> Tokens) {
         let bucket = (self.holders.policy(), self.name);
         for holder in &mut self.holders.all {
             holder.reduce_to(holder.tokens.min(most(holder)), self.covers);
@@ -152,7 +152,8 @@ impl Resizing<'_> {
     /// Lets the regions keep their allotments, and all together at `most` this much.
     fn keep(&mut self, most: Tokens, sizing: &Sizing) {
         let (name, window, mut left) = (self.name, sizing.window, most);
-        for (&Holder { region, tokens, .. }, share) in self.holders.all.iter().zip(self.shares(most, sizing))
+        for (&StandingHolder { region, tokens, .. }, share) in
+            self.holders.all.iter().zip(self.shares(most, sizing))
         {
             let room = most - self.others(region).map(|other| self.kept_in(other, window)).sum();
             // A silent region would not read a larger part, and the majority would lack it.
@@ -184,7 +185,7 @@ impl Resizing<'_> {
             .collect()
     }
 
-    fn others(&self, region: RegionId) -> impl Iterator<Item = &Holder> {
+    fn others(&self, region: RegionId) -> impl Iterator<Item = &StandingHolder> {
         self.holders.all.iter().filter(move |holder| holder.region != region)
     }
 
@@ -192,7 +193,7 @@ impl Resizing<'_> {
         self.now < self.covers.of(region)
     }
 
-    fn kept_in(&self, holder: &Holder, window: Window) -> Tokens {
+    fn kept_in(&self, holder: &StandingHolder, window: Window) -> Tokens {
         self.kept.counted(self.name, holder.region, window.start)
     }
 
@@ -204,14 +205,14 @@ impl Resizing<'_> {
         let takes_all = ask.is_awaited && is_alone && sizing.is_brief();
         let (most, step) = if takes_all { (100, 100) } else { (HELD_MAX_PERCENT, 50) };
         let Some((pool, most)) = sizing.pool.zip(sizing.part(most)) else { return };
-        let counted = |holder: &Holder| holder.counted_in(window).max(self.kept_in(holder, window));
+        let counted = |holder: &StandingHolder| holder.counted_in(window).max(self.kept_in(holder, window));
         let room = most - others().map(counted).sum();
         let is_room_coming = others().any(|holder| counted(holder) > holder.tokens);
         let all = &mut self.holders.all;
         let unheld = pool - all.iter().map(|holder| holder.tokens).sum();
         if !all.iter().any(|holder| holder.region == ask.region) {
             all.reserve_exact(1);
-            all.push(Holder { region: ask.region, ..Holder::default() });
+            all.push(StandingHolder { region: ask.region, ..StandingHolder::default() });
         }
         let Some(own) = all.iter_mut().find(|holder| holder.region == ask.region) else { return };
         let before = own.tokens;
@@ -233,7 +234,7 @@ impl Resizing<'_> {
                 && self.kept.has(self.name, region)
                 && self.covers.keeps(region, sizing.window)
         };
-        let can_spare = |holder: &&Holder| {
+        let can_spare = |holder: &&StandingHolder| {
             let is_larger = holder.tokens.percent(50) > held;
             holder.has_only_tokens(self.now)
                 && !lives_on_it(holder.region)
