@@ -5,7 +5,7 @@ use super::health::{ENFORCEMENT, ENFORCEMENT_AFTER, Episode, QUORUM_AFTER, shard
 use super::parts::NodeParts;
 use super::tasks::Tasks;
 use quorate_quota::amount::Micros;
-use quorate_replicas::{Follower, Identity, LivenessSocket, ReplicaStore};
+use quorate_replicas::{Follower, LivenessSocket, ReplicaIdentity, ReplicaStore};
 use quorate_server::state::Degradation;
 use quorate_store::AnyStore;
 use quorate_store::redis::{RedisConfigError, RedisStore};
@@ -32,7 +32,7 @@ impl Replica {
         let name = parts.config().name.clone().unwrap_or_else(host_name);
         let place = format!("{} {} {:?}", host_name(), parts.config().listen.http, parts.config().name);
         let liveness_socket = Arc::new(LivenessSocket::new(&place));
-        let identity = Identity { id: liveness_socket.id(), name };
+        let identity = ReplicaIdentity { id: liveness_socket.id(), name };
         let follower = Follower::new(store.clone(), Arc::clone(parts.core()), identity)
             .with_liveness_socket(liveness_socket);
         let replica = Arc::new(Self { parts: Arc::clone(parts), store, follower });

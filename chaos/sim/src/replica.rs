@@ -8,7 +8,7 @@ use super::store::link::Claim;
 use super::store::route::Route;
 use futures::future::join;
 use quorate_quota::policy::RegionName;
-use quorate_replicas::{Follower, Identity};
+use quorate_replicas::{Follower, ReplicaIdentity};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -37,7 +37,8 @@ impl Replica {
         let core = new_core(&self.machine, region, None);
         seed_ids(&core, &self.machine, region, self.number + 1);
         let id = self.number << 32 | self.machine.incarnation();
-        let follower = Follower::new(store.clone(), Arc::clone(&core), Identity { id, name: id.to_string() });
+        let follower =
+            Follower::new(store.clone(), Arc::clone(&core), ReplicaIdentity { id, name: id.to_string() });
         let daemon = Daemon::new(&self.machine, &core, &store, Some(follower.store(store.clone())));
         let follower = Arc::new(follower);
         let running = Arc::clone(&follower);

@@ -37,7 +37,7 @@ const DAMAGE_HINT: &str = "see docs/operating/recover.md, A region lost its disk
 
 /// This node's permanent identity: the content of the marker file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Identity {
+pub(super) struct NodeIdentity {
     format: u32,
     pub cluster: String,
     pub region: RegionName,
@@ -46,7 +46,7 @@ pub(super) struct Identity {
     pub instance: u64,
 }
 
-impl Identity {
+impl NodeIdentity {
     /// A fresh identity with node id 0, for a node that has no data directory yet.
     pub fn unassigned(cluster: &str, region: &RegionName) -> Self {
         let (cluster, region) = (cluster.to_owned(), region.clone());
@@ -145,7 +145,7 @@ impl Identity {
 /// Whether a daemon has used `dir` as its data directory, or a restore has filled it.
 #[must_use]
 pub fn is_data_dir(dir: &Path) -> bool {
-    Identity::exists(dir)
+    NodeIdentity::exists(dir)
 }
 
 /// Whether a daemon has served from `dir`, and its log has been deleted since.
@@ -312,17 +312,17 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("data");
         let region: RegionName = "us-east".into();
-        let (created, fresh) = Identity::open(&dir, "prod", &region, 2).unwrap();
+        let (created, fresh) = NodeIdentity::open(&dir, "prod", &region, 2).unwrap();
         assert!(fresh && created.instance > 0 && created.node_id == 2);
-        let (reopened, fresh) = Identity::open(&dir, "prod", &region, 7).unwrap();
+        let (reopened, fresh) = NodeIdentity::open(&dir, "prod", &region, 7).unwrap();
         assert_eq!((reopened, fresh), (created, false), "the stored node id wins");
-        let error = Identity::open(&dir, "test", &region, 2).unwrap_err().to_string();
+        let error = NodeIdentity::open(&dir, "test", &region, 2).unwrap_err().to_string();
         assert!(error.contains("`us-east` of cluster `prod`"), "{error}");
-        let error = Identity::open(&dir, "prod", &"eu-west".into(), 2).unwrap_err().to_string();
+        let error = NodeIdentity::open(&dir, "prod", &"eu-west".into(), 2).unwrap_err().to_string();
         assert!(error.contains("not to `eu-west`"), "{error}");
         for (marker, told) in [("{}", DAMAGE_HINT), (r#"{"format": 2, "owner": []}"#, "is newer than")] {
             fs::write(dir.join(MARKER_FILE), marker).unwrap();
-            let error = Identity::open(&dir, "prod", &region, 2).unwrap_err().to_string();
+            let error = NodeIdentity::open(&dir, "prod", &region, 2).unwrap_err().to_string();
             assert!(error.contains(told), "{error}");
         }
     }
@@ -331,13 +331,13 @@ mod tests {
     fn a_directory_with_foreign_files_is_refused() {
         let temp = tempfile::tempdir().unwrap();
         fs::create_dir(temp.path().join("lost+found")).unwrap();
-        assert!(Identity::open(temp.path(), "prod", &"us-east".into(), 1).is_ok());
+        assert!(NodeIdentity::open(temp.path(), "prod", &"us-east".into(), 1).is_ok());
         let temp = tempfile::tempdir().unwrap();
         fs::write(temp.path().join("thesis.txt"), "dear").unwrap();
-        let error = Identity::open(temp.path(), "prod", &"us-east".into(), 1).unwrap_err().to_string();
+        let error = NodeIdentity::open(temp.path(), "prod", &"us-east".into(), 1).unwrap_err().to_string();
         assert!(error.contains("thesis.txt"), "{error}");
         mark_unassigned(temp.path()).unwrap();
-        assert!(Identity::open(temp.path(), "prod", &"us-east".into(), 1).is_ok());
+        assert!(NodeIdentity::open(temp.path(), "prod", &"us-east".into(), 1).is_ok());
         assert!(!temp.path().join(UNASSIGNED_FILE).exists());
     }
 

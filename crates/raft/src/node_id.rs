@@ -4,7 +4,7 @@
 //! id, and an unknown region waits until an operator adds it.
 
 use super::config::RaftConfig;
-use super::data_dir::{self, Identity, KnownPeers};
+use super::data_dir::{self, KnownPeers, NodeIdentity};
 use super::environment::{Environment, OsEnvironment};
 use super::error::RaftError;
 use super::network::client::{Client, PeerCallError, PeerLane};
@@ -53,10 +53,10 @@ pub(super) async fn find_in(
     wait_reason: &watch::Sender<Option<String>>,
     environment: &impl Environment,
 ) -> Result<Option<u64>, RaftError> {
-    if Identity::exists(&config.data_dir) {
+    if NodeIdentity::exists(&config.data_dir) {
         return Ok(None);
     }
-    let me = Identity::unassigned(&config.cluster, &config.region);
+    let me = NodeIdentity::unassigned(&config.cluster, &config.region);
     let peers = Peers::new(me, KnownPeers::disabled(), &config.regions);
     let peers = Arc::new(peers.with_redaction(config.redaction).with_feature_level(config.feature_level));
     let connect = || Client::new(Arc::clone(&peers), Timing::new(config.rtt_max), config.tls.as_ref());

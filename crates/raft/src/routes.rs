@@ -409,7 +409,7 @@ impl IntoResponse for RouteError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::data_dir::{Identity, KnownPeers};
+    use crate::data_dir::{KnownPeers, NodeIdentity};
 
     fn hello_from_b(certified_host: &str, instance: u64) -> http::Request<()> {
         let issued = rcgen::generate_simple_self_signed([certified_host.to_owned()]).unwrap();
@@ -428,7 +428,7 @@ mod tests {
     #[test]
     fn a_caller_with_the_wrong_certificate_is_not_recorded() {
         let dir = tempfile::tempdir().unwrap();
-        let me = Identity::unassigned("test", &"a".into());
+        let me = NodeIdentity::unassigned("test", &"a".into());
         let regions = [("b".into(), "https://b.example:8082".into())];
         let peers = Peers::new(me, KnownPeers::open(dir.path()).unwrap(), &regions);
         let refused = rejection(&peers, 1, &hello_from_b("c.example", 7)).unwrap();

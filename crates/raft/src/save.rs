@@ -15,7 +15,7 @@
 //! [`Pool::restored`] handles stale backups.
 
 use super::config::{RaftConfig, initial_voters};
-use super::data_dir::Identity;
+use super::data_dir::NodeIdentity;
 use super::error::RaftError;
 use super::handle::Raft;
 use super::log::{self, LogStore};
@@ -80,7 +80,7 @@ impl SavedHeader {
     }
 
     /// What the region `me` knows from its pool and the `members` of its Raft group.
-    fn of(me: &Identity, pool: &Pool, members: impl Iterator<Item = PeerNode>) -> Self {
+    fn of(me: &NodeIdentity, pool: &Pool, members: impl Iterator<Item = PeerNode>) -> Self {
         let present = pool.members().filter(|member| member.phase != MemberPhase::Removed);
         let mut regions: Vec<String> = present.map(|member| member.name.to_string()).collect();
         regions.sort();
@@ -141,7 +141,7 @@ impl SavedPool {
     /// # Errors
     /// Fails if the directory is damaged, or a daemon uses it.
     pub fn of_data_dir(dir: &Path, redaction: Option<u64>) -> Result<Self, RaftError> {
-        let identity = Identity::read(dir)?;
+        let identity = NodeIdentity::read(dir)?;
         let storage = |error: io::Error| RaftError::storage(dir, &error);
         let (purged, entries) = log::read_committed(&dir.join("log")).map_err(storage)?;
         let snapshots = SnapshotDir::open(dir.join("snapshots")).map_err(storage)?;
@@ -304,13 +304,13 @@ pub async fn restore(config: &RaftConfig, saved: SavedPool, spent: AssumeSpent) 
         SnapshotMeta { last_log_id: Some(last), last_membership: Membership::new(Some(last), members) };
     let (dir, node) = (config.data_dir.clone(), node_of(&config.region));
     let storage = |error: io::Error| RaftError::Storage { path: dir.clone(), what: error.to_string() };
-    Identity::ensure_empty(&dir)?;
+    NodeIdentity::ensure_empty(&dir)?;
     let mut log = LogStore::open(&dir.join("log")).map_err(storage)?;
     log.save_vote(&Vote { leader_id, committed: false }).await.map_err(storage)?;
     log.purge(last).await.map_err(storage)?;
     SnapshotDir::open(dir.join("snapshots")).and_then(|dir| dir.write(&meta, &pool)).map_err(storage)?;
     // Write the identity last, so that an interrupted restore leaves no directory that looks valid.
-    Identity::write(&dir, &config.cluster, &config.region, node)?;
+    NodeIdentity::write(&dir, &config.cluster, &config.region, node)?;
     Ok(node)
 }
 

@@ -3,7 +3,7 @@
 use super::acknowledged::AcknowledgedVersion;
 use super::batcher::ProposalQueue;
 use super::config::{LogLimits, RaftConfig, initial_voters, voters_digest};
-use super::data_dir::{Identity, KnownPeers, close_to_others};
+use super::data_dir::{KnownPeers, NodeIdentity, close_to_others};
 use super::disk::Disk;
 use super::environment::Environment;
 use super::error::RaftError;
@@ -102,7 +102,7 @@ pub(super) async fn start<E: Environment>(
 
 /// The contents of an opened data directory.
 struct OpenedDataDir<L> {
-    identity: Identity,
+    identity: NodeIdentity,
     known: KnownPeers,
     acknowledged: AcknowledgedVersion,
     fresh: bool,
@@ -119,7 +119,7 @@ fn open<E: Environment>(
     region: &RegionName,
     node_id: u64,
 ) -> Result<OpenedDataDir<E::Log>, RaftError> {
-    let (identity, fresh) = Identity::open(dir, cluster, region, node_id)?;
+    let (identity, fresh) = NodeIdentity::open(dir, cluster, region, node_id)?;
     close_to_others(dir);
     let storage = |error: std::io::Error| RaftError::storage(dir, &error);
     let disk = Arc::new(Disk::retrying());

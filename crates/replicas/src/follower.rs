@@ -46,7 +46,7 @@ const OTHER_REDACTION: &str = "its `redact` or `redact_key` differs; use the sam
 
 /// How a replica appears to its member.
 #[derive(Clone, Debug)]
-pub struct Identity {
+pub struct ReplicaIdentity {
     /// New with each process. See [`LivenessSocket`].
     pub id: u64,
     /// For operators.
@@ -58,7 +58,7 @@ pub struct Identity {
 pub struct Follower<S> {
     store: S,
     core: Arc<Core>,
-    identity: Identity,
+    identity: ReplicaIdentity,
     usage_watermark: UsageWatermark,
     pool: Arc<RemotePool>,
     accounts: Arc<RemoteAccounts>,
@@ -91,7 +91,7 @@ struct State {
 
 impl<S: ReplicaLink> Follower<S> {
     /// `core` comes from [`Core::for_replica`].
-    pub fn new(store: S, core: Arc<Core>, identity: Identity) -> Self {
+    pub fn new(store: S, core: Arc<Core>, identity: ReplicaIdentity) -> Self {
         let pool = core.pool().remote().cloned().unwrap_or_default();
         let (accounts, published, state) = Default::default();
         let usage_watermark = UsageWatermark::new(identity.id);

@@ -31,7 +31,7 @@ mod takeover_monitor;
 mod unbilled;
 mod usage_watermark;
 
-pub use follower::{Follower, Identity};
+pub use follower::{Follower, ReplicaIdentity};
 pub use history::{HistoryFile, HistoryOnDisk, ReplicaHistory};
 pub use host::Host;
 pub use liveness_socket::LivenessSocket;

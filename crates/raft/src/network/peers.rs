@@ -5,7 +5,7 @@ mod peer;
 pub(crate) use peer::{Peer, announced_feature_level};
 
 use super::wire::{Refusal, header};
-use crate::data_dir::{Identity, KnownPeers};
+use crate::data_dir::{KnownPeers, NodeIdentity};
 use http::HeaderMap;
 use peer::CallLimit;
 use quorate_pool::{FEATURE_LEVEL, REGIONS_MAX};
@@ -34,7 +34,7 @@ type StatedIdentity = (RegionName, Option<u64>, u64);
 /// All regions but this one.
 #[derive(Debug)]
 pub(crate) struct Peers {
-    pub me: Identity,
+    pub me: NodeIdentity,
     known: KnownPeers,
     /// The peer URLs in this region's configuration.
     configured: BTreeMap<RegionName, String>,
@@ -72,7 +72,7 @@ struct MemberList {
 }
 
 impl Peers {
-    pub fn new(me: Identity, known: KnownPeers, regions: &[(RegionName, String)]) -> Self {
+    pub fn new(me: NodeIdentity, known: KnownPeers, regions: &[(RegionName, String)]) -> Self {
         let configured = regions.iter().cloned().collect();
         let (directory, removed_by, non_member_calls) = Default::default();
         let peers = Self {
@@ -316,7 +316,7 @@ impl Peers {
 }
 
 impl Directory {
-    fn add(&mut self, me: &Identity, peer: Peer) {
+    fn add(&mut self, me: &NodeIdentity, peer: Peer) {
         if peer.region != me.region && self.peers.len() < REGIONS_MAX {
             self.peers.entry(peer.region.clone()).or_insert_with(|| Arc::new(peer));
         }
@@ -335,7 +335,7 @@ mod tests {
         let regions = [("a", "http://a/"), ("b", "http://b:1"), ("c", "http://c:1")];
         let regions: Vec<(RegionName, String)> =
             regions.iter().map(|(name, url)| ((*name).into(), (*url).into())).collect();
-        let me = Identity::unassigned("test", &"a".into());
+        let me = NodeIdentity::unassigned("test", &"a".into());
         Peers::new(me, KnownPeers::open(dir).unwrap(), &regions)
     }
 
@@ -343,7 +343,7 @@ mod tests {
         members.iter().map(|(node, region, url)| (*node, (*region).into(), (*url).into())).collect()
     }
 
-    fn headers(me: &Identity, region: &str, node: u64, instance: u64) -> HeaderMap {
+    fn headers(me: &NodeIdentity, region: &str, node: u64, instance: u64) -> HeaderMap {
         let mut headers = HeaderMap::new();
         headers.insert(header::PROTOCOL, super::super::wire::PROTOCOL.parse().unwrap());
         headers.insert(header::CLUSTER, "test".parse().unwrap());
