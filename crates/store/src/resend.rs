@@ -4,7 +4,7 @@
 //! A daemon numbers its calls and keeps the last ones in its [`CallLog`]. The store keeps the numbers too, so
 //! the daemon can tell which answered calls a server lacks. In a [`Recovery`] the member gathers those of all
 //! daemons, and sends them again at their former store times. They must then do what their answers said: see
-//! [`takes_again`] and [`PrepareAgain`]. A daemon that stops hands its [`Journal`] to a member.
+//! [`takes_again`] and [`PrepareAgain`]. A daemon that stops hands its [`CallJournal`] to a member.
 //! `docs/design/protocol.md` has the whole protocol.
 
 mod again;
@@ -15,7 +15,7 @@ mod recovery;
 
 pub use again::{PrepareAgain, takes_again};
 pub use answers::{Answers, LastAnswer};
-pub use journal::{Journal, Listed, MembershipChange};
+pub use journal::{CallJournal, Listed, MembershipChange};
 pub use memory::{CallLog, Effect, Remembered, Resendable, SequenceNumber};
 pub use recovery::{
     AfterDeposit, Deposit, Enrolment, LossReason, MembershipStatus, Opened, Recovery, RecoveryStep, Rejoin,

@@ -7,7 +7,7 @@ use super::change::{DaemonId, Placed};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_store::resend::{
-    CallLog, Deposit, Journal, Listed, MembershipChange, MembershipStatus, Opened, STRUCK_OFF_AFTER,
+    CallJournal, CallLog, Deposit, Listed, MembershipChange, MembershipStatus, Opened, STRUCK_OFF_AFTER,
     SequenceNumber,
 };
 use std::collections::BTreeMap;
@@ -54,7 +54,7 @@ impl StoreMembership {
     }
 
     /// Whether the server has all calls that the `daemon` with this `journal` was answered.
-    pub fn has_calls(&self, daemon: DaemonId, journal: &Journal<Placed>) -> bool {
+    pub fn has_calls(&self, daemon: DaemonId, journal: &CallJournal<Placed>) -> bool {
         let stored = self.numbers_of(daemon).into_iter().chain(std::iter::repeat(0));
         journal.memory.expected().zip(stored).all(|(expected, stored)| stored >= expected)
     }
@@ -74,7 +74,12 @@ impl StoreMembership {
         Ok(())
     }
 
-    pub fn sign(&mut self, replica: DaemonId, journal: &Journal<Placed>, now: Micros) -> MembershipStatus {
+    pub fn sign(
+        &mut self,
+        replica: DaemonId,
+        journal: &CallJournal<Placed>,
+        now: Micros,
+    ) -> MembershipStatus {
         if self.deposits.is_some() {
             return MembershipStatus::Called(self.numbers_of(replica));
         }
@@ -120,7 +125,7 @@ impl StoreMembership {
     pub fn open(
         &mut self,
         member: DaemonId,
-        journal: &Journal<Placed>,
+        journal: &CallJournal<Placed>,
         session: u64,
         time: Micros,
     ) -> Opened {

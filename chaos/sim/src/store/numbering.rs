@@ -1,4 +1,4 @@
-//! A daemon's numbered calls: its connection, its writers, and its [`Journal`].
+//! A daemon's numbered calls: its connection, its writers, and its [`CallJournal`].
 
 use super::change::{Change, DaemonId, Placed};
 use super::membership::Refusal;
@@ -8,7 +8,7 @@ use super::state::{FOLLOWS, StoreState};
 use crate::lock::lock;
 use crate::machine::sleep;
 use quorate_quota::amount::Micros;
-use quorate_store::resend::{Answers, Journal, SequenceNumber};
+use quorate_store::resend::{Answers, CallJournal, SequenceNumber};
 use quorate_store::{Session, StoreError};
 use std::sync::{Arc, Mutex};
 use tokio::sync::oneshot;
@@ -34,15 +34,22 @@ pub struct Numbering {
     pub dataset_id: u64,
     /// The server that the daemon may call. It has left all others.
     pub server: Option<u64>,
-    pub journal: Journal<Placed>,
+    pub journal: CallJournal<Placed>,
     /// The dataset before, with its journal.
-    former: Option<(u64, Journal<Placed>)>,
+    former: Option<(u64, CallJournal<Placed>)>,
     calls_max: usize,
 }
 
 impl Numbering {
     pub fn new(calls_max: usize) -> Self {
-        Self { id: 0, dataset_id: 0, server: None, journal: Journal::new(calls_max), former: None, calls_max }
+        Self {
+            id: 0,
+            dataset_id: 0,
+            server: None,
+            journal: CallJournal::new(calls_max),
+            former: None,
+            calls_max,
+        }
     }
 
     /// Begins without any calls. The former `id` stays silent, so nobody takes it to remember its calls.

@@ -139,7 +139,7 @@ pub(super) fn read(path: &Path) -> io::Result<Recovered> {
 }
 
 /// A journal that is open for writing.
-pub(super) struct Journal {
+pub(super) struct AccountJournal {
     path: PathBuf,
     state: Mutex<JournalState>,
 }
@@ -158,7 +158,7 @@ struct JournalState {
     is_closed: bool,
 }
 
-impl Journal {
+impl AccountJournal {
     /// The journal has no file until the first copy is complete: see [`Self::begin_copy`].
     pub(super) fn new(path: PathBuf) -> Self {
         Self { path, state: Mutex::default() }

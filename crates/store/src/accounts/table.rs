@@ -5,7 +5,7 @@ mod set_back;
 mod supplement;
 
 use super::account::{Account, Dataset, OPEN_AHEAD_PERCENT, OpenRequest, advance, is_overdue, still_needed};
-use super::journal::{self, Journal, JournalRecord, Recovered};
+use super::journal::{self, AccountJournal, JournalRecord, Recovered};
 use crate::maps::BucketMap;
 use crate::{ChargeWindow, TakeCharge, TakenCharge};
 use quorate_bugs::{Bug, planted};
@@ -49,7 +49,7 @@ pub struct Accounts {
     now: AtomicI64,
     /// Replicas may spend, or may have spent, each bucket's [`advance`].
     has_advances: AtomicBool,
-    journal: Journal,
+    journal: AccountJournal,
     /// The supplemented buckets that replicas have yet to learn of. `supplemented` is notified for each.
     unpublished: Mutex<Vec<OpenRequest>>,
     supplemented: Notify,
@@ -88,7 +88,7 @@ impl Accounts {
     fn recover(dir: &Path) -> Arc<Self> {
         let path = dir.join(FILE);
         let read = journal::read(&path);
-        let journal = Journal::new(path);
+        let journal = AccountJournal::new(path);
         let accounts = match read {
             Ok(recovered) => {
                 let accounts = Self::new(recovered, journal);
@@ -105,7 +105,7 @@ impl Accounts {
         Arc::new(accounts)
     }
 
-    fn new(recovered: Recovered, journal: Journal) -> Self {
+    fn new(recovered: Recovered, journal: AccountJournal) -> Self {
         let accounts = Self {
             shards: (0..SHARDS).map(|_| Default::default()).collect(),
             complete_since: AtomicI64::new(recovered.complete_since.map_or(UNKNOWN_TIME, |time| time.0)),
@@ -466,7 +466,7 @@ impl Accounts {
         };
         let accounts = saved.accounts.iter().map(read).collect();
         let complete_since = saved.complete_since.filter(|_| is_complete);
-        Self::new(Recovered { accounts, complete_since }, Journal::new(std::path::PathBuf::new()))
+        Self::new(Recovered { accounts, complete_since }, AccountJournal::new(std::path::PathBuf::new()))
     }
 }
 

@@ -9,7 +9,7 @@ use super::forgotten::{Encoder, Packed};
 use super::state::LiveConnection;
 use super::wire::SessionKeys;
 use super::writers::{AnsweredCall, Writers};
-use crate::resend::{Journal, Remembered};
+use crate::resend::{CallJournal, Remembered};
 use bytes::Bytes;
 use fred::clients::Client;
 use fred::types::scripts::Script;
@@ -30,7 +30,7 @@ struct StoredHandover {
     dataset_id: u64,
     stopped: Stopped,
     scripts: Vec<String>,
-    journal: Journal<Packed>,
+    journal: CallJournal<Packed>,
 }
 
 /// The state of a shard when a daemon stopped.
@@ -46,7 +46,7 @@ pub(super) struct Stopped {
 pub(super) struct Handover {
     pub(super) dataset_id: u64,
     pub(super) stopped: Stopped,
-    pub(super) journal: Journal<AnsweredCall>,
+    pub(super) journal: CallJournal<AnsweredCall>,
 }
 
 impl Handover {
@@ -115,7 +115,7 @@ mod tests {
 
     fn encoded() -> Vec<u8> {
         let keys = SessionKeys::new(&KeyPrefix::new("prod", "us", None), 1, 2);
-        let mut journal = Journal::new(1 << 20);
+        let mut journal = CallJournal::new(1 << 20);
         let (sequence, range) = (journal.memory.begin().unwrap(), (Micros(5), Micros(6)));
         let call = AnsweredCall::Script(
             &SCRIPTS.set_value,

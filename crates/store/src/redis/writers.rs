@@ -5,7 +5,7 @@ use super::scripts::{ScriptCall, run};
 use super::sent::PackedTakes;
 use super::state::{LiveConnection, RedisState, ShardSession, lock};
 use super::wire::{SessionKeys, decode_time};
-use crate::resend::{self, Effect, Journal, PrepareAgain, SequenceNumber};
+use crate::resend::{self, CallJournal, Effect, PrepareAgain, SequenceNumber};
 use crate::session::new_nonce;
 use crate::{Take, Taken};
 use bytes::Bytes;
@@ -60,7 +60,7 @@ pub(super) struct Writers {
     pub(super) key: Key,
     /// When a replica last signed the membership, on the daemon's clock.
     signed_at: Mutex<Option<Micros>>,
-    journal: Mutex<Journal<AnsweredCall>>,
+    journal: Mutex<CallJournal<AnsweredCall>>,
 }
 
 /// A writer that is busy with a call. Dropping this frees it.
@@ -74,10 +74,10 @@ impl Writers {
     pub(super) fn new(
         state: &RedisState,
         keys: &SessionKeys,
-        journal: Option<Journal<AnsweredCall>>,
+        journal: Option<CallJournal<AnsweredCall>>,
     ) -> Arc<Self> {
         let (id, bytes_max) = (new_nonce(), MEMORY_BYTES / state.shards.len());
-        let mut journal = journal.unwrap_or_else(|| Journal::new(bytes_max));
+        let mut journal = journal.unwrap_or_else(|| CallJournal::new(bytes_max));
         journal.resume(bytes_max);
         let (dataset_id, key) = (keys.dataset_id, keys.numbers(state.sharing.is_replica.then_some(id)));
         Arc::new(Self { id, dataset_id, key, signed_at: Mutex::default(), journal: Mutex::new(journal) })
@@ -111,7 +111,7 @@ impl Writers {
     }
 
     /// Before it asks which calls a server lacks, the daemon must have left all servers.
-    pub(super) fn journal(&self) -> MutexGuard<'_, Journal<AnsweredCall>> {
+    pub(super) fn journal(&self) -> MutexGuard<'_, CallJournal<AnsweredCall>> {
         lock(&self.journal)
     }
 }

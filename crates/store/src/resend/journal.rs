@@ -15,7 +15,7 @@ const SESSIONS_MAX: usize = 64;
 
 /// With serde it is a stored format, which a daemon that stops leaves for the next member.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Journal<C> {
+pub struct CallJournal<C> {
     /// A member's goes back to the first of `sessions`.
     pub memory: CallLog<C>,
     /// The highest term of a recovery that the daemon knows.
@@ -50,7 +50,7 @@ pub struct MembershipChange {
     pub strike: Vec<u64>,
 }
 
-impl<C> Journal<C> {
+impl<C> CallJournal<C> {
     /// `bytes_max` is the memory for the daemon's own calls.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
@@ -59,10 +59,10 @@ impl<C> Journal<C> {
     }
 
     /// See [`CallLog::convert`].
-    pub fn convert<D>(&self, mut convert: impl FnMut(&Remembered<C>) -> Option<D>) -> Option<Journal<D>> {
+    pub fn convert<D>(&self, mut convert: impl FnMut(&Remembered<C>) -> Option<D>) -> Option<CallJournal<D>> {
         let memory = self.memory.convert(&mut convert)?;
         let stopped = self.stopped.iter().map(|(id, (at, of))| Some((*id, (*at, of.convert(&mut convert)?))));
-        Some(Journal {
+        Some(CallJournal {
             memory,
             term: self.term,
             sessions: self.sessions.clone(),
@@ -123,7 +123,7 @@ impl<C> Journal<C> {
     }
 }
 
-impl<C: Resendable> Journal<C> {
+impl<C: Resendable> CallJournal<C> {
     /// Takes over from a member that has stopped.
     pub fn resume(&mut self, bytes_max: usize) {
         self.bytes_max = bytes_max;

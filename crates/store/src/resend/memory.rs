@@ -73,7 +73,7 @@ struct Writer {
     dropped: u64,
 }
 
-/// What a daemon knows of its calls. With serde it is a stored format: see [`Journal`](super::Journal).
+/// What a daemon knows of its calls. With serde it is a stored format: see [`Journal`](super::CallJournal).
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CallLog<C> {
     writers: Vec<Writer>,

@@ -4,7 +4,7 @@
 //! what to do next. After a failure of the store, either begins anew.
 
 use super::RECOVERY_MAX;
-use super::journal::Journal;
+use super::journal::CallJournal;
 use super::memory::{Effect, Remembered, Resendable};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
@@ -47,11 +47,11 @@ pub enum RecoveryStep<C> {
 pub struct Opened {
     pub time: Micros,
     pub term: u64,
-    /// The one among [`Journal::sessions`] that the server has.
+    /// The one among [`CallJournal::sessions`] that the server has.
     pub session: u64,
     /// The replicas that may have written since the server stopped following.
     pub membership: Vec<u64>,
-    /// The member's numbers, and those of each of [`Journal::stopped`].
+    /// The member's numbers, and those of each of [`CallJournal::stopped`].
     pub numbers: Vec<u64>,
     pub numbers_of_stopped: BTreeMap<u64, Vec<u64>>,
 }
@@ -103,7 +103,7 @@ impl<C: Resendable> Recovery<C> {
     /// The data cannot be completed.
     pub fn opened(
         &mut self,
-        journal: &mut Journal<C>,
+        journal: &mut CallJournal<C>,
         opened: Opened,
         awaits_standby: bool,
         now: Micros,
@@ -141,7 +141,7 @@ impl<C: Resendable> Recovery<C> {
     /// The data cannot be completed.
     pub fn collected(
         &mut self,
-        journal: &mut Journal<C>,
+        journal: &mut CallJournal<C>,
         deposits: Vec<Deposit<C>>,
         now: Micros,
     ) -> Result<RecoveryStep<C>, LossReason> {
@@ -243,7 +243,12 @@ pub struct Rejoin {
 impl Rejoin {
     /// The server `is_named` if the member had recorded it as the one with all data before the replica
     /// signed.
-    pub fn signed<C>(&mut self, journal: &mut Journal<C>, is_named: bool, answer: Enrolment) -> RejoinStep {
+    pub fn signed<C>(
+        &mut self,
+        journal: &mut CallJournal<C>,
+        is_named: bool,
+        answer: Enrolment,
+    ) -> RejoinStep {
         match answer.standing {
             // The recovery that this has found may have ended on another server.
             MembershipStatus::Admitted if is_named => {
@@ -287,8 +292,8 @@ mod tests {
     }
 
     /// Session 1 makes the call `a`, and hands on to session 2, which makes `c`.
-    fn restarted_member() -> Journal<char> {
-        let mut journal = Journal::new(1_000);
+    fn restarted_member() -> CallJournal<char> {
+        let mut journal = CallJournal::new(1_000);
         call(&mut journal.memory, 1, Some('a'));
         let sequence = journal.memory.begin().unwrap();
         journal.memory.remember(sequence, Micros::seconds(3), Effect::BeginsSession(2), 'b');
@@ -324,7 +329,7 @@ mod tests {
 
     #[test]
     fn a_replica_that_has_answered_is_awaited_on_a_server_that_has_struck_it_off() {
-        let (mut journal, mut recovery) = (Journal::new(1_000), Recovery::default());
+        let (mut journal, mut recovery) = (CallJournal::new(1_000), Recovery::default());
         let opened = Opened { membership: vec![REPLICA], ..Opened::default() };
         recovery.opened(&mut journal, opened, false, Micros::ZERO).unwrap();
         resent(recovery.collected(&mut journal, deposit(REPLICA, AfterDeposit::Nothing), Micros::ZERO));

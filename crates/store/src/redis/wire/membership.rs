@@ -9,7 +9,8 @@ use crate::redis::scripts::ScriptCall;
 use crate::redis::server_info::ServerInfo;
 use crate::redis::timeouts::META_TTL;
 use crate::resend::{
-    Enrolment, Journal, Listed, MembershipChange, MembershipStatus, Opened, STRUCK_OFF_AFTER, SequenceNumber,
+    CallJournal, Enrolment, Listed, MembershipChange, MembershipStatus, Opened, STRUCK_OFF_AFTER,
+    SequenceNumber,
 };
 use bytes::{Buf as _, Bytes};
 use fred::types::Key;
@@ -172,7 +173,7 @@ impl SessionKeys {
         self.call_on_keys(time_range, vec![self.term()], sessions.into())
     }
 
-    pub fn recovery<C>(&self, journal: &Journal<C>, step: RecoveryCall<'_>) -> ScriptCall {
+    pub fn recovery<C>(&self, journal: &CallJournal<C>, step: RecoveryCall<'_>) -> ScriptCall {
         let mut keys = self.membership_keys(None);
         keys.push(self.mailbox(Mailbox::Member));
         let mut known = vec![META_TTL.0, exact_u64(journal.term())];
