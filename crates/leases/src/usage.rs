@@ -34,7 +34,7 @@ use quorate_pool::{
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::{OnStoreFailure, Policy};
-use quorate_quota::usage::{AdvanceLabel, Label, UsagePeriod};
+use quorate_quota::usage::{AdvanceLabel, UsageLabel, UsagePeriod};
 use quorate_raft::Log;
 use quorate_store::{
     CountStatus, Listing, RegionStore, Session, StopNote, StoreError, StoredCount, Unreported,
@@ -649,14 +649,14 @@ fn keeps_room(region: &Region<impl Log, impl RegionStore>) -> bool {
 }
 
 fn by_period(pool: &Pool, counts: &[StoredCount]) -> Vec<(UsagePeriod, Vec<UsageCount>)> {
-    let mut labelled: Vec<(Label, i64)> =
-        counts.iter().filter_map(|count| Some((Label::decode(&count.label)?, count.total))).collect();
+    let mut labelled: Vec<(UsageLabel, i64)> =
+        counts.iter().filter_map(|count| Some((UsageLabel::decode(&count.label)?, count.total))).collect();
     labelled.sort_by(|(a, _), (b, _)| {
         (a.period.window, &a.period.policy).cmp(&(b.period.window, &b.period.policy))
     });
     let mut periods: Vec<(UsagePeriod, Vec<UsageCount>)> = Vec::new();
     for (label, total) in labelled {
-        let (found, Label { period, bucket, values }) = (pool.missing_values(&label), label);
+        let (found, UsageLabel { period, bucket, values }) = (pool.missing_values(&label), label);
         let count = UsageCount { bucket, values: found.unwrap_or(values), total };
         match periods.last_mut().filter(|(last, _)| *last == period) {
             Some((_, counts)) => counts.push(count),

@@ -26,7 +26,7 @@ use quorate_quota::bucket::{BucketId, Forecast, Incarnation, RateAndBurst};
 use quorate_quota::customers::{CustomerId, Scheduled};
 use quorate_quota::pauses::Pause;
 use quorate_quota::policy::{Policy, RegionName};
-use quorate_quota::usage::Label;
+use quorate_quota::usage::UsageLabel;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -197,7 +197,7 @@ pub enum Op {
     /// A region has erased customers from its store. Its report of usage comes just before it in the entry.
     ConfirmErasures(ConfirmErasures),
     /// Gives the bucket that was corrected just before it in the entry a row of usage, if it has none.
-    AddUsageRow(Box<Label>),
+    AddUsageRow(Box<UsageLabel>),
     /// A region states which estimates it has opened and settled, and what their callers have told.
     ReportEstimates(Box<EstimateReport>),
     /// A [`Self::SetCustomers`] that also replaces the scheduled changes of some of its customers. Each of

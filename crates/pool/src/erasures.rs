@@ -6,7 +6,7 @@ use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{CustomerId, SharedMap};
 use quorate_quota::estimates::{EstimateLabel, EstimatedCost, OpenEstimate};
-use quorate_quota::usage::{AdvanceLabel, Label, Values};
+use quorate_quota::usage::{AdvanceLabel, UsageLabel, Values};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -211,7 +211,7 @@ impl ErasedNames {
             return self.in_estimate(&estimate);
         }
         let of_advance = || AdvanceLabel::decode(label).map(|of| (of.credit.bucket, of.values));
-        let decoded = Label::decode(label).map(|of| (of.bucket, of.values)).or_else(of_advance);
+        let decoded = UsageLabel::decode(label).map(|of| (of.bucket, of.values)).or_else(of_advance);
         let (bucket, values) = decoded.unwrap_or((bucket, Values::default()));
         self.in_values(bucket, &values)
     }

@@ -17,7 +17,7 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::customers::{CustomerId, SharedMap};
 use quorate_quota::policy::RegionName;
-use quorate_quota::usage::{Label, UsagePeriod, Values};
+use quorate_quota::usage::{UsageLabel, UsagePeriod, Values};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
@@ -372,11 +372,11 @@ impl Usage {
     /// Adds `tokens` that the pool has moved to a bucket's row. A new row gets this `owner` and `limit`.
     pub(super) fn add_from_pool(
         &mut self,
-        of: Label,
+        of: UsageLabel,
         (owner, limit): (Owner, Option<u64>),
         (source, tokens): (UsageSource, i64),
     ) {
-        let Label { period, bucket, values } = of;
+        let UsageLabel { period, bucket, values } = of;
         let count =
             UsageCount { bucket, values, total: self.of_source(bucket, source).saturating_add(tokens) };
         let (limit, owner_of) = (limit.filter(|_| self.row(bucket).is_none()), |_: &str, _| owner);

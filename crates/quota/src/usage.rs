@@ -34,13 +34,13 @@ impl UsagePeriod {
 
 /// Says what a count stands for. Stores keep it encoded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Label {
+pub struct UsageLabel {
     pub period: UsagePeriod,
     pub bucket: BucketId,
     pub values: Values,
 }
 
-impl Label {
+impl UsageLabel {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         // Serializing these types to memory cannot fail.
@@ -94,7 +94,7 @@ pub struct Payer {
 }
 
 impl AdvanceLabel {
-    /// No [`Label`] begins with a name that is not UTF-8, so earlier releases skip such a count.
+    /// No [`UsageLabel`] begins with a name that is not UTF-8, so earlier releases skip such a count.
     const MARK: [u8; 2] = [1, 0xff];
 
     /// Names the quotas' windows together, whatever their sizes.

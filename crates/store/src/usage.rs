@@ -30,7 +30,7 @@ pub struct UsageCharge {
     pub refund: UsageRefund,
     /// How long the store must keep the count from now on.
     pub ttl: Micros,
-    /// An encoded [`Label`](quorate_quota::usage::Label). Without one, an absent count stays absent.
+    /// An encoded [`Label`](quorate_quota::usage::UsageLabel). Without one, an absent count stays absent.
     #[serde(with = "crate::plain_bytes")]
     pub label: Bytes,
 }

@@ -13,7 +13,7 @@ use quorate_quota::customers::CustomerId;
 use quorate_quota::limit::Limit;
 use quorate_quota::matching::bucket_of;
 use quorate_quota::policy::{Mode, Policy, RegionName};
-use quorate_quota::usage::{Label, UsagePeriod, Values};
+use quorate_quota::usage::{UsageLabel, UsagePeriod, Values};
 use quorate_server::admin::{ApplyError, ResetError, ResetRequest};
 use quorate_server::state::{BucketReset, PeerBucket, UnitState};
 use std::collections::BTreeMap;
@@ -112,7 +112,8 @@ fn usage_row(
         entries.push((&**key, rule.value.shared_as().map_or_else(shown, Into::into)));
     }
     let period = UsagePeriod { policy: Arc::clone(&policy.name), window, keep: policy.keeps_usage? };
-    let op = Op::AddUsageRow(Box::new(Label { period, bucket, values: Values::of(entries.into_iter()) }));
+    let op =
+        Op::AddUsageRow(Box::new(UsageLabel { period, bucket, values: Values::of(entries.into_iter()) }));
     check_level(daemon, &op).is_ok().then_some(op)
 }
 

@@ -7,7 +7,7 @@ use crate::node::denials::buckets::{Denied, RegionMatches, Series, allowance};
 use crate::node::denials::{self, KEPT_MINUTES, MINUTES, split};
 use crate::node::member::MemberDaemon;
 use quorate_limiter::active::ActivePolicies;
-use quorate_limiter::bucket_denials::Label;
+use quorate_limiter::bucket_denials::RedactedValues;
 use quorate_limiter::denial_log::Minute;
 use quorate_pool::ErasedNames;
 use quorate_quota::amount::Micros;
@@ -101,7 +101,7 @@ fn stored_forms(text: &str, active: &ActivePolicies, redaction: &Redaction) -> V
 }
 
 /// The values of a `label`. Those that were hidden are whole again if the policy or a customer has them.
-fn shown(label: &Label, policy: u32, active: &ActivePolicies) -> Values {
+fn shown(label: &RedactedValues, policy: u32, active: &ActivePolicies) -> Values {
     let rules = active.policy(policy).into_iter().flat_map(|active| &active.policy.matches);
     let written = Vec::from_iter(rules.filter_map(|rule| match &rule.value {
         ValueMatch::Exact(value) => Some(value.to_string()),

@@ -17,7 +17,7 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{CustomerId, Customers};
 use quorate_quota::limit::{Amount, Period};
 use quorate_quota::policy::{Mode, Policy, RegionName};
-use quorate_quota::usage::Label;
+use quorate_quota::usage::UsageLabel;
 use quorate_store::Take;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{LazyLock, Mutex, MutexGuard};
@@ -165,7 +165,7 @@ impl CustomerChecker {
     /// Checks U1 to U3 for a call that a store has run. `rates` are the buckets of the token bucket's policy.
     pub fn taken(&self, now: Micros, take: &Take, spent: &[Spent], rates: &[BucketId]) {
         let mut inner = self.inner();
-        for label in take.usage.iter().filter_map(|usage| Label::decode(&usage.label)) {
+        for label in take.usage.iter().filter_map(|usage| UsageLabel::decode(&usage.label)) {
             let largest = inner.watched(QUOTA, label.bucket).in_use(now);
             inner.windows.entry(label.bucket).or_insert(WindowUse {
                 start: label.period.window.start,

@@ -21,7 +21,7 @@ const COUNT_BYTES: usize = 80;
 /// No report about lost data can follow its copy.
 const FINAL: ReportId = (u64::MAX, u64::MAX);
 
-/// A total with its encoded [`Label`](quorate_quota::usage::Label).
+/// A total with its encoded [`Label`](quorate_quota::usage::UsageLabel).
 type LabelledTotal = (i64, Arc<[u8]>);
 
 /// Unreported counts of one dataset. Clones are cheap.

@@ -11,7 +11,7 @@ use quorate_pool::COUNTS_EXACTLY;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::estimates::EstimateLabel;
-use quorate_quota::usage::{Label, Values};
+use quorate_quota::usage::{UsageLabel, Values};
 use quorate_raft::Log;
 use quorate_store::resend::{Answers, LastAnswer};
 use quorate_store::{Listing, RegionStore, Session, StoredCount};
@@ -151,7 +151,7 @@ fn recover(
     let (since, pool) = (all.iter().map(|answers| answers.since).fold(of.since, Ord::max), region.pool());
     let label_of = |bucket| {
         let period = pool.usage().row(bucket)?.period.clone();
-        Some(Label { period, bucket, values: Values::default() }.encode().into())
+        Some(UsageLabel { period, bucket, values: Values::default() }.encode().into())
     };
     (of.knew_replicas && since <= of.reported_until).then(|| merge(of, all, label_of))
 }

@@ -10,7 +10,7 @@ use quorate_clock as clock;
 use quorate_pool::{Op, Recounted, UsageReport};
 use quorate_quota::amount::Micros;
 use quorate_quota::estimates::EstimateLabel;
-use quorate_quota::usage::{AdvanceLabel, Label};
+use quorate_quota::usage::{AdvanceLabel, UsageLabel};
 use quorate_raft::Log;
 use quorate_store::{CountPage, KeyCursor, RegionStore, StoredCount};
 
@@ -100,7 +100,7 @@ async fn search(
         let pool = region.pool();
         *lacks_counts |= dropped_until > pool.usage().final_until();
         lacking.extend(counts.into_iter().filter(|count| {
-            Label::decode(&count.label).is_some_and(|label| {
+            UsageLabel::decode(&count.label).is_some_and(|label| {
                 pool.usage().lacks(source, label.bucket, label.period.window, count.total)
             }) || AdvanceLabel::decode(&count.label)
                 .is_some_and(|of| pool.lacks_advance(source, &of, count.total))

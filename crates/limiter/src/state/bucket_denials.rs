@@ -39,19 +39,19 @@ pub struct CauseCount {
     pub requests: u64,
     /// The bucket's id in its latest window.
     pub bucket: BucketId,
-    pub label: Label,
+    pub label: RedactedValues,
 }
 
 /// A bucket's values after redaction, which may still be secrets. It is stored and sent, so it must not
 /// change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Label {
+pub struct RedactedValues {
     pub values: Values,
     /// Of the whole values, once those are hidden.
     hashes: Vec<CustomerId>,
 }
 
-impl Label {
+impl RedactedValues {
     #[must_use]
     pub fn of(values: Values) -> Self {
         Self { values, hashes: Vec::new() }
@@ -137,7 +137,7 @@ impl BucketDenials {
         }
         let of_policy = shard.bytes_by_policy.entry(cause.policy).or_default();
         if cause.name.is_some() && shard.bytes < SHARD_BYTES_MAX && *of_policy < POLICY_BYTES_MAX {
-            let count = CauseCount { requests, bucket, label: Label::of(values()) };
+            let count = CauseCount { requests, bucket, label: RedactedValues::of(values()) };
             (shard.bytes, *of_policy) = (shard.bytes + count.size(), *of_policy + count.size());
             shard.counts.insert(cause, count);
         } else {

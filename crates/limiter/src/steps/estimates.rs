@@ -11,7 +11,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::estimates::{Charged, EstimateLabel, EstimatedCost, OpenEstimate};
-use quorate_quota::usage::{Label, PaidFor, Payer, REPORT_WITHIN};
+use quorate_quota::usage::{PaidFor, Payer, REPORT_WITHIN, UsageLabel};
 use quorate_quota::verdict::{LimitVerdict, Reason};
 use quorate_store::{ReceiptHome, ReceiptId, UsageCharge, UsageRefund};
 use std::sync::Arc;
@@ -82,7 +82,7 @@ fn charged(line: &Line<'_>) -> Option<Charged> {
     let payer = Payer { policy: Arc::clone(&line.policy.policy.name), bucket: line.bucket() };
     let size = if line.is_meter() { 0 } else { line.scale().count(line.size()) };
     let lacks_row = line.counter.as_ref().filter(|_| tokens == 0 && line.whole_cost() == Tokens::ZERO);
-    let values = lacks_row.and_then(|counter| Label::decode(&counter.label)).map(|label| label.values);
+    let values = lacks_row.and_then(|counter| UsageLabel::decode(&counter.label)).map(|label| label.values);
     let to = PaidFor { payer, window, size };
     Some(Charged { to, name: line.name, tokens, values: values.unwrap_or_default() })
 }

@@ -9,7 +9,7 @@ use crate::state::deferred_cost::LimitRefill;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
-use quorate_quota::usage::{Label, PaidFor, UsagePeriod};
+use quorate_quota::usage::{PaidFor, UsageLabel, UsagePeriod};
 
 /// The window of a `charge`'s limit at the cluster time `at`, and its bucket.
 pub fn window_at(active: &ActivePolicies, charge: &LineCharge<'_>, at: Micros) -> Option<(Window, BucketId)> {
@@ -21,8 +21,12 @@ pub fn window_at(active: &ActivePolicies, charge: &LineCharge<'_>, at: Micros) -
 pub fn move_to(charge: &mut LineCharge<'_>, (window, bucket): (Window, BucketId), now: Micros) {
     charge.kind = ChargeKind::Unlimited;
     charge.counter = charge.counter.take().map(|running| {
-        let moved = |label: Label| Label { period: UsagePeriod { window, ..label.period }, bucket, ..label };
-        let label = Label::decode(&running.label).map(|label| moved(label).encode()).unwrap_or_default();
+        let moved = |label: UsageLabel| UsageLabel {
+            period: UsagePeriod { window, ..label.period },
+            bucket,
+            ..label
+        };
+        let label = UsageLabel::decode(&running.label).map(|label| moved(label).encode()).unwrap_or_default();
         Box::new(Counter { label: label.into(), ..*Counter::new(bucket, window, now) })
     });
 }

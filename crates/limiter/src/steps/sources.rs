@@ -15,7 +15,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
 use quorate_quota::matching::MatchedCharge;
-use quorate_quota::usage::{AdvanceLabel, Label, PaidFor, Payer, REPORT_WITHIN, joint_id};
+use quorate_quota::usage::{AdvanceLabel, PaidFor, Payer, REPORT_WITHIN, UsageLabel, joint_id};
 use quorate_quota::verdict::{LimitVerdict, Payment};
 use quorate_store::{ReceiptKept, ReceiptStep, StoreError, UsageCharge, UsageRefund};
 use smallvec::SmallVec;
@@ -139,7 +139,7 @@ pub fn advance<'c, 'p: 'c>(
     let (charges, mut quotas): (SmallVec<[_; 4]>, Vec<_>) = with_size.collect::<Option<_>>()?;
     quotas.sort_unstable_by_key(|quota: &PaidFor| quota.payer.bucket);
     let mut labels =
-        charges.iter().chain([&credit]).filter_map(|of| Label::decode(&of.counter.as_ref()?.label));
+        charges.iter().chain([&credit]).filter_map(|of| UsageLabel::decode(&of.counter.as_ref()?.label));
     let values = labels.next().map(|label| label.values).unwrap_or_default();
     let label = AdvanceLabel { quotas, credit: payer(credit, credit.bucket()), values };
     let sizes = label.quotas.iter().flat_map(|quota| quota.size.to_le_bytes());

@@ -11,7 +11,7 @@ use quorate_quota::amount::{Micros, Scale, Tokens};
 use quorate_quota::bucket::{BucketId, WindowStart};
 use quorate_quota::customers::CustomerId;
 use quorate_quota::matching::{MatchedCharge, Request, bucket_id};
-use quorate_quota::usage::{Label, UsagePeriod, Values};
+use quorate_quota::usage::{UsageLabel, UsagePeriod, Values};
 use quorate_store::{ReceiptAction, ReceiptStep, Store, UsageCharge, UsageRefund};
 use std::sync::Arc;
 
@@ -54,20 +54,22 @@ fn label_of(charge: &LineCharge<'_>, values: Values) -> Option<Bytes> {
     let (policy, counter) = (&charge.policy.policy, charge.counter.as_deref()?);
     let period =
         UsagePeriod { policy: Arc::clone(&policy.name), window: counter.window, keep: policy.keeps_usage? };
-    Some(Label { period, bucket: counter.bucket, values }.encode().into())
+    Some(UsageLabel { period, bucket: counter.bucket, values }.encode().into())
 }
 
 /// A meter's charge on the row that takes its place if there is no room for another. That row has [`OTHER`]
 /// for each value, apart from the name of a customer who `is_registered`.
 pub fn as_other<'a>(meter: &LineCharge<'a>, is_registered: bool) -> Option<LineCharge<'a>> {
     let (policy, counter) = (&meter.policy.policy, meter.counter.as_deref()?);
-    let (label, kept) = (Label::decode(&counter.label)?, policy.customer_key().filter(|_| is_registered));
+    let (label, kept) =
+        (UsageLabel::decode(&counter.label)?, policy.customer_key().filter(|_| is_registered));
     let entries =
         || label.values.entries().map(|(key, value)| (key, if Some(key) == kept { value } else { OTHER }));
     let customer = if is_registered { CustomerId::in_bucket(meter.name) } else { CustomerId::of(OTHER) };
     let name = customer.mark(bucket_id(&policy.bucket_name(), entries()));
     let bucket = policy.window_bucket(name, counter.window.start)?;
-    let label = Label { period: label.period.clone(), bucket, values: Values::of(entries()) }.encode().into();
+    let label =
+        UsageLabel { period: label.period.clone(), bucket, values: Values::of(entries()) }.encode().into();
     Some(LineCharge {
         matched: MatchedCharge { bucket, ..meter.matched },
         name,

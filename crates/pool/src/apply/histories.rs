@@ -10,7 +10,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
 use quorate_quota::policy::Mode;
-use quorate_quota::usage::Label;
+use quorate_quota::usage::UsageLabel;
 
 impl Pool {
     /// Call this before the audit trail gets the same `changes`. The first call takes over its events.
@@ -75,7 +75,7 @@ impl Pool {
     }
 
     /// Gives a bucket that has just been corrected a row, so that a search for low balances finds it.
-    pub(super) fn add_usage_row(&mut self, label: &Label, applied: &Applied) -> Option<()> {
+    pub(super) fn add_usage_row(&mut self, label: &UsageLabel, applied: &Applied) -> Option<()> {
         let is_corrected = matches!(applied.policies, Some(PolicyOutcome::Reset(_)));
         (is_corrected && self.usage.row(label.bucket).is_none()).then_some(())?;
         let ((_, policy), customer_map) = (self.policy_named(&label.period.policy)?, self.customers());

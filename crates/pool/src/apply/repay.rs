@@ -21,7 +21,7 @@ use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::customers::CustomerId;
-use quorate_quota::usage::{AdvanceLabel, Label, PaidFor, Payer, UsagePeriod, Values};
+use quorate_quota::usage::{AdvanceLabel, PaidFor, Payer, UsageLabel, UsagePeriod, Values};
 use std::collections::BTreeSet;
 
 /// The most windows that one entry closes.
@@ -213,7 +213,11 @@ impl Pool {
         let owner = Owner { tenant: customer_map.tenant(policy, bucket), is_meter: policy.meter.is_some() };
         let is_running = self.cluster.now() < Some(window.end);
         let limit = if is_running || owner.is_meter { quota_of(customer_map, policy, bucket) } else { size };
-        self.usage.add_from_pool(Label { period, bucket, values: values.clone() }, (owner, limit), tokens);
+        self.usage.add_from_pool(
+            UsageLabel { period, bucket, values: values.clone() },
+            (owner, limit),
+            tokens,
+        );
         Some(())
     }
 

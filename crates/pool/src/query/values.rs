@@ -3,7 +3,7 @@
 use crate::Pool;
 use quorate_quota::customers::CustomerId;
 use quorate_quota::matching::bucket_id;
-use quorate_quota::usage::{Label, Values};
+use quorate_quota::usage::{UsageLabel, Values};
 
 impl Pool {
     /// The values for a new row whose count has none. A receipt lacks them, and after a loss of data its
@@ -12,7 +12,7 @@ impl Pool {
     /// `None` unless they are only a registered customer's name, or another row of the customer has them
     /// unredacted.
     #[must_use]
-    pub fn missing_values(&self, Label { period, bucket, values }: &Label) -> Option<Values> {
+    pub fn missing_values(&self, UsageLabel { period, bucket, values }: &UsageLabel) -> Option<Values> {
         (values.entries().next().is_none() && self.usage.row(*bucket).is_none()).then_some(())?;
         let ((_, policy), customer) = (self.policy_named(&period.policy)?, CustomerId::in_bucket(*bucket));
         let key = policy.customer_key()?;

@@ -2,7 +2,7 @@
 
 use crate::node::overview::demand::tenant_of;
 use quorate_limiter::active::ActivePolicies;
-use quorate_limiter::bucket_denials::Label;
+use quorate_limiter::bucket_denials::RedactedValues;
 use quorate_limiter::meter::{BucketReading, MeterReading};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -31,7 +31,7 @@ pub struct PeakKey {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peak {
     pub bucket: BucketId,
-    pub label: Label,
+    pub label: RedactedValues,
     pub per: Period,
     /// Of a period below an hour, the busiest. Of a longer one, what this hour has added.
     pub asked: Tokens,
@@ -71,7 +71,7 @@ pub fn allowance(policy: &Policy, customer_map: &Customers, bucket: BucketId) ->
 }
 
 /// Divides a meter's `text`, such as `customer=acme, model=large`, at the policy's keys.
-fn label_of(mut text: &str, policy: &Policy) -> Label {
+fn label_of(mut text: &str, policy: &Policy) -> RedactedValues {
     let mut keys = policy.matches.iter().map(|rule| &*rule.key).peekable();
     let entries = std::iter::from_fn(|| {
         let key = keys.next()?;
@@ -81,7 +81,7 @@ fn label_of(mut text: &str, policy: &Policy) -> Label {
         text = after.trim_start_matches(", ");
         Some((key, value))
     });
-    Label::of(Values::of(entries))
+    RedactedValues::of(Values::of(entries))
 }
 
 fn is_short(per: Period) -> bool {

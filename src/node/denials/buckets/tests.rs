@@ -1,6 +1,6 @@
 use super::*;
 use quorate_limiter::active::{ActivePolicies, ActivePolicy};
-use quorate_limiter::bucket_denials::Label;
+use quorate_limiter::bucket_denials::RedactedValues;
 use quorate_limiter::meter::{BucketReading, MeterReading};
 use quorate_pool::Erasure;
 use quorate_quota::amount::{Micros, Tokens};
@@ -25,7 +25,7 @@ fn denial(policy: u32, name: &str, requests: u64) -> (BucketDenialCause, CauseCo
         CauseCount {
             requests,
             bucket: bucket(name),
-            label: Label::of(Values::of([("user", name)].into_iter())),
+            label: RedactedValues::of(Values::of([("user", name)].into_iter())),
         },
     )
 }

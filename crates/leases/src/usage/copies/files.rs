@@ -4,7 +4,7 @@
 //! So a crash leaves the copies as they were after some change, with the report that they followed then.
 
 use super::{CopyChange, DatasetCopy, LabelledTotal, ReportId, bytes_of};
-use quorate_quota::usage::Label;
+use quorate_quota::usage::UsageLabel;
 use quorate_store::{Content, DataFile, Written};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -202,7 +202,7 @@ impl From<StoredCopy> for DatasetCopy {
     fn from(StoredCopy { data, follows, counts }: StoredCopy) -> Self {
         let mut copy = Self { data, follows, ..Self::default() };
         for count in counts {
-            if let Some(label) = Label::decode(&count.1) {
+            if let Some(label) = UsageLabel::decode(&count.1) {
                 copy.set(label.bucket, Some(count));
             }
         }

@@ -1,7 +1,7 @@
 use super::*;
 use quorate_quota::amount::Micros;
 use quorate_quota::calendar::Window;
-use quorate_quota::usage::{Label, UsagePeriod, Values};
+use quorate_quota::usage::{UsageLabel, UsagePeriod, Values};
 use quorate_store::{Content, DataFile};
 use quorate_testing::{HANG, eventually, hold};
 use std::collections::BTreeMap;
@@ -14,7 +14,11 @@ fn count(number: u32, total: i64) -> StoredCount {
     let bucket = BucketId(u128::from(number).to_be_bytes());
     let window = Window { start: Micros::ZERO, end: Micros::seconds(3_600) };
     let period = UsagePeriod { policy: "p".into(), window, keep: Micros::ZERO };
-    StoredCount { bucket, total, label: Label { period, bucket, values: Values::default() }.encode().into() }
+    StoredCount {
+        bucket,
+        total,
+        label: UsageLabel { period, bucket, values: Values::default() }.encode().into(),
+    }
 }
 
 fn totals(counts: &[StoredCount]) -> impl Iterator<Item = (BucketId, i64)> {
