@@ -15,7 +15,7 @@ mod recovery;
 
 pub use again::{PrepareAgain, takes_again};
 pub use answers::{Answers, LastAnswer};
-pub use journal::{CallJournal, Listed, MembershipChange};
+pub use journal::{CallJournal, MembershipChange, WaitingReplicas};
 pub use memory::{CallLog, Effect, Remembered, Resendable, SequenceNumber};
 pub use recovery::{
     AfterDeposit, Deposit, Enrolment, LossReason, MembershipStatus, Opened, Recovery, RecoveryStep, Rejoin,

@@ -7,8 +7,8 @@ use super::change::{DaemonId, Placed};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_store::resend::{
-    CallJournal, CallLog, Deposit, Listed, MembershipChange, MembershipStatus, Opened, STRUCK_OFF_AFTER,
-    SequenceNumber,
+    CallJournal, CallLog, Deposit, MembershipChange, MembershipStatus, Opened, STRUCK_OFF_AFTER,
+    SequenceNumber, WaitingReplicas,
 };
 use std::collections::BTreeMap;
 
@@ -98,8 +98,8 @@ impl StoreMembership {
     }
 
     /// The replicas that need the member.
-    pub fn listed(&self, now: Micros) -> Listed {
-        let mut listed = Listed::default();
+    pub fn listed(&self, now: Micros) -> WaitingReplicas {
+        let mut listed = WaitingReplicas::default();
         for (&replica, entry) in &self.replicas {
             match entry {
                 Entry::Applies => listed.applying.push(replica),

@@ -18,7 +18,7 @@ use super::state::{LiveConnection, RedisState, ShardSession, ShardState};
 use super::wire::{EnrolStep, HeartbeatAnswer, Meta, SessionKeys, decode_enrolment, decode_meta};
 use super::writers::Writers;
 use crate::Session;
-use crate::resend::{Enrolment, Listed, MembershipStatus, Rejoin, RejoinStep, SEQUENCE_TTL};
+use crate::resend::{Enrolment, MembershipStatus, Rejoin, RejoinStep, SEQUENCE_TTL, WaitingReplicas};
 use fred::clients::Client;
 use futures::future::try_join_all;
 use quorate_clock as clock;
@@ -153,7 +153,7 @@ pub(super) async fn sign(live: &LiveConnection) -> Result<HeartbeatAnswer, CallE
     match decode_enrolment(run(&live.client, &SCRIPTS.enrol, call).await?)? {
         Enrolment { time, full, term, standing: MembershipStatus::Admitted } if term == writers.term() => {
             writers.note_signature();
-            Ok(HeartbeatAnswer { time, full, written_at: time, listed: Listed::default() })
+            Ok(HeartbeatAnswer { time, full, written_at: time, listed: WaitingReplicas::default() })
         }
         _ => Err(CallError::Held),
     }

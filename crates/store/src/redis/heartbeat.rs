@@ -10,7 +10,7 @@ use super::timeouts::{ABANDON_AFTER, BACKGROUND_TIMEOUT, META_TTL};
 use super::wire::{DatasetMark, HeartbeatAnswer, decode_heartbeat};
 use super::writers::{write, write_with_effect};
 use super::{follow, handover, migration};
-use crate::resend::{Effect, Listed, STRUCK_OFF_AFTER};
+use crate::resend::{Effect, STRUCK_OFF_AFTER, WaitingReplicas};
 use fred::types::Value;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
@@ -199,7 +199,7 @@ impl<'a> Heartbeats<'a> {
 
     /// Admits the replicas that apply, and strikes off those that are silent or have stopped. `now` is the
     /// store's time.
-    async fn update_membership(&self, mut listed: Listed, now: Micros) -> Result<(), CallError> {
+    async fn update_membership(&self, mut listed: WaitingReplicas, now: Micros) -> Result<(), CallError> {
         let Some(writers) = &self.live.attached.writers else { return Ok(()) };
         if listed.has_plea {
             return Err(CallError::LacksCalls);

@@ -32,7 +32,7 @@ pub struct CallJournal<C> {
 
 /// The replicas that need their member, as a heartbeat finds them in the membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Listed {
+pub struct WaitingReplicas {
     pub applying: Vec<u64>,
     pub silent: Vec<u64>,
     /// They have stopped, and left their calls for the member.
@@ -151,7 +151,7 @@ impl<C: Resendable> CallJournal<C> {
 
     /// What the member must change in the membership, at this store time. It has [inherited](Self::inherit)
     /// the calls of those that are leaving, as far as the store still had them.
-    pub fn update_membership(&mut self, listed: Listed, now: Micros) -> Option<MembershipChange> {
+    pub fn update_membership(&mut self, listed: WaitingReplicas, now: Micros) -> Option<MembershipChange> {
         self.stopped.retain(|_, (at, _)| now < *at + REMEMBERED_FOR);
         // A replica may write as soon as the call has run, even if its answer is lost.
         self.expect(listed.applying);

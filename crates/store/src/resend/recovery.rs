@@ -278,7 +278,7 @@ impl Rejoin {
 mod tests {
     use super::*;
     use crate::resend::memory::tests::call;
-    use crate::resend::{CallLog, Listed};
+    use crate::resend::{CallLog, WaitingReplicas};
 
     const REPLICA: u64 = 7;
 
@@ -333,7 +333,10 @@ mod tests {
         let opened = Opened { membership: vec![REPLICA], ..Opened::default() };
         recovery.opened(&mut journal, opened, false, Micros::ZERO).unwrap();
         resent(recovery.collected(&mut journal, deposit(REPLICA, AfterDeposit::Nothing), Micros::ZERO));
-        assert_eq!(journal.update_membership(Listed::default(), Micros::ZERO).unwrap().admit, [REPLICA]);
+        assert_eq!(
+            journal.update_membership(WaitingReplicas::default(), Micros::ZERO).unwrap().admit,
+            [REPLICA]
+        );
 
         recovery.opened(&mut journal, Opened::default(), false, Micros::ZERO).unwrap();
         let late = recovery.collected(&mut journal, Vec::new(), RECOVERY_MAX + Micros(1));

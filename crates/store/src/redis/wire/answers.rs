@@ -5,7 +5,7 @@ use crate::Prepared;
 use crate::redis::checkpoint::{CHECKPOINT_BYTES, ClockCheckpoint};
 use crate::redis::error::CallError;
 use crate::redis::placement::Placement;
-use crate::resend::Listed;
+use crate::resend::WaitingReplicas;
 use bytes::Bytes;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 
@@ -97,7 +97,7 @@ pub(in crate::redis) struct HeartbeatAnswer {
     pub full: bool,
     /// When the session's daemon had last written.
     pub written_at: Micros,
-    pub listed: Listed,
+    pub listed: WaitingReplicas,
 }
 
 pub(in crate::redis) fn decode_heartbeat(answer: Bytes) -> Result<HeartbeatAnswer, CallError> {

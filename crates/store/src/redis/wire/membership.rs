@@ -9,8 +9,8 @@ use crate::redis::scripts::ScriptCall;
 use crate::redis::server_info::ServerInfo;
 use crate::redis::timeouts::META_TTL;
 use crate::resend::{
-    CallJournal, Enrolment, Listed, MembershipChange, MembershipStatus, Opened, STRUCK_OFF_AFTER,
-    SequenceNumber,
+    CallJournal, Enrolment, MembershipChange, MembershipStatus, Opened, STRUCK_OFF_AFTER, SequenceNumber,
+    WaitingReplicas,
 };
 use bytes::{Buf as _, Bytes};
 use fred::types::Key;
@@ -76,8 +76,8 @@ impl ScriptCall {
 }
 
 impl AnswerReader {
-    pub(super) fn listed(&mut self) -> Result<Listed, CallError> {
-        let mut listed = Listed::default();
+    pub(super) fn listed(&mut self) -> Result<WaitingReplicas, CallError> {
+        let mut listed = WaitingReplicas::default();
         while !self.0.is_empty() {
             match (self.unsigned()?, self.number()?) {
                 (_, PLEADS) => listed.has_plea = true,
