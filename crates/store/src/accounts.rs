@@ -32,7 +32,7 @@ mod remote;
 mod request;
 mod table;
 
-pub use account::{Dataset, OpenRequest, Opened};
+pub use account::{Dataset, OpenRequest, OpenedAccount};
 pub use remote::RemoteAccounts;
 pub use request::{AccountedStore, take};
 pub use table::Accounts;

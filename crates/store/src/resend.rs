@@ -18,8 +18,8 @@ pub use answers::{Answers, LastAnswer};
 pub use journal::{CallJournal, MembershipChange, WaitingReplicas};
 pub use memory::{CallLog, Effect, Remembered, Resendable, SequenceNumber};
 pub use recovery::{
-    AfterDeposit, Deposit, Enrolment, LossReason, MembershipStatus, Opened, Recovery, RecoveryStep, Rejoin,
-    RejoinStep, STANDBY,
+    AfterDeposit, Deposit, Enrolment, LossReason, MembershipStatus, Recovery, RecoveryOpened, RecoveryStep,
+    Rejoin, RejoinStep, STANDBY,
 };
 
 use quorate_quota::amount::Micros;

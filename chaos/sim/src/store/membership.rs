@@ -7,7 +7,7 @@ use super::change::{DaemonId, Placed};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_store::resend::{
-    CallJournal, CallLog, Deposit, MembershipChange, MembershipStatus, Opened, STRUCK_OFF_AFTER,
+    CallJournal, CallLog, Deposit, MembershipChange, MembershipStatus, RecoveryOpened, STRUCK_OFF_AFTER,
     SequenceNumber, WaitingReplicas,
 };
 use std::collections::BTreeMap;
@@ -128,11 +128,11 @@ impl StoreMembership {
         journal: &CallJournal<Placed>,
         session: u64,
         time: Micros,
-    ) -> Opened {
+    ) -> RecoveryOpened {
         self.term = (self.term.max(journal.term()) + 1).max(time.0.unsigned_abs());
         (self.named, self.deposits) = (None, Some(Vec::new()));
         let may_have_written = |(_, entry): &(_, &Entry)| matches!(entry, Entry::Admitted(_) | Entry::Pleads);
-        Opened {
+        RecoveryOpened {
             time,
             term: self.term,
             session,

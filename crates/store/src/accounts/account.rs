@@ -132,7 +132,7 @@ impl OpenRequest {
 
 /// An account as replicas see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Opened {
+pub struct OpenedAccount {
     pub(super) dataset_id: u64,
     pub(super) opened: Tokens,
     pub(super) lost: Tokens,

@@ -7,7 +7,7 @@
 //! lost, at the size of the region's largest share in that window. For a customer's quota that size is
 //! unknown, so after a reduction only the former quota is certain to hold.
 
-use super::account::{Dataset, OpenRequest, Opened, advance, is_overdue, still_needed};
+use super::account::{Dataset, OpenRequest, OpenedAccount, advance, is_overdue, still_needed};
 use super::request::{AccountSource, AccountedStore, accounted, take_with};
 use super::table::Opening;
 use crate::maps::BucketMap;
@@ -35,7 +35,7 @@ const SUPPLEMENT_SEEN_WITHIN: Micros = Micros::seconds(1);
 struct Cached {
     dataset_id: u64,
     /// With the time until which it may be used.
-    opened: Option<(Opened, Micros)>,
+    opened: Option<(OpenedAccount, Micros)>,
     /// See [`OpenRequest::needed`].
     needed: Tokens,
     requested_at: Option<Micros>,
@@ -64,7 +64,7 @@ impl RemoteAccounts {
         read: impl Fn(BucketId) -> F + Sync,
     ) -> Result<Taken, StoreError>
     where
-        F: Future<Output = Result<Option<Opened>, StoreError>> + Send,
+        F: Future<Output = Result<Option<OpenedAccount>, StoreError>> + Send,
     {
         take_with(store, &RemoteAccountSource { accounts: self, member_is_away, read }, take).await
     }
@@ -109,12 +109,13 @@ impl RemoteAccounts {
         let share = charge.shape.cap;
         let advance = dataset.covers(charge.initial).then(|| advance(share, window));
         let cached = lock(&self.cached).get(&charge.bucket).and_then(|cached| cached.opened);
-        let applies = |(opened, until): &(Opened, Micros)| {
+        let applies = |(opened, until): &(OpenedAccount, Micros)| {
             opened.dataset_id == dataset.id
                 && (opened.is_overdue || !is_overdue(charge))
                 && clock::now() < *until
         };
-        let Some((Opened { opened, lost, supplement, is_overdue, .. }, _)) = cached.filter(applies) else {
+        let Some((OpenedAccount { opened, lost, supplement, is_overdue, .. }, _)) = cached.filter(applies)
+        else {
             return advance.map(|open| Capacity { open, most: share, is_overdue: false });
         };
         let open = (opened.min(share + supplement) - lost).max(advance.unwrap_or_default());
@@ -142,7 +143,7 @@ struct RemoteAccountSource<'a, R> {
 impl<R, F> AccountSource for RemoteAccountSource<'_, R>
 where
     R: Fn(BucketId) -> F + Sync,
-    F: Future<Output = Result<Option<Opened>, StoreError>> + Send,
+    F: Future<Output = Result<Option<OpenedAccount>, StoreError>> + Send,
 {
     async fn catch_up(&self, take: &Take, dataset: &Dataset, is_retry: bool) -> Result<(), StoreError> {
         let accounts = self.accounts;

@@ -13,7 +13,7 @@ use super::timeouts::BACKGROUND_TIMEOUT;
 use super::wire::{RecoveryCall, decode_deposits, decode_open, decode_term};
 use super::writers::{AnsweredCall, Writers};
 use crate::TAKEOVER_AFTER;
-use crate::resend::{Deposit, LossReason, Opened, Recovery, RecoveryStep, Remembered};
+use crate::resend::{Deposit, LossReason, Recovery, RecoveryOpened, RecoveryStep, Remembered};
 use bytes::Bytes;
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
@@ -107,7 +107,7 @@ impl<'a> RedisRecovery<'a> {
         Ok(())
     }
 
-    async fn open(&self) -> Result<Opened, CallError> {
+    async fn open(&self) -> Result<RecoveryOpened, CallError> {
         let sent = clock::now();
         let answer = self.step(RecoveryCall::Open).await?;
         let opened = decode_open(answer, self.writers.journal().stopped()).map_err(|error| match error {

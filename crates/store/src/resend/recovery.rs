@@ -44,7 +44,7 @@ pub enum RecoveryStep<C> {
 
 /// The store's answer to [`RecoveryStep::Open`].
 #[derive(Clone, Debug, Default)]
-pub struct Opened {
+pub struct RecoveryOpened {
     pub time: Micros,
     pub term: u64,
     /// The one among [`CallJournal::sessions`] that the server has.
@@ -104,7 +104,7 @@ impl<C: Resendable> Recovery<C> {
     pub fn opened(
         &mut self,
         journal: &mut CallJournal<C>,
-        opened: Opened,
+        opened: RecoveryOpened,
         awaits_standby: bool,
         now: Micros,
     ) -> Result<RecoveryStep<C>, LossReason> {
@@ -308,7 +308,7 @@ mod tests {
         call(&mut replica, 2, Some('x'));
         call(&mut replica, 5, Some('y'));
         journal.inherit(REPLICA, replica, Micros::seconds(6));
-        let opened = Opened { session: 1, membership: vec![REPLICA], ..Opened::default() };
+        let opened = RecoveryOpened { session: 1, membership: vec![REPLICA], ..RecoveryOpened::default() };
         let step = Recovery::default().opened(&mut journal, opened, false, Micros::ZERO);
         assert_eq!(resent(step), [(1, 'a'), (1, 'x'), (1, 'b'), (2, 'c'), (2, 'y')]);
     }
@@ -317,7 +317,7 @@ mod tests {
     fn a_standby_must_vouch_for_the_servers_session_and_for_the_members() {
         let (mut journal, mut recovery) = (restarted_member(), Recovery::default());
         for (session, numbers, repeats) in [(1, vec![], true), (2, vec![3], false)] {
-            let opened = Opened { session, numbers, ..Opened::default() };
+            let opened = RecoveryOpened { session, numbers, ..RecoveryOpened::default() };
             assert!(matches!(
                 recovery.opened(&mut journal, opened, true, Micros::ZERO),
                 Ok(RecoveryStep::Collect)
@@ -330,7 +330,7 @@ mod tests {
     #[test]
     fn a_replica_that_has_answered_is_awaited_on_a_server_that_has_struck_it_off() {
         let (mut journal, mut recovery) = (CallJournal::new(1_000), Recovery::default());
-        let opened = Opened { membership: vec![REPLICA], ..Opened::default() };
+        let opened = RecoveryOpened { membership: vec![REPLICA], ..RecoveryOpened::default() };
         recovery.opened(&mut journal, opened, false, Micros::ZERO).unwrap();
         resent(recovery.collected(&mut journal, deposit(REPLICA, AfterDeposit::Nothing), Micros::ZERO));
         assert_eq!(
@@ -338,7 +338,7 @@ mod tests {
             [REPLICA]
         );
 
-        recovery.opened(&mut journal, Opened::default(), false, Micros::ZERO).unwrap();
+        recovery.opened(&mut journal, RecoveryOpened::default(), false, Micros::ZERO).unwrap();
         let late = recovery.collected(&mut journal, Vec::new(), RECOVERY_MAX + Micros(1));
         assert_eq!(late.unwrap_err(), LossReason::SilentReplica);
     }

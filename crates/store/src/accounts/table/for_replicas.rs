@@ -1,7 +1,7 @@
 //! Opens accounts at a replica's request.
 
 use super::{Accounts, CLOCK_SLACK, Opening};
-use crate::accounts::account::{Account, Dataset, OpenRequest, Opened, is_overdue};
+use crate::accounts::account::{Account, Dataset, OpenRequest, OpenedAccount, is_overdue};
 use crate::{ChargeWindow, TakeCharge};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{AbsentBucket, DebtRule, ReserveShape, StoreWindow};
@@ -18,10 +18,10 @@ impl Accounts {
         request: &OpenRequest,
         (now, for_store): (Micros, StoreWindow),
         dataset: &Dataset,
-    ) -> Opened {
+    ) -> OpenedAccount {
         let &OpenRequest { bucket, window, split_since_start, share, needed, scale, past } = request;
         let lifetime = (window.end - now).or_zero() + CLOCK_SLACK;
-        let closed = Opened {
+        let closed = OpenedAccount {
             dataset_id: dataset.id,
             opened: share,
             lost: share,
@@ -54,15 +54,15 @@ impl Accounts {
             shard.accounts.entry(bucket).or_insert(self.probed_account(charge, window, dataset));
         }
         let Some(account) = shard.accounts.get_mut(&bucket) else {
-            let closed = Opened { is_overdue: is_overdue(charge), ..closed };
+            let closed = OpenedAccount { is_overdue: is_overdue(charge), ..closed };
             let is_open = opening == Opening::Untracked && dataset.covers(initial);
-            return if is_open { Opened { lost: Tokens::ZERO, lifetime, ..closed } } else { closed };
+            return if is_open { OpenedAccount { lost: Tokens::ZERO, lifetime, ..closed } } else { closed };
         };
         let wanted = (account.lost + needed + self.advance(charge, window)).min(share + account.supplement);
         if wanted > account.opened {
             self.set_opened(&bucket, account, wanted);
         }
         let Account { dataset_id, opened, lost, supplement, is_overdue, .. } = *account;
-        Opened { dataset_id, opened, lost, supplement, is_overdue, lifetime }
+        OpenedAccount { dataset_id, opened, lost, supplement, is_overdue, lifetime }
     }
 }

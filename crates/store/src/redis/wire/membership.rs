@@ -9,8 +9,8 @@ use crate::redis::scripts::ScriptCall;
 use crate::redis::server_info::ServerInfo;
 use crate::redis::timeouts::META_TTL;
 use crate::resend::{
-    CallJournal, Enrolment, MembershipChange, MembershipStatus, Opened, STRUCK_OFF_AFTER, SequenceNumber,
-    WaitingReplicas,
+    CallJournal, Enrolment, MembershipChange, MembershipStatus, RecoveryOpened, STRUCK_OFF_AFTER,
+    SequenceNumber, WaitingReplicas,
 };
 use bytes::{Buf as _, Bytes};
 use fred::types::Key;
@@ -223,7 +223,7 @@ fn open_recovery(answer: Bytes) -> Result<(Micros, u64, AnswerReader), CallError
 pub(in crate::redis) fn decode_open(
     answer: Bytes,
     stopped: impl Iterator<Item = u64>,
-) -> Result<Opened, CallError> {
+) -> Result<RecoveryOpened, CallError> {
     let (time, term, mut reader) = open_recovery(answer)?;
     let session = reader.unsigned()?;
     let membership = (0..reader.unsigned()?).map(|_| reader.unsigned()).collect::<Result<_, _>>()?;
@@ -231,7 +231,7 @@ pub(in crate::redis) fn decode_open(
     let mut next = || decode_numbers(each.next().ok_or_else(malformed)?);
     let numbers = next()?;
     let numbers_of_stopped = stopped.map(|id| Ok((id, next()?))).collect::<Result<_, CallError>>()?;
-    Ok(Opened { time, term, session, membership, numbers, numbers_of_stopped })
+    Ok(RecoveryOpened { time, term, session, membership, numbers, numbers_of_stopped })
 }
 
 pub(in crate::redis) fn decode_deposits(answer: Bytes) -> Result<Vec<Bytes>, CallError> {
