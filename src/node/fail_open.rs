@@ -3,7 +3,7 @@
 use super::member::MemberDaemon;
 use super::overview::now_ms;
 use quorate_clock as clock;
-use quorate_limiter::faults::{Opening, Openings};
+use quorate_limiter::faults::{FailOpen, FailOpens};
 use quorate_os::durable;
 use quorate_pool::{Op, ResetNote};
 use quorate_quota::amount::Micros;
@@ -25,7 +25,7 @@ const UNTOLD_MAX: usize = 256;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct StoredOrders {
     pub orders: Vec<FailOpenOrder>,
-    /// See [`Openings::revision`]. It follows the wall clock, so that it grows across lost data too.
+    /// See [`FailOpens::revision`]. It follows the wall clock, so that it grows across lost data too.
     revision: u64,
     /// What the audit trail lacks, oldest first.
     untold: Vec<ResetNote>,
@@ -40,19 +40,19 @@ impl StoredOrders {
     }
 
     /// On the wall clock.
-    fn openings(&self) -> Openings {
-        let opening = |order: &FailOpenOrder| Opening {
+    fn openings(&self) -> FailOpens {
+        let opening = |order: &FailOpenOrder| FailOpen {
             policy: order.policy.as_deref().map(Arc::from),
             until: Micros::from_duration(Duration::from_millis(order.until_ms)),
             by: order.by.as_str().into(),
             reason: order.reason.as_str().into(),
         };
-        Openings { revision: self.revision, list: self.orders.iter().map(opening).collect() }
+        FailOpens { revision: self.revision, list: self.orders.iter().map(opening).collect() }
     }
 
     /// The inverse of [`Self::openings`].
-    fn adopt(&mut self, openings: &Openings) {
-        let order = |opening: &Opening| FailOpenOrder {
+    fn adopt(&mut self, openings: &FailOpens) {
+        let order = |opening: &FailOpen| FailOpenOrder {
             policy: opening.policy.as_deref().map(str::to_owned),
             until_ms: u64::try_from(opening.until.0 / 1_000).unwrap_or(0),
             by: opening.by.to_string(),

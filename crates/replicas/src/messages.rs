@@ -11,7 +11,7 @@ use quorate_limiter::bucket_denials::{BucketDenialCause, CauseCount};
 use quorate_limiter::cluster_time::Agreed;
 use quorate_limiter::demand::DemandSample;
 use quorate_limiter::denial_log::{DenialHandover, HandoverDetails};
-use quorate_limiter::faults::{Losses, Openings};
+use quorate_limiter::faults::{FailOpens, Losses};
 use quorate_limiter::meter::{Decisions, MeterReading};
 use quorate_limiter::shares::{Overloads, ShareReport, Totals};
 use quorate_pool::{Details, Reach, Resize, SlotProspect, Turn, Unleased};
@@ -97,7 +97,7 @@ pub(super) struct Bulletin {
 pub(super) struct KnownFaults {
     pub is_cut_off: bool,
     pub losses: Losses,
-    pub openings: Openings,
+    pub openings: FailOpens,
 }
 
 /// Reads an appended field, which is missing from what an earlier release has left in Redis.

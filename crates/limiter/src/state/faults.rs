@@ -37,7 +37,7 @@ pub struct Losses {
 
 /// An operator's order to treat policies as if they had `on_partition: local`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Opening {
+pub struct FailOpen {
     /// `None` for all policies.
     pub policy: Option<Arc<str>>,
     /// On the daemon's clock.
@@ -48,14 +48,14 @@ pub struct Opening {
 
 /// All orders of a region. They pass through its store to the replicas, and to whoever is in charge next.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Openings {
+pub struct FailOpens {
     /// Grows whenever an operator begins or ends an order.
     pub revision: u64,
     /// Some may have run out.
-    pub list: Vec<Opening>,
+    pub list: Vec<FailOpen>,
 }
 
-impl Openings {
+impl FailOpens {
     fn shifted(mut self, by: Micros) -> Self {
         self.list.iter_mut().for_each(|opening| opening.until += by);
         self
@@ -76,7 +76,7 @@ pub struct Faults {
     losses: ArcSwap<Losses>,
     /// Set if the store's dataset began with a loss.
     origin: ArcSwapOption<DatasetOrigin>,
-    openings: Mutex<Openings>,
+    openings: Mutex<FailOpens>,
 }
 
 impl Faults {
@@ -243,22 +243,22 @@ impl Faults {
 
     /// Whether an operator has opened this policy.
     pub(crate) fn is_opened(&self, policy: &str) -> bool {
-        let covers = |opening: &Opening| opening.policy.as_deref().is_none_or(|named| named == policy);
+        let covers = |opening: &FailOpen| opening.policy.as_deref().is_none_or(|named| named == policy);
         lock(&self.openings).list.iter().any(|opening| covers(opening) && clock::now() < opening.until)
     }
 
     /// The openings, on a clock that is `ahead` of the daemon's.
-    pub fn openings(&self, ahead: Micros) -> Openings {
+    pub fn openings(&self, ahead: Micros) -> FailOpens {
         lock(&self.openings).clone().shifted(ahead)
     }
 
     /// The inverse of [`Self::openings`].
-    pub fn set_openings(&self, openings: Openings, ahead: Micros) {
+    pub fn set_openings(&self, openings: FailOpens, ahead: Micros) {
         *lock(&self.openings) = openings.shifted(Micros::ZERO - ahead);
     }
 
     /// Sets the openings, unless a later revision is known.
-    pub fn merge_openings(&self, openings: Openings, ahead: Micros) {
+    pub fn merge_openings(&self, openings: FailOpens, ahead: Micros) {
         let mut known = lock(&self.openings);
         if openings.revision >= known.revision {
             *known = openings.shifted(Micros::ZERO - ahead);

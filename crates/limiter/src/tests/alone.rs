@@ -3,7 +3,7 @@
 use crate::Decide as _;
 use crate::calls::Call;
 use crate::cluster_time::Anchor;
-use crate::faults::{Losses, Opening, Openings};
+use crate::faults::{FailOpen, FailOpens, Losses};
 use crate::testing::{Region, policy, wall};
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
@@ -94,11 +94,11 @@ async fn a_retry_is_told_the_same_remaining() {
 async fn the_regions_own_bucket_never_gets_the_whole_limit() {
     let region = cut_off(&both(None));
     let until = clock::now() + Micros::seconds(3_600);
-    let opening = Opening { policy: Some("rate".into()), until, by: "".into(), reason: "".into() };
-    region.core.faults().set_openings(Openings { revision: 1, list: vec![opening] }, Micros::ZERO);
+    let opening = FailOpen { policy: Some("rate".into()), until, by: "".into(), reason: "".into() };
+    region.core.faults().set_openings(FailOpens { revision: 1, list: vec![opening] }, Micros::ZERO);
     assert_eq!(reason(&region, "rate", 100).await, Reason::Ok);
     assert_eq!(reason(&region, "quota", 100).await, Reason::NoLease, "only one policy is open");
-    region.core.faults().set_openings(Openings::default(), Micros::ZERO);
+    region.core.faults().set_openings(FailOpens::default(), Micros::ZERO);
     assert_eq!(reason(&region, "rate", 31).await, Reason::NoLease);
     assert_eq!(reason(&region, "rate", 30).await, Reason::Ok, "its reserve and overdraft");
 }

@@ -9,7 +9,7 @@
 
 use super::account::{Dataset, OpenRequest, OpenedAccount, advance, is_overdue, still_needed};
 use super::request::{AccountSource, AccountedStore, accounted, take_with};
-use super::table::Opening;
+use super::table::OpenedCapacity;
 use crate::maps::BucketMap;
 use crate::{ChargeWindow, StoreError, Take, TakeCharge, Taken, TakenCharge};
 use quorate_clock as clock;
@@ -181,15 +181,17 @@ where
 
     fn open_for(&self, _: &TakeCharge, _: &ChargeWindow, _: &Dataset) {}
 
-    fn opening(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> Opening {
+    fn opening(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> OpenedCapacity {
         let capacity = self.accounts.capacity(charge, window, dataset);
-        capacity.map_or(Opening::Closed, |capacity| Opening::Open(capacity.open, capacity.is_overdue))
+        capacity.map_or(OpenedCapacity::Closed, |capacity| {
+            OpenedCapacity::Open(capacity.open, capacity.is_overdue)
+        })
     }
 
     fn record_answer(
         &self,
         (charge, window): (&TakeCharge, &ChargeWindow),
-        _: Opening,
+        _: OpenedCapacity,
         dataset: &Dataset,
         outcome: &TakenCharge,
     ) -> (Tokens, bool) {

@@ -4,7 +4,7 @@
 //! the account underestimates spending: after a daemon restart, or when only the store knows the amount.
 
 use super::account::{Dataset, still_needed};
-use super::table::{Accounts, Opening};
+use super::table::{Accounts, OpenedCapacity};
 use crate::{
     AccountedCharges, Charge, ChargeOutcome, ChargeWindow, StoreError, Take, TakeCharge, Taken, TakenCharge,
 };
@@ -39,11 +39,11 @@ pub(super) trait AccountSource: Sync {
         std::future::ready(Ok(()))
     }
     fn open_for(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset);
-    fn opening(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> Opening;
+    fn opening(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> OpenedCapacity;
     fn record_answer(
         &self,
         charge: (&TakeCharge, &ChargeWindow),
-        opening: Opening,
+        opening: OpenedCapacity,
         dataset: &Dataset,
         outcome: &TakenCharge,
     ) -> (Tokens, bool);
@@ -63,14 +63,14 @@ impl AccountSource for Accounts {
         self.open_for(charge, window, dataset);
     }
 
-    fn opening(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> Opening {
+    fn opening(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> OpenedCapacity {
         self.opening(charge, window, dataset)
     }
 
     fn record_answer(
         &self,
         charge: (&TakeCharge, &ChargeWindow),
-        opening: Opening,
+        opening: OpenedCapacity,
         dataset: &Dataset,
         outcome: &TakenCharge,
     ) -> (Tokens, bool) {
@@ -242,7 +242,7 @@ impl Attempt {
 struct OpenedTake<'a, B: AccountSource> {
     accounts: &'a B,
     take: &'a Take,
-    openings: Vec<Opening>,
+    openings: Vec<OpenedCapacity>,
 }
 
 impl<'a, B: AccountSource> OpenedTake<'a, B> {
@@ -268,9 +268,9 @@ impl<'a, B: AccountSource> OpenedTake<'a, B> {
         for ((_, window), opening) in self.charges().zip(&self.openings) {
             let Some(Charge::Bucket(charge)) = take.charges.get_mut(window.charge) else { continue };
             let (cap, is_overdue) = match opening {
-                Opening::Open(cap, is_overdue) => (*cap, *is_overdue),
-                Opening::Probe | Opening::Closed => (Tokens::ZERO, false),
-                Opening::Untracked => continue,
+                OpenedCapacity::Open(cap, is_overdue) => (*cap, *is_overdue),
+                OpenedCapacity::Probe | OpenedCapacity::Closed => (Tokens::ZERO, false),
+                OpenedCapacity::Untracked => continue,
             };
             // Debt begins where the share ends, not where its opened part does.
             let unopened = (charge.shape.cap - cap).or_zero();

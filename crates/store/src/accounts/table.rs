@@ -57,7 +57,7 @@ pub struct Accounts {
 
 /// The capacity that the store is given for a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Opening {
+pub(super) enum OpenedCapacity {
     /// The open amount of its account, and [`Account::is_overdue`].
     Open(Tokens, bool),
     /// Zero: the bucket has no account yet, and the store's answer starts one.
@@ -220,25 +220,34 @@ impl Accounts {
         self.journal.write(&JournalRecord::CompleteSince(time));
     }
 
-    pub(super) fn opening(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> Opening {
+    pub(super) fn opening(
+        &self,
+        charge: &TakeCharge,
+        window: &ChargeWindow,
+        dataset: &Dataset,
+    ) -> OpenedCapacity {
         let mut shard = self.shard(&charge.bucket);
         if let Some(account) = shard.accounts.get(&charge.bucket) {
             let cap = (account.opened.min(charge.shape.cap + account.supplement) - account.lost).or_zero();
-            return Opening::Open(cap, account.is_overdue);
+            return OpenedCapacity::Open(cap, account.is_overdue);
         }
         let (is_complete, is_covered) = (self.is_complete(window), dataset.covers(charge.initial));
         if !is_complete && !is_covered {
-            return Opening::Closed;
+            return OpenedCapacity::Closed;
         }
         if shard.has_space(Micros(self.now.load(Ordering::Relaxed))) {
-            return if is_covered { Opening::Probe } else { Opening::Open(Tokens::ZERO, false) };
+            return if is_covered {
+                OpenedCapacity::Probe
+            } else {
+                OpenedCapacity::Open(Tokens::ZERO, false)
+            };
         }
         drop(shard);
         if window.window.start.0 > self.complete_since.load(Ordering::Relaxed) {
             // Spending in this window goes unrecorded from here on.
             self.set_complete_since(window.window.start);
         }
-        Opening::Untracked
+        OpenedCapacity::Untracked
     }
 
     /// Updates the account from the store's answer. Returns the rest of the region's share, and whether a
@@ -246,7 +255,7 @@ impl Accounts {
     pub(super) fn record_answer(
         &self,
         (charge, window): (&TakeCharge, &ChargeWindow),
-        opening: Opening,
+        opening: OpenedCapacity,
         dataset: &Dataset,
         outcome: &TakenCharge,
     ) -> (Tokens, bool) {
@@ -254,13 +263,13 @@ impl Accounts {
         let spent = outcome.cap - outcome.level;
         let mut shard = self.shard(&charge.bucket);
         match opening {
-            Opening::Untracked => return (outcome.level, false),
-            Opening::Closed => return (Tokens::ZERO, false),
+            OpenedCapacity::Untracked => return (outcome.level, false),
+            OpenedCapacity::Closed => return (Tokens::ZERO, false),
             // What replicas have spent of their advance looks like a debt until it has an account.
-            Opening::Probe if cost.is_positive() || !outcome.fits => {
+            OpenedCapacity::Probe if cost.is_positive() || !outcome.fits => {
                 shard.accounts.entry(charge.bucket).or_insert(self.probed_account(charge, window, dataset));
             }
-            Opening::Probe | Opening::Open(..) => {}
+            OpenedCapacity::Probe | OpenedCapacity::Open(..) => {}
         }
         let Some(account) = shard.accounts.get_mut(&charge.bucket) else { return (share - spent, false) };
         if account.dataset_id != dataset.id {

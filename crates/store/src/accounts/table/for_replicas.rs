@@ -1,6 +1,6 @@
 //! Opens accounts at a replica's request.
 
-use super::{Accounts, CLOCK_SLACK, Opening};
+use super::{Accounts, CLOCK_SLACK, OpenedCapacity};
 use crate::accounts::account::{Account, Dataset, OpenRequest, OpenedAccount, is_overdue};
 use crate::{ChargeWindow, TakeCharge};
 use quorate_quota::amount::{Micros, Tokens};
@@ -50,12 +50,12 @@ impl Accounts {
         self.finish(charge);
         let opening = self.opening(charge, window, dataset);
         let mut shard = self.shard(&bucket);
-        if opening == Opening::Probe {
+        if opening == OpenedCapacity::Probe {
             shard.accounts.entry(bucket).or_insert(self.probed_account(charge, window, dataset));
         }
         let Some(account) = shard.accounts.get_mut(&bucket) else {
             let closed = OpenedAccount { is_overdue: is_overdue(charge), ..closed };
-            let is_open = opening == Opening::Untracked && dataset.covers(initial);
+            let is_open = opening == OpenedCapacity::Untracked && dataset.covers(initial);
             return if is_open { OpenedAccount { lost: Tokens::ZERO, lifetime, ..closed } } else { closed };
         };
         let wanted = (account.lost + needed + self.advance(charge, window)).min(share + account.supplement);

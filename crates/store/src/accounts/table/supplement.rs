@@ -3,7 +3,7 @@
 //! A refund restores only what the store's current data has spent. Tokens that were lost with earlier data,
 //! or that a capped share withholds, need a supplement.
 
-use super::{Accounts, Opening};
+use super::{Accounts, OpenedCapacity};
 use crate::accounts::account::{Account, Dataset, OpenRequest};
 use crate::accounts::journal::JournalRecord;
 use crate::{ChargeWindow, TakeCharge};
@@ -25,10 +25,12 @@ impl Accounts {
         self.open_for(charge, window, dataset);
         let (share, opening) = (charge.shape.cap, self.opening(charge, window, dataset));
         let lost = match opening {
-            Opening::Untracked => return,
-            Opening::Closed => share,
-            Opening::Open(..) | Opening::Probe if dataset.covers(charge.initial) => Tokens::ZERO,
-            Opening::Open(..) | Opening::Probe => self.lost_advance(charge, window),
+            OpenedCapacity::Untracked => return,
+            OpenedCapacity::Closed => share,
+            OpenedCapacity::Open(..) | OpenedCapacity::Probe if dataset.covers(charge.initial) => {
+                Tokens::ZERO
+            }
+            OpenedCapacity::Open(..) | OpenedCapacity::Probe => self.lost_advance(charge, window),
         };
         let is_unverified = !self.is_complete(window);
         let new = Account { opened: lost, lost, is_unverified, ..Account::new(charge, window, dataset) };
