@@ -15,7 +15,7 @@ use quorate_raft::{LocalPool, Raft};
 use quorate_replicas::{Host, KnownReplica, Roster, StandbyAction, StandbyHistory, TakeoverMonitor};
 use quorate_store::link::ReplicaLink as _;
 use quorate_store::redis::{OwnerObservation, OwnerWatch, RedisConfig, RedisStore};
-use quorate_store::{AnyStore, Owner};
+use quorate_store::{AnyStore, SessionOwner};
 use quorate_telemetry::Metrics;
 use quorate_wiring::{PoolAccess, Wiring};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -205,7 +205,7 @@ impl Standby {
     fn judge(
         &self,
         takeover_monitor: &mut TakeoverMonitor,
-        owner: Option<Owner>,
+        owner: Option<SessionOwner>,
         raft: &Raft,
     ) -> Result<StandbyAction, String> {
         let (region, status) = (self.region(), raft.status());

@@ -9,7 +9,7 @@ mod room;
 mod set_back;
 
 pub(super) use self::held::Estimated;
-pub(super) use self::room::{Owner, UsageRoom};
+pub(super) use self::room::{RowOwner, UsageRoom};
 use super::entry::{RegionId, UsageCount, UsageReport};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
@@ -373,7 +373,7 @@ impl Usage {
     pub(super) fn add_from_pool(
         &mut self,
         of: UsageLabel,
-        (owner, limit): (Owner, Option<u64>),
+        (owner, limit): (RowOwner, Option<u64>),
         (source, tokens): (UsageSource, i64),
     ) {
         let UsageLabel { period, bucket, values } = of;

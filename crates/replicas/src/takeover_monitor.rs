@@ -7,7 +7,7 @@ use super::history::{HistoryFile, ReplicaHistory};
 use quorate_pool::{MemberPhase, Pool};
 use quorate_quota::amount::Micros;
 use quorate_store::link::FAILOVER_GRACE;
-use quorate_store::{Owner, TAKEOVER_AFTER};
+use quorate_store::{SessionOwner, TAKEOVER_AFTER};
 
 /// After a longer gap between two looks, the store may have been down for the member too.
 const LOOK_GAP_MAX: Micros = Micros::seconds(2);
@@ -45,7 +45,13 @@ impl TakeoverMonitor {
     }
 
     /// Judges a successful look at the store. `owner` is `None` if its data is not valid.
-    pub fn judge(&mut self, owner: Option<Owner>, pool: &Pool, region: &str, now: Micros) -> StandbyAction {
+    pub fn judge(
+        &mut self,
+        owner: Option<SessionOwner>,
+        pool: &Pool,
+        region: &str,
+        now: Micros,
+    ) -> StandbyAction {
         if now > std::mem::replace(&mut self.looked_at, now) + LOOK_GAP_MAX {
             self.watched_since = now;
         }

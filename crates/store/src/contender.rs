@@ -41,7 +41,7 @@ impl Contender {
 
 /// The last session on a store whose data is still valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Owner {
+pub struct SessionOwner {
     /// See [`Session::dataset_id`](super::Session::dataset_id).
     pub dataset_id: u64,
     /// The age of its last heartbeat.

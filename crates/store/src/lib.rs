@@ -30,7 +30,7 @@ mod usage;
 
 pub use any::AnyStore;
 pub use consent::{Consent, Ticket};
-pub use contender::{Contender, Owner, TAKEOVER_AFTER};
+pub use contender::{Contender, SessionOwner, TAKEOVER_AFTER};
 pub use data_file::{Content, DataFile, Written};
 pub use interface::{RegionStore, Store, StoreError};
 pub use lease::{Install, KeptLease, Prepare, Prepared};

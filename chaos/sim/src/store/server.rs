@@ -17,7 +17,7 @@ use quorate_quota::lease_times::LEASE_MAX;
 use quorate_quota::policy::RegionName;
 use quorate_store::Take;
 use quorate_store::link::{FAILOVER_GRACE, Mailbox};
-use quorate_store::{Owner, Session, StoreError};
+use quorate_store::{Session, SessionOwner, StoreError};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -208,10 +208,10 @@ impl StoreServer {
     }
 
     /// What a standby sees.
-    pub fn owner(&self) -> Option<Owner> {
+    pub fn owner(&self) -> Option<SessionOwner> {
         let (now, state) = (self.now(), self.state());
         let unattended_for = state.data.gate.map(|gate| gate.until - now);
-        Some(Owner {
+        Some(SessionOwner {
             dataset_id: state.session?.dataset_id,
             silent_for: now - state.data.heartbeat,
             unattended_for,

@@ -10,7 +10,7 @@ use crate::entry::{
 use crate::gaps::{End, GapCause};
 use crate::histories::HistoryChange;
 use crate::resets::RESET_TEXT_MAX;
-use crate::usage::{NO_LIMIT, Owner, UsageRoom};
+use crate::usage::{NO_LIMIT, RowOwner, UsageRoom};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{
@@ -295,9 +295,9 @@ impl Pool {
         let report = self.with_restarts(report, &counted);
         let owner_of = |policy: &str, bucket: BucketId| match counted.get(policy) {
             Some(policy) => {
-                Owner { tenant: customer_map.tenant(policy, bucket), is_meter: policy.meter.is_some() }
+                RowOwner { tenant: customer_map.tenant(policy, bucket), is_meter: policy.meter.is_some() }
             }
-            None => Owner::STRANGER,
+            None => RowOwner::STRANGER,
         };
         let room = match self.cluster.feature_level() >= KEEPS_ROOM {
             true => UsageRoom::new(rows_max, &owner_of),

@@ -5,7 +5,7 @@ use crate::Pool;
 use crate::customers::CustomerEventKind;
 use crate::entry::{Applied, ChangeNote, PolicyOutcome, ResetNote, SAFE_DEFAULTS, SetBucket};
 use crate::histories::{Corrected, HistoryChange};
-use crate::usage::{Owner, REPAID};
+use crate::usage::{REPAID, RowOwner};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
@@ -79,7 +79,7 @@ impl Pool {
         let is_corrected = matches!(applied.policies, Some(PolicyOutcome::Reset(_)));
         (is_corrected && self.usage.row(label.bucket).is_none()).then_some(())?;
         let ((_, policy), customer_map) = (self.policy_named(&label.period.policy)?, self.customers());
-        let owner = Owner { tenant: customer_map.tenant(policy, label.bucket), is_meter: false };
+        let owner = RowOwner { tenant: customer_map.tenant(policy, label.bucket), is_meter: false };
         let limit = quota_of(customer_map, policy, label.bucket);
         self.usage.add_from_pool(label.clone(), (owner, limit), (REPAID, 0));
         Some(())

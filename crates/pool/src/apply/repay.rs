@@ -15,7 +15,7 @@ use crate::Pool;
 use crate::advances::{Repayment, WindowFill};
 use crate::books::WindowAccount;
 use crate::entry::{AdvanceReport, Applied, Op, RegionId};
-use crate::usage::{Owner, REPAID, UsageSource};
+use crate::usage::{REPAID, RowOwner, UsageSource};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -210,7 +210,8 @@ impl Pool {
         let ((_, policy), customer_map, bucket) =
             (self.policy_named(&payer.policy)?, self.customers(), payer.bucket);
         let period = UsagePeriod { policy: payer.policy.clone(), window, keep: policy.keeps_usage? };
-        let owner = Owner { tenant: customer_map.tenant(policy, bucket), is_meter: policy.meter.is_some() };
+        let owner =
+            RowOwner { tenant: customer_map.tenant(policy, bucket), is_meter: policy.meter.is_some() };
         let is_running = self.cluster.now() < Some(window.end);
         let limit = if is_running || owner.is_meter { quota_of(customer_map, policy, bucket) } else { size };
         self.usage.add_from_pool(

@@ -35,12 +35,12 @@ pub(super) type PeriodKey = (Micros, Micros, Arc<str>);
 
 /// Whose row it is.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Owner {
+pub(crate) struct RowOwner {
     pub(crate) tenant: Tenant,
     pub(crate) is_meter: bool,
 }
 
-impl Owner {
+impl RowOwner {
     pub(crate) const STRANGER: Self = Self { tenant: Tenant::Stranger, is_meter: false };
 
     fn shelf(self, suffix: &str) -> String {
@@ -49,7 +49,7 @@ impl Owner {
 }
 
 /// Takes a policy's name and one of its buckets.
-type OwnerOf<'a> = &'a dyn Fn(&str, BucketId) -> Owner;
+type OwnerOf<'a> = &'a dyn Fn(&str, BucketId) -> RowOwner;
 
 /// The rules for one report.
 pub(crate) struct UsageRoom<'a> {
@@ -80,8 +80,8 @@ impl<'a> UsageRoom<'a> {
         Self { rows_max, owner_of: Some(owner_of), has_only_customers, has_no_meter, has_no_final_meter }
     }
 
-    fn owner(&self, of: &UsagePeriod, bucket: BucketId) -> Owner {
-        self.owner_of.map_or(Owner::STRANGER, |owner_of| owner_of(&of.policy, bucket))
+    fn owner(&self, of: &UsagePeriod, bucket: BucketId) -> RowOwner {
+        self.owner_of.map_or(RowOwner::STRANGER, |owner_of| owner_of(&of.policy, bucket))
     }
 }
 
@@ -118,7 +118,7 @@ impl Usage {
         (number, true)
     }
 
-    fn place_new(&mut self, of: &UsagePeriod, owner: Owner, room: &mut UsageRoom<'_>) -> (u64, bool) {
+    fn place_new(&mut self, of: &UsagePeriod, owner: RowOwner, room: &mut UsageRoom<'_>) -> (u64, bool) {
         let most = room.rows_max;
         match owner.tenant {
             Tenant::Stranger => {
@@ -141,7 +141,7 @@ impl Usage {
 
     /// Drops the oldest period of a meter that may go for a new row of this `owner`. Returns whether there
     /// was one.
-    fn drop_meter(&mut self, owner: Owner, room: &mut UsageRoom<'_>) -> bool {
+    fn drop_meter(&mut self, owner: RowOwner, room: &mut UsageRoom<'_>) -> bool {
         let has_none = if owner.is_meter { &mut room.has_no_final_meter } else { &mut room.has_no_meter };
         let may_go = |((end, _, name), number): &(&PeriodKey, &u64)| {
             split(name).1.starts_with(METERS)
@@ -167,7 +167,7 @@ impl Usage {
     }
 
     /// Drops periods until the table has less than `most` rows. Returns whether it has.
-    fn make_room(&mut self, most: usize, owner: Owner, room: &mut UsageRoom<'_>) -> bool {
+    fn make_room(&mut self, most: usize, owner: RowOwner, room: &mut UsageRoom<'_>) -> bool {
         while self.size() >= most {
             if self.drop_meter(owner, room) {
                 continue;

@@ -8,7 +8,7 @@ use super::standby_promise;
 use super::state::RedisState;
 use super::timeouts::ABANDON_AFTER;
 use super::wire::{Meta, decode_meta};
-use crate::{Owner, TAKEOVER_AFTER};
+use crate::{SessionOwner, TAKEOVER_AFTER};
 use futures::future::try_join_all;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
@@ -24,7 +24,7 @@ pub struct OwnerWatch {
 #[derive(Clone, Debug)]
 pub struct OwnerObservation {
     /// `None` if a new session would not keep the data.
-    pub owner: Option<Owner>,
+    pub owner: Option<SessionOwner>,
     /// The servers that it saw. A takeover takes no others.
     pub(super) run_ids: Vec<String>,
     /// That of the first shard.
@@ -67,7 +67,7 @@ impl OwnerWatch {
         let session = metas.iter().flatten().next().map(|meta| meta.session);
         let is_in_recovery = metas.iter().flatten().any(Meta::is_in_recovery);
         let common = owners.into_iter().reduce(|a, b| {
-            a.zip(b).filter(|(a, b)| a.dataset_id == b.dataset_id).map(|(a, b)| Owner {
+            a.zip(b).filter(|(a, b)| a.dataset_id == b.dataset_id).map(|(a, b)| SessionOwner {
                 silent_for: a.silent_for.min(b.silent_for),
                 unattended_for: a.unattended_for.min(b.unattended_for),
                 ..a
@@ -81,7 +81,7 @@ impl OwnerWatch {
 async fn read_owner(
     (state, index): (&RedisState, usize),
     connection: &Connection,
-) -> Result<(Option<Meta>, Option<Owner>), CallError> {
+) -> Result<(Option<Meta>, Option<SessionOwner>), CallError> {
     let server = info(&connection.client).await?;
     if let Some(why) = server.unusable {
         return Err(CallError::NotPrimary(why));
@@ -92,7 +92,7 @@ async fn read_owner(
         Err(CallError::Fenced) => return Ok((None, None)),
         other => other?,
     };
-    let owner = Owner {
+    let owner = SessionOwner {
         dataset_id: meta.dataset_id,
         silent_for: meta.time - meta.written_at,
         unattended_for: meta.gate.map(|gate| gate.until - meta.time),
