@@ -44,14 +44,14 @@ const SERIES_MAX: usize = 100;
 #[derive(Debug, Default)]
 pub(super) struct Reconciler {
     next_at: Micros,
-    pass: Pass,
+    pass: BooksPass,
     /// The next step looks at the advances after this bucket.
     advances_after: Option<BucketId>,
     suspects: BTreeMap<BucketId, Suspect>,
 }
 
 #[derive(Debug, Default)]
-struct Pass {
+struct BooksPass {
     began: Option<Micros>,
     /// Set while it is under way.
     after: Option<BucketId>,

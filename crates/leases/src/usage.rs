@@ -18,7 +18,7 @@ pub use self::last_totals::ANSWERED_WITHIN;
 pub use self::of_replicas::ReplicaUsage;
 
 use self::copies::Copies;
-use self::ended::{EndedKeys, Pass};
+use self::ended::{EndedKeys, EndedWindowsPass};
 use self::erasure::Eraser;
 use self::pace::{COUNTS_MAX, Pace, REPORT_GAP};
 use self::recount::Recount;
@@ -146,7 +146,7 @@ enum Called {
         has_marked: bool,
     },
     Confirmed,
-    Dropped(Pass),
+    Dropped(EndedWindowsPass),
 }
 
 #[derive(Debug)]

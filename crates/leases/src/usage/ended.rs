@@ -22,13 +22,13 @@ pub(super) struct EndedKeys {
     /// The windows that end by these cluster times have lost their buckets, and their counts too.
     buckets_until: Micros,
     counts_until: Micros,
-    pass: Option<Pass>,
+    pass: Option<EndedWindowsPass>,
     next_at: Micros,
 }
 
 /// A walk over the table of usage, for the windows that end after `from` and by `until`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Pass {
+pub(super) struct EndedWindowsPass {
     from: Micros,
     until: Micros,
     drops_counts: bool,
@@ -49,7 +49,7 @@ impl EndedKeys {
         source: (RegionId, u64),
         is_short_of_room: bool,
         now: Micros,
-    ) -> Option<(Vec<StoredCount>, CountStatus, Pass)> {
+    ) -> Option<(Vec<StoredCount>, CountStatus, EndedWindowsPass)> {
         if now < self.next_at {
             return None;
         }
@@ -64,19 +64,25 @@ impl EndedKeys {
             after = (number == ROWS_PER_STEP).then_some(row.bucket);
         }
         let mark = CountStatus::Final { drops_until: pass.drops_counts.then_some(pass.until) };
-        Some((counts, mark, Pass { after, steps: pass.steps + 1, ..pass }))
+        Some((counts, mark, EndedWindowsPass { after, steps: pass.steps + 1, ..pass }))
     }
 
-    fn begin(&self, usage: &Usage, drops_counts: bool) -> Option<Pass> {
+    fn begin(&self, usage: &Usage, drops_counts: bool) -> Option<EndedWindowsPass> {
         let until = usage.final_until();
         let from = if drops_counts { self.counts_until } else { self.buckets_until };
         // The keys of earlier windows have expired.
         let from = from.max(until - REPORT_WITHIN);
-        usage.has_final_after(from).then_some(Pass { from, until, drops_counts, after: None, steps: 0 })
+        usage.has_final_after(from).then_some(EndedWindowsPass {
+            from,
+            until,
+            drops_counts,
+            after: None,
+            steps: 0,
+        })
     }
 
     /// Notes that the store has done a step.
-    pub(super) fn advance(&mut self, pass: Pass, now: Micros) {
+    pub(super) fn advance(&mut self, pass: EndedWindowsPass, now: Micros) {
         self.pass = pass.after.map(|_| pass);
         self.next_at = now + STEP_GAP;
         if self.pass.is_none() {
