@@ -12,7 +12,7 @@ use super::tasks::Tasks;
 use super::{follow, gauges, health, missing_regions, slow_leader, status, upgrading};
 use arc_swap::ArcSwap;
 use quorate_config::Config;
-use quorate_leases::Progress;
+use quorate_leases::LoopProgress;
 use quorate_limiter::Core;
 use quorate_pool::MemberPhase;
 use quorate_raft::{Raft, RaftStatus, add_command};
@@ -37,7 +37,7 @@ const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
 pub struct MemberDaemon {
     parts: Arc<NodeParts>,
     raft: Raft,
-    progress: watch::Receiver<Progress>,
+    progress: watch::Receiver<LoopProgress>,
     overview: Overview,
     denials: Denials,
     hot: HotBuckets,
@@ -141,7 +141,7 @@ impl MemberDaemon {
     }
 
     /// The lease loop's progress.
-    pub fn progress(&self) -> &watch::Receiver<Progress> {
+    pub fn progress(&self) -> &watch::Receiver<LoopProgress> {
         &self.progress
     }
 

@@ -76,5 +76,5 @@ mod sweep;
 mod usage;
 
 pub use books::{StoreBalance, read_buckets};
-pub use run::{LATE_LINE, LeaseLoop, Progress};
+pub use run::{LATE_LINE, LeaseLoop, LoopProgress};
 pub use usage::{ANSWERED_WITHIN, ReplicaUsage};

@@ -26,7 +26,7 @@ impl Offer {
         Self { presumes_standby, ..Self::default() }
     }
 
-    /// See [`Progress::has_standby`](super::Progress::has_standby).
+    /// See [`Progress::has_standby`](super::LoopProgress::has_standby).
     pub(super) fn has_standby(&self, region: &Region<impl Log, impl RegionStore>) -> Option<bool> {
         region.epoch().filter(|_| !region.is_standby())?;
         let pool = region.pool();

@@ -55,7 +55,7 @@ pub const LATE_LINE: &str =
 
 /// The lease loop's condition, for readiness and health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct LoopProgress {
     /// The policy version in use, or 0 until the cluster is founded and its policies are read.
     pub policies: u64,
     /// The region's epoch, once it has joined under the current store session.
@@ -107,7 +107,7 @@ pub struct LeaseLoop<L, S> {
     gap_reports: GapReports,
     reconciler: Reconciler,
     pauses: PauseExchange,
-    progress: watch::Sender<Progress>,
+    progress: watch::Sender<LoopProgress>,
     drain_within: Duration,
 }
 
@@ -208,7 +208,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
 
     /// Subscribes to the loop's progress.
     #[must_use]
-    pub fn progress(&self) -> watch::Receiver<Progress> {
+    pub fn progress(&self) -> watch::Receiver<LoopProgress> {
         self.progress.subscribe()
     }
 
@@ -525,7 +525,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         }
         let vouched = self.liveness.renewed_at().map_or(Micros::ZERO, |at| at + UNATTENDED_MAX);
         let is_slow = self.proposals.contact().is_slow(clock::now());
-        let next = Progress {
+        let next = LoopProgress {
             policies,
             epoch,
             is_filling: self.joining.may_become_full(&self.region),

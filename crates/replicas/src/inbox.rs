@@ -9,7 +9,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
-use quorate_leases::Progress;
+use quorate_leases::LoopProgress;
 use quorate_limiter::Core;
 use quorate_limiter::demand::{BucketDemand, Queue, RequestState, WaitGuard};
 use quorate_limiter::denial_log::Minute;
@@ -45,7 +45,7 @@ struct Inbox<'a, S> {
     core: &'a Core,
     roster: &'a Roster,
     accounts: Option<&'a Accounts>,
-    progress: &'a watch::Receiver<Progress>,
+    progress: &'a watch::Receiver<LoopProgress>,
     /// Queues those that wait for the join. `progress` would wake them in random order, and a simulation's
     /// seed would not repeat.
     join_queue: &'a Mutex<()>,
@@ -73,7 +73,7 @@ pub(super) async fn run<S: ReplicaLink>(
     core: &Core,
     roster: &Roster,
     accounts: Option<&Accounts>,
-    progress: &watch::Receiver<Progress>,
+    progress: &watch::Receiver<LoopProgress>,
 ) -> Infallible {
     let (waiting, watched, outcomes, unsent, writes) = Default::default();
     let join_queue = &Mutex::new(());

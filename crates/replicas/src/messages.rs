@@ -70,7 +70,7 @@ pub(super) struct Bulletin {
     pub faults: KnownFaults,
     #[serde(deserialize_with = "if_present")]
     pub unused_flag: bool,
-    /// See [`Progress::is_slow`](quorate_leases::Progress::is_slow).
+    /// See [`Progress::is_slow`](quorate_leases::LoopProgress::is_slow).
     #[serde(deserialize_with = "if_present")]
     pub is_slow: bool,
     /// Set if the edition lacks the customers. It then takes the place of `customers`.

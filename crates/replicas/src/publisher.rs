@@ -19,7 +19,7 @@ use super::messages::{
 use super::roster::Roster;
 use futures::future::join_all;
 use quorate_clock as clock;
-use quorate_leases::{Progress, ReplicaUsage};
+use quorate_leases::{LoopProgress, ReplicaUsage};
 use quorate_limiter::Core;
 use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::new_buckets::NewBucketConfig;
@@ -54,7 +54,7 @@ pub struct HostConfig {
     /// For all daemons of the region together.
     pub new_buckets: NewBucketConfig,
     /// The lease loop's progress.
-    pub progress: watch::Receiver<Progress>,
+    pub progress: watch::Receiver<LoopProgress>,
     /// See [`RegionStore::session`](quorate_store::RegionStore::session).
     pub sessions: watch::Receiver<SessionState>,
     pub usage: Arc<ReplicaUsage>,

@@ -2,7 +2,7 @@
 
 use super::{HostConfig, Publisher, RETIRE_AFTER};
 use crate::history::{HistoryFile as _, HistoryOnDisk, ReplicaHistory};
-use quorate_leases::Progress;
+use quorate_leases::LoopProgress;
 use quorate_limiter::Core;
 use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::new_buckets::NewBucketConfig;
@@ -111,7 +111,7 @@ async fn a_member_is_alone_again_only_after_a_long_silence_and_without_a_gate() 
     let config = HostConfig {
         admin_url: String::new(),
         new_buckets: NewBucketConfig { per_second: 10, stored_max: 10 },
-        progress: watch::channel(Progress { policies: 1, epoch: Some(1), ..Progress::default() }).1,
+        progress: watch::channel(LoopProgress { policies: 1, epoch: Some(1), ..LoopProgress::default() }).1,
         sessions: memory.session(),
         usage: Arc::default(),
     };

@@ -21,12 +21,12 @@ pub struct PolicyMetrics {
     pub(super) fallbacks: [Counter; ACTIONS.len()],
     /// `None` for policies without a pool, whose requests never wait.
     pub(super) waits: Option<[Histogram; WAIT_OUTCOMES.len()]>,
-    progress: Arc<Mutex<Progress>>,
+    progress: Arc<Mutex<OutcomeCursor>>,
 }
 
 /// What [`PolicyMetrics::take_outcomes`] remembers between its calls.
 #[derive(Debug, Default)]
-struct Progress {
+struct OutcomeCursor {
     /// The counters at the last call.
     taken: Outcomes,
     of_replicas: Outcomes,
@@ -158,7 +158,7 @@ impl PolicyMetrics {
         ]
     }
 
-    fn progress(&self) -> MutexGuard<'_, Progress> {
+    fn progress(&self) -> MutexGuard<'_, OutcomeCursor> {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
