@@ -17,7 +17,7 @@ use quorate_pool::MemberPhase;
 use quorate_raft::{self as raft, Log as _, Raft, RaftConfig};
 use quorate_store::installation::{
     CheckProgress, Condition, Folder, Installation, InstallationBasis, InstallationCheck,
-    InstallationConflict, LoggedData, MayReplace, Origin, Phase, Record, Refusal, Traces,
+    InstallationConflict, InstallationRefusal, LoggedData, MayReplace, Origin, Phase, Record, Traces,
 };
 use quorate_store::redis::RedisStore;
 use quorate_wiring::host_name;
@@ -303,7 +303,7 @@ impl InstallationGuard {
         has_customers_or_usage
     }
 
-    fn explain(&self, config: &Config, refusal: &Refusal) -> String {
+    fn explain(&self, config: &Config, refusal: &InstallationRefusal) -> String {
         match refusal.objection {
             InstallationConflict::OldCopy => refusal::of_old_copy(config, has_other_regions(&self.raft)),
             _ => refusal::of_folder(config, refusal, self.raft.instance(), self.start.origin),

@@ -9,7 +9,7 @@ use super::environment::{Environment, OsEnvironment};
 use super::error::RaftError;
 use super::network::client::{Client, PeerCallError, PeerLane};
 use super::network::peers::{Peer, Peers};
-use super::network::wire::{self, MembershipReply, MembershipRequest, Refusal, path};
+use super::network::wire::{self, MembershipReply, MembershipRequest, PeerRefusal, path};
 use super::timing::Timing;
 use futures::future::join_all;
 use quorate_os::tls::{TlsFiles, WatchedFiles};
@@ -133,7 +133,7 @@ pub(super) async fn fetch_membership(
 pub(super) async fn check_no_data_lost(client: &Client, dir: &Path) -> Result<(), RaftError> {
     let fetch_membership = async |peer: Arc<Peer>| (client.hello(&peer, 0).await, peer);
     for answer in join_all(client.peers.all().into_iter().map(fetch_membership)).await {
-        if let (Err(PeerCallError::Refused(Refusal::Instance)), peer) = answer {
+        if let (Err(PeerCallError::Refused(PeerRefusal::Instance)), peer) = answer {
             reset_data_dir(client, dir);
             return Err(RaftError::DataLost { path: dir.to_owned(), peer: peer.region.clone() });
         }

@@ -8,8 +8,8 @@ use super::network::certificate::PeerCertificate;
 use super::network::frames::{self, Frames};
 use super::network::peers::{Peers, announced_feature_level};
 use super::network::wire::{
-    self, APPLIED_BYTES_MAX, CALL_BYTES_MAX, HelloReply, PROPOSE_BYTES_MAX, Propose, ProposeReply, Refusal,
-    SnapshotHead, WireError, header, path,
+    self, APPLIED_BYTES_MAX, CALL_BYTES_MAX, HelloReply, PROPOSE_BYTES_MAX, PeerRefusal, Propose,
+    ProposeReply, SnapshotHead, WireError, header, path,
 };
 use super::node::RaftNode;
 use super::propose::propose_once;
@@ -118,7 +118,7 @@ fn rejection<B>(peers: &Peers, level: u32, request: &http::Request<B>) -> Option
         // Record nothing, or this caller's instance would lock the real region out. Header errors still
         // come first, because a removed region must learn of its removal.
         Err(why) => match peers.check_headers(headers, allow_non_member) {
-            Ok(_) => Err((Refusal::Certificate, Some(why))),
+            Ok(_) => Err((PeerRefusal::Certificate, Some(why))),
             Err(refusal) => Err((refusal, None)),
         },
     };
@@ -130,7 +130,7 @@ fn rejection<B>(peers: &Peers, level: u32, request: &http::Request<B>) -> Option
             }
             _ => return Ok(()),
         };
-        Err((Refusal::Protocol, Some(why.to_owned())))
+        Err((PeerRefusal::Protocol, Some(why.to_owned())))
     });
     if let Err((refusal, why)) = admitted {
         log_refusal(headers, refusal, why.as_deref());
@@ -151,9 +151,9 @@ fn header_text<'h>(headers: &'h HeaderMap, name: &str) -> &'h str {
     headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or("?")
 }
 
-fn log_refusal(headers: &HeaderMap, refusal: Refusal, why: Option<&str>) {
+fn log_refusal(headers: &HeaderMap, refusal: PeerRefusal, why: Option<&str>) {
     let header_text = |name| header_text(headers, name);
-    if refusal == Refusal::Removed {
+    if refusal == PeerRefusal::Removed {
         quorate_logging::warn!(
             region = header_text(header::REGION),
             "a region that was removed still runs: stop its daemon"
@@ -432,7 +432,7 @@ mod tests {
         let regions = [("b".into(), "https://b.example:8082".into())];
         let peers = Peers::new(me, KnownPeers::open(dir.path()).unwrap(), &regions);
         let refused = rejection(&peers, 1, &hello_from_b("c.example", 7)).unwrap();
-        assert_eq!(refused.headers()[header::REFUSED], Refusal::Certificate.name());
+        assert_eq!(refused.headers()[header::REFUSED], PeerRefusal::Certificate.name());
         assert_eq!(peers.instance("b"), None);
         assert!(rejection(&peers, 1, &hello_from_b("b.example", 8)).is_none());
         assert_eq!(peers.instance("b"), Some(8));

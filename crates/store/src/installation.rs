@@ -158,7 +158,7 @@ pub enum InstallationConflict {
 
 /// Data folders store this.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Refusal {
+pub struct InstallationRefusal {
     pub objection: InstallationConflict,
     /// Of an installation without a record, only an id is known: that of its dataset.
     pub owner: Installation,
@@ -194,7 +194,7 @@ pub enum CheckProgress {
     /// With the record that Redis had.
     Confirmed(InstallationBasis, Option<Record>),
     /// This is final.
-    Refused(Refusal),
+    Refused(InstallationRefusal),
 }
 
 impl Traces {
@@ -216,9 +216,9 @@ impl Traces {
         self.record.as_ref().map_or_else(unrecorded, |record| record.installation.clone())
     }
 
-    pub(super) fn refusal(&self, objection: InstallationConflict) -> Refusal {
+    pub(super) fn refusal(&self, objection: InstallationConflict) -> InstallationRefusal {
         let owner_replaces = self.record.as_ref().and_then(|record| record.replaces);
-        Refusal { objection, owner: self.owner(), owner_replaces }
+        InstallationRefusal { objection, owner: self.owner(), owner_replaces }
     }
 }
 
@@ -229,7 +229,7 @@ impl MayReplace {
     }
 }
 
-impl Refusal {
+impl InstallationRefusal {
     /// Whether the owner has taken the place of this `installation`, as its copy or its successor. Otherwise
     /// it may only have found Redis empty.
     #[must_use]
@@ -292,7 +292,7 @@ impl Folder {
     }
 
     /// The grounds that do not depend on what the last daemon had. It must have stopped.
-    pub(super) fn grounds(&self, traces: &Traces) -> Option<Result<InstallationBasis, Refusal>> {
+    pub(super) fn grounds(&self, traces: &Traces) -> Option<Result<InstallationBasis, InstallationRefusal>> {
         let is_outlived = self.has_outlived_record(traces);
         if let Some(own) = self.own_record(traces) {
             let is_old = self.last_written_at.is_none() && own.condition.commit > self.commit && !is_outlived;
@@ -328,7 +328,7 @@ impl Folder {
         &self,
         traces: &Traces,
         has_counts: bool,
-    ) -> Result<InstallationBasis, Refusal> {
+    ) -> Result<InstallationBasis, InstallationRefusal> {
         let is_recorded =
             traces.record.as_ref().is_some_and(|record| record.condition.has_customers_or_usage);
         if !is_recorded && !has_counts {

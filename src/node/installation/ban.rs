@@ -4,7 +4,7 @@
 //! empty. So a refusal lasts until the operator names another Redis, or allows the takeover.
 
 use quorate_os::durable;
-use quorate_store::installation::{InstallationConflict, MayReplace, Refusal};
+use quorate_store::installation::{InstallationConflict, InstallationRefusal, MayReplace};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::Path;
@@ -17,12 +17,12 @@ const FILE: &str = "refused.tmp";
 pub(super) struct Ban {
     /// That of the Redis which has refused the folder.
     pub(super) key_space: String,
-    pub(super) refusal: Refusal,
+    pub(super) refusal: InstallationRefusal,
 }
 
 impl Ban {
     pub(super) fn applies(&self, key_space: &str, may_replace: MayReplace) -> bool {
-        let Refusal { objection, owner, .. } = &self.refusal;
+        let InstallationRefusal { objection, owner, .. } = &self.refusal;
         self.key_space == key_space
             && (*objection == InstallationConflict::OldCopy || !may_replace.allows(owner))
     }

@@ -3,7 +3,7 @@
 use quorate_config::Config;
 use quorate_logging::text::printable;
 use quorate_raft::RaftError;
-use quorate_store::installation::{Installation, InstallationConflict, Origin, Refusal};
+use quorate_store::installation::{Installation, InstallationConflict, InstallationRefusal, Origin};
 
 const SEE: &str = "see docs/operating/recover.md#a-daemon-refuses-its-redis";
 /// What keeps an empty folder apart from another installation.
@@ -23,12 +23,12 @@ pub(super) fn name(owner: &Installation) -> String {
     }
 }
 
-pub(super) fn of_empty_folder(config: &Config, refusal: &Refusal) -> String {
+pub(super) fn of_empty_folder(config: &Config, refusal: &InstallationRefusal) -> String {
     explain(config, refusal, "it is empty, but", EMPTY_APART, None)
 }
 
 /// The folder has the id `own`.
-pub(super) fn of_folder(config: &Config, refusal: &Refusal, own: u64, origin: Origin) -> String {
+pub(super) fn of_folder(config: &Config, refusal: &InstallationRefusal, own: u64, origin: Origin) -> String {
     let state = match origin {
         _ if refusal.owner.id == own => "it is a copy, and".to_owned(),
         Origin::Founded | Origin::Joined => "it was empty when this installation began, but".to_owned(),
@@ -38,16 +38,22 @@ pub(super) fn of_folder(config: &Config, refusal: &Refusal, own: u64, origin: Or
     explain(config, refusal, &state, APART, Some(own))
 }
 
-pub(super) fn of_banned_empty_folder(config: &Config, refusal: &Refusal) -> String {
+pub(super) fn of_banned_empty_folder(config: &Config, refusal: &InstallationRefusal) -> String {
     explain_ban(config, refusal, EMPTY_APART, None)
 }
 
-pub(super) fn of_banned_folder(config: &Config, refusal: &Refusal, own: u64) -> String {
+pub(super) fn of_banned_folder(config: &Config, refusal: &InstallationRefusal, own: u64) -> String {
     explain_ban(config, refusal, APART, Some(own))
 }
 
 /// `state` describes the folder, and `apart` what keeps two installations apart.
-fn explain(config: &Config, refusal: &Refusal, state: &str, apart: &str, own: Option<u64>) -> String {
+fn explain(
+    config: &Config,
+    refusal: &InstallationRefusal,
+    state: &str,
+    apart: &str,
+    own: Option<u64>,
+) -> String {
     let (dir, region, cluster) = (config.data_dir.display(), &config.region, &config.cluster.name);
     let (owner, advice) = (name(&refusal.owner), advice(refusal, apart, own));
     let which = match refusal.objection {
@@ -60,7 +66,7 @@ fn explain(config: &Config, refusal: &Refusal, state: &str, apart: &str, own: Op
     )
 }
 
-fn explain_ban(config: &Config, refusal: &Refusal, apart: &str, own: Option<u64>) -> String {
+fn explain_ban(config: &Config, refusal: &InstallationRefusal, apart: &str, own: Option<u64>) -> String {
     let (dir, owner, advice) = (config.data_dir.display(), name(&refusal.owner), advice(refusal, apart, own));
     let which = match refusal.objection {
         InstallationConflict::InUse => "was running",
@@ -72,7 +78,7 @@ fn explain_ban(config: &Config, refusal: &Refusal, apart: &str, own: Option<u64>
     )
 }
 
-fn advice(refusal: &Refusal, apart: &str, own: Option<u64>) -> String {
+fn advice(refusal: &InstallationRefusal, apart: &str, own: Option<u64>) -> String {
     let id = refusal.owner.id;
     let separate = format!("If this is a separate installation, such as staging or a drill, give it {apart}");
     let replace = format!("set `store.redis.replace_installation: {id}`");

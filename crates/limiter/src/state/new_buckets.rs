@@ -101,7 +101,7 @@ impl Caller {
 
 /// Why a caller gets no voucher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum CreationRefusal {
     /// The store holds too many keys.
     Full,
     /// The caller has a voucher again after this time.
@@ -221,9 +221,14 @@ impl NewBucketLimit {
     }
 
     /// Takes one voucher per bucket, or none.
-    pub(crate) fn take_vouchers(&self, caller: Caller, buckets: usize, now: Micros) -> Result<(), Refusal> {
+    pub(crate) fn take_vouchers(
+        &self,
+        caller: Caller,
+        buckets: usize,
+        now: Micros,
+    ) -> Result<(), CreationRefusal> {
         if self.is_full() {
-            return Err(Refusal::Full);
+            return Err(CreationRefusal::Full);
         }
         self.add_brought(u64::try_from(buckets).unwrap_or(0));
         let mut budget = lock(&self.budget);
@@ -231,7 +236,7 @@ impl NewBucketLimit {
         if budget.take(caller, buckets, now) {
             Ok(())
         } else {
-            Err(Refusal::TooFast(budget.time_for(buckets)))
+            Err(CreationRefusal::TooFast(budget.time_for(buckets)))
         }
     }
 
@@ -239,12 +244,12 @@ impl NewBucketLimit {
     /// So many `daemons` share the store. See [`KeyRoom::take`].
     pub(crate) fn take_room(
         &self,
-        refusal: Refusal,
+        refusal: CreationRefusal,
         (taker, daemons): (RoomUser, usize),
         lasts: Micros,
         now: Micros,
     ) -> Result<(), Micros> {
-        if refusal == Refusal::Full {
+        if refusal == CreationRefusal::Full {
             let room = if self.stored() / 2 < self.stored_max() { self.stored_max() / ROOM_PART } else { 0 };
             let size = usize::try_from(room).unwrap_or(usize::MAX) / daemons.max(1);
             return self.beyond_cap.take(taker, size, lasts.max(ROOM_LASTS_MIN), now);
@@ -255,10 +260,10 @@ impl NewBucketLimit {
 
     /// The time until a `refusal` ends, if ever. Where the store's keys could not be sampled, they are taken
     /// to be like the refused bucket, which `lasts` this long.
-    pub(crate) fn wait(&self, refusal: Refusal, lasts: Micros) -> Option<Micros> {
+    pub(crate) fn wait(&self, refusal: CreationRefusal, lasts: Micros) -> Option<Micros> {
         match refusal {
-            Refusal::TooFast(wait) => Some(wait),
-            Refusal::Full => Some(self.room_in().unwrap_or(lasts)).filter(|wait| *wait < Micros::MAX),
+            CreationRefusal::TooFast(wait) => Some(wait),
+            CreationRefusal::Full => Some(self.room_in().unwrap_or(lasts)).filter(|wait| *wait < Micros::MAX),
         }
     }
 

@@ -6,7 +6,7 @@ use crate::line::Line;
 use crate::order::Order;
 use crate::policy::active::ActivePolicies;
 use crate::state::Core;
-use crate::state::new_buckets::{Caller, Refusal};
+use crate::state::new_buckets::{Caller, CreationRefusal};
 use crate::state::room::RoomUser;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -98,7 +98,7 @@ fn without_vouchers(
     caller: Caller,
     active: &ActivePolicies,
     order: &Order<'_>,
-) -> Option<(Vec<NewBucket>, Refusal)> {
+) -> Option<(Vec<NewBucket>, CreationRefusal)> {
     let limit = core.new_buckets();
     let now = limit.now();
     let mut new: Vec<NewBucket> = Vec::new();
@@ -142,7 +142,7 @@ fn without_room(
     core: &Core,
     (active, order): (&ActivePolicies, &Order<'_>),
     absent: &[NewBucket],
-    refusal: Refusal,
+    refusal: CreationRefusal,
 ) -> Vec<(BucketId, Option<Micros>)> {
     let (limit, daemons) = (core.new_buckets(), core.replicas().alive() + 1);
     let registered = order.lines.iter().find(|line| tenant(active, line) != Tenant::Stranger);

@@ -3,7 +3,7 @@
 
 use super::certificate::PeerCertificate;
 use super::peers::{Peer, Peers};
-use super::wire::{self, Hello, HelloReply, Refusal, WireError, header, path};
+use super::wire::{self, Hello, HelloReply, PeerRefusal, WireError, header, path};
 use crate::config::PeerTls;
 use crate::disk::Disk;
 use crate::error::RaftError;
@@ -83,7 +83,7 @@ pub(crate) enum PeerCallError {
     NotSent(String),
     /// One side failed the other's identity checks.
     #[error("refused: {}", .0.name())]
-    Refused(Refusal),
+    Refused(PeerRefusal),
     /// The peer is overloaded or stopping, and did not start on the request.
     #[error("the peer is busy or stopping")]
     Busy,
@@ -315,9 +315,9 @@ impl Client {
     ) -> Result<reqwest::Response, PeerCallError> {
         self.verify_certificate(peer, &reply)?;
         let get = |name| reply.headers().get(name).and_then(|value| value.to_str().ok());
-        if let Some(refusal) = get(header::REFUSED).and_then(Refusal::from_name) {
+        if let Some(refusal) = get(header::REFUSED).and_then(PeerRefusal::from_name) {
             self.peers.refused_by(&peer.region, refusal);
-            if refusal != Refusal::Removed {
+            if refusal != PeerRefusal::Removed {
                 quorate_logging::error!(region = %peer.region, url = %peer.url, refusal = refusal.name(), why = refusal.explanation(), "a peer refuses this node");
             }
             return Err(PeerCallError::Refused(refusal));
@@ -329,16 +329,16 @@ impl Client {
             return Err(PeerCallError::Lost(format!("{} is not a peer of this cluster", peer.url)));
         };
         if region != &*peer.region {
-            return Err(PeerCallError::Refused(Refusal::Target));
+            return Err(PeerCallError::Refused(PeerRefusal::Target));
         }
         if !self.peers.has_same_redaction(reply.headers()) {
-            let refusal = Refusal::Redaction;
+            let refusal = PeerRefusal::Redaction;
             quorate_logging::error!(region = %peer.region, url = %peer.url, refusal = refusal.name(), why = refusal.explanation(), "refused a peer's answer");
             return Err(PeerCallError::Refused(refusal));
         }
         if !self.peers.verify_or_record(&peer.region, node, instance) {
             quorate_logging::error!(region = %peer.region, url = %peer.url, "ignoring a peer whose data_dir has been replaced");
-            return Err(PeerCallError::Refused(Refusal::TargetInstance));
+            return Err(PeerCallError::Refused(PeerRefusal::TargetInstance));
         }
         peer.record_feature_level(reply.headers());
         self.watermarks.receive(reply.headers());

@@ -4,7 +4,7 @@ mod peer;
 
 pub(crate) use peer::{Peer, announced_feature_level};
 
-use super::wire::{Refusal, header};
+use super::wire::{PeerRefusal, header};
 use crate::data_dir::{KnownPeers, NodeIdentity};
 use http::HeaderMap;
 use peer::CallLimit;
@@ -168,11 +168,11 @@ impl Peers {
     }
 
     /// Checks a request's identity headers before it is handled. Writes to disk on a peer's first call.
-    pub fn admit(&self, headers: &HeaderMap, allow_non_member: bool) -> Result<(), Refusal> {
+    pub fn admit(&self, headers: &HeaderMap, allow_non_member: bool) -> Result<(), PeerRefusal> {
         let Some((region, node, instance)) = self.check_headers(headers, allow_non_member)? else {
             return Ok(());
         };
-        if self.verify_or_record(&region, node, instance) { Ok(()) } else { Err(Refusal::Instance) }
+        if self.verify_or_record(&region, node, instance) { Ok(()) } else { Err(PeerRefusal::Instance) }
     }
 
     /// The checks of [`Self::admit`] that record nothing. Returns the caller, unless non-members may call.
@@ -180,28 +180,28 @@ impl Peers {
         &self,
         headers: &HeaderMap,
         allow_non_member: bool,
-    ) -> Result<Option<StatedIdentity>, Refusal> {
+    ) -> Result<Option<StatedIdentity>, PeerRefusal> {
         let get = |name| headers.get(name).and_then(|value| value.to_str().ok());
         if get(header::PROTOCOL) != Some(super::wire::PROTOCOL) {
-            return Err(Refusal::Protocol);
+            return Err(PeerRefusal::Protocol);
         }
         if get(header::CLUSTER) != Some(&self.me.cluster) {
-            return Err(Refusal::Cluster);
+            return Err(PeerRefusal::Cluster);
         }
         if get(header::TO) != Some(&self.me.region) {
-            return Err(Refusal::Target);
+            return Err(PeerRefusal::Target);
         }
         let caller = self.caller(headers);
-        if matches!(caller, Err(Refusal::Removed)) && !allow_non_member {
+        if matches!(caller, Err(PeerRefusal::Removed)) && !allow_non_member {
             // Report removal ahead of other errors, because the region spends its reserve until it learns of
             // it. If the cluster was restored meanwhile, the instance check below would hide the removal.
-            return Err(Refusal::Removed);
+            return Err(PeerRefusal::Removed);
         }
         if get(header::TO_INSTANCE).is_some_and(|to| to.parse() != Ok(self.me.instance)) {
-            return Err(Refusal::TargetInstance);
+            return Err(PeerRefusal::TargetInstance);
         }
         if !self.has_same_redaction(headers) {
-            return Err(Refusal::Redaction);
+            return Err(PeerRefusal::Redaction);
         }
         if allow_non_member {
             return Ok(None);
@@ -209,27 +209,27 @@ impl Peers {
         // A node that reached no peer at startup took its id from the configuration. It must not accept
         // entries addressed to the id that the cluster gave its region.
         if get(header::TO_NODE).is_some_and(|to| to.parse() != Ok(self.me.node_id)) {
-            return Err(Refusal::TargetInstance);
+            return Err(PeerRefusal::TargetInstance);
         }
         caller.map(Some)
     }
 
     /// The identity that the caller states, checked against the membership.
-    fn caller(&self, headers: &HeaderMap) -> Result<StatedIdentity, Refusal> {
+    fn caller(&self, headers: &HeaderMap) -> Result<StatedIdentity, PeerRefusal> {
         let get = |name| headers.get(name).and_then(|value| value.to_str().ok());
-        let region = get(header::REGION).ok_or(Refusal::NotMember)?;
+        let region = get(header::REGION).ok_or(PeerRefusal::NotMember)?;
         let node = get(header::NODE).and_then(|n| n.parse().ok());
-        let instance = get(header::INSTANCE).and_then(|n| n.parse().ok()).ok_or(Refusal::NotMember)?;
+        let instance = get(header::INSTANCE).and_then(|n| n.parse().ok()).ok_or(PeerRefusal::NotMember)?;
         let Some(from) = self.get(region) else {
             // The caller is either a former member that this node has met, or a member that it does not know
             // yet.
             let has_left =
                 self.known.get(region).is_some_and(|(recorded, known)| known == instance || recorded > node);
-            return Err(if has_left { Refusal::Removed } else { Refusal::NotMember });
+            return Err(if has_left { PeerRefusal::Removed } else { PeerRefusal::NotMember });
         };
         match node.zip(self.directory().node(region)) {
-            Some((node, member)) if node < member => Err(Refusal::Removed),
-            Some((node, member)) if node > member => Err(Refusal::NotMember),
+            Some((node, member)) if node < member => Err(PeerRefusal::Removed),
+            Some((node, member)) if node > member => Err(PeerRefusal::NotMember),
             _ => Ok((from.region.clone(), node, instance)),
         }
     }
@@ -259,8 +259,8 @@ impl Peers {
     }
 
     /// Records that `region` refused this node.
-    pub fn refused_by(&self, region: &RegionName, refusal: Refusal) {
-        if refusal == Refusal::Removed && self.removed_by_mut().insert(region.clone()) {
+    pub fn refused_by(&self, region: &RegionName, refusal: PeerRefusal) {
+        if refusal == PeerRefusal::Removed && self.removed_by_mut().insert(region.clone()) {
             quorate_logging::warn!(by = %region, "a peer reports that this region has been removed from the cluster");
         }
     }
@@ -389,31 +389,31 @@ mod tests {
         let admit = |region, node, instance| peers.admit(&headers(&peers.me, region, node, instance), false);
         peers.set_members(5, &members(&[(1, "a", ""), (2, "b", ""), (3, "c", "")]), true);
         assert_eq!(admit("c", 3, 77), Ok(()));
-        assert_eq!(admit("c", 3, 78), Err(Refusal::Instance));
-        assert_eq!(admit("d", 4, 79), Err(Refusal::NotMember));
+        assert_eq!(admit("c", 3, 78), Err(PeerRefusal::Instance));
+        assert_eq!(admit("d", 4, 79), Err(PeerRefusal::NotMember));
         let mut addressed = headers(&peers.me, "c", 3, 77);
         addressed.insert(header::TO_NODE, peers.me.node_id.into());
         assert_eq!(peers.admit(&addressed, false), Ok(()));
         addressed.insert(header::TO_NODE, 4.into());
-        assert_eq!(peers.admit(&addressed, false), Err(Refusal::TargetInstance));
+        assert_eq!(peers.admit(&addressed, false), Err(PeerRefusal::TargetInstance));
         assert_eq!(peers.admit(&addressed, true), Ok(()), "a membership request skips the node id check");
         assert_eq!(peers.admit(&headers(&peers.me, "d", 4, 79), true), Ok(()));
         peers.set_members(6, &members(&[(1, "a", ""), (2, "b", "")]), true);
-        assert_eq!(admit("c", 3, 77), Err(Refusal::Removed));
-        assert_eq!(admit("c", 5, 80), Err(Refusal::NotMember), "the new node is not listed yet");
+        assert_eq!(admit("c", 3, 77), Err(PeerRefusal::Removed));
+        assert_eq!(admit("c", 5, 80), Err(PeerRefusal::NotMember), "the new node is not listed yet");
         peers.set_members(7, &members(&[(1, "a", ""), (2, "b", ""), (5, "c", "")]), true);
         assert_eq!(peers.instance("c"), None, "the recorded instance belongs to the old node");
         assert_eq!(admit("c", 5, 80), Ok(()));
         assert_eq!(peers.instance("c"), Some(80));
-        assert_eq!(admit("c", 3, 77), Err(Refusal::Removed));
+        assert_eq!(admit("c", 3, 77), Err(PeerRefusal::Removed));
         let mut stale = headers(&peers.me, "c", 3, 77);
         stale.insert(header::TO_INSTANCE, (peers.me.instance + 1).into());
         assert_eq!(
             peers.admit(&stale, false),
-            Err(Refusal::Removed),
+            Err(PeerRefusal::Removed),
             "removal is reported ahead of a stale target instance"
         );
-        assert_eq!(admit("c", 5, 77), Err(Refusal::Instance));
-        assert_eq!(admit("c", 6, 81), Err(Refusal::NotMember));
+        assert_eq!(admit("c", 5, 77), Err(PeerRefusal::Instance));
+        assert_eq!(admit("c", 6, 81), Err(PeerRefusal::NotMember));
     }
 }

@@ -64,13 +64,13 @@ pub(crate) mod header {
     pub const WATERMARK: &str = "x-quorate-watermark";
     /// The highest watermark that the sender has seen from the receiver's instance.
     pub const TO_WATERMARK: &str = "x-quorate-to-watermark";
-    /// The name of a [`super::Refusal`], in responses.
+    /// The name of a [`super::PeerRefusal`], in responses.
     pub const REFUSED: &str = "x-quorate-refused";
 }
 
 /// Why a node rejects a call without acting on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Refusal {
+pub(crate) enum PeerRefusal {
     /// The protocol versions differ, or the caller's feature level is too low.
     Protocol,
     /// The caller belongs to another cluster.
@@ -91,7 +91,7 @@ pub(crate) enum Refusal {
     Redaction,
 }
 
-impl Refusal {
+impl PeerRefusal {
     const ALL: [Self; 9] = [
         Self::Protocol,
         Self::Cluster,
@@ -365,8 +365,8 @@ mod tests {
 
     #[test]
     fn refusal_names_round_trip() {
-        for refusal in Refusal::ALL {
-            assert_eq!(Refusal::from_name(refusal.name()), Some(refusal));
+        for refusal in PeerRefusal::ALL {
+            assert_eq!(PeerRefusal::from_name(refusal.name()), Some(refusal));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Carries the check's findings to the member, and the member's condition to Redis.
 
-use super::{CheckProgress, Condition, Folder, InstallationBasis, Origin, Record, Refusal};
+use super::{CheckProgress, Condition, Folder, InstallationBasis, InstallationRefusal, Origin, Record};
 use quorate_quota::amount::Micros;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
@@ -63,7 +63,7 @@ impl InstallationCheck {
         self.finding.send_if_modified(|finding| (*finding == from).then(|| *finding = to).is_some());
     }
 
-    pub(crate) fn refuse(&self, refusal: Refusal) {
+    pub(crate) fn refuse(&self, refusal: InstallationRefusal) {
         self.finding.send_replace(CheckProgress::Refused(refusal));
     }
 

@@ -15,7 +15,7 @@ use super::timeouts::{META_TTL, QUEUE_WAIT_MAX};
 use super::wire::{DatasetMark, KeyPrefix};
 use super::{batcher, control, installation, slots, stop, succession, worker};
 use crate::accounts::{self, AccountedStore, Accounts, Dataset};
-use crate::installation::{Folder, InstallationCheck, Refusal, Traces};
+use crate::installation::{Folder, InstallationCheck, InstallationRefusal, Traces};
 use crate::link::OtherDaemons;
 use crate::resend::Answers;
 use crate::{
@@ -91,7 +91,7 @@ impl RedisStore {
     pub async fn preview(
         config: &RedisConfig,
         folder: &Folder,
-    ) -> Result<Result<Option<Traces>, Refusal>, RedisConfigError> {
+    ) -> Result<Result<Option<Traces>, InstallationRefusal>, RedisConfigError> {
         Ok(installation::preview(&Self::configure(config)?, folder).await)
     }
 

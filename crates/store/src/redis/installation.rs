@@ -9,8 +9,8 @@ use super::state::{LiveConnection, RedisState, ShardState};
 use super::timeouts::ABANDON_AFTER;
 use super::wire::{FoundTraces, SessionKeys, decode_recorded, decode_traces};
 use crate::installation::{
-    CheckProgress, Folder, InstallationBasis, InstallationCheck, InstallationConflict, Origin, Phase,
-    Refusal, Traces,
+    CheckProgress, Folder, InstallationBasis, InstallationCheck, InstallationConflict, InstallationRefusal,
+    Origin, Phase, Traces,
 };
 use bytes::Bytes;
 use fred::clients::Client;
@@ -90,7 +90,10 @@ async fn leave_gap(shard: &ShardState, client: &Client, found: &FoundTraces) {
 
 /// Judges a `folder` that does not exist yet, and changes nothing. Returns the traces of a daemon that has
 /// stopped, or `None` if Redis is away.
-pub(super) async fn preview(state: &RedisState, folder: &Folder) -> Result<Option<Traces>, Refusal> {
+pub(super) async fn preview(
+    state: &RedisState,
+    folder: &Folder,
+) -> Result<Option<Traces>, InstallationRefusal> {
     let deployment = &state.deployment;
     let connect = async {
         let addresses = deployment.locate().await?;
@@ -109,7 +112,7 @@ async fn judge(
     folder: &Folder,
     connections: &[Connection],
     on_wait: impl Fn(),
-) -> Result<(FoundTraces, Result<InstallationBasis, Refusal>), CallError> {
+) -> Result<(FoundTraces, Result<InstallationBasis, InstallationRefusal>), CallError> {
     let (shard, client) = first_shard(state, connections)?;
     let read = || async { decode_traces(call(client, shard.prefix.read_traces()).await?) };
     let mut found = read().await?;
