@@ -11,7 +11,7 @@ use super::line::Line;
 use super::order::Order;
 use super::policy::active::ActivePolicies;
 use super::state::Core;
-use super::state::backlog::Report;
+use super::state::backlog::BacklogCall;
 use super::state::deferred_cost::DeferredCost;
 use super::state::plan_debts::PlanDebt;
 use super::steps::{matching, usage};
@@ -121,7 +121,7 @@ async fn doubts<'a>(
     core: &Core,
     store: &impl Store,
     inherited: Option<&'a Inherited>,
-) -> Result<impl Fn(&Report) -> bool + Sync + 'a, StoreError> {
+) -> Result<impl Fn(&BacklogCall) -> bool + Sync + 'a, StoreError> {
     let mut sent_within = None;
     if let Some(Inherited { witness, .. }) = inherited {
         let read = ReceiptStep { id: *witness, action: ReceiptAction::Read, ..core.new_receipt() };
@@ -130,7 +130,7 @@ async fn doubts<'a>(
         }
     }
     let cluster_time = core.time().now();
-    Ok(move |Report { step, .. }: &Report| {
+    Ok(move |BacklogCall { step, .. }: &BacklogCall| {
         let lifetime = if step.kept == quorate_store::ReceiptKept::Briefly {
             ReceiptStep::BRIEF_LIFETIME
         } else {
@@ -159,7 +159,7 @@ pub async fn round(core: &Core, store: &impl Store) -> Delivery {
 async fn round_without(
     core: &Core,
     store: &impl Store,
-    may_count_twice: impl Fn(&Report) -> bool,
+    may_count_twice: impl Fn(&BacklogCall) -> bool,
     lacked_room: &AtomicBool,
 ) -> Delivery {
     let reports = core.backlog().update(|backlog| backlog.lend(ROUND_MAX, || core.new_receipt()));
@@ -176,7 +176,7 @@ async fn round_without(
     join_all(sent).await.into_iter().min().unwrap_or(idle)
 }
 
-fn drop_reports(core: &Core, reports: &[Report]) {
+fn drop_reports(core: &Core, reports: &[BacklogCall]) {
     if reports.iter().flat_map(|report| &*report.costs).any(|cost| cost.counter.is_some()) {
         quorate_logging::warn!(
             "deferred charges are dropped, because Redis no longer knows whether the last daemon sent them"
@@ -192,7 +192,7 @@ fn drop_reports(core: &Core, reports: &[Report]) {
 async fn deliver(
     core: &Core,
     store: &impl Store,
-    report: &mut Report,
+    report: &mut BacklogCall,
     lacked_room: &AtomicBool,
 ) -> Result<Delivery, StoreError> {
     if lacks_charges(core, store, report).await? && may_wait(report) {
@@ -225,13 +225,13 @@ async fn deliver(
 }
 
 /// Call this when the store lacks the charge that a report follows.
-fn may_wait(report: &mut Report) -> bool {
+fn may_wait(report: &mut BacklogCall) -> bool {
     let now = clock::now();
     now < *report.absent_since.get_or_insert(now) + CHARGE_WITHIN
 }
 
 /// Whether the store would drop a part of a refund, whose charge another daemon may have yet to deliver.
-async fn lacks_charges(core: &Core, store: &impl Store, report: &Report) -> Result<bool, StoreError> {
+async fn lacks_charges(core: &Core, store: &impl Store, report: &BacklogCall) -> Result<bool, StoreError> {
     if report.refunds().next().is_none() || !core.replicas().are_expected() {
         return Ok(false);
     }

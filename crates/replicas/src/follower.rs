@@ -3,7 +3,7 @@
 use super::customers::{Reader, RecentChanges};
 use super::edition::{Edition, LaterChanges};
 use super::liveness_socket::LivenessSocket;
-use super::messages::{Bulletin, Debt, PERIOD, Report, SILENT_AFTER, Status, decode, encode};
+use super::messages::{Bulletin, Debt, PERIOD, ReplicaReport, SILENT_AFTER, Status, decode, encode};
 use super::reporter::Reporter;
 use super::roster::take_outcomes;
 use super::store::ReplicaStore;
@@ -361,7 +361,7 @@ impl<S: ReplicaLink> Follower<S> {
             true => Default::default(),
             false => (self.core.denial_log().take(), self.core.bucket_denials().take()),
         };
-        let report = Report {
+        let report = ReplicaReport {
             from: self.identity.id,
             sent_at: shared.now(),
             status: Some(status),
@@ -371,7 +371,7 @@ impl<S: ReplicaLink> Follower<S> {
             outcomes: take_outcomes(&self.core),
             unmatched: self.core.metrics().unmatched_requests.take(),
             usage: self.usage_watermark.status(&self.store, &self.core),
-            ..Report::default()
+            ..ReplicaReport::default()
         };
         let sent = self.store.send(Mailbox::Member, encode(&report)).await;
         if sent != Err(StoreError::Unknown) {

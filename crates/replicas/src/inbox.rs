@@ -1,7 +1,7 @@
 //! Reads the replicas' reports on the member. Their demand joins the member's own, so the lease loop sees one
 //! region.
 
-use super::messages::{BucketNews, Demand, LeaseOutcome, NewsBatch, Report, decode, encode};
+use super::messages::{BucketNews, Demand, LeaseOutcome, NewsBatch, ReplicaReport, decode, encode};
 use super::roster::{self, Roster};
 use bytes::Bytes;
 use futures::future::{BoxFuture, OptionFuture};
@@ -126,7 +126,7 @@ pub(super) async fn run<S: ReplicaLink>(
 
 impl<'a, S: ReplicaLink> Inbox<'a, S> {
     fn on_message(&mut self, message: &[u8]) {
-        let Some(report) = decode::<Report>(message) else {
+        let Some(report) = decode::<ReplicaReport>(message) else {
             quorate_logging::warn!(
                 "a replica's report cannot be read; run the same version on all daemons of a region"
             );

@@ -140,7 +140,7 @@ pub(super) struct Debt {
 
 /// From a replica to the member.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Report {
+pub(super) struct ReplicaReport {
     pub from: u64,
     pub sent_at: Micros,
     pub demand: Vec<Demand>,

@@ -4,7 +4,7 @@
 //! idle again when the member answers, or when its requests have ceased.
 
 use super::inbox::receive;
-use super::messages::{BucketNews, Demand, LeaseOutcome, NewsBatch, Report, decode, encode};
+use super::messages::{BucketNews, Demand, LeaseOutcome, NewsBatch, ReplicaReport, decode, encode};
 use futures::FutureExt as _;
 use quorate_clock as clock;
 use quorate_limiter::Core;
@@ -131,7 +131,7 @@ impl<S: ReplicaLink> Reporter<'_, S> {
         let mut pauses = self.core.pauses().take_due(&self.core.active(), self.core.time().now());
         while demand.len() + inquiries.len() + open.len() + resizes.len() + shares.len() + pauses.len() > 0 {
             let demand = demand.split_off(demand.len().saturating_sub(MESSAGE_BUCKETS_MAX));
-            let report = Report {
+            let report = ReplicaReport {
                 from: self.id,
                 sent_at: shared.now(),
                 names: demand.iter().map(|d| buckets.tracked.get(&d.bucket)?.demand.name()).collect(),
@@ -142,7 +142,7 @@ impl<S: ReplicaLink> Reporter<'_, S> {
                 resizes: std::mem::take(&mut resizes),
                 shares: std::mem::take(&mut shares),
                 pauses: std::mem::take(&mut pauses),
-                ..Report::default()
+                ..ReplicaReport::default()
             };
             has_reported = true;
             // Never sent twice, because its refunds would count twice.

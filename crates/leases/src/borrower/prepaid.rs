@@ -11,7 +11,7 @@
 //! | is idle | keeps its stock, so that a rare caller does not wait |
 
 use super::planner_input::{Advice, IDLE_AFTER, PlannerInput};
-use super::report::Report;
+use super::report::BorrowerReport;
 use super::types::{LeaseCeiling, LeasePlan};
 use quorate_pool::QuotaView;
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -148,8 +148,8 @@ impl<'a> Planner<'a> {
         (is_low && self.view.left.is_positive()).then(|| self.ask(self.stock))
     }
 
-    fn timer(&self) -> Report<'_> {
-        Report::new(self.o, self.o.doubts_level || self.o.s.level.or_zero() != self.view.unspent_here)
+    fn timer(&self) -> BorrowerReport<'_> {
+        BorrowerReport::new(self.o, self.o.doubts_level || self.o.s.level.or_zero() != self.view.unspent_here)
     }
 
     fn report(&self) -> Option<LeasePlan> {

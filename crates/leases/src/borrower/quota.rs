@@ -9,7 +9,7 @@
 //! its level once that has fallen by more than the reserve, or has risen.
 
 use super::planner_input::{Advice, IDLE_AFTER, PlannerInput};
-use super::report::Report;
+use super::report::BorrowerReport;
 use super::types::{LeaseCeiling, LeasePlan};
 use super::{debts, prepaid};
 use quorate_bugs::{Bug, planted};
@@ -57,7 +57,7 @@ pub(super) fn advise(o: &PlannerInput<'_>) -> Advice {
     let plan = if p.view.overdrawn { p.clear() } else { p.take().or_else(|| p.give()) };
     let lacking = (s.queued_max - s.level.or_zero() - o.unused_overdraft()).max(s.scale().one());
     let tokens_may_come = o.exchange.awaits_pushes(s) && p.view.elsewhere >= lacking;
-    let timer = Report::new(o, p.is_level_untold());
+    let timer = BorrowerReport::new(o, p.is_level_untold());
     let want = if p.is_active { p.stock } else { Tokens::ZERO };
     let report = LeasePlan { want, shortfall: s.debt(), ..p.keep(Tokens::MAX) };
     let idle_at = Some(o.exchange.requested_at() + IDLE_AFTER).filter(|at| *at > s.now).or_else(|| {

@@ -4,13 +4,13 @@ use super::debts;
 use super::planner_input::{PlannerInput, REPORT_WITHIN};
 use quorate_quota::amount::Micros;
 
-pub(super) struct Report<'a> {
+pub(super) struct BorrowerReport<'a> {
     o: &'a PlannerInput<'a>,
     /// `None` while the pool knows the level.
     at: Option<Micros>,
 }
 
-impl<'a> Report<'a> {
+impl<'a> BorrowerReport<'a> {
     pub(super) fn new(o: &'a PlannerInput<'a>, is_level_untold: bool) -> Self {
         Self { o, at: is_level_untold.then(|| o.exchange.requested_at() + REPORT_WITHIN) }
     }

@@ -65,7 +65,7 @@ pub enum Deferral {
 
 pub struct Backlog {
     sums: BTreeMap<BucketId, DeferredCost>,
-    reports: VecDeque<Report>,
+    reports: VecDeque<BacklogCall>,
     /// The callers' reports that are not done.
     calls: HashMap<CallKey, WaitingCall>,
     /// The reports of sums that are not done.
@@ -90,14 +90,14 @@ struct WaitingCall {
 }
 
 /// One call of the store.
-pub struct Report {
+pub struct BacklogCall {
     pub step: ReceiptStep,
     pub costs: Arc<[DeferredCost]>,
     /// When the store first lacked the receipt to settle, or the charge to refund.
     pub absent_since: Option<Micros>,
 }
 
-impl Report {
+impl BacklogCall {
     /// The quotas that get tokens back. A settlement has none, since it waits for its own estimate.
     pub fn refunds(&self) -> impl Iterator<Item = BucketId> {
         let costs = self.costs.iter().filter(|_| self.step.action != ReceiptAction::Settle);
@@ -158,7 +158,7 @@ impl Backlog {
     }
 
     fn queue(&mut self, step: ReceiptStep, costs: Arc<[DeferredCost]>) {
-        let report = Report { step, costs, absent_since: None };
+        let report = BacklogCall { step, costs, absent_since: None };
         report.charges().for_each(|key| *self.charged.entry(key).or_default() += 1);
         self.reports.push_back(report);
     }
@@ -203,11 +203,11 @@ impl Backlog {
     }
 
     /// Lends out up to `max` reports. Each must come back through [`Self::done`] or [`Self::again`].
-    pub fn lend(&mut self, max: usize, new_receipt: impl Fn() -> ReceiptStep) -> Vec<Report> {
+    pub fn lend(&mut self, max: usize, new_receipt: impl Fn() -> ReceiptStep) -> Vec<BacklogCall> {
         self.seal(new_receipt);
         let mut lent = Vec::from_iter(self.reports.drain(..max.min(self.reports.len())));
         // A bucket drops a refund that comes before its charge.
-        let is_early = |report: &mut Report| report.refunds().any(|key| self.charged.contains_key(&key));
+        let is_early = |report: &mut BacklogCall| report.refunds().any(|key| self.charged.contains_key(&key));
         self.reports.extend(lent.extract_if(.., is_early));
         lent
     }
@@ -228,11 +228,11 @@ impl Backlog {
         }
     }
 
-    pub fn again(&mut self, report: Report) {
+    pub fn again(&mut self, report: BacklogCall) {
         self.reports.push_back(report);
     }
 
-    pub fn done(&mut self, report: &Report) {
+    pub fn done(&mut self, report: &BacklogCall) {
         self.bytes -= bytes_of(&*report.costs);
         match self.calls.remove(&key_of(&report.step)) {
             Some(_) => self.bytes -= CALL_BYTES,

@@ -1,6 +1,6 @@
 //! The backlog as a member keeps it on disk. This is a stored format, with the types that it names.
 
-use super::{Backlog, Report, key_of};
+use super::{Backlog, BacklogCall, key_of};
 use crate::state::counter::Counter;
 use crate::state::deferred_cost::{DeferredCost, LimitRefill};
 use crate::state::plan_debts::ChargedPlan;
@@ -105,7 +105,7 @@ impl Backlog {
     /// Reports that are lent out are missing from it.
     pub fn save(&self, is_last: bool) -> Saved {
         let now = clock::now();
-        let report = |Report { step, costs, .. }: &Report| SavedReport {
+        let report = |BacklogCall { step, costs, .. }: &BacklogCall| SavedReport {
             id: step.id,
             action: step.action,
             digest: step.digest,
