@@ -12,7 +12,7 @@ use quorate_pool::{LedgerBalance, Pool, REQUEST_AGE_MAX};
 use quorate_quota::amount::{Level, Micros, Rate, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::{Division, RegionName};
-use quorate_raft::Role;
+use quorate_raft::RaftRole;
 use quorate_store::RegionStore as _;
 use quorate_telemetry::Metrics;
 use quorate_telemetry::metrics::{InvariantCheck, PolicyLabel, PolicyOf, PolicyPart, RegionLabel};
@@ -106,7 +106,7 @@ pub fn update_raft(daemon: &MemberDaemon) {
     let age = (clock::now() - daemon.raft().applied_at().at).or_zero();
     metrics.raft_age.set(age.to_duration().as_secs_f64());
     let index = |index: Option<u64>| i64::try_from(index.unwrap_or(0)).unwrap_or(i64::MAX);
-    let leads = status.role == Role::Leader;
+    let leads = status.role == RaftRole::Leader;
     metrics.raft_term.set(index(Some(status.term)));
     metrics.raft_leader.set(i64::from(leads && !status.is_partitioned()));
     metrics.raft_last.set(index(status.last_log));

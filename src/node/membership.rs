@@ -5,7 +5,7 @@ use super::error::NodeError;
 use quorate_config::Config;
 use quorate_pool::FEATURE_LEVEL;
 use quorate_quota::policy::Policy;
-use quorate_raft::{self as raft, Raft, RaftConfig, Role};
+use quorate_raft::{self as raft, Raft, RaftConfig, RaftRole};
 use quorate_server::listen::bind;
 use quorate_server::{ServerError, admin};
 use quorate_wiring as wiring;
@@ -114,7 +114,7 @@ pub async fn leave(raft: &Raft) {
 /// Hands leadership over. An election would leave every region without leases for seconds.
 async fn step_down(raft: &Raft) {
     let status = raft.status();
-    if status.role != Role::Leader || status.is_partitioned() {
+    if status.role != RaftRole::Leader || status.is_partitioned() {
         return;
     }
     let voters = status.peers.iter().filter(|peer| peer.voter && peer.reachable);

@@ -6,7 +6,9 @@ use super::charge::{ChargeRule, LineCharge};
 use super::line::Line;
 use super::order::{EstimateStep, Order, OrderStep};
 use super::policy::active::ActivePolicies;
-use super::receipt::{Estimate, Receipt, Role, check_names, cost_of, digest, mend_roles, shares_cost};
+use super::receipt::{
+    Estimate, EstimateRole, Receipt, check_names, cost_of, digest, mend_roles, shares_cost,
+};
 use super::state::Core;
 use super::state::backlog::Deferral;
 use quorate_quota::amount::Micros;
@@ -169,9 +171,9 @@ impl<'a> Idempotency<'a> {
         (self.needs_store, self.outcome) = (order.needs_store(), order.receipt);
         self.is_store_down = order.is_store_down();
         let role = |line: &Line<'_>| match &line.portion {
-            None => Role::Alone,
-            Some(portion) if portion.is_credit => Role::Credit,
-            Some(_) => Role::Quota { size: line.scale().count(line.size()) },
+            None => EstimateRole::Alone,
+            Some(portion) if portion.is_credit => EstimateRole::Credit,
+            Some(_) => EstimateRole::Quota { size: line.scale().count(line.size()) },
         };
         let estimate = |line: &Line<'_>| Estimate {
             policy: line.policy.id,
@@ -216,7 +218,8 @@ impl<'a> Idempotency<'a> {
             let first = kept.len();
             kept.extend(shared.iter().filter(waits));
             // Credit that has paid nothing may still pay for what the settlement adds.
-            let idle = shared.last().filter(|of| of.role == Role::Credit && of.cost == 0 && !waits(of));
+            let idle =
+                shared.last().filter(|of| of.role == EstimateRole::Credit && of.cost == 0 && !waits(of));
             let has_quota = kept.len() > first;
             kept.extend(idle.filter(|_| has_quota));
             mend_roles(&mut kept[first..]);

@@ -28,11 +28,11 @@ const CHECKSUM_POLICY: u32 = u32::MAX - 1;
 const WINDOW_POLICY: u32 = u32::MAX - 2;
 /// The receipt's home ends the estimates under this id.
 const HOME_POLICY: u32 = u32::MAX - 3;
-/// An entry under this id says that the estimate before it is [credit](Role::Credit), and the one before that
-/// its last quota. Its cost is the size of that quota.
+/// An entry under this id says that the estimate before it is [credit](EstimateRole::Credit), and the one
+/// before that its last quota. Its cost is the size of that quota.
 const CREDIT_POLICY: u32 = u32::MAX - 4;
-/// An entry under this id says that the estimate before it is a further [quota](Role::Quota) of the next
-/// credit. Its cost is that quota's size.
+/// An entry under this id says that the estimate before it is a further [quota](EstimateRole::Quota) of the
+/// next credit. Its cost is that quota's size.
 const QUOTA_POLICY: u32 = u32::MAX - 5;
 /// An entry under this id says that the receipt [is open](Receipt::is_open).
 const OPEN_POLICY: u32 = u32::MAX - 6;
@@ -66,7 +66,7 @@ pub(super) struct Estimate {
     /// The estimate did not fit a shadow policy, so only the usage has it.
     pub(super) is_only_counted: bool,
     #[serde(skip)]
-    pub(super) role: Role,
+    pub(super) role: EstimateRole,
     /// Names a customer's window that began before `windows_at`. A restart can end it before that time too,
     /// since it is dated to a whole second and takes a while to reach the region.
     #[serde(skip)]
@@ -78,7 +78,7 @@ pub(super) struct Estimate {
 
 /// Whether an estimate shares its cost with others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Role {
+pub(super) enum EstimateRole {
     #[default]
     Alone,
     /// It is the plan's part, and the next credit has paid the rest. The `size` of the quota names the count
@@ -92,15 +92,15 @@ pub(super) enum Role {
 /// Leaves no quota without its credit, and no credit without a quota, once some `estimates` are dropped.
 pub(super) fn mend_roles(estimates: &mut [Estimate]) {
     for shared in estimates.chunk_by_mut(shares_cost) {
-        if shared.len() == 1 || shared.last().is_some_and(|last| last.role != Role::Credit) {
-            shared.iter_mut().for_each(|estimate| estimate.role = Role::Alone);
+        if shared.len() == 1 || shared.last().is_some_and(|last| last.role != EstimateRole::Credit) {
+            shared.iter_mut().for_each(|estimate| estimate.role = EstimateRole::Alone);
         }
     }
 }
 
 /// Whether an estimate and the `next` have parts of one cost.
 pub(super) fn shares_cost(estimate: &Estimate, next: &Estimate) -> bool {
-    matches!(estimate.role, Role::Quota { .. }) && next.role != Role::Alone
+    matches!(estimate.role, EstimateRole::Quota { .. }) && next.role != EstimateRole::Alone
 }
 
 /// What a request really cost. An estimate stays unless this replaces it.
@@ -120,7 +120,7 @@ impl ActualCosts<'_> {
 
 /// What the quotas and the credit have paid of a cost that these estimates have `shared`.
 pub(super) fn parts(shared: &[Estimate]) -> [i64; 2] {
-    let credit = shared.last().filter(|last| last.role == Role::Credit);
+    let credit = shared.last().filter(|last| last.role == EstimateRole::Credit);
     [shared.first(), credit].map(|estimate| estimate.map_or(0, |estimate| estimate.cost))
 }
 
@@ -157,8 +157,10 @@ impl Receipt {
         let role_at = |at: Option<usize>| at.and_then(|at| self.estimates.get(at)).map(|of| of.role);
         let with_notes = |(at, estimate): (usize, &Estimate)| {
             let role = match (role_at(at.checked_sub(1)), estimate.role, role_at(Some(at + 1))) {
-                (Some(Role::Quota { size }), Role::Credit, _) => Some((CREDIT_POLICY, size)),
-                (_, Role::Quota { size }, Some(Role::Quota { .. })) => Some((QUOTA_POLICY, size)),
+                (Some(EstimateRole::Quota { size }), EstimateRole::Credit, _) => Some((CREDIT_POLICY, size)),
+                (_, EstimateRole::Quota { size }, Some(EstimateRole::Quota { .. })) => {
+                    Some((QUOTA_POLICY, size))
+                }
                 _ => None,
             };
             let start = estimate.window_start.map(|start| (WINDOW_POLICY, start.ceil_seconds()));
@@ -215,9 +217,9 @@ impl Receipt {
                 receipt.estimates.last_mut()?.price = Some(entry.cost.try_into().ok()?);
             } else if entry.policy == CREDIT_POLICY {
                 let [quota, credit] = receipt.estimates.last_chunk_mut()?;
-                (quota.role, credit.role) = (Role::Quota { size: entry.cost }, Role::Credit);
+                (quota.role, credit.role) = (EstimateRole::Quota { size: entry.cost }, EstimateRole::Credit);
             } else if entry.policy == QUOTA_POLICY {
-                receipt.estimates.last_mut()?.role = Role::Quota { size: entry.cost };
+                receipt.estimates.last_mut()?.role = EstimateRole::Quota { size: entry.cost };
             } else if entry.policy == OPEN_POLICY {
                 receipt.is_open = true;
             } else if entry.policy == HOME_POLICY {
@@ -350,8 +352,17 @@ mod tests {
 
     #[test]
     fn a_receipt_keeps_the_quotas_of_each_credit() {
-        let [a, b, c] = [0, 7, 9].map(|size| Role::Quota { size });
-        let roles = [Role::Alone, a, b, c, Role::Credit, b, Role::Credit, Role::Alone];
+        let [a, b, c] = [0, 7, 9].map(|size| EstimateRole::Quota { size });
+        let roles = [
+            EstimateRole::Alone,
+            a,
+            b,
+            c,
+            EstimateRole::Credit,
+            b,
+            EstimateRole::Credit,
+            EstimateRole::Alone,
+        ];
         let estimates = roles.map(|role| Estimate { role, ..receipt(1).estimates[0] });
         let of_plans = Receipt { estimates: estimates.into(), ..receipt(1) };
         assert_eq!(Receipt::decode(&of_plans.clone().encode()), Some(of_plans));

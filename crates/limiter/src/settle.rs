@@ -7,7 +7,7 @@ use super::open_estimates;
 use super::order::{EstimateStep, Order, OrderStep};
 use super::policy::active::ActivePolicies;
 use super::receipt::{
-    ActualCosts, Estimate, Receipt, Role, SettleError, Settlement, digest, parts, shares_cost,
+    ActualCosts, Estimate, EstimateRole, Receipt, SettleError, Settlement, digest, parts, shares_cost,
 };
 use super::state::Core;
 use super::state::backlog::Deferral;
@@ -217,11 +217,11 @@ fn differences<'a>(
                 continue;
             }
             let ended = move_to_estimate(core, active, &mut charge, (receipt, estimate))?;
-            if let Role::Quota { size } = estimate.role {
+            if let EstimateRole::Quota { size } = estimate.role {
                 let found = ended.or_else(|| sources::paid_for(&charge));
                 quotas.push((found, size));
             }
-            if estimate.role == Role::Credit
+            if estimate.role == EstimateRole::Credit
                 && !join_credit(core, (&mut charges[first..], &quotas), &mut charge)
             {
                 continue;
@@ -245,7 +245,7 @@ fn move_to_estimate(
         Some(window) if window.end <= at => return None,
         Some(window) if window.start > at => {
             let (window, bucket) = past::window_at(active, charge, at)?;
-            if let Role::Quota { size } = estimate.role {
+            if let EstimateRole::Quota { size } = estimate.role {
                 let policy = Arc::clone(&charge.policy.policy.name);
                 ended = Some(PaidFor { payer: Payer { policy, bucket }, window, size });
             }
@@ -296,7 +296,11 @@ fn difference(
     let added = cost.map_or(0, |cost| cost.saturating_sub(in_plan).saturating_sub(in_credit));
     // Credit was the last to pay, so it is the first to get tokens back.
     let of_credit = if in_credit > 0 { added.max(-in_credit) } else { 0 };
-    let cost = policy.scale.tokens(if estimate.role == Role::Credit { of_credit } else { added - of_credit });
+    let cost = policy.scale.tokens(if estimate.role == EstimateRole::Credit {
+        of_credit
+    } else {
+        added - of_credit
+    });
     Some(MatchedCharge {
         limit: ChargeLimit::Policy(estimate.policy),
         bucket: estimate.name,

@@ -64,5 +64,5 @@ pub use node_id::{add_command, find_node_id};
 pub use replicated_log::Log;
 pub use save::{SavedHeader, SavedPool, restore};
 pub use shared_pool::{PoolGuard, SharedPool};
-pub use status::{MemberStatus, PeerStatus, RaftStatus, Role};
+pub use status::{MemberStatus, PeerStatus, RaftRole, RaftStatus};
 pub use types::{ENTRY_BYTES_MAX, OPS_MAX};

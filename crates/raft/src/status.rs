@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// This region's Raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum RaftRole {
     Leader,
     Follower,
     Candidate,
@@ -27,7 +27,7 @@ pub struct RaftStatus {
     pub id: u64,
     /// This region's name.
     pub region: RegionName,
-    pub role: Role,
+    pub role: RaftRole,
     /// The leader, as far as this region knows.
     pub leader: Option<RegionName>,
     /// openraft's term, which may have two leaders. The pool's term differs: it grows with every leader.
@@ -137,12 +137,12 @@ pub(super) fn collect(node: &RaftNode) -> RaftStatus {
         id: metrics.id,
         region: node.client.peers.me.region.clone(),
         role: match metrics.state {
-            _ if fatal_error.is_some() => Role::Stopped,
-            ServerState::Leader => Role::Leader,
-            ServerState::Follower => Role::Follower,
-            ServerState::Candidate => Role::Candidate,
-            ServerState::Learner => Role::Learner,
-            ServerState::Shutdown => Role::Stopped,
+            _ if fatal_error.is_some() => RaftRole::Stopped,
+            ServerState::Leader => RaftRole::Leader,
+            ServerState::Follower => RaftRole::Follower,
+            ServerState::Candidate => RaftRole::Candidate,
+            ServerState::Learner => RaftRole::Learner,
+            ServerState::Shutdown => RaftRole::Stopped,
         },
         leader: node.leader().map(|(_, region)| region),
         term: metrics.current_term,
@@ -192,7 +192,7 @@ mod tests {
         RaftStatus {
             id: 1,
             region: region(1),
-            role: Role::Follower,
+            role: RaftRole::Follower,
             leader: Some(region(2)),
             term: 1,
             last_log: None,

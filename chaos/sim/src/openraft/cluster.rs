@@ -11,7 +11,7 @@ use quorate_pool::{Entry, FEATURE_LEVEL, Pool, Stamp};
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::{Policy, RegionName};
 use quorate_raft::sim::{NetworkModel, SimDisk, SimEnvironment, SimHost, SimTransport};
-use quorate_raft::{LogLimits, Raft, RaftConfig, RaftStatus, Role};
+use quorate_raft::{LogLimits, Raft, RaftConfig, RaftRole, RaftStatus};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -194,7 +194,7 @@ impl OpenraftCluster {
     /// The leader of the newest term.
     #[must_use]
     pub fn leader(&self) -> Option<usize> {
-        let leads = |(_, status): &(usize, RaftStatus)| status.role == Role::Leader;
+        let leads = |(_, status): &(usize, RaftStatus)| status.role == RaftRole::Leader;
         self.statuses().into_iter().filter(leads).max_by_key(|(_, s)| s.term).map(|(i, _)| i)
     }
 

@@ -5,7 +5,7 @@ use super::readings;
 use super::request::{
     CHARGES_MAX, ChargeLimit, Descriptor, Matched, MatchedCharge, MatchedPrice, Request, Subject, value_of,
 };
-use super::role::Role;
+use super::role::PolicyRole;
 use super::rule::{Choice, ChosenRule, Rule, priced};
 use super::validate::RequestError;
 use crate::amount::Scale;
@@ -233,7 +233,7 @@ fn charge_override<'r>(
     let own = |chosen: ChosenRule<'r>| if chosen.0.takes(limit) { resized(chosen) } else { charge(chosen) };
     matched.charges.extend(staying.into_iter().map(own));
     let still_counts = |(rule, _): &ChosenRule<'r>| {
-        (rule.role == Role::Billing || rule.customer_key.is_some())
+        (rule.role == PolicyRole::Billing || rule.customer_key.is_some())
             && taker.is_none_or(|(taker, _)| taker.id != rule.id)
     };
     matched.replaced.extend(replaced.into_iter().filter(still_counts).map(&charge));

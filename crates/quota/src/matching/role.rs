@@ -4,7 +4,7 @@ use crate::policy::Policy;
 
 /// What a policy does for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Role {
+pub(super) enum PolicyRole {
     /// It enforces a limit, or lifts one.
     Limit,
     /// It enforces a limit that [counts money](Policy::counts_money).
@@ -13,7 +13,7 @@ pub(super) enum Role {
     Shadow,
 }
 
-impl Role {
+impl PolicyRole {
     pub(super) fn of(policy: &Policy) -> Self {
         match policy {
             Policy { shadow: true, .. } => Self::Shadow,
@@ -46,12 +46,12 @@ pub(super) struct Roles(u8);
 impl Roles {
     pub(super) const NONE: Self = Self(0);
 
-    pub(super) const fn with(self, role: Role) -> Self {
+    pub(super) const fn with(self, role: PolicyRole) -> Self {
         let bit = match role {
-            Role::Limit => 1,
-            Role::Billing => 2,
-            Role::Meter => 4,
-            Role::Shadow => 8,
+            PolicyRole::Limit => 1,
+            PolicyRole::Billing => 2,
+            PolicyRole::Meter => 4,
+            PolicyRole::Shadow => 8,
         };
         Self(self.0 | bit)
     }
@@ -60,7 +60,7 @@ impl Roles {
         Self(self.0 & !other.0)
     }
 
-    pub(super) fn has(self, role: Role) -> bool {
+    pub(super) fn has(self, role: PolicyRole) -> bool {
         self.with(role) == self
     }
 }

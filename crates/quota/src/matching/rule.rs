@@ -3,7 +3,7 @@
 use super::conditions::{ClauseId, Clauses, Table};
 use super::ids::{LastCustomer, grouped_bucket_id, policy_bucket_id};
 use super::request::{COST_MAX, ChargeLimit, MatchedCharge, value_of};
-use super::role::Role;
+use super::role::PolicyRole;
 use crate::amount::Scale;
 use crate::limit::{Limit, Period, TokenBucket};
 use crate::policy::{KeyMatch, Policy, Scope};
@@ -23,7 +23,7 @@ pub(super) struct Rule {
     pub(super) customer_key: Option<Box<str>>,
     matches: Vec<KeyMatch>,
     has_groups: bool,
-    pub(super) role: Role,
+    pub(super) role: PolicyRole,
     exempts: bool,
     pub(super) gives_way: bool,
     except: Table<()>,
@@ -39,7 +39,7 @@ impl Rule {
         (scope, replaces): (&Scope, Vec<u32>),
         clauses: &mut Clauses,
     ) -> Self {
-        let (role, mut except, mut prices) = (Role::of(policy), Table::default(), Table::default());
+        let (role, mut except, mut prices) = (PolicyRole::of(policy), Table::default(), Table::default());
         except.insert(clauses, &scope.except, ());
         for (place, price) in scope.prices.iter().enumerate() {
             prices.insert(clauses, &price.when, (place, price.cost));

@@ -5,7 +5,7 @@ use crate::simulated::{Conditions, Simulated};
 use quorate_pool::{AddRegion, Applied, FEATURE_LEVEL, Op, PolicyOutcome, RemoveRegion};
 use quorate_quota::policy::RegionName;
 use quorate_raft::{
-    LogLimits, MemberError, PeerTls, ProposeError, Raft, RaftConfig, RaftError, RaftStatus, Role,
+    LogLimits, MemberError, PeerTls, ProposeError, Raft, RaftConfig, RaftError, RaftRole, RaftStatus,
 };
 use quorate_testing::ports::free_address;
 use quorate_testing::{HANG, eventually};
@@ -219,7 +219,7 @@ impl Cluster {
     pub async fn leader(&self) -> usize {
         self.until("a leader of a founded cluster", || {
             self.alive().find(|&i| {
-                self.status(i).role == Role::Leader && !self.raft(i).pool().read().regions().is_empty()
+                self.status(i).role == RaftRole::Leader && !self.raft(i).pool().read().regions().is_empty()
             })
         })
         .await

@@ -2,7 +2,7 @@
 
 use crate::cluster::*;
 use quorate_pool::{AddRegion, MemberPhase, Op};
-use quorate_raft::{MemberError, Raft, RaftConfig, RaftError, Role, VOTERS_MAX, find_node_id};
+use quorate_raft::{MemberError, Raft, RaftConfig, RaftError, RaftRole, VOTERS_MAX, find_node_id};
 use quorate_testing::ports::free_address;
 use quorate_testing::{HANG, eventually};
 use std::time::Duration;
@@ -24,7 +24,7 @@ async fn a_region_joins_votes_leads_and_leaves() {
     cluster
         .until("the region to become a learner", || {
             let status = cluster.status(new);
-            (status.id == 4 && status.role == Role::Learner && status.leader.is_some()).then_some(())
+            (status.id == 4 && status.role == RaftRole::Learner && status.leader.is_some()).then_some(())
         })
         .await;
     cluster.settled().await;
@@ -57,7 +57,7 @@ async fn a_region_joins_votes_leads_and_leaves() {
     assert_eq!(cluster.voters(follower), NAMES);
     let leader = cluster
         .until("one of the founders to lead", || {
-            (0..NAMES.len()).find(|&i| cluster.status(i).role == Role::Leader)
+            (0..NAMES.len()).find(|&i| cluster.status(i).role == RaftRole::Leader)
         })
         .await;
     let term = cluster.status(leader).term;
@@ -258,7 +258,7 @@ async fn assert_demotion_finishes(cluster: &Cluster, i: usize) {
     cluster.until("all to see the change", || cluster.alive().all(done).then_some(())).await;
     assert!(cluster.alive().all(|at| !cluster.voters(at).contains(&NAMES[i].to_owned())));
     // It may have been elected during the change, and then steps down once that is committed.
-    let leads = |at: usize| cluster.status(at).role == Role::Leader;
+    let leads = |at: usize| cluster.status(at).role == RaftRole::Leader;
     cluster.until("another region to lead", || (!leads(i) && cluster.alive().any(leads)).then_some(())).await;
     let node = cluster.status(i).id;
     cluster.change(cluster.leader().await, async |raft| raft.promote(node, deadline()).await).await;

@@ -4,7 +4,7 @@ use crate::cluster::*;
 use futures::FutureExt as _;
 use quorate_pool::Op;
 use quorate_quota::policy::RegionName;
-use quorate_raft::{LogLimits, ProposeError, RaftError, Role};
+use quorate_raft::{LogLimits, ProposeError, RaftError, RaftRole};
 use quorate_testing::{HANG, eventually, hold};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -252,7 +252,9 @@ async fn a_proposal_in_flight_at_a_partition_has_an_unknown_outcome() {
     cluster.commit(follower).await;
     cluster.heal();
     cluster
-        .until("the old leader to follow", || (cluster.status(leader).role == Role::Follower).then_some(()))
+        .until("the old leader to follow", || {
+            (cluster.status(leader).role == RaftRole::Follower).then_some(())
+        })
         .await;
     // Connections that lived through the partition may still break.
     while let Err(error) = cluster.propose(leader, vec![], TIMEOUT).await {
