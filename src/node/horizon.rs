@@ -14,8 +14,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Holds the horizon and then the [`Saved`] anchors, each followed by a checksum of all before it. It is
-/// overwritten in place, which also works on a full disk.
+/// Holds the horizon and then the [`SavedAnchors`] anchors, each followed by a checksum of all before it. It
+/// is overwritten in place, which also works on a full disk.
 const FILE: &str = "time";
 const HEAD_BYTES: usize = 12;
 /// Older anchors may have drifted too far.
@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Anchors on the monotonic clock of the daemon that saved them.
 #[derive(Debug, Serialize, Deserialize)]
-struct Saved {
+struct SavedAnchors {
     horizon: Micros,
     agreed: Agreed,
     at: Clocks,
@@ -82,7 +82,7 @@ pub fn keep(core: Arc<Core>, store: AnyStore, data_dir: &Path) -> impl Future<Ou
             if core.active().has_windows
                 && let Some((horizon, agreed)) = core.time().horizon().zip(core.time().export(Micros::ZERO))
             {
-                let (path, saved) = (path.clone(), Saved { horizon, agreed, at: Clocks::read() });
+                let (path, saved) = (path.clone(), SavedAnchors { horizon, agreed, at: Clocks::read() });
                 let write = move || save(&path, &saved);
                 if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
                     quorate_logging::debug!(%error, "the cluster time cannot be saved");
@@ -94,7 +94,7 @@ pub fn keep(core: Arc<Core>, store: AnyStore, data_dir: &Path) -> impl Future<Ou
 }
 
 /// Returns once `core` knows the time, from `saved` or from the cluster.
-async fn resume(core: &Core, store: &AnyStore, saved: &Saved) {
+async fn resume(core: &Core, store: &AnyStore, saved: &SavedAnchors) {
     while core.time().horizon().is_none() {
         let redis = match store {
             AnyStore::Redis(store) => store.shared_clock().map(|shared| shared.now()),
@@ -108,7 +108,7 @@ async fn resume(core: &Core, store: &AnyStore, saved: &Saved) {
     }
 }
 
-fn save(path: &Path, saved: &Saved) -> io::Result<()> {
+fn save(path: &Path, saved: &SavedAnchors) -> io::Result<()> {
     let head = sealed(saved.horizon.0.to_le_bytes().to_vec());
     let bytes = sealed(postcard::to_extend(saved, head).map_err(io::Error::other)?);
     let mut file = OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
@@ -134,8 +134,8 @@ fn decode_horizon(bytes: &[u8]) -> Option<Micros> {
     is_sealed(bytes, time.len()).then(|| Micros(i64::from_le_bytes(*time)))
 }
 
-fn decode_anchors(bytes: &[u8]) -> Option<Saved> {
-    let (saved, rest) = postcard::take_from_bytes::<Saved>(bytes.get(HEAD_BYTES..)?).ok()?;
+fn decode_anchors(bytes: &[u8]) -> Option<SavedAnchors> {
+    let (saved, rest) = postcard::take_from_bytes::<SavedAnchors>(bytes.get(HEAD_BYTES..)?).ok()?;
     // 0.3.0 overwrites only the horizon.
     let is_newest = decode_horizon(bytes) == Some(saved.horizon);
     (is_newest && is_sealed(bytes, bytes.len() - rest.len())).then_some(saved)
@@ -148,11 +148,11 @@ mod tests {
 
     const NOON: Micros = Micros::seconds(1_800_014_400);
 
-    fn at_noon() -> Saved {
+    fn at_noon() -> SavedAnchors {
         quorate_testing::clock::follow_tokio();
         let time = ClusterTime::default();
         time.set_anchor(Some(Anchor { wall: NOON, unpaused: NOON, mono: clock::now() }));
-        Saved { horizon: NOON, agreed: time.export(Micros::ZERO).unwrap(), at: Clocks::read() }
+        SavedAnchors { horizon: NOON, agreed: time.export(Micros::ZERO).unwrap(), at: Clocks::read() }
     }
 
     #[test]

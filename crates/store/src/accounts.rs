@@ -36,4 +36,4 @@ pub use account::{Dataset, OpenRequest, OpenedAccount};
 pub use remote::RemoteAccounts;
 pub use request::{AccountedStore, take};
 pub use table::Accounts;
-pub use table::Saved;
+pub use table::SavedAccounts;

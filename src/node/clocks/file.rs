@@ -15,7 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Serialize, Deserialize)]
-struct Saved {
+struct SavedClocks {
     boot: Option<u128>,
     clock: SteadyState,
 }
@@ -24,7 +24,8 @@ struct Saved {
 /// passes a set-back of cluster time on to the accounts.
 pub fn keep(core: Arc<Core>, store: AnyStore, data_dir: &Path) -> impl Future<Output = ()> + use<> {
     let (path, boot, steady) = (data_dir.join(FILE), clock::boot_id(), core.time().steady_clock());
-    let found = std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice::<Saved>(&bytes).ok());
+    let found =
+        std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice::<SavedClocks>(&bytes).ok());
     let mut set_backs = found.as_ref().map_or(0, |found| found.clock.set_backs());
     let mut saved = found.filter(|found| boot.is_some() && found.boot == boot).map(|found| found.clock);
     match saved {
@@ -49,7 +50,8 @@ pub fn keep(core: Arc<Core>, store: AnyStore, data_dir: &Path) -> impl Future<Ou
                 continue;
             }
             let path = path.clone();
-            let write = move || durable::replace(&path, &serde_json::to_vec(&Saved { boot, clock: state })?);
+            let write =
+                move || durable::replace(&path, &serde_json::to_vec(&SavedClocks { boot, clock: state })?);
             if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
                 quorate_logging::debug!(%error, "the wall clock's offset cannot be saved");
                 tokio::time::sleep(RETRY_INTERVAL).await;

@@ -23,9 +23,9 @@ const SAVE_RETRY: Duration = Duration::from_secs(1);
 const SAVED_MAX: usize = 16;
 
 /// The store's note: the last configuration of each node and management server, oldest first.
-type Saved = Vec<((Arc<str>, Arc<str>), Arc<[Policy]>)>;
+type SavedConfigs = Vec<((Arc<str>, Arc<str>), Arc<[Policy]>)>;
 
-/// What follows [`Saved`] in the note. Earlier releases neither read nor write it.
+/// What follows [`SavedConfigs`] in the note. Earlier releases neither read nor write it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Counts {
     /// See [`upgraded_at`].
@@ -87,9 +87,13 @@ pub(super) async fn follow(config: Config, core: Arc<Core>, store: AnyStore) {
 
 /// Notes how the policies count and, if it `saves`, the configurations of the sources that are up to date.
 /// Returns all that the store has.
-async fn save(store: &AnyStore, followed: &Followed, saves: bool) -> Result<(Saved, Counts), StoreError> {
+async fn save(
+    store: &AnyStore,
+    followed: &Followed,
+    saves: bool,
+) -> Result<(SavedConfigs, Counts), StoreError> {
     let before = store.read_note().await?;
-    let (mut saved, rest): (Saved, _) = postcard::take_from_bytes(&before).unwrap_or_default();
+    let (mut saved, rest): (SavedConfigs, _) = postcard::take_from_bytes(&before).unwrap_or_default();
     let mut counts = postcard::from_bytes(rest).unwrap_or_else(|_| {
         let upgraded_at = upgraded_at(store);
         Counts { upgraded_at, counted_as: (upgraded_at == Micros::ZERO).then(BTreeMap::new) }
@@ -112,7 +116,7 @@ async fn save(store: &AnyStore, followed: &Followed, saves: bool) -> Result<(Sav
 }
 
 /// The policies of all sources by name, or `None` while one has neither delivered nor been saved.
-fn policies(followed: &Followed, saved: &Saved) -> Option<Vec<Policy>> {
+fn policies(followed: &Followed, saved: &SavedConfigs) -> Option<Vec<Policy>> {
     let mut all = BTreeMap::new();
     for source in &followed.sources {
         let last = saved.iter().find(|((name, origin), _)| *name == source.name && *origin == source.origin);

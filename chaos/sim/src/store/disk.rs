@@ -7,7 +7,7 @@ use quorate_limiter::Core;
 use quorate_limiter::cluster_time::{Agreed, SAVE_INTERVAL};
 use quorate_quota::amount::Micros;
 use quorate_replicas::{HistoryFile, ReplicaHistory};
-use quorate_store::accounts::{Accounts, Saved};
+use quorate_store::accounts::{Accounts, SavedAccounts};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The interval between syncs.
@@ -19,7 +19,7 @@ pub struct AccountsDisk(Arc<Mutex<Inner>>);
 #[derive(Debug, Default)]
 struct Inner {
     accounts: Option<Arc<Accounts>>,
-    synced: Saved,
+    synced: SavedAccounts,
     synced_at: Micros,
     /// The power has failed since the last daemon started.
     power_failed: bool,
@@ -42,7 +42,7 @@ impl AccountsDisk {
         let accounts = match &inner.accounts {
             Some(_) if power_failed => Accounts::reading(&inner.synced, false),
             Some(last) => Accounts::reading(&last.saved(), true),
-            None => Accounts::reading(&Saved::default(), true),
+            None => Accounts::reading(&SavedAccounts::default(), true),
         };
         let accounts = Arc::new(accounts);
         (inner.synced, inner.accounts) = (accounts.saved(), Some(Arc::clone(&accounts)));

@@ -12,7 +12,7 @@
 //! the file is emptied before any of its costs is sent.
 
 use crate::state::Core;
-use crate::state::backlog::Saved;
+use crate::state::backlog::SavedBacklog;
 use crate::take_over::DebtFile;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
@@ -68,7 +68,7 @@ impl BacklogFile {
     pub fn open(core: &Core, data_dir: &Path) -> Self {
         let file = DataFile::new(data_dir, NAME);
         let mut inherited = None;
-        let (on_disk, is_whole) = match file.read::<Saved>() {
+        let (on_disk, is_whole) = match file.read::<SavedBacklog>() {
             Content::Absent => (OnDisk::Nothing, true),
             // What could not be read must not turn up at a later start either.
             Content::Empty => (OnDisk::Costs(None), false),
@@ -216,7 +216,7 @@ impl BacklogFile {
     }
 
     /// `then` describes the file once it has the `saved` backlog.
-    async fn write(&mut self, saved: &Saved, then: OnDisk) -> Written {
+    async fn write(&mut self, saved: &SavedBacklog, then: OnDisk) -> Written {
         let Some(file) = &self.file else { return Written::Not };
         let content = Content::of(saved);
         let bytes = if let Content::Value(bytes) = &content { bytes.len() } else { 0 };

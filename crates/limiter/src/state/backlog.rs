@@ -6,7 +6,7 @@
 
 mod saved;
 
-pub use saved::Saved;
+pub use saved::SavedBacklog;
 
 use super::deferred_cost::DeferredCost;
 use crate::lock;

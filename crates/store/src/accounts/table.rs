@@ -436,27 +436,27 @@ impl std::fmt::Debug for Accounts {
 
 /// The journal's content, for the simulation, which has its own disks.
 #[derive(Clone, Debug, Default)]
-pub struct Saved {
+pub struct SavedAccounts {
     accounts: Vec<(BucketId, Account)>,
     complete_since: Option<Micros>,
 }
 
 impl Accounts {
     #[must_use]
-    pub fn saved(&self) -> Saved {
+    pub fn saved(&self) -> SavedAccounts {
         let mut accounts = Vec::new();
         for shard in &self.shards {
             let shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
             accounts.extend(shard.accounts.iter().map(|(id, account)| (*id, *account)));
         }
         let since = self.complete_since.load(Ordering::Relaxed);
-        Saved { accounts, complete_since: (since != UNKNOWN_TIME).then_some(Micros(since)) }
+        SavedAccounts { accounts, complete_since: (since != UNKNOWN_TIME).then_some(Micros(since)) }
     }
 
     /// Recovers accounts as a starting daemon does. `is_complete` is false if the last seconds may be
     /// missing.
     #[must_use]
-    pub fn reading(saved: &Saved, is_complete: bool) -> Self {
+    pub fn reading(saved: &SavedAccounts, is_complete: bool) -> Self {
         let read = |(id, a): &(BucketId, Account)| {
             let is_unverified = a.is_unverified || !is_complete;
             let Account { opened, lost, supplement, dataset_id, expires_at, .. } = *a;

@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 /// Times are ages, since the next daemon may have another monotonic clock.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Saved {
+pub struct SavedBacklog {
     /// By the wall clock.
     pub at: Micros,
     /// The daemon admitted nothing later, and has lost nothing that the log does not know of.
@@ -40,7 +40,7 @@ fn none_at_the_end<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(fro
     Ok(T::deserialize(from).unwrap_or_default())
 }
 
-impl Saved {
+impl SavedBacklog {
     pub fn with_witness(self, witness: Option<ReceiptId>) -> Self {
         Self { witness, ..self }
     }
@@ -103,7 +103,7 @@ impl Cost {
 
 impl Backlog {
     /// Reports that are lent out are missing from it.
-    pub fn save(&self, is_last: bool) -> Saved {
+    pub fn save(&self, is_last: bool) -> SavedBacklog {
         let now = clock::now();
         let report = |BacklogCall { step, costs, .. }: &BacklogCall| SavedReport {
             id: step.id,
@@ -115,7 +115,7 @@ impl Backlog {
             costs: costs.iter().map(|cost| Cost::of(cost, now)).collect(),
         };
         let costs = self.sums.values().chain(self.reports.iter().flat_map(|report| &*report.costs));
-        Saved {
+        SavedBacklog {
             at: clock::wall(),
             is_whole: is_last && self.reports.len() == self.sealed + self.calls.len(),
             sums: self.sums.values().map(|sum| Cost::of(sum, now)).collect(),
@@ -128,7 +128,7 @@ impl Backlog {
     }
 
     /// Fills an empty backlog.
-    pub fn restore(&mut self, saved: Saved, limits: ReceiptLimits) {
+    pub fn restore(&mut self, saved: SavedBacklog, limits: ReceiptLimits) {
         let saved_at = clock::now() - (clock::wall() - saved.at).or_zero();
         let (mut plans, mut kept) = (saved.plans.into_iter(), saved.kept.into_iter());
         for sum in saved.sums.into_iter().map(|sum| sum.restore(saved_at, plans.next().flatten())) {
