@@ -36,7 +36,7 @@ use super::entry::{
 };
 use super::members::MemberPhase;
 use super::usage::USAGE_ROWS_MAX;
-use super::walks::Scope;
+use super::walks::GiveBackScope;
 use quorate_bugs::{Bug, planted};
 use std::collections::BTreeMap;
 
@@ -143,9 +143,9 @@ impl Pool {
             Op::DescribeDataset(describe) => self.describe_dataset(describe),
             Op::OfferDataset(offer) => self.cluster.offer_dataset(offer),
             Op::TakeOver(take_over) => self.cluster.take_over(take_over, applied),
-            Op::GiveBack(give) => applied.policies = Some(self.give_back(give, Scope::All, applied)),
+            Op::GiveBack(give) => applied.policies = Some(self.give_back(give, GiveBackScope::All, applied)),
             Op::GiveBackCounted(give) => {
-                applied.policies = Some(self.give_back(give, Scope::Counted, applied))
+                applied.policies = Some(self.give_back(give, GiveBackScope::Counted, applied))
             }
             Op::Reconcile(op) => self.reconcile(op, applied),
             Op::ReportAdvances(report) => self.report_advances(report),

@@ -34,7 +34,7 @@ pub(super) struct Cursor {
 
 /// Which buckets get back what they lack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Scope {
+pub(super) enum GiveBackScope {
     All,
     /// Those whose usage is complete.
     Counted,
@@ -43,7 +43,7 @@ pub(super) enum Scope {
 /// A give-back under way.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct GiveBackProgress {
-    pub(super) scope: Scope,
+    pub(super) scope: GiveBackScope,
     /// The cluster time at which it began.
     pub(super) at: Micros,
     pub(super) basis: GiveBackBasis,

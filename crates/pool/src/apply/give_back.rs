@@ -23,7 +23,7 @@ use crate::ledger::Ledger;
 use crate::members::{Member, MemberPhase};
 use crate::query::withheld::Withholding;
 use crate::usage::REPAID;
-use crate::walks::{Cursor, GiveBackProgress, Scope};
+use crate::walks::{Cursor, GiveBackProgress, GiveBackScope};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -33,7 +33,7 @@ impl Pool {
     pub(super) fn give_back(
         &mut self,
         give: &GiveBack,
-        scope: Scope,
+        scope: GiveBackScope,
         applied: &mut Applied,
     ) -> PolicyOutcome {
         if give.version != self.limits.policies.version() {
@@ -44,7 +44,7 @@ impl Pool {
         let mut due = self.withheld(now);
         let is_proven = |part: &Withholding| part.is_counted && self.may_reconcile(part.id);
         let is_meant =
-            |part: &Withholding| named.contains(&part.id) && (scope == Scope::All || is_proven(part));
+            |part: &Withholding| named.contains(&part.id) && (scope == GiveBackScope::All || is_proven(part));
         due.retain(|part| is_meant(part) && part.can_be_given_back && part.in_doubt.is_none());
         let mut given = Vec::from_iter(due.iter().map(|part| part.id));
         let (buckets, counted): (Vec<u32>, Vec<u32>) = given
@@ -54,7 +54,7 @@ impl Pool {
             self.limits.customers.note_reduction();
         }
         buckets.into_iter().for_each(|id| self.refill_moved_shares(id, now));
-        let with_books = Vec::from_iter(self.statements().policies().filter(|_| scope == Scope::All));
+        let with_books = Vec::from_iter(self.statements().policies().filter(|_| scope == GiveBackScope::All));
         let is_rest = |id: &u32| named.contains(id) && !given.contains(id) && self.may_reconcile(*id);
         let rest = BTreeSet::from_iter(with_books.iter().copied().filter(is_rest));
         if !counted.is_empty() || !rest.is_empty() {

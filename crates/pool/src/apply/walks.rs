@@ -8,7 +8,7 @@ use crate::Pool;
 use crate::books::WindowAccount;
 use crate::entry::{Applied, KEEPS_BOOKS};
 use crate::given_back::GiveBackAmount;
-use crate::walks::{Cursor, GiveBackBasis, GiveBackProgress, Scope, WALK_LOOKS, WALK_STEP, step};
+use crate::walks::{Cursor, GiveBackBasis, GiveBackProgress, GiveBackScope, WALK_LOOKS, WALK_STEP, step};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
@@ -182,7 +182,7 @@ impl Pool {
         }
         let is_given =
             |id: &u32| give_back_progress.gifts.contains_key(id) || give_back_progress.mended.contains(id);
-        if give_back_progress.scope == Scope::All {
+        if give_back_progress.scope == GiveBackScope::All {
             for id in Vec::from_iter(self.statements().policies().filter(is_given)) {
                 self.limits.books.vouch(id, give_back_progress.at);
             }
@@ -235,7 +235,7 @@ impl Pool {
             let Some(unused) = give_back_progress.gifts.get_mut(&policy) else {
                 return GiveBackBucket { policy, bucket, kept: Tokens::ZERO, size: None };
             };
-            let found = (give_back_progress.scope == Scope::Counted)
+            let found = (give_back_progress.scope == GiveBackScope::Counted)
                 .then(|| self.statement(policy, bucket))
                 .flatten();
             let kept = found.filter(|found| !found.is_proven).map_or(Tokens::ZERO, |of| of.difference);
