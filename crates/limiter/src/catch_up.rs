@@ -6,7 +6,7 @@ pub use file::BacklogFile;
 
 use self::file::Inherited;
 use super::charge::{ChargeKind, ChargeRule, LineCharge};
-use super::fallback::lost_receipts::{self, Sender};
+use super::fallback::lost_receipts::{self, SettlementOrigin};
 use super::line::Line;
 use super::order::Order;
 use super::policy::active::ActivePolicies;
@@ -213,7 +213,7 @@ async fn deliver(
         }
         let active = core.active();
         let lines = Order::of(as_reports(core, &active, &report.costs)?).lines;
-        outcome = settle_lost::settle(core, store, (&lines, report.step), Sender::Backlog).await?;
+        outcome = settle_lost::settle(core, store, (&lines, report.step), SettlementOrigin::Backlog).await?;
     }
     if report.step.action == ReceiptAction::Settle
         && lost_receipts::counted(outcome) == Some(ReceiptOutcome::Applied)

@@ -1,7 +1,7 @@
 //! Settles a receipt: replaces a request's estimate with what it really cost, as a report of the difference.
 
 use super::charge::{ChargeKind, ChargeRule, LineCharge};
-use super::fallback::lost_receipts::{self, Sender};
+use super::fallback::lost_receipts::{self, SettlementOrigin};
 use super::fallback::{alone, debts, deferred, store_down};
 use super::open_estimates;
 use super::order::{EstimateStep, Order, OrderStep};
@@ -187,7 +187,7 @@ async fn without_receipt(
     order: &mut Order<'_>,
     step: ReceiptStep,
 ) -> Result<Option<ReceiptOutcome>, SettleError> {
-    let settled = settle_lost::settle(core, store, (&order.lines, step), Sender::Caller).await;
+    let settled = settle_lost::settle(core, store, (&order.lines, step), SettlementOrigin::Caller).await;
     let outcome = lost_receipts::counted(settled.map_err(|_| SettleError::Unavailable)?);
     if outcome == Some(ReceiptOutcome::Applied) {
         // The store still lacks the receipt, so this only reads. Without it the answer has the former levels.

@@ -1,7 +1,7 @@
 //! Settles a receipt that the store lacks, for a caller or from the backlog. [`lost_receipts`] has the rules.
 
 use super::attempt;
-use super::fallback::lost_receipts::{self, Sender};
+use super::fallback::lost_receipts::{self, SettlementOrigin};
 use super::fallback::settled_before;
 use super::line::Line;
 use super::state::Core;
@@ -15,7 +15,7 @@ pub async fn settle(
     core: &Core,
     store: &impl Store,
     (lines, step): (&[Line<'_>], ReceiptStep),
-    sender: Sender,
+    sender: SettlementOrigin,
 ) -> Result<Option<ReceiptOutcome>, StoreError> {
     if let Some(found) = settled_before::find(core, store, step).await? {
         return Ok(Some(ReceiptOutcome::Found(found)));

@@ -166,7 +166,7 @@ impl Ledger {
         &mut self,
         capacity: &PoolCapacity<'_>,
         request: &LeaseRequest,
-        sender: Sender,
+        sender: RequestingRegion,
     ) -> Option<Released> {
         let now = self.at;
         let record = self.record_mut(request.region)?;
@@ -281,7 +281,7 @@ impl Ledger {
 
 /// What the pool knows of a lease request's region.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Sender {
+pub(super) struct RequestingRegion {
     /// A leaving region gets nothing.
     pub(super) is_active: bool,
     /// Its first epoch with its store's current data.

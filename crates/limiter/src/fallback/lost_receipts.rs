@@ -25,7 +25,7 @@ pub fn are_likely(core: &Core, store: &impl Store) -> bool {
 
 /// Who brings a settlement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sender {
+pub enum SettlementOrigin {
     /// It can be told that the receipt is forgotten.
     Caller,
     /// Its caller has been told that it counts, so refunds go to the buckets that may have room.
@@ -33,21 +33,21 @@ pub enum Sender {
 }
 
 /// What is left to charge of a line, once [`refund`] `has_refunded` something or not.
-pub fn rest_of<'a>(line: &Line<'a>, sender: Sender, has_refunded: bool) -> Option<LineCharge<'a>> {
+pub fn rest_of<'a>(line: &Line<'a>, sender: SettlementOrigin, has_refunded: bool) -> Option<LineCharge<'a>> {
     let mut charge = LineCharge { portion: None, ..LineCharge::clone(line) };
     usage::label_anew(&mut charge);
     let counter = line.counter.as_deref().filter(|_| line.cost() < Tokens::ZERO);
     match (sender, counter) {
         // Limits without a window have just been emptied by the loss.
-        (Sender::Caller, _) => {
+        (SettlementOrigin::Caller, _) => {
             (line.cost().is_positive() && line.counted_window().is_some()).then_some(charge)
         }
-        (Sender::Backlog, Some(counter)) if counter.is_advance() => None,
+        (SettlementOrigin::Backlog, Some(counter)) if counter.is_advance() => None,
         // The pool returns these. In the bucket they would take the room of other requests' refunds.
-        (Sender::Backlog, Some(_)) if has_refunded => {
+        (SettlementOrigin::Backlog, Some(_)) if has_refunded => {
             (!line.policy.shared.pooled).then_some(LineCharge { counter: None, ..charge })
         }
-        (Sender::Backlog, _) => Some(charge),
+        (SettlementOrigin::Backlog, _) => Some(charge),
     }
 }
 

@@ -19,7 +19,7 @@
 use super::offer::{LeaseEffect, max_min, note_demand};
 use crate::capacity::PoolCapacity;
 use crate::entry::{KEEPS_BALANCES, LEASES_STAY, LeaseRequest, RegionId};
-use crate::ledger::{Ledger, Sender};
+use crate::ledger::{Ledger, RequestingRegion};
 use crate::record::{CountedReserve, LeaseFlags, LeaseRecord, LeaseTenure, RecordExtension, RegionNeed};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Scale, Tokens};
@@ -55,7 +55,7 @@ pub(crate) fn answer(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
     request: &LeaseRequest,
-    sender: Sender,
+    sender: RequestingRegion,
     WindowFacts { is_budget, has_reserve, held_by_away }: WindowFacts,
 ) -> Option<LeaseEffect> {
     let now = ledger.at;

@@ -8,7 +8,7 @@
 use super::offer::{Allocation, LeaseEffect, max_min, note_demand, write};
 use crate::capacity::PoolCapacity;
 use crate::entry::{EXPLAINS_LACKS, LeaseRequest, RegionId};
-use crate::ledger::{Breach, Ledger, Sender};
+use crate::ledger::{Breach, Ledger, RequestingRegion};
 use crate::record::LeaseRecord;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 
@@ -20,7 +20,7 @@ pub(crate) fn answer(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
     request: &LeaseRequest,
-    sender: Sender,
+    sender: RequestingRegion,
 ) -> Option<LeaseEffect> {
     let (now, released) = (ledger.at, ledger.release(capacity, request, sender)?);
     let (_, free_before) = ledger.free(capacity);

@@ -14,7 +14,7 @@ use crate::demand_mix::{self, DemandMix, RegionDemand};
 use crate::entry::{
     EXPLAINS_LACKS, KEEPS_BALANCES, LeaseRequest, PAYS_DEBTS_IN_PARTS, RateRequest, RateTerms, RegionId,
 };
-use crate::ledger::{Breach, Ledger, Sender};
+use crate::ledger::{Breach, Ledger, RequestingRegion};
 use crate::record::{LeaseFlags, LeaseRecord, LeaseTenure, RegionNeed, Shortage};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{Incarnation, RateAndBurst};
@@ -32,7 +32,7 @@ pub(crate) fn answer(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
     (RateRequest { request, debt, refund }, terms, mix): (&RateRequest, RateTerms, Option<&DemandMix>),
-    (sender, incarnation): (Sender, Incarnation),
+    (sender, incarnation): (RequestingRegion, Incarnation),
 ) -> Option<LeaseEffect> {
     let RateTerms { keeping, booking, .. } = terms;
     let is_sole = capacity.is_sole() && sender.is_active;

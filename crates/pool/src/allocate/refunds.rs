@@ -6,7 +6,7 @@
 
 use crate::capacity::PoolCapacity;
 use crate::entry::{LeaseRequest, ORDERS_CORRECTIONS, REFUNDS_PAY_DEBTS, RegionId, SERVES_THROUGH_FAULTS};
-use crate::ledger::{Ledger, PendingCorrection, Released, Sender};
+use crate::ledger::{Ledger, PendingCorrection, Released, RequestingRegion};
 use crate::query::views;
 use crate::record::LeaseRecord;
 use quorate_bugs::{Bug, planted};
@@ -17,7 +17,12 @@ const INSTALLS_WITHIN: Micros = Micros::seconds(55);
 
 /// A request's `refund`, unless a correction that its region has yet to take replaces it. Earlier refunds
 /// that were granted to the region, and that it has not read, come on top in any case.
-pub(super) fn due(capacity: &PoolCapacity<'_>, refund: Tokens, sender: Sender, released: Released) -> Tokens {
+pub(super) fn due(
+    capacity: &PoolCapacity<'_>,
+    refund: Tokens,
+    sender: RequestingRegion,
+    released: Released,
+) -> Tokens {
     let is_replaced =
         sender.correction != PendingCorrection::None && capacity.feature_level >= ORDERS_CORRECTIONS;
     let own = if is_replaced { Tokens::ZERO } else { refund.or_zero() };

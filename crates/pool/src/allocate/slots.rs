@@ -8,7 +8,7 @@ use super::offer::LeaseEffect;
 use super::rate::is_claiming;
 use crate::capacity::PoolCapacity;
 use crate::entry::{COUNTS_CORRECTED_SLOTS, RegionId, SlotRequest};
-use crate::ledger::{Breach, Ledger, PendingCorrection, Sender};
+use crate::ledger::{Breach, Ledger, PendingCorrection, RequestingRegion};
 use crate::record::{LeaseRecord, LeaseTenure, Occupancy, RegionNeed};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Tokens};
@@ -19,7 +19,7 @@ pub(crate) fn answer(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
     op: &SlotRequest,
-    (sender, incarnation): (Sender, Incarnation),
+    (sender, incarnation): (RequestingRegion, Incarnation),
 ) -> Option<LeaseEffect> {
     let SlotRequest { request, keeping, .. } = op;
     let record = ledger.record_mut(request.region)?;
@@ -52,7 +52,7 @@ fn leased(capacity: &PoolCapacity<'_>, ledger: &Ledger) -> Tokens {
 fn note_request(
     record: &mut LeaseRecord,
     capacity: &PoolCapacity<'_>,
-    (op, sender): (&SlotRequest, Sender),
+    (op, sender): (&SlotRequest, RequestingRegion),
     now: Micros,
 ) {
     let (request, before) = (&op.request, record.extra.slots().cloned().unwrap_or_default());

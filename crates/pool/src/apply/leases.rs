@@ -10,7 +10,7 @@ use crate::entry::{
     Applied, KEEPS_BOOKS, LeaseRequest, LeaseRetention, ORDERS_CORRECTIONS, RateRequest, RateTerms,
     RenewLiveness, SERVES_THROUGH_FAULTS, SlotRequest, TurnBooking, WindowLeaseRequest,
 };
-use crate::ledger::{Ledger, PendingCorrection, Sender};
+use crate::ledger::{Ledger, PendingCorrection, RequestingRegion};
 use crate::legacy::timed;
 use crate::members::MemberPhase;
 use crate::policies::slot::PolicySlot;
@@ -80,7 +80,7 @@ impl Pool {
         }
         let speaks_of_ended_lease =
             terms.held_in != self.record_incarnation(bucket, region) && !planted(Bug::ReturnOutlivesLease);
-        let sender = Sender { speaks_of_ended_lease, ..self.sender(&op.request, since) };
+        let sender = RequestingRegion { speaks_of_ended_lease, ..self.sender(&op.request, since) };
         self.answer_with(&op.request, None, applied, |capacity, ledger| {
             rate::answer(capacity, ledger, (op, terms, mix), (sender, incarnation))
         });
@@ -208,8 +208,8 @@ impl Pool {
         self.limits.open_window(&self.cluster, request.policy, request.bucket, start)
     }
 
-    fn sender(&self, request: &LeaseRequest, since: u64) -> Sender {
-        Sender {
+    fn sender(&self, request: &LeaseRequest, since: u64) -> RequestingRegion {
+        RequestingRegion {
             is_active: self.cluster.members.phase(request.region) == MemberPhase::Active,
             since,
             speaks_of_ended_lease: false,

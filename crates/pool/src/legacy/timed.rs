@@ -3,7 +3,7 @@
 use crate::allocate::offer::{Allocation, LeaseEffect, note_demand, write};
 use crate::capacity::PoolCapacity;
 use crate::entry::{LeaseRequest, RegionId};
-use crate::ledger::{Breach, Ledger, Sender};
+use crate::ledger::{Breach, Ledger, RequestingRegion};
 use crate::legacy::{contention, rate, window};
 use crate::record::RegionNeed;
 use crate::resets::Reset;
@@ -23,7 +23,7 @@ pub(crate) fn answer(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
     request: &LeaseRequest,
-    sender: Sender,
+    sender: RequestingRegion,
     reset: Option<&Reset>,
 ) -> Option<LeaseEffect> {
     let plain = without_debt(request, capacity).filter(|_| capacity.feature_level >= TRACKS_DEBTS);
