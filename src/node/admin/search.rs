@@ -31,7 +31,7 @@ struct Candidate<'a> {
 }
 
 /// One running quota, and how full it is.
-struct Share<'a> {
+struct QuotaFill<'a> {
     /// Whether its window ends, and the millionths that are used. A share of prepaid credit comes last,
     /// because it is one of all credit that was ever bought.
     rank: (bool, u128),
@@ -109,23 +109,23 @@ impl Directory {
         })
     }
 
-    fn fullest(&self, id: CustomerId) -> Option<Share<'_>> {
+    fn fullest(&self, id: CustomerId) -> Option<QuotaFill<'_>> {
         let shares = self.usage.rows(Some(id), None).filter_map(|row| self.share(&row));
         shares.max_by_key(|share| share.rank)
     }
 
-    fn share(&self, row: &UsageRow<'_>) -> Option<Share<'_>> {
+    fn share(&self, row: &UsageRow<'_>) -> Option<QuotaFill<'_>> {
         let policy = self.policies.get(&row.period.policy).filter(|_| self.now < row.period.window.end)?;
         let Amount::Quota(limit) = self.customer_map.limit(policy, row.bucket)?.amount()? else {
             return None;
         };
         let used = row.used.max(0).unsigned_abs();
         let millionths = (u128::from(used) * 1_000_000).checked_div(limit.into())?;
-        Some(Share { rank: (!policy.is_prepaid(), millionths), policy: &policy.name, used, limit })
+        Some(QuotaFill { rank: (!policy.is_prepaid(), millionths), policy: &policy.name, used, limit })
     }
 
     fn describe(&self, &Candidate { id, name, terms }: &Candidate<'_>) -> CustomerMatch {
-        let quota = |Share { policy, used, limit, .. }| QuotaUse { policy: policy.into(), used, limit };
+        let quota = |QuotaFill { policy, used, limit, .. }| QuotaUse { policy: policy.into(), used, limit };
         let denied = self.denied.get(&id.0);
         CustomerMatch {
             name: name.into(),

@@ -10,7 +10,7 @@ use crate::members::MemberPhase;
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::{BucketId, RateAndBurst};
 use quorate_quota::policy::{KEPT_PERCENT, OnPartition, Policy};
-use shares::Share;
+use shares::RegionPart;
 
 /// What a failover of a region's store does to kept parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,7 +79,7 @@ impl Pool {
         let fixed: Tokens = fixed.iter().map(|record| record.kept.at_most(cluster.held(record)).burst).sum();
         let mut shares: Vec<_> = heard
             .iter()
-            .map(|record| Share::of(&capacity, record, cluster.held(record).burst, now))
+            .map(|record| RegionPart::of(&capacity, record, cluster.held(record).burst, now))
             .collect();
         shares::divide((all - fixed).or_zero(), &mut shares);
         let all = || heard.iter().map(|record| record.region).zip(&shares);

@@ -18,7 +18,7 @@ const SHORT_PERCENT: i64 = 80;
 
 /// One region's part in the division. All amounts are bursts, or slots.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Share {
+pub(super) struct RegionPart {
     /// What the region should keep.
     pub(super) due: Tokens,
     kept: Tokens,
@@ -30,7 +30,7 @@ pub(super) struct Share {
     needed: Tokens,
 }
 
-impl Share {
+impl RegionPart {
     /// For a region whose lease is `held`. Nothing is due yet.
     pub(super) fn of(capacity: &PoolCapacity<'_>, record: &LeaseRecord, held: Tokens, now: Micros) -> Self {
         let reserve = capacity.share_of(record.region);
@@ -51,8 +51,8 @@ impl Share {
 
 /// Divides `all` in three rounds: room for one request, then demand, then the rest of the leases. If there is
 /// no room for a request in every region, busy ones go first, and then those that keep most already.
-pub(super) fn divide(all: Tokens, shares: &mut [Share]) {
-    let mut served: Vec<&mut Share> = shares.iter_mut().collect();
+pub(super) fn divide(all: Tokens, shares: &mut [RegionPart]) {
+    let mut served: Vec<&mut RegionPart> = shares.iter_mut().collect();
     served.sort_by_key(|share| (!share.needed.is_positive(), Reverse(share.kept)));
     let mut left = all;
     served.retain_mut(|share| {
