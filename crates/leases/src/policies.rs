@@ -106,7 +106,7 @@ impl Policies {
         };
         let awaits_store = region.session().is_none_or(is_behind) || !self.absent.is_note_read();
         let raft_time = region.raft_time(&pool, clock::now());
-        let shares = Shares { pool: &pool, me, raft_time, cluster_time: core.time().now() };
+        let shares = RegionShares { pool: &pool, me, raft_time, cluster_time: core.time().now() };
         core.metrics().customers.set(i64::try_from(pool.customers().size()).unwrap_or(i64::MAX));
         let is_current = shares.are_in(&before) && !self.absent.lacks_gift(&pool, me);
         if (before.version, before.awaits_store) == (version, awaits_store) && is_current {
@@ -243,14 +243,14 @@ impl Policies {
 }
 
 /// What one region may use of each policy at one moment.
-struct Shares<'a> {
+struct RegionShares<'a> {
     pool: &'a Pool,
     me: RegionId,
     raft_time: Micros,
     cluster_time: Option<Micros>,
 }
 
-impl Shares<'_> {
+impl RegionShares<'_> {
     /// Whether `active` has the shares that [`Self::compile`] would give it.
     fn are_in(&self, active: &ActivePolicies) -> bool {
         let &Self { pool, me, raft_time, cluster_time } = self;

@@ -78,7 +78,7 @@ use self::resizes::Resizes;
 use self::resolved::ResolvedCache;
 use self::served::Served;
 use self::settled::SettledReceipts;
-use self::shares::Shares;
+use self::shares::SharedBuckets;
 use self::unsent_permits::UnsentPermits;
 use super::policy::active::{ActivePolicies, ActivePolicy};
 use super::policy::cluster_time::ClusterTime;
@@ -110,7 +110,7 @@ pub struct Core {
     pool: PoolView,
     served: Served,
     demand: DemandTable,
-    shares: Shares,
+    shares: SharedBuckets,
     pauses: KnownPauses,
     resizes: Resizes,
     resolved: ResolvedCache,
@@ -154,7 +154,7 @@ impl Core {
             pool: PoolView::absent(),
             served: Served::default(),
             demand: DemandTable::new(BUCKETS_MAX),
-            shares: Shares::default(),
+            shares: SharedBuckets::default(),
             pauses: KnownPauses::default(),
             resizes: Resizes::default(),
             resolved: ResolvedCache::default(),
@@ -383,7 +383,7 @@ impl Core {
         &self.demand
     }
 
-    pub fn shares(&self) -> &Shares {
+    pub fn shares(&self) -> &SharedBuckets {
         &self.shares
     }
 

@@ -27,7 +27,7 @@ const REPORTED_MAX: usize = 256;
 const RANKED_MAX: usize = 1_024;
 
 #[derive(Debug, Default)]
-pub struct Shares {
+pub struct SharedBuckets {
     shards: [Mutex<Shard>; SHARDS],
     room: Arc<SharingRoom>,
     /// On a replica: the buckets that have counts for the member.
@@ -43,7 +43,7 @@ struct Shard {
     swept_at: Micros,
 }
 
-impl Shares {
+impl SharedBuckets {
     pub fn get(&self, policy: u32, bucket: &BucketId) -> Option<Arc<SharedBucket>> {
         self.shard(bucket).buckets.get(bucket).filter(|shared| shared.policy == policy).cloned()
     }
