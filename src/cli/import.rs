@@ -2,7 +2,7 @@
 
 use super::out::{EXIT_ERROR, EXIT_NO, Stdout};
 use anyhow::Context as _;
-use quorate_config::envoy_ratelimit::{self, LimitStyle, Sharing, Style};
+use quorate_config::envoy_ratelimit::{self, GeneratedMode, LimitStyle, Style};
 use quorate_config::{self as config, ConfigError};
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -158,9 +158,9 @@ fn style(args: &EnvoyRatelimit) -> Style {
             As::TokenBucket => LimitStyle::TokenBucket,
         },
         sharing: match args.mode {
-            Mode::Strict => Sharing::Strict,
-            Mode::Approximate => Sharing::Approximate,
-            Mode::Split => Sharing::Split,
+            Mode::Strict => GeneratedMode::Strict,
+            Mode::Approximate => GeneratedMode::Approximate,
+            Mode::Split => GeneratedMode::Split,
         },
     }
 }

@@ -25,7 +25,7 @@ pub use defaults::Defaults;
 pub use follow::{GatewayPolicies, from_files};
 pub use location::SourceLocation;
 pub use resources::from_resources;
-pub use write::{LimitStyle, Sharing, Style};
+pub use write::{GeneratedMode, LimitStyle, Style};
 
 use super::error::Diagnostics;
 use std::path::{Path, PathBuf};

@@ -10,7 +10,7 @@ use std::path::Path;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Style {
     pub limits: LimitStyle,
-    pub sharing: Sharing,
+    pub sharing: GeneratedMode,
 }
 
 /// The kind of limit that an upstream `requests_per_unit` becomes.
@@ -26,7 +26,7 @@ pub enum LimitStyle {
 
 /// The `mode` of every generated policy, with its related settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sharing {
+pub enum GeneratedMode {
     /// Denies requests while a region's store is unavailable.
     Strict,
     /// Overshoots by up to 10%, and allows requests while a region's store is unavailable.
@@ -86,12 +86,12 @@ fn differences(limits: &[ConvertedLimit], style: Style) -> Vec<String> {
                 .into(),
         );
         lines.push(match style.sharing {
-            Sharing::Strict => {
+            GeneratedMode::Strict => {
                 "- While a region's store does not answer, its requests are denied; there Envoy lets them through unless \
                  `failure_mode_deny` is set. `--mode approximate` lets them through."
                     .into()
             }
-            Sharing::Approximate | Sharing::Split => {
+            GeneratedMode::Approximate | GeneratedMode::Split => {
                 "- While a region's store does not answer, its requests are let through, as Envoy does there unless \
                  `failure_mode_deny` is set."
                     .into()
@@ -144,11 +144,11 @@ fn policy(text: &mut String, limit: &ConvertedLimit, style: Style) {
     match style.sharing {
         // A limit of zero needs no pool and no wait.
         _ if amount == 0 => text.push_str("    mode: split\n"),
-        Sharing::Strict => text.push_str("    mode: strict\n"),
-        Sharing::Approximate => {
+        GeneratedMode::Strict => text.push_str("    mode: strict\n"),
+        GeneratedMode::Approximate => {
             text.push_str("    mode: approximate\n    max_overshoot: 10%\n    on_store_failure: allow\n");
         }
-        Sharing::Split => text.push_str("    mode: split\n    on_store_failure: allow\n"),
+        GeneratedMode::Split => text.push_str("    mode: split\n    on_store_failure: allow\n"),
     }
     if shadow {
         text.push_str("    shadow: true\n");

@@ -10,7 +10,7 @@ use super::owner::{OwnerObservation, OwnerWatch};
 use super::placement::Placement;
 use super::shards::Shards;
 use super::split::by_shard;
-use super::state::{ConnectionCell, RedisState, Sharing, lock};
+use super::state::{ConnectionCell, RedisState, StoreSharing, lock};
 use super::timeouts::{META_TTL, QUEUE_WAIT_MAX};
 use super::wire::{DatasetMark, KeyPrefix};
 use super::{batcher, control, installation, slots, stop, succession, worker};
@@ -76,7 +76,7 @@ impl RedisStore {
         folder: Option<(&Path, Arc<StopNote>)>,
     ) -> Result<Self, RedisConfigError> {
         let mut state = Self::configure(config)?;
-        (state.sharing, state.installation) = (Sharing::expecting(company), check);
+        (state.sharing, state.installation) = (StoreSharing::expecting(company), check);
         if let Some((data_dir, stop_note)) = folder {
             (state.memo, state.stop_note) = (ServerRecord::open(data_dir), stop_note);
             succession::read_note(&state);
@@ -102,13 +102,17 @@ impl RedisStore {
         node: u64,
         seen: OwnerObservation,
     ) -> Result<Self, RedisConfigError> {
-        let sharing = Sharing { is_standby: true, ..Sharing::expecting(OtherDaemons::Replicas) };
+        let sharing = StoreSharing { is_standby: true, ..StoreSharing::expecting(OtherDaemons::Replicas) };
         Self::start(config, sharing, SessionHistory::new(Contender { node, standby: true }, seen.run_ids))
     }
 
     /// Like [`Self::connect`], also for errors, for a replica.
     pub fn follow(config: &RedisConfig) -> Result<Self, RedisConfigError> {
-        Self::start(config, Sharing { is_replica: true, ..Sharing::default() }, SessionHistory::default())
+        Self::start(
+            config,
+            StoreSharing { is_replica: true, ..StoreSharing::default() },
+            SessionHistory::default(),
+        )
     }
 
     /// Watches the owner of the buckets. Only a standby with a `data_dir` answers recoveries.
@@ -147,7 +151,7 @@ impl RedisStore {
 
     fn start(
         config: &RedisConfig,
-        sharing: Sharing,
+        sharing: StoreSharing,
         history: SessionHistory,
     ) -> Result<Self, RedisConfigError> {
         let mut state = Self::configure(config)?;

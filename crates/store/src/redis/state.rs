@@ -51,7 +51,7 @@ pub(super) struct RedisState {
     pub(super) lost: Arc<AtomicBool>,
     pub(super) metrics: Arc<OnceLock<StoreMetrics>>,
     pub(super) accounts: OnceLock<Arc<Accounts>>,
-    pub(super) sharing: Sharing,
+    pub(super) sharing: StoreSharing,
     /// Set on a member.
     pub(super) installation: Option<Arc<InstallationCheck>>,
     pub(super) primary: PrimaryWatch,
@@ -74,7 +74,7 @@ pub(super) struct RedisState {
 
 /// How this daemon shares the store with others of its region.
 #[derive(Default)]
-pub(super) struct Sharing {
+pub(super) struct StoreSharing {
     pub(super) is_replica: bool,
     pub(super) is_standby: bool,
     /// See [`OtherDaemons`].
@@ -94,7 +94,7 @@ pub(super) struct Sharing {
     pub(super) mail: tokio::sync::Mutex<Option<(Connection, Arc<ShardSession>)>>,
 }
 
-impl Sharing {
+impl StoreSharing {
     pub(super) fn expecting(company: OtherDaemons) -> Self {
         let sharing = Self::default();
         sharing.expect(company);
@@ -272,7 +272,7 @@ impl RedisState {
             lost,
             metrics,
             accounts: OnceLock::new(),
-            sharing: Sharing::default(),
+            sharing: StoreSharing::default(),
             installation: None,
             primary: PrimaryWatch::default(),
             placement_rule: PlacementRule::default(),
