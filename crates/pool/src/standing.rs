@@ -33,7 +33,7 @@ use quorate_quota::policy::SHORT_WINDOW_MAX;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-pub(super) use holders::{Revision, Sizing};
+pub(super) use holders::{AllotmentSizing, Revision};
 
 /// No cover moves on for this long after a request that could not name its bucket.
 const PAUSE: Micros = Micros::seconds(600);
@@ -154,7 +154,7 @@ impl StandingAllotments {
         &mut self,
         name: BucketId,
         ask: &StandingAsk,
-        (sizing, active): (&Sizing, &[RegionId]),
+        (sizing, active): (&AllotmentSizing, &[RegionId]),
         now: Micros,
     ) {
         let holders = if ask.saves_memory {
@@ -170,7 +170,7 @@ impl StandingAllotments {
     }
 
     /// Lets a bucket's allotments follow its limit and its policy. Without a `sizing` they end.
-    pub(super) fn fit(&mut self, name: BucketId, sizing: Option<Sizing>, now: Micros) {
+    pub(super) fn fit(&mut self, name: BucketId, sizing: Option<AllotmentSizing>, now: Micros) {
         let Some(holders) = self.buckets.get_mut(&name) else { return };
         let mut bucket = Resizing { name, holders, kept: &mut self.kept, covers: &self.covers, now };
         let Some(sizing) = sizing else { return bucket.end(|_| true) };

@@ -21,11 +21,11 @@ const POLICIES_MAX: usize = 1_024;
 
 /// By policy id, each with the present version that it leads to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Histories(BTreeMap<u32, (Vec<FormerVersion>, Sizing)>);
+pub struct Histories(BTreeMap<u32, (Vec<FormerVersion>, ReserveSizing)>);
 
 /// What decides a bucket's reserve.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Sizing {
+struct ReserveSizing {
     limit: Limit,
     mode: Mode,
     moves: u32,
@@ -34,13 +34,13 @@ struct Sizing {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct FormerVersion {
     until: Micros,
-    sizing: Sizing,
+    sizing: ReserveSizing,
     reserve: (Rate, Tokens),
     overdraft: Tokens,
     pool: (Rate, Tokens),
 }
 
-impl Sizing {
+impl ReserveSizing {
     fn of(policy: &Policy) -> Self {
         Self { limit: policy.limit.clone(), mode: policy.mode, moves: policy.moves }
     }
@@ -49,11 +49,11 @@ impl Sizing {
 impl FormerVersion {
     fn of(until: Micros, Version { policy, shape, .. }: &Version) -> Self {
         let (reserve, pool) = ((shape.rate(), shape.cap), (shape.moves.rate, shape.moves.pool));
-        Self { until, sizing: Sizing::of(policy), reserve, overdraft: shape.overdraft, pool }
+        Self { until, sizing: ReserveSizing::of(policy), reserve, overdraft: shape.overdraft, pool }
     }
 
     fn as_version_of(&self, present: &Policy) -> Version {
-        let (Sizing { limit, mode, moves }, (rate, cap)) = (self.sizing.clone(), self.reserve);
+        let (ReserveSizing { limit, mode, moves }, (rate, cap)) = (self.sizing.clone(), self.reserve);
         let shape = ReserveShape::refilling(rate, cap).with_overdraft(self.overdraft);
         let shape = shape.after(CapacityMoves { count: moves, rate: self.pool.0, pool: self.pool.1 });
         Version { policy: Arc::new(Policy { limit, mode, moves, ..present.clone() }), shape, layouts: None }
@@ -72,7 +72,7 @@ impl Histories {
         let history = |policy: &ActivePolicy| {
             let former =
                 policy.versions.0.iter().map(|(until, version)| FormerVersion::of(*until + ahead, version));
-            (policy.id, (former.collect(), Sizing::of(&policy.policy)))
+            (policy.id, (former.collect(), ReserveSizing::of(&policy.policy)))
         };
         Self(active.in_order().filter(is_needed).take(POLICIES_MAX).map(history).collect())
     }
@@ -80,7 +80,8 @@ impl Histories {
     /// Gives a `policy` its history, if that leads to it. Their clock is `ahead` of the daemon's.
     pub fn hand_to(&self, policy: &mut ActivePolicy, ahead: Micros) {
         let Some((former, present)) = self.0.get(&policy.id) else { return };
-        if is_timed(policy) && policy.policy.plans.is_none() && *present == Sizing::of(&policy.policy) {
+        if is_timed(policy) && policy.policy.plans.is_none() && *present == ReserveSizing::of(&policy.policy)
+        {
             let version = |of: &FormerVersion| (of.until - ahead, Arc::new(of.as_version_of(&policy.policy)));
             policy.versions = FormerValues(former.iter().map(version).collect());
         }

@@ -8,7 +8,7 @@ use crate::entry::{
 use crate::ledgers::BUCKETS_MAX;
 use crate::members::MemberPhase;
 use crate::query::keeping::Failovers;
-use crate::standing::Sizing;
+use crate::standing::AllotmentSizing;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -59,7 +59,7 @@ impl Pool {
         let standing = &self.ledgers.standing;
         let overdrawn =
             standing.names().filter(|(_, name)| may_be_lowered(*name)).filter_map(|(policy, name)| {
-                let Sizing { pool, window, .. } = self.sizing(policy, name, None)?;
+                let AllotmentSizing { pool, window, .. } = self.sizing(policy, name, None)?;
                 let counted: Tokens = standing.counted(name, window).map(|(_, tokens)| tokens).sum();
                 (counted > pool?).then_some(OpenWindow { policy, name, start: window.start, ask: None })
             });
@@ -98,7 +98,7 @@ impl Pool {
 
     /// `None` if the policy has no standing allotments. Later windows will have no top-up, but probably the
     /// override of the window that a region has `asked_in`.
-    fn sizing(&self, id: u32, name: BucketId, asked_in: Option<Micros>) -> Option<Sizing> {
+    fn sizing(&self, id: u32, name: BucketId, asked_in: Option<Micros>) -> Option<AllotmentSizing> {
         let slot = self.limits.policies.slot(id).filter(|slot| slot.has_standing_allotments())?;
         let (policy, customer_map) = (slot.policy()?, self.customers());
         let window = customer_map.window_at(policy, name, self.cluster.now()?)?;
@@ -108,7 +108,7 @@ impl Pool {
             Some(limit) => self.limits.holdings(slot, &limit, Some(window.start))?.pool.1,
             None => slot.pool.1,
         };
-        Some(Sizing {
+        Some(AllotmentSizing {
             revision: (id, slot.divided_since()),
             pool: (asked_in.is_some() || !policy.takes_overrides()).then_some(pool),
             scale: policy.scale,

@@ -61,7 +61,7 @@ impl StandingHolder {
 
 /// What a bucket's standing allotments are sized for.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Sizing {
+pub(crate) struct AllotmentSizing {
     pub(crate) revision: Revision,
     /// The pool's part of each window. `None` if only the next request can tell.
     pub(crate) pool: Option<Tokens>,
@@ -74,7 +74,7 @@ pub(crate) struct Sizing {
     pub(crate) window: Window,
 }
 
-impl Sizing {
+impl AllotmentSizing {
     fn part(&self, percent: i64) -> Option<Tokens> {
         Some(self.scale.down(self.pool?.percent(percent)))
     }
@@ -134,7 +134,7 @@ impl Resizing<'_> {
     }
 
     /// Fits the allotments into a pool that has shrunk, and their kept parts to the policy.
-    pub(super) fn fit(&mut self, sizing: &Sizing) {
+    pub(super) fn fit(&mut self, sizing: &AllotmentSizing) {
         let mut left =
             sizing.part(if sizing.is_brief() { 100 } else { HELD_MAX_PERCENT }).unwrap_or(Tokens::MAX);
         self.reduce(|holder| {
@@ -150,7 +150,7 @@ impl Resizing<'_> {
     }
 
     /// Lets the regions keep their allotments, and all together at `most` this much.
-    fn keep(&mut self, most: Tokens, sizing: &Sizing) {
+    fn keep(&mut self, most: Tokens, sizing: &AllotmentSizing) {
         let (name, window, mut left) = (self.name, sizing.window, most);
         for (&StandingHolder { region, tokens, .. }, share) in
             self.holders.all.iter().zip(self.shares(most, sizing))
@@ -166,7 +166,7 @@ impl Resizing<'_> {
 
     /// The most that each holder should keep: a max-min fair share of what silent regions leave. Demand has
     /// sized the allotments that limit it.
-    fn shares(&self, most: Tokens, sizing: &Sizing) -> Vec<Tokens> {
+    fn shares(&self, most: Tokens, sizing: &AllotmentSizing) -> Vec<Tokens> {
         let (all, scale) = (|| self.holders.all.iter(), sizing.scale);
         if !sizing.shares_kept {
             return all().map(|_| Tokens::MAX).collect();
@@ -199,7 +199,7 @@ impl Resizing<'_> {
 
     /// Gives the region half of what nobody holds. If there is no room although its requests wait, makes
     /// some. The `active` regions have asked for tokens in the running window.
-    pub(super) fn enlarge(&mut self, ask: &StandingAsk, sizing: &Sizing, active: &[RegionId]) {
+    pub(super) fn enlarge(&mut self, ask: &StandingAsk, sizing: &AllotmentSizing, active: &[RegionId]) {
         let (window, others) = (sizing.window, || self.others(ask.region));
         let is_alone = others().next().is_none() && active.iter().all(|region| *region == ask.region);
         let takes_all = ask.is_awaited && is_alone && sizing.is_brief();
@@ -228,7 +228,12 @@ impl Resizing<'_> {
     }
 
     /// Halves the largest allotment that can be spared, for a region that has `held` too little.
-    fn make_room(&mut self, (region, held): (RegionId, Tokens), sizing: &Sizing, active: &[RegionId]) {
+    fn make_room(
+        &mut self,
+        (region, held): (RegionId, Tokens),
+        sizing: &AllotmentSizing,
+        active: &[RegionId],
+    ) {
         let lives_on_it = |region| {
             !self.is_heard(region)
                 && self.kept.has(self.name, region)
