@@ -23,12 +23,12 @@ pub struct DatedPart {
     pub amount: i64,
     /// After its date, this is what has expired.
     pub unspent: i64,
-    pub stage: Stage,
+    pub stage: ExpiryStage,
 }
 
 /// How far the expiry of a part has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Stage {
+pub enum ExpiryStage {
     Valid,
     /// It has expired, and still pays for what regions have yet to report from before its date.
     Counting,
@@ -40,7 +40,7 @@ pub enum Stage {
 impl DatedPart {
     /// Whether it has expired, and the amount may still change.
     fn is_closing(&self) -> bool {
-        matches!(self.stage, Stage::Counting | Stage::Settling(_))
+        matches!(self.stage, ExpiryStage::Counting | ExpiryStage::Settling(_))
     }
 }
 
@@ -70,12 +70,12 @@ impl DatedCredit {
 
     /// The parts whose dates are still to come, the first to expire first.
     pub fn valid(&self) -> impl Iterator<Item = &DatedPart> {
-        self.parts.iter().filter(|part| part.stage == Stage::Valid)
+        self.parts.iter().filter(|part| part.stage == ExpiryStage::Valid)
     }
 
     /// The last parts whose dates have passed, the oldest first.
     pub fn past(&self) -> impl DoubleEndedIterator<Item = &DatedPart> {
-        self.parts.iter().filter(|part| part.stage != Stage::Valid)
+        self.parts.iter().filter(|part| part.stage != ExpiryStage::Valid)
     }
 
     /// All that has ever expired.
@@ -92,7 +92,7 @@ impl DatedCredit {
 
     /// Whether usage can change any part.
     pub(super) fn is_open(&self) -> bool {
-        self.parts.iter().any(|part| part.stage != Stage::Final)
+        self.parts.iter().any(|part| part.stage != ExpiryStage::Final)
     }
 
     pub(super) fn part_mut(&mut self, expires: Micros) -> Option<&mut DatedPart> {
@@ -109,11 +109,11 @@ impl DatedCredit {
             self.refund(more.saturating_neg());
         } else {
             let is_late = |part: &DatedPart| {
-                part.stage == Stage::Counting
+                part.stage == ExpiryStage::Counting
                     && counted_until < part.expires
                     && !planted(Bug::LateUsageMissesPromotion)
             };
-            let rest = self.spend(more, |part| part.stage == Stage::Valid || is_late(part));
+            let rest = self.spend(more, |part| part.stage == ExpiryStage::Valid || is_late(part));
             self.note_payment(None, rest);
         }
     }
@@ -124,8 +124,9 @@ impl DatedCredit {
         let more = used.saturating_sub(self.used).min(tokens);
         if more > 0 && self.is_open() {
             self.used = self.used.saturating_add(more);
-            let rest =
-                self.spend(more, |part| part.stage == Stage::Valid || part.is_closing() && at < part.expires);
+            let rest = self.spend(more, |part| {
+                part.stage == ExpiryStage::Valid || part.is_closing() && at < part.expires
+            });
             self.note_payment(None, rest);
         }
     }
@@ -134,7 +135,7 @@ impl DatedCredit {
     /// a debt, and what is taken back beyond the credit without a date.
     pub(super) fn fit(&mut self, size: i64) {
         let excess = unspent(self.valid()).saturating_sub(self.balance(size).max(0));
-        self.spend(excess, |part| part.stage == Stage::Valid);
+        self.spend(excess, |part| part.stage == ExpiryStage::Valid);
     }
 
     /// Lets the parts that have just expired pay the debt of a balance with this `size`, as for
@@ -155,8 +156,10 @@ impl DatedCredit {
     /// Adds a top-up at cluster time `now`, which is before it `expires`.
     pub(super) fn add(&mut self, expires: Micros, amount: i64, now: Micros) {
         if let Err(at) = self.parts.binary_search_by_key(&expires, |part| part.expires) {
-            self.parts
-                .insert(at, DatedPart { expires, since: now, amount: 0, unspent: 0, stage: Stage::Valid });
+            self.parts.insert(
+                at,
+                DatedPart { expires, since: now, amount: 0, unspent: 0, stage: ExpiryStage::Valid },
+            );
         }
         self.resize(expires, amount);
     }
@@ -164,7 +167,7 @@ impl DatedCredit {
     /// What the part had spent of this `amount` is paid by the others.
     pub(super) fn take_back(&mut self, expires: Micros, amount: i64) {
         let spent = self.resize(expires, amount.saturating_neg());
-        self.spend(spent, |part| part.stage == Stage::Valid);
+        self.spend(spent, |part| part.stage == ExpiryStage::Valid);
         self.parts.retain(|part| part.amount > 0);
     }
 
@@ -178,7 +181,8 @@ impl DatedCredit {
 
     /// Keeps only the last of the past parts in detail.
     pub(super) fn forget_oldest(&mut self) {
-        while self.past().count() > DATES_MAX && self.parts.first().is_some_and(|of| of.stage == Stage::Final)
+        while self.past().count() > DATES_MAX
+            && self.parts.first().is_some_and(|of| of.stage == ExpiryStage::Final)
         {
             self.forgotten = self.forgotten.saturating_add(self.parts.remove(0).unspent);
         }
@@ -227,7 +231,9 @@ impl DatedCredit {
             let returned = paid.min(tokens);
             tokens = tokens.saturating_sub(returned);
             self.note_payment(payer, paid.saturating_sub(returned));
-            if let Some(part) = payer.and_then(|of| self.part_mut(of)).filter(|of| of.stage != Stage::Final) {
+            if let Some(part) =
+                payer.and_then(|of| self.part_mut(of)).filter(|of| of.stage != ExpiryStage::Final)
+            {
                 part.unspent = part.unspent.saturating_add(returned).min(part.amount);
             }
         }

@@ -1,6 +1,6 @@
 //! All balances with [dated credit](crate::dated), and what happens to each of them next.
 
-use super::dated::{DatedCredit, DatedPart, Stage};
+use super::dated::{DatedCredit, DatedPart, ExpiryStage};
 use super::entry::RegionId;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 pub(super) struct Expiries {
     balances: SharedMap<(CustomerId, BucketId), DatedCredit>,
     /// Each part that is not final, by its stage, its date and its bucket.
-    open: SharedMap<(Stage, Micros, BucketId), ()>,
+    open: SharedMap<(ExpiryStage, Micros, BucketId), ()>,
     /// The cluster time before which each region has reported all that it spent.
     counted: BTreeMap<RegionId, Micros>,
 }
@@ -46,7 +46,7 @@ impl Expiries {
 
     pub(super) fn put(&mut self, bucket: BucketId, credit: DatedCredit) {
         let keys = |credit: &DatedCredit| {
-            let open = credit.parts.iter().filter(|part| part.stage != Stage::Final);
+            let open = credit.parts.iter().filter(|part| part.stage != ExpiryStage::Final);
             Vec::from_iter(open.map(|&DatedPart { stage, expires, .. }| (stage, expires, bucket)))
         };
         let (before, after) = (self.get(bucket).map(keys).unwrap_or_default(), keys(&credit));
@@ -67,15 +67,19 @@ impl Expiries {
     }
 
     /// The dates and buckets of the parts in a `stage`, from the date `from` on.
-    pub(super) fn in_stage(&self, stage: Stage, from: Micros) -> impl Iterator<Item = (Micros, BucketId)> {
+    pub(super) fn in_stage(
+        &self,
+        stage: ExpiryStage,
+        from: Micros,
+    ) -> impl Iterator<Item = (Micros, BucketId)> {
         let all = self.open.range((stage, from, FIRST)..).take_while(move |((of, ..), ())| *of == stage);
         all.map(|((_, expires, bucket), ())| (*expires, *bucket))
     }
 
     /// The same for the parts whose settling is over by cluster time `now`.
     pub(super) fn settled_by(&self, now: Micros) -> impl Iterator<Item = (Micros, BucketId)> {
-        let all = self.open.range((Stage::Settling(Micros::ZERO), Micros::ZERO, FIRST)..);
-        let settled = all.take_while(move |((stage, ..), ())| *stage <= Stage::Settling(now));
+        let all = self.open.range((ExpiryStage::Settling(Micros::ZERO), Micros::ZERO, FIRST)..);
+        let settled = all.take_while(move |((stage, ..), ())| *stage <= ExpiryStage::Settling(now));
         settled.map(|((_, expires, bucket), ())| (*expires, *bucket))
     }
 

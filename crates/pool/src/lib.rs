@@ -86,7 +86,7 @@ pub use compression::compress;
 pub use corrections::Correction;
 pub use credit_statements::{CreditAccount, CreditMonth, CreditStatements, MONTHS_KEPT, Movements};
 pub use customers::{CUSTOMERS_MAX, CustomerEvent, CustomerEventKind, OVERRIDES_MAX, TOP_UPS_MAX};
-pub use dated::{DATES_MAX, DatedCredit, DatedPart, Stage};
+pub use dated::{DATES_MAX, DatedCredit, DatedPart, ExpiryStage};
 pub use demand_mix::{
     ClassSample, DemandMix, DemandMixPart, MIX_PARTS_MAX, RegionDemand, ShareSample, Tenants, goes_by_rate,
 };

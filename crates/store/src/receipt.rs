@@ -160,7 +160,7 @@ pub struct FoundReceipt {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum ReceiptStage {
     Issued,
     Repeated,
     Settled,
@@ -169,7 +169,7 @@ enum Stage {
 
 #[derive(Clone, Copy, Debug)]
 struct Receipt {
-    stage: Stage,
+    stage: ReceiptStage,
     digest: [u8; 16],
     /// In whole milliseconds, as a page keeps it.
     issued_at: Micros,
@@ -229,13 +229,16 @@ impl Receipts {
             };
         };
         match (step.action, receipt.stage) {
-            (ReceiptAction::Settle | ReceiptAction::Retire, Stage::Issued | Stage::Repeated)
-            | (ReceiptAction::Revoke, Stage::Issued) => return None,
-            (ReceiptAction::Issue, Stage::Issued) => receipt.stage = Stage::Repeated,
+            (
+                ReceiptAction::Settle | ReceiptAction::Retire,
+                ReceiptStage::Issued | ReceiptStage::Repeated,
+            )
+            | (ReceiptAction::Revoke, ReceiptStage::Issued) => return None,
+            (ReceiptAction::Issue, ReceiptStage::Issued) => receipt.stage = ReceiptStage::Repeated,
             _ => {}
         }
         let is_same = receipt.digest == step.digest;
-        let is_settled = matches!(receipt.stage, Stage::Settled | Stage::Retired);
+        let is_settled = matches!(receipt.stage, ReceiptStage::Settled | ReceiptStage::Retired);
         let (age, windows_at) = (age_of(receipt), receipt.windows_at);
         Some(ReceiptOutcome::Found(FoundReceipt { is_same, is_settled, age, windows_at }))
     }
@@ -247,7 +250,8 @@ impl Receipts {
         match step.action {
             ReceiptAction::Issue if self.is_full(step) => return ReceiptOutcome::NoRoom,
             ReceiptAction::Issue => {
-                let (stage, issued_at, backdated_by) = (Stage::Issued, step.issued_at(now), Micros::ZERO);
+                let (stage, issued_at, backdated_by) =
+                    (ReceiptStage::Issued, step.issued_at(now), Micros::ZERO);
                 self.by_id.insert(id, Receipt { stage, digest, issued_at, backdated_by, windows_at });
                 self.issued[usize::from(step.kept == ReceiptKept::Briefly)].push_back((issued_at, id));
                 self.counted += 1;
@@ -255,14 +259,14 @@ impl Receipts {
             ReceiptAction::Settle => {
                 self.by_id
                     .entry(id)
-                    .and_modify(|receipt| (receipt.stage, receipt.digest) = (Stage::Settled, digest));
+                    .and_modify(|receipt| (receipt.stage, receipt.digest) = (ReceiptStage::Settled, digest));
             }
             ReceiptAction::Revoke => self.remove(id),
             ReceiptAction::Retire => {
                 if let Some(receipt) = self.by_id.get_mut(&id) {
                     let backdated = whole_millis(now + RETIRED_LIFETIME - step.limits.lifetime);
                     receipt.backdated_by = (receipt.issued_at - backdated).or_zero();
-                    (receipt.stage, receipt.digest) = (Stage::Retired, digest);
+                    (receipt.stage, receipt.digest) = (ReceiptStage::Retired, digest);
                     self.counted -= 1;
                 }
             }
@@ -276,7 +280,8 @@ impl Receipts {
     }
 
     fn remove(&mut self, id: ReceiptId) {
-        self.counted -= u64::from(self.by_id.remove(&id).is_some_and(|gone| gone.stage != Stage::Retired));
+        self.counted -=
+            u64::from(self.by_id.remove(&id).is_some_and(|gone| gone.stage != ReceiptStage::Retired));
     }
 
     fn expire(&mut self, issued_until: Micros) {

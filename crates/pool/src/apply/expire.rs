@@ -2,11 +2,11 @@
 //! would, and so it costs a request nothing.
 //!
 //! The pool knows what is unspent only by the regions' reports. So the amount goes through
-//! [stages](Stage) in which it can still shrink or grow, and the balance's top-ups follow it.
+//! [stages](ExpiryStage) in which it can still shrink or grow, and the balance's top-ups follow it.
 
 use crate::Pool;
 use crate::customers::{CustomerEventKind, Direction};
-use crate::dated::{DatedCredit, Stage};
+use crate::dated::{DatedCredit, ExpiryStage};
 use crate::entry::{Applied, ChangeNote, Counted, CustomerRefusal, RegionId, TopUp};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
@@ -107,24 +107,24 @@ impl Pool {
             Vec::from_iter(due.take(STEP))
         };
         let revision = self.customers().revision();
-        let mut expired = due(self, Stage::Valid, now);
+        let mut expired = due(self, ExpiryStage::Valid, now);
         expired.retain(|(date, bucket)| self.expire(*bucket, *date));
         self.record_expiries(&expired, now);
         let counted = self.cluster.holders().map(|member| self.expiries.counted_until(member.id)).min();
-        for (date, bucket) in due(self, Stage::Counting, counted.unwrap_or_default()) {
+        for (date, bucket) in due(self, ExpiryStage::Counting, counted.unwrap_or_default()) {
             self.change_credit(bucket, |credit, _| {
-                set_stage(credit, date, Stage::Settling(now + SETTLED_WITHIN))
+                set_stage(credit, date, ExpiryStage::Settling(now + SETTLED_WITHIN))
             });
         }
         for (date, bucket) in Vec::from_iter(self.expiries.settled_by(now).take(STEP)) {
             if self.is_held_since_before(bucket, date) {
-                let stage = Stage::Settling(now + SETTLED_WITHIN);
+                let stage = ExpiryStage::Settling(now + SETTLED_WITHIN);
                 self.change_credit(bucket, |credit, _| set_stage(credit, date, stage));
                 continue;
             }
             self.cover_debt(bucket);
             self.change_credit(bucket, |credit, _| {
-                set_stage(credit, date, Stage::Final);
+                set_stage(credit, date, ExpiryStage::Final);
                 credit.forget_oldest();
             });
         }
@@ -138,9 +138,9 @@ impl Pool {
         let policy = credit.policy;
         credit.mark_expiry(date);
         let Some(part) = credit.part_mut(date) else { return false };
-        part.stage = Stage::Counting;
+        part.stage = ExpiryStage::Counting;
         if !self.counts_usage(policy, part.since) || planted(Bug::CreditOutlivesDate) {
-            (part.unspent, part.stage) = (0, Stage::Final);
+            (part.unspent, part.stage) = (0, ExpiryStage::Final);
         } else if planted(Bug::SpentCreditExpires) {
             part.unspent = part.amount;
         }
@@ -163,7 +163,7 @@ impl Pool {
         for bucket in self.expiries.expired_after(now) {
             self.change_credit(bucket, |credit, _| {
                 let early = credit.parts.iter_mut().filter(|part| part.expires > now);
-                early.for_each(|part| part.stage = Stage::Valid);
+                early.for_each(|part| part.stage = ExpiryStage::Valid);
             });
         }
     }
@@ -201,6 +201,6 @@ impl Pool {
     }
 }
 
-fn set_stage(credit: &mut DatedCredit, date: Micros, stage: Stage) {
+fn set_stage(credit: &mut DatedCredit, date: Micros, stage: ExpiryStage) {
     credit.part_mut(date).into_iter().for_each(|part| part.stage = stage);
 }

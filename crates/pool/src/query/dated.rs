@@ -1,7 +1,7 @@
 //! What a balance has of [dated credit](crate::dated).
 
 use crate::Pool;
-use crate::dated::{DatedCredit, Stage};
+use crate::dated::{DatedCredit, ExpiryStage};
 use crate::entry::RegionId;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
@@ -27,7 +27,7 @@ impl Pool {
     #[must_use]
     pub fn awaits_count(&self, region: RegionId, until: Micros) -> bool {
         let after = self.expiries.counted_until(region) + Micros(1);
-        let firsts = [(Stage::Valid, Micros::ZERO), (Stage::Counting, after)];
+        let firsts = [(ExpiryStage::Valid, Micros::ZERO), (ExpiryStage::Counting, after)];
         let mut dates =
             firsts.into_iter().filter_map(|(stage, from)| self.expiries.in_stage(stage, from).next());
         dates.any(|(date, _)| date <= until) || self.expiries.settled_by(until).next().is_some()
