@@ -3,7 +3,7 @@
 use super::customers::{Reader, RecentChanges};
 use super::edition::{Edition, LaterChanges};
 use super::liveness_socket::LivenessSocket;
-use super::messages::{Bulletin, Debt, PERIOD, ReplicaReport, SILENT_AFTER, Status, decode, encode};
+use super::messages::{Bulletin, Debt, PERIOD, ReplicaReport, ReplicaStatus, SILENT_AFTER, decode, encode};
 use super::reporter::Reporter;
 use super::roster::take_outcomes;
 use super::store::ReplicaStore;
@@ -396,7 +396,7 @@ impl<S: ReplicaLink> Follower<S> {
     }
 
     /// `None` if no status is due.
-    fn status(&self, has_stopped: bool) -> Option<Status> {
+    fn status(&self, has_stopped: bool) -> Option<ReplicaStatus> {
         let (core, now, mut state) = (&self.core, clock::now(), self.state());
         let is_ready = core.metrics().ready.get() == 1;
         let (since, was_ready, before) = state.status.unwrap_or((self.started_at, false, [0; 2]));
@@ -414,7 +414,7 @@ impl<S: ReplicaLink> Follower<S> {
             rank <= HOT_BUCKETS_MAX && bucket.idle == 0 || bucket.refunded.is_positive()
         });
         traffic.buckets.truncate(2 * HOT_BUCKETS_MAX);
-        Some(Status {
+        Some(ReplicaStatus {
             name: self.identity.name.clone(),
             version: env!("CARGO_PKG_VERSION").into(),
             is_ready,

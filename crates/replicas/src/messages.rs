@@ -147,7 +147,7 @@ pub(super) struct ReplicaReport {
     /// The policies and buckets whose pool levels the replica needs.
     pub inquiries: Vec<(u32, BucketId)>,
     pub open: Vec<OpenRequest>,
-    pub status: Option<Status>,
+    pub status: Option<ReplicaStatus>,
     /// The [name](quorate_limiter::demand::BucketDemand::name) of each bucket in `demand`.
     pub names: Vec<Option<BucketId>>,
     /// The rest of each of `open`.
@@ -193,7 +193,7 @@ pub(super) struct Demand {
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Status {
+pub(super) struct ReplicaStatus {
     pub name: String,
     pub version: String,
     pub is_ready: bool,

@@ -1,6 +1,6 @@
 //! The replicas that a member has heard lately, and their part of the region's traffic.
 
-use super::messages::Status;
+use super::messages::ReplicaStatus;
 use super::unbilled::UnbilledReplicas;
 use quorate_clock as clock;
 use quorate_leases::ReplicaUsage;
@@ -69,8 +69,8 @@ impl Roster {
         self.state().replicas.values().map(|replica| replica.new_buckets).fold(0, u64::saturating_add)
     }
 
-    pub(super) fn record(&self, core: &Core, id: u64, status: Status) {
-        let Status { name, version, is_ready, policies_version, uptime, new_buckets, .. } = status;
+    pub(super) fn record(&self, core: &Core, id: u64, status: ReplicaStatus) {
+        let ReplicaStatus { name, version, is_ready, policies_version, uptime, new_buckets, .. } = status;
         for (counter, count) in core.metrics().replicas.decisions.iter().zip(status.requests) {
             counter.inc_by(count);
         }
