@@ -8,7 +8,7 @@ use quorate_pool::{Join, MemberPhase, OfferDataset, Op};
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::STANDBY_SUFFIX;
 use quorate_raft::Log;
-use quorate_store::{RegionStore, Session, Ticket};
+use quorate_store::{ConsentTicket, RegionStore, Session};
 
 #[derive(Debug, Default)]
 pub(super) struct Offer {
@@ -17,7 +17,7 @@ pub(super) struct Offer {
     /// The last session whose data this daemon has proposed to offer.
     offered_in: Option<Session>,
     /// The wait that a join with this nonce ends.
-    withdrawal: Option<(Ticket, u64)>,
+    withdrawal: Option<(ConsentTicket, u64)>,
     proposed: LastOccurrence,
 }
 

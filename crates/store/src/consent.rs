@@ -23,7 +23,7 @@ struct State {
 
 /// One wait for consent. It ends with the next session, in which the member may make a new offer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ticket(u64);
+pub struct ConsentTicket(u64);
 
 impl Consent {
     pub fn require(&self, is_required: bool) {
@@ -54,14 +54,14 @@ impl Consent {
     }
 
     #[must_use]
-    pub fn awaited(&self) -> Option<Ticket> {
+    pub fn awaited(&self) -> Option<ConsentTicket> {
         let state = self.state();
-        (state.is_awaited && !state.is_given).then_some(Ticket(state.attachments))
+        (state.is_awaited && !state.is_given).then_some(ConsentTicket(state.attachments))
     }
 
-    pub fn give(&self, ticket: Ticket) {
+    pub fn give(&self, ticket: ConsentTicket) {
         let mut state = self.state();
-        if ticket == Ticket(state.attachments) {
+        if ticket == ConsentTicket(state.attachments) {
             state.is_given = true;
             self.given.notify_one();
         }

@@ -29,7 +29,7 @@ mod take;
 mod usage;
 
 pub use any::AnyStore;
-pub use consent::{Consent, Ticket};
+pub use consent::{Consent, ConsentTicket};
 pub use contender::{Contender, SessionOwner, TAKEOVER_AFTER};
 pub use data_file::{Content, DataFile, Written};
 pub use interface::{RegionStore, Store, StoreError};

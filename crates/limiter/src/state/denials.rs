@@ -81,12 +81,12 @@ pub(crate) enum Lookup {
     /// The store would certainly answer with this denial.
     Denied(Taken),
     /// The store must decide.
-    Miss(Ticket),
+    Miss(CacheGeneration),
 }
 
 /// The cache's state before a store call. An invalidation after it keeps the answer out of the cache.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ticket {
+pub(crate) struct CacheGeneration {
     sent: Micros,
     epoch: u64,
     invalidations: u64,
@@ -133,12 +133,18 @@ impl DenialCache {
         let denied =
             slot.denial.filter(|d| d.epoch == epoch && is_recent(d)).and_then(|d| d.replay(charge, now));
         let has_entry = slot.denial.is_some_and(|denial| denial.bucket == charge.bucket);
-        let ticket = Ticket { sent: now, epoch, invalidations: slot.invalidations, has_entry };
+        let ticket = CacheGeneration { sent: now, epoch, invalidations: slot.invalidations, has_entry };
         denied.map_or(Lookup::Miss(ticket), Lookup::Denied)
     }
 
     /// Caches the store's answer if it is a denial. An admission ends the bucket's entry.
-    pub(crate) fn insert(&self, ticket: Ticket, charge: &TakeCharge, taken: &Taken, answered: Micros) {
+    pub(crate) fn insert(
+        &self,
+        ticket: CacheGeneration,
+        charge: &TakeCharge,
+        taken: &Taken,
+        answered: Micros,
+    ) {
         let [ChargeOutcome::Bucket(result)] = taken.outcomes[..] else { return };
         if taken.allowed || result.fits {
             if ticket.has_entry {
@@ -148,7 +154,7 @@ impl DenialCache {
         }
         let (bucket, shape, initial) = (charge.bucket, charge.shape, charge.initial);
         let fastest = result.rate.max(shape.rate());
-        let Ticket { sent, epoch, invalidations, .. } = ticket;
+        let CacheGeneration { sent, epoch, invalidations, .. } = ticket;
         let at = taken.now;
         let denial =
             Denial { bucket, shape, initial, cost: charge.cost, result, at, sent, answered, fastest, epoch };

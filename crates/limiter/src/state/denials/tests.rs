@@ -41,7 +41,7 @@ fn denied(level: Tokens) -> Taken {
     }
 }
 
-fn ticket(denials: &DenialCache, charge: &TakeCharge, now: Micros) -> Ticket {
+fn ticket(denials: &DenialCache, charge: &TakeCharge, now: Micros) -> CacheGeneration {
     match denials.lookup(charge, now) {
         Lookup::Miss(ticket) => ticket,
         Lookup::Denied(taken) => panic!("expected a cache miss: {taken:?}"),
