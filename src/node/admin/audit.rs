@@ -9,7 +9,7 @@ use crate::node::member::MemberDaemon;
 use crate::node::status::books::BUCKETS_MAX;
 use crate::node::status::bucket::parse_bucket_id;
 use blockers::Outlooks;
-use check::{Check, Subject, Verdict, check};
+use check::{AuditVerdict, Check, Subject, check};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::BucketId;
 use quorate_server::admin::{ApplyError, AuditQuery, UsageQuery};
@@ -102,7 +102,7 @@ fn report(daemon: &MemberDaemon, selection: &Selection, checks: Vec<Check>) -> A
     for Check { bucket, verdict, omissions, .. } in checks {
         let is_read = omissions.is_empty();
         omissions.into_iter().for_each(|omission| *unchecked.entry(omission).or_default() += 1);
-        let Some(verdict @ Verdict { statement, .. }) = verdict else { continue };
+        let Some(verdict @ AuditVerdict { statement, .. }) = verdict else { continue };
         let expired = dated::expired(&daemon.raft().pool().read(), bucket);
         page.checked += 1;
         page.with_expired_credit += u64::from(expired > 0);

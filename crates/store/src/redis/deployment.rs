@@ -7,7 +7,7 @@ use super::connection::{Address, CONNECT_TIMEOUT, Connection};
 use super::dialer::Dialer;
 use super::error::CallError;
 use super::location::{Location, Topology};
-use super::sentinel::{self, Verdict};
+use super::sentinel::{self, SentinelMajority};
 use super::slots::SHARDS;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use std::sync::Arc;
@@ -62,7 +62,10 @@ impl Deployment {
     }
 
     /// See [`sentinel::poll`]. It yields nothing for other topologies.
-    pub(super) fn poll_sentinels<'a>(&'a self, interval: sentinel::Interval<'a>) -> BoxStream<'a, Verdict> {
+    pub(super) fn poll_sentinels<'a>(
+        &'a self,
+        interval: sentinel::Interval<'a>,
+    ) -> BoxStream<'a, SentinelMajority> {
         let Servers::Sentinel { sentinels, service } = &self.servers else {
             return stream::empty().boxed();
         };

@@ -6,7 +6,7 @@
 use super::connection::Address;
 use super::deployment::Deployment;
 use super::error::CallError;
-use super::sentinel::Verdict;
+use super::sentinel::SentinelMajority;
 use futures::StreamExt as _;
 use std::convert::Infallible;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -25,7 +25,7 @@ const EAGER_FOR: Duration = Duration::from_secs(60);
 pub(super) struct PrimaryWatch {
     in_doubt_since: Mutex<Option<Instant>>,
     /// `None` until the Sentinels have answered, and without any.
-    verdict: watch::Sender<Option<Verdict>>,
+    verdict: watch::Sender<Option<SentinelMajority>>,
 }
 
 impl PrimaryWatch {
@@ -58,7 +58,7 @@ impl PrimaryWatch {
     /// Waits until the Sentinels name a server that is none of these. Leaving a primary that works takes a
     /// majority, or a stale Sentinel would decide whenever the others are slow.
     pub(super) async fn moved_from(&self, addresses: &[Address]) {
-        let is_other = |verdict: &Verdict| {
+        let is_other = |verdict: &SentinelMajority| {
             verdict.named.as_ref().is_ok_and(|address| !addresses.contains(address))
                 && (verdict.is_majority || self.in_doubt_since().is_some())
         };

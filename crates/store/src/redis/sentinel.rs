@@ -20,7 +20,7 @@ pub(super) type Interval<'a> = &'a (dyn Fn() -> Duration + Sync);
 
 /// Whom most of the Sentinels that answer name.
 #[derive(Clone)]
-pub(super) struct Verdict {
+pub(super) struct SentinelMajority {
     pub(super) named: SentinelAnswer,
     /// They are more than half of all.
     pub(super) is_majority: bool,
@@ -56,7 +56,7 @@ pub(super) fn poll<'a>(
     sentinels: &'a [Address],
     service: &'a str,
     interval: Interval<'a>,
-) -> impl Stream<Item = Verdict> + Unpin + Send {
+) -> impl Stream<Item = SentinelMajority> + Unpin + Send {
     let mut latest = vec![None; sentinels.len()];
     let each = sentinels.iter().enumerate().map(|(index, address)| {
         let ask = move |(mut sentinel, pause): (_, Duration)| async move {
@@ -71,7 +71,7 @@ pub(super) fn poll<'a>(
         latest[index] = Some(named);
         std::future::ready(verdict(&latest, service).map(|named| {
             let votes = latest.iter().flatten().filter(|answer| **answer == named).count();
-            Verdict { is_majority: named.is_ok() && votes * 2 > latest.len(), named }
+            SentinelMajority { is_majority: named.is_ok() && votes * 2 > latest.len(), named }
         }))
     })
 }

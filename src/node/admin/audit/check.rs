@@ -25,19 +25,19 @@ pub(super) struct Check {
     policy: Arc<str>,
     pub bucket: BucketId,
     /// `None` if it has no books to check.
-    pub verdict: Option<Verdict>,
+    pub verdict: Option<AuditVerdict>,
     /// What was left out, and why.
     pub omissions: Vec<(Subject, &'static str)>,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Verdict {
+pub(super) struct AuditVerdict {
     pub statement: Statement,
     /// What the stores have drifted beyond what their regions have stated.
     drift: Tokens,
 }
 
-impl Verdict {
+impl AuditVerdict {
     pub(super) fn difference(&self) -> Tokens {
         self.statement.difference + self.drift
     }
@@ -57,7 +57,7 @@ impl Check {
     /// What this reading and the `second` prove together. A drift counts only if both have found it.
     pub(super) fn then(&self, mut second: Self) -> Self {
         let is_new =
-            |verdict: &&mut Verdict| ![Some(Tokens::ZERO), self.drift()].contains(&Some(verdict.drift));
+            |verdict: &&mut AuditVerdict| ![Some(Tokens::ZERO), self.drift()].contains(&Some(verdict.drift));
         if let Some(verdict) = second.verdict.as_mut().filter(is_new) {
             verdict.drift = Tokens::ZERO;
             second
@@ -102,7 +102,7 @@ pub(super) async fn check(daemon: &MemberDaemon, buckets: &[BucketId]) -> Vec<Ch
                 }
             }
         }
-        let (policy, verdict) = (Arc::clone(&policy.name), Some(Verdict { statement, drift }));
+        let (policy, verdict) = (Arc::clone(&policy.name), Some(AuditVerdict { statement, drift }));
         checks.push(Check { policy, bucket, verdict, omissions });
     }
     checks
