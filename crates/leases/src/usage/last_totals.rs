@@ -33,7 +33,7 @@ const REFUNDED_WITHIN: Micros = Micros::seconds(1);
 /// What the member last knew of a session's dataset, in case the store loses it. Times are on the store's
 /// clock.
 #[derive(Clone, Copy, Debug)]
-struct Watched {
+struct WatchedDataset {
     session: Session,
     epoch: u64,
     /// An earlier daemon has had the answers before this time.
@@ -57,10 +57,10 @@ pub(super) struct Recovered {
 
 #[derive(Default)]
 pub(super) struct LastTotals {
-    watched: Option<Watched>,
+    watched: Option<WatchedDataset>,
     looked: LastOccurrence,
     /// Lost data, and when the member noticed that.
-    lost: Option<(Watched, Micros)>,
+    lost: Option<(WatchedDataset, Micros)>,
 }
 
 impl LastTotals {
@@ -134,7 +134,7 @@ impl LastTotals {
         let reported_until = asked_at - unreported.backlog - CLOCK_ERROR;
         let knew_replicas = has_heard && !replicas.is_in_doubt();
         self.watched =
-            Some(Watched { session, epoch, since, reported_until, alive_at: asked_at, knew_replicas });
+            Some(WatchedDataset { session, epoch, since, reported_until, alive_at: asked_at, knew_replicas });
         if self.lost.is_none() {
             replicas.forget_before(session.dataset_id, reported_until - COLLECTED_WITHIN);
         }
@@ -144,7 +144,7 @@ impl LastTotals {
 /// Merges the member's own answers with `all` of its replicas, if they reach back far enough.
 fn recover(
     region: &Region<impl Log, impl RegionStore>,
-    of: &Watched,
+    of: &WatchedDataset,
     mut all: Vec<Answers>,
 ) -> Option<Recovered> {
     all.push(region.store().last_answers(of.session.dataset_id, Micros::MAX)?);
@@ -161,7 +161,7 @@ fn recover(
 ///
 /// A Redis that crashes may have run a call without answering it, so the rows that were being charged stay in
 /// doubt.
-fn merge(of: &Watched, all: Vec<Answers>, label_of: impl Fn(BucketId) -> Option<Bytes>) -> Recovered {
+fn merge(of: &WatchedDataset, all: Vec<Answers>, label_of: impl Fn(BucketId) -> Option<Bytes>) -> Recovered {
     let mut estimates = BTreeSet::new();
     let mut latest = BTreeMap::<BucketId, LastAnswer>::new();
     let (mut failures, mut answered_at) = (Vec::new(), Micros::ZERO);
@@ -211,7 +211,7 @@ mod tests {
         Answers { counts: counts.iter().map(count).collect(), ..Answers::default() }
     }
 
-    const WATCHED: Watched = Watched {
+    const WATCHED: WatchedDataset = WatchedDataset {
         session: Session { nonce: 1, kept: false, dataset_id: 7 },
         epoch: 1,
         since: Micros::ZERO,

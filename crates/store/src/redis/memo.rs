@@ -26,14 +26,14 @@ struct StoredServerRecord {
     terms: BTreeMap<usize, u64>,
     #[serde(skip_serializing)]
     stop: Option<Stop>,
-    watched: BTreeMap<usize, Watched>,
+    watched: BTreeMap<usize, WatchedSession>,
     /// The last session of its member that a standby has tried to end.
     contested: u64,
 }
 
 /// The last session that a standby has seen alive, and its highest term.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-pub(super) struct Watched {
+pub(super) struct WatchedSession {
     pub(super) dataset: u64,
     pub(super) session: u64,
     pub(super) term: u64,
@@ -108,12 +108,12 @@ impl ServerRecord {
         self.save().await;
     }
 
-    pub(super) fn watched(&self, shard: usize) -> Option<Watched> {
+    pub(super) fn watched(&self, shard: usize) -> Option<WatchedSession> {
         lock(&self.stored).watched.get(&shard).copied()
     }
 
     /// Returns whether the disk has it.
-    pub(super) async fn note_watched(&self, shard: usize, watched: Watched) -> bool {
+    pub(super) async fn note_watched(&self, shard: usize, watched: WatchedSession) -> bool {
         lock(&self.stored).watched.insert(shard, watched);
         self.save().await
     }

@@ -9,7 +9,7 @@
 use super::connection::Connection;
 use super::error::CallError;
 use super::forgotten::empty_deposit;
-use super::memo::{ServerRecord, Watched};
+use super::memo::{ServerRecord, WatchedSession};
 use super::scripts::{SCRIPTS, run_in_time};
 use super::state::RedisState;
 use super::wire::{EnrolStep, Meta, SessionKeys, decode_enrolment};
@@ -45,7 +45,7 @@ pub(super) async fn attend(
         };
     }
     let term = of_session.map_or(0, |known| known.term).max(found.term);
-    let watched = Watched { dataset: meta.dataset_id, session: meta.session, term };
+    let watched = WatchedSession { dataset: meta.dataset_id, session: meta.session, term };
     if memo.note_watched(index, watched).await && matches!(found.standing, MembershipStatus::Called(_)) {
         let rest =
             if memo.contested() == meta.session { AfterDeposit::Forgotten } else { AfterDeposit::Nothing };
