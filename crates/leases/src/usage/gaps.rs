@@ -1,6 +1,6 @@
 //! Tells the log what the member learns about gaps: the fates of replicas, and totals that it has recovered.
 
-use super::last_totals::{LastTotals, Recovered};
+use super::last_totals::{LastTotals, RecoveredTotals};
 use super::of_replicas::ReplicaUsage;
 use super::pace::{COUNTS_MAX, keep_within_budget};
 use super::{ReportId, UsageReports, by_period, ops_of};
@@ -56,7 +56,8 @@ impl GapReports {
         usage: &mut UsageReports,
         now: Micros,
     ) -> Option<Op> {
-        if let Some(Recovered { data, counts, doubted }) = self.totals.step(region, &self.replicas, now).await
+        if let Some(RecoveredTotals { data, counts, doubted }) =
+            self.totals.step(region, &self.replicas, now).await
         {
             quorate_logging::info!(
                 counts = counts.len(),
@@ -172,7 +173,7 @@ impl GapReports {
         usage: &mut UsageReports,
     ) -> Option<Vec<Op>> {
         let (me, epoch) = region.joined()?;
-        let Recovered { data, mut counts, .. } = self.totals.of_present_data(region, &self.replicas)?;
+        let RecoveredTotals { data, mut counts, .. } = self.totals.of_present_data(region, &self.replicas)?;
         if counts.is_empty() {
             return None;
         }

@@ -48,7 +48,7 @@ struct WatchedDataset {
 
 /// The last totals of a dataset, as far as the log may lack them.
 #[derive(Debug, Default)]
-pub(super) struct Recovered {
+pub(super) struct RecoveredTotals {
     pub data: u64,
     pub counts: Vec<StoredCount>,
     /// The buckets whose rows may be off all the same.
@@ -75,7 +75,7 @@ impl LastTotals {
         region: &Region<impl Log, impl RegionStore>,
         replicas: &ReplicaUsage,
         now: Micros,
-    ) -> Option<Recovered> {
+    ) -> Option<RecoveredTotals> {
         let session = region.session()?;
         if let Some(former) = self.watched.take_if(|watched| watched.session != session) {
             self.lost = (former.session.dataset_id != session.dataset_id).then_some((former, now));
@@ -97,7 +97,7 @@ impl LastTotals {
         &self,
         region: &Region<impl Log, impl RegionStore>,
         replicas: &ReplicaUsage,
-    ) -> Option<Recovered> {
+    ) -> Option<RecoveredTotals> {
         let watched = self.watched.as_ref()?;
         recover(region, watched, replicas.answers(watched.session.dataset_id, watched.reported_until)?)
     }
@@ -146,7 +146,7 @@ fn recover(
     region: &Region<impl Log, impl RegionStore>,
     of: &WatchedDataset,
     mut all: Vec<Answers>,
-) -> Option<Recovered> {
+) -> Option<RecoveredTotals> {
     all.push(region.store().last_answers(of.session.dataset_id, Micros::MAX)?);
     let (since, pool) = (all.iter().map(|answers| answers.since).fold(of.since, Ord::max), region.pool());
     let label_of = |bucket| {
@@ -161,7 +161,11 @@ fn recover(
 ///
 /// A Redis that crashes may have run a call without answering it, so the rows that were being charged stay in
 /// doubt.
-fn merge(of: &WatchedDataset, all: Vec<Answers>, label_of: impl Fn(BucketId) -> Option<Bytes>) -> Recovered {
+fn merge(
+    of: &WatchedDataset,
+    all: Vec<Answers>,
+    label_of: impl Fn(BucketId) -> Option<Bytes>,
+) -> RecoveredTotals {
     let mut estimates = BTreeSet::new();
     let mut latest = BTreeMap::<BucketId, LastAnswer>::new();
     let (mut failures, mut answered_at) = (Vec::new(), Micros::ZERO);
@@ -188,7 +192,7 @@ fn merge(of: &WatchedDataset, all: Vec<Answers>, label_of: impl Fn(BucketId) -> 
     doubted.extend(latest.keys().copied().chain(failures.iter().map(|(bucket, _)| *bucket)));
     let count =
         |(bucket, last): (_, LastAnswer)| StoredCount { bucket, total: last.total, label: last.label };
-    Recovered {
+    RecoveredTotals {
         data: of.session.dataset_id,
         counts: latest.into_iter().map(count).collect(),
         doubted: doubted.difference(&estimates).copied().collect(),
@@ -228,7 +232,7 @@ mod tests {
     fn the_latest_total_counts_unless_it_may_include_a_call_that_failed() {
         let member = answers(&[(1, 8_000, 5, 0), (2, 9_900, 40, 0), (3, 9_800, 9, 9_600)]);
         let replica = answers(&[(2, 9_950, 30, 10_000)]);
-        let Recovered { counts, doubted, .. } = merge(&WATCHED, vec![member, replica], |_| None);
+        let RecoveredTotals { counts, doubted, .. } = merge(&WATCHED, vec![member, replica], |_| None);
         assert_eq!(totals(&counts), [(2, 30)]);
         assert_eq!(Vec::from_iter(doubted.iter().map(|bucket| bucket.0[0])), [2, 3]);
     }

@@ -21,7 +21,7 @@ pub(super) enum JournalRecord {
     /// A daemon began writing, under this kernel boot id (0 if unknown).
     Began(u128),
     Account(BucketId, Account),
-    /// See [`Recovered::complete_since`].
+    /// See [`RecoveredAccounts::complete_since`].
     CompleteSince(Micros),
     /// The daemon shut down cleanly, and all earlier records are on disk.
     Ended,
@@ -85,7 +85,7 @@ impl JournalRecord {
 
 /// The state recovered from the journal at startup.
 #[derive(Debug, Default)]
-pub(super) struct Recovered {
+pub(super) struct RecoveredAccounts {
     pub(super) accounts: Vec<(BucketId, Account)>,
     /// The accounts are complete for windows that began after this cluster time. `None` means since this
     /// daemon started.
@@ -96,14 +96,14 @@ pub(super) struct Recovered {
 ///
 /// # Errors
 /// If the file exists but cannot be read.
-pub(super) fn read(path: &Path) -> io::Result<Recovered> {
+pub(super) fn read(path: &Path) -> io::Result<RecoveredAccounts> {
     let mut bytes = Vec::new();
     match File::open(path) {
         Ok(mut file) => file.read_to_end(&mut bytes)?,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Recovered::default()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(RecoveredAccounts::default()),
         Err(error) => return Err(error),
     };
-    let mut recovered = Recovered::default();
+    let mut recovered = RecoveredAccounts::default();
     let (mut boot, mut ended, mut damaged) = (0, false, false);
     let mut accounts: HashMap<BucketId, Account> = HashMap::new();
     for record in bytes.chunks(RECORD_BYTES) {

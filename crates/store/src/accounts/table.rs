@@ -5,7 +5,7 @@ mod set_back;
 mod supplement;
 
 use super::account::{Account, Dataset, OPEN_AHEAD_PERCENT, OpenRequest, advance, is_overdue, still_needed};
-use super::journal::{self, AccountJournal, JournalRecord, Recovered};
+use super::journal::{self, AccountJournal, JournalRecord, RecoveredAccounts};
 use crate::maps::BucketMap;
 use crate::{ChargeWindow, TakeCharge, TakenCharge};
 use quorate_bugs::{Bug, planted};
@@ -99,13 +99,13 @@ impl Accounts {
             }
             Err(error) => {
                 journal.fail(&error);
-                Self::new(Recovered::default(), journal)
+                Self::new(RecoveredAccounts::default(), journal)
             }
         };
         Arc::new(accounts)
     }
 
-    fn new(recovered: Recovered, journal: AccountJournal) -> Self {
+    fn new(recovered: RecoveredAccounts, journal: AccountJournal) -> Self {
         let accounts = Self {
             shards: (0..SHARDS).map(|_| Default::default()).collect(),
             complete_since: AtomicI64::new(recovered.complete_since.map_or(UNKNOWN_TIME, |time| time.0)),
@@ -475,7 +475,10 @@ impl Accounts {
         };
         let accounts = saved.accounts.iter().map(read).collect();
         let complete_since = saved.complete_since.filter(|_| is_complete);
-        Self::new(Recovered { accounts, complete_since }, AccountJournal::new(std::path::PathBuf::new()))
+        Self::new(
+            RecoveredAccounts { accounts, complete_since },
+            AccountJournal::new(std::path::PathBuf::new()),
+        )
     }
 }
 
