@@ -8,7 +8,7 @@ use super::entry::KEEPS_ROOM;
 use super::ledger::Ledger;
 use super::ledger_map::LedgerMap;
 use super::limits::Limits;
-use super::lost::{LossScan, LostAllotments};
+use super::lost_allotments::{LossScan, LostAllotments};
 use super::policies::Policies;
 use super::policies::slot::KEEPS_UNSPENT;
 use super::resets::Resets;

@@ -10,7 +10,7 @@
 //! | --- | --- | --- |
 //! | [`Cluster`] | who takes part, and the time | `members`, `cluster_time`, `liveness`, `datasets` |
 //! | [`Limits`] | what each holder may have of a bucket: its `capacity` | `policies`, `customers`, `schedules`, `layouts`, `calendars`, `former_ttls`, `retired`, `corrections`, `given_back`, `books` |
-//! | [`Ledgers`] | what each holder has | `ledger`, `record`, `windows`, `standing`, `resets`, `lost` |
+//! | [`Ledgers`] | what each holder has | `ledger`, `record`, `windows`, `standing`, `resets`, `lost_allotments` |
 //!
 //! A part reads only those above it. `apply` and `restore` change them, `allocate` answers a lease request
 //! against one ledger, and `api` and `query` read. `legacy` has what only earlier releases wrote.
@@ -54,7 +54,7 @@ mod legacy;
 mod levels;
 mod limits;
 mod liveness;
-mod lost;
+mod lost_allotments;
 mod members;
 mod policies;
 mod presence;

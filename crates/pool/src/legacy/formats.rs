@@ -42,7 +42,7 @@ use crate::ledgers::Ledgers;
 use crate::legacy::caps::{Caps, WindowCaps};
 use crate::limits::Limits;
 use crate::liveness::RegionLiveness;
-use crate::lost::LossScan;
+use crate::lost_allotments::LossScan;
 use crate::members::{MemberState, Members};
 use crate::policies::Policies;
 use crate::resets::Resets;
