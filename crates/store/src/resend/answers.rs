@@ -107,9 +107,11 @@ mod tests {
     use crate::UsageRefund;
     use crate::resend::Effect;
 
-    /// For each request: its bucket, its cost, and the total that it was answered.
+    /// Its bucket, its cost, and the total that it was answered.
+    type Request = (u8, i64, i64);
+
     #[derive(Clone)]
-    struct Batch(Micros, Vec<(u8, i64, i64)>);
+    struct Batch(Micros, Vec<Request>);
 
     fn charge(bucket: u8, cost: i64) -> UsageCharge {
         let (bucket, refund, label) = (BucketId([bucket; 16]), UsageRefund::Whole, "a label".into());
@@ -131,7 +133,7 @@ mod tests {
         }
     }
 
-    fn memory_of(calls_max: usize, calls: &[(i64, &[(u8, i64, i64)])]) -> CallLog<Batch> {
+    fn memory_of(calls_max: usize, calls: &[(i64, &[Request])]) -> CallLog<Batch> {
         let mut memory = CallLog::new(calls_max);
         for &(second, requests) in calls {
             let (sequence, at) = (memory.begin().unwrap(), Micros::seconds(second));
