@@ -38,7 +38,7 @@ macro_rules! amount {
                 Self(mul_div(self.0, num, den))
             }
 
-            /// The same, rounded towards plus infinity.
+            /// Like [`Self::mul_div`], but rounded towards plus infinity.
             #[must_use]
             pub fn mul_div_up(self, num: i64, den: i64) -> Self {
                 Self(mul_div(self.0.saturating_neg(), num, den).saturating_neg())
@@ -159,8 +159,8 @@ pub enum Scale {
 }
 
 impl Scale {
-    /// A cost or limit of this many tokens. One that exceeds every limit and its overshoot is cut down to the
-    /// least that does.
+    /// Converts a cost or limit of `count` whole tokens to this scale. A count beyond the largest limit plus
+    /// its overshoot is clamped to one token more than that, so it still never fits.
     #[must_use]
     pub fn tokens(self, count: i64) -> Tokens {
         let (least, most) = match self {
@@ -196,7 +196,7 @@ impl Scale {
         if self == Self::Micro { tokens.ceil_to_whole() } else { tokens }
     }
 
-    /// In micro-tokens, as metrics and status pages have them. Saturates.
+    /// Converts `tokens` of this scale to micro-tokens, the unit of metrics and status pages. Saturates.
     #[must_use]
     pub fn shown(self, tokens: Tokens) -> Tokens {
         if self == Self::Micro { tokens } else { Tokens::whole(tokens.0) }

@@ -37,7 +37,7 @@ impl Window {
         self.end - self.start
     }
 
-    /// Whether it lasts over a minute, so that callers budget by what is left of it.
+    /// Whether the window lasts over a minute, so that callers budget by its remaining quota.
     #[must_use]
     pub fn is_budget(self) -> bool {
         self.length() > SHORT_WINDOW_MAX

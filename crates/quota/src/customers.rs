@@ -32,7 +32,7 @@ use windows::Bridge;
 /// An ordered map whose copies share their memory, so that readers of a large table need no lock.
 pub type SharedMap<K, V> = immutable_chunkmap::map::Map<K, V, 32>;
 
-/// The most changes that [`Customers::changes_since`] can tell.
+/// The most changes that [`Customers::changes_since`] can return.
 pub const JOURNAL_MAX: u64 = 1_024;
 
 /// A hash of a customer's name. It must be the same in every region and every version.
@@ -52,7 +52,8 @@ impl CustomerId {
         Self(u64::from_be_bytes(bucket.0.last_chunk().copied().unwrap_or_default()))
     }
 
-    /// Makes `bucket` this customer's. Its first half stays, which tells it from the customer's others.
+    /// Embeds this customer id in the second half of `bucket`. The first half stays, and distinguishes the
+    /// customer's buckets.
     #[must_use]
     pub fn mark(self, mut bucket: BucketId) -> BucketId {
         if let Some(end) = bucket.0.last_chunk_mut() {
@@ -66,19 +67,20 @@ impl CustomerId {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Customer {
     pub name: Box<str>,
-    /// The book's revision at the customer's last change.
+    /// The revision of the `Customers` at this customer's last change.
     pub revision: u64,
-    /// `None` once it is removed. The entry then stays until its windows are on the calendar again.
+    /// The customer's plan and own limits. `None` once the customer is removed: the entry then stays until
+    /// its windows follow the calendar again.
     pub terms: Option<CustomerTerms>,
     bridges: Vec<Bridge>,
 }
 
-/// How one window's bucket differs from its customer's others.
+/// The limit override and top-ups of one bucket in one window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Adjustment {
     /// The quota of the last limit override.
     pub quota: Option<u64>,
-    /// The sum of its top-ups.
+    /// The sum of the bucket's top-ups.
     pub added: u64,
 }
 
@@ -91,7 +93,8 @@ pub struct Customers {
     revision: u64,
     /// The last changes, by their revision.
     journal: SharedMap<u64, EntryChange>,
-    /// Empty below feature level 7. Whoever stores a book appends them, since the books of 0.3.0 lack them.
+    /// The starting credits that customers keep. Empty below feature level 7. Whoever stores the customers
+    /// appends this separately, because the format of 0.3.0 lacks it.
     #[serde(skip)]
     credits: KeptCredits,
 }
@@ -101,12 +104,12 @@ pub struct Customers {
 pub enum EntryChange {
     Customer(CustomerId, Option<Arc<Customer>>),
     Bucket(BucketId, Option<Adjustment>),
-    /// A starting credit of this policy stays.
+    /// The owner keeps this starting credit under the policy with this name.
     Credit(Arc<str>, CreditOwner, u64),
 }
 
 impl Customers {
-    /// Grows with every change.
+    /// The version number of this map, which grows with every change.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.revision
@@ -117,7 +120,7 @@ impl Customers {
         &self.credits
     }
 
-    /// Completes a book that was read, with the [credits](Self::credits) that were stored behind it.
+    /// Completes deserialized customers with the [credits](Self::credits) that were stored after them.
     #[must_use]
     pub fn with_credits(self, credits: KeptCredits) -> Self {
         Self { credits, ..self }
@@ -134,7 +137,7 @@ impl Customers {
         self.customers.get(&id).map(|customer| &**customer)
     }
 
-    /// The entries in the order of their ids.
+    /// The entries with an id above `after`, or all entries for `None`, in the order of their ids.
     pub fn after(&self, after: Option<CustomerId>) -> impl Iterator<Item = (CustomerId, &Customer)> {
         let rest = self.customers.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
         rest.map(|(id, customer)| (*id, &**customer))
@@ -146,7 +149,7 @@ impl Customers {
         self.change(EntryChange::Customer(CustomerId::of(&customer.name), Some(Arc::new(customer))));
     }
 
-    /// Makes the next revision.
+    /// Applies a change, increments the revision, and records the change in the journal.
     pub fn change(&mut self, change: EntryChange) {
         match &change {
             EntryChange::Customer(id, next) => {
@@ -169,8 +172,9 @@ impl Customers {
         self.journal.remove_cow(&self.revision.saturating_sub(JOURNAL_MAX));
     }
 
-    /// Drops all that the book has of a customer. The journal may have its name, so that begins again, and
-    /// the revision leaps too far for [`Self::changes_since`]. Copies of the book thus read it anew.
+    /// Removes all data about a customer. The journal may contain its name, so that is cleared, and the
+    /// revision jumps beyond the range of [`Self::changes_since`]. Every copy must therefore reload the
+    /// customers.
     pub fn erase(&mut self, id: CustomerId) {
         self.customers.remove_cow(&id);
         for bucket in Vec::from_iter(self.adjusted_buckets(id)) {
@@ -200,7 +204,7 @@ impl Customers {
         self.adjustments.get(&by_customer(bucket)).copied().unwrap_or_default()
     }
 
-    /// Whether the book has the customer, or an adjustment of one of its buckets.
+    /// Whether there is an entry for the customer, or an adjustment of one of its buckets.
     #[must_use]
     pub fn knows(&self, id: CustomerId) -> bool {
         let buckets = (id, BucketId([0; 16]))..=(id, BucketId([u8::MAX; 16]));
@@ -218,7 +222,8 @@ impl Customers {
         policy.meter.is_none() && self.terms_of(policy, bucket).is_some_and(|terms| terms.is_suspended)
     }
 
-    /// A customer's limit without top-ups. Unlike [`limit_of`], it has the starting credit that it keeps.
+    /// A customer's limit without top-ups. Unlike [`limit_of`], this includes a larger starting credit that
+    /// the customer has kept.
     #[must_use]
     pub fn base_limit(&self, policy: &Policy, id: CustomerId) -> Limit {
         self.base_limit_of(policy, id, self.get(id))
@@ -242,13 +247,13 @@ impl Customers {
         self.limit_with(policy, bucket, self.adjustment(bucket).quota)
     }
 
-    /// Like [`Self::limit`], if the last limit override were this one.
+    /// Like [`Self::limit`], but with `overridden` in place of the bucket's last limit override.
     #[must_use]
     pub fn limit_with(&self, policy: &Policy, bucket: BucketId, overridden: Option<u64>) -> Option<Limit> {
         self.limit_of_customer(policy, bucket, self.customer_of(policy, bucket), overridden)
     }
 
-    /// Like [`Self::limit`] for a window that ends, if its customer had these `terms`.
+    /// Like [`Self::limit`], but as if the bucket's customer had these `terms`. Not for prepaid credit.
     #[must_use]
     pub fn limit_under(
         &self,
@@ -295,7 +300,8 @@ impl Customers {
         self.window_at(policy, bucket, start).filter(|window| window.start == start)
     }
 
-    /// Like [`Self::window_starting_at`], but only among those that a restart or a new anchor has shaped.
+    /// Like [`Self::window_starting_at`], but only among the windows that a restart or a new anchor has
+    /// shaped.
     #[must_use]
     pub fn bridged_window(&self, policy: &Policy, bucket: BucketId, start: Micros) -> Option<Window> {
         self.customer_of(policy, bucket)?.bridged(policy).find(|window| window.start == start)
@@ -314,7 +320,7 @@ fn by_customer(bucket: BucketId) -> (CustomerId, BucketId) {
     (CustomerId::in_bucket(bucket), bucket)
 }
 
-/// Only registered customers have prepaid credit.
+/// Whether an unregistered tenant meets a prepaid policy. Only registered customers have credit.
 #[must_use]
 pub fn is_unpaid(terms: Option<&CustomerTerms>, policy: &Policy) -> bool {
     terms.is_none() && policy.is_prepaid()

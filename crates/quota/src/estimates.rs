@@ -8,19 +8,19 @@ use crate::bucket::BucketId;
 use crate::usage::{PaidFor, Values};
 use serde::{Deserialize, Serialize};
 
-/// Signs of life keep an estimate open for at most this long after its check.
+/// The longest that its caller's signs of life can keep an estimate open, counted from the check.
 pub const OPEN_MAX: Micros = Micros::seconds(86_400);
 /// An estimate can be settled for this long after its check, even if it has lapsed.
 pub const SETTLE_WITHIN: Micros = Micros::seconds(2 * 86_400);
 
-/// Says what a count about an open estimate stands for. This is a stored format.
+/// The label of a usage count that tracks an open estimate. This is a stored format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EstimateLabel {
-    /// The count has the estimate's id. Its check adds 1, and a settlement in the store takes that away.
+    /// An open estimate, counted under its id. The check adds 1, and a settlement in the store subtracts it.
     Opened(OpenEstimate),
-    /// The same count, if the store has got the settlement without the check.
+    /// The label of an estimate's count if the store has received the settlement but not the check.
     Closed,
-    /// The caller of the estimate with this id has told its cost. The pool books that.
+    /// The caller has reported the cost of the estimate with this id. The pool books that cost.
     Told(BucketId, ToldCost),
 }
 
@@ -29,7 +29,7 @@ pub enum EstimateLabel {
 pub struct OpenEstimate {
     /// The cluster time of the check.
     pub at: Micros,
-    /// When it lapses without a sign of life.
+    /// When the estimate lapses, unless its caller gives a sign of life.
     pub until: Micros,
     /// The id that the caller gave its request. It may be empty.
     pub request_id: Box<str>,
@@ -39,9 +39,10 @@ pub struct OpenEstimate {
 /// One cost of a request, and who has paid it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EstimatedCost {
-    /// One limit or meter, or all quotas that name one credit. Each has paid the same.
+    /// The buckets charged: one limit or meter, or all quotas that name one credit. Each has paid the same
+    /// amount.
     pub limits: Vec<Charged>,
-    /// It has paid the rest, which may be 0.
+    /// The prepaid credit that has paid the rest of the cost, which may be 0.
     pub credit: Option<Charged>,
 }
 
@@ -51,23 +52,24 @@ pub struct Charged {
     pub to: PaidFor,
     /// The bucket's id without a window.
     pub name: BucketId,
-    /// Whole tokens.
+    /// The amount charged, in whole tokens.
     pub tokens: i64,
-    /// For its row of usage. Empty unless the estimate is 0, which makes no row.
+    /// The keys and values for the bucket's usage row. Empty unless the estimate is 0, whose charge creates
+    /// no row.
     pub values: Values,
 }
 
-/// What a call has cost so far, or in the end.
+/// The cost that a caller has reported for an open estimate: interim, or final.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ToldCost {
-    /// When the estimate lapses now. `None` for a settlement.
+    /// The new time at which the estimate lapses. `None` for a settlement.
     pub until: Option<Micros>,
-    /// Whole tokens by [`Charged::name`], with the part that credit pays.
+    /// Whole tokens by [`Charged::name`], including the part that credit pays.
     pub costs: Vec<(BucketId, i64)>,
 }
 
 impl EstimatedCost {
-    /// The limits, and then the credit.
+    /// The buckets that have paid: the limits, and then the credit.
     pub fn payers(&self) -> impl Iterator<Item = &Charged> + Clone {
         self.limits.iter().chain(&self.credit)
     }
@@ -80,7 +82,7 @@ impl EstimatedCost {
 }
 
 impl ToldCost {
-    /// What the caller has told of this `cost`, or else 0.
+    /// The amount that the caller has reported for this `cost`, or else 0.
     #[must_use]
     pub fn of(&self, cost: &EstimatedCost) -> i64 {
         let mut told = self.costs.iter().filter(|(name, _)| cost.payers().any(|payer| payer.name == *name));
@@ -89,7 +91,8 @@ impl ToldCost {
 }
 
 impl EstimateLabel {
-    /// No other label begins with these bytes, so readers of those skip such a count.
+    /// The prefix of an encoded estimate label. No usage label begins with it, so readers of usage skip these
+    /// counts.
     const MARK: [u8; 2] = [1, 0xfe];
 
     #[must_use]
@@ -98,7 +101,7 @@ impl EstimateLabel {
         postcard::to_extend(&(Self::MARK, self), Vec::with_capacity(256)).unwrap_or_default()
     }
 
-    /// Whether these are the bytes of such a label.
+    /// Whether `bytes` are an encoded estimate label.
     #[must_use]
     pub fn marks(bytes: &[u8]) -> bool {
         bytes.starts_with(&Self::MARK)

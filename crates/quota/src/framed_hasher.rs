@@ -8,7 +8,7 @@ use crate::redaction::Redaction;
 pub(crate) struct FramedHasher {
     short: [u8; 128],
     length: usize,
-    /// Has all input instead, once that is too long.
+    /// Holds all the input once it no longer fits in `short`.
     long: Vec<u8>,
 }
 

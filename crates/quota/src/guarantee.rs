@@ -12,7 +12,8 @@ pub const RTT_ASSUMED: Micros = Micros::millis(250);
 /// The shortest interval between a region's lease requests for one bucket, while no caller waits. See
 /// `docs/design/protocol.md`.
 pub const LEASE_REQUEST_GAP: Micros = Micros::millis(200);
-/// The most of a long window's quota that a region holds beyond what waits.
+/// The largest allotment of a long window that a region holds beyond the needs of waiting requests, in
+/// percent of the quota.
 pub const ALLOTMENT_MAX_PERCENT: i64 = 10;
 
 /// The guarantee of a token bucket policy. Amounts are per bucket.
@@ -88,7 +89,7 @@ impl QuotaGuarantee {
         let reserved: Tokens = division.shares.iter().map(|share| share.burst).sum();
         let rest = (division.burst - reserved).or_zero();
         let unspent = match policy.has_standing_allotments() {
-            // A standing allotment may grow to all of it.
+            // A standing allotment may grow to the whole pool.
             true => rest,
             false => division.burst.percent(ALLOTMENT_MAX_PERCENT).min(rest),
         };
@@ -151,7 +152,7 @@ impl Guarantee {
     }
 }
 
-/// How far below its written rate a token bucket refills if so many `regions` share it.
+/// How far below its written rate a token bucket refills if this number of `regions` share it.
 #[must_use]
 pub const fn drift_ppm(regions: usize) -> i64 {
     if regions > 1 { DRIFT_PPM } else { 0 }

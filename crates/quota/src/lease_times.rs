@@ -8,8 +8,8 @@ pub const LIVENESS_DEFAULT: Micros = Micros::seconds(12);
 pub const LIVENESS_MIN: Micros = Micros::seconds(8);
 /// A region renews this many times within one length of its liveness.
 pub const RENEWALS: i64 = 6;
-/// A region is away once its renewal is overdue by this much. One that runs has found by then that it is cut
-/// off.
+/// A region counts as away once its renewal is overdue by this much. If its daemon is running, it has noticed
+/// by then that it is cut off.
 pub const AWAY_AFTER: Micros = Micros::millis(1_500);
 /// The least time that a policy change takes to settle.
 pub const LEASE_MIN: Micros = Micros::seconds(10);
@@ -18,25 +18,28 @@ pub const LEASE_MAX: Micros = Micros::seconds(60);
 /// A store uses the kept parts of its leases for this long after its region's deadline: an hour, even if its
 /// clock is fast.
 pub const KEPT_IN_STORE: Micros = Micros::seconds(61 * 60);
-/// The pool counts them for this long, which is longer even if the store's clock is slow.
+/// The pool counts a region's kept lease parts for this long after its deadline. That outlasts
+/// `KEPT_IN_STORE` even if the store's clock is slow.
 pub const KEPT_IN_POOL: Micros = Micros::seconds(62 * 60);
 /// A region returns a lease that has needed no lease request for this long.
 pub const IDLE_LEASE_MAX: Micros = Micros::seconds(6 * 3_600);
 /// A store drops a lease this long after its last install, so that every key expires.
 pub const STORED_LEASE_MAX: Micros = Micros::seconds(12 * 3_600);
-/// With `on_partition: local`, a region decides alone for at least this long after it has an answer again.
+/// With `on_partition: local`, a region decides alone for at least this long after the leader answers again.
 pub const REJOIN_WITHIN: Micros = Micros::seconds(2);
-/// The longest that it does so for a token bucket whose pool has yet to refill.
+/// The longest that a region keeps deciding alone after a partition, for a token bucket whose pool has yet to
+/// refill.
 pub const CATCH_UP_MAX: Micros = Micros::seconds(60);
-/// A region without callers keeps a lease for this long that is emptier or fuller than the rest of its token
+/// How long a region without callers keeps a lease that is emptier or fuller than the rest of its token
 /// bucket. The bucket may lose refill meanwhile.
 pub const UNEVEN_FOR: Micros = Micros::seconds(2);
-/// It keeps one for longer that is off by less than one request, within these percentages of the pool.
+/// A lease that is emptier or fuller than the rest of its bucket by less than one request is kept beyond
+/// `UNEVEN_FOR`. That tolerance is clamped to these percentages of the pool.
 pub const UNEVEN_PERCENT: (i64, i64) = (2, 10);
 /// A bucket without requests for this long is idle.
 pub const IDLE_AFTER: Micros = Micros::seconds(5);
-/// Regions take turns with a token bucket only if it refills a request within this time. A slower lease would
-/// be idle, and go back, before it has one.
+/// Regions take turns with a token bucket only if it refills a request within this time. With a slower
+/// refill, a lease would be returned as idle before it could admit a request.
 pub const TURNS_WITHIN: Micros = IDLE_AFTER;
 /// The longest that the lease loop sleeps.
 pub const LOOP_PAUSE_MAX: Micros = Micros::millis(500);

@@ -46,7 +46,7 @@ pub struct TokenBucket {
 /// A number of tokens per window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quota {
-    /// In whole tokens.
+    /// The tokens per window, in whole tokens.
     pub quota: u64,
     pub per: Period,
     pub algorithm: Algorithm,
@@ -92,7 +92,7 @@ pub struct Concurrent {
 }
 
 impl Limit {
-    /// `None` if it limits nothing.
+    /// The size of the limit. `None` for `Unlimited` and `Exempt`.
     #[must_use]
     pub fn amount(&self) -> Option<Amount> {
         match *self {
@@ -148,7 +148,7 @@ impl Limit {
 }
 
 impl Amount {
-    /// Whether it allows less than `other` in any respect.
+    /// Whether this amount allows less than `other` in any respect.
     #[must_use]
     pub fn is_below(self, other: Self) -> bool {
         match (self, other) {
@@ -162,8 +162,8 @@ impl Amount {
 }
 
 impl Limit {
-    /// Such as `10/s, burst 100`, `1000 per month`, `5 per 15m, sliding_log` or `3 at a time, ttl 60s`.
-    /// `number` writes its amounts.
+    /// The limit as text, such as `10/s, burst 100`, `1000 per month`, `5 per 15m, sliding_log` or
+    /// `3 at a time, ttl 60s`. `number` writes its amounts.
     #[must_use]
     pub fn text(&self, number: impl Fn(u64) -> String) -> String {
         match *self {
@@ -302,7 +302,7 @@ impl Unit {
         Self::Quarter,
         Self::Year,
     ];
-    /// Those that Envoy has.
+    /// The units that Envoy's rate limit API has.
     pub const OF_ENVOY: [Self; 7] =
         [Self::Second, Self::Minute, Self::Hour, Self::Day, Self::Week, Self::Month, Self::Year];
 

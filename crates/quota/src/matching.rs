@@ -68,7 +68,7 @@ impl Matcher {
         let mut domains = AHashMap::<Arc<str>, DomainIndex>::new();
         for &(id, policy) in &all {
             let replaced = policy.scope().replaces.iter().filter(|_| !policy.shadow).filter_map(named);
-            // Credit goes with its quotas.
+            // Replacing a quota also replaces the credit that it names in `then`.
             let with_credit =
                 |(id, of): (u32, &Policy)| [Some(id), of.then.as_ref().and_then(named).map(|of| of.0)];
             let replaces = replaced.flat_map(with_credit).flatten().collect();
@@ -115,8 +115,8 @@ impl Matcher {
     }
 }
 
-/// The policy whose conditions and prices this one has: credit has those of the quotas that it pays for,
-/// which all agree.
+/// The policy whose conditions and prices apply to `policy`. That is `policy` itself, except that prepaid
+/// credit uses those of the quotas that it pays for, which all agree.
 fn selecting<'p>(policy: &'p Policy, all: &[(u32, &'p Policy)]) -> &'p Policy {
     let quotas = if policy.is_prepaid() { all } else { &[] };
     quotas

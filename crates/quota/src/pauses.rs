@@ -18,13 +18,13 @@ pub const PAUSE_VALUES_MAX: usize = 256;
 pub struct Pause {
     /// The policy's id.
     pub policy: u32,
-    /// In cluster time.
+    /// The end of the pause, in cluster time.
     pub until: Micros,
     /// The bucket's keys and values for operators, after redaction.
     pub values: Arc<str>,
 }
 
-/// By the bucket's id without a window.
+/// The paused buckets, by bucket id without a window.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pauses(BTreeMap<BucketId, Pause>);
 
@@ -51,7 +51,7 @@ impl Pauses {
         known.is_some_and(|known| known.until == pause.until || outlasts(known))
     }
 
-    /// Of two pauses the later end wins. Returns whether the bucket's pause has changed.
+    /// Pauses a bucket. Of two pauses the later end wins. Returns whether the bucket's pause has changed.
     pub fn add(&mut self, bucket: BucketId, pause: Pause) -> bool {
         if self.covers(&bucket, &pause) {
             return false;
@@ -74,7 +74,7 @@ impl Pauses {
         most.iter().take(PAUSE_BATCH_MAX).for_each(|(_, bucket)| drop(self.0.remove(bucket)));
     }
 
-    /// Keeps the pauses for which `keep` says so. It may change them.
+    /// Keeps the pauses for which `keep` returns true. `keep` may also modify them.
     pub fn retain(&mut self, mut keep: impl FnMut(BucketId, &mut Pause) -> bool) {
         self.0.retain(|bucket, pause| keep(*bucket, pause));
     }

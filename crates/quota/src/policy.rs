@@ -62,7 +62,7 @@ pub const EXEMPT: &str = "exempt";
 
 /// A region's name, as in `region.yaml`.
 pub type RegionName = Arc<str>;
-/// Follows a region's name in that of its standby.
+/// The suffix that turns a region's name into its standby's name.
 pub const STANDBY_SUFFIX: &str = "-standby";
 
 /// One rate-limiting rule, identical in every region.
@@ -93,20 +93,21 @@ pub struct Policy {
     pub calendar: Option<Arc<Calendar>>,
     /// Set if the policy comes from a gateway's configuration.
     pub gateway: Option<Arc<GatewayRule>>,
-    /// Which of a request's named costs it charges.
+    /// The name of the request's cost that this policy charges, if it charges a named cost.
     pub cost: Option<Arc<str>>,
     /// Set if a key's value names a customer.
     pub plans: Option<Arc<Plans>>,
     /// How long a window's usage is kept after its end. `None` if usage is not counted.
     pub keeps_usage: Option<Micros>,
-    /// Follows from the other fields, except that a running quota [keeps](Self::continuing) its own.
+    /// The unit that its buckets count in. It follows from the other fields, except that a running quota
+    /// [keeps](Self::continuing) its scale.
     pub scale: Scale,
-    /// What a limit that comes with a descriptor does to this one. See [`Self::gives_way`] for `None`.
+    /// How a descriptor's limit override affects this policy. See [`Self::gives_way`] for `None`.
     pub limit_override: Option<LimitOverride>,
-    /// The name that its buckets have in place of its own: that of [another policy](share_counts), or a new
-    /// one for a sliding limit that has started new counts.
+    /// The name that bucket ids are derived from, if not `name`: that of [another policy](share_counts), or a
+    /// new name for a sliding limit that has started new counts.
     pub counted_as: Option<Arc<str>>,
-    /// As written. [`Self::in_partition`] fills in the default.
+    /// The `on_partition` setting as written. [`Self::in_partition`] fills in the default.
     pub on_partition: Option<OnPartition>,
     /// How often the capacity of a token bucket or sliding limit has moved between reserve and pool while one
     /// region served. The pool counts that, and stored buckets [follow](super::bucket::CapacityMoves).
@@ -115,13 +116,13 @@ pub struct Policy {
     pub then: Option<Arc<str>>,
     /// Set for a *meter*, which has no limit and counts usage in windows of this period.
     pub meter: Option<Period>,
-    /// The pool sets this.
+    /// Whether a token bucket runs with a pool, as its written mode says. The pool sets this field.
     pub pooling: Pooling,
     /// Set if requests yield, tenants get equal parts, or callers may pause a bucket.
     pub sharing: Option<Arc<Sharing>>,
-    /// Set if it has a `unit`, or explains its denials.
+    /// Set if the policy has a `unit`, or explains its denials.
     pub wording: Option<Arc<Wording>>,
-    /// Set if it has `only`, `except`, `replaces` or `prices`.
+    /// Set if the policy has `only`, `except`, `replaces` or `prices`.
     pub scope: Option<Arc<Scope>>,
 }
 
@@ -132,16 +133,18 @@ pub enum Pooling {
     AsWritten,
     /// One region serves and the bucket fills quickly, so it runs as `split`. This is its written mode.
     Unneeded(Mode),
-    /// It ran so until a second region was added, at this Raft time. Its pool began empty then.
+    /// The bucket ran as `split` until a second region was added, at this Raft time. Its pool began empty
+    /// then.
     Since(Micros),
 }
 
 /// How a descriptor's own limit replaces that of a policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LimitOverride {
-    /// Each region counts it separately. Only a policy with customers needs to say so.
+    /// Each region counts the override separately. Only a policy with customers needs to say so.
     Regional,
-    /// In the unit of this quota, it becomes the bucket's quota in all regions. Otherwise it is regional.
+    /// An override in this quota's unit becomes the bucket's quota in all regions. An override in another
+    /// unit is regional.
     Global,
 }
 
@@ -163,7 +166,7 @@ impl LimitOverride {
 pub struct Plans {
     /// The key of `match` whose value names the customer.
     pub customer_key: Arc<str>,
-    /// By the plan's name.
+    /// The size of the limit under each plan, by the plan's name.
     pub amounts: BTreeMap<Arc<str>, Amount>,
 }
 
@@ -227,7 +230,7 @@ impl ValueMatch {
         if let Self::Grouped(group) = self { Some(*group) } else { None }
     }
 
-    /// Whether its values have more than one bucket.
+    /// Whether different matching values get different buckets.
     #[must_use]
     pub fn has_many_buckets(&self) -> bool {
         matches!(self, Self::Any | Self::Prefix(_) | Self::Network(_) | Self::Grouped(_))
@@ -262,7 +265,7 @@ pub enum Mode {
     /// All regions together never exceed the limit plus `max_overshoot`. Permits have no overshoot.
     Approximate {
         /// The overdraft of all regions together, as a fraction of the burst. Each gets at most the burst.
-        /// [`Mode::APPROXIMATE`] has a mark here instead, so compute with [`Mode::overshoot`].
+        /// [`Mode::APPROXIMATE`] has a sentinel value here instead, so compute with [`Mode::overshoot`].
         max_overshoot: Fraction,
     },
     /// Each region has a fixed share of the limit and does not coordinate.
@@ -271,7 +274,8 @@ pub enum Mode {
 
 impl Mode {
     /// `approximate` without a `max_overshoot`. No one fraction gives each region a token of every plan's
-    /// limit, however many regions join. Its mark is above [`OVERSHOOT_MAX`], so no file can write it.
+    /// limit, however many regions join. The sentinel value that it holds is above [`OVERSHOOT_MAX`], so no
+    /// file can write it.
     pub const APPROXIMATE: Self = Self::Approximate { max_overshoot: Fraction(u32::MAX) };
 
     /// The fraction of the burst that regions divide as their overdrafts.
@@ -346,11 +350,11 @@ pub const KEPT_PERCENT: i64 = 50;
 /// What a region has of a pooled limit while it reaches no majority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OnPartition {
-    /// Its reserve and its allotments.
+    /// The region has only its reserve and its allotments.
     Reserve,
-    /// Also a part of its lease. The bound holds.
+    /// The region also keeps a part of its lease. The limit's bound still holds.
     Keep,
-    /// The whole limit, less what it knows to be used (only in approximate mode).
+    /// The region may use the whole limit, less what it knows to be used (only in approximate mode).
     Local,
 }
 
@@ -389,7 +393,8 @@ impl Policy {
         }
     }
 
-    /// The mode that its file names, and that callers are told.
+    /// The mode that the policy file names, and that callers are told. It differs from `mode` while a token
+    /// bucket needs no pool.
     #[must_use]
     pub const fn written_mode(&self) -> Mode {
         if let Pooling::Unneeded(mode) = self.pooling { mode } else { self.mode }
@@ -434,13 +439,13 @@ impl Policy {
         self.zone()?.name.as_deref()
     }
 
-    /// What its tokens are to people.
+    /// The display unit of the policy's tokens, such as a currency.
     #[must_use]
     pub fn unit(&self) -> Option<&Denomination> {
         self.wording.as_ref()?.unit.as_ref()
     }
 
-    /// Whether a caller that it denies is told its name, the cost and what is left.
+    /// Whether a denied caller is told the policy's name, the cost and what is left.
     #[must_use]
     pub fn explains(&self) -> bool {
         self.wording.as_ref().is_some_and(|wording| wording.explains)
@@ -453,19 +458,19 @@ impl Policy {
         self.unit().map_or_else(|| tokens.to_string(), |unit| money(&unit.symbol, unit.per.into(), tokens))
     }
 
-    /// Its limit in another size, such as a plan's, for people to read.
+    /// Formats `limit`, such as a plan's size of this policy's limit, in the policy's display unit.
     #[must_use]
     pub fn text_of(&self, limit: &Limit) -> String {
         limit.text(|tokens| self.amount_text(tokens))
     }
 
-    /// Which of the matching requests it counts.
+    /// The policy's `only`, `except`, `replaces` and `prices`.
     #[must_use]
     pub fn scope(&self) -> &Scope {
         self.scope.as_deref().unwrap_or(Scope::ALL)
     }
 
-    /// The keys of its `match`, and then its conditions, for people to read.
+    /// The keys of the policy's `match`, and then its conditions, as text for people.
     #[must_use]
     pub fn requests_text(&self) -> String {
         let keys = Vec::from_iter(self.matches.iter().map(ToString::to_string)).join(", ");
@@ -533,14 +538,14 @@ impl Policy {
         self.on_partition.unwrap_or_else(default)
     }
 
-    /// Whether it says `limit_override: global`.
+    /// Whether the policy says `limit_override: global`.
     #[must_use]
     pub fn takes_overrides(&self) -> bool {
         self.limit_override == Some(LimitOverride::Global)
     }
 
-    /// Whether a descriptor's own limit replaces this one. A customer's limit gives way only if its policy
-    /// says so.
+    /// Whether a descriptor's limit override replaces this policy's limit. A policy with customers gives way
+    /// only if it sets `limit_override`.
     #[must_use]
     pub fn gives_way(&self) -> bool {
         self.plans.is_none() || self.limit_override.is_some()
@@ -557,7 +562,7 @@ impl Policy {
             || is_budget && self.cost.is_some()
     }
 
-    /// Whether its counts are money: it has usage, is prepaid credit, or decides when credit pays.
+    /// Whether the policy's counts are money: it keeps usage, is prepaid credit, or decides when credit pays.
     #[must_use]
     pub fn counts_money(&self) -> bool {
         self.keeps_usage.is_some() || self.is_prepaid() || self.then.is_some()
@@ -571,22 +576,22 @@ impl Policy {
             && self.on_store_failure == OnStoreFailure::AllowAndCount
     }
 
-    /// Whether these permits pass without the store, and are counted once it is back. Those that a store has
-    /// lost count as free until their holders renew them.
+    /// Whether this policy grants permits while the store is down, and counts them once it is back. Permits
+    /// that a store has lost count as free until their holders renew them.
     #[must_use]
     pub fn counts_permits_later(&self) -> bool {
         self.permits().is_some() && self.on_store_failure == OnStoreFailure::AllowAndCount
     }
 
-    /// Whether a region that is cut off has all of these permits. Its lease then ends with its liveness, so
-    /// that the others have them too.
+    /// Whether a region that is cut off may use all of this policy's permits. Its lease then ends with its
+    /// liveness, so that the other regions may use them all too.
     #[must_use]
     pub fn holds_permits_alone(&self) -> bool {
         self.leases_permits() && self.on_partition == Some(OnPartition::Local)
     }
 
-    /// Whether the other regions may use what one that is away holds of this limit. That region decides
-    /// alone, so it needs none of it.
+    /// Whether the other regions may use the part of this limit that an unreachable region holds. That region
+    /// decides alone, so it needs none of it.
     #[must_use]
     pub fn spares_away_regions(&self) -> bool {
         self.on_partition == Some(OnPartition::Local) && self.mode != Mode::Split
@@ -634,7 +639,7 @@ impl Policy {
         matches!(self.limit, Limit::TokenBucket(_))
     }
 
-    /// Set if its requests have [marks](Floor).
+    /// The policy's sharing rules, if they give requests a [floor](Floor).
     #[must_use]
     pub fn floors(&self) -> Option<&Sharing> {
         self.sharing.as_deref().filter(|sharing| sharing.has_floors())
@@ -646,13 +651,13 @@ impl Policy {
         self.sharing.as_ref()?.pause_max
     }
 
-    /// Whether it is prepaid credit, whose one window never ends.
+    /// Whether the policy is prepaid credit, whose one window never ends.
     #[must_use]
     pub fn is_prepaid(&self) -> bool {
         self.period() == Some(Period::Never)
     }
 
-    /// How it divides a limit of any size, if regions have these `weights`.
+    /// How the policy divides a limit of any size, if regions have these `weights`.
     #[must_use]
     pub fn layout(&self, weights: Vec<u32>) -> Layout {
         Layout { mode: self.mode, reserve: self.reserve, weights }
@@ -691,7 +696,7 @@ impl Policy {
         }
     }
 
-    /// The length of such a limit's window.
+    /// The window length of a pooled sliding limit. `None` for any other limit.
     #[must_use]
     pub fn slides_over(&self) -> Option<Micros> {
         let Limit::Quota(quota) = &self.limit else { return None };
@@ -699,7 +704,7 @@ impl Policy {
         is_pooled.then(|| Micros::seconds(quota.per.seconds()))
     }
 
-    /// Whether its leases stay as long as their region is live.
+    /// Whether the policy's leases last as long as their region is live, without being renewed one by one.
     #[must_use]
     pub fn leases_stay(&self) -> bool {
         self.leases_rate() || self.slides_over().is_some()
@@ -726,8 +731,8 @@ impl Policy {
         Some(division)
     }
 
-    /// Like [`Self::divide`], but a default reserve may be too small for one request. Clusters divide so
-    /// until all their members know the floor.
+    /// Like [`Self::divide`], but a default reserve may be too small for one request. A cluster uses this
+    /// until all its members support the minimum reserve of one token.
     #[must_use]
     pub fn divide_without_floor(&self, regions: &[RegionName]) -> Option<Division> {
         let weights: Vec<u32> = regions.iter().map(|region| self.weight(region)).collect();

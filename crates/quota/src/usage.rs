@@ -1,4 +1,5 @@
-//! What names a count of usage on its way from a request, through the store and the log, to an invoice.
+//! The labels that identify a count of usage on its way from a request, through the store and the log, to an
+//! invoice.
 
 use super::amount::Micros;
 use super::bucket::BucketId;
@@ -12,13 +13,14 @@ pub const REPORT_WITHIN: Micros = Micros::seconds(7 * 86_400);
 
 /// Usage is counted only in windows of at least this length.
 pub const WINDOW_MIN: Micros = Micros::seconds(3_600);
-/// A longer value is cut off in its label. Its bucket is still its own.
+/// The most bytes of a value that a label keeps. A longer value is truncated there, but still has its own
+/// bucket.
 pub const VALUE_BYTES_MAX: usize = 256;
 
 /// A policy's window in which usage is counted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsagePeriod {
-    /// By name, because usage outlives a removed policy.
+    /// The policy's name. It is not the id, because usage outlives a removed policy.
     pub policy: Arc<str>,
     pub window: Window,
     /// How long the usage is kept after the window's end.
@@ -32,7 +34,7 @@ impl UsagePeriod {
     }
 }
 
-/// Says what a count stands for. Stores keep it encoded.
+/// The policy, window and bucket that a count of usage belongs to. Stores keep this label encoded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageLabel {
     pub period: UsagePeriod,
@@ -56,14 +58,14 @@ impl UsageLabel {
 /// The most quotas whose `then` names one credit.
 pub const PLAN_QUOTAS_MAX: usize = 8;
 
-/// Says what a count of an *advance* stands for: what credit has paid in the place of its quotas, while each
-/// was in one window and had one size.
+/// The label of a count of an *advance*: what prepaid credit has paid in place of its quotas, while each of
+/// them was in one window and had one size.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdvanceLabel {
-    /// In the order of their buckets.
+    /// The quotas that the credit has paid for, sorted by bucket id.
     pub quotas: Vec<PaidFor>,
     pub credit: Payer,
-    /// Those of their rows of usage. Empty if no policy keeps usage.
+    /// The keys and values of the related usage rows. Empty if no policy keeps usage.
     pub values: Values,
 }
 
@@ -76,7 +78,7 @@ pub struct PaidFor {
     pub size: i64,
 }
 
-/// One id for several buckets of a customer, in any order. That of a single bucket is its own.
+/// One id for several buckets of a customer, in any order. For a single bucket, this is the bucket's own id.
 #[must_use]
 pub fn joint_id(buckets: impl IntoIterator<Item = BucketId>) -> BucketId {
     let join = |a: BucketId, b: BucketId| {
@@ -94,10 +96,11 @@ pub struct Payer {
 }
 
 impl AdvanceLabel {
-    /// No [`UsageLabel`] begins with a name that is not UTF-8, so earlier releases skip such a count.
+    /// The prefix of an encoded advance label. It reads as a name that is not UTF-8, which no [`UsageLabel`]
+    /// has, so earlier releases skip such a count.
     const MARK: [u8; 2] = [1, 0xff];
 
-    /// Names the quotas' windows together, whatever their sizes.
+    /// One id for the quotas' buckets in their windows, whatever their sizes.
     #[must_use]
     pub fn id(&self) -> BucketId {
         joint_id(self.quotas.iter().map(|quota| quota.payer.bucket))
@@ -116,7 +119,7 @@ impl AdvanceLabel {
         postcard::to_extend(&(Self::MARK, self), Vec::with_capacity(160)).unwrap_or_default()
     }
 
-    /// Whether these are the bytes of such a label.
+    /// Whether `bytes` are an encoded advance label.
     #[must_use]
     pub fn marks(bytes: &[u8]) -> bool {
         bytes.starts_with(&Self::MARK)
@@ -133,7 +136,7 @@ impl AdvanceLabel {
 pub struct Values(Box<[u8]>);
 
 impl std::fmt::Display for Values {
-    /// For people to read, such as `customer=acme, model=large`.
+    /// Formats as `customer=acme, model=large`.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let separators = std::iter::once("").chain(std::iter::repeat(", "));
         self.entries()
@@ -143,7 +146,7 @@ impl std::fmt::Display for Values {
 }
 
 impl Values {
-    /// The bytes that they take.
+    /// The size of the packed keys and values, in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         self.0.len()

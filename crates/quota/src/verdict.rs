@@ -25,7 +25,7 @@ pub struct Verdict {
     pub undecided: bool,
     /// True if the store gave no answer, but may have charged the request.
     pub is_uncertain: bool,
-    /// The store has failed, and the daemon will charge it when it is back.
+    /// True if the store has failed, and the daemon will charge the request when the store is back.
     pub is_deferred: bool,
     /// Set if a policy with `explain` has denied the request.
     pub explanation: Option<Box<Explanation>>,
@@ -129,7 +129,8 @@ impl Verdict {
         }
     }
 
-    /// The cause of a denial that is not the tenant's doing. `None` if any limit denies by right.
+    /// The name of the fault that has caused this denial. `None` if the request is allowed, or any denial of
+    /// it is not due to a fault.
     #[must_use]
     pub fn fault(&self) -> Option<&'static str> {
         if self.allowed || self.undecided {
@@ -175,8 +176,8 @@ impl Verdict {
         limits.reduce(|most, next| if next.binds_more_than(most) { next } else { most })
     }
 
-    /// The limit with this index. If it shares a cost and is not in use, the one that is: the credit behind a
-    /// quota, or the tightest quota before a credit.
+    /// The limit to report for the index `at`. A quota whose credit is paying is replaced by that credit, and
+    /// a credit that is not paying by its tightest quota.
     fn in_use_for(&self, at: usize) -> Option<&LimitVerdict> {
         let (before, rest) = self.limits.split_at_checked(at)?;
         let is_credit = |limit: &LimitVerdict| limit.payment.map(|payment| payment.is_credit);

@@ -9,7 +9,7 @@ use super::limit::Period;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// No two zones differ by more, and no zone differs from UTC by as much.
+/// A bound on offsets in seconds: no two zones differ by more, and no zone differs from UTC by as much.
 pub const OFFSET_MAX_S: i64 = 26 * 3_600;
 /// [`Zone::new`] needs all shifts up to this Unix time, the start of 2160.
 pub const SHIFTS_UNTIL_S: i64 = 5_995_814_400;
@@ -29,7 +29,7 @@ pub struct Zone {
     pub name: Option<Arc<str>>,
     /// The offset from UTC before the first shift.
     offset_s: i64,
-    /// In ascending order.
+    /// The changes of the offset, in ascending order of time.
     shifts: Vec<Shift>,
     /// Daylight saving time after the last of `shifts`.
     yearly: Option<[YearlyShift; 2]>,
@@ -38,7 +38,7 @@ pub struct Zone {
 /// A change of a zone's offset from UTC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Shift {
-    /// In Unix time.
+    /// When the offset changes, in Unix time.
     pub at_s: i64,
     /// The offset from then on.
     pub offset_s: i64,
@@ -47,9 +47,9 @@ pub struct Shift {
 /// A shift that recurs on the first given weekday on or after a date, such as the last Sunday of March.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct YearlyShift {
-    /// The earliest time after 1 March, from which leap days move no date.
+    /// The earliest time of the shift, in seconds after 1 March, so that leap days do not affect it.
     earliest_s: i64,
-    /// The Unix time modulo one week.
+    /// The shift's Unix time modulo one week, which fixes its weekday and hour.
     of_week_s: i64,
     offset_s: i64,
 }
@@ -146,7 +146,7 @@ impl Zone {
         self.local_window(period, wall, |local| period.window_from(anchor, local))
     }
 
-    /// The window that contains `wall`, if `window_at` finds those of local time.
+    /// The window that contains `wall`, given a function `window_at` that finds windows in local time.
     fn local_window(&self, period: Period, wall: Micros, window_at: impl Fn(Micros) -> Window) -> Window {
         let wall = wall.max(Micros::ZERO).min(WALL_MAX);
         let length_s = period.seconds().max(1);
@@ -200,7 +200,7 @@ fn shifts_around(yearly: &[YearlyShift; 2], at_s: i64) -> impl Iterator<Item = S
     (year.saturating_sub(1)..=year.saturating_add(1)).flat_map(|year| yearly.map(|rule| rule.in_year(year)))
 }
 
-/// The year of the last 1 March.
+/// The year of the last 1 March at or before the Unix time `at_s`.
 fn year_of(at_s: i64) -> i64 {
     let (year, month) = month_of(at_s.div_euclid(DAY_S));
     year.saturating_sub((month < 3).into())

@@ -40,8 +40,8 @@ impl DatasetOrigin {
         }
     }
 
-    /// From when stored buckets have their present reserve. A larger one counts from the time at which absent
-    /// buckets begin to refill to it.
+    /// When a stored bucket's current reserve took effect. A larger reserve takes effect when absent buckets
+    /// begin to refill to it.
     #[must_use]
     pub fn since(self, initial: AbsentBucket) -> ReserveChangedAt {
         ReserveChangedAt {
@@ -71,12 +71,13 @@ impl DatasetOrigin {
     }
 }
 
-/// From when a stored token bucket has a reserve that differs from that of its last use, in store time.
+/// The store times at which a token bucket's reserve changed, for a stored bucket that was last used under a
+/// different reserve.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReserveChangedAt {
-    /// For a larger capacity, and its rate.
+    /// When a larger capacity, and the rate that comes with it, took effect.
     pub raised: Micros,
-    /// For any other rate, if the time is known.
+    /// When any other change of the rate took effect, if that is known.
     pub changed: Option<Micros>,
 }
 
@@ -86,8 +87,8 @@ pub enum AbsentBucket {
     /// A token bucket that only data loss can have lowered.
     #[default]
     Full,
-    /// The same where one region serves, and its limit has changed at this time. Like a [`StoreWindow`]'s,
-    /// that is on the daemon's monotonic clock until a call is sent.
+    /// Like `Full`, in a cluster with one serving region, for a limit that changed at this time. The time is
+    /// on the daemon's monotonic clock until the call is sent to the store.
     Changed(Micros),
     /// A token bucket after a policy change.
     Level(InitialLevel),
@@ -135,16 +136,19 @@ pub struct StoreWindow {
     pub end: Micros,
 }
 
-/// Tells whether an absent bucket of a window is unused, and so full. Otherwise it is empty.
+/// When a quota's window began. The store needs this to tell whether an absent bucket is unused (full) or may
+/// have been lost (empty).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WindowStart {
-    /// No earlier than this. It is unused if the store's dataset has recorded everything since.
+    /// The window began at this time or later. An absent bucket is unused if the dataset is older than that.
     At(Micros),
     /// The window has lasted so long that the store may have evicted a used bucket.
     LongAgo,
-    /// The region's account of the bucket knows what was spent in other datasets.
+    /// An absent bucket counts as unused, because the region's account of it records what was spent in other
+    /// datasets.
     Accounted,
-    /// Prepaid credit. It has no reserve, and its overshoot is a debt, which ends with the store's data.
+    /// The endless window of prepaid credit. It has no reserve, and its overshoot is a debt, which ends with
+    /// the store's data.
     Endless,
 }
 

@@ -23,20 +23,21 @@ pub struct AbsentLevel {
     if_moved: Option<InitialLevel>,
 }
 
-/// The circumstances of a change.
+/// What `AbsentLevel` needs to know of a policy change, besides the new reserve.
 #[derive(Clone, Copy, Debug)]
 pub struct ChangeContext {
     pub dataset_origin: DatasetOrigin,
-    /// On the store's clock.
+    /// The time of the change, on the store's clock.
     pub now: Micros,
     /// Every bucket that was written under the former reserve refills from this long after `now`.
     pub delay: Micros,
-    /// The pool leaves the region its part of any larger rate until it acknowledges. An older log does not.
+    /// Whether the pool holds the region's fraction of a raised rate for it until the region acknowledges the
+    /// change. False with an older Raft log.
     pub is_part_held: bool,
 }
 
 impl AbsentLevel {
-    /// Starts from known levels: those that [`Self::levels`] has returned, or twice the same.
+    /// Creates the state from the pair that [`Self::levels`] returned earlier, or from one level given twice.
     #[must_use]
     pub fn new(shape: ReserveShape, part: Fraction, [level, if_moved]: [Option<InitialLevel>; 2]) -> Self {
         Self { shape, part, level, if_moved }

@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 /// How a charge accounts for debt. The default assumes no debt and allows none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DebtRule {
-    /// The level that must remain after the charge: the overdraft, and what covers other regions' debts. It
-    /// is lower by the tokens that the charge may owe.
+    /// The level that must remain after the charge: the overdraft plus the tokens that cover other regions'
+    /// debts, minus the debt that this charge may incur.
     pub must_leave: Tokens,
     pub overdraw: Option<Overdraw>,
     /// If set, the charge fits only a bucket that lacks this much of its capacity. Leases do not change that
@@ -33,8 +33,8 @@ pub struct DebtRule {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Overdraw {
     pub tokens: Tokens,
-    /// The bucket's capacity when they were counted. A lease that has come since may have brought them, and
-    /// they must not count twice.
+    /// The bucket's capacity when the region counted `tokens`. A lease installed since then may have brought
+    /// those tokens into the bucket, and they must not count twice.
     pub beside_cap: Tokens,
 }
 

@@ -4,7 +4,7 @@ use crate::amount::{Micros, Tokens};
 use serde::{Deserialize, Serialize};
 use thin_vec::ThinVec;
 
-/// The most steps. A log with no more entries is copied exactly.
+/// The most steps in a forecast. A log with no more entries than this is copied exactly.
 const STEPS_MAX: usize = 12;
 
 /// When occupied slots free at the latest, and how many. The times ascend.
@@ -13,9 +13,10 @@ const STEPS_MAX: usize = 12;
 pub struct Forecast(ThinVec<(Micros, Tokens)>);
 
 impl Forecast {
-    /// Shortens ascending `entries`. The first stays exact, and none is postponed by a fifth of their span.
+    /// Summarizes ascending log `entries` by merging neighbours. The first entry stays exact, and no slot is
+    /// postponed by as much as a fifth of the entries' time span.
     pub fn of(entries: impl IntoIterator<Item = (Micros, Tokens)>) -> Self {
-        // Each with the time of its earliest entry.
+        // Each step is paired with the time of the earliest entry merged into it.
         let mut steps: Vec<(Micros, (Micros, Tokens))> = Vec::new();
         for entry in entries {
             steps.push((entry.0, entry));
@@ -26,7 +27,7 @@ impl Forecast {
         Self(steps.into_iter().map(|(_, step)| step).collect())
     }
 
-    /// The steps of several forecasts in one.
+    /// Merges the steps of several forecasts into one forecast.
     pub fn joined<'a>(all: impl IntoIterator<Item = &'a Self>) -> Self {
         let mut steps: Vec<_> = all.into_iter().flat_map(Self::steps).collect();
         steps.sort_unstable();
@@ -37,13 +38,13 @@ impl Forecast {
         self.0.iter().copied()
     }
 
-    /// Whether some slots may free before their step.
+    /// Whether entries may have been merged, so that some slots free earlier than their step says.
     #[must_use]
     pub fn is_shortened(&self) -> bool {
         self.0.len() >= STEPS_MAX
     }
 
-    /// The same on another clock.
+    /// This forecast with its times converted to another clock.
     #[must_use]
     pub fn converted(&self, convert: impl Fn(Micros) -> Micros) -> Self {
         Self(self.steps().map(|(at, tokens)| (convert(at), tokens)).collect())
@@ -55,7 +56,8 @@ impl Forecast {
         self.steps().filter(|(at, _)| *at > time).map(|(_, tokens)| tokens).sum()
     }
 
-    /// When this many `tokens` have freed `since` a time. `None` if fewer are occupied.
+    /// The time by which `tokens` slots have freed, counting only steps after `since`. `None` if fewer slots
+    /// are occupied.
     #[must_use]
     pub fn when_freed(&self, mut tokens: Tokens, since: Micros) -> Option<Micros> {
         self.steps().filter(|(at, _)| *at > since).find_map(|(at, freed)| {
@@ -64,7 +66,7 @@ impl Forecast {
         })
     }
 
-    /// When all have freed.
+    /// The time at which the last slot frees.
     #[must_use]
     pub fn end(&self) -> Micros {
         self.0.last().map_or(Micros::ZERO, |(at, _)| *at)

@@ -1,8 +1,8 @@
-//! The last changes of a token bucket's limit, where one region serves.
+//! The recent changes of a token bucket's limit, in a cluster with one serving region.
 //!
-//! A store hears of a change only at a bucket's next use. The time of the last one is enough for a bucket
-//! that has missed no other: see [`AbsentBucket::Changed`](super::AbsentBucket). One that has missed several
-//! is refilled through them all, so each counts from the same instant for every bucket.
+//! A store learns of a change only at a bucket's next use. For a bucket that has missed one change, the time
+//! of that change is enough: see [`AbsentBucket::Changed`](super::AbsentBucket). A bucket that has missed
+//! several is refilled through each in turn, so a change takes effect at the same instant for every bucket.
 
 use super::absent::{DatasetOrigin, ReserveChangedAt};
 use super::shape::ReserveShape;
@@ -26,7 +26,7 @@ pub struct ReserveHistory {
 /// One reserve of a [`ReserveHistory`], which lasts until the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryStep {
-    /// How long before the last step it began.
+    /// The time from the start of this step to the start of the history's last step.
     pub lead: Micros,
     pub shape: ReserveShape,
 }
@@ -46,13 +46,13 @@ impl ReserveHistory {
         self.changed_at
     }
 
-    /// Oldest first. Clones share them.
+    /// The history's steps, oldest first. Clones of the history share them.
     #[must_use]
     pub fn steps(&self) -> &Arc<[HistoryStep]> {
         &self.steps
     }
 
-    /// Converts it to the store's clock, which is `ahead` of the daemon's monotonic clock.
+    /// Converts the history to the store's clock, which is `ahead` of the daemon's monotonic clock.
     #[must_use]
     pub fn on_store_clock(&self, ahead: Micros) -> Self {
         Self { changed_at: self.changed_at + ahead, steps: Arc::clone(&self.steps) }
@@ -64,7 +64,8 @@ impl Bucket {
     /// [`Self::extended`] and before [`Self::load`]. Returns whether the store must write the bucket.
     ///
     /// Daemons hear of a change at different moments, so a bucket may have been written under the step before
-    /// or after that of its time. It follows the steps of which more than half lay ahead, and undoes no move.
+    /// or after that of its time. The bucket therefore follows only steps that were less than half over when
+    /// it was written, and skips steps from before its last capacity move.
     pub fn catch_up(
         &mut self,
         history: &ReserveHistory,

@@ -36,7 +36,7 @@ impl Incarnation {
         Self(NonZeroU32::MIN.saturating_add(u32::try_from(wrapped).unwrap_or(0)))
     }
 
-    /// From 1 to [`Self::MAX`].
+    /// The incarnation's number, from 1 to [`Self::MAX`].
     #[must_use]
     pub fn number(self) -> u32 {
         self.0.get()
@@ -47,7 +47,7 @@ impl Incarnation {
         Self::numbered(u64::from(self.number()).saturating_add(1))
     }
 
-    /// Whether it is `first`, `last` or one in between.
+    /// Whether this incarnation is `first`, `last` or one in between, allowing for wrap-around.
     #[must_use]
     pub fn is_between(self, first: Self, last: Self) -> bool {
         let after_first = |other: Self| other.number().wrapping_sub(first.number());
@@ -59,14 +59,14 @@ impl Incarnation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Liveness {
     pub incarnation: Incarnation,
-    /// In store time.
+    /// The deadline, in store time.
     pub until: Micros,
     /// The first incarnation whose leases still have their kept parts.
     pub keeps_since: Option<Incarnation>,
 }
 
 impl Liveness {
-    /// A liveness that keeps nothing.
+    /// A liveness under which no lease outlasts the deadline: there are no kept parts.
     #[must_use]
     pub const fn new(incarnation: Incarnation, until: Micros) -> Self {
         Self { incarnation, until, keeps_since: None }
@@ -77,7 +77,8 @@ impl Liveness {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseEnd {
     At(Micros),
-    /// The lease stays: it lasts until this deadline, or a later one of the same incarnation.
+    /// The lease lasts until this liveness deadline, or a later deadline of the same incarnation. Such a
+    /// lease is said to *stay*.
     WithLiveness(Liveness),
     /// An allotment lasts as long as its bucket, which expires with the window.
     WithWindow,
@@ -90,7 +91,7 @@ impl Default for LeaseEnd {
 }
 
 impl LeaseEnd {
-    /// The end as far as it is known.
+    /// The currently known end of the lease. A renewal of the region's liveness may postpone it.
     #[must_use]
     pub fn deadline(self) -> Micros {
         match self {
@@ -127,7 +128,7 @@ pub struct Lease {
     pub burst: Tokens,
     pub rate: Rate,
     pub end: LeaseEnd,
-    /// What outlasts the liveness of a lease that stays.
+    /// The rate and burst that the region keeps after its liveness has expired (`on_partition: keep`).
     pub kept: RateAndBurst,
 }
 
@@ -155,9 +156,10 @@ pub(super) struct InstalledLease {
     pub(super) burst: Tokens,
     pub(super) rate: Rate,
     pub(super) end: LeaseEnd,
-    /// At most `burst` and `rate`. It grows only by an install.
+    /// The part that outlasts the region's liveness: at most `burst` and `rate`. It grows only when a lease
+    /// is installed.
     pub(super) kept: RateAndBurst,
-    /// When the kept part ends. It follows from the region's liveness, each time that the bucket is read.
+    /// When the kept part ends. It is recomputed from the region's liveness whenever the bucket is read.
     pub(super) kept_until: Micros,
     /// The latest deadline that any lease of this session has or can get. After it no stale lease can be
     /// installed, so the bucket may forget `seq` and `push`.
@@ -204,15 +206,16 @@ pub struct Shrunk {
 /// What a token bucket keeps when it shrinks its lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ShrinkTarget {
-    /// The most leased burst.
+    /// The most leased burst to keep.
     pub burst: Tokens,
-    /// The most leased rate.
+    /// The most leased rate to keep.
     pub rate: Rate,
-    /// The bucket returns tokens above this level, as far as the burst that it gives up can carry them.
+    /// The bucket returns its tokens above this level, but no more of them than the burst that it gives up.
     pub tokens: Tokens,
-    /// The bucket gives up only burst that is full of such tokens, and so may keep more than `burst`.
+    /// If set, the bucket gives up only as much burst as it has tokens above `tokens`, so it may keep more
+    /// than `burst`.
     pub keeps_empty_burst: bool,
-    /// The largest kept part.
+    /// The upper bound on the lease's kept part, which outlasts the region's liveness.
     pub kept: RateAndBurst,
 }
 

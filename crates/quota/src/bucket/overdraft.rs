@@ -26,10 +26,11 @@ impl Bucket {
             .then(|| self.shape.overdraft - self.missing)
     }
 
-    /// Takes the missing overdraft out of the level, and what the `next` shape no longer has. Returns the
-    /// overdraft that is held then.
+    /// Subtracts from the level the missing overdraft, and any overdraft that the `next` shape no longer has.
+    /// Returns the overdraft that the bucket still holds.
     pub(super) fn release_overdraft(&mut self, next: ReserveShape) -> Tokens {
-        // Releases up to 0.5.0 noted none, although their capacity includes it. They noted no pool either.
+        // Buckets stored by releases up to 0.5.0 record neither the held overdraft nor the pool, although
+        // their capacity includes the overdraft.
         let is_same_limit = (self.shape.cap, self.shape.rate()) == (next.cap, next.rate());
         let may_be_older = is_same_limit && self.shape.moves.pool == Tokens::ZERO;
         let unnoted = if may_be_older { next.overdraft } else { Tokens::ZERO };

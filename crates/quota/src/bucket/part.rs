@@ -1,4 +1,4 @@
-//! A part of a token bucket.
+//! A pair of rate and burst: a part of a token bucket's limit.
 
 use super::shape::clamp_exact;
 use crate::amount::{DRIFT_PPM, Rate, Tokens};
@@ -35,13 +35,13 @@ impl RateAndBurst {
         Self { rate: self.rate + other.rate, burst: self.burst + other.burst }
     }
 
-    /// What `other` leaves of it.
+    /// Subtracts `other`, stopping at zero.
     #[must_use]
     pub fn less(self, other: Self) -> Self {
         Self { rate: (self.rate - other.rate).or_zero(), burst: (self.burst - other.burst).or_zero() }
     }
 
-    /// As a store uses it, whose clock may be fast.
+    /// Discounts the rate for clock drift, because the store's clock may run fast.
     #[must_use]
     pub fn discounted(self) -> Self {
         Self { rate: self.rate.discount(DRIFT_PPM), ..self }

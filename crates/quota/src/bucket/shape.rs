@@ -24,8 +24,9 @@ pub struct ReserveShape {
     pub moves: CapacityMoves,
 }
 
-/// Tells a stored token bucket or sliding limit that capacity has moved between its reserve and the pool,
-/// where one region serves. The bucket then keeps what it lacks, and drops its lease: the pool starts full.
+/// Tells a stored token bucket or sliding limit that capacity has moved between its reserve and the pool, in
+/// a cluster with one serving region. The bucket then keeps its deficit (capacity minus level) and drops its
+/// lease, because the pool starts full.
 ///
 /// All amounts are zero if several regions serve and nothing has ever moved.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +35,7 @@ pub struct CapacityMoves {
     pub count: u32,
     /// The pool's burst. A bucket keeps it, to tell at a move whether its limit has shrunk too.
     pub pool: Tokens,
-    /// The pool's rate. With the reserve's, a bucket has had it since its limit last changed.
+    /// The pool's rate. Since its limit last changed, a bucket has refilled at this rate plus the reserve's.
     pub rate: Rate,
 }
 
@@ -83,13 +84,13 @@ impl ReserveShape {
         Self::new(Refill::After(slide), cap)
     }
 
-    /// This shape, if its capacity includes this `overdraft`.
+    /// This shape with `overdraft` of its existing capacity marked as overdraft.
     #[must_use]
     pub const fn with_overdraft(self, overdraft: Tokens) -> Self {
         Self { overdraft, ..self }
     }
 
-    /// This shape, after these `moves`.
+    /// This shape with its record of capacity moves set to `moves`.
     #[must_use]
     pub const fn after(self, moves: CapacityMoves) -> Self {
         Self { moves, ..self }
@@ -101,7 +102,7 @@ impl ReserveShape {
         Self::default().after(CapacityMoves { count: self.moves.count, ..CapacityMoves::default() })
     }
 
-    /// Whether it is a token bucket's.
+    /// Whether this is the shape of a token bucket, which refills at a rate.
     #[must_use]
     pub fn refills(&self) -> bool {
         matches!(self.refill, Refill::At(_))
@@ -143,7 +144,7 @@ impl ReserveShape {
         let refill = match self.refill {
             Refill::At(rate) => Refill::At(Rate(clamp_exact(rate.0))),
             Refill::After(slide) => Refill::After(slide),
-            // The scripts get one more than this.
+            // The Lua scripts are passed `standing + 1`, which must be exact too.
             Refill::Never { standing } => Refill::Never { standing: standing.min(Tokens(EXACT_MAX - 1)) },
         };
         let cap = Tokens(clamp_exact(self.cap.0));

@@ -1,5 +1,5 @@
 //! The log of a pooled sliding limit. Each admitted token occupies a *slot* for one span, so a bucket's level
-//! is its capacity less its log. `slots.lua` is the twin of this file.
+//! is its capacity less its log. `slots.lua` implements the same logic for Redis.
 
 use super::absent::DatasetOrigin;
 use super::forecast::Forecast;
@@ -19,12 +19,13 @@ const USED_MAX: Tokens = Tokens(EXACT_MAX / 2);
 pub struct SlotExpiry {
     /// The window, lengthened so that a fast clock frees no slot early.
     pub span: Micros,
-    /// The admissions within one grain share an entry, and free with the last of them.
+    /// The log's time resolution. Admissions within one such interval share an entry, and free with the last
+    /// of them.
     pub grain: Micros,
 }
 
 impl SlotExpiry {
-    /// `None` for a fixed window.
+    /// The slot expiry of a sliding quota. `None` for a fixed window.
     #[must_use]
     pub fn of(quota: &Quota) -> Option<Self> {
         let grains = match quota.algorithm {
@@ -37,21 +38,22 @@ impl SlotExpiry {
     }
 }
 
-/// What a store tells of a log after a charge.
+/// What a store reports about a sliding limit's log after a charge.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlotOutcome {
     /// The time until the next slot frees. Zero if none is occupied.
     pub next_free: Micros,
     /// For a charge that did not fit, the time until it does. Zero if the log has too few slots for that.
     pub until_fits: Micros,
-    /// If it has too few, the time until all of them have freed.
+    /// If the log has too few slots for the charge ever to fit, the time until all of them have freed.
     pub until_empty: Micros,
     /// The part of a refund that found no slot to free.
     pub not_refunded: Tokens,
 }
 
 impl SlotOutcome {
-    /// From two times to free slots: the next one, and those that a charge lacks.
+    /// `lacking` is the time until the charge fits. If negative, it is the negated time until the log is
+    /// empty.
     #[must_use]
     pub fn new(next_free: Micros, lacking: Micros, not_refunded: Tokens) -> Self {
         Self { next_free, until_fits: lacking.or_zero(), until_empty: (-lacking).or_zero(), not_refunded }
@@ -117,10 +119,10 @@ impl SlotLog {
     }
 }
 
-/// A sliding limit's bucket is a lease without level or reserve, and a log. For other buckets these do
-/// nothing.
+/// The operations of a sliding limit, whose bucket is stored as a log and a lease without level or reserve.
+/// They do nothing for other buckets.
 impl Bucket {
-    /// Leaves only the lease.
+    /// Removes and returns the log. A sliding limit's bucket is left with only its lease.
     pub(super) fn take_log(&mut self) -> SlotLog {
         if self.shape.slide().is_some() {
             (self.shape, self.level) = (self.shape.of_lease_alone(), Default::default());
@@ -144,7 +146,7 @@ impl Bucket {
         self
     }
 
-    /// Call this after the lease or the log has changed.
+    /// Recomputes a sliding limit's level. Call this after the lease or the log has changed.
     pub(super) fn follow_log(&mut self) {
         if self.shape.slide().is_some() {
             let reserve = if self.is_reserve_lost { Tokens::ZERO } else { self.shape.cap };
@@ -166,7 +168,8 @@ impl Bucket {
         not_refunded
     }
 
-    /// When the next slot frees, and when the bucket has the level that a charge has `wanted` in vain.
+    /// The time until the next slot frees and, for a charge that did not fit, the time until the level
+    /// reaches `wanted`.
     #[must_use]
     pub fn slot_times(&self, wanted: Option<Tokens>, now: Micros) -> SlotOutcome {
         if self.shape.slide().is_none() {

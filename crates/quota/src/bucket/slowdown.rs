@@ -7,10 +7,11 @@ use super::state::Bucket;
 use crate::amount::{Micros, Rate, Tokens};
 use std::collections::BTreeMap;
 
-/// By the rate and capacity of a former reserve: the slowest whole limit that has taken its place.
+/// Maps the rate and capacity of a former reserve to the slowest whole limit (rate and burst) that has
+/// replaced it.
 ///
-/// A stored bucket does not name its policy. One that only has the same reserve is kept as long, which
-/// changes no answer.
+/// A stored bucket does not name its policy, so a bucket of another policy with an equal reserve is kept as
+/// long. That changes no answer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Slowdowns(BTreeMap<(Rate, Tokens), (Rate, Tokens)>);
 

@@ -45,7 +45,7 @@ pub struct Bucket {
     /// had in this window. So a change of its size neither adds tokens nor removes them.
     /// A sliding limit's reserve is lost for one span.
     pub(super) is_reserve_lost: bool,
-    /// Counts only while the shape slides.
+    /// The occupied slots. Used only if the shape is that of a sliding limit.
     pub(super) log: SlotLog,
 }
 
@@ -72,7 +72,8 @@ impl Bucket {
         if let Some(window) = initial.window().filter(|_| bucket.shape.is_windowed()) {
             bucket.window_end = Some(Micros(clamp_exact(window.end.0)));
             if window.is_endless() && bucket.shape.cap == Tokens::ZERO && shape.cap.is_positive() {
-                // 0.3.0 marked all prepaid credit as lost, which would keep its first overshoot out.
+                // Release 0.3.0 stored all prepaid credit with this flag set, which would block its first
+                // overdraft.
                 bucket.is_reserve_lost = false;
             }
         }
@@ -85,7 +86,8 @@ impl Bucket {
         Self { log, ..bucket }
     }
 
-    /// Starts a window's allotment with these `tokens`, unless it has one or may have had one.
+    /// Gives a window's bucket its standing allotment of `tokens`, unless the bucket has an allotment or may
+    /// have spent one before a data loss.
     pub fn take_standing(&mut self, tokens: Tokens, session: u64, when: ClockInterval) {
         let may_be_spent = self.is_reserve_lost && !planted(Bug::StandingAfterLoss);
         if tokens.is_positive() && self.lease.is_none() && !may_be_spent {
@@ -95,8 +97,8 @@ impl Bucket {
         }
     }
 
-    /// Moves the deadline of a lease that stays to the region's. Call this on a stored bucket before
-    /// [`Self::load`].
+    /// Extends the stored lease to the deadline of the region's `liveness`, if the lease ends with that. Call
+    /// this on a stored bucket before [`Self::load`].
     #[must_use]
     pub fn extended(mut self, liveness: Option<Liveness>) -> Self {
         let (Some(lease), Some(live)) = (&mut self.lease, liveness) else { return self };
@@ -164,7 +166,7 @@ impl Bucket {
         if is_early { ReserveShape { cap: Tokens::ZERO, ..shape } } else { shape }
     }
 
-    /// The shape under which a decision that has `asked` for one loads this stored bucket.
+    /// The shape under which to load this stored bucket for a decision that requested the shape `asked`.
     ///
     /// A daemon that has yet to hear of a [move](super::CapacityMoves) must not undo it: that would drop a
     /// lease that the pool counts. It keeps its own overdraft, by which it reads the answer. The reserve of a
@@ -252,8 +254,9 @@ impl Bucket {
         self.restore_overdraft(held);
     }
 
-    /// Gives the bucket the same lack under its new shape: see [`Moves`](super::CapacityMoves). If the limit
-    /// has shrunk too, it keeps its tokens instead, with those of the burst that the region had not leased.
+    /// Applies a capacity move. The bucket keeps its deficit (capacity minus level) under the new shape: see
+    /// [`CapacityMoves`](super::CapacityMoves). If the limit has shrunk too, it keeps its tokens instead,
+    /// with those of the burst that the region had not leased.
     ///
     /// A move leaves the whole rate as it is. So the bucket has refilled at its stored rate until its limit
     /// changed, and at the new whole rate since. Without that time it gets the larger part that is known. The
@@ -367,7 +370,8 @@ impl Bucket {
         self.lease.map_or_else(Default::default, |lease| (lease.burst, lease.end.deadline()))
     }
 
-    /// What `hold` leaves at `when`: past its deadline, a lease is no more than its kept part.
+    /// The shrink target that applies at `when`. Once the lease's deadline has passed, `hold` is capped to
+    /// its kept part.
     #[must_use]
     pub fn holdable(&self, hold: ShrinkTarget, when: ClockInterval) -> ShrinkTarget {
         match self.lease.is_some_and(|lease| lease.end.deadline() <= when.late) {
@@ -383,7 +387,7 @@ impl Bucket {
     /// Shrinks the lease to `hold`, and removes the tokens that go with it. Idempotent.
     pub fn shrink(&mut self, hold: ShrinkTarget) -> Shrunk {
         let Some(lease) = &mut self.lease else { return Shrunk::default() };
-        // Free slots have no way back but with their burst.
+        // A sliding limit can return free slots only by giving up as much burst.
         let surplus = self.shape.slide().map_or(Tokens::ZERO, |_| self.level.tokens - hold.tokens.or_zero());
         let mut released = (lease.burst - hold.burst.or_zero()).max(surplus.min(lease.burst)).or_zero();
         if hold.keeps_empty_burst {
@@ -394,7 +398,7 @@ impl Bucket {
         lease.kept = lease.kept.at_most(hold.kept).at_most(lease.held());
         let (burst, rate) = (lease.burst, lease.rate);
         if (burst, rate) == Default::default() && lease.end.stays() {
-            // Nothing stays, so the bucket need not be stored for long.
+            // The lease is now empty, so the store need not keep the bucket for long.
             (lease.end, lease.fenced_until) = (LeaseEnd::At(lease.end.deadline()), self.advanced_to);
         }
         let before = self.level.tokens;

@@ -23,7 +23,7 @@ pub enum CountAction {
     /// Forgets `cost` of the usage, even if it is not refundable. For permits, it forgets all of them. Must
     /// be the only charge of its request.
     Forget,
-    /// Records permits that a holder has been given, for this lifetime and whatever the limit. With a
+    /// Records permits that a holder already has, for this lifetime and without checking the limit. With a
     /// lifetime of zero they last as long as newly acquired ones.
     Reinstate(PermitId, Micros),
 }

@@ -22,9 +22,10 @@ pub struct Allowance {
     pub cap: i64,
     /// How long lost usage may still count, if that is longer than `span`.
     pub loss_span: Micros,
-    /// Usage that the store has lost does not count.
+    /// If set, usage that the store has lost counts as zero, instead of blocking the allowance.
     pub forgives_loss: bool,
-    /// The whole limit. A lease that was sized for another reserve or limit counts only up to that.
+    /// The limit of all regions together. Reserve plus lease is capped at it, in case the lease was sized for
+    /// another reserve or limit.
     pub whole: Option<i64>,
     /// `Some` if the pool leases permits for this limit. Only the store knows the current lease, and fills it
     /// in.

@@ -15,7 +15,7 @@ use crate::bucket::ClockInterval;
 pub struct CountedCharge {
     /// An index into the request's counts.
     pub bucket: usize,
-    /// In whole tokens.
+    /// The cost, in whole tokens.
     pub cost: i64,
     pub action: CountAction,
     /// True if the request is denied when this charge does not fit.
@@ -31,7 +31,7 @@ pub struct CountOutcome {
     pub fits: bool,
     /// The allowance left afterwards. A negative value is the debt before any write-off.
     pub remaining: i64,
-    /// What counts afterwards: the tokens in the window, or the permits in use.
+    /// The usage after the charge: the tokens in the window, or the permits in use.
     pub used: i64,
     /// For a charge that does not fit, the time until it does if nothing else is admitted. For a refused
     /// renewal, the permit's remaining lifetime. `None` if the cost never fits or the permit is unknown.

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 /// One bucket's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SlidingLog {
-    /// Oldest first.
+    /// The admissions, oldest first.
     entries: VecDeque<Admission>,
 }
 

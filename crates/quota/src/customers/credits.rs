@@ -1,7 +1,8 @@
 //! Starting credits that customers keep, although their policy or plan now offers less.
 //!
-//! Lowering one must not visit every customer. So the former offer is noted once, with the book's revision,
-//! and holds for the entries of that time. A customer gets a note of its own only when its entry changes.
+//! Lowering one must not visit every customer. So the former offer is noted once, with the revision of the
+//! customers, and holds for the entries of that time. A customer gets a note of its own only when its entry
+//! changes.
 
 use super::{Customer, CustomerId, SharedMap, pieces};
 use crate::limit::Amount;
@@ -17,42 +18,43 @@ const OFFERS_MAX: usize = 64;
 /// A plan's name, or `None` for the customers without one.
 pub type Plan = Option<Arc<str>>;
 
-/// Some customers' own notes, by the name of their policy.
+/// The credits that individual customers keep, by policy name.
 pub(super) type OwnCredits = BTreeMap<Arc<str>, Vec<(CustomerId, u64)>>;
 
 /// Who keeps a starting credit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CreditOwner {
-    /// All who have this plan at present.
+    /// All customers that currently have this plan.
     Subscribers(Plan),
     Customer(CustomerId),
 }
 
-/// By the name of a prepaid policy. Clones are cheap.
+/// The starting credits that customers keep after an offer was lowered, by the name of the prepaid policy.
+/// Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptCredits(Arc<BTreeMap<Arc<str>, OfPolicy>>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct OfPolicy {
-    /// Oldest first, and each smaller than the one before.
+    /// Each plan's former starting credits: oldest first, and each smaller than the one before.
     offers: SharedMap<Plan, Vec<FormerOffer>>,
     customers: SharedMap<CustomerId, u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct FormerOffer {
-    /// It holds for the entries of this revision and earlier ones.
+    /// The offer applies to customers whose entry has this revision or an earlier one.
     until: u64,
     credit: u64,
 }
 
 impl KeptCredits {
-    /// What a customer keeps under a policy.
+    /// The starting credit that a customer keeps under a policy, or 0.
     pub(super) fn of(&self, policy: &str, id: CustomerId, customer: &Customer) -> u64 {
         self.0.get(policy).map_or(0, |kept| kept.own(id).max(kept.offered_to(customer)))
     }
 
-    /// Lets `keeper` keep at least `credit`, from the book's `revision` on.
+    /// Records that `keeper` keeps at least `credit`. `revision` is the current revision of the customers.
     pub(super) fn keep(&mut self, policy: &Arc<str>, keeper: &CreditOwner, credit: u64, revision: u64) {
         let kept = Arc::make_mut(&mut self.0).entry(Arc::clone(policy)).or_default();
         match keeper {
@@ -71,7 +73,8 @@ impl KeptCredits {
         }
     }
 
-    /// Call this with an entry that has been replaced or dropped, since former offers hang on its revision.
+    /// Records for one customer the credit that former offers gave its `former` entry. Call this when the
+    /// entry is replaced or dropped, since offers apply by the entry's revision.
     pub(super) fn carry_over(&mut self, id: CustomerId, former: &Customer) {
         if self.0.values().any(|kept| kept.offered_to(former) > kept.own(id)) {
             Arc::make_mut(&mut self.0).values_mut().for_each(|kept| kept.raise(id, kept.offered_to(former)));
@@ -90,7 +93,8 @@ impl KeptCredits {
         each.filter(|(_, own)| !own.is_empty()).collect()
     }
 
-    /// Call [`Self::set_offers`] first, which adds the policies.
+    /// Replaces the individually kept credits of the customers in `ids`. Call [`Self::set_offers`] first,
+    /// which adds the policies.
     pub(super) fn replace_own(&mut self, ids: &RangeInclusive<CustomerId>, mut own: OwnCredits) {
         for (policy, kept) in Arc::make_mut(&mut self.0) {
             pieces::replace(&mut kept.customers, ids.clone(), own.remove(policy).unwrap_or_default());
@@ -103,7 +107,7 @@ impl KeptCredits {
         offers
     }
 
-    /// Takes the policies and former offers of `other`, and keeps the customers' own notes.
+    /// Takes the policies and former offers of `other`, and keeps the credits of individual customers.
     pub(super) fn set_offers(&mut self, other: &Self) {
         let merged = other.0.iter().map(|(policy, kept)| {
             let customers = self.0.get(policy).map(|own| own.customers.clone()).unwrap_or_default();
@@ -134,7 +138,7 @@ impl OfPolicy {
     }
 }
 
-/// What a policy gives a new customer with this plan. It is 0 unless the policy is prepaid.
+/// The credit that a policy gives a new customer with this plan. It is 0 unless the policy is prepaid.
 #[must_use]
 pub fn starting_credit(policy: &Policy, plan: &Plan) -> u64 {
     let of_plan = policy.plans.as_ref().zip(plan.as_ref()).and_then(|(plans, plan)| plans.amounts.get(plan));

@@ -20,7 +20,8 @@ impl IdRanges {
         Self(u128::try_from(pieces).unwrap_or(1).max(1))
     }
 
-    /// It changes only when the book has doubled.
+    /// The ranges for a map of this size. Their number is a power of two, so it changes only when the map has
+    /// doubled.
     #[must_use]
     pub fn of(customer_map: &Customers) -> Self {
         Self::new(
@@ -55,7 +56,7 @@ impl IdRanges {
     }
 }
 
-/// All that a book has of some customers, in the order of their ids.
+/// The entries, adjustments and kept credits of one range of customer ids, sorted by id.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Piece {
     customers: Vec<(CustomerId, Arc<Customer>)>,
@@ -63,7 +64,7 @@ pub struct Piece {
     credits: OwnCredits,
 }
 
-/// What a book has beside its pieces.
+/// The part of `Customers` that is in no piece: the revision and the plans' former offers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CustomersHeader {
     revision: u64,
@@ -86,13 +87,14 @@ impl Customers {
         CustomersHeader { revision: self.revision, offers: self.credits.without_own() }
     }
 
-    /// Begins to make this a copy of another book. It is one once it has all pieces that differ.
+    /// Takes the header of another `Customers`, as the first step of copying it. The copy is complete once
+    /// all pieces that differ are set.
     pub fn set_outline(&mut self, outline: &CustomersHeader) {
         (self.revision, self.journal) = (outline.revision, SharedMap::default());
         self.credits.set_offers(&outline.offers);
     }
 
-    /// Entries that stay the same keep their memory, which other copies of the book share.
+    /// Replaces one piece with `content`. Unchanged entries keep their memory, which clones of the map share.
     pub fn set_piece(&mut self, cut: IdRanges, piece: usize, content: Piece) {
         let ids = cut.ids(piece);
         replace(&mut self.customers, ids.clone(), content.customers);
@@ -100,7 +102,7 @@ impl Customers {
         self.credits.replace_own(&ids, content.credits);
     }
 
-    /// Like [`Self::changes_since`], but only the last ones if they are too many.
+    /// Like [`Self::changes_since`], but returns the newest changes if the journal no longer has them all.
     #[must_use]
     pub fn last_changes_since(&self, revision: u64) -> Vec<EntryChange> {
         let later = self.journal.range((Bound::Excluded(revision), Bound::Unbounded));

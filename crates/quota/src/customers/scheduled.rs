@@ -41,13 +41,13 @@ impl Setting {
         }
     }
 
-    /// Whether one of the `settings` has its field.
+    /// Whether one of the `settings` is for the same field as this setting.
     #[must_use]
     pub fn is_among(&self, settings: &[Self]) -> bool {
         settings.iter().any(|other| other.field() == self.field())
     }
 
-    /// The same field with the value that it has in these `terms`.
+    /// This setting's field, with the value that it has in `terms`.
     #[must_use]
     pub fn value_in(&self, terms: &CustomerTerms) -> Self {
         match self {
@@ -76,7 +76,7 @@ impl Setting {
 }
 
 impl CustomerTerms {
-    /// What it has in the fields in which it differs from the terms `before`, and in the `named` ones.
+    /// The values of these terms in the fields that differ from `before`, and in the `named` fields.
     #[must_use]
     pub fn settings(&self, before: &Self, named: &[Setting]) -> Vec<Setting> {
         let limits = self.limits.iter().chain(&before.limits);
@@ -87,30 +87,31 @@ impl CustomerTerms {
     }
 }
 
-/// Keeps the first of each field.
+/// Sorts the settings by field, and keeps only the first for each field.
 fn sorted(mut settings: Vec<Setting>) -> Vec<Setting> {
     settings.sort_by(|a, b| a.field().cmp(&b.field()));
     settings.dedup_by(|a, b| a.field() == b.field());
     settings
 }
 
-/// Its times are cluster times, and it has at least one.
+/// A change of a customer's terms with a start, an end, or both. The times are cluster times.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduledChange {
-    /// 0 until the pool has numbered it.
+    /// The change's number, or 0 until the pool has assigned one.
     pub id: u64,
-    /// When it begins. `None` while it is running.
+    /// When the change begins. `None` once it is running.
     pub at: Option<Micros>,
-    /// When it is taken back.
+    /// When the change is reverted. `None` if it is permanent.
     pub until: Option<Micros>,
-    /// The first of its times is the end of the customer's running period, which a restart brings forward.
+    /// Whether the change's next time (`at`, else `until`) is the end of the customer's current billing
+    /// period. Restarting the customer brings that time forward.
     pub awaits_period_end: bool,
-    /// In the order of [`CustomerTerms::settings`].
+    /// The fields to set, in the order of [`CustomerTerms::settings`].
     pub settings: Vec<Setting>,
 }
 
 impl ScheduledChange {
-    /// When it next begins or ends.
+    /// When the change next begins or ends.
     #[must_use]
     pub fn due(&self) -> Micros {
         self.at.or(self.until).unwrap_or_default()
@@ -126,17 +127,17 @@ impl ScheduledChange {
     }
 }
 
-/// All that is to come for one customer.
+/// One customer's scheduled changes: those that have yet to begin or to be reverted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scheduled {
-    /// In the order in which they were made.
+    /// The changes, in the order in which they were made.
     changes: Vec<ScheduledChange>,
     /// The lasting values of the fields that running changes hide.
     hidden: Vec<Setting>,
 }
 
 impl Scheduled {
-    /// These `changes` in this order. The running ones alter the lasting `terms`.
+    /// Builds a schedule from `changes`, in this order, and applies the running ones to the lasting `terms`.
     #[must_use]
     pub fn of(changes: Vec<ScheduledChange>, terms: &mut CustomerTerms) -> Self {
         let mut scheduled = Self { changes, hidden: Vec::new() };
@@ -144,7 +145,7 @@ impl Scheduled {
         scheduled
     }
 
-    /// In the order in which they were made.
+    /// The scheduled changes, in the order in which they were made.
     #[must_use]
     pub fn changes(&self) -> &[ScheduledChange] {
         &self.changes
@@ -175,7 +176,7 @@ impl Scheduled {
         lasting
     }
 
-    /// What its changes have that those of `next` no longer have.
+    /// This schedule's changes, each reduced to the settings that `next` has dropped from it.
     pub fn lost_in<'a>(&'a self, next: &'a Self) -> impl Iterator<Item = ScheduledChange> + 'a {
         self.changes.iter().filter_map(|change| {
             let (mut lost, kept) = (change.clone(), next.changes.iter().find(|kept| kept.id == change.id));
@@ -184,7 +185,8 @@ impl Scheduled {
         })
     }
 
-    /// The fields of the change with this `id` just after its end, unless another change overtakes it.
+    /// The values that the fields of change `id` will have just after it is reverted. `None` if it has no
+    /// end, or another change supersedes it first.
     #[must_use]
     pub fn after_end_of(&self, id: u64, terms: &CustomerTerms) -> Option<Vec<Setting>> {
         let (mut future, mut terms) = (self.clone(), terms.clone());
@@ -194,7 +196,8 @@ impl Scheduled {
         Some(ended.settings.iter().map(|field| field.value_in(&terms)).collect())
     }
 
-    /// Call this when these `settings` are made at once and for good.
+    /// Removes the fields of `settings` from all scheduled changes. Call this when they are set immediately
+    /// and permanently.
     pub fn overrule(&mut self, settings: &[Setting]) {
         for change in &mut self.changes {
             change.settings.retain(|own| !own.is_among(settings));
@@ -222,7 +225,8 @@ impl Scheduled {
         *terms = self.cover(lasting);
     }
 
-    /// Drops what is to come of a change, so a running one stays for good. Returns whether it was there.
+    /// Removes the change with this `id` from the schedule, and returns whether it existed. A running change
+    /// is then never reverted.
     pub fn cancel(&mut self, id: u64, terms: &CustomerTerms) -> bool {
         let Some(index) = self.changes.iter().position(|change| change.id == id) else { return false };
         let (mut lasting, change) = (self.lasting(terms), self.changes.remove(index));
@@ -252,7 +256,8 @@ impl Scheduled {
         Some(made)
     }
 
-    /// Call this when a restart has ended the customer's period at this time.
+    /// Brings the changes that wait for the end of the billing period forward to `end`. Call this when a
+    /// restart has ended the customer's period.
     pub fn end_period(&mut self, end: Micros) {
         for change in self.changes.iter_mut().filter(|change| change.awaits_period_end) {
             let first = if change.is_running() { &mut change.until } else { &mut change.at };
@@ -260,7 +265,7 @@ impl Scheduled {
         }
     }
 
-    /// Takes the ids of the `known` changes that are like its own.
+    /// Gives each change the id of the `known` change with the same times and settings, if there is one.
     pub fn recognize(&mut self, known: &Self) {
         let mut known = Vec::from_iter(&known.changes);
         for change in &mut self.changes {
@@ -280,7 +285,8 @@ impl Scheduled {
         numbered.collect()
     }
 
-    /// Makes `settings` last, and takes them from the running changes among the first so many.
+    /// Applies `settings` to the `lasting` terms, and removes their fields from the running changes before
+    /// the index `earlier`.
     fn make_lasting(&mut self, earlier: usize, settings: &[Setting], lasting: &mut CustomerTerms) {
         settings.iter().for_each(|setting| setting.apply(lasting));
         for change in self.changes.iter_mut().take(earlier).filter(|change| change.is_running()) {

@@ -1,10 +1,11 @@
-//! Whose bucket it is, which decides whether a cap on memory falls on it.
+//! Classifies a bucket by its tenant, which decides the memory caps that apply to it.
 
 use super::{CustomerId, Customers};
 use crate::bucket::BucketId;
 use crate::policy::{KeyMatch, Policy};
 
-/// Caps exist because callers can invent names. Customers cannot be invented, but their further keys can.
+/// Whose bucket it is, for the caps on memory. Callers can invent names and the values of a customer's
+/// further keys, but cannot invent registered customers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tenant {
     /// The name is not registered, or the policy has no `customer_key`.

@@ -18,14 +18,14 @@ pub struct CustomerTerms {
     /// Calendar windows begin on this Unix time's day and at its hour.
     pub anchor: Option<Micros>,
     pub is_suspended: bool,
-    /// Its own limits, sorted by their policy's name.
+    /// The customer's own limits, sorted by policy name.
     pub limits: Box<[(Arc<str>, Amount)]>,
 }
 
 /// Why a customer cannot have these terms.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TermsError {
-    /// It is empty or too long, has a control character, or cannot be part of a URL.
+    /// The name is empty or too long, has a control character, or cannot be part of a URL.
     Name,
     UnknownPlan,
     /// The anchor is before 1970 or after 9999.
@@ -36,7 +36,7 @@ pub enum TermsError {
     Unfit(Arc<str>),
 }
 
-/// What the policies in force offer.
+/// The plans and limits that the policies in force offer to customers.
 #[derive(Clone, Debug, Default)]
 pub struct Catalogue {
     pub plans: BTreeSet<Arc<str>>,
@@ -62,8 +62,8 @@ impl Catalogue {
         all
     }
 
-    /// The plan that an operator means by this name, in any case if that leaves no doubt. `free` is the lack
-    /// of one, unless a plan has that name.
+    /// Resolves a plan name from an operator, ignoring case if that is unambiguous. `free` means no plan
+    /// (`None`), unless a plan has that name.
     #[must_use]
     pub fn plan_named(&self, name: &str) -> Option<Arc<str>> {
         let mut alike = self.plans.iter().filter(|plan| plan.eq_ignore_ascii_case(name));

@@ -10,7 +10,7 @@ use quorate_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// No window of a calendar is longer than this part of its shortest: a month has 28 to 31 days.
+/// The longest calendar window, in percent of the shortest of its period: a month has 28 to 31 days.
 const LONGEST_PERCENT: i64 = 112;
 /// How many windows before a restart stay known, for the receipts and counts that are still on their way.
 const ENDED_WINDOWS_KEPT: usize = 8;
@@ -22,10 +22,11 @@ const ENDED_WINDOW_MEMORY: Micros = Micros::seconds(86_400);
 pub(super) struct Bridge {
     policy: Arc<str>,
     period: Period,
-    /// The first is the window that ran at the change. The last begins as it would have, and lasts until the
-    /// new anchor's next day. A region that has yet to hear of the change thus has the same bucket.
+    /// The windows that span the change. The first was running at the change. The last starts where it would
+    /// have under the old anchor, and lasts until the new anchor's next boundary, so a region that has yet to
+    /// hear of the change uses the same bucket.
     ///
-    /// After a restart, the last is the window that it began, and the one before is cut short.
+    /// After a customer's restart, the last window begins at the restart, and the one before is cut short.
     windows: Vec<Window>,
 }
 
@@ -36,7 +37,7 @@ impl Bridge {
 }
 
 impl Customer {
-    /// A customer with the terms of one that the book lacks.
+    /// An unregistered customer, which has a name and no terms.
     #[must_use]
     pub fn unknown(name: &str) -> Self {
         Self { name: name.into(), ..Self::default() }
@@ -72,8 +73,8 @@ impl Customer {
         Some(Self { bridges, ..next })
     }
 
-    /// The customer without the bridges that begin after cluster time `now`, and would so leave it no running
-    /// window. `None` if it has none.
+    /// The customer after cluster time was set back to `now`: without the bridges that begin later, which
+    /// would leave it no running window. `None` if it has no such bridge.
     #[must_use]
     pub fn set_back(&self, now: Micros) -> Option<Self> {
         let has_begun = |bridge: &&Bridge| bridge.windows.first().is_some_and(|first| first.start <= now);
@@ -81,13 +82,13 @@ impl Customer {
         (bridges.len() < self.bridges.len()).then(|| Self { bridges, ..self.clone() })
     }
 
-    /// Until when a change of anchor shapes its windows, if one does.
+    /// The time until which a change of anchor affects the customer's windows, if any does.
     #[must_use]
     pub fn bridged_until(&self) -> Option<Micros> {
         self.bridges.iter().map(|bridge| bridge.end() + NOTICE).max()
     }
 
-    /// Whether its windows may differ from the calendar's.
+    /// Whether the customer's windows may differ from the calendar's.
     #[must_use]
     pub fn has_own_windows(&self) -> bool {
         self.anchor().is_some() || !self.bridges.is_empty()
@@ -119,8 +120,8 @@ impl Customer {
         }
     }
 
-    /// The end of its billing period that contains `wall`. That is its month if one of the `policies` counts
-    /// months, and otherwise the longest of their windows, those of the calendar first.
+    /// The end of the customer's billing period that contains `wall`. The period is a month if one of the
+    /// `policies` counts months, and otherwise the longest of their windows, preferring calendar windows.
     #[must_use]
     pub fn period_end<'a>(&self, policies: impl Iterator<Item = &'a Policy>, wall: Micros) -> Option<Micros> {
         let periods = policies.filter_map(|policy| Some((policy, policy.window_period()?)));

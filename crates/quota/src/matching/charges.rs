@@ -13,17 +13,17 @@ use crate::limit::TokenBucket;
 use crate::redaction::Redaction;
 use std::ops::ControlFlow;
 
-/// A request on its way through a domain's rules.
+/// Collects the charges of one request while it is matched against a domain's rules.
 pub(super) struct Charges<'a> {
     domain: &'a DomainIndex,
     redaction: &'a Redaction,
     request: &'a Request<'a>,
     matched: Matched,
-    /// The rules that replace others, in whichever descriptor those have matched.
+    /// The matched rules that have `replaces`. They remove the named policies' charges from every descriptor.
     replacing: Vec<&'a Rule>,
 }
 
-/// It breaks with the single charge of an exempt request.
+/// Whether matching goes on. `Break` carries the single charge of an exempt request.
 type MatchFlow = ControlFlow<MatchedCharge>;
 /// The cost of a descriptor or of attributes, and its index.
 type DescriptorCost = (i64, usize);
@@ -51,7 +51,8 @@ impl<'a> Charges<'a> {
         }
     }
 
-    /// If several policies exempt the request, the first descriptor wins, then the first policy.
+    /// Adds the charges of all descriptors. If several policies exempt the request, the first descriptor
+    /// wins, then the first policy.
     fn add_descriptors(&mut self, descriptors: &'a [Descriptor<'a>]) -> MatchFlow {
         let (request, keys) = (self.request, self.domain.condition_keys());
         let of_others = Vec::from_iter(keys.filter_map(|key| Some((key, request.values_of(key, 0).next()?))));
@@ -75,7 +76,8 @@ impl<'a> Charges<'a> {
         MatchFlow::Continue(())
     }
 
-    /// A condition reads a key that the descriptor lacks from `of_others`.
+    /// Adds the charges of one descriptor. A condition reads a key that the descriptor lacks from
+    /// `of_others`.
     #[inline]
     fn add_descriptor(
         &mut self,
@@ -191,7 +193,8 @@ impl<'a> Charges<'a> {
         self.matched.charges.push(charge);
     }
 
-    /// `before` is the number of charges that the earlier parts have.
+    /// Finishes one descriptor or set of attributes, and notes it as unmatched if it added no charge.
+    /// `before` is the number of charges of the earlier parts.
     #[inline]
     fn end_part(&mut self, choice: Choice<'a>, before: usize, (_, index): DescriptorCost) {
         if self.matched.charges.len() == before {
@@ -204,8 +207,8 @@ impl<'a> Charges<'a> {
     }
 }
 
-/// Adds the charges for a descriptor with its own `limit`, which replaces the `rules` that give way, and a
-/// gateway's. If only others limit the descriptor, it is ignored.
+/// Adds the charges for a descriptor with a limit override. The override replaces the `rules` that give way,
+/// and the gateway's rule. It is ignored if only rules that do not give way limit the descriptor.
 #[cold]
 fn charge_override<'r>(
     limit: TokenBucket,

@@ -26,7 +26,7 @@ struct KeyClauses {
     exact: Patterns,
     /// The patterns of paths, for their [loose form](loose_path).
     loose: Patterns,
-    /// A pattern differs from its loose form.
+    /// Whether any pattern differs from its loose form.
     has_loosened: bool,
 }
 
@@ -77,8 +77,8 @@ impl Clauses {
         id
     }
 
-    /// The facts of a request as it is spelt. If paths in their loose form give more, also those facts with
-    /// the further ones.
+    /// The clauses that hold for a request as it is spelt. If further clauses hold for the loose form of its
+    /// paths, the second result has both sets together.
     pub(super) fn facts<'v>(&self, value_of: impl Fn(&str) -> Option<&'v str>) -> (Facts, Option<Facts>) {
         let (mut exact, mut further) = (Facts::new(), Facts::new());
         for (key, clauses) in &self.by_key {
@@ -120,7 +120,8 @@ impl<T: Copy> Table<T> {
     pub(super) fn insert(&mut self, clauses: &mut Clauses, any_of: &[Condition], value: T) {
         for Condition(all) in any_of {
             let ids: Box<[ClauseId]> = all.iter().map(|clause| clauses.id(clause)).collect();
-            // The shortest list keeps many routes with one method apart, and many methods of one route.
+            // File the condition under its clause with the fewest rows. Lists then stay short, both for many
+            // routes with one method and for many methods of one route.
             if let Some(id) = ids.iter().copied().min_by_key(|id| self.0.get(id).map_or(0, Vec::len)) {
                 self.0.entry(id).or_default().push((ids, value));
             }

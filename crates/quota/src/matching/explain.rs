@@ -9,7 +9,7 @@ use crate::limit::Limit;
 use crate::policy::{Clause, Condition, KeyMatch, Pattern, Policy};
 use std::sync::Arc;
 
-/// One policy's part in a request.
+/// Whether one policy applies to a request, and why.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PolicyReason {
     pub policy: Arc<str>,
@@ -89,7 +89,7 @@ fn applied(id: u32, matched: &Matched) -> String {
 /// A descriptor, or one reading of attributes.
 struct ExplainedDescriptor<'a> {
     entries: Entries<'a>,
-    /// The index of a descriptor whose order counts.
+    /// The descriptor's index. `None` for attributes, whose order does not matter.
     descriptor: Option<usize>,
 }
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 pub(super) struct GatewayTree {
     /// The index of the rule that ends here.
     rule: Option<usize>,
-    /// By key, then by value as written. A bare key has the empty value.
+    /// The child descriptors, by key and then by value as written. A bare key has the empty value.
     children: HashMap<Arc<str>, HashMap<Arc<str>, Self>>,
     /// The children with a `*`, by rank, each with its pattern for `key_value`.
     wildcards: Vec<(String, GatewayLevel)>,

@@ -47,7 +47,7 @@ impl Redaction {
         )
     }
 
-    /// The id that releases before 0.3.0 gave it, which depends on the amount.
+    /// The id that a limit override's bucket had before 0.3.0, which depends on the amount.
     #[must_use]
     pub fn former_override_bucket_id(
         &self,
@@ -101,11 +101,12 @@ pub(super) fn grouped_bucket_id<'a>(
     )
 }
 
-/// The customer that a request has last named, with that key and value. Its limits mostly name the same.
+/// Caches the customer id last derived for a request, with its key and value. The limits of one request
+/// mostly name the same customer.
 pub(super) type LastCustomer<'a> = Option<((&'a str, &'a str), CustomerId)>;
 
-/// Hashes a shared value as its prefix or network. This is unambiguous, because all of a policy's buckets
-/// share at the same keys.
+/// The id of a policy's bucket. Hashes a shared value as its prefix or network. This is unambiguous, because
+/// all of a policy's buckets share at the same keys.
 pub(super) fn policy_bucket_id<'a>(
     redaction: &Redaction,
     (policy, customer_key): (&str, Option<&'a str>),
@@ -136,12 +137,13 @@ impl Policy {
         self.matches.iter().map(entry).collect()
     }
 
-    /// The id of the bucket `name` in the window that begins at `start`. It stays its customer's.
+    /// The id of the bucket `name` in the window that begins at `start`. The id keeps the customer id that
+    /// `name` embeds.
     #[must_use]
     pub fn window_bucket(&self, name: BucketId, start: Micros) -> Option<BucketId> {
         let mut bucket = window_bucket(name, self.window_period()?, start);
         if let (Scale::Whole, [first, ..]) = (self.scale, &mut bucket.0) {
-            // No bucket is read in two scales.
+            // Each scale has its own id, so that no bucket is read in two scales.
             *first ^= 1;
         }
         Some(if self.plans.is_some() { CustomerId::in_bucket(name).mark(bucket) } else { bucket })

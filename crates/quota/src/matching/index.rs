@@ -15,7 +15,7 @@ use std::sync::Arc;
 /// The policies of one domain.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DomainIndex {
-    /// In policy order.
+    /// The compiled policies, in policy order.
     rules: Vec<Rule>,
     /// The trie for descriptors, with one level per entry.
     root: TrieNode,
@@ -42,7 +42,7 @@ struct Candidates {
 struct TrieNode {
     /// The rules that end here.
     rules: Candidates,
-    /// The keys of their conditions, `yield` and `fair_by`. A descriptor may end with any of these.
+    /// The keys of these rules' conditions, `yield` and `fair_by`. A descriptor may end with any of these.
     further_keys: Vec<Arc<str>>,
     /// The children, by the next entry's key.
     next: AHashMap<Arc<str>, ValueIndex<TrieNode>>,
@@ -143,8 +143,8 @@ impl DomainIndex {
         )
     }
 
-    /// Has `fill` choose for the request as it is spelt, and again if the loose form of a path changes a
-    /// condition. So another spelling never gets round a limit, or into an exception.
+    /// Runs `fill` to choose rules for the request as it is spelt, and again if the loose form of a path
+    /// changes a condition. So respelling a path can neither evade a limit nor gain an exception.
     #[inline]
     fn choose<'s, 'v>(
         &'s self,

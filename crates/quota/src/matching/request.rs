@@ -28,13 +28,13 @@ pub struct Request<'a> {
     /// The namespace of the descriptors or attributes.
     pub domain: &'a str,
     pub subject: Subject<'a>,
-    /// The whole tokens at each limit, unless a descriptor overrides it. Zero checks without spending, and a
-    /// negative cost is a refund.
+    /// The cost in whole tokens at each limit, unless a descriptor overrides it. Zero checks without
+    /// spending, and a negative cost is a refund.
     pub cost: i64,
 }
 
 impl<'a> Request<'a> {
-    /// The values of a `key`, first those of the descriptor with this index.
+    /// The request's values for `key`, beginning with those in the descriptor with this index.
     pub fn values_of<'k>(
         &self,
         key: &'k str,
@@ -139,7 +139,8 @@ pub struct Matched {
     pub unreplaced: Option<u32>,
     /// The prices by which charges were multiplied. A settlement multiplies the true cost likewise.
     pub prices: Vec<MatchedPrice>,
-    /// An unmatched descriptor has a policy whose `except` leaves it out, so it is no mistake.
+    /// Whether an unmatched descriptor was left out by a policy's `except`, so that the lack of a match is
+    /// intended.
     pub is_excepted: bool,
 }
 
@@ -156,7 +157,7 @@ impl MatchedPrice {
         Self { charge, price }
     }
 
-    /// The price, if it is that of this `charge`.
+    /// The price, if this entry belongs to `charge`.
     #[must_use]
     pub fn of_charge(&self, charge: &MatchedCharge) -> Option<u32> {
         (self.charge == (charge.policy(), charge.descriptor)).then_some(self.price)
@@ -168,7 +169,7 @@ impl MatchedPrice {
 pub struct MatchedCharge {
     pub limit: ChargeLimit,
     pub bucket: BucketId,
-    /// In the bucket's [scale](crate::amount::Scale).
+    /// The tokens to charge, in the bucket's [scale](crate::amount::Scale).
     pub cost: Tokens,
     /// The index of the descriptor that caused the charge, or 0 for attributes.
     pub descriptor: usize,
@@ -196,14 +197,15 @@ impl MatchedCharge {
 pub enum ChargeLimit {
     /// The policy with this id.
     Policy(u32),
-    /// A policy that [takes overrides](crate::policy::Policy::takes_overrides), with the descriptor's.
+    /// A policy that [takes overrides](crate::policy::Policy::takes_overrides), with the quota from the
+    /// descriptor's override.
     Resized { policy: u32, quota: u64 },
     /// The descriptor's limit override, which applies in this region only.
     Override {
         limit: TokenBucket,
         /// The policy whose limit it replaces, if one matched.
         policy: Option<u32>,
-        /// The token bucket that releases before 0.3.0 kept for it.
+        /// The id of the token bucket that releases before 0.3.0 kept for this override.
         former: BucketId,
     },
 }

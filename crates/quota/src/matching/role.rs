@@ -5,9 +5,9 @@ use crate::policy::Policy;
 /// What a policy does for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PolicyRole {
-    /// It enforces a limit, or lifts one.
+    /// The policy enforces a limit, or lifts one.
     Limit,
-    /// It enforces a limit that [counts money](Policy::counts_money).
+    /// The policy enforces a limit that [counts money](Policy::counts_money).
     Billing,
     Meter,
     Shadow,

@@ -29,7 +29,7 @@ pub(super) struct Rule {
     except: Table<()>,
     /// Each price with its place in the list.
     prices: Table<(usize, u32)>,
-    /// The ids of the policies that it replaces.
+    /// The ids of the policies that this rule replaces.
     replaces: Vec<u32>,
 }
 
@@ -86,7 +86,8 @@ impl Rule {
         self.matches.iter().filter_map(|m| Some((&*m.key, value_of(attributes, &m.key)?)))
     }
 
-    /// Reuses the id of the `customer` that the request's previous charge named.
+    /// Builds this rule's charge for `entries`. Reuses the id of the `customer` that the request's previous
+    /// charge named.
     pub(super) fn charge<'a>(
         &'a self,
         customer: &mut LastCustomer<'a>,
@@ -108,7 +109,7 @@ impl Rule {
     }
 }
 
-/// A `cost` at a `price`. What is too large stays above every limit.
+/// Multiplies `cost` by `price`. The product is clamped to `COST_MAX`, which exceeds every limit.
 #[must_use]
 pub fn priced(cost: i64, price: Option<u32>) -> i64 {
     price.map_or(cost, |price| cost.saturating_mul(price.into()).clamp(COST_MAX.saturating_neg(), COST_MAX))
@@ -117,16 +118,16 @@ pub fn priced(cost: i64, price: Option<u32>) -> i64 {
 /// A rule that applies, with the first of its prices that fits.
 pub(super) type ChosenRule<'r> = (&'r Rule, Option<u32>);
 
-/// What applies to a descriptor, or to attributes.
+/// The rules that apply to a descriptor, or to attributes.
 #[derive(Default)]
 pub(super) struct Choice<'r> {
-    /// They exempt nothing, and none of the choice replaces them.
+    /// The rules to charge, without exempting rules and those that another rule of this choice replaces.
     pub(super) rules: SmallVec<[ChosenRule<'r>; 4]>,
     /// The first rule that exempts the request.
     pub(super) exempting: Option<&'r Rule>,
     /// The rules that replace others, which other descriptors may have matched.
     pub(super) replacing: Vec<&'r Rule>,
-    /// A rule would apply but for its `except`.
+    /// Whether some rule would apply but for its `except`.
     pub(super) is_excepted: bool,
 }
 
@@ -143,7 +144,8 @@ impl<'r> Choice<'r> {
         }
     }
 
-    /// Call this once all rules are added. A rule that is replaced still replaces others.
+    /// Removes the rules that others replace. Call this once all rules are added. A rule that is replaced
+    /// still replaces others.
     #[inline]
     pub(super) fn drop_replaced(&mut self) {
         for replacing in &self.replacing {
@@ -158,7 +160,7 @@ impl<'r> Choice<'r> {
         self.is_excepted |= other.is_excepted;
     }
 
-    /// The choice for a request that can be read in both ways: all limits, each at its higher price.
+    /// Merges the choices for two readings of a request: all limits of either, each at its higher price.
     #[cold]
     pub(super) fn or(mut self, other: &Self) -> Self {
         self.keep_common(other);

@@ -11,9 +11,9 @@ use std::sync::Arc;
 #[derive(Clone, Debug, Default)]
 pub(super) struct ValueIndex<T> {
     exact: AHashMap<Arc<str>, T>,
-    /// By the length of their prefix, the longest first.
+    /// The networks, grouped by prefix length, the longest first.
     networks: BTreeMap<Reverse<u8>, AHashMap<IpNet, T>>,
-    /// By length, the longest first.
+    /// The prefixes, grouped by length, the longest first.
     prefixes: BTreeMap<Reverse<usize>, AHashMap<Arc<str>, T>>,
     any: Option<T>,
 }
@@ -57,7 +57,7 @@ pub(super) struct RouteIndex<T> {
     /// The routes that end here, or take the rest of the path.
     routes: Vec<(Route, T)>,
     literals: AHashMap<Box<str>, Self>,
-    /// Shared by all segments that have a parameter.
+    /// The child for all segments that have a parameter.
     parameter: Option<Box<Self>>,
 }
 
@@ -81,7 +81,8 @@ impl<T> RouteIndex<T> {
         self.descend(path, Some(path), each);
     }
 
-    /// `rest` has the segments that the levels above have not read.
+    /// Visits the routes of this node and below. `rest` has the segments of `path` that the levels above have
+    /// not read.
     fn descend(&self, path: &str, rest: Option<&str>, each: &mut impl FnMut(&T)) {
         let ending = self.routes.iter().filter(|(route, _)| route.has_rest() == rest.is_some());
         ending.filter(|(route, _)| route.accepts(path)).for_each(|(_, value)| each(value));

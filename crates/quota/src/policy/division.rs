@@ -53,8 +53,8 @@ pub fn advance(share: Tokens, length: Micros, scale: Scale) -> Tokens {
     scale.down(share.percent(PERCENT)).max(scale.one()).min(share)
 }
 
-/// How much of a token bucket's lease may stay empty beside a full `pool`, if requests have this `cost`. A
-/// spike may lack as much. Less would take more lease requests.
+/// The most burst of a token bucket's lease that may stay empty while the `pool` is full, if requests have
+/// this `cost`. A spike may be short of that many tokens. A lower bound would need more lease requests.
 #[must_use]
 pub fn empty_burst_max(pool: Tokens, cost: Tokens) -> Tokens {
     const PERCENT: i64 = 3;
@@ -62,9 +62,9 @@ pub fn empty_burst_max(pool: Tokens, cost: Tokens) -> Tokens {
     pool.percent(PERCENT).max(cost.mul_div(REQUESTS, 1))
 }
 
-/// What a token bucket of this `size` may lack where one region serves, before it leases the whole rate.
-/// Until then only the reserve's rate refills it. Less would take a lease for every passing tenant of a large
-/// limit.
+/// How far a token bucket of this `size` may fall below full before the only serving region leases the whole
+/// rate. Until then only the reserve's rate refills it. With a lower bound, every occasional tenant of a
+/// large limit would need a lease.
 #[must_use]
 pub fn unleased_lack_max(size: Tokens) -> Tokens {
     size.percent(1)
@@ -87,8 +87,9 @@ impl Share {
         Self { rate: self.rate.min(other.rate), burst: self.burst.min(cap - overdraft), overdraft }
     }
 
-    /// The same capacity, which goes to the burst of the `settled` share before its overdraft. A larger
-    /// overdraft that has yet to come then takes no tokens. A share above the settled one stays as it is.
+    /// This share with its capacity divided anew: the burst of the `settled` share first, and the rest as
+    /// overdraft. A pending rise of the overdraft then takes no tokens. A share larger than the settled one
+    /// stays as it is.
     #[must_use]
     pub fn on_the_way_to(&self, settled: &Self) -> Self {
         if self.cap() > settled.cap() {
@@ -104,8 +105,9 @@ impl Share {
         ReserveShape::refilling(self.rate.discount(DRIFT_PPM), self.cap())
     }
 
-    /// The same for the only region that serves. Its store's clock is the only one that measures the limit,
-    /// so nothing is discounted. A lease of the pool's rate is, and the reserve makes up for that.
+    /// Like `shape`, for the only region that serves. Its store's clock alone measures the limit, so no
+    /// discount for drift is needed. Leased rate is still discounted, so the reserve's rate is raised by as
+    /// much.
     #[must_use]
     pub fn sole_shape(&self, division: &Division) -> ReserveShape {
         let (in_pool, _) = division.pool();

@@ -41,7 +41,7 @@ impl GatewayRule {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GatewayLevel {
     pub key: Arc<str>,
-    /// Empty for any value.
+    /// The value to match. Empty for any value.
     pub value: Arc<str>,
     /// Among siblings whose wildcards match, the lowest rank wins.
     pub rank: u32,
@@ -55,7 +55,7 @@ impl GatewayLevel {
         self.key.contains('*') || self.value.contains('*')
     }
 
-    /// Whether a policy's `match` can say the same: it knows a `*` only at the end of a value.
+    /// Whether a policy's `match` can express this level: `match` allows a `*` only at the end of a value.
     #[must_use]
     pub fn is_plain(&self) -> bool {
         !self.value.trim_end_matches('*').contains('*')

@@ -12,7 +12,8 @@ use crate::limit::{Algorithm, Limit, Period, Quota, TokenBucket};
 use quorate_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 
-/// The most former layouts. One more leaves nothing until the change has settled, or the window ends.
+/// The most former layouts that are remembered. With more, no holder gets any tokens until the change has
+/// settled, or the window ends.
 const FORMER_MAX: usize = 64;
 
 /// How a policy divides a limit of any size.
@@ -20,7 +21,7 @@ const FORMER_MAX: usize = 64;
 pub struct Layout {
     pub mode: Mode,
     pub reserve: Reserve,
-    /// Of all members, with 0 for those that serve no callers.
+    /// Each member's weight, with 0 for members that serve no callers.
     pub weights: Vec<u32>,
 }
 
@@ -31,25 +32,26 @@ pub struct Layouts {
     former: Vec<FormerLayout>,
 }
 
-/// Both times are `Micros::MAX` until all regions have given the layout up.
+/// An earlier layout that still caps some buckets. Both times are `Micros::MAX` until all regions have
+/// stopped using it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct FormerLayout {
     layout: Layout,
-    /// It concerns the windows that start before this cluster time.
+    /// The layout applies to the windows that start before this cluster time.
     windows_before: Option<Micros>,
-    /// It concerns the buckets without a window until the pool reaches this Raft time.
+    /// The layout applies to the buckets without a window until the pool reaches this Raft time.
     until: Option<Micros>,
 }
 
-/// What the holders of one bucket may use, and why not more.
+/// What the regions and the pool may use of one bucket, and why that may be less than its limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Holdings {
-    /// With the shares that the regions may use now.
+    /// The limit's division, with the shares that the regions may use now.
     pub division: Division,
     pub pool: (Rate, Tokens),
-    /// `None` if together they have the whole limit.
+    /// Why the regions and the pool together have less than the limit. `None` if they have all of it.
     pub lack: Option<ShortfallCause>,
-    /// One of its layouts has a pool.
+    /// Whether any layout that applies to the bucket has a pool.
     pub has_had_pool: bool,
 }
 
@@ -82,7 +84,7 @@ impl Holdings {
 }
 
 impl Layout {
-    /// `None` if the `limit` limits nothing.
+    /// Divides `limit` among the regions. `None` if it limits nothing.
     #[must_use]
     pub fn divide(&self, limit: &Limit, scale: Scale) -> Option<Division> {
         let mut division = limit.divide(self.mode, self.reserve, &self.weights, scale)?;
@@ -91,7 +93,8 @@ impl Layout {
                 division = self.divide_rate(bucket, &division)?;
                 true
             }
-            // No other region can use a sliding reserve, so a floor would leave 8 of 10 logins.
+            // A sliding limit gets no minimum reserve, since no other region can use it: with three regions,
+            // a limit of 10 logins would allow only 8 in one.
             Limit::Quota(quota) => {
                 quota.algorithm == Algorithm::FixedWindow && quota.per.shortest() <= SHORT_WINDOW_MAX
             }
@@ -103,7 +106,8 @@ impl Layout {
         Some(division)
     }
 
-    /// Unlike the `usual` division, this has whole tokens, and rates that do not depend on the burst.
+    /// Divides a token bucket. Unlike the `usual` division, this has bursts of whole tokens, and rates that
+    /// do not depend on the burst.
     fn divide_rate(&self, bucket: &TokenBucket, usual: &Division) -> Option<Division> {
         let burst = Limit::Quota(Quota {
             quota: bucket.burst,
@@ -120,7 +124,7 @@ impl Layout {
         Some(Division { rate, shares, ..*usual })
     }
 
-    /// Whether it differs from the layout `before` only by more overshoot.
+    /// Whether this layout differs from the layout `before` only by more overshoot.
     fn widens(&self, before: &Self) -> bool {
         let (Mode::Approximate { .. }, Mode::Approximate { .. } | Mode::Strict) = (self.mode, before.mode)
         else {
@@ -131,7 +135,8 @@ impl Layout {
         is_larger && before.divides_like(&Self { mode: before.mode, ..self.clone() })
     }
 
-    /// A witness only lengthens the weights, and they divide nothing if the pool has it all.
+    /// Whether both layouts divide every limit alike. Trailing zero weights, as of witnesses, are ignored,
+    /// and so are all weights if the pool has the whole limit.
     fn divides_like(&self, other: &Self) -> bool {
         if [self, other].iter().all(|layout| (layout.mode, layout.reserve) == (Mode::Strict, Reserve::NONE)) {
             return true;
@@ -183,7 +188,8 @@ impl Layouts {
         }
     }
 
-    /// Leaves nothing until the change has settled, nor of the windows that begin before.
+    /// Gives every holder zero tokens until the change has settled, and in all windows that begin before
+    /// then.
     pub fn exhaust(&mut self) {
         self.former = vec![FormerLayout::new(Layout {
             mode: Mode::Split,
@@ -233,7 +239,7 @@ impl Layouts {
         self.former.iter().filter_map(|former| former.windows_before).max()
     }
 
-    /// Whether time alone, or the regions' acknowledgements, will end a cap.
+    /// Whether a former layout still caps buckets until time passes or the regions acknowledge the change.
     #[must_use]
     pub fn is_changing(&self) -> bool {
         self.is_capped(None) || self.is_capped(Some(Micros::MAX - Micros(1)))

@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// The bits before an IPv4 address that is written as an IPv6 one.
+/// The length of the prefix of an IPv4-mapped IPv6 address, in bits.
 const MAPPED_PREFIX: u8 = 96;
 
-/// Stored as its canonical text.
+/// An IPv4 or IPv6 network. It is stored as its canonical text.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Network {
@@ -22,7 +22,7 @@ pub struct Network {
 pub enum NetworkError {
     #[error("is no address or network")]
     Malformed,
-    /// Holds the network that has this address.
+    /// The address has host bits set. The value is the network with those bits cleared.
     #[error("has bits set beyond its length")]
     HostBits(IpNet),
 }
@@ -82,7 +82,7 @@ impl From<Network> for String {
     }
 }
 
-/// The lengths of the networks whose addresses count as one caller.
+/// The IPv4 and IPv6 prefix lengths of the networks whose addresses count as one caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Group {
     pub v4: u8,
@@ -90,7 +90,7 @@ pub struct Group {
 }
 
 impl Group {
-    /// One subscriber has one IPv4 address, or at least this much of IPv6.
+    /// The group of one subscriber, who has one IPv4 address, or at least a /64 of IPv6.
     pub const SUBSCRIBER: Self = Self { v4: 32, v6: 64 };
 
     /// The group of an address or a smaller network, however it is spelt. `None` for any other value.
@@ -103,7 +103,7 @@ impl Group {
         Some(self.name_of(net))
     }
 
-    /// The group's network, or its only address.
+    /// The name of the group that contains `net`: its network, or its address if it has only one.
     #[must_use]
     pub fn name_of(self, net: IpNet) -> String {
         let net = embedded_ipv4(net).map_or(net, |address| IpNet::from(IpAddr::V4(address)));

@@ -1,4 +1,5 @@
-//! A path with parameters, as OpenAPI writes it, and the spellings of a path that many routers take for one.
+//! Path templates as OpenAPI writes them, and the loose form of a path, which unites the spellings that many
+//! routers treat as equal.
 
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
@@ -13,9 +14,9 @@ const SEGMENTS_MAX: usize = 64;
 #[serde(try_from = "String", into = "String")]
 pub struct Route {
     text: Arc<str>,
-    /// The first is the empty text before the leading slash.
+    /// The segments between slashes. The first is the empty text before the leading slash.
     segments: Arc<[Segment]>,
-    /// It ends in `{*name}`, which stands for one or more further segments.
+    /// Whether the route ends in `{*name}`, which stands for one or more further segments.
     has_rest: bool,
 }
 
@@ -64,7 +65,7 @@ impl Route {
             && parts.next().map_or(!self.has_rest, |rest| self.has_rest && !rest.is_empty())
     }
 
-    /// A path that it accepts.
+    /// An example of a path that this route accepts.
     #[must_use]
     pub fn example(&self) -> String {
         let segments = self.segments.iter().map(|segment| segment.0.join("1"));
@@ -88,7 +89,7 @@ impl Route {
 }
 
 impl Segment {
-    /// Its text, if it has no parameter.
+    /// The segment's text, if it has no parameter.
     #[must_use]
     pub fn literal(&self) -> Option<&str> {
         if let [only] = &*self.0 { Some(only) } else { None }
@@ -166,8 +167,9 @@ impl From<Route> for String {
     }
 }
 
-/// A path without its query, its escapes, its upper case and its last slashes. Express and ASP.NET, among
-/// others, send all paths that agree in this form to one handler. `None` if the `value` is no path.
+/// The loose form of a path: percent-decoded, in lower case, and without query and trailing slashes. Express
+/// and ASP.NET, among others, send all paths that agree in this form to one handler. `None` if the `value` is
+/// no path.
 #[must_use]
 pub fn loose_path(value: &str) -> Option<Cow<'_, str>> {
     let path = value.split_once('?').map_or(value, |(path, _)| path);
@@ -175,7 +177,7 @@ pub fn loose_path(value: &str) -> Option<Cow<'_, str>> {
     value.starts_with('/').then(|| fold(if trimmed.is_empty() { "/" } else { trimmed }))
 }
 
-/// A part of a path without its escapes and its upper case.
+/// Percent-decodes a part of a path, and converts it to lower case.
 pub(super) fn fold(text: &str) -> Cow<'_, str> {
     if text.bytes().any(|byte| byte == b'%' || byte.is_ascii_uppercase()) {
         percent_encoding::percent_decode_str(text).decode_utf8_lossy().to_ascii_lowercase().into()

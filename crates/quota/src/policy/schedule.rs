@@ -13,9 +13,9 @@ use std::collections::BTreeSet;
 /// The layouts of one quota, by the cluster time at which a window starts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedule {
-    /// Each is for the windows that start before its time. The times ascend.
+    /// Past layouts, each for the windows that start before its time. The times ascend.
     earlier: Vec<(Micros, WindowLayout)>,
-    /// For all later windows, until `proposal` is decided.
+    /// The layout of all later windows, until `proposal` is decided.
     last: WindowLayout,
     proposal: Option<Proposal>,
 }
@@ -26,7 +26,8 @@ struct Proposal {
     layout: WindowLayout,
     /// The policy version to acknowledge.
     version: u64,
-    /// No window that starts earlier gets it. This only grows, and is never below a time in `earlier`.
+    /// No window that starts before this time gets the proposed layout. This only grows, and is never below a
+    /// time in `earlier`.
     not_before: Micros,
 }
 
@@ -34,11 +35,12 @@ struct Proposal {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WindowLayout {
     layout: Layout,
-    /// A policy that has become `split` has no wait, and its pooled windows still need one.
+    /// How long a request may wait for a lease. It is kept here because a policy that has become `split` has
+    /// no `wait`, while its remaining pooled windows need one.
     wait: Micros,
     /// The members that have not served throughout. Nobody gets their shares.
     absent: BTreeSet<usize>,
-    /// Nobody knows what was spent, so nobody has anything.
+    /// If set, the window's spending is unknown, as after a restore, so no region and no pool has any tokens.
     is_exhausted: bool,
 }
 
@@ -98,7 +100,8 @@ impl WindowLayout {
         Some(holdings)
     }
 
-    /// Whether a region has left with a share, or has joined those of `newest` and cannot lease.
+    /// Whether a region has left with its share, or a region of `newest` has joined a `split` window, in
+    /// which it has no share and cannot lease.
     fn has_other_regions(&self, newest: &Self) -> bool {
         self.has_lost_share()
             || !self.is_pooled() && newest.weights().any(|(member, _)| self.is_absent(member))
@@ -146,7 +149,8 @@ impl Schedule {
         Some(holdings)
     }
 
-    /// The policy's own layout holds for no window that starts before this time. `None` if it holds for all.
+    /// The earliest start of a window that can have the policy's newest layout. `None` if all windows have
+    /// it.
     #[must_use]
     pub fn newest_from(&self) -> Option<Micros> {
         let decided = || self.earlier.last().map(|(before, _)| *before);
@@ -159,7 +163,8 @@ impl Schedule {
         self.proposal.is_none() && self.newest_from().is_none_or(|from| from <= start)
     }
 
-    /// Whether it has that layout, or would but for a restore.
+    /// Whether the window that begins at `start` is divided as under the newest layout, ignoring what a
+    /// restore withholds.
     #[must_use]
     pub fn is_like_newest(&self, start: Micros) -> bool {
         WindowLayout { is_exhausted: false, ..self.layout_at(start).clone() }.divides_like(self.newest())
@@ -171,7 +176,7 @@ impl Schedule {
         self.proposal.as_ref().map(|proposal| proposal.version)
     }
 
-    /// Oldest first.
+    /// All layouts, oldest first, including a proposed one.
     pub fn layouts(&self) -> impl Iterator<Item = &WindowLayout> {
         let proposed = self.proposal.iter().map(|proposal| &proposal.layout);
         self.earlier.iter().map(|(_, layout)| layout).chain([&self.last]).chain(proposed)
@@ -190,7 +195,7 @@ impl Schedule {
         self.earlier.iter_mut().map(|(_, layout)| layout).chain([&mut self.last])
     }
 
-    /// Takes the shares of these members away for good. One that returns has another store.
+    /// Takes the shares of these members away for good. A member that returns has a new store.
     pub fn note_absent(&mut self, members: &BTreeSet<usize>) {
         self.decided_mut().for_each(|layout| layout.absent.extend(members));
     }
@@ -213,7 +218,7 @@ impl Schedule {
         self.proposal = None;
     }
 
-    /// Leaves the windows that start before this time as they are.
+    /// Postpones the proposed layout, so that no window that starts before `until` gets it.
     pub fn postpone(&mut self, until: Micros) {
         self.proposal.iter_mut().for_each(|proposal| proposal.not_before = proposal.not_before.max(until));
     }
@@ -235,7 +240,8 @@ impl Schedule {
         self.earlier.retain(|(before, _)| start < *before);
     }
 
-    /// Lets the windows that begin after cluster time `now` have the last layout. Running ones keep theirs.
+    /// Follows a set-back of cluster time. Lets the windows that begin after cluster time `now` have the last
+    /// layout. Running ones keep theirs.
     pub fn set_back(&mut self, now: Micros) {
         let until = now + Micros(1);
         let ended = self.earlier.partition_point(|(before, _)| *before < until);
@@ -244,14 +250,14 @@ impl Schedule {
         self.proposal.iter_mut().for_each(|proposal| proposal.not_before = proposal.not_before.min(until));
     }
 
-    /// Leaves nothing of any window before the next proposal begins.
+    /// Marks every layout as exhausted, so that no window has tokens until the next proposal begins.
     pub fn exhaust(&mut self) {
         self.withdraw();
         self.decided_mut().for_each(|layout| layout.is_exhausted = true);
     }
 
-    /// Makes the windows from this time on whole, for a quota that gets no proposal because it is not in
-    /// force.
+    /// Gives the windows that start at `from` or later their tokens again. This is for a quota that is not in
+    /// force, and so gets no proposal.
     pub fn end_exhaustion(&mut self, from: Micros) {
         if self.is_exhausted() {
             self.propose(WindowLayout { is_exhausted: false, ..self.last.clone() }, 0, from);

@@ -9,21 +9,22 @@ use std::sync::Arc;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scope {
-    /// Unless it is empty, one of these must hold.
+    /// The policy counts a request only if one of these conditions holds. Empty means all requests.
     pub only: Vec<Condition>,
-    /// None of these may hold.
+    /// The policy does not count a request for which one of these conditions holds.
     pub except: Vec<Condition>,
     /// The policies that do not apply to this one's requests.
     pub replaces: Vec<Arc<str>>,
-    /// The first that fits multiplies the request's cost.
+    /// The first price whose condition holds multiplies the request's cost.
     pub prices: Vec<Price>,
 }
 
-/// It holds if all its clauses do. They are sorted by their keys, and there is at least one.
+/// A condition on a request, which holds if all its clauses do. The clauses are sorted by key, and there is
+/// at least one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Condition(pub Vec<Clause>);
 
-/// It holds if the value of its key fits any of the patterns.
+/// A test of one key, which holds if the key's value fits any of the patterns.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Clause {
     pub key: Arc<str>,
@@ -41,13 +42,13 @@ pub enum Pattern {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Price {
-    /// One of these must hold.
+    /// The price applies if one of these conditions holds.
     pub when: Vec<Condition>,
     pub cost: u32,
 }
 
 impl Scope {
-    /// The scope of a policy that has none of the keys.
+    /// The scope of a policy without `only`, `except`, `replaces` and `prices`.
     pub const ALL: &'static Self =
         &Self { only: Vec::new(), except: Vec::new(), replaces: Vec::new(), prices: Vec::new() };
 
@@ -63,7 +64,7 @@ impl Scope {
         (&self.only, &self.except) == (&other.only, &other.except)
     }
 
-    /// Whether both have the same `prices` too.
+    /// Whether both have the same `only`, `except` and `prices`.
     #[must_use]
     pub fn charges_like(&self, other: &Self) -> bool {
         self.selects_like(other) && self.prices == other.prices
@@ -71,7 +72,7 @@ impl Scope {
 }
 
 impl Clause {
-    /// Whether it holds for this value as it is spelt.
+    /// Whether the clause holds for this value as it is spelt.
     #[must_use]
     pub fn accepts(&self, value: Option<&str>) -> bool {
         let value = value.filter(|value| !value.is_empty());

@@ -14,11 +14,11 @@ use std::sync::Arc;
 pub const YIELDS_MAX: usize = 8;
 /// What a yielding request leaves, unless the policy says otherwise.
 pub const LEAVE_DEFAULT: Fraction = Fraction::percent(30);
-/// A tenant's use counts for half after this part of the time in which the bucket fills: ln 2 / 2. One that
-/// takes all of the rate then has half of the burst as its recent use.
+/// The half-life of a tenant's recent use, as a fraction of the time in which the bucket fills: ln 2 / 2. A
+/// tenant that takes all of the rate then has half of the burst as its recent use.
 const HALF_LIFE_PER_FILL: Fraction = Fraction(346_574);
-/// Takes the place of a threshold above the bucket's size. A flood that waited for a full bucket would lose
-/// rate, and still leave too little.
+/// The fraction of the bucket that replaces a threshold larger than the bucket. A flood that waited for a
+/// full bucket would lose rate, and still leave too little.
 const THRESHOLD_IF_UNREACHABLE: Fraction = Fraction::percent(80);
 
 /// A policy's `yield`, `fair_by` and `pause_max`. At least one is set.
@@ -30,15 +30,16 @@ pub struct Sharing {
     pub pause_max: Option<Micros>,
 }
 
-/// The requests that pass only on what others leave.
+/// One entry of `yield`: the matching requests pass only if they leave part of the bucket for others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Yield {
     pub when: KeyMatch,
-    /// Of the burst.
+    /// The fraction of the burst that these requests must leave in the bucket.
     pub leave: Fraction,
 }
 
-/// The requests that leave the same part, by their rank. A higher one yields to all lower ones.
+/// The priority class of requests that must leave the same part of a bucket. A higher number yields to all
+/// lower ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Class(pub u8);
 
@@ -51,18 +52,20 @@ impl Class {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Sharer {
     pub class: Class,
-    /// A hash of its name, or 0 for all requests that name none.
+    /// A hash of the tenant's name, or 0 for all requests that name none.
     pub tenant: u64,
 }
 
 /// The part of a bucket that a request must leave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Floor {
-    /// For the classes that it yields to.
+    /// The part that is left for the classes that the request yields to.
     pub fixed: Fraction,
-    /// Grows with its tenant's recent use, in millionths. It shrinks while that takes nothing.
+    /// The further part that is due to the tenant's recent use, in millionths of the bucket. It decays while
+    /// the tenant takes nothing.
     recent: i64,
-    /// The most of that which counts. A tenant beyond it keeps this floor for a while.
+    /// The cap on the effect of `recent`: the gap to the next class's floor. A tenant above the cap keeps
+    /// this floor until `recent` has decayed below it.
     room: Fraction,
     half_life: Micros,
     /// See [`Self::above`].
@@ -81,13 +84,14 @@ impl Sharing {
         self.yields.iter().map(|rule| &rule.when.key).chain(&self.fair_by)
     }
 
-    /// What each class leaves, in the order of the classes.
+    /// The fraction of the burst that each class must leave, in the order of the classes.
     pub fn leaves(&self) -> impl Iterator<Item = Fraction> {
         let next = |below: &Fraction| self.yields.iter().map(|rule| rule.leave).filter(|l| l > below).min();
         std::iter::successors(Some(Fraction::NONE), next)
     }
 
-    /// The class of a request that `has` these matches. Of several, the one that leaves most counts.
+    /// The class of a request. `has` tells whether the request matches an entry of `yield`. Of several
+    /// entries, the one that leaves most counts.
     pub fn class_of(&self, has: impl Fn(&KeyMatch) -> bool) -> Class {
         let leave = self.yields.iter().filter(|rule| has(&rule.when)).map(|rule| rule.leave).max();
         let rank = leave.and_then(|leave| self.leaves().position(|of_class| of_class == leave));
@@ -117,7 +121,7 @@ impl Sharing {
         Floor { fixed, recent, room, half_life: Self::half_life(limit), threshold: Tokens::ZERO }
     }
 
-    /// The time after which what a tenant has taken of this `limit` counts for half.
+    /// The half-life of a tenant's recent use of this `limit`.
     #[must_use]
     pub fn half_life(limit: TokenBucket) -> Micros {
         let fill = limit.rate().time_for(limit.burst()).unwrap_or(Micros::MAX);
@@ -126,7 +130,8 @@ impl Sharing {
 }
 
 impl Floor {
-    /// The tokens that a request of this `cost` must leave in a bucket of this `size`. A full one admits it.
+    /// The tokens that a request of this `cost` must leave in a bucket of this `size`. The result never
+    /// exceeds `size - cost`, so a full bucket admits the request.
     #[must_use]
     pub fn tokens(self, size: Tokens, cost: Tokens) -> Tokens {
         let own = self.fixed.of_tokens(size) + self.for_tenants().of_tokens(size);
@@ -138,32 +143,32 @@ impl Floor {
         own.max(raised).min(size - cost).or_zero()
     }
 
-    /// The same for a request that passes only above this `threshold`, as if it cost that much. Otherwise
+    /// This floor for a request that passes only above this `threshold`, as if it cost that much. Otherwise
     /// small requests take each token before a large one with a lower floor finds enough.
     #[must_use]
     pub fn above(self, threshold: Tokens) -> Self {
         Self { threshold, ..self }
     }
 
-    /// The part for tenants that have lately taken less.
+    /// The part of the floor that is left for tenants with less recent use.
     #[must_use]
     pub fn for_tenants(self) -> Fraction {
         u32::try_from(self.recent).map_or(self.room, Fraction).min(self.room)
     }
 
-    /// Whether time lowers it.
+    /// Whether the floor falls over time, as the tenant's recent use decays.
     #[must_use]
     pub fn sinks(self) -> bool {
         self.recent > 0
     }
 
-    /// The most that it is after this `time`, if the tenant takes nothing meanwhile.
+    /// An upper bound on the floor after this `time`, if the tenant takes nothing meanwhile.
     #[must_use]
     pub fn after(self, time: Micros) -> Self {
         let halvings = time.or_zero().0.checked_div(self.half_life.0).and_then(|n| u32::try_from(n).ok());
         let begun = time.or_zero().0.checked_rem(self.half_life.0).unwrap_or(0);
         let halved = Tokens(halvings.and_then(|n| self.recent.checked_shr(n)).unwrap_or(0));
-        // A straight line to the next half lies above the curve.
+        // Interpolate linearly between halvings, which stays above the exponential curve.
         let left = halved - halved.mul_div(begun, self.half_life.0).percent(50);
         Self { recent: left.0, ..self }
     }

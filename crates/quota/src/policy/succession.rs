@@ -1,4 +1,4 @@
-//! What a policy keeps of those before it, so that a change loses no counts.
+//! What a policy inherits from its earlier versions and from wider rules, so that a change loses no counts.
 
 use super::{GatewayLevel, Policy};
 use crate::amount::{Micros, Scale, TOKENS_MAX};
@@ -81,7 +81,8 @@ pub fn share_counts(policies: &mut [Policy], known: impl Fn(&str) -> Option<Opti
 
 const EXACT: u8 = 2;
 
-/// Of the rules that match a descriptor, the greatest applies.
+/// Ranks a rule's path by specificity. Of the rules that match a descriptor, the one with the greatest rank
+/// applies.
 fn narrowness(path: &[GatewayLevel]) -> Vec<u8> {
     let rank = |level: &GatewayLevel| {
         if level.has_wildcard() {

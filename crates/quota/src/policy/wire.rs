@@ -1,4 +1,4 @@
-//! How a [`Policy`] is stored and sent. Each has the oldest encoding that can express it.
+//! How a [`Policy`] is stored and sent. Each policy uses the oldest encoding that can express it.
 
 use super::{
     Charging, GatewayRule, KeyMatch, LimitOverride, Mode, OnPartition, OnStoreFailure, Plans, Policy,

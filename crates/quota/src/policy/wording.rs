@@ -1,5 +1,5 @@
-//! How a policy speaks to people: the unit of its amounts, and whether a denial names it. No decision depends
-//! on either.
+//! How a policy is presented to people: the unit of its amounts, and whether a denial names it. No decision
+//! depends on either.
 
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -15,11 +15,11 @@ pub struct Wording {
     pub explains: bool,
 }
 
-/// What a policy's tokens are to people, such as millionths of a dollar.
+/// The display unit of a policy's tokens: for example dollars, of which a token is a millionth.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Denomination {
     pub symbol: Arc<str>,
-    /// The tokens in one of it: a power of ten, so that every amount is an exact decimal.
+    /// Tokens per display unit: a power of ten, so that every amount is an exact decimal.
     pub per: u64,
 }
 

@@ -10,15 +10,15 @@ pub struct Explanation {
     pub policy: Arc<str>,
     /// What the request needed of this limit.
     pub cost: u64,
-    /// The limit's [`LimitVerdict::known_remaining`], and the credit behind it.
+    /// The limit's [`LimitVerdict::known_remaining`], plus the credit that its `then` names.
     pub remaining: Option<u64>,
-    /// The same for end users, in the policy's unit.
+    /// The explanation as a sentence for end users, with amounts in the policy's unit.
     pub detail: String,
 }
 
 impl Explanation {
-    /// `None` unless the `policy` explains, and the `limit` itself has denied. A fault is not the end user's
-    /// business. `credit` is what a quota's `then` could have added.
+    /// Explains a denial by `limit`. `None` unless the `policy` has `explain`, or if the denial is due to a
+    /// fault, which end users are not told of. `credit` is what a quota's `then` could have added.
     #[must_use]
     pub fn of(policy: &Policy, limit: &LimitVerdict, cost: u64, credit: u64) -> Option<Self> {
         (policy.explains() && !limit.allowed).then_some(())?;

@@ -19,7 +19,8 @@ pub enum Header {
     XRemaining,
     /// When more tokens are available, in the chosen [`ResetFormat`].
     XReset,
-    /// These three have the values of the three before.
+    /// `Limit`, `Remaining` and `Reset` have the values of `XLimit`, `XRemaining` and `XReset`, under the
+    /// early drafts' names.
     Limit,
     Remaining,
     Reset,
@@ -30,7 +31,7 @@ pub enum Header {
 }
 
 impl Header {
-    /// In the order of the variants.
+    /// Every header field, in the order of the variants.
     pub const ALL: [Self; 10] = [
         Self::Policy,
         Self::State,
@@ -77,7 +78,7 @@ impl HeaderFamilies {
     pub const NONE: Self = Self { ratelimit: false, x_ratelimit: false, ratelimit_limit: false };
     pub const ALL: Self = Self { ratelimit: true, x_ratelimit: true, ratelimit_limit: true };
 
-    /// The families of both.
+    /// The union of both sets of families.
     #[must_use]
     pub const fn with(self, other: Self) -> Self {
         Self {

@@ -7,7 +7,7 @@ use crate::policy::{EXEMPT, GatewayRule, Mode, UNLIMITED};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The retry after a denial whose end nobody can foresee.
+/// The retry time for a denial whose end cannot be predicted.
 pub const RETRY_HINT: Micros = Micros::seconds(1);
 
 /// The reason for a limit's verdict.
@@ -50,7 +50,8 @@ impl Reason {
         Self::Paused,
     ];
 
-    /// Whether such a denial is Quorate's doing, and the request may be within its limit.
+    /// Whether a denial for this reason is due to a fault or cap of Quorate, so that the request may be
+    /// within its limit.
     #[must_use]
     pub const fn is_fault(self) -> bool {
         matches!(self, Self::NoLease | Self::Withheld | Self::StoreUnavailable | Self::TooManyBuckets)
@@ -92,7 +93,7 @@ pub struct LimitVerdict {
     pub burst: u64,
     /// A token bucket's rate as it is written.
     pub rate: Option<(u64, Unit)>,
-    /// In whole tokens, rounded down.
+    /// The tokens left, in whole tokens rounded down.
     pub remaining: u64,
     /// Nothing could count the bucket, so `remaining` and `reset` mean nothing. Headers leave them out.
     pub is_count_unknown: bool,
@@ -121,23 +122,23 @@ pub struct LimitVerdict {
     pub shadow: bool,
     /// Set if the policy comes from a gateway.
     pub gateway: Option<Arc<GatewayRule>>,
-    /// Set for a quota with `then` and for its credit, which follows all its quotas, if the customer has
-    /// credit.
+    /// What this limit has paid. Set for a quota with `then` and for its credit, if the customer has credit.
+    /// The credit's verdict follows those of its quotas.
     pub payment: Option<Payment>,
 }
 
 /// What a quota, or the credit behind it, has paid of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Payment {
-    /// Whole tokens. Negative if they were returned to it.
+    /// The whole tokens paid. Negative for a refund.
     pub paid: i64,
     pub is_credit: bool,
-    /// Responses describe it. That is either the credit, or all its quotas.
+    /// Whether responses report this limit. That holds either for the credit, or for all its quotas.
     pub is_in_use: bool,
 }
 
 impl LimitVerdict {
-    /// This verdict for a suspended customer, whom no wait helps.
+    /// This verdict, changed into a denial of a suspended customer. It has no retry time.
     #[must_use]
     pub fn suspended(self) -> Self {
         let reason = if self.shadow { Reason::Shadow } else { Reason::Suspended };
@@ -151,7 +152,8 @@ impl LimitVerdict {
         }
     }
 
-    /// This verdict for a bucket that is paused, if a request can pass after this `wait`.
+    /// This verdict, changed into a denial by a paused bucket. `wait` is the time until a request can pass,
+    /// if ever.
     #[must_use]
     pub fn paused(self, wait: Option<Micros>) -> Self {
         Self {
