@@ -13,8 +13,9 @@ use quorate_quota::amount::Tokens;
 use quorate_store::{ChargeOutcome, ReceiptStep, Store, StoreError, Take};
 use tokio::time::Instant;
 
-/// Sets the terms that are known beforehand, takes, and tells the lease loop. What the overdraft admits by
-/// the caller's `deadline` is no denial to the lease loop.
+/// Makes the first attempt at an order: sets the terms that are known beforehand, charges the store, and
+/// reports the demand to the lease loop. A request that the overdraft admits by the caller's `deadline` is
+/// not reported as denied.
 ///
 /// # Errors
 /// The store has failed.
@@ -52,7 +53,8 @@ pub async fn first<S: Store>(
     Ok(())
 }
 
-/// A replica asks for a meter's usage only when a refund may take back what lost data had counted.
+/// On a replica, refreshes the usage of each meter whose refund may take back usage that lost data had
+/// counted. Otherwise a replica never asks for a meter's usage.
 async fn await_meters(core: &Core, store: &impl Store, lines: &[Line<'_>]) {
     for line in lines.iter().filter(|line| line.is_meter()) {
         if let Some(bucket) = usage::refunded_after_loss(core, store, line) {
@@ -61,10 +63,11 @@ async fn await_meters(core: &Core, store: &impl Store, lines: &[Line<'_>]) {
     }
 }
 
-/// Keeps refunds out of a lost reserve where no usage stands behind them. The bucket would gain tokens that
-/// the books take back seconds later, and the answer would call them refunded.
+/// Sets `excess_refund` to the part of each refund that exceeds the usage behind it, after a data loss.
+/// Otherwise the bucket would gain tokens that the reconciliation takes back seconds later, and the answer
+/// would call them refunded.
 ///
-/// Refunds that overlap may all count on the same usage. The books mend that as a drift.
+/// Concurrent refunds may all count on the same usage. The reconciliation corrects that as a drift.
 async fn find_excess_refunds(
     core: &Core,
     store: &impl Store,
@@ -134,7 +137,7 @@ pub async fn of_any<S: Store>(core: &Core, store: &S, order: &mut Order<'_>) -> 
     }
 }
 
-/// Charges costs that nobody waits for a verdict on, once under this `step`.
+/// Charges costs whose verdict nobody waits for. The receipt `step` makes the store take them only once.
 ///
 /// # Errors
 /// The store has failed.
@@ -156,8 +159,9 @@ pub async fn report<'a, S: Store>(
     Ok(order)
 }
 
-/// Lowers the cost on a limit that refills to what it has. A store that has lost its data presumes the rest
-/// spent already, and a debt would deny the tenant for it a second time.
+/// Lowers the cost on a refilling limit to the tokens that are available, so that it causes no debt. A store
+/// that has lost its data presumes the rest spent already, and a debt would deny the tenant for it a second
+/// time.
 async fn spare_debt(core: &Core, store: &impl Store, charge: &mut LineCharge<'_>) -> Result<(), StoreError> {
     if charge.window().is_some() || !charge.is_limited() || !charge.cost().is_positive() {
         return Ok(());

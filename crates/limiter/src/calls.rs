@@ -10,7 +10,8 @@ use smallvec::SmallVec;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A retry repeats an admission for this long. Later the id would be a free pass.
+/// How long a retry with the same request id gets the original admission. Without this bound, the id would
+/// admit requests for free forever.
 pub const REPEAT_WITHIN: Micros = ReceiptStep::BRIEF_LIFETIME;
 
 /// Whole tokens by the name that policies give in `cost`. Each name occurs once.
@@ -31,25 +32,26 @@ pub enum Operation {
     Acquire,
 }
 
-/// When the caller may settle an admission. Without a receipt, its id is kept only for retries.
+/// Whether an admission comes with a receipt, with which the caller settles it. Without a receipt, the
+/// request's id is kept only for retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReceiptWanted {
     Always,
-    /// If a matching policy names a cost.
+    /// Only if a matching policy charges a named cost.
     ForNamedCosts,
     Never,
-    /// Always, and the cost is an [open estimate](quorate_quota::estimates) until then.
+    /// Always, and the cost is an [open estimate](quorate_quota::estimates) until it is settled.
     ForEstimate,
 }
 
-/// What a request brings beside its subject and its plain cost.
+/// The options of a request, beside its subject and its plain cost.
 #[derive(Clone, Copy, Debug)]
 pub struct Call<'a> {
     pub operation: Operation,
-    /// Makes a retry safe.
+    /// The caller's idempotency key, which makes a retry safe.
     pub id: Option<&'a str>,
     pub costs: Option<Costs<'a>>,
-    /// A report ignores it.
+    /// Whether the caller wants a receipt. Ignored for a report.
     pub receipt: ReceiptWanted,
     /// For a report: how long ago the usage was.
     pub age: Micros,
@@ -69,7 +71,8 @@ impl Call<'_> {
     pub const REPORT: Self = Self { operation: Operation::Report, ..Self::CHECK };
     pub const ACQUIRE: Self = Self { operation: Operation::Acquire, ..Self::CHECK };
 
-    /// Whether it has only a plain cost, and nothing to remember.
+    /// Whether the call has no id, named costs, open estimate or age, so that nothing of it must be
+    /// remembered.
     pub(crate) fn is_plain(&self) -> bool {
         self.id.is_none()
             && self.costs.is_none()
@@ -83,9 +86,10 @@ impl Call<'_> {
 pub struct Answer {
     pub verdict: Verdict,
     pub permits: Option<PermitHandle>,
-    /// Whether a retry is safe, and an estimate can be settled. `None` if nothing was to be remembered.
+    /// Whether the request was recorded, so that a retry is safe and an estimate can be settled. `None` if
+    /// there was nothing to record.
     pub is_remembered: Option<bool>,
-    /// Settles the estimate of an admitted request.
+    /// The receipt with which the caller settles the estimate of an admitted request.
     pub receipt: Option<String>,
     /// Set if the estimate is open: the time after which it lapses without a sign of life.
     pub open_for: Option<Micros>,
@@ -124,7 +128,7 @@ pub enum CallError {
     Permits(PermitError),
 }
 
-/// Why a request with a known id is no retry.
+/// Why a request with a known id is not accepted as a retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IdConflict {
     #[error("this id was used with other values or costs")]
@@ -141,7 +145,7 @@ pub enum IdConflict {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PausedLimit {
     pub policy: Arc<str>,
-    /// Of the pause that ends last.
+    /// The remaining time of the bucket's pause that ends last.
     pub left: Micros,
 }
 

@@ -29,23 +29,23 @@ use tokio::time::sleep;
 const ROUND_MAX: usize = 64;
 /// The pause after a round in which nothing was done.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// The pause before the file of an empty backlog is looked at again.
+/// With an empty backlog, the pause between attempts to remove its file.
 const REMOVE_AFTER: Duration = Duration::from_secs(1);
 /// How long a settlement or a refund waits for its charge, which may be in another daemon's backlog.
 const CHARGE_WITHIN: Micros = Micros::seconds(3);
 /// The reports of a round reach the store within this time, or are refused as late.
 const SENT_WITHIN: Micros = Micros::seconds(15);
 
-/// What came of some reports, from best to worst.
+/// The outcome of sending backlog reports, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Delivery {
     Done,
-    /// The store answers, but lacks the charges that they settle or refund.
+    /// The store answers, but does not yet have the charges that the reports settle or refund.
     Waiting,
     StoreAway,
 }
 
-/// Runs until `stop` is ready, and then leaves the rest in the `file`.
+/// Sends the backlog to the store until `stop` is ready, and then saves the rest in the `file`.
 pub async fn run(core: &Core, store: &impl Store, mut file: BacklogFile, stop: impl Future) {
     tokio::select! {
         biased;
@@ -84,7 +84,8 @@ async fn deliver_all(core: &Core, store: &impl Store, file: &mut BacklogFile) ->
     }
 }
 
-/// A round, unless its costs are on disk without their receipts.
+/// Brings the file up to date and sends one round of reports. Sends nothing while the file holds costs
+/// without receipts, which the next daemon would count again.
 async fn step(core: &Core, store: &impl Store, file: &mut BacklogFile) -> Delivery {
     if file.is_sending() {
         file.seal_sums(core).await;
@@ -106,7 +107,8 @@ async fn step(core: &Core, store: &impl Store, file: &mut BacklogFile) -> Delive
     delivery
 }
 
-/// Saves the backlog under a new witness, so that it can be sent while it is on disk.
+/// Issues a new witness receipt and saves the backlog with it, so that the backlog can be sent while it is on
+/// disk.
 async fn begin_sending(core: &Core, store: &impl Store, file: &mut BacklogFile) {
     let witness = core.new_receipt();
     match send(core, store, &[], witness).await {
@@ -116,7 +118,8 @@ async fn begin_sending(core: &Core, store: &impl Store, file: &mut BacklogFile) 
     }
 }
 
-/// Finds the reports that an earlier daemon may have sent, and whose receipts the store may have forgotten.
+/// Returns a test for the reports that could count twice: those that an earlier daemon may have sent, and
+/// whose receipts the store may have forgotten.
 async fn doubts<'a>(
     core: &Core,
     store: &impl Store,
@@ -154,8 +157,8 @@ pub async fn round(core: &Core, store: &impl Store) -> Delivery {
     round_without(core, store, |_| false, &AtomicBool::new(false)).await
 }
 
-/// Sends some reports, and returns the best that came of them. It drops those that `may_count_twice`, and
-/// notes if the store `lacked_room` for a receipt.
+/// Sends one round of reports, and returns the best outcome. Drops the reports that `may_count_twice`, and
+/// sets `lacked_room` if the store had no room for a receipt.
 async fn round_without(
     core: &Core,
     store: &impl Store,
@@ -224,7 +227,8 @@ async fn deliver(
     Ok(Delivery::Done)
 }
 
-/// Call this when the store lacks the charge that a report follows.
+/// Whether a report may go on waiting for the charge that it settles or refunds. Call this when the store
+/// lacks that charge: the first call starts the wait.
 fn may_wait(report: &mut BacklogCall) -> bool {
     let now = clock::now();
     now < *report.absent_since.get_or_insert(now) + CHARGE_WITHIN
@@ -247,7 +251,8 @@ async fn lacks_charges(core: &Core, store: &impl Store, report: &BacklogCall) ->
     Ok(refunds.iter().enumerate().any(lacks_room))
 }
 
-/// The reports of these costs under the `active` policies, unless their own is gone.
+/// Turns deferred costs into reported charges under the `active` policies. Costs whose policy has been
+/// removed are left out.
 fn as_reports<'a>(
     core: &Core,
     active: &'a ActivePolicies,

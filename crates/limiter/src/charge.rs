@@ -31,31 +31,34 @@ pub struct LineCharge<'a> {
     pub standing: Tokens,
     /// A refund to a sliding limit frees the slots that were occupied this long ago.
     pub refund_age: Micros,
-    /// Set if the policy keeps usage.
+    /// The usage count that the charge goes to, if the policy keeps usage.
     pub counter: Option<Box<Counter>>,
     pub is_suspended: bool,
-    /// The cost that the charge has dropped, because the request is denied regardless.
+    /// The original cost, if it was set to zero because the request is denied regardless.
     pub dropped_cost: Tokens,
-    /// Set if later requests may share it.
+    /// The cached resolution of the policy and window, if later requests may share it.
     pub resolved: Option<Arc<Resolved>>,
     /// Set for a quota with `then`, and for its credit, whose charge follows those of its quotas.
     pub portion: Option<Box<Portion>>,
-    /// Set for credit that pays in a quota's place, or gets such a payment back.
+    /// The usage counter of the advance, for credit that pays in a quota's place or gets such a payment back.
     pub advance: Option<Box<Counter>>,
 }
 
-/// The part that a quota, or the credit behind it, has in a request.
+/// How a request's cost is divided between a quota and the credit that its `then` names, from the side of one
+/// of them.
 #[derive(Clone, Debug, Default)]
 pub struct Portion {
     pub is_credit: bool,
-    /// What each quota and the credit pay together.
+    /// The cost before it is divided: what each quota and the credit pay together.
     pub whole: Tokens,
     pub duty: PayerState,
-    /// The cost is a refund that the store has failed to divide, so no `on_store_failure` serves it.
+    /// Whether the cost is a refund that could not be divided because the store failed. No `on_store_failure`
+    /// serves such a refund.
     pub is_undivided: bool,
-    /// For credit: the quotas are charged unconditionally, and it has a balance for what they prove to lack.
+    /// For credit: whether the quotas are charged unconditionally, and this credit has a balance to pay what
+    /// they turn out to lack.
     pub backs_plan: bool,
-    /// For a quota in a settlement, if the request's window has ended.
+    /// For a quota in a settlement: the original request's window and quota, if that window has ended.
     pub ended: Option<Box<PaidFor>>,
     /// For credit: the local counts of what it has paid in the quotas' windows, and for this request's id.
     /// Each has its lifetime.
@@ -72,7 +75,7 @@ pub enum PayerState {
     Idle,
     /// The quota seems used up. The store admits the request only if the region has still spent this much.
     IdleIfSpent(Tokens),
-    /// A quota is used up, and this credit is too little for the rest.
+    /// This credit cannot pay what a used-up quota leaves of the cost, so it denies.
     TooLittle,
 }
 
@@ -124,7 +127,7 @@ impl<'a> LineCharge<'a> {
         self.portion.as_ref().map_or(self.cost(), |portion| portion.whole)
     }
 
-    /// A limit without `then` always pays.
+    /// Whether this line pays for the request. A limit without `then` always does.
     pub fn duty(&self) -> PayerState {
         self.portion.as_ref().map_or(PayerState::Pays, |portion| portion.duty)
     }
@@ -274,8 +277,8 @@ impl<'a> LineCharge<'a> {
         self.reported_limit().size()
     }
 
-    /// The largest cost that can pass. Credit may have more than its size, for as long as a refund has
-    /// returned to it what its quotas have repaid already.
+    /// The largest cost that can pass. Credit may briefly hold more than its size, if a refund has returned
+    /// tokens that its quotas had repaid already.
     pub fn ceiling(&self) -> Tokens {
         if self.is_credit() { self.size().max(self.cost()) } else { self.size() }
     }
@@ -297,7 +300,7 @@ impl<'a> LineCharge<'a> {
     ) -> impl Iterator<Item = MatchedEntry<'r>> + use<'r> {
         let (request, policy, name, descriptor) =
             (*request, &*self.policy.policy, self.name, self.matched.descriptor);
-        // Most callers never read them.
+        // Computed lazily, because most callers never read the entries.
         let all = LazyCell::new(move || {
             request.entries(descriptor, |reading| bucket_of(redaction, policy, reading) == Some(name))
         });

@@ -34,29 +34,31 @@ use smallvec::SmallVec;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// After so many attempts, what the plan has left goes to the requests that have been quicker.
+/// After this many attempts, a check stops asking the plan for its last tokens, and leaves them to concurrent
+/// requests.
 const ATTEMPTS_MAX: u32 = 6;
-/// The pause in which those requests take their tokens.
+/// The pause before another attempt, in which concurrent requests take the tokens that they have won.
 const RIVALS_PAUSE: Duration = Duration::from_millis(10);
 
 /// Once a request has waited in vain for other regions' tokens, the next ones do not for this long.
 const UNREACHABLE_FOR: Micros = Micros::seconds(30);
 
-/// What a check has learnt of one plan, or of one of its quotas.
+/// What a denied attempt has shown about one plan (the quotas that name one credit), or about one of its
+/// quotas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PlanFinding {
     /// The quota that seemed used up has tokens again.
     Refilled,
-    /// It can pay only these tokens.
+    /// The plan can pay only this many tokens.
     Left(Tokens),
-    /// The credit is too little for the rest.
+    /// The credit cannot pay the rest of the cost.
     NoCredit,
     /// Under `charge: always`: the plan has paid these tokens, and credit the rest.
     Paid(Tokens),
 }
 
-/// What a finding is about: the quotas of some lines, each in one window and at one size. So it says nothing
-/// of a next window, or of the quotas after a change of plan.
+/// Identifies the plan that a finding is about: its quotas' lines, buckets and sizes. So a finding does not
+/// carry over to the next window, or past a change of the customer's plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct SizedPlan {
     payers: Payers,
@@ -79,7 +81,7 @@ pub struct Findings {
     attempts: u32,
     /// The end of the time that all further attempts may wait.
     until: Option<Instant>,
-    /// The caller's own deadline, for as long as the request has a wait to spare.
+    /// Set while the request may still wait a second time. The value is the caller's own deadline.
     spare_wait: Option<Option<Instant>>,
 }
 
@@ -111,7 +113,7 @@ fn after_wait(order: &Order<'_>, deadline: Option<Instant>) -> Instant {
     restart::from_now(order.lines.iter().map(|line| line.policy.wait()).max(), deadline)
 }
 
-/// Divides the costs before the store is asked.
+/// Divides each cost between its quotas and their credit, before the store is asked.
 ///
 /// # Errors
 /// The store has failed. Nothing has been charged.
@@ -150,7 +152,8 @@ pub async fn prepare(
     Ok(())
 }
 
-/// Lets credit pay all if one of the quotas was used up last time. The store makes sure of that one.
+/// Lets credit pay the whole cost if one of the quotas was used up at the last request. The store verifies
+/// that this quota is still used up.
 async fn skip_used_up_plan(core: &Core, order: &mut Order<'_>, payers: Payers) {
     for at in payers.quotas().filter(|_| !planted(Bug::CreditNotAsked)) {
         if let Some(spent) = spent_if_used_up(core, &order.lines[at]).await {
@@ -187,7 +190,7 @@ fn can_pay(quota: &Line<'_>, view: &View, unreachable_until: Micros) -> bool {
     if clock::now() < unreachable_until { at_hand } else { in_reach }.is_positive()
 }
 
-/// Divides a cost that the store will take whatever it finds.
+/// Divides an unconditional cost or a refund between quotas and credit, by reading their balances first.
 ///
 /// # Errors
 /// The store has failed. Nothing has been charged.
@@ -238,7 +241,8 @@ pub async fn divide_by_reading(
     Ok(())
 }
 
-/// A reading of these `payers` alone, their lines in it, and the view of each.
+/// Reads the balances of these `payers` without charging them. Returns an order of just their lines, their
+/// indices in it, and the view of each line.
 ///
 /// # Errors
 /// The store has failed.
@@ -268,7 +272,8 @@ async fn let_credit_debt_deny(
     Ok(())
 }
 
-/// The store's answer for these `payers`, which are only read, and their lines in it.
+/// Reads the buckets of these `payers` from the store without charging them. Returns an order of just their
+/// lines, and their indices in it.
 async fn read_all<'a>(
     core: &Core,
     store: &impl Store,
@@ -305,7 +310,7 @@ pub fn left(order: &Order<'_>, views: &[View], at: usize) -> Tokens {
     judge::left_of(&order.lines[at], &views[at], order.used_of(at))
 }
 
-/// Two descriptors may share a bucket.
+/// The cost that lines before `at` ask of the same bucket, since two descriptors may share one.
 fn asked_earlier(order: &Order<'_>, at: usize) -> Tokens {
     let same = order.lines[..at].iter().filter(|line| line.bucket() == order.lines[at].bucket());
     same.map(|line| line.cost().or_zero()).sum()
@@ -397,7 +402,7 @@ fn find(denied @ (order, views): Denied<'_, '_>, payers: Payers, findings: &Find
     })
 }
 
-/// The same for the plan's quota in line `at`, as if it were the only one.
+/// Like `find`, for the quota in line `at`, as if it were the plan's only one.
 fn find_of_quota(
     denied @ (order, views): Denied<'_, '_>,
     (payers, at): (Payers, usize),
@@ -409,7 +414,8 @@ fn find_of_quota(
         _ => return None,
     };
     let (quota, share) = (&order.lines[at], |tokens| share_of(order, at, tokens));
-    // If what it seems to have did not fit, the tenant's other requests are about to take that.
+    // If the tokens that the quota seems to have did not fit, the tenant's other requests are about to take
+    // them.
     let is_untried = |tokens: &Tokens| *tokens < quota.cost() && findings.attempts < ATTEMPTS_MAX;
     let anywhere = share(left(order, views, at));
     let payable =
@@ -436,8 +442,8 @@ fn share_of(order: &Order<'_>, at: usize, tokens: Tokens) -> Tokens {
     (tokens.min(order.lines[at].size()) - asked_earlier(order, at)).or_zero()
 }
 
-/// Says that the credit is too little. The time to retry is that at which the quotas have the rest, so one
-/// that has it now no longer denies.
+/// Marks the credit as too small for the request. The retry time is when the quotas can pay what the credit
+/// cannot, so a quota that can pay that now no longer denies.
 fn deny_for_credit((order, views): (&mut Order<'_>, &[View]), payers: Payers) {
     let rest = order.lines[payers.credit].whole_cost() - left(order, views, payers.credit).or_zero();
     let has_rest = |at: &usize| rest <= share_of(order, *at, left(order, views, *at));
@@ -450,7 +456,7 @@ fn deny_for_credit((order, views): (&mut Order<'_>, &[View]), payers: Payers) {
     set_duty(&mut order.lines[payers.credit], PayerState::TooLittle);
 }
 
-/// Lets the next request know whether the quota in line `at` can pay anything.
+/// Caches for later requests whether the quota in line `at` is used up.
 fn remember(order: &Order<'_>, views: &[View], at: usize) {
     let quota = &order.lines[at];
     let Some(resolved) = &quota.resolved else { return };
@@ -468,7 +474,7 @@ fn remember(order: &Order<'_>, views: &[View], at: usize) {
     }));
 }
 
-/// Gives a retry the division of the request that it repeats.
+/// Divides a retry's cost between plan and credit as the original request's was.
 fn repeat_division(order: &mut Order<'_>, payers: Payers) {
     let whole = order.lines[payers.credit].whole_cost();
     let paid =

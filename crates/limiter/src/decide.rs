@@ -114,7 +114,7 @@ pub trait Decide: Clone + Send + Sync + 'static {
         AllowedBuckets::new()
     }
 
-    /// The same for the settlement of a `receipt`.
+    /// Like [`Self::buckets`], for the settlement of a `receipt`.
     fn buckets_of_receipt(&self, receipt: &str) -> AllowedBuckets {
         let _ = receipt;
         AllowedBuckets::new()
@@ -171,7 +171,7 @@ impl<S: Store> Limiter<S> {
         let is_repeat = idempotency.is_repeat();
         let mut answer = idempotency.answer(&self.core, decided.into())?;
         if let Some(handle) = answer.permits.as_mut().filter(|_| is_repeat) {
-            // The caller counts their lifetime from this request.
+            // Renew the permits, because the caller counts their lifetime from this retry.
             handle.expires = self.renew(&handle.token).await.map_err(|error| match error {
                 PermitError::Unknown => IdConflict::Released.into(),
                 error => CallError::Permits(error),
@@ -279,8 +279,8 @@ impl<S: Store> Limiter<S> {
         }
     }
 
-    /// Lets credit pay what plans lack of a denied `check` that they have been charged for. Returns whether
-    /// it has, so that the check must start again.
+    /// Moves to credit the part of an unconditional charge that the plans of a denied `check` could not
+    /// cover. Returns whether anything was moved, in which case the check must start again.
     async fn move_excesses(
         &self,
         (active, check): (&ActivePolicies, &Order<'_>),
@@ -307,11 +307,11 @@ impl<S: Store> Limiter<S> {
         has_moved
     }
 
-    /// Looks and judges after each answer of the store; then waits, changes the terms, or answers. Every
-    /// further attempt at an order is made here.
+    /// The retry loop of an order. After each answer of the store it reads the pool and judges, and then
+    /// waits, changes the terms, or answers. Every attempt after the first is made here.
     ///
     /// # Errors
-    /// The request must start again, and may wait until then.
+    /// The request must start again. The value is the time until which it may then wait.
     async fn pursue(
         &self,
         mut retry_plan: RetryPlan<'_>,
@@ -335,12 +335,12 @@ impl<S: Store> Limiter<S> {
     }
 }
 
-/// Whether the store's first answer is the last word, and a glance at the pool will do for the verdict.
+/// Whether the store's first answer is final, and a cached view of the pool is enough for the verdict.
 fn is_plainly_admitted(core: &Core, order: &Order<'_>) -> bool {
     order.outcome != OrderOutcome::Denied && !order.lines.iter().any(|line| look::needs_more(core, line))
 }
 
-/// Builds the verdict, and notes it wherever it must be remembered.
+/// Builds the verdict, and records it: for retries, in the backlog, in metrics and in the denial log.
 fn conclude(
     (core, active): (&Core, &ActivePolicies),
     request: &Request<'_>,

@@ -1,4 +1,4 @@
-//! A line's place among those who share its bucket.
+//! A line's state on a bucket with `yield`, `fair_by` or a pause.
 
 use super::state::shares::SharedBucket;
 use quorate_quota::amount::{Micros, Tokens};
@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 #[derive(Clone)]
 pub enum SharingState {
-    /// The request is denied, and costs nothing.
+    /// The bucket is paused, so the request is denied and costs nothing.
     Paused(Paused),
     Active(FairShare),
 }
@@ -27,23 +27,26 @@ pub struct FairShare {
     pub bucket: Arc<SharedBucket>,
     pub sharer: Sharer,
     pub name: Arc<str>,
-    /// For the last attempt. `None` for reports and refunds, which are never held back.
+    /// The floor that the last attempt had to leave. `None` for reports and refunds, which are never held
+    /// back.
     pub kept_back: Option<KeptBack>,
-    /// The cost counts as taken while the store is asked, so that requests in flight see each other.
+    /// Whether the cost currently counts as taken. It does while the store is asked, so that requests in
+    /// flight see each other.
     pub is_taking: bool,
-    /// The cost has been counted as demand.
+    /// Whether the cost has been counted as the tenant's demand.
     pub has_asked: bool,
 }
 
-/// What a request must leave of the tokens that its region has to itself: those in its store, and those in
-/// the pool that nobody holds. The store can check only its own, so it is told of the others.
+/// The floor that a request must leave, measured against the tokens in the region's store plus the free
+/// tokens in the pool. The store can check only its own tokens, so it is told of the pool's.
 #[derive(Clone, Copy, Debug)]
 pub struct KeptBack {
     pub floor: Floor,
     pub cost: Tokens,
-    /// The burst of both together.
+    /// The burst of the region's store and the free pool together.
     pub size: Tokens,
-    /// The tokens in the pool, and the store's capacity beside them. A lease since may have moved them.
+    /// The free tokens in the pool, and the store's capacity when they were read. A later lease may have
+    /// moved them into the store.
     pub in_pool: Overdraw,
     /// The burst that the region would have if no other held a lease.
     pub whole_size: Tokens,
@@ -69,27 +72,27 @@ impl FairShare {
 }
 
 impl KeptBack {
-    /// In store and pool together.
+    /// The tokens that the request must leave in the store and the free pool together.
     pub fn tokens(&self) -> Tokens {
         self.floor.tokens(self.size, self.cost)
     }
 
-    /// In all regions together.
+    /// The tokens that the request must leave in all regions together.
     pub fn everywhere(&self) -> Tokens {
         self.floor.tokens(self.whole_size.max(self.size), self.cost)
     }
 
-    /// The pool's tokens, beside a store with this `cap`.
+    /// The tokens still in the pool, if the store's bucket now has the capacity `cap`.
     pub fn outside(&self, cap: Tokens) -> Tokens {
         (self.in_pool.tokens - (cap - self.in_pool.beside_cap).or_zero()).or_zero()
     }
 
-    /// In a store with this `cap`.
+    /// The tokens that the request must leave in the store, if its bucket has the capacity `cap`.
     pub fn in_store(&self, cap: Tokens) -> Tokens {
         (self.tokens() - self.outside(cap)).or_zero()
     }
 
-    /// Lets a store go below [`Self::tokens`] by what the pool has of them.
+    /// Lets a store go below [`Self::tokens`] by as many tokens as the pool holds.
     pub fn overdraw(&self) -> Option<Overdraw> {
         let Overdraw { tokens: in_pool, beside_cap } = self.in_pool;
         let tokens = in_pool.min(self.tokens());

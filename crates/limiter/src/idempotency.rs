@@ -1,5 +1,5 @@
-//! A call with named costs or an id, on its way through the steps. Its `Idempotency` prices the matched
-//! limits, asks the store for a receipt, and collects what the answer needs.
+//! The state of a call with an id or named costs. Its `Idempotency` prices the matched limits, asks the store
+//! for a receipt, and collects what the answer needs.
 
 use super::calls::{Answer, Call, IdConflict, Operation, REPEAT_WITHIN, ReceiptWanted};
 use super::charge::{ChargeRule, LineCharge};
@@ -21,16 +21,16 @@ use quorate_store::{
 };
 use std::sync::Arc;
 
-/// The `windows_at` of a brief receipt, by which a retry knows it. No window starts then.
+/// The `windows_at` that marks a brief receipt, which serves only retries. No window starts at this time.
 const NO_WINDOWS: Micros = Micros(1);
 
 pub struct Idempotency<'a> {
     call: Call<'a>,
-    /// `None` for a report without an id.
+    /// The store's operation on the call's receipt. `None` for a report without an id.
     step: Option<ReceiptStep>,
     unknown_costs: Vec<String>,
     prices: Vec<MatchedPrice>,
-    /// `None` if the caller gets no receipt.
+    /// What each limit was charged, for the receipt. `None` if the caller gets no receipt.
     estimates: Option<Vec<Estimate>>,
     /// The store is asked to keep the cost as an open estimate.
     is_open: bool,
@@ -93,10 +93,11 @@ impl<'a> Idempotency<'a> {
         id
     }
 
-    /// Gives each policy that names a cost that one, or none if the request leaves it out.
+    /// Sets the charge of each policy with a named cost to the request's cost of that name, or to 0 if the
+    /// request has none.
     ///
     /// # Errors
-    /// It is left out, and another name seems to be a misspelling of it.
+    /// A policy's cost is missing, and another name in the request seems to be a misspelling of it.
     pub fn price(
         &mut self,
         active: &ActivePolicies,
@@ -158,7 +159,7 @@ impl<'a> Idempotency<'a> {
         }
     }
 
-    /// Whether nothing but the caller's retry will look for the id.
+    /// Whether a brief receipt will do, because only the caller's retry will look for the id.
     fn may_be_brief(&self, charges: &[LineCharge<'_>]) -> bool {
         // `allow_and_count` sends an unanswered request again once the outage is over.
         let may_repeat_later =
@@ -201,7 +202,8 @@ impl<'a> Idempotency<'a> {
         self.step
     }
 
-    /// Notes that the receipt waits for the store. It covers only the charges that wait with it.
+    /// Notes that the receipt waits in the backlog. The receipt then covers only the charges that were
+    /// deferred with it.
     pub fn note_deferred(&mut self, order: &Order<'_>, deferral: Deferral) {
         let outcome = match deferral {
             Deferral::Remembered(outcome) => outcome,
@@ -283,7 +285,8 @@ impl<'a> Idempotency<'a> {
     }
 }
 
-/// A receipt names its home in one more estimate, for which the longest have no place.
+/// Where the receipt of these charges is stored. An encoded receipt names its home in one more estimate, so a
+/// request with the most charges gets none.
 fn home_of(charges: &[LineCharge<'_>]) -> ReceiptHome {
     let stored = charges.iter().filter(|charge| charge.is_limited() || charge.counter.is_some());
     let customer = |charge: &LineCharge<'_>| {
@@ -292,7 +295,8 @@ fn home_of(charges: &[LineCharge<'_>]) -> ReceiptHome {
     if charges.len() < CHARGES_MAX { ReceiptHome::of(stored.map(customer)) } else { ReceiptHome::None }
 }
 
-/// Any age will do for a report, which admits nothing, and for a brief receipt, which expires in time.
+/// Checks that a request whose id was `found` is a valid retry. Any age will do for a report, which admits
+/// nothing, and for a brief receipt, which expires in time.
 fn check_retry(found: FoundReceipt, takes_any_age: bool) -> Result<(), IdConflict> {
     match found {
         FoundReceipt { is_settled: true, .. } => Err(IdConflict::Settled),

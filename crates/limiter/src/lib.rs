@@ -59,7 +59,7 @@ pub use state::{
     replica_state, room, shares,
 };
 
-/// Ignores poisoning, so that one request's panic does not fail all later ones.
+/// Locks `mutex` and ignores poisoning, so that one request's panic does not fail all later ones.
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

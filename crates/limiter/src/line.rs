@@ -1,4 +1,4 @@
-//! A charge on its way: the terms on which the store is asked, and what it has answered.
+//! One limit's charge within a request: the terms on which the store is asked, and what it has answered.
 
 use super::charge::{ChargeKind, ChargeRule, LineCharge};
 use super::fair_share::{FairShare, KeptBack, Paused, SharingState};
@@ -10,7 +10,7 @@ use quorate_store::ChargeOutcome;
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// One limit's part of an [`Order`](super::order::Order). It reads as its [`LineCharge`].
+/// One limit's part of an [`Order`](super::order::Order). It dereferences to its [`LineCharge`].
 #[derive(Clone)]
 pub struct Line<'a> {
     charge: LineCharge<'a>,
@@ -21,12 +21,13 @@ pub struct Line<'a> {
     pub in_pool: Tokens,
     /// The usage in lost data that a refund may take back.
     pub lost_usage: i64,
-    /// The part of a refund that only a lost reserve has room for. The store is not asked for it.
+    /// The part of a refund that exceeds the usage behind it, and would fit only because the reserve was
+    /// lost. It is not sent to the store.
     pub excess_refund: Tokens,
     /// The bucket's entry in the demand table, if it has one.
     pub demand: Option<Arc<BucketDemand>>,
     pub waited: Waited,
-    /// Set if the bucket is paused, or has `yield` or `fair_by`.
+    /// The line's sharing state, if its bucket is paused, or has `yield` or `fair_by`.
     pub place: Option<Box<SharingState>>,
     stored: Option<StoreAnswer>,
     /// The store has taken an unconditional cost, so a further attempt takes nothing.
@@ -47,7 +48,7 @@ pub enum TokenSource {
     /// In the region's bucket, above its overdraft.
     #[default]
     Own,
-    /// Also in this much of the overdraft.
+    /// In the region's bucket, and in this much of its overdraft.
     Overdraft(Overdraw),
     /// In the region's bucket, which may then owe this much. Negative if it must cover what the pool owes.
     Owing { up_to: Tokens, why: Fallback },
@@ -61,15 +62,15 @@ pub enum TokenSource {
 pub enum Fallback {
     /// The charge only asks whether the tenant is in debt, and the pool has this much to cover one.
     Pool,
-    /// `on_partition: local`.
+    /// The region decides without the pool, under `on_partition: local`.
     Alone,
-    /// `allow_and_count`, after an outage of the store.
+    /// The store is recovering from an outage, under `allow_and_count`.
     Recovery,
     /// A shadow policy does not wait for the lease that would have come.
     Shadow,
     /// A shadow policy would have got no lease, but the request is billed and must leave the balance.
     Billing,
-    /// `quota_mode`.
+    /// Another of the request's limits with `quota_mode` has room.
     Gateway,
 }
 
@@ -124,7 +125,7 @@ impl TakeTerms {
         matches!(self.source, TokenSource::LocalBucket | TokenSource::Owing { why: Fallback::Alone, .. })
     }
 
-    /// Whether this relief has set the terms.
+    /// Whether this `fallback` has set the terms.
     pub fn has(self, fallback: Fallback) -> bool {
         self.waiver == Some(fallback)
             || matches!(self.source, TokenSource::Owing { why, .. } if why == fallback)
@@ -158,19 +159,19 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// The same line for another `charge`.
+    /// A copy of this line with another `charge`.
     pub fn with(&self, charge: LineCharge<'a>) -> Self {
         Self { charge, demand: self.demand.clone(), place: self.place.clone(), ..*self }
     }
 
-    /// The same line for a request that is denied regardless.
+    /// A copy of this line without its cost, which only reads the bucket.
     pub fn as_reading(&self) -> Self {
         let mut charge = self.charge.clone();
         (charge.matched.cost, charge.action) = (Tokens::ZERO, CountAction::Count);
         self.with(charge)
     }
 
-    /// The store's last answer. `None` if it was not asked, or has failed and no fallback serves.
+    /// The store's last answer. `None` if it was not asked, or has failed and no local bucket serves.
     pub fn stored(&self) -> Option<&StoreAnswer> {
         self.stored.as_ref()
     }
@@ -186,12 +187,12 @@ impl<'a> Line<'a> {
         self.is_paid |= self.rule != ChargeRule::Fitting;
     }
 
-    /// The same line as if the store had given this answer.
+    /// A copy of this line, as if the store had given this answer.
     pub fn presuming(&self, stored: StoreAnswer) -> Self {
         Self { stored: Some(stored), ..self.clone() }
     }
 
-    /// Like [`Self::note`], if the store has not taken the cost, now or before.
+    /// Like [`Self::note`], but leaves an unconditional cost marked as unpaid.
     pub fn note_reading(&mut self, outcome: Option<&ChargeOutcome>) {
         self.stored = outcome.map(|outcome| self.read(outcome));
     }
@@ -279,13 +280,13 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// The same without the [excess of a refund](Self::excess_refund).
+    /// The cost that the store has yet to take, without the [excess of a refund](Self::excess_refund).
     pub fn cost_for_bucket(&self) -> Tokens {
         let cost = self.cost_to_take();
         if cost < Tokens::ZERO { cost + self.excess_refund } else { cost }
     }
 
-    /// The bottom of the stored level, which is not the region's own.
+    /// The part of the stored level that is overdraft, and so not the region's own tokens.
     pub fn overdraft(&self) -> Tokens {
         let has_any = self.has_bucket() && self.terms.source != TokenSource::LocalBucket;
         if has_any { self.share().overdraft } else { Tokens::ZERO }
@@ -330,7 +331,8 @@ impl<'a> Line<'a> {
         self.fair_share()?.kept_back.as_ref()
     }
 
-    /// The part of that in the region's store, by its last answer.
+    /// The tokens that the charge must leave in the region's store for other classes and tenants, going by
+    /// the store's last answer.
     pub fn kept_in_store(&self) -> Tokens {
         let in_store = |kept: &KeptBack| kept.in_store(self.stored.map_or(Tokens::ZERO, |stored| stored.cap));
         self.kept_back().map_or(Tokens::ZERO, in_store)
@@ -381,7 +383,7 @@ impl<'a> Line<'a> {
         self.denies() && self.cost() > self.size() && self.portion.is_none() && self.gateway_rule().is_none()
     }
 
-    /// Whether the pool has had its say, and the line has got too little.
+    /// Whether the line has waited for a lease, and the pool's answer has brought it too little.
     pub fn was_refused(&self) -> bool {
         matches!(self.waited, Waited::InVain | Waited::Outbid)
     }

@@ -25,7 +25,7 @@ pub const BUDGET_AGE_MAX: Micros = Micros::seconds(2);
 /// The longest wait for a local pool that is applying an entry.
 const BUSY_WAIT_MAX: Micros = Micros::millis(20);
 
-/// What the answer to a plainly admitted request needs.
+/// The cheap view for a plainly admitted request, which uses a recent copy of the pool's level.
 pub fn cached_view(core: &Core, line: &Line<'_>, now: Micros) -> View {
     let mut view = outline(core, line, now);
     if line.is_pooled() && line.stored().is_some() && !view.is_blocked {
@@ -192,7 +192,7 @@ pub async fn again_if_stale(core: &Core, order: &Order<'_>, views: &mut [View], 
         .map(|(_, (line, _))| core.pool().refresh(line.policy.id, line.bucket(), Micros::ZERO))
         .collect();
     if order.is_answered() && !all.is_empty() {
-        // Without an answer the last news serves.
+        // If the member does not answer in time, the last reading serves.
         let _ = tokio::time::timeout_at(until(LEVEL_AGE_MAX), futures::future::join_all(all)).await;
         views.clone_from_slice(&at_all(core, order));
     }
@@ -207,7 +207,7 @@ pub async fn again_if_stale(core: &Core, order: &Order<'_>, views: &mut [View], 
 }
 
 /// The plans whose quotas and credit a replica must ask about together. A repayment moves tokens between
-/// them, so news from two moments may show those tokens in neither.
+/// them, so readings from two moments may show those tokens in neither.
 fn stale_plans(core: &Core, order: &Order<'_>, views: &[View]) -> SmallVec<[Payers; 1]> {
     let Some(pool) = core.pool().remote() else { return SmallVec::new() };
     let mut plans = order.with_credit();
@@ -219,7 +219,7 @@ fn stale_plans(core: &Core, order: &Order<'_>, views: &[View]) -> SmallVec<[Paye
     plans
 }
 
-/// Whether a replica's news is old, or tells of another lease than its store has.
+/// Whether a replica's reading of the pool is old, or shows another lease than its store has.
 fn is_stale(line: &Line<'_>, view: &View) -> bool {
     let leased = line.stored().and_then(|got| match line.kind {
         ChargeKind::TokenBucket => Some(got.cap - line.shape().cap),
@@ -232,7 +232,7 @@ fn is_stale(line: &Line<'_>, view: &View) -> bool {
     line.is_pooled() && view.is_replica && !view.news.is_some_and(is_current)
 }
 
-/// What the pool says after this call has begun. `None` if it cannot be had soon.
+/// Reads the bucket's reach from the pool afresh. `None` if no fresh reading can be had soon.
 pub async fn current_reach(core: &Core, policy: u32, bucket: BucketId) -> Option<Reach> {
     core.pool().refresh(policy, bucket, Micros::ZERO).await;
     let until = Instant::now() + BUSY_WAIT_MAX.to_duration();
@@ -248,7 +248,7 @@ pub async fn current_reach(core: &Core, policy: u32, bucket: BucketId) -> Option
     }
 }
 
-/// On a replica, waits briefly for young copies of the levels that decide whether a bucket in debt denies or
+/// On a replica, waits briefly for recent copies of the levels that decide whether a bucket in debt denies or
 /// a request leaves its floor, or that callers budget by.
 pub async fn await_levels(core: &Core, lines: &[Line<'_>]) {
     let Some(pool) = core.pool().remote() else { return };
@@ -305,14 +305,14 @@ pub fn obtainable(core: &Core, line: &Line<'_>) -> Tokens {
     (if line.policy.is_sole && line.standing == Tokens::ZERO { level } else { level.or_zero() }) + incoming
 }
 
-/// Where one region serves: what a token bucket could take of a refund, outside a store that has answered at
-/// time `now` of its clock.
+/// Where one region serves: how much of a token bucket's refund the pool has room for. `now` is the time of
+/// the store's answer, on its clock.
 pub fn room_in_sole_pool(core: &Core, line: &Line<'_>, now: Micros) -> Option<Tokens> {
     let with_lease = line.policy.is_sole.then(|| at(core, line, now).with_lease)?;
     Some(with_lease.map_or(Tokens::ZERO, |tokens| (line.policy.pool_capacity - tokens).or_zero()))
 }
 
-/// A young copy keeps a busy bucket off the pool's lock.
+/// The pool's level, from a cached copy if that is recent. The cache keeps a busy bucket off the pool's lock.
 fn recent_copy(core: &Core, line: &Line<'_>, demand: Option<&BucketDemand>) -> Option<PoolCopy> {
     let copy = demand.and_then(|demand| demand.pool_copy_within(LEVEL_AGE_MAX, line.policy.pool_capacity));
     copy.or_else(|| core.pool().read_level(&line.policy, line.bucket(), line.window(), demand))

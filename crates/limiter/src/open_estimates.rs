@@ -1,5 +1,5 @@
-//! Passes on what the caller of an [open estimate](quorate_quota::estimates) tells: its cost so far, or its
-//! true cost once the store no longer has the receipt. The pool books that.
+//! Passes on to the pool what the caller of an [open estimate](quorate_quota::estimates) reports: its cost so
+//! far, or its true cost once the store no longer has the receipt. The pool books that.
 
 use super::policy::active::ActivePolicies;
 use super::receipt::{ActualCosts, Receipt, SettleError, Settlement, parts, shares_cost};
@@ -26,7 +26,8 @@ pub fn age(core: &Core, receipt: &Receipt) -> Result<Option<Micros>, SettleError
     receipt.is_open.then(|| Ok(now()? - receipt.windows_at)).transpose()
 }
 
-/// Takes a sign of life, with the cost `so_far`. Returns for how long the estimate stays open.
+/// Records the caller's sign of life for an open estimate, with the cost `so_far`. Returns for how long the
+/// estimate stays open.
 ///
 /// # Errors
 /// See [`SettleError`].
@@ -47,7 +48,7 @@ pub async fn keep_open(
     Ok((until - age).or_zero())
 }
 
-/// Takes the `actual` cost. The pool knows whether that is a repeat.
+/// Settles an open estimate at its `actual` cost, through the pool. The pool detects a repeated settlement.
 ///
 /// # Errors
 /// See [`SettleError`].
@@ -92,14 +93,15 @@ pub fn final_count(active: &ActivePolicies, receipt: &Receipt, actual: ActualCos
     count(receipt, (b"settled", told), REPORT_WITHIN)
 }
 
-/// What was `told`, as a count that lasts for the time `ttl`, and whose id has this `purpose`.
+/// Encodes a reported cost as a usage count that lasts for `ttl`. Its id derives from the receipt and
+/// `purpose`.
 fn count(receipt: &Receipt, (purpose, told): (&[u8], ToldCost), ttl: Micros) -> Counter {
     let id = |purpose| count_id((receipt.id, receipt.home), receipt.windows_at, purpose);
     let window = Window { start: receipt.windows_at, end: Micros::MAX };
     Counter { bucket: id(purpose), window, ttl, label: EstimateLabel::Told(id(&[]), told).encode().into() }
 }
 
-/// Leaves such a count in the store.
+/// Writes the usage count of a reported cost to the store, from where it reaches the pool.
 async fn send(store: &impl Store, active: &ActivePolicies, count: Counter) -> Result<(), SettleError> {
     let (Counter { bucket, ttl, label, .. }, refund) = (count, UsageRefund::Whole);
     let count = UsageCharge { bucket, cost: 1, is_unconditional: true, refund, ttl, label };
@@ -107,7 +109,8 @@ async fn send(store: &impl Store, active: &ActivePolicies, count: Counter) -> Re
     store.take(take).await.map(drop).map_err(|_| SettleError::Unavailable)
 }
 
-/// Has the store follow a `booking` in the buckets that have no pool.
+/// Applies a `booking` of the pool to the buckets that have no pool, by adding its changes to the backlog for
+/// the store.
 pub fn follow_booking(core: &Core, booking: &EstimateBooking) {
     let active = core.active();
     let cost = |BookedChange { payer, name, tokens, .. }: &BookedChange| {

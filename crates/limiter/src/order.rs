@@ -11,20 +11,21 @@ use std::ops::{Range, RangeInclusive};
 use thin_vec::ThinVec;
 
 pub struct Order<'a> {
-    /// In the order of the verdict's limits.
+    /// One line for each limit, in the order of the verdict's limits.
     pub lines: Vec<Line<'a>>,
-    /// Makes the store take the lines only once.
+    /// The operation on the request's receipt, which makes the store take the lines only once.
     pub step: Option<Box<OrderStep>>,
     pub outcome: OrderOutcome,
-    /// What the store has made of the step.
+    /// The store's outcome for the receipt `step`.
     pub receipt: Option<ReceiptOutcome>,
     /// The time of the store's last answer, on its clock.
     pub now: Micros,
     /// What the store has counted: for each line with a counter, and then for the local counts of credit.
     pub used: ThinVec<i64>,
-    /// Keeps the fallback from the order's sliding limits, until the store has failed or the order ends.
+    /// Keeps the local buckets from deciding the order's sliding limits, until the store has failed or the
+    /// order ends.
     pub asking: Option<Box<InFlightGuard>>,
-    /// A line has a [fair share](Line::fair_share).
+    /// Whether any line has a [fair share](Line::fair_share).
     pub is_shared: bool,
     /// The cache of denials has answered, and the store has not been asked since.
     pub is_from_memory: bool,
@@ -32,7 +33,7 @@ pub struct Order<'a> {
     pub is_all_matched: bool,
 }
 
-/// What an order does with its receipt, and with its open estimate. It reads as the former.
+/// What an order does with its receipt, and with its open estimate. It dereferences to the receipt's step.
 #[derive(Clone, Debug)]
 pub struct OrderStep {
     pub receipt: ReceiptStep,
@@ -41,9 +42,10 @@ pub struct OrderStep {
 
 #[derive(Clone, Debug)]
 pub enum EstimateStep {
-    /// With the caller's id of the request, which may be empty.
+    /// Opens an estimate. The value is the caller's id of the request, which may be empty.
     Open(Box<str>),
-    /// While the store is down: the count that tells the pool the true cost, should the receipt be lost.
+    /// Closes the estimate. While the store is down, the value is the count that tells the pool the true
+    /// cost, should the receipt be lost.
     Close(Option<Box<Counter>>),
 }
 
@@ -70,7 +72,7 @@ pub enum OrderOutcome {
     Denied,
     /// Denied, and a further attempt did not reach the buckets.
     DeniedForGood,
-    /// Each policy's `on_store_failure` decides.
+    /// The store has failed, so each policy's `on_store_failure` decides.
     StoreDown(StoreError),
 }
 
@@ -139,7 +141,7 @@ impl<'a> Order<'a> {
         (1..self.lines.len()).filter(|at| self.lines[*at].is_credit()).map(payers).collect()
     }
 
-    /// Those of them whose credit [backs](super::charge::Portion::backs_plan) the quotas.
+    /// The plans whose credit [backs](super::charge::Portion::backs_plan) their quotas.
     pub fn backed_plans(&self) -> impl Iterator<Item = Payers> {
         self.with_credit().into_iter().filter(|payers| self.lines[payers.credit].backs_plan())
     }
@@ -149,7 +151,7 @@ impl<'a> Order<'a> {
         self.used.get(self.place_of_used(index)?).copied()
     }
 
-    /// Replaces that count with a `later` one.
+    /// Replaces the store's count of the usage of the line with this index by a `later` one.
     pub fn note_used(&mut self, index: usize, later: Option<i64>) {
         let used = self.place_of_used(index).and_then(|at| self.used.get_mut(at));
         if let Some((used, later)) = used.zip(later) {

@@ -1,4 +1,4 @@
-//! Stops buckets for a time, at a caller's word. It needs no store.
+//! Pauses buckets for a time at a caller's request. This needs no store.
 
 use super::calls::{MatchError, PausedLimit};
 use super::state::{Core, meter};

@@ -24,7 +24,8 @@ pub(super) struct HandleToken {
     pub(super) id: PermitId,
     pub(super) region: RegionName,
     pub(super) entries: Vec<BucketPermits>,
-    /// `allow_and_count` has issued it without the store, which may never have heard of it.
+    /// Whether `allow_and_count` has issued the permits without the store, which may never have heard of
+    /// them.
     pub(super) is_uncounted: bool,
 }
 
@@ -37,7 +38,7 @@ pub(super) struct BucketPermits {
     pub(super) cost: Tokens,
 }
 
-/// Each entry of a handle has its own id, because two entries may share a bucket.
+/// The permit id of a handle's entry. Each entry has its own, because two entries may share a bucket.
 pub(super) fn entry_id(mut id: PermitId, ordinal: u8) -> PermitId {
     id.0[15] ^= ordinal;
     id

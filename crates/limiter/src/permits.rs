@@ -134,7 +134,7 @@ fn patience(core: &Core, updates: &[PermitUpdate], results: &[Option<CountOutcom
     times.min().unwrap_or_default()
 }
 
-/// Returns whether the bucket's lease request had its answer in time.
+/// Waits for the answer to the bucket's lease request, and returns whether it came before `until`.
 async fn await_lease(core: &Core, (policy, bucket): (u32, BucketId), until: Instant) -> bool {
     let Some(demand) = core.demand().get(policy, &bucket).filter(|_| Instant::now() < until) else {
         return false;
@@ -149,7 +149,7 @@ pub(super) async fn release<S: Store>(core: &Core, store: &S, token: &str) -> Re
     for update in &mut updates {
         // Release the permits that exist, even if others of the handle are gone.
         update.charge.enforce = false;
-        // A note that they are held may be on its way, from this daemon or another.
+        // An unsent update that these permits are held may be on its way, from this daemon or another.
         if update.may_be_unknown || core.unsent_permits().contains(&update.key()) {
             update.note(core);
             update.may_be_unknown = true;
@@ -249,7 +249,7 @@ async fn send<S: Store>(
     let mut local = taken.iter().flat_map(counts);
     let mut results = Vec::with_capacity(updates.len());
     for update in updates {
-        // Permits that the fallback does not hold may be in the store, so their state is unknown.
+        // Permits that the local buckets do not hold may be in the store, so their state is unknown.
         let result = is_local(&update).then(|| local.next().filter(|result| update.shadow || result.fits));
         results.push(result.map(|result| result.ok_or(PermitError::Unavailable)).transpose()?);
     }
@@ -334,7 +334,7 @@ impl PermitUpdate {
         (self.charge.bucket, self.id)
     }
 
-    /// Leaves the update for [`unsent_permits`].
+    /// Queues the update for [`unsent_permits`], which sends it once the store is back.
     fn note(&self, core: &Core) {
         let Allowance { span, loss_span, .. } = self.charge.allowance;
         let until = clock::now() + if self.is_release() { span.max(loss_span) } else { span };

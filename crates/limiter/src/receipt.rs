@@ -22,21 +22,22 @@ use std::sync::Arc;
 
 /// The first byte of an encoded receipt.
 const VERSION: u8 = 1;
-/// The checksum travels as a first estimate under this id, which no policy has.
+/// The reserved policy id of the first entry among the encoded estimates, which holds the checksum.
 const CHECKSUM_POLICY: u32 = u32::MAX - 1;
-/// An estimate's `window_start` follows it under this id, as a cost in seconds.
+/// The reserved policy id of an entry that holds the `window_start` of the estimate before it, in seconds as
+/// its cost.
 const WINDOW_POLICY: u32 = u32::MAX - 2;
-/// The receipt's home ends the estimates under this id.
+/// The reserved policy id of the entry after the estimates that holds the receipt's home.
 const HOME_POLICY: u32 = u32::MAX - 3;
-/// An entry under this id says that the estimate before it is [credit](EstimateRole::Credit), and the one
-/// before that its last quota. Its cost is the size of that quota.
+/// An entry with this reserved policy id says that the estimate before it is [credit](EstimateRole::Credit),
+/// and the one before that its last quota. Its cost is the size of that quota.
 const CREDIT_POLICY: u32 = u32::MAX - 4;
-/// An entry under this id says that the estimate before it is a further [quota](EstimateRole::Quota) of the
-/// next credit. Its cost is that quota's size.
+/// An entry with this reserved policy id says that the estimate before it is a further
+/// [quota](EstimateRole::Quota) of the next credit. Its cost is that quota's size.
 const QUOTA_POLICY: u32 = u32::MAX - 5;
-/// An entry under this id says that the receipt [is open](Receipt::is_open).
+/// An entry with this reserved policy id says that the receipt [is open](Receipt::is_open).
 const OPEN_POLICY: u32 = u32::MAX - 6;
-/// An estimate's `price` follows it under this id, as a cost.
+/// The reserved policy id of an entry that holds the `price` of the estimate before it, as its cost.
 const PRICE_POLICY: u32 = u32::MAX - 7;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +45,8 @@ pub(super) struct Receipt {
     pub(super) id: ReceiptId,
     #[serde(skip)]
     pub(super) home: ReceiptHome,
-    /// It is that of an [open estimate](quorate_quota::estimates), whose check was at `windows_at`.
+    /// Whether this is the receipt of an [open estimate](quorate_quota::estimates). Its check was then at
+    /// `windows_at`.
     #[serde(skip)]
     pub(super) is_open: bool,
     pub(super) region: RegionName,
@@ -59,7 +61,7 @@ pub(super) struct Estimate {
     pub(super) policy: u32,
     /// The bucket's id without a window.
     pub(super) name: BucketId,
-    /// In whole tokens.
+    /// The amount charged, in whole tokens.
     pub(super) cost: i64,
     /// The estimate came from the request's named costs, so its plain cost does not replace it.
     pub(super) is_named: bool,
@@ -67,8 +69,9 @@ pub(super) struct Estimate {
     pub(super) is_only_counted: bool,
     #[serde(skip)]
     pub(super) role: EstimateRole,
-    /// Names a customer's window that began before `windows_at`. A restart can end it before that time too,
-    /// since it is dated to a whole second and takes a while to reach the region.
+    /// The start of the customer's window, if that began before `windows_at`. The window may also have ended
+    /// before that time, since a customer's restart is dated to a whole second and takes a while to reach the
+    /// region.
     #[serde(skip)]
     pub(super) window_start: Option<Micros>,
     /// The entry of the policy's `prices` that the request met. It multiplies the true cost too.
@@ -81,8 +84,8 @@ pub(super) struct Estimate {
 pub(super) enum EstimateRole {
     #[default]
     Alone,
-    /// It is the plan's part, and the next credit has paid the rest. The `size` of the quota names the count
-    /// of that advance. It is 0 in a receipt of 0.6.0.
+    /// The estimate is a quota's part of a cost, and the next credit in the list has paid the rest. The
+    /// quota's `size` identifies the count of that advance. Receipts of 0.6.0 have size 0.
     Quota {
         size: i64,
     },
@@ -111,7 +114,7 @@ pub struct ActualCosts<'a> {
 }
 
 impl ActualCosts<'_> {
-    /// What replaces an `estimate` of this `policy`, if anything.
+    /// The actual cost that replaces an `estimate` of this `policy`. `None` if the estimate stays.
     pub(super) fn of(&self, policy: &Policy, estimate: &Estimate) -> Option<i64> {
         let named = policy.cost.as_ref().and_then(|name| cost_of(self.costs, name));
         named.or(self.cost.filter(|_| !estimate.is_named).map(|cost| priced(cost, estimate.price)))
@@ -127,9 +130,9 @@ pub(super) fn parts(shared: &[Estimate]) -> [i64; 2] {
 /// The result of settling a receipt.
 #[derive(Clone, Debug, Default)]
 pub struct Settlement {
-    /// False if the receipt is forgotten, so that nothing has changed.
+    /// False if the receipt is no longer known, so that nothing has changed.
     pub is_settled: bool,
-    /// As for a report. It leaves out the limits of which only the usage has changed.
+    /// The verdict, as for a report. It leaves out the limits of which only the usage has changed.
     pub verdict: Verdict,
     /// The names in [`ActualCosts::costs`] that no policy of the receipt charges.
     pub unknown_costs: Vec<String>,

@@ -45,7 +45,8 @@ pub async fn pass_refunds_on<'a>(core: &Core, store: &impl Store, order: &mut Or
             charge
         };
         let mut charges = Vec::from_iter(order.lines[payers.quotas()].iter().map(|of| alone(of, -tokens)));
-        // The refund has taken all of credit's part out of its advance.
+        // The refund has taken credit's whole part out of its advance, so add back what credit had no room
+        // for.
         let mut advance = alone(credit, tokens);
         (advance.kind, advance.counter) = (ChargeKind::Unlimited, advance.advance.take());
         // A retry of the refund must find the same division.
@@ -107,7 +108,7 @@ fn change_stored(line: &mut Line<'_>, change: impl FnOnce(StoreAnswer) -> StoreA
     }
 }
 
-/// What each plan lacks of a check that it denies, and has been charged for.
+/// For each plan that denies a check which it has been charged for unconditionally: the tokens that it lacks.
 pub fn excesses(order: &Order<'_>) -> Vec<(Payers, Tokens)> {
     let lacking = |quota: &Line<'_>| {
         let stored = quota.stored().filter(|_| quota.denies())?;
@@ -134,13 +135,14 @@ pub fn order_to_move<'a>(check: &Order<'a>, excesses: &[(Payers, Tokens)]) -> Or
     Order { step: None, ..order }
 }
 
-/// The step of a report that the daemon makes by itself, for the customer of this `credit`.
+/// A new receipt step for a report that the daemon makes by itself, for the customer of this `credit`.
 pub fn own_step(core: &Core, credit: &Line<'_>) -> ReceiptStep {
     let home = ReceiptHome::Alone(CustomerId::in_bucket(credit.name));
     ReceiptStep { home, ..core.new_receipt() }
 }
 
-/// Reports `charges` that nobody will repeat. `None` if the store fails, and they wait in the backlog.
+/// Reports `charges` that no caller will send again. If the store fails, adds them to the backlog and returns
+/// `None`.
 pub async fn report_or_defer<'a>(
     core: &Core,
     store: &impl Store,

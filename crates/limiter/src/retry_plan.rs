@@ -18,7 +18,7 @@ use quorate_store::Store;
 use tokio::time::Instant;
 use tracing::Span;
 
-/// What may still change an order's answer.
+/// A way to change an order's answer after the first attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Remedy {
     Recount,
@@ -26,18 +26,19 @@ enum Remedy {
     Recover,
     Wait,
     Restart,
-    /// The region may have been found to be cut off during the wait.
+    /// Decides without the pool, if the region was found to be cut off during the wait.
     GoAlone,
-    /// The memory for leases may have had no room for the bucket.
+    /// Decides without the pool, if the memory for leases has had no room for the bucket.
     CrowdedOut,
     RecoverLate,
-    /// Repeats with the wait after it, as long as it waives a limit.
+    /// Waives exhausted `quota_mode` limits. It is repeated, with a wait after it, as long as it waives one.
     Waive,
     Shadow,
     Bill,
 }
 
-/// Each is tried in this order. A shadow's second turn is for a lease that was returned between two calls.
+/// The remedies in the order in which they are tried. `Shadow` comes twice, for a lease that was returned
+/// between two store calls.
 const REMEDIES: [Remedy; 12] = {
     use Remedy::*;
     [
@@ -58,8 +59,8 @@ const REMEDIES: [Remedy; 12] = {
 
 pub enum NextAttempt<'c> {
     Take(Retake<'c>),
-    /// A window has ended or a limit has changed meanwhile. The request starts again, and may wait until
-    /// then.
+    /// A window has ended or a limit has changed meanwhile. The request starts again, and may wait until this
+    /// time.
     Restart(Instant),
     Answer(Vec<View>),
 }
@@ -69,7 +70,8 @@ pub struct RetryPlan<'c> {
     /// The policies under which the order was made.
     active: &'c ActivePolicies,
     deadline: Option<Instant>,
-    /// The request has charged nothing for as long as it is denied.
+    /// Whether the request has charged nothing while it is denied, so that a front end may drop it during a
+    /// wait.
     is_uncharged: bool,
     /// The remedies that are left, the next one last.
     remedies: Vec<Remedy>,
@@ -80,7 +82,7 @@ pub struct RetryPlan<'c> {
     restart_until: Option<Instant>,
     /// The costs of the lines that [`recovery`] has waived.
     set_aside: Vec<SetAside<'c>>,
-    /// One for each line, or empty if the store has answered since the last look.
+    /// The view of each line, or empty if the store has answered since the views were read.
     views: Vec<View>,
 }
 
@@ -107,12 +109,13 @@ impl<'c> RetryPlan<'c> {
         }
     }
 
-    /// The span that the next attempt belongs to.
+    /// The tracing span that the next attempt belongs to.
     pub fn span(&self) -> Span {
         self.wait.as_ref().map_or_else(Span::none, |wait| wait.span.clone())
     }
 
-    /// Call this after each answer of the store. It adds the buckets that the request waits for to `waited`.
+    /// Decides what to do next. Call this after each answer of the store. Adds the buckets that the request
+    /// waits for to `waited`.
     pub async fn next(
         &mut self,
         store: &impl Store,
@@ -165,7 +168,7 @@ impl<'c> RetryPlan<'c> {
             Remedy::Recover | Remedy::RecoverLate if is_denied && recovery::applies(core, store, order) => {
                 let is_late = remedy == Remedy::RecoverLate;
                 if is_late {
-                    // Without news the pool seems full.
+                    // Wait for a reading of the pool, which would seem full without one.
                     self.look_patiently(order).await;
                 }
                 self.look(order);
@@ -213,7 +216,7 @@ impl<'c> RetryPlan<'c> {
         Some(NextAttempt::Take(retake))
     }
 
-    /// Call this once no remedy is left.
+    /// Answers the order, or restarts it if a limit has changed. Call this once no remedy is left.
     async fn conclude(&mut self, order: &Order<'_>) -> NextAttempt<'c> {
         let (core, deadline) = (self.core, self.deadline);
         self.look_patiently(order).await;
@@ -241,7 +244,8 @@ fn has_refusal(order: &Order<'_>) -> bool {
     order.lines.iter().any(|line| matches!(line.kind, ChargeKind::Refused(_)))
 }
 
-/// Gives lines their waivers at once, and returns the attempt that the others need.
+/// Applies the `terms` that are waivers at once, and returns a separate attempt for the lines with other
+/// terms.
 fn apart<'c>(order: &mut Order<'_>, terms: Vec<(usize, TakeTerms)>) -> Option<Retake<'c>> {
     let (waived, owing): (Vec<_>, Vec<_>) = terms.into_iter().partition(|(_, terms)| terms.waiver.is_some());
     waived.into_iter().for_each(|(index, terms)| order.lines[index].terms = terms);

@@ -24,8 +24,8 @@ use quorate_store::{
 };
 use std::sync::Arc;
 
-/// The daemons of a region agree on cluster time this well. A refund that seems too old frees slots that were
-/// about to free, which admits nothing more.
+/// The margin added to a refund's age: the daemons of a region agree on cluster time to within this. A refund
+/// that seems too old frees slots that were about to free, which admits nothing more.
 const AGE_MARGIN: Micros = Micros::millis(100);
 
 /// An open estimate is settled in the store only if its receipt lasts this much longer. So it has not lapsed.
@@ -107,7 +107,7 @@ pub async fn settle<S: Store>(
     Ok(Settlement { is_settled, verdict: Verdict::new(limits, 1, true), unknown_costs })
 }
 
-/// The receipt is settled even if no limit is left to charge.
+/// Sends a settlement's order to the store. The receipt is settled even if no limit is left to charge.
 async fn take<S: Store>(
     core: &Core,
     store: &S,
@@ -131,7 +131,7 @@ async fn take<S: Store>(
     Ok(())
 }
 
-/// What a settlement adds goes to its plan as far as that reaches, and then to credit.
+/// Divides what a settlement adds to its estimate: the plan pays as much as it can, and credit the rest.
 async fn divide_additions(core: &Core, store: &impl Store, order: &mut Order<'_>) -> Result<(), StoreError> {
     for payers in order.with_credit() {
         if order.lines[payers.credit].whole_cost().is_positive() {
@@ -146,7 +146,8 @@ async fn divide_additions(core: &Core, store: &impl Store, order: &mut Order<'_>
     Ok(())
 }
 
-/// Returns what has become of the receipt, in the store or in the backlog.
+/// Defers the settlement if need be, and records it in the metrics. Returns what has become of the receipt,
+/// in the store or in the backlog.
 async fn count(
     core: &Core,
     store: &impl Store,
@@ -163,7 +164,7 @@ async fn count(
     };
     match found {
         Some(ReceiptOutcome::Applied) => {
-            // The backlog notes its own, once the store has them.
+            // A deferred settlement is recorded by the backlog, once the store has it.
             if order.receipt == found && order.lines.iter().any(|line| line.counted_window().is_some()) {
                 core.settled().note(&step);
             }
@@ -232,8 +233,8 @@ fn differences<'a>(
     Some(charges)
 }
 
-/// Makes a `charge` concern the time of its `estimate`. Returns the quota of that time, if its window has
-/// ended. `None` as for [`differences`].
+/// Moves a `charge` to the window of its `estimate`. The inner value is the quota of that window, if the
+/// window has ended. `None` as for [`differences`].
 fn move_to_estimate(
     core: &Core,
     active: &ActivePolicies,
@@ -262,8 +263,8 @@ fn move_to_estimate(
     Some(ended)
 }
 
-/// Puts a `credit` behind the charges of its `quotas`. `found` has each one's window, and its size in the
-/// receipt. Returns whether the credit has a part in the settlement.
+/// Links the charge of a `credit` to the charges of its `quotas`. `found` has each one's window, and its size
+/// in the receipt. Returns whether the credit has a part in the settlement.
 fn join_credit<'a>(
     core: &Core,
     (quotas, found): (&mut [LineCharge<'a>], &[(Option<PaidFor>, i64)]),

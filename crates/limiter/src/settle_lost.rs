@@ -10,7 +10,7 @@ use quorate_store::{FoundReceipt, ReceiptOutcome, ReceiptStep, Store, StoreError
 /// Counts the differences in these `lines` once. `None` if there is nothing to correct.
 ///
 /// # Errors
-/// It must be sent again.
+/// The store has failed or is not ready, and the settlement must be sent again.
 pub async fn settle(
     core: &Core,
     store: &impl Store,

@@ -243,13 +243,13 @@ impl Core {
         self.backlog.update(|backlog| backlog.len()) > 0
     }
 
-    /// The end of the first window whose excess credit may yet take over, in cluster time.
+    /// The earliest end, in cluster time, of a quota window with a debt that credit may yet take over.
     #[must_use]
     pub fn first_window_in_debt(&self) -> Option<Micros> {
         self.plan_debts.first_end()
     }
 
-    /// Whether a member's disk does not take the costs that wait for the store.
+    /// Whether the last attempt to write the backlog to the member's disk has failed.
     pub fn has_unsaved_backlog(&self) -> bool {
         self.backlog().is_unsaved.load(std::sync::atomic::Ordering::Relaxed)
     }
@@ -295,14 +295,14 @@ impl Core {
         }
     }
 
-    /// Says whether other daemons may use the region's buckets.
+    /// Records whether other daemons may use the region's buckets.
     pub fn expect_replicas(&self, expected: bool) {
         self.replicas.expect(expected);
         self.local_buckets.disable(expected);
         self.denials.set_shared(expected);
     }
 
-    /// Says that nothing was ever charged to the region's store.
+    /// Records that nothing was ever charged to the region's store.
     pub fn store_is_new(&self) {
         self.local_buckets.last_use.store_is_new();
     }
@@ -332,9 +332,10 @@ impl Core {
         Some(demand)
     }
 
-    /// Call this with what the store has `found` at its time `now`, for a reading that is no request. That
-    /// may have made a token bucket follow a [move](quorate_quota::bucket::CapacityMoves), which drops its
-    /// lease. It would refill at the reserve's rate until its tenant calls again.
+    /// Asks for a lease if a bucket needs one after a reading that was no request. `found` is the store's
+    /// answer at its time `now`. Such a reading may have made a token bucket follow a
+    /// [move](quorate_quota::bucket::CapacityMoves), which drops its lease. It would refill at the reserve's
+    /// rate until its tenant calls again.
     pub fn note_reading(&self, policy: u32, bucket: BucketId, found: &TakenCharge, now: Micros) {
         let active = self.active();
         let shared = active.policy(policy).filter(|of| of.pooled && of.policy.is_token_bucket());
@@ -346,7 +347,7 @@ impl Core {
         }
     }
 
-    /// The part of their memory that ledgers of this size take. From 100 on, only customers get new ones.
+    /// The percentage of the ledgers' memory that `bytes` take. From 100 on, only customers get new ledgers.
     pub fn ledger_percent(&self, bytes: usize) -> usize {
         bytes / (self.ledger_bytes_max / 100).max(1)
     }
@@ -441,7 +442,7 @@ impl Core {
         &self.ids
     }
 
-    /// Issues a receipt that no caller knows.
+    /// The step that issues a receipt with a random id, for a report that the daemon makes by itself.
     pub(super) fn new_receipt(&self) -> ReceiptStep {
         let id = ReceiptId(self.ids.draw());
         ReceiptStep {

@@ -1,5 +1,5 @@
-//! Lets credit take over what unconditional charges have left a plan in debt: those that have overlapped, and
-//! those that have passed while the store was away.
+//! Lets credit take over the debts that unconditional charges have left on a plan. Such charges have either
+//! overlapped, or have passed while the store was away.
 //!
 //! | the quota's window | its debt is |
 //! | --- | --- |
@@ -36,10 +36,10 @@ use std::time::Duration;
 const PAGE: usize = 64;
 /// The pause before each pass over the debts.
 const PAUSE: Duration = Duration::from_millis(250);
-/// The log has what other regions have charged at the same time as a debt after this long.
+/// After this time, the log has what other regions charged at the same time as a debt.
 const LOGGED_WITHIN: Micros = Micros::seconds(5);
-/// No row is final sooner than this after the last receipt of its window has expired, or after a charge from
-/// the backlog.
+/// A usage row stays open for at least this long after the last receipt of its window has expired. It stays
+/// open for `OPEN_AFTER_CHARGE` after a charge from the backlog.
 const OPEN_AFTER_RECEIPTS: Micros = Micros::seconds(5);
 const OPEN_AFTER_CHARGE: Micros = Micros::seconds(30);
 
@@ -125,7 +125,8 @@ fn may_be_final(core: &Core, debt: &PlanDebt, now: Micros) -> bool {
 #[derive(Clone, Copy, Default)]
 struct QuotaDebt {
     sure: Tokens,
-    /// With what depends on a lease, a settlement, or news from the log.
+    /// The most that the debt can be, including what depends on a lease, a settlement, or usage that the log
+    /// lacks.
     most: Tokens,
 }
 
@@ -210,7 +211,7 @@ fn resolve<'a>(
 pub struct DebtFile(Option<DataFile>);
 
 impl DebtFile {
-    /// Gives `core` what the last daemon has left.
+    /// Opens the file, and moves the debts that the last daemon has left into `core`.
     pub fn open(core: &Core, data_dir: &Path) -> Self {
         let file = DataFile::new(data_dir, "plan-debts");
         if let Content::Value(debts) = file.read::<Vec<PlanDebt>>()
@@ -222,7 +223,7 @@ impl DebtFile {
         Self(Some(file))
     }
 
-    /// Call this once [`run`] has been dropped.
+    /// Saves the remaining debts for the next daemon. Call this once [`run`] has been dropped.
     pub async fn close(self, core: &Core) {
         let (active, mut debts) = (core.active(), core.plan_debts().lend(Micros::MAX));
         // A debt's labels have its customer's name, which may have been erased. Only a customer has credit.

@@ -128,7 +128,7 @@ impl Region {
         Self { limiter: Limiter::new(store.clone(), Arc::clone(&core)), store, core }
     }
 
-    /// Makes it the only region that serves, or one of several.
+    /// Makes this the only region that serves, or one of several.
     pub fn set_sole(&self, is_sole: bool) {
         let (active, metrics) = (self.core.active(), self.core.metrics());
         let renewed = active.policies().map(|p| {

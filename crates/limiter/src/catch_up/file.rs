@@ -31,7 +31,8 @@ const BYTES_PER_SECOND: i64 = 8 << 20;
 pub struct BacklogFile {
     file: Option<DataFile>,
     on_disk: OnDisk,
-    /// The earliest time of the next write of costs, and the pause that the last one has earned.
+    /// The earliest time of the next write of costs. `pause` is the gap after the last write, which grows
+    /// with its size.
     next_write: Micros,
     pause: Micros,
     /// The earliest time to begin sending again. A store that takes only some costs would keep the disk busy.
@@ -52,9 +53,9 @@ enum OnDisk {
     #[default]
     Nothing,
     EmptyFile,
-    /// The costs of this many requests. `None` if nobody knows which, or whether any.
+    /// The file holds the unsent costs of this many requests. `None` if its content is unknown.
     Costs(Option<u64>),
-    /// Reports that may be sent, and perhaps sums that may not.
+    /// The file holds reports with receipts, which may be sent. It may also hold open sums, which may not.
     Sending {
         witness: ReceiptId,
         requests: u64,
@@ -63,7 +64,8 @@ enum OnDisk {
 }
 
 impl BacklogFile {
-    /// Gives `core` what the last daemon has left. Call this before it decides a request.
+    /// Opens the file, and restores into `core` the backlog that the last daemon has left. Call this before
+    /// any request is decided.
     #[must_use]
     pub fn open(core: &Core, data_dir: &Path) -> Self {
         let file = DataFile::new(data_dir, NAME);
@@ -102,7 +104,7 @@ impl BacklogFile {
         self.on_disk != OnDisk::Nothing
     }
 
-    /// No cost may be sent while this holds.
+    /// Whether the file holds costs that are marked as unsent. No cost may be sent while it does.
     pub(super) fn holds_costs(&self) -> bool {
         matches!(self.on_disk, OnDisk::Costs(_))
     }
@@ -191,7 +193,7 @@ impl BacklogFile {
         }
     }
 
-    /// Leaves the backlog of a daemon that no longer serves callers to the next one.
+    /// Saves the backlog for the next daemon, once this one no longer serves callers.
     pub(super) async fn close(mut self, core: &Core) {
         let charges = core.backlog().update(|backlog| backlog.len());
         if !core.has_backlog() {
@@ -215,7 +217,7 @@ impl BacklogFile {
         written
     }
 
-    /// `then` describes the file once it has the `saved` backlog.
+    /// Writes the `saved` backlog. `then` is the file's state once the write is durable.
     async fn write(&mut self, saved: &SavedBacklog, then: OnDisk) -> Written {
         let Some(file) = &self.file else { return Written::Not };
         let content = Content::of(saved);

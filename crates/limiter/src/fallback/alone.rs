@@ -31,7 +31,7 @@ use quorate_quota::bucket::{AbsentBucket, WindowStart};
 use quorate_quota::lease_times::CATCH_UP_MAX;
 use quorate_store::{Store, StoreError};
 
-/// Whether any request may be concerned. Almost always false.
+/// Whether any request may have to be decided without the pool, or was recently. Almost always false.
 pub(crate) fn may_apply(core: &Core) -> bool {
     core.served().has_any() || core.faults().was_unheard(CATCH_UP_MAX)
 }
@@ -51,8 +51,8 @@ pub(crate) fn crowded_out(core: &Core, order: &Order<'_>, views: &[View]) -> Vec
     order.lines.iter().zip(views).map(one).collect()
 }
 
-/// The terms of each line: those that it has, unless the region now decides it alone. `crowded_out` marks the
-/// lines that have just been found [`crowded_out`], and may be empty.
+/// The terms of each line: its current ones, unless the region must now decide it without the pool.
+/// `crowded_out` marks the lines that have just been found [`crowded_out`], and may be empty.
 ///
 /// # Errors
 /// The store has failed. The request has not been charged.
@@ -152,7 +152,7 @@ fn may_owe(core: &Core, line: &Line<'_>, now: Micros) -> bool {
     !line.owed.is_positive() && (!may_have_lost_debt(core, line, now) || accepts_doubt())
 }
 
-/// Whether the store may have forgotten a debt of this window that the pool has not heard of.
+/// Whether the store may have lost a debt of this window that the pool has not heard of.
 fn may_have_lost_debt(core: &Core, line: &Line<'_>, now: Micros) -> bool {
     let ChargeKind::Quota(current) = line.kind else { return false };
     if current.for_store.start == WindowStart::LongAgo {

@@ -29,7 +29,7 @@ const INSTALL_WAIT_MAX: Duration = Duration::from_millis(100);
 const REPAYMENT_WAIT_MAX: Micros = Micros::millis(250);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Gives each line the debts of other regions, and the pool's tokens that its own may count on.
+/// Sets on each line what other regions owe, and the pool's tokens that can cover a debt of this region.
 pub fn prepare(core: &Core, order: &mut Order<'_>) {
     let is_plain =
         |line: &Line<'_>| line.rule == ChargeRule::Fitting && line.cost() != Tokens::ZERO || line.is_idle();
@@ -106,7 +106,7 @@ pub async fn await_repayment(core: &Core, order: &Order<'_>, views: &[View], dea
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        // A late lease loop costs no more than the old limit.
+        // The wait is bounded: if the lease loop is late, at most the old limit is admitted.
         let time = look::time_to_spare(REPAYMENT_WAIT_MAX, deadline);
         let _ = tokio::time::timeout(time.to_duration(), arrival).await;
     }

@@ -17,7 +17,8 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::matching::MatchedCharge;
 use quorate_store::{ReceiptOutcome, ReceiptStep, Store, StoreError};
 
-/// Counts a decided request. `step` is its receipt's, if it is to have one.
+/// Adds a decided request to the backlog if the store is down, or counts it for recovery after a data loss.
+/// `step` is the request's receipt step, if it is to have a receipt.
 pub fn count(core: &Core, order: &Order<'_>, is_allowed: bool, step: Option<ReceiptStep>) -> Deferral {
     let charged = order.lines.iter().filter(|line| line.is_stored() && !line.is_idle());
     let used =
@@ -36,8 +37,8 @@ pub fn count(core: &Core, order: &Order<'_>, is_allowed: bool, step: Option<Rece
     defer(core, order, used, step.filter(|_| is_allowed || order.is_report()))
 }
 
-/// Keeps a refund from a store that is back, but has yet to get its charge from the backlog. The bucket would
-/// drop it. A request that also charges something needs the store's verdict.
+/// Holds a refund back while the charge that it refunds is still in the backlog. The store's bucket would
+/// have no room for it, and drop it. A request that also charges something needs the store's verdict.
 ///
 /// # Errors
 /// For this refund the store is still down.
@@ -126,7 +127,7 @@ pub fn defer<'c, 'p: 'c>(
     deferral
 }
 
-/// An advance waits as a cost of which only the usage changes.
+/// The deferred costs of a line: its own and, for credit, its advance, which changes only usage.
 fn costs_of(line: &Line<'_>, now: Micros) -> impl Iterator<Item = DeferredCost> + use<> {
     let cost = cost_of(line, now);
     let advance = line.advance.clone().filter(|_| !cost.is_zero());
@@ -135,7 +136,8 @@ fn costs_of(line: &Line<'_>, now: Micros) -> impl Iterator<Item = DeferredCost> 
     std::iter::once(cost).chain(advance)
 }
 
-/// So do the counts of an order's open estimate, under the policy of any `line` that waits.
+/// The counts of an order's open estimate as deferred costs. They are filed under the policy of `line`, which
+/// may be any deferred line.
 fn of_estimate(order: &Order<'_>, line: &Line<'_>, now: Micros) -> Vec<DeferredCost> {
     let Some(step) = order.step.as_deref() else { return Vec::new() };
     let waiting = order.lines.iter().filter(|line| line.is_deferrable() || line.is_idle());
@@ -151,8 +153,9 @@ fn of_estimate(order: &Order<'_>, line: &Line<'_>, now: Micros) -> Vec<DeferredC
     estimates::counter(step, waiting).into_iter().chain(told).map(as_cost).collect()
 }
 
-/// What these `payers`' quotas are charged, if one is among the `lines` that wait. Credit may have to take it
-/// over. A move between the two has no whole cost.
+/// The deferred record of what the quotas of `payers` are charged, which credit may have to take over later.
+/// `None` unless one of them is among the deferred `lines`, or if the order only moves tokens between plan
+/// and credit.
 fn of_plan<'c, 'p: 'c>(
     core: &Core,
     (order, payers): (&Order<'p>, Payers),

@@ -12,7 +12,7 @@ fn is_waivable(line: &Line<'_>) -> bool {
         && line.gateway_rule().is_some_and(|rule| rule.quota_mode)
 }
 
-/// Whether [`terms`] may have any.
+/// Whether a limit with `quota_mode` denies the order, so that [`terms`] may waive it.
 pub fn applies(order: &Order<'_>) -> bool {
     order.denying().any(is_waivable)
 }

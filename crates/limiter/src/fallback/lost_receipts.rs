@@ -18,21 +18,24 @@ use quorate_store::{
 /// The usage that the daemons remember of lost data is in the log this long after the loss.
 const RECOVERED_WITHIN: Micros = Micros::seconds(5);
 
-/// Whether a receipt that the store lacks was lost. None of the present data has expired yet.
+/// Whether a missing receipt was probably lost with the store's data: the store was emptied less than a
+/// receipt's lifetime ago.
 pub fn are_likely(core: &Core, store: &impl Store) -> bool {
     store.emptied_at().is_some_and(|at| clock::now() < at + core.receipt_limits().lifetime)
 }
 
-/// Who brings a settlement.
+/// Where a settlement comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SettlementOrigin {
-    /// It can be told that the receipt is forgotten.
+    /// Directly from the caller, who can be told that the receipt is unknown.
     Caller,
-    /// Its caller has been told that it counts, so refunds go to the buckets that may have room.
+    /// From the backlog. The caller has been told already that it counts, so refunds go to the buckets that
+    /// may have room.
     Backlog,
 }
 
-/// What is left to charge of a line, once [`refund`] `has_refunded` something or not.
+/// The part of a line that is still to be charged after [`refund`]. `has_refunded` says whether that took any
+/// refund out of the usage.
 pub fn rest_of<'a>(line: &Line<'a>, sender: SettlementOrigin, has_refunded: bool) -> Option<LineCharge<'a>> {
     let mut charge = LineCharge { portion: None, ..LineCharge::clone(line) };
     usage::label_anew(&mut charge);
@@ -43,7 +46,7 @@ pub fn rest_of<'a>(line: &Line<'a>, sender: SettlementOrigin, has_refunded: bool
             (line.cost().is_positive() && line.counted_window().is_some()).then_some(charge)
         }
         (SettlementOrigin::Backlog, Some(counter)) if counter.is_advance() => None,
-        // The pool returns these. In the bucket they would take the room of other requests' refunds.
+        // The pool returns these refunds. In the bucket they would take the room of other requests' refunds.
         (SettlementOrigin::Backlog, Some(_)) if has_refunded => {
             (!line.policy.shared.pooled).then_some(LineCharge { counter: None, ..charge })
         }
@@ -100,7 +103,7 @@ pub async fn refund(
     Ok(counted(store.take(take).await?.receipt))
 }
 
-/// The store has counted a call even if it had no room for the receipt.
+/// Treats `NoRoom` as `Applied`, because the store counts a call even if it has no room for the receipt.
 pub fn counted(outcome: Option<ReceiptOutcome>) -> Option<ReceiptOutcome> {
     outcome.map(|outcome| if outcome == ReceiptOutcome::NoRoom { ReceiptOutcome::Applied } else { outcome })
 }

@@ -11,12 +11,13 @@ use crate::order::{Order, OrderOutcome};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::Overdraw;
 
-/// Whether [`terms`] may have any.
+/// Whether a line that denies the order might fit with the overdraft, so that [`terms`] is worth calling.
 pub fn applies(order: &Order<'_>) -> bool {
     order.outcome == OrderOutcome::Denied && order.denying().any(is_within_overdraft)
 }
 
-/// The terms of each line, if one that denies would fit on them.
+/// The terms of each line, with the overdraft for denying lines that would fit with it. `None` if no line
+/// would.
 pub fn terms(order: &Order<'_>, views: &[View]) -> Option<Vec<TakeTerms>> {
     let mut all: Vec<TakeTerms> = order.lines.iter().map(|line| line.terms).collect();
     let denying = order.lines.iter().zip(views).zip(&mut all).filter(|((line, _), _)| line.denies());
@@ -41,7 +42,8 @@ pub fn source(line: &Line<'_>, view: &View) -> Option<TokenSource> {
         .then_some(TokenSource::Overdraft(Overdraw { tokens, beside_cap: stored.cap }))
 }
 
-/// A region that decides alone has the whole limit already.
+/// Whether the line's cost fits in its bucket including the overdraft. False if the region decides alone,
+/// since it then has the whole limit already.
 fn is_within_overdraft(line: &Line<'_>) -> bool {
     line.overdraft().is_positive()
         && !line.terms.is_alone()

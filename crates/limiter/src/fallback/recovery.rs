@@ -29,7 +29,8 @@ fn is_short(line: &Line<'_>) -> bool {
     line.is_limited() && line.window().is_none_or(|window| !window.is_budget())
 }
 
-/// Whether [`terms`] may have any.
+/// Whether the order has an `allow_and_count` limit and the store is recovering from an outage, so that
+/// [`terms`] is worth calling.
 pub fn applies(core: &Core, store: &impl Store, order: &Order<'_>) -> bool {
     order.lines.iter().any(|line| line.is_counted_later()) && core.recovery().is_under_way(store)
 }

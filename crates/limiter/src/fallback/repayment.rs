@@ -1,6 +1,6 @@
 //! Repays the debts of `on_store_failure: local` that no request comes for.
 //!
-//! They would otherwise fill the fallback, which then serves no new bucket in the next outage.
+//! They would otherwise fill the local buckets, which then take no new bucket in the next outage.
 
 use crate::line::Line;
 use crate::policy::active::ActivePolicies;
@@ -17,7 +17,7 @@ const PAGE: usize = 64;
 /// The pause before each pass over the debts.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Runs until it is dropped.
+/// Repays the local buckets' debts in the background, until the future is dropped.
 pub async fn run(core: &Core, store: &impl Store) -> Infallible {
     loop {
         core.local_buckets().in_debt().await;

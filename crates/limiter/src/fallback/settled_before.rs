@@ -15,7 +15,7 @@ use std::time::Duration;
 
 /// The most stand-ins in flight.
 const PAGE: usize = 256;
-/// The pause between two looks at the store.
+/// The pause between two checks of whether the store has lost its data.
 const PAUSE: Duration = Duration::from_millis(200);
 /// The other daemons have found the new data and sent their stand-ins within this time.
 const TOLD_WITHIN: Micros = Micros::seconds(3);
@@ -45,7 +45,7 @@ pub async fn find(
     }
 }
 
-/// Runs until it is dropped.
+/// Sends stand-in receipts to the store after each data loss, until the future is dropped.
 pub async fn run(core: &Core, store: &impl Store) -> Infallible {
     let (limits, mut known, mut unsent) = (core.receipt_limits(), None, Vec::new());
     loop {
@@ -58,7 +58,8 @@ pub async fn run(core: &Core, store: &impl Store) -> Infallible {
     }
 }
 
-/// Sends the last ones first, for as long as the store takes any. Returns those that it may still lack.
+/// Sends a stand-in for each of the `steps`, the last first, until a whole page fails. Returns the steps that
+/// the store may still lack.
 async fn send_all(core: &Core, store: &impl Store, mut steps: &[ReceiptStep]) -> Vec<ReceiptStep> {
     let mut failed = Vec::new();
     while !steps.is_empty() {

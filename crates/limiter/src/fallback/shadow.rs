@@ -19,7 +19,7 @@ fn lacks_tokens(line: &Line<'_>) -> bool {
     line.policy.policy.shadow && line.is_pooled() && line.rule != ChargeRule::Reported && !line.passes()
 }
 
-/// Whether this module has anything to do.
+/// Whether a shadow line of an answered order lacks tokens that a lease might bring.
 pub fn applies(order: &Order<'_>) -> bool {
     order.is_answered() && order.lines.iter().any(lacks_tokens)
 }

@@ -12,7 +12,8 @@ use quorate_quota::matching::MatchedCharge;
 use quorate_quota::policy::OnStoreFailure;
 use quorate_store::StoreError;
 
-/// Records the failure, and takes the lines with `local` from the fallback unless another policy denies.
+/// Records the store's failure, and charges the lines with `on_store_failure: local` to the local buckets,
+/// unless another policy denies.
 pub async fn decide(core: &Core, order: &mut Order<'_>, error: StoreError) {
     forget_answer(order, error);
     if !order.is_shared {
@@ -33,7 +34,7 @@ async fn without_store(core: &Core, order: &mut Order<'_>, error: StoreError) {
         core.meter().fell_back(line.policy.id, &line.matched.bucket);
         line.policy.metrics.fell_back(line.policy.policy.on_store_failure);
     }
-    // Its caller will send such a report again, and the fallback would not know.
+    // The caller will send a report with an id again, and the local buckets could not recognize the repeat.
     let is_repeatable =
         order.step.is_some() && order.lines.iter().any(|line| line.rule == ChargeRule::Reported);
     let chooses = |line: &Line<'_>, choice| line.policy.policy.on_store_failure == choice;

@@ -16,12 +16,12 @@ use quorate_store::{Charge, CountCharge, Store, StoreError, Take};
 use std::convert::Infallible;
 use std::time::Duration;
 
-/// The most notes in flight, and the most that a request sends for one bucket.
+/// The most permit updates in flight, and the most that a request sends for one bucket.
 const PAGE: usize = 256;
-/// The pause before each pass over the notes.
+/// The pause before each pass over the unsent permits.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Runs until it is dropped.
+/// Sends the unsent permits to the store in the background, until the future is dropped.
 pub async fn run(core: &Core, store: &impl Store) -> Infallible {
     loop {
         core.unsent_permits().any().await;
@@ -50,7 +50,7 @@ pub async fn send_for(core: &Core, store: &impl Store, buckets: Vec<BucketId>) -
     send_all(core, store, &notes).await.map_err(|_| StoreError::Unavailable)
 }
 
-/// The first note goes ahead, so that a store that is away costs one call.
+/// Sends the notes to the store. The first goes alone, so that a store that is down costs only one call.
 async fn send_all(core: &Core, store: &impl Store, notes: &[(Key, UnsentPermit)]) -> Result<(), StoreError> {
     let (Some((first, rest)), active) = (notes.split_first(), core.active()) else { return Ok(()) };
     if !active.is_known() || active.awaits_store {

@@ -31,7 +31,7 @@ pub(super) fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Funds
     Funds { most, withheld: withheld.max(unsettled), ..funds }
 }
 
-/// The numbers of a tenant's whole limit at this `level`.
+/// Funds with only the reset time and the time until full, for a tenant whose whole limit is at this `level`.
 fn with_level(line: &Line<'_>, level: Tokens) -> Funds {
     let whole = line.policy.whole_shape();
     let refill = IdleBucket { level: level.min(whole.cap), rate: whole.rate(), cap: whole.cap };
@@ -111,8 +111,8 @@ fn level_needed(line: &Line<'_>) -> Tokens {
     line.cost_to_judge() + line.kept_back().map_or(Tokens::ZERO, |kept| kept.everywhere())
 }
 
-/// Until the region's lease is evened out, the rest of the bucket refills only as far as it has room. This is
-/// for how long that keeps the cost from fitting.
+/// How long the cost cannot fit because the region's lease has yet to be rebalanced. Until then, the rest of
+/// the bucket refills only as far as it has room.
 fn until_even(line: &Line<'_>, view: &View, own: IdleBucket, level: Tokens) -> Micros {
     let Some(reach) = view.reach() else { return Micros::ZERO };
     let level = level + reach.room(own.cap - line.policy.shape.cap, view.last_request);
@@ -148,7 +148,8 @@ fn blocked(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: IdleBucket) 
     }
 }
 
-/// The denial ends once the cost fits, and either the debtors have refilled or this bucket covers their debt.
+/// The funds of a bucket on which other regions are in debt. The denial ends once the cost fits, and either
+/// the debtors have refilled or this bucket covers their debt.
 fn in_remote_debt(line: &Line<'_>, view: &View, own: IdleBucket, debt: UncoveredDebt) -> Funds {
     // Before the pool has tokens again, the debts within the debtors' overdraft are paid too, and their
     // reserves fill.
@@ -166,7 +167,8 @@ fn in_remote_debt(line: &Line<'_>, view: &View, own: IdleBucket, debt: Uncovered
     Funds { here: own.level, sure, growth, ..with_level(line, own.level + sure) }
 }
 
-/// What one bucket of the whole limit would lack, as far as a region knows whose outage has `lasted` so long.
+/// How many tokens of the whole limit are used up, as far as a region knows that has been cut off for the
+/// time `lasted`.
 pub fn known_use(line: &Line<'_>, own: &StoreAnswer, view: &View, lasted: Micros) -> Tokens {
     let (policy, whole) = (&*line.policy, line.policy.whole_shape());
     let after = |used: Tokens, time: Micros| (used - whole.rate().during(time)).or_zero();

@@ -1,25 +1,28 @@
-//! Where a tenant's tokens are, and the ladder that turns them into a verdict.
+//! Where a tenant's tokens are, and the rules that turn them into a verdict.
 
 use super::growth::{Growth, IdleBucket};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::verdict::{LimitVerdict, Reason, ReportedLimit};
 
-/// The latest retry after a denial that a fault has caused.
+/// The longest retry time after a denial that a fault has caused.
 const FAULT_RETRY_MAX: Micros = Micros::seconds(60);
-/// The retry if nothing but the end of the fault would help by then.
+/// The retry time if refill alone would take longer than `FAULT_RETRY_MAX`, so that only the end of the fault
+/// can help.
 const FAULT_RETRY: Micros = Micros::seconds(10);
 
-/// The retry of a denial that the end of a fault may end too, if time alone takes `by_itself`.
+/// The retry time for a denial during a fault, which may end at any moment. `by_itself` is the time until the
+/// cost fits if the fault goes on.
 pub(super) fn retry_in_fault(by_itself: Option<Micros>) -> Micros {
     by_itself.filter(|time| *time <= FAULT_RETRY_MAX).unwrap_or(FAULT_RETRY)
 }
 
-/// One bucket as a request finds it. The amounts from `here` to `withheld` add up. Some depend on the cost.
+/// The tokens of one bucket, divided by how surely a request can get them. The amounts from `here` to
+/// `withheld` add up. Some depend on the cost.
 ///
 /// `sure` and `maybe` are apart because `remaining` must not overstate, and a guess must not deny.
 #[derive(Clone, Debug, Default)]
 pub struct Funds {
-    /// In the region's store, without its overdraft. Negative in debt.
+    /// Tokens in the region's store, without its overdraft. Negative in debt.
     pub here: Tokens,
     /// Tokens that a lease certainly brings. Negative if other regions owe more than the pool has.
     pub sure: Tokens,
@@ -30,7 +33,8 @@ pub struct Funds {
     pub stranded: Tokens,
     /// Tokens that count as spent, although the tenant may not have spent them. Never negative.
     pub withheld: Tokens,
-    /// Tokens in reach that the request must leave to others. The amounts above lack them.
+    /// Tokens in reach that the request must leave to others. They are not included in `here`, `sure` or the
+    /// other amounts.
     pub kept_back: Tokens,
     /// Other regions' reserves that nothing shows to be spent. Those of a quota are also in `maybe`.
     pub unseen: Tokens,
@@ -40,9 +44,10 @@ pub struct Funds {
     pub most: Tokens,
     /// `None` if no lease can come.
     pub lease: Option<ExpectedLease>,
-    /// The region's store is down, and the fallback keeps the stranded tokens back.
+    /// Whether the store is down and the local buckets decide. They hold the stranded tokens back.
     pub is_fallback: bool,
-    /// Callers take `remaining` for their balance, which no fault takes away.
+    /// Whether callers read `remaining` as a prepaid balance, so that it must include tokens that a fault
+    /// puts out of reach.
     pub is_balance: bool,
     /// How the region's store grows by itself, and how the tenant's limit does.
     pub own_growth: Growth,
@@ -55,11 +60,11 @@ pub struct Funds {
 /// What to expect of a lease request.
 #[derive(Clone, Copy, Debug)]
 pub struct ExpectedLease {
-    /// The usual time to its answer.
+    /// The usual time until a lease request is answered.
     pub time: Micros,
     /// The part of `sure + maybe` that other regions must first return.
     pub from_others: Tokens,
-    /// What the tenant's requests in other regions may yet leave.
+    /// Tokens that the tenant's requests in other regions are waiting for, and may yet leave unspent.
     pub contested: Tokens,
     /// The pool has refused what seems to be in reach, so the tenant's other requests have it.
     pub is_spoken_for: bool,
@@ -101,8 +106,8 @@ impl Funds {
         self.in_reach() + self.stranded
     }
 
-    /// What the overdraft may stand in for: all that a read would show, and the unseen reserves. A region
-    /// that can get no lease goes by what it last knew.
+    /// The tenant's remaining tokens that the overdraft may be spent against: all that a read would show,
+    /// plus the unseen reserves. A region that can get no lease goes by what it last knew.
     #[must_use]
     pub fn known_left(&self) -> Tokens {
         let left = if self.lease.is_some() { self.here + self.sure + self.unseen } else { self.unspent() };
@@ -115,7 +120,8 @@ impl Funds {
         self.lease.is_some() && cost <= self.in_reach() + self.overdraft
     }
 
-    /// Lowers what is stranded and withheld to what a tenant with this much `left` can lack.
+    /// Caps the stranded and withheld tokens, so that they do not raise the total above the tokens that the
+    /// tenant has `left`.
     pub(super) fn at_most(mut self, left: Tokens) -> Self {
         self.stranded = self.stranded.min(left - self.in_reach()).or_zero();
         self.withheld = self.withheld.min(left - self.unspent()).or_zero();
@@ -135,7 +141,7 @@ impl Funds {
         self.verdict_on(reported, descriptor, (!fits).then_some(ask))
     }
 
-    /// The verdict on a charge that fits, or on one with this `ask`.
+    /// The verdict on a charge. `ask` is `None` if the charge fits, and otherwise what it needs.
     pub(super) fn verdict_on(
         &self,
         reported: ReportedLimit<'_>,
@@ -178,7 +184,8 @@ impl Funds {
         verdict
     }
 
-    /// Why a charge does not fit, and when to retry. The first rung that holds the cost decides.
+    /// Why a charge does not fit, and when to retry. Tries the tokens in reach, then the stranded, the
+    /// withheld and those kept back. The first kind that covers the cost gives the reason.
     fn ladder(&self, ask: UnmetCharge) -> (Reason, Option<Micros>) {
         if ask.again > self.most {
             return (Reason::OverLimit, None);

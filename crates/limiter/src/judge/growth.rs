@@ -1,4 +1,4 @@
-//! How time brings tokens.
+//! Predicts when a bucket will have enough tokens for a cost, which gives retry times.
 
 use quorate_bugs::{Bug, planted};
 use quorate_pool::Turn;
@@ -8,24 +8,24 @@ use quorate_quota::policy::Floor;
 
 /// A retry that is due this shortly before a turn ends would arrive after it.
 const TURN_MARGIN: Micros = Micros::millis(20);
-/// Callers learn retry times no more exactly.
+/// The precision of the search for a retry time. Callers are told none more exactly.
 const RETRY_STEP: Micros = Micros::millis(1);
 
 #[derive(Clone, Debug, Default)]
 pub enum Growth {
     #[default]
     Never,
-    /// After this time: the end of a window, or what the store has said about this cost.
+    /// The cost fits after this time: the end of a window, or the wait that the store has reported.
     After(Micros),
-    /// By refill, which is usable after a delay.
+    /// The cost fits once the bucket has refilled, plus this delay.
     Rate(IdleBucket, Micros),
-    /// Once both have brought the cost.
+    /// The cost fits once both forecasts say so.
     Both(Box<[Growth; 2]>),
-    /// By the refill of a bucket that regions take turns with.
+    /// The cost fits by the refill of a bucket that regions take turns with.
     Turns(Box<Turns>),
-    /// As slots free.
+    /// The cost fits once enough slots of a sliding limit have freed.
     Forecast(Box<FreeingSlots>),
-    /// Once a bucket has the cost above a request's floor.
+    /// The cost fits once the bucket holds it above the request's floor.
     Above(Box<AboveFloor>),
 }
 
@@ -62,17 +62,18 @@ pub struct Turns {
 pub struct FreeingSlots {
     /// The slots that are free now.
     pub level: Tokens,
-    /// When those of other regions come into reach, and the same with the region's own. Both are `age` old.
+    /// When other regions' slots come into reach. `everywhere` adds the region's own slots. Both forecasts
+    /// are `age` old.
     pub elsewhere: Forecast,
     pub everywhere: Forecast,
     pub age: Micros,
     /// The region's own slots that have freed ahead of their forecast, and must not count twice.
     pub early: Tokens,
-    /// The time of a lease.
+    /// The shortest wait: the usual time to get a lease.
     pub soonest: Micros,
     /// The longest that the region goes on deducting a debt whose slots have freed.
     pub delay: Micros,
-    /// The time if the forecasts have too few slots. `None` if nothing is occupied.
+    /// The wait to report if the forecasts have too few slots. `None` if nothing is occupied.
     pub otherwise: Option<Micros>,
 }
 
@@ -88,7 +89,7 @@ impl IdleBucket {
 }
 
 impl Growth {
-    /// Once the `other`, if there is one, has brought the cost too.
+    /// Combines this forecast with `other`, if there is one, so that the cost must fit by both.
     #[must_use]
     pub fn and(self, other: Option<Self>) -> Self {
         match other {
@@ -121,7 +122,8 @@ impl Growth {
 }
 
 impl AboveFloor {
-    /// The floor sinks while the bucket fills, so this searches for the time at which they meet.
+    /// The time until `cost` fits above the floor. The floor falls while the bucket fills, so this searches
+    /// for the time at which they meet.
     fn time_for(&self, cost: Tokens) -> Option<Micros> {
         let with_floor_after = |time: Micros| {
             self.growth
@@ -147,7 +149,8 @@ impl From<Option<Micros>> for Growth {
 }
 
 impl Turns {
-    /// In this turn, or else in the region's next. `None` if the turns end first.
+    /// The time until `cost` fits, in the region's current turn or else in its next. `None` if the turns end
+    /// first.
     fn time_for(&self, cost: Tokens) -> Option<Micros> {
         let Self { turn, leased, kept, handover, .. } = self;
         let by_new_lease = *handover + turn.rate.time_for(cost - *kept)?;
@@ -160,7 +163,7 @@ impl Turns {
 }
 
 impl FreeingSlots {
-    /// `None` if the forecasts have too few slots.
+    /// The time until `cost` slots are free. `None` if the forecasts have too few slots.
     pub fn time_for(&self, cost: Tokens) -> Option<Micros> {
         let lacking = cost - self.level;
         if !lacking.is_positive() {

@@ -6,7 +6,7 @@ use crate::line::{Line, StoreAnswer};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::verdict::RETRY_HINT;
 
-/// `span` is the time for which the store keeps a permit.
+/// The funds of a pooled concurrency limit. `span` is the time for which the store keeps a permit.
 pub fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -> Funds {
     let (policy, reach) = (&*line.policy, view.reach().unwrap_or_default());
     let lost_here = if view.losses.is_within(span) { policy.share.burst } else { view.losses.of_reserve };
@@ -15,7 +15,7 @@ pub fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -
     // Nobody can release the permits that a store has lost.
     let is_held_up = reach.out_of_reach() > line.size() - line.cost_to_judge();
     let by_release = if is_held_up { reach.out_of_reach_for().max(RETRY_HINT) } else { RETRY_HINT };
-    // The store knows only when its own expire.
+    // The store knows only when its own permits expire.
     let is_held_elsewhere =
         view.news.is_some() && !view.is_blocked && in_pool + reach.counted() < policy.pool_capacity;
     let funds = Funds {

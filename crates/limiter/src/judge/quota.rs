@@ -8,7 +8,8 @@ use crate::policy::cluster_time::CurrentWindow;
 use quorate_pool::{LastRequest, Reach};
 use quorate_quota::amount::Tokens;
 
-/// `used` is what all regions have used of the window, if the policy counts that.
+/// The funds of a quota in its `current` window. `used` is what all regions have used of the window, if the
+/// policy counts that.
 pub fn funds(
     line: &Line<'_>,
     stored: &StoreAnswer,
@@ -42,7 +43,7 @@ pub fn funds(
     funds
 }
 
-/// What counts as spent, of all that the tenant may have beyond these `funds`.
+/// The tokens beyond these `funds` that count as spent, although the tenant may not have spent them.
 pub fn withheld_beside(
     funds: &Funds,
     line: &Line<'_>,
@@ -55,8 +56,8 @@ pub fn withheld_beside(
     withheld(line, view, used.is_some()).max(stored.withheld).min(unused - funds.unspent()).or_zero()
 }
 
-/// False if the cost needs a top-up, which ends with its window. Or the policy has changed to `split`, and
-/// the cost exceeds the region's share of the next window.
+/// Whether the cost can fit in the next window. False if it needs a top-up, which ends with its window, or if
+/// the policy has changed to `split` and it exceeds the region's next share.
 fn fits_next_window(line: &Line<'_>, view: &View) -> bool {
     let (next, size) = (line.policy.shared, line.size() - line.policy.topped_up);
     let share = || line.policy.settled_cap().max(line.max_level()).mul_div(size.0, line.size().0);
@@ -90,7 +91,8 @@ fn pooled(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: Funds) -> Fun
     }
 }
 
-/// The region may have returned more than that debt, in a lease request that the pool has yet to answer.
+/// The funds of a quota on which other regions are in debt. This region may have returned more than that
+/// debt, in a lease request that the pool has yet to answer.
 fn in_remote_debt(line: &Line<'_>, view: &View, allotted: Tokens, own: Funds) -> Funds {
     let beyond_debt = |reach: Reach| reach.balance_beside(allotted) + line.owed;
     match view.recent_reach().map(beyond_debt).filter(|tokens| tokens.is_positive()) {
@@ -100,7 +102,8 @@ fn in_remote_debt(line: &Line<'_>, view: &View, allotted: Tokens, own: Funds) ->
     }
 }
 
-/// What the pool and the other regions certainly have, beside a store that is `allotted` these.
+/// The tokens that the pool and the other regions certainly have, if this region's store holds the allotment
+/// `allotted`.
 fn sure(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
     let is_budget = line.window().is_some_and(|window| window.is_budget());
     let level = match (view.with_lease, view.level) {

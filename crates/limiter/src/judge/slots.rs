@@ -84,7 +84,8 @@ impl Slots<'_> {
         funds.at_most(self.unused())
     }
 
-    /// The region's own forecast may be old. If no slot can come from elsewhere, its store knows better.
+    /// When enough slots will be free. The region's own forecast may be old, so if no slot can come from
+    /// elsewhere, the store's wait must have passed too.
     fn growth(&self, freeing: FreeingSlots) -> Growth {
         let here = self.stored.level - self.line.policy.share.overdraft;
         let has_all = freeing.level <= here && freeing.elsewhere.end() <= self.age;
@@ -95,7 +96,8 @@ impl Slots<'_> {
         }
     }
 
-    /// A claim of slots is for a whole request, so a cost has either the pool or the overdraft.
+    /// The largest cost that can pass. Slots are claimed for a whole request, so a cost can use the reserve
+    /// with either the pool or the overdraft, but not both.
     fn largest_cost(&self) -> Tokens {
         let policy = &*self.line.policy;
         let with = |share: Share, pool: Tokens| share.burst + pool.max(share.overdraft);

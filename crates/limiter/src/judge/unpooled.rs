@@ -1,5 +1,5 @@
 //! The funds of a limit that the region has to itself: a `split` share, an override, the local bucket of a
-//! region that is cut off, or the fallback's bucket.
+//! region that is cut off, or the in-memory bucket of `on_store_failure: local`.
 
 use super::funds::Funds;
 use super::growth::{Growth, IdleBucket};
@@ -28,7 +28,7 @@ pub fn of_bucket(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Funds {
     }
 }
 
-/// Permits or a sliding limit in `split`, or the fallback's slots.
+/// The funds of permits or a sliding limit in `split`, or of a sliding limit in the local buckets.
 pub fn of_count(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -> Funds {
     let (share, settled) = (line.policy.share.burst, line.policy.settled_share.burst);
     let is_lost = view.losses.is_within(span) && !line.policy.policy.counts_permits_later();
@@ -44,8 +44,8 @@ pub fn of_count(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros
     }
 }
 
-/// The fallback knows what was admitted only for as long as it has `lasted`. It keeps the rest back, since
-/// the store may have admitted that before.
+/// The funds of a local bucket while the store is down. It knows only what was admitted in the time that it
+/// has `lasted`, and holds the rest back, since the store may have admitted that before.
 pub fn of_fallback(line: &Line<'_>, stored: &StoreAnswer, lasted: Micros) -> Funds {
     let (share, none) = (line.share(), View::default());
     let span =
@@ -72,7 +72,7 @@ pub fn of_fallback(line: &Line<'_>, stored: &StoreAnswer, lasted: Micros) -> Fun
             let rate = if line.policy.pooled { line.policy.whole_shape().rate() } else { stored.rate };
             Growth::Rate(IdleBucket { level: funds.here + stranded, rate, cap: line.bound() }, Micros::ZERO)
         }
-        // Slots that were taken before the outage free no later than the fallback's own.
+        // Slots that were taken before the outage free no later than the local bucket's own.
         ChargeKind::Slots => Growth::After(stored.until_empty.unwrap_or(span)),
         _ => funds.growth.clone(),
     };

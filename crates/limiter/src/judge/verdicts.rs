@@ -40,7 +40,7 @@ fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, used: Option<i64>) 
     }
 }
 
-/// With what the line must leave to others.
+/// The funds of a line, including the tokens that it must leave to other classes and tenants.
 fn whole_funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, used: Option<i64>) -> Funds {
     if let Some(lasted) = view.fallback_for {
         return unpooled::of_fallback(line, stored, lasted);
@@ -140,8 +140,9 @@ pub fn verdict_of(
     if line.is_suspended { verdict.suspended() } else { verdict }
 }
 
-/// For a line that only asks whether the tenant is in debt: the answer, if it differs from the store's. That
-/// went by an earlier level of the pool, and tokens may have moved since. A check stays decided as it is.
+/// For a line that only asks whether the tenant is in debt: whether it is free of debt, where that overrides
+/// the store's answer. The store went by an earlier level of the pool, and tokens may have moved since. A
+/// check stays decided as it is.
 fn is_solvent(order: &Order<'_>, line: &Line<'_>, funds: &Funds) -> Option<bool> {
     (line.terms.has(Fallback::Pool) && funds.lease.is_some()).then_some(())?;
     let is_report = line.rule == ChargeRule::Reported;
@@ -153,7 +154,8 @@ fn is_solvent(order: &Order<'_>, line: &Line<'_>, funds: &Funds) -> Option<bool>
     }
 }
 
-/// Two descriptors may share a bucket, so a cost must fit on top of the earlier ones.
+/// What the line at `index` needs in order to fit. Two descriptors may share a bucket, so a cost must fit on
+/// top of the earlier ones.
 fn ask(order: &Order<'_>, index: usize) -> UnmetCharge {
     let line = &order.lines[index];
     let same =

@@ -8,12 +8,14 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::lease_times::LEASE_MAX;
 use quorate_quota::policy::Fraction;
 
-/// News denies a request without a wait up to this age. Resets and refunds elsewhere go unseen meanwhile.
+/// The oldest reading of the pool that may deny a request without a wait. Resets and refunds elsewhere go
+/// unseen meanwhile.
 const NEWS_AGE_MAX: Micros = Micros::millis(250);
-/// Beside two lease requests, a region takes this long to say what its callers have left.
+/// The time that a region takes to report what its callers have left unspent, on top of two lease requests.
 const REPORT_DELAY: Micros = Micros::millis(200);
 
-/// A request that is plainly admitted gets only the first fields, so that it stays off the pool's lock.
+/// What the region knows of a bucket beyond its store's answer: the pool, other regions' debts, and faults. A
+/// request that is plainly admitted gets only the first fields, so that it stays off the pool's lock.
 #[derive(Clone, Debug, Default)]
 pub struct View {
     /// No lease can come: the link to the pool is not up, or this bucket's lease requests are blocked.
@@ -21,23 +23,24 @@ pub struct View {
     /// The link to the pool is not up, so the region hears of no change to a customer.
     pub is_out_of_touch: bool,
     pub is_replica: bool,
-    /// The pool's [level](Reach::level), or a young copy of it.
+    /// The pool's [level](Reach::level), or a recent copy of it.
     pub level: Option<Tokens>,
     /// The pool's level [with the region's lease](Reach::with_lease), apart from burst that is known to be
     /// [on its way without tokens](Reach::empty_on_its_way).
     pub with_lease: Option<Tokens>,
-    /// The last copy of any age, if the bucket's demand is tracked.
+    /// The last copy of the pool's level, of any age, if the bucket's demand is tracked.
     pub old_level: Option<Tokens>,
     /// What the log has of the bucket's usage, apart from the count in the region's store.
     pub used_elsewhere: Option<i64>,
     /// The part of a quota's overdraft that the store has lost with its data. The tenant does not owe it.
     pub lost_overdraft: Tokens,
 
-    /// `None` while a member's pool is busy or lacks the limit, or if a replica has not heard of the bucket.
+    /// The last reading of the tokens that the region could get, with its age. `None` while a member's pool
+    /// is busy or lacks the limit, or if a replica has not heard of the bucket.
     pub news: Option<ReachReading>,
     /// The request meets other limits too, as the tenant's requests in other regions then probably do.
     pub is_stacked: bool,
-    /// For a pooled sliding limit, with its age.
+    /// For a pooled sliding limit: the pool's forecast of when slots free, and the age of that forecast.
     pub prospect: Option<(SlotProspect, Micros)>,
     /// The largest allotment of a quota that the region could have, as the lease loop last read it.
     pub allottable: Option<Tokens>,
@@ -52,7 +55,7 @@ pub struct View {
     pub lease_time: Micros,
     /// What other regions owe beyond the pool.
     pub debt: Option<UncoveredDebt>,
-    /// The cluster time. A wait has made that of the line's window old.
+    /// The current cluster time. After a wait, the time noted with the line's window is out of date.
     pub time: Option<Micros>,
     /// For how long the region has been cut off.
     pub cut_off_for: Micros,
@@ -63,7 +66,7 @@ pub struct View {
     /// For a pooled quota that has changed to `split`: the region's share of the next window.
     pub split_share: Option<Tokens>,
     pub losses: BucketLosses,
-    /// Set if the answer is the fallback's: for how long that has served.
+    /// Set if the local buckets have answered in place of the store: for how long they have served.
     pub fallback_for: Option<Micros>,
     /// The store is down, and the daemon may have started on an empty folder by mistake. So the limit may not
     /// be the customer's.
@@ -88,8 +91,8 @@ impl BucketLosses {
         self.part.map_or(Tokens::ZERO, |part| part.of_tokens(line.reported_limit().cost_max()))
     }
 
-    /// What a token bucket lacks, if an unused one lacks these `tokens` since a loss or a move of shares. One
-    /// in use has also missed its refill meanwhile.
+    /// The tokens that a bucket in use lacks after a data loss or a move of shares: the `tokens` that an
+    /// unused one lacks, plus the refill that it has missed meanwhile.
     pub fn with_missed_refill(line: &Line<'_>, tokens: Tokens) -> Tokens {
         let missed = line.policy.whole_shape().rate().during(LEASE_MAX);
         if tokens.is_positive() { tokens + missed } else { Tokens::ZERO }
@@ -162,8 +165,8 @@ impl View {
         self.reach().map_or_else(all, |reach| reach.details().unseen_reserves)
     }
 
-    /// What a limit that time refills may expect of a lease. One request that got nothing does not show that
-    /// the tokens are spent: their holder may be slow to return them.
+    /// What to expect of a lease request for this line. One request that got nothing does not show that the
+    /// tokens are spent: their holder may be slow to return them.
     pub fn lease(&self, line: &Line<'_>) -> ExpectedLease {
         let is_contested = line.waited == Waited::Outbid || self.least_claim.is_positive();
         ExpectedLease {
@@ -174,8 +177,9 @@ impl View {
         }
     }
 
-    /// Holders of slots answer a claim, so what is in doubt after a wait is still being waited for there. A
-    /// request that has got its tokens spends them, unless another limit denies it or it could not wait.
+    /// The tokens that the tenant's requests in other regions may yet leave unspent. Holders of slots answer
+    /// a claim, so what is in doubt after a wait is still being waited for there. A request that has got its
+    /// tokens spends them, unless another limit denies it or it could not wait.
     fn contested(&self, line: &Line<'_>) -> Tokens {
         let ReachReading { reach, age, .. } = self.news.unwrap_or_default();
         let Details { contested, contested_since, .. } = reach.details();

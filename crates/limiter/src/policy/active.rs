@@ -21,7 +21,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 /// The most keys in which a denied request is searched for a customer's name.
 const CUSTOMER_KEYS_MAX: usize = 16;
 
-/// Tells one set of policies and customers from all others. A clone may be changed, so it gets a new number.
+/// A number that identifies one set of policies and customers within this process. A clone may be changed, so
+/// it gets a new number.
 #[derive(Debug)]
 pub(crate) struct Revision(u64);
 
@@ -74,7 +75,8 @@ pub struct ActivePolicies {
     pub is_closed: bool,
     pub customers: ActiveCustomers,
     pub(crate) revision: Revision,
-    /// The log has told of a descriptor's limit that one of these policies has not given way to.
+    /// Whether a log message has said already that one of these policies ignored a descriptor's limit
+    /// override.
     pub(crate) has_ignored_limit: Arc<AtomicBool>,
     policies: Arc<PolicyMap<ActivePolicy>>,
     /// The ids in the order of the policy file.
@@ -196,7 +198,7 @@ impl ActivePolicies {
         }
     }
 
-    /// Whether both are the same apart from their customers.
+    /// Whether both sets share the very same policies, and so can differ only in their customers.
     #[must_use]
     pub fn has_policies_of(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.policies, &other.policies)
@@ -218,7 +220,7 @@ impl ActivePolicies {
         self.policies.values()
     }
 
-    /// Notes which limits differ from those `before`, because these take their place `now`.
+    /// Records which limits have changed, when this set replaces the set `before` at the time `now`.
     pub(crate) fn note_changes(&mut self, before: &Self, now: Micros) {
         // Policies that are shared have not changed.
         for policy in Arc::get_mut(&mut self.policies).into_iter().flat_map(|all| all.values_mut()) {

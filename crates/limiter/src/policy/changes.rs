@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 /// The most former terms of all customers together. Beyond that all are forgotten, as they are at a restart.
 const TERMS_MAX: usize = 65_536;
-/// A store keeps a full bucket for less than this.
+/// An upper bound on how long a store keeps a bucket after it is full.
 const LINGER_MAX: Micros = Micros::seconds(60);
 
 /// The former versions of a `policy` that replaces the `former` one `now`, which had these `layouts`.
@@ -43,7 +43,8 @@ pub struct PlanChanges {
 }
 
 impl PlanChanges {
-    /// A copy in which the customers whose limits differ in the `next` book have changed `now`.
+    /// A copy that also records the former terms of each customer whose plan or limits differ between
+    /// `before` and `next`, as changed at `now`.
     pub(super) fn updated(&self, before: &Customers, next: &Customers, now: Micros) -> Self {
         let Some(changes) = next.changes_since(before.revision()) else { return Self::default() };
         let mut all = if self.size < TERMS_MAX { self.clone() } else { Self::default() };
@@ -61,7 +62,8 @@ impl PlanChanges {
         all
     }
 
-    /// The past of a customer's bucket, unless it is that of the `shared` policy's own limit.
+    /// The earlier limits of a customer's bucket. `None` if they equal those of the `shared` policy's own
+    /// limit.
     pub(super) fn past_of<'a>(
         &'a self,
         shared: &'a ActivePolicy,
@@ -86,7 +88,7 @@ fn terms_in(customer_map: &Customers, id: CustomerId) -> Option<&CustomerTerms> 
 
 /// The limits that one bucket has had.
 pub(super) struct BucketPast<'a> {
-    /// Oldest first. Each differs from the next.
+    /// The periods with an earlier limit, oldest first. Each differs from the next.
     periods: Vec<Period<'a>>,
     present: Limit,
 }
@@ -95,7 +97,7 @@ struct Period<'a> {
     until: Micros,
     limit: Limit,
     policy: &'a Policy,
-    /// `None` if the policy is the one in force.
+    /// The policy's version in this period. `None` if it is the version in force.
     version: Option<&'a Version>,
 }
 
@@ -139,8 +141,8 @@ impl<'a> BucketPast<'a> {
             && self.periods.iter().zip(&other.periods).all(is_same)
     }
 
-    /// What the store must know, if the bucket has this `shape` now. `layouts` are those in force, and
-    /// `region` is the index in them.
+    /// The changes that the store must know of to refill the bucket, which has this `shape` now. `layouts`
+    /// are those in force, and `region` is the index in them.
     pub(super) fn changes(
         &self,
         shape: ReserveShape,
@@ -166,7 +168,8 @@ impl<'a> BucketPast<'a> {
         }
     }
 
-    /// The periods whose ends still decide what a stored bucket holds, and until when more than one does.
+    /// The past periods that still affect a stored bucket's level, and the time until which they do. `None`
+    /// if the time of the last change is enough.
     fn needed(&self) -> Option<(&[Period<'a>], Micros)> {
         let [earlier @ .., last] = &self.periods[..] else { return None };
         let (now, mut first, mut kept_until) = (clock::now(), 0, Micros::ZERO);
@@ -214,8 +217,8 @@ impl Period<'_> {
     }
 }
 
-/// After this time a bucket is full whatever it held, and has expired unless it has a pool. It may owe its
-/// burst, and have an overdraft.
+/// The time after which an unused bucket is full whatever it held, and has expired unless it has a pool. This
+/// allows for a debt of one burst, and for an overdraft.
 pub(super) fn settling_time(limit: &Limit) -> Micros {
     let Limit::TokenBucket(bucket) = limit else { return Micros::ZERO };
     let fill = bucket.rate().time_for(bucket.burst()).map_or(KEEP_MAX, |fill| fill.min(KEEP_MAX));

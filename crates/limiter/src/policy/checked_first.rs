@@ -1,13 +1,15 @@
-//! Remembers which limits a gateway asks without a cost, as it does before it reports usage.
+//! Remembers the limits that a gateway checks without a cost, as it does before it reports usage.
 
 use quorate_quota::matching::Descriptor;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Callers choose their descriptors, so the table is fixed. Limits whose hashes collide share a flag.
+/// The number of flags for limit overrides. It is fixed, because callers choose their descriptors. Limits
+/// whose hashes collide share a flag.
 const OVERRIDE_FLAGS: usize = 16_384;
 
-/// One flag for a policy, or one for each limit that overrides bring.
+/// Whether a gateway has checked a limit without a cost: one flag for a policy, or a table of flags for limit
+/// overrides.
 #[derive(Debug)]
 pub struct CheckedFirst(Box<[AtomicBool]>);
 
@@ -16,8 +18,8 @@ impl CheckedFirst {
         Self(Box::new([AtomicBool::new(false)]))
     }
 
-    /// Overrides have no policy, so their domain and keys tell one limit from another. The values name
-    /// tenants, whose check and usage may reach different daemons.
+    /// The table of flags for limit overrides. They have no policy, so their domain and keys tell one limit
+    /// from another. The values name tenants, whose check and usage may reach different daemons.
     pub(super) fn for_overrides() -> Self {
         Self((0..OVERRIDE_FLAGS).map(|_| AtomicBool::new(false)).collect())
     }

@@ -78,7 +78,7 @@ pub struct ClusterTime {
     reached: AtomicI64,
     /// The last [`Self::horizon`] of an earlier daemon, or zero.
     inherited: AtomicI64,
-    /// All times here are from after this many set-backs.
+    /// The number of set-backs of cluster time. All times in this struct date from after the last of them.
     set_backs: AtomicU64,
     /// Held during a set-back, and while another task adds times that depend on `set_backs`.
     setting_back: Mutex<()>,
@@ -165,7 +165,7 @@ impl Agreed {
         Self { anchor, former: vec![former], set_backs: 0 }
     }
 
-    /// The same anchors, tied to a clock that is `ahead` of their own.
+    /// These anchors, converted to a monotonic clock that is `ahead` of their own.
     fn on_clock(&self, ahead: Micros) -> Self {
         let former = self.former.iter().map(|former| FormerAnchor { ahead: former.ahead - ahead, ..*former });
         let anchor = Anchor { mono: self.anchor.mono + ahead, ..self.anchor };
@@ -182,7 +182,7 @@ impl Agreed {
         self.bounded(anchor, former)
     }
 
-    /// Adds the anchors of `other` to the history. It was in use until monotonic time `now`.
+    /// Adds the anchors of `other` to the history. `other` was in use until monotonic time `now`.
     fn remembering(&self, other: &Self, now: Micros) -> Self {
         let last = FormerAnchor { ahead: other.anchor.ahead(), reached: other.anchor.at(now) + SLACK + STEP };
         let mut former = self.former.clone();
@@ -236,7 +236,8 @@ impl ClusterTime {
         self.is_known.store(anchor.is_some(), Ordering::Release);
     }
 
-    /// Sets an anchor from after this many set-backs.
+    /// Sets an anchor that dates from after `set_backs` set-backs. If that count is new, all earlier anchors
+    /// are forgotten.
     pub fn set_anchor_after(&self, set_backs: u64, anchor: Anchor) {
         if set_backs == self.set_backs() {
             return self.set_anchor(Some(anchor));
@@ -270,7 +271,7 @@ impl ClusterTime {
         &self.last[usize::from(set_backs.is_multiple_of(2))]
     }
 
-    /// Replaces the plain wall clock.
+    /// Makes this read the `steady` clock instead of the plain wall clock.
     pub fn use_clock(&self, steady: Arc<SteadyClock>) {
         self.steady.store(steady);
     }
@@ -324,26 +325,28 @@ impl ClusterTime {
         [&self.agreed, &self.published].into_iter().filter_map(at).fold(before, Micros::max)
     }
 
-    /// A time that this daemon does not pass before it saves the next. `None` while it enters no window.
+    /// An upper bound on the cluster time that this daemon reaches before it next saves this value. `None`
+    /// while cluster time is unknown.
     #[must_use]
     pub fn horizon(&self) -> Option<Micros> {
         let inherited = Micros(self.inherited.load(Ordering::Relaxed));
         self.agreed(|agreed| inherited.max(agreed.anchor.at(clock::now()) + SLACK + SAVE_INTERVAL + SLACK))
     }
 
-    /// Call this before the first anchor, with the last [`Self::horizon`] of the region's previous daemon.
+    /// Adopts the last [`Self::horizon`] of the region's previous daemon. Call this before the first anchor.
     pub fn inherit(&self, horizon: Micros) {
         self.inherited.store(horizon.0, Ordering::Relaxed);
         self.note_reached(horizon);
     }
 
-    /// Call this with [`Self::inherit`], if that daemon has saved its anchors too.
+    /// Adopts the previous daemon's count of set-backs. Call this with [`Self::inherit`], if that daemon has
+    /// saved its anchors too.
     pub fn inherit_set_backs(&self, saved: &Agreed) {
         self.set_backs.store(saved.set_backs, Ordering::Release);
     }
 
-    /// Goes on from the last [`Self::export`] of the region's previous daemon, as that would have in a
-    /// partition. Does nothing once this daemon has had an anchor.
+    /// Goes on from the last [`Self::export`] of the region's previous daemon, as that daemon would have gone
+    /// on in a partition. Does nothing once this daemon has had an anchor.
     pub fn resume(&self, saved: &Agreed, ahead: Micros) {
         let (saved, mono) = (saved.on_clock(Micros::ZERO - ahead), clock::now());
         let anchor = Anchor { wall: saved.anchor.at(mono), unpaused: saved.anchor.ahead() + mono, mono };

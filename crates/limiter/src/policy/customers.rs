@@ -17,9 +17,10 @@ use std::sync::Arc;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct ActiveCustomers {
     pub customer_map: Customers,
-    /// By policy id.
+    /// Each policy's layouts, by policy id.
     pub layouts: Arc<BTreeMap<u32, Layouts>>,
-    /// By policy id. A schedule takes precedence over `layouts`. An edition has the schedules at its end.
+    /// Each quota's schedule of layouts, by policy id. A schedule takes precedence over `layouts`. An edition
+    /// encodes the schedules separately, at its end.
     #[serde(skip)]
     pub schedules: Arc<BTreeMap<u32, Schedule>>,
     /// The region's index in the layouts and schedules.
@@ -48,7 +49,8 @@ impl Deref for PolicyRef<'_> {
 }
 
 impl ActiveCustomers {
-    /// `None` if the policy applies to the bucket as it is.
+    /// A copy of the `shared` policy with the bucket's own limit and layout. `None` if the policy applies to
+    /// the bucket as it is.
     pub(super) fn own(
         &self,
         shared: &ActivePolicy,
@@ -107,7 +109,7 @@ impl ActiveCustomers {
     }
 }
 
-/// A copy for one bucket, which needs no weights.
+/// A copy of the policy with one bucket's `limit`. It drops the weights, which such a copy does not need.
 pub(super) fn with_limit(policy: &Policy, limit: Limit) -> Policy {
     Policy { limit, weights: BTreeMap::new(), ..policy.clone() }
 }

@@ -33,7 +33,7 @@ impl<T> FormerValues<T> {
         self.0.iter().map(|(until, _)| *until)
     }
 
-    /// What held just before this time, unless it still does.
+    /// The value that was in force just before the time `at`. `None` if that is the current value.
     pub(super) fn before(&self, at: Micros) -> Option<&T> {
         self.0.iter().find(|(until, _)| at <= *until).map(|(_, value)| &**value)
     }
@@ -51,7 +51,7 @@ pub(super) struct Version {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct LimitChanges {
     pub(super) last: Option<Micros>,
-    /// With the time after which no bucket needs it.
+    /// The earlier reserves, and the time after which no bucket needs them.
     pub(super) history: Option<(ReserveHistory, Micros)>,
 }
 

@@ -19,7 +19,8 @@ use std::sync::Arc;
 /// The most policies that have their history handed on.
 const POLICIES_MAX: usize = 1_024;
 
-/// By policy id, each with the present version that it leads to.
+/// The former versions of token bucket policies, by policy id. Each list comes with the current version that
+/// it leads to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Histories(BTreeMap<u32, (Vec<FormerVersion>, ReserveSizing)>);
 
@@ -61,7 +62,8 @@ impl FormerVersion {
 }
 
 impl Histories {
-    /// Those that a stored bucket may still need, on a clock that is `ahead` of the daemon's.
+    /// The histories that a stored bucket may still need, with their times on a clock that is `ahead` of the
+    /// daemon's.
     #[must_use]
     pub fn of(active: &ActivePolicies, ahead: Micros) -> Self {
         let is_needed = |policy: &&ActivePolicy| {
@@ -77,7 +79,8 @@ impl Histories {
         Self(active.in_order().filter(is_needed).take(POLICIES_MAX).map(history).collect())
     }
 
-    /// Gives a `policy` its history, if that leads to it. Their clock is `ahead` of the daemon's.
+    /// Gives a `policy` its former versions, if they lead to its current one. The histories' clock is `ahead`
+    /// of the daemon's.
     pub fn hand_to(&self, policy: &mut ActivePolicy, ahead: Micros) {
         let Some((former, present)) = self.0.get(&policy.id) else { return };
         if is_timed(policy) && policy.policy.plans.is_none() && *present == ReserveSizing::of(&policy.policy)

@@ -42,14 +42,15 @@ pub struct ActivePolicy {
     /// The level of absent buckets; `None` means full. For a counted limit, it caps usage until one span
     /// after its time. Quotas use a [`StoreWindow`] instead.
     pub initial: Option<InitialLevel>,
-    /// Empty in the copy for one bucket.
+    /// The policy's former versions. Empty in a copy that was made for one bucket.
     pub(super) versions: FormerValues<Version>,
     pub(super) changes: LimitChanges,
     /// The period of a fixed-window quota.
     pub period: Option<Period>,
     /// How long callers may still hold permits that the store has lost.
     pub permit_lifetime: Micros,
-    /// Windows that began before this cluster time use this share instead of [`Self::share`].
+    /// A cluster time and a share. Windows that began before that time use that share instead of
+    /// [`Self::share`].
     pub previous_share: Option<(Micros, Share)>,
     /// The quota had no pool at any time in the windows that use [`Self::previous_share`].
     pub was_never_pooled: bool,
@@ -65,12 +66,12 @@ pub struct ActivePolicy {
     pub pool_capacity: Tokens,
     /// The tokens in a full pool once no former layout concerns the bucket.
     pub settled_pool: Tokens,
-    /// The part of a bucket's own quota that ends with its window.
+    /// The top-ups in a bucket's own quota, which end with its window.
     pub topped_up: Tokens,
-    /// Whether a gateway has asked without a cost of the descriptor's own.
+    /// Whether a gateway has checked this limit with a descriptor that has no cost of its own.
     pub(crate) checked_first: CheckedFirst,
     bound: Option<(Rate, Tokens)>,
-    /// The policy's counters. The copy for a customer's request shares them all at once.
+    /// The policy's counters. Copies of the policy for single buckets share them.
     pub metrics: Arc<PolicyMetrics>,
 }
 
@@ -105,7 +106,8 @@ impl ActivePolicy {
             .unwrap_or_default()
     }
 
-    /// What the store needs for a token bucket that has missed several changes, while it may hold one.
+    /// The reserve's history, for a token bucket that has missed several changes. `None` once the store can
+    /// hold no such bucket.
     #[inline]
     pub(crate) fn history(&self) -> Option<&ReserveHistory> {
         self.changes.history().filter(|_| self.initial.is_none())
@@ -146,7 +148,7 @@ impl ActivePolicy {
         Self { edition, permit_lifetime, past, is_sole, ..resized }
     }
 
-    /// Whether this copy for one bucket will do for the bucket of the `other`.
+    /// Whether this per-bucket copy of a policy equals the `other`, so that their buckets can share one copy.
     pub(crate) fn is_like(&self, other: &Self) -> bool {
         // The pattern must name every field.
         macro_rules! same {
@@ -162,7 +164,8 @@ impl ActivePolicy {
         }
     }
 
-    /// This policy where one region serves, or several do. Call this once [`Self::pool_capacity`] is set.
+    /// This policy, adjusted for whether one region serves (`is_sole`) or several do. Call this once
+    /// [`Self::pool_capacity`] is set.
     #[must_use]
     pub fn where_sole(self, is_sole: bool) -> Self {
         let moves =
@@ -172,7 +175,8 @@ impl ActivePolicy {
         Self { is_sole, shape: policy.shape.after(moves), ..policy }
     }
 
-    /// This policy where one store has all of it, so that a token bucket is not discounted for clock drift.
+    /// This policy for a single store that has the whole limit, so that a token bucket is not discounted for
+    /// clock drift.
     #[must_use]
     pub fn with_whole_rate(self) -> Self {
         let Some(division) = self.division.as_ref().filter(|_| self.policy.is_token_bucket()) else {
@@ -235,7 +239,8 @@ impl ActivePolicy {
         self.bound
     }
 
-    /// What the pool need not work out again for a bucket in this `window`.
+    /// The division and capacity that the limiter knows already for a bucket in this `window`, so that the
+    /// pool need not compute them again.
     pub(crate) fn known_in(&self, window: Option<Window>) -> KnownCapacity<'_> {
         let division = self.division.as_ref().filter(|_| self.policy.plans.is_some());
         let holdings = division.map(|division| (division, self.pool_capacity));
@@ -247,8 +252,9 @@ impl ActivePolicy {
         self.policy.wait.max(self.local_wait())
     }
 
-    /// In a cluster of one member a lease takes only a write to its disk, as the account of a `split` quota
-    /// does. No `wait` denies a request for that time. Zero in other clusters.
+    /// The least time that a request may wait for a lease, whatever the policy's `wait`. It is positive only
+    /// in a cluster of one member, where a lease takes just a write to its disk, as the account of a `split`
+    /// quota does.
     pub(crate) fn local_wait(&self) -> Micros {
         let is_local =
             self.division.as_ref().is_some_and(|division| division.pooled && division.shares.len() == 1);
@@ -292,7 +298,8 @@ impl ActivePolicy {
         ReserveShape::refilling(rate, limit.burst())
     }
 
-    /// The time in which the whole limit fills, if the pool can make up for most of an outage soon after it.
+    /// The time in which the whole limit fills. `None` if that is so long that the pool cannot make up for
+    /// most of an outage soon after it.
     pub(crate) fn quick_fill(&self) -> Option<Micros> {
         let Limit::TokenBucket(limit) = self.policy.limit else { return Some(Micros::ZERO) };
         limit.rate().time_for(limit.burst()).filter(|fill| *fill <= CATCH_UP_MAX + CATCH_UP_MAX)
@@ -337,7 +344,7 @@ impl ActivePolicy {
         }
     }
 
-    /// When the store counts this window from and until. `None` while cluster time is unknown.
+    /// The start and end of this window, as the store must know them. `None` while cluster time is unknown.
     #[must_use]
     pub fn store_window(&self, window: Window, time: &ClusterTime) -> Option<StoreWindow> {
         time.for_store(self.past_of(window).counted(window))

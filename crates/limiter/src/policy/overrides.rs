@@ -17,11 +17,13 @@ use quorate_store::RegionStore;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Younger data comes from a daemon that started together with this one.
+/// Store data younger than this is taken to come from a daemon that started together with this one, and not
+/// from an earlier release.
 const TOGETHER: Micros = Micros::seconds(2);
 
-/// The time that a daemon notes in a store without such a note: when an earlier release stopped using it, or
-/// zero if none did. Overrides keep that release's token buckets in the windows that began before.
+/// The time of the upgrade, to record in a store that has no such record yet: now if an earlier release has
+/// used the store, and otherwise zero. Overrides keep that release's token buckets in the windows that began
+/// before.
 pub fn upgraded_at(store: &impl RegionStore) -> Micros {
     let is_kept = store.session().borrow().session().is_some_and(|session| session.kept);
     let is_inherited = is_kept && store.now() - store.dataset_origin().start > TOGETHER;
@@ -71,7 +73,8 @@ pub(crate) fn is_suspended(active: &ActivePolicies, replaced: &MatchedCharge) ->
     policy.is_some_and(|policy| active.customers.customer_map.is_suspended(&policy.policy, replaced.bucket))
 }
 
-/// Says once for each set of policies that the one with this `id` has not given way to an override.
+/// Logs a warning, once for each set of policies, that the policy with this `id` has ignored a descriptor's
+/// limit override.
 #[cold]
 pub(crate) fn note_ignored(active: &ActivePolicies, id: u32) {
     if let Some(policy) =

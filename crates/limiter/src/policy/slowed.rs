@@ -10,7 +10,7 @@ use quorate_quota::limit::Limit;
 use quorate_quota::matching::bucket_id;
 
 impl ActivePolicies {
-    /// The reserves that have slowed down because their policy has changed since it was as `before`.
+    /// The reserves whose rate has fallen because their policy has changed since the set `before`.
     #[must_use]
     pub fn slowdowns_since(&self, before: &Self) -> Slowdowns {
         let mut all = Slowdowns::default();

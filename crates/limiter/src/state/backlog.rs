@@ -66,30 +66,30 @@ pub enum Deferral {
 pub struct Backlog {
     sums: BTreeMap<BucketId, DeferredCost>,
     reports: VecDeque<BacklogCall>,
-    /// The callers' reports that are not done.
+    /// The callers' reports that the store has yet to take.
     calls: HashMap<CallKey, WaitingCall>,
-    /// The reports of sums that are not done.
+    /// The number of sums that have become reports, and that the store has yet to take.
     sealed: usize,
-    /// How many of the reports that are not done charge each quota.
+    /// For each quota, the number of pending reports that charge it.
     charged: BTreeMap<BucketId, u32>,
-    /// Of the sums, and of all reports that are not done. At most `bytes_max`.
+    /// The memory of the sums and of all pending reports. At most `bytes_max`.
     bytes: usize,
     bytes_max: usize,
-    /// How many requests have come since it was last empty.
+    /// The number of requests added since the backlog was last empty.
     requests: u64,
 }
 
 /// A receipt, and whether the call settles it.
 type CallKey = (ReceiptId, bool);
 
-/// What a retry learns of its request, even while that one's report is lent out.
+/// A caller's call in the backlog. A retry finds it here, even while its report is being sent.
 struct WaitingCall {
     step: ReceiptStep,
     at: Micros,
     costs: Arc<[DeferredCost]>,
 }
 
-/// One call of the store.
+/// One report of the backlog, which is sent in one call of the store.
 pub struct BacklogCall {
     pub step: ReceiptStep,
     pub costs: Arc<[DeferredCost]>,
@@ -98,14 +98,14 @@ pub struct BacklogCall {
 }
 
 impl BacklogCall {
-    /// The quotas that get tokens back. A settlement has none, since it waits for its own estimate.
+    /// The quotas that this report refunds. A settlement lists none, since it waits for its own estimate.
     pub fn refunds(&self) -> impl Iterator<Item = BucketId> {
         let costs = self.costs.iter().filter(|_| self.step.action != ReceiptAction::Settle);
         costs.filter(|cost| cost.charge.cost.0 < 0 && !cost.refills()).map(DeferredCost::key)
     }
 
-    /// The quotas whose refunds must follow this report. One with refunds has none, so no two wait for each
-    /// other.
+    /// The quotas that this report charges, whose refunds must be sent after it. A report with refunds lists
+    /// none, so that no two wait for each other.
     fn charges(&self) -> impl Iterator<Item = BucketId> {
         let costs = if self.refunds().next().is_none() { &*self.costs } else { &[] };
         costs.iter().filter(|cost| charges_quota(cost)).map(DeferredCost::key)
@@ -173,7 +173,7 @@ impl Backlog {
         self.calls.get(&key_of(step)).map(|call| Arc::clone(&call.costs))
     }
 
-    /// The earlier call that keeps `step` from applying.
+    /// The earlier call in the backlog that has the same receipt as `step`, which makes `step` a repeat.
     fn find(&self, step: &ReceiptStep, now: Micros) -> Option<FoundReceipt> {
         let WaitingCall { step: known, at, .. } =
             self.calls.get(&(step.id, true)).or_else(|| self.calls.get(&key_of(step)))?;
@@ -202,7 +202,8 @@ impl Backlog {
         Deferral::Summed
     }
 
-    /// Lends out up to `max` reports. Each must come back through [`Self::done`] or [`Self::again`].
+    /// Takes out up to `max` reports for sending. Each must come back through [`Self::done`] or
+    /// [`Self::again`].
     pub fn lend(&mut self, max: usize, new_receipt: impl Fn() -> ReceiptStep) -> Vec<BacklogCall> {
         self.seal(new_receipt);
         let mut lent = Vec::from_iter(self.reports.drain(..max.min(self.reports.len())));
@@ -212,13 +213,13 @@ impl Backlog {
         lent
     }
 
-    /// Whether [`Self::seal`] would close the sums. While one is stuck the others stay open, so an outage
-    /// seals each bucket at most once.
+    /// Whether [`Self::seal`] would close the sums. While an earlier sealed sum is unsent, new sums stay
+    /// open, so an outage seals each bucket at most once.
     pub fn would_seal(&self) -> bool {
         self.sealed == 0 && !self.sums.is_empty()
     }
 
-    /// Makes a report with a receipt of each sum.
+    /// Turns each sum into a report with a receipt, after which the sum no longer changes.
     pub fn seal(&mut self, new_receipt: impl Fn() -> ReceiptStep) {
         if self.would_seal() {
             self.sealed = self.sums.len();

@@ -1,8 +1,8 @@
 //! New denials by bucket, with those that shadow policies would have made. No decision depends on them.
 //!
 //! They wait here for about a second, until a replica sends them to its member, or a member moves them to its
-//! history. Callers choose values freely, so each policy has its own room. What finds none still counts,
-//! under no bucket's name.
+//! history. Callers choose values freely, so each policy has its own memory limit. Denials beyond it still
+//! count, but without a bucket's name.
 
 use crate::lock;
 use quorate_quota::bucket::BucketId;
@@ -15,10 +15,10 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 const SHARDS: usize = 16;
-/// The most bytes of one shard, and of one policy in it. All shards hold about 2,000 addresses of a policy.
+/// The most bytes of one shard. One policy may take half. All shards hold about 2,000 addresses of a policy.
 const SHARD_BYTES_MAX: usize = 16 << 10;
 const POLICY_BYTES_MAX: usize = SHARD_BYTES_MAX / 2;
-/// What a count takes beside its values, once it is encoded.
+/// The encoded size of a count, without its values.
 const COUNT_BYTES: usize = 48;
 /// A hidden value keeps a third of its characters, and at most so many.
 const PREFIX_MAX: usize = 8;
@@ -47,7 +47,7 @@ pub struct CauseCount {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RedactedValues {
     pub values: Values,
-    /// Of the whole values, once those are hidden.
+    /// The hashes of the full values, once `values` has only their beginnings. Empty before that.
     hashes: Vec<CustomerId>,
 }
 
@@ -87,7 +87,7 @@ impl BucketDenialCause {
 }
 
 impl CauseCount {
-    /// About the bytes that it takes once it is encoded.
+    /// The approximate size of this count in bytes, once it is encoded.
     #[must_use]
     pub fn size(&self) -> usize {
         COUNT_BYTES + self.label.values.size() + size_of_val(self.label.hashes.as_slice())
@@ -100,7 +100,7 @@ pub struct BucketDenials([Mutex<Shard>; SHARDS]);
 #[derive(Debug, Default)]
 struct Shard {
     counts: BTreeMap<BucketDenialCause, CauseCount>,
-    /// Of the counts with a name, in all and by policy.
+    /// The bytes of the counts that name a bucket. `bytes_by_policy` has the same for each policy.
     bytes: usize,
     bytes_by_policy: BTreeMap<u32, usize>,
 }
@@ -111,13 +111,13 @@ impl BucketDenials {
         self.add(cause, (1, bucket), values);
     }
 
-    /// Removes all counts.
+    /// Removes and returns all counts.
     #[must_use]
     pub fn take(&self) -> Vec<(BucketDenialCause, CauseCount)> {
         self.0.iter().flat_map(|shard| std::mem::take(&mut *lock(shard)).counts).collect()
     }
 
-    /// Adds what was [taken](Self::take), here or in another daemon.
+    /// Adds counts that were [taken](Self::take) in this daemon or in another.
     pub fn merge(&self, counts: Vec<(BucketDenialCause, CauseCount)>) {
         for (cause, CauseCount { requests, bucket, label }) in counts {
             self.add(cause, (requests, bucket), || label.values);

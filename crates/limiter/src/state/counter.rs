@@ -12,7 +12,7 @@ pub struct Counter {
     pub bucket: BucketId,
     pub window: Window,
     pub ttl: Micros,
-    /// Empty unless the charge may start the count.
+    /// The count's encoded label. Empty unless the charge may start the count.
     pub label: Bytes,
 }
 
@@ -23,12 +23,12 @@ impl Counter {
         Box::new(Self { bucket, window, ttl, label: Bytes::new() })
     }
 
-    /// Whether it counts what credit has paid in a quota's place.
+    /// Whether this counts an advance: what credit has paid in a quota's place.
     pub fn is_advance(&self) -> bool {
         AdvanceLabel::marks(&self.label)
     }
 
-    /// Whether it is the count of an [open estimate](quorate_quota::estimates).
+    /// Whether this is the count of an [open estimate](quorate_quota::estimates).
     pub fn is_of_estimate(&self) -> bool {
         EstimateLabel::marks(&self.label)
     }

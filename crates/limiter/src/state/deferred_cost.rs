@@ -19,7 +19,7 @@ pub struct DeferredCost {
     pub bucket: Option<BucketId>,
     pub counter: Option<Box<Counter>>,
     pub scale: Scale,
-    /// Set unless the limit is a fixed-window quota.
+    /// How the limit refills. `None` for a fixed-window quota.
     pub refill: Option<LimitRefill>,
     /// Set if this charges nothing, and only says what other costs charge a plan that has credit behind it.
     pub plan: Option<Box<ChargedPlan>>,
@@ -30,7 +30,7 @@ pub struct DeferredCost {
 pub struct LimitRefill {
     pub rate: Rate,
     pub cap: Tokens,
-    /// On the daemon's clock.
+    /// The time from which the limit refills, on the daemon's clock.
     pub since: Micros,
 }
 
@@ -46,14 +46,14 @@ impl LimitRefill {
         Self { rate, cap, since: now }
     }
 
-    /// What a bucket still lacks at `now` of tokens that were `spent`.
+    /// The part of the `spent` tokens that the refill has not made up for by `now`.
     pub fn leaves(self, spent: Tokens, now: Micros) -> Tokens {
         (spent.min(self.cap) - self.rate.during((now - self.since).or_zero())).or_zero()
     }
 }
 
 impl DeferredCost {
-    /// Costs with the same key can be summed.
+    /// The bucket or count that this cost goes to. Costs with the same key can be summed.
     pub fn key(&self) -> BucketId {
         let own = self.bucket.or(self.counter.as_ref().map(|counter| counter.bucket));
         own.or_else(|| self.plan.as_ref().map(|plan| plan.id())).unwrap_or(self.charge.bucket)
@@ -67,7 +67,8 @@ impl DeferredCost {
         self.counter.as_ref().is_some_and(|counter| counter.is_of_estimate())
     }
 
-    /// Whether it tells the pool an open estimate's true cost, in place of the other costs of its settlement.
+    /// Whether this cost tells the pool an open estimate's true cost, in place of the other costs of its
+    /// settlement.
     pub fn is_for_pool(&self) -> bool {
         let label = self.counter.as_ref().and_then(|counter| EstimateLabel::decode(&counter.label));
         matches!(label, Some(EstimateLabel::Told(..)))

@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU32, AtomicU64, A
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
-/// Stands for `None` in an atomic amount.
+/// The sentinel for `None` in an atomic amount.
 const UNKNOWN: i64 = i64::MIN;
 
 /// What a plainly admitted request needs of a [`Reach`].
@@ -32,7 +32,7 @@ pub struct PoolCopy {
 }
 
 impl PoolCopy {
-    /// The `level`, beside the `reach` that it was read with.
+    /// A copy of the pool's `level`, and of the `reach` that it was read with.
     #[must_use]
     pub fn of(level: Tokens, reach: Option<Reach>) -> Self {
         Self { level, with_lease: reach.map(Reach::with_lease) }
@@ -62,7 +62,7 @@ pub enum RequestState {
 #[derive(Clone, Copy, Debug)]
 pub enum Queue {
     Here,
-    /// On a member: in its replicas, by their last reports. Those requests may have ended since.
+    /// In the replicas of this member, by their last reports. Those requests may have ended since.
     Reported,
 }
 
@@ -84,16 +84,16 @@ pub struct BucketDemand {
     denied_total: AtomicI64,
     level: AtomicI64,
     level_at: AtomicI64,
-    /// Another level may be later than `level`.
+    /// Whether a level that seemed older may in fact be newer than `level`.
     is_level_doubted: AtomicBool,
     low_water: AtomicI64,
     least_claim: AtomicI64,
     /// The overdraft that the last request had. `low_water` includes it.
     overdraft: AtomicI64,
     pool_level: AtomicI64,
-    /// Zero while `pool_level` is a guess.
+    /// When `pool_level` was read. Zero while it is a guess.
     pool_level_at: AtomicI64,
-    /// The same copy's [`Reach::with_lease`], or [`UNKNOWN`].
+    /// The [`Reach::with_lease`] that was read with `pool_level`, or [`UNKNOWN`].
     with_lease: AtomicI64,
     /// The size of the pool at the last request that has used the copy.
     pool_capacity: AtomicI64,
@@ -119,18 +119,19 @@ pub struct BucketDemand {
 struct Unsampled {
     offered: AtomicI64,
     largest: AtomicI64,
-    /// Negative if a request has begun to wait after the last sample had it as denied.
+    /// The cost of denied requests. Negative if a request has begun to wait after the last sample counted it
+    /// as denied.
     denied: AtomicI64,
     refunded: AtomicI64,
     /// The number of unconditional charges that have left the bucket in debt.
     charges_in_debt: AtomicU32,
-    /// A request was charged whose cost an earlier sample had.
+    /// Whether a request was charged whose cost an earlier sample had counted already.
     is_used: AtomicBool,
 }
 
 impl Unsampled {
-    /// A sample has only amounts, because replicas send it in a fixed encoding. So this is where use and debt
-    /// become the smallest cost and the smallest denial.
+    /// Takes the sample and resets the counts. A sample has only amounts, because replicas send it in a fixed
+    /// encoding. So `is_used` becomes a cost of one unit, and each charge in debt a denial of one unit.
     fn take(&self, queued: Tokens) -> DemandSample {
         let take = |amount: &AtomicI64| Tokens(amount.swap(0, Ordering::Relaxed));
         let for_use = Tokens(self.is_used.swap(false, Ordering::Relaxed).into());
@@ -172,7 +173,7 @@ impl BucketDemand {
         self.name.get().copied()
     }
 
-    /// Call this before the bucket is first flagged.
+    /// Sets the bucket's id without its window. Call this before the bucket is first flagged.
     pub fn set_name(&self, name: BucketId) {
         self.name.get_or_init(|| name);
     }
@@ -216,7 +217,8 @@ impl BucketDemand {
         self.level_at.store(at.0, Ordering::Relaxed);
     }
 
-    /// Notes that a level which seems older may be the later one.
+    /// Notes that the recorded level may be out of date, because a level that seemed older may in fact be
+    /// newer.
     pub fn doubt_level(&self) {
         self.is_level_doubted.store(true, Ordering::Relaxed);
     }
@@ -377,8 +379,8 @@ impl BucketDemand {
         *lock(&self.last_request) = request;
     }
 
-    /// Whether the bucket gets no lease, whatever the link: its last lease request failed, or the pool's
-    /// ledgers have no room for it.
+    /// Whether the bucket gets no lease even while the pool is reachable: its last lease request failed, or
+    /// the pool's ledgers have no room for it.
     pub fn is_blocked(&self) -> bool {
         let until = Micros(self.blocked_until.load(Ordering::Relaxed));
         until.is_positive() && clock::now() < until
@@ -389,7 +391,8 @@ impl BucketDemand {
         self.set_blocked_until(is_blocked.then_some(Micros::MAX));
     }
 
-    /// Blocks the bucket `until` then. A replica is not told when a block is over.
+    /// Blocks the bucket until this time, or unblocks it. The time is needed because a replica is not told
+    /// when a block is over.
     pub fn set_blocked_until(&self, until: Option<Micros>) {
         self.blocked_until.store(until.unwrap_or_default().0, Ordering::Relaxed);
     }
@@ -399,12 +402,13 @@ impl BucketDemand {
         self.permits.load(Ordering::Acquire)
     }
 
-    /// Call this before the bucket is first flagged.
+    /// Marks the bucket as one of permits. Call this before the bucket is first flagged.
     pub fn mark_permits(&self) {
         self.permits.store(true, Ordering::Release);
     }
 
-    /// Sets the level below which the limiter flags the bucket, and the least that is worth a claim.
+    /// Sets the level below which the limiter flags the bucket, and the fewest tokens that are worth claiming
+    /// from other regions.
     pub fn set_marks(&self, low_water: Tokens, least_claim: Tokens) {
         self.low_water.store(low_water.0, Ordering::Relaxed);
         self.least_claim.store(least_claim.0, Ordering::Relaxed);
@@ -450,7 +454,8 @@ impl BucketDemand {
         }
     }
 
-    /// Whether the bucket has become idle by a sample that lacked a request which waits.
+    /// Whether a request began to wait after the lease loop's sample, so that the loop's decision to ask for
+    /// no lease did not consider it.
     pub(crate) fn has_latecomers(&self) -> bool {
         self.latecomers.has_any()
     }
@@ -459,7 +464,7 @@ impl BucketDemand {
         self.awaited_since.store(clock::now().0, Ordering::Relaxed);
     }
 
-    /// The longest that a lease may have been on its way.
+    /// An upper bound on how long the bucket's lease has been on its way. Zero if none is.
     pub fn awaited_for(&self) -> Micros {
         match self.request_state() {
             RequestState::Idle => Micros::ZERO,
@@ -511,7 +516,7 @@ pub struct DemandTable {
     wake: Notify,
     len: AtomicUsize,
     capacity: usize,
-    /// For customers' further keys.
+    /// Shares the entries beyond `capacity` among customers' further keys.
     beyond_capacity: KeyRoom,
     has_refused: AtomicBool,
     wait_slots: Semaphore,
@@ -534,7 +539,7 @@ impl DemandTable {
         }
     }
 
-    /// A place among the waiting requests, unless too many wait already.
+    /// Reserves a place among the waiting requests. `None` if too many wait already.
     pub(crate) fn reserve_wait(&self) -> Option<SemaphorePermit<'_>> {
         self.wait_slots.try_acquire().ok()
     }
@@ -675,7 +680,7 @@ impl DemandTable {
         std::mem::take(&mut *lock(&self.flagged))
     }
 
-    /// Wakes the lease loop for something else than a bucket.
+    /// Wakes the lease loop for work other than a flagged bucket.
     pub fn wake(&self) {
         self.wake.notify_one();
     }

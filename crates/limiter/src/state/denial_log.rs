@@ -3,8 +3,8 @@
 //! They wait here for up to an hour, until a replica sends them to its member, or a member moves them to its
 //! history.
 //!
-//! Each minute has its own room, so a flood costs only the minutes in which it lasts. Callers choose names
-//! freely, so those that are not registered get half of it.
+//! Each minute has its own memory limit, so a flood loses counts only in the minutes in which it lasts.
+//! Callers choose names freely, so unregistered names may take only half of that memory.
 
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
@@ -47,16 +47,17 @@ impl Minute {
         Micros(self.0.saturating_mul(MINUTE.0))
     }
 
-    /// A replica's clock may be a little ahead.
+    /// Whether the log keeps this minute. That includes the next minute, since a replica's clock may be a
+    /// little ahead.
     fn is_kept(self, now: Self) -> bool {
         (now.0 - MINUTES_KEPT..=now.0 + 1).contains(&self.0)
     }
 }
 
-/// Who was denied, by the policy with which id, and why.
+/// The denied customer, the id of the denying policy, and the reason.
 pub type CustomerDenialCause = (CustomerId, u32, Reason);
 
-/// The names of those that are not registered, which nothing else may know.
+/// The names of unregistered tenants, which may be known nowhere else.
 pub type Names = BTreeMap<CustomerId, Box<str>>;
 
 /// What is known of one cause's denials beside their number. It is stored and sent, so it must not change.
@@ -65,9 +66,9 @@ pub type Names = BTreeMap<CustomerId, Box<str>>;
 pub struct Detail {
     /// How many of the requests also count under an earlier limit that denied them.
     pub repeats: u32,
-    /// The limit is not the customer's own.
+    /// Whether the denying limit is shared with others, and not the customer's own.
     pub is_shared: bool,
-    /// What the latest of them needed of the limit, and what that had left.
+    /// What the latest denied request needed of the limit. `left` is what the limit had left then.
     pub cost: OptionalTokens,
     pub left: OptionalTokens,
 }
@@ -108,7 +109,7 @@ pub struct Tally {
     pub refused: Refused,
 }
 
-/// Whose denials may have found no room.
+/// Whose denials may be missing from a tally, because the log was full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Refused {
     Nobody,
@@ -126,13 +127,13 @@ struct Sums {
     has_overflowed: bool,
 }
 
-/// The rest of each entry of a [`DenialHandover`].
+/// The details and names for each entry of a [`DenialHandover`], in the same order.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct HandoverDetails(Vec<(Vec<Detail>, Names)>);
 
 #[derive(Debug, Default)]
 struct Counts {
-    /// At most [`COUNTS_MAX`].
+    /// The number and details of the denials of each cause. At most [`COUNTS_MAX`] entries.
     by_cause: BTreeMap<CustomerDenialCause, (u64, Detail)>,
     names: Names,
     has_overflowed: bool,
@@ -145,7 +146,8 @@ struct Shard(BTreeMap<Minute, Counts>);
 pub struct DenialLog([Mutex<Shard>; SHARDS]);
 
 impl DenialLog {
-    /// Counts one limit's denial of a request. `name` is asked only for a new count of a stranger.
+    /// Counts one limit's denial of a request. `name` is called only to start the count of an unregistered
+    /// tenant.
     pub fn count(
         &self,
         (cause, detail): (CustomerDenialCause, Detail),
@@ -156,7 +158,7 @@ impl DenialLog {
         self.shard(shard_of(cause.0)).counts(now, now).add(cause, (1, detail), name, customer_map);
     }
 
-    /// Removes all counts.
+    /// Removes and returns all counts.
     #[must_use]
     pub fn drain(&self) -> Vec<Tally> {
         let tally = |(minute, Counts { by_cause, names, has_overflowed })| {
@@ -183,7 +185,7 @@ impl DenialLog {
         (DenialHandover(sums), HandoverDetails(rest))
     }
 
-    /// Adds what was [taken](Self::take), here or in another daemon.
+    /// Adds counts that were [taken](Self::take) in this daemon or in another.
     pub fn merge(
         &self,
         (handover, rest): (&DenialHandover, &HandoverDetails),

@@ -67,7 +67,7 @@ struct Denial {
     /// The store's answer at store time `at`.
     result: TakenCharge,
     at: Micros,
-    /// The daemon's clock before the store call. `answered` is the same after it.
+    /// The daemon's clock before the store call. `answered` is that clock after the call.
     sent: Micros,
     answered: Micros,
     /// An upper bound on the bucket's refill rate.
@@ -102,19 +102,21 @@ impl Default for DenialCache {
 }
 
 impl DenialCache {
-    /// Call this after a bucket may have gained tokens.
+    /// Drops the bucket's cached denial, and keeps answers in flight out of the cache. Call this after the
+    /// bucket may have gained tokens.
     pub fn invalidate(&self, bucket: &BucketId) {
         if let Some(slot) = self.shard(bucket).get_mut(slot_of(bucket)) {
             *slot = Slot { invalidations: slot.invalidations.wrapping_add(1), denial: None };
         }
     }
 
-    /// Call this after any bucket may have gained tokens, or the store has failed.
+    /// Drops all cached denials. Call this after any bucket may have gained tokens, or the store has failed.
     pub fn invalidate_all(&self) {
         self.epoch.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Call this after a bucket may have lost tokens. It leaves other buckets' entries alone.
+    /// Drops the bucket's cached denial, and leaves other buckets' entries alone. Call this after the bucket
+    /// may have lost tokens.
     pub(crate) fn forget(&self, bucket: &BucketId) {
         if let Some(slot) = self.shard(bucket).get_mut(slot_of(bucket)) {
             slot.denial.take_if(|denial| denial.bucket == *bucket);

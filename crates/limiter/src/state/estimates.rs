@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-/// The log has normally heard of an estimate after this time. It is remembered for up to twice as long.
+/// The length of a generation. The log has normally heard of an estimate after this time, and the daemon
+/// remembers the estimate for up to twice as long.
 const GENERATION: Micros = Micros::seconds(2);
 /// The most buckets in each of two generations.
 const GENERATION_MAX: usize = 100_000;
@@ -16,12 +17,12 @@ const GENERATION_MAX: usize = 100_000;
 #[derive(Debug, Default)]
 pub struct RecentEstimates {
     are_held: AtomicBool,
-    /// By the number of a generation, and in that by the bucket's id without a window.
+    /// The last two generations: each one's number, and its tokens by bucket id without a window.
     tokens: Mutex<[(i64, BTreeMap<BucketId, i64>); 2]>,
 }
 
 impl RecentEstimates {
-    /// Whether the log keeps estimates open. It does not until the upgrade from 0.7.0 is finished.
+    /// Whether the log keeps estimates open. False until an upgrade from 0.7.0 is finished.
     pub fn are_held(&self) -> bool {
         self.are_held.load(Relaxed)
     }
@@ -30,7 +31,7 @@ impl RecentEstimates {
         self.are_held.store(are_held, Relaxed);
     }
 
-    /// Adds whole tokens to buckets, for an estimate of this `age`. Those of a settled one are negative.
+    /// Adds whole tokens to buckets, for an estimate of this `age`. A settlement passes negative tokens.
     pub(crate) fn add(&self, charges: impl Iterator<Item = (BucketId, i64)>, age: Micros) {
         let (mut generations, now) = (lock(&self.tokens), generation_at(clock::now()));
         let number = generation_at(clock::now() - age.or_zero());

@@ -22,7 +22,7 @@ pub const LACK_LASTS: Micros = Micros::seconds(5);
 struct Outage {
     since: Micros,
     ended: Option<Micros>,
-    /// The pool may lack the refill of this or an earlier outage until then.
+    /// Until this time, the pool may lack the refill that it has missed in this or an earlier outage.
     caught_up_at: Micros,
 }
 
@@ -35,23 +35,24 @@ pub struct Losses {
     pub withheld: BTreeMap<u32, Fraction>,
 }
 
-/// An operator's order to treat policies as if they had `on_partition: local`.
+/// An operator's fail-open order: to treat policies as if they had `on_partition: local`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailOpen {
-    /// `None` for all policies.
+    /// The policy that the order is for. `None` for all policies.
     pub policy: Option<Arc<str>>,
-    /// On the daemon's clock.
+    /// When the order ends, on the daemon's clock.
     pub until: Micros,
     pub by: Arc<str>,
     pub reason: Arc<str>,
 }
 
-/// All orders of a region. They pass through its store to the replicas, and to whoever is in charge next.
+/// All fail-open orders of a region. They pass through its store to the replicas, and to whoever is in charge
+/// next.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailOpens {
     /// Grows whenever an operator begins or ends an order.
     pub revision: u64,
-    /// Some may have run out.
+    /// The orders, some of which may have expired.
     pub list: Vec<FailOpen>,
 }
 
@@ -62,14 +63,15 @@ impl FailOpens {
     }
 }
 
-/// Written by the lease loop and by Raft's watcher, or by a replica's follower.
+/// A daemon's record of outages, data losses and fail-open orders. It is written by the lease loop and by
+/// Raft's watcher, or by a replica's follower.
 #[derive(Debug, Default)]
 pub struct Faults {
     is_pool_stale: AtomicBool,
     outage: ArcSwapOption<Outage>,
     /// When the log last answered too late, on the daemon's clock.
     slow_at: ArcSwapOption<Micros>,
-    /// Until then some buckets may get no lease for want of memory.
+    /// Until this time, some buckets may get no lease because the memory for leases is full.
     lacks_memory_until: AtomicI64,
     is_unconfirmed: AtomicBool,
     refuses_store: AtomicBool,
@@ -90,7 +92,8 @@ impl Faults {
         self.is_pool_stale.store(is_stale, Ordering::Relaxed);
     }
 
-    /// While the store is refused, because it would evict them, requests that count money get no decision.
+    /// Sets whether the store is refused because it may evict keys. While it is, requests that count money
+    /// get no decision.
     pub fn refuse_store(&self, is_refused: bool) {
         self.refuses_store.store(is_refused, Ordering::Relaxed);
     }
@@ -116,7 +119,8 @@ impl Faults {
         self.slow_at.load().as_deref().copied()
     }
 
-    /// For how long the region has not been heard in time, by the last outage or slowness.
+    /// The time since the last outage began, or since the log last answered too late, whichever is later.
+    /// Zero if neither has happened.
     pub(crate) fn unheard_for(&self) -> Micros {
         let since = self.outage().map(|outage| outage.since).max(self.slow_at());
         since.map_or(Micros::ZERO, |since| clock::now() - since)
@@ -128,7 +132,7 @@ impl Faults {
         until.is_some_and(|until| clock::now() < until + within)
     }
 
-    /// Whether the region now decides this policy alone.
+    /// Whether the region now decides this policy alone, without the pool.
     pub(crate) fn decides_alone(&self, policy: &ActivePolicy) -> bool {
         (self.was_unheard(REJOIN_WITHIN) || self.pool_lacks_refill(policy)) && self.may_decide_alone(policy)
     }
@@ -241,13 +245,13 @@ impl Faults {
         unused.cap() - unused.level()
     }
 
-    /// Whether an operator has opened this policy.
+    /// Whether an operator's fail-open order is in force for this policy.
     pub(crate) fn is_opened(&self, policy: &str) -> bool {
         let covers = |opening: &FailOpen| opening.policy.as_deref().is_none_or(|named| named == policy);
         lock(&self.openings).list.iter().any(|opening| covers(opening) && clock::now() < opening.until)
     }
 
-    /// The openings, on a clock that is `ahead` of the daemon's.
+    /// The fail-open orders, with their times on a clock that is `ahead` of the daemon's.
     pub fn openings(&self, ahead: Micros) -> FailOpens {
         lock(&self.openings).clone().shifted(ahead)
     }
@@ -257,7 +261,7 @@ impl Faults {
         *lock(&self.openings) = openings.shifted(Micros::ZERO - ahead);
     }
 
-    /// Sets the openings, unless a later revision is known.
+    /// Sets the fail-open orders, unless a later revision is known.
     pub fn merge_openings(&self, openings: FailOpens, ahead: Micros) {
         let mut known = lock(&self.openings);
         if openings.revision >= known.revision {

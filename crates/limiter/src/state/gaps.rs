@@ -1,8 +1,10 @@
-//! The times that a daemon of the region may have lost usage, until the log knows of them.
+//! Counts the gaps, the occasions on which a daemon of the region may have lost usage, until the log knows of
+//! them.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
-/// Gaps are numbered from 1. One report tells the log of all up to a number.
+/// How many gaps were found, and how many the log knows of. Gaps are numbered from 1, and one report tells
+/// the log of all up to a number.
 #[derive(Debug, Default)]
 pub struct FoundGaps {
     found: AtomicU64,
@@ -10,7 +12,7 @@ pub struct FoundGaps {
 }
 
 impl FoundGaps {
-    /// Returns the new gap's number.
+    /// Records a gap, and returns its number.
     pub fn add(&self) -> u64 {
         self.found.fetch_add(1, SeqCst) + 1
     }
@@ -20,7 +22,7 @@ impl FoundGaps {
         self.found.load(SeqCst)
     }
 
-    /// The last gap, unless the log knows of it.
+    /// The number of the last gap, unless the log knows of it.
     #[must_use]
     pub fn unlogged(&self) -> Option<u64> {
         Some(self.found()).filter(|last| !self.is_logged(*last))

@@ -1,7 +1,7 @@
 //! When the store last admitted something of each sliding limit with `on_store_failure: local`.
 //!
-//! The region's share of such a bucket is free one window later, so the fallback can serve it from the start
-//! of an outage. Every doubt counts as use.
+//! The region's share of such a bucket is free one window later, so the local buckets can serve it from the
+//! start of an outage. A bucket that may have been used counts as used.
 
 use crate::lock;
 use crate::policy::active::ActivePolicies;
@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex};
 const CELLS: u32 = 400_000;
 const NEVER: Micros = Micros(i64::MIN / 2);
 
-/// Times are those of the fallback's store.
+/// The last use of each watched sliding limit's bucket. Times are on the clock of the local buckets' store.
 pub struct LastUse {
     clock: MemoryStore,
     table: Mutex<Table>,
@@ -25,7 +25,7 @@ pub struct LastUse {
 
 struct Table {
     cells: HashMap<u32, Cell>,
-    /// Any bucket may have been used until then.
+    /// Any bucket may have been used until this time, without being recorded here.
     unwatched_until: Micros,
     watched: BTreeSet<u32>,
     /// Policies from this id on have never been used. `None` until that is known.
@@ -34,14 +34,14 @@ struct Table {
 
 #[derive(Clone, Copy)]
 struct Cell {
-    /// How many requests are with the store.
+    /// The number of requests in flight to the store.
     asking: u32,
     by_store: Micros,
-    /// The fallback's last use, and the start of that outage.
+    /// The last use by the local buckets, and the start of that outage.
     by_fallback: (Micros, Micros),
 }
 
-/// Counts a request as being with the store, until it is dropped.
+/// Counts a request as in flight to the store, until this guard is dropped.
 pub struct InFlightGuard {
     last_use: Arc<LastUse>,
     cells: Vec<u32>,
@@ -59,19 +59,19 @@ impl LastUse {
         Self { clock, table: Mutex::new(Table { cells, unwatched_until, watched, first_new: None }) }
     }
 
-    /// Nothing was ever charged to the region's store.
+    /// Records that nothing was ever charged to the region's store.
     pub fn store_is_new(&self) {
         let mut table = lock(&self.table);
         table.unwatched_until = NEVER;
         table.first_new.get_or_insert(0);
     }
 
-    /// Others may have used the store until now.
+    /// Records that other daemons may have used any bucket until now.
     pub fn doubt(&self) {
         lock(&self.table).unwatched_until = self.clock.now();
     }
 
-    /// Call this when the policies change.
+    /// Updates the set of watched policies. Call this when the policies change.
     pub fn follow(&self, active: &ActivePolicies) {
         let Some(newest) = active.policies().map(|policy| policy.id).max() else { return };
         let watched = active.policies().filter(|policy| is_watched(&policy.policy));
@@ -88,7 +88,7 @@ impl LastUse {
         InFlightGuard { last_use: Arc::clone(self), cells, is_admitted: false }
     }
 
-    /// The last use of a bucket, apart from the fallback's in the outage that `began` then.
+    /// The last use of a bucket, apart from local use in the outage that started at `began`.
     pub fn before(&self, bucket: BucketId, began: Micros) -> Micros {
         let table = lock(&self.table);
         let last = match table.cells.get(&cell_of(bucket)) {
@@ -100,7 +100,7 @@ impl LastUse {
         last.max(table.unwatched_until).min(began)
     }
 
-    /// Notes that the fallback is about to use a bucket.
+    /// Notes that the local buckets are about to use a bucket, in the outage that started at `began`.
     pub fn use_locally(&self, bucket: BucketId, began: Micros) {
         let mut table = lock(&self.table);
         let cell = table.cell(cell_of(bucket));

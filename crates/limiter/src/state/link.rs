@@ -1,8 +1,8 @@
 //! The state of a daemon's link to the pool.
 
-/// Two observers set the state, each at its own pace. Raft knows whether it reaches a majority, and the lease
-/// loop whether its proposals are answered. A replica has both from its member, and adds the member's
-/// silence.
+/// Whether the daemon can reach the pool. Two observers set this, each at its own pace. Raft knows whether it
+/// reaches a majority, and the lease loop whether its proposals are answered. A replica has both from its
+/// member, and adds the member's silence.
 ///
 /// A slow log leaves the link up: see [`Faults::note_slowness`](super::faults::Faults::note_slowness).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

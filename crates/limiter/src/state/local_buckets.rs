@@ -27,7 +27,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::sync::{Notify, OnceCell};
 
-/// The most buckets with usage to repay. At this limit the fallback serves no further ones.
+/// The most buckets with usage to repay. At this limit no further bucket is served locally.
 const DEBTS_MAX: usize = 100_000;
 /// A debt outlasts its window by this much, since the window's end is an estimate.
 const WINDOW_MARGIN: Micros = Micros::seconds(60);
@@ -51,7 +51,7 @@ type Repayment = Arc<OnceCell<Result<(), StoreError>>>;
 struct Debt {
     usage: OutageDebt,
     debtor: Debtor,
-    /// On the local store's clock.
+    /// When the debt need no longer be repaid, on the local store's clock.
     expires: Micros,
 }
 
@@ -130,7 +130,8 @@ impl LocalBuckets {
         }
     }
 
-    /// A region with several daemons has no fallback: each would spend the region's share.
+    /// Turns the local buckets off or on. A region with several daemons must not use them: each would spend
+    /// the region's share.
     pub fn disable(&self, is_disabled: bool) {
         if self.is_disabled.load(Ordering::SeqCst) {
             self.last_use.doubt();
@@ -145,7 +146,8 @@ impl LocalBuckets {
         }
     }
 
-    /// For how long nothing but this outage's local bucket has been used. `sliding` names a sliding limit's.
+    /// For how long only this outage's local bucket has been used, and not the store's. For a sliding limit,
+    /// pass its bucket as `sliding`.
     pub fn served_for(&self, sliding: Option<BucketId>) -> Micros {
         match Micros(self.outage_began.load(Ordering::Relaxed)) {
             Micros::ZERO => Micros::ZERO,
@@ -318,7 +320,8 @@ impl LocalBuckets {
     }
 }
 
-/// For how long after a local charge the store's bucket would still lack it, or any earlier one.
+/// How long a local charge must be remembered: after this time the store's bucket would have made up for it,
+/// and for all earlier ones.
 fn lasts(charge: &Charge) -> Micros {
     match charge {
         Charge::Bucket(TakeCharge { shape, initial, debt, .. }) => match (shape.slide(), initial.window()) {
@@ -391,7 +394,8 @@ fn add_count_debt(all: &mut Vec<CountCharge>, charge: &CountCharge) {
     }
 }
 
-/// Each outage has its own bucket ids, so that buckets do not refill between outages.
+/// The id of a local bucket in the outage that started at `began`. Each outage has its own ids, so that
+/// buckets do not refill between outages.
 fn outage_bucket(bucket: BucketId, began: Micros) -> BucketId {
     let mut id = bucket.0;
     for (byte, salt) in id.iter_mut().zip(began.0.to_le_bytes()) {

@@ -58,7 +58,7 @@ pub struct MeteredCharge {
     pub checked: bool,
     /// The remaining whole tokens, as reported to the caller.
     pub remaining: u64,
-    /// None for a report, or if only another limit denied the request.
+    /// The decisions to count: none for a report, or if only another limit denied the request.
     pub decisions: Decisions,
 }
 
@@ -136,7 +136,7 @@ pub struct MeterReading {
     pub policies: HashMap<u32, PolicyReading>,
     /// The tracked buckets, in the order of [`rank_hottest`].
     pub buckets: Vec<BucketReading>,
-    /// By policy id. A replica sends them apart, at the end of its status.
+    /// The decisions by policy id. A replica sends them separately, at the end of its status.
     #[serde(skip)]
     pub decisions: HashMap<u32, Decisions>,
 }

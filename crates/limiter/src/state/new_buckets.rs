@@ -37,12 +37,13 @@ const VOUCHER: i64 = 1_000_000;
 /// The log's repeat filter is not enough here. It formats and counts every event under one lock, and callers
 /// control how many there are.
 const WARN_EVERY: Micros = Micros::seconds(10);
-/// Customers' further keys have this part of the cap on top of it, while the store holds less than twice the
-/// cap.
+/// Customers' further keys may exceed the cap by the cap divided by this, while the store holds less than
+/// twice the cap.
 const ROOM_PART: u64 = 4;
-/// A further key counts for at least this long, since a lease may keep its bucket.
+/// The least time for which a customer's further key counts against its room, since a lease may keep its
+/// bucket.
 const ROOM_LASTS_MIN: Micros = Micros::seconds(3_600);
-/// Stands for `None` in an atomic time.
+/// The sentinel for `None` in an atomic time.
 const UNKNOWN: i64 = i64::MIN;
 
 /// The configured limits on new buckets.
@@ -160,7 +161,7 @@ impl NewBucketLimit {
         self.brought.load(Ordering::Relaxed)
     }
 
-    /// Adds those of the replicas.
+    /// Adds to the number of new buckets that callers have brought, such as those that a replica reports.
     pub fn add_brought(&self, buckets: u64) {
         self.brought.fetch_add(buckets, Ordering::Relaxed);
     }
@@ -240,8 +241,8 @@ impl NewBucketLimit {
         }
     }
 
-    /// Takes room beyond the cap that has refused a customer's further key, whose bucket `lasts` this long.
-    /// So many `daemons` share the store. See [`KeyRoom::take`].
+    /// Admits a customer's further key despite a `refusal`, from the extra room beyond that cap. Its bucket
+    /// `lasts` this long, and `daemons` is the number of daemons that share the store. See [`KeyRoom::take`].
     pub(crate) fn take_room(
         &self,
         refusal: CreationRefusal,
@@ -402,7 +403,7 @@ impl RecentBuckets {
         false
     }
 
-    /// Evicts the least recently seen bucket of the set.
+    /// Adds a bucket, and evicts the least recently seen bucket of its set.
     pub(crate) fn insert(&self, bucket: &BucketId, now: Micros) {
         let (slots, fingerprint) = self.slots(bucket);
         let age = |slot: &&AtomicU64| match slot.load(Ordering::Relaxed) {

@@ -13,9 +13,9 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-/// The least time between two batches, so that an attack cannot fill the log.
+/// The least time between two batches of pauses, so that an attack cannot fill the log.
 const BATCH_GAP: Micros = Micros::millis(200);
-/// A pause that has not come back is sent again after this time.
+/// A pause that the daemon has not read back from the cluster is sent again after this time.
 const REPEAT_AFTER: Micros = Micros::seconds(1);
 
 #[derive(Debug, Default)]
@@ -54,7 +54,7 @@ impl KnownPauses {
         });
     }
 
-    /// Takes on the pauses of the pool, or on a replica those of its member.
+    /// Replaces the cluster's pauses with those of the pool, or on a replica with those of its member.
     pub fn follow(&self, shared: Pauses) {
         self.change(|state| {
             state.own.retain(|bucket, pause| !shared.covers(&bucket, pause));
@@ -74,7 +74,7 @@ impl KnownPauses {
         (!state.own.is_empty()).then_some(state.next_batch)
     }
 
-    /// The own pauses to pass on at this cluster time, those first that have waited longest.
+    /// This daemon's own pauses that are due to be sent at this cluster time, the longest waiting first.
     pub fn take_due(&self, active: &ActivePolicies, time: Option<Micros>) -> Vec<(BucketId, Pause)> {
         let (now, mut due) = (clock::now(), Vec::new());
         if self.next_batch().is_none_or(|at| now < at) {
@@ -108,7 +108,7 @@ impl KnownPauses {
         lock(&self.state).revision
     }
 
-    /// All that run at this cluster time.
+    /// All pauses that are in force at this cluster time.
     pub fn running(&self, time: Micros) -> Pauses {
         let state = lock(&self.state);
         let mut all = Pauses::default();

@@ -1,4 +1,4 @@
-//! The debts that quotas with credit behind them may have, in bounded memory.
+//! The debts of quotas with `then`, which their credit may have to take over, in bounded memory.
 //!
 //! A member keeps these types on its disk, so they are a stored format.
 
@@ -14,25 +14,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use tokio::sync::Notify;
 
-/// The most plans. Further debts stay with their quotas.
+/// The most plans with a recorded debt. Further debts stay with their quotas.
 const DEBTS_MAX: usize = 100_000;
 /// A lease that can pay a debt has normally come after this time.
 const LEASED_WITHIN: Micros = Micros::seconds(1);
 
-/// One source of a cost, as its request found it.
+/// A quota or credit that pays for a cost, in the state in which the request found it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DebtPayer {
-    /// Has no cost, and the bucket's name without a window.
+    /// The matched charge, with a cost of zero and the bucket's id without a window.
     pub matched: MatchedCharge,
     pub found: PaidFor,
     /// What resets and corrections had added to the window.
     pub corrected: Tokens,
     pub scale: Scale,
-    /// That of its count of usage.
+    /// The encoded label of the payer's usage count.
     pub label: Vec<u8>,
 }
 
-/// A plan that has been charged unconditionally.
+/// A plan (the quotas that name one credit) that has been charged unconditionally.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChargedPlan {
     /// The quotas, and then their credit.
@@ -42,7 +42,7 @@ pub struct ChargedPlan {
 }
 
 impl ChargedPlan {
-    /// Names the quotas' windows at their sizes.
+    /// An id for the plan, derived from its quotas' buckets in their windows and from their sizes.
     pub fn id(&self) -> BucketId {
         let (mut id, mut hasher) = (BucketId::default(), blake3::Hasher::new());
         for PaidFor { payer, size, .. } in self.quotas().iter().map(|quota| &quota.found) {
@@ -69,7 +69,7 @@ impl ChargedPlan {
         self.payers.iter().map(|payer| size_of::<DebtPayer>() + payer.label.len()).sum()
     }
 
-    /// Takes on what a further charge with the same [id](Self::id) has found.
+    /// Merges in a further charge of the plan with the same [id](Self::id).
     pub fn join(&mut self, other: &Self) {
         self.refundable_until = self.refundable_until.max(other.refundable_until);
         for (own, other) in self.payers.iter_mut().zip(&other.payers) {
@@ -86,7 +86,7 @@ pub struct PlanDebt {
     pub peak: Tokens,
     /// Some of the charges have passed while the store was away.
     pub is_deferred: bool,
-    /// When the store got the last of them, and when to look at it, on the daemon's clock.
+    /// When the store got the last of the charges, on the daemon's clock. `due` is when to examine the debt.
     #[serde(skip)]
     pub noted: Micros,
     #[serde(skip)]
@@ -94,12 +94,12 @@ pub struct PlanDebt {
 }
 
 impl PlanDebt {
-    /// The store has answered a charge with this `peak`.
+    /// The debt of a charge that the store has answered, showing a debt of `peak`.
     pub fn seen(plan: ChargedPlan, charged: Tokens, peak: Tokens) -> Self {
         Self { plan, charged, peak, is_deferred: false, noted: clock::now(), due: Micros::ZERO }
     }
 
-    /// The store has taken a charge from the backlog, whatever that has left.
+    /// The possible debt of a charge that the store has taken from the backlog. Its peak is unknown.
     pub fn deferred(plan: ChargedPlan, charged: Tokens) -> Self {
         Self { is_deferred: true, ..Self::seen(plan, charged, Tokens::MAX) }
     }
@@ -109,7 +109,7 @@ impl PlanDebt {
         self.charged.min(self.peak)
     }
 
-    /// The same with only these `tokens` left.
+    /// This debt, reduced to `tokens`.
     pub fn rest(&self, tokens: Tokens) -> Self {
         Self { charged: tokens, peak: tokens, ..self.clone() }
     }
@@ -123,11 +123,11 @@ pub struct PlanDebts {
 
 #[derive(Debug, Default)]
 struct State {
-    /// By their plans' ids.
+    /// The debts that wait to be examined, by their plan's id.
     waiting: BTreeMap<BucketId, PlanDebt>,
-    /// The same ids, by the [ends](ChargedPlan::end) of their plans.
+    /// The ids in `waiting`, ordered by the [ends](ChargedPlan::end) of their plans.
     ends: BTreeSet<(Micros, BucketId)>,
-    /// The first end of a window among those that are being moved.
+    /// The earliest end of a window among the debts that are being moved to credit.
     lent: Option<Micros>,
 }
 
@@ -168,7 +168,7 @@ impl PlanDebts {
         }
     }
 
-    /// Lets all debts count as noted `now`.
+    /// Sets the `noted` time of all waiting debts to `now`.
     pub fn renew(&self, now: Micros) {
         lock(&self.state).waiting.values_mut().for_each(|debt| debt.noted = now);
     }
@@ -188,7 +188,7 @@ impl PlanDebts {
         due
     }
 
-    /// Call this once what is left of the lent debts has been added again.
+    /// Ends the pass that `lend` began. Call this once the remainders of its debts have been added again.
     pub fn done(&self) {
         lock(&self.state).lent = None;
     }

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 
 /// The assumed latency of a lease request until the lease loop has measured one.
 const INITIAL_LEASE_LATENCY: Micros = Micros::millis(250);
-/// The most that one lease adds to the time that a lease is expected to take at least.
+/// The most by which one slow lease raises the estimate of the quickest lease time.
 const QUICKEST_LEASE_STEP: Micros = Micros::millis(25);
 /// Most elections are over this long after the region has noticed the silence.
 const ELECTION_USUAL: Micros = Micros::seconds(2);
@@ -39,7 +39,7 @@ pub struct PoolView {
     debts: RemoteDebts,
     faults: Faults,
     lease_latency: AtomicI64,
-    /// Zero until a lease has arrived.
+    /// The least time that a lease is expected to take, in microseconds. Zero until a lease has arrived.
     quickest_lease: AtomicI64,
     /// On a member: the pool's usage, and the region with the dataset of its store.
     usage: ArcSwap<(pool::Usage, Option<(pool::RegionId, u64)>)>,
@@ -79,7 +79,7 @@ impl PoolView {
         self.remote().is_some()
     }
 
-    /// Whether the daemon has a copy of the pool, which it cannot read only while an entry is being applied.
+    /// Whether the daemon has a copy of the pool, which it can read except while an entry is being applied.
     pub(crate) fn is_local(&self) -> bool {
         matches!(self.source, PoolSource::Local(_))
     }
@@ -89,7 +89,8 @@ impl PoolView {
         self.read(|pool, now, me| pool.reach_knowing((policy, bucket, known), self.time_in(pool, now), me))?
     }
 
-    /// The view stands still in an outage, or the end of the region's leases would look like spending.
+    /// The Raft time at which to read the pool. It stands still in an outage, or the end of the region's
+    /// leases would look like spending.
     fn time_in(&self, pool: &Pool, now: Micros) -> Micros {
         (now - self.faults.cut_off_for()).max(pool.raft_time())
     }
@@ -105,7 +106,7 @@ impl PoolView {
         self.read(|pool, _, _| pool.moves(policy))?
     }
 
-    /// The last reach that is known.
+    /// The last known reach of a bucket, with its age: from the local pool, or on a replica from its member.
     pub(crate) fn news(
         &self,
         policy: u32,
@@ -131,7 +132,7 @@ impl PoolView {
         self.read(|pool, now, _| pool.corrected_short_windows(now).take(most).collect()).unwrap_or_default()
     }
 
-    /// On a replica, waits briefly for news that is at most `age_max` old.
+    /// On a replica, waits briefly for a reading of the bucket's pool that is at most `age_max` old.
     pub(crate) async fn refresh(&self, policy: u32, bucket: BucketId, age_max: Micros) {
         if let Some(pool) = self.remote() {
             pool.refresh(policy, bucket, age_max).await;
@@ -206,7 +207,8 @@ impl PoolView {
         Some(pool.usage(&bucket)?.used)
     }
 
-    /// The same with the part that repayments have in it.
+    /// Like `used_elsewhere`, but also with the parts of the usage that are repaid, held by open estimates,
+    /// and settled.
     pub fn usage_elsewhere(&self, bucket: BucketId) -> Option<UsageElsewhere> {
         let Some(pool) = self.remote() else {
             let (usage, dataset) = &**self.usage.load();

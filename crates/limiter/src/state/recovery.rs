@@ -11,16 +11,17 @@ use quorate_store::maps::BucketMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 
-/// From the start of a new dataset, this covers the end of the lost leases and the refill of usual limits.
+/// How long recovery lasts from the start of a new dataset. This covers the end of the lost leases and the
+/// refill of usual limits.
 const AFTER_LOSS: Micros = Micros::seconds(60);
-/// A region has told the pool of a new dataset by then, and can lease again.
+/// Within this time of a data loss, a region has told the pool of its new dataset and can lease again.
 const TOLD_WITHIN: Micros = Micros::seconds(5);
-/// Covers the leases that pay for a backlog.
+/// How long recovery lasts after the backlog was last sent. This covers the leases that pay for it.
 const AFTER_BACKLOG: Micros = Micros::seconds(5);
 /// The most buckets in each of two generations.
 const GENERATION_MAX: usize = 50_000;
 
-/// Times are on the daemon's clock.
+/// Tracks the recovery after an outage or data loss of the store. Times are on the daemon's clock.
 #[derive(Default)]
 pub struct AfterOutage {
     loss_until: AtomicI64,
@@ -94,7 +95,8 @@ impl AfterOutage {
     }
 }
 
-/// Keeps concurrent requests from counting on the same tokens until one is decided.
+/// A cost that is reserved in this daemon's own count until the guard is dropped. It keeps concurrent
+/// requests from counting on the same tokens.
 pub struct SetAside<'a> {
     spent: &'a Mutex<Spent>,
     bucket: BucketId,

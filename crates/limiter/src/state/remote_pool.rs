@@ -15,11 +15,13 @@ use tokio::sync::Notify;
 const LEVELS_MAX: usize = 28_000;
 /// The most inquiries in one report to the member.
 const INQUIRIES_MAX: usize = 512;
-/// The part of them that no request waits for. It bounds what many quiet buckets cost the member.
+/// The most inquiries in a report that no request waits for. This bounds what many quiet buckets cost the
+/// member.
 const BACKGROUND_MAX: usize = 32;
 /// A level that is in use is asked for this often.
 const REFRESH_AFTER: Micros = Micros::millis(500);
-/// An older level says less than the presumption of a full pool, unless no newer one can come.
+/// A cached level expires after this time, unless the member is away. Presuming a full pool is then the
+/// better guess.
 const EXPIRE_AFTER: Micros = Micros::seconds(10);
 /// The longest that a request waits for a level.
 const WAIT_MAX: Duration = Duration::from_millis(100);
@@ -28,7 +30,7 @@ const WAIT_MAX: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, Debug, Default)]
 pub struct UsageElsewhere {
     pub used: i64,
-    /// The part of it that the pool has moved between a quota and its credit. It is negative for credit.
+    /// The part of `used` that the pool has moved between a quota and its credit. It is negative for credit.
     pub repaid: i64,
     /// What open estimates hold of the bucket, in all regions.
     pub held: i64,
@@ -54,17 +56,17 @@ struct State {
     is_awaited: bool,
     /// How long the member has been gone at least.
     absence: Micros,
-    /// When its last news of any bucket has arrived.
+    /// When the member's last answer about any bucket arrived.
     heard_at: Option<Micros>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Cached {
-    /// With the time of its arrival.
+    /// The pool's level, with the time of its arrival.
     level: Option<(Tokens, Micros)>,
     /// The reach that came with the level.
     reach: Option<Reach>,
-    /// When the last reach has arrived that differed from the one before.
+    /// When the reach last changed, by the time of its arrival.
     changed_at: Micros,
     /// The lease loop got nothing, whatever other regions seem to hold.
     is_in_vain: bool,
@@ -148,7 +150,7 @@ impl RemotePool {
                 answered.await;
             }
         };
-        // Without an answer the last known level serves.
+        // If the member does not answer in time, the last known level serves.
         let _ = tokio::time::timeout(WAIT_MAX, answered).await;
     }
 
@@ -162,7 +164,8 @@ impl RemotePool {
         })
     }
 
-    /// Whether the news of one of these buckets has changed since the last news of another has arrived.
+    /// Whether the cached readings of these buckets may be of different moments: one has changed since
+    /// another last arrived.
     pub(crate) fn are_out_of_step(&self, buckets: impl Iterator<Item = BucketId> + Clone) -> bool {
         let state = lock(&self.state);
         let cached = buckets.filter_map(|bucket| state.levels.get(&bucket));
@@ -170,13 +173,14 @@ impl RemotePool {
         oldest.is_some_and(|oldest| cached.clone().any(|cached| cached.changed_at > oldest))
     }
 
-    /// The last prospect that the member has sent, and its age.
+    /// The last forecast of a sliding limit's slots that the member has sent, and its age.
     pub(crate) fn prospect(&self, bucket: &BucketId) -> Option<(SlotProspect, Micros)> {
         let (prospect, at) = lock(&self.state).prospects.get(bucket).cloned()?;
         Some((prospect, clock::now() - at))
     }
 
-    /// Call this before [`Self::set_levels`], which wakes the requests that wait.
+    /// Stores the member's forecasts of sliding limits. Call this before [`Self::set_levels`], which wakes
+    /// the requests that wait.
     pub fn set_prospects<'a>(&self, prospects: impl Iterator<Item = &'a (BucketId, SlotProspect)>) {
         let arrived = prospects.map(|(bucket, prospect)| (*bucket, (prospect.clone(), clock::now())));
         lock(&self.state).prospects.extend(arrived);
@@ -186,7 +190,8 @@ impl RemotePool {
         lock(&self.state).levels.get(bucket)?.usage
     }
 
-    /// Call this before [`Self::set_levels`], which wakes the requests that wait.
+    /// Stores the usage that the member has sent. Call this before [`Self::set_levels`], which wakes the
+    /// requests that wait.
     pub fn set_usage(&self, all: impl Iterator<Item = (BucketId, UsageElsewhere)>) {
         let mut state = lock(&self.state);
         all.for_each(|(bucket, usage)| state.entry(bucket).usage = Some(usage));
@@ -219,7 +224,8 @@ impl RemotePool {
         std::mem::take(&mut state.inquiries)
     }
 
-    /// Takes each bucket with its level, its reach, and whether the lease loop has asked in vain.
+    /// Stores the member's answers, and wakes the requests that wait. Each is a bucket with its level, its
+    /// reach, and whether the lease loop has asked in vain.
     pub fn set_levels(&self, levels: impl Iterator<Item = (BucketId, Tokens, Option<Reach>, bool)>) {
         let (mut state, now) = (lock(&self.state), clock::now());
         state.heard_at = Some(now);
@@ -234,7 +240,7 @@ impl RemotePool {
         self.answered.notify_waiters();
     }
 
-    /// The age of the member's last news.
+    /// The time since the member's last answer about any bucket.
     pub(crate) fn unheard_for(&self) -> Option<Micros> {
         lock(&self.state).heard_at.map(|at| clock::now() - at)
     }

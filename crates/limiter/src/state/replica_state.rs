@@ -8,10 +8,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// The least time between a replica's reports of steady demand.
 pub const ROUTINE_GAP_MIN: Micros = Micros::millis(50);
-/// The gap grows by this much per replica, so that all together send 1,000 such reports a second at most.
+/// The gap between a replica's routine reports grows by this much per replica, so that all together send
+/// 1,000 such reports a second at most.
 const GAP_PER_REPLICA: Micros = Micros::millis(1);
 
-/// Written by the task that hosts the replicas, and read by the lease loop.
+/// What a member knows of its replicas. It is written by the task that hosts them, and read by the lease
+/// loop.
 #[derive(Debug, Default)]
 pub struct ReplicaState {
     expected: AtomicBool,

@@ -19,12 +19,13 @@ pub struct Resizes(Mutex<Queue>);
 #[derive(Debug, Default)]
 struct Queue {
     due: Vec<Resize>,
-    /// The quota of each recent one, and when it may be repeated.
+    /// For each recently resized bucket: the proposed quota, and when that may be proposed again.
     recent: BTreeMap<BucketId, (u64, Micros)>,
 }
 
 impl Resizes {
-    /// Returns false if too many are on their way.
+    /// Queues a new quota for the pool, unless it was proposed just before. Returns false if the queue is
+    /// full.
     pub fn add(&self, resize: Resize) -> bool {
         let (mut queue, now) = (lock(&self.0), clock::now());
         if queue

@@ -13,13 +13,13 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 const SHARDS: usize = 64;
-/// 16 MiB in all. A full shard starts afresh.
+/// The most bytes of one shard, which makes 16 MiB in all. A full shard is emptied.
 const SHARD_BYTES_MAX: usize = 256 * 1_024;
-/// A longer label is encoded for each request.
+/// The longest usage label that is cached. A longer one is encoded for each request.
 const LABEL_BYTES_MAX: usize = 256;
-/// The counts of an `Arc`, or of shared `Bytes`.
+/// The size of the reference counts of an `Arc`, or of shared `Bytes`.
 const HEADER_BYTES: usize = 32;
-/// An entry with the longest label. Its map may be half empty.
+/// The memory of an entry with the longest label, allowing for a map that is half empty.
 const ENTRY_BYTES: usize =
     2 * size_of::<(Key, Arc<Resolved>)>() + size_of::<Resolved>() + LABEL_BYTES_MAX + 2 * HEADER_BYTES;
 const OWN_POLICY_BYTES: usize = 1_024;
@@ -47,7 +47,7 @@ pub struct Resolved {
 pub struct UsedUp {
     pub level: Tokens,
     pub cap: Tokens,
-    /// On the store's clock.
+    /// The time of the answer, on the store's clock.
     pub at: Micros,
     /// Until this time on the daemon's clock, the tokens in other regions are presumed out of reach.
     pub unreachable_until: Micros,
@@ -116,7 +116,7 @@ impl ResolvedCache {
             return known;
         }
         let new = work_out()?;
-        // Dropped once the lock is free.
+        // The replaced shard is dropped only after the lock is released.
         let (new, _replaced) = lock().insert(revision, key, new);
         Some(new)
     }
@@ -127,7 +127,8 @@ impl Shard {
         self.entries.get(&key).filter(|_| self.revision == revision.number()).cloned()
     }
 
-    /// Also returns the former shard, if it was full or of another revision.
+    /// Adds an entry. Also returns the shard's former content, if it was emptied because it was full or of
+    /// another revision.
     fn insert(
         &mut self,
         revision: &Revision,

@@ -9,9 +9,9 @@ use quorate_quota::customers::CustomerId;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-/// What each customer may take under each policy, however little is free.
+/// The places that each customer may take under each policy, however few are free.
 const ALLOWED_MIN: usize = 16;
-/// The most tallies. Further customers share one.
+/// The most pairs of customer and policy that are counted separately. Further ones share one count.
 const TALLIES_MAX: usize = 65_536;
 const SHARED: RoomUser = (CustomerId(0), u32::MAX);
 const SWEEP_INTERVAL: Micros = Micros::seconds(1);
@@ -24,7 +24,7 @@ pub struct KeyRoom(Mutex<Tallies>);
 
 #[derive(Debug, Default)]
 struct Tallies {
-    /// How much each has taken, and until when that counts.
+    /// For each customer and policy: the places taken, and until when they count.
     of: BTreeMap<RoomUser, (usize, Micros)>,
     total: usize,
     swept: Micros,

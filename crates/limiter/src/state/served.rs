@@ -10,12 +10,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The most buckets that a daemon remembers. It serves further ones too, but does not hand them back.
 const SERVED_MAX: usize = 200_000;
-/// The buckets that are handed back at once.
+/// The most buckets that are handed back in one pass.
 const PAGE: usize = 256;
 
 #[derive(Debug, Default)]
 pub struct Served {
-    /// Lets requests skip the lock.
+    /// Whether `buckets` has any entry. It lets requests skip the lock.
     has_any: AtomicBool,
     buckets: Mutex<BTreeMap<BucketId, Entry>>,
     /// The next page begins after this bucket.
@@ -26,7 +26,7 @@ pub struct Served {
 pub struct Entry {
     pub policy: u32,
     pub window: Option<Window>,
-    /// The region is in touch, but has had no memory for the bucket's lease.
+    /// Whether the region reaches the pool, but has had no memory for the bucket's lease.
     pub is_crowded_out: bool,
 }
 

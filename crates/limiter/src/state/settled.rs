@@ -22,7 +22,7 @@ pub struct SettledReceipts {
     has_any: Notify,
 }
 
-/// Times are on the daemon's clock.
+/// The settled receipts in two generations, and the last data loss. Times are on the daemon's clock.
 #[derive(Default)]
 struct State {
     young: HashMap<ReceiptId, Settled, ProcessKeyed>,
@@ -31,7 +31,7 @@ struct State {
     loss: Option<LastDataLoss>,
 }
 
-/// What tells a repeat of a settlement.
+/// What is kept of a settlement in order to recognize its repeat.
 #[derive(Clone, Copy)]
 struct Settled {
     home: ReceiptHome,
@@ -88,7 +88,7 @@ impl SettledReceipts {
         !state.young.is_empty()
     }
 
-    /// The `store`'s last loss. All calls return the same until there is another.
+    /// The `store`'s last loss of data. Every call returns the same value until there is another loss.
     pub fn loss_of(&self, store: &impl Store) -> Option<LastDataLoss> {
         let (emptied_at, mut state) = (store.emptied_at()?, lock(&self.state));
         let is_same = |loss: &LastDataLoss| (loss.emptied_at - emptied_at).0.abs() < CLOCK_ERROR.0;

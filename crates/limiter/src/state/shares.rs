@@ -48,7 +48,8 @@ impl SharedBuckets {
         self.shard(bucket).buckets.get(bucket).filter(|shared| shared.policy == policy).cloned()
     }
 
-    /// The entry of a bucket with this `limit`. One that finds no room lasts only as long as its request.
+    /// The entry of a bucket with this `limit`. If the table is full, a new entry is not kept beyond its
+    /// request.
     pub fn get_or_insert(&self, policy: u32, bucket: BucketId, limit: TokenBucket) -> Arc<SharedBucket> {
         let (mut shard, now) = (self.shard(&bucket), clock::now());
         if let Some(known) =
@@ -88,7 +89,8 @@ impl SharedBuckets {
         }
     }
 
-    /// On a member of a region with so many `daemons`: ranks the tenants of the buckets that are due.
+    /// On a member: ranks the tenants of the buckets that are due. `daemons` is the number of daemons in the
+    /// region.
     pub fn rank(&self, daemons: usize) {
         let (mut unranked, now) = (lock(&self.unranked), clock::now());
         let count = unranked.iter().take(RANKED_MAX).take_while(|(at, _)| *at <= now).count();

@@ -12,7 +12,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
 
-/// The most notes. A permit without one counts from its next renewal, or stays in the store until it expires.
+/// The most notes of unsent permits. A permit without one counts from its next renewal, or stays in the store
+/// until it expires.
 const NOTES_MAX: usize = 100_000;
 /// A release is sent again after this time, and then after four times as long each time. Another daemon's
 /// note that the permit is held may reach the store after it.
@@ -20,7 +21,7 @@ const REPEAT_AFTER: Micros = Micros::millis(200);
 
 pub type Key = (BucketId, PermitId);
 
-/// Times are on the daemon's clock.
+/// The last thing that a permit's holder did while the store was down. Times are on the daemon's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnsentPermit {
     pub policy: u32,
@@ -28,7 +29,7 @@ pub struct UnsentPermit {
     /// Whether the permit is held, and not released.
     pub is_held: bool,
     pub until: Micros,
-    /// Once the store has had this note: when it is due again, and the pause before that.
+    /// Set once the store has had this note: when it is due to be sent again, and the pause before that.
     repeat: Option<(Micros, Micros)>,
 }
 
@@ -40,7 +41,7 @@ impl UnsentPermit {
 
 #[derive(Debug, Default)]
 pub struct UnsentPermits {
-    /// Lets requests skip the lock.
+    /// Whether `notes` has any entry. It lets requests skip the lock.
     has_any: AtomicBool,
     notes: Mutex<BTreeMap<Key, UnsentPermit>>,
     has_grown: Notify,
@@ -98,7 +99,8 @@ impl UnsentPermits {
         (page, last)
     }
 
-    /// Call this when the store has had a note. One that has replaced it meanwhile stays.
+    /// Removes a note that the store has received, or schedules the repeat of a release. A newer note that
+    /// has replaced it meanwhile stays.
     pub fn sent(&self, key: Key, note: UnsentPermit, now: Micros) {
         let mut notes = lock(&self.notes);
         let Some(known) = notes.get_mut(&key).filter(|known| **known == note) else { return };

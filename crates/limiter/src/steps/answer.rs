@@ -1,4 +1,4 @@
-//! Has the judge rule on each line, and joins the rulings into the request's verdict.
+//! Gets a verdict on each line from the judge, and combines them into the request's verdict.
 
 use super::sources;
 use crate::charge::{ChargeKind, ChargeRule};

@@ -15,7 +15,8 @@ use quorate_telemetry::metrics::InvariantCheck;
 use quorate_telemetry::trace;
 use std::sync::Arc;
 
-/// Call this once for each request, after the store's first answer.
+/// Reports the order's demand to the lease loop. Call this once for each request, after the store's first
+/// answer.
 pub fn report(core: &Core, order: &mut Order<'_>) {
     let (now, mut refunded) = (order.now, Vec::new());
     let is_hopeless = order.lines.iter().any(Line::can_never_pass);
@@ -78,13 +79,13 @@ fn count(line: &Line<'_>, demand: &BucketDemand, (level, now): (Tokens, Micros),
         return level < Tokens::ZERO || demand.is_low(level);
     }
     if !line.fits() && (is_hopeless || !line.may_lease()) {
-        // Counting it would take tokens from requests that fit. But the lease loop removes only the entries
-        // that it has seen.
+        // Counting this line would take tokens from requests that fit. But the lease loop removes only the
+        // entries that it has seen.
         let is_new = demand.level().1 == Micros::ZERO;
         demand.set_level(level, now);
         return is_new;
     }
-    // The wait flags a line that denies, once it is known whether the request waits.
+    // A line that denies is flagged by the wait step, once it is known whether the request waits.
     count_request(demand, (line.cost(), line.fits()), (level, now)) && !line.denies()
 }
 
@@ -128,8 +129,8 @@ fn is_worth_tracking(line: &Line<'_>, stored: &StoreAnswer) -> bool {
     !line.fits() || is_refund || is_half_spent || is_forecast || is_missed() || is_draining() || lacks_rate()
 }
 
-/// Whether a sole region's bucket refills too slowly. A change of the reserve drops its lease, of which the
-/// lease loop hears only from a request.
+/// Whether a token bucket of the only serving region must lease the pool's whole rate. A change of the
+/// reserve drops its lease, of which the lease loop hears only from a request.
 fn lacks_rate(line: &Line<'_>, stored: &StoreAnswer) -> bool {
     line.kind == ChargeKind::TokenBucket
         && line.policy.needs_whole_rate(stored.cap - stored.level, stored.rate)

@@ -19,7 +19,7 @@ struct NamedCustomer<'a> {
     descriptor: usize,
 }
 
-/// That of the most restrictive limit that has one.
+/// The explanation of the most restrictive denying limit that has one.
 #[cold]
 pub fn explanation(order: &Order<'_>, verdict: &Verdict) -> Option<Box<Explanation>> {
     // More of a limit would not help a suspended customer.
@@ -62,7 +62,7 @@ pub fn log(
         let mut is_counted = false;
         for (line, limit) in denying(order, verdict) {
             let is_shared = customer_of(line) != Some(id);
-            // That is another customer's limit, in another descriptor.
+            // This is another customer's limit, in another descriptor.
             if is_shared && line.policy.policy.customer_key() == Some(key) {
                 continue;
             }

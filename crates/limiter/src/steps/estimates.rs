@@ -1,5 +1,5 @@
-//! Gives an [open estimate](quorate_quota::estimates) its count in the store, and keeps a denial from taking
-//! what estimates hold for spent.
+//! Gives an [open estimate](quorate_quota::estimates) its count in the store, and shortens the retry time of
+//! denials that only open estimates cause.
 
 use crate::charge::{ChargeKind, ChargeRule};
 use crate::judge::View;
@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 /// The count of a settled estimate expires this soon. Its absence then tells the log as much.
 const CLOSED_FOR: Micros = Micros::seconds(15);
-/// The retry of a request that only open estimates keep out.
+/// The retry time of a request that would fit without the open estimates.
 const RETRY_AFTER: Micros = Micros::seconds(5);
 
 /// The id of a count about the estimate with this receipt, whose check was at the time `at`. A caller may use
@@ -51,7 +51,7 @@ pub fn counter<'c, 'a: 'c>(
     Some((Counter { bucket, window, ttl, label: label.encode().into() }, cost))
 }
 
-/// The same as the store takes it.
+/// Like `counter`, as a usage charge for the store.
 pub fn charge<'c, 'a: 'c>(
     step: &OrderStep,
     lines: impl Iterator<Item = &'c Line<'a>>,
@@ -87,10 +87,10 @@ fn charged(line: &Line<'_>) -> Option<Charged> {
     Some(Charged { to, name: line.name, tokens, values: values.unwrap_or_default() })
 }
 
-/// Shortens the retry of each quota that would have room without the open estimates.
+/// Shortens the retry time of each quota that would have room without the open estimates.
 ///
-/// The log hears of those a second late. So if the request `is_estimate` itself, and other daemons may have
-/// admitted its like, only the usage that the log has as settled counts against it.
+/// The log hears of open estimates a second late. So if the request `is_estimate` itself, and other daemons
+/// may have admitted estimates too, only the usage that the log has as settled counts against it.
 #[cold]
 pub fn shorten_retries(
     core: &Core,
@@ -98,7 +98,7 @@ pub fn shorten_retries(
     limits: &mut [LimitVerdict],
     is_estimate: bool,
 ) {
-    // What a line has left, and what it would have left.
+    // What a line has left now, and what it would have left without the open estimates.
     let left = |limits: &[LimitVerdict], at: usize| {
         let (line, limit) = (&order.lines[at], &limits[at]);
         let logged = core.pool().usage_elsewhere(line.bucket()).unwrap_or_default();

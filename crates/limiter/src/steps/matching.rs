@@ -25,14 +25,14 @@ use std::cell::LazyCell;
 /// What the caller wants done with a request's cost.
 #[derive(Clone, Copy, Debug)]
 pub enum Intent {
-    /// Charge it as the policies say.
+    /// Charge the cost as the policies say.
     Check,
-    /// Charge it even if it does not fit.
+    /// Charge the cost even if it does not fit.
     Report,
     /// Like `Check`, and hold the permits of `concurrent` limits under this id.
     Acquire(PermitId),
-    /// Report it as usage of the policies that its descriptors' own limits have replaced. If those have
-    /// denied it, that concerns only policies with `charge: always`.
+    /// Report the cost as usage of the policies that the descriptors' limit overrides have replaced. If the
+    /// request was denied, only policies with `charge: always` count it.
     CountReplaced { is_admitted: bool },
 }
 
@@ -127,7 +127,7 @@ pub fn order<'a>(
     Ok(Some(order))
 }
 
-/// The usage of the policies that overrides have replaced, in place of all that a request has `matched`.
+/// Reduces `matched` to the usage charges of the policies that overrides have replaced.
 #[cold]
 fn replaced_usage(active: &ActivePolicies, matched: Matched, is_admitted: bool) -> Matched {
     let counts = |policy: &ActivePolicy| {
@@ -140,7 +140,7 @@ fn replaced_usage(active: &ActivePolicies, matched: Matched, is_admitted: bool) 
     Matched { charges, ..Matched::default() }
 }
 
-/// Gives each override the suspension of the customer whose policy it has replaced.
+/// Marks an override's charge as suspended if it has replaced the policy of a suspended customer.
 #[cold]
 fn follow_customers(active: &ActivePolicies, matched: &Matched, charges: &mut [LineCharge<'_>]) {
     matched.unreplaced.into_iter().for_each(|id| overrides::note_ignored(active, id));

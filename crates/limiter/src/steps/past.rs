@@ -1,4 +1,4 @@
-//! Charges usage in the time that it is from: that of a settlement's check, or that of a late report.
+//! Charges usage to the window in which it happened: that of a settlement's check, or that of a late report.
 
 use super::sources;
 use crate::charge::{ChargeKind, LineCharge};
@@ -31,8 +31,8 @@ pub fn move_to(charge: &mut LineCharge<'_>, (window, bucket): (Window, BucketId)
     });
 }
 
-/// Makes these the `charges` of a report of this `age`. A limit that refills is charged only what it would
-/// still lack. A window that may be final leaves its usage to the running one.
+/// Backdates the `charges` of a report about usage that is `age` old. A limit that refills is charged only
+/// what it would still lack. If the past window may be final already, the usage goes to the running one.
 #[cold]
 pub fn backdate(core: &Core, active: &ActivePolicies, charges: &mut [LineCharge<'_>], age: Micros) {
     let now = core.time().now().unwrap_or_default();

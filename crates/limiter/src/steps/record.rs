@@ -12,7 +12,7 @@ use quorate_quota::matching::Request;
 use quorate_quota::usage::Values;
 use quorate_quota::verdict::{Reason, Verdict};
 
-/// `waited` names the buckets whose leases the request waited for.
+/// Records the verdict of a request. `waited` names the buckets whose leases it waited for.
 pub fn verdict(
     core: &Core,
     request: &Request<'_>,

@@ -27,8 +27,8 @@ pub fn is_due(core: &Core, order: &Order<'_>) -> bool {
     has_taken_nothing(order) && order.lines.iter().any(|line| matching::is_outdated(core, line))
 }
 
-/// The same for an `order` that was made under the policies `made_under`, and is about to be answered. It
-/// waits for a change that the pool has already.
+/// Like `is_due`, for an `order` that was made under the policies `made_under`, and is about to be answered.
+/// It waits for a change that the pool has already.
 pub async fn is_due_after_change(
     (core, made_under): (&Core, &ActivePolicies),
     (order, views): (&Order<'_>, &[View]),
@@ -58,7 +58,8 @@ pub async fn is_due_after_change(
     }
 }
 
-/// Whether a quota denies although the pool holds more than its limit leaves there. That has been raised.
+/// Whether a quota denies although the pool holds more than the line's limit allows, which shows that the
+/// limit has been raised.
 fn is_denied_below_pool(line: &Line<'_>, view: &View) -> bool {
     let is_larger =
         |reach: Reach| reach.with_lease() - reach.details().corrected > line.bound() - line.share().cap();
@@ -78,14 +79,14 @@ fn has_taken_nothing(order: &Order<'_>) -> bool {
     }
 }
 
-/// Until when an order that a change has overtaken may wait.
+/// Until when an order may wait that starts again because a limit has changed.
 pub fn time_after_change(order: &Order<'_>, has_waited: bool, deadline: Option<Instant>) -> Instant {
     let wait = |line: &Line<'_>| if has_waited { line.policy.local_wait() } else { line.policy.wait() };
     from_now(order.lines.iter().map(wait).max(), deadline)
 }
 
 /// Prolongs the time `until` for a request's first restart. The lease that it has waited for was of no use,
-/// so one from the region's own disk gets its time anew, within the caller's `deadline`.
+/// so a cluster of one member gets its `local_wait` again, within the caller's `deadline`.
 pub fn prolonged(order: &Order<'_>, until: Instant, deadline: Option<Instant>) -> Instant {
     until.max(from_now(order.denying().map(|line| line.policy.local_wait()).min(), deadline))
 }

@@ -76,7 +76,8 @@ fn refuse(active: &ActivePolicies, order: &mut Order<'_>, refused: &[(BucketId, 
     order.step.take_if(|_| is_denied);
 }
 
-/// An override has a bucket for each limit that callers send.
+/// Whose bucket the line charges. An override counts as a stranger's, since it has a bucket for each limit
+/// that callers send.
 fn tenant(active: &ActivePolicies, line: &Line<'_>) -> Tenant {
     match line.is_override() {
         true => Tenant::Stranger,

@@ -1,4 +1,5 @@
-//! `yield`, `fair_by` and pauses: gives lines their places, and each attempt what it must leave.
+//! `yield`, `fair_by` and pauses: gives each line its sharing state, and each attempt the floor that it must
+//! leave.
 
 use crate::charge::{ChargeKind, ChargeRule, LineCharge};
 use crate::fair_share::{FairShare, KeptBack, Paused, SharingState};
@@ -27,7 +28,7 @@ pub fn paused(core: &Core, charges: &[LineCharge<'_>]) -> Vec<(BucketId, Paused)
     charges.iter().filter_map(one).collect()
 }
 
-/// Gives each line its place. A request that `is_void` takes no fair share.
+/// Sets each line's sharing state: paused, or its fair share. A request that `is_void` takes no fair share.
 pub fn place(
     core: &Core,
     request: &Request<'_>,
@@ -74,7 +75,8 @@ fn fair_share(core: &Core, request: &Request<'_>, line: &Line<'_>) -> Option<Fai
     Some(FairShare { bucket, sharer, name, kept_back: None, is_taking: false, has_asked: false })
 }
 
-/// Call this before each attempt, with its `terms` if they are new.
+/// Counts each shared line's cost as taken, and sets the floor that it must leave. Call this before each
+/// attempt, with its `terms` if they are new.
 pub fn before_take(core: &Core, order: &mut Order<'_>, terms: Option<&[TakeTerms]>) {
     let is_fallback = order.is_store_down();
     for (index, line) in order.lines.iter_mut().enumerate() {
@@ -93,7 +95,7 @@ pub fn before_take(core: &Core, order: &mut Order<'_>, terms: Option<&[TakeTerms
     }
 }
 
-/// See the fields of [`KeptBack`].
+/// The `size`, `in_pool` and `whole_size` of the line's [`KeptBack`].
 fn surroundings(
     core: &Core,
     line: &Line<'_>,
@@ -114,7 +116,7 @@ fn surroundings(
         let cap = fair_share.bucket.surroundings(None).cap.unwrap_or(policy.shape.cap);
         return only(cap - policy.share.overdraft, whole_size);
     }
-    // Asking for the level keeps a replica's news fresh.
+    // Asking for the level keeps a replica's reading of the pool fresh.
     let is_known = pool.remote().is_none_or(|remote| remote.level(policy.id, line.bucket()).is_some());
     let news = is_known.then(|| pool.news(policy.id, line.bucket(), KnownCapacity::default())).flatten();
     let read = news.map(|news| (news.reach.counted(), news.reach.details().unleased));
@@ -124,7 +126,8 @@ fn surroundings(
     ((policy.share.burst + leased + unleased.burst).min(whole_size), in_pool, whole_size)
 }
 
-/// Call this after each answer of the store or of its fallback.
+/// Corrects each tenant's recent use by what was really taken, and counts its demand. Call this after each
+/// answer of the store or of the local buckets.
 pub fn after_take(core: &Core, order: &mut Order<'_>) {
     let (is_stored, is_repeat) = (order.is_answered(), order.is_skipped());
     let denies_without_store = |line: &Line<'_>| match line.stored() {
@@ -168,7 +171,8 @@ pub fn after_take(core: &Core, order: &mut Order<'_>) {
     }
 }
 
-/// Call this after a shadow's line has been taken by itself, as a debt.
+/// Counts a shadow line's cost as its tenant's use. Call this after the line has been taken by itself, as a
+/// debt.
 pub fn after_take_apart(line: &Line<'_>) {
     if let Some(fair_share) = line.fair_share().filter(|_| line.rule == ChargeRule::Fitting && line.fits()) {
         fair_share.bucket.take(fair_share.named_sharer(), line.cost());

@@ -24,9 +24,9 @@ use std::sync::Arc;
 /// A local count outlasts its use by this much.
 const COUNT_MARGIN: Micros = Micros::seconds(15);
 
-/// Puts each credit behind its quotas, which pay all. A credit of 0 is left out unless the request is a
-/// refund, because the credit may have paid before it expired. A caller may send the request with this
-/// `retried` step again.
+/// Places each credit's charge after those of its quotas, and links them. At first the quotas pay the whole
+/// cost. A credit of 0 is left out unless the request is a refund, because the credit may have paid before it
+/// expired. A caller may send the request with this `retried` step again.
 pub fn link<'a>(
     active: &ActivePolicies,
     charges: impl Iterator<Item = LineCharge<'a>>,
@@ -77,7 +77,8 @@ pub fn unlink_empty(order: &mut Order<'_>) {
     }
 }
 
-/// Makes the `quotas`, which have one cost, and their `credit` the sources of the two costs' sum.
+/// Links the `quotas`, which all have the same cost, and their `credit` as the payers of one cost: the sum of
+/// the two.
 pub fn join(quotas: &mut [LineCharge<'_>], credit: &mut LineCharge<'_>, retried: Option<&ReceiptStep>) {
     let Some(first) = quotas.first() else { return };
     let (whole, credit_pays) = (first.cost() + credit.cost(), credit.cost() != Tokens::ZERO);
@@ -117,7 +118,7 @@ fn payer(charge: &LineCharge<'_>, bucket: BucketId) -> Payer {
     Payer { policy: Arc::clone(&charge.policy.policy.name), bucket }
 }
 
-/// A quota as a request finds it. `None` once its policy has no windows.
+/// The bucket, window and size of a quota, as the request finds it. `None` once its policy has no windows.
 pub fn paid_for(quota: &LineCharge<'_>) -> Option<PaidFor> {
     if let Some(ended) = quota.portion.as_ref().and_then(|portion| portion.ended.as_deref()) {
         return Some(ended.clone());
@@ -154,7 +155,7 @@ pub fn advance<'c, 'p: 'c>(
     }))
 }
 
-/// Lets the plan pay all.
+/// Lets the plan pay the whole cost, and its credit nothing.
 pub fn plan_alone(order: &mut Order<'_>, payers: Payers) {
     let whole = order.lines[payers.credit].whole_cost();
     order.lines[payers.quotas()].iter_mut().for_each(|quota| assign(quota, whole, PayerState::Pays));
@@ -231,7 +232,8 @@ pub fn note_debts(core: &Core, order: &Order<'_>) {
     }
 }
 
-/// These `payers` as the `order` has found them.
+/// The record of the quotas and credit of `payers` as the `order` has found them, for a later move of their
+/// debt.
 pub fn charged_plan(core: &Core, order: &Order<'_>, payers: Payers) -> Option<ChargedPlan> {
     let found = |line: &Line<'_>| {
         let news = || core.pool().news(line.policy.id, line.bucket(), KnownCapacity::only(line.window()));
@@ -284,7 +286,7 @@ pub fn paid_by_credit(order: &Order<'_>, credit: usize) -> (Tokens, Tokens) {
     (next(portion.paid_in_window), next(portion.paid_for_id))
 }
 
-/// Says in the `limits` of an order what each source pays, and which one is in use.
+/// Records in the `limits` of an order what each quota and credit pays, and which of them responses report.
 pub fn describe(order: &Order<'_>, limits: &mut [LimitVerdict]) {
     for payers in order.with_credit() {
         let (quotas, credit) = (&limits[payers.quotas()], &order.lines[payers.credit]);

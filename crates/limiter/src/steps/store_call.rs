@@ -27,7 +27,8 @@ pub async fn send<S: Store>(
     store.take(Take { if_late: if_late(lines), ..build(lines.iter(), step) }).instrument(span).await
 }
 
-/// Late charges stand only if `on_store_failure` neither refuses the request nor counts it by itself.
+/// What the store does with a call that arrives after its timeout. Its charges stand only if
+/// `on_store_failure` neither refuses the request nor counts it by itself.
 fn if_late(lines: &[Line<'_>]) -> IfLate {
     let passes_uncounted = |line: &Line<'_>| match line.policy.policy.on_store_failure {
         OnStoreFailure::Allow => true,
@@ -52,7 +53,7 @@ pub async fn for_policy<S: Store>(store: &S, policy: &ActivePolicy, take: Take) 
     store.take(Take { edition: policy.edition, ..take }).await
 }
 
-/// One charge for each of the `lines` that has a limit.
+/// Builds the store call, with one charge for each of the `lines` that has a limit.
 pub fn build<'c, 'a: 'c>(
     lines: impl Iterator<Item = &'c Line<'a>> + Clone,
     step: Option<&OrderStep>,
@@ -143,9 +144,9 @@ fn keep_back(debt: &mut DebtRule, line: &Line<'_>, kept: &KeptBack) {
             (debt.must_leave, debt.overdraw) = (debt.must_leave + kept.tokens(), kept.overdraw())
         }
         TokenSource::Overdraft(_) => debt.must_leave += line.kept_in_store(),
-        // What a shadow may owe has come from funds above the mark.
+        // What a shadow may owe has come from funds above the floor.
         TokenSource::Owing { why: Fallback::Shadow, .. } => {}
-        // The tokens of other regions must not stand in for the mark.
+        // The tokens of other regions must not stand in for the floor.
         TokenSource::Owing { why: Fallback::Pool, .. } if kept.tokens().is_positive() => {
             debt.must_leave = debt.must_leave.max(line.overdraft()) + kept.tokens();
             debt.overdraw = Some(kept.in_pool).filter(|in_pool| in_pool.tokens.is_positive());

@@ -16,11 +16,11 @@ use quorate_store::{Store, StoreError, Taken};
 
 /// A further attempt at an order that the store has answered.
 pub enum Retake<'c> {
-    /// On the same terms.
+    /// All lines, on their current terms.
     Same,
-    /// On these terms, one for each line.
+    /// All lines, on these terms: one for each line.
     On(Vec<TakeTerms>),
-    /// On these terms, but the earlier answer stands unless this one admits the request.
+    /// All lines on these terms, but the earlier answer stands unless this one admits the request.
     IfAdmitted(Vec<TakeTerms>, Vec<SetAside<'c>>),
     /// Only the lines with these indices, which cannot deny. The request stays decided.
     Apart(Vec<(usize, TakeTerms)>),
@@ -179,7 +179,8 @@ pub async fn quietly<S: Store>(
     Ok(is_answered)
 }
 
-/// The first attempt has counted these lines' usage. A request that is denied holds no permits.
+/// Takes only the `chosen` lines from the store, on new terms. Their usage is left out, since the first
+/// attempt has counted it. A request that is denied acquires no permits.
 async fn apart<S: Store>(core: &Core, store: &S, order: &mut Order<'_>, chosen: Vec<(usize, TakeTerms)>) {
     let (active, is_admitted) = (core.active(), order.outcome == OrderOutcome::Admitted);
     let alone = |&(index, terms): &(usize, TakeTerms)| {
@@ -216,8 +217,8 @@ fn note_level(core: &Core, line: &Line<'_>, order: &Order<'_>, is_late: bool) {
     }
 }
 
-/// The same line on other `terms`, under the `active` policies. `None` if its own is gone or has other
-/// buckets.
+/// A copy of the line with other `terms`, under the `active` policies. `None` if its policy is gone, or now
+/// has other buckets.
 fn rebind<'n>(line: &Line<'n>, terms: TakeTerms, active: &'n ActivePolicies) -> Option<Line<'n>> {
     let (start, quota) = (line.window().map(|window| window.start), line.matched.quota());
     let policy = match line.is_override() {

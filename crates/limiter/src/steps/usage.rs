@@ -17,7 +17,8 @@ use std::sync::Arc;
 
 const OTHER: &str = "(other)";
 
-/// Labels the counts that the request may start. One that only reads starts none, unless it `has_receipt`.
+/// Labels the usage counts that the request may start. A request without a cost starts none, unless it
+/// `has_receipt`.
 pub fn label(core: &Core, request: &Request<'_>, charges: &mut [LineCharge<'_>], has_receipt: bool) {
     let (redaction, counted) =
         (core.redaction(), charges.iter_mut().filter(|charge| charge.counter.is_some()));
@@ -29,7 +30,7 @@ pub fn label(core: &Core, request: &Request<'_>, charges: &mut [LineCharge<'_>],
             });
             label_of(charge, Values::of(entries)).unwrap_or_default()
         };
-        // A bucket's id is a digest of these values, so all its requests have the same.
+        // A bucket's id is a digest of these values, so all its requests have the same label.
         let label = match &charge.resolved {
             Some(resolved) => resolved.label(encode),
             None => encode(),
@@ -57,8 +58,8 @@ fn label_of(charge: &LineCharge<'_>, values: Values) -> Option<Bytes> {
     Some(UsageLabel { period, bucket: counter.bucket, values }.encode().into())
 }
 
-/// A meter's charge on the row that takes its place if there is no room for another. That row has [`OTHER`]
-/// for each value, apart from the name of a customer who `is_registered`.
+/// A meter's charge, redirected to the catch-all usage row because there is no room for a new row. That row
+/// has [`OTHER`] for each value, apart from the name of a customer who `is_registered`.
 pub fn as_other<'a>(meter: &LineCharge<'a>, is_registered: bool) -> Option<LineCharge<'a>> {
     let (policy, counter) = (&meter.policy.policy, meter.counter.as_deref()?);
     let (label, kept) =
@@ -90,7 +91,7 @@ pub fn charge(line: &Line<'_>, step: Option<&ReceiptStep>) -> Option<UsageCharge
     Some(UsageCharge { bucket, cost, is_unconditional, refund, ttl, label: label.clone() })
 }
 
-/// Counts these `tokens` as advanced by this credit.
+/// The usage charge that counts these `tokens` as advanced by the credit in this line.
 pub fn advance(line: &Line<'_>, tokens: Tokens) -> Option<UsageCharge> {
     let Counter { bucket, ttl, ref label, .. } =
         *line.advance.as_deref().filter(|_| tokens != Tokens::ZERO)?;
@@ -164,8 +165,9 @@ fn refund_rule(line: &Line<'_>, is_settlement: bool) -> UsageRefund {
     }
 }
 
-/// Whether the bucket and the usage count the same. A shadow policy counts what its bucket lacks, and one in
-/// millionths was charged before it kept usage.
+/// Whether the bucket and the usage count the same tokens. They differ for a meter, for a shadow policy,
+/// whose usage includes what did not fit, and for a policy in micro-tokens, which was charged before it kept
+/// usage.
 pub fn is_in_step(line: &Line<'_>) -> bool {
     !line.policy.policy.shadow && line.scale() == Scale::Whole && !line.is_meter()
 }

@@ -21,7 +21,8 @@ use tracing::field::Empty;
 
 /// This long after a window should end by the monotonic clock, it has ended in cluster time too.
 const TURN_MARGIN: Micros = Micros::millis(10);
-/// A cut-off member installs a kept part for its replica within this time.
+/// The longest wait of a replica in a partition. Its member installs the kept part of a lease within this
+/// time.
 const KEPT_WAIT_MAX: Micros = Micros::millis(100);
 /// The longest wait after a failed lease request: the next one probably fails too.
 const BLOCKED_WAIT_MAX: Micros = Micros::millis(250);
@@ -29,14 +30,15 @@ const BLOCKED_WAIT_MAX: Micros = Micros::millis(250);
 /// If a waiting replica hears nothing for this long, its member is gone or stuck, and cannot say so itself.
 const LATE_AFTER: Micros = Micros::millis(750);
 
-/// Counts a request as waiting until it ends.
+/// A request's wait for leases. The request counts as waiting until this is ended or dropped.
 pub struct Wait<'c> {
     _slot: SemaphorePermit<'c>,
     guards: Vec<WaitGuard>,
     /// For each line, whether it denied at first.
     awaited: Vec<bool>,
     began: Instant,
-    /// The end of the policies' `wait`, and the same unless a quota's window ends first.
+    /// The end of the policies' `wait`. `until_here` is the same time, or the end of a quota's window if that
+    /// comes first.
     until: Instant,
     until_here: Instant,
     /// See [`installs`].
@@ -46,7 +48,7 @@ pub struct Wait<'c> {
     has_insisted: bool,
     awaits_others: bool,
     has_retried: bool,
-    /// Set once the next attempt is the last.
+    /// How the wait ends. Set once the next attempt is the last.
     ending: Option<WaitOutcome>,
     pub span: Span,
 }
@@ -65,7 +67,7 @@ impl<'c> Wait<'c> {
         let wait = time.filter(|_| !is_hasty).and_then(|time| Self::queue(core, order, time, &mut is_early));
         let is_crowded_out = time.is_some() && !is_hasty && wait.is_none();
         for line in order.lines.iter_mut().filter(|line| line.denies()) {
-            // Only now, or the lease request could leave without the cost that waits for it.
+            // Flag the bucket only now, or the lease request could leave without the cost that waits for it.
             line.demand.iter().for_each(|demand| core.demand().flag(demand));
             match &wait {
                 // The pool's tokens would count twice once they arrive.
@@ -81,7 +83,8 @@ impl<'c> Wait<'c> {
         wait
     }
 
-    /// Returns `None` if too many requests wait already. `is_early` if at most one other does for a bucket.
+    /// Queues the request on each denying bucket. Returns `None` if too many requests wait already. Sets
+    /// `is_early` if at most one other request waits for one of the buckets.
     fn queue(core: &'c Core, order: &Order<'_>, time: Micros, is_early: &mut bool) -> Option<Self> {
         let (slot, mut guards) = (core.demand().reserve_wait()?, Vec::new());
         for line in order.denying() {
@@ -242,8 +245,9 @@ impl<'c> Wait<'c> {
     }
 }
 
-/// Whether this is a replica without recent news. A sole region's lease depends on nobody else, so there the
-/// bucket's own news counts. Otherwise the member may be waiting for other regions, and any news will do.
+/// Whether this is a replica without a recent answer from its member. Where one region serves, a lease
+/// depends on nobody else, so only an answer about this bucket counts. Otherwise the member may be waiting
+/// for other regions, and any answer will do.
 fn is_member_silent(core: &Core, line: &Line<'_>) -> bool {
     let Some(pool) = core.pool().remote() else { return false };
     let age =
@@ -320,7 +324,7 @@ fn lacks_kept_part(core: &Core, line: &Line<'_>) -> bool {
 }
 
 /// The tokens that a waiting line needs. If it has no cost to take, any lease that pays the debt is enough,
-/// or one that brings the store up to the line's mark.
+/// or one that brings the store up to the line's floor.
 fn cost_to_await(line: &Line<'_>) -> Tokens {
     let below_floor =
         line.stored().map(|got| line.kept_in_store() - (got.level - line.overdraft()).or_zero());
@@ -354,7 +358,8 @@ fn is_queue_full(line: &Line<'_>) -> bool {
     waiting.is_some_and(|waiting| waiting + cost_to_await(line) > line.max_level())
 }
 
-/// A sole region's copy of the pool lacks the tokens that are on their way.
+/// Whether the pool seems to have the tokens that the line waits for. Always true where one region serves,
+/// because its copy of the pool lacks the tokens that are on their way.
 fn pool_can_supply(line: &Line<'_>) -> bool {
     line.policy.is_sole
         || line.demand.as_ref().is_some_and(|demand| demand.pool_can_supply(cost_to_await(line), Tokens(1)))

@@ -18,7 +18,7 @@ use quorate_store::{Charge, ChargeOutcome, Store, StoreError, Take, TakeCharge, 
 /// How often a bucket is read again if requests lower it at the same time.
 const ATTEMPTS: usize = 3;
 
-/// One of the two buckets.
+/// A handle on one of two buckets in the store: the local bucket, or the region's pooled bucket.
 struct BucketSide<'a, S> {
     store: &'a S,
     policy: &'a ActivePolicy,
@@ -92,7 +92,7 @@ pub(super) async fn take_over<S: Store>(
     Ok(true)
 }
 
-/// What one bucket of the whole limit would lack, as far as the region knows.
+/// How many tokens of the whole limit are used up, as far as the region knows.
 async fn known_use<S: Store>(
     core: &Core,
     pooled: &BucketSide<'_, S>,

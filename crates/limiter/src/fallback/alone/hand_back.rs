@@ -10,7 +10,7 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_store::{Store, StoreError};
 
-/// Hands some buckets back. Call this regularly.
+/// Hands one page of the buckets that were decided alone back to the pool. Call this regularly.
 pub async fn hand_back<S: Store>(core: &Core, store: &S) {
     if core.link().is_cut_off() || !core.served().has_any() {
         return;
@@ -40,7 +40,8 @@ pub async fn hand_back<S: Store>(core: &Core, store: &S) {
     futures::future::join_all(core.served().next_page().into_iter().map(one)).await;
 }
 
-/// A member that was away has missed the debts that its replicas have made.
+/// Reads a bucket's level, and makes the lease loop ask for any debt. A member that was away has missed the
+/// debts that its replicas have made.
 async fn report_debt<S: Store>(
     core: &Core,
     store: &S,

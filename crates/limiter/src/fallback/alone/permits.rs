@@ -38,7 +38,7 @@ pub(super) async fn hand_back<S: Store>(
     let taken = store_call::for_policy(store, policy, Take::of([Charge::Count(reading)])).await?;
     let count = taken.outcomes.first().and_then(ChargeOutcome::as_count).ok_or(StoreError::Unknown)?;
     if count.used > 0 && count.remaining == 0 {
-        // A lease request for one more names all that are in use.
+        // Asking for one more permit makes the lease request report all that are in use.
         demand::of_permits(core, policy, bucket, (Tokens::whole(1), false), (Tokens::ZERO, taken.now));
     }
     Ok(())

@@ -1,10 +1,12 @@
-//! Anchors in a member's folder and in its bulletin, in the layout that releases read and have stored.
+//! The stored format of anchors, in a member's folder and in what it publishes to replicas. Released versions
+//! read and write this layout.
 
 use super::{Agreed, Anchor, FormerAnchor};
 use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 
-/// A last former anchor that is ahead by this has the count of set-backs. It concerns no window.
+/// A sentinel for `ahead`. A last former anchor with this value is no anchor: its `reached` holds the count
+/// of set-backs.
 const COUNT: Micros = Micros(i64::MIN);
 
 #[derive(Serialize, Deserialize)]

@@ -12,12 +12,13 @@ use quorate_quota::matching::MatchedCharge;
 use quorate_store::{ReceiptAction, ReceiptHome, ReceiptId, ReceiptKept, ReceiptLimits, ReceiptStep};
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// Times are ages, since the next daemon may have another monotonic clock.
+/// The backlog on disk. Times are stored as ages, since the next daemon may have another monotonic clock.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedBacklog {
-    /// By the wall clock.
+    /// When the backlog was saved, by the wall clock.
     pub at: Micros,
-    /// The daemon admitted nothing later, and has lost nothing that the log does not know of.
+    /// Whether the file is complete: the daemon admitted nothing after saving it, and has lost nothing that
+    /// the log does not know of.
     pub is_whole: bool,
     sums: Vec<Cost>,
     reports: Vec<SavedReport>,
@@ -25,10 +26,11 @@ pub struct SavedBacklog {
     /// 0.5.0 end the file before it.
     #[serde(deserialize_with = "none_at_the_end")]
     pub witness: Option<ReceiptId>,
-    /// Of each of `reports`.
+    /// The receipt's home for each of `reports`.
     #[serde(deserialize_with = "none_at_the_end")]
     homes: Vec<ReceiptHome>,
-    /// The same. Releases up to 0.7.0 end the file before it.
+    /// How long the receipt is kept, for each of `reports`. Files of releases up to 0.7.0 end before this
+    /// field.
     #[serde(deserialize_with = "none_at_the_end")]
     kept: Vec<ReceiptKept>,
     /// The [`DeferredCost::plan`] of each of `sums`, and then of each cost of `reports`.
@@ -61,7 +63,7 @@ struct SavedReport {
     digest: [u8; 16],
     windows_at: Micros,
     is_brief: bool,
-    /// `None` for a sum.
+    /// The age of the caller's call. `None` for the report of a sum.
     call_age: Option<Micros>,
     costs: Vec<Cost>,
 }
@@ -102,7 +104,8 @@ impl Cost {
 }
 
 impl Backlog {
-    /// Reports that are lent out are missing from it.
+    /// The backlog in its stored form, without the reports that are being sent. `is_last` says that the
+    /// daemon admits nothing more.
     pub fn save(&self, is_last: bool) -> SavedBacklog {
         let now = clock::now();
         let report = |BacklogCall { step, costs, .. }: &BacklogCall| SavedReport {

@@ -35,7 +35,7 @@ struct State {
     tenants: TenantTable,
     used_at: Micros,
     surroundings: LastKnownParts,
-    /// The last cost above zero.
+    /// The last request cost above zero.
     usual_cost: Tokens,
     classes: Vec<ClassSample>,
     kept_back: Option<Tokens>,
@@ -47,7 +47,7 @@ struct State {
     summary: Option<(Arc<[DemandMixPart]>, Arc<Totals>, Micros)>,
 }
 
-/// What was last known of a bucket's parts.
+/// The last known state of a bucket's two parts: the region's store and the pool.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LastKnownParts {
     /// The capacity in the store's last answer.
@@ -104,13 +104,14 @@ impl SharedBucket {
         result
     }
 
-    /// Counts `tokens` as taken, or takes them back if they are negative. Returns what the tenant had lately
-    /// taken before, in all daemons and regions.
+    /// Counts `tokens` as taken, or takes them back if they are negative. Returns the tenant's recent use
+    /// before this call, in all daemons and regions.
     pub(crate) fn take(&self, (sharer, name): (Sharer, &Arc<str>), tokens: Tokens) -> Tokens {
         self.update(|state, now| state.tenants.take((sharer, name), tokens, now))
     }
 
-    /// The same for a request that is about to be judged, with the threshold for its tenant.
+    /// Like [`Self::take`], for a request that is about to be judged. Also returns the threshold for its
+    /// tenant.
     pub(crate) fn take_with_threshold(
         &self,
         (sharer, name): (Sharer, &Arc<str>),
@@ -139,19 +140,19 @@ impl SharedBucket {
         })
     }
 
-    /// On a member of a region with so many `daemons`: lets its own requests go by what their tenants ask for
-    /// everywhere.
+    /// On a member: ranks the tenants anew, so that its own requests go by what their tenants ask for
+    /// everywhere. `daemons` is the number of daemons in the region.
     pub(super) fn rank(&self, daemons: usize) {
         self.forget_news();
         self.totals(daemons);
     }
 
-    /// Makes the next request the first again.
+    /// Clears `has_news`, so that the next request counts as the first since a ranking.
     pub(super) fn forget_news(&self) {
         lock(&self.state).has_news = false;
     }
 
-    /// What a request that costs nothing now will probably report.
+    /// The last cost above zero, as a guess of what a request without a cost will later report.
     pub(crate) fn usual_cost(&self) -> Tokens {
         lock(&self.state).usual_cost
     }
@@ -163,15 +164,16 @@ impl SharedBucket {
         state.note_kept_back(kept_back);
     }
 
-    /// What is known, with this newer reading of the `pool`.
+    /// The last known state of store and pool, after updating it with a newer reading of the `pool` if there
+    /// is one.
     pub(crate) fn surroundings(&self, pool: Option<(Tokens, Unleased)>) -> LastKnownParts {
         let known = &mut lock(&self.state).surroundings;
         known.pool = pool.or(known.pool);
         *known
     }
 
-    /// On a member: the demand since the last call, with that of its replicas. Tenants count apart if
-    /// `is_fair`. The region has so many `daemons`.
+    /// On a member: the demand since the last call, with that of its replicas. Tenants are counted separately
+    /// if `is_fair`. `daemons` is the number of daemons in the region.
     pub fn take_sample(&self, is_fair: bool, daemons: usize) -> ShareSample {
         let mut state = lock(&self.state);
         let (parts, _) = state.summary(is_fair, daemons);
@@ -200,7 +202,8 @@ impl SharedBucket {
         lock(&self.state).note_kept_back(report.kept_back);
     }
 
-    /// On a member of a region with so many `daemons`: what its tenants ask for everywhere.
+    /// On a member: what the bucket's tenants ask for in all daemons and regions. `daemons` is the number of
+    /// daemons in the region.
     pub fn totals(&self, daemons: usize) -> Arc<Totals> {
         lock(&self.state).summary(true, daemons).1
     }

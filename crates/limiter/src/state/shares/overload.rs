@@ -20,7 +20,8 @@ pub(super) struct TenantDemand {
     pub largest: Tokens,
 }
 
-/// Of one bucket's classes in a region. It lacks those that leave nothing for larger costs.
+/// The overloaded classes of one bucket in a region. A class without an entry need leave nothing for larger
+/// costs.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Overloads(BTreeMap<Class, Overload>);
 
@@ -30,7 +31,7 @@ struct Overload {
     greedy_from: Tokens,
     /// The largest cost of a greedy tenant, in the class or in one that it yields to.
     greedy_cost: Tokens,
-    /// The same of the other tenants.
+    /// The largest cost of a tenant that is not greedy, in the class or in one that it yields to.
     modest_cost: Tokens,
 }
 
@@ -42,7 +43,7 @@ impl Overloads {
         overload.map_or(Tokens::ZERO, |of| of.greedy_cost + of.modest_cost)
     }
 
-    /// Those that follow these, by what all `askers` have done since.
+    /// The overloads that follow these, given the recent demand of all tenants in `askers`.
     pub(super) fn next(&self, mut askers: Vec<TenantDemand>) -> Self {
         askers.sort_by(|a, b| a.class.cmp(&b.class).then(b.asked.total_cmp(&a.asked)));
         let (mut next, mut count) = (BTreeMap::new(), 0);
@@ -54,7 +55,7 @@ impl Overloads {
             count += own.len();
             let asked: f64 = own.iter().map(|of| of.asked).sum();
             let denied = asked - own.iter().map(|of| of.admitted).sum::<f64>();
-            // One small denial starts none, since that would raise the floor of its own retry.
+            // One small denial starts no overload, since that would raise the floor of its own retry.
             let least = if self.0.contains_key(&class) { 0 } else { largest(own, modest_cost).0 / 2 };
             let is_denied = count > 1 && denied > (least as f64).max(asked * DENIED_MIN);
             let greedy_from =
@@ -70,7 +71,8 @@ impl Overloads {
     }
 }
 
-/// What each gets, if all that is `denied` is taken from those who ask for most. They come first in `askers`.
+/// The max-min fair share: what each greedy tenant gets if all that is `denied` is taken from those who ask
+/// for most. `askers` is sorted with those first.
 fn equal_part(askers: &[TenantDemand], denied: f64) -> f64 {
     let (mut asked, mut part) = (0.0, 0.0);
     for (asker, count) in askers.iter().zip(1..) {

@@ -12,18 +12,20 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The most tenants of one bucket. The half that asks for least then starts anew, which costs it nothing.
+/// The most tenants of one bucket. Beyond that, the half that asks for least is forgotten, which costs those
+/// tenants nothing.
 const TENANTS_MAX: usize = 8_192;
-/// The same while the daemon's table of shares is full.
+/// The most tenants of one bucket while the daemon's table of shared buckets is full.
 const TENANTS_IF_FULL: usize = 16;
 /// The most tenants in [`Totals`].
 const TOTALS_MAX: usize = 64;
-/// The tenants that a mix names, and its groups of others. Its classes divide both among them.
+/// The most tenants that a demand mix lists by name. `GROUPS_MAX` is the most groups of other tenants. Both
+/// are divided among the classes.
 const NAMED_MAX: usize = 32;
 const GROUPS_MAX: usize = 18;
-/// Each group's tenants ask for this many times less than those of the one before.
+/// Each group's tenants ask for this many times less than those of the group before it.
 const GROUP_STEP: f64 = 3.0;
-/// Demand fades this many times slower than use, within these half-lives.
+/// The half-life of demand is this many times that of use, clamped to `DEMAND_HALF_LIFE`.
 const DEMAND_SLOWER: i64 = 4;
 const DEMAND_HALF_LIFE: (Micros, Micros) = (Micros::millis(1_400), Micros::seconds(20));
 /// A tenant is forgotten after this many half-lives of its use and of its demand.
@@ -33,7 +35,7 @@ const FORGOTTEN_AFTER: i64 = 12;
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Counts {
     pub asked: Tokens,
-    /// Of one request in `asked`.
+    /// The largest cost of one request in `asked`.
     pub largest: Tokens,
     pub admitted: Tokens,
     pub yielded: Tokens,
@@ -43,9 +45,9 @@ pub struct Counts {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Totals {
     busiest: BTreeMap<Sharer, Tokens>,
-    /// All others together, in this region.
+    /// The demand of all other tenants together, in this region.
     rest: Tokens,
-    /// Messages have it apart, behind what earlier releases read.
+    /// The overloaded classes. Messages carry this separately, after the fields that earlier releases read.
     #[serde(skip)]
     pub overloads: Overloads,
 }
@@ -54,7 +56,7 @@ pub struct Totals {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TenantRates {
     pub class: Class,
-    /// After redaction. Empty for the requests that name none.
+    /// The tenant's name, after redaction. Empty for the requests that name none.
     pub name: Arc<str>,
     pub asked: Rate,
     pub admitted: Rate,
@@ -64,12 +66,13 @@ pub struct TenantRates {
 #[derive(Debug)]
 pub(super) struct TenantTable {
     all: BTreeMap<Sharer, Tenant>,
-    /// Of use, and of demand.
+    /// The half-lives of use and of demand.
     half_lives: (Micros, Micros),
-    /// That of the tenants which [`Totals`] does not name.
+    /// The spread of the tenants that [`Totals`] does not name.
     usual_spread: f64,
     parts_here: BTreeMap<Sharer, Fraction>,
-    /// With the time until which they count. Only requests bring newer ones.
+    /// The overloaded classes, and the time until which that holds. It expires because only requests renew
+    /// it.
     overloads: (Overloads, Micros),
 }
 
@@ -80,12 +83,12 @@ struct Tenant {
     at: Micros,
     taken_here: f64,
     asked_here: f64,
-    /// On a member, these three include its replicas.
+    /// The tenant's recent demand. On a member, `asked`, `admitted` and `yielded` include its replicas.
     asked: f64,
     admitted: f64,
     yielded: f64,
     spread: Option<f64>,
-    /// Its largest cost, and when it last came.
+    /// The tenant's largest cost, and when it was last seen.
     largest: (Tokens, Micros),
 }
 
@@ -97,13 +100,13 @@ impl Counts {
 }
 
 impl Tenant {
-    /// Its largest cost within this `lifetime`.
+    /// The tenant's largest cost, or zero if that was last seen over `lifetime` ago.
     fn largest(&self, lifetime: Micros, now: Micros) -> Tokens {
         if now < self.largest.1 + lifetime { self.largest.0 } else { Tokens::ZERO }
     }
 }
 
-/// What is left of a count after this `time`.
+/// The factor by which a count has decayed after this `time`.
 fn faded(time: Micros, half_life: Micros) -> f64 {
     (-time.or_zero().0 as f64 / half_life.0 as f64).exp2()
 }
@@ -226,7 +229,7 @@ impl TenantTable {
         Totals { busiest: busiest.iter().map(everywhere).collect(), rest, overloads }
     }
 
-    /// Works out each tenant's spread, in a region with so many `daemons`.
+    /// Computes each tenant's spread from the `totals`. `daemons` is the number of daemons in the region.
     pub(super) fn follow(&mut self, totals: &Totals, daemons: usize, now: Micros) {
         let (mut rest_here, spread) = (0.0, |all: Tokens, here: f64| (all.0 as f64 / here.max(1.0)).max(1.0));
         for (sharer, tenant) in &mut self.all {
