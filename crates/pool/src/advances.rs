@@ -1,7 +1,8 @@
-//! What credit has paid in the place of its quotas, and how much of that they have repaid.
+//! Advances: the costs that prepaid credit has paid in place of quotas, and how much the quotas have repaid.
 //!
-//! Stores count it like usage, apart for each size that the quotas had when credit paid. Only room below that
-//! size repays, so a raised quota gives no credit back. Each of the quotas must have the room.
+//! Stores count an advance like usage, separately for each size that the quotas had when credit paid. A quota
+//! repays only from room below that size, so raising a quota gives no credit back. Every quota of the advance
+//! must have the room.
 
 use super::usage::{REPAID, UsageSource};
 use quorate_quota::amount::Micros;
@@ -11,30 +12,31 @@ use quorate_quota::usage::{AdvanceLabel, PaidFor};
 use serde::{Deserialize, Serialize};
 use std::ops::Bound;
 
-/// The most advances: two for each customer. Credit keeps what it pays in further windows.
+/// The most advances that are tracked: two for each customer. Further ones are never repaid.
 const ADVANCES_MAX: usize = 4_000_000;
-/// The most sizes of one advance.
+/// The most parts of one advance, one for each combination of quota sizes.
 const PARTS_MAX: usize = 64;
 
-/// By [their ids](AdvanceLabel::id), and empty below feature level 10. Clones are cheap.
+/// All advances, by [their ids](AdvanceLabel::id). Empty below feature level 10. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Advances {
     all: SharedMap<(CustomerId, BucketId), Advance>,
-    /// The same ids, by the end of their first windows.
+    /// The advances' ids, ordered by the end of their first windows.
     ending: SharedMap<(Micros, BucketId), ()>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Advance {
-    /// That of its first count, without the quotas whose windows are closed.
+    /// The label of the advance's first count, without the quotas whose windows are closed.
     pub(super) label: AdvanceLabel,
-    /// The smallest sizes first.
+    /// Sorted by quota sizes, smallest first.
     parts: Vec<AdvancePart>,
-    /// One of its windows is closed, so no count changes it any more.
+    /// One of the advance's windows is closed, so regions' counts no longer change the advance.
     pub(super) is_carried: bool,
 }
 
-/// What credit has paid while each quota had one size. All are in whole tokens, and in the label's order.
+/// What credit has paid while the quotas had these `sizes`. Amounts are whole tokens, and the lists of quotas
+/// follow the label's order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct AdvancePart {
     sizes: Vec<i64>,
@@ -57,10 +59,10 @@ impl AdvancePart {
     }
 }
 
-/// A quota's window in whole tokens. The default has no room.
+/// The limit and spending of a quota's window, in whole tokens. The default has no room.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct WindowFill {
-    /// With its corrections.
+    /// The quota's size, including corrections.
     pub(super) limit: i64,
     pub(super) spent: i64,
 }
@@ -81,7 +83,7 @@ impl Advance {
         self.parts.iter().map(AdvancePart::owed).fold(0, i64::saturating_add)
     }
 
-    /// What quotas with these `fills` should repay now, if at `most` so much can move either way.
+    /// What quotas with these `fills` should repay now. No more than `most` tokens move in either direction.
     pub(super) fn due(&self, fills: &[WindowFill], most: i64) -> Repayment {
         let owed = self.owed();
         if owed < 0 {
@@ -102,7 +104,7 @@ impl Advance {
         Repayment(self.parts.iter().map(repaid).collect())
     }
 
-    /// What its credit has got back twice, by a repayment and by a refund.
+    /// The tokens that the credit has got back twice, by a repayment and by a refund.
     pub(super) fn overpaid(&self) -> i64 {
         self.owed().saturating_neg().min(self.repaid()).max(0)
     }
@@ -111,7 +113,7 @@ impl Advance {
         self.parts.iter().map(|part| part.repaid).fold(0, i64::saturating_add)
     }
 
-    /// The buckets of its quotas and its credit.
+    /// The buckets of the advance's quotas and of its credit.
     fn buckets(&self) -> impl Iterator<Item = BucketId> {
         self.label.quotas.iter().map(|quota| quota.payer.bucket).chain([self.label.credit.bucket])
     }
@@ -134,13 +136,13 @@ impl Advances {
         self.all.get(&key(id))
     }
 
-    /// The ids that follow the one `after`.
+    /// The advances' ids that follow `after`, in order.
     pub(super) fn after(&self, after: Option<BucketId>) -> impl Iterator<Item = BucketId> {
         let from = after.map_or(Bound::Unbounded, |after| Bound::Excluded(key(after)));
         self.all.range((from, Bound::Unbounded)).map(|((_, id), _)| *id)
     }
 
-    /// Each with its id.
+    /// The customer's advances, each with its id.
     pub(super) fn of_customer(&self, customer: CustomerId) -> impl Iterator<Item = (BucketId, &Advance)> {
         let all = (customer, BucketId([0; 16]))..=(customer, BucketId([u8::MAX; 16]));
         self.all.range(all).map(|((_, id), advance)| (*id, advance))
@@ -157,14 +159,14 @@ impl Advances {
         self.ending.range((time + Micros(1), BucketId([0; 16]))..).map(|(key, ())| *key)
     }
 
-    /// What this dataset has counted under a `label`.
+    /// What the dataset `source` has counted under `label`.
     pub(super) fn total(&self, label: &AdvanceLabel, source: UsageSource) -> i64 {
         let (parts, sizes) = (self.get(label.id()).into_iter().flat_map(|of| &of.parts), sizes(label));
         let mut totals = parts.filter(|part| part.sizes == sizes).flat_map(|part| &part.totals);
         totals.find(|(of, _)| *of == source).map_or(0, |(_, total)| *total)
     }
 
-    /// Notes the `total` of a dataset, while corrections have `corrected` the quotas by so much.
+    /// Records a dataset's `total` under `label`. `corrected` is what corrections have added to each quota.
     pub(super) fn count(
         &mut self,
         label: AdvanceLabel,
@@ -201,12 +203,12 @@ impl Advances {
         parts.zip(&repayment.0).for_each(|(part, tokens)| part.repaid = part.repaid.saturating_add(*tokens));
     }
 
-    /// A restart of the customer has ended windows early. These are the `quotas` as they are now.
+    /// Replaces the advance's `quotas` after a restart of the customer has ended their windows early.
     pub(super) fn cut_short(&mut self, id: BucketId, quotas: Vec<PaidFor>) {
         self.change(id, |advance| advance.label.quotas = quotas);
     }
 
-    /// Leaves only the quotas that are `open`, and they owe only what is `due`.
+    /// Drops the advance's quotas that are not `open`. The remaining quotas then owe only what is `due`.
     pub(super) fn carry(&mut self, id: BucketId, open: &[bool], due: &Repayment) {
         fn kept<T: Clone>(all: &[T], open: &[bool]) -> Vec<T> {
             all.iter().zip(open).filter(|(_, is_open)| **is_open).map(|(of, _)| of.clone()).collect()

@@ -1,4 +1,4 @@
-//! What the [`Pool`] shows of its components. Questions that take more work are in [`query`](super::query).
+//! The [`Pool`]'s simple accessors. Queries that take more work are in [`query`](super::query).
 
 use super::Pool;
 use super::audit_trail::AuditTrail;
@@ -50,7 +50,7 @@ impl Pool {
         self.ledgers.buckets.get(&bucket)?.record(region)
     }
 
-    /// The incarnation in which the region's [record](Self::record) stays, if it has such a record.
+    /// The incarnation that the lease in the region's [record](Self::record) lasts for, if it is tied to one.
     #[must_use]
     pub fn record_incarnation(&self, bucket: BucketId, region: RegionId) -> Option<Incarnation> {
         self.record(bucket, region)?.stays_in()
@@ -141,7 +141,7 @@ impl Pool {
         self.limits.policies.slot(policy)?.initial_level(region, self.cluster.raft_time)
     }
 
-    /// The last policy changes and resets.
+    /// The audit trail of the last policy changes and resets.
     #[must_use]
     pub fn trail(&self) -> &AuditTrail {
         &self.trail
@@ -175,7 +175,7 @@ impl Pool {
         self.limits.policies.settles_at()
     }
 
-    /// The lease of a token bucket or of permits that the region holds in its store's present data.
+    /// The region's lease of a token bucket or of permits, if it still holds one in its store's present data.
     #[must_use]
     pub fn lease(&self, bucket: BucketId, region: RegionId) -> Option<&LeaseRecord> {
         self.cluster.lease_in(self.ledgers.buckets.get(&bucket)?, region)

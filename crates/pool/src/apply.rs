@@ -254,7 +254,7 @@ impl Pool {
 }
 
 impl Applied {
-    /// For a top-up or restart, which happens once for each id.
+    /// Records the outcome of a top-up or restart, which happens once for each id.
     fn note_once(&mut self, outcome: Result<PolicyOutcome, CustomerRefusal>) {
         self.acknowledged |= outcome.is_ok();
         self.policies = Some(outcome.unwrap_or_else(|refusal| PolicyOutcome::Customers(Err(refusal))));

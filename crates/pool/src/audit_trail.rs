@@ -23,7 +23,7 @@ const RESETS_KEPT: usize = 256;
 pub struct AuditTrail {
     /// The oldest version that can be rebuilt; 0 until all members support the trail.
     oldest: u64,
-    /// Oldest first, each with its encoded size.
+    /// The recorded changes, oldest first, each with its encoded size.
     changes: VecDeque<(Arc<RecordedChange>, usize)>,
     /// By reset number.
     resets: BTreeMap<u64, Arc<ResetNote>>,
@@ -35,7 +35,7 @@ pub struct RecordedChange {
     /// The version that the change created.
     pub version: u64,
     pub note: ChangeNote,
-    /// The previous policies, in terms of this version's.
+    /// The steps that rebuild the previous policies from this version's.
     undo: Vec<UndoStep>,
 }
 
@@ -94,7 +94,7 @@ impl AuditTrail {
         }
     }
 
-    /// Whether a note of the same region and time is there already.
+    /// Whether the trail already has a reset note with this note's region and time.
     pub(super) fn has_reset(&self, ResetNote { note, .. }: &ResetNote) -> bool {
         self.resets.values().any(|known| (known.note.at, &known.note.region) == (note.at, &note.region))
     }
@@ -122,7 +122,7 @@ impl AuditTrail {
 }
 
 impl RecordedChange {
-    /// The policies that it changed or removed, as they were before.
+    /// The policies that this change altered or removed, as they were before.
     pub(super) fn replaced(&self) -> impl Iterator<Item = &Policy> {
         self.undo.iter().filter_map(|step| match step {
             UndoStep::Keep(_) => None,

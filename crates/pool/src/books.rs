@@ -15,11 +15,11 @@ const SWEEP_STEP: usize = 16_384;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Books {
     entries: SharedMap<BucketId, Entry>,
-    /// The same buckets, by the end of their windows.
+    /// The buckets of `entries`, ordered by the end of their windows.
     ending: SharedMap<(Micros, BucketId), ()>,
-    /// By policy id: the cluster time at which an operator last gave back, whatever its usage lacked.
+    /// By policy id: the cluster time of an operator's last give-back, which accepts earlier gaps in usage.
     vouched: BTreeMap<u32, Micros>,
-    /// By policy id.
+    /// The unfinished give-backs, by policy id.
     ahead: BTreeMap<u32, PendingGiveBack>,
 }
 
@@ -27,7 +27,7 @@ pub(super) struct Books {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PendingGiveBack {
     buckets: SharedMap<BucketId, Tokens>,
-    /// The end of their last window.
+    /// The latest end of these buckets' windows.
     until: Micros,
 }
 
@@ -69,7 +69,7 @@ impl Books {
         }
     }
 
-    /// See [`PendingGiveBack`]. `None` if no such give-back has come to the bucket.
+    /// What a [`PendingGiveBack`] has added to the bucket. `None` if none has reached it.
     pub(super) fn ahead(&self, policy: u32, bucket: BucketId) -> Option<Tokens> {
         self.ahead.get(&policy)?.buckets.get(&bucket).copied()
     }
@@ -125,7 +125,7 @@ impl Books {
         self.ahead.retain(|policy, _| selected(*policy));
     }
 
-    /// Nobody has vouched for a gap that ends after cluster time `now`.
+    /// Caps the times of operators' give-backs at `now`, when cluster time is set back.
     pub(super) fn set_back(&mut self, now: Micros) {
         self.vouched.values_mut().for_each(|at| *at = now.min(*at));
     }

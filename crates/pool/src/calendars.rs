@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Exceeds the time by which a region may be ahead of cluster time.
+/// An upper bound on how far a region may be ahead of cluster time.
 const AHEAD_MAX: Micros = Micros::seconds(2);
 
 /// For each policy id and late region, the cluster time from which new windows have a reserve again.

@@ -33,30 +33,30 @@ pub(super) struct PoolCapacity<'a> {
     pub(super) slides_over: Option<Micros>,
     /// Reserve rate that regions lend on top of `rate`.
     pub(super) loans: BucketLoans<'a>,
-    /// Decides which leases still stay.
+    /// The regions' liveness, which decides which leases are still valid.
     pub(super) liveness: &'a LivenessTable,
     pub(super) members: &'a Members,
     pub(super) feature_level: u32,
 }
 
-/// What a request has worked out of its bucket already.
+/// What a request has already computed about its bucket's capacity.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KnownCapacity<'a> {
     /// The start of a quota's window. The pool's clock may still be in the one before.
     pub start: Option<Micros>,
-    /// How a limit of the bucket's own is divided, and the burst of its pool.
+    /// The division of the bucket's own limit, if it has one, and the burst of its pool.
     pub holdings: Option<(&'a Division, Tokens)>,
 }
 
 impl KnownCapacity<'_> {
-    /// The bucket's `window`, if it has one.
+    /// Knows only the bucket's `window`, if it has one.
     #[must_use]
     pub fn only(window: Option<Window>) -> Self {
         Self { start: window.map(|window| window.start), holdings: None }
     }
 }
 
-/// What keeps a bucket's holders within its limit while that changes.
+/// How the regions stay within a bucket's limit while the limit changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Divided {
     /// Parts shrink at once, and grow when the [version](super::policies) has settled.
@@ -90,8 +90,8 @@ impl PoolCapacity<'_> {
         self.spares_away_regions().then(|| self.liveness.presence.away_from(region))?
     }
 
-    /// Whether the pool leaves out the region's lease. Only leases that stay are treated so: a quota's tokens
-    /// may be spent, and a lease of permits ends instead.
+    /// Whether the pool ignores the lease of this region because the region is away. This never holds for a
+    /// quota, whose tokens may be spent, nor for permits, whose lease ends instead.
     pub(super) fn overlooks(&self, region: RegionId, raft_time: Micros) -> bool {
         !self.windowed && !self.permits && self.is_away(region, raft_time)
     }

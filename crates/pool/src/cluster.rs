@@ -1,4 +1,4 @@
-//! The part of the pool that knows no limit: the members, their stores' data, and time.
+//! The pool's state that does not depend on any limit: the members, their stores' datasets, and time.
 
 mod wire;
 
@@ -15,7 +15,7 @@ use quorate_quota::bucket::{Liveness, RateAndBurst};
 use quorate_quota::policy::{Division, Policy, RegionName};
 use serde::{Deserialize, Serialize};
 
-/// Who takes part, and what time it is.
+/// The cluster's members, time, feature level, liveness and datasets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct Cluster {
@@ -41,7 +41,7 @@ impl Cluster {
         self.feature_level.max(1)
     }
 
-    /// Whether the log has reached the rules by which this release leases.
+    /// Whether the log's feature level is high enough for this release to take leases.
     #[must_use]
     pub fn can_lease(&self) -> bool {
         self.feature_level() >= super::PEER_LEVEL_MIN
@@ -111,7 +111,7 @@ impl Cluster {
         self.now()
     }
 
-    /// Whether the pool needs this member's clock to make up for the last election.
+    /// Whether the pool needs this member's clock report to recover the time lost in the last election.
     #[must_use]
     pub fn awaits_clock(&self, member: RegionId) -> bool {
         self.leases_stay()
@@ -119,7 +119,7 @@ impl Cluster {
             && !self.lead.has_reported(member)
     }
 
-    /// The cluster time, unless it may still lag by what an election has lost.
+    /// The cluster time, or `None` while it may still lag by the time lost in an election.
     pub(super) fn caught_up_time(&self) -> Option<Micros> {
         self.agreed_time().filter(|_| !self.leases_stay() || self.lead.has_caught_up(&self.members))
     }
@@ -162,13 +162,15 @@ impl Cluster {
         }
     }
 
-    /// The data that the region has named under the epoch with this `nonce`, and its first epoch.
+    /// The id of the region's dataset and the first epoch with it, if `nonce` is that of the current epoch
+    /// and the region has identified the dataset in that epoch.
     pub(super) fn dataset_of(&self, region: RegionId, nonce: u64) -> Option<(u64, u64)> {
         let named = self.datasets.data(region).zip(self.data_since(region))?;
         (self.members.epoch(region).1 == nonce).then_some(named)
     }
 
-    /// The region's first epoch with its store's data, once it has named that in its current epoch.
+    /// The region's first epoch with its present dataset. `None` until it identifies that in its current
+    /// epoch.
     pub(super) fn data_since(&self, region: RegionId) -> Option<u64> {
         self.datasets.first_epoch_with_data(region, self.members.epoch(region).0)
     }
@@ -191,25 +193,25 @@ impl Cluster {
         self.dataset_id(region).filter(|data| self.dataset_notes.offers.get(&region) == Some(data))
     }
 
-    /// What the region has said that its data lacks.
+    /// The windows that the region has reported its present dataset to lack.
     #[must_use]
     pub fn gaps(&self, region: RegionId) -> Option<Gaps> {
         let (data, gaps) = *self.dataset_notes.gaps.get(&region)?;
         (self.dataset_id(region) == Some(data)).then_some(gaps)
     }
 
-    /// The same, if `data` is the region's present data.
+    /// The windows that the dataset `data` lacks, if it is the region's present dataset.
     #[must_use]
     pub fn gaps_of(&self, region: RegionId, data: u64) -> Option<Gaps> {
         self.gaps(region).filter(|_| self.dataset_id(region) == Some(data))
     }
 
-    /// The data of a region that can still spend.
+    /// The id of the region's dataset, unless the region is removed.
     pub(super) fn live_data(&self, region: RegionId) -> Option<u64> {
         self.datasets.data(region).filter(|_| self.members.phase(region) != MemberPhase::Removed)
     }
 
-    /// Whether the record is an allotment to such data.
+    /// Whether the record is an allotment to the present dataset of a region that is not removed.
     pub(super) fn can_spend(&self, record: &LeaseRecord) -> bool {
         let since = self.live_data(record.region).and(self.datasets.first_epoch(record.region));
         since.is_some_and(|since| record.is_allotment_since(since))
@@ -283,7 +285,7 @@ impl Cluster {
         holders.filter(move |region| self.liveness.presence.is_away(*region, raft_time))
     }
 
-    /// How often such a region has come back.
+    /// How many times a region has come back after being away.
     #[must_use]
     pub fn returns(&self) -> u64 {
         self.liveness.presence.returns()

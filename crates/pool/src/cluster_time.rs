@@ -133,7 +133,7 @@ impl ClockLead {
         self.reported.insert(region);
     }
 
-    /// Call this when Raft time has lost time, which the reports so far do not show.
+    /// Forgets who has reported a clock. Call this when Raft time has lost time, which earlier reports miss.
     pub(super) fn forget_reports(&mut self) {
         self.reported.clear();
     }

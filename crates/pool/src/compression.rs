@@ -7,7 +7,7 @@ use super::entry::Op;
 use miniz_oxide::deflate::compress_to_vec;
 use miniz_oxide::inflate::decompress_to_vec_with_limit;
 
-/// Smaller operations stay as they are.
+/// Operations up to this size are not compressed.
 const PLAIN_BYTES_MAX: usize = 64 * 1_024;
 /// The largest operation before compression. All members must agree on it, so it belongs to a feature level.
 const EXPANDED_BYTES_MAX: usize = 16 * 1_024 * 1_024;

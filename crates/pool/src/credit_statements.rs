@@ -24,25 +24,25 @@ const MONTH: Period = Period::Calendar(Unit::Month);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreditStatements {
     accounts: SharedMap<(CustomerId, BucketId), CreditAccount>,
-    /// Every balance from before the statements has its account. A new account then opens at 0.
+    /// Whether every balance that predates the statements has an account. A new account then opens at 0.
     pub(super) knows_all: bool,
     /// The version of the policies whose starting credits the last walk over all customers has booked.
     pub(super) version: u64,
-    /// Set during such a walk, to the last customer that it has visited.
+    /// `Some` during a walk over all customers, with the last customer visited.
     pub(super) walk: Option<Option<CustomerId>>,
 }
 
-/// One balance through the months.
+/// The monthly movements of one balance of prepaid credit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreditAccount {
     pub policy: Arc<str>,
     /// The customer's name, which its statements keep when it is removed.
     pub customer: Arc<str>,
-    /// When its first month began, and its balance then.
+    /// The start of the account's first month, and its balance then.
     opening: (Micros, i64),
     /// The months with a change, by their starts.
     months: Vec<(Micros, Movements)>,
-    /// As at its last change.
+    /// The balance's totals at its last change.
     totals: Totals,
 }
 
@@ -71,10 +71,10 @@ pub struct CreditMonth {
     pub closing: i64,
 }
 
-/// What a balance has had in all its time.
+/// A balance's totals over its whole life.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Totals {
-    /// Its starting credit, top-ups and corrections.
+    /// The sum of starting credit, top-ups and corrections.
     pub(super) given: i64,
     pub(super) spent: i64,
     pub(super) expired: i64,
@@ -82,7 +82,7 @@ pub(super) struct Totals {
     pub(super) dated: i64,
 }
 
-/// A top-up, or with a negative amount the reverse.
+/// A top-up. The amount is negative if it is taken back.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Payment {
     pub(super) amount: i64,
@@ -94,7 +94,7 @@ fn add(sum: &mut i64, more: i64) {
 }
 
 impl Movements {
-    /// What leads from one of these totals to the other, if they differ by this `payment` among other things.
+    /// The movements that lead from the totals `before` to `after`. The payment is one of their causes.
     fn between(before: Totals, after: Totals, Payment { amount, is_dated }: Payment) -> Self {
         let unexplained = after.given.saturating_sub(before.given).saturating_sub(amount);
         let expired = after.expired.saturating_sub(before.expired);
@@ -126,7 +126,7 @@ impl Movements {
 }
 
 impl CreditAccount {
-    /// Its last [`MONTHS_KEPT`] months up to the one at cluster time `now`, the oldest first.
+    /// The account's last [`MONTHS_KEPT`] months up to the one at cluster time `now`, the oldest first.
     #[must_use]
     pub fn months(&self, now: Micros) -> Vec<CreditMonth> {
         let ((mut start, mut opening), mut all) = (self.opening, Vec::new());
@@ -181,7 +181,7 @@ impl CreditStatements {
     }
 
     /// Books what has brought a `policy`'s bucket to these `totals`, at cluster time `now`. The name of its
-    /// `customer` is empty unless that is in the book.
+    /// `customer` is empty if the pool does not know the customer.
     pub(super) fn update(
         &mut self,
         (policy, bucket): (&Arc<str>, BucketId),

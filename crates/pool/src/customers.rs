@@ -1,4 +1,4 @@
-//! The customers, and what keeps their table small, consistent and accountable.
+//! The table of customers, with its top-up ids, audit events and expiry of old entries.
 //!
 //! A bucket's id ends in a hash of its customer's name, so no lease request has to carry a limit. The ids
 //! under one `customer_key` cannot be derived from those under another, which is why a new key starts new
@@ -30,7 +30,7 @@ const TOP_UP_MEMORY: Micros = Micros::seconds(40 * 86_400);
 const LONGEST_WINDOW: Micros = Micros::seconds(366 * 86_400);
 /// The most changes in the audit trail.
 const EVENTS_KEPT: usize = 1_000;
-/// An adjustment outlasts its window by this.
+/// A bucket's adjustment is kept for this long after its window ends.
 const ADJUSTMENT_MEMORY: Micros = Micros::seconds(60);
 /// The most entries that one sweep drops.
 const SWEEP_STEP: usize = 4_096;
@@ -40,7 +40,7 @@ pub(super) struct CustomerTable {
     customer_map: Customers,
     /// How many customers have each plan.
     subscribers: BTreeMap<Arc<str>, u64>,
-    /// How many have windows of their own.
+    /// How many customers have windows of their own.
     anchored: u64,
     /// Counts the changes that may have lowered a limit.
     reductions: u64,
@@ -61,7 +61,7 @@ enum Expiring {
 /// An entry of the audit trail.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CustomerEvent {
-    /// The book's revision after it.
+    /// The customers' revision after this event.
     pub revision: u64,
     /// The first of the customers that changed together, and their number.
     pub customer: String,
@@ -94,12 +94,12 @@ pub enum CustomerEventKind {
         id: String,
         expires: Micros,
     },
-    /// [The balance](crate::Pool::dated_credit) has the amount, which can still change.
+    /// Credit has expired. [The balance](crate::Pool::dated_credit) has the amount, which can still change.
     Expired {
         policy: Arc<str>,
     },
     Scheduled(Box<ScheduledChange>),
-    /// It has the settings that were taken from the change, which may have had more.
+    /// Settings of a scheduled change were cancelled. The change may have had others, which remain.
     Cancelled(Box<ScheduledChange>),
 }
 
@@ -111,7 +111,8 @@ pub(super) enum Direction {
 }
 
 impl Direction {
-    /// In two's complement. No top-up is large enough to be mistaken for a negative one.
+    /// The `amount`, negated in two's complement if it is taken back. No top-up is large enough to be
+    /// mistaken for a negative one.
     pub(super) fn signed(self, amount: u64) -> u64 {
         match self {
             Self::Add => amount,
@@ -129,7 +130,7 @@ impl CustomerTable {
         self.reductions
     }
 
-    /// Each plan that customers have, with their number.
+    /// The number of customers on each plan in use.
     pub(super) fn subscribers(&self) -> &BTreeMap<Arc<str>, u64> {
         &self.subscribers
     }
@@ -138,7 +139,7 @@ impl CustomerTable {
         self.anchored > 0
     }
 
-    /// Newest first.
+    /// The audit trail of changes to customers, newest first.
     pub(super) fn events(&self) -> impl Iterator<Item = &CustomerEvent> {
         self.events.iter().rev().map(|event| &**event)
     }
@@ -157,7 +158,7 @@ impl CustomerTable {
         self.reductions = self.reductions.saturating_add(1);
     }
 
-    /// Replaces the customer's entry, or drops it if it says nothing.
+    /// Replaces the customer's entry, or drops it if it has neither terms nor bridged windows.
     pub(super) fn put(&mut self, customer: Customer) {
         let id = CustomerId::of(&customer.name);
         if let Some(before) = self.customer_map.get(id).cloned() {

@@ -1,27 +1,27 @@
 //! The dated parts of one balance of prepaid credit, and which of them has paid for its usage.
 //!
-//! The balance is one bucket, and regions know nothing of its parts. They follow from its settled usage: more
-//! takes from the part that expires first, and less returns to the parts that paid last. All amounts are in
-//! whole tokens.
+//! The balance is one bucket, and regions know nothing of its parts. The pool derives them from the settled
+//! usage: new usage is taken from the part that expires first, and refunds return to the parts that paid
+//! last. All amounts are in whole tokens.
 
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 
-/// The most dates of one balance that are still to come. As many past ones are remembered.
+/// The most future expiry dates of one balance. As many past dates are remembered.
 pub const DATES_MAX: usize = 16;
 /// The most payments that a refund can undo. Older ones go back to the credit without a date.
 const PAYMENTS_MAX: usize = 64;
 
-/// The top-ups of a balance that have one date.
+/// The top-ups of a balance that share one expiry date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatedPart {
-    /// In cluster time, like `since`.
+    /// The expiry date, in cluster time.
     pub expires: Micros,
-    /// When its first top-up came.
+    /// The cluster time of the part's first top-up.
     pub(super) since: Micros,
     pub amount: i64,
-    /// After its date, this is what has expired.
+    /// The tokens left. After the expiry date, the tokens that have expired.
     pub unspent: i64,
     pub stage: ExpiryStage,
 }
@@ -30,15 +30,15 @@ pub struct DatedPart {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ExpiryStage {
     Valid,
-    /// It has expired, and still pays for what regions have yet to report from before its date.
+    /// The part has expired, and still pays for earlier usage that regions have yet to report.
     Counting,
-    /// Until this cluster time, requests from before its date may be settled.
+    /// Until this cluster time, requests from before the expiry date may still be settled.
     Settling(Micros),
     Final,
 }
 
 impl DatedPart {
-    /// Whether it has expired, and the amount may still change.
+    /// Whether the part has expired, and the expired amount may still change.
     fn is_closing(&self) -> bool {
         matches!(self.stage, ExpiryStage::Counting | ExpiryStage::Settling(_))
     }
@@ -48,9 +48,9 @@ impl DatedPart {
 pub struct DatedCredit {
     /// See [`PolicyView::id`](crate::PolicyView::id).
     pub policy: u32,
-    /// The usage that the parts have followed.
+    /// The balance's usage that has been charged to the parts so far.
     used: i64,
-    /// By their dates.
+    /// Sorted by expiry date.
     pub(super) parts: Vec<DatedPart>,
     /// The dates of the parts that have paid, each with its tokens, the last payment last. `None` is the
     /// credit without a date.
@@ -78,7 +78,7 @@ impl DatedCredit {
         self.parts.iter().filter(|part| part.stage != ExpiryStage::Valid)
     }
 
-    /// All that has ever expired.
+    /// The total of all credit that has expired from this balance.
     #[must_use]
     pub fn expired(&self) -> i64 {
         self.forgotten.saturating_add(unspent(self.past()))
@@ -99,8 +99,8 @@ impl DatedCredit {
         self.parts.iter_mut().find(|part| part.expires == expires)
     }
 
-    /// Follows the usage to `used`. The region that reports it had told all that it spent before the cluster
-    /// time `counted_until`.
+    /// Charges or refunds the parts so that their usage becomes `used`. The reporting region had earlier
+    /// reported all that it spent before the cluster time `counted_until`.
     pub(super) fn follow(&mut self, used: i64, counted_until: Micros) {
         let more = used.saturating_sub(std::mem::replace(&mut self.used, used));
         if !self.is_open() {
@@ -118,8 +118,8 @@ impl DatedCredit {
         }
     }
 
-    /// Follows the usage towards `used` by up to so many `tokens`, which estimates from the cluster time `at`
-    /// have proved to cost. The parts that were valid then pay for them, even if they have expired since.
+    /// Charges the parts up to `tokens` of the new usage `used`, as the final cost of estimates from cluster
+    /// time `at`. The parts that were valid then pay, even if they have expired since.
     pub(super) fn follow_estimates(&mut self, used: i64, (at, tokens): (Micros, i64)) {
         let more = used.saturating_sub(self.used).min(tokens);
         if more > 0 && self.is_open() {
@@ -138,8 +138,7 @@ impl DatedCredit {
         self.spend(excess, |part| part.stage == ExpiryStage::Valid);
     }
 
-    /// Lets the parts that have just expired pay the debt of a balance with this `size`, as for
-    /// [`Self::fit`].
+    /// Pays the balance's debt from the parts that have just expired. `size` is as for [`Self::fit`].
     pub(super) fn cover_debt(&mut self, size: i64) {
         self.spend(self.balance(size).saturating_neg(), DatedPart::is_closing);
     }
@@ -164,14 +163,14 @@ impl DatedCredit {
         self.resize(expires, amount);
     }
 
-    /// What the part had spent of this `amount` is paid by the others.
+    /// Takes `amount` back from the part that `expires` then. The other parts pay what it had already spent.
     pub(super) fn take_back(&mut self, expires: Micros, amount: i64) {
         let spent = self.resize(expires, amount.saturating_neg());
         self.spend(spent, |part| part.stage == ExpiryStage::Valid);
         self.parts.retain(|part| part.amount > 0);
     }
 
-    /// Returns what the part has then spent beyond its amount.
+    /// Adds `more` to a part's amount. Returns what the part has then spent beyond its amount.
     fn resize(&mut self, expires: Micros, more: i64) -> i64 {
         let Some(part) = self.part_mut(expires) else { return 0 };
         let unspent = part.unspent.saturating_add(more);
@@ -179,7 +178,7 @@ impl DatedCredit {
         unspent.min(0).saturating_neg()
     }
 
-    /// Keeps only the last of the past parts in detail.
+    /// Folds the oldest expired parts into one total, so that at most `DATES_MAX` are remembered.
     pub(super) fn forget_oldest(&mut self) {
         while self.past().count() > DATES_MAX
             && self.parts.first().is_some_and(|of| of.stage == ExpiryStage::Final)
@@ -223,7 +222,8 @@ impl DatedCredit {
         self.payments.drain(..self.payments.len().saturating_sub(PAYMENTS_MAX));
     }
 
-    /// What returns to a part that has just expired, expires too. After that the customer keeps it.
+    /// Returns `tokens` to the parts that paid last. Tokens that return to a part that has just expired,
+    /// expire too. Once its expiry is final, the customer keeps them.
     fn refund(&mut self, mut tokens: i64) {
         while tokens > 0
             && let Some((payer, paid)) = self.payments.pop()

@@ -1,4 +1,4 @@
-//! Whose demand a region has on a shared bucket, and what each class and tenant is due across regions.
+//! A region's demand on a shared bucket by class and tenant, and the fair shares of these across regions.
 //!
 //! Classes are served in their order. Within a class, tenants get max-min fair shares of what is left, by
 //! their demand in all regions together. A tenant's share goes to the regions in proportion to its demand
@@ -18,9 +18,9 @@ pub const MIX_PARTS_MAX: usize = 64;
 pub struct ShareSample {
     /// By the rank of the class.
     pub classes: Vec<ClassSample>,
-    /// The least that a request which did not fit had to leave in the store.
+    /// The lowest floor, in tokens, that a request which did not fit had to leave in the store.
     pub kept_back: Option<Tokens>,
-    /// Who has lately asked for how much of each class.
+    /// The recent demand by class and tenant.
     pub parts: Arc<[DemandMixPart]>,
 }
 
@@ -30,7 +30,7 @@ pub struct ClassSample {
     pub largest: Tokens,
 }
 
-/// How a region's demand is made up.
+/// How a region's demand divides among classes and tenants.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DemandMix(Arc<[DemandMixPart]>);
 
@@ -38,15 +38,15 @@ pub struct DemandMix(Arc<[DemandMixPart]>);
 pub struct DemandMixPart {
     pub class: Class,
     pub tenants: Tenants,
-    /// Of the region's demand.
+    /// These tenants' fraction of the region's demand.
     pub part: Fraction,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Tenants {
-    /// See [`Sharer::tenant`]. It may call in other regions too.
+    /// One tenant, which may call other regions too. See [`Sharer::tenant`].
     One(u64),
-    /// So many, who ask for about the same, and count as calling only here.
+    /// This many tenants with about equal demand, which count as calling only this region.
     Several(u32),
 }
 
@@ -57,11 +57,11 @@ pub struct RegionDemand<'a> {
     pub mix: Option<&'a DemandMix>,
 }
 
-/// The tenants that get one share each.
+/// A tenant, or `count` tenants with equal demand. Each tenant gets one fair share.
 #[derive(Default)]
 struct Claimant {
     count: i64,
-    /// By the index of the region.
+    /// The claimant's demand in each region, by the region's index.
     demands: Vec<(usize, Rate)>,
 }
 
@@ -75,7 +75,7 @@ impl DemandMix {
         &self.0
     }
 
-    /// The same demand, with a claim to `weight` equal parts for each tenant.
+    /// This mix, with each tenant counting as `weight` tenants.
     #[must_use]
     pub fn weighted(&self, weight: u32) -> Self {
         let count = |tenants| if let Tenants::Several(count) = tenants { count } else { 1 };
@@ -114,9 +114,9 @@ impl RegionDemand<'_> {
     }
 }
 
-/// Whether a region's share of a flooded `rate` is kept exactly. Requests that each take over a second of it
-/// are too few to show a rate, and are better served from other regions' spare tokens, unless a `mix` says
-/// who comes first.
+/// Whether regions keep exactly to their shares of an overloaded `rate`. Requests that each cost over a
+/// second of the rate are too few to measure, and are better served from other regions' spare tokens, unless
+/// a `mix` says who comes first.
 #[must_use]
 pub fn goes_by_rate(rate: Rate, largest_cost: Tokens, mix: Option<&DemandMix>) -> bool {
     mix.is_some() || rate.during(Micros::seconds(1)) >= largest_cost

@@ -53,9 +53,10 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Whether a member may apply it only once a restart would apply it again, even without a majority. A
-    /// region that went back to a customer's former anchor would give it a second window, and one that forgot
-    /// a top-up would deny what the customer has bought. An [`AckKept`] needs it too.
+    /// Whether a member may apply this entry only once it is sure to apply it again after a restart, even
+    /// without a majority. A region that went back to a customer's former anchor would give it a second
+    /// window, and one that forgot a top-up would deny what the customer has bought. An [`AckKept`] is
+    /// irrevocable too.
     #[must_use]
     pub fn is_irrevocable(&self) -> bool {
         use Op::{AckKept, DatedTopUp, Restart, SetCustomers, TakeBack, TopUp};
@@ -124,7 +125,7 @@ pub enum Op {
     RenewLiveness(RenewLiveness),
     /// A [`Self::RequestTokens`] below [`NAMES_INCARNATIONS`], without a kept part or a turn.
     RequestRate(RateRequest),
-    /// Precedes every other operation on a window of a short quota.
+    /// Opens a window of a short quota. It precedes every other operation on that window.
     OpenWindow(OpenWindow),
     /// A [`Self::Ack`] with the latest cluster time that the region has reached by its own reckoning.
     AckAt(Ack, Micros),
@@ -140,7 +141,7 @@ pub enum Op {
     DescribeDataset(DescribeDataset),
     /// A member lets its standby take over by itself.
     OfferDataset(OfferDataset),
-    /// A standby begins a new epoch on that offer.
+    /// A standby begins a new epoch with the dataset that its member has offered.
     TakeOver(TakeOver),
     /// Gives back what quotas withhold, for an operator or by their policy.
     GiveBack(Box<GiveBack>),
@@ -158,25 +159,26 @@ pub enum Op {
     RequestSlots(Box<SlotRequest>),
     /// A [`Self::RequestKept`] of a region that takes turns.
     RequestTurn(RateRequest, Box<(LeaseRetention, TurnBooking)>),
-    /// A region goes by the reduced kept parts of its standing allotments.
+    /// A region acknowledges that the kept parts of its standing allotments were reduced.
     AckKept(AckKept),
     /// A region takes, resizes or returns its lease of a token bucket.
     RequestTokens(RateRequest, Box<RateTerms>),
-    /// A [`Self::ReportUsage`] about this dataset, which the region has lost, from a copy.
+    /// A [`Self::ReportUsage`] from a saved copy of the counts of a lost dataset, whose id follows.
     ReportFormerUsage(Box<UsageReport>, u64),
     /// A [`Self::ReportUsage`] of a region whose member may have lost a part of a backlog.
     ReportGap(Box<UsageReport>),
     /// A [`Self::NameDataset`] of a region that had reported all its usage when it stopped, in this epoch.
     NameDatasetAfterStop(NameDataset, u64),
-    /// A region tells what has become of its replicas' usage, or of that in lost data.
+    /// A region reports whether usage in its replicas or in a lost dataset is delivered or may be missing.
     ReportGaps(Box<GapReport>),
     /// An operator ends the gaps of this region that have no end.
     EndGaps(RegionName),
-    /// A [`Self::ReportClock`] of a member that knows of so many set-backs. The pool doubts its jumps.
+    /// A [`Self::ReportClock`] with the number of set-backs that the member knows of. The pool distrusts
+    /// jumps in these reports.
     ReportSteadyClock(ClockReport, u64),
     /// An operator sets cluster time back.
     SetBack(Box<SetBack>),
-    /// The most rows of usage, for the report just after it in the entry.
+    /// Sets the cap on rows of usage for the report that follows in the entry.
     LimitUsage(u32),
     /// A region states what credit has paid in quotas' place.
     ReportAdvances(Box<AdvanceReport>),
@@ -201,14 +203,15 @@ pub enum Op {
     /// A region states which estimates it has opened and settled, and what their callers have told.
     ReportEstimates(Box<EstimateReport>),
     /// A [`Self::SetCustomers`] that also replaces the scheduled changes of some of its customers. Each of
-    /// those needs an `expected` revision.
+    /// those customers needs an `expected` revision.
     ScheduleCustomers(Box<SetCustomers>, BTreeMap<CustomerId, Scheduled>),
     /// The leader has found that scheduled changes are due. The pool goes by its own time.
     MakeDueChanges,
 }
 
 impl Op {
-    /// Whether it reports its result in [`Applied::policies`], which has room for one in each entry.
+    /// Whether this operation reports its result in [`Applied::policies`], which has room for one in each
+    /// entry.
     #[must_use]
     pub fn has_outcome(&self) -> bool {
         matches!(
@@ -261,7 +264,8 @@ pub const FEATURE_LEVEL: u32 = 11;
 /// operation.
 pub const PEER_LEVEL_MIN: u32 = 10;
 
-/// From this feature level on, leases stay, nobody lends reserve, and a default reserve holds a token.
+/// From this feature level on, a lease lasts as long as its region's liveness, nobody lends reserve, and a
+/// default reserve holds a token.
 pub const LEASES_STAY: u32 = 6;
 
 /// From this feature level on, customers restart, top-ups are taken back, and starting credits stay.
@@ -288,14 +292,16 @@ pub(super) const KEEPS_FORMER_TERMS: u32 = 8;
 /// From this feature level on, a lease request names the incarnation of the lease whose tokens it returns.
 pub const NAMES_INCARNATIONS: u32 = 8;
 
-/// From this feature level on, the pool tells what it has granted since a correction from what that includes.
+/// From this feature level on, the pool distinguishes tokens granted after a correction from those that the
+/// correction includes.
 pub(super) const ORDERS_CORRECTIONS: u32 = 8;
 
-/// From this feature level on, short windows get lost allotments back, and a correction takes a lost
-/// overdraft for no debt. A loss can be given back even if it is told late, or only larger limits feel it.
+/// From this feature level on, short windows get lost allotments back, and a correction does not count a lost
+/// overdraft as debt. A loss can be given back even if it is reported late, or affects only larger limits.
 pub const RECOVERS_LOSSES: u32 = 8;
 
-/// From this feature level on, the regions of a short quota share what may be kept. Before, the first has it.
+/// From this feature level on, the regions of a short quota share the allowance for kept parts. Below it, the
+/// first region gets all of it.
 pub(super) const SHARES_KEPT_PARTS: u32 = 8;
 
 /// From this feature level on, operators give back what a token bucket lacks since its shares have moved.
@@ -311,7 +317,8 @@ pub const EXPLAINS_LACKS: u32 = 8;
 /// From this feature level on, a refund pays another region's debt.
 pub(super) const REFUNDS_PAY_DEBTS: u32 = 8;
 
-/// From this feature level on, a region in debt gets less than one request too, if it asks for nothing else.
+/// From this feature level on, a region in debt is also granted less than one request's cost, even if it asks
+/// for nothing else.
 pub(super) const PAYS_DEBTS_IN_PARTS: u32 = 8;
 
 /// From this feature level on, customers get their new shares when their own policy has settled.
@@ -376,7 +383,7 @@ pub struct LeaseRequest {
     pub seq: u64,
     /// The `seq` of the last record that the region read.
     pub read_seq: u64,
-    /// The granted tokens that the region saw in that record.
+    /// The granted tokens that the region saw in the record of `read_seq`.
     pub read_granted: Tokens,
     /// The leased burst that the region keeps. For an allotment: its total, less what the region returned.
     pub held_burst: Tokens,
@@ -391,8 +398,9 @@ pub struct LeaseRequest {
     pub demand: Rate,
     /// Advisory: the burst that the region would like to hold. A negative value reports a debt.
     pub want: Tokens,
-    /// Advisory: `lacking` if positive. The log has no field for `spares`, nor had it one for
-    /// the refunds of timed token buckets, so a negative value stands for those.
+    /// Advisory: if positive, the tokens that the region lacks (`lacking`). A negative value encodes
+    /// `spares`, or in older entries the refund of a timed token bucket, since the log has no field for
+    /// either.
     pub shortfall: Tokens,
     /// Advisory: the largest cost of a caller's request. A smaller burst is useless.
     pub largest_cost: Tokens,
@@ -413,17 +421,18 @@ impl LeaseRequest {
         (-self.shortfall).or_zero()
     }
 
-    /// This request for permits, if the region lacks none and asks for these `spares`.
+    /// This request for permits, changed to say that the region lacks none and asks for `spares` ahead of
+    /// need.
     #[must_use]
     pub fn for_spares(self, spares: Tokens) -> Self {
         Self { shortfall: -spares, ..self }
     }
 }
 
-/// A [`LeaseRequest`] for a lease of a token bucket, which stays.
+/// A [`LeaseRequest`] for a lease of a token bucket, which lasts as long as the region's liveness.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RateRequest {
-    /// Its `want` and `shortfall` are never negative.
+    /// The request. Its `want` and `shortfall` are never negative.
     pub request: LeaseRequest,
     /// How far reported usage has taken the region's bucket below zero.
     pub debt: Tokens,
@@ -431,7 +440,7 @@ pub struct RateRequest {
     pub refund: Tokens,
 }
 
-/// What goes with a [`RateRequest`].
+/// The incarnation, kept part and turn that accompany a [`RateRequest`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RateTerms {
     /// The incarnation of the region's record, as its local pool had it before the prepare step. That record
@@ -445,12 +454,12 @@ pub struct RateTerms {
 /// A [`LeaseRequest`] for slots of a sliding limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotRequest {
-    /// Its `want` is the free slots to have, with those of the reserve.
+    /// The request. Its `want` is the number of free slots to hold, including the reserve's.
     pub request: LeaseRequest,
     pub keeping: LeaseRetention,
     /// All slots that the region has occupied, by its store's clock and from the prepare step.
     pub forecast: Forecast,
-    /// False while lost data may have occupied its reserve.
+    /// False while requests in a lost dataset may still occupy the region's reserve.
     pub has_reserve: bool,
     /// Advisory: the cost of the requests that wait.
     pub waiting: Tokens,
@@ -470,9 +479,9 @@ pub struct LeaseRetention {
 /// The turn that a region asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TurnBooking {
-    /// One of this length, after all others, unless the region has one already.
+    /// A turn of this length after all others, unless the region has one already.
     New(Micros),
-    /// The one that it has booked.
+    /// The turn that the region has already booked.
     Same,
 }
 
@@ -482,7 +491,7 @@ pub struct RenewLiveness {
     pub region: RegionId,
     /// The nonce of the [`Join`] that began the region's epoch.
     pub nonce: u64,
-    /// The store's time before the region sent this.
+    /// The store's time before the region sent this renewal.
     pub sent: Micros,
     /// How long the region stays live: at the store from `sent`, and at the pool from the entry's stamp.
     pub length: Micros,
@@ -532,7 +541,7 @@ pub struct AckKept {
     pub epoch: u64,
     /// From [`Pool::reductions_to_ack`](super::Pool::reductions_to_ack).
     pub reductions: u64,
-    /// The latest cluster time that the region had reached once it had read that.
+    /// The latest cluster time that the region had reached when it read `reductions`.
     pub reached: Micros,
 }
 
@@ -777,7 +786,7 @@ pub enum PolicyOutcome {
     NotReset(ResetRefusal),
     /// The customers' new [revision](quorate_quota::customers::Customers::revision), or why nothing changed.
     Customers(Result<u64, CustomerRefusal>),
-    /// A top-up or restart has come again and changed nothing, so the customers keep this revision. Below
-    /// [`SAFE_DEFAULTS`] that is told as [`Self::Customers`].
+    /// A top-up or restart was repeated and changed nothing, so the customers keep this revision. Below
+    /// [`SAFE_DEFAULTS`] this is reported as [`Self::Customers`].
     Repeated(u64),
 }

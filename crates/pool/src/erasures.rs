@@ -31,10 +31,10 @@ pub struct Erasure {
 /// Empty below feature level 11. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Erasures {
-    /// By number. Numbers follow the time, so they also grow across a restore.
+    /// The erasures by number. Numbers derive from the time, so they also grow across a restore.
     all: SharedMap<u64, Erasure>,
     last: u64,
-    /// The first number that each region has yet to confirm.
+    /// The number of the first erasure that each region has yet to confirm.
     awaited: BTreeMap<RegionId, u64>,
     /// The buckets that had a row of usage, until all regions have confirmed the erasure.
     buckets: SharedMap<u64, Arc<[BucketId]>>,
@@ -54,12 +54,12 @@ impl Erasures {
         self.revision
     }
 
-    /// Those after this number, oldest first.
+    /// The erasures after this number, oldest first.
     pub fn after(&self, number: u64) -> impl Iterator<Item = &Erasure> {
         self.all.range((Bound::Excluded(number), Bound::Unbounded)).map(|(_, erasure)| erasure)
     }
 
-    /// Those from about this cluster time on, oldest first.
+    /// The erasures from about this cluster time on, oldest first.
     pub fn since(&self, time: Micros) -> impl Iterator<Item = &Erasure> {
         self.after(number_at(time))
     }
@@ -82,7 +82,7 @@ impl Erasures {
         Some(self.after(self.awaited.get(&region)?.saturating_sub(1)).collect())
     }
 
-    /// The buckets that had usage under those names, for a store that cannot be searched.
+    /// The buckets with usage that the region has yet to erase, for a store that cannot be searched.
     pub fn buckets_due_in(&self, region: RegionId) -> impl Iterator<Item = BucketId> {
         let first = self.awaited.get(&region).copied().unwrap_or(u64::MAX);
         self.buckets.range(first..).flat_map(|(_, buckets)| buckets.iter().copied())
@@ -110,7 +110,7 @@ impl Erasures {
         self.revision = self.revision.saturating_add(1);
     }
 
-    /// The region's store has no count of the erasures up to this `number`.
+    /// Records that the region has erased from its store all erasures up to this `number`.
     pub(super) fn confirm(&mut self, region: RegionId, number: u64) {
         if self.awaited.get(&region).is_some_and(|first| *first <= number) {
             match number < self.last {
@@ -169,7 +169,7 @@ impl<'a> FromIterator<&'a Erasure> for ErasedNames {
 }
 
 impl ErasedNames {
-    /// One customer's name, under these `keys`.
+    /// Recognizes one customer's name under these `keys`.
     #[must_use]
     pub fn of(customer: CustomerId, keys: &[Arc<str>]) -> Self {
         Self { customers: [customer].into(), keys: keys.iter().cloned().collect() }
@@ -180,15 +180,15 @@ impl ErasedNames {
         self.customers.contains(&customer)
     }
 
-    /// Whether one of them owns the bucket, or is named by its `values`. A policy without a `customer_key`
-    /// has the name only there.
+    /// Whether an erased customer owns the bucket, or is named by its `values`. A policy without a
+    /// `customer_key` has the name only there.
     #[must_use]
     pub fn in_values(&self, bucket: BucketId, values: &Values) -> bool {
         let named = values.entries().filter(|(key, _)| self.keys.contains(*key));
         self.in_hashes(bucket, named.map(|(key, value)| (key, CustomerId::of(value))))
     }
 
-    /// The same by each key and the hash of its value.
+    /// Whether an erased customer owns the bucket, or is named by one of `all` pairs of key and hashed value.
     pub fn in_hashes<'a>(
         &self,
         bucket: BucketId,
@@ -198,13 +198,14 @@ impl ErasedNames {
             || all.any(|(key, hash)| self.keys.contains(key) && self.contains(hash))
     }
 
-    /// The same for any bucket that an `estimate` has charged. Its request's id may have the name too.
+    /// Whether an `estimate` has charged a bucket of an erased customer. Its request id may have the name
+    /// too.
     pub(crate) fn in_estimate(&self, estimate: &OpenEstimate) -> bool {
         let mut payers = estimate.costs.iter().flat_map(EstimatedCost::payers);
         payers.any(|payer| self.in_values(payer.name, &payer.values))
     }
 
-    /// The same for a count with this encoded label.
+    /// Whether the count with this encoded `label` belongs to an erased customer.
     #[must_use]
     pub fn in_label(&self, bucket: BucketId, label: &[u8]) -> bool {
         if let Some(EstimateLabel::Opened(estimate)) = EstimateLabel::decode(label) {
@@ -216,7 +217,8 @@ impl ErasedNames {
         self.in_values(bucket, &values)
     }
 
-    /// The same for values as operators read them, such as `customer=acme, model=large`.
+    /// Whether an erased customer owns the bucket, or is named in `values` such as `customer=acme,
+    /// model=large`.
     #[must_use]
     pub fn in_text(&self, bucket: BucketId, values: &str) -> bool {
         let has_value = |rest: &str| {

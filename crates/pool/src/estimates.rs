@@ -1,7 +1,7 @@
 //! The regions' [open estimates](quorate_quota::estimates), and those that have ended in the pool.
 //!
 //! Most are settled in their region's store, and are forgotten here at once. One that lapses, or is settled
-//! after its receipt has expired, stays for as long as its caller may still tell its cost.
+//! after its receipt has expired, stays for as long as its caller may still report its cost.
 
 use crate::entry::RegionId;
 use crate::usage::UsageSource;
@@ -29,13 +29,13 @@ const LAST: BucketId = BucketId([u8::MAX; 16]);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Estimates {
     all: SharedMap<(CustomerId, BucketId), Arc<KnownEstimate>>,
-    /// The open ones, by their region and the time at which they lapse.
+    /// The open estimates, by their region and the time at which they lapse.
     open: SharedMap<(RegionId, Micros, BucketId), ()>,
-    /// The others, by [`KnownEstimate::at`].
+    /// The ended estimates, by [`KnownEstimate::at`].
     ended: SharedMap<(Micros, BucketId), ()>,
-    /// The latest [`KnownEstimate::at`] of those that are forgotten.
+    /// The latest [`KnownEstimate::at`] of any forgotten estimate.
     forgotten_until: Micros,
-    /// By their numbers.
+    /// The latest bookings, by number.
     bookings: SharedMap<u64, Arc<EstimateBooking>>,
     last_booking: u64,
     #[serde(skip)]
@@ -45,9 +45,9 @@ pub(super) struct Estimates {
 /// What is left to do once an entry's reports of usage are applied. It is empty between entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Pending {
-    /// The estimates whose callers have told a cost that must be booked.
+    /// The estimates whose callers have reported a cost that must be booked.
     pub(super) told: VecDeque<BucketId>,
-    /// The regions that have reported all that they heard before a cluster time.
+    /// The regions that have reported all settlements received before a cluster time.
     pub(super) heard_until: Vec<(RegionId, Micros)>,
     /// For each bucket whose estimates have ended: the time of the first check, and their tokens.
     pub(super) ended: BTreeMap<BucketId, (Micros, i64)>,
@@ -57,13 +57,13 @@ pub(super) struct Pending {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct KnownEstimate {
     pub(super) source: UsageSource,
-    /// The cluster time of its check, or else of the first news of it.
+    /// The cluster time of the estimate's check, or else of the first report about it.
     pub(super) at: Micros,
-    /// `None` if its settlement has come first.
+    /// `None` if the settlement was reported before the estimate.
     pub(super) estimate: Option<OpenEstimate>,
-    /// The last that its caller has told.
+    /// The cost that the caller has reported last.
     pub(super) told: Option<ToldCost>,
-    /// For each of its costs, what the limits and the credit are charged by now.
+    /// For each of the estimate's costs: the tokens charged so far, as `[limits, credit]`.
     pub(super) booked: Vec<[i64; 2]>,
     pub(super) stage: EstimateStage,
 }
@@ -71,7 +71,7 @@ pub(super) struct KnownEstimate {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum EstimateStage {
     Open,
-    /// It was open in the backup that the cluster began with. The store may have settled it since.
+    /// The estimate was open in the backup that the cluster began with. The store may have settled it since.
     Restored,
     Lapsed,
     SettledInPool,
@@ -85,7 +85,7 @@ pub struct EstimateBooking {
     pub estimate: BucketId,
     /// See [`OpenEstimate::request_id`].
     pub request_id: Box<str>,
-    /// The estimate has lapsed just now. Otherwise its caller has told a cost.
+    /// The estimate has lapsed just now. Otherwise its caller has reported a cost.
     pub is_lapse: bool,
     pub changes: Vec<BookedChange>,
 }
@@ -126,7 +126,7 @@ impl Estimates {
         self.all.get(&key(id)).map(|known| &**known)
     }
 
-    /// Each with its id. A request of several customers belongs to one of them.
+    /// The customer's estimates, each with its id. A request of several customers belongs to one of them.
     pub(super) fn of_customer(
         &self,
         customer: CustomerId,
@@ -134,7 +134,8 @@ impl Estimates {
         self.all.range((customer, FIRST)..=(customer, LAST)).map(|((_, id), known)| (*id, &**known))
     }
 
-    /// Whether there is room for a further one, if need be in the place of the oldest that has ended.
+    /// Makes room for another estimate, if necessary by forgetting the oldest ended one. Returns whether
+    /// there is room.
     pub(super) fn make_room(&mut self) -> bool {
         self.all.len() < ESTIMATES_MAX || self.forget_oldest(Micros::MAX)
     }
@@ -171,7 +172,7 @@ impl Estimates {
         at <= self.forgotten_until
     }
 
-    /// Forgets some of those whose cost nobody can tell any more at cluster time `now`.
+    /// Forgets some ended estimates whose cost can no longer be reported at cluster time `now`.
     pub(super) fn sweep(&mut self, now: Micros) {
         let until = now - SETTLE_WITHIN - REPORTED_WITHIN;
         (0..STEP).take_while(|_| self.forget_oldest(until)).for_each(drop);
@@ -184,7 +185,7 @@ impl Estimates {
         self.take(id).is_some()
     }
 
-    /// Takes out those of which `is_erased` holds, with their bookings.
+    /// Removes the estimates that `is_erased` selects, with their bookings, and returns them.
     pub(super) fn erase(&mut self, is_erased: impl Fn(&OpenEstimate) -> bool) -> Vec<KnownEstimate> {
         let erased =
             self.all.into_iter().filter(|(_, known)| known.estimate.as_ref().is_some_and(&is_erased));
@@ -198,14 +199,14 @@ impl Estimates {
         ids.into_iter().filter_map(|id| self.take(id)).collect()
     }
 
-    /// Puts the open ones in doubt until their regions have found them again.
+    /// Marks the open estimates as restored, until their regions report them again.
     pub(super) fn restore(&mut self) {
         for id in Vec::from_iter(self.open.into_iter().map(|((.., id), ())| *id)) {
             self.change(id, |known| known.stage = EstimateStage::Restored);
         }
     }
 
-    /// Lets the open ones that began after the cluster time `now` lapse as if they had begun then.
+    /// Lets the open estimates that began after the cluster time `now` lapse as if they had begun then.
     pub(super) fn set_back(&mut self, now: Micros) {
         self.forgotten_until = self.forgotten_until.min(now);
         for id in Vec::from_iter(self.open.into_iter().map(|((.., id), ())| *id)) {

@@ -76,7 +76,7 @@ impl Expiries {
         all.map(|((_, expires, bucket), ())| (*expires, *bucket))
     }
 
-    /// The same for the parts whose settling is over by cluster time `now`.
+    /// The dates and buckets of the parts whose settling stage is over by cluster time `now`.
     pub(super) fn settled_by(&self, now: Micros) -> impl Iterator<Item = (Micros, BucketId)> {
         let all = self.open.range((ExpiryStage::Settling(Micros::ZERO), Micros::ZERO, FIRST)..);
         let settled = all.take_while(move |((stage, ..), ())| *stage <= ExpiryStage::Settling(now));
@@ -91,7 +91,7 @@ impl Expiries {
         self.counted.insert(region, until.max(self.counted_until(region)));
     }
 
-    /// No region has counted beyond cluster time `now`.
+    /// Caps the times until which regions have counted at `now`, when cluster time is set back.
     pub(super) fn set_back(&mut self, now: Micros) {
         self.counted.values_mut().for_each(|until| *until = now.min(*until));
     }

@@ -9,21 +9,21 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{CustomerId, CustomerTerms, Customers, Plan, SharedMap};
 use serde::{Deserialize, Serialize};
 
-/// The most changes that are kept. They serve the rows that are first reported after their window.
+/// The most changes that are remembered. Rows that are first reported after their window has ended need them.
 const CHANGES_MAX: u64 = 16_384;
 /// A change this long before a restart may be a part of the same subscription.
 const SUBSCRIBES_WITHIN: Micros = Micros::seconds(600);
 
-/// Empty below feature level 8. Clones are cheap.
+/// Customers' former plans and limits. Empty below feature level 8. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormerTerms {
-    /// The plans are known of the windows that end after this cluster time.
+    /// Plans are known only for the windows that end after this cluster time.
     since: Option<Micros>,
-    /// Every key has a row of usage, whose window has ended.
+    /// The stored plans, by bucket. Each of these buckets has a row of usage whose window has ended.
     plans: SharedMap<BucketId, Plan>,
-    /// By customer and number. A customer's `until` never falls.
+    /// Customers before their changes, by customer and change number. A customer's `until` never decreases.
     changes: SharedMap<(CustomerId, u64), FormerCustomer>,
-    /// The customer of each number.
+    /// The customer of each change number.
     customers: SharedMap<u64, CustomerId>,
     last_number: u64,
 }
@@ -31,11 +31,11 @@ pub struct FormerTerms {
 /// A customer before one change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FormerCustomer {
-    /// `None` if it was not registered.
+    /// `None` if the customer was not registered.
     pub terms: Option<CustomerTerms>,
-    /// Its terms for the windows that end by this time.
+    /// These terms apply to the windows that end by this cluster time.
     pub until: Micros,
-    /// What it had used of the windows that a restart would end. 0 once one has.
+    /// The customer's usage of the windows that a restart would end. 0 after such a restart.
     pub used: i64,
 }
 
@@ -117,13 +117,13 @@ impl FormerTerms {
         self.of(customer).last().map_or(Micros::ZERO, |(_, former)| former.until)
     }
 
-    /// The customer in a window that has ended at `end`, if it has changed since.
+    /// The customer as it was in a window that ended at `end`, if it has changed since.
     pub(super) fn at(&self, customer: CustomerId, end: Micros) -> Option<&FormerCustomer> {
         self.of(customer).map(|(_, former)| former).find(|former| end <= former.until)
     }
 
-    /// Divides the customer's changes between the windows that a restart ends `at` this time, of which it has
-    /// `used` so much, and the next ones.
+    /// Assigns the customer's changes either to the windows that a restart ends `at` this time, or to the
+    /// next ones. `used` is the usage of the ending windows.
     ///
     /// A back office may set the plan first and restart then. So a recent change belongs to the next windows
     /// if most of the usage came before it.

@@ -12,7 +12,7 @@ use quorate_quota::limit::TTL_MAX;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// No policy has this id. Its entry is about the permits of all policies that no store knows.
+/// No policy has this id. Its entry tracks the permits, of any policy, that no store has a record of.
 const UNKNOWN: u32 = u32::MAX;
 
 /// For each policy whose `ttl` shrank, the longer lifetime that callers may still rely on.
@@ -40,12 +40,13 @@ impl FormerTtls {
         }
     }
 
-    /// The last Raft time at which a permit may have been issued that no store knows, unless all have ended.
+    /// The last Raft time at which a permit may have been issued that no store has a record of. `None` once
+    /// all such permits have expired.
     pub(super) fn last_unknown(&self) -> Option<Micros> {
         self.0.get(&UNKNOWN).map(|unknown| unknown.until - unknown.lifetime)
     }
 
-    /// See [`Self::last_unknown`].
+    /// Sets the time that [`Self::last_unknown`] returns.
     pub(super) fn set_last_unknown(&mut self, last: Micros) {
         let until = last + stored_ttl(TTL_MAX);
         self.0.insert(UNKNOWN, FormerTtl { lifetime: until - last, until });

@@ -24,7 +24,7 @@ const FORMER_MAX: usize = 4_096;
 /// A customer who registers later than this after a gap has no window that the gap overlaps.
 const LONGEST_WINDOW: Micros = Micros::seconds(367 * 86_400);
 
-/// Empty below feature level 9. Clones are cheap.
+/// All known gaps in usage. Empty below feature level 9. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageGaps {
     /// In the order in which they were found.
@@ -40,26 +40,26 @@ pub struct UsageGaps {
 /// Where usage waits until the log has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum UsageLocation {
-    /// All policies with `usage` count there.
+    /// The region's store. All policies with `usage` count there.
     Store,
-    /// Only those with `allow_and_count` do.
+    /// A daemon's backlog. Only policies with `allow_and_count` count there.
     Backlog,
 }
 
-/// Some of what a region admitted in one stretch of time may be missing.
+/// A period for which some of a region's usage may be missing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gap {
     pub region: RegionName,
     pub cause: GapCause,
-    /// Zero if the region had not yet reported any time completely.
+    /// The cluster time until which the region's reports were complete, or zero if they never were.
     pub start: Micros,
     pub(super) end: End,
-    /// The cluster time of the last news of it.
+    /// The cluster time at which the gap was last updated.
     pub(super) noted_at: Micros,
     pub policies: GapPolicies,
-    /// Set if only these buckets can lack something.
+    /// If set, only these buckets may be missing usage.
     pub(super) buckets: Option<BTreeSet<BucketId>>,
-    /// False if it reaches back before a restore, which may have forgotten customers.
+    /// False if the gap reaches back before a restore, which may have forgotten customers.
     pub(super) knows_customers: bool,
 }
 
@@ -70,7 +70,7 @@ pub enum GapCause {
     Data(u64),
     /// A member's backlog, or a part of it.
     Backlog,
-    /// The backlog of the replica with this entry on the roll.
+    /// The backlog of the replica with this entry in the list of unbilled replicas.
     Replica(u64),
     /// Counts that came after their window was final.
     Late,
@@ -83,17 +83,17 @@ pub enum GapCause {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum End {
     At(Micros),
-    /// It has ended, but cluster time may still lag by an election or an outage.
+    /// The gap has ended, but has no end time yet: cluster time may still lag after an election or an outage.
     Soon,
     /// A replica may still be admitting requests.
     Unknown,
 }
 
-/// The policies whose rows can lack something.
+/// The policies whose rows may be missing usage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GapPolicies {
     Only(BTreeSet<Arc<str>>),
-    /// A restored cluster does not know the policies that came after its backup.
+    /// All policies but these. A restored cluster does not know the policies that came after its backup.
     AllBut(BTreeSet<Arc<str>>),
 }
 
@@ -117,13 +117,13 @@ impl GapPolicies {
 }
 
 impl Gap {
-    /// `None` until someone knows it.
+    /// The cluster time at which the gap ended, or `None` until that is known.
     #[must_use]
     pub fn end(&self) -> Option<Micros> {
         if let End::At(end) = self.end { Some(end) } else { None }
     }
 
-    /// Whether it lasts until a replica is heard of, or an operator ends it.
+    /// Whether the gap lasts until a silent replica is heard from, or an operator ends it.
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.end == End::Unknown
@@ -133,7 +133,7 @@ impl Gap {
         window.end > self.start && self.end().is_none_or(|end| window.start <= end)
     }
 
-    /// Makes it cover `other` too.
+    /// Widens this gap to cover `other` too.
     fn widen(&mut self, other: &Self) {
         self.cause = if self.cause == other.cause { self.cause } else { GapCause::Other };
         self.end = match (self.end, other.end) {
@@ -148,7 +148,7 @@ impl Gap {
         self.knows_customers &= other.knows_customers;
     }
 
-    /// Whether the `next` gap only continues it.
+    /// Whether the `next` gap merely continues this one.
     fn goes_on_in(&self, next: &Self) -> bool {
         let is_same = self.region == next.region && self.cause == next.cause;
         match self.cause {
@@ -195,7 +195,7 @@ impl UsageGaps {
         })
     }
 
-    /// The cluster time of the last news of a gap.
+    /// The cluster time at which any gap was last updated.
     #[must_use]
     pub fn last_noted_at(&self) -> Option<Micros> {
         self.all().map(|gap| gap.noted_at).max()
@@ -207,7 +207,7 @@ impl UsageGaps {
         self.reporters.get(&region).copied().unwrap_or_default()
     }
 
-    /// Returns whether the report is news.
+    /// Records the report's epoch and number. Returns false for a repeated or older report.
     pub(super) fn note_report(&mut self, report: &GapReport) -> bool {
         let is_news = (report.epoch, report.seq) > self.last_report(report.region);
         if is_news {
@@ -237,7 +237,7 @@ impl UsageGaps {
         }
     }
 
-    /// Only these `buckets` can lack something of what the region has lost by this `cause`.
+    /// Narrows the region's gaps of this `cause` to these `buckets`, or drops them if there are none.
     pub(super) fn narrow(&mut self, region: &str, cause: GapCause, buckets: &[BucketId]) {
         let narrow = |gap: &mut Gap| {
             gap.buckets = (buckets.len() <= GAP_BUCKETS_MAX).then(|| buckets.iter().copied().collect());
@@ -252,7 +252,7 @@ impl UsageGaps {
         self.end_at(|gap| gap.is_open() && is_meant(gap), End::Soon);
     }
 
-    /// Dates the gaps that have ended by the cluster time `now`, which must not lag.
+    /// Sets `now` as the end of the gaps that have ended. `now` must be a cluster time that does not lag.
     pub(super) fn date_ends(&mut self, now: Micros) {
         self.end_at(|gap| gap.end == End::Soon, End::At(now));
     }

@@ -10,22 +10,22 @@ use quorate_quota::policy::{Policy, Share};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Regions that have yet to read a token bucket's gift after this long go on with the refill.
+/// How long a give-back to a token bucket is remembered. Regions that read it later rely on the refill.
 const KEPT_FOR_BUCKETS: Micros = Micros::seconds(86_400);
 
-/// By policy id, for as long as a window runs that it concerns.
+/// The last give-back of each policy, by id, for as long as a window that it concerns is running.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct GivenBack {
     gifts: BTreeMap<u32, GiveBackAmount>,
-    /// The cluster time at which a quota that had buckets already began to keep usage.
+    /// By policy id: the cluster time at which an existing quota began to keep usage.
     counted_since: BTreeMap<u32, Micros>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct GiveBackAmount {
-    /// In cluster time.
+    /// The cluster time of the give-back.
     pub(super) at: Micros,
-    /// The pool has each of these regions' reserves, in the windows that began by its time.
+    /// The regions whose lost reserves the pool gets. Each applies to the windows that began by its time.
     pub(super) reserves: Vec<(RegionId, Micros)>,
     /// For buckets with usage: what lost stores had been allotted, less what they had used. Negative too for
     /// those that a correction has filled.
@@ -33,7 +33,8 @@ pub(super) struct GiveBackAmount {
 }
 
 impl GiveBackAmount {
-    /// What it adds to the pool of a bucket whose window begins at `start`, if regions have this `reserve`.
+    /// The tokens that this give-back adds to the pool of a bucket whose window begins at `start`. `reserve`
+    /// gives each region's reserve.
     pub(super) fn tokens(
         &self,
         bucket: BucketId,
@@ -81,7 +82,8 @@ impl GivenBack {
         self.counted_since.get(&policy).is_none_or(|since| *since < start)
     }
 
-    /// A gift from after cluster time `now` precedes the losses until then, so it can be made again.
+    /// Moves give-backs from after cluster time `now` to just before it, so that they precede the losses
+    /// until then and can be made again.
     pub(super) fn set_back(&mut self, now: Micros) {
         for gift in self.gifts.values_mut() {
             gift.at = gift.at.min(now - Micros(1));

@@ -1,4 +1,4 @@
-//! What people have done to each customer. Each has room of its own, so no import empties another's.
+//! The history of changes to each customer. Each has its own cap, so an import displaces no other history.
 
 use super::audit_trail;
 use super::customers::CustomerEventKind;
@@ -13,7 +13,7 @@ pub const HISTORY_MAX: usize = 50;
 /// The most entries of all customers together. Beyond that, the oldest go.
 const ENTRIES_MAX: usize = 4_000_000;
 
-/// What an entry of a customer's history tells.
+/// One entry of a customer's history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HistoryChange {
     Made(CustomerEventKind),
@@ -26,19 +26,19 @@ pub enum HistoryChange {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Corrected {
     pub policy: String,
-    /// As in a [`ResetNote`](super::ResetNote), like `left`.
+    /// The bucket's keys and values. This and `left` are as in a [`ResetNote`](super::ResetNote).
     pub values: String,
     pub left: Option<Tokens>,
 }
 
-/// Empty below feature level 11. Clones are cheap.
+/// All customers' histories. Empty below feature level 11. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Histories {
-    /// By customer and number, each with the key of its note.
+    /// The entries by customer and entry number, each with the key of its note.
     entries: SharedMap<(CustomerId, u64), (HistoryChange, u64)>,
-    /// The customer of each number.
+    /// The customer of each entry number.
     customers: SharedMap<u64, CustomerId>,
-    /// Each with the number of entries that share it, as those of an import do.
+    /// The notes, each with the number of entries that share it, as those of an import do.
     notes: SharedMap<u64, (Arc<ChangeNote>, u64)>,
     last_number: u64,
     /// The anchor that the last restart of a registered customer has set.
@@ -50,7 +50,7 @@ impl Histories {
         self.last_number > 0
     }
 
-    /// Oldest first.
+    /// The customer's history, oldest first.
     pub(super) fn of(&self, customer: CustomerId) -> impl Iterator<Item = (&HistoryChange, &ChangeNote)> {
         let entries = self.entries.range((customer, 0)..=(customer, u64::MAX));
         entries.filter_map(|(_, (change, note))| Some((change, &*self.notes.get(note)?.0)))

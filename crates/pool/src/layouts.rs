@@ -1,7 +1,7 @@
 //! Follows the [`Layouts`] of the [sized](Policy::is_sized) policies.
 //!
-//! For these they take the place of the usable reserves in `policies.rs`, which hold for one size only. A
-//! quota whose windows end goes by its [schedule](super::schedules) instead.
+//! For such policies, layouts take the place of the usable reserves in `policies.rs`, which hold for one size
+//! only. A quota whose windows end goes by its [schedule](super::schedules) instead.
 
 use super::members::Members;
 use super::policies::Policies;
@@ -12,7 +12,7 @@ use quorate_quota::policy::{Layouts, Policy};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// By policy id. An entry stays as long as its policy, which may get its customers back.
+/// The layouts by policy id. An entry lasts as long as its policy, which may get its customers back.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PolicyLayouts(BTreeMap<u32, Layouts>);
 
@@ -21,7 +21,7 @@ impl PolicyLayouts {
         &self.0
     }
 
-    /// Call this after policies or members have changed.
+    /// Updates the layouts. Call this after policies or members have changed.
     pub(super) fn after_change(&mut self, policies: &Policies, members: &Members) {
         for (id, policy, _) in policies.iter() {
             if !policy.is_sized() && !self.0.contains_key(&id) {
@@ -30,7 +30,7 @@ impl PolicyLayouts {
             let next = members.layout(policy);
             let layouts = self.0.entry(id).or_insert_with(|| Layouts::new(next.clone()));
             if policy.is_prepaid() || policy.slides_over().is_some() {
-                // It has no next window to wait for.
+                // Prepaid credit and sliding limits have no next window to wait for.
                 layouts.widen_or_change_to(next);
             } else {
                 layouts.change_to(next);
@@ -44,7 +44,7 @@ impl PolicyLayouts {
     }
 
     /// Ends the former layouts of new windows, once all regions have given them up. `furthest` is the latest
-    /// time at which one may have used them.
+    /// time at which a region may have used them.
     pub(super) fn settle_windows(&mut self, policies: &Policies, furthest: Option<Micros>) {
         self.0.retain(|id, _| policies.slot(*id).is_some());
         if let Some(furthest) = furthest.filter(|_| policies.is_settled()) {
@@ -74,7 +74,7 @@ impl PolicyLayouts {
         }
     }
 
-    /// Leaves nothing until the next version has settled, as after a restore.
+    /// Withholds all of the selected policies' limits until the next version has settled, as after a restore.
     pub(super) fn exhaust(&mut self, of_policy: impl Fn(u32) -> bool) {
         self.0.iter_mut().filter(|(id, _)| of_policy(**id)).for_each(|(_, layouts)| layouts.exhaust());
     }

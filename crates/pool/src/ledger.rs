@@ -58,13 +58,14 @@ impl Ledger {
         leased.fold(whole, |(rate, burst), (r, b)| (rate - r, burst - b))
     }
 
-    /// False for a lease that the other regions may use, because its own is away.
+    /// Whether the pool counts the record's lease. False if its region is away, so that the others may use
+    /// it.
     pub(super) fn counts(&self, capacity: &PoolCapacity<'_>, record: &LeaseRecord) -> bool {
         !capacity.overlooks(record.region, self.at)
     }
 
-    /// What no other region may get because of this record. Of one that is away, that is only the slots that
-    /// it is known to occupy.
+    /// What no other region may get because of this record. For a region that is away, that is only the slots
+    /// that it is known to occupy.
     pub(super) fn liability(&self, capacity: &PoolCapacity<'_>, record: &LeaseRecord) -> (Rate, Tokens) {
         if self.counts(capacity, record) { record.liability() } else { (Rate::ZERO, record.occupied()) }
     }
@@ -224,7 +225,8 @@ impl Ledger {
         Some(Released { returned, kept, expires })
     }
 
-    /// Raises the kept part of the region's lease, as far as the others leave some of `all`.
+    /// Raises the kept part of the region's lease, as far as the other regions' kept parts leave room in
+    /// `all`.
     pub(super) fn keep(&mut self, region: RegionId, all: RateAndBurst) {
         let others = self.records.iter().filter(|record| record.region != region);
         let keepable = others.fold(all, |left, other| left.less(other.kept));
@@ -282,11 +284,11 @@ impl Ledger {
 /// What the pool knows of a lease request's region.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RequestingRegion {
-    /// A leaving region gets nothing.
+    /// False for a leaving region, which gets nothing.
     pub(super) is_active: bool,
-    /// Its first epoch with its store's current data.
+    /// The region's first epoch with its store's current dataset.
     pub(super) since: u64,
-    /// It prepared the request in another incarnation than the one that its record has now.
+    /// The region prepared the request in another incarnation than its record's, so that lease has ended.
     pub(super) speaks_of_ended_lease: bool,
     pub(super) correction: PendingCorrection,
 }
@@ -295,9 +297,10 @@ pub(super) struct RequestingRegion {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PendingCorrection {
     None,
-    /// The target includes what the region returns, but its last grant came from the corrected pool.
+    /// The correction precedes the region's last grant. Its target includes only what the region returns.
     BeforeGrant,
-    /// It also includes the tokens that the region has not read.
+    /// The correction follows the region's last grant. Its target also includes granted tokens that are
+    /// unread.
     AfterGrant,
 }
 

@@ -23,28 +23,28 @@ use std::collections::BTreeMap;
 /// The most buckets with a ledger below [`KEEPS_ROOM`]. For further buckets the pool refuses lease requests,
 /// and regions use only their reserves.
 pub const BUCKETS_MAX: usize = 4_000_000;
-/// From then on, regions ask for no stranger's ledger beyond the first number, and the pool refuses any
-/// beyond the second.
+/// The caps on ledgers from `KEEPS_ROOM` on. Beyond the first, regions request no ledger for a free user.
+/// Beyond the second, the pool refuses any.
 const WITH_ROOM: (usize, usize) = (20_000_000, 24_000_000);
 
-/// The most ledgers for anyone, and with those of customers.
+/// The cap on ledgers for free users, and the cap including those of customers.
 pub(super) fn counts_max(cluster: &Cluster) -> (usize, usize) {
     if cluster.feature_level() >= KEEPS_ROOM { WITH_ROOM } else { (BUCKETS_MAX, BUCKETS_MAX) }
 }
 
-/// A bucket without a ledger is as good as unused. A ledger follows time and its capacity only when it is
-/// used, so read it through `at`.
+/// All buckets' ledgers. A bucket without a ledger counts as unused. A ledger catches up with time and
+/// capacity only when it is used, so read it through `at`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ledgers {
     pub(super) buckets: LedgerMap,
-    /// One for each ledger of a quota, and no other.
+    /// The window of each quota's ledger. Other ledgers have no entry.
     pub(super) windows: BTreeMap<BucketId, LedgerWindow>,
     /// The eviction scan resumes after this bucket.
     pub(super) evict_after: Option<BucketId>,
     pub(super) standing: StandingAllotments,
     pub(super) resets: Resets,
     pub(super) lost: LostAllotments,
-    /// Snapshots have it near their end.
+    /// The running scan after a data loss. It is serialized separately, near the end of a snapshot.
     #[serde(skip)]
     pub(super) noting: Option<LossScan>,
 }

@@ -24,7 +24,7 @@ use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 
 impl Pool {
-    /// Whether a loan may back a lease after `raft_time`. Such a lease must not come to stay.
+    /// Whether a loan may back a lease after `raft_time`. Such a lease must remain timed.
     #[must_use]
     pub fn has_loans(&self, raft_time: Micros) -> bool {
         self.limits.loans.is_any_running(raft_time)

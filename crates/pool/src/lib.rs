@@ -214,13 +214,13 @@ impl From<Stored> for Pool {
 }
 
 impl Pool {
-    /// The number of its ledgers, customers and rows of usage, which make up nearly all of a snapshot.
+    /// The number of ledgers, customers and rows of usage, which make up nearly all of a snapshot.
     #[must_use]
     pub fn size(&self) -> usize {
         self.ledgers.count().saturating_add(self.customers().size()).saturating_add(self.usage.size())
     }
 
-    /// Regions should ask for no stranger's ledger once there are so many.
+    /// The number of ledgers from which regions should request no more for free users.
     #[must_use]
     pub fn ledgers_max(&self) -> usize {
         ledgers::counts_max(&self.cluster).0

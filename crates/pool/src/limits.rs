@@ -29,30 +29,31 @@ use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Whichever of its past states each region goes by, the holders of a bucket together have no more than its
-/// largest limit among them, and what operators have added.
+/// The policies, customers and adjustments that determine each bucket's limit. Even if regions go by
+/// different past states, a bucket's holders together have at most its largest limit among those states, plus
+/// what operators have added.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
     pub(super) policies: Policies,
     #[serde(with = "customers::with_credits")]
     pub(super) customers: CustomerTable,
-    /// A quota has a schedule or `caps`, never both.
+    /// The quotas' schedules. A quota has a schedule or `caps`, never both.
     pub(super) schedules: Schedules,
     pub(super) layouts: PolicyLayouts,
     pub(super) late_regions: LateRegions,
     pub(super) former_ttls: FormerTtls,
     pub(super) retired: Retired,
-    /// Adjusts only windows that have a ledger.
+    /// Operators' corrections. They adjust only windows that have a ledger.
     pub(super) corrections: Corrections,
     pub(super) given_back: GivenBack,
     pub(super) caps: Caps,
     pub(super) loans: Loans,
-    /// Snapshots have it near their end.
+    /// What was added to balance the books. It is serialized separately, near the end of a snapshot.
     #[serde(skip)]
     pub(super) books: Books,
 }
 
-/// All that [`Limits::give_back`] changes, as it was.
+/// A saved copy of everything that [`Limits::give_back`] changes.
 pub(super) struct BeforeGiveBack {
     shares: (Caps, PolicyLayouts, Schedules, LateRegions),
     gifts: Vec<(u32, Option<GiveBackAmount>, Option<PendingGiveBack>)>,
@@ -75,7 +76,7 @@ impl Limits {
         }
     }
 
-    /// How the same `limit` is divided if nothing is withheld.
+    /// How a bucket's `limit` is divided if nothing is withheld. `None` unless a layout divides the policy.
     pub(super) fn entitled(
         &self,
         slot: &PolicySlot,
@@ -301,7 +302,8 @@ impl Limits {
         debug_assert!(self.schedules().all(|(id, _)| self.caps.capped_before(id).is_none()));
     }
 
-    /// Call this after the usable reserves have changed. See [`Cluster::furthest_time`].
+    /// Updates caps and layouts after the usable reserves have changed. For `furthest`, see
+    /// [`Cluster::furthest_time`].
     pub(super) fn follow_reserves(&mut self, furthest: Option<Micros>) {
         self.caps.tighten(&self.policies, furthest);
         self.layouts.settle_windows(&self.policies, furthest);
@@ -329,7 +331,7 @@ impl Limits {
         self.customers.set_back(now);
     }
 
-    /// Makes a quota's running windows whole.
+    /// Gives back what a quota withholds of its running windows.
     pub(super) fn give_back(&mut self, id: u32, gift: GiveBackAmount) {
         self.caps.give_back(id, &self.policies);
         self.layouts.give_back(id);
@@ -339,7 +341,7 @@ impl Limits {
         self.books.take_ahead(id);
     }
 
-    /// Gives back until [`Self::take_gifts_back`].
+    /// Applies these give-backs on trial, until [`Self::take_gifts_back`] undoes them.
     pub(super) fn try_gifts(&mut self, gifts: Vec<(u32, GiveBackAmount)>) -> BeforeGiveBack {
         let Self { caps, layouts, schedules, late_regions, given_back, books, .. } = self;
         let before = BeforeGiveBack {
@@ -350,7 +352,7 @@ impl Limits {
         before
     }
 
-    /// Returns the gifts that were tried.
+    /// Undoes `try_gifts`, and returns the give-backs that were tried.
     pub(super) fn take_gifts_back(&mut self, before: BeforeGiveBack) -> Vec<(u32, GiveBackAmount)> {
         (self.caps, self.layouts, self.schedules, self.late_regions) = before.shares;
         let mut tried = Vec::new();
@@ -362,8 +364,8 @@ impl Limits {
         tried
     }
 
-    /// Leaves nothing of the quotas' windows, until all regions have acknowledged the next version. The
-    /// `spared` policies keep theirs.
+    /// Treats the quotas' running windows as spent, until all regions have acknowledged the next version. The
+    /// `spared` policies keep their tokens.
     pub(super) fn exhaust(&mut self, cluster: &Cluster, spared: &BTreeSet<u32>) {
         self.caps = Caps::default();
         self.given_back.keep_gifts_of(spared);

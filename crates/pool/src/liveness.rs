@@ -6,8 +6,8 @@
 //! or once nobody can use the lost data. Each ledger finds that out when it is next advanced, so nothing
 //! walks over them.
 //!
-//! The *kept part* of a lease hangs on a [`IncarnationRun`] of incarnations in the same way. A run outlasts a
-//! lapse by an hour.
+//! The *kept part* of a lease is tied to an [`IncarnationRun`] of incarnations in the same way. A run
+//! outlasts a lapse by an hour.
 
 use super::entry::{RegionId, RenewLiveness};
 use super::presence::Presence;
@@ -24,7 +24,7 @@ pub(super) struct LivenessTable {
     pub(super) lives: BTreeMap<RegionId, RegionLiveness>,
     /// Empty below feature level 7.
     runs: BTreeMap<RegionId, IncarnationRun>,
-    /// It is encoded with the cluster, which knows the feature level.
+    /// Which regions are away. It is serialized with the cluster, which knows the feature level.
     #[serde(skip)]
     pub(super) presence: Presence,
 }
@@ -32,7 +32,7 @@ pub(super) struct LivenessTable {
 /// A region's incarnations on one dataset, with less than [`KEPT_IN_POOL`] between any two.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct IncarnationRun {
-    /// Its first incarnation, and its deadline in Raft time. `None` once it has ended.
+    /// The run's first incarnation, and its deadline in Raft time. `None` once the run has ended.
     current: Option<(Incarnation, Micros)>,
     /// The Raft time by which the kept parts of all earlier runs have ended.
     former_until: Micros,
@@ -50,9 +50,9 @@ impl IncarnationRun {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum IncarnationFate {
     Live,
-    /// They shrink to their kept parts at the incarnation's [deadline](LivenessTable::deadline).
+    /// The leases shrink to their kept parts at the incarnation's [deadline](LivenessTable::deadline).
     Kept,
-    /// Their kept parts end too, by this Raft time.
+    /// The leases end, and so do their kept parts, by this Raft time.
     Ended {
         kept_until: Micros,
     },
@@ -73,7 +73,7 @@ struct Renewal {
     epoch: u64,
     /// The deadline in Raft time.
     until: Micros,
-    /// The same deadline in the store time of `epoch`. It comes first.
+    /// The deadline in the store time of `epoch`. It passes before the one in Raft time.
     store_until: Micros,
 }
 
@@ -145,7 +145,8 @@ impl LivenessTable {
         self.runs.entry(region).and_modify(|run| run.former_until = run.former_until.min(last));
     }
 
-    /// The same for its leases. Call this only if no incarnation has ended early since the loss.
+    /// Ends the leases in the region's former dataset by the Raft time `last`. Call this only if no
+    /// incarnation has ended early since the loss.
     pub(super) fn end_former_leases(&mut self, region: RegionId, last: Micros) {
         self.lives.entry(region).and_modify(|life| life.former_until = life.former_until.min(last));
     }

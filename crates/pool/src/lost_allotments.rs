@@ -31,7 +31,7 @@ pub(super) struct LostAllotments {
 /// The bucket that lacks the largest part of its quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct WorstShortfall {
-    /// In proportion, for a bucket of the policy's own size.
+    /// The lost tokens, scaled to a bucket of the policy's own size.
     tokens: Tokens,
     /// The cluster time at which the last window with a loss ends.
     until: Micros,
@@ -43,7 +43,7 @@ impl LostAllotments {
         self.worst.get(&policy).filter(|worst| now < worst.until).map_or(Tokens::ZERO, |worst| worst.tokens)
     }
 
-    /// Whether any bucket of the policy lacks some, however little.
+    /// Whether any bucket of the policy has lost allotments, however few.
     pub(super) fn has_any(&self, policy: u32, now: Micros) -> bool {
         self.worst.get(&policy).is_some_and(|worst| now < worst.until)
     }
@@ -64,12 +64,12 @@ impl LostAllotments {
         }
     }
 
-    /// Call this when all of the policy's lost allotments are free.
+    /// Forgets the policy's shortfall. Call this when all its lost allotments are back in their pools.
     pub(super) fn give_back(&mut self, policy: u32) {
         self.worst.remove(&policy);
     }
 
-    /// Call this when a ledger is dropped.
+    /// Forgets a bucket. Call this when its ledger is dropped.
     pub(super) fn forget(&mut self, bucket: &BucketId) {
         self.not_lacking.remove(bucket);
     }
@@ -89,8 +89,8 @@ impl LossScan {
         self.since.get(&record.region).is_some_and(|since| record.epoch < *since)
     }
 
-    /// What the lost records of a budget show as spent of their reserves. Below feature level 8, that
-    /// includes what they had returned.
+    /// What the lost records of a quota with long windows show as spent of their reserves. Below feature
+    /// level 8, that includes what they had returned.
     pub(super) fn spent_reserves(&self, capacity: &PoolCapacity<'_>, ledger: &Ledger) -> Tokens {
         let keeps_returns = capacity.feature_level >= RECOVERS_LOSSES;
         let spent = |record: &LeaseRecord| {
@@ -105,7 +105,7 @@ impl LossScan {
             return;
         }
         for record in ledger.records.iter_mut().filter(|of| self.is_lost(of) && of.is_allotment()) {
-            // The reserve is withheld by itself.
+            // Leave out the reserve, which is withheld separately.
             let reserve =
                 if capacity.has_layout() { record.reserve() } else { capacity.share_of(record.region).burst };
             record.lose_beyond(reserve);
@@ -136,7 +136,7 @@ impl Ledgers {
         self.note_losses((limits, cluster), most);
     }
 
-    /// Goes on with that for the next `count` ledgers.
+    /// Continues the scan for lost allotments with the next `count` ledgers.
     pub(super) fn note_losses(&mut self, (limits, cluster): (&Limits, &Cluster), count: usize) {
         let Some(mut noting) = self.noting.take() else { return };
         let (now, mut left) = (cluster.now().unwrap_or_default(), count);

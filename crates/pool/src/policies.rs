@@ -83,11 +83,11 @@ struct Unsettled {
 /// What becomes of a policy that returns unchanged before its removal has settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReturningPolicy {
-    /// It works at once, as an operator expects of a rollback.
+    /// The policy works at once, as an operator expects of a rollback.
     Resumes,
     /// Its buckets are empty and its reserves wait for settling, as a restore from a backup needs.
     StartsEmpty,
-    /// None returns: they are those in force, and a sole region is about to get a peer.
+    /// No policy returns: the policies are those in force, and a sole region is about to get a peer.
     Grows,
 }
 
@@ -199,8 +199,8 @@ impl Policies {
     }
 
     /// Completes [`Self::set`] where one region serves. The policies with the sorted ids in `moved` start
-    /// anew, and those that are `resized` have their shares at once. The version waits for no lease that
-    /// stays, since the region fits those before it acknowledges.
+    /// anew, and those that are `resized` have their shares at once. The version waits for no lease that is
+    /// tied to liveness, since the region resizes those before it acknowledges.
     pub(super) fn change_for_sole_region(&mut self, Changed { moved, resized }: &Changed, cluster: &Cluster) {
         for slot in &mut self.slots {
             if moved.binary_search(&slot.id).is_ok() {
@@ -246,7 +246,7 @@ impl Policies {
         counted.for_each(|slot| slot.initial_levels.fill(Some(InitialLevel { level: Tokens::ZERO, at })));
     }
 
-    /// Makes a token bucket's unused buckets full. Returns what their pool has lacked.
+    /// Makes a token bucket's unused buckets full. Returns the tokens that each one's pool was missing.
     pub(super) fn fill(&mut self, id: u32, raft_time: Micros) -> Tokens {
         let Some(slot) = self.slots.iter_mut().find(|slot| slot.id == id) else { return Tokens::ZERO };
         let lacked = (slot.pool.1 - slot.unspent(raft_time).tokens).or_zero();
@@ -415,7 +415,7 @@ impl Policies {
         self.slot(id).and_then(counted).unwrap_or_default()
     }
 
-    /// Those in force, and those that are removed and still matter.
+    /// The policies in force, and the removed ones that still matter.
     pub(super) fn slots(&self) -> impl Iterator<Item = &PolicySlot> {
         self.slots.iter()
     }
@@ -441,7 +441,7 @@ impl Policies {
         one == other || name(one).is_some_and(|own| Some(own) == name(other))
     }
 
-    /// The policies `next`, with what each keeps of those in force.
+    /// The policies `next`, each with what it inherits from the policy in force of the same name.
     pub(super) fn continued(&self, next: Vec<Policy>) -> Vec<Policy> {
         let unslotted = self.latest().filter(|policy| policy.slides_over().is_none());
         let in_force: BTreeMap<&str, &Policy> = unslotted.map(|policy| (&*policy.name, policy)).collect();

@@ -10,7 +10,7 @@ use quorate_quota::lease_times::{AWAY_AFTER, LEASE_MAX, RENEWALS};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Empty below feature level 10.
+/// When each region is due to renew its liveness. Empty below feature level 10.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Presence {
     /// The Raft time by which each region must be heard again.
@@ -20,8 +20,9 @@ pub(super) struct Presence {
 }
 
 impl Presence {
-    /// Notes a renewal of this `length`. The other `holders` get as much time if they have never been due, or
-    /// if nobody was heard: the log has stalled then, or no policy has needed renewals.
+    /// Records a renewal of this `length`, and sets when the next is due. The other `holders` get as much
+    /// time if they have never been due, or if no region was heard: then the log has stalled, or no policy
+    /// has needed renewals.
     pub(super) fn note_renewal(
         &mut self,
         (region, length): (RegionId, Micros),

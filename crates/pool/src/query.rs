@@ -48,7 +48,7 @@ impl Pool {
         self.limits.capacity_knowing(&self.cluster, id, bucket, KnownCapacity { start, ..known })
     }
 
-    /// The same, with a copy of its ledger as it is then.
+    /// A bucket's capacity, and a copy of its ledger as it is at `raft_time`.
     pub(super) fn ledger_at(
         &self,
         id: u32,

@@ -52,13 +52,14 @@ pub struct LeaseRecord {
     /// Tokens granted under `seq`. The count is cumulative, so reading it twice adds nothing.
     pub granted: Tokens,
     pub tenure: LeaseTenure,
-    /// The Raft time at which the pool reclaims a timed lease. One that stays lasts at least as long.
+    /// The Raft time at which the pool reclaims a timed lease. A lease tied to an incarnation lasts at least
+    /// as long.
     pub expires: Micros,
     /// The Raft time of the request. The advisory fields and the tombstone expire relative to it.
     pub requested_at: Micros,
     /// Advisory: the request's `demand`.
     pub demand: Rate,
-    /// Advisory.
+    /// Advisory: the region's unmet demand.
     pub need: RegionNeed,
     /// Advisory: the request's `largest_cost`, and at least one token.
     pub largest_cost: Tokens,
@@ -75,8 +76,8 @@ impl RegionNeed {
         Self(tokens.or_zero())
     }
 
-    /// Timed: the request's `want`, less the spare permits that it got. Otherwise the tokens that the region
-    /// asked for in vain.
+    /// For a timed lease, the request's `want` less the spare permits that it got. Otherwise the tokens that
+    /// the region requested and was not granted.
     #[must_use]
     pub fn wanted(self) -> Tokens {
         self.0.or_zero()
@@ -128,7 +129,7 @@ pub enum Shortage {
     None,
     /// Callers have waited for the answer, which counts them as served. Timed: the pool had too few tokens.
     Waits,
-    /// It ends with its incarnation, so nobody knows whether its tokens were spent.
+    /// The lease ends with its incarnation, so nobody knows whether its tokens were spent.
     Forfeit,
     /// The region has booked a turn, which ends at [`LeaseRecord::expires`].
     Turn,
@@ -177,7 +178,7 @@ impl LeaseRecord {
         self.is_allotment() && self.seq == 0
     }
 
-    /// The incarnation of a lease that stays.
+    /// The incarnation that the lease lasts for. `None` for a timed lease or an allotment.
     #[must_use]
     pub fn stays_in(&self) -> Option<Incarnation> {
         if let LeaseTenure::Stays(incarnation) = self.tenure { Some(incarnation) } else { None }
@@ -193,8 +194,9 @@ impl LeaseRecord {
         self.offer_or_balance = burst;
     }
 
-    /// Of an allotment or a lease that stays: the tokens that the region had at its last request, and those
-    /// granted since. Negative in debt. Such a record offers all that it counts, so it needs no offer.
+    /// Of an allotment or a lease tied to an incarnation: the tokens that the region had at its last request,
+    /// and those granted since. Negative in debt. Such a record offers all that it counts, so it needs no
+    /// offer.
     pub(super) fn stated_balance(&self) -> Tokens {
         self.offer_or_balance
     }
@@ -274,7 +276,7 @@ impl LeaseRecord {
         (self.rate, self.burst) != Default::default()
     }
 
-    /// The Raft time at which the pool reclaims the lease, unless it stays or has ended.
+    /// The Raft time at which the pool reclaims the lease, unless it is tied to an incarnation or has ended.
     pub(super) fn timed_end(&self) -> Option<Micros> {
         (self.state.live && self.stays_in().is_none()).then_some(self.expires)
     }
@@ -300,7 +302,8 @@ impl LeaseRecord {
         RateAndBurst { rate: self.rate, burst: self.burst }
     }
 
-    /// Gives a fixed end to what does not outlast the lease's incarnation, once that is over. Idempotent.
+    /// Once the lease's incarnation is over, sets a fixed expiry for the parts that do not outlast it.
+    /// Idempotent.
     pub(super) fn note_liveness(&mut self, capacity: &PoolCapacity<'_>) {
         let (lives, Some(incarnation)) = (capacity.liveness, self.stays_in()) else { return };
         let fate = lives.fate(self.region, incarnation);
@@ -342,8 +345,8 @@ impl LeaseRecord {
         }
     }
 
-    /// Ends a timed lease of permits if the region has gone away, or its liveness has lapsed, since it asked
-    /// for that.
+    /// Ends a timed lease of permits if the region has gone away, or its liveness has lapsed, since it
+    /// requested the lease.
     pub(super) fn end_with_liveness(&mut self, capacity: &PoolCapacity<'_>, raft_time: Micros) {
         let away = capacity.away_from(self.region).filter(|from| *from <= raft_time);
         let ends = away.into_iter().chain(capacity.liveness.lapsed_at(self.region));
@@ -359,13 +362,14 @@ impl LeaseRecord {
         (self.state.shortage == Shortage::Forfeit && since < CATCH_UP_MAX).then_some(since)
     }
 
-    /// The same of this lease or of an earlier one.
+    /// How long before `raft_time` this lease or an earlier one was forfeit, if that may still be why the
+    /// pool lacks tokens.
     pub(super) fn loss_since(&self, raft_time: Micros) -> Option<Micros> {
         let earlier = self.extra.orphan().and_then(OrphanedLease::ended_at);
         self.forfeit_since(raft_time).or(earlier.map(|end| (raft_time - end).or_zero()))
     }
 
-    /// Leaves the region `rest`, and counts the remainder of the lease `until` a Raft time.
+    /// Shrinks the lease to `rest`, and counts the remainder as an orphaned lease `until` a Raft time.
     pub(super) fn orphan_beyond(&mut self, rest: RateAndBurst, until: Micros) {
         let orphaned = self.held().less(rest);
         // An empty lease must not extend an earlier orphaned lease.

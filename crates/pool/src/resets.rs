@@ -1,4 +1,4 @@
-//! The corrections that regions have yet to apply to their stores. A reset is one to the full limit.
+//! The corrections that regions have yet to apply to their stores. A reset is a correction to the full limit.
 //!
 //! Each region takes its part with [`TakeReset`], and adds tokens only after that commits. A crash in
 //! between loses the region's part, but no part is ever added twice.
@@ -99,7 +99,7 @@ impl Resets {
         self.last
     }
 
-    /// The number of another entry in the audit trail.
+    /// Allocates the next reset number, for an entry in the audit trail.
     pub(super) fn next_number(&mut self) -> u64 {
         self.last = self.last.saturating_add(1);
         self.last

@@ -38,8 +38,8 @@ use std::collections::BTreeSet;
 /// The spending that a restore assumes for current quota windows and counted limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AssumeSpent {
-    /// They are used up, unless their policy serves through faults. The others' limits hold whatever happened
-    /// after the backup.
+    /// Windows and counted limits are used up, unless their policy serves through faults. The other policies'
+    /// limits hold whatever happened after the backup.
     All,
     /// Only the spending known to the backup and the stores counts. Tokens granted after the backup may be
     /// spent twice.
@@ -52,7 +52,7 @@ pub(super) struct Restore {
     version: u64,
     /// The backup's cluster time.
     saved_at: Option<Micros>,
-    /// See [`Pool::awaits_recount`].
+    /// The regions that have yet to recount their usage: see [`Pool::awaits_recount`].
     recounting: BTreeSet<RegionId>,
 }
 
@@ -137,7 +137,7 @@ impl Pool {
         self.ledgers.drop_policies(&mut self.limits, &refilled);
     }
 
-    /// Leaves nothing of the running windows, except to the `spared` policies.
+    /// Treats the running windows as spent, except those of the `spared` policies.
     fn exhaust_windows(&mut self, spared: &BTreeSet<u32>) {
         let Limits { policies, corrections, .. } = &mut self.limits;
         let stays =
@@ -221,7 +221,7 @@ impl Pool {
     }
 }
 
-/// The same limit assigned entirely to one region, which leaves the pool empty.
+/// A copy of `policy` with its limit assigned entirely to one region, which leaves the pool empty.
 fn assigned_to(policy: &Policy, region: &RegionName) -> Policy {
     Policy { mode: Mode::Split, weights: [(region.clone(), 1)].into(), ..policy.clone() }
 }

@@ -1,5 +1,5 @@
-//! Removed quotas keep their ids and ledgers until their windows have ended. One that returns before goes on
-//! as after any other change, so its tokens cannot be spent twice.
+//! Removed quotas keep their ids and ledgers until their windows have ended. A quota that is added again
+//! before then goes on as after any other change, so its tokens cannot be spent twice.
 
 use super::policies::{POLICIES_MAX, Policies};
 use super::windows::last_end;
@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 pub(super) struct Retired(BTreeMap<u32, Micros>);
 
 impl Retired {
-    /// The sorted ids of those whose windows have ended. Of too many, those go whose windows end first.
+    /// Forgets the removed quotas whose windows have ended, and returns their sorted ids. If too many remain,
+    /// those whose windows end first go too.
     pub(super) fn take_ended(&mut self, policies: &Policies, now: Micros, furthest: Micros) -> Vec<u32> {
         let end = |id, policy| self.0.get(&id).copied().or_else(|| last_end(policy, furthest));
         let mut ends: Vec<_> =

@@ -14,16 +14,16 @@ pub const ALL_SCHEDULED_MAX: usize = 2_000_000;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NotedChanges {
     pub scheduled: Scheduled,
-    /// By the change's id.
+    /// The notes, by the change's id.
     pub notes: BTreeMap<u64, Arc<ChangeNote>>,
 }
 
-/// Empty below feature level 11. Clones are cheap.
+/// All customers' scheduled changes. Empty below feature level 11. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AllScheduled {
-    /// Every key is a registered customer.
+    /// The changes by customer. Every key is a registered customer.
     of: SharedMap<CustomerId, Arc<NotedChanges>>,
-    /// Each of them under the time of its next change.
+    /// The customers, ordered by the time of their next change.
     due: SharedMap<(Micros, CustomerId), ()>,
     count: usize,
     last_id: u64,
@@ -36,7 +36,7 @@ pub struct AllScheduled {
 pub(super) struct BeforeEarlyChanges {
     pub terms: CustomerTerms,
     pub changes: Arc<NotedChanges>,
-    /// When the last of them was due.
+    /// When the last of these changes was due.
     pub last_due: Micros,
 }
 
@@ -87,7 +87,8 @@ impl AllScheduled {
         }
     }
 
-    /// Call this before a change that is `due` at a time in doubt, with the customer's `terms`.
+    /// Saves the customer's `terms` and scheduled changes, so that a set-back can restore them. Call this
+    /// before a change that is `due` at a cluster time in doubt.
     pub(super) fn note_early(&mut self, customer: CustomerId, terms: &CustomerTerms, due: Micros) {
         let first = self.early.get(&customer).map(|first| (&first.terms, &first.changes));
         if let Some((terms, changes)) = first.or(self.of(customer).map(|changes| (terms, changes))) {
@@ -97,7 +98,8 @@ impl AllScheduled {
         }
     }
 
-    /// Call this when somebody changes the customer, which a set-back must not undo.
+    /// Drops what `note_early` has saved. Call this when somebody changes the customer, which a set-back must
+    /// not undo.
     pub(super) fn forget_early(&mut self, customer: CustomerId) {
         if self.early.get(&customer).is_some() {
             self.early.remove_cow(&customer);

@@ -18,10 +18,10 @@ use serde::{Deserialize, Serialize};
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A proposal leaves the regions this long to acknowledge it.
+/// A proposed layout leaves the regions this long to acknowledge it.
 const FIRST_NOTICE: Micros = Micros::seconds(5);
-/// One that is undecided this soon before it would begin is postponed, so that connected regions always
-/// know a window's layout.
+/// A proposed layout that is still undecided this soon before it would begin is postponed, so that connected
+/// regions always know a window's layout.
 const DECIDED_AHEAD: Micros = Micros::seconds(2);
 const POSTPONED_BY: Micros = Micros::seconds(30);
 /// Beyond this many layouts, customers with an anchor wait for the calendar too. That limits their number.
@@ -29,7 +29,8 @@ const LAYOUTS_MANY: usize = 32;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Schedules {
-    /// By policy id, one for each period. Another period has other buckets, and a former one may return.
+    /// The schedules by policy id, one for each period. Another period has other buckets, and a former one
+    /// may return.
     quotas: BTreeMap<u32, Vec<Scheduled>>,
     /// False only if no schedule has a proposal.
     has_proposals: bool,
@@ -40,7 +41,7 @@ struct Scheduled {
     schedule: Schedule,
     /// The policy's quota, as it was last in force with this period.
     quota: Quota,
-    /// A larger quota that it has had.
+    /// A larger quota that the policy has had, and in which windows.
     lowered_from: Option<(u64, WindowsUntil)>,
     /// Set while the policy has no windows of this period.
     dormant: Option<WindowsUntil>,
@@ -187,7 +188,7 @@ impl Schedules {
         in_force.for_each(|known| known.schedule.give_back(now));
     }
 
-    /// Each with its policy's id, and the policy if that has its period.
+    /// Every schedule with its policy's id, and with the policy if that still has the schedule's period.
     fn all_mut<'a>(
         &'a mut self,
         policies: &'a Policies,

@@ -20,7 +20,7 @@ const REPLICAS_WITHIN: Micros = Micros::seconds(2);
 /// The most jumps, and the most wrong times.
 const KEPT_MAX: usize = 64;
 
-/// Empty below feature level 9.
+/// The jumps and set-backs of cluster time. Empty below feature level 9.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetBacks {
     count: u64,
@@ -41,7 +41,7 @@ struct ClockJump {
 /// A time during which cluster time was ahead.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WrongTime {
-    /// When that was. It starts at zero if no jump is known.
+    /// The real time span. It starts at zero if no jump is known.
     pub real: Window,
     /// What cluster time showed meanwhile.
     pub shown: Window,

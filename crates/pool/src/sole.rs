@@ -26,9 +26,9 @@ use std::collections::BTreeMap;
 /// [`STOCK_REQUESTS`].
 const STOCK_PERCENT: i64 = 2;
 const STOCK_REQUESTS: i64 = 2;
-/// It returns tokens once it has this part of the pool above its stock.
+/// The sole region returns tokens once it has this part of the pool above its target stock.
 const SURPLUS_PERCENT: i64 = 10;
-/// A lease that has refilled beyond that is looked at this long after its last request.
+/// A lease that has refilled beyond the surplus is checked this long after its last request.
 const SURPLUS_AFTER: Micros = Micros::seconds(30);
 /// A bucket that takes longer than this to fill is slow.
 const FILL_MAX: Micros = Micros::seconds(60);
@@ -48,7 +48,7 @@ pub struct TargetStock {
 pub(super) struct Changed {
     /// Capacity moves between reserve and pool.
     pub(super) moved: Vec<u32>,
-    /// All others.
+    /// No capacity moves between reserve and pool.
     pub(super) resized: Vec<u32>,
 }
 
@@ -74,7 +74,7 @@ impl Cluster {
 }
 
 impl PoolCapacity<'_> {
-    /// Whether it is a token bucket's, and one region serves.
+    /// Whether this is a token bucket in a cluster where one region serves.
     pub(super) fn is_sole(&self) -> bool {
         self.slot.leases_rate() && has_one_holder(self.members, self.feature_level)
     }
@@ -105,7 +105,8 @@ impl PoolCapacity<'_> {
 }
 
 impl Pool {
-    /// `None` unless the bucket is a token bucket, and one region serves.
+    /// The tokens that the sole region should hold. `None` unless this is a token bucket and one region
+    /// serves.
     #[must_use]
     pub fn stock(
         &self,

@@ -60,14 +60,16 @@ impl Pool {
         }
     }
 
-    /// Call this after versions have settled. The old cluster's permits have ended with the restore.
+    /// Dates the unknown permits once a restore has settled, by when the old cluster's permits have ended.
+    /// Call this after versions have settled.
     pub(super) fn follow_restore(&mut self) {
         if self.limits.former_ttls.last_unknown() == Some(Micros::MAX) {
             self.note_unknown_permits();
         }
     }
 
-    /// Lower feature levels have not noted when permits became unknown, so any such event may be recent.
+    /// Assumes that permits became unknown just now, if the cluster has ever lost data or a region. Lower
+    /// feature levels did not record when that happened.
     pub(super) fn presume_unknown_permits(&mut self) {
         let has_lost = |region| self.cluster.datasets.first_epoch(region).is_some_and(|epoch| epoch > 1);
         if self.members().any(|member| member.phase == MemberPhase::Removed || has_lost(member.id)) {

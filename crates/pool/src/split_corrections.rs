@@ -22,7 +22,8 @@ impl SplitCorrections {
         self.0.keys().copied()
     }
 
-    /// Also drops the windows that have ended by cluster time `now`.
+    /// Records what corrections have added to a bucket, and drops the windows that have ended by cluster time
+    /// `now`.
     pub(super) fn set(&mut self, bucket: BucketId, (added, end): (i64, Micros), now: Micros) {
         self.0.retain(|of, (_, end)| now < *end && *of != bucket);
         if self.0.len() < BUCKETS_MAX {

@@ -51,7 +51,7 @@ const BUCKET_BYTES: usize = 112;
 pub(super) struct StandingAllotments {
     buckets: LedgerMap<Holders>,
     covers: Covers,
-    /// In Raft time.
+    /// No cover advances before this Raft time.
     paused_until: Micros,
     /// The sweep resumes after this bucket.
     sweep_after: Option<BucketId>,
@@ -67,7 +67,8 @@ impl From<StandingV10> for StandingAllotments {
     }
 }
 
-/// The regions' covers, which only grow.
+/// Each region's cover: it may use standing allotments in windows that start before this cluster time. Covers
+/// only grow.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Covers(BTreeMap<RegionId, Micros>);
 
@@ -81,7 +82,7 @@ impl Covers {
         window.start < self.of(region)
     }
 
-    /// Whether their kept parts do.
+    /// Whether the kept parts of the region's standing allotments apply to the window.
     fn keeps(&self, region: RegionId, window: Window) -> bool {
         window.start < kept_cover(self.of(region))
     }
@@ -221,7 +222,7 @@ impl StandingAllotments {
         self.kept.ack(ack, now);
     }
 
-    /// The buckets with a standing allotment, each after its policy.
+    /// The buckets with a standing allotment, as pairs of policy id and bucket.
     pub(super) fn names(&self) -> impl Iterator<Item = (u32, BucketId)> {
         self.buckets.iter().map(|(name, holders)| (holders.policy(), *name))
     }

@@ -30,7 +30,8 @@ fn is_slow(amount: Amount) -> bool {
     time(burst, per.seconds()) > time(amount, FILL_MAX.ceil_seconds())
 }
 
-/// A `reserve` or `weights` of its own say how the operator wants it divided.
+/// Whether the policy is a quick token bucket that can do without a pool. A `reserve` or `weights` of its own
+/// rule that out, since they say how the operator wants it divided.
 fn may_run_unpooled(policy: &Policy) -> bool {
     let plans = policy.plans.iter().flat_map(|plans| plans.amounts.values().copied());
     policy.leases_rate()
@@ -39,7 +40,7 @@ fn may_run_unpooled(policy: &Policy) -> bool {
         && !policy.limit.amount().into_iter().chain(plans).any(is_slow)
 }
 
-/// The names of the policies of which these `terms` have a slow limit.
+/// The names of the policies for which these `terms` set a slowly refilling limit.
 fn slow_in(terms: &CustomerTerms) -> impl Iterator<Item = &str> {
     terms.limits.iter().filter(|(_, amount)| is_slow(*amount)).map(|(name, _)| &**name)
 }
@@ -52,7 +53,7 @@ pub(super) fn drop_pools(policies: &mut [Policy], need_pool: impl Fn(&Policy) ->
 }
 
 impl Pool {
-    /// Says for each of the `next` policies, which are as written, whether it has its pool.
+    /// Decides for each of the `next` policies, which come as the operator wrote them, whether it has a pool.
     pub(super) fn choose_pooling(&self, next: &mut [Policy], returning: ReturningPolicy) {
         let in_force: BTreeMap<&str, Pooling> =
             self.limits.policies.iter().map(|(_, policy, _)| (&*policy.name, policy.pooling)).collect();
@@ -74,12 +75,14 @@ impl Pool {
         drop_pools(next, |policy| policy.plans.is_some() && slow.contains(&*policy.name));
     }
 
-    /// Call this before a region is added. Returns false if the policies cannot take another version.
+    /// Gives the unpooled policies their pools back. Call this before a region is added. Returns false if the
+    /// policies cannot take another version.
     pub(super) fn pool_for_growth(&mut self, applied: &mut Applied) -> bool {
         self.pool_again(|_| true, ReturningPolicy::Grows, applied)
     }
 
-    /// Call this after these `changes` of customers.
+    /// Gives a policy its pool back if these `changes` of customers have set a slowly refilling limit for it.
+    /// Call this after the changes.
     pub(super) fn pool_for_slow_limits<'a>(
         &mut self,
         changes: impl Iterator<Item = &'a CustomerChange>,
@@ -91,7 +94,7 @@ impl Pool {
         }
     }
 
-    /// Sets the same policies again, if one that `needs_pool` lacks it. Returns false if that has failed.
+    /// Sets the policies again unchanged, if an unpooled one `needs_pool`. Returns false if that has failed.
     fn pool_again(
         &mut self,
         needs_pool: impl Fn(&Policy) -> bool,

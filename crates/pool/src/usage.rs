@@ -39,7 +39,7 @@ pub type UsageSource = (RegionId, u64);
 
 /// In a row's totals: what the pool has moved between a quota and its credit.
 pub(super) const REPAID: UsageSource = (RegionId(u16::MAX), 0);
-/// The same for what it has booked in the place of open estimates.
+/// In a row's totals: what the pool has booked in place of open estimates.
 pub(super) const ESTIMATES: UsageSource = (REPAID.0, 1);
 
 /// A bucket's id with its halves swapped, so that a customer's rows are neighbours.
@@ -61,10 +61,11 @@ impl RowKey {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
     rows: SharedMap<RowKey, Arc<Row>>,
-    /// By number. A row whose period is gone waits for the sweep.
+    /// The periods (one policy in one window), by number. A row whose period is gone waits for the sweep.
     periods: SharedMap<u64, Period>,
     numbers: SharedMap<room::PeriodKey, u64>,
-    /// The same numbers, by the time until which they are kept. With anchors, each customer may have its own.
+    /// The periods' numbers, by the time until which they are kept. With anchors, each customer may have its
+    /// own period.
     expiring: SharedMap<(Micros, u64), ()>,
     /// Grows with every change, and numbers the periods.
     revision: u64,
@@ -75,7 +76,7 @@ pub struct Usage {
     /// Windows that end by this cluster time are final.
     final_until: Micros,
     dropped: u64,
-    /// By bucket. Snapshots have it at their end.
+    /// Open and lapsed estimates, by bucket. They are serialized separately, at the end of a snapshot.
     #[serde(skip)]
     pub(super) estimated: SharedMap<BucketId, Estimated>,
 }
@@ -93,13 +94,13 @@ struct Row {
 struct Period {
     of: UsagePeriod,
     rows: usize,
-    /// The table had no room for some of its rows.
+    /// The table had no room for some of this period's rows.
     is_incomplete: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Reporter {
-    /// The epoch and number of its last report.
+    /// The epoch and number of the region's last report.
     last: (u64, u64),
     complete_until: Micros,
 }
@@ -108,7 +109,8 @@ struct Reporter {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LegacyGap {
     pub region: RegionName,
-    /// It starts at zero if the region had not yet reported any time completely.
+    /// The time for which usage may be missing. It starts at zero if the region's reports were never
+    /// complete.
     pub span: Window,
 }
 
@@ -119,11 +121,11 @@ pub struct UsageRow<'a> {
     pub period: &'a UsagePeriod,
     pub values: &'a Values,
     pub used: i64,
-    /// The part of `used` that open estimates have.
+    /// The part of `used` that open estimates account for.
     pub held: i64,
     /// What estimates have given back when they lapsed.
     pub abandoned: i64,
-    /// What each dataset has counted of it.
+    /// Each dataset's part of `used`.
     pub totals: &'a [(UsageSource, i64)],
     /// The quota at the last report, top-up or change of the customer within the window.
     pub limit: u64,
@@ -133,7 +135,7 @@ pub struct UsageRow<'a> {
 }
 
 impl Usage {
-    /// Changes with every report.
+    /// A number that changes with every report.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.revision
@@ -258,7 +260,7 @@ impl Usage {
         regions
     }
 
-    /// The losses by their start. Those of a region that overlap are joined.
+    /// The gaps from below feature level 9, sorted by start. Overlapping gaps of one region are merged.
     #[must_use]
     pub fn gaps(&self) -> Vec<LegacyGap> {
         let mut gaps = Vec::clone(&self.losses);
@@ -278,7 +280,7 @@ impl Usage {
         self.losses.last().map(|loss| loss.span.end)
     }
 
-    /// Whether neither this report nor a later one of its region is applied.
+    /// Whether this report is newer than the last one applied from its region.
     pub(super) fn is_news(&self, report: &UsageReport) -> bool {
         (report.epoch, report.seq) > self.last_report(report.region)
     }
@@ -289,14 +291,14 @@ impl Usage {
         self.reporter(region).last
     }
 
-    /// Whether even an empty report of the region would help, if it is complete `until` this time.
+    /// Whether the table needs a report of the region that is complete `until` this time, even an empty one.
     pub(super) fn awaits(&self, region: RegionId, until: Micros) -> bool {
         let closed = self.reporter(region).complete_until.max(self.final_until);
         let mut open = self.numbers.range((closed + Micros(1), Micros::ZERO, Arc::from(""))..);
         self.orphans > 0 || open.next().is_some_and(|((end, ..), _)| *end <= until)
     }
 
-    /// The region has told all usage of the windows that end by this cluster time.
+    /// The region has reported all usage of the windows that end by the cluster time returned.
     pub(super) fn complete_until(&self, region: RegionId) -> Micros {
         self.reporter(region).complete_until.max(self.final_until)
     }
@@ -353,7 +355,7 @@ impl Usage {
         }
     }
 
-    /// Moves those of the customer's open rows to which `shorter` gives another window.
+    /// Moves the customer's open rows to the windows that `shorter` returns, after a restart.
     pub(super) fn cut_short(
         &mut self,
         customer: CustomerId,
@@ -394,7 +396,7 @@ impl Usage {
     ) -> bool {
         let key = RowKey::of(count.bucket);
         if of.window.end <= self.final_until && data.0 != REPAID.0 {
-            // The region may only repeat what it has told before.
+            // The region may only repeat what it has reported before.
             return self.rows.get(&key).is_some_and(|row| row.totals.contains(&(data, count.total)));
         }
         let is_new = self.rows.get(&key).is_none();
@@ -432,7 +434,7 @@ impl Usage {
         self.revision
     }
 
-    /// Returns the number of its rows.
+    /// Drops a period, and returns the number of its rows.
     fn drop_period(&mut self, number: u64) -> usize {
         let Some(key) = self.key_of(number) else { return 0 };
         let Some(Period { of, rows, .. }) = self.periods.remove_cow(&number) else { return 0 };
@@ -458,7 +460,7 @@ impl Usage {
         self.revision = self.revision.saturating_add(1);
     }
 
-    /// All of these `regions` have told the usage of the windows that end by this cluster time.
+    /// All of these `regions` have reported the usage of the windows that end by the cluster time returned.
     pub(super) fn reported_by_all(&self, regions: impl Iterator<Item = RegionId>) -> Micros {
         regions.map(|region| self.reporter(region).complete_until).min().unwrap_or_default()
     }

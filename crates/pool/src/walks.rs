@@ -1,5 +1,5 @@
-//! What a loss of data leaves to do for each bucket. The entries that follow do it in steps, since one
-//! entry for millions of buckets would outlast the leases. `apply/walks.rs` takes the steps.
+//! Walks: the work on every bucket that follows a data loss or a give-back. Later entries do it in steps,
+//! since one entry for millions of buckets would outlast the leases. `apply/walks.rs` runs the steps.
 
 use super::entry::KEEPS_BOOKS;
 use quorate_quota::amount::{Micros, Tokens};
@@ -7,9 +7,9 @@ use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One step gives back to so many buckets, or repays so many advances.
+/// The most buckets that one step gives back to, or advances that it repays.
 pub const WALK_STEP: usize = 2_048;
-/// A step may look at so many buckets, as it does to note a loss.
+/// The most buckets that one step examines, also when it scans for lost allotments.
 pub const WALK_LOOKS: usize = 4 * WALK_STEP;
 
 /// The size of a step. Below feature level 10, one entry does all.
@@ -17,7 +17,8 @@ pub(super) fn step(size: usize, feature_level: u32) -> usize {
     if feature_level >= KEEPS_BOOKS { size } else { usize::MAX }
 }
 
-/// [`Ledgers`](crate::Ledgers) has the walk that notes a loss, which comes before these.
+/// The state of the running walks. [`Ledgers`](crate::Ledgers) has the scan after a data loss, which comes
+/// before these.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Walks {
     /// The Raft time of the next step.
@@ -36,7 +37,7 @@ pub(super) struct Cursor {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum GiveBackScope {
     All,
-    /// Those whose usage is complete.
+    /// Only the buckets whose usage is complete.
     Counted,
 }
 
@@ -44,11 +45,11 @@ pub(super) enum GiveBackScope {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct GiveBackProgress {
     pub(super) scope: GiveBackScope,
-    /// The cluster time at which it began.
+    /// The cluster time at which the give-back began.
     pub(super) at: Micros,
     pub(super) basis: GiveBackBasis,
-    /// The policies that get a gift, each with its [`unused`](crate::given_back::GiveBackAmount::unused) so
-    /// far.
+    /// The policies that get withheld tokens back, each with its
+    /// [`unused`](crate::given_back::GiveBackAmount::unused) so far.
     pub(super) gifts: BTreeMap<u32, BTreeMap<BucketId, Tokens>>,
     /// The policies whose books are only balanced.
     pub(super) rest: BTreeSet<u32>,
@@ -61,7 +62,8 @@ pub(super) struct GiveBackProgress {
     pub(super) rows: Cursor,
 }
 
-/// A give-back stops if any of this changes, since it would give what nobody has asked for.
+/// The state that a give-back began with. It stops if any of this changes, since it would then give what
+/// nobody has asked for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct GiveBackBasis {
     pub(super) version: u64,

@@ -62,13 +62,14 @@ pub(super) fn is_open(window: Window, cluster_time: Micros) -> bool {
         && (window.end > cluster_time || planted(Bug::EndedWindowAccepted))
 }
 
-/// The windows that something former concerns. Stored and sent as one time, the largest for `Unsettled`.
+/// The windows to which a former share, layout or quota still applies. Stored and sent as one time, the
+/// largest for `Unsettled`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "Micros", into = "Micros")]
 pub enum WindowsUntil {
-    /// Those that start before this cluster time.
+    /// The windows that start before this cluster time.
     Before(Micros),
-    /// All, since a region may still go by it.
+    /// All windows, since a region may still use the former value.
     Unsettled,
 }
 

@@ -44,7 +44,7 @@ const SPIKE_REQUESTS_MIN: i64 = 64;
 pub(crate) struct WindowFacts {
     /// The quota has long windows, so a region gets no more than it asks for.
     pub(crate) is_budget: bool,
-    /// The region's store has its reserve in it.
+    /// The region's store still has its reserve for this window.
     pub(crate) has_reserve: bool,
     /// The pool may allot this much beyond its level, because regions that are away hold it.
     pub(crate) held_by_away: Tokens,
@@ -143,8 +143,9 @@ fn allot(record: &mut LeaseRecord, more: Tokens) {
     }
 }
 
-/// The tokens available to `region` once the others' debts are paid, or without one, to pay them. If a region
-/// returned its reserve and the reserve then shrank, the pool withholds the excess.
+/// The pool's tokens that are available to `region` once the other regions' debts are paid. With `None`,
+/// those available for paying the debts. If a region returned its reserve and the reserve then shrank, the
+/// pool withholds the excess.
 pub(crate) fn left_for(capacity: &PoolCapacity<'_>, ledger: &Ledger, region: Option<RegionId>) -> Tokens {
     let missing = |r: &LeaseRecord| {
         let (excess, debt) =
@@ -214,7 +215,7 @@ pub(crate) fn distribute(
     pushed
 }
 
-/// A region's debt, with its recent unmet shortfall.
+/// A region's debt or its recent unmet shortfall, whichever is larger.
 pub(crate) fn unmet_demand(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
     let recent = record.is_allotment() && ledger.at - record.requested_at < SHORTFALL_TTL;
     record.debt().max(if recent { record.need.wanted() } else { Tokens::ZERO })

@@ -35,7 +35,7 @@ pub(crate) fn answer(
     let record = ledger.record_mut(request.region)?;
     write(record, now, released.expires, &allocation);
     if capacity.feature_level >= EXPLAINS_LACKS && allocation.burst >= want {
-        // The region returns spares on demand, so other regions must not take them to be in use.
+        // The region returns spare permits on demand, so other regions must not count them as in use.
         record.need.meet(request.spares());
     }
     let regions = distribute(capacity, ledger, request.region);
@@ -67,7 +67,7 @@ fn decide(
     Allocation { rate: Rate::ZERO, burst, tokens: Tokens::ZERO, lease: capacity.division.lease }
 }
 
-/// Pushes free permits to waiting regions other than `requester`. Returns it and the regions served.
+/// Pushes free permits to waiting regions other than `requester`. Returns `requester` and the regions served.
 fn distribute(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, requester: RegionId) -> Vec<RegionId> {
     let mut pushed = vec![requester];
     for at in 0..ledger.records.len() {

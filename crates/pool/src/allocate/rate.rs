@@ -1,11 +1,11 @@
-//! Leases of token buckets. A lease is one fraction of the pool, of its rate and its burst alike, and stays
+//! Leases of token buckets. A lease is one fraction of the pool, of its rate and its burst alike, and lasts
 //! until its region returns it or its [incarnation](crate::liveness) ends.
 //!
 //! A [sole](crate::sole) region also gets all other rate, and all empty burst.
 //!
 //! The pool only ever adds to what a region says it holds, and only from what is free. Tokens travel with
-//! burst that can hold them. What a region asks for in vain stays on its record as a *claim*: the holders see
-//! it in their own copies of the pool and give something back, which the same entry passes on.
+//! burst that can hold them. What a region requests and is not granted stays on its record as a *claim*: the
+//! holders see it in their own copies of the pool and give something back, which the same entry passes on.
 
 use super::offer::{LeaseEffect, max_min, note_demand};
 use super::{refunds, turns};
@@ -27,7 +27,7 @@ const SHARE_TTL: Micros = Micros::millis(700);
 /// A fair share is this much of a region's demand, if the pool has enough for all.
 const HEADROOM_PERCENT: i64 = 125;
 
-/// Takes back what the region releases, and divides what is free among the claims, its own included.
+/// Takes back what the region releases, and divides what is free among all regions' claims.
 pub(crate) fn answer(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
@@ -69,9 +69,9 @@ pub(crate) fn answer(
     let granted = |ledger: &Ledger| ledger.records.iter().map(|record| record.granted).sum::<Tokens>();
     let granted_before = granted(ledger);
     let mut regions = turns::serve(capacity, ledger, request.region).unwrap_or_else(|| {
-        // Its record shows the debt only once the grant is known.
+        // The requester's record shows its debt only once the grant is known.
         let is_debtor = debt.is_positive() && capacity.feature_level >= PAYS_DEBTS_IN_PARTS;
-        // A sole region's store refills the rest of a request, so a part serves it.
+        // A sole region's store refills the rest of a request's cost, so a partial grant helps it.
         let passed_over = passed_over(ledger, (is_debtor || is_sole).then_some(request.region));
         serve_claims(capacity, ledger, (request.region, claims(request.want)), &passed_over)
     });
@@ -129,7 +129,7 @@ pub(crate) fn take_back(ledger: &mut Ledger, request: &LeaseRequest, since: u64)
 }
 
 /// Grants what is free, max-min fair among the claims. The requester wants to hold a burst of `want`. Returns
-/// it and the other regions served.
+/// the requester and the other regions served.
 fn serve_claims(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
@@ -159,7 +159,7 @@ fn serve_claims(
     };
     let dues = fair_rates(capacity, ledger.records.iter().map(|r| (r.region, r.region_demand())));
     let asked: Vec<i64> = ledger.records.iter().zip(dues).map(asked).collect();
-    // Waiting callers come before stock.
+    // Serve waiting callers first, and then the regions that only want spare tokens.
     let lacked = ledger.records.iter().zip(&asked).map(|(record, asked)| lacks(ledger, record).0.min(*asked));
     let urgent = max_min(level.min(free_burst).0, lacked);
     let spent: Tokens = urgent.iter().copied().map(Tokens).sum();
@@ -179,9 +179,9 @@ fn serve_claims(
     regions
 }
 
-/// The regions that claim only tokens, and whose next request the pool cannot complete, with earlier claims
-/// served first. A part of a request would serve nobody there, but it pays a part of a debt. The `exempt`
-/// region is never passed over: it has a debt, or is the only one.
+/// The regions to skip in this grant: they claim only tokens, and the pool cannot complete their next request
+/// once earlier claims are served. A partial grant would admit nobody there, but it does pay part of a debt.
+/// The `exempt` region is never skipped: it has a debt, or is the only region.
 fn passed_over(ledger: &Ledger, exempt: Option<RegionId>) -> Vec<RegionId> {
     let mut claims: Vec<_> = ledger.records.iter().filter(|record| record.demand == Rate::ZERO).collect();
     claims.sort_by_key(|record| record.requested_at);
@@ -196,7 +196,7 @@ fn passed_over(ledger: &Ledger, exempt: Option<RegionId>) -> Vec<RegionId> {
 }
 
 /// Adds free `burst` to the region's lease, with its part of the rate and these `tokens`. Returns the region
-/// if that is a push, and no answer to its request.
+/// if it is not the requester, so that the grant is a push.
 pub(super) fn lease(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
@@ -240,7 +240,7 @@ pub(crate) fn awaits_share(ledger: &Ledger, record: &LeaseRecord) -> bool {
     ledger.at - record.requested_at < SHARE_TTL
 }
 
-/// The tokens that the record's region has just asked for in vain.
+/// The tokens that the record's region has recently requested and not been granted.
 pub(crate) fn lacks(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
     match record.tenure {
         _ if !is_claiming(ledger, record) => Tokens::ZERO,
@@ -271,12 +271,12 @@ pub(crate) fn fair_rates<'a>(
     bare.into_iter().map(|rate| rate.mul_div(with_headroom.0, all.0)).collect()
 }
 
-/// The burst of the fraction that has this rate.
+/// The burst of a lease with this `rate`. A lease has the same fraction of the pool's rate and burst.
 pub(crate) fn burst_for(capacity: &PoolCapacity<'_>, rate: Rate) -> Tokens {
     capacity.burst.or_zero().mul_div(rate.0, capacity.rate.0)
 }
 
-/// The rate of the fraction that has this burst.
+/// The rate of a lease with this `burst`. A lease has the same fraction of the pool's rate and burst.
 fn rate_for(capacity: &PoolCapacity<'_>, burst: Tokens) -> Rate {
     capacity.rate.or_zero().mul_div(burst.0, capacity.burst.0)
 }

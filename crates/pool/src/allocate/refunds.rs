@@ -12,11 +12,12 @@ use crate::record::LeaseRecord;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 
-/// A store installs nothing a minute after its lease request. This leaves time for the way there.
+/// A store installs no grant later than a minute after its lease request. This allows for the grant's time in
+/// transit.
 const INSTALLS_WITHIN: Micros = Micros::seconds(55);
 
-/// A request's `refund`, unless a correction that its region has yet to take replaces it. Earlier refunds
-/// that were granted to the region, and that it has not read, come on top in any case.
+/// The tokens to refund: the request's `refund`, unless a correction that the region has yet to take replaces
+/// it, plus earlier refunds that were granted to the region and that it has not read.
 pub(super) fn due(
     capacity: &PoolCapacity<'_>,
     refund: Tokens,
@@ -33,7 +34,7 @@ pub(crate) fn reaches_leases(feature_level: u32) -> bool {
     feature_level >= SERVES_THROUGH_FAULTS && !planted(Bug::RefundOnlyToPool)
 }
 
-/// Returns what is left for the leases.
+/// Adds as much of `refund` to the pool as fits. Returns the rest, which goes to the leases.
 pub(super) fn add_to_pool(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, refund: Tokens) -> Tokens {
     let offered = ledger.level.tokens + refund;
     ledger.level.tokens = offered;
@@ -44,7 +45,8 @@ pub(super) fn add_to_pool(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, refu
     (offered - ledger.level.tokens).min(refund)
 }
 
-/// Fills the lease of the answered `request` first, then the others. Adds their regions to those `served`.
+/// Grants the refunded tokens that are `left` to the leases, first to that of the answered `request`. Adds
+/// the receiving regions to `served`.
 pub(super) fn add_to_leases(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,

@@ -1,8 +1,9 @@
-//! Leases of sliding limits. A lease is a number of slots, without rate or tokens, and stays like that of a
-//! token bucket. [`Occupancy`] says how the pool counts it.
+//! Leases of sliding limits. A lease is a number of slots, without rate or tokens, and lasts as long as the
+//! region's liveness, like that of a token bucket. [`Occupancy`] says how the pool counts it.
 //!
-//! A busy region would use its slots again and again. So one that has more than a *starved* region gives up
-//! some that are occupied, and the pool saves them briefly for that region when they free.
+//! A busy region would reuse its slots indefinitely. So a region that has more slots than a *starved* one
+//! (which keeps denying requests) gives up some occupied slots. When they become free, the pool briefly saves
+//! them for the starved region.
 
 use super::offer::LeaseEffect;
 use super::rate::is_claiming;
@@ -14,7 +15,8 @@ use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Tokens};
 use quorate_quota::bucket::{Forecast, Incarnation};
 
-/// Takes back what the region gives up, serves the claims in their order, and then adds to its stock.
+/// Takes back the slots that the region gives up, serves the claims oldest first, and then grants the region
+/// spare slots.
 pub(crate) fn answer(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
@@ -87,7 +89,8 @@ fn note_request(
     record.advance_slots(capacity, now);
 }
 
-/// Returns the `requester`, and the other regions served.
+/// Grants slots to the regions that lack them, oldest claim first. Returns the `requester` and the other
+/// regions served.
 fn serve_claims(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, requester: RegionId) -> Vec<RegionId> {
     let claims = ledger.records.iter().filter(|record| lacks(ledger, record).is_positive());
     let mut claims: Vec<_> = claims.map(|record| (record.requested_at, record.region)).collect();
@@ -121,7 +124,7 @@ fn serve_claims(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, requester: Reg
     regions
 }
 
-/// Brings the region's free slots up to `want`, from what no claim is gathering.
+/// Raises the region's free slots to `want`, using only slots that no region has claimed.
 fn stock_up(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, region: RegionId, want: Tokens) {
     let claimed: Tokens = ledger.records.iter().map(|record| lacks(ledger, record)).sum();
     let room = room(capacity, ledger, region) - claimed;
@@ -151,8 +154,8 @@ pub(crate) fn saved_for_others(
     (tokens.min(ledger.free(capacity).1).or_zero(), saved().map(|(_, until)| until).max().unwrap_or_default())
 }
 
-/// The slots that a region should give up for an `other`, if that is starved. They double its part until both
-/// are even. Regions without a slot take turns.
+/// The slots that the region of `own` should give up if the region of `other` is starved. Each step doubles
+/// the starved region's part, until both are even. Regions without a slot take turns.
 pub(crate) fn owed(own: Option<&LeaseRecord>, other: &LeaseRecord) -> Tokens {
     let starved_since = |record: &LeaseRecord| record.extra.slots()?.starved_since;
     let part =
@@ -166,7 +169,7 @@ pub(crate) fn owed(own: Option<&LeaseRecord>, other: &LeaseRecord) -> Tokens {
     if theirs < cost && is_next { cost } else { Tokens::ZERO }
 }
 
-/// The slots that the record's region has just asked for in vain.
+/// The slots that the record's region has recently requested and not been granted.
 pub(crate) fn lacks(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
     let is_live = record.extra.slots().is_some_and(|slots| slots.ended.is_none());
     if is_live && is_claiming(ledger, record) { record.need.wanted() } else { Tokens::ZERO }

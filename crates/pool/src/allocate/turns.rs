@@ -1,5 +1,6 @@
-//! Turns with a token bucket that is too small to divide. A region books one behind all others, and gets
-//! whatever is free once it is first. Bookings are advisory: a lease shrinks only when its region returns it.
+//! Regions take turns at a token bucket that is too small to divide. A region books its turn behind all
+//! others, and gets whatever is free once it is first. Bookings are advisory: a lease shrinks only when its
+//! region returns it.
 
 use super::rate;
 use crate::capacity::PoolCapacity;
@@ -14,8 +15,8 @@ const TURN_MAX: Micros = Micros::seconds(8);
 /// A region without a turn is served if it has asked within this time, which spans a usual turn.
 const ASKED_WITHIN: Micros = Micros::seconds(5);
 
-/// What a region's `booking` means. A request that replaces an unanswered one repeats its new booking, which
-/// would move the region back, and give the time in between to another.
+/// Turns a new `booking` into `Same` if the region already has a turn. A retried request repeats its booking,
+/// which would otherwise move the region back and give the time in between to another.
 pub(super) fn meant(
     capacity: &PoolCapacity<'_>,
     ledger: &Ledger,
@@ -36,7 +37,7 @@ pub(super) fn book(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, region: Reg
     }
 }
 
-/// The records whose turn runs or is to come.
+/// The records of the regions whose turn is running or booked.
 pub(crate) fn booked<'a>(
     capacity: &'a PoolCapacity<'_>,
     ledger: &'a Ledger,
@@ -51,8 +52,8 @@ pub(crate) fn last_end(capacity: &PoolCapacity<'_>, ledger: &Ledger) -> Micros {
     booked(capacity, ledger).map(|record| record.expires).fold(ledger.at, Micros::max)
 }
 
-/// The most burst for a `region` without a turn: an equal part of what the largest request of a turn leaves,
-/// if that holds its own `cost`.
+/// The most burst for a `region` without a turn: an equal part of what the largest request of a booked region
+/// leaves. Zero if that part and the reserve cannot hold the region's own `cost`.
 pub(crate) fn burst_beside(
     capacity: &PoolCapacity<'_>,
     ledger: &Ledger,

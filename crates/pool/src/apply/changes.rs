@@ -61,7 +61,7 @@ impl Pool {
         applied.policies = Some(outcome);
     }
 
-    /// The outcome of a change that expects another version than the one in force.
+    /// `Conflict` if the change expects another version of the policies than the one in force.
     fn conflict(&self, set: &SetPolicies) -> Option<PolicyOutcome> {
         let version = self.version();
         set.expected.filter(|expected| *expected != version).map(|_| PolicyOutcome::Conflict(version))
@@ -148,7 +148,7 @@ impl Pool {
         self.ledgers.advance((&self.limits, &self.cluster), &selected, |_, _, _| {});
     }
 
-    /// Makes a version that divides the same policies among the present members.
+    /// Creates a policy version that divides the unchanged limits among the present members.
     pub(crate) fn redivide(&mut self) {
         self.advance(|_| true);
         self.limits.change(&self.cluster, |policies| policies.redivide(&self.cluster));
@@ -337,7 +337,8 @@ impl Pool {
             self.note_unknown_permits();
             self.ledgers.resets.forget(|region| removed.contains(&region));
             for region in removed {
-                // One that is not presumed dead has acknowledged, which it does only with all usage reported.
+                // A region that is not presumed dead has acknowledged, which it does only after reporting all
+                // usage.
                 let is_alive = self.limits.policies.is_awaited(region);
                 if !is_alive || self.cluster.feature_level() < SAFE_DEFAULTS {
                     self.lose_usage(region);

@@ -37,7 +37,7 @@ impl Pool {
     /// Whether the region's record answers a lease request that came after the bucket's last correction.
     #[must_use]
     pub fn is_granted_after_correction(&self, bucket: BucketId, region: RegionId) -> bool {
-        // Earlier levels leave the order within one entry open.
+        // Below this feature level, the order of operations within one entry is unknown.
         let may_share_entry = self.cluster.feature_level() >= ORDERS_CORRECTIONS;
         self.reset(&bucket).zip(self.lease(bucket, region)).is_some_and(|(reset, record)| {
             record.requested_at > reset.at || may_share_entry && record.requested_at == reset.at
@@ -65,7 +65,7 @@ impl Pool {
         if !self.ledgers.resets.has_room(*bucket, self.cluster.raft_time, &self.limits.policies) {
             return Err(ResetRefusal::TooMany);
         }
-        // What is withheld guards against unknown spending, and the operator's figure replaces that.
+        // Ignore what is withheld: it guards against unknown spending, which the operator's figure replaces.
         let own = self.limits.entitled(slot, &self.limits.limit(policy, *bucket), *start);
         let &Division { burst: whole, pooled, .. } = own.as_ref().unwrap_or(usual);
         let wanted = left.map_or(whole, |left| left.or_zero().min(whole));
@@ -191,7 +191,7 @@ impl Pool {
         // Each region clears its own debt when it sets its bucket.
         ledger.clear_debts();
         if capacity.feature_level >= ORDERS_CORRECTIONS {
-            // A request in the same entry came first, and must not pass for a later one.
+            // Backdate requests earlier in this entry, so that none counts as made after the correction.
             let before = ledger.at - Micros(1);
             ledger
                 .records

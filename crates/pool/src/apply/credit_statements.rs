@@ -1,4 +1,4 @@
-//! Brings the [statements of credit](crate::credit_statements) up to date with the balances.
+//! Updates the [statements of credit](crate::credit_statements) when balances change.
 
 use crate::Pool;
 use crate::credit_statements::{CreditStatements, Payment, Totals};
@@ -15,7 +15,7 @@ use std::sync::Arc;
 /// The most customers that one entry visits.
 const WALK_STEP: usize = 512;
 
-/// Only usage tells what was spent.
+/// Whether the policy has monthly statements. It must be prepaid and keep usage, which tells what was spent.
 fn has_statements(policy: &Policy) -> bool {
     policy.is_prepaid() && policy.keeps_usage.is_some()
 }
@@ -26,7 +26,8 @@ impl Pool {
         &self.credit_statements
     }
 
-    /// Call this when a `bucket` of the `policy` may have changed. Call it before and after a `payment`.
+    /// Updates the statement of the `policy`'s `bucket`. Call this whenever the balance may have changed, and
+    /// both before and after a `payment`.
     pub(super) fn update_statement(&mut self, policy: &Policy, bucket: BucketId, payment: Option<Payment>) {
         let is_kept = has_statements(policy) && self.cluster.feature_level() >= HOLDS_ESTIMATES;
         let Some(now) = self.cluster.now().filter(|_| is_kept) else { return };
@@ -40,7 +41,7 @@ impl Pool {
                 let size = self.quota_size(policy, bucket) + self.limits.corrections.added(&bucket);
                 policy.scale.count(size).saturating_add(expired)
             }
-            // A removed customer's credit rests until it is registered again.
+            // A removed customer's credit stays unchanged until the customer is registered again.
             None => self.credit_statements.given(bucket).saturating_add(payment.unwrap_or_default().amount),
         };
         let totals = Totals { given, spent: self.credit_used(bucket).unwrap_or(0), expired, dated };
@@ -49,7 +50,7 @@ impl Pool {
         self.credit_statements.update((&policy.name, bucket), customer, totals, payment, now);
     }
 
-    /// The same for a bucket whose usage has changed, under any policy.
+    /// Updates the statement of a bucket whose usage has changed. Its row of usage names the policy.
     pub(super) fn update_statement_of_row(&mut self, bucket: BucketId) -> Option<()> {
         let period = self.usage.row(bucket)?.period;
         (period.window == Period::Never.window_at(period.window.start)).then_some(())?;
@@ -58,7 +59,7 @@ impl Pool {
         Some(())
     }
 
-    /// The same for all balances of a customer under these `policies`.
+    /// Updates the statements of all the customer's balances under these `policies`.
     pub(super) fn update_statements_of(&mut self, id: CustomerId, policies: &[Arc<Policy>]) {
         for policy in policies.iter().filter(|policy| has_statements(policy)) {
             let accounts = self.credit_statements.accounts(Some(id), None);
@@ -79,7 +80,8 @@ impl Pool {
         policy.window_bucket(name, policy.window_at(self.cluster.now()?)?.start)
     }
 
-    /// Visits some customers, if the policies have changed. Their starting credit may be another.
+    /// Updates the next batch of customers' statements after a policy change, which may have changed their
+    /// starting credit.
     pub(super) fn walk_statements(&mut self) {
         let (statements, version) = (&mut self.credit_statements, self.limits.policies.version());
         if self.cluster.feature_level() < HOLDS_ESTIMATES || self.cluster.now().is_none() {

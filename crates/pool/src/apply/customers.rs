@@ -22,18 +22,19 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// A change of a customer that has been checked.
+/// A validated change of a customer.
 pub(super) struct Edit {
     pub change: CustomerChange,
     pub note: Arc<ChangeNote>,
-    /// When it was to be made, if it was scheduled.
+    /// The time for which the change was scheduled, if it was.
     pub due: Option<Micros>,
-    /// If the customer's scheduled changes have changed with it, the entries for its history.
+    /// History entries about the customer's scheduled changes. `None` if this edit leaves those unchanged.
     pub rescheduled: Option<Vec<CustomerEventKind>>,
 }
 
 impl Pool {
-    /// Returns the customers' revision. `scheduled` replaces what is to come for some of them.
+    /// Applies the changes in `set`, and returns the customers' new revision. `scheduled` replaces the
+    /// scheduled changes of the customers that it names.
     pub(super) fn set_customers(
         &mut self,
         set: &SetCustomers,
@@ -56,7 +57,7 @@ impl Pool {
         Ok(self.customers().revision())
     }
 
-    /// Each of the `edits` has another customer. `now` is the cluster time.
+    /// Applies and records the `edits` at cluster time `now`. No two may concern the same customer.
     pub(super) fn make_edits(&mut self, edits: &[Edit], now: Micros, applied: &mut Applied) {
         let (policies, reductions) = (self.sold_policies(), self.customer_reductions());
         for together in edits.chunk_by(|a, b| a.note == b.note) {
@@ -82,7 +83,7 @@ impl Pool {
         applied.acknowledged |= !edits.is_empty();
     }
 
-    /// Returns the entries for the customer's history.
+    /// Applies one edit. Returns the entries for the customer's history.
     fn make_edit(&mut self, edit: &Edit, policies: &[Arc<Policy>], now: Micros) -> Vec<CustomerEventKind> {
         let Edit { change, due, rescheduled, .. } = edit;
         let is_changed = self.change_customer(change, policies, now, *due);
@@ -90,7 +91,7 @@ impl Pool {
             && rescheduled.is_some()
             && let Some(same) = self.customers().get(CustomerId::of(&change.name)).cloned()
         {
-            // A new revision makes a proposal fail that builds on the former scheduled changes.
+            // Raise the revision, so that a proposal based on the former scheduled changes fails.
             self.limits.customers.put(same);
         }
         let kind = || change.terms.clone().map_or(CustomerEventKind::Removed, CustomerEventKind::Set);
@@ -154,7 +155,8 @@ impl Pool {
         self.customers().get(id).unwrap_or(&unknown).changed(terms, running, now)
     }
 
-    /// Returns whether anything changed. Rows of usage go by the time when it was `due`, if there is one.
+    /// Gives the customer its new terms, and returns whether anything changed. For rows of usage, a scheduled
+    /// change takes effect when it was `due`.
     fn change_customer(
         &mut self,
         change: &CustomerChange,
@@ -194,14 +196,16 @@ impl Pool {
         true
     }
 
-    /// Forgets when a removed customer was registered, unless it has rows: that says which gaps mark them.
+    /// Forgets when a removed customer was registered, unless it still has rows of usage. That time decides
+    /// which gaps mark the rows.
     fn forget_newcomer(&mut self, id: CustomerId) {
         if self.cluster.feature_level() < SAFE_DEFAULTS || self.usage.rows(Some(id), None).next().is_none() {
             self.gaps.forget_customer(id);
         }
     }
 
-    /// A row keeps the quota with which its window ends, also if no request follows a change.
+    /// Updates the limits in the customer's running rows of usage. A row thus shows the quota that its window
+    /// ends with, even if no request follows a change.
     pub(super) fn renew_usage_limits(&mut self, customer: CustomerId, policies: &[Arc<Policy>], now: Micros) {
         let customer_map = self.limits.customers.customer_map();
         self.usage.renew_limits(customer, now, |name, bucket| {
@@ -240,7 +244,7 @@ impl Pool {
         Ok(PolicyOutcome::Customers(Ok(self.customers().revision())))
     }
 
-    /// `None` if nothing changed.
+    /// Sets a bucket's quota from a limit override. Returns `None` if nothing changed.
     pub(super) fn resize(&mut self, &Resize { policy, bucket, start, quota }: &Resize) -> Option<()> {
         let slot = self.limits.policies.slot(policy)?;
         let (customer_map, policy) =
@@ -263,7 +267,8 @@ impl Pool {
         Some(())
     }
 
-    /// The data of the report's region, unless the report is overtaken or that data has no name yet.
+    /// The id of the reporting region's dataset. `None` if the report's epoch is stale, or the region has not
+    /// identified its dataset yet.
     fn reporting_data(&self, report: &UsageReport) -> Option<u64> {
         let is_current = report.epoch == self.cluster.members.epoch(report.region).0;
         self.cluster.datasets.first_epoch_with_data(report.region, report.epoch).filter(|_| is_current)?;
@@ -277,7 +282,8 @@ impl Pool {
         self.report_usage(report, None, rows_max, applied);
     }
 
-    /// Its counts are those of the region's data, or of its `former` data.
+    /// Adds the report's counts to the usage table, under the dataset `former` or else the region's present
+    /// one.
     pub(super) fn report_usage(
         &mut self,
         report: &UsageReport,
@@ -352,7 +358,7 @@ fn top_up_event(
     }
 }
 
-/// Whether a window's `bucket` can take this top-up.
+/// Checks that this amount can be added to, or taken back from, the `bucket` of a window.
 fn check_top_up(
     customer_map: &Customers,
     policy: &Policy,

@@ -1,4 +1,4 @@
-//! What regions say about the data in their stores.
+//! Applies what regions report about their stores' datasets: identity, data loss, and the end of lost leases.
 
 use crate::Pool;
 use crate::entry::{DescribeDataset, EXPLAINS_LACKS, KEEPS_BALANCES, KEEPS_BOOKS, NameDataset, RegionId};
@@ -9,8 +9,8 @@ use quorate_quota::policy::Policy;
 use std::collections::BTreeMap;
 
 impl Pool {
-    /// The region's usage was complete at the end of the epoch `reported`. That holds for its former data
-    /// only if no other daemon has joined since.
+    /// Records the id of a region's dataset. A new id means data loss. `reported` is an epoch at whose end
+    /// the region had reported all usage, which rules out a gap only if no other daemon has joined since.
     pub(super) fn name_dataset(&mut self, name: &NameDataset, reported: Option<u64>) {
         let epoch = self.cluster.members.epoch(name.region);
         let former = self.cluster.datasets.data(name.region).unwrap_or_default();
@@ -42,12 +42,13 @@ impl Pool {
         }
     }
 
-    /// Ends the kept parts that the region cannot return, which nobody uses after the Raft time `last`.
+    /// Ends the kept parts of leases that the region can no longer return. Nobody uses them after the Raft
+    /// time `last`.
     pub(super) fn end_former_runs(&mut self, region: RegionId, last: Micros) {
         let before = self.cluster.liveness.former_until(region);
         self.cluster.liveness.end_former_runs(region, last);
         let end = self.cluster.liveness.former_until(region);
-        // From this level, only the ledgers of slots do not find it out by themselves.
+        // From this feature level on, only ledgers of sliding limits need to be told of the new end.
         let is_followed = self.cluster.feature_level() >= KEEPS_BOOKS
             && !self.limits.policies.iter().any(|(id, ..)| self.leases_slots(id));
         if end == before || is_followed {
@@ -67,8 +68,8 @@ impl Pool {
     }
 
     /// Ends the region's leases of permits from before the epoch `since`, once a permit that was issued at
-    /// Raft time `last` has expired. Such a lease would last more than twice as long. Under `allow_and_count`
-    /// it ends now.
+    /// Raft time `last` has expired. Otherwise such a lease would last more than twice as long. Under
+    /// `allow_and_count` the lease ends now.
     fn end_lost_permits(&mut self, region: RegionId, since: u64, last: Micros) {
         let leased = self.limits.policies.iter().filter(|(_, policy, _)| policy.leases_permits());
         let end = |id, policy: &Policy| match policy.counts_permits_later() {

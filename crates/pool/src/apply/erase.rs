@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl Pool {
-    /// Returns the customers' revision.
+    /// Erases a customer, and returns the customers' new revision.
     pub(super) fn erase(&mut self, op: &Erase, applied: &mut Applied) -> Result<u64, CustomerRefusal> {
         let now = self.cluster.caught_up_time().ok_or(CustomerRefusal::NoTime)?;
         self.erasures.make_room()?;
@@ -35,7 +35,7 @@ impl Pool {
         self.open_overdrawn_windows(|name| CustomerId::in_bucket(name) == op.customer);
         let lacks_books = |set: &&SetBucket| !with_books.contains(&set.reset.bucket);
         for set in op.credits.iter().filter(lacks_books) {
-            // A refusal leaves only a debt under the name's hash, and must not keep the name.
+            // Ignore a refusal: it leaves only a debt under the name's hash, and must not stop the erasure.
             let _ = self.set_bucket(set, applied);
         }
 
@@ -69,8 +69,8 @@ impl Pool {
         self.erase_pauses(names);
     }
 
-    /// Balances a bucket's books for the time when its row and its counts are gone. Returns whether it has
-    /// books.
+    /// Adjusts a bucket's books so that they still balance once its usage is deleted. Returns whether the
+    /// bucket has books.
     fn give_usage_back(&mut self, bucket: BucketId, applied: &mut Applied) -> bool {
         let Some(row) = self.usage.row(bucket) else { return false };
         let policy = self.policy_named(&row.period.policy);
@@ -102,7 +102,8 @@ impl Pool {
         }
     }
 
-    /// The operation without the names that its sender has yet to erase. `None` if it needs no change.
+    /// A copy of `op` without the erased customers' names that its sender still uses. `None` if `op` needs no
+    /// change.
     pub(super) fn without_erased(&self, op: &Op) -> Option<Op> {
         (self.erasures.last() > 0).then_some(())?;
         let usage = |report: &UsageReport| {

@@ -1,8 +1,8 @@
-//! Follows open estimates, and books those that their store has not settled.
+//! Tracks open estimates, and charges the final cost of those that their store has not settled.
 //!
-//! A store settles an estimate only while it has its receipt. After that it passes on what the caller tells,
-//! and the pool corrects the rows and ledgers, as it does when a quota repays credit. The log thus decides
-//! once between a lapse and a settlement, whatever becomes of the store.
+//! A store settles an estimate only while it has its receipt. After that it passes on the cost that the
+//! caller reports, and the pool corrects the rows and ledgers, as it does when a quota repays credit. The log
+//! thus decides once between a lapse and a settlement, even if the store is lost.
 
 use crate::Pool;
 use crate::entry::{Applied, EstimateReport, RegionId};
@@ -75,7 +75,8 @@ impl Pool {
         self.estimates.put(id, KnownEstimate { source, at, estimate, told, booked, stage });
     }
 
-    /// The store has charged the difference from the estimate. So what the pool has booked must be undone.
+    /// Ends an estimate that its store has settled. The store has charged the difference from the estimate,
+    /// so whatever the pool has booked for it must be undone.
     fn close_estimate(&mut self, id: BucketId) {
         match self.estimates.get(id).filter(|_| !planted(Bug::SettledEstimateLapses)) {
             Some(known) if known.is_open() => self.estimates.take(id).iter().for_each(|of| self.release(of)),
@@ -106,7 +107,8 @@ impl Pool {
         }
     }
 
-    /// Books what is due. Call this after an entry's operations, so that the rows have their estimates.
+    /// Books the reported costs and the lapsed estimates. Call this after an entry's operations, so that the
+    /// rows of usage include the estimates.
     pub(super) fn book_estimates(&mut self, applied: &mut Applied) {
         let mut heard = std::mem::take(&mut self.estimates.pending.heard_until);
         if self.estimates.is_empty() && self.estimates.pending.ended.is_empty() {
@@ -135,13 +137,13 @@ impl Pool {
         self.estimates.sweep(self.set_backs.certain(now, self.cluster.raft_time));
     }
 
-    /// Charges an estimate's limits what its caller has told, in place of what they have been charged.
+    /// Replaces what an estimate has charged its limits with the cost that its caller has reported.
     fn book_estimate(&mut self, id: BucketId, is_lapse: bool, applied: &mut Applied) {
         let Some(mut known) = self.estimates.take(id) else { return };
         let (region, data) = known.source;
         let is_live = self.cluster.live_data(region) == Some(data);
         if is_lapse && known.stage == EstimateStage::Restored && is_live {
-            // The store would have reported it again, had it not settled it.
+            // The store has settled this restored estimate, or it would have reported it again.
             return self.release(&known);
         }
         let stage = match &known.told {
@@ -204,7 +206,7 @@ impl Pool {
         }
     }
 
-    /// The rows no longer hold an estimate that was open.
+    /// Subtracts an estimate that has ended from what the rows of usage hold as open.
     fn release(&mut self, known: &KnownEstimate) {
         for payer in known.estimate.iter().flat_map(|of| &of.costs).flat_map(EstimatedCost::payers) {
             self.usage.hold(payer.to.payer.bucket, -1, payer.tokens.saturating_neg());
@@ -212,14 +214,14 @@ impl Pool {
         }
     }
 
-    /// Up to so many `tokens` of the `payer`'s settled usage come from a check at the cluster time `at`.
+    /// Notes that up to `tokens` of the `payer`'s settled usage come from a check at cluster time `at`.
     fn note_ended(&mut self, payer: &Charged, at: Micros, tokens: i64) {
         let (first, sum) = self.estimates.pending.ended.entry(payer.to.payer.bucket).or_insert((at, 0));
         (*first, *sum) = (at.min(*first), sum.saturating_add(tokens));
     }
 
-    /// A row's `abandoned` has what its estimates lack for as long as they count as lapsed. `parts` and
-    /// `is_lapsed` are those before and after a booking.
+    /// Updates the rows' `abandoned`: the tokens by which lapsed estimates are charged less than estimated.
+    /// `parts` and `is_lapsed` each have the value before and after a booking.
     fn note_abandoned(&mut self, cost: &EstimatedCost, parts: [[i64; 2]; 2], is_lapsed: [bool; 2]) {
         let ([before, after], [was, is]) = (parts, is_lapsed);
         for (payer, (before, after)) in cost.payers().zip(each_part(cost, before).zip(each_part(cost, after)))
@@ -236,7 +238,8 @@ impl Pool {
         }
     }
 
-    /// The same `cost` in its windows as restarts have left them. The running one stands in for a final one.
+    /// `cost`, with its windows cut short by any restart of the customer. A window whose usage is final is
+    /// replaced by the running one.
     fn in_open_windows(&self, cost: &EstimatedCost) -> EstimatedCost {
         let moved = |charged: &Charged| {
             let (customer_map, PaidFor { payer, window, .. }) = (self.customers(), &charged.to);
@@ -260,8 +263,8 @@ impl Pool {
         }
     }
 
-    /// The parts of the limits and the credit in a `whole` cost. As in a store, credit is the last to pay and
-    /// the first to get tokens back, and a debt is the quotas' unless there is credit.
+    /// Divides the `whole` cost into `[limits' part, credit's part]`. As in a store, credit is the last to
+    /// pay and the first to get tokens back. A debt goes to the quotas unless there is credit.
     fn divide(&self, cost: &EstimatedCost, [in_plan, in_credit]: [i64; 2], whole: i64) -> [i64; 2] {
         let more = whole.saturating_sub(in_plan).saturating_sub(in_credit);
         let [_, estimated_credit] = cost.parts();
@@ -283,8 +286,8 @@ impl Pool {
         [in_plan.saturating_add(more).saturating_sub(of_credit), in_credit.saturating_add(of_credit)]
     }
 
-    /// Changes the charges of a `cost`'s payers from some parts to others. Unless the estimate's data
-    /// `is_live`, only usage proves that a bucket still lacks what it would get back.
+    /// Changes what a `cost`'s payers are charged from the parts `before` to the parts `after`. If the
+    /// estimate's dataset is lost (not `is_live`), a bucket gets tokens back only if its policy keeps usage.
     fn move_cost(
         &mut self,
         cost: &EstimatedCost,
@@ -323,7 +326,7 @@ impl Pool {
         self.change_advance(cost, values, after.saturating_sub(before));
     }
 
-    /// What credit pays in its quotas' place is an advance, here as in a store.
+    /// Adds `tokens` that credit has paid in place of the `cost`'s quotas to their advance, as a store would.
     fn change_advance(&mut self, cost: &EstimatedCost, values: Values, tokens: i64) -> Option<()> {
         let mut quotas = Vec::from_iter(cost.limits.iter().map(|quota| quota.to.clone()));
         quotas.sort_unstable_by_key(|quota| quota.payer.bucket);
@@ -343,7 +346,8 @@ impl Pool {
         self.usage.is_held(bucket) && payers.any(|payer| payer.to.payer.bucket == bucket)
     }
 
-    /// Whether an estimate of the region lapses once it has reported all that it heard `until` this time.
+    /// Whether an open estimate of the region lapses once the region has reported all settlements up to
+    /// `until`.
     #[must_use]
     pub fn awaits_lapse(&self, region: RegionId, until: Micros) -> bool {
         self.estimates.due(region, until).next().is_some()
@@ -355,7 +359,7 @@ impl Pool {
         self.estimates.last_booking()
     }
 
-    /// The latest bookings of estimates that follow the one with this `number`, each with its own.
+    /// The remembered bookings of estimates after the one with this `number`, each with its number.
     pub fn estimate_bookings(&self, number: u64) -> impl Iterator<Item = (u64, &EstimateBooking)> {
         self.estimates.bookings_after(number)
     }
@@ -367,7 +371,7 @@ impl Pool {
     }
 }
 
-/// For each of a `cost`'s payers, its one of these parts.
+/// The tokens that each of a `cost`'s payers is charged: `in_plan` for each limit, then `in_credit`.
 fn each_part(cost: &EstimatedCost, [in_plan, in_credit]: [i64; 2]) -> impl Iterator<Item = i64> + use<> {
     std::iter::repeat_n(in_plan, cost.limits.len()).chain([in_credit])
 }

@@ -15,14 +15,16 @@ use quorate_quota::customers::{Adjustment, CustomerId};
 use quorate_quota::policy::Policy;
 use std::sync::Arc;
 
-/// For this long after all regions have counted, an expired part takes refunds, and pays a debt that higher
-/// settlements leave. It pays that once, at the end, so that nobody can go on spending it by reports.
+/// For this long after all regions have reported their usage, an expired part still takes refunds, and pays a
+/// debt that higher settlements leave. It pays the debt once, at the end, so that nobody can keep spending
+/// expired credit through reports.
 const SETTLED_WITHIN: Micros = Micros::seconds(900);
-/// The most parts that one entry takes from one stage to the next.
+/// The most expiring parts of credit that one entry advances from one stage to the next.
 const STEP: usize = 1_024;
 
 impl Pool {
-    /// Whether a top-up of a `policy`'s `bucket` can have this date, or none, at cluster time `now`.
+    /// Checks that a top-up of the `policy`'s `bucket` may have the expiry date `expires` at cluster time
+    /// `now`.
     pub(super) fn check_date(
         &self,
         (policy, bucket): (&Policy, BucketId),
@@ -49,13 +51,13 @@ impl Pool {
         })
     }
 
-    /// Lets what has just expired pay a `bucket`'s debt. Call this before a top-up, which would pay it
-    /// otherwise.
+    /// Pays a `bucket`'s debt from credit that has just expired. Call this before a top-up, which would
+    /// otherwise pay the debt.
     pub(super) fn cover_debt(&mut self, bucket: BucketId) {
         self.change_credit(bucket, |credit, size| size.into_iter().for_each(|size| credit.cover_debt(size)));
     }
 
-    /// Call this after a top-up of the `bucket`, at cluster time `now`.
+    /// Updates the `bucket`'s dated credit for a top-up. Call this after the top-up, at cluster time `now`.
     pub(super) fn date_top_up(
         &mut self,
         (top_up, direction): (&TopUp, Direction),
@@ -79,7 +81,8 @@ impl Pool {
         self.change_credit(bucket, |_, _| {});
     }
 
-    /// Call this when the usage of a `bucket` has changed, by the report of a `region` or otherwise.
+    /// Updates a `bucket`'s dated credit and statement. Call this when its usage has changed, by the report
+    /// of a `region` or otherwise.
     pub(super) fn follow_credit(
         &mut self,
         bucket: BucketId,
@@ -99,7 +102,7 @@ impl Pool {
         }
     }
 
-    /// Takes the parts that are due to their next stage.
+    /// Advances each expiring part of credit whose deadline has passed to its next stage.
     pub(super) fn expire_credit(&mut self, applied: &mut Applied) {
         let Some(now) = self.cluster.now().filter(|_| !self.expiries.is_idle()) else { return };
         let due = |pool: &Self, stage, until| {
@@ -131,8 +134,8 @@ impl Pool {
         applied.acknowledged |= self.customers().revision() != revision;
     }
 
-    /// Returns whether anything was unspent. If the policy has not counted all along, nobody knows that, and
-    /// the customer keeps the credit.
+    /// Expires the `bucket`'s credit of this `date`, and returns whether any was unspent. If the policy has
+    /// not counted usage all along, the unspent amount is unknown, and the customer keeps the credit.
     fn expire(&mut self, bucket: BucketId, date: Micros) -> bool {
         let Some(mut credit) = self.dated_credit(bucket) else { return false };
         let policy = credit.policy;
@@ -147,7 +150,8 @@ impl Pool {
         self.keep_credit(bucket, credit)
     }
 
-    /// One event tells of all, so that a promotion for every customer does not empty the audit trail.
+    /// Records all these expiries as one audit event, so that a promotion for every customer does not flush
+    /// the audit trail.
     fn record_expiries(&mut self, expired: &[(Micros, BucketId)], now: Micros) -> Option<()> {
         let &(_, bucket) = expired.first()?;
         let customer = self.customers().get(CustomerId::in_bucket(bucket))?.name.clone();
@@ -157,7 +161,7 @@ impl Pool {
         Some(())
     }
 
-    /// What has expired by a wrong clock is valid again at cluster time `now`.
+    /// Makes credit that a wrong clock has expired valid again, when cluster time is set back to `now`.
     pub(super) fn set_expiries_back(&mut self, now: Micros) {
         self.expiries.set_back(now);
         for bucket in self.expiries.expired_after(now) {
@@ -168,7 +172,8 @@ impl Pool {
         }
     }
 
-    /// `change` also gets the balance's [size](Self::size_without_expiries).
+    /// Applies `change` to the `bucket`'s dated credit and stores the result. `change` also gets the
+    /// balance's [size](Self::size_without_expiries).
     fn change_credit(&mut self, bucket: BucketId, change: impl FnOnce(&mut DatedCredit, Option<i64>)) {
         let Some(mut credit) = self.followed(bucket, None) else { return };
         let size = self.size_without_expiries(bucket);
@@ -176,8 +181,8 @@ impl Pool {
         self.keep_credit(bucket, credit);
     }
 
-    /// Stores the parts of a `bucket`, and lets its top-ups follow what has expired. Returns whether they
-    /// have changed.
+    /// Stores the `bucket`'s dated `credit`, and adjusts its top-ups by what has expired. Returns whether the
+    /// top-ups changed.
     fn keep_credit(&mut self, bucket: BucketId, mut credit: DatedCredit) -> bool {
         self.size_without_expiries(bucket).into_iter().for_each(|size| credit.fit(size));
         let returned =

@@ -11,7 +11,8 @@ use quorate_quota::policy::Policy;
 use std::sync::Arc;
 
 impl Pool {
-    /// Call this before the customer gets the `next` terms, now or from the time when they were `due`.
+    /// Remembers the customer's present terms for its ended rows of usage. Call this before it gets the
+    /// `next` terms, now or from the time when they were `due`.
     pub(super) fn keep_former_terms(
         &mut self,
         id: CustomerId,
@@ -49,8 +50,8 @@ impl Pool {
         running.map(|row| row.used).fold(0, i64::saturating_add)
     }
 
-    /// Corrects the row of an ended window, if its customer had other terms then. That is so if it was first
-    /// reported after a change, or if a restart has just ended it.
+    /// Gives the row of an ended window the plan and limit that its customer had then. They can differ if the
+    /// row was first reported after a change, or if a restart has just ended it.
     pub(super) fn apply_former_terms(&mut self, bucket: BucketId) -> Option<()> {
         let row =
             self.usage.row(bucket).filter(|row| !row.is_final && self.former_terms.follows_customer(row))?;

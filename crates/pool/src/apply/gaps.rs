@@ -1,4 +1,4 @@
-//! Notes which usage regions may have lost, and what they learn about it later.
+//! Records gaps, the periods in which a region may have lost usage, and narrows them as regions learn more.
 
 use crate::Pool;
 use crate::entry::{COUNTS_EXACTLY, GapReport, RegionId, ReplicaFate, SAFE_DEFAULTS, UsageReport};
@@ -59,7 +59,8 @@ impl Pool {
         all.filter(move |policy| place.is_used_by(policy)).map(|policy| &policy.name)
     }
 
-    /// Call this before the `next` policies come into force. A later gap may reach back to the present ones.
+    /// Remembers the policies whose usage `next` stops counting, since a later gap may reach back to them.
+    /// Call this before `next` comes into force.
     pub(super) fn note_former_policies(&mut self, next: &[Policy]) {
         if self.cluster.feature_level() < COUNTS_EXACTLY {
             return;
@@ -128,7 +129,7 @@ impl Pool {
         self.date_gaps();
     }
 
-    /// The operator vouches that the region's silent replicas have stopped.
+    /// Ends the region's open gaps: the operator vouches that its silent replicas have stopped.
     pub(super) fn end_gaps(&mut self, region: &str) {
         self.gaps.end_open(region, None);
         self.date_gaps();

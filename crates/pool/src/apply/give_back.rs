@@ -95,7 +95,8 @@ impl Pool {
         self.limits.given_back.set(id, GiveBackAmount { at: now, ..GiveBackAmount::default() });
     }
 
-    /// A bucket's part of [`GiveBackAmount::unused`]. Call this once its lost allotments are free.
+    /// A bucket's part of [`GiveBackAmount::unused`]. Call this after returning its lost allotments to the
+    /// pool.
     pub(super) fn unused_of(&self, id: u32, bucket: BucketId, now: Micros) -> Tokens {
         let unused = self.unused_in_lost_data(id, bucket, now).unwrap_or_default();
         self.not_to_give_back(id, bucket).map_or(unused, |tokens| unused.min(-tokens))
@@ -112,7 +113,8 @@ impl Pool {
         (is_known && (!goes_by_usage || self.limits.corrections.has_adjusted(&bucket))).then_some(tokens)
     }
 
-    /// The regions whose reserves the pool of a quota takes over, each with the end of its store's gap.
+    /// The regions whose lost reserves a give-back adds to the quota's pool, each with the cluster time until
+    /// which its store lacks data.
     pub(super) fn lost_reserves(&self, policy: u32, now: Micros) -> Vec<(RegionId, Micros)> {
         let is_pooled = self.limits.may_be_pooled(policy);
         let lost = self.cluster.holders().filter(|_| is_pooled).filter_map(|member| {

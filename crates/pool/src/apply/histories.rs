@@ -13,7 +13,8 @@ use quorate_quota::policy::Mode;
 use quorate_quota::usage::UsageLabel;
 
 impl Pool {
-    /// Call this before the audit trail gets the same `changes`. The first call takes over its events.
+    /// Adds `changes` to their customers' histories. Call this before the audit trail gets them, because the
+    /// first call copies the trail's events into the histories.
     pub(super) fn add_to_histories(
         &mut self,
         changes: impl IntoIterator<Item = (CustomerId, HistoryChange)>,
@@ -45,7 +46,7 @@ impl Pool {
         };
     }
 
-    /// Notes that a top-up or restart has come again, and returns the outcome for that.
+    /// Records a repeated top-up or restart in the customer's history, and returns its outcome.
     pub(super) fn record_repeat(
         &mut self,
         name: &str,

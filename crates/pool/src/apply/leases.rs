@@ -23,7 +23,8 @@ use quorate_quota::lease_times::LEASE_MAX;
 impl Pool {
     pub(super) fn renew_liveness(&mut self, renewal: &RenewLiveness) {
         let (epoch, nonce) = self.cluster.members.epoch(renewal.region);
-        // A region that has left has a new epoch too.
+        // Require a dataset in the current epoch. This rejects a region that has left, which has a new epoch
+        // too.
         if nonce == renewal.nonce
             && self.cluster.datasets.first_epoch_with_data(renewal.region, epoch).is_some()
         {
@@ -57,7 +58,8 @@ impl Pool {
         self.request_rate(op, (RateTerms { held_in, keeping, booking }, None), applied);
     }
 
-    /// Answers a live region. One may return its lease even if the policy no longer leases anything.
+    /// Answers a live region's lease request for a token bucket. The region may return its lease even if the
+    /// policy no longer leases anything.
     pub(super) fn request_rate(
         &mut self,
         op: &RateRequest,
@@ -86,7 +88,7 @@ impl Pool {
         });
     }
 
-    /// Answers a live region.
+    /// Answers a live region's lease request for a sliding limit.
     pub(super) fn request_slots(&mut self, op: &SlotRequest, applied: &mut Applied) {
         let LeaseRequest { region, epoch, policy, .. } = op.request;
         let since = self.cluster.datasets.first_epoch_with_data(region, epoch);
@@ -114,7 +116,7 @@ impl Pool {
 
         let since = match self.cluster.datasets.first_epoch_with_data(request.region, request.epoch) {
             Some(since) => since,
-            // A lease in unidentified data could later pass for one in the data before it.
+            // A lease in an unidentified dataset could later be mistaken for a lease in the previous dataset.
             None if self.cluster.datasets.data(request.region).is_some() => return,
             None => request.epoch,
         };
@@ -173,8 +175,8 @@ impl Pool {
         }
     }
 
-    /// See [`Ledgers::open`](crate::Ledgers::open). Only [`OpenWindow`](crate::OpenWindow)
-    /// creates one that may have standing allotments.
+    /// See [`Ledgers::open`](crate::Ledgers::open). Only [`OpenWindow`](crate::OpenWindow) creates a ledger
+    /// that may have standing allotments.
     pub(crate) fn ledger_mut(
         &mut self,
         policy: u32,
@@ -192,7 +194,8 @@ impl Pool {
         self.ledgers.open((&self.limits, &self.cluster), (policy, bucket), window)
     }
 
-    /// The window of a request that is valid, apart from its sequence number, which the ledger checks.
+    /// Validates a lease request, and returns its window, if it has one. The ledger checks the sequence
+    /// number.
     pub(crate) fn valid_window(
         &self,
         request: &LeaseRequest,

@@ -22,13 +22,13 @@ pub(crate) struct PauseList {
 }
 
 impl Pool {
-    /// Those that have ended may be among them.
+    /// The paused buckets. Pauses that have ended may still be among them.
     #[must_use]
     pub fn pauses(&self) -> &Pauses {
         &self.pauses.all
     }
 
-    /// Differs whenever [`Self::pauses`] does.
+    /// A number that changes whenever [`Self::pauses`] does.
     #[must_use]
     pub fn pauses_revision(&self) -> u64 {
         self.pauses.revision

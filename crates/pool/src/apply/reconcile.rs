@@ -1,4 +1,5 @@
-//! Balances buckets' books: the pool gets what a [statement](crate::Statement) shows to be missing.
+//! Balances buckets' books by adding to each pool the tokens that its [statement](crate::Statement) shows to
+//! be missing.
 
 use crate::Pool;
 use crate::allocate::allotments;
@@ -17,7 +18,7 @@ impl Pool {
         for &Reconciled { policy, bucket, drift, former_drift } in &op.buckets {
             let Some(found) = self.statement(policy, bucket) else { continue };
             let mut tokens = Tokens::ZERO;
-            // A gap says nothing against a drift, which the store's own count shows.
+            // A drift applies even if usage has a gap, because the store's own count proves it.
             if is_live && drift != former_drift && former_drift == self.stated_drift(bucket, op.region) {
                 self.limits.books.set_drift(found.account(), (op.region, op.data), drift);
                 tokens += if planted(Bug::DriftGivenTwice) { drift + drift } else { drift } - former_drift;
@@ -29,7 +30,7 @@ impl Pool {
         }
     }
 
-    /// Adds `tokens` to a bucket's pool, and serves or tells the regions whom that concerns.
+    /// Adds `tokens` to a bucket's pool, serves waiting regions, and notifies the regions that have a record.
     pub(super) fn adjust(&mut self, account: WindowAccount, tokens: Tokens, applied: &mut Applied) {
         self.limits.books.add(account, tokens);
         let WindowAccount { policy, bucket, .. } = account;
@@ -39,7 +40,7 @@ impl Pool {
         applied.records.extend(ledger.records.iter().map(|record| (record.region, bucket)));
     }
 
-    /// Those of the `policies` in which a bucket can lack its row only because a gap has taken all its usage.
+    /// The `policies` whose buckets all have a row of usage, unless a gap has lost all of a bucket's usage.
     pub(super) fn with_all_rows(&self, policies: Vec<u32>) -> BTreeSet<u32> {
         let crowded = if policies.is_empty() { BTreeSet::new() } else { self.usage.incomplete_policies() };
         let is_uncounted =
@@ -51,7 +52,7 @@ impl Pool {
         policies.into_iter().filter(has_all_rows).collect()
     }
 
-    /// What a bucket lacks that has a ledger and no row.
+    /// The tokens missing from a bucket that has a ledger but no row of usage.
     pub(super) fn lacking_unreported(
         &self,
         policy: u32,
@@ -62,8 +63,8 @@ impl Pool {
         Some((WindowAccount { policy, bucket, end: window.end }, self.lacking(policy, bucket, window)?))
     }
 
-    /// A correction replaces what its bucket lacked. This books that part as given back, so that the rest is
-    /// what the operator has added to the limit.
+    /// Books the tokens that a corrected bucket was missing as given back, since the correction replaces
+    /// them. The rest of the correction is then what the operator has added to the limit.
     pub(crate) fn book_correction(&mut self, policy: u32, bucket: BucketId) {
         let Some(window) = self.ledgers.window(bucket) else { return };
         let Some((difference, _)) = self.difference(policy, bucket, window) else { return };

@@ -1,4 +1,4 @@
-//! Credit advances, and the quota repays.
+//! Repays advances: costs that prepaid credit has paid in place of a quota.
 //!
 //! A region lets credit pay whenever the quota cannot pay at once. When the quota proves to have had room,
 //! the pool moves that cost from the credit to the quota: in their ledgers, and in their rows of usage. No
@@ -48,7 +48,7 @@ impl Pool {
             && id > self.usage.last_report(region)
     }
 
-    /// What corrections have added to each of the label's quotas. `None` if one of them is gone.
+    /// What corrections have added to each of the label's quotas. `None` if a quota's policy is gone.
     pub(super) fn corrections_of(&self, label: &AdvanceLabel) -> Option<Vec<i64>> {
         let corrected = |PaidFor { payer, .. }: &PaidFor| {
             let (_, policy) = self.policy_named(&payer.policy)?;
@@ -57,7 +57,7 @@ impl Pool {
         label.quotas.iter().map(corrected).collect()
     }
 
-    /// Call this once a customer has restarted.
+    /// Shortens the windows of the customer's advances. Call this after the customer has restarted.
     pub(super) fn cut_advances_short(&mut self, customer: CustomerId) {
         let all = self.advances.of_customer(customer).map(|(id, of)| (id, self.after_restart(&of.label)));
         for (id, quotas) in Vec::from_iter(all) {
@@ -138,7 +138,8 @@ impl Pool {
         ended.peek().is_some() && ended.all(|quota| self.usage.is_held(quota.payer.bucket))
     }
 
-    /// `None` unless other quotas carry it on.
+    /// Closes an advance's windows that end by `complete`, and repays what they can. Returns `None` unless
+    /// quotas with open windows carry the advance on.
     fn close_advance(&mut self, id: BucketId, complete: Micros, applied: &mut Applied) -> Option<()> {
         let advance = self.advances.get(id).filter(|_| !planted(Bug::CreditNotRepaid))?;
         let label = advance.label.clone();
@@ -162,7 +163,7 @@ impl Pool {
         Some(())
     }
 
-    /// Moves a cost from the credit to its quotas. `None` if there is none, or the credit is gone.
+    /// Moves a cost from the credit to its quotas. `None` if there is nothing to move, or the credit is gone.
     fn transfer(&mut self, id: BucketId, repayment: &Repayment, applied: &mut Applied) -> Option<()> {
         let tokens = Some(repayment.sum()).filter(|tokens| *tokens != 0)?;
         let label = self.advances.get(id)?.label.clone();
@@ -182,7 +183,8 @@ impl Pool {
         self.charge((label, &quota.payer), (quota.window, quota.size.try_into().ok()), tokens, applied);
     }
 
-    /// Charges one `payer` so many whole `tokens` in its `window`. If that has ended, it had this `size`.
+    /// Charges the `payer` whole `tokens` in its row of usage and its pool. `size` is its quota in case the
+    /// `window` has ended.
     fn charge(
         &mut self,
         (label, payer): (&AdvanceLabel, &Payer),

@@ -1,6 +1,6 @@
 //! Schedules changes of customers, and makes them when they are due.
 //!
-//! Unlike an expiry of credit, that takes an operation of its own, since a change of anchor must be
+//! Unlike an expiry of credit, making them takes an operation of its own, since a change of anchor must be
 //! [irrevocable](crate::Entry::is_irrevocable).
 
 use super::customers::Edit;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 const STEP: usize = 2_000;
 
 impl Pool {
-    /// Whether the customers of these `changes` can have what is `given` for them.
+    /// Checks the scheduled changes that are `given` for the customers of these `changes`.
     pub(super) fn check_scheduled(
         &self,
         changes: &[CustomerChange],
@@ -40,8 +40,8 @@ impl Pool {
         if count > ALL_SCHEDULED_MAX { Err(CustomerRefusal::TooManyScheduled) } else { Ok(()) }
     }
 
-    /// Call this before a `change` by hand. The customer gets the scheduled changes that are `given`, or else
-    /// keeps what that leaves of its own. Returns the entries for its history.
+    /// Updates a customer's scheduled changes before a manual `change`. They become those `given`, or else
+    /// lose the settings that `change` overrules. Returns the entries for the customer's history.
     pub(super) fn reschedule(
         &mut self,
         change: &CustomerChange,
@@ -67,7 +67,8 @@ impl Pool {
         events
     }
 
-    /// Call this after a restart has ended the customer's period `at` this time, and has set its anchor.
+    /// Updates the customer's scheduled changes. Call this after a restart has ended its period `at` this
+    /// time, and has set its anchor.
     pub(super) fn reschedule_after_restart(&mut self, name: &str, at: Micros, note: &ChangeNote) {
         let id = CustomerId::of(name);
         self.scheduled.forget_early(id);
@@ -109,7 +110,7 @@ impl Pool {
         self.make_edits(&edits, now, applied);
     }
 
-    /// Takes the customer's next change, which is `due` at this time, from those to come.
+    /// Removes the customer's next scheduled change, which is `due` at this time, and returns it as an edit.
     fn take_due(&mut self, id: CustomerId, due: Micros, is_in_doubt: bool) -> Option<Edit> {
         let known = Arc::clone(self.scheduled.of(id)?);
         let customer = self.customers().get(id)?;
@@ -121,7 +122,7 @@ impl Pool {
         }
         let mut next = known.scheduled.clone();
         let mut made = next.step(&mut terms, due)?;
-        // Changes of the same moment are one, so that no request meets what lies between them.
+        // Merge changes that are due together, so that no request sees a state between them.
         while let Some(further) = next.step(&mut terms, due) {
             made = further;
         }
@@ -136,7 +137,8 @@ impl Pool {
         Some(Edit { change, note: Arc::new(note), due: Some(due), rescheduled: Some(Vec::new()) })
     }
 
-    /// What has come due by a wrong clock is to come again at cluster time `now`.
+    /// Undoes the changes that a wrong clock made due, and schedules them again, when cluster time is set
+    /// back to `now`.
     pub(super) fn set_scheduled_back(&mut self, now: Micros, note: &ChangeNote, applied: &mut Applied) {
         let reason = "cluster time was set back".into();
         let note = Arc::new(crate::audit_trail::bounded(&ChangeNote { reason, ..note.clone() }));

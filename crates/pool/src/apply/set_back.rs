@@ -1,4 +1,4 @@
-//! Sets cluster time back after a wrong clock, and takes the future out of every part of the pool.
+//! Sets cluster time back after a wrong clock, and removes the future times from every part of the pool.
 //!
 //! A window that had ended runs again. Its ledger is gone, so the pool is full until each region has said in
 //! a lease request what its store holds. That is why a quota can be spent twice.
@@ -23,7 +23,7 @@ impl Pool {
         &self.set_backs
     }
 
-    /// The time that was wrong, if cluster time is ahead `by` this much at `raft_time`.
+    /// The real and the shown span of the wrong time, if cluster time is ahead `by` this much at `raft_time`.
     #[must_use]
     pub fn wrong_time(&self, by: Micros, raft_time: Micros) -> Option<WrongTime> {
         let reached = self.cluster.time(raft_time).filter(|reached| by.is_positive() && by <= *reached)?;
@@ -51,7 +51,7 @@ impl Pool {
         let now = wrong.real.end;
         self.cluster.set_back(now);
         self.limits.set_back(now);
-        // Their covers and reductions reach into the future. Regions ask for them again.
+        // Drop the standing allotments, whose times now lie in the future. Regions ask for them again.
         self.ledgers.standing = StandingAllotments::default();
         self.ledgers.drop_future(&mut self.limits, now, wrong.shown.end);
         self.usage.set_back(now);
@@ -70,7 +70,7 @@ impl Pool {
         PolicyOutcome::Reset(number)
     }
 
-    /// A report from before the last set-back would undo it.
+    /// Applies a clock report, unless it predates the last set-back, which it would undo.
     pub(super) fn report_steady_clock(
         &mut self,
         report: &ClockReport,
@@ -91,7 +91,7 @@ impl Pool {
         self.drop_ended(applied);
     }
 
-    /// The operation without its times from before the last set-back. `None` if it has none.
+    /// A copy of `op` without the wrong times from before the last set-back. `None` if `op` has none.
     pub(super) fn without_future(&self, op: &Op) -> Option<Op> {
         let now = (self.set_backs.count() > 0).then(|| self.cluster.now())??;
         let is_unaware = |region| self.set_backs.may_be_unaware(region, self.cluster.raft_time);

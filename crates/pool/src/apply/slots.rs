@@ -9,8 +9,8 @@ use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::Forecast;
 
 impl Pool {
-    /// Returns how many slots each of the `regions` shall have occupied, so that `used` are in all. Reserves
-    /// go first, since what is left should be in every region's reach.
+    /// Corrects a sliding limit to `used` occupied slots in all, and returns how many each of the `regions`
+    /// must have occupied. Reserves fill first, so that every region can get the remaining slots.
     pub(super) fn set_slots(
         &mut self,
         reset: &ResetBucket,

@@ -50,8 +50,8 @@ impl Pool {
         Some(())
     }
 
-    /// Where one region serves, opens the running windows whose standing allotment exceeds a quota that
-    /// `may_be_lowered`. The region finds them overdrawn, and returns the tokens that it would have spent.
+    /// In a cluster with one serving region, opens the ledgers of running windows whose standing allotment
+    /// exceeds a quota that `may_be_lowered`. The region then finds them overdrawn, and returns its tokens.
     pub(super) fn open_overdrawn_windows(&mut self, may_be_lowered: impl Fn(BucketId) -> bool) {
         if !self.cluster.has_one_holder() {
             return;
@@ -96,8 +96,8 @@ impl Pool {
         self.cluster.feature_level() >= SERVES_THROUGH_FAULTS
     }
 
-    /// `None` if the policy has no standing allotments. Later windows will have no top-up, but probably the
-    /// override of the window that a region has `asked_in`.
+    /// What sizes a bucket's standing allotments, or `None` if the policy has none. Later windows will have
+    /// no top-up, but probably the override of the window that a region has `asked_in`.
     fn sizing(&self, id: u32, name: BucketId, asked_in: Option<Micros>) -> Option<AllotmentSizing> {
         let slot = self.limits.policies.slot(id).filter(|slot| slot.has_standing_allotments())?;
         let (policy, customer_map) = (slot.policy()?, self.customers());
@@ -119,7 +119,7 @@ impl Pool {
         })
     }
 
-    /// Retires and fits the buckets that are due after `elapsed`.
+    /// Ends and resizes the standing allotments of the buckets that the sweep reaches in the time `elapsed`.
     pub(super) fn sweep_standing(&mut self, elapsed: Micros) {
         let Some(now) = self.cluster.now() else { return };
         let swept = self.ledgers.standing.sweep(elapsed, now);
@@ -130,7 +130,7 @@ impl Pool {
             let sizing = self.sizing(policy, name, None);
             self.ledgers.standing.fit(name, sizing, now);
         }
-        // A region that has left has acknowledged that, or is dead.
+        // Acknowledge for a removed region: it has acknowledged its departure, or is dead.
         let has_left = |&(region, _): &_| self.cluster.members.phase(region) == MemberPhase::Removed;
         let gone = self.ledgers.standing.awaited(now).find(has_left);
         if let Some((region, reductions)) = gone
@@ -141,7 +141,7 @@ impl Pool {
         }
     }
 
-    /// No later change waits for a region that leaves, so it must keep nothing.
+    /// Ends a leaving region's standing allotments. No later change waits for it, so it must keep nothing.
     pub(super) fn end_standing(&mut self, region: RegionId) {
         if self.fits_standing() {
             self.ledgers.standing.end_all_of(region, self.cluster.now().unwrap_or_default());

@@ -76,7 +76,8 @@ impl Pool {
         Cow::Owned(UsageReport { periods: periods.collect(), ..*report })
     }
 
-    /// Call this before the policies are replaced by `next`. A removed policy may return with less.
+    /// Lets customers keep the starting credit that the policies `next` would lower. Call this before `next`
+    /// comes into force. A removed policy counts too, since it may return with less.
     pub(super) fn keep_starting_credits(&mut self, next: &[Policy]) {
         if self.cluster.feature_level() < SUBSCRIPTIONS || self.customers().size() == 0 {
             return;
@@ -98,7 +99,8 @@ impl Pool {
         }
     }
 
-    /// Call this before a customer becomes `next`, with another plan or removed.
+    /// Lets a customer keep its starting credit if `next`, a new plan or a removal, would lower it. Call this
+    /// before the change.
     pub(super) fn keep_own_credits(&mut self, next: &Customer, policies: &[Arc<Policy>]) {
         if self.cluster.feature_level() < SUBSCRIPTIONS {
             return;
@@ -115,7 +117,7 @@ impl Pool {
     }
 }
 
-/// The bucket's `window` as a restart has ended it, if one has.
+/// The bucket's `window` with its earlier end, if a restart of the customer has cut it short.
 pub(super) fn cut_short(
     customer_map: &Customers,
     policy: &Policy,

@@ -1,8 +1,8 @@
-//! Takes the steps of the [walks](crate::walks).
+//! Runs the steps of [walks](crate::walks): passes over many buckets that take several log entries.
 //!
 //! A give-back has one part for a whole policy: the lost reserves, and the shares that become whole. That
 //! part is safe only together with what each bucket has spent of it, so the last step adds it. Each earlier
-//! step tries it out for its own buckets, and advances their pools what they will gain.
+//! step applies it on trial to its own buckets, and adds to their pools in advance what they will gain.
 
 use crate::Pool;
 use crate::books::WindowAccount;
@@ -23,7 +23,7 @@ struct GiveBackBucket {
     bucket: BucketId,
     /// The difference that its books must keep, because its usage is in doubt.
     kept: Tokens,
-    /// The size of its pool at which the level is the same as before.
+    /// The size that the bucket's pool would need for its level to be what it was before this step.
     size: Option<Tokens>,
 }
 
@@ -34,13 +34,13 @@ impl Pool {
         self.ledgers.noting.is_some() || self.walks.give_back_progress.is_some()
     }
 
-    /// The same, or whether quotas have yet to repay credit from what they have got back.
+    /// Whether a walk is under way, or quotas have yet to repay credit from what was given back to them.
     #[must_use]
     pub fn has_steps_left(&self) -> bool {
         self.is_walking() || self.walks.repaying.is_some()
     }
 
-    /// Takes the next step, if one is due.
+    /// Runs the next step of each walk, if one is due.
     pub(super) fn walk_on(&mut self, applied: &mut Applied) {
         if self.cluster.raft_time < self.walks.next_at {
             return;
@@ -63,7 +63,7 @@ impl Pool {
         self.pace_walks();
     }
 
-    /// Call this after a step.
+    /// Sets the time of the walks' next step. Call this after a step.
     pub(super) fn pace_walks(&mut self) {
         if self.is_walking() || self.walks.repaying.is_some_and(|cursor| cursor.after.is_some()) {
             self.walks.next_at = self.cluster.raft_time + STEP_GAP;
@@ -95,7 +95,8 @@ impl Pool {
         None
     }
 
-    /// Call this after a correction. The walk may have passed the bucket before it had a ledger.
+    /// Applies a running give-back to a bucket that has just been corrected. The walk may have passed the
+    /// bucket before it had a ledger.
     pub(super) fn give_to_corrected(&mut self, policy: u32, bucket: BucketId) {
         let Some(mut give_back_progress) =
             self.walks.give_back_progress.take().filter(|of| of.basis == self.basis())
@@ -190,8 +191,8 @@ impl Pool {
         self.walks.repaying = Some(Cursor::default());
     }
 
-    /// Gives these buckets' pools what they will gain by the last step. What they will lose by it, they keep
-    /// until then.
+    /// Adds to these buckets' pools now what the give-back's last step will add. What that step will take
+    /// away stays until then.
     fn give_ahead(
         &mut self,
         give_back_progress: &mut GiveBackProgress,
@@ -224,7 +225,8 @@ impl Pool {
         }
     }
 
-    /// Puts the buckets' lost allotments back into their pools, and notes their parts of the gifts.
+    /// Puts the buckets' lost allotments back into their pools, and notes their parts of the amounts to give
+    /// back.
     fn free_page(
         &mut self,
         give_back_progress: &mut GiveBackProgress,
@@ -251,7 +253,7 @@ impl Pool {
         page.iter().map(visit).collect()
     }
 
-    /// Leaves no difference in these buckets' books but what they must keep.
+    /// Balances these buckets' books, apart from the difference that each must keep.
     fn balance_page(&mut self, give_back_progress: &mut GiveBackProgress, visits: &[GiveBackBucket]) {
         if self.cluster.feature_level() < KEEPS_BOOKS {
             return;

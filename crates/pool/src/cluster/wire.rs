@@ -1,5 +1,5 @@
-//! The encoding of a [`Cluster`]. Its presence follows the other fields from feature level 10 on, so the
-//! snapshots of lower levels stay as their releases wrote them.
+//! The encoding of a [`Cluster`]. The regions' presence follows the other fields from feature level 10 on, so
+//! the snapshots of lower levels stay as their releases wrote them.
 
 use super::Cluster;
 use crate::entry::KEEPS_BOOKS;

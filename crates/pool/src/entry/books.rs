@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reconcile {
     pub region: RegionId,
-    /// The dataset in which the region has found the drifts.
+    /// The id of the dataset in which the region has found the drifts.
     pub data: u64,
     pub buckets: Vec<Reconciled>,
 }
@@ -33,8 +33,8 @@ pub struct AdvanceReport {
     pub region: RegionId,
     pub epoch: u64,
     pub seq: u64,
-    /// The dataset that has counted them.
+    /// The id of the dataset that has counted these advances.
     pub data: u64,
-    /// Each with its total.
+    /// The advances' labels, each with its total tokens.
     pub counts: Vec<(AdvanceLabel, i64)>,
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetCustomers {
-    /// Each names another customer.
+    /// At most one change for each customer.
     pub changes: Vec<CustomerChange>,
     pub note: ChangeNote,
 }
@@ -42,12 +42,12 @@ pub struct DatedTopUp {
     pub top_up: TopUp,
     /// In cluster time. A repeat of the id with another date changes nothing.
     pub expires: Micros,
-    /// It takes back from the top-ups with this date.
+    /// If set, the amount is taken back from the top-ups with this date.
     pub takes_back: bool,
 }
 
-/// With the [report](UsageReport) of this epoch and number, a region has told all that it spent before the
-/// cluster time `until`. Settlements may still follow.
+/// With the [report](UsageReport) of this epoch and number, a region has reported all that it spent before
+/// the cluster time `until`. Settlements may still follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counted {
     pub region: RegionId,
@@ -132,7 +132,7 @@ pub enum CustomerRefusal {
     TooManyScheduled,
 }
 
-/// Counts are totals of one dataset, so a repeated report changes nothing.
+/// A region's counts of usage. They are totals of one dataset, so a repeated report changes nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageReport {
     pub region: RegionId,
@@ -140,7 +140,7 @@ pub struct UsageReport {
     /// Increases with each report of this region and epoch.
     pub seq: u64,
     pub periods: Vec<(UsagePeriod, Vec<UsageCount>)>,
-    /// With this report, the region has told all usage of the windows that end by this cluster time.
+    /// With this report, the region has reported all usage of the windows that end by this cluster time.
     pub complete_until: Micros,
 }
 

@@ -6,19 +6,20 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::estimates::{OpenEstimate, ToldCost};
 use serde::{Deserialize, Serialize};
 
-/// It precedes the [`UsageReport`](super::UsageReport) with the same epoch and number. Repeating a part of it
-/// changes nothing.
+/// The estimates that a region has opened and settled. This precedes the [`UsageReport`](super::UsageReport)
+/// with the same epoch and number. Repeating a part of it changes nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EstimateReport {
     pub region: RegionId,
     pub epoch: u64,
     pub seq: u64,
-    /// The dataset that has counted them.
+    /// The id of the dataset that has counted these estimates.
     pub data: u64,
     pub opened: Vec<(BucketId, OpenEstimate)>,
-    /// The store has settled these. With `true` it has not seen the check, which may yet be reported.
+    /// The estimates that the store has settled. `true` means that it has not seen the estimate's check,
+    /// which may yet be reported.
     pub closed: Vec<(BucketId, bool)>,
     pub told: Vec<(BucketId, ToldCost)>,
-    /// With this report, the region has passed on all that callers told it before this cluster time.
+    /// With this report, the region has passed on all costs that callers reported before this cluster time.
     pub heard_until: Option<Micros>,
 }

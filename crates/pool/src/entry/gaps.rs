@@ -10,9 +10,9 @@ pub struct GapReport {
     pub epoch: u64,
     /// Increases with each such report of this region and epoch.
     pub seq: u64,
-    /// By entry on the roll.
+    /// The fate of each replica's usage, by its entry in the list of unbilled replicas.
     pub replicas: Vec<(u64, ReplicaFate)>,
-    /// The log has the last totals of this lost dataset. Only these buckets are in doubt.
+    /// A lost dataset whose last totals have reached the log, with the only buckets that are still in doubt.
     pub recovered: Option<(u64, Vec<BucketId>)>,
 }
 
@@ -21,8 +21,8 @@ pub struct GapReport {
 pub enum ReplicaFate {
     /// The replica is not heard, and may still be admitting requests.
     Silent,
-    /// That usage may be lost, but no more will be.
+    /// The replica has ended. Its unreported usage may be lost, but no more will be.
     Ended,
-    /// The store has all of it.
+    /// The store has all of the replica's usage.
     Delivered,
 }

@@ -5,7 +5,7 @@ use super::{ChangeNote, Join, RegionId};
 use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 
-/// Says what the data in a region's store knows nothing about. Advisory, apart from [`Self::starts_in`].
+/// Reports which windows a region's dataset lacks. Advisory, apart from [`Self::starts_in`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribeDataset {
     pub region: RegionId,
@@ -19,9 +19,10 @@ pub struct DescribeDataset {
 /// The windows whose spending a region does not know.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gaps {
-    /// The store lacks those that began by this cluster time. `None` if nothing was spent before its data.
+    /// The store lacks the windows that began by this cluster time. `None` if nothing was spent before its
+    /// data.
     pub store: Option<Micros>,
-    /// The accounts of `split` quotas lack those that began by this cluster time.
+    /// The accounts of `split` quotas lack the windows that began by this cluster time.
     pub accounts: Micros,
     /// Replicas may have spent each account's advance.
     pub has_advances: bool,
@@ -56,7 +57,7 @@ pub struct TakeOver {
 pub struct GiveBack {
     /// The [policies' ids](crate::PolicyView::id).
     pub policies: Vec<u32>,
-    /// The proposer has seen what this version withholds. Under another, nothing changes.
+    /// The version of the policies that the proposer has seen. If another is in force, nothing changes.
     pub version: u64,
     pub note: ChangeNote,
 }
@@ -73,7 +74,7 @@ pub struct Recounted {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetBack {
     pub by: Micros,
-    /// The earlier set-backs that the proposer knows of. After another, nothing changes.
+    /// The number of earlier set-backs that the proposer knows of. If the pool's differs, nothing changes.
     pub set_backs: u64,
     pub note: ChangeNote,
 }

@@ -68,7 +68,7 @@ impl Ledgers {
             let Some((capacity, window)) = advanced else { continue };
             let is_unused = ledger.records.is_empty() && !ledger.frozen;
             let is_idle = match window {
-                // The pool refuses its requests, and regions cannot spend its tokens.
+                // The window has ended: the pool refuses its requests, and regions cannot spend its tokens.
                 Some(window) if window.end <= now => is_unused || cluster.allots_quotas(),
                 _ if !is_unused => false,
                 Some(_) => ledger.level.tokens >= capacity.burst && !limits.corrections.has_adjusted(id),

@@ -61,7 +61,7 @@ impl Caps {
         }
     }
 
-    /// Call this after reserves have changed.
+    /// Lowers the caps to the current shares. Call this after reserves have changed.
     pub(crate) fn tighten(&mut self, policies: &Policies, furthest: Option<Micros>) {
         self.windows.tighten_caps(policies, furthest, |id| !self.peaks.is_recorded(id));
         self.peaks.note_settled(policies, furthest);
@@ -81,7 +81,7 @@ impl Caps {
         self.restored.remove(&policy);
     }
 
-    /// Lets a schedule take the quota over, if its running windows have had only the present `layout`.
+    /// Hands a quota over from caps to a schedule, if its running windows have had only the present `layout`.
     /// Returns the largest quota that they have had.
     pub(crate) fn hand_over(&mut self, slot: &PolicySlot, layout: &Layout) -> Option<u64> {
         if !slot.is_settled() || self.windows.capped_before(slot.id).is_some() {
@@ -90,7 +90,7 @@ impl Caps {
         self.peaks.hand_over(slot, layout)
     }
 
-    /// Why a quota without a schedule may lack something.
+    /// Why part of a quota without a schedule may be withheld.
     pub(crate) fn lack(&self, policy: u32) -> ShortfallCause {
         if self.restored.contains(&policy) { ShortfallCause::Restored } else { ShortfallCause::Moved }
     }
@@ -100,7 +100,7 @@ impl Caps {
         self.windows.capped_before(policy)
     }
 
-    /// That time, and what the region may use of those windows.
+    /// A cluster time, and the region's capped share in the windows that start before it.
     pub(crate) fn reserve(&self, slot: &PolicySlot, region: RegionId) -> Option<(Micros, Share)> {
         let (before, most) = self.windows.caps(slot.id, region).filter(|_| !slot.is_sized())?;
         Some((before, most.capped_by(&slot.usable(region).unwrap_or_default())))
@@ -111,19 +111,20 @@ impl Caps {
         self.windows.share_in(slot.id, start, region, slot.usable(region).unwrap_or_default())
     }
 
-    /// What the pool may use of it.
+    /// What the pool may use of the window that begins at `start`.
     pub(crate) fn pool_in(&self, slot: &PolicySlot, start: Micros) -> Tokens {
         self.windows.pool_cap(slot.id, start).unwrap_or(Tokens::MAX).min(slot.pool.1)
     }
 
-    /// What the pool will gain of it once the regions have acknowledged a change.
+    /// What the pool will gain in the window that begins at `start`, once the regions acknowledge a change.
     pub(crate) fn pool_gain(&self, slot: &PolicySlot, start: Micros) -> Tokens {
         self.windows.pool_cap(slot.id, start).map_or(Tokens::ZERO, |cap| (cap - slot.pool.1).or_zero())
     }
 }
 
 impl WindowsUntil {
-    /// Caps and former layouts store `Micros::MAX` until their change has settled.
+    /// Decodes the time that caps and former layouts store, which is `Micros::MAX` until their change has
+    /// settled.
     pub(crate) fn stored(before: Option<Micros>) -> Self {
         before.unwrap_or_default().into()
     }
@@ -155,7 +156,8 @@ impl Limits {
         Some((Holdings { division, pool, lack, has_had_pool }, WindowsUntil::stored(before)))
     }
 
-    /// A region's share of such a window, and the most that this can become, with its overdraft.
+    /// A region's share of a capped quota's window that begins at `start`, and the most that the share can
+    /// become, with its overdraft.
     pub(crate) fn capped_share(
         &self,
         id: u32,

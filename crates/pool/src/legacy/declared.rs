@@ -60,7 +60,7 @@ impl Op {
         }
     }
 
-    /// Whether it raises the cluster to its feature level before it takes effect.
+    /// Whether this operation raises the cluster to its feature level before it takes effect.
     pub(crate) fn declares_level(&self) -> bool {
         use Op::*;
         matches!(self, RenewLiveness(_) | LendReserve(_) | AckAt(..) | ReportUsage(_))

@@ -17,7 +17,8 @@ impl Cluster {
         self.feature_level() >= NameDataset::FEATURE_LEVEL
     }
 
-    /// Whether leases of token buckets stay, which requires that all members support it.
+    /// Whether leases of token buckets last as long as their region's liveness, which requires that all
+    /// members support it.
     #[must_use]
     pub fn leases_stay(&self) -> bool {
         self.feature_level() >= LEASES_STAY

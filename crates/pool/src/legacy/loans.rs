@@ -11,7 +11,7 @@ use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// On the clock of the lender's store.
+/// How long a loan lasts, on the clock of the lender's store.
 pub(crate) const LOAN_LENGTH: Micros = Micros::seconds(30);
 /// The most buckets with loans.
 const LOANS_MAX: usize = 1_000_000;

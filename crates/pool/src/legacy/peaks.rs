@@ -37,9 +37,10 @@ pub(crate) struct Peaks(BTreeMap<u32, History>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct History {
-    /// It concerns windows that start before this cluster time. `Micros::MAX` until the change settles.
+    /// The history concerns windows that start before this cluster time. `Micros::MAX` until the change
+    /// settles.
     before: Micros,
-    /// From the largest quota down to the one in force. Empty if some change went unrecorded.
+    /// The holdings, from the largest quota down to the one in force. Empty if some change went unrecorded.
     steps: Vec<Holdings>,
 }
 
@@ -181,7 +182,7 @@ impl Peaks {
         before
     }
 
-    /// Records the change of one quota.
+    /// Records the change of one quota. Returns whether its running windows need caps.
     fn needs_caps(
         &mut self,
         was: &QuotaBeforeChange,

@@ -60,7 +60,7 @@ impl Pool {
 
 impl Ledger {
     /// Fills the pool and grants each timed lease its burst again. Returns the regions whose records changed.
-    /// A region fills a lease that stays by itself, along with its reserve.
+    /// A region fills a lease that is tied to its liveness by itself, along with its reserve.
     ///
     /// An unconfirmed offer to shrink is withdrawn, because that burst is not back in the pool yet.
     fn reset(&mut self, capacity: &PoolCapacity<'_>) -> Vec<RegionId> {

@@ -107,7 +107,7 @@ impl PolicySlot {
     /// Whether an unsettled change leaves the pool or a reserve less than leases and stored buckets were
     /// sized for.
     pub(crate) fn outdates_leases(&self) -> bool {
-        // The default size says nothing of the others.
+        // The policy's default size says nothing about its customers' sizes.
         let now = self.division().filter(|_| self.leases_stay() && (self.is_settled() || !self.is_sized()));
         let is_larger = |before: &Division| {
             let Some(now) = now else { return true };
@@ -331,9 +331,9 @@ impl PolicySlot {
         self.clip_unspent(feature_level);
     }
 
-    /// The largest live limit holds until its version is superseded, so it has room for the old reserves.
-    /// Versions settle one by one, and the pool must fit at each step, because settling cannot take a lease
-    /// back.
+    /// The pool's rate and burst while a change settles. The largest live limit holds until its version is
+    /// superseded, so it has room for the old reserves. Versions settle one by one, and the pool must fit at
+    /// each step, because settling cannot take a lease back.
     fn pool_while_settling(&self, settled: (Rate, Tokens), acked: &[u64]) -> (Rate, Tokens) {
         let steps = (0..self.revisions.len()).filter_map(|first| self.revisions.get(first..));
         steps.fold(settled, |(rate, burst), live| {

@@ -74,7 +74,7 @@ impl Pool {
         }
     }
 
-    /// What the region should say in an [`AckKept`](crate::AckKept), if one is due.
+    /// The `reductions` that the region should send in an [`AckKept`](crate::AckKept), if one is due.
     #[must_use]
     pub fn reductions_to_ack(&self, me: RegionId) -> Option<u64> {
         let mut awaited = self.ledgers.standing.awaited(self.cluster.now()?);
@@ -99,7 +99,7 @@ impl Pool {
     }
 
     /// Whether the region has used more of a running `window` than a lowered quota leaves it, and has not
-    /// said so.
+    /// reported that debt.
     #[must_use]
     pub fn has_untold_debt(&self, policy: u32, (bucket, window): (BucketId, Window), me: RegionId) -> bool {
         if !window.is_budget() && self.ledgers.window(bucket).is_none() {

@@ -48,7 +48,8 @@ impl Pool {
             .map_or(Tokens::ZERO, |viewpoint| viewpoint.held_by_away())
     }
 
-    /// `None` unless a region is away, and the policy spares it.
+    /// The bucket as `me` sees it. `None` unless another region is away and the policy lets the others use
+    /// its part.
     fn beside_away<'a>(
         &'a self,
         (policy, bucket, known): (u32, BucketId, KnownCapacity<'a>),

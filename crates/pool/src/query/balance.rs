@@ -47,8 +47,8 @@ pub struct LedgerBalance {
     pub level: Tokens,
     /// The ledger did not balance, so the pool grants nothing.
     pub frozen: bool,
-    /// Its holders give up an excess only afterwards: once the bucket's own size is lowered, or a region is
-    /// back whose part the others have used.
+    /// Whether regions may for a while hold more than fits: after the bucket's own size is lowered, or when a
+    /// region is back whose part the others have used.
     pub fits_later: bool,
 }
 

@@ -17,13 +17,13 @@ impl Pool {
         Some(credit)
     }
 
-    /// The same for each of a customer's buckets that has had any.
+    /// The dated parts of each of the customer's buckets that has had any.
     pub fn dated_credits(&self, customer: CustomerId) -> impl Iterator<Item = DatedCredit> {
         self.expiries.of_customer(customer).filter_map(|(bucket, _)| self.dated_credit(bucket))
     }
 
-    /// Whether an expiry waits to hear that the region has reported all that it spent `until` this time. An
-    /// idle log has few entries, so one that is due by then waits for such a report too.
+    /// Whether an expiry of credit needs the region to report all that it spent `until` this time. An idle
+    /// log has few entries, so an expiry that is due by then waits for such a report too.
     #[must_use]
     pub fn awaits_count(&self, region: RegionId, until: Micros) -> bool {
         let after = self.expiries.counted_until(region) + Micros(1);
@@ -33,7 +33,8 @@ impl Pool {
         dates.any(|(date, _)| date <= until) || self.expiries.settled_by(until).next().is_some()
     }
 
-    /// A copy of a bucket's parts that has followed its usage. What is new in that, a `region` has reported.
+    /// A copy of a bucket's dated credit, charged with its latest usage. `region` is the one that reported
+    /// the new usage.
     pub(crate) fn followed(&self, bucket: BucketId, region: Option<RegionId>) -> Option<DatedCredit> {
         let mut credit = self.expiries.get(bucket)?.clone();
         if let Some(used) = self.credit_used(bucket) {
@@ -43,7 +44,7 @@ impl Pool {
         Some(credit)
     }
 
-    /// A credit's settled usage, as it is once the pool has moved back what the credit has got twice.
+    /// A credit's settled usage, counting what it has got back twice as already charged again.
     pub(crate) fn credit_used(&self, bucket: BucketId) -> Option<i64> {
         let overpaid = self.advances.concerning(bucket).map(|(_, advance)| advance.overpaid());
         let row = self.usage.row(bucket)?;

@@ -1,4 +1,4 @@
-//! Reads what people have done to customers.
+//! Reads customers' histories, their anchors, and what corrections have added.
 
 use crate::Pool;
 use crate::customers::CustomerEventKind;
@@ -11,7 +11,7 @@ use quorate_quota::customers::CustomerId;
 use std::collections::BTreeMap;
 
 impl Pool {
-    /// Newest first. Below feature level 11 it has only what is still in the audit trail.
+    /// The customer's history, newest first. Below feature level 11, only what is still in the audit trail.
     #[must_use]
     pub fn customer_history(&self, customer: CustomerId) -> Vec<(HistoryChange, &ChangeNote)> {
         if !self.histories.has_begun() {
@@ -48,7 +48,7 @@ impl Pool {
         pooled.saturating_add(self.split_corrections.added(bucket))
     }
 
-    /// The same for all buckets that have any.
+    /// The whole tokens that resets and corrections have added, for each bucket that has any.
     #[must_use]
     pub fn all_corrected(&self) -> BTreeMap<BucketId, i64> {
         let buckets = self.limits.corrections.adjusted().chain(self.split_corrections.buckets());

@@ -15,11 +15,11 @@ use shares::RegionPart;
 /// What a failover of a region's store does to kept parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failovers {
-    /// They end with the leases, or there are no failovers.
+    /// Kept parts end with the leases, or there are no failovers.
     Harmless,
-    /// Replicas may use them on the replaced server, so they serve nobody else for half a minute.
+    /// Replicas may use kept parts on the replaced server, so they serve nobody else for half a minute.
     Strand,
-    /// One could undo a return unnoticed, and the excess would last an hour.
+    /// A failover could undo a return unnoticed, and the excess would last an hour.
     Hidden,
 }
 
@@ -43,7 +43,8 @@ impl Pool {
         LeaseRetention { own, all: all.less(room.less(own)) }
     }
 
-    /// The same for a region that is cut off. Nobody would get what it gave up.
+    /// The largest kept parts that the region may ask for. A region that is cut off goes by these, since
+    /// nobody would get what it gave up.
     #[must_use]
     pub fn keeping_most(
         &self,

@@ -18,9 +18,9 @@ pub struct RateLease {
     pub unkept_window: Option<Micros>,
     /// The bucket's leases exceed its pool under the newest policies.
     pub is_oversized: bool,
-    /// Its kept part is not what the policy and the regions' demand ask for.
+    /// The lease's kept part is not what the policy and the regions' demand ask for.
     pub is_miskept: bool,
-    /// It is a sole region's, and not what its [`TargetStock`](crate::TargetStock) asks for.
+    /// The lease is a sole region's, and differs from its [`TargetStock`](crate::TargetStock).
     pub is_misstocked: bool,
 }
 
@@ -44,7 +44,7 @@ impl Pool {
         after: Option<BucketId>,
     ) -> impl Iterator<Item = (BucketId, Option<RateLease>)> {
         self.ledgers.buckets.after(after).map(move |(bucket, ledger)| {
-            // A timed lease stays from its next request on.
+            // A timed lease becomes tied to the region's liveness with its next request.
             let leases_rate =
                 || self.limits.policies.slot(ledger.policy).is_some_and(PolicySlot::leases_rate);
             let record =

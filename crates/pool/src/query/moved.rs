@@ -38,8 +38,8 @@ impl Pool {
     }
 
     /// For each token bucket with customers: its id, the tokens that it lacks at cluster time `now`, and its
-    /// burst. Only buckets that were in use during the change lack them, so nothing is given back.
-    /// `moving_at` has, by id, the last cluster time at which they were moving.
+    /// burst. Only buckets that were in use during the change lack those tokens, so nothing is given back.
+    /// `moving_at` has, by id, the last cluster time at which the shares were moving.
     #[must_use]
     pub fn moved_of_customers(
         &self,
@@ -74,7 +74,7 @@ impl Pool {
             .collect()
     }
 
-    /// Those of the `policies` whose shares have ever moved, with the former version and the cluster time.
+    /// The `policies` whose shares have ever moved, with the former version and the cluster time.
     fn last_moves<'a>(
         &'a self,
         policies: impl Iterator<Item = PolicyView<'a>>,
@@ -96,7 +96,8 @@ impl Pool {
         all
     }
 
-    /// `None` once the refill since the cluster time `moved_at` has made up for the change.
+    /// What a token bucket withholds since its shares moved at cluster time `moved_at`. `None` once the
+    /// refill has made up for that.
     fn withheld_since(&self, view: PolicyView<'_>, moved_at: Micros, now: Micros) -> Option<Withholding> {
         let is_settled = self.limits.policies.slot(view.id)?.is_settled();
         let refills_from = if is_settled { moved_at + SETTLED_WITHIN } else { now };

@@ -23,9 +23,9 @@ pub struct Reach {
     level: Tokens,
     /// What other regions can spare.
     spare: Tokens,
-    /// The most that the pool has and other regions may return, less their debts.
+    /// The tokens in the pool plus the most that other regions may return, less their debts.
     elsewhere: Tokens,
-    /// The fastest that this grows.
+    /// The highest rate at which `elsewhere` grows.
     refill: Rate,
     /// The region's allotment or leased burst, as the pool counts it.
     counted: Tokens,
@@ -43,9 +43,10 @@ pub struct Reach {
     /// | quota | the part of the window that nobody holds |
     /// | permits | leased to data that a store has lost, or awaiting the end of a change |
     out_of_reach: Tokens,
-    /// For permits: the time until those are free.
+    /// For permits: the time until those out of reach are free.
     out_of_reach_for: Micros,
-    /// These two travel beside the rest, whose encoding is fixed: see `replicas::messages`.
+    /// `turn` and `details` are sent separately, since the encoding of the rest is fixed: see
+    /// `replicas::messages`.
     #[serde(skip)]
     turn: Option<Turn>,
     #[serde(skip)]
@@ -59,7 +60,7 @@ pub struct Details {
     pub is_leased_elsewhere: bool,
     /// What counts as spent because requests in other regions have asked for it. Another limit may deny them.
     pub contested: Tokens,
-    /// The time since the last of them asked.
+    /// The time since the last request for the `contested` tokens.
     pub contested_since: Micros,
     /// What operators' corrections have added to a quota's window.
     pub corrected: Tokens,
@@ -69,11 +70,11 @@ pub struct Details {
     pub stranded: Tokens,
     /// The largest reserve of another region in debt. The refill of a token bucket fills that first.
     pub debtor_reserve: Tokens,
-    /// The reserves of other regions that are not in the level, and that nothing shows to be spent. It
-    /// travels apart, since the encoding of the rest is fixed.
+    /// The reserves of other regions that are not in the level, and that nothing shows to be spent. They are
+    /// sent separately, since the encoding of the rest is fixed.
     #[serde(skip)]
     pub unseen_reserves: Tokens,
-    /// It travels apart too.
+    /// The part of the pool that no region holds. It is sent separately too.
     #[serde(skip)]
     pub unleased: Unleased,
 }
@@ -85,12 +86,12 @@ pub struct Unleased {
     pub tokens: Tokens,
 }
 
-/// A reach as a request finds it. A member's is always new.
+/// A `Reach` with its age, as a request reads it. On a member it is always fresh.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReachReading {
     pub reach: Reach,
     pub age: Micros,
-    /// The lease loop got nothing, whatever other regions seem to hold.
+    /// The lease loop's request was granted nothing, whatever other regions seem to hold.
     pub is_in_vain: bool,
 }
 
@@ -127,8 +128,8 @@ impl Pool {
         self.reach_knowing((policy, bucket, KnownCapacity::default()), raft_time, region).unwrap_or_default()
     }
 
-    /// The same for a request, which need not have its limit divided again. `None` if the policy has been
-    /// removed or replaced, or has no limit: a request from before that must not take the pool for spent.
+    /// Like `reach`, for a request that already knows how its limit is divided. `None` if the policy has been
+    /// removed or replaced, or has no limit: a request from before that must not treat the pool as spent.
     #[must_use]
     pub fn reach_knowing(
         &self,
@@ -176,7 +177,7 @@ impl Viewpoint<'_> {
         counted.filter(|record| record.region != self.me)
     }
 
-    /// Of a token bucket, or of permits.
+    /// The reach of a token bucket, or of permits.
     fn of_leases(&self) -> Reach {
         let Self { pool, capacity, ledger, .. } = self;
         // A lost lease of permits stays on record until they have expired. Nobody can use or return it.
@@ -275,7 +276,7 @@ impl Viewpoint<'_> {
         if is_awaited { empty.min(record.granted + record.largest_cost) } else { Tokens::ZERO }
     }
 
-    /// What the other regions' recent lease requests have left in `doubt`.
+    /// Sums the tokens that the other regions' recent lease requests have left in `doubt`, as contested.
     fn contest(&self, doubt: impl Fn(&LeaseRecord) -> Tokens) -> Details {
         let recent =
             || self.others().filter(|r| rate::is_claiming(&self.ledger, r) && doubt(r).is_positive());
@@ -328,8 +329,8 @@ impl Viewpoint<'_> {
         }
     }
 
-    /// A region's new dataset says only a moment later what it lacks. Until then its reserve counts as
-    /// neither lost nor, if it has a record, as unspent.
+    /// The reserves of the regions whose new dataset has yet to report what it lacks, and that have a record.
+    /// They count as neither lost nor unspent.
     fn reserves_in_doubt(&self) -> Tokens {
         let Self { pool, ledger, .. } = self;
         let is_in_doubt = |region| pool.cluster.gaps(region).is_none() && ledger.record(region).is_some();
@@ -379,7 +380,7 @@ impl Reach {
         self.level
     }
 
-    /// The same with those that other regions may have used since their last request.
+    /// Like `level`, but including the tokens that other regions may have used since their last request.
     #[must_use]
     pub fn level_at_most(self) -> Tokens {
         self.elsewhere
@@ -391,8 +392,9 @@ impl Reach {
         self.level.min(self.elsewhere)
     }
 
-    /// The same beside a quota's store that is `allotted` these. An allotment may be on its way there. Or the
-    /// pool still counts it as its own: a standing one, or one that is newer than a replica's news.
+    /// The balance outside a quota's store whose allotment is `allotted`. It allows for an allotment that is
+    /// on its way there, or that the pool still counts as its own: a standing one, or one that is newer than
+    /// a replica's reading.
     #[must_use]
     pub fn balance_beside(self, allotted: Tokens) -> Tokens {
         self.with_lease() - allotted
@@ -455,7 +457,7 @@ impl Reach {
         self.out_of_reach
     }
 
-    /// For permits: the time until those are free.
+    /// For permits: the time until those out of reach are free.
     #[must_use]
     pub fn out_of_reach_for(self) -> Micros {
         self.out_of_reach_for
@@ -472,7 +474,7 @@ impl Reach {
         Self { turn, details, ..self }
     }
 
-    /// For a region that claims other regions' tokens only if they have at `least` this many.
+    /// This reach for a region that claims other regions' tokens only if they can spare at `least` this many.
     #[must_use]
     pub fn claiming(self, least: Tokens) -> Self {
         if self.spare >= least {
@@ -487,7 +489,8 @@ impl Reach {
         self.details.is_leased_elsewhere && !self.refill.is_positive()
     }
 
-    /// For a replica, which does not know the region's `last` request: what that has on its way back.
+    /// This reach with the tokens that the region's `last` request is returning, for a replica, which does
+    /// not know that request.
     #[must_use]
     pub fn returning(self, last: LastRequest) -> Self {
         match self.granted {
@@ -498,7 +501,7 @@ impl Reach {
         }
     }
 
-    /// The most that refill can have made of it in this `time`.
+    /// This reach after the most refill that `time` can bring.
     #[must_use]
     pub fn after(self, time: Micros) -> Self {
         Self { elsewhere: self.elsewhere + self.refill.during(time), ..self }
@@ -520,7 +523,8 @@ impl Reach {
         self.elsewhere + tokens
     }
 
-    /// The most that waiting may bring such a store. A correction on its way may bring anything.
+    /// The most that waiting may bring a store that has `leased` this much. Unbounded while a correction is
+    /// on its way.
     #[must_use]
     pub fn at_best(self, leased: Tokens, last: LastRequest) -> Tokens {
         if self.is_reset { Tokens::MAX } else { self.elsewhere.max(self.beyond(leased, last)) }

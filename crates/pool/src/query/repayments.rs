@@ -23,7 +23,7 @@ pub(crate) struct DueRepayments {
     pub(crate) awaits: Vec<BucketInWindow>,
 }
 
-/// A policy's id, one of its buckets, and that one's window.
+/// A policy's id, one of its buckets, and the bucket's window.
 pub type BucketInWindow = (u32, BucketId, Window);
 
 impl Pool {
@@ -33,7 +33,8 @@ impl Pool {
         found.map(|(id, policy, _)| (id, &**policy))
     }
 
-    /// Only tokens that are free in a pool move, so that quotas and credit together keep their bound.
+    /// What an advance's quotas should repay now, and which buckets they wait for. Only tokens that are free
+    /// in a pool move, so that quotas and credit together keep their bound.
     pub(crate) fn due_to_credit(&self, advance: &Advance) -> Option<DueRepayments> {
         let (AdvanceLabel { quotas, credit, .. }, now) = (&advance.label, self.cluster.now()?);
         let has_ended = |quota: &PaidFor| quota.window.end <= now;
@@ -74,7 +75,7 @@ impl Pool {
         self.known_fill(quota).unwrap_or_default()
     }
 
-    /// An ended window has no ledger, so only usage tells how full it is.
+    /// How full a quota's window is, if that is known. An ended window has no ledger, so only usage tells.
     pub(crate) fn known_fill(&self, PaidFor { payer, window, .. }: &PaidFor) -> Option<WindowFill> {
         let ((id, policy), bucket) = (self.policy_named(&payer.policy)?, payer.bucket);
         let row = self.counts_usage(id, window.start).then(|| self.usage.row(bucket));
@@ -160,13 +161,14 @@ impl Pool {
         })
     }
 
-    /// Whether a report that `source` has counted this `total` of an advance would be news.
+    /// Whether the pool has yet to record that the dataset `source` has counted this `total` of an advance.
     #[must_use]
     pub fn lacks_advance(&self, source: UsageSource, label: &AdvanceLabel, total: i64) -> bool {
         self.advances.total(label, source) != total && label.window().end > self.usage.final_until()
     }
 
-    /// Whether even an empty report of the region would help, if it is complete `until` this time.
+    /// Whether the pool needs a usage report of the region that is complete `until` this time, even an empty
+    /// one.
     #[must_use]
     pub fn awaits_report(&self, region: RegionId, until: Micros) -> bool {
         let next = self.advances.ending_after(self.usage.complete_until(region)).next();

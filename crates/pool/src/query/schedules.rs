@@ -15,7 +15,7 @@ pub struct LayoutChange {
     pub mode: Mode,
     /// The start of the first calendar window that can have the policy's layout.
     pub from: Micros,
-    /// The regions that must acknowledge it before.
+    /// The regions that must first acknowledge the new layout.
     pub awaited: Vec<RegionName>,
 }
 

@@ -20,7 +20,7 @@ const SEEN_WITHIN: Micros = Micros::millis(250);
 /// In windows this brief, a region that yields to another may itself be next when the slots free.
 const BRIEF_WINDOW_MAX: Micros = Micros::seconds(5);
 
-/// What a region plans its lease by.
+/// A sliding limit's bucket as one region sees it when planning its lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlotView {
     pub window: Micros,
@@ -38,15 +38,16 @@ pub struct SlotView {
     pub largest_elsewhere: Tokens,
     /// The free slots that other regions would return, and those that may be free too.
     pub spare_elsewhere: (Tokens, Tokens),
-    /// What they think of this region: both sums together.
+    /// The slots that other regions think this one can spare, the certain and the possible together.
     pub spare_on_record: Tokens,
-    /// Its free slots by its last report, with those of its reserve.
+    /// This region's free slots by its last report, including its reserve's.
     pub level_on_record: Tokens,
-    /// The cost of the requests that waited then.
+    /// The cost of the requests that were waiting at this region's last report.
     pub awaited: Tokens,
-    /// What this region has just asked for in vain.
+    /// The slots that this region has recently requested and not been granted.
     pub lacked_here: Tokens,
-    /// The same of the others, or what they have occupied above the limit.
+    /// The slots that other regions have recently requested and not been granted, or have occupied above the
+    /// limit.
     pub lacked_elsewhere: Tokens,
     /// The lease that would be fair to starved regions, if one of them has just claimed slots.
     pub fair_lease: Option<Tokens>,
@@ -65,19 +66,20 @@ impl SlotView {
     }
 }
 
-/// What a region answers a denied caller by. Times count from when it was read. Members send it to replicas.
+/// When slots will become available, from which a region tells a denied caller when to retry. Times count
+/// from when this was read. Members send it to replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotProspect {
     /// The largest lease that the region could get.
     pub leasable: Tokens,
-    /// When that grows.
+    /// When `leasable` grows, and by how much.
     pub gains: Forecast,
     /// The occupied slots, by each region's last report.
     pub here: Forecast,
     pub elsewhere: Forecast,
     /// Slots that may be free, but are leased to regions that are not live.
     pub stranded: Tokens,
-    /// The same of data that stores have lost.
+    /// Slots that may be free, but are leased to datasets that stores have lost.
     pub lost: Tokens,
 }
 
@@ -90,14 +92,14 @@ impl Pool {
             && ledger().is_some_and(|(capacity, ledger)| ledger.free(&capacity).1 < Tokens::ZERO)
     }
 
-    /// `None` unless the policy leases slots.
+    /// A sliding limit's bucket as region `me` sees it. `None` unless the policy leases slots.
     #[must_use]
     pub fn slots(&self, policy: u32, bucket: BucketId, raft_time: Micros, me: RegionId) -> Option<SlotView> {
         let (capacity, ledger) = self.ledger_at(policy, bucket, raft_time)?;
         Some(SlotViewpoint::of(self, &capacity, &ledger, me)?.view())
     }
 
-    /// `None` unless the policy leases slots.
+    /// When slots will become available to region `me`. `None` unless the policy leases slots.
     #[must_use]
     pub fn slot_prospect(
         &self,
@@ -136,12 +138,12 @@ impl<'a> SlotViewpoint<'a> {
         self.ledger.record(self.me).filter(|record| !self.is_lost(record))
     }
 
-    /// All records but that one.
+    /// The other regions' records, and this region's if it is of a lost dataset.
     fn others(&self) -> impl Iterator<Item = &'a LeaseRecord> {
         self.ledger.records.iter().filter(|record| record.region != self.me || self.is_lost(record))
     }
 
-    /// Those whose leases the pool counts.
+    /// The records of `others` whose leases the pool counts.
     fn holders(&self) -> impl Iterator<Item = &'a LeaseRecord> {
         self.others().filter(|record| self.ledger.counts(self.capacity, record))
     }
@@ -280,7 +282,7 @@ impl<'a> SlotViewpoint<'a> {
     }
 }
 
-/// The Raft clock is slow on purpose.
+/// Converts a span of Raft time, which runs slow on purpose, to real time.
 fn true_time(raft_time: Micros) -> Micros {
     raft_time.mul_div(1_000_000, 1_000_000_i64.saturating_sub(DRIFT_PPM))
 }

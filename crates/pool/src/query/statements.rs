@@ -1,4 +1,4 @@
-//! Holds what a bucket has left against its usage. For a pooled quota or credit with `usage`:
+//! Reconciles what a bucket has left with its usage. For a pooled quota or credit with `usage`:
 //!
 //! ```text
 //! limit + corrected − used = remaining + difference
@@ -42,9 +42,10 @@ pub struct Statement {
     pub corrected: Tokens,
     /// What the tenant lacks, or if negative has too much.
     pub difference: Tokens,
-    /// No gap may have left the usage short, so it is the truth.
+    /// No gap can have left the usage too low, so it is exact.
     pub is_complete: bool,
-    /// The difference needs no operator. Usage that a gap has left short only makes a negative one larger.
+    /// The difference is certain enough to settle without an operator. Usage that a gap has left too low only
+    /// makes a negative difference larger.
     pub is_proven: bool,
 }
 
@@ -61,7 +62,7 @@ pub struct Statements<'a> {
 }
 
 impl Statements<'_> {
-    /// `None` if the row's window is over, or its policy keeps no books.
+    /// The statement of a row of usage. `None` if its window is over, or its policy keeps no books.
     #[must_use]
     pub fn of(&self, row: &UsageRow<'_>) -> Option<Statement> {
         self.pool.statement_of(*self.ids.get(&*row.period.policy)?, row)
@@ -73,8 +74,8 @@ impl Statements<'_> {
     }
 }
 
-/// Whether a policy's buckets and its usage count the same. A shadow counts what its bucket lacks, and one in
-/// millionths was charged before it kept usage.
+/// Whether a policy's buckets can be reconciled with its usage. Not for a shadow, whose usage includes what
+/// did not fit, nor for a quota in millionths, which was charged before it kept usage.
 fn keeps_books(policy: &Policy) -> bool {
     policy.keeps_usage.is_some()
         && policy.period().is_some()
@@ -89,7 +90,8 @@ impl Pool {
         Statements { pool: self, ids: kept.map(|(id, policy, _)| (&*policy.name, id)).collect() }
     }
 
-    /// `None` unless the bucket has a row in a running window with a pool, and usage has covered all of that.
+    /// A bucket's statement. `None` unless it has a row in a running window with a pool, and usage was
+    /// counted for that whole window.
     #[must_use]
     pub fn statement(&self, policy: u32, bucket: BucketId) -> Option<Statement> {
         let row = self.usage.row(bucket)?;
@@ -181,8 +183,8 @@ impl Pool {
         data.map_or(Tokens::ZERO, |data| self.limits.books.drift(bucket, (region, data)))
     }
 
-    /// Whether the rows that a gap marks may lack usage that nobody has answered for. A policy that gives
-    /// back by itself prefers a token that passes twice.
+    /// Whether the rows that a gap marks may lack usage, and no operator has given back since. False for a
+    /// policy that gives back automatically, which accepts that a token may be spent twice.
     pub(crate) fn leaves_doubt(&self, id: u32, gap: &Gap) -> bool {
         let is_vouched = gap.end().zip(self.limits.books.vouched_at(id)).is_some_and(|(end, at)| end <= at);
         let policy = self.limits.policies.policy(id);
@@ -202,7 +204,8 @@ impl Pool {
             && !self.gaps.all().filter(marks_all).any(|gap| self.leaves_doubt(id, gap))
     }
 
-    /// Whether nothing is under way that could still bring the policy's differences back, or use them.
+    /// Whether nothing is under way, such as a change, a walk or a recount, that could still alter the
+    /// policy's differences.
     pub(crate) fn is_at_rest(&self, id: u32, now: Micros) -> bool {
         let is_told = |region| match self.cluster.gaps(region) {
             Some(gaps) => gaps.store.is_none_or(|until| until < now - CLOCK_SLACK),
@@ -215,8 +218,8 @@ impl Pool {
             && self.cluster.holders().all(|member| is_told(member.id) && !self.awaits_recount(member.id))
     }
 
-    /// Whether the differences of the policy's complete rows may go back without an operator. What a restore
-    /// withholds stays the operator's choice.
+    /// Whether the differences of the policy's complete rows may be given back without an operator. What a
+    /// restore withholds stays the operator's choice.
     #[must_use]
     pub fn may_reconcile(&self, id: u32) -> bool {
         let may_end =

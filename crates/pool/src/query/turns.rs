@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 /// A region's turn. Its times count from now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Turn {
-    /// Zero once it has begun.
+    /// The time until the turn begins, or zero once it has begun.
     pub begins: Micros,
-    /// Negative once it has ended.
+    /// The time until the turn ends. Negative once it has ended.
     pub ends: Micros,
     /// When the turn that the region books next will begin.
     pub next_begins: Micros,
@@ -22,7 +22,7 @@ pub struct Turn {
     pub rate: Rate,
 }
 
-/// What a region plans its turns by.
+/// A token bucket's turns as one region sees them when planning its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TurnsView {
     pub own: Option<Turn>,
@@ -44,7 +44,7 @@ impl Turn {
         latency + Micros::millis(100)
     }
 
-    /// The same turn, this much later.
+    /// This turn as seen `time` later.
     #[must_use]
     pub fn after(self, time: Micros) -> Self {
         let (begins, next_begins) = ((self.begins - time).or_zero(), self.next_begins - time);

@@ -21,13 +21,14 @@ pub struct RateView {
     pub held_elsewhere: (Rate, Tokens),
     /// The unleased burst.
     pub free_burst: Tokens,
-    /// The tokens in it.
+    /// The tokens in the unleased burst.
     pub free_tokens: Tokens,
     /// The tokens that other regions probably have beyond their reserves.
     pub spare_elsewhere: Tokens,
     /// The burst of this region's fair share.
     pub due: Tokens,
-    /// The same, of what neither orphans nor regions that seem partitioned hold.
+    /// The burst of this region's fair share of what neither orphaned leases nor regions that seem
+    /// partitioned hold.
     pub due_of_rest: Tokens,
     /// Another region has asked lately.
     pub is_shared: bool,
@@ -37,24 +38,25 @@ pub struct RateView {
     pub is_met: bool,
     /// The part of `spare_elsewhere` that other regions need to keep their fair shares.
     pub needed_elsewhere: Tokens,
-    /// The tokens that other regions have just asked for in vain.
+    /// The tokens that other regions have recently requested and not been granted.
     pub lacked_elsewhere: Tokens,
-    /// The burst that those regions lack to hold one request.
+    /// The burst that the regions with unmet requests lack to hold one request.
     pub room_lacked_elsewhere: Tokens,
-    /// The burst that other regions lack of their fair shares, and have just asked for in vain.
+    /// The burst that other regions lack of their fair shares, and have recently requested without success.
     pub short_elsewhere: Tokens,
-    /// One of them does not [go by its rate](goes_by_rate), so that amount says little of what it needs.
+    /// A region that is short does not [go by its rate](goes_by_rate), so `short_elsewhere` says little of
+    /// what it needs.
     pub is_shortage_vague: bool,
     /// Another region has booked a turn.
     pub is_booked_elsewhere: bool,
-    /// The tokens that this region has just asked for in vain.
+    /// The tokens that this region has recently requested and not been granted.
     pub lacked_here: Tokens,
     /// The tokens that other regions think this one has beyond its reserve.
     pub spare_on_record: Tokens,
 }
 
 impl RateView {
-    /// Whether another region has just asked in vain for tokens or its fair share.
+    /// Whether another region has a recent unmet request for tokens or for its fair share.
     #[must_use]
     pub fn is_claimed(&self) -> bool {
         self.lacked_elsewhere.is_positive() || self.short_elsewhere.is_positive()
@@ -82,7 +84,7 @@ pub struct QuotaView {
     pub overdrawn: bool,
     /// The quota has long windows.
     pub is_budget: bool,
-    /// It is prepaid credit, whose loss no window's end would mend.
+    /// The quota is prepaid credit, so no new window would make up for lost tokens.
     pub is_prepaid: bool,
     /// Another region has asked in this window.
     pub is_shared: bool,
@@ -139,7 +141,7 @@ pub(super) const DEMAND_KNOWN_FOR: Micros = Micros::seconds(5);
 const BUSY_GAP: Micros = Micros::seconds(1);
 /// A region with less than this part of its fair share is short.
 const SHORT_PERCENT: i64 = 90;
-/// The same where its tenants are compared with those of other regions.
+/// The threshold for being short where the region's tenants are compared with those of other regions.
 const SHORT_OF_MIX_PERCENT: i64 = 95;
 
 impl Pool {
@@ -294,7 +296,7 @@ pub(super) fn unused_permits(record: &LeaseRecord) -> Tokens {
     if record.state.live { (record.timed_offer() - record.need.wanted()).or_zero() } else { Tokens::ZERO }
 }
 
-/// The same, unless its callers may have taken them since.
+/// A region's unused permits, or zero if it has demand, since its callers may have taken them since.
 pub(super) fn spare_permits(record: &LeaseRecord) -> Tokens {
     if record.demand.is_positive() { Tokens::ZERO } else { unused_permits(record) }
 }
@@ -305,7 +307,7 @@ pub(crate) fn spare(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
     spare_after(ledger, record, record.debt())
 }
 
-/// The same, if the refill first pays this `debt`.
+/// The tokens that a record's region probably has beyond its reserve, if the refill first pays this `debt`.
 pub(crate) fn spare_after(ledger: &Ledger, record: &LeaseRecord, debt: Tokens) -> Tokens {
     if record.is_booked(ledger.at) {
         return Tokens::ZERO;

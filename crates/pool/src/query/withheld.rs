@@ -21,15 +21,15 @@ pub struct Withholding {
     pub policy: Arc<str>,
     /// The most that a bucket of the policy's own size lacks, besides allotments that were lost.
     pub tokens: Tokens,
-    /// The most that one lacks of such allotments. With `tokens`, at most `whole`.
+    /// The most that a bucket lacks because of lost allotments. Together with `tokens`, at most `whole`.
     pub allotted: Tokens,
     /// The quota or burst, with its overshoot.
     pub whole: Tokens,
-    /// Of all amounts.
+    /// The scale of all these amounts.
     pub scale: Scale,
-    /// The cluster time at which all of it is available again.
+    /// The cluster time at which the whole limit is available again.
     pub until: Micros,
-    /// If customers have anchors: that time for the buckets without one.
+    /// If customers have anchors: the value of `until` for the buckets without an anchor.
     pub calendar_until: Option<Micros>,
     pub causes: Vec<WithheldBy>,
     /// False for sliding limits in `split`, while the cause has yet to settle, and during
@@ -47,7 +47,8 @@ pub struct Withholding {
 }
 
 impl Withholding {
-    /// What ends within a minute of the cluster time `now` is neither shown nor given back.
+    /// Whether this lasts over a minute beyond the cluster time `now`. Otherwise it is neither shown nor
+    /// given back.
     #[must_use]
     pub fn lasts(&self, now: Micros) -> bool {
         self.until - now > SHORT_WINDOW_MAX
@@ -78,7 +79,7 @@ pub enum WithheldBy {
 pub(super) struct WithheldPart {
     cause: WithheldBy,
     tokens: Tokens,
-    /// It concerns the windows that began by this cluster time.
+    /// This part concerns the windows that began by this cluster time.
     at: WindowsUntil,
 }
 
@@ -122,7 +123,7 @@ impl<'a> Running<'a> {
         pool.policies().filter_map(move |view| Self::of(pool, view.id, &view.policy.limit, now))
     }
 
-    /// For the policy's buckets that have this `limit`.
+    /// The running window of the policy's buckets that have this `limit`.
     pub(super) fn of(pool: &'a Pool, id: u32, limit: &Limit, now: Micros) -> Option<Self> {
         let (limits, slot) = (&pool.limits, pool.limits.policies.slot(id)?);
         let (policy, division): (&Policy, _) = (slot.policy()?, slot.division());
@@ -169,8 +170,9 @@ impl<'a> Running<'a> {
         self.sum(self.moved().into_iter().chain(self.lost()).chain(self.lost_unnoticed()).collect())
     }
 
-    /// The policy's own limit may be too small to lack a token, while its customers' limits lack many.
-    /// Prepaid credit has no reserves, so its size makes no difference.
+    /// What is withheld from the largest limit that a customer could have. The policy's own limit may be too
+    /// small to lack a token, while its customers' limits lack many. Prepaid credit has no reserves, so its
+    /// size makes no difference.
     fn of_larger_limits(&self) -> Option<Withholding> {
         let Self { pool, id, policy, now, .. } = *self;
         if policy.plans.is_none() || policy.is_prepaid() || self.held.is_none() || !self.recovers_losses() {
@@ -189,7 +191,7 @@ impl<'a> Running<'a> {
         self.entitled.burst + self.entitled.overshoot()
     }
 
-    /// `None` without `parts`.
+    /// Adds up the `parts`. `None` if there are none.
     pub(super) fn sum(&self, parts: Vec<WithheldPart>) -> Option<Withholding> {
         let (now, at, whole) = (self.now, parts.iter().map(|part| part.at).max()?, self.whole());
         let tokens = parts.iter().map(|part| part.tokens).sum::<Tokens>().min(whole);

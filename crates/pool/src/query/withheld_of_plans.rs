@@ -7,7 +7,7 @@ use quorate_quota::limit::Amount;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// In the scale of the policy.
+/// What a quota withholds from the customers of one plan, in the scale of the policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlanWithholding {
     pub plan: Arc<str>,

@@ -1,9 +1,9 @@
-//! What few records have. There are millions of records, so all of it lies behind one pointer.
+//! The rarely used fields of a lease record. There are millions of records, so these lie behind one pointer.
 
 use super::{Occupancy, OrphanedLease};
 use crate::demand_mix::DemandMix;
 
-/// `None` exactly if it has no part.
+/// A record's orphaned lease, occupied slots and demand mix. `None` exactly if it has none of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecordExtension(Option<Box<ExtensionParts>>);
 

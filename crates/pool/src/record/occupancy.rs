@@ -22,7 +22,7 @@ const AWAITED_FOR: Micros = Micros::seconds(3);
 /// a second.
 pub(crate) const SAVED_FOR: Micros = Micros::millis(1_500);
 
-/// Times are Raft times.
+/// The slots that one region has occupied, and when they become free. Times are Raft times.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Occupancy {
     /// The length of the limit's window.
@@ -49,7 +49,8 @@ impl Occupancy {
         self.ended.map(|(lease, kept)| (lease + window, kept.map(|kept| kept.max(lease) + window)))
     }
 
-    /// Each deadline is only an upper bound, so the earliest stays.
+    /// Records when the lease and its kept part end. Each deadline is only an upper bound, so the earliest
+    /// stays.
     fn note_end(&mut self, lease: Micros, kept: Option<Micros>) {
         let (first, first_kept) = self.ended.unwrap_or((lease, kept));
         self.ended = Some((first.min(lease), first_kept.into_iter().chain(kept).min()));
@@ -108,7 +109,8 @@ impl LeaseRecord {
         }
     }
 
-    /// Shrinks the lease one window after its incarnation. Until then a lease request can continue it.
+    /// Shrinks the lease one window after its incarnation has ended. Until then a lease request can continue
+    /// it.
     fn end_slots(&mut self, capacity: &PoolCapacity<'_>, now: Micros) {
         let (Some(incarnation), Some(slots)) = (self.stays_in(), self.extra.slots_mut()) else { return };
         let deadline = capacity.liveness.deadline(self.region, incarnation);
@@ -156,7 +158,7 @@ impl LeaseRecord {
         self.extra.set_slots(Some(Occupancy { window, has_reserve: true, ..known.unwrap_or_default() }));
     }
 
-    /// Frees the slots that are only presumed occupied, on an operator's word. Stores may still use ended
+    /// Frees the slots that are only presumed occupied, at an operator's request. Stores may still use ended
     /// leases `until` this time.
     pub(crate) fn forgive_slots(&mut self, until: Micros) {
         let Some(slots) = self.extra.slots_mut() else { return };

@@ -13,14 +13,14 @@ pub struct OrphanedLease {
     pub rate: Rate,
     /// The expiry, in Raft time.
     pub until: Micros,
-    /// The part of it that lasts longer, and its expiry. Only a record's newest encoding has this.
+    /// The part of the lease that lasts longer, and its expiry. Only a record's newest encoding has this.
     #[serde(skip)]
     pub(super) kept: Option<(RateAndBurst, Micros)>,
 }
 
 impl OrphanedLease {
-    /// What stays of a token bucket's lease that has ended `at` this time. It holds nothing, and tells for a
-    /// while why the pool lacks tokens.
+    /// A marker for a token bucket's lease that has ended `at` this time. It holds nothing, and explains for
+    /// a while why the pool lacks tokens.
     pub(crate) fn trace(at: Micros) -> Self {
         Self { until: at + CATCH_UP_MAX, ..Self::default() }
     }
@@ -29,7 +29,7 @@ impl OrphanedLease {
         (self.rate, self.burst) == Default::default()
     }
 
-    /// The inverse of [`Self::trace`].
+    /// When the lease ended, if this is a [`Self::trace`].
     pub(super) fn ended_at(self) -> Option<Micros> {
         self.is_trace().then(|| self.until - CATCH_UP_MAX)
     }

@@ -3,8 +3,8 @@
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::EXACT_MAX;
 
-/// Seven bytes hold any amount that a store counts, and fit beside the tag of a
-/// [`LeaseTenure`](super::LeaseTenure).
+/// The size of a reserve, in seven bytes. They hold any amount that a store counts, and fit beside the tag of
+/// a [`LeaseTenure`](super::LeaseTenure).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CountedReserve([u8; 7]);
 

@@ -1,4 +1,5 @@
-//! A [`LeaseRecord`] in snapshots. Records that do not stay are encoded as in every earlier format.
+//! A [`LeaseRecord`] in snapshots. Records that are not tied to an incarnation are encoded as in every
+//! earlier format.
 
 use super::{CountedReserve, LeaseRecord, LeaseTenure, Occupancy, OrphanedLease, RecordExtension};
 use crate::demand_mix::DemandMix;

@@ -24,7 +24,8 @@ pub(crate) type Revision = (u32, u64);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Holders {
-    /// The allotments were sized for this. Under another they still count, but no region uses them.
+    /// The revision that the allotments were sized for. Under another they still count, but no region uses
+    /// them.
     revision: Revision,
     all: SmallVec<[StandingHolder; 1]>,
 }
@@ -94,7 +95,7 @@ impl Holders {
         self.all.iter().map(move |holder| (holder.region, holder.counted_in(window)))
     }
 
-    /// `None` unless the region has an allotment under this `revision`.
+    /// The region's standing allotment. `None` unless it has one under this `revision`.
     pub(super) fn held(&self, revision: Revision, region: RegionId) -> Option<Tokens> {
         let own = self.all.iter().find(|holder| holder.region == region)?;
         (self.revision == revision).then_some(own.tokens)
@@ -149,7 +150,8 @@ impl Resizing<'_> {
         }
     }
 
-    /// Lets the regions keep their allotments, and all together at `most` this much.
+    /// Sets each region's kept part to as much of its allotment as fits, with at `most` this much for all
+    /// together.
     fn keep(&mut self, most: Tokens, sizing: &AllotmentSizing) {
         let (name, window, mut left) = (self.name, sizing.window, most);
         for (&StandingHolder { region, tokens, .. }, share) in
@@ -197,8 +199,8 @@ impl Resizing<'_> {
         self.kept.counted(self.name, holder.region, window.start)
     }
 
-    /// Gives the region half of what nobody holds. If there is no room although its requests wait, makes
-    /// some. The `active` regions have asked for tokens in the running window.
+    /// Adds to the region's standing allotment half of what nobody holds. If there is no room although its
+    /// requests wait, makes room. The `active` regions have asked for tokens in the running window.
     pub(super) fn enlarge(&mut self, ask: &StandingAsk, sizing: &AllotmentSizing, active: &[RegionId]) {
         let (window, others) = (sizing.window, || self.others(ask.region));
         let is_alone = others().next().is_none() && active.iter().all(|region| *region == ask.region);

@@ -1,6 +1,6 @@
 //! The kept parts of standing allotments, which apply for an hour beyond their region's cover.
 //!
-//! So a reduced one would count at its former size for an hour. The region shortens that with an
+//! So a reduced kept part would count at its former size for an hour. The region shortens that with an
 //! [acknowledgement](AckKept).
 //!
 //! The pool counts at least what the region can take:
@@ -25,13 +25,13 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Empty below feature level 7. Times are cluster times.
+/// The kept parts of all standing allotments. Empty below feature level 7. Times are cluster times.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct KeptParts {
     buckets: LedgerMap<SmallVec<[KeptPart; 1]>>,
-    /// Has every region that has had a part.
+    /// The reductions of every region that has had a kept part.
     regions: BTreeMap<RegionId, Reductions>,
-    /// Has every policy of `buckets`.
+    /// The ids of at least all policies in `buckets`.
     policies: BTreeSet<u32>,
 }
 
@@ -50,12 +50,13 @@ struct KeptPart {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Reductions {
     made: u64,
-    /// An irrevocable entry follows these, so a member that has read this number never forgets them.
+    /// An irrevocable entry follows the reductions up to this number, so a member that has read it never
+    /// forgets them.
     sealed: u64,
-    /// The region goes by these in all windows that start after `entered`.
+    /// The region applies the reductions up to this number in all windows that start after `entered`.
     acked: u64,
     entered: Micros,
-    /// It goes by these in all windows that have not ended.
+    /// The region applies the reductions up to this number in all windows that have not ended.
     ended: u64,
 }
 
@@ -66,7 +67,8 @@ impl Reductions {
         if part.reduction > known && start < part.former_before { part.former } else { Tokens::ZERO }
     }
 
-    /// An acknowledgement replaces the last one, so the windows entered before that must have ended.
+    /// Whether the region should acknowledge further reductions. An acknowledgement replaces the last one, so
+    /// the windows entered before that must have ended.
     fn awaits_ack(&self, now: Micros) -> bool {
         self.acked < self.made && self.entered + SHORT_WINDOW_MAX <= now
     }
@@ -82,7 +84,7 @@ impl KeptParts {
         self.buckets.get(&name)?.iter().find(|part| part.region == region)
     }
 
-    /// Whether the region has a part, or one that may still count.
+    /// Whether the region has a kept part, or a former one that may still count.
     pub(super) fn has(&self, name: BucketId, region: RegionId) -> bool {
         self.part(name, region).is_some()
     }
@@ -103,7 +105,7 @@ impl KeptParts {
         part.tokens.max(reductions.former_in(part, start))
     }
 
-    /// Sets the part of a region that has this `cover`.
+    /// Sets the kept part of a region that has this `cover`.
     pub(super) fn set(
         &mut self,
         (policy, name): (u32, BucketId),
@@ -143,7 +145,7 @@ impl KeptParts {
         }
     }
 
-    /// The regions whose acknowledgement would help, each with the reductions that it can name.
+    /// The regions that should send an acknowledgement, each with the number of reductions that it can name.
     pub(super) fn awaited(&self, now: Micros) -> impl Iterator<Item = (RegionId, u64)> {
         let awaited = self.regions.iter().filter(move |(_, reductions)| reductions.awaits_ack(now));
         awaited.map(|(region, reductions)| (*region, reductions.sealed))
@@ -159,7 +161,7 @@ impl KeptParts {
         known.sealed = known.made;
     }
 
-    /// The number of buckets with a part.
+    /// The number of buckets with a kept part.
     pub(super) fn len(&self) -> usize {
         self.buckets.len()
     }

@@ -1,4 +1,4 @@
-//! The table of usage when a customer is erased.
+//! Removes an erased customer's rows from the table of usage.
 
 use super::{RowKey, Usage};
 use quorate_quota::bucket::BucketId;

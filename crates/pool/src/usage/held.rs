@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// The estimates of one bucket. Amounts are whole tokens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Estimated {
-    /// How many are open.
+    /// How many estimates are open.
     open: i64,
     pub(super) held: i64,
     pub(super) abandoned: i64,
@@ -26,12 +26,14 @@ impl Usage {
         self.estimated.get(&bucket).is_some_and(|estimated| estimated.open > 0)
     }
 
-    /// An open estimate keeps only its own rows from being final, so that no other invoice waits for it.
+    /// Whether a bucket's row in this `window` is final. An open estimate keeps only its own rows from being
+    /// final, so that no other invoice waits for it.
     pub(crate) fn is_final(&self, bucket: BucketId, window: Window) -> bool {
         window.end <= self.final_until && (!self.is_held(bucket) || planted(Bug::HeldRowFinal))
     }
 
-    /// Adds so many `estimates`, which have charged these `tokens`.
+    /// Adds this number of open `estimates`, which have charged these `tokens`. Both are negative to remove
+    /// some.
     pub(crate) fn hold(&mut self, bucket: BucketId, estimates: i64, tokens: i64) {
         self.change_estimated(bucket, |of| {
             (of.open, of.held) = (of.open.saturating_add(estimates), of.held.saturating_add(tokens));

@@ -1,4 +1,4 @@
-//! Which rows of usage give way when the table is full.
+//! Which rows of usage are evicted when the table is full.
 //!
 //! | a new row of | fits while the table has less than | may push out the oldest final periods of |
 //! | --- | --- | --- |
@@ -9,9 +9,9 @@
 //! Meters follow the same table, and push out only each other. Invoices rest on the rows of limits, so those
 //! push out any period of a meter before all else, even a running one.
 //!
-//! A period goes whole, so strangers and customers have theirs on different *shelves*. A shelf is a suffix of
-//! the policy's name in [`Usage::numbers`]. Further keys that come beyond the limit get a shelf by their
-//! customer, whose size is what that customer has taken of the room.
+//! A period is evicted whole, so strangers and customers have theirs on different *shelves*. A shelf is a
+//! suffix of the policy's name in [`Usage::numbers`]. Further keys that come beyond the limit get a shelf by
+//! their customer, whose size is what that customer has taken of the room.
 
 use super::{RowKey, SWEEP_STEP, USAGE_ROWS_MAX, Usage};
 use quorate_quota::amount::Micros;
@@ -26,14 +26,15 @@ const CUSTOMERS: &str = "\0";
 const METERS: &str = "\0m";
 /// Customers share this many shelves for their further keys.
 const FURTHER_SHELVES: u64 = 1_024;
-/// One of those holds this part of the limit in each period, and at least [`FURTHER_ROWS_MIN`].
+/// One shelf for further keys holds the limit divided by this in each period, and at least
+/// [`FURTHER_ROWS_MIN`].
 const FURTHER_PART: usize = 32;
 const FURTHER_ROWS_MIN: usize = 16;
 
 /// A period's end, start, and policy with its shelf.
 pub(super) type PeriodKey = (Micros, Micros, Arc<str>);
 
-/// Whose row it is.
+/// Whom a row of usage belongs to, and whether it is a meter's.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RowOwner {
     pub(crate) tenant: Tenant,
@@ -48,15 +49,16 @@ impl RowOwner {
     }
 }
 
-/// Takes a policy's name and one of its buckets.
+/// Finds a row's owner from a policy's name and one of its buckets.
 type OwnerOf<'a> = &'a dyn Fn(&str, BucketId) -> RowOwner;
 
-/// The rules for one report.
+/// The cap on rows, and the state of eviction, while one report is applied.
 pub(crate) struct UsageRoom<'a> {
     rows_max: usize,
     /// `None` below feature level 9, where all rows are alike.
     owner_of: Option<OwnerOf<'a>>,
-    /// These save further searches: for a period that goes before customers' do, and for those of meters.
+    /// These flags skip searches that have already failed: for a period to evict before customers', and for
+    /// periods of meters.
     has_only_customers: bool,
     has_no_meter: bool,
     has_no_final_meter: bool,
@@ -74,7 +76,7 @@ impl<'a> UsageRoom<'a> {
         }
     }
 
-    /// `owner_of` takes a policy's name and a bucket.
+    /// Room for `rows_max` rows. `owner_of` takes a policy's name and a bucket.
     pub(crate) fn new(rows_max: usize, owner_of: OwnerOf<'a>) -> Self {
         let (has_only_customers, has_no_meter, has_no_final_meter) = Default::default();
         Self { rows_max, owner_of: Some(owner_of), has_only_customers, has_no_meter, has_no_final_meter }
@@ -90,7 +92,7 @@ pub(super) fn key_on(shelf: &str, of: &UsagePeriod) -> PeriodKey {
     (of.window.end, of.window.start, name)
 }
 
-/// The policy's name and the shelf.
+/// Splits a period's name into the policy's name and the shelf.
 pub(super) fn split(name: &str) -> (&str, &str) {
     name.find(CUSTOMERS).and_then(|at| name.split_at_checked(at)).unwrap_or((name, STRANGERS))
 }

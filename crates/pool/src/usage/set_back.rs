@@ -1,4 +1,4 @@
-//! The table of usage when cluster time is set back.
+//! Adjusts the table of usage when cluster time is set back.
 
 use super::Usage;
 use quorate_quota::amount::Micros;

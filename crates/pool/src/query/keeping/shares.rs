@@ -16,22 +16,22 @@ const UNREPORTED_PERCENT: i64 = 50;
 /// Kept parts move only for a region that has less than this part of its share.
 const SHORT_PERCENT: i64 = 80;
 
-/// One region's part in the division. All amounts are bursts, or slots.
+/// One region's amounts when kept parts are divided. All are bursts, or slots.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RegionPart {
     /// What the region should keep.
     pub(super) due: Tokens,
     kept: Tokens,
-    /// Its lease, which no kept part exceeds.
+    /// The region's lease, which no kept part exceeds.
     held: Tokens,
-    /// Less than this would serve none of its requests.
+    /// The smallest kept part that would serve one of the region's requests.
     least: Tokens,
-    /// What would serve its demand.
+    /// The kept part that would serve the region's demand.
     needed: Tokens,
 }
 
 impl RegionPart {
-    /// For a region whose lease is `held`. Nothing is due yet.
+    /// The amounts of a region whose lease is `held`, with nothing due yet.
     pub(super) fn of(capacity: &PoolCapacity<'_>, record: &LeaseRecord, held: Tokens, now: Micros) -> Self {
         let reserve = capacity.share_of(record.region);
         let is_known = now < record.requested_at + DEMAND_LASTS;
