@@ -28,7 +28,8 @@ pub struct PoolChanges {
     pub breached: BTreeSet<BucketId>,
     /// A bucket was reset.
     pub resets: bool,
-    /// What regions have passed on of refunds, with the policy's id. A repeated request counts again.
+    /// The refunds that regions have passed to the pool, each with the policy's id. A repeated request counts
+    /// again.
     pub refunds: Vec<(RegionId, u32, BucketId, Tokens)>,
 }
 

@@ -169,7 +169,7 @@ fn create_dir(dir: &Path) -> Result<(), RaftError> {
     })
 }
 
-/// Takes all access to `dir` from other users. The group keeps its own, which Kubernetes' `fsGroup` needs.
+/// Removes other users' access to `dir`. The group keeps its access, which Kubernetes' `fsGroup` needs.
 pub(super) fn close_to_others(dir: &Path) {
     if let Ok(metadata) = fs::metadata(dir) {
         // This fails on a volume that belongs to another user. The umask still protects new files there.

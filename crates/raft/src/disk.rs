@@ -73,7 +73,8 @@ impl Disk {
         state.log_error.is_some() || state.is_stalled
     }
 
-    /// Writes to deleted files succeed, so only this shows the loss before the next start.
+    /// Records whether the log's files have been deleted. Writes to deleted files succeed, so nothing else
+    /// shows the loss before the next start.
     pub fn set_deleted(&self, is_deleted: bool) {
         self.state.send_modify(|state| state.is_deleted = is_deleted);
     }
@@ -123,7 +124,7 @@ impl Disk {
         self.commit_at_open.load(Ordering::SeqCst)
     }
 
-    /// Follows [`Self::commit_synced`].
+    /// Subscribes to [`Self::commit_synced`].
     pub fn synced_commits(&self) -> watch::Receiver<u64> {
         self.commit_synced.subscribe()
     }

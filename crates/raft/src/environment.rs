@@ -16,7 +16,7 @@ pub(super) trait Environment: Send + 'static {
     /// Opens the log in `dir`. Also returns the last purged entry.
     fn open_log(&self, dir: &Path, disk: &Arc<Disk>) -> std::io::Result<(Self::Log, Option<LogId>)>;
 
-    /// A second handle of the log, if that is in real files.
+    /// A second handle to the log, if it is stored in real files.
     fn files(_log: &Self::Log) -> Option<LogStore> {
         None
     }

@@ -1,5 +1,5 @@
-//! Rids the data folder of erased names. The pool drops them at once, but earlier entries and snapshots have
-//! them still.
+//! Removes erased customers' names from the data folder. The pool drops them at once, but earlier entries and
+//! snapshots still contain them.
 
 use super::log::LogStore;
 use super::node::RaftNode;
@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Has the [revision](quorate_pool::Erasures::revision) of which the folder is known to be clean.
+/// The file that holds the last [revision](quorate_pool::Erasures::revision) of erasures whose names are
+/// known to be gone from the folder.
 const FILE: &str = "erased";
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// Other regions get this long to confirm an erasure, and to fetch entries before those are purged.

@@ -57,9 +57,9 @@ async fn until_leader(node: &RaftNode) {
     }
 }
 
-/// Founds at the highest feature level that no member has announced to be below, or at that of the policies.
-/// A member that is still down, or too old, can then join only with that level. Until it does, the others
-/// need not run by older rules.
+/// The operations that found the cluster, at the highest feature level that no member has announced to be
+/// below, or at that of the policies. A member that is still down, or too old, can then join only with that
+/// level. Until it does, the others need not run by older rules.
 fn founding_ops(node: &RaftNode, policies: Vec<Policy>) -> Vec<Op> {
     let peers = &node.client.peers;
     let announced = peers.all().into_iter().filter_map(|peer| peer.feature_level());

@@ -127,8 +127,9 @@ impl Raft {
         self.node.transfer_leader(id).await
     }
 
-    /// Takes a few seconds to compare the leader with the other voters. If it stalls and one of them does
-    /// not, asks it to hand over to that one, and returns the names of both.
+    /// Takes a few seconds to compare the leader with the other voters. If the leader stalls and another
+    /// voter does not, transfers leadership to that voter, and returns the names of the old and the new
+    /// leader.
     ///
     /// # Errors
     /// The leader has not confirmed the handover.
@@ -142,7 +143,8 @@ impl Raft {
         self.node.client.peers.me.node_id
     }
 
-    /// The random number of this region's data directory. A copy has the same.
+    /// The random number that identifies this region's data directory. A copy of the directory has the same
+    /// number.
     #[must_use]
     pub fn instance(&self) -> u64 {
         self.node.client.peers.me.instance
@@ -154,7 +156,7 @@ impl Raft {
         self.node.client.disk.commit_at_open()
     }
 
-    /// Follows a commit index that the data directory will hold after any crash. It starts at 0.
+    /// Subscribes to a commit index that the data directory will hold after any crash. It starts at 0.
     #[must_use]
     pub fn synced_commits(&self) -> tokio::sync::watch::Receiver<u64> {
         self.node.client.disk.synced_commits()

@@ -139,7 +139,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
         let next = last_log_id.map_or(0, |id| id.index.saturating_add(1));
-        // A repair could not tell entries that were truncated from those that never reached the disk.
+        // Sync first: a repair could not tell entries that were truncated from those that never reached the
+        // disk.
         self.wal.write_synced(LogWrite::Barrier).await?;
         self.wal.write_synced(LogWrite::Truncate(next)).await
     }

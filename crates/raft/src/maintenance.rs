@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout};
 /// ping.
 const MEMBERSHIP_REFRESH_PINGS: u64 = 5;
 
-/// A crash loses this much of the peers' watermarks.
+/// How often the peers' watermarks are saved. A crash loses the updates since the last save.
 const SAVE_WATERMARKS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The log is busy if applying it takes [`BUSY_TIME`] of this interval.

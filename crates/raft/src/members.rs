@@ -150,8 +150,8 @@ async fn admit_learner(
     run_detached(node, async move { raft.add_learner(node_id, PeerNode { region, url }, false).await }).await
 }
 
-/// A region that began alone is in the log with a loopback URL. Before it gets company, that gives way to the
-/// URL in its file.
+/// Replaces the loopback URL with which a region that began alone is in the log by its configured URL, before
+/// a second member joins.
 async fn publish_own_url(node: &RaftNode, metrics: &Metrics) -> MemberReply {
     let [(_, logged)] = metrics.membership_config.nodes().collect::<Vec<_>>()[..] else { return Ok(()) };
     let configured = node.voters.values().find(|voter| voter.region == logged.region);
@@ -161,7 +161,7 @@ async fn publish_own_url(node: &RaftNode, metrics: &Metrics) -> MemberReply {
     run_detached(node, async move { raft.change_membership(change, true).await }).await
 }
 
-/// Tries the new URL first, so that a typing error cannot cost the quorum.
+/// Plans a change of a member's URL. Tries the new URL first, so that a typing error cannot cost the quorum.
 async fn plan_move(
     node: &RaftNode,
     metrics: &Metrics,
@@ -448,7 +448,7 @@ fn change_in_progress() -> MemberError {
     MemberError::NotNow("another change of members is under way".into())
 }
 
-/// Only a leader can tell whether its newest voters are committed.
+/// Whether a change of voters is under way. Only a leader can tell whether its newest voters are committed.
 pub(super) fn is_changing_voters(metrics: &Metrics) -> bool {
     let (newest, committed) = (&metrics.membership_config, &metrics.committed_membership_config);
     let is_uncommitted = committed.log_id().is_some() && !newest.voter_ids().eq(committed.voter_ids());

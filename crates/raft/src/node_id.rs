@@ -89,7 +89,8 @@ pub(super) async fn find_in(
             }
         }
         tokio::time::sleep(LOOKUP_INTERVAL).await;
-        // A certificate may be what keeps the daemon out. One that arrives before its key changes again.
+        // Reload changed TLS files, since a certificate may be what keeps the daemon out. If a certificate
+        // arrives before its key, the key triggers another reload.
         if watched.changed()
             && let Ok(renewed) = connect()
         {

@@ -10,7 +10,8 @@ use tokio::sync::Notify;
 
 /// A snapshot is due after this many bytes of entries. See also [`super::LogLimits::snapshot_entries`].
 const LOG_BYTES_MAX: usize = 64 << 20;
-/// A start reads the whole log, so no more than this stays of the entries that a snapshot covers.
+/// The most bytes of entries that stay in the log once a snapshot covers them, since a start reads the whole
+/// log.
 const KEPT_BYTES_MAX: usize = 16 << 20;
 /// Kept entries are measured in runs of this size.
 const RUN_BYTES: usize = 1 << 20;
@@ -33,13 +34,13 @@ pub(super) enum SnapshotBenefit {
 #[derive(Debug, Default)]
 pub(super) struct Replay {
     log: Mutex<Measured>,
-    /// Signalled while the saving is more than little.
+    /// Notified while a snapshot's benefit is more than `Little`.
     pub(super) has_grown: Notify,
 }
 
 #[derive(Debug, Default)]
 struct Measured {
-    /// Of the entries since the last snapshot.
+    /// The time spent applying the entries since the last snapshot.
     time: Micros,
     bytes: usize,
     /// The pool's [size](quorate_pool::Pool::size).
@@ -63,7 +64,7 @@ impl Measured {
 }
 
 impl Replay {
-    /// Notes that the entry at `index` `took` this time, and has left the pool with so many `items`.
+    /// Records that applying the entry at `index` `took` this time, and left the pool with this many `items`.
     pub(super) fn add(&self, (index, bytes): (u64, usize), took: Micros, items: usize) {
         let mut log = self.log();
         (log.time, log.bytes, log.items) = (log.time + took, log.bytes.saturating_add(bytes), items);
@@ -79,7 +80,7 @@ impl Replay {
         }
     }
 
-    /// Call this when a snapshot covers all entries so far.
+    /// Resets the measurements. Call this when a snapshot covers all entries so far.
     pub(super) fn clear(&self) {
         let mut log = self.log();
         (log.time, log.bytes) = Default::default();

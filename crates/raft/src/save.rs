@@ -73,13 +73,13 @@ pub struct SavedHeader {
 }
 
 impl SavedHeader {
-    /// Whether its cluster was restored from the `earlier` backup, or from a later one.
+    /// Whether this backup's cluster was restored from the `earlier` backup, or from a later one.
     #[must_use]
     pub fn is_restored_since(&self, earlier: &Self) -> bool {
         self.applied >= earlier.applied.saturating_add(RESTORE_INDEX_GAP)
     }
 
-    /// What the region `me` knows from its pool and the `members` of its Raft group.
+    /// The header that region `me` can fill in from its pool and the `members` of its Raft group.
     fn of(me: &NodeIdentity, pool: &Pool, members: impl Iterator<Item = PeerNode>) -> Self {
         let present = pool.members().filter(|member| member.phase != MemberPhase::Removed);
         let mut regions: Vec<String> = present.map(|member| member.name.to_string()).collect();

@@ -9,8 +9,8 @@
 //! [`SimTransport`] replaces sockets, HTTP/2 and TLS. [`SimDisk`] replaces the log's files and can lose
 //! unsynced writes.
 //!
-//! The daemon has this module too, so that it and the simulation are one build of this crate. Only the
-//! runtime acts there, and without a simulated host it behaves like tokio.
+//! The daemon has this module too, so that it and the simulation are one build of this crate. The daemon uses
+//! only the runtime, and without a simulated host it behaves like tokio.
 
 mod disk;
 mod environment;

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 pub(super) const SNAPSHOT_BYTES_MAX: u64 = 4 * 1_024 * 1_024 * 1_024;
-/// The newest snapshot, and a fallback in case it is unreadable.
+/// How many snapshots are kept: the newest, and a fallback in case it is unreadable.
 const SNAPSHOTS_KEPT: usize = 2;
 const MAGIC: &[u8; 6] = b"QRSNAP";
 const FORMAT: u8 = 15;
@@ -89,7 +89,7 @@ pub(super) fn write_to(out: impl Write, meta: &SnapshotMeta, pool: &Pool) -> io:
     let mut out = BufWriter::with_capacity(CHUNK_BYTES, hashing);
     let encoded = postcard::to_stdvec(meta).map_err(io::Error::other)?;
     out.write_all(MAGIC)?;
-    // Format 15 only appends what is empty below that level, and a reader of 14 stops before it.
+    // Format 15 only appends what is empty below `HOLDS_ESTIMATES`, and a reader of 14 stops before it.
     out.write_all(&[if pool.cluster().feature_level() < HOLDS_ESTIMATES { 14 } else { FORMAT }])?;
     out.write_all(&u32::try_from(encoded.len()).map_err(io::Error::other)?.to_be_bytes())?;
     out.write_all(&encoded)?;
@@ -134,7 +134,7 @@ pub(super) fn decode(content: &[u8]) -> io::Result<(SnapshotMeta, Pool)> {
         Some([format @ 1..=3]) => return Err(unsupported(*format)),
         _ => return Err(damaged("it has an unknown format")),
     };
-    // The checksum holds, so what cannot be decoded was written that way.
+    // The checksum holds, so content that cannot be decoded comes from a newer release.
     let pool = pool.ok().filter(|pool: &Pool| pool.cluster().feature_level() <= FEATURE_LEVEL);
     Ok((meta, pool.ok_or_else(|| io::Error::other(NewerData))?))
 }

@@ -28,7 +28,7 @@ pub struct StateMachine {
     snapshots: Arc<SnapshotDir>,
     applied: Option<LogId>,
     membership: Membership,
-    /// The snapshot that it has just been opened with. openraft asks for that again as it starts.
+    /// The snapshot that this state machine was opened with. openraft asks for it again as it starts.
     opened_with: Option<SnapshotMeta>,
     observer: Arc<dyn Observer>,
     disk: Arc<Disk>,
@@ -60,7 +60,7 @@ impl StateMachine {
         Ok(machine)
     }
 
-    /// `disk` retries failures to store a snapshot, and knows which commits are synced.
+    /// Sets the `disk`, which retries failed writes of snapshots and knows which commits are synced.
     pub(super) fn on_disk(self, disk: Arc<Disk>) -> Self {
         Self { disk, ..self }
     }

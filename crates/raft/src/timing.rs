@@ -79,7 +79,8 @@ impl Timing {
         Duration::from_secs(1)
     }
 
-    /// A ping that takes longer has met more than distance, jitter and a busy machine's scheduling.
+    /// A ping that takes longer than this is a stall: distance, jitter and a busy machine's scheduling do not
+    /// explain it.
     pub fn stall_after(&self) -> Duration {
         (self.rtt * 6 / 5).max(STALL_MIN)
     }

@@ -34,7 +34,7 @@ pub(super) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Type
 pub(super) type Snapshot =
     openraft::type_config::alias::SnapshotOf<TypeConfig, super::snapshot::SnapshotFile>;
 pub(super) type AppendRequest = openraft::raft::AppendEntriesRequest<TypeConfig>;
-/// Without openraft's hint on a conflict, which the peer protocol does not carry.
+/// The reply to an append, without openraft's hint on a conflict, which the peer protocol does not carry.
 pub(super) type AppendReply = openraft::raft::StreamAppendResult<TypeConfig>;
 
 /// A number that grows with every leader, even when openraft elects two in one term.

@@ -1,6 +1,7 @@
 //! The leader completes or undoes a change of members whose operator has gone.
 //!
-//! Adding or removing a region changes first the pool and then the Raft group. The two can be left apart:
+//! Adding or removing a region changes first the pool and then the Raft group. The two can be left in
+//! disagreement:
 //!
 //! - The pool has removed a region that is still in the group. The leader removes it there too.
 //! - The pool has added a region that never entered the group. Its URL is lost, so the leader undoes the

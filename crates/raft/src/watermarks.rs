@@ -56,7 +56,7 @@ impl Watermarks {
         headers
     }
 
-    /// Reads a message that has passed the identity checks.
+    /// Records the watermarks in a message that has passed the identity checks, and detects an old copy.
     pub fn receive(&self, headers: &HeaderMap) {
         if let Some((from, watermark)) = sender(headers).zip(number(headers, header::WATERMARK)) {
             self.record(from, watermark);

@@ -81,7 +81,7 @@ fn decode(mut bytes: &[u8]) -> io::Result<usize> {
     RaftLogRecord::<WalTypes>::decode(&mut bytes).map(|_| bytes.len())
 }
 
-/// Where the first record begins that cannot be read.
+/// The offset of the first record that cannot be read.
 fn readable_bytes(content: &[u8]) -> usize {
     let mut whole = 0;
     while let Ok(rest) = decode(&content[whole..]) {
@@ -90,7 +90,7 @@ fn readable_bytes(content: &[u8]) -> usize {
     whole
 }
 
-/// Says whether an `error` of reading the log in `dir` comes from damage, or from a newer release.
+/// Rewords an `error` from reading the log in `dir`, to say whether damage or a newer release is the cause.
 pub(super) fn diagnose(dir: &Path, error: io::Error) -> io::Error {
     if error.kind() != io::ErrorKind::InvalidData {
         return error;

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 /// The size of one log file. Purging deletes whole files.
 const CHUNK_BYTES: usize = 16 * 1_024 * 1_024;
 const CHUNK_RECORDS: usize = 64 * 1_024;
-/// The records of one [`LogWrite::Pad`], which holds other writes up.
+/// The number of records in one [`LogWrite::Pad`], which delays other writes.
 const PAD_RECORDS: usize = 2_048;
 /// The size of the entry cache, which serves followers that are up to date.
 const CACHE_BYTES: usize = 32 * 1_024 * 1_024;
@@ -32,12 +32,13 @@ const CACHE_ENTRIES: usize = 32 * 1_024;
 const GROUP_COMMIT_DELAY: Duration = Duration::from_micros(100);
 /// Bytes that may wait for the disk before appending blocks.
 const FLUSH_QUEUE_BYTES: usize = 32 * 1_024 * 1_024;
-/// The disk must take this much before the log is reopened, so that a nearly full one does not flap.
+/// The disk must accept a test write of this size before the log is reopened, so that a nearly full one does
+/// not flap.
 const PROBE_BYTES: usize = 1_024 * 1_024;
 /// A write that is not synced after this long suspends the node.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
-/// Half of `raft-log`'s queue. A full queue would block a thread of the runtime, and with it the admin
-/// listener.
+/// The most unsynced writes: half of `raft-log`'s queue. A full queue would block a thread of the runtime,
+/// and with it the admin listener.
 const UNSYNCED_MAX: usize = 512;
 const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -107,7 +108,7 @@ impl UnsyncedWrite {
 enum Backend {
     Open(Box<RaftLog<WalTypes>>),
     ReadOnly(ReadOnlyLog),
-    /// A repair has closed the files. It must arrive at these positions again.
+    /// A repair has closed the files. The reopened log must reach these positions again.
     Closed(LogPositions),
 }
 
@@ -315,8 +316,8 @@ fn probe(path: &Path) -> io::Result<()> {
     file.sync_data()
 }
 
-/// After a failed sync, Linux may cache pages as clean that are not on the disk. A repair must not trust
-/// them.
+/// Drops a file from the page cache. After a failed sync, Linux may cache pages as clean that are not on the
+/// disk. A repair must not trust them.
 fn drop_cached_pages(path: &Path) -> io::Result<()> {
     let file = File::open(path)?;
     file.sync_data()?;

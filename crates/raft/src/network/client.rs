@@ -268,7 +268,7 @@ impl Client {
         lane: PeerLane,
         request: reqwest::RequestBuilder,
     ) -> Result<reqwest::Response, PeerCallError> {
-        // Pings go on, to notice its upgrade.
+        // Pings still go to a peer that is too old, to notice its upgrade.
         if lane != PeerLane::Control && peer.is_too_old() {
             return Err(PeerCallError::NotSent(TOO_OLD.into()));
         }
@@ -384,7 +384,7 @@ impl Lanes {
     }
 }
 
-/// A look-up may take longer than any call's timeout.
+/// A DNS resolver whose look-ups continue after a call's timeout, which they may exceed.
 struct Resolver;
 
 impl Resolve for Resolver {

@@ -288,7 +288,7 @@ impl Peers {
         let rejoined = directory.first_node_ids.get(region).is_some_and(|first| node > *first);
         let configured = self.configured.get(region).filter(|_| !rejoined).map(String::as_str);
         if url.ends_with(OVERRIDE_MARK) {
-            // The file remains a way to reach a region that moves while there is no quorum.
+            // The configured URL remains a way to reach a region that moves while there is no quorum.
             return Peer::new(region, url, configured);
         }
         Peer::new(region, configured.unwrap_or(url), None)

@@ -171,8 +171,9 @@ impl From<VoteRequest<TypeConfig>> for VoteCall {
 }
 
 impl VoteCall {
-    /// The call does not say which leader is handing over, so the voter assumes the one that it `follows`. At
-    /// worst a late call causes an election, which is safe because no read relies on the leader's lease.
+    /// Converts this call into openraft's request. The call does not say which leader is handing over, so the
+    /// voter assumes the one that it `follows`. At worst a late call causes an election, which is safe
+    /// because no read relies on the leader's lease.
     pub fn for_voter(self, follows: Vote) -> VoteRequest<TypeConfig> {
         let Self { vote, last_log_id, leadership_transfer } = self;
         VoteRequest { vote, last_log_id, leadership_transfer_from: leadership_transfer.then_some(follows) }
@@ -211,7 +212,8 @@ impl From<AppendResult<TypeConfig>> for HeartbeatReply {
 }
 
 impl HeartbeatReply {
-    /// `None` for a conflict with a request that names no entry to conflict with.
+    /// Converts this reply into openraft's result for `request`. `None` for a conflict with a request that
+    /// names no previous entry.
     pub fn answering(self, request: &AppendRequest) -> Option<AppendResult<TypeConfig>> {
         Some(match self {
             Self::Success => Ok(request.last_log_id()),
