@@ -1,4 +1,4 @@
-//! A wall clock that goes on by the monotonic clock while the real one may be wrong.
+//! A wall clock that keeps running on the monotonic clock while the system's wall clock may be wrong.
 //!
 //! The two run together, also through a suspend, so their difference changes only when the wall clock steps.
 //!
@@ -16,25 +16,26 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// A smaller difference is no step.
+/// A smaller change of the wall clock does not count as a step.
 const STEP_MIN: Micros = Micros::seconds(1);
 /// Until this long after the boot, a step ahead is taken for the first synchronization.
 const JUST_BOOTED: Micros = Micros::seconds(120);
 
-/// The default has no hold, and so always shows the wall clock.
+/// A wall clock that follows a step of the system's only after `hold`. The default has no hold, and so always
+/// shows the system's wall clock.
 #[derive(Debug, Default)]
 pub struct SteadyClock {
     hold: Micros,
-    /// A copy of the state's, for readers.
+    /// A copy of the state's offset, readable without the lock.
     offset: AtomicI64,
     state: Mutex<SteadyState>,
 }
 
-/// Valid for one boot. Offsets are from the monotonic clock.
+/// The state of a `SteadyClock`, valid for one boot. Offsets are from the monotonic clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SteadyState {
     offset: Micros,
-    /// The monotonic time of the last look.
+    /// The monotonic time of the last check for a step.
     at: Micros,
     held: Option<ClockStep>,
     /// The offset comes from cluster time, and from no wall clock.
@@ -43,7 +44,8 @@ pub struct SteadyState {
     set_backs: u64,
 }
 
-/// The wall clock's own offset, and the monotonic time since which it has had that.
+/// A step that is not followed yet: the wall clock's new offset, and the monotonic time since which it has
+/// had it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct ClockStep {
     offset: Micros,
@@ -55,7 +57,7 @@ fn is_near(a: Micros, b: Micros) -> bool {
 }
 
 impl SteadyState {
-    /// Whether a daemon that went on from `other` would do the same.
+    /// Whether a daemon that resumed from `other` would behave as with this state.
     #[must_use]
     pub fn is_like(&self, other: &Self) -> bool {
         let rest = |of: &Self| (of.held.map(|step| step.since), of.is_borrowed, of.set_backs);
@@ -67,7 +69,8 @@ impl SteadyState {
         self.set_backs
     }
 
-    /// Takes the offsets of the wall clock and of cluster time.
+    /// Updates the offset at monotonic time `now`. `shown` and `cluster` are the offsets of the wall clock
+    /// and of cluster time.
     fn follow(&mut self, hold: Micros, now: Micros, shown: Micros, cluster: Option<Micros>) {
         let slowed_by = (now - self.at).or_zero().min(STEP_MIN).mul_div(DRIFT_PPM, 1_000_000);
         let (step, seconds) = (shown - self.offset, (shown - self.offset).0 / MICROS_PER_SECOND);
@@ -104,7 +107,7 @@ impl SteadyState {
 }
 
 impl SteadyClock {
-    /// Starts with a wall clock that shows this time now.
+    /// Creates a clock, given that the wall clock shows `shown` now.
     #[must_use]
     pub fn new(hold: Duration, shown: Micros) -> Self {
         let (clock, at) = (Self { hold: Micros::from_duration(hold), ..Self::default() }, super::now());
@@ -124,13 +127,13 @@ impl SteadyClock {
         if self.holds_steps() && !is_near(shown, steady) { steady } else { shown }
     }
 
-    /// The time by this machine's clocks.
+    /// The steady time now, from this machine's clocks.
     #[must_use]
     pub fn read(&self) -> Micros {
         self.at(super::now(), super::wall())
     }
 
-    /// The same, unless that would only repeat cluster time.
+    /// Like `read`, but returns the system's wall clock if the steady time would only repeat cluster time.
     #[must_use]
     pub fn read_own(&self) -> Micros {
         if self.state().is_borrowed { super::wall() } else { self.read() }
@@ -146,7 +149,7 @@ impl SteadyClock {
         self.at(now, shown)
     }
 
-    /// Returns to the wall clock, unless this count of set-backs is known.
+    /// Resets this clock to the system's wall clock if the number of set-backs of cluster time has changed.
     pub fn note_set_backs(&self, set_backs: u64) {
         if self.state().set_backs != set_backs {
             let at = super::now();
@@ -159,7 +162,7 @@ impl SteadyClock {
         *self.lock()
     }
 
-    /// Goes on from a state of this boot.
+    /// Resumes from a state that was saved during this boot.
     pub fn resume(&self, saved: SteadyState) {
         let mut state = self.lock();
         *state = saved;
