@@ -11,11 +11,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-/// How long an answer stands in for a slow look-up. An older address may belong to somebody else.
+/// How long a cached answer may replace a slow look-up. An older address may belong to somebody else.
 const KEPT_FOR: Duration = Duration::from_secs(30);
 /// How long a caller waits for a new answer if there is a recent one.
 const PATIENCE: Duration = Duration::from_millis(50);
-/// How long it waits otherwise.
+/// How long a caller waits if there is no recent answer.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The names that are being looked up, or were within [`KEPT_FOR`].
@@ -63,7 +63,7 @@ fn look_up(host: &str) -> io::Result<watch::Receiver<Name>> {
         return Ok(name.subscribe());
     }
     let (host, result) = (host.to_owned(), name.clone());
-    // Not in the runtime's pool, whose threads a stopping daemon would wait for.
+    // Use a thread of its own: a stopping daemon would wait for the runtime's blocking threads.
     let started = std::thread::Builder::new().name("dns".into()).spawn(move || {
         let found = (host.as_str(), 0).to_socket_addrs().map_err(|error| error.to_string());
         let found = found.map(|found| found.map(|address| address.ip()).collect());

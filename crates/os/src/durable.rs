@@ -16,7 +16,7 @@ pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
         file.sync_all()?;
         fs::rename(&temporary, path)
     };
-    // The log needs the room on a full disk more.
+    // Remove the temporary file after a failure: on a full disk, the Raft log needs the space more.
     write().inspect_err(|_| drop(fs::remove_file(&temporary)))
 }
 

@@ -32,7 +32,7 @@ pub struct TlsFiles {
 pub struct ClientFiles {
     /// The authorities that must have issued the server's certificate.
     pub ca: PathBuf,
-    /// The system's authorities count too.
+    /// Whether the system's authorities are trusted too.
     pub trusts_system: bool,
     /// The client's certificate chain and private key, for mutual TLS.
     pub identity: Option<(PathBuf, PathBuf)>,
@@ -152,14 +152,14 @@ pub fn command_client(trusted: Option<&Path>) -> Result<ClientConfig, TlsError> 
     Ok(config)
 }
 
-/// When each certificate in a file ends, in seconds since the Unix epoch.
+/// When each certificate in a file expires, in seconds since the Unix epoch.
 #[must_use]
 pub fn expiries(path: &Path) -> Vec<i64> {
     let all = certificates(path).unwrap_or_default();
     all.iter().filter_map(|certificate| Some(validity(certificate)?.end)).collect()
 }
 
-/// In seconds since the Unix epoch.
+/// A certificate's period of validity, in seconds since the Unix epoch.
 fn validity(certificate: &CertificateDer<'_>) -> Option<std::ops::Range<i64>> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
     Some(parsed.validity().not_before.timestamp()..parsed.validity().not_after.timestamp())
