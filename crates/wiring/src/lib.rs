@@ -1,4 +1,5 @@
-//! Builds the parts that decide and lease. The simulation builds its daemons with this too.
+//! Builds a daemon's limiter core and lease loop from its settings. The simulation builds its daemons with
+//! this too.
 
 use quorate_clock::{self as clock, SteadyClock};
 use quorate_config::region::{CLOCK_HOLD_DEFAULT, DRAIN_WITHIN_DEFAULT};
@@ -22,7 +23,7 @@ use tokio::sync::watch;
 
 /// How a limiter learns what the pool has left.
 pub enum PoolAccess {
-    /// From the daemon's own copy.
+    /// From the daemon's own copy of the pool.
     Local(Arc<LocalPool>),
     /// From the region's member, as a replica does.
     ThroughMember,
@@ -85,7 +86,7 @@ impl Wiring {
         &self.admin_url
     }
 
-    /// A core without policies.
+    /// Builds the limiter's core, as yet without policies.
     #[must_use]
     pub fn core(&self, metrics: Arc<Metrics>, pool: PoolAccess) -> Arc<Core> {
         let (active, region) = (ActivePolicies::none(self.unmatched_allowed, &metrics), self.region.clone());
@@ -143,14 +144,14 @@ impl Wiring {
     }
 }
 
-/// Without `redact_key_file` the key is the cluster's name, so anyone who knows that can guess redacted
-/// values.
+/// Builds the redaction settings. Without `redact_key_file` the key is the cluster's name, so anyone who
+/// knows that can guess redacted values.
 pub fn redaction(config: &Config) -> Redaction {
     let secret = config.redact_key.as_ref().map(Secret::expose);
     Redaction::new(config.redact.clone(), secret.unwrap_or(&config.cluster.name))
 }
 
-/// `admin_url`, or else the admin listener's own address.
+/// The configured `admin_url`, or else the admin listener's own address.
 fn admin_url(config: &Config) -> String {
     let (scheme, address) = (if config.admin_tls.is_some() { "https" } else { "http" }, config.listen.admin);
     config.admin_url.clone().unwrap_or_else(|| match address.ip().is_unspecified() {
