@@ -6,7 +6,7 @@ use crate::text::excerpt;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
-/// The crates that log, or the starts of their names.
+/// The names, or name prefixes, of the crates that log.
 const CRATES: [&str; 12] = [
     "quorate",
     "openraft",

@@ -1,6 +1,6 @@
 //! Turns a module's path into its log target, at compile time.
 
-/// The start of every crate's name. The top crate's is the name itself.
+/// The prefix of every crate's name, and the whole name of the top crate.
 const PRODUCT: &str = "quorate";
 
 /// The target of the calling module.

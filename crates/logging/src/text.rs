@@ -1,4 +1,4 @@
-//! Callers' text where operators read it.
+//! Sanitizes text from callers before it appears in logs and terminals.
 
 /// Sanitizes callers' text for a terminal, by replacing what [`misleads`].
 #[must_use]
@@ -6,7 +6,7 @@ pub fn printable(text: &str) -> String {
     text.chars().map(|c| if misleads(c) { '\u{fffd}' } else { c }).collect()
 }
 
-/// Whether it is a control, invisible or bidirectional character.
+/// Whether `c` is a control, invisible or bidirectional character.
 #[must_use]
 pub fn misleads(c: char) -> bool {
     c.is_control()
