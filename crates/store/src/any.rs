@@ -79,7 +79,7 @@ impl AnyStore {
         }
     }
 
-    /// For `/readyz`.
+    /// The store's condition, as `/readyz` reports it.
     #[must_use]
     pub fn health(&self) -> StoreHealth {
         match self {
@@ -114,7 +114,7 @@ impl RegionStore for AnyStore {
 
     fn only_in(&self, session: Session) -> Self {
         match self {
-            // It has a single session.
+            // The memory store only ever has one session.
             Self::Memory(store) => Self::Memory(store.clone()),
             Self::Redis(store) => Self::Redis(store.only_in(session)),
         }

@@ -6,7 +6,8 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
-/// Shared by a store's control task and the lease loop.
+/// The member's permission to start a new dataset. The store's control task waits for it, and the lease loop
+/// gives it.
 #[derive(Debug, Default)]
 pub struct Consent {
     state: Mutex<State>,
@@ -21,7 +22,8 @@ struct State {
     attachments: u64,
 }
 
-/// One wait for consent. It ends with the next session, in which the member may make a new offer.
+/// Identifies one wait for consent. The ticket is void once the next session begins, since the member may
+/// then make its standby a new offer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConsentTicket(u64);
 
@@ -46,7 +48,7 @@ impl Consent {
         self.state().is_awaited = true;
     }
 
-    /// Call this before a session is announced.
+    /// Resets the consent and voids earlier tickets. Call this before a new session is announced.
     pub fn attached(&self) {
         let mut state = self.state();
         *state =

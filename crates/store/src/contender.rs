@@ -3,14 +3,14 @@
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::SESSIONS_PER_NODE;
 
-/// A standby takes over from a daemon that has missed three heartbeats. A lease has at least 5 s left when
+/// The silence after which a standby takes over: three missed heartbeats. A lease has at least 5 s left when
 /// its daemon dies. Safety does not depend on this time, because the store fences the previous daemon.
 pub const TAKEOVER_AFTER: Micros = Micros::seconds(3);
 
-/// The upper half of a node's session numbers belongs to its standby.
+/// How many session numbers a member has. Its standby has as many: the upper half of the node's range.
 const SESSIONS_PER_ROLE: u64 = SESSIONS_PER_NODE / 2;
 
-/// A daemon that opens sessions. Their numbers identify it.
+/// A member or standby that opens sessions. Each session's number encodes which daemon opened it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Contender {
     /// The Raft node id of the region's member. With 0, a session inherits no leases.
@@ -44,8 +44,8 @@ impl Contender {
 pub struct SessionOwner {
     /// See [`Session::dataset_id`](super::Session::dataset_id).
     pub dataset_id: u64,
-    /// The age of its last heartbeat.
+    /// The time since the session's last heartbeat.
     pub silent_for: Micros,
-    /// How much longer replicas may spend without it. `None` if the region has no replicas.
+    /// How much longer replicas may spend without the session's daemon. `None` if the region has no replicas.
     pub unattended_for: Option<Micros>,
 }

@@ -1,4 +1,5 @@
-//! A file in the data folder for what the store or the log cannot take yet. It exists only meanwhile.
+//! A file in the data folder for usage that the store or the log cannot take yet. The file exists only while
+//! there is such usage.
 //!
 //! It holds a checksum, [`FORMAT`] and one value. A change replaces it whole, so a crash or a full disk
 //! leaves its former content.
@@ -18,7 +19,7 @@ const FORMAT: u8 = 1;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Content<T> {
     Absent,
-    /// It exists without a value, which needs no room on the disk. A damaged file reads as this.
+    /// The file exists without a value, which needs no disk space. A damaged file also reads as `Empty`.
     Empty,
     Value(T),
 }
@@ -41,7 +42,8 @@ pub enum Written {
     Not,
 }
 
-/// Writes take effect in the order in which they began, even if their caller is dropped.
+/// A checksummed file with one value. Writes take effect in the order in which they began, even if their
+/// caller is dropped.
 #[derive(Clone, Debug)]
 pub struct DataFile(Arc<Shared>);
 
@@ -59,7 +61,7 @@ impl DataFile {
         Self(Arc::new(Shared { path: data_dir.join(name), writing, is_failing }))
     }
 
-    /// Blocks, so it is for the start of a daemon.
+    /// Reads the file. This blocks, so call it only while the daemon starts.
     #[must_use]
     pub fn read<T: DeserializeOwned>(&self) -> Content<T> {
         let value = match fs::read(&self.0.path) {
@@ -84,7 +86,7 @@ impl DataFile {
         tokio::task::spawn_blocking(write).await.unwrap_or(Written::Perhaps)
     }
 
-    /// Blocks, so it is for a thread that is the file's only writer.
+    /// Writes the file and blocks. Only for a thread that is the file's sole writer.
     pub fn write_now(&self, content: &Content<Vec<u8>>) -> Written {
         self.0.write(content)
     }

@@ -1,9 +1,9 @@
-//! Whose Redis this is.
+//! The rules by which a member decides whether a Redis belongs to it or to another installation.
 //!
 //! An *installation* is a region's data folder with the members that run on it. Peers would refuse an empty
-//! or an old folder, but a single region has none. So its member keeps a [`Record`] in Redis, and compares
-//! that with its [`Folder`] before it opens a session. This file has the rules, and `redis::installation`
-//! the calls.
+//! or an old folder, but a single region has no peers. So its member keeps a [`Record`] in Redis, and
+//! compares that with its [`Folder`] before it opens a session. This file has the rules, and
+//! `redis::installation` the calls.
 
 mod check;
 
@@ -13,20 +13,22 @@ use super::contender::{Contender, TAKEOVER_AFTER};
 use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 
-/// A daemon that has missed one heartbeat has stopped, if it was most likely this folder's own.
+/// The silence after which a daemon counts as stopped if it most likely ran on this very folder: one missed
+/// heartbeat.
 const OWN_SILENT_AFTER: Micros = Micros::millis(1_500);
 
 /// A data folder, and where it is in use.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Installation {
-    /// The `instance` in the folder's `quorate.json`. A copy has the same.
+    /// The `instance` in the folder's `quorate.json`. A copy of the folder has the same id.
     pub id: u64,
     /// The member's Raft node id.
     pub node: u64,
     pub host: String,
     pub data_dir: String,
-    /// The boot, device and inode, which tell the folder from its copies. Two daemons cannot lock one folder.
+    /// The boot id, device and inode, which tell the folder from its copies. Only one daemon can lock a
+    /// folder.
     pub place: Option<String>,
 }
 
@@ -39,7 +41,7 @@ pub enum Phase {
     Stopped,
 }
 
-/// What changes while a member runs.
+/// The part of the installation's record that changes while its member runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Condition {
@@ -51,7 +53,7 @@ pub struct Condition {
     pub last_gap: Micros,
     /// Usage is missing, and the log does not know that yet.
     pub has_unlogged_gap: bool,
-    /// `None` in a record of 0.6.0.
+    /// What the log says of the data in Redis. `None` in a record of 0.6.0.
     pub log: Option<LoggedData>,
 }
 
@@ -59,19 +61,20 @@ pub struct Condition {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LoggedData {
-    /// The dataset that it names.
+    /// The dataset that the log names as the region's current one.
     pub dataset_id: Option<u64>,
     /// How many sessions have joined, also before a restore.
     pub sessions: u32,
 }
 
-/// What Redis keeps, as JSON. This is a stored format. Times are on Redis' clock.
+/// The record in Redis of the installation that uses it. A stored format, in JSON. Times are on Redis' clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {
     pub installation: Installation,
     pub condition: Condition,
-    /// The session that wrote it. A standby, or a daemon of 0.5.0, opens a session and leaves the record.
+    /// The session that wrote the record. A standby, or a daemon of 0.5.0, opens a session without updating
+    /// it.
     pub session: u64,
     #[serde(rename = "claimed_at")]
     pub owned_since: Micros,
@@ -80,21 +83,21 @@ pub struct Record {
     pub replaces: Option<u64>,
 }
 
-/// How a folder came about that no Redis has confirmed yet.
+/// How the data folder came about. It becomes `Established` once a Redis has confirmed it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Origin {
-    /// It was empty, and no cluster knew its region.
+    /// The folder was empty, and no cluster knew its region.
     Founded,
-    /// It was empty, and a running cluster gave it a node id.
+    /// The folder was empty, and a running cluster gave it a node id.
     Joined,
     Restored,
-    /// It has used a Redis before.
+    /// The folder has used a Redis before.
     #[default]
     Established,
 }
 
-/// The installations whose Redis the operator lets this one have, once they have stopped.
+/// Which stopped installations the operator allows this member to take a Redis from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MayReplace {
     #[default]
@@ -115,28 +118,28 @@ pub struct Replaced {
 pub struct Folder {
     pub installation: Installation,
     pub origin: Origin,
-    /// Its commit index, without what was added since Redis last confirmed it.
+    /// The folder's commit index, without the entries added since Redis last confirmed the folder.
     pub commit: u64,
-    /// The last session that had joined its log when this daemon started.
+    /// The last session that had joined the folder's log when this daemon started.
     pub session: u64,
-    /// What its log says now.
+    /// What the folder's log now says of the data in Redis.
     pub log: LoggedData,
     pub replaced: Vec<Replaced>,
     pub may_replace: MayReplace,
-    /// A daemon that left these traces has been watched already, and is silent.
+    /// Traces whose daemon has already been watched and found silent, so no further wait is needed.
     pub silent: Option<Traces>,
     /// When this daemon last wrote its record. `None` until Redis has confirmed the folder.
     pub last_written_at: Option<Micros>,
 }
 
-/// What daemons have left in Redis. A running one changes it every second.
+/// What earlier daemons have left in Redis. A running daemon changes these traces every second.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Traces {
     pub(super) record: Option<Record>,
     pub(super) session: Option<LastSession>,
 }
 
-/// From the meta key.
+/// The last session on Redis, as read from the meta key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LastSession {
     pub(super) nonce: u64,
@@ -152,15 +155,15 @@ pub enum InstallationConflict {
     InUse,
     /// Another installation had customers or usage.
     HadCustomersOrUsage,
-    /// This installation's log has been further than the folder is.
+    /// The folder is an old copy: Redis has recorded a higher commit index for this installation.
     OldCopy,
 }
 
-/// Data folders store this.
+/// Why a member was refused its Redis, and who owns it. Data folders store this type.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InstallationRefusal {
     pub objection: InstallationConflict,
-    /// Of an installation without a record, only an id is known: that of its dataset.
+    /// The installation that owns Redis. If it has left no record, its dataset's id stands in for its own.
     pub owner: Installation,
     /// The installation whose place the owner has taken.
     pub owner_replaces: Option<u64>,
@@ -169,21 +172,21 @@ pub struct InstallationRefusal {
 /// On which grounds a member uses its Redis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InstallationBasis {
-    /// The record is its own.
+    /// The record in Redis is this installation's own.
     Own,
-    /// There is no record of the last session, and the data is its own or absent.
+    /// The last session has left no record, and Redis has this installation's data or none.
     Unrecorded,
-    /// It was restored or added again, and continues its predecessor's data.
+    /// The member was restored or added again, and continues its predecessor's data.
     Successor,
     /// The other installation has stopped, and had neither customers nor usage.
     NothingToLose,
-    /// The operator allows it.
+    /// The operator allows the member to replace the other installation.
     Allowed,
-    /// The other installation has only found Redis empty first, or its record is from an old dump.
+    /// The other installation merely got to an empty Redis first, or its record is from an old dump.
     Reclaimed,
 }
 
-/// How far the check has come.
+/// How far the check of who owns Redis has come.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum CheckProgress {
     /// Redis has not answered.
@@ -191,9 +194,9 @@ pub enum CheckProgress {
     Pending,
     /// The member waits to see whether another daemon is running.
     Watching,
-    /// With the record that Redis had.
+    /// The member may use Redis, on this basis. Also holds the record that Redis had before.
     Confirmed(InstallationBasis, Option<Record>),
-    /// This is final.
+    /// The member must not use Redis. This state is final.
     Refused(InstallationRefusal),
 }
 
@@ -259,15 +262,15 @@ impl Folder {
             && traces.session.is_some_and(is_own)
     }
 
-    /// Whether another installation has found Redis empty while this daemon was trying to reach it again.
-    /// A higher node id belongs to a successor.
+    /// Whether the `other` installation took an empty Redis while this daemon was reconnecting to it. That
+    /// does not apply to a successor, which has a higher node id or names this installation as replaced.
     fn was_overtaken_by(&self, other: &Record) -> bool {
         self.last_written_at.is_some_and(|at| at < other.owned_since)
             && other.replaces != Some(self.installation.id)
             && other.installation.node <= self.installation.node
     }
 
-    /// For how long the `traces` must stay as they are at Redis' `time`, to show that their daemon has
+    /// How long the `traces`, read at Redis' `time`, must stay unchanged to show that their daemon has
     /// stopped.
     pub(super) fn silence_needed(&self, traces: &Traces, time: Micros) -> Micros {
         let is_running = self.last_written_at.is_some();
@@ -291,7 +294,8 @@ impl Folder {
         }
     }
 
-    /// The grounds that do not depend on what the last daemon had. It must have stopped.
+    /// Decides whether the member may use Redis, once the last daemon has stopped. `None` if that depends on
+    /// whether the last daemon had customers or usage.
     pub(super) fn grounds(&self, traces: &Traces) -> Option<Result<InstallationBasis, InstallationRefusal>> {
         let is_outlived = self.has_outlived_record(traces);
         if let Some(own) = self.own_record(traces) {
@@ -307,7 +311,7 @@ impl Folder {
                 .iter()
                 .any(|old| old.id == other.installation.id && other.written_at <= old.written_at)
         };
-        // An established folder may have met new data without telling its log.
+        // An established folder may have started a new dataset that its log has not heard of.
         let is_own_data =
             traces.session.is_none() || self.origin == Origin::Established || self.knows_data(traces);
         let is_added_again = self.origin == Origin::Joined && self.installation.node > traces.owner().node;
@@ -322,8 +326,8 @@ impl Folder {
         }
     }
 
-    /// The grounds for replacing a stranger that has stopped. Redis `has_counts` of usage before any log
-    /// does.
+    /// Decides whether the member may replace another installation that has stopped. `has_counts` says that
+    /// Redis holds counts of usage, which the record may not show yet.
     pub(super) fn grounds_against(
         &self,
         traces: &Traces,
@@ -340,9 +344,9 @@ impl Folder {
         }
     }
 
-    /// Whether the log has named another dataset since Redis' was in use, as after a start on another Redis.
-    /// The log has settled what was spent in the older one, and would take it again. A dataset that the log
-    /// has yet to name is newer.
+    /// Whether the dataset in Redis is older than the one that the log names, as after a start on another
+    /// Redis. The log has already settled the older dataset's spending, and would count it twice. A dataset
+    /// that the log has yet to name is newer.
     fn has_left_data(&self, traces: &Traces) -> bool {
         let Some(last) = traces.session else { return false };
         if self.log.dataset_id.is_none() || self.knows_data(traces) {
@@ -364,8 +368,8 @@ impl Folder {
         }
     }
 
-    /// Whether the data in Redis must count as lost. A stranger's counts must not get into this log, but a
-    /// container that starts with an empty folder each time keeps its buckets.
+    /// Whether the data in Redis must count as lost. Another installation's counts must not get into this
+    /// log, but a container that starts with an empty folder each time keeps its buckets.
     pub(super) fn discards_data(&self, grounds: InstallationBasis, traces: &Traces) -> bool {
         match grounds {
             InstallationBasis::Own | InstallationBasis::Unrecorded | InstallationBasis::Successor => {

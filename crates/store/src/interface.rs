@@ -23,13 +23,13 @@ pub trait Store: Clone + Send + Sync + 'static {
         None
     }
 
-    /// What the store has answered this daemon about the usage in a dataset, within this `span` before its
-    /// last call there. `None` unless the daemon remembers its calls on that dataset, and on a single server.
+    /// The usage totals that the store returned to this daemon for a dataset, within `span` before its last
+    /// call there. `None` on a Redis Cluster, or if the daemon does not remember its calls on that dataset.
     fn last_answers(&self, _dataset_id: u64, _span: Micros) -> Option<Answers> {
         None
     }
 
-    /// Returns the number of keys in the store but for receipts, and whether it holds each of `buckets`.
+    /// Returns the number of keys in the store, excluding receipts, and whether it holds each of `buckets`.
     fn contains(
         &self,
         buckets: Vec<BucketId>,
@@ -68,8 +68,8 @@ pub trait RegionStore: Store {
     /// [`StoreError`].
     fn mark_full(&self, session: Session) -> impl Future<Output = Result<(), StoreError>> + Send;
 
-    /// Proves that every shard that is not away accepts writes and has every answered call. If `liveness` is
-    /// given, it replaces the stored one, even a later one. The liveness is lost whenever the buckets are.
+    /// Checks that every available shard accepts writes and has every answered call. If `liveness` is given,
+    /// it replaces the stored one, even a later one. The liveness is lost whenever the buckets are.
     ///
     /// Returns a store time that has passed, so the next liveness may count from it.
     ///
@@ -87,7 +87,8 @@ pub trait RegionStore: Store {
         false
     }
 
-    /// Hands out, once, a lost dataset and the unreported counts of those of its shards that were healthy.
+    /// Takes the unreported counts that were rescued from a lost dataset's healthy shards, with that
+    /// dataset's id. Returns them only once.
     fn salvaged(&self) -> Option<(u64, Vec<StoredCount>)> {
         None
     }
@@ -104,22 +105,23 @@ pub trait RegionStore: Store {
     /// Whether another server may take a primary's place.
     fn can_fail_over(&self) -> bool;
 
-    /// What the store needs before it starts new data. `None` if no other daemon can use it.
+    /// The consent that the store needs to start a new dataset. `None` if no other daemon can use the store.
     fn consent(&self) -> Option<&Consent>;
 
     /// See [`Accounts::coverage`](super::accounts::Accounts::coverage). `None` without accounts.
     fn accounts_coverage(&self) -> Option<(Micros, bool)>;
 
-    /// Replaces the note for later daemons of the region. The note is lost whenever the buckets are.
+    /// Replaces the note that the lease loop leaves for the region's later daemons. It is lost with the
+    /// buckets.
     ///
     /// # Errors
     /// If the note may not have been written: see [`StoreError`].
     fn write_note(&self, note: Vec<u8>) -> impl Future<Output = Result<(), StoreError>> + Send;
 
-    /// Returns the last note, which is empty if there is none.
+    /// Returns what `write_note` last stored, or nothing.
     ///
-    /// A member that has regained the store from another daemon takes nothing until it calls this. By then
-    /// it must have dropped its assumptions about absent buckets.
+    /// A member that has regained the store from another daemon charges no request until it calls this. By
+    /// then it must have dropped its assumptions about absent buckets.
     ///
     /// # Errors
     /// See [`StoreError`].
@@ -155,8 +157,8 @@ pub trait RegionStore: Store {
         async { Ok(()) }
     }
 
-    /// One step of a search for the token buckets that these `slowdowns` concern, which the store then keeps
-    /// for longer. Returns the place of the next step, if there is one.
+    /// Runs one step of a scan that extends the lifetime of the token buckets that these `slowdowns` concern.
+    /// Returns the cursor for the next step, if there is one.
     ///
     /// # Errors
     /// See [`StoreError`].
@@ -166,7 +168,7 @@ pub trait RegionStore: Store {
         from: KeyCursor,
     ) -> impl Future<Output = Result<Option<KeyCursor>, StoreError>> + Send;
 
-    /// Notes what has become of these `counts`, which need no labels.
+    /// Sets the status of these `counts`, such as reported. Their labels may be empty.
     ///
     /// # Errors
     /// See [`StoreError`].

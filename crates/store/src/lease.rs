@@ -25,7 +25,7 @@ pub struct Prepare {
 /// What a bucket keeps in a [`Prepare`]. It gives up the rest.
 #[derive(Clone, Copy, Debug)]
 pub enum KeptLease {
-    /// Part of a lease. The rate is discounted for drift, like the installed one.
+    /// Part of a token bucket's lease. The rate is discounted for clock drift, like the installed rate.
     Lease(ShrinkTarget),
     /// At most `tokens` of a quota, the reserve included. `counted` is the allotment's total as the pool
     /// counts it: see [`Bucket::shrink_allotment`].
@@ -49,8 +49,8 @@ impl Prepare {
         self.allowance().is_some()
     }
 
-    /// Applies this to its bucket, advanced under [`Self::reserve`]. For permits, `in_use` returns those in
-    /// use and the effective allowance.
+    /// Shrinks the lease of `bucket`, which must be advanced under [`Self::reserve`]. For permits, `in_use`
+    /// returns the permits in use and the effective allowance.
     pub fn apply_to(
         &self,
         bucket: &mut Bucket,
@@ -112,7 +112,7 @@ pub struct Install {
     pub shape: ReserveShape,
     /// The bucket's level if the store does not hold it.
     pub initial: AbsentBucket,
-    /// Its rate is discounted for drift. The store ignores a lease that is past its deadline.
+    /// The lease, with its rate discounted for clock drift. The store ignores one that is past its deadline.
     pub lease: Lease,
     /// The region's allowance, if the bucket counts permits.
     pub permits: Option<Allowance>,

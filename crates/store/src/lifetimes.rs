@@ -10,12 +10,12 @@ pub(super) const SAMPLE_KEYS: usize = 64;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Lifetime {
     pub left: Micros,
-    /// It is a count of usage, which a full store drops once its window is final.
+    /// The key is a count of usage, which a full store drops once its window is final.
     pub is_count: bool,
 }
 
-/// The time until a store with this `sample` of its `stored` keys holds less than `most`. A window is final
-/// about `final_after` its end.
+/// Estimates from a `sample` of a store's `stored` keys how long it takes until fewer than `most` are left. A
+/// window is final about `final_after` after its end.
 pub(super) fn time_for_room(
     sample: &[Lifetime],
     (stored, most): (u64, u64),
@@ -28,7 +28,7 @@ pub(super) fn time_for_room(
     let mut times = Vec::from_iter(sample.iter().map(left));
     times.sort_unstable();
     let excess = stored.saturating_sub(most) + 1;
-    // It rounds up, and passes over one more key, which may be the only one of its kind.
+    // Round the rank up and skip one more key, so that a single outlier does not decide.
     let rank = excess.saturating_mul(u64::try_from(times.len()).ok()?).div_ceil(stored.max(1));
     times.get(usize::try_from(rank).ok()?).or(times.last()).copied()
 }

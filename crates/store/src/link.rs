@@ -14,14 +14,14 @@ pub const UNATTENDED_MAX: Micros = Micros::seconds(30);
 pub const FAILOVER_GRACE: Micros = Micros::seconds(32);
 /// The most replicas in one answer of [`ReplicaLink::absent_since`].
 pub const ABSENT_MAX: usize = 64;
-/// On the unbilled list, the time of a replica that has stopped with an empty backlog.
+/// The time that marks a replica on the unbilled list as stopped with an empty backlog.
 pub const SIGNED_OFF: Micros = Micros::ZERO;
 
 /// A store that several daemons share. Everything here belongs to one dataset, and is lost with it.
 ///
 /// Every call may fail: see [`StoreError`].
 pub trait ReplicaLink: Store + AccountedStore {
-    /// `None` until the store's clock has been read.
+    /// Bounds on the clock that all daemons can read. `None` until the store's clock has been read.
     fn shared_clock(&self) -> Option<SharedClock>;
 
     /// Says which other daemons may use the store.
@@ -33,8 +33,9 @@ pub trait ReplicaLink: Store + AccountedStore {
     /// Reads the last published edition. Empty if there is none.
     fn read_edition(&self) -> impl Future<Output = Result<Bytes, StoreError>> + Send;
 
-    /// Moves and renews the gate, or removes it with `None`. Its numbers never fall. Fails unless `session`
-    /// is current. Returns `false` if a shard is away, and keeps its former gate.
+    /// Stores the publication and renews the replicas' gate, or removes the gate with `None`. The gate's
+    /// edition numbers never fall. Fails unless `session` is current. Returns `false` if a shard is away, and
+    /// so keeps its former gate.
     fn publish(
         &self,
         session: Session,
@@ -70,16 +71,16 @@ pub trait ReplicaLink: Store + AccountedStore {
     /// Delivers a message at most once. The store drops messages that nobody collects.
     fn send(&self, to: Mailbox, message: Bytes) -> impl Future<Output = Result<(), StoreError>> + Send;
 
-    /// Notes on the unbilled list that a replica's backlog was empty at this time, or with `None` takes it
-    /// off. That and [`SIGNED_OFF`] outlast a failover.
+    /// Notes on the unbilled list that a replica's backlog was empty `at` this time. `None` removes the
+    /// replica from the list. A removal and [`SIGNED_OFF`] survive a failover.
     fn note_unbilled(
         &self,
         replica: u64,
         at: Option<Micros>,
     ) -> impl Future<Output = Result<(), StoreError>> + Send;
 
-    /// Up to [`ABSENT_MAX`] replicas on the unbilled list whose times are no later than this, with those
-    /// times.
+    /// Lists up to [`ABSENT_MAX`] replicas whose entry on the unbilled list is no later than `time`, each
+    /// with the time of its entry.
     fn absent_since(
         &self,
         time: Micros,
@@ -94,13 +95,13 @@ pub trait ReplicaLink: Store + AccountedStore {
 pub enum OtherDaemons {
     #[default]
     None,
-    /// They may be spending, so a new dataset starts [`FAILOVER_GRACE`] late.
+    /// Replicas may be spending, so a new dataset starts [`FAILOVER_GRACE`] late.
     Replicas,
-    /// It may keep replicas spending, so a new dataset also needs [consent](super::Consent).
+    /// A standby may keep replicas spending, so a new dataset also needs [consent](super::Consent).
     Standby,
 }
 
-/// A part of the customers' [`Book`](quorate_quota::customers::Customers).
+/// One stored part of the [`Customers`](quorate_quota::customers::Customers): their index, or a piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CustomersPart {
     Index,
@@ -142,12 +143,13 @@ pub struct ReplicaGate {
     /// The number of the last published edition.
     pub newest: u64,
     pub published_at: Micros,
-    /// [`Publication::lasts`] after it, or in the far future if no other server can take over.
+    /// When the gate closes: [`Publication::lasts`] after `published_at`, or in the far future if no other
+    /// server can take over.
     pub until: Micros,
 }
 
 impl ReplicaGate {
-    /// The twin of the check in `core.lua`.
+    /// Whether a replica may charge under this `edition` at `now`. Must match the check in `core.lua`.
     #[must_use]
     pub fn admits(&self, edition: u64, now: Micros) -> bool {
         (self.oldest..=self.newest).contains(&edition) && now <= self.until
@@ -172,8 +174,8 @@ pub struct Publication {
 #[derive(Clone, Debug, Default)]
 pub struct LastPublication {
     pub gate: Option<ReplicaGate>,
-    /// Whether a message waits for the member. This is how it learns of its first replica.
+    /// Whether a message waits for the member. This is how the member learns of its first replica.
     pub has_mail: bool,
-    /// Empty without a gate.
+    /// The member's last bulletin. Empty if there is no gate.
     pub bulletin: Bytes,
 }

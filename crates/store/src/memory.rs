@@ -36,7 +36,7 @@ pub const BUCKETS_MAX: usize = 1 << 22;
 const ENTRIES_PER_BUCKET: usize = 4;
 /// How many buckets a shard checks for expiry before each use of one.
 const SWEEP_STEP: usize = 2;
-/// The same for each call of [`MemoryStore::expire`].
+/// How many buckets a shard checks for expiry in each call of [`MemoryStore::expire`].
 const EXPIRE_STEP: usize = 1_024;
 
 /// Buckets in memory. Clones share them.
@@ -108,7 +108,7 @@ impl MemoryStore {
         self.inner.shards.iter().map(|shard| lock_shard(shard).buckets.len()).sum()
     }
 
-    /// How long the next key that each shard will sweep has left.
+    /// Samples one key from each shard, the next in its sweep queue, and returns how long each has left.
     pub(super) fn sample_lifetimes(&self) -> Vec<Lifetime> {
         let now = self.now();
         let next = |shard: MutexGuard<'_, MemoryShard>| {
@@ -120,8 +120,8 @@ impl MemoryStore {
         self.inner.shards.iter().map(lock_shard).filter_map(next).collect()
     }
 
-    /// Drops some expired buckets. Call this regularly: requests do it too, but not those that a full store
-    /// refuses.
+    /// Drops some expired buckets. Call this regularly: requests also drop some, but not if a full store
+    /// refuses them.
     pub fn expire(&self) {
         let now = self.now();
         self.inner.shards.iter().for_each(|shard| lock_shard(shard).sweep(now, EXPIRE_STEP));
@@ -156,7 +156,7 @@ impl MemoryStore {
         Ok(())
     }
 
-    /// The same, for a store that has no other user.
+    /// Like `mark_full`, without checking the session. For a store that has no other user.
     pub fn presume_full(&self) {
         self.inner.full.store(true, Ordering::SeqCst);
         self.accounts().inspect(|accounts| accounts.mark_nothing_spent());
@@ -418,8 +418,8 @@ impl Store for MemoryStore {
 }
 
 impl MemoryShard {
-    /// Writes a bucket back if it has `changed`, has another reserve, or has lost some of its lease. Redis
-    /// writes no other, and a write moves the lease's deadline.
+    /// Writes a bucket back if it has `changed`, has another reserve, or has lost some of its lease. The
+    /// Redis scripts write in the same cases, which matters because a write moves the lease's deadline.
     fn put(&mut self, id: BucketId, bucket: Bucket, changed: bool) -> Result<(), StoreError> {
         if let Some(stored) = self.buckets.get_mut(&id) {
             if changed || stored.shape() != bucket.shape() || stored.leased() != bucket.leased() {

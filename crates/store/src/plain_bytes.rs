@@ -1,4 +1,4 @@
-//! Lets serde write [`Bytes`] as it would a vector of them, but in one piece.
+//! Lets serde write [`Bytes`] like a `Vec<u8>`, but in one piece instead of byte by byte.
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serializer};

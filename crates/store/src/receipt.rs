@@ -12,13 +12,15 @@ use quorate_quota::customers::CustomerId;
 use std::collections::{HashMap, VecDeque};
 use std::num::NonZeroU32;
 
-/// The memory of a receipt that has its own key and expiry, or is in the embedded store.
+/// The bytes that one receipt takes if it has its own Redis key, or is in the embedded store.
 const OWN_KEY_BYTES: u64 = 200;
-/// How many receipts fit into that memory in pages.
+/// How many receipts fit into `OWN_KEY_BYTES` when they are packed into pages.
 const OWN_KEY_ROOM: u64 = 7;
-/// The mean size of a page once all room is used. Larger pages take longer to write, smaller ones more keys.
+/// The mean number of receipts in a page when the store is full. Larger pages take longer to write, and
+/// smaller ones need more keys.
 const RECEIPTS_PER_PAGE: u64 = 48;
-/// Outlasts a request's wait to be sent and then its call, at the longest `store.redis.timeout`.
+/// How long a retired receipt is kept. This outlasts a request's wait to be sent plus its call, at the
+/// longest `store.redis.timeout`.
 const RETIRED_LIFETIME: Micros = Micros::seconds(12);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
@@ -28,7 +30,7 @@ pub struct ReceiptId(pub [u8; 16]);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ReceiptLimits {
     pub lifetime: Micros,
-    /// The room, in receipts that are in pages.
+    /// The capacity, as a number of receipts packed into pages.
     pub max: u64,
     pub pages: NonZeroU32,
 }
@@ -42,16 +44,16 @@ impl ReceiptLimits {
     }
 }
 
-/// Whose request a receipt is. A Redis Cluster may keep it on that customer's shard, so all steps on one
-/// receipt must name the same customer.
+/// The customer that a receipt belongs to. A Redis Cluster may keep the receipt on that customer's shard, so
+/// all steps on one receipt must name the same customer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum ReceiptHome {
     /// No limit of the request has a customer.
     #[default]
     None,
-    /// All of its limits are this customer's.
+    /// All limits of the request are this customer's.
     Alone(CustomerId),
-    /// It has other limits too.
+    /// The request has limits of this customer, and other limits too.
     Shared(CustomerId),
 }
 
@@ -76,15 +78,15 @@ impl ReceiptHome {
     }
 }
 
-/// For how long a store knows a new receipt.
+/// How long the store keeps a new receipt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum ReceiptKept {
     /// For [`ReceiptLimits::lifetime`].
     #[default]
     AsUsual,
-    /// For [`ReceiptStep::BRIEF_LIFETIME`], because it counts as issued earlier.
+    /// For [`ReceiptStep::BRIEF_LIFETIME`]. The store backdates the receipt to that end.
     Briefly,
-    /// As usual, and its id [for a day](report_ids).
+    /// Like `AsUsual`, but the receipt's id is remembered [for a day](report_ids).
     ForADay,
     /// For a step that has applied to an existing receipt, and is [sent again](crate::resend). If the receipt
     /// has expired since, the charges are taken without it.
@@ -99,7 +101,7 @@ pub struct ReceiptStep {
     pub action: ReceiptAction,
     /// Identifies the request's content, which tells a retry from another use of the id.
     pub digest: [u8; 16],
-    /// A cluster time in the windows that the request charges. The store only keeps it.
+    /// A cluster time within the windows that the request charges. The store returns it without using it.
     pub windows_at: Micros,
     pub kept: ReceiptKept,
     pub limits: ReceiptLimits,
@@ -114,18 +116,19 @@ impl ReceiptStep {
     }
 }
 
-/// The numbers are those of `receipts.lua`.
+/// The operation on a receipt. The discriminants match `receipts.lua`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum ReceiptAction {
-    /// Never applies. Its request has no usage.
+    /// Only looks the receipt up. The request is never charged, and has no usage.
     Read = 0,
     /// Applies if there is no such receipt, and writes one if the request is allowed.
     Issue = 1,
-    /// Applies once to a receipt.
+    /// Marks an existing receipt as settled. Applies only once.
     Settle = 2,
     /// Removes a receipt, unless a retry has relied on it.
     Revoke = 3,
-    /// Settles a receipt that only requests under way still need. Its room is free, and it expires soon.
+    /// Settles a receipt that only requests in flight still need. It frees its room at once, and expires
+    /// soon.
     Retire = 4,
 }
 
@@ -155,7 +158,7 @@ pub struct FoundReceipt {
     pub is_same: bool,
     pub is_settled: bool,
     pub age: Micros,
-    /// See [`ReceiptStep::windows_at`].
+    /// The receipt's [`ReceiptStep::windows_at`].
     pub windows_at: Micros,
 }
 
@@ -173,7 +176,7 @@ struct Receipt {
     digest: [u8; 16],
     /// In whole milliseconds, as a page keeps it.
     issued_at: Micros,
-    /// How much older than that it counts, once it is retired.
+    /// How much is added to the age of a retired receipt, so that it expires soon.
     backdated_by: Micros,
     windows_at: Micros,
 }
@@ -182,7 +185,7 @@ struct Receipt {
 #[derive(Clone, Debug, Default)]
 pub struct Receipts {
     by_id: HashMap<ReceiptId, Receipt>,
-    /// When each was issued, oldest first. The second queue has the brief ones.
+    /// The receipts by time of issue, oldest first. The second queue has those that are kept briefly.
     issued: [VecDeque<(Micros, ReceiptId)>; 2],
     /// How many in `by_id` are not retired.
     counted: u64,
@@ -190,7 +193,8 @@ pub struct Receipts {
 }
 
 impl Receipts {
-    /// Lets the store `charge` a take that has a receipt, unless that is a repeat. It then only reads.
+    /// Runs `charge` on a take and applies its receipt step. If the step does not apply, as for a retry,
+    /// `charge` gets a take that only reads.
     ///
     /// # Errors
     /// Those of `charge`.

@@ -5,14 +5,14 @@
 //! by its `call_timeout`, and an answer that comes `late` is refunded.
 //!
 //! **Sessions.** A meta key records which daemon owns the buckets, on which run of which server, and when the
-//! data began. Every script checks it first. The `control` task takes it (`attach`). If the data is lost, a
-//! new session starts with empty buckets and never reads the old ones. A member first checks that the data
-//! is of its own `installation`.
+//! data began. Every script checks it first. The `control` task claims the key (`attach`). If the data is
+//! lost, a new session starts with empty buckets and never reads the old ones. A member first checks that the
+//! data is of its own `installation`.
 //!
 //! **Maintenance.** A daemon's `writers` number and remember its calls. Each shard's `keeper` watches it
 //! (`heartbeat`), and finds it again after a fault. On another server, or one that lacks calls, the member
-//! holds a `recovery`, and sends again what is `forgotten`. A daemon that ends (`stop`) leaves its calls in
-//! a `handover`, with which the next member goes on (`succession`).
+//! runs a `recovery`, and sends again what is `forgotten`. A daemon that ends (`stop`) leaves its calls in a
+//! `handover`, with which the next member goes on (`succession`).
 //!
 //! **Replicas** open no session: they `follow` the member's dataset, behind a gate that it sets (`link`).
 //!

@@ -3,9 +3,9 @@
 //!
 //! A daemon numbers its calls and keeps the last ones in its [`CallLog`]. The store keeps the numbers too, so
 //! the daemon can tell which answered calls a server lacks. In a [`Recovery`] the member gathers those of all
-//! daemons, and sends them again at their former store times. They must then do what their answers said: see
-//! [`takes_again`] and [`PrepareAgain`]. A daemon that stops hands its [`CallJournal`] to a member.
-//! `docs/design/protocol.md` has the whole protocol.
+//! daemons, and sends them again at their former store times. Each must then have the effect that its first
+//! answer reported: see [`takes_again`] and [`PrepareAgain`]. A daemon that stops hands its [`CallJournal`]
+//! to a member. `docs/design/protocol.md` has the whole protocol.
 
 mod again;
 mod answers;
@@ -24,12 +24,12 @@ pub use recovery::{
 
 use quorate_quota::amount::Micros;
 
-/// The member strikes a replica out of the membership that has been silent for this long.
+/// The member removes a replica from the membership once it has been silent for this long.
 pub const STRUCK_OFF_AFTER: Micros = Micros::seconds(5);
 /// How long a recovery waits for a replica. It outlasts a silent connection, which is given up after 5 s.
 pub const RECOVERY_MAX: Micros = Micros::seconds(8);
 /// How long a replica that stops waits for its member to take its calls.
 pub const HAND_OVER_WITHIN: Micros = Micros::seconds(8);
-/// Half of what the store keeps the numbers of a replica that is out of the membership. Later, their absence
-/// proves nothing.
+/// How long the sequence numbers of a replica outside the membership are relied on: half the time for which
+/// the store keeps them. Later, their absence proves nothing.
 pub const SEQUENCE_TTL: Micros = Micros::seconds(12 * 3_600);

@@ -54,6 +54,6 @@ pub struct StoreHealth {
     pub version: Option<String>,
     /// What the store hides or refuses while it works, and what that costs.
     pub limitations: Vec<String>,
-    /// That of a Redis Cluster's data, while the store is attached.
+    /// The placement of a Redis Cluster's data, while the store is attached.
     pub placement: Option<super::redis::Placement>,
 }

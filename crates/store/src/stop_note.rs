@@ -1,4 +1,4 @@
-//! What a member that stops in order leaves in its data folder for the next one.
+//! The stop note: what a member that stops cleanly leaves in its data folder for the next member.
 //!
 //! The note holds only until a daemon uses the store again. So each daemon removes it as it starts. A copy of
 //! the file says nothing, since the original folder may have gone on.
@@ -17,7 +17,7 @@ use std::time::SystemTime;
 
 const FILE: &str = "stopped.json";
 
-/// This is a stored format.
+/// The content of `stopped.json`, a stored format.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Content {
@@ -29,7 +29,8 @@ struct Content {
     calls: BTreeMap<usize, String>,
 }
 
-/// The last daemon's note, and this one's. The default is that of a daemon without a disk.
+/// The note that the last daemon has left, and the one that this daemon will write. The default has no file,
+/// for a daemon without a disk.
 #[derive(Debug, Default)]
 pub struct StopNote {
     path: Option<PathBuf>,
@@ -52,7 +53,7 @@ impl StopNote {
         Self { path: Some(path), found: Mutex::new(found), own: Mutex::default() }
     }
 
-    /// What the next daemon finds, where there is no disk.
+    /// The note as the next daemon would find it, passed on in memory instead of on disk.
     #[must_use]
     pub fn for_successor(&self) -> Self {
         Self { found: Mutex::new(lock(&self.own).clone()), ..Self::default() }
@@ -64,7 +65,7 @@ impl StopNote {
         lock(&self.found).epoch
     }
 
-    /// Call this once the daemon has had a session whose data may be lost.
+    /// Discards the last daemon's epoch. Call this once this daemon has had a session whose data may be lost.
     pub fn forget_reported_epoch(&self) {
         lock(&self.found).epoch = None;
     }
@@ -74,7 +75,7 @@ impl StopNote {
         lock(&self.own).epoch = Some(epoch);
     }
 
-    /// Hands out, once, the last member's calls on this shard.
+    /// Takes the last member's encoded calls on this shard out of the note.
     pub(crate) fn take_calls(&self, shard: usize) -> Option<Vec<u8>> {
         STANDARD.decode(lock(&self.found).calls.remove(&shard)?).ok()
     }
@@ -94,7 +95,7 @@ impl StopNote {
             let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
             content.file = identity(&file)?;
             let written = file.write_all(&serde_json::to_vec(&content)?).and_then(|()| file.sync_all());
-            // The log needs the room on a full disk more.
+            // Remove a partly written note: on a full disk, the log needs the space more.
             written.inspect_err(|_| drop(fs::remove_file(&path)))?;
             durable::sync_folder_of(&path)
         };

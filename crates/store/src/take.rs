@@ -25,19 +25,21 @@ pub struct Take {
     pub edition: u64,
     /// Makes the charges depend on a receipt.
     pub receipt: Option<Box<ReceiptStep>>,
-    /// The usage to count, with the charges or not at all. Thin, since a request's future has several copies.
+    /// The usage to count, with the charges or not at all. A `ThinVec`, since a request's future has several
+    /// copies.
     pub usage: ThinVec<UsageCharge>,
-    /// For the token buckets that may have missed several changes of their limit. Nearly always empty.
+    /// The past reserves of token buckets that may have missed several changes of their limit. Nearly always
+    /// empty.
     pub histories: ThinVec<(BucketId, ReserveHistory)>,
     pub if_late: IfLate,
 }
 
-/// What becomes of a request's charges if the store learns of them after it has returned an error.
+/// What becomes of a request's charges if Redis turns out to have taken them after the caller got an error.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum IfLate {
     #[default]
     Stands,
-    /// Only the unconditional ones stand.
+    /// The charges are refunded, except for unconditional ones.
     RefundFitting,
     RefundAll,
 }
@@ -233,7 +235,7 @@ pub struct CountCharge {
 /// depends on is serialized.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct AccountedCharges {
-    /// One for each such charge.
+    /// The window of each charge that has an account.
     #[serde(skip)]
     pub windows: ThinVec<ChargeWindow>,
     /// For the refund that applies an operator's correction: the level that it must be able to reach.
@@ -272,7 +274,8 @@ pub struct ChargeWindow {
 }
 
 impl ChargeWindow {
-    /// What an account gets back of the tokens that it has `lost`, if these are presumed `unspent`.
+    /// The part of an account's `lost` tokens that an operator has given back: at most those presumed
+    /// `unspent`.
     #[must_use]
     pub fn given_back(&self, lost: Tokens, unspent: Tokens) -> Tokens {
         if self.past.given_back_at.is_some() { lost.min(unspent) } else { Tokens::ZERO }
@@ -383,7 +386,8 @@ pub struct TakenCharge {
     pub rate: Rate,
     /// The current capacity.
     pub cap: Tokens,
-    /// If it did not fit: what its [account](super::accounts) has lost with the store's data, unspent.
+    /// If the charge did not fit: the unspent tokens that its [account](super::accounts) lost with the
+    /// store's data.
     pub withheld: Tokens,
     /// Empty unless the limit slides.
     pub slots: SlotOutcome,

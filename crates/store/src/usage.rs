@@ -25,23 +25,24 @@ pub struct UsageCharge {
     pub bucket: BucketId,
     /// Whole tokens. Zero only reads, and a negative cost is a refund.
     pub cost: i64,
-    /// It counts even if the request is denied.
+    /// The usage counts even if the request is denied.
     pub is_unconditional: bool,
     pub refund: UsageRefund,
     /// How long the store must keep the count from now on.
     pub ttl: Micros,
-    /// An encoded [`Label`](quorate_quota::usage::UsageLabel). Without one, an absent count stays absent.
+    /// An encoded [`UsageLabel`](quorate_quota::usage::UsageLabel). Without one, an absent count stays
+    /// absent.
     #[serde(with = "crate::plain_bytes")]
     pub label: Bytes,
 }
 
-/// How much of a refund leaves the count.
+/// How much of a refund is subtracted from the count of usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UsageRefund {
     Whole,
-    /// No more than leaves this total.
+    /// The refund lowers the count to this total at most.
     DownTo(i64),
-    /// The same, and only what the request's charge has put back into the bucket, which must count whole
+    /// Like `DownTo`, and limited to what the request has put back into the bucket, which must count whole
     /// tokens.
     AsBucket(i64),
 }
@@ -61,8 +62,8 @@ pub(super) fn as_taken(take: &Take, taken: &Taken) -> impl Iterator<Item = Usage
     })
 }
 
-/// Like [`as_taken`], for a store that counts in a later step. If that is a retry, the first attempt may have
-/// filled the bucket, and nobody knows what it dropped.
+/// Like [`as_taken`], for a store that counts usage in a separate, later step. On a retry that finds the
+/// bucket exactly full, the first attempt may have filled it, and how much it dropped is unknown.
 pub(super) fn for_later_step(take: &Take, taken: &Taken) -> impl Iterator<Item = UsageCharge> {
     as_taken(take, taken).map(|usage| {
         let is_just_full = || refunded(take, taken, usage.bucket).is_some_and(|b| b.level == b.cap);
@@ -80,7 +81,7 @@ fn refunded(take: &Take, taken: &Taken, bucket: BucketId) -> Option<TakenCharge>
 }
 
 impl UsageCharge {
-    /// A charge on a local count. Without a cost it starts none.
+    /// A charge on a local count, which is never reported. With a cost of zero it does not create the count.
     #[must_use]
     pub fn local(bucket: BucketId, cost: i64, ttl: Micros) -> Self {
         let label = Bytes::from_static(if cost == 0 { &[] } else { LOCAL_LABEL });
@@ -118,38 +119,39 @@ pub struct StoredCount {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unreported {
     pub counts: Vec<StoredCount>,
-    /// No later count has been unreported for longer. Zero if there is none.
+    /// How long the oldest unreported count that is not in `counts` has waited. Zero if there is none.
     pub backlog: Micros,
-    /// A shard is away, and may have older ones.
+    /// A shard is away, and may have older counts.
     pub is_partial: bool,
 }
 
 /// Which of the unreported counts to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Listing {
-    /// Those that are marked as copied or, if there is none, the others.
+    /// The counts that are marked as copied or, if there are none, the other unreported ones.
     Oldest,
-    /// Those that have changed since they were marked as copied. A later page skips the earlier ones.
+    /// The counts that have no up-to-date copy on the member's disk. `page` skips that many earlier pages.
     Uncopied { page: usize },
 }
 
-/// What has become of counts. One whose total has changed since it was read stays unreported.
+/// The status to give counts of usage. A count whose total has changed since it was read stays unreported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CountStatus {
-    /// The log has them as they were this long `ago`.
+    /// The log has the counts as they were this long `ago`.
     Reported { ago: Micros },
-    /// The member has a copy of them as they were then.
+    /// The member's disk has a copy of the counts as they were this long `ago`.
     Copied { ago: Micros },
-    /// Their windows are final, so their buckets go. If given the latest end of those, the counts go too.
+    /// The counts' windows are final, so their buckets are deleted. With `drops_until`, the latest end of
+    /// those windows, the counts are deleted too.
     Final { drops_until: Option<Micros> },
-    /// Their customer is erased, so the counts go, whatever their totals. Their buckets stay.
+    /// The counts' customer is erased, so they are deleted whatever their totals. Their buckets stay.
     Erased,
-    /// The log has them, and nothing needs them any more. So they go.
+    /// The log has the counts and nothing else needs them, so they are deleted.
     Obsolete,
 }
 
 impl CountStatus {
-    /// The same mark, so much `later`.
+    /// This status as it reads a time `later`, with its `ago` increased.
     #[must_use]
     pub fn after(self, later: Micros) -> Self {
         match self {
@@ -163,7 +165,7 @@ impl CountStatus {
 /// Selects counts by their encoded labels.
 pub type LabelFilter<'a> = dyn Fn(&[u8]) -> bool + Sync + 'a;
 
-/// A place in a search through all of a store's keys. The default is the beginning.
+/// A cursor in a scan of all of a store's keys. The default is the beginning.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyCursor {
     pub(super) shard: usize,
@@ -173,13 +175,14 @@ pub struct KeyCursor {
 }
 
 impl KeyCursor {
-    /// The place on the shard's present server. A cursor of `SCAN` means nothing to another process of Redis,
-    /// so the search of the shard then begins again.
+    /// The cursor to use on the server of this `generation`. A cursor of `SCAN` means nothing to another
+    /// process of Redis, so the shard's scan restarts if the generation has changed.
     pub(super) fn on(self, generation: u64) -> Self {
         Self { at: if generation == self.generation { self.at } else { 0 }, generation, ..self }
     }
 
-    /// The place after a step that has returned the cursor `at`, which is 0 at the end of a shard.
+    /// The cursor after a step for which `SCAN` returned `at`, which is 0 at the end of a shard. `None` at
+    /// the end.
     pub(super) fn next(self, at: u64, shards: usize) -> Option<Self> {
         Some(Self { shard: self.shard + usize::from(at == 0), at, ..self }).filter(|next| next.shard < shards)
     }
@@ -219,7 +222,7 @@ struct Queue {
 }
 
 impl Queue {
-    /// A bucket that waits already keeps its place.
+    /// Queues a bucket. One that is already queued keeps its place.
     fn add(&mut self, bucket: BucketId, since: Micros) {
         self.oldest_first.insert((*self.since.entry(bucket).or_insert(since), bucket));
     }
@@ -238,7 +241,7 @@ impl UsageCounts {
     /// Counts the usage of a request that the store has just decided, and adds the totals to its answer.
     pub fn add(&mut self, take: &Take, taken: &mut Taken) {
         let mut used = std::mem::take(&mut taken.used);
-        // Nobody may ever ask for unreported counts.
+        // Expire here too, in case nobody ever asks for unreported counts.
         self.expire(taken.now);
         for charge in as_taken(take, taken) {
             if (!taken.is_skipped() || planted(Bug::RetryCountedAgain))
@@ -277,7 +280,8 @@ impl UsageCounts {
     fn expire(&mut self, now: Micros) {
         while let Some((_, bucket)) = self.expiring.first().copied().filter(|(at, _)| *at <= now) {
             self.expiring.pop_first();
-            // That an estimate's count is gone tells the log of its settlement.
+            // An estimate's bucket stays queued: its missing count tells the log that the estimate is
+            // settled.
             if self.counts.remove(&bucket).is_none_or(|count| !EstimateLabel::marks(&count.label)) {
                 self.remove(bucket);
             }

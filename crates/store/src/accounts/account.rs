@@ -7,7 +7,7 @@ use quorate_quota::calendar::Window;
 use quorate_quota::policy;
 use serde::{Deserialize, Serialize};
 
-/// How much of its share the region opens beyond current demand.
+/// The percentage of its share that the region opens beyond current demand.
 pub(super) const OPEN_AHEAD_PERCENT: i64 = 1;
 /// How long an account outlives its window.
 pub(super) const RETENTION: Micros = Micros::seconds(600);
@@ -23,7 +23,8 @@ pub struct Dataset {
 }
 
 impl Dataset {
-    /// See [`Store::emptied_at`](crate::Store::emptied_at).
+    /// When this dataset began empty, on the daemon's clock. See
+    /// [`Store::emptied_at`](crate::Store::emptied_at).
     #[must_use]
     pub fn emptied_at(&self) -> Option<Micros> {
         (!self.origin.full).then(|| self.origin.start - self.clock_offset)
@@ -44,9 +45,9 @@ pub(super) struct Account {
     pub(super) supplement: Tokens,
     /// A lower bound on the tokens spent from this dataset, taken from the store's answers.
     pub(super) spent: Tokens,
-    /// Whether `spent` has followed this dataset's answers. The journal does not keep it.
+    /// Whether `spent` is up to date with the store's answers for this dataset. Not journaled.
     pub(super) knows_spent: bool,
-    /// The part of `lost` that was probably not spent. The journal does not keep it either.
+    /// The part of `lost` that was probably not spent. Not journaled.
     pub(super) lost_unspent: Tokens,
     /// The total cost of requests in flight.
     pub(super) in_flight: Tokens,
@@ -69,7 +70,7 @@ impl Account {
         Self { dataset_id, expires_at, is_overdue, knows_spent: true, ..Self::default() }
     }
 
-    /// What the dataset has been opened and has probably not spent, of this `share`.
+    /// The tokens of this `share` that are open to the current dataset and probably unspent.
     pub(super) fn unspent(&self, share: Tokens) -> Tokens {
         let open = (self.opened - self.lost - self.spent).or_zero();
         match self.knows_spent {
@@ -90,8 +91,8 @@ pub(super) fn advance(share: Tokens, window: &ChargeWindow) -> Tokens {
     policy::advance(share, window.window.length(), window.scale)
 }
 
-/// The tokens that a charge needs after it did not fit. The store has taken an unconditional one anyway. One
-/// without a cost may have to find a token of those that are `left`.
+/// The tokens that a retry of a charge that did not fit would need. Zero for an unconditional charge, which
+/// the store has taken anyway. A charge without a cost needs its `must_leave`, up to the tokens `left`.
 pub(super) fn still_needed(charge: &TakeCharge, left: Tokens) -> Tokens {
     let needed = charge.cost.max(charge.debt.must_leave.min(left)).or_zero();
     if charge.debt.debt_max.is_some() { Tokens::ZERO } else { needed }
@@ -106,9 +107,9 @@ pub struct OpenRequest {
     pub split_since_start: bool,
     /// The region's share of the quota.
     pub share: Tokens,
-    /// What the store has spent, plus the cost of a request that waits.
+    /// The tokens that the store has spent of the bucket, plus the cost of a waiting request.
     pub needed: Tokens,
-    /// These two travel beside the request, at the end of a replica's report.
+    /// `scale` and `past` are serialized apart from the request, at the end of a replica's report.
     #[serde(skip)]
     pub scale: Scale,
     #[serde(skip)]
@@ -139,6 +140,6 @@ pub struct OpenedAccount {
     #[serde(rename = "credit")]
     pub(super) supplement: Tokens,
     pub(super) is_overdue: bool,
-    /// How long it is worth keeping.
+    /// How long a replica may cache this account.
     pub lifetime: Micros,
 }

@@ -24,9 +24,9 @@ use tokio::sync::Notify;
 const CACHED_MAX: usize = 50_000;
 /// The most requests that wait to be sent to the member.
 const REQUESTS_MAX: usize = 1_024;
-/// The pauses of a request between its looks for the member's answer, half a second in all.
+/// The pauses between a waiting request's polls for the member's answer, half a second in all.
 const POLLS_MS: [u64; 11] = [1, 2, 2, 5, 10, 20, 40, 60, 100, 120, 140];
-/// The least time between two early requests for one bucket.
+/// The least time between two requests to open more of one bucket ahead of need.
 const EARLY_REQUEST_GAP: Micros = Micros::millis(250);
 /// How late a replica may learn that an operator has supplemented an account.
 const SUPPLEMENT_SEEN_WITHIN: Micros = Micros::seconds(1);
@@ -34,7 +34,7 @@ const SUPPLEMENT_SEEN_WITHIN: Micros = Micros::seconds(1);
 #[derive(Clone, Copy, Debug, Default)]
 struct Cached {
     dataset_id: u64,
-    /// With the time until which it may be used.
+    /// The account as last read from the store, and the time until which it may be used.
     opened: Option<(OpenedAccount, Micros)>,
     /// See [`OpenRequest::needed`].
     needed: Tokens,
@@ -69,7 +69,7 @@ impl RemoteAccounts {
         take_with(store, &RemoteAccountSource { accounts: self, member_is_away, read }, take).await
     }
 
-    /// Takes the requests for the member.
+    /// Removes and returns the open requests that wait to be sent to the member.
     pub fn take_requests(&self) -> Vec<OpenRequest> {
         std::mem::take(&mut *lock(&self.requests)).into_values().collect()
     }
@@ -104,7 +104,7 @@ impl RemoteAccounts {
             && self.update(charge.bucket, dataset, is_stale)
     }
 
-    /// `None` if the bucket has no advance, and its account is unknown.
+    /// What this replica may spend of the bucket. `None` if it has no advance and its account is unknown.
     fn capacity(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> Option<Capacity> {
         let share = charge.shape.cap;
         let advance = dataset.covers(charge.initial).then(|| advance(share, window));
@@ -119,7 +119,7 @@ impl RemoteAccounts {
             return advance.map(|open| Capacity { open, most: share, is_overdue: false });
         };
         let open = (opened.min(share + supplement) - lost).max(advance.unwrap_or_default());
-        // The member supplements what is given back only when it next opens the account.
+        // The member adds given-back tokens to the supplement only when it next opens the account.
         let given = window.given_back(lost, advance.unwrap_or_default());
         Some(Capacity { open, most: (share + supplement.max(given) - lost).max(open), is_overdue })
     }
@@ -201,7 +201,7 @@ where
         let spent = outcome.cap - outcome.level;
         let left = most - spent;
         let cost = still_needed(charge, left);
-        // Reported usage is charged already, and `left` answers it.
+        // Reported usage is already charged and needs no retry: `left` is its answer.
         let is_report = !charge.enforce && charge.debt.debt_max.is_some();
         if !outcome.fits && cost <= left && !is_report {
             self.accounts.update(charge.bucket, dataset, |cached| cached.needed = spent + cost);

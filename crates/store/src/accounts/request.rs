@@ -12,7 +12,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{AbsentBucket, ReserveShape, WindowStart};
 use tokio::time::Instant;
 
-/// A spike on one bucket may need several attempts.
+/// The most attempts for one request. A spike on one bucket may need several.
 const ATTEMPTS_MAX: usize = 8;
 /// How much longer the store keeps the bucket of an overdue window.
 const OVERDUE_RETENTION: Micros = Micros::seconds(40 * 86_400);
@@ -47,11 +47,12 @@ pub(super) trait AccountSource: Sync {
         dataset: &Dataset,
         outcome: &TakenCharge,
     ) -> (Tokens, bool);
-    /// What a charge that cannot deny may take beyond the opening, because it does not wait for a larger one.
+    /// How far a shadow charge may exceed the opened capacity, since it does not wait for more to be opened.
     fn shadow_debt_max(&self, _: &TakeCharge, _: &ChargeWindow, _: &Dataset) -> Tokens {
         Tokens::ZERO
     }
-    /// Replicas go by what the pool lists.
+    /// The unspent tokens that the bucket has lost with the store's data. Zero on a replica, which uses the
+    /// pool's list of withheld tokens instead.
     fn withheld(&self, _charge: &TakeCharge) -> Tokens {
         Tokens::ZERO
     }
@@ -158,16 +159,16 @@ struct Attempt {
     take: Take,
     /// The index of each charge in the original request. `None` if this is the whole request.
     positions: Option<Vec<usize>>,
-    /// The charges that must leave the region's share in their buckets.
+    /// The indexes of the charges that may not spend the region's share: see `block_doubtful_shares`.
     blocked: Vec<usize>,
 }
 
 impl Attempt {
     /// Blocks the share in a window that may be pooled, unless the dataset has recorded all of that window.
     ///
-    /// It can have no account: that would reopen a share that is lost, and a pooled window would later take
-    /// the bucket for a whole reserve. Nor may it spend without one, since a `split` window would open the
-    /// same tokens again.
+    /// Such a share can have no account: that would reopen a share that is lost, and a pooled window would
+    /// later take the bucket for a whole reserve. Nor may it spend without one, since a `split` window would
+    /// open the same tokens again.
     fn block_doubtful_shares(&mut self, dataset: &Dataset) {
         let Take { accounts, charges, .. } = &mut self.take;
         accounts.windows.retain(|window| match charges.get_mut(window.charge) {
@@ -307,7 +308,7 @@ impl<'a, B: AccountSource> OpenedTake<'a, B> {
             if fits_now && (charge.enforce != taken.allowed) {
                 retry.push(window.charge);
             } else if fits_now {
-                // A shadow's charge is not retried for a request that is denied. Its share tells if it fits.
+                // A denied request does not retry its shadow charge, so compare the cost with the share.
                 outcome.fits = still_needed(charge, left) <= left;
             }
         }

@@ -50,7 +50,7 @@ pub struct Accounts {
     /// Replicas may spend, or may have spent, each bucket's [`advance`].
     has_advances: AtomicBool,
     journal: AccountJournal,
-    /// The supplemented buckets that replicas have yet to learn of. `supplemented` is notified for each.
+    /// The supplemented buckets that replicas have yet to learn of. Each new entry notifies `supplemented`.
     unpublished: Mutex<Vec<OpenRequest>>,
     supplemented: Notify,
 }
@@ -166,7 +166,8 @@ impl Accounts {
         }
     }
 
-    /// Call this before the region admits its first replica, and at every start from then on.
+    /// Lets replicas spend each bucket's advance. Call this before the region admits its first replica, and
+    /// at every later start.
     pub fn grant_advances(&self) {
         self.has_advances.store(true, Ordering::SeqCst);
     }
@@ -185,7 +186,8 @@ impl Accounts {
         if self.has_advances() { advance(share, window) } else { Tokens::ZERO }
     }
 
-    /// The cluster time after which windows have all their accounts, and whether they have advances.
+    /// Returns the cluster time after which a new window's accounts are complete, and whether replicas have
+    /// advances.
     #[must_use]
     pub fn coverage(&self) -> (Micros, bool) {
         (Micros(self.complete_since.load(Ordering::Relaxed)), self.has_advances())
@@ -265,7 +267,7 @@ impl Accounts {
         match opening {
             OpenedCapacity::Untracked => return (outcome.level, false),
             OpenedCapacity::Closed => return (Tokens::ZERO, false),
-            // What replicas have spent of their advance looks like a debt until it has an account.
+            // What replicas have spent of their advance looks like a debt until the bucket has an account.
             OpenedCapacity::Probe if cost.is_positive() || !outcome.fits => {
                 shard.accounts.entry(charge.bucket).or_insert(self.probed_account(charge, window, dataset));
             }
@@ -298,7 +300,8 @@ impl Accounts {
         (left, account.opened.min(share) - account.lost - spent >= cost)
     }
 
-    /// What the bucket lacks since a loss of data, although its tenant has probably not spent it.
+    /// The tokens that the bucket has lost with the store's data, although its tenant probably never spent
+    /// them.
     pub(super) fn withheld(&self, charge: &TakeCharge) -> Tokens {
         let shard = self.shard(&charge.bucket);
         shard

@@ -5,7 +5,7 @@ use quorate_quota::amount::Micros;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
-/// Shared by a member and its store's control task.
+/// The state of the check of who owns Redis, shared by a member and its store's control task.
 #[derive(Debug)]
 pub struct InstallationCheck {
     folder: Mutex<Folder>,
@@ -13,7 +13,7 @@ pub struct InstallationCheck {
     record: Mutex<Record>,
     finding: watch::Sender<CheckProgress>,
     condition: watch::Sender<Condition>,
-    /// The last condition that Redis has taken.
+    /// The last condition that was written to Redis.
     written: watch::Sender<Option<Condition>>,
 }
 
@@ -67,7 +67,7 @@ impl InstallationCheck {
         self.finding.send_replace(CheckProgress::Refused(refusal));
     }
 
-    /// The record with which this daemon takes the place of the `former` one, at Redis' `time`.
+    /// Builds the record with which this daemon replaces the `former` one, at Redis' `time`.
     pub(crate) fn first_record(&self, former: Option<&Record>, time: Micros) -> Record {
         let installation = lock(&self.folder).installation.clone();
         let (owned_since, replaces) = match former {

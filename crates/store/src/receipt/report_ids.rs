@@ -1,6 +1,6 @@
 //! The ids of reports, which outlast their receipts because jobs are retried hours later.
 //!
-//! They have a room of their own, in which new ones push the oldest out. `report_ids.lua` is the twin of
+//! The ids have a capacity of their own, and new ones evict the oldest. `report_ids.lua` is the twin of
 //! [`ReportIds`].
 
 use super::{FoundReceipt, ReceiptAction, ReceiptId, ReceiptKept, ReceiptLimits, ReceiptStep};
@@ -8,28 +8,29 @@ use quorate_quota::amount::Micros;
 use std::collections::{HashMap, VecDeque};
 
 const LIFETIME: Micros = Micros::seconds(86_400);
-/// There is one page of ids for so many pages of receipts.
+/// Redis has one page of report ids for this many pages of receipts.
 const PAGES_PER_PAGE: u32 = 12;
-/// The embedded store needs as much memory for an id as for a receipt, and gives them a part of that room.
+/// Divides `ReceiptLimits::max` to give the most report ids in the embedded store, where an id takes as much
+/// memory as a receipt.
 const ROOM_DIVISOR: u64 = 4 * super::OWN_KEY_ROOM;
 
 impl ReceiptLimits {
-    /// The number of Redis' pages of ids.
+    /// The number of pages of report ids in Redis.
     pub(crate) fn pages_of_report_ids(self) -> u32 {
         self.pages.get().div_ceil(PAGES_PER_PAGE)
     }
 }
 
-/// Those of the embedded store.
+/// The report ids of the embedded store.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReportIds {
-    /// Each with its request's digest, and the second of its issue.
+    /// For each id: its request's digest, and its time of issue in whole seconds.
     by_id: HashMap<ReceiptId, ([u8; 16], Micros)>,
     oldest_first: VecDeque<(ReceiptId, Micros)>,
 }
 
 impl ReportIds {
-    /// What a step that reads or issues finds of an earlier report.
+    /// Looks up the earlier report with the step's id. Only a step that reads or issues finds one.
     pub(super) fn find(&self, step: &ReceiptStep, now: Micros) -> Option<FoundReceipt> {
         let looks = matches!(step.action, ReceiptAction::Read | ReceiptAction::Issue);
         (looks && step.kept == ReceiptKept::ForADay).then_some(())?;
@@ -38,7 +39,7 @@ impl ReportIds {
         Some(FoundReceipt { is_same, is_settled: false, age, windows_at: Micros::ZERO })
     }
 
-    /// Follows a step whose request was allowed.
+    /// Records or removes the id of a step whose request was allowed.
     pub(super) fn apply(&mut self, step: &ReceiptStep, now: Micros) {
         match (step.kept, step.action) {
             (ReceiptKept::ForADay, ReceiptAction::Revoke) => drop(self.by_id.remove(&step.id)),

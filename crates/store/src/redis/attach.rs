@@ -33,11 +33,11 @@ const ALIVE_WITHIN: Micros = Micros::seconds(5);
 pub(super) struct SessionHistory {
     contender: Contender,
     session: Option<Session>,
-    /// The run id of each shard's server.
+    /// The run id of each shard's server in that session.
     run_ids: Vec<String>,
     /// Another daemon took the region over while this one was attached.
     ousted: bool,
-    /// On a Redis Cluster: the last session on each shard that had all its calls when that ended.
+    /// On a Redis Cluster: each shard's last session, if the shard had all its calls when the session ended.
     healthy: Vec<Option<Arc<ShardSession>>>,
 }
 
@@ -46,7 +46,7 @@ impl SessionHistory {
         Self { contender, run_ids, ..Self::default() }
     }
 
-    /// Call this before the shards end their session.
+    /// Records which servers the ending session used, and `why` it ends. Call this before the shards end it.
     pub(super) fn note_end(&mut self, state: &RedisState, why: &CallError) {
         let last = Vec::from_iter(state.shards.iter().filter_map(|shard| shard.attached.borrow().clone()));
         self.ousted |= *why == CallError::Fenced;
@@ -74,7 +74,7 @@ struct SessionBid {
     grace: Micros,
     /// A new dataset needs [consent](crate::Consent), which the daemon lacks.
     keeps_only: bool,
-    /// That of a new dataset.
+    /// The placement to use if a new dataset starts.
     placement: Placement,
 }
 
@@ -148,7 +148,7 @@ pub(super) async fn attach(
     Ok(connections.into_iter().zip(attached).collect())
 }
 
-/// Begins the `session` on a shard whose meta key has it.
+/// Sets up the `session`'s keys and call numbering on a shard whose meta key already names it.
 async fn begin(
     state: &RedisState,
     (index, connection, address): (usize, &Connection, &Address),
@@ -178,7 +178,7 @@ async fn begin(
     Ok(attached)
 }
 
-/// Saves for the lease loop what the `healthy` shards of a dataset that is lost have not reported.
+/// Rescues the unreported counts from the `healthy` shards of a lost dataset, for the lease loop to report.
 async fn keep_usage(
     state: &RedisState,
     healthy: &[Option<Arc<ShardSession>>],
@@ -205,7 +205,7 @@ async fn keep_usage(
     }
 }
 
-/// Lets a standalone daemon go on with whatever a shard holds.
+/// Reattaches a standalone daemon to a shard, and accepts whatever data the shard holds.
 pub(super) async fn rejoin_shared(shard: &ShardState, connection: &Connection) -> Result<(), CallError> {
     let (history, bid) = (SessionHistory::default(), SessionBid::default());
     let ((sent, received), answer) = attach_shard(shard, &history, connection, &bid).await?;
@@ -249,8 +249,8 @@ fn is_unverifiable(history: &SessionHistory, connections: &[Connection]) -> bool
     connections.iter().any(|c| c.info.hides_restarts() || reconnects && c.info.hides_failovers())
 }
 
-/// Takes each shard's meta key in order, so that all end with the same session and dataset. The data
-/// `is_verified` if it is known to have all calls of the last member.
+/// Takes each shard's meta key in order, so that all end with the same session and dataset. `is_verified`
+/// says that the data is known to have all calls of the last member.
 async fn agree(
     state: &RedisState,
     history: &SessionHistory,
@@ -298,7 +298,7 @@ async fn agree(
     Ok(answers)
 }
 
-/// Only a member's first session may replace data for its placement.
+/// Whether to discard the data in order to change its placement. Only a member's first session may do so.
 async fn switches(
     state: &RedisState,
     history: &SessionHistory,
@@ -358,7 +358,8 @@ async fn attach_shard(
     timeout(ABANDON_AFTER, exchange).await.map_err(late)?
 }
 
-/// For buckets kept from another daemon: the clock bounds resumed from its checkpoint, or the step since.
+/// Checks Redis' clock against the previous daemon's checkpoint. Returns the resumed bounds, or the size of a
+/// clock step as the error. `None` unless the buckets were kept.
 fn resumed_clock(((sent, received), answer): &TimedAnswer) -> Option<Result<ClockBounds, Micros>> {
     let kept = answer.kind == KEPT && !planted(Bug::RollbackUndetected);
     kept.then(|| {

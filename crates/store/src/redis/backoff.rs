@@ -9,7 +9,8 @@ pub(super) struct Backoff {
 
 impl Backoff {
     const FIRST: Duration = Duration::from_millis(50);
-    /// Nothing is decided until the member and all its replicas have tried again.
+    /// The longest pause. It is short because nothing is decided until the member and its replicas have
+    /// retried.
     const LONGEST: Duration = Duration::from_millis(500);
 
     pub(super) fn new() -> Self {

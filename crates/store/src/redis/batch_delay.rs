@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// A batch of this many requests waits no longer.
 const ENOUGH: usize = 32;
-/// Nor does it once the worker has queued this many for all shards of a Redis Cluster.
+/// A batch stops waiting once the worker has queued this many requests for all shards together.
 const ARRIVALS_MAX: usize = 192;
 
 /// Counts the requests that one handle has queued for all shards.
@@ -28,7 +28,7 @@ impl Arrivals {
 /// Decides for one shard whether its next batch waits.
 pub(super) struct BatchDelay {
     arrivals: Arrivals,
-    /// The arrivals when the batch began to wait.
+    /// The count of arrivals when the batch began to wait.
     began: Option<usize>,
 }
 
@@ -37,8 +37,8 @@ impl BatchDelay {
         Self { arrivals, began: None }
     }
 
-    /// Lets the worker's other tasks run. Returns whether the batch, which has `size` requests then, should
-    /// go on waiting.
+    /// Yields to the worker's other tasks, and returns whether the batch should go on waiting. `size` returns
+    /// the batch's number of requests after the yield.
     pub(super) async fn waits(&mut self, size: impl FnOnce() -> usize) -> bool {
         let before = self.arrivals.count();
         tokio::task::yield_now().await;

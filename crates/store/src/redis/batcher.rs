@@ -31,7 +31,7 @@ const CALLS_MAX: usize = 2;
 /// A queued request.
 pub(super) struct Job {
     pub(super) take: Take,
-    /// By which it was given to this shard.
+    /// The placement by which the request was routed to this shard.
     pub(super) placement: Placement,
     pub(super) waiter: Waiter,
 }
@@ -53,7 +53,8 @@ struct PendingCall {
     live: Arc<LiveConnection>,
     sent_at: Instant,
     patience: CallTimeout,
-    /// Those of each script's requests, in order. `None` once the call is late, and they have had an error.
+    /// The waiters of each script's requests, in order. `None` once the call has timed out and they have
+    /// failed.
     waiters: Option<[Vec<Waiter>; 2]>,
 }
 
@@ -143,7 +144,8 @@ pub(super) async fn run_batcher(
     }
 }
 
-/// Opens the breaker while a call is late. One of an earlier session says nothing about the current server.
+/// Keeps the circuit breaker open while a call is overdue. Ignores calls of earlier sessions, which say
+/// nothing about the current server.
 fn set_breaker(shard: &ShardState, cell: &ConnectionCell, pending: &mut Vec<PendingCall>) {
     pending.retain(|call| !(call.is_late() && call.live.attached.is_over()));
     shard.set_overdue(cell, pending.iter().any(PendingCall::is_late));

@@ -1,8 +1,9 @@
 //! Decides when Redis has been silent for too long, without counting the daemon's own stalls.
 //!
 //! A daemon that gets no CPU sends late and reads late, and a Redis on the same host fares no better. So the
-//! timeout is divided into checks, and one that runs late starts it anew. It also grows with the stalls of
-//! the last seconds, because the next may hit only Redis. Both end [`BUSY_MAX`] after the plain timeout.
+//! timeout is divided into checks, and a check that runs late restarts it. The timeout also grows with the
+//! stalls of the last seconds, because the next stall may hit only Redis. Together these add at most
+//! [`BUSY_MAX`].
 
 use super::timeouts::BUSY_MAX;
 use std::pin::pin;
@@ -22,7 +23,7 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(5);
 pub(super) struct Stalls(Option<(Duration, Instant)>);
 
 impl Stalls {
-    /// Notes that a timer which was `due` has fired.
+    /// Records the stall, if any, of a timer that was `due` and has fired `now`.
     pub(super) fn note(&mut self, due: Instant, now: Instant) {
         let delay = now.saturating_duration_since(due);
         if delay > DELAY_MAX.max(self.longest(now)) {
@@ -38,7 +39,7 @@ impl Stalls {
 /// The timeout of one call.
 pub(super) struct CallTimeout {
     timeout: Duration,
-    /// The daemon has been listening since then.
+    /// When the call was sent, or the daemon's last stall ended.
     listens_since: Instant,
     busy_until: Instant,
     next_check: Instant,

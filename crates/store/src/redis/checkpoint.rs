@@ -69,7 +69,7 @@ impl ClockCheckpoint {
         })
     }
 
-    /// Whether it was taken on the monotonic clock that reads `now`.
+    /// Whether the checkpoint was taken on this `machine` since its last boot. `now` is its monotonic time.
     fn is_of(self, machine: MachineClocks, now: Micros) -> bool {
         self.machine.boot.is_some() && self.machine.boot == machine.boot && self.at <= now
     }

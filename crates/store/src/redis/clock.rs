@@ -10,11 +10,12 @@
 
 use quorate_quota::amount::{DRIFT_PPM, Micros};
 
-/// The bounds follow a step up to this size at the speed of drift. A larger step ahead counts as data loss,
-/// because it expires keys. `core.lua` has the same constant.
+/// The largest clock step that the bounds follow, at the speed of drift. A larger step ahead counts as data
+/// loss, because it expires keys. `core.lua` has the same constant.
 pub(super) const TOLERANCE: Micros = Micros::millis(250);
-/// The same for a step back, and for another server's clock either way. Keys then expire up to this much
-/// earlier in store time, which their margin covers. `core.lua` has the same constant.
+/// The largest step back that the bounds follow, and how far another server's clock may differ either way.
+/// Keys then expire up to this much earlier in store time, which their margin covers. `core.lua` has the same
+/// constant.
 pub(super) const STEP_BACK_MAX: Micros = Micros::seconds(3);
 
 /// The earliest and the latest time, on Redis' clock, at which a call may run.
@@ -26,9 +27,9 @@ pub(super) struct ClockBounds {
     low: Micros,
     high: Micros,
     at: Micros,
-    /// How far Redis' clock was below the bounds then, at least.
+    /// The least amount by which Redis' clock was below the bounds at the time `at`.
     lag: Micros,
-    /// How far it was above them, as another server's may be.
+    /// How far Redis' clock was above the bounds, as it may be after a move to another server.
     lead: Micros,
 }
 
@@ -86,8 +87,9 @@ impl ClockBounds {
         (low + sent, high + sent + within)
     }
 
-    /// Like [`Self::time_range`], for a script. Its end is on Redis' own clock, which tells whether the call
-    /// is late, and may thus be before its start. It is negated if that clock is too far ahead to go by.
+    /// Like [`Self::time_range`], in the form that scripts take. The end is on Redis' own clock, so that a
+    /// script can tell whether the call is late, and may thus precede the start. The end is negated if Redis'
+    /// clock is too far ahead to use as store time.
     pub(super) fn call_range(&self, sent: Micros, within: Micros) -> TimeRange {
         let (earliest, latest) = self.time_range(sent, within);
         (earliest, if self.lead.is_positive() { -(latest + self.lead) } else { latest - self.lag })

@@ -1,7 +1,7 @@
-//! Finds the masters of a Redis Cluster through the nodes of the URL, and all that those have told of.
+//! Finds the masters of a Redis Cluster by asking the nodes in the URL, and all nodes that they name.
 //!
 //! Each node has a task, so none waits for another. A look-up asks them all, and the `tally` weighs their
-//! answers. A stale map that wins all the same shows up as `MOVED`.
+//! answers. A stale map that still wins is found out by a `MOVED` error.
 
 mod tally;
 
@@ -20,11 +20,11 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// How long a look-up waits for all nodes. Calls within this time share it, and a later one asks again.
 const ROUND: Duration = Duration::from_millis(100);
-/// How long a connection serves further questions. A new one looks the node's name up again.
+/// How long a connection to a node is reused. Each new connection resolves the node's name again.
 const CONNECTION_KEPT_FOR: Duration = Duration::from_secs(3);
 
-/// The last map behind the nodes of each URL. A standby's takeover has a new store, which must not depend on
-/// those nodes either.
+/// The last slot map, by the list of nodes in a URL. It is static because a standby's takeover creates a new
+/// store, which must also work while the URL's nodes are down.
 static LAST_MAPS: Mutex<Vec<(Vec<Address>, Arc<SlotMap>)>> = Mutex::new(Vec::new());
 
 pub(super) struct ClusterNodes {
@@ -74,7 +74,7 @@ impl ClusterNodes {
         }
     }
 
-    /// Begins a round, unless one has just begun. Returns when it began.
+    /// Begins a round of asking all nodes, unless one has just begun. Returns when the round began.
     fn join_round(&self) -> Instant {
         let mut askers = lock(&self.askers);
         if let Some(began) = self.shared.round.borrow().filter(|began| began.elapsed() < ROUND) {
@@ -105,7 +105,7 @@ impl ClusterNodes {
 }
 
 impl Shared {
-    /// Never returns. It begins with the current round.
+    /// Asks one node for its slot map in each round, beginning with the current one. Never returns.
     async fn ask_each_round(self: Arc<Self>, address: Address) {
         let mut rounds = self.round.subscribe();
         loop {

@@ -17,7 +17,7 @@ pub struct RedisConfig {
     /// `redis://`, `redis-sentinel://`, `redis-cluster://`, their `rediss` forms, or `redis+unix://`. Secret,
     /// because it may contain a password.
     pub url: String,
-    /// Asked before each connection, so that a rotated password applies.
+    /// Rereads the URL before each connection, so that a rotated password applies.
     pub url_source: Option<UrlSource>,
     /// Authorities to trust instead of the system's, and an optional client certificate.
     pub tls: Option<ClientFiles>,
@@ -27,7 +27,7 @@ pub struct RedisConfig {
     pub cluster: String,
     /// The region's name; part of every key.
     pub region: String,
-    /// Matters only on a Redis Cluster.
+    /// How new data is spread over the shards. Matters only on a Redis Cluster.
     pub placement: PlacementRule,
 }
 

@@ -32,7 +32,7 @@ const SILENT_FOR: Duration = Duration::from_secs(60);
 #[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A connection is made only once the server has answered `PING` or `AUTH`.
+/// The error for a server that has answered `PING` or `AUTH` while connecting, and then fails on `INFO`.
 const NO_INFO: &str = "it answered at first, but not INFO. A proxy such as twemproxy (nutcracker) hangs up on that \
                        command, and cannot be used: put Redis itself, its Sentinels or its cluster into store.redis.url";
 
@@ -65,13 +65,14 @@ pub(super) struct Connection {
 /// The tasks of a connection. Dropping this aborts them.
 pub(super) struct ConnectionTask {
     driver: AbortHandle,
-    /// Ends after the driver, once all calls have their errors.
+    /// The task that ends after `driver`, once all pending calls have failed.
     closer: JoinHandle<()>,
     companion: Option<JoinHandle<()>>,
 }
 
-/// Connects without reading `INFO`. It looks the host up itself, since fred would count that as connecting.
-/// The look-up and each address have their own time limits, so a caller must not set one for the whole.
+/// Connects without reading `INFO`. Resolves the host itself, since fred would count that against the connect
+/// timeout. The look-up and each address have their own time limits, so a caller must not set one for the
+/// whole.
 pub(super) async fn dial(config: &Config) -> Result<(Client, ConnectionTask), CallError> {
     let ServerConfig::Centralized { server } = &config.server else {
         return dial_address(config.clone()).await.map_err(|e| classify(&e));
@@ -147,8 +148,8 @@ pub(super) async fn ask<T: FromValue>(
     answer.unwrap_or_else(|_| Err(CallError::no_answer(CONNECT_TIMEOUT)))
 }
 
-/// One step of `SCAN` from the cursor `at`. Returns the next cursor, and the strings that are found with their
-/// keys, as far as those are `wanted`.
+/// Runs one step of `SCAN` from the cursor `at`. Returns the next cursor, and each key that `is_wanted` with
+/// its string value.
 pub(super) async fn scan(
     client: &Client,
     pattern: String,

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-/// Replaces the names that an unindented line like `local A, B = 1, 2 * C` defines. Lines keep their numbers.
+/// Inlines the constants that unindented lines like `local A, B = 1, 2 * C` define. Line numbers are kept.
 pub(super) fn inline(lua: &str) -> String {
     let (mut values, mut inlined) = (HashMap::new(), String::with_capacity(lua.len()));
     for line in lua.lines() {
@@ -27,7 +27,7 @@ fn definitions<'a>(line: &'a str, known: &HashMap<&str, String>) -> Option<Vec<(
         .then(|| names.split(", ").zip(values.split(", ").map(|value| format!("({value})"))).collect())
 }
 
-/// Leaves strings in single quotes alone.
+/// Replaces each constant's name in `text` with its value, except inside single quotes.
 fn substitute(text: &str, values: &HashMap<&str, String>) -> String {
     let ends_word = |c: char| !c.is_alphanumeric() && c != '_';
     let (mut result, mut is_quoted) = (String::new(), false);

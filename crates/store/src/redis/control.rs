@@ -60,8 +60,8 @@ impl Control<'_> {
                 Err(error) => error,
             };
             self.cells.iter().for_each(|cell| cell.live.store(None));
-            // This comes first. A shard without a session no longer knows when its dataset starts, and the
-            // lease loop reports that time for as long as it is attached.
+            // Detach first. A shard without a session no longer knows when its dataset starts, and the lease
+            // loop reports that time for as long as the store is attached.
             state.detach(&why);
             for shard in &state.shards {
                 shard.end_session();
@@ -83,7 +83,7 @@ impl Control<'_> {
         }
     }
 
-    /// Keeps the shards until their session ends.
+    /// Announces the session and supervises its shards. Returns why the session has ended.
     async fn serve(&mut self, shards: Vec<AttachedShard>) -> CallError {
         let (state, cells, began) = (self.state, self.cells, Instant::now());
         let stopping = Vec::from_iter(shards.iter().map(|_| state.stopping.subscribe()));

@@ -25,7 +25,7 @@ enum Servers {
 }
 
 impl Deployment {
-    /// Errors never contain the URL.
+    /// Parses the configured URL. Errors never contain it.
     pub(super) fn parse(config: &RedisConfig) -> Result<Self, RedisConfigError> {
         let (location, logins) = Location::parse(&config.url)?;
         if config.tls.is_some() && !location.is_encrypted {

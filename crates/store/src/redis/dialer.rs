@@ -20,7 +20,7 @@ pub(super) type Dialled = Result<(Client, ConnectionTask), CallError>;
 
 pub(super) struct Dialer {
     location: Location,
-    /// `None` stands for the system's authorities.
+    /// The TLS files to use. With `None`, the system's authorities are trusted.
     tls_files: Option<ClientFiles>,
     last_tls: Mutex<Option<(TlsConfig, Instant)>>,
     logins: Arc<LoginSource>,
@@ -57,7 +57,8 @@ impl Dialer {
         self.log_in(&self.config(address)?, &self.logins.sentinel).await
     }
 
-    /// Tries the newest login, and then the one that worked before it. The connection takes later ones.
+    /// Connects with the newest login or, if that is refused, with the last one that worked. The open
+    /// connection then switches to later logins as they appear.
     async fn log_in(&self, config: &Config, rotation: &Rotation) -> Dialled {
         self.logins.follow().await;
         let (mut login, former) = rotation.logins();
@@ -88,7 +89,7 @@ impl Dialer {
         Ok(Config { server, tls, ..Config::default() })
     }
 
-    /// Reads the files anew, so that renewed certificates apply to new connections.
+    /// The TLS configuration. It rereads the files, so that renewed certificates apply to new connections.
     fn tls(&self) -> Result<TlsConfig, CallError> {
         let mut last = self.last_tls.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((config, _)) = last.as_ref().filter(|(_, at)| at.elapsed() < TLS_KEPT_FOR) {
@@ -110,7 +111,8 @@ async fn dial_as(config: &Config, login: &Login) -> Dialled {
     connection::dial(&Config { username, password, ..config.clone() }).await
 }
 
-/// A password that is meant for other servers must not reach those of this `location`.
+/// Extracts the logins from `url`. Fails unless it still names this `location`, so that a password for other
+/// servers never reaches these.
 fn logins_for(location: &Location, url: &str) -> Result<Logins, String> {
     let (read, logins) = Location::parse(url).map_err(|error| error.to_string())?;
     let other = "more than users and passwords has changed; restart the daemon to apply that";

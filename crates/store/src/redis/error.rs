@@ -11,7 +11,7 @@ pub(super) enum CallError {
     Refused(String),
     /// The server is not a usable primary.
     NotPrimary(String),
-    /// Sentinel or the Cluster names another server, although this one may go on.
+    /// Sentinel or the Cluster names another primary, although this server may still be serving.
     Replaced,
     /// Another session owns the buckets, or they are gone.
     Fenced,
@@ -23,9 +23,9 @@ pub(super) enum CallError {
     LacksCalls,
     /// The server has run a call with this number before.
     Repeated,
-    /// The gate does not admit a replica's edition, or has a later one than a publication.
+    /// The gate does not admit a replica's edition, or a publication is older than the gate's newest edition.
     OtherTerms,
-    /// A replica may not write, until a recovery has ended or it is admitted.
+    /// The replica may not write yet: a recovery is under way, or the member has not admitted it.
     Held,
     /// The server's clock was outside the call's time range: the call was late, or the clock stepped.
     Clock,
@@ -34,12 +34,12 @@ pub(super) enum CallError {
 }
 
 impl CallError {
-    /// For a call on a server that the daemon no longer uses.
+    /// The error for a call on a server that the daemon no longer uses.
     pub(super) fn left() -> Self {
         Self::Refused("the daemon has left this server".to_owned())
     }
 
-    /// For an answer from such a server. The next may or may not have the call.
+    /// The error for an answer from a server that the daemon has left. The next server may lack the call.
     pub(super) fn answered_too_late() -> Self {
         Self::Unknown("it has answered after the daemon had left it".to_owned())
     }
@@ -66,7 +66,7 @@ impl CallError {
         matches!(self, Self::Fenced | Self::Unknown(_)) || self.doubts_server()
     }
 
-    /// Whether the server is not the one that has all answered calls.
+    /// Whether the error suggests that this server is not the primary with all answered calls.
     pub(super) fn doubts_server(&self) -> bool {
         matches!(self, Self::NotPrimary(_) | Self::Replaced | Self::LacksCalls | Self::Repeated)
     }

@@ -1,7 +1,7 @@
 //! Sends one batch, remembers it, and finds out what became of it if its answer is lost.
 //!
-//! Usage without a receipt cannot be told from its repetition. So for a batch that has some, Redis keeps the
-//! answer under its writer's key, and that writer waits until the answer is known.
+//! A repeated charge of usage without a receipt would count twice. So for a batch with such usage, Redis
+//! keeps a copy of the answer under the writer's key, and the writer stays busy until the answer is known.
 
 use super::backoff::Backoff;
 use super::connection::ask;
@@ -27,14 +27,15 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Half of what a copy lasts in `take_save.lua`. Later, its absence would prove nothing.
+/// How long the daemon looks for the copy of a lost answer: half the copy's lifetime in `take_save.lua`.
+/// Later, its absence would prove nothing.
 const RECALL_WITHIN: Duration = Duration::from_secs(12 * 3_600);
 
 /// A batch that Redis has run.
 pub(super) struct Answered {
     sent: SentTakes,
     answer: Bytes,
-    /// One for each request.
+    /// The decoded answer to each request.
     pub(super) taken: Vec<Taken>,
 }
 
@@ -48,7 +49,8 @@ impl Answered {
         &self.sent.takes
     }
 
-    /// Has the `writer` remember it, unless it was all denials. See [`BusyWriter::answered`].
+    /// Records the call with its `writer`, which keeps it for resending unless it has changed nothing. See
+    /// [`BusyWriter::answered`].
     fn note(&self, writer: &BusyWriter, on: &ShardSession) -> bool {
         let is_unconditional = |take: &Take| {
             take.charges.iter().any(Charge::is_unconditional)
@@ -67,7 +69,7 @@ impl Answered {
 /// Why a batch has no answer.
 pub(super) struct Failure {
     pub(super) error: CallError,
-    /// Set if Redis may have run it, and can tell.
+    /// Set if Redis may have run the batch, and can later be asked whether it has.
     pub(super) lost: Option<Box<LostCall>>,
 }
 
@@ -77,14 +79,14 @@ impl From<CallError> for Failure {
     }
 }
 
-/// The answer to a call that has failed for its waiters.
+/// The answer to a call whose requests have already been failed: it came late, or must be fetched.
 pub(super) enum MissedAnswer {
     Late(Answered),
     Lost(Box<LostCall>),
 }
 
 impl MissedAnswer {
-    /// `None` if the call has not run, or nobody can tell.
+    /// Extracts the missed answer. `None` if the call has not run, or that cannot be found out.
     pub(super) fn of(outcome: Result<Answered, Failure>) -> Option<Self> {
         outcome.map_or_else(|failure| failure.lost.map(Self::Lost), |answered| Some(Self::Late(answered)))
     }
@@ -92,11 +94,12 @@ impl MissedAnswer {
 
 pub(super) struct LostCall {
     writer: BusyWriter,
-    /// Either the answer has come from a server that the daemon has left, or Redis keeps a copy of it.
+    /// `Ok` has an answer from a server that the daemon has left. `Err` has the requests, whose answer must
+    /// be read from the copy in Redis.
     known: Result<Answered, SentTakes>,
 }
 
-/// The connections of one lane, one after another, for as long as one session lasts.
+/// Gives access to a lane's current connection, across reconnects, for as long as one session lasts.
 pub(super) struct SessionLane {
     pub(super) shard: Arc<ShardState>,
     pub(super) cell: Arc<ConnectionCell>,
@@ -180,7 +183,7 @@ fn copy_of(writer: &BusyWriter) -> AnswerCopy {
 }
 
 impl SessionLane {
-    /// For the session of this `live` connection.
+    /// Binds the lane to the session of this `live` connection.
     pub(super) fn new(shard: &Arc<ShardState>, cell: &Arc<ConnectionCell>, live: &LiveConnection) -> Self {
         Self { shard: Arc::clone(shard), cell: Arc::clone(cell), session: live.attached.session }
     }
@@ -199,7 +202,7 @@ impl SessionLane {
         None
     }
 
-    /// Waits until Redis tells its answer to the `lost` call. `None` if it does not have that call.
+    /// Fetches the answer to the `lost` call from Redis, with retries. `None` if Redis has not run the call.
     ///
     /// # Errors
     /// Nobody can tell any more.
@@ -221,7 +224,7 @@ impl SessionLane {
                 }
                 Ok(Some(copy)) => {
                     let answered = known.or_else(|sent| Answered::decode(sent, copy))?;
-                    // Its refund is remembered, so it must be too.
+                    // The call's refund will be remembered for resending, so the call must be too.
                     if answered.note(&writer, &live.attached) {
                         return Ok(Some(answered));
                     }
@@ -234,7 +237,8 @@ impl SessionLane {
     }
 }
 
-/// `None` unless the server has the `writer`'s call. The copy of its answer is empty if it has none.
+/// Reads Redis' copy of the answer to the `writer`'s call. `None` if the server has not run the call, and
+/// empty if it has kept no copy.
 async fn read_copy(live: &LiveConnection, writer: &BusyWriter) -> Result<Option<Bytes>, CallError> {
     let keys = [writer.writers.key.clone(), live.attached.keys.answer_copy(copy_of(writer))];
     let keys = keys.map(|key| Value::Bytes(key.into_bytes())).into();

@@ -1,8 +1,8 @@
 //! Attaches a replica: it follows the member's dataset, and opens no session.
 //!
-//! Only the member may declare data lost, or move it to another server. A replica answers its recoveries,
-//! and writes only while it is in the membership. If it doubts the data or the clock, it waits until the
-//! member vouches for them with a new publication, or replaces them.
+//! Only the member may declare data lost, or move it to another server. A replica answers the member's
+//! recoveries, and writes only while it is in the membership. If the replica doubts the data or the clock, it
+//! waits until the member vouches for them with a new publication, or replaces them.
 //!
 //! The member normally puts a replica in the membership. Where no second primary is possible, a replica puts
 //! itself there once the member has been silent for 3 s.
@@ -28,14 +28,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How often a replica looks whether its member has acted, and for how long on one connection.
+/// How often a waiting replica polls for its member's action. `POLL_MAX` limits that on one connection.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const POLL_MAX: Duration = Duration::from_millis(2_500);
 
 /// A shard's meta key, and when the call that read it was sent and answered.
 type MetaReading = (Meta, Micros, Micros);
 
-/// Connects to every shard.
+/// Connects to every shard, and joins the member's dataset on each.
 pub(super) async fn follow(
     state: &RedisState,
     addresses: Vec<Address>,
@@ -68,7 +68,7 @@ async fn join(
 ) -> Result<Arc<ShardSession>, CallError> {
     let (Meta { dataset_id, placement, dataset_origin, .. }, ..) = read(shard, connection).await?;
     let keys = SessionKeys::of_replica(&shard.prefix, dataset_id).placed(&shard.prefix, placement);
-    // They outlast a session that ends for another reason than the loss of its data.
+    // The writers are reused across sessions for as long as the dataset is the same.
     let writers = shard.writers().filter(|writers| writers.dataset_id == dataset_id).unwrap_or_else(|| {
         *shard.clock() = None;
         shard.use_writers(Writers::new(state, &keys, None))
@@ -159,7 +159,7 @@ pub(super) async fn sign(live: &LiveConnection) -> Result<HeartbeatAnswer, CallE
     }
 }
 
-/// Runs a step that first checks the replica's numbers.
+/// Runs a step of `enrol.lua`, which first checks that the server has the replica's answered calls.
 pub(super) async fn call(
     client: &Client,
     keys: &SessionKeys,
@@ -170,8 +170,8 @@ pub(super) async fn call(
     decode_enrolment(run_in_time(client, &SCRIPTS.enrol, call).await?)
 }
 
-/// Sets the bounds on the shard's clock, once it can be trusted. The member has checked a server on which it
-/// `has_called` the membership.
+/// Sets the bounds on the shard's clock, once it can be trusted. `has_called` says that the member has
+/// checked this server in a recovery.
 async fn set_clock(
     shard: &ShardState,
     connection: &Connection,
@@ -201,7 +201,8 @@ async fn set_clock(
     Ok(())
 }
 
-/// Takes the store time from the publication after `first`, which was read after the time `read_after`.
+/// Waits for the member's next publication, and derives the clock bounds from its time. `first` is the
+/// current meta key, which was read after `read_after`.
 async fn await_publication(
     shard: &ShardState,
     connection: &Connection,

@@ -14,23 +14,23 @@ use futures::stream::{FuturesOrdered, TryStreamExt as _};
 use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 
-/// A deposit is closed once it has this many bytes.
+/// A deposit, one part of a replica's calls for the member, is closed once it has this many bytes.
 const DEPOSIT_BYTES: usize = 1 << 20;
-/// The most calls that await their answers. Fewer would make a busy machine wait for each round trip.
+/// The most resent calls in flight. With fewer, a busy machine would wait for each round trip.
 const IN_FLIGHT_MAX: usize = 1_024;
 
-/// Turns one daemon's remembered calls into those that are sent again.
+/// Encodes one daemon's remembered calls for resending.
 #[derive(Clone, Copy)]
 pub(super) struct Encoder<'a> {
     pub(super) keys: &'a SessionKeys,
-    /// The key of the daemon's numbers.
+    /// The Redis key of the daemon's sequence numbers.
     pub(super) numbers: &'a Key,
     /// The store time at which the calls will run, at the latest.
     pub(super) now: Micros,
 }
 
 impl Encoder<'_> {
-    /// `None` if the call cannot be sent again.
+    /// Builds the script call that repeats a remembered call. `None` if it cannot be sent again.
     pub(super) fn encode<'c>(
         &self,
         remembered: &'c Remembered<AnsweredCall>,
@@ -56,7 +56,8 @@ impl Encoder<'_> {
         Some((script, call.numbered(self.numbers, Some(sequence), &[])))
     }
 
-    /// A replica's answer to a recovery, in parts. Without `calls` it says that it remembers too little.
+    /// Packs a replica's `calls` into deposits, its answer to a recovery. With `None`, the only deposit says
+    /// that the replica has forgotten calls that the server lacks.
     pub(super) fn deposits(
         &self,
         replica: u64,
@@ -107,7 +108,7 @@ impl Encoder<'_> {
 
 async fn send(client: &Client, script: &Script, call: ScriptCall) -> Result<(), CallError> {
     match AnswerReader::open(run_in_time(client, script, call).await?) {
-        // A later publication has outdated this one.
+        // The server has the call already, or a later publication has superseded it.
         Ok(_) | Err(CallError::Repeated | CallError::OtherTerms) => Ok(()),
         Err(error) => Err(error),
     }
@@ -126,7 +127,7 @@ fn batch_again(call: &PackedTakes, age: Micros) -> Option<TakeBatch> {
 /// An encoded call on its way to another daemon.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Packed {
-    /// Its place in a list of scripts.
+    /// The index of the call's script in the accompanying list of scripts.
     script: usize,
     keys: Vec<Part>,
     args: Vec<Part>,
@@ -148,7 +149,8 @@ impl Packed {
     }
 }
 
-/// The scripts that a [`PackedDeposit`] can name. The member may be of the next release.
+/// The scripts that a [`PackedDeposit`] can name by index. Keep the order: the member may run the next
+/// release.
 fn scripts_of_replicas() -> [&'static Script; 3] {
     [&SCRIPTS.take, &SCRIPTS.take_counts, &SCRIPTS.sign_off]
 }
@@ -158,7 +160,7 @@ fn scripts_of_replicas() -> [&'static Script; 3] {
 struct PackedDeposit {
     replica: u64,
     rest: AfterDeposit,
-    /// Each with its store time and its number.
+    /// The calls, each with its store time and its sequence number.
     calls: Vec<((Micros, u64), Packed)>,
 }
 

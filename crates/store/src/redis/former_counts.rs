@@ -1,4 +1,4 @@
-//! Deletes counts of usage that earlier datasets have left in Redis, as after a failover. Those of prepaid
+//! Deletes counts of usage that earlier datasets have left in Redis, as after a failover. Counts of prepaid
 //! credit would never expire.
 
 use super::connection::scan;

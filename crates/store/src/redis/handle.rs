@@ -54,9 +54,9 @@ impl RedisStore {
         Self::connect_as(config, 0, OtherDaemons::None)
     }
 
-    /// Like [`Self::connect`], also for errors, for the member with this Raft node id. Its sessions inherit
-    /// the leases of that node. It [expects](crate::link::ReplicaLink::expect) this `company` at
-    /// first.
+    /// Like [`Self::connect`], with the same errors, for the member with this Raft node id. Its sessions
+    /// inherit that node's leases. `company` names the other daemons to
+    /// [expect](crate::link::ReplicaLink::expect) at first.
     pub fn connect_as(
         config: &RedisConfig,
         node: u64,
@@ -65,9 +65,9 @@ impl RedisStore {
         Self::connect_member(config, node, company, None, None)
     }
 
-    /// Like [`Self::connect_as`], also for errors. It opens no session that the `check` refuses. In the
-    /// data folder it notes which server has all data. It goes on with the calls in the folder's note, and
-    /// adds its own to that when it is closed.
+    /// Like [`Self::connect_as`], with the same errors, but opens no session that the `check` refuses. The
+    /// `folder` records which server has all data. The store takes over the last member's calls from the
+    /// folder's stop note, and leaves its own there when it is closed.
     pub fn connect_member(
         config: &RedisConfig,
         node: u64,
@@ -84,7 +84,8 @@ impl RedisStore {
         Ok(Self::run(state, SessionHistory::new(Contender { node, standby: false }, Vec::new())))
     }
 
-    /// Finds out whether a `folder` would be refused, and changes nothing. Returns its [`Folder::silent`].
+    /// Checks whether Redis would refuse a member on this `folder`, and changes nothing. If not, returns the
+    /// value for [`Folder::silent`].
     ///
     /// # Errors
     /// If the configuration is invalid.
@@ -95,8 +96,8 @@ impl RedisStore {
         Ok(installation::preview(&Self::configure(config)?, folder).await)
     }
 
-    /// Like [`Self::connect_as`], also for errors, for the standby of `node`. It takes only the servers that
-    /// it has `seen`, and only from a silent owner.
+    /// Like [`Self::connect_as`], with the same errors, for the standby of `node`. It attaches only to the
+    /// servers that it has `seen`, and only if their owner is silent.
     pub fn take_over(
         config: &RedisConfig,
         node: u64,
@@ -106,7 +107,7 @@ impl RedisStore {
         Self::start(config, sharing, SessionHistory::new(Contender { node, standby: true }, seen.run_ids))
     }
 
-    /// Like [`Self::connect`], also for errors, for a replica.
+    /// Like [`Self::connect`], with the same errors, for a replica.
     pub fn follow(config: &RedisConfig) -> Result<Self, RedisConfigError> {
         Self::start(
             config,
@@ -278,7 +279,7 @@ impl RedisStore {
         self.shards.lanes.iter().filter_map(of).max().unwrap_or_default()
     }
 
-    /// Whether Redis is down, rather than not tried yet.
+    /// Whether Redis is down after a failure, as opposed to not tried yet.
     #[must_use]
     pub fn is_failing(&self) -> bool {
         let state = &self.shards.state;
@@ -379,13 +380,14 @@ impl RedisStore {
         self.shards.state.rtt()
     }
 
-    /// For `/readyz`.
+    /// The store's condition, as `/readyz` reports it.
     #[must_use]
     pub fn health(&self) -> StoreHealth {
         self.shards.state.health()
     }
 
-    /// Hands the daemon's last calls on, and closes all connections of this handle and of its workers.
+    /// Hands the daemon's remembered calls to a member, and closes all connections of this handle and its
+    /// workers.
     pub async fn close(&self) {
         stop::close(&self.shards).await;
     }

@@ -1,6 +1,7 @@
-//! The calls that a daemon leaves when it stops in order, so that a later recovery can do without it.
+//! A handover: the remembered calls that a daemon leaves at a clean stop, so that a later recovery can resend
+//! them without that daemon.
 //!
-//! They travel ready to be sent, and with the source of their scripts. So a member of the next release can
+//! The calls are stored fully encoded, with the source of their scripts. So a member of the next release can
 //! send them too.
 
 use super::connection::ask;
@@ -19,12 +20,13 @@ use serde::{Deserialize, Serialize};
 
 /// The first byte of a handover.
 const FORMAT: u8 = 1;
-/// A handover that claims more is damaged: a journal's limits allow half as much.
+/// The largest uncompressed size of a handover, twice what a journal may hold. A larger one is damaged.
 const UNPACKED_MAX: usize = 320 << 20;
-/// A heartbeat collects no further handover once it has read this much.
+/// The bytes of handovers after which a heartbeat leaves the rest for the next one.
 const COLLECTED_MAX: usize = 16 << 20;
 
-/// This is a stored format. It follows [`FORMAT`], serialized with postcard and compressed with LZ4.
+/// A handover as stored: the byte [`FORMAT`], then this struct serialized with postcard and compressed with
+/// LZ4.
 #[derive(Serialize, Deserialize)]
 struct StoredHandover {
     dataset_id: u64,
@@ -36,13 +38,13 @@ struct StoredHandover {
 /// The state of a shard when a daemon stopped.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct Stopped {
-    /// On the shard's clock.
+    /// When the daemon stopped, on the shard's clock.
     pub(super) at: Micros,
     /// See [`DatasetOrigin::full`](quorate_quota::bucket::DatasetOrigin::full).
     pub(super) is_full: bool,
 }
 
-/// What a daemon has left for one shard.
+/// The remembered calls that a stopped daemon has left for one shard.
 pub(super) struct Handover {
     pub(super) dataset_id: u64,
     pub(super) stopped: Stopped,
@@ -50,7 +52,8 @@ pub(super) struct Handover {
 }
 
 impl Handover {
-    /// `keys` and `numbers` are those of the daemon's own calls. `None` if one cannot be sent again.
+    /// Serializes the handover. `keys` and `numbers` are the Redis keys for the daemon's own calls. `None` if
+    /// a call cannot be sent again.
     pub(super) fn encode(&self, keys: &SessionKeys, numbers: &Key) -> Option<Vec<u8>> {
         let (encoder, mut scripts) = (Encoder { keys, numbers, now: Micros::MAX }, Vec::<Script>::new());
         let journal = self.journal.convert(|remembered: &Remembered<AnsweredCall>| {
@@ -80,7 +83,7 @@ impl Handover {
     }
 }
 
-/// Leaves an encoded handover in Redis for this long.
+/// Stores an encoded handover in Redis, where it expires after `lasts`.
 pub(super) async fn store(client: &Client, key: Key, bytes: Bytes, lasts: Micros) -> Result<(), CallError> {
     let arguments = vec![Value::Bytes(key.into_bytes()), (lasts.0 / 1_000).into(), Value::Bytes(bytes)];
     ask::<Value>(client, "PSETEX", arguments).await.map(drop)
@@ -91,8 +94,8 @@ pub(super) async fn fetch(client: &Client, key: Key) -> Result<Bytes, CallError>
     Ok(ask::<Option<Bytes>>(client, "GET", vec![Value::Bytes(key.into_bytes())]).await?.unwrap_or_default())
 }
 
-/// Takes over the calls of the replicas that are `leaving`, at this store time. Removes from that list those
-/// that must wait for the next heartbeat.
+/// Reads the handovers of the `leaving` replicas into the member's journal, at store time `now`. Removes from
+/// `leaving` the replicas that must wait for the next heartbeat.
 pub(super) async fn collect(live: &LiveConnection, writers: &Writers, leaving: &mut Vec<u64>, now: Micros) {
     let (mut collected, mut bytes) = (0, 0);
     while let Some(&replica) = leaving.get(collected).filter(|_| bytes < COLLECTED_MAX)

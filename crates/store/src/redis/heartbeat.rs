@@ -21,7 +21,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 /// How often the task checks the session, the clock and the round-trip time.
 const INTERVAL: Duration = Duration::from_millis(200);
-/// The same on a replica, of which Redis may have hundreds.
+/// The heartbeat interval of a replica. It is longer, since one Redis may serve hundreds.
 const REPLICA_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a heartbeat writes the meta key, which shows that the daemon is alive.
 const HEARTBEATS_PER_WRITE: u32 = 5;
@@ -76,7 +76,7 @@ pub(super) async fn watch(
     }
 }
 
-/// A single heartbeat of the member, which writes.
+/// Sends one heartbeat of the member that writes the meta key.
 pub(super) async fn once(
     state: &RedisState,
     shard: &ShardState,
@@ -85,7 +85,8 @@ pub(super) async fn once(
     await_answer(state, shard, Heartbeats::new(state, shard, live).beat(true)).await
 }
 
-/// Waits for an answer. A slow server is reported down and doubted, and eventually given up.
+/// Waits for an answer. A slow server is first reported as down, which speeds up the search for a new
+/// primary, and is then given up.
 async fn await_answer<T>(
     state: &RedisState,
     shard: &ShardState,
@@ -107,9 +108,9 @@ struct Heartbeats<'a> {
     state: &'a RedisState,
     shard: &'a ShardState,
     live: &'a LiveConnection,
-    /// Redis has refused the last one that wrote.
+    /// Redis has refused the last heartbeat that wrote.
     is_refused: bool,
-    /// Since when replicas have been able to sign the membership, as far as the member can tell.
+    /// Since when Redis has accepted the replicas' heartbeats, as far as the member can tell.
     writable_since: Micros,
 }
 
@@ -118,7 +119,7 @@ impl<'a> Heartbeats<'a> {
         Self { state, shard, live, is_refused: false, writable_since: clock::now() }
     }
 
-    /// Fails only if the connection is of no more use.
+    /// Sends one heartbeat and acts on its answer. Fails only if the connection is of no more use.
     async fn beat(&mut self, writes: bool) -> Result<(), CallError> {
         let (state, shard) = (self.state, self.shard);
         let (sent, was_moving) = (clock::now(), shard.migration().is_some());
@@ -151,7 +152,7 @@ impl<'a> Heartbeats<'a> {
         self.live.attached.record_mark(answer.full);
         state.observe_rtt((received - sent).to_duration());
         follow_clock(shard, (sent, received, answer.time))?;
-        // After a freeze, the replicas have yet to sign.
+        // Just after Redis has been frozen, replicas look silent until their next heartbeat.
         if !shard.is_down() {
             self.update_membership(answer.listed, answer.time).await?;
         }
@@ -197,7 +198,7 @@ impl<'a> Heartbeats<'a> {
         }
     }
 
-    /// Admits the replicas that apply, and strikes off those that are silent or have stopped. `now` is the
+    /// Admits the replicas that apply, and removes those that are silent or have stopped. `now` is the
     /// store's time.
     async fn update_membership(&self, mut listed: WaitingReplicas, now: Micros) -> Result<(), CallError> {
         let Some(writers) = &self.live.attached.writers else { return Ok(()) };

@@ -24,7 +24,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 const WATCH_INTERVAL: Duration = Duration::from_millis(100);
-/// How often a record is written that has not changed, and how soon after a failure.
+/// How often an unchanged record is rewritten. After a failure, `RETRY_INTERVAL` applies.
 const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a search for counts of usage may take.
@@ -77,7 +77,8 @@ pub(super) async fn await_permission(
     Ok(())
 }
 
-/// Tells the rightful installation that requests were admitted in its place, which it will never count.
+/// Marks a gap in usage in the rightful installation's record: this daemon has admitted requests in its
+/// place, which will never be counted.
 async fn leave_gap(shard: &ShardState, client: &Client, found: &FoundTraces) {
     let Some(mut record) = found.traces.record.clone() else { return };
     record.condition.has_unlogged_gap = true;

@@ -1,6 +1,6 @@
 //! Keeps one shard in its session through broken connections, restarts, failovers and migrations.
 //!
-//! Each shard has a keeper of its own, so the others go on meanwhile. Only the end of the session stops all.
+//! Each shard has its own supervisor, so the others go on meanwhile. Only the end of the session stops all.
 
 use super::attach::{self, AttachedShard, inspect_shard};
 use super::backoff::Backoff;
@@ -27,7 +27,8 @@ pub(super) struct ShardSupervisor<'a> {
     cells: &'a [Arc<ConnectionCell>],
     /// The primaries, whenever they have been looked up.
     located: watch::Receiver<Vec<Address>>,
-    /// The last server has said that it is no primary, or the member has stopped it.
+    /// The former server is known to serve no more: it has said that it is no primary, or the member has
+    /// stopped it.
     has_former_stopped: bool,
 }
 
@@ -40,8 +41,8 @@ impl<'a> ShardSupervisor<'a> {
         Self { state, index, cells, located, has_former_stopped: false }
     }
 
-    /// Returns why the session has ended. A daemon that stops waits for the holders of `stopping`, so that
-    /// must be taken before anyone learns of the session.
+    /// Supervises the shard, and returns why the session has ended. A stopping daemon waits for all holders
+    /// of `stopping`, so subscribe to it before the session is announced.
     pub(super) async fn run(
         mut self,
         (mut connection, mut attached): AttachedShard,
@@ -53,7 +54,7 @@ impl<'a> ShardSupervisor<'a> {
                 return std::future::pending().await;
             };
             drop(connection);
-            // A member that stops has its disk for its calls, but a replica needs the shard back.
+            // A stopping member can leave its calls on disk, but a replica must wait for the shard.
             let _stopping = self.state.sharing.is_replica.then_some(stopping);
             let (since, mut backoff) = (Instant::now(), Backoff::new());
             (connection, attached) = loop {
@@ -137,7 +138,7 @@ impl<'a> ShardSupervisor<'a> {
         Some(why)
     }
 
-    /// Workers go on with a server that nothing speaks against.
+    /// Records that the shard is down. Workers keep using its server unless `why` casts doubt on it.
     fn note_absence(&self, why: &CallError) {
         let (state, shard) = (self.state, self.shard());
         if why.doubts_server() || *why == CallError::Held {
@@ -208,8 +209,8 @@ impl<'a> ShardSupervisor<'a> {
         Ok((connection, attached))
     }
 
-    /// The server `is_alone` if the former one is known not to go on beside it. The shard `has_moved` if it
-    /// may have come here key by key.
+    /// Resends the calls that the server lacks. `is_alone` says that the former server is known to have
+    /// stopped. `has_moved` says that the shard may have migrated here key by key.
     async fn run_recovery(
         &self,
         connection: &Connection,
@@ -239,7 +240,7 @@ impl<'a> ShardSupervisor<'a> {
         call.close(resent).await
     }
 
-    /// Gives a shard of a Redis Cluster the renewals that went on without it.
+    /// Writes the latest liveness to a shard of a Redis Cluster, which has missed renewals while it was away.
     async fn catch_up(&self, connection: &Connection, attached: &Arc<ShardSession>) -> Result<(), CallError> {
         let Some((_, liveness)) = self.state.liveness().filter(|(of, _)| *of == attached.session) else {
             return Ok(());

@@ -28,7 +28,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 /// The most buckets in one call of the lease loop.
 const BUCKETS_PER_CALL: usize = 256;
-/// The counts of usage whose calls share a round trip. Single calls would fall behind a busy Redis.
+/// How many counts of usage are pipelined in one round trip. Single calls would fall behind a busy Redis.
 const COUNTS_PER_TRIP: usize = 3 * BUCKETS_PER_CALL;
 
 /// One handle's connection and request queue for one shard.
@@ -39,9 +39,9 @@ pub(super) struct Lane {
     pub(super) jobs: mpsc::Sender<batcher::Job>,
     /// If set, calls that bypass the queue fail under any other session.
     pub(super) only_in: Option<Session>,
-    /// If set, they fail under any other placement.
+    /// If set, calls that bypass the queue fail under any other placement.
     pub(super) only_placed: Option<Placement>,
-    /// Shared with the handle's other lanes, if it has any.
+    /// The count of queued requests, shared by all lanes of the handle.
     pub(super) arrivals: Arrivals,
 }
 
@@ -53,7 +53,7 @@ impl Lane {
         if is_allowed { Ok(live) } else { Err(StoreError::Fenced) }
     }
 
-    /// The lane for buckets that this `placement` has put on its shard.
+    /// A copy of the lane whose direct calls fail unless the data has this `placement`.
     pub(super) fn placed(&self, placement: Placement) -> Self {
         Self { only_placed: Some(placement), ..self.clone() }
     }
@@ -72,7 +72,7 @@ impl Lane {
         if live.attached.session != session || session.kept && mark == DatasetMark::Full {
             return Err(StoreError::Fenced);
         }
-        // A recovery restores the mark.
+        // The call need not be remembered, since a recovery restores the mark.
         let call = live.attached.keys.heartbeat(META_TTL, Micros::ZERO, mark, None);
         let marked =
             write(&live, &SCRIPTS.heartbeat, call, |answer| Ok((wire::decode_heartbeat(answer)?, None)));
@@ -80,7 +80,8 @@ impl Lane {
         Ok(())
     }
 
-    /// Writes the meta key, with `liveness` if given. It and the returned time are on this shard's clock.
+    /// Writes the meta key, with `liveness` if given. The liveness and the returned time are on this shard's
+    /// clock.
     pub(super) async fn renew(
         &self,
         session: Session,
@@ -114,7 +115,7 @@ impl Lane {
         answer.await.unwrap_or(Err(StoreError::Unknown))
     }
 
-    /// Runs a script directly, bypassing the batcher and without a number.
+    /// Runs a script directly, bypassing the batcher and without a sequence number.
     async fn call<T>(
         &self,
         script: &Script,
@@ -236,7 +237,7 @@ impl Lane {
         Ok(())
     }
 
-    /// Also returns the time of the first call, on this shard's clock.
+    /// Runs the `prepares` on this shard. Also returns the time of the first call, on the shard's clock.
     pub(super) async fn prepare(
         &self,
         mut prepares: Vec<Prepare>,

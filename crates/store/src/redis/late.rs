@@ -1,4 +1,4 @@
-//! Refunds what Redis has charged for requests that were answered without it.
+//! Refunds what Redis has charged for requests that the daemon had already answered without Redis' result.
 
 use super::backoff::Backoff;
 use super::error::CallError;
@@ -10,7 +10,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::counted::CountAction;
 use tokio::time::Instant;
 
-/// Refunds a call that has failed for its waiters, under their own session.
+/// Refunds a call whose requests were failed before its answer was known. Runs only in the call's session.
 pub(super) async fn refund(lane: SessionLane, answer: MissedAnswer, sent_at: Instant) {
     let refunded = async {
         let answered = match answer {
@@ -25,7 +25,7 @@ pub(super) async fn refund(lane: SessionLane, answer: MissedAnswer, sent_at: Ins
     }
 }
 
-/// Sends each refund again for as long as it is known not to have run.
+/// Refunds these requests in batches, and retries a batch for as long as it is known not to have run.
 pub(super) async fn refund_all(
     lane: &SessionLane,
     mut rest: &[(&Take, &Taken)],
@@ -66,8 +66,8 @@ pub(super) async fn refund_all(
     Ok(())
 }
 
-/// The request that reverses one of this `age`, if that is wanted and possible. It removes the receipt, and
-/// does nothing if a retry has relied on that.
+/// Builds the refund of a request that was sent `age` ago, if one is wanted and possible. The refund removes
+/// the receipt, and does nothing if a retry has relied on that receipt.
 fn refund_of(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
     if taken.is_skipped() || !is_refundable(take) {
         return None;
@@ -76,7 +76,8 @@ fn refund_of(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
     for (charge, outcome) in refund.charges.iter_mut().zip(&taken.outcomes) {
         match (charge, outcome) {
             (Charge::Bucket(charge), ChargeOutcome::Bucket(outcome)) => {
-                // Without the charge the bucket might have overflowed meanwhile. Those tokens are back.
+                // Without the charge the bucket might have overflowed meanwhile. Refund only what the refill
+                // has not already replaced.
                 let room = (outcome.cap - outcome.level - outcome.rate.during(age)).or_zero();
                 charge.cost = charge.cost.max(-room);
                 if let Some(slide) = charge.shape.slide() {
@@ -85,7 +86,7 @@ fn refund_of(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
                     charge.cost = if age < slide.span { charge.cost } else { Tokens::ZERO };
                 }
             }
-            // Its use has left the window.
+            // The charge has already left the window.
             (Charge::Count(charge), _)
                 if charge.action == CountAction::Count && age >= charge.allowance.span =>
             {
@@ -102,7 +103,8 @@ fn refund_of(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
     has_effect.then_some(refund)
 }
 
-/// A receipt must stay if any part of its request does, or a retry would repeat that part.
+/// Whether a request may be refunded when its answer is late. One with a receipt must be refundable in full:
+/// if a part stayed and the receipt went, a retry would repeat that part.
 pub(super) fn is_refundable(take: &Take) -> bool {
     let has_refund = take.charges.iter().any(frees) || take.usage.iter().any(|usage| usage.cost < 0);
     let has_unconditional = take.charges.iter().any(Charge::is_unconditional)

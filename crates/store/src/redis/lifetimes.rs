@@ -15,7 +15,8 @@ use tokio::time::timeout;
 const BUCKET_CHARS: usize = 22;
 
 impl RedisStore {
-    /// Empty if Redis refuses `RANDOMKEY` or `PTTL`, or does not answer.
+    /// Samples the lifetimes of random keys. Empty if Redis refuses `RANDOMKEY` or `PTTL`, or does not
+    /// answer.
     pub(crate) async fn sample_lifetimes(&self) -> Vec<Lifetime> {
         let mut calls = Vec::new();
         for lane in self.shards.lanes.iter().cycle().take(SAMPLE_KEYS) {
@@ -25,7 +26,8 @@ impl RedisStore {
     }
 }
 
-/// `None` too for a key of the region's that is neither a bucket nor a count.
+/// The lifetime of one random key. `None` on an error, or for one of the region's keys that is neither a
+/// bucket nor a count.
 async fn of_random_key(lane: &Lane) -> Option<Lifetime> {
     let live = lane.live().ok()?;
     let key = send_command::<Option<Bytes>>(&live.client, "RANDOMKEY", Vec::new()).await.ok()??;

@@ -33,7 +33,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const BLOCK_SECONDS: i64 = 3;
 /// How often a daemon that waits for messages looks whether they have moved to another shard.
 const MOVE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// The most messages that the member collects behind the first.
+/// The most further messages that the member pops after `BLPOP` has returned one.
 const BACKLOG_PER_CALL: i64 = 64;
 
 impl RedisStore {
@@ -41,7 +41,7 @@ impl RedisStore {
         self.shards.lanes.first().ok_or(StoreError::Unavailable)
     }
 
-    /// The lane on which member and replicas meet, and its number.
+    /// The lane of the shard that has the publications and mailboxes, and that shard's index.
     fn link_lane(&self) -> Result<(usize, &Lane), StoreError> {
         self.shards.present().next().ok_or(StoreError::Unavailable)
     }
@@ -51,7 +51,7 @@ impl RedisStore {
         get_on(self.first_lane()?, key).await
     }
 
-    /// Stores a value on the first shard, for other daemons. It fails under any but the `session` given.
+    /// Stores a value on the first shard, for other daemons. If `session` is given, it must be current.
     pub(super) async fn write_value(
         &self,
         session: Option<Session>,
@@ -115,7 +115,7 @@ impl ReplicaLink for RedisStore {
         let read = async { decode_board(run(&live.client, &SCRIPTS.board, call).await?) };
         let mut board = within(CALL_TIMEOUT, read).await?;
         if let Some(gate) = board.gate.as_mut().filter(|_| index > 0) {
-            // Its times must be on the shared clock.
+            // Convert the gate's times from this shard's clock to the shared one.
             let offsets = self.first_lane()?.shard.offset().zip(lane.shard.offset());
             let shift = offsets.map(|(shared, own)| shared.0 - own.0).ok_or(StoreError::Unavailable)?;
             (gate.published_at, gate.until) = (gate.published_at + shift, gate.until + shift);
@@ -260,7 +260,7 @@ fn name(key: Key) -> Value {
     Value::Bytes(key.into_bytes())
 }
 
-/// Failures are left to the heartbeat to detect, except for missing rights.
+/// Awaits a call for at most `limit`. Warns only of missing rights: the heartbeat detects other failures.
 async fn within<T>(
     limit: Duration,
     call: impl Future<Output = Result<T, CallError>>,

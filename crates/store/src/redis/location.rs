@@ -1,4 +1,4 @@
-//! Parses a Redis URL into what it leads to, and its logins.
+//! Parses a Redis URL into its servers and its logins.
 
 use super::config::{RedisConfig, RedisConfigError};
 use super::connection::Address;
@@ -25,7 +25,7 @@ pub(super) enum Topology {
 }
 
 impl Location {
-    /// Errors never contain the URL.
+    /// Splits a URL into its location and its logins. Errors never contain the URL.
     pub(super) fn parse(url: &str) -> Result<(Self, Logins), RedisConfigError> {
         let form = "must begin with redis://, redis-sentinel://, redis-cluster://, the same with rediss, or redis+unix://";
         let (scheme, rest) = url.split_once("://").ok_or_else(|| invalid(form))?;
@@ -62,7 +62,8 @@ impl Location {
 }
 
 impl RedisConfig {
-    /// Names the place of the region's keys, without a secret. Data folders store this text.
+    /// A text that identifies the servers, database and prefix of the region's keys, without any secret. Data
+    /// folders store it.
     ///
     /// # Errors
     /// If the URL is invalid.

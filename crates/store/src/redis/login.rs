@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 const READ_INTERVAL: Duration = Duration::from_secs(1);
-/// After this time, a connection goes on with the last login.
+/// How long a new connection waits for the logins to be reread, before it uses the last ones.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
 /// How soon a connection repeats a login that was refused. Redis may learn of it later than the file.
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
@@ -46,7 +46,7 @@ pub(super) struct LoginSource {
     polling: Once,
 }
 
-/// The logins for one kind of server, as they replace each other.
+/// The current and the former login for one kind of server: Redis or Sentinel.
 #[derive(Clone)]
 pub(super) struct Rotation(watch::Sender<RotationState>);
 
@@ -55,7 +55,7 @@ struct RotationState {
     newest: Login,
     was_accepted: bool,
     was_refused: bool,
-    /// The last login before it that a server has accepted.
+    /// The last login before `newest` that a server has accepted.
     former: Option<Login>,
 }
 
@@ -76,7 +76,7 @@ impl LoginSource {
         self.reader.is_some()
     }
 
-    /// Reads the logins now. From the first call on, a task of the current runtime does so too.
+    /// Rereads the logins now. The first call also spawns a task that rereads them regularly.
     pub(super) async fn follow(self: &Arc<Self>) {
         if self.may_change() {
             self.polling.call_once(|| drop(tokio::spawn(poll(Arc::downgrade(self)))));
@@ -84,14 +84,15 @@ impl LoginSource {
         }
     }
 
-    /// A stalled disk holds up one thread, and no connection for long. Each change or fault is logged once.
+    /// Rereads the logins, and logs each change or fault once. A stalled disk blocks at most one thread, and
+    /// delays no connection for long.
     async fn read(&self) {
         let Some(reader) = self.reader.clone() else { return };
         let read = async {
             let turn = Arc::clone(&self.turn).lock_owned().await;
             tokio::task::spawn_blocking(move || (reader(), turn)).await.ok()
         };
-        // The turn lasts until the logins are stored, so that no earlier read overtakes a later one.
+        // The lock is held until the logins are stored, so that no earlier read overtakes a later one.
         let (read, _turn) = timeout(READ_TIMEOUT, read).await.ok().flatten().unzip();
         let mut fault = self.fault.lock().unwrap_or_else(PoisonError::into_inner);
         match read.unwrap_or_else(|| Err("reading it takes too long".to_owned())) {
@@ -171,7 +172,7 @@ impl Rotation {
         }
     }
 
-    /// Returns whether the login is new.
+    /// Makes `newest` the current login. Returns whether it differs from the last one.
     fn replace(&self, newest: Login) -> bool {
         self.0.send_if_modified(|state| {
             let is_new = state.newest != newest;

@@ -1,7 +1,7 @@
 //! What a member or a standby must still know after a crash about the servers that it has seen.
 //!
-//! A server that a recovery has left behind may go on with the same dataset, so `redis.json` has each shard's
-//! term. A standby keeps its [word](super::standby_promise) there.
+//! A server that a recovery has left behind may go on with the same dataset. So `redis.json` has each shard's
+//! term, which rises with every recovery. A standby also keeps its [promise](super::standby_promise) there.
 
 use super::state::lock;
 use quorate_os::durable;
@@ -18,7 +18,7 @@ const FILE: &str = "redis.json";
 /// Decisions wait for the disk no longer than this.
 const WRITE_WITHIN: Duration = Duration::from_secs(1);
 
-/// This is a stored format. Its maps are by shard.
+/// The content of `redis.json`, a stored format. Its maps are keyed by shard.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct StoredServerRecord {
@@ -27,7 +27,7 @@ struct StoredServerRecord {
     #[serde(skip_serializing)]
     stop: Option<Stop>,
     watched: BTreeMap<usize, WatchedSession>,
-    /// The last session of its member that a standby has tried to end.
+    /// The last session of the member that this standby has tried to take over.
     contested: u64,
 }
 
@@ -39,7 +39,7 @@ pub(super) struct WatchedSession {
     pub(super) term: u64,
 }
 
-/// How 0.7.0 has noted an orderly stop. It counts once, and never in a copy of the folder.
+/// A clean stop as 0.7.0 records it. It is valid for the next start only, and never in a copy of the folder.
 #[derive(Clone, Deserialize)]
 struct Stop {
     /// The inode and birth time of the data folder.
@@ -48,14 +48,14 @@ struct Stop {
     written_at: BTreeMap<usize, Micros>,
 }
 
-/// The default is that of a daemon without a disk.
+/// The daemon's access to `redis.json`. The default has no file, for a daemon without a disk.
 #[derive(Default)]
 pub(super) struct ServerRecord {
     data_dir: Option<PathBuf>,
     stored: Arc<Mutex<StoredServerRecord>>,
     /// Held while the file is written.
     turn: Arc<Mutex<()>>,
-    /// That of the last daemon.
+    /// The clean stop that the last daemon has recorded, if it ran 0.7.0.
     found: Option<Stop>,
 }
 
@@ -81,19 +81,19 @@ impl ServerRecord {
         }
     }
 
-    /// The session of 0.7.0 that has stopped in order, and its last write on this shard.
+    /// If a daemon of 0.7.0 has stopped cleanly: its session, and the time of its last write on this shard.
     pub(super) fn last_write(&self, shard: usize) -> Option<(u64, Micros)> {
         let stop = self.found.as_ref()?;
         Some((stop.session, *stop.written_at.get(&shard)?))
     }
 
-    /// The least term that a server with all data of this dataset has.
+    /// The last recorded term of this dataset and shard. A server with a lower term lacks data.
     pub(super) fn term(&self, dataset: u64, shard: usize) -> u64 {
         let stored = lock(&self.stored);
         stored.terms.get(&shard).copied().filter(|_| stored.dataset == dataset).unwrap_or(0)
     }
 
-    /// Call this before anything is decided in that term.
+    /// Saves a shard's new term to disk. Call this before any request is decided in that term.
     pub(super) async fn note_term(&self, dataset: u64, shard: usize, term: u64) {
         if term <= self.term(dataset, shard) {
             return;
@@ -112,7 +112,7 @@ impl ServerRecord {
         lock(&self.stored).watched.get(&shard).copied()
     }
 
-    /// Returns whether the disk has it.
+    /// Records the session that the standby watches on a shard. Returns whether that has reached the disk.
     pub(super) async fn note_watched(&self, shard: usize, watched: WatchedSession) -> bool {
         lock(&self.stored).watched.insert(shard, watched);
         self.save().await
@@ -122,7 +122,8 @@ impl ServerRecord {
         lock(&self.stored).contested
     }
 
-    /// Returns whether the disk has it.
+    /// Records that the standby is about to take over from this `session`. Returns whether that has reached
+    /// the disk.
     pub(super) async fn note_contested(&self, session: u64) -> bool {
         lock(&self.stored).contested = session;
         self.save().await

@@ -1,7 +1,7 @@
 //! Tells whether a slot of a Redis Cluster has arrived with all its keys.
 //!
 //! Redis moves a slot key by key, and does not record which keys have left. So the keys are all there only if
-//! the move has ended on the very process to which it began.
+//! the move has ended on the same Redis process that was its target at the start.
 
 use super::connection::Address;
 use super::error::CallError;
@@ -18,7 +18,8 @@ const UPTIME_ERROR: Duration = Duration::from_secs(1);
 pub(super) struct Migration {
     source: ServerInfo,
     noticed_at: Instant,
-    /// Its host and port, as the source first named them. The host is empty if the source does not know it.
+    /// The target's host and port, as the source first named them. The host is empty if the source does not
+    /// know it.
     target: Option<(String, u16)>,
 }
 

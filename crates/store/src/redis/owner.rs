@@ -23,11 +23,11 @@ pub struct OwnerWatch {
 /// What a standby saw.
 #[derive(Clone, Debug)]
 pub struct OwnerObservation {
-    /// `None` if a new session would not keep the data.
+    /// The last session and its heartbeat's age. `None` if a new session would not keep the data.
     pub owner: Option<SessionOwner>,
-    /// The servers that it saw. A takeover takes no others.
+    /// The run ids of the servers that the standby saw. A takeover attaches to no others.
     pub(super) run_ids: Vec<String>,
-    /// That of the first shard.
+    /// The session in the first shard's meta key.
     session: Option<u64>,
     is_in_recovery: bool,
 }
@@ -49,7 +49,8 @@ impl OwnerWatch {
         seen.map_err(|error| error.to_string())
     }
 
-    /// Call this before a takeover of what was `seen`. Returns false if the disk cannot note that.
+    /// Records on disk that the standby is about to take over what was `seen`. Returns false if that fails,
+    /// and the takeover must then not begin.
     pub async fn contest(&self, seen: &OwnerObservation) -> bool {
         standby_promise::contest(&self.state.memo, seen.session).await
     }

@@ -12,10 +12,11 @@ use quorate_quota::customers::CustomerId;
 /// What selects a bucket's shard. Both ways are part of the stored format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Placement {
-    /// The first bytes of its id. A single server counts as this.
+    /// The first bytes of the bucket's id. A single server always has this placement.
     #[default]
     ByBucket,
-    /// The last bytes of its id. They are its customer's if it has one, and otherwise a digest.
+    /// The last bytes of the bucket's id. They come from its customer if it has one, and otherwise from a
+    /// digest.
     ByCustomer,
 }
 
@@ -55,7 +56,8 @@ impl Placement {
 /// Chooses the placement of new data. The default always chooses [`Placement::ByBucket`].
 #[derive(Clone, Copy, Default)]
 pub struct PlacementRule {
-    /// What the operator has asked for. A member that starts on other data replaces it.
+    /// The placement that the operator has asked for. A member that finds data with another one discards that
+    /// data.
     pub chosen: Option<Placement>,
     /// Applies if the operator has not chosen.
     pub otherwise: Placement,

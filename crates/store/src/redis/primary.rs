@@ -1,7 +1,7 @@
 //! Looks out for a failover under Sentinel.
 //!
 //! A planned failover leaves the old primary writable for several seconds, and breaks no connection. What a
-//! replica counts there after its member has left is lost, so all daemons ask all the time.
+//! replica counts there after its member has left is lost, so all daemons poll the Sentinels constantly.
 
 use super::connection::Address;
 use super::deployment::Deployment;
@@ -16,15 +16,15 @@ use tokio::time::Instant;
 
 /// How often a daemon asks each Sentinel.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// The same for a member whose primary is silent or gone. Its whole region waits for it.
+/// How often a member asks each Sentinel while its primary is silent or gone, since the whole region waits.
 const EAGER_INTERVAL: Duration = Duration::from_millis(100);
-/// After this long, twice Sentinel's default for suspecting a primary, no failover seems near.
+/// How long a member keeps to `EAGER_INTERVAL`: twice Sentinel's default time to suspect a primary.
 const EAGER_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct PrimaryWatch {
     in_doubt_since: Mutex<Option<Instant>>,
-    /// `None` until the Sentinels have answered, and without any.
+    /// The primary that the Sentinels last named. `None` until they have answered, or without Sentinel.
     verdict: watch::Sender<Option<SentinelMajority>>,
 }
 
@@ -46,7 +46,7 @@ impl PrimaryWatch {
         std::future::pending().await
     }
 
-    /// The primary of each shard. Sentinels that are being asked anyway get no further question.
+    /// The primary of each shard. Under Sentinel, this reuses the result of the regular polling.
     pub(super) async fn locate(&self, deployment: &Deployment) -> Result<Vec<Address>, CallError> {
         let known = self.verdict.borrow().clone();
         match known {

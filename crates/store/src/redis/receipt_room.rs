@@ -2,7 +2,8 @@
 //!
 //! Ids spread evenly, so under placement by bucket each shard has an equal part. A customer's receipts all
 //! lie on one shard, so under placement by customer a shard may use what the others leave. A daemon that
-//! issues receipts reads that once a second, and the region may exceed its room by that second's receipts.
+//! issues receipts reads each shard's use once a second, and the region may exceed its room by that second's
+//! receipts.
 
 use super::placement::Placement;
 use super::scripts::{SCRIPTS, run};
@@ -24,7 +25,7 @@ const READ_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct ReceiptRoom {
-    /// By shard. Zero while the daemon has no use for it.
+    /// The room that receipts take on each shard. Zero while no request of this daemon needs to know.
     used: [AtomicU64; SHARDS],
     /// A request has needed `used` since it was last read.
     is_needed: AtomicBool,

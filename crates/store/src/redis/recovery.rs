@@ -1,7 +1,7 @@
 //! Runs the member's side of a [recovery](crate::resend::Recovery) on Redis.
 //!
 //! `recovery.lua` has the steps, [`follow`](super::follow) a replica's side, and
-//! [`word`](super::standby_promise) the standby's.
+//! [`standby_promise`](super::standby_promise) the standby's.
 
 use super::clock::ClockReading;
 use super::connection::Connection;
@@ -36,7 +36,7 @@ pub(super) struct RedisRecovery<'a> {
 }
 
 impl<'a> RedisRecovery<'a> {
-    /// The member must have left the `session`'s former server.
+    /// Prepares a recovery on `connection`. The member must have left the `session`'s former server.
     pub(super) fn new(
         (state, index): (&'a RedisState, usize),
         (session, writers): (&'a ShardSession, &'a Writers),
@@ -45,7 +45,8 @@ impl<'a> RedisRecovery<'a> {
         Self { state, index, session, writers, connection }
     }
 
-    /// Makes a new session the one that calls the membership.
+    /// Registers a new session as the one that runs recoveries, and checks that the server's term is not
+    /// outdated.
     pub(super) async fn begin(&self) -> Result<(), CallError> {
         let term = decode_term(self.step(RecoveryCall::Begin).await?)?;
         self.writers.journal().raise_term(term);
@@ -59,8 +60,8 @@ impl<'a> RedisRecovery<'a> {
         Ok(())
     }
 
-    /// Ends all use of a primary that has been replaced: no replica takes there, and no standby takes over.
-    /// Returns whether it has.
+    /// Fences a primary that has been replaced: no replica can charge there, and no standby can take over.
+    /// Returns whether that has succeeded.
     pub(super) async fn stop_server(&self) -> bool {
         let opened = timeout(BACKGROUND_TIMEOUT, self.step(RecoveryCall::Open)).await;
         let term = opened.ok().and_then(|answer| decode_term(answer.ok()?).ok());
@@ -68,7 +69,7 @@ impl<'a> RedisRecovery<'a> {
     }
 
     /// Gives the server all calls that it lacks, and returns how many those were. [`Self::close`] must
-    /// follow. The server `is_alone` if the former one is known not to go on beside it.
+    /// follow. `is_alone` says that the former server is known to have stopped.
     pub(super) async fn restore(&self, is_alone: bool) -> Result<usize, CallError> {
         let (mut recovery, mut step, mut now, mut resent) =
             (Recovery::default(), RecoveryStep::Open, Micros::ZERO, 0);
@@ -95,7 +96,7 @@ impl<'a> RedisRecovery<'a> {
         }
     }
 
-    /// Lets all daemons use the server, to which the member has `resent` so many calls.
+    /// Ends the recovery, so that all daemons may use the server. `resent` is the number of calls sent again.
     pub(super) async fn close(&self, resent: usize) -> Result<(), CallError> {
         self.state.memo.note_term(self.writers.dataset_id, self.index, self.writers.term()).await;
         let (server, is_full) = (&self.connection.info, self.session.dataset_origin().full);
@@ -123,14 +124,14 @@ impl<'a> RedisRecovery<'a> {
         }
     }
 
-    /// Whether the region's standby may have taken over, until this server was opened.
+    /// Whether the recovery needs the standby's answer, because it may have taken over on the former server.
     fn awaits_standby(&self, is_alone: bool) -> bool {
         let sharing = &self.state.sharing;
         let was_heard = lock(&sharing.wrote_at).is_some_and(|at| at.elapsed() < NO_TAKEOVER_WITHIN);
         sharing.consent.is_required() && (!was_heard || self.state.may_have_two_primaries() && !is_alone)
     }
 
-    /// `None` if a deposit cannot be read.
+    /// Fetches some of the replicas' deposits, and pauses if there are none. `None` if one cannot be decoded.
     async fn collect(&self) -> Result<Option<Vec<Deposit<AnsweredCall>>>, CallError> {
         let deposits = decode_deposits(self.step(RecoveryCall::Collect).await?)?;
         if deposits.is_empty() {

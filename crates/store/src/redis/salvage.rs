@@ -1,6 +1,6 @@
 //! Reads the usage that a lost dataset has left on those shards of a Redis Cluster that were healthy.
 //!
-//! Their keys stay when a new dataset begins, and nobody can charge them any more.
+//! The old keys stay when a new dataset begins, and nobody can charge them any more.
 
 use super::connection::{Connection, ask};
 use super::error::CallError;
@@ -12,7 +12,7 @@ use quorate_quota::bucket::BucketId;
 use std::collections::BTreeSet;
 
 const COUNTS_PER_CALL: usize = 1_000;
-/// The most counts from each set of a shard.
+/// The most counts read from each of a shard's two sets of unreported counts.
 const COUNTS_MAX: usize = 100_000;
 
 /// The unreported counts of the dataset with these `keys`.
@@ -39,7 +39,7 @@ fn elements(answer: Value) -> impl Iterator<Item = Option<Bytes>> {
     answer.into_array().into_iter().map(|value| value.into_bytes().filter(|bytes| !bytes.is_empty()))
 }
 
-/// See `usage.lua`.
+/// Decodes a stored count: its total, then its label. See `usage.lua`.
 #[allow(clippy::cast_possible_truncation)]
 fn decode(bucket: BucketId, mut value: Bytes) -> Option<StoredCount> {
     Some(StoredCount { bucket, total: value.try_get_f64_le().ok()? as i64, label: value })

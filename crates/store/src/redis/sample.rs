@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 const SAMPLE_KEYS: usize = 32;
-/// For the whole sample, whose commands queue behind requests.
+/// The timeout for the whole sample, whose commands queue behind requests.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Samples each server and publishes the totals. A refused command clears only the gauges that need it.

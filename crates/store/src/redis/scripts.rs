@@ -17,7 +17,7 @@ macro_rules! lua {
     ($($file:literal),*) => { concat!($(include_str!(concat!("scripts/", $file, ".lua"))),*) };
 }
 
-/// The files of the script that decides requests, with some `more`.
+/// Joins the files of the script that decides requests, with the `more` files before `take.lua`.
 macro_rules! take {
     ($($more:literal),*) => {
         lua!(
@@ -27,7 +27,7 @@ macro_rules! take {
     };
 }
 
-/// Joins files behind those that number a call.
+/// Joins files after `numbers.lua` and `sequence.lua`, which check and store a call's sequence number.
 macro_rules! numbered {
     ($($file:literal),*) => { lua!("numbers", "sequence", $($file),*) };
 }
@@ -65,7 +65,7 @@ pub(super) struct Scripts {
 }
 
 impl Scripts {
-    /// `clock` is Lua that sets `TIME`.
+    /// Assembles all scripts, each preceded by `clock`: Lua that sets `TIME`.
     pub(super) fn with_clock(clock: &str) -> Self {
         let on_buckets = |files: &str| Script::from_lua(constants::inline(&format!("{clock}\n{files}")));
         let plain = |files: &str| Script::from_lua(format!("{clock}\n{files}"));

@@ -7,7 +7,7 @@ use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Few requests take more when serialized.
+/// The buffer space reserved for one serialized request. Few take more.
 const REQUEST_BYTES: usize = 320;
 
 /// The requests of one call, as they were sent.
@@ -36,7 +36,8 @@ impl PackedTakes {
         Self { compressed: lz4_flex::block::compress(&bytes).into(), serialized_len: bytes.len() }
     }
 
-    /// Its size before compression, so that the number of calls that a daemon remembers is predictable.
+    /// The call's size before compression, so that the number of calls that a daemon remembers is
+    /// predictable.
     pub(super) fn bytes(&self) -> usize {
         self.serialized_len
     }

@@ -12,17 +12,17 @@ use tokio::time::sleep;
 /// The pause after a Sentinel has failed.
 const LONG_PAUSE: Duration = Duration::from_secs(2);
 
-/// Whom a Sentinel names, or why it does not.
+/// The primary that a Sentinel names, or why it names none.
 pub(super) type SentinelAnswer = Result<Address, CallError>;
 
-/// The pause before the next question.
+/// Returns the pause before a Sentinel is asked again.
 pub(super) type Interval<'a> = &'a (dyn Fn() -> Duration + Sync);
 
-/// Whom most of the Sentinels that answer name.
+/// The primary that most of the answering Sentinels name.
 #[derive(Clone)]
 pub(super) struct SentinelMajority {
     pub(super) named: SentinelAnswer,
-    /// They are more than half of all.
+    /// More than half of all configured Sentinels name this primary.
     pub(super) is_majority: bool,
 }
 
@@ -50,7 +50,7 @@ impl Sentinel<'_> {
     }
 }
 
-/// Asks each Sentinel about once in `interval`, and yields their verdict whenever an answer leaves one.
+/// Asks each Sentinel about once per `interval`. After each answer, yields the verdict if there is one.
 pub(super) fn poll<'a>(
     dialer: &'a Dialer,
     sentinels: &'a [Address],

@@ -14,7 +14,7 @@ pub(super) struct ServerInfo {
     pub(super) run_id: String,
     /// The replication id. It changes with every promotion; see also [`Self::replication_may_change`].
     pub(super) replication: String,
-    /// The one before that, if there is one.
+    /// The previous replication id, if the server lists one.
     former_replication: Option<String>,
     /// The server lists no previous replication id, as it would after a promotion. A changed id is then
     /// harmless: a first Redis replica connected, or the backlog was freed.
@@ -27,7 +27,7 @@ pub(super) struct ServerInfo {
     pub(super) is_replicated: bool,
     /// The product and its version, such as `Valkey 8.0.1`.
     pub(super) version: Option<String>,
-    /// It reports a version of Redis before [`OLDEST_VERSION`].
+    /// The server reports a version of Redis before [`OLDEST_VERSION`].
     pub(super) is_too_old: bool,
     pub(super) uptime: Option<Duration>,
     /// Why the server may evict keys, if it may.
@@ -38,7 +38,7 @@ pub(super) struct ServerInfo {
     pub(super) pause_ms: u32,
 }
 
-/// A pause that callers would notice.
+/// The `pause_ms` above which callers would notice the pause.
 pub(super) const LONG_PAUSE_MS: u32 = 5;
 
 /// The value of one `name:value` line of `INFO`.
@@ -75,7 +75,7 @@ impl ServerInfo {
         self.evicts.is_some() && self.evicted > 0
     }
 
-    /// What the missing ids cost, for operators.
+    /// Explains to operators what follows from ids that `INFO` lacks. `None` if it has them.
     pub(super) fn limitation(&self) -> Option<String> {
         let (missing, restart) = match self.hides_restarts() {
             true => ("run_id or master_replid", "a crash of the member counts as data loss, "),
@@ -128,7 +128,8 @@ fn major_and_minor(version: &str) -> Option<(u32, u32)> {
     numbers.next()?.zip(numbers.next()?)
 }
 
-/// Other products also report the version of Redis that they imitate, so that field comes last.
+/// The product's name and version. Other products also report the version of Redis that they imitate, so that
+/// field is tried last.
 fn version(info: &str) -> Option<String> {
     ["Valkey", "Dragonfly", "Upstash", "Redis"].into_iter().find_map(|product| {
         let version = info_field(info, &format!("{}_version", product.to_lowercase()))?;
@@ -139,7 +140,8 @@ fn version(info: &str) -> Option<String> {
     })
 }
 
-/// `None` only if `INFO` shows that no key is evicted. A proxy's `maxmemory:0` proves nothing.
+/// Why the server may evict keys. `None` only if `INFO` rules that out: a proxy's `maxmemory:0` proves
+/// nothing.
 fn eviction(info: &str, is_direct: bool) -> Option<String> {
     match (info_field(info, "maxmemory"), info_field(info, "maxmemory_policy")) {
         (_, Some("noeviction")) => None,

@@ -67,7 +67,8 @@ impl ShardClock {
         }
     }
 
-    /// Leaves the times that are on the daemon's clock alone. They are converted when the call is sent.
+    /// Converts the time of an initial level to the shard's clock. Times on the daemon's clock are converted
+    /// later, when the call is sent.
     pub(super) fn initial(self, initial: AbsentBucket) -> AbsentBucket {
         let AbsentBucket::Level(from) = initial else { return initial };
         AbsentBucket::Level(InitialLevel { at: self.latest(from.at), ..from })

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 #[derive(Clone)]
 pub(super) struct Shards {
     pub(super) state: Arc<RedisState>,
-    /// One for each shard.
+    /// One lane for each shard.
     pub(super) lanes: Arc<[Lane]>,
 }
 
@@ -37,7 +37,7 @@ impl Shards {
         self.time_at(quorate_clock::now())
     }
 
-    /// The same at this time of the daemon's clock.
+    /// Like `now`, for the moment when the daemon's clock reads `now`.
     pub(super) fn time_at(&self, now: Micros) -> Micros {
         match &*self.lanes {
             [lane] => lane.shard.time_range(now, Duration::ZERO).map_or(Micros::ZERO, |(low, _)| low),
@@ -64,7 +64,7 @@ impl Shards {
         self.state.placement().ok_or(StoreError::Unavailable)
     }
 
-    /// A call without buckets needs no session.
+    /// The placement by which to route `buckets`. With none to route, this works even without a session.
     pub(super) fn placement_for<T>(&self, buckets: &[T]) -> Result<Placement, StoreError> {
         if buckets.is_empty() { Ok(Placement::default()) } else { self.placement() }
     }
@@ -198,7 +198,7 @@ impl Shards {
     }
 }
 
-/// The shard that has all of a request: its limits, its usage and its receipt.
+/// The one shard that has a request's limits, usage and receipt. `None` if the request spans shards.
 fn only_shard(placement: Placement, take: &Take) -> Option<usize> {
     let home = match take.receipt.as_deref() {
         None => None,

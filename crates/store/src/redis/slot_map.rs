@@ -25,7 +25,7 @@ pub(super) struct Node {
 }
 
 impl SlotMap {
-    /// That of a proxy which shards by hash tag, and has no `CLUSTER` command.
+    /// The map for a proxy that shards by hash tag and has no `CLUSTER` command: it owns every shard.
     pub(super) fn of_proxy(address: &Address) -> Self {
         Self { owners: vec![address.clone(); SHARDS], nodes: Vec::new() }
     }

@@ -3,7 +3,7 @@
 //! A script may touch keys of one slot only. So the store uses a fixed number of evenly spread slots, each
 //! with a meta key and its buckets, which migrate together.
 
-/// Part of the stored format.
+/// The number of shards in a Redis Cluster. Part of the stored format.
 pub(super) const SHARDS: usize = 12;
 /// Each shard's hash tag: the smallest number that hashes into the middle fifth of the shard's twelfth of the
 /// slots. Part of the stored format.

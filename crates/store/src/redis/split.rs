@@ -135,7 +135,7 @@ pub(super) fn as_dry_run(mut take: Take) -> Take {
         enforce: true,
         debt,
     }));
-    // The request is decided without its answer.
+    // The request is already denied, so a late answer needs no refund.
     Take { if_late: IfLate::Stands, ..take }
 }
 

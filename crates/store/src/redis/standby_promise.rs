@@ -1,7 +1,7 @@
-//! A standby's answer to a recovery: its word that it does not go on with the data on a former server.
+//! A standby's answer to a recovery: its promise not to go on with the data on a former server.
 //!
-//! It has no calls to hand over. It says that it has never tried to end the member's session, and from then
-//! on takes over on no server with a lower term. Its disk has both facts before anything rests on them.
+//! A standby has no calls to hand over. It says that it has never tried to take over the member's session,
+//! and from then on takes over on no server with a lower term. Both facts are on its disk before it answers.
 //!
 //! The member does without this answer if no takeover can have happened: a shard has stored its heartbeat
 //! more recently than a standby waits, and the former primary cannot go on.
@@ -16,7 +16,8 @@ use super::wire::{EnrolStep, Meta, SessionKeys, decode_enrolment};
 use crate::Contender;
 use crate::resend::{AfterDeposit, MembershipStatus, STANDBY};
 
-/// Follows the terms of the session in `meta` while that `is_alive`, and answers its recoveries.
+/// While the session in `meta` `is_alive`, records its term and answers its recoveries. Otherwise fails if
+/// the server's term is below the recorded one.
 ///
 /// # Errors
 /// Redis has failed, or the session has left this server.
@@ -54,7 +55,8 @@ pub(super) async fn attend(
     Ok(())
 }
 
-/// Call this before a takeover from this `session`. Returns whether it may begin.
+/// Records on disk that the standby will take over from this `session`. Returns whether the takeover may
+/// begin.
 pub(super) async fn contest(memo: &ServerRecord, session: Option<u64>) -> bool {
     match session.filter(|session| !Contender::of(*session).standby) {
         Some(session) => memo.note_contested(session).await,

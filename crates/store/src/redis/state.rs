@@ -42,7 +42,8 @@ pub(super) struct RedisState {
     /// One for a single server; several for a Redis Cluster.
     pub(super) shards: Vec<Arc<ShardState>>,
     pub(super) session: watch::Sender<SessionState>,
-    /// Set before `closed`. Each shard's keeper holds a receiver until it has made its last call.
+    /// Set when the daemon stops, before `closed`. Each shard's supervisor holds a receiver until its last
+    /// call.
     pub(super) stopping: watch::Sender<bool>,
     pub(super) closed: watch::Sender<bool>,
     pub(super) memo: ServerRecord,
@@ -52,7 +53,7 @@ pub(super) struct RedisState {
     pub(super) metrics: Arc<OnceLock<StoreMetrics>>,
     pub(super) accounts: OnceLock<Arc<Accounts>>,
     pub(super) sharing: StoreSharing,
-    /// Set on a member.
+    /// The check of who owns Redis. Only a member has one.
     pub(super) installation: Option<Arc<InstallationCheck>>,
     pub(super) primary: PrimaryWatch,
     pub(super) placement_rule: PlacementRule,
@@ -65,7 +66,7 @@ pub(super) struct RedisState {
     pub(super) has_failed: AtomicBool,
     /// See [`RegionStore::salvaged`](crate::RegionStore::salvaged).
     pub(super) salvaged: Mutex<Option<(u64, Vec<StoredCount>)>>,
-    /// On a Redis Cluster: the last one that a session has written, in store time.
+    /// On a Redis Cluster: the last liveness that was written, in store time, and its session.
     liveness: Mutex<Option<(Session, Liveness)>>,
     /// See [`Self::clock_offset`].
     clock_offset: OnceLock<Micros>,
@@ -82,7 +83,8 @@ pub(super) struct StoreSharing {
     pub(super) consent: Consent,
     /// See [`RegionStore::read_note`](crate::RegionStore::read_note).
     pub(super) must_read_note: AtomicBool,
-    /// When the member sent the last heartbeat that a shard has stored. A standby waits for longer than that.
+    /// When the member sent the last heartbeat that a shard has stored. A standby takes over no sooner than
+    /// `TAKEOVER_AFTER` later.
     pub(super) wrote_at: Mutex<Option<Instant>>,
     /// Some `INFO` has shown that Redis is replicated.
     pub(super) saw_replication: AtomicBool,
@@ -124,13 +126,14 @@ pub(super) struct ShardState {
     overdue: Arc<AtomicUsize>,
     clock: Mutex<Option<ClockBounds>>,
     health: Mutex<StoreHealth>,
-    /// Whether `health` says that it is down.
+    /// A lock-free copy of whether `health` reports the shard as down.
     is_down: AtomicBool,
     /// The server's run id and [`ServerInfo::evicted`] at the last look.
     evicted: Mutex<Option<(String, u64)>>,
     /// Set from when a server says that the shard's slot is moving, until the shard is found elsewhere.
     migration: Mutex<Option<Migration>>,
-    /// Those of the last dataset, and of the one before, whose answers tell of usage that it has lost.
+    /// The writers of the last dataset and of the one before, whose remembered answers show the usage lost
+    /// with it.
     writers: Mutex<[Option<Arc<Writers>>; 2]>,
     predecessor: Mutex<Option<Stopped>>,
 }
@@ -141,12 +144,12 @@ pub(super) struct ShardSession {
     pub(super) keys: SessionKeys,
     pub(super) server: ServerInfo,
     pub(super) address: Address,
-    /// Higher than that of every earlier one.
+    /// Identifies this `ShardSession`. Each later one has a higher number.
     pub(super) generation: u64,
     start: Micros,
     /// How far the server's clock was ahead of the daemon's when the session began.
     pub(super) clock_offset: Micros,
-    /// Standalone daemons number no calls.
+    /// Numbers and remembers the daemon's calls. `None` on a standalone daemon.
     pub(super) writers: Option<Arc<Writers>>,
     full: AtomicBool,
     over: AtomicBool,
@@ -193,9 +196,9 @@ pub(super) struct LiveConnection {
     pub(super) attached: Arc<ShardSession>,
     /// Tells the owner to drop the connection.
     pub(super) broken: Notify,
-    /// A script was refused that command, so later ones do not try it.
+    /// Redis has refused `SETRANGE` in a script, so later scripts do not try it.
     pub(super) lacks_setrange: AtomicBool,
-    /// A script has found no receipts of 0.4.0 or older, so later ones are not told their keys.
+    /// A script has found no receipts of 0.4.0 or older, so later calls leave out the keys of such receipts.
     pub(super) lacks_own_keys: AtomicBool,
 }
 
@@ -319,7 +322,7 @@ impl RedisState {
         shard.is_down() && !self.shards.iter().all(|shard| shard.is_down())
     }
 
-    /// That of the dataset. `None` without a session.
+    /// The dataset's placement. `None` without a session.
     pub(super) fn placement(&self) -> Option<Placement> {
         Some(self.shards.first()?.attached.borrow().as_ref()?.keys.placement)
     }
@@ -389,7 +392,7 @@ impl RedisState {
         Duration::from_micros(self.rtt_us.load(Ordering::Relaxed))
     }
 
-    /// Smooths over about eight exchanges.
+    /// Adds a sample to the round-trip time, which is smoothed over about eight exchanges.
     pub(super) fn observe_rtt(&self, rtt: Duration) {
         let new = u64::try_from(rtt.as_micros()).unwrap_or(u64::MAX).min(60_000_000);
         let old = self.rtt_us.load(Ordering::Relaxed);
@@ -475,17 +478,17 @@ impl ShardState {
         }
     }
 
-    /// How the last member has left the shard, if the data folder had its calls.
+    /// The shard's state when the last member stopped, if that member has left its calls in the data folder.
     pub(super) fn predecessor(&self) -> MutexGuard<'_, Option<Stopped>> {
         lock(&self.predecessor)
     }
 
-    /// Those of the last dataset.
+    /// The writers of the last dataset.
     pub(super) fn writers(&self) -> Option<Arc<Writers>> {
         lock(&self.writers)[0].clone()
     }
 
-    /// Those of this dataset, if it is one of the last two.
+    /// The writers of this dataset, if it is one of the last two.
     pub(super) fn writers_of(&self, dataset_id: u64) -> Option<Arc<Writers>> {
         lock(&self.writers).iter().flatten().find(|writers| writers.dataset_id == dataset_id).cloned()
     }

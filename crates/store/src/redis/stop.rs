@@ -1,4 +1,4 @@
-//! An orderly stop, after which no recovery needs the daemon.
+//! A clean stop, in which a daemon hands its remembered calls on, so that no recovery needs it afterwards.
 //!
 //! A replica leaves its calls in Redis, and waits until the member has taken them. A member leaves its own,
 //! with those of such replicas, in its [note](crate::StopNote). It also leaves them in Redis for a moment,
@@ -22,7 +22,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// How long a member waits for each step of its stop.
 const STEP_WITHIN: Duration = Duration::from_secs(1);
-/// How long Redis keeps a replica's calls for a member that is away. No copy can be used that lags further.
+/// How long Redis keeps a replica's calls for a member that is away. A Redis replica that lags further cannot
+/// be recovered anyway.
 const KEPT_FOR: Micros = Micros::seconds(60);
 /// How long a replica waits for its member if Redis cannot fail over.
 const BRIEF_WAIT: Duration = Duration::from_secs(2);
@@ -33,7 +34,7 @@ pub(super) async fn close(shards: &Shards) {
     let state = &shards.state;
     let within = if state.sharing.is_replica { HAND_OVER_WITHIN.to_duration() } else { STEP_WITHIN };
     let is_first = !state.stopping.send_replace(true);
-    // Each keeper holds a receiver until it has made its last call.
+    // Each shard's supervisor holds a receiver until it has made its last call.
     if timeout(within, state.stopping.closed()).await.is_err() && state.sharing.is_replica {
         warn_of_calls(&state.health().down.unwrap_or_else(|| "the member is away".to_owned()));
     }
@@ -97,7 +98,7 @@ fn warn_of_calls(why: &str) {
     );
 }
 
-/// Leaves a member's calls on one shard for the next member.
+/// Leaves a member's remembered calls on one shard for the next member, in the stop note and in Redis.
 async fn leave_calls(state: &RedisState, index: usize, Lane { shard, cell, .. }: &Lane) {
     let is_of_use =
         |writers: &Writers| !writers.journal().sessions().is_empty() && !state.lost.load(Ordering::SeqCst);

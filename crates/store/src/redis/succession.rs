@@ -1,7 +1,8 @@
-//! A member that starts goes on with the calls of the last one, if that has stopped in order.
+//! Lets a starting member take over the remembered calls of the last one, if that has stopped cleanly.
 //!
-//! With them it completes a server that has failed over or restarted in between. It then continues their
-//! numbers, so that a later recovery can also use a copy from before the stop.
+//! With those calls the member completes a server that has failed over or restarted in between. It then
+//! continues their sequence numbers, so that a later recovery can also use a Redis replica from before the
+//! stop.
 
 use super::connection::{Address, Connection};
 use super::error::CallError;
@@ -98,7 +99,7 @@ fn predecessor(state: &RedisState, index: usize, meta: &Meta) -> Option<Arc<Writ
         .filter(|of| of.dataset_id == meta.dataset_id && of.journal().sessions().contains(&meta.session))
 }
 
-/// The writers with which the `new` session may be able to go on: from the data folder, or else from Redis.
+/// The last member's writers, which the `new` session may continue: from the data folder, or else from Redis.
 pub(super) async fn inherited(
     state: &RedisState,
     shard: &ShardState,
@@ -115,7 +116,8 @@ pub(super) async fn inherited(
     Ok(Handover::decode(&left).map(|handover| Writers::new(state, &new.keys, Some(handover.journal))))
 }
 
-/// Lets a `new` session continue the numbers of its writers. Returns false if another has come in between.
+/// Lets a `new` session continue the sequence numbers of the writers that it has inherited. Returns false if
+/// it cannot, as when another session has come in between.
 pub(super) async fn succeed(
     shard: &ShardState,
     connection: &Connection,

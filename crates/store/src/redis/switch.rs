@@ -1,7 +1,8 @@
 //! Decides which placement new data gets, and whether a member replaces data that has another.
 //!
-//! Buckets cannot move between shards, since each shard has its own clock and its own pages of receipts. So
-//! a switch starts a new dataset, like any loss of data. It waits for a start at which the log has all usage.
+//! Buckets cannot move between shards, since each shard has its own clock and its own pages of receipts. So a
+//! switch starts a new dataset, like any loss of data. A member switches only when it starts, and only if the
+//! log has all usage.
 
 use super::connection::{Connection, ask};
 use super::error::CallError;

@@ -3,14 +3,16 @@
 use quorate_quota::amount::Micros;
 use std::time::Duration;
 
-/// How long a request may wait to be sent. It still runs before the lease loop acknowledges a policy change.
+/// How long a request may wait to be sent. With this limit, it still runs before the lease loop acknowledges
+/// a policy change.
 pub(super) const QUEUE_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How long a busy daemon may delay sending a call or reading its answer.
 pub(super) const BUSY_MAX: Duration = Duration::from_millis(500);
 /// When an unanswered call is abandoned, together with its connection.
 pub(super) const ABANDON_AFTER: Duration = Duration::from_secs(5);
 
-/// The timeout of calls that are not on the decision path. The lease loop's get no less than a decision.
+/// The timeout of calls that are not on the decision path. The lease loop's calls get the decision timeout if
+/// that is longer.
 pub(super) const BACKGROUND_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long the meta key outlives the last heartbeat. A region that comes back later starts empty.

@@ -39,7 +39,8 @@ impl AnnouncedNames {
     }
 }
 
-/// fred passes on rustls' errors only as text.
+/// Whether TLS failed because the certificate is for another name. fred passes on rustls' errors only as
+/// text.
 pub(super) fn is_wrong_name(error: &CallError) -> bool {
     matches!(error, CallError::Unknown(why) if why.contains("NotValidForName"))
 }

@@ -90,8 +90,8 @@ async fn open(shard: &ShardState, attached: &ShardSession) -> Result<Connection,
     Ok(connection)
 }
 
-/// A server that hides failovers may be another one, with an old copy of the session. Then only a new
-/// heartbeat shows that the session's owner is still connected to the same data.
+/// Checks that the session is current on this connection. A server that hides failovers may be another one,
+/// with an old copy of the session. Then only a new heartbeat shows that the owner still uses the same data.
 async fn check_session(
     shard: &ShardState,
     attached: &ShardSession,

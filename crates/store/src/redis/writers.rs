@@ -25,9 +25,9 @@ const CALL_BYTES: usize = 256;
 pub(super) enum AnsweredCall {
     Takes(PackedTakes),
     Prepares(Vec<PrepareAgain>),
-    /// It does the same whenever it is sent.
+    /// A script call that can be resent unchanged.
     Script(&'static Script, ScriptCall),
-    /// Another daemon's, which that has made ready to be sent again.
+    /// Another daemon's call, which that daemon has already encoded for resending.
     Encoded(Script, ScriptCall),
 }
 
@@ -53,12 +53,12 @@ impl resend::Resendable for AnsweredCall {
 }
 
 pub(super) struct Writers {
-    /// Random. It is a replica's id in the membership.
+    /// A random id. For a replica it is also its id in the membership.
     pub(super) id: u64,
     pub(super) dataset_id: u64,
-    /// Where Redis keeps the numbers.
+    /// The Redis key of this daemon's sequence numbers.
     pub(super) key: Key,
-    /// When a replica last signed the membership, on the daemon's clock.
+    /// When this replica's last heartbeat was accepted, on the daemon's clock.
     signed_at: Mutex<Option<Micros>>,
     journal: Mutex<CallJournal<AnsweredCall>>,
 }
@@ -70,7 +70,7 @@ pub(super) struct BusyWriter {
 }
 
 impl Writers {
-    /// For the dataset of these `keys`. A member may go on with the `journal` of the last one.
+    /// Creates the writers for the dataset of these `keys`. A member may pass the last member's `journal`.
     pub(super) fn new(
         state: &RedisState,
         keys: &SessionKeys,
@@ -83,7 +83,7 @@ impl Writers {
         Arc::new(Self { id, dataset_id, key, signed_at: Mutex::default(), journal: Mutex::new(journal) })
     }
 
-    /// Numbers a call.
+    /// Gives a call its sequence number, and occupies a writer until the result is dropped.
     pub(super) fn begin(self: &Arc<Self>) -> Result<BusyWriter, CallError> {
         let sequence = self.journal().memory.begin();
         let why = "too many calls await their answers, or the daemon has stopped";
@@ -93,7 +93,8 @@ impl Writers {
         Ok(BusyWriter { writers: Arc::clone(self), sequence })
     }
 
-    /// See [`Memory::expected`](resend::CallLog::expected).
+    /// For each writer, the least number that Redis must have. See
+    /// [`CallLog::expected`](resend::CallLog::expected).
     pub(super) fn expected(&self) -> Vec<u64> {
         self.journal().memory.expected().filter(|_| !planted(Bug::RollbackUndetected)).collect()
     }
@@ -110,7 +111,7 @@ impl Writers {
         self.journal().term()
     }
 
-    /// Before it asks which calls a server lacks, the daemon must have left all servers.
+    /// Locks the journal. Before asking it which calls a server lacks, the daemon must have left all servers.
     pub(super) fn journal(&self) -> MutexGuard<'_, CallJournal<AnsweredCall>> {
         lock(&self.journal)
     }
@@ -146,8 +147,9 @@ impl Drop for BusyWriter {
     }
 }
 
-/// Runs any script that writes, but `take.lua`. It fails if Redis lacks any of the daemon's calls. `decode`
-/// also returns the call to remember, if one is needed; its answer must then begin with the time.
+/// Runs a writing script other than `take.lua`, with a sequence number. Fails if Redis lacks any of the
+/// daemon's calls. `decode` also returns the call to remember, if one is needed; the script's answer must
+/// then begin with the time.
 pub(super) async fn write<T>(
     live: &LiveConnection,
     script: &Script,

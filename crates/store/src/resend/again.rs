@@ -1,4 +1,5 @@
-//! Turns answered calls into ones that do what their answers said, whatever they find.
+//! Rewrites answered calls so that resending has the effect that their answers reported, whatever the store
+//! holds.
 
 use crate::{
     Charge, ChargeOutcome, FoundReceipt, KeptLease, Prepare, Prepared, ReceiptAction, ReceiptKept,
@@ -12,10 +13,11 @@ use quorate_quota::bucket::{
 use quorate_quota::counted::{Allowance, CountAction, CountKind, CountState};
 use std::collections::BTreeMap;
 
-/// No bucket that lacked tokens expires sooner, even on a server whose clock is ahead.
+/// The least lifetime of a bucket that is not full, even on a server whose clock is ahead.
 const KEYS_LAST: Micros = Micros::seconds(3);
 
-/// The requests of one call of this `age`, as far as they changed the store. None of them can be denied.
+/// Rewrites the requests of a call that ran `age` ago so that none can be denied. Leaves out the requests
+/// that changed nothing.
 #[must_use]
 pub fn takes_again<'a>(call: impl IntoIterator<Item = (&'a Take, &'a Taken)>, age: Micros) -> Vec<Take> {
     let mut levels = BTreeMap::new();
@@ -56,8 +58,9 @@ fn forced(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
     has_effect.then_some(again)
 }
 
-/// Whether a retry of this `age` is sent again for its first attempt, which nobody remembers if its answer
-/// was lost. Once the receipt that it has `found` may have expired, that could charge twice.
+/// Whether to resend a retry in place of its first attempt, which nobody remembers if its answer was lost.
+/// The retry ran `age` ago. Once the receipt that it has `found` may have expired, resending could charge
+/// twice.
 fn stands_for_first(step: &ReceiptStep, found: FoundReceipt, age: Micros) -> bool {
     found.is_same
         && matches!(step.action, ReceiptAction::Issue | ReceiptAction::Settle)
@@ -65,11 +68,11 @@ fn stands_for_first(step: &ReceiptStep, found: FoundReceipt, age: Micros) -> boo
         && !planted(Bug::RetryNotResent)
 }
 
-/// Makes the store take a charge that `was_taken`, as its `outcome` tells, and only read any other.
-/// Returns whether it changes something.
+/// Rewrites a charge that `was_taken` to be unconditional, and any other to only read. `outcome` is its first
+/// answer. Returns whether the charge now changes something.
 fn force(charge: &mut Charge, was_taken: bool, outcome: &ChargeOutcome) -> bool {
     let level = outcome.level();
-    // No more debt is written off than was.
+    // Write off no more debt than the first run did.
     let debt_max = |most: Option<Tokens>, cost: Tokens| {
         most.filter(|most| level < -*most).or(cost.is_positive().then_some(Tokens(EXACT_MAX)))
     };
@@ -86,7 +89,8 @@ fn force(charge: &mut Charge, was_taken: bool, outcome: &ChargeOutcome) -> bool 
                 (charge.cost, charge.action) = (Tokens::ZERO, CountAction::Count);
             }
             if let CountAction::Acquire(id) | CountAction::Renew(id) = charge.action {
-                // No longer than they were given for: the next renewal would promise that, beyond the lease.
+                // Restore the permits with their original lifetime: with a longer one, the next renewal would
+                // promise time beyond the lease.
                 charge.action = CountAction::Reinstate(id, outcome.as_count().unwrap_or_default().lifetime);
             } else if charge.action == CountAction::Count && charge.kind != CountKind::Permits {
                 charge.debt_max = debt_max(charge.debt_max, charge.cost);
@@ -97,8 +101,8 @@ fn force(charge: &mut Charge, was_taken: bool, outcome: &ChargeOutcome) -> bool 
     }
 }
 
-/// A token bucket may have expired since, because it would be full without the forgotten charges. It then
-/// starts at the level that the call's first request found.
+/// Makes an absent token bucket start at the level that the call's first request found. The bucket may have
+/// expired since, because it would be full without the forgotten charges.
 fn keep_levels(again: &mut Take, taken: &Taken, levels: &mut BTreeMap<BucketId, Tokens>) {
     for pair in again.charges.iter_mut().zip(&taken.outcomes) {
         let (Charge::Bucket(charge), ChargeOutcome::Bucket(outcome)) = pair else { continue };
@@ -110,12 +114,13 @@ fn keep_levels(again: &mut Take, taken: &Taken, levels: &mut BTreeMap<BucketId, 
     }
 }
 
-/// A prepare step whose answer the pool may have heard. It leaves no more in the store than that said.
+/// A `Prepare` rewritten for resending. The pool may have heard its first answer, so it leaves no more in the
+/// store than that answer reported.
 #[derive(Clone, Copy, Debug)]
 pub struct PrepareAgain {
     /// Shrinks the lease, and keeps all tokens that still fit.
     pub prepare: Prepare,
-    /// For a lease, the tokens that were returned. For an allotment, its total. For permits, those held.
+    /// What the first answer reported: a lease's returned tokens, an allotment's total, or the permits held.
     pub answered: Tokens,
 }
 

@@ -1,4 +1,4 @@
-//! The last totals of usage that a daemon's remembered calls were answered.
+//! Extracts the latest usage totals from the answers to a daemon's remembered calls.
 //!
 //! Each answer has the total of its count. So the daemons of a region together know what a store had not
 //! reported when it lost its data.
@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 /// The most charges without an answer that are remembered.
 const UNANSWERED_MAX: usize = 16_384;
 
-/// What one daemon has last heard of the counts of one dataset. Times are on the store's clock.
+/// The latest total that one daemon has seen of each count in one dataset. Times are on the store's clock.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Answers {
     pub data: u64,
@@ -23,21 +23,21 @@ pub struct Answers {
     pub counts: Vec<(BucketId, LastAnswer)>,
 }
 
-/// The last that was heard of one count.
+/// The latest total that a daemon has seen of one count.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct LastAnswer {
-    /// Zero if no call was answered.
+    /// The store time of the answer. Zero if no call was answered.
     pub at: Micros,
     pub total: i64,
     #[serde(with = "crate::plain_bytes")]
     pub label: Bytes,
     /// When a call last stayed without an answer, although it may have counted. Zero if none has.
     pub failed_at: Micros,
-    /// A replica of 0.7.0 sets the second if it does not know which of its calls was the last.
+    /// A replica of 0.7.0 sets the second flag if it does not know which of its calls was the last.
     pub flags: (bool, bool),
 }
 
-/// The counts whose charges have failed for their callers although they may have run, and when.
+/// The time and bucket of each charge of usage that was reported as failed, although it may have run.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Unanswered(VecDeque<(Micros, BucketId)>);
 
@@ -63,7 +63,7 @@ impl<C: Resendable> CallLog<C> {
         self.dropped_at = dropped.map(|(at, _)| at).fold(self.dropped_at, Ord::max);
     }
 
-    /// The answers within this `span` before the last call. `data` names the dataset.
+    /// The latest totals among the answers within `span` before the last call. `data` is the dataset's id.
     #[must_use]
     pub fn answers(&self, data: u64, span: Micros) -> Answers {
         let from = (self.last_at() - span).max(self.dropped_at);

@@ -9,14 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The calls of all stopped replicas may take this many times the memory of the member's own.
 const STOPPED_MEMORY_FACTOR: usize = 4;
-/// The most stopped replicas whose calls a member keeps, and the most sessions.
+/// The most stopped replicas whose calls a member keeps. `SESSIONS_MAX` limits its list of sessions.
 const STOPPED_MAX: usize = 256;
 const SESSIONS_MAX: usize = 64;
 
-/// With serde it is a stored format, which a daemon that stops leaves for the next member.
+/// A daemon's remembered calls on one shard, and what a recovery needs besides. A stopping daemon serializes
+/// it for the next member, so this is a stored format.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CallJournal<C> {
-    /// A member's goes back to the first of `sessions`.
+    /// The daemon's own calls. On a member they reach back to the first of `sessions`.
     pub memory: CallLog<C>,
     /// The highest term of a recovery that the daemon knows.
     term: u64,
@@ -24,7 +25,7 @@ pub struct CallJournal<C> {
     sessions: Vec<u64>,
     /// The replicas that may write, although no remembered call has admitted them.
     unconfirmed: BTreeSet<u64>,
-    /// The calls of replicas that have stopped in order, and when a member has taken them.
+    /// By replica that has stopped cleanly: when a member took its calls over, and those calls.
     pub(super) stopped: BTreeMap<u64, (Micros, CallLog<C>)>,
     #[serde(skip)]
     bytes_max: usize,
@@ -35,9 +36,9 @@ pub struct CallJournal<C> {
 pub struct WaitingReplicas {
     pub applying: Vec<u64>,
     pub silent: Vec<u64>,
-    /// They have stopped, and left their calls for the member.
+    /// The replicas that have stopped, and left their calls for the member.
     pub leaving: Vec<u64>,
-    /// One of them misses calls, and asks for a recovery.
+    /// A replica has found that the server lacks its calls, and asks for a recovery.
     pub has_plea: bool,
 }
 
@@ -45,7 +46,7 @@ pub struct WaitingReplicas {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MembershipChange {
     pub admit: Vec<u64>,
-    /// They go unless they have signed meanwhile.
+    /// The replicas to remove, unless they have sent a heartbeat meanwhile.
     pub strike_if_silent: Vec<u64>,
     pub strike: Vec<u64>,
 }
@@ -92,7 +93,7 @@ impl<C> CallJournal<C> {
         self.sessions.push(session);
     }
 
-    /// Notes that the member has lost the data, or another daemon has taken it. Only its answers stay of use.
+    /// Forgets the sessions after the data was lost or taken over. Only the calls' usage totals stay of use.
     pub fn end_sessions(&mut self) {
         (self.sessions, self.unconfirmed, self.stopped) = Default::default();
     }
@@ -124,7 +125,7 @@ impl<C> CallJournal<C> {
 }
 
 impl<C: Resendable> CallJournal<C> {
-    /// Takes over from a member that has stopped.
+    /// Makes a stopped member's journal usable, with `bytes_max` of memory for the daemon's own calls.
     pub fn resume(&mut self, bytes_max: usize) {
         self.bytes_max = bytes_max;
         self.memory.resume(bytes_max);
@@ -138,7 +139,7 @@ impl<C: Resendable> CallJournal<C> {
             calls.require_none();
         }
         self.stopped.insert(replica, (now, calls));
-        // A recovery on a server that lacks what goes here counts as data loss.
+        // Recovering a server that lacks the calls dropped here counts as data loss.
         if self.stopped.len() > STOPPED_MAX {
             let oldest = self.stopped.iter().min_by_key(|(_, (at, _))| *at).map(|(id, _)| *id);
             self.stopped.retain(|id, _| Some(*id) != oldest);
@@ -149,8 +150,9 @@ impl<C: Resendable> CallJournal<C> {
         }
     }
 
-    /// What the member must change in the membership, at this store time. It has [inherited](Self::inherit)
-    /// the calls of those that are leaving, as far as the store still had them.
+    /// Returns the change that the member must make to the membership, at store time `now`. The member must
+    /// first have [inherited](Self::inherit) the calls of leaving replicas, as far as the store still had
+    /// them.
     pub fn update_membership(&mut self, listed: WaitingReplicas, now: Micros) -> Option<MembershipChange> {
         self.stopped.retain(|_, (at, _)| now < *at + REMEMBERED_FOR);
         // A replica may write as soon as the call has run, even if its answer is lost.

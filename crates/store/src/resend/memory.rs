@@ -1,4 +1,4 @@
-//! The numbers of a daemon's calls on one shard, and its last calls.
+//! The sequence numbers of a daemon's calls on one shard, and the recent calls themselves.
 //!
 //! A *writer* has at most one call in flight, so one number tells which of its calls a store has. A daemon
 //! has as many writers as it has had calls in flight at once.
@@ -10,46 +10,48 @@ use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
-/// A call is remembered until one is answered this much later. So an outage makes a daemon forget nothing.
+/// A call is remembered until another is answered this much later. So a daemon forgets nothing in an outage.
 pub(super) const REMEMBERED_FOR: Micros = Micros::seconds(60);
-/// Each writer takes 8 bytes in the store, which every call reads.
+/// The most writers of a daemon. Each takes 8 bytes in a key that every call reads.
 const WRITERS_MAX: usize = 4_096;
 /// The most calls whose [absence](CallLog::disown) is remembered.
 const DISOWNED_MAX: usize = 1_024;
 
 /// What a daemon needs to send a call again.
 pub trait Resendable: Clone {
-    /// The memory that it takes.
+    /// The bytes of memory that the remembered call takes.
     fn bytes(&self) -> usize;
 
-    /// Orders the calls of one store time. Only simulated calls take no time.
+    /// Breaks ties between calls with the same store time. Only the simulation needs this: its calls take no
+    /// time.
     fn place(&self) -> u64 {
         0
     }
 
-    /// Shows each of its requests with its answer. Returns false if it may have had some, and cannot tell.
+    /// Calls `visit` with each of the call's requests and its answer. Returns false if the call may have
+    /// requests that cannot be decoded.
     fn visit_takes(&self, visit: impl FnMut(&Take, &Taken)) -> bool;
 }
 
-/// The place of one call among its writer's.
+/// Identifies a call by its writer, and by its position among that writer's calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SequenceNumber {
     pub writer: usize,
-    /// A store with a lower number lacks a call that it has answered.
+    /// The number of the writer's last answered call. A store with a lower number lacks an answered call.
     pub after: u64,
-    /// A store with this number or a higher one has run the call.
+    /// This call's number. A store with this number or a higher one has run the call.
     pub number: u64,
 }
 
 /// What a recovery must know about a call.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Effect {
-    /// It has only changed data.
+    /// The call has only changed data.
     #[default]
     Data,
-    /// It has put these replicas in the membership.
+    /// The call has admitted these replicas to the membership.
     Admits(Vec<u64>),
-    /// It has passed the store on to this session, whose member has the calls of the one before.
+    /// The call has passed the store on to this session, whose member has the former session's calls.
     BeginsSession(u64),
 }
 
@@ -57,7 +59,7 @@ pub enum Effect {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Remembered<C> {
     pub sequence: SequenceNumber,
-    /// Its store time. That never falls among the calls of one writer.
+    /// The call's store time. It never falls among the calls of one writer.
     pub at: Micros,
     pub effect: Effect,
     pub call: C,
@@ -68,12 +70,13 @@ struct Writer {
     sent: u64,
     answered: u64,
     at: Micros,
-    /// The numbers of its last call that has changed the store, and of the last such that is forgotten.
+    /// `changed` is the number of the writer's last call that changed the store, and `dropped` that of the
+    /// last such call that is forgotten.
     changed: u64,
     dropped: u64,
 }
 
-/// What a daemon knows of its calls. With serde it is a stored format: see [`Journal`](super::CallJournal).
+/// A daemon's sequence numbers and recent calls. A stored format: see [`CallJournal`](super::CallJournal).
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CallLog<C> {
     writers: Vec<Writer>,
@@ -81,7 +84,7 @@ pub struct CallLog<C> {
     /// The store time of the last call that is forgotten.
     pub(super) dropped_at: Micros,
     disowned: VecDeque<SequenceNumber>,
-    /// The one that was used last comes first, so it soon meets a store that lacks its call.
+    /// The idle writers, as a stack. Reusing the last one first soon reveals a store that lacks its call.
     #[serde(skip)]
     idle: Vec<usize>,
     #[serde(skip)]
@@ -111,9 +114,9 @@ impl<C> CallLog<C> {
         }
     }
 
-    /// The same with each call in another form. `None` if one has none.
+    /// A copy of the log with each call converted. `None` if a call cannot be converted.
     ///
-    /// It is as if it had been stored and read: [`Self::resume`] makes it usable.
+    /// Like a deserialized log, the copy is usable only after [`Self::resume`].
     pub fn convert<D>(&self, convert: &mut impl FnMut(&Remembered<C>) -> Option<D>) -> Option<CallLog<D>> {
         let convert = |one: &Remembered<C>| {
             Some(Remembered {
@@ -134,7 +137,7 @@ impl<C> CallLog<C> {
 }
 
 impl<C: Resendable> CallLog<C> {
-    /// Takes over from a daemon that has stopped.
+    /// Makes a stopped daemon's log usable, with `bytes_max` of memory.
     pub fn resume(&mut self, bytes_max: usize) {
         (self.idle, self.has_stopped) = ((0..self.writers.len()).rev().collect(), false);
         self.bytes = self.calls.iter().map(|one| one.call.bytes()).sum();
@@ -146,7 +149,8 @@ impl<C: Resendable> CallLog<C> {
         self.has_stopped = true;
     }
 
-    /// Numbers a call. Its writer is busy until [`Self::end`]. `None` if too many are, or after a stop.
+    /// Numbers a call. Its writer is busy until [`Self::end`]. `None` if too many writers are busy, or after
+    /// a stop.
     pub fn begin(&mut self) -> Option<SequenceNumber> {
         if self.has_stopped {
             return None;
@@ -182,8 +186,8 @@ impl<C: Resendable> CallLog<C> {
         self.forget_before(at - REMEMBERED_FOR);
     }
 
-    /// Notes that the daemon has found an unanswered call absent, and so will not refund it. A former primary
-    /// may have run it all the same, as its writer's last call there.
+    /// Notes that an unanswered call is absent from the current server, so the daemon will not refund it. A
+    /// former primary may still have run it, and then cannot be recovered.
     pub fn disown(&mut self, sequence: SequenceNumber) {
         self.disowned.truncate(DISOWNED_MAX - 1);
         self.disowned.push_front(sequence);
@@ -194,7 +198,7 @@ impl<C: Resendable> CallLog<C> {
         self.writers.iter().map(|writer| writer.answered)
     }
 
-    /// The calls that a store with these numbers lacks. Each one's sequence number follows the one before it.
+    /// The calls that a store with the `stored` numbers lacks, each with `after` set to the call before it.
     /// `None` if the store lacks more than is remembered, or has a call that is disowned.
     ///
     /// From now on, the store need not have the numbers of later calls that changed nothing.
@@ -219,7 +223,7 @@ impl<C: Resendable> CallLog<C> {
         Some(self.calls.iter().filter_map(follow).collect())
     }
 
-    /// Forgets all calls, so that only a store with every answered one will do.
+    /// Forgets all calls, so that a recovery accepts only a store that has every answered call.
     pub fn require_all(&mut self) {
         self.forget_before(Micros::MAX);
         for writer in &mut self.writers {
@@ -227,7 +231,7 @@ impl<C: Resendable> CallLog<C> {
         }
     }
 
-    /// Forgets all calls, so that any store will do.
+    /// Forgets all calls and expected numbers, so that a recovery accepts any store.
     pub fn require_none(&mut self) {
         self.forget_before(Micros::MAX);
         for writer in &mut self.writers {
@@ -239,7 +243,7 @@ impl<C: Resendable> CallLog<C> {
         self.bytes
     }
 
-    /// Forgets the oldest calls beyond this size, now and later.
+    /// Sets the memory limit, and forgets the oldest calls that exceed it.
     pub(super) fn limit(&mut self, bytes_max: usize) {
         self.bytes_max = bytes_max;
         self.forget_before(Micros(i64::MIN));
@@ -287,7 +291,7 @@ pub(super) mod tests {
         memory.end(sequence);
     }
 
-    /// Each call's name, and the numbers of its sequence number.
+    /// The lacking calls, each as its name and the `after` and `number` of its sequence number.
     fn lacking(memory: &mut CallLog<char>, stored: &[u64]) -> Option<Vec<(char, u64, u64)>> {
         Some(
             memory

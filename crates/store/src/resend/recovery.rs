@@ -1,7 +1,7 @@
 //! The recovery, in which a member finds out which answered calls a server lacks, and sends them again.
 //!
 //! [`Recovery`] is the member's side, and [`Rejoin`] a replica's. Each takes the store's answers, and says
-//! what to do next. After a failure of the store, either begins anew.
+//! what to do next. After a failure of the store, both sides begin anew.
 
 use super::RECOVERY_MAX;
 use super::journal::CallJournal;
@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The standby's id in a recovery. No replica has it.
 pub const STANDBY: u64 = 0;
-/// The most that the member takes from all its replicas.
+/// The most bytes of calls that the member accepts from all replicas in one recovery.
 const DEPOSITED_MAX: usize = 512 << 20;
 
 /// Why the data counts as lost.
@@ -32,7 +32,8 @@ pub enum LossReason {
 /// What the member does next. It must have left all other servers, and begins with [`RecoveryStep::Open`].
 #[derive(Debug)]
 pub enum RecoveryStep<C> {
-    /// Holds the replicas, and asks them for their calls under a higher term. See [`Recovery::opened`].
+    /// Blocks the replicas' writes, and asks them for their calls under a higher term. See
+    /// [`Recovery::opened`].
     Open,
     /// Takes what the replicas have deposited. See [`Recovery::collected`].
     Collect,
@@ -49,9 +50,9 @@ pub struct RecoveryOpened {
     pub term: u64,
     /// The one among [`CallJournal::sessions`] that the server has.
     pub session: u64,
-    /// The replicas that may have written since the server stopped following.
+    /// The replicas in the server's membership. They may have made calls that have not reached this server.
     pub membership: Vec<u64>,
-    /// The member's numbers, and those of each of [`CallJournal::stopped`].
+    /// The member's sequence numbers on the server. The next field has those of [`CallJournal::stopped`].
     pub numbers: Vec<u64>,
     pub numbers_of_stopped: BTreeMap<u64, Vec<u64>>,
 }
@@ -64,12 +65,12 @@ pub struct Deposit<C> {
     pub rest: AfterDeposit,
 }
 
-/// What follows a deposit.
+/// Whether a replica has more to send after this deposit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AfterDeposit {
     More,
     Nothing,
-    /// Calls that the replica no longer remembers. From the standby: it has tried to take over.
+    /// The server lacks calls that the replica has forgotten. From the standby: it has tried to take over.
     Forgotten,
 }
 
@@ -83,7 +84,7 @@ pub struct Recovery<C> {
     deposited_bytes: usize,
     /// When the recovery was opened, or a replica last promised more.
     heard_at: Micros,
-    /// The standby has only vouched for an earlier session than the member's.
+    /// The standby has answered only for an earlier session than the member's, so a second round must follow.
     must_repeat: bool,
 }
 
@@ -96,8 +97,8 @@ impl<C> Default for Recovery<C> {
 }
 
 impl<C: Resendable> Recovery<C> {
-    /// Takes the answer to [`RecoveryStep::Open`]. It `awaits_standby` if that may have taken over on another
-    /// server. `now` is on the daemon's clock.
+    /// Takes the answer to [`RecoveryStep::Open`]. `awaits_standby` says that the standby may have taken over
+    /// on another server. `now` is on the daemon's clock.
     ///
     /// # Errors
     /// The data cannot be completed.
@@ -168,7 +169,8 @@ impl<C: Resendable> Recovery<C> {
                 self.heard_at = now;
                 self.awaited.insert(replica);
             }
-            // The former server may have struck it off with a call whose answer was lost, and may come back.
+            // The former server may have removed the replica in a call whose answer was lost, and may come
+            // back.
             journal.expect([replica]);
             self.calls.extend(calls);
         }
@@ -199,7 +201,7 @@ impl<C: Resendable> Recovery<C> {
     }
 }
 
-/// The store's answer to a replica that signs the membership.
+/// The store's answer to a replica's heartbeat, or to another of its steps in the membership.
 #[derive(Clone, Debug)]
 pub struct Enrolment {
     pub time: Micros,
@@ -213,9 +215,9 @@ pub struct Enrolment {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MembershipStatus {
     Admitted,
-    /// It waits for the member to put it in the membership, or to take it off.
+    /// The replica waits for the member to admit it to the membership, or to remove it.
     Applies,
-    /// A recovery is open. These are the replica's numbers.
+    /// A recovery is open. Holds the replica's sequence numbers on this server.
     Called(Vec<u64>),
     /// The server lacks calls or a term, and the member will begin a recovery.
     Pleads,
@@ -226,23 +228,23 @@ pub enum MembershipStatus {
 pub enum RejoinStep {
     /// Uses the server.
     Serve,
-    /// Leaves all servers, and deposits what this one [lacks](super::CallLog::lacking) by these numbers. Then
-    /// it signs again.
+    /// Leaves all servers, and deposits the calls that a server with these numbers
+    /// [lacks](super::CallLog::lacking). Then sends another heartbeat.
     Deposit(Vec<u64>),
-    /// Signs again later. This says what the member has yet to do.
+    /// Sends another heartbeat later. The text says what the member has yet to do.
     Wait(&'static str),
 }
 
-/// A replica's way onto the membership of one server.
+/// A replica's side of a recovery: the steps by which it rejoins the membership on one server.
 #[derive(Debug, Default)]
 pub struct Rejoin {
-    /// The term of the last recovery that it has answered.
+    /// The term of the last recovery that the replica has answered.
     answered: Option<u64>,
 }
 
 impl Rejoin {
-    /// The server `is_named` if the member had recorded it as the one with all data before the replica
-    /// signed.
+    /// Chooses the next step from the `answer` to the replica's heartbeat. `is_named` says that the member
+    /// had, before that heartbeat, recorded this server as the one with all data.
     pub fn signed<C>(
         &mut self,
         journal: &mut CallJournal<C>,
@@ -250,7 +252,7 @@ impl Rejoin {
         answer: Enrolment,
     ) -> RejoinStep {
         match answer.standing {
-            // The recovery that this has found may have ended on another server.
+            // `is_named` is needed because a recovery seen here may have ended on another server.
             MembershipStatus::Admitted if is_named => {
                 journal.raise_term(answer.term);
                 RejoinStep::Serve

@@ -8,7 +8,7 @@ use quorate_quota::bucket::{AbsentBucket, DebtRule, ReserveShape, StoreWindow};
 
 /// How long replicas remember that a bucket is closed. The region's first join opens it.
 const CLOSED_LIFETIME: Micros = Micros::seconds(1);
-/// Exceeds the time by which a replica that follows this member can be ahead of it.
+/// A bound on how far a replica's cluster time can be ahead of its member's.
 const REPLICA_AHEAD_MAX: Micros = Micros::seconds(2);
 
 impl Accounts {

@@ -7,8 +7,8 @@ use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 impl Accounts {
-    /// Lets accounts expire by the cluster time `now` again. Drops those of the windows that had ended or
-    /// were about to, which start anew when their time comes.
+    /// Resets the accounts' cluster time to `now`. Drops the accounts of windows that had ended or were about
+    /// to, since those windows start anew when their time comes again.
     pub fn set_back(&self, now: Micros) {
         let (reached, (complete_since, _)) =
             (Micros(self.now.swap(now.0, Ordering::Relaxed)), self.coverage());

@@ -1,7 +1,7 @@
-//! Decides which slot map counts, from the last answer of each node.
+//! Chooses the slot map to use, by a vote over the last answer of each node.
 //!
 //! Config epochs would tell the newest map, but reading them takes more rights than `CLUSTER SLOTS`. A
-//! failover needs most masters, so theirs are the votes.
+//! failover needs most masters, so only masters' votes are counted.
 
 use crate::redis::connection::Address;
 use crate::redis::error::CallError;
@@ -21,11 +21,11 @@ pub(super) struct Tally {
 struct Voter {
     address: Address,
     is_configured: bool,
-    /// With the time of the question, or of the failure.
+    /// The node's last answer, with the time of the question or of the failure.
     answer: Option<(NodeAnswer, Instant)>,
-    /// Its last map, or the one that told of it.
+    /// The node's last slot map or, before its first answer, the map that listed the node.
     map: Option<Arc<SlotMap>>,
-    /// When its owners last changed.
+    /// When the shards' masters last changed in this node's map.
     changed_at: Option<Instant>,
 }
 
@@ -68,7 +68,7 @@ impl Tally {
         voter.answer = Some((answer, at));
     }
 
-    /// Takes the nodes of a `map` that has won. Other nodes stay while they answer for the same cluster.
+    /// Makes the nodes of the winning `map` voters. Other nodes stay while they answer for the same cluster.
     pub(super) fn learn(&mut self, map: &Arc<SlotMap>) {
         let learnt = self.voters.extract_if(.., |voter| !voter.is_configured);
         let (listed, others): (Vec<_>, Vec<_>) = learnt.partition(|voter| map.node(&voter.address).is_some());
@@ -98,8 +98,8 @@ impl Tally {
         }
     }
 
-    /// The nodes that name the owners which most masters name. In a tie the latest change wins, and then the
-    /// earliest node.
+    /// The nodes, with their maps, whose view of the shards' owners most masters share. In a tie the view
+    /// that changed last wins, and then that of the earliest node.
     fn winners(&self) -> Vec<(&Voter, &Arc<SlotMap>)> {
         let Some(cluster) = self.cluster() else { return Vec::new() };
         let votes = || {
@@ -116,8 +116,8 @@ impl Tally {
         strongest.unwrap_or_default()
     }
 
-    /// A map of the cluster that the URL leads to. Only its nodes can say that this is another one now,
-    /// because a learnt address may have passed to a stranger.
+    /// A map that identifies the cluster behind the URL. Only the URL's own nodes can show that it is now a
+    /// different cluster, because a discovered address may have been reassigned.
     fn cluster(&self) -> Option<&Arc<SlotMap>> {
         let configured = || self.voters.iter().filter(|voter| voter.is_configured).filter_map(Voter::vote);
         let is_known =

@@ -1,9 +1,9 @@
--- Admits replicas to the membership, and strikes others off it. Follows core.lua. enrol.lua describes the
+-- Admits replicas to the membership, and removes others. Follows core.lua. enrol.lua describes the
 -- membership.
 --
 -- KEYS[2]    the membership
 -- KEYS[3..]  for each replica: its numbers, and the calls that it leaves when it stops
--- ARGV[4]    '<dd' for each replica: its id, and the silence after which it is struck off (0: at once). A
+-- ARGV[4]    '<dd' for each replica: its id, and the silence after which it is removed (0: at once). A
 --            negative one admits it.
 -- Answer     K, '<d': now
 local STRUCK_TTL_MS = '86400000'

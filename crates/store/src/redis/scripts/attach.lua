@@ -34,7 +34,7 @@ if meta and ARGV[5] ~= '1' then
   local run_id, replication =
     string.sub(meta, offset, offset + 39), string.sub(meta, offset + 40, offset + 79)
   local is_same_server = run_id == ARGV[2] and (replication == ARGV[3] or ARGV[4] == '1')
-  -- A session goes on without this script. One that has ended may have left calls that nobody sends again.
+  -- A daemon's own last session is not kept: it has ended, and may have left calls that nobody resends.
   if is_same_server and old_session ~= last_session then
     if ARGV[6] == '1' and math.abs(TIME - last_heartbeat) < alive_within then
       return 'H' .. struct.pack('<ddddBB', TIME, old_session, old_dataset_id, old_start, old_mark, 0)

@@ -8,13 +8,13 @@
 --            counts as run at its start. See ClockBounds::call_range. A sequence number may follow: see
 --            numbers.lua.
 -- ARGV[3]    for each bucket key, or once for all, '<ddddddd': the reserve's rate, cap and overdraft; the
---            count of its `Moves`; the level and time of an absent bucket; the pool of its `Moves`. A
---            negative level means full. The time is then that of `Initial::Changed`, or 0, and the level is
---            -1 less the rate of its `Moves`.
+--            count of its `CapacityMoves`; the level and time of an absent bucket; the pool of those moves.
+--            A negative level means full. The time is then that of `AbsentBucket::Changed`, or 0, and the
+--            level is -1 less the rate of those moves.
 --            A quota's rate is -1, less its standing allotment. In place of level and time it has the
 --            window's end (negative: unknown) and start (0: too long ago for an absent bucket to be full;
 --            EXACT_MAX - 1: prepaid credit). A sliding limit's rate is SLIDING, and it has the two numbers of
---            its `Slide` there.
+--            its `SlotExpiry` there.
 --
 -- An answer begins with a status letter:
 --     K  success; the script's own answer follows
@@ -35,9 +35,9 @@
 --     until refill starts  refills_from
 --     with an overdraft    a token bucket's note: minus what is held of it, and minus what is missing
 --     from 0.2.0 or older  instead a lent rate and its end, which is read as refills_from
---     with `Moves`         their count in 4 bytes, and their pool
+--     with `CapacityMoves` their count in 4 bytes, and their pool
 --
--- Releases up to 0.5.0 take the note for a lent rate that has ended, and never run beside `Moves`.
+-- Releases up to 0.5.0 take the note for a lent rate that has ended, and never run beside `CapacityMoves`.
 --
 -- A lease that stays has its incarnation times PUSHES added to `push`. Its `deadline` is the region's as of
 -- the bucket's last write. Without an incarnation, the deadline is the lease's own.
@@ -74,7 +74,7 @@ local pack, unpack_at, format = struct.pack, struct.unpack, string.format
 
 -- Set by `enter`. Refill counts up to `now` and leases end by `late`, so a clock error favours denial.
 local now, late, session, dataset_start, dataset_full
--- The region's liveness: the least stored `push` of its incarnation, and its deadline.
+-- The region's liveness: the lowest stored `push` that belongs to its incarnation, and its deadline.
 local live_push, live_until = 0, 0
 local meta, is_replica
 -- The functions of slots.lua and tables.lua, once the call needs them.
@@ -164,7 +164,8 @@ local function time_to_fill(level, rate, cap)
   return time < KEEP_MAX and time or KEEP_MAX
 end
 
--- See DatasetOrigin::absent_full_at. `level` and `at` are those of an absent bucket.
+-- The time from which an absent bucket counts as full, given its initial `level` and time `at`. See
+-- DatasetOrigin::absent_full_at.
 local function absent_full_at(rate, cap, level, at)
   if rate <= 0 then
     return 0

@@ -307,7 +307,8 @@ local function count_unconditional(count_charges)
   end
 end
 
--- See CountState::write_off. Also updates the wait of unconditional charges that did not fit.
+-- Writes off debt above each charge's limit: see CountState::write_off. Also updates the wait of
+-- unconditional charges that did not fit.
 local function write_off_counts(count_charges)
   for i = 1, #count_charges do
     local count_charge = count_charges[i]
@@ -404,8 +405,8 @@ local function check_memory()
   end
 end
 
--- Writes an allowed action on permits to Redis. Returns the permits' lifetime. That is the one which their
--- holder was `told`, if it is positive.
+-- Writes an allowed action on permits to Redis. Returns the permits' lifetime. A positive `told` is the
+-- lifetime already promised to their holder, and is used as it is.
 local function apply_permits(count, action, cost, permit_id, told)
   check_memory()
   if action == 4 then -- forget

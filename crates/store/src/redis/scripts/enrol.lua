@@ -1,8 +1,9 @@
--- A replica's steps in the membership of those that may write. Follows numbers.lua and meta.lua.
+-- A replica's operations on the membership: the set of replicas that may write. Follows numbers.lua and
+-- meta.lua.
 --
--- The membership is a sorted set of ids. A score is the time of that replica's last signature, or a request
--- to the member: APPLIES for admission, PLEADS for a recovery, UNSEEN if it writes without the member's word,
--- or LEAVES if it has stopped and left its calls for the member.
+-- The membership is a sorted set of ids. A score is the time of that replica's last heartbeat, or a request
+-- to the member: APPLIES for admission, PLEADS for a recovery, UNSEEN if it writes without the member's
+-- admission, or LEAVES if it has stopped and left its calls for the member.
 --
 -- KEYS     the first six of recovery.lua, with the replica's numbers in place of the member's
 -- KEYS[7]  the calls that the replica leaves
@@ -65,9 +66,10 @@ if score and score ~= APPLIES and string.byte(numbers) == 1 then
   redis.call('PEXPIRE', KEYS[4], SEQUENCE_KEY_TTL_MS)
   return 'K' .. state
 end
--- A gate has a deadline where a replaced primary can go on. A member that has left that would never hear.
+-- The gate has a deadline if a replaced primary can go on serving. A replica must not admit itself there,
+-- because a member that has left this server would never learn of it.
 local deadline = #meta > GATE_UNTIL_AT and struct.unpack('<d', meta, GATE_UNTIL_AT) or 0
--- While the calls of a member that has stopped are here, the next one relies on knowing every replica.
+-- The next member relies on a stopped member's handover to know every replica, so none may admit itself then.
 local is_member_near = TIME < written_at(meta) + MEMBER_SILENT_AFTER or redis.call('EXISTS', KEYS[6]) == 1
 if has_caller and (is_member_near or deadline > 0 and deadline < NEVER) then
   set_membership(APPLIES)

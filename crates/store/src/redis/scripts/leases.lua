@@ -21,7 +21,8 @@ local function set_kept(bucket, burst, rate)
   bucket.kept_burst, bucket.kept_rate = is_any and burst or nil, is_any and rate or nil
 end
 
--- Shrinks a lease to at most `burst` and `lease_rate`. Returns the number of tokens removed: see `Hold`.
+-- Shrinks a lease to at most `burst` and `lease_rate`. Returns the number of tokens removed: see
+-- `ShrinkTarget`.
 local function shrink(bucket, burst, lease_rate, tokens, kept_burst, kept_rate)
   if not bucket.seq then
     return 0

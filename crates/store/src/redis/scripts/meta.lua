@@ -1,12 +1,12 @@
 -- Functions for the scripts that write a session's meta key (see attach.lua). `meta` is its value.
 --
--- Each of them raises `written_at`, which shows that the session's daemon is alive.
+-- Each write raises `written_at`, which shows that the session's daemon is alive.
 
 local WRITTEN_AT = 25
 local MARK_AT = 33
 local SERVER_AT = 34
 local CHECKPOINT_AT = 114
--- Holds the place of a gate in front of the liveness. It admits nobody.
+-- A placeholder for the gate, so that the liveness after it keeps its offset. It admits no replica.
 local NO_GATE = string.rep('\0', 32)
 
 ---@param meta string
@@ -15,7 +15,7 @@ local function written_at(meta)
   return (struct.unpack('<d', meta, WRITTEN_AT))
 end
 
--- Returns `meta` with other `bytes` from the place `at` on.
+-- Returns `meta`, overwritten with `bytes` from offset `at`.
 ---@param meta string
 ---@param at integer
 ---@param bytes string

@@ -1,5 +1,5 @@
--- The numbers of a daemon's calls, which show whether this server has all that it has answered. Must match
--- `store::resend`.
+-- The sequence numbers of a daemon's calls, which show whether this server has every call that was answered.
+-- Must match `store::resend`.
 --
 -- Each daemon has a key with a byte, which is 1 while a replica is admitted, and '<d' for each of its
 -- writers. A numbered call names that key, and ARGV[2] goes on after 16 bytes with '<ddd': the offset of its
@@ -25,7 +25,7 @@ local function check_sequence(numbers)
   return stored < after and 'B' or number > 0 and stored >= number and 'D' or nil
 end
 
--- Returns `numbers` with that of this call.
+-- Returns `numbers` with this call's number stored for its writer.
 ---@param numbers string
 ---@return string
 local function with_sequence(numbers)

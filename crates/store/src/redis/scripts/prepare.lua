@@ -1,8 +1,9 @@
 -- Reads token buckets and shrinks their leases, before lease requests. Follows tables.lua and leases.lua.
 --
 -- ARGV[4]  for each bucket '<dddddd': the seq of the coming lease request; the burst, rate, tokens, kept
---          burst and kept rate of its `Hold`. One that keeps its empty burst has -1 less its tokens. For an
---          allotment: the seq; its total as the pool counts it; -1; the tokens to keep; 0; 0.
+--          burst and kept rate of its `ShrinkTarget`. If that keeps its empty burst, the tokens are sent
+--          as -1 minus their number. For an allotment: the seq; its total as the pool counts it; -1; the
+--          tokens to keep; 0; 0.
 -- ARGV[5]  only if the call is sent again, '<d' for each bucket: see PrepareAgain::answered
 -- Answer   K, '<d': now; for each bucket '<ddddd': the new level; the tokens removed; the lease's new burst
 --          and rate; how many entries of a sliding limit's log follow

@@ -16,7 +16,8 @@
 -- stage, the digest, the time of issue, and the time of its windows.
 local RECORD_BYTES, STAMP_AT, STAMP_WRAP = 22, 18, 2 ^ 30
 local ISSUED = 1
--- From this length on, jemalloc's sizes are 128 bytes apart, and 256 from twice as much. Redis adds 6 bytes.
+-- From LARGE_BYTES on, jemalloc's size classes are 128 bytes apart, and 256 from twice that length. Redis
+-- adds STRING_BYTES to each string.
 local LARGE_BYTES, STRING_BYTES = 512, 6
 
 ---@class Receipt
@@ -56,7 +57,7 @@ if step_count > 0 then
   local function first_after(page, time)
     local low, high = 0, #page / RECORD_BYTES
     while low < high do
-      -- It is mostly near the front.
+      -- The result is usually near the front, so probe there first.
       local middle = (low + high - (low + high) % 2) / 2
       local probe = 2 * low < middle and 2 * low or middle
       if read_stamp(page, probe * RECORD_BYTES + 1) <= time then
@@ -68,7 +69,8 @@ if step_count > 0 then
     return low * RECORD_BYTES + 1
   end
 
-  -- Writes a key, whose newest record is from the time `after` instead of `before`. Without one it goes.
+  -- Writes a key and updates the tally. `before` and `after` are the times of its newest record before and
+  -- after the write. Without `after`, the key is deleted.
   ---@param key string
   ---@param value string
   ---@param before number|false
@@ -129,7 +131,7 @@ if step_count > 0 then
       return put(key, issued_at + lifetime - KEEP_MARGIN, mark .. content .. stamp)
     end
     local before, last_stage = read_stamp(page, length - RECORD_BYTES + 1)
-    -- `length` becomes that of the records before the spare ones, and `newest` the time of their last.
+    -- `length` becomes the length without spare records, and `newest` the time of the last real record.
     local newest, at = before, last_stage == 0 and find(page, spare, -LARGE_BYTES / 2, true)
     if at and at % RECORD_BYTES == 1 and at > 1 and read_stamp(page, at) == before then
       newest, length = read_stamp(page, at - RECORD_BYTES), at - 1
@@ -152,7 +154,8 @@ if step_count > 0 then
     local bytes = #older + RECORD_BYTES + #newer + STRING_BYTES
     local room = -bytes % (bytes > 2 * LARGE_BYTES and 256 or 128)
     if bytes > LARGE_BYTES and room >= 2 * RECORD_BYTES and may_patch then
-      -- They last for a quarter to a half of what the page has left, and share few slices of the tally.
+      -- Spare records last for a quarter to a half of the page's remaining lifetime, and so share few slices
+      -- of the tally.
       local quarter = (floor((newest + lifetime - this_ms) / 4000) + 1) * 1000
       local spares = floor(room / RECORD_BYTES)
       newest = newest - newest % quarter + 2 * quarter
@@ -161,7 +164,7 @@ if step_count > 0 then
     replace(key, older .. mark .. content .. stamp .. newer, before, newest)
   end
 
-  -- Writes a receipt as issued at `issued_at`, or without that removes it.
+  -- Rewrites a receipt with the time of issue `issued_at`, or removes it if that is false.
   ---@param receipt Receipt
   ---@param issued_at number|false
   function write_receipt(receipt, issued_at)

@@ -43,7 +43,7 @@ if step_count > 0 then
   ---@type Receipt?
   local receipt
 
-  -- The time of issue that leaves a receipt at most the time `left`.
+  -- The time of issue, backdated if necessary so that the receipt expires within `left`.
   ---@param issued_at number
   ---@param left number
   ---@return number

@@ -1,9 +1,9 @@
 -- The member's steps of a recovery. Follows meta.lua.
 --
--- While one is open, the meta key names no server: its run id is a question mark and the term. So replicas
--- take nothing, and a daemon that starts presumes the data lost.
+-- While a recovery is open, the meta key names no server: its run id is a question mark and the term. So
+-- replicas charge nothing, and a daemon that starts presumes the data lost.
 --
--- KEYS[2]  '<dd': the session that calls the membership, and the term of the last call
+-- KEYS[2]  '<dd': the session that runs recoveries, and the term of the last recovery
 -- KEYS[3]  the membership (see enrol.lua)
 -- KEYS[4]  the member's numbers
 -- KEYS[5]  the replicas' deposits: a list
@@ -14,12 +14,12 @@
 -- ARGV[2]  '<dd': the meta key's TTL in microseconds, and the highest term that the member knows. Then '<d'
 --          for each session whose calls it has.
 -- ARGV[3]  the step
--- Answer   F if none of those sessions is there, and B if the open call is not. Otherwise K, '<dd': the time
---          and the term.
+-- Answer   F if none of those sessions is there, and B if the recovery is not open. Otherwise K, '<dd': the
+--          time and the term.
 --
 -- step     does                                     further answer
 -- begin    numbers a new session's calls from 0, unless succeed.lua has come first
--- open     opens a call with a higher term          '<d': the server's session; '<d': how many ids follow;
+-- open     opens a recovery with a higher term      '<d': the server's session; '<d': how many ids follow;
 --                                                   those of the replicas that may have written; for KEYS[4]
 --                                                   and KEYS[8..] each '<I4': a length, and the numbers
 -- collect  takes some deposits                      for each '<I4': its length, and the deposit
@@ -50,7 +50,7 @@ if step == 'begin' then
   end
   redis.call('DEL', KEYS[6])
 elseif step == 'open' then
-  -- The time is higher than the term of a call that this server has never heard of.
+  -- Using the time puts the term above that of any recovery that this server has never heard of.
   term = math.max(term + 1, known_term + 1, TIME)
   redis.call('SET', KEYS[2], with_bytes(calling, 9, struct.pack('<d', term)))
   redis.call('DEL', KEYS[5])
@@ -80,7 +80,7 @@ elseif step == 'collect' then
 else
   meta = with_bytes(meta, SERVER_AT, ARGV[4])
   meta = ARGV[5] == '1' and with_bytes(meta, MARK_AT, '\1') or meta
-  -- A copy may have messages that the member has read.
+  -- The mailbox of a lagging copy may hold messages that the member has already read.
   redis.call('DEL', KEYS[7])
 end
 write_meta(meta, ttl)

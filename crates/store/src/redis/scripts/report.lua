@@ -111,11 +111,12 @@ if step == DROP then
   return 'K'
 end
 
--- The age is as of when the call was sent. If it runs late, changes since the read must not seem reported.
+-- `number`, the age of the read, counts back from when the call was sent. If it runs late, changes since the
+-- read must not seem reported.
 local sent_at = unpack_at('<d', ARGV[2])
 local read_at = string.format('%.0f', (sent_at - number) / 1000)
 if step ~= CONFIRM then
-  -- None of them has waited for longer than the oldest.
+  -- Use the time of the oldest unreported count: no copied count has waited longer.
   local since, scored = score_at(KEYS[2], '0') or read_at, {}
   for i, bucket in ipairs(buckets) do
     scored[2 * i - 1], scored[2 * i] = since, bucket

@@ -1,7 +1,7 @@
 -- Numbers the call of any script but take.lua. Follows numbers.lua.
 --
--- The daemon's numbers are the last of KEYS, if the call has a sequence number. The rest of the script does
--- not see it.
+-- If the call has a sequence number, the last of KEYS holds the daemon's numbers. That key is hidden from the
+-- rest of the script.
 local numbers_key = #ARGV[2] >= SEQUENCE_AT and KEYS[#KEYS] or nil
 local KEYS = numbers_key and { unpack(KEYS, 1, #KEYS - 1) } or KEYS
 

@@ -1,4 +1,4 @@
--- Notes on the unbilled list when one was last running. The unbilled list lasts as long as unreported usage.
+-- Updates a replica's time on the unbilled list. The list lasts as long as unreported usage.
 --
 -- KEYS[1]  the unbilled list: a sorted set
 -- ARGV     the replica's id, and the time

@@ -1,5 +1,6 @@
--- Ends what sign.lua has noted. Follows core.lua. It is numbered, because an entry that came back after a
--- failover would stand for a replica that has gone with usage.
+-- Removes a replica from the unbilled list, or marks it as stopped. Follows core.lua. The call has a sequence
+-- number, because an entry that came back after a failover would look like a replica that has gone with
+-- usage.
 --
 -- KEYS[2]  the key of sign.lua
 -- ARGV[4]  the replica's id

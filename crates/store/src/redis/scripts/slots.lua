@@ -17,7 +17,7 @@ local USED_MAX = 4503599627370495
 ---@field grain number
 ---@field leased number the burst of the lease when its bucket was read
 
--- Each call defines its functions anew, so only one that meets a log defines these.
+-- Lua defines a script's functions anew in each call, so these are defined only once a call meets a log.
 function define_slots()
   slots = {}
 
@@ -96,7 +96,8 @@ function define_slots()
     while before > 0 and unpack_at('<d', entries, before - ENTRY_BYTES + 1) >= from do
       before = before - ENTRY_BYTES
     end
-    -- The entries between these two offsets go, and `rest` stays of the last that was touched.
+    -- The entries between the offsets `before` and `after` are removed. `rest` remains of the last one
+    -- touched.
     local after, rest = before, ''
     log.used, tokens = log.used - due, tokens - due
     while due > 0 do
@@ -113,7 +114,8 @@ function define_slots()
     return tokens
   end
 
-  -- When this many tokens, and at least one, have freed. If the log has fewer, when all have, negated.
+  -- The time until `tokens` slots, and at least one, are free. If the log has fewer: the time until all are
+  -- free, negated.
   ---@param log SlotLog
   ---@param tokens number
   ---@return number

@@ -1,10 +1,10 @@
 -- Buckets in any state, each as a table. Follows core.lua and slots.lua, and must match `quota::bucket`
 -- exactly. Decisions need it only for buckets that are not plain: see take_load.lua.
 --
--- ARGV[10]  of a decision, if one of its buckets has a `History`. For each bucket '<dI4I4': the time of the
+-- ARGV[10]  of a decision, if one of its buckets has a history. For each bucket '<dI4I4': the time of the
 --           last step (0: it has none), the place of its steps in ARGV[10], and their number. Then the steps,
 --           each '<ddddddd': its lead; the reserve's rate, cap and overdraft; the count, pool and rate of its
---           `Moves`.
+--           `CapacityMoves`.
 
 -- The fields of a stored bucket, as core.lua names them, and those that `save` needs.
 ---@alias Bucket table<string, any>
@@ -134,7 +134,8 @@ function define_tables()
     restore_overdraft(bucket, overdraft, held)
   end
 
-  -- Gives a token bucket the same lack under this reserve. See Bucket::follow_move.
+  -- Moves a token bucket to a new reserve, keeping the number of tokens that it lacks. See
+  -- Bucket::follow_move.
   ---@param bucket Bucket
   ---@param rate number
   ---@param cap number

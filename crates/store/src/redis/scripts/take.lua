@@ -29,7 +29,8 @@
 local WITH_STEP, UNUSUAL = 256, 512
 local ALL_FIT = 2
 
--- By charge of the current request. `debt_maxes` is negative unless the charge is unconditional.
+-- These lists have an element for each charge of the current request. `debt_maxes` is negative unless the
+-- charge is unconditional.
 local charged, costs, debt_maxes, wanted = {}, {}, {}, {}
 local at, last = 8, #requests - 1
 while at <= last do

@@ -7,18 +7,18 @@
 -- A key gets a new lifetime with its first write in each PERIOD. Later ones only patch its level, as long as
 -- the bucket would be full by the period's end. That takes at most a period from KEEP_MARGIN.
 local PERIOD = 4000000
--- The same for a quota whose window is known to last a DAY or more. Its key outlasts that by 1/32.
+-- The PERIOD of a quota whose window is known to last a DAY or more. Its key outlasts the window by 1/32.
 local LONG_PERIOD, DAY = 600000000, 86400000000
--- Beyond any level.
+-- A number above any level.
 local NEVER = 2 ^ 60
--- See take.lua.
+-- The factor of a charge's rule in ARGV[4]: see take.lua.
 local PER_RULE = 4096
 
 local keys, call, try = KEYS, redis.call, redis.pcall
 ---@type number[]
 local requests = { unpack_at('<' .. string.rep('d', #ARGV[4] / 8), ARGV[4]) }
 local step_count, may_patch, own_key_count = requests[4], requests[5] == 1, requests[7]
--- Numbers of keys.
+-- The indexes in KEYS at which each group of keys ends.
 local last_plain = 1 + requests[1]
 local last_bucket = last_plain + requests[2]
 local last_count = last_bucket + requests[3]
@@ -27,7 +27,7 @@ local numbers_key = #ARGV[2] >= SEQUENCE_AT and last_fetched + 1 or last_fetched
 
 ---@type (string|false)[]
 local stored = call('MGET', unpack(keys, 1, numbers_key))
--- False if the call has no sequence number.
+-- The daemon's stored sequence numbers. False if the call has no sequence number.
 local numbers = numbers_key > last_fetched and (stored[numbers_key] or '')
 local refusal = enter(false, stored[1])
   or numbers and (check_sequence(numbers) or is_replica and string.byte(numbers) ~= 1 and 'H')
@@ -35,12 +35,13 @@ if refusal then
   return refusal
 end
 
--- The lists below begin as copies of long enough ones, which spares them growing.
--- The answer's doubles and flags, and how many there are.
+-- The answer's doubles and flags, and how many of each there are. These lists and the next begin as copies of
+-- long enough ones, so that they need not grow.
 ---@type number[], integer, any[], integer
 local answer, size, flags, flag_count = { unpack(requests) }, 2 * last_bucket - 1, { unpack(keys) }, 1
 answer[1], flags[1] = now, 0
--- By the number of a key. A key is written unless its level is as `found`, and patched if above `patch_from`.
+-- By key index: the current level, the level as found, and the level above which a patch suffices. A key is
+-- written only if its level differs from `found`.
 ---@type number[], (number|false)[], number[]
 local levels, found, patch_from = { unpack(requests, 1, last_count) }, { unpack(requests, 1, last_count) },
   { unpack(requests, 1, last_bucket) }
@@ -56,7 +57,8 @@ local dropped
 -- Set by take_counts.lua.
 local counting
 
--- Overwrites a part of a key's `old` value, which costs less than half of PSETEX. Returns whether it may.
+-- Overwrites a part of a key's `old` value with SETRANGE, at less than half the cost of PSETEX. Returns false
+-- if Redis refuses that.
 ---@param key string
 ---@param old string
 ---@param offset string

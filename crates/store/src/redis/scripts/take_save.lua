@@ -46,7 +46,7 @@ for k = 2, last_bucket do
         lease_rate, extended(push, deadline, fenced_until), fenced_until,
         length >= KEPT_BYTES and string.sub(old, LEASED_BYTES + 1, KEPT_BYTES) or '')
     elseif rate < -1 then
-      -- It begins with its standing allotment.
+      -- A new bucket of a quota begins with its standing allotment.
       value = pack('<ddddI4dddddddd', level, now, -1, cap, rem,
         session, 0, 0, 0, -1 - rate, 0, EXACT_MAX, now)
     else
@@ -123,7 +123,8 @@ end
 local packed = pack('<c1Hc0' .. string.rep('d', size), 'K', flag_count,
   string.char(unpack(flags, 1, flag_count)), unpack(answer, 1, size))
 if has_copy then
-  -- For a day. A full Redis refuses only a script's first write, and then there is nothing to refund.
+  -- Keep the copy for a day. A full Redis refuses only a script's first write, and then there is nothing to
+  -- refund.
   try('PSETEX', keys[set_key + 1], '86400000', ARGV[9] .. packed)
 end
 return packed

@@ -7,7 +7,7 @@ local occupy_slots, commit_slots
 if slots then
   local not_refunded = {}
 
-  -- For a usual request that fits.
+  -- Occupies the slots of a usual request that fits, and answers its charges on sliding limits.
   ---@param at integer its place in `requests`
   ---@param n integer the number of its charges
   function occupy_slots(at, n)
@@ -23,7 +23,7 @@ if slots then
     end
   end
 
-  -- For any other. The lists are by charge.
+  -- Like `occupy_slots`, for any other request. The lists have an element for each charge.
   ---@param n integer the number of the request's charges on buckets
   ---@param charged integer[] the numbers of their keys
   ---@param costs number[] what each has taken, if it stands

@@ -34,7 +34,7 @@ local function load_tally(stored, lifetime)
     all_room, all_keys, first = all_room - room, all_keys - keys, first + SLICE_BYTES
   end
   local width = max(floor(kept_for / SLICES / 1000000), 1) * 1000000
-  -- The ends of the slices that have changed, and their changes by those.
+  -- The end times of the changed slices, and the changes to room and keys by end time.
   local changed, more_room, more_keys = {}, {}, {}
   local tally = { lifetime = kept_for, room = all_room, keys = all_keys, layouts = layouts }
 
@@ -49,7 +49,8 @@ local function load_tally(stored, lifetime)
     tally.room = tally.room + room
   end
 
-  -- Decodes only the slices that have changed. None falls below zero, even if it never counted what is gone.
+  -- Stores the tally, decoding only the changed slices. No slice falls below zero, even if a receipt that it
+  -- never counted is removed.
   function tally.save(key)
     if not changed[1] then
       return
@@ -79,7 +80,7 @@ local function load_tally(stored, lifetime)
       head = head .. pack('<dd', pages, last_issue)
     end
     head = pack('<dddHc0', kept_for, all_room, all_keys, #head / 16, head)
-    -- It must outlast pages with spare records.
+    -- The tally must outlast pages with spare records.
     put(key, now + 1.5 * kept_for, head .. string.sub(value, first, last) .. newer)
   end
 

@@ -37,7 +37,7 @@ struct ShardTake {
     taken: Taken,
 }
 
-/// The shards as one request sees them. Its steps fail once the data has another placement.
+/// Runs one request across shards. Its steps fail if the data's placement has changed since it began.
 #[derive(Clone)]
 pub(super) struct CrossShardTake {
     shards: Shards,
@@ -131,7 +131,7 @@ impl CrossShardTake {
         Ok(ShardTake { live, part, take, taken })
     }
 
-    /// Leaves in `done` the parts that it has taken and not rolled back.
+    /// Takes the charges shard by shard. Leaves in `done` the parts that it has taken and not rolled back.
     async fn take_charges(
         &self,
         take: &Take,

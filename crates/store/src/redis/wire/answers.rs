@@ -9,11 +9,11 @@ use crate::resend::WaitingReplicas;
 use bytes::Bytes;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 
-/// The keys of one server.
+/// The number of keys on one server.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::redis) struct KeyCount {
     all: u64,
-    /// Of the shards that were asked.
+    /// The keys that hold receipts, on the shards that were asked.
     of_receipts: u64,
 }
 
@@ -58,7 +58,7 @@ pub(in crate::redis) fn decode_prepare(
     Ok((now, (0..count).map(one).collect::<Result<_, CallError>>()?))
 }
 
-/// The time with which the answer to a numbered call begins.
+/// Decodes the store time with which the answer to a numbered call begins.
 pub(in crate::redis) fn decode_time(answer: Bytes) -> Result<Micros, CallError> {
     AnswerReader::open(answer)?.number().map(Micros)
 }
@@ -93,7 +93,7 @@ pub(in crate::redis) fn decode_probe(answer: Bytes) -> Result<bool, CallError> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::redis) struct HeartbeatAnswer {
     pub time: Micros,
-    /// The dataset's mark.
+    /// Whether the dataset is marked as full: absent buckets have spent nothing.
     pub full: bool,
     /// When the session's daemon had last written.
     pub written_at: Micros,
@@ -126,7 +126,7 @@ pub(in crate::redis) struct AttachAnswer {
     pub start: Micros,
     pub full: bool,
     pub placement: Placement,
-    /// `None` if no daemon has written one for this dataset.
+    /// The clock checkpoint in the meta key. `None` if no daemon has written one for this dataset.
     pub checkpoint: Option<ClockCheckpoint>,
 }
 

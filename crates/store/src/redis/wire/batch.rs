@@ -23,7 +23,7 @@ use std::collections::hash_map::Entry;
 pub(in crate::redis) const TAKES_MAX: usize = 128;
 /// The most charges in one call. It bounds how long a call blocks Redis.
 const CALL_CHARGES_MAX: usize = 512;
-/// These are added to the number of a request's charges.
+/// `WITH_STEP` and `UNUSUAL` are flags, added to the number of a request's charges. See `take.lua`.
 const WITH_STEP: i64 = 256;
 const UNUSUAL: i64 = 512;
 /// A charge's rule is multiplied by this, and added to the number of its key.
@@ -40,7 +40,7 @@ pub(in crate::redis) struct TakeBatch {
     counted: bool,
     /// A request on counted limits does more than release permits, so a full Redis must refuse the batch.
     needs_memory: bool,
-    /// With each one's index in `order`.
+    /// The token buckets, each with its index in `order`, its reserve, and its level if absent.
     buckets: BucketMap<(u16, ReserveShape, AbsentBucket)>,
     order: Vec<BucketId>,
     shapes: Vec<u8>,
@@ -56,7 +56,8 @@ pub(in crate::redis) struct TakeBatch {
     usage: BatchUsage,
     /// The charges on buckets and of usage.
     requests: Vec<i64>,
-    /// The places in `requests` whose keys count from the first count of usage, until its number is known.
+    /// The indexes in `requests` of charges of usage. Their key numbers are relative to the first count of
+    /// usage until the call is encoded.
     usage_places: Vec<usize>,
     layout: BatchLayout,
     charges: usize,
@@ -64,14 +65,14 @@ pub(in crate::redis) struct TakeBatch {
     edition: u64,
     /// The only dataset that may serve the batch.
     pub dataset_id: Option<u64>,
-    /// It counts usage without a receipt, which must be refunded if the answer is lost.
+    /// The batch counts usage without a receipt, which must be refunded if the answer is lost.
     needs_copy: bool,
 }
 
 /// What a call depends on beside its requests.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::redis) struct CallOptions<'a> {
-    /// The key of the daemon's numbers, and the call's place among them.
+    /// The key of the daemon's sequence numbers, and this call's number.
     pub sequence: Option<(&'a Key, SequenceNumber)>,
     /// Where Redis is to keep the answer, if the batch has usage.
     pub copy: Option<AnswerCopy>,
@@ -87,7 +88,7 @@ impl TakeBatch {
         Self { counted: true, ..Self::default() }
     }
 
-    /// Makes room for `count` requests like this one, which spares the lists growing.
+    /// Reserves capacity for `count` requests like `take`.
     pub fn reserve(&mut self, take: &Take, count: usize) {
         let [charges, usage] =
             [take.charges.len(), take.usage.len()].map(|each| (count * each).min(CALL_CHARGES_MAX));
@@ -179,7 +180,7 @@ impl TakeBatch {
         self.layout.requests.len()
     }
 
-    /// Has Redis keep the answer. A refund of usage is repeated only if it has not run, and the copy tells.
+    /// Makes Redis keep a copy of the answer if the batch has usage. The copy shows whether a refund has run.
     pub fn keep_copy_of_answer(&mut self) {
         self.needs_copy = self.has_usage();
     }
@@ -205,7 +206,7 @@ impl TakeBatch {
         for _ in &self.permit_leases {
             put_shape(&mut self.shapes, ReserveShape::default(), AbsentBucket::Full);
         }
-        // Each shape equals the next.
+        // If all shapes are equal, send only one.
         if self.shapes.get(SHAPE_BYTES..).is_some_and(|rest| self.shapes.starts_with(rest)) {
             self.shapes.truncate(SHAPE_BYTES);
         }
@@ -310,7 +311,7 @@ impl TakeBatch {
         }
     }
 
-    /// Returns whether the charge is usual.
+    /// Encodes a charge on a bucket. Returns whether it qualifies for the fast path of `take.lua`.
     fn put_charge(&mut self, index: u16, charge: &TakeCharge) -> bool {
         let (debt, is_refund) = (charge.debt, charge.cost < Tokens::ZERO);
         let (condition, usual) = match is_refund {
@@ -337,7 +338,7 @@ impl TakeBatch {
         rule == 0 && charge.cost.is_positive()
     }
 
-    /// Returns whether the charge is usual.
+    /// Encodes a charge of usage. Returns whether it qualifies for the fast path of `take.lua`.
     fn put_usage(&mut self, charge: &UsageCharge) -> bool {
         let (rule, least) = usage_rule(charge);
         self.usage_places.push(self.requests.len());
@@ -383,8 +384,8 @@ pub(in crate::redis) enum TakeScript {
     Counts,
 }
 
-/// A cost of 2^53 is exact in a double, and exceeds any capacity. A refund of twice that is exact too, being
-/// even, and fills a quota's bucket from any debt.
+/// Clamps a cost to what a double holds exactly. A cost of 2^53 exceeds any capacity. A refund of twice that
+/// is exact too, being even, and fills a quota's bucket from any debt.
 fn cost_on_wire(cost: Tokens) -> i64 {
     cost.0.clamp(-2 * EXACT_MAX, EXACT_MAX + 1)
 }

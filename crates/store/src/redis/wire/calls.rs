@@ -105,7 +105,7 @@ pub(in crate::redis) struct SessionKeys {
     pub dataset_id: u64,
     pub placement: Placement,
     pub(super) meta: Key,
-    /// See `placement.lua`.
+    /// Under placement by customer: the key that takes the usual meta key's name. See `placement.lua`.
     barrier: Option<Key>,
     pub(super) caller: Bytes,
     /// The prefix of all bucket keys in this dataset.
@@ -130,7 +130,7 @@ impl SessionKeys {
         }
     }
 
-    /// The same for a dataset with this `placement`.
+    /// These keys, adjusted for a dataset with this `placement`.
     pub fn placed(self, prefix: &KeyPrefix, placement: Placement) -> Self {
         let (meta, barrier) = match placement {
             Placement::ByBucket => (prefix.meta(), None),
@@ -155,7 +155,7 @@ impl SessionKeys {
         format!("{}{}", self.prefix, "?".repeat(BUCKET_CHARS))
     }
 
-    /// The same for its counts of usage.
+    /// Matches the keys of the dataset's counts of usage, for `SCAN`.
     pub fn usage_pattern(&self) -> String {
         self.bucket_pattern() + "u"
     }
@@ -165,8 +165,8 @@ impl SessionKeys {
         doubles(&[-exact_u64(edition), exact_u64(self.dataset_id)])
     }
 
-    /// `q2:<cluster>:<region>:`, then 6 characters for the dataset and 22 for the bucket, in URL-safe
-    /// base64 (RFC 4648, section 5).
+    /// A bucket's key: `q2:<cluster>:<region>:`, then 6 characters for the dataset and 22 for the bucket, in
+    /// URL-safe base64 (RFC 4648, section 5).
     ///
     /// A dataset therefore never reads the keys of an earlier one. Keys are short because they take more
     /// memory than their values.
@@ -286,7 +286,7 @@ impl SessionKeys {
         self.call(time_range, keys, shapes, rest)
     }
 
-    /// The call for `prepares` that are all of permits, or none.
+    /// Encodes `prepares`, which must either all be for permits, or none of them.
     pub fn prepare_any(&self, time_range: TimeRange, prepares: &[Prepare]) -> ScriptCall {
         let encode =
             if prepares.iter().any(Prepare::is_of_permits) { Self::prepare_permits } else { Self::prepare };
@@ -377,7 +377,8 @@ impl SessionKeys {
     }
 }
 
-/// See `prepare.lua`. `prepare_permits.lua` takes only the first number.
+/// Encodes what a bucket keeps, as `prepare.lua` describes. `prepare_permits.lua` takes only the first
+/// number.
 fn keep_on_wire(keep: KeptLease) -> [i64; 5] {
     match keep {
         KeptLease::Lease(ShrinkTarget { burst, rate, tokens, keeps_empty_burst, kept }) => {

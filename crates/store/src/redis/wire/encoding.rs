@@ -94,7 +94,7 @@ pub(super) fn put_shape(to: &mut Vec<u8>, shape: ReserveShape, initial: AbsentBu
     numbers.into_iter().for_each(|number| put(to, number));
 }
 
-/// The scripts compare a window's start with their dataset's.
+/// Encodes a window's start as a time that the scripts can compare with their dataset's start.
 fn start_on_wire(start: WindowStart) -> i64 {
     match start {
         WindowStart::At(start) => start.0,

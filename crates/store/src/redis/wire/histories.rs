@@ -13,7 +13,7 @@ const HEAD_BYTES: usize = 16;
 pub(super) struct BatchHistories(BTreeMap<u16, ReserveHistory>);
 
 impl BatchHistories {
-    /// The bucket of this `index` keeps its first history.
+    /// Sets the history of the bucket with this `index`, unless it has one already.
     pub(super) fn add(&mut self, index: u16, history: &ReserveHistory) {
         self.0.entry(index).or_insert_with(|| history.clone());
     }
@@ -22,7 +22,8 @@ impl BatchHistories {
         self.0.values_mut().for_each(|history| *history = history.on_store_clock(clock_offset));
     }
 
-    /// `None` if none of the batch's `buckets` has a history. Those of one policy share their steps.
+    /// Encodes the histories for a batch with this many `buckets`. `None` if there are none. Buckets of one
+    /// policy share their steps.
     pub(super) fn into_arg(self, buckets: usize) -> Option<Vec<u8>> {
         if self.0.is_empty() {
             return None;

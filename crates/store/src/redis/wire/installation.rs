@@ -9,11 +9,11 @@ use crate::redis::timeouts::META_TTL;
 use bytes::Bytes;
 use quorate_quota::amount::Micros;
 
-/// What one read has found.
+/// The installation's record and the last session, as one read of Redis has found them.
 pub(in crate::redis) struct FoundTraces {
     pub time: Micros,
     pub traces: Traces,
-    /// The record as it is stored. One that cannot be read counts as none.
+    /// The record's raw bytes. If they cannot be parsed, `traces` has no record.
     stored: Bytes,
 }
 
@@ -22,7 +22,7 @@ impl KeyPrefix {
         ScriptCall { keys: [vec![self.installation()], self.metas()].concat(), args: vec!["read".into()] }
     }
 
-    /// Writes the `record`, unless another has been written since that was `found`.
+    /// A call that writes `record`, unless the stored record has changed since it was `found`.
     pub fn replace_record(&self, found: &FoundTraces, record: &Record) -> ScriptCall {
         self.write_record("replace", found.stored.clone(), record)
     }

@@ -17,7 +17,7 @@ use fred::types::Key;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::EXACT_MAX;
 
-/// The scores of a replica that asks for a recovery, and of one that has stopped.
+/// Scores in the membership: `PLEADS` for a replica that asks for a recovery, `LEAVES` for a stopped one.
 const PLEADS: i64 = -2;
 const LEAVES: i64 = -4;
 /// Where the sequence number begins in a call's second argument.
@@ -33,13 +33,14 @@ pub(super) fn with_sequence(head: &[u8], sequence: Option<SequenceNumber>, expec
     argument.into()
 }
 
-/// Lets a call run at any time, and count as run `at` this one.
+/// The time range for a resent call: it may run at any time, and counts as run `at` its original time.
 pub(in crate::redis) fn resent_range(at: Micros) -> TimeRange {
     (at, Micros(-EXACT_MAX))
 }
 
 impl ScriptCall {
-    /// The call as `sequence.lua` takes it. Without a `sequence`, it only checks the `expected` numbers.
+    /// Adds the `key` of the daemon's numbers and a `sequence` number to the call, for `sequence.lua`.
+    /// Without a `sequence`, the call only checks the `expected` numbers.
     pub(in crate::redis) fn numbered(
         mut self,
         key: &Key,
@@ -67,7 +68,7 @@ impl ScriptCall {
         Some(self)
     }
 
-    /// That of a numbered call.
+    /// Reads the sequence number back from a numbered call.
     pub(in crate::redis) fn sequence(&self) -> Option<SequenceNumber> {
         let mut reader = AnswerReader(Bytes::copy_from_slice(self.args.get(1)?.get(SEQUENCE_AT..)?));
         let mut next = || reader.unsigned().ok();
@@ -90,7 +91,7 @@ impl AnswerReader {
     }
 }
 
-/// See `recovery.lua`.
+/// A step of `recovery.lua`, which describes each.
 #[derive(Clone, Copy)]
 pub(in crate::redis) enum RecoveryCall<'a> {
     Begin,
@@ -99,7 +100,7 @@ pub(in crate::redis) enum RecoveryCall<'a> {
     Close { server: &'a ServerInfo, is_full: bool },
 }
 
-/// See `enrol.lua`.
+/// A step of `enrol.lua`, which describes each. `Sign` is a replica's heartbeat.
 pub(in crate::redis) enum EnrolStep {
     Sign,
     Deposit(Vec<u8>),
@@ -108,7 +109,7 @@ pub(in crate::redis) enum EnrolStep {
 }
 
 impl SessionKeys {
-    /// The key of a replica's numbers, or of the member's.
+    /// The key of a replica's sequence numbers, or with `None` of the member's.
     pub fn numbers(&self, replica: Option<u64>) -> Key {
         Key::from(match replica {
             Some(id) => format!("{}numbers:{id:x}", self.prefix),
@@ -125,7 +126,7 @@ impl SessionKeys {
         Key::from(format!("{}writers", self.prefix))
     }
 
-    /// The key of the calls that a replica leaves when it stops, or the member.
+    /// The key of the calls that a stopping replica leaves, or with `None` a stopping member.
     pub fn handover(&self, replica: Option<u64>) -> Key {
         Key::from(match replica {
             Some(id) => format!("{}handover:{id:x}", self.prefix),
@@ -145,7 +146,7 @@ impl SessionKeys {
         ]
     }
 
-    /// Makes any daemon's `call` one of this `session`.
+    /// Rewrites any daemon's `call` so that it runs under this `session`.
     pub fn under_session(&self, session: u64, mut call: ScriptCall) -> ScriptCall {
         if let Some(caller) = call.args.first_mut() {
             *caller = doubles(&[exact_u64(session), exact_u64(self.dataset_id)]);
@@ -238,7 +239,7 @@ pub(in crate::redis) fn decode_deposits(answer: Bytes) -> Result<Vec<Bytes>, Cal
     values(open_recovery(answer)?.2.0)
 }
 
-/// Splits values that each follow their length.
+/// Splits a series of length-prefixed values.
 fn values(mut rest: Bytes) -> Result<Vec<Bytes>, CallError> {
     let mut values = Vec::new();
     while !rest.is_empty() {

@@ -15,17 +15,17 @@ use std::num::NonZeroU32;
 
 /// Added to the action of a step that [is brief](ReceiptKept::Briefly).
 const BRIEF: u8 = 8;
-/// Added if an earlier step of the call has the same page, which it may change.
+/// Added to a step's action if an earlier step of the call has the same page, and so may have changed it.
 const SAME_PAGE: u8 = 16;
-/// Added to one that [applies without a receipt](ReceiptKept::MayHaveExpired).
+/// Added to the action of a step that [applies without a receipt](ReceiptKept::MayHaveExpired).
 const MAY_HAVE_EXPIRED: u8 = 32;
 /// The length of an encoded step.
 const STEP_BYTES: usize = 43;
 
-/// The steps of one call.
+/// The receipt steps of one call.
 #[derive(Debug, Default)]
 pub(super) struct ReceiptSteps {
-    /// Those of the first step. The others differ only in `max`.
+    /// The limits of the first step. Those of the other steps may differ only in `max`.
     limits: Option<ReceiptLimits>,
     ids: Vec<ReceiptId>,
     /// The number of each step's page.
@@ -109,18 +109,19 @@ impl ReceiptSteps {
     }
 }
 
-/// Ids are digests. Their first bytes may select the shard, and mark the record. Part of the stored format.
+/// The number that selects a receipt's page: the last four bytes of its id, which is a digest. The first
+/// bytes may select the shard, and mark the record. Part of the stored format.
 fn page_selector(ReceiptId([.., a, b, c, d]): ReceiptId) -> u32 {
     u32::from_le_bytes([a, b, c, d])
 }
 
 impl SessionKeys {
-    /// See `tally.lua`.
+    /// The key that counts the room and keys of the shard's receipts. See `tally.lua`.
     pub(super) fn receipt_tally(&self) -> Key {
         Key::from(format!("{}ids", self.prefix))
     }
 
-    /// See `report_ids.lua`.
+    /// The key that counts the pages of report ids. See `report_ids.lua`.
     pub(super) fn report_id_tally(&self) -> Key {
         Key::from(format!("{}idsday", self.prefix))
     }

@@ -1,4 +1,4 @@
-//! The keys, calls and answers through which a member and its replicas meet.
+//! The keys, calls and answers through which a member and its replicas communicate.
 
 use super::calls::{KeyPrefix, SessionKeys};
 use super::encoding::{AnswerReader, doubles, exact_u64};

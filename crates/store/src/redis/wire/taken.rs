@@ -9,7 +9,7 @@ use quorate_quota::bucket::SlotOutcome;
 use quorate_quota::counted::CountOutcome;
 use serde::{Deserialize, Serialize};
 
-/// The verdicts. After the second, no flags follow for the request's charges.
+/// A request's verdicts. After `ALL_FIT`, no flags follow for the request's charges.
 const DENIED: u8 = 0;
 const ALL_FIT: u8 = 2;
 
@@ -30,14 +30,15 @@ impl BatchLayout {
     }
 }
 
-/// The script answers a request's buckets first. This restores the request's order.
+/// The kinds of one request's charges. The script answers those on buckets first, so decoding needs this to
+/// restore the request's order.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct RequestLayout {
     /// The number of charges on buckets.
     pub buckets: u8,
     /// Bit `i` is set if charge `i` is on a counted limit.
     pub count_mask: u64,
-    /// The same for pooled sliding limits.
+    /// Bit `i` is set if charge `i` is on a pooled sliding limit.
     slot_mask: u64,
     pub has_receipt: bool,
     /// The number of charges of usage.
@@ -100,7 +101,7 @@ pub(in crate::redis) fn decode_take(answer: Bytes, layout: &BatchLayout) -> Resu
     Ok(taken)
 }
 
-/// What is left of an answer.
+/// A cursor over the undecoded rest of a batch's answer.
 struct TakenReader<'a> {
     flags: AnswerReader,
     numbers: AnswerReader,

@@ -32,19 +32,19 @@ const COUNT_BYTES: usize = 34;
 /// Where Redis keeps its answer to one call.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::redis) struct AnswerCopy {
-    /// Names the key. Each writer has one.
+    /// Identifies the key that holds the copy. Each writer has its own key.
     place: u64,
-    /// Tells this call's answer from an earlier one.
+    /// The call's sequence number, which tells its answer from an earlier one under the same key.
     pub(super) call: [u8; 8],
 }
 
 impl AnswerCopy {
-    /// For the call that has this `sequence` in the daemon with this id.
+    /// The copy's location for the call with this `sequence` number, from the daemon with this id.
     pub fn of(daemon: u64, sequence: SequenceNumber) -> Self {
         Self { place: daemon << 12 | sequence.writer as u64, call: sequence.number.to_le_bytes() }
     }
 
-    /// This call's answer, if that is what its key has `stored`.
+    /// Extracts this call's answer from the key's `stored` value. `None` if that is another call's.
     pub fn answer_in(self, stored: &Bytes) -> Option<Bytes> {
         stored.starts_with(&self.call).then(|| stored.slice(self.call.len()..))
     }
@@ -65,7 +65,8 @@ impl SessionKeys {
         Key::from(format!("{}unreported", self.prefix))
     }
 
-    /// The keys of the sets of unreported counts, which [`Self::usage`] names by their buckets.
+    /// The keys of the two sets that list unreported counts by bucket: those that have changed, and those
+    /// that the member has copied. [`Self::usage`] gives the counts' own keys.
     pub fn unreported_sets(&self) -> [Key; 2] {
         [self.unreported(), Key::from(format!("{}copied", self.prefix))]
     }
@@ -108,7 +109,8 @@ impl SessionKeys {
         self.report(time_range, rest, &buckets, ended)
     }
 
-    /// A call on the counts of the buckets that are `counted`, and on those that have `ended`.
+    /// A call of `report.lua` that names the counts of the `counted` buckets, and the `ended` buckets
+    /// themselves.
     fn report(
         &self,
         time_range: TimeRange,
@@ -169,7 +171,8 @@ impl BatchUsage {
         index
     }
 
-    /// `key_of` gives the number of a bucket's key, if the call has that.
+    /// Encodes the counts for `usage.lua`. `key_of` gives the number of a bucket's key, if the call has that
+    /// key.
     pub fn into_arg(self, key_of: impl Fn(&BucketId) -> Option<u16>) -> Vec<u8> {
         let mut end = self.len() * COUNT_BYTES;
         let mut arg =
@@ -188,7 +191,7 @@ impl BatchUsage {
     }
 }
 
-/// A charge's rule, and the number that follows its cost.
+/// Encodes a charge's rule for `usage.lua`, and the least total that follows the cost of a limited refund.
 pub(super) fn usage_rule(charge: &UsageCharge) -> (i64, Option<i64>) {
     let (refund, least) = match charge.refund {
         UsageRefund::DownTo(least) if charge.cost < 0 => (4, Some(least)),

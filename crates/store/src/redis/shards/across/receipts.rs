@@ -2,12 +2,13 @@
 //!
 //! The receipt lives on the shard of its id or its customer. The request reads it first and writes it last.
 //! In between, each shard's charges leave a receipt of their own there. So a retry of a request that broke
-//! off, or a twin that runs beside it, takes only what is still missing.
+//! off, or a concurrent duplicate, takes only what is still missing.
 //!
-//! A rollback removes its shard's receipt. If a twin has relied on that, the charges stay.
+//! A rollback removes its shard's receipt. If a duplicate has relied on that receipt, the charges stay.
 //!
-//! Only the request's receipt is held to its shard's share of the room. The parts may exceed that, since a
-//! busy tenant's all fall on one shard, and they are retired as soon as the request is complete.
+//! Only the request's receipt is held to its shard's share of the room. The parts' receipts may exceed that
+//! share, since those of a busy tenant all fall on one shard. They are retired as soon as the request is
+//! complete.
 
 use super::CrossShardTake;
 use crate::redis::split::frees;
@@ -79,7 +80,8 @@ impl CrossShardTake {
         }
     }
 
-    /// The request does not wait for this. A part that it misses keeps its room for a whole lifetime.
+    /// Retires the parts' receipts in the background. One that this misses keeps its room for a whole
+    /// lifetime.
     fn retire(&self, parts: PartReceipts, edition: u64) {
         let (store, until) = (self.clone(), Instant::now() + QUEUE_WAIT_MAX);
         tokio::spawn(async move {
@@ -95,15 +97,15 @@ impl CrossShardTake {
 /// The receipts of a request's parts. The default is for a request without a receipt.
 #[derive(Default)]
 pub(super) struct PartReceipts {
-    /// The request's, with the limits of its parts.
+    /// The whole request's receipt step, with the limits that apply to its parts.
     step: Option<ReceiptStep>,
-    /// Set if all of its buckets lie beside the request's receipt.
+    /// The request's customer, if the customer's buckets are on the shard of the request's receipt.
     customer: Option<CustomerId>,
     /// The next charges are deferred refunds.
     is_refunding: bool,
-    /// Each with its shard.
+    /// The receipt steps that were sent, each with its shard.
     sent: Vec<(usize, ReceiptStep)>,
-    /// A part was charged without a receipt, so a twin may have repeated it.
+    /// A part was charged without a receipt, so a concurrent duplicate may have repeated it.
     lacks_room: bool,
 }
 
@@ -125,8 +127,8 @@ impl PartReceipts {
         self.is_refunding = true;
     }
 
-    /// A backlog repeats a request with its quotas alone. So the id of a customer's part does not depend on
-    /// which of the customer's buckets it has.
+    /// Derives the id of a part's receipt. It does not depend on which of the customer's buckets the part
+    /// has, because a backlog repeats a request with only its quotas.
     fn id_of(&self, part: &Take, step: &ReceiptStep) -> ReceiptId {
         let mut hasher = blake3::Hasher::new();
         let is_named = |bucket: &BucketId| self.customer != Some(CustomerId::in_bucket(*bucket));
@@ -152,7 +154,7 @@ impl PartReceipts {
     }
 }
 
-/// Makes the `rollback` of a `part` depend on the receipt that it has left.
+/// Makes the `rollback` of a `part` revoke that part's receipt, and apply only if the revocation does.
 pub(super) fn revoking(rollback: Take, part: &Take, taken: &Taken) -> Take {
     let step = part.receipt.as_deref().filter(|_| taken.receipt == Some(ReceiptOutcome::Applied));
     Take {
