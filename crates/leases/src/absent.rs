@@ -1,7 +1,8 @@
-//! Keeps the [level of absent buckets](AbsentLevel) for each token bucket policy, and notes it in the store.
+//! Keeps the [level of absent buckets](AbsentLevel) for each token bucket policy, and saves it in a note in
+//! the store, for later daemons.
 //!
-//! The pool has an estimate too, but it must presume the worst of every change. A daemon uses that only if it
-//! has neither seen the change nor found a note of it.
+//! The pool has an estimate too, but it must presume the worst of every change. A daemon uses the pool's
+//! estimate only if it has neither seen the change nor found a note of it.
 
 use quorate_limiter::histories::Histories;
 use quorate_limiter::overrides::upgraded_at;
@@ -34,16 +35,16 @@ pub(super) struct AbsentLevels {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 struct LevelsAfterChange {
     levels: Vec<(Option<InitialLevel>, ShareChange)>,
-    /// For each of them: the region's part of the rate, and the level if that falls. 0.2.0 wrote none,
-    /// because its levels held for any part.
+    /// For each of `levels`: the region's part of the rate, and the level that holds if that part falls.
+    /// Notes of 0.2.0 lack this, and their levels hold for any part.
     if_moved: Vec<(Fraction, Option<InitialLevel>)>,
-    /// 0.2.0 wrote none.
+    /// See `AbsentLevels::upgraded_at`. Notes of 0.2.0 lack this.
     upgraded_at: Option<Micros>,
-    /// The newest policy version under which the store was used. 0.4.0 wrote none.
+    /// The newest policy version under which the store was used. Notes of 0.4.0 lack this.
     version: u64,
     /// The rate and capacity of each token bucket's reserve under that version, by policy.
     reserves: BTreeMap<u32, (Rate, Tokens)>,
-    /// Those that lead to that version. 0.6.0 wrote none.
+    /// The histories of reserves that lead to `version`. Notes of 0.6.0 lack this.
     histories: Histories,
 }
 
@@ -64,7 +65,7 @@ impl AbsentLevels {
         level
     }
 
-    /// Follows the pool's policies, as region `me` may use them. The pool's clock shows `raft_time`.
+    /// Updates the levels, and the next note, for region `me`'s shares of the pool's policies at `raft_time`.
     pub(super) fn update(&mut self, pool: &Pool, me: RegionId, raft_time: Micros, store: &impl RegionStore) {
         let before = std::mem::take(&mut self.by_policy);
         let version = self.noted.as_ref().map_or(0, |noted| noted.version).max(pool.version());
@@ -174,7 +175,8 @@ impl AbsentLevels {
         self.to_note.as_ref().is_some_and(|note| note.version != version)
     }
 
-    /// Call this once the region has joined. It then has the newest `version`, which a restore may lower.
+    /// Sets the next note's policy `version`, which a restore may lower. Call this once the region has
+    /// joined, and so knows the newest version.
     pub(super) fn confirm_version(&mut self, version: u64) {
         self.to_note.iter_mut().for_each(|note| note.version = version);
     }

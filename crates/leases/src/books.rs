@@ -1,4 +1,5 @@
-//! Checks in the background that the books of each bucket with usage balance, and has the pool mend them.
+//! Checks in the background that the books of each bucket with usage balance, and has the pool correct those
+//! that do not.
 //!
 //! The pool's [`Statement`] relies on each store's bucket and count agreeing. So every member walks over the
 //! rows of usage, and reads both in its own store.
@@ -9,7 +10,7 @@
 //! | a drift that the pool does not know | states it |
 //! | a difference that the usage proves | has the pool mend it, if the region leads |
 //!
-//! What stays is withheld, and goes into the metrics at the end of each pass.
+//! A difference that remains is withheld, and goes into the metrics at the end of each pass.
 
 mod reading;
 
@@ -28,17 +29,18 @@ use quorate_store::RegionStore;
 use quorate_telemetry::metrics::PolicyLabel;
 use std::collections::BTreeMap;
 
-/// One step reads so many rows, and as many suspects. The loop's usual pause sets the pace.
+/// The most rows of usage that one step reads, and the most suspect buckets.
 const PAGE: usize = 256;
 const STEP_GAP: Micros = Micros::millis(200);
 /// The least time from the start of one pass to the next.
 const PASS_GAP: Micros = Micros::seconds(5);
-/// A request that spans shards charges its bucket before its count, and has done both within this time.
+/// The time between two readings of a suspect bucket. A request that spans shards charges its bucket before
+/// its count, and has done both within this time.
 const IDLE_FOR: Micros = Micros::seconds(2);
-/// A mended bucket is read again for this long, in which a late refund or a resent call may still come.
+/// How long a corrected bucket is still checked, since a late refund or a resent call may yet change it.
 const WATCHED_FOR: Micros = Micros::seconds(70);
 const SUSPECTS_MAX: usize = 16_384;
-/// The most policies that have the metrics.
+/// The most policies that get series in the metrics of unbalanced books.
 const SERIES_MAX: usize = 100;
 
 #[derive(Debug, Default)]
@@ -53,13 +55,13 @@ pub(super) struct Reconciler {
 #[derive(Debug, Default)]
 struct BooksPass {
     began: Option<Micros>,
-    /// Set while it is under way.
+    /// The last bucket that the pass has read. `None` between passes.
     after: Option<BucketId>,
     /// By policy id: how many buckets have a difference, and what they lack together.
     unbalanced: BTreeMap<u32, (u64, Tokens)>,
 }
 
-/// A bucket to read again.
+/// A bucket whose books may not balance, and which is to be read again.
 #[derive(Clone, Copy, Debug)]
 struct Suspect {
     policy: u32,
@@ -68,28 +70,28 @@ struct Suspect {
     seen: Option<BooksMismatch>,
 }
 
-/// What is amiss with a bucket.
+/// How a bucket in the store differs from the pool's record of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct BooksMismatch {
     reading: StoreBalance,
     /// The region's allotment as the pool counts it.
     on_record: Tokens,
-    /// A crash has kept the region from telling of a refund, so the others cannot ask for it.
+    /// The store has more tokens than the record shows: a crash has kept the region from reporting a refund.
     has_untold_refund: bool,
     stated_drift: Tokens,
-    /// Zero unless it may go back by itself.
+    /// The difference in the bucket's statement. Zero unless this region may have the pool correct it now.
     difference: Tokens,
 }
 
 impl Reconciler {
-    /// Has these buckets read soon, each with its policy's id.
+    /// Queues these buckets, each with its policy's id, to be checked soon.
     pub(super) fn suspect(&mut self, buckets: impl IntoIterator<Item = (u32, BucketId)>, now: Micros) {
         for (policy, bucket) in buckets.into_iter().take(SUSPECTS_MAX.saturating_sub(self.suspects.len())) {
             self.suspects.entry(bucket).or_insert(Suspect { policy, due: now, until: now, seen: None });
         }
     }
 
-    /// Reads the next buckets, and judges them.
+    /// Checks the next buckets against the store. Returns the operation that corrects any confirmed mismatch.
     pub(super) async fn next(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -127,8 +129,8 @@ impl Reconciler {
         (!buckets.is_empty()).then(|| Op::Reconcile(Box::new(Reconcile { region: me, data, buckets })))
     }
 
-    /// Finds the quotas' tokens that the region must return so that credit is repaid. The log tells of them
-    /// too, but not a daemon that has restarted since.
+    /// Schedules the return of quotas' tokens that the pool needs to repay credit. The log announces these
+    /// too, but a daemon that has restarted since has missed that.
     fn return_for_credit(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -143,7 +145,7 @@ impl Reconciler {
         }
     }
 
-    /// What is amiss with a bucket, if that was the same at the last reading.
+    /// Compares a bucket's `reading` with the pool. Returns a mismatch only if the last reading found it too.
     fn confirm(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -176,7 +178,8 @@ impl Reconciler {
             suspect.due = now + IDLE_FOR;
         }
         let is_confirmed = suspect.seen.replace(finding) == Some(finding);
-        // A busy bucket's allotment is often on its way, and the next pass will do for that.
+        // Watch only these for longer: a busy bucket's allotment is often just in flight, and can wait for
+        // the next pass.
         if is_confirmed || finding.stated_drift != reading.drift || is_due {
             suspect.until = now + WATCHED_FOR;
         }
@@ -205,7 +208,7 @@ impl Reconciler {
         all
     }
 
-    /// The statements of the pass' next rows.
+    /// The statements of the next page of usage rows in the current pass.
     fn next_rows(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,

@@ -24,13 +24,14 @@ use std::sync::Arc;
 pub const URGENT: Micros = Micros::ZERO;
 /// The loop is overloaded if a bucket is overdue by this much.
 const BEHIND: Micros = Micros::millis(20);
-/// A bucket is in use this long after a request, so that a denied caller's retry finds the lease.
+/// A bucket counts as in use for this long after a request, so that a denied caller's retry finds the lease.
 const IN_USE: Micros = Micros::millis(1_500);
 
 /// All buckets that the lease loop tracks.
 #[derive(Debug, Default)]
 pub struct Borrowed {
-    /// Boxed, because a map has up to twice as many slots as entries, and half as many again while it grows.
+    /// The buckets are boxed, because a map has up to twice as many slots as entries, and half as many again
+    /// while it grows.
     buckets: HashMap<BucketId, Box<BorrowedBucket>>,
     wakes: BTreeSet<(Micros, BucketId)>,
     installs: BTreeSet<(Micros, BucketId)>,
@@ -41,7 +42,7 @@ pub struct Borrowed {
 /// One tracked bucket.
 #[derive(Debug)]
 pub struct BorrowedBucket {
-    /// Shared with the limiter.
+    /// The bucket's demand, which is shared with the limiter.
     pub demand: Arc<BucketDemand>,
     pub borrower: Borrower,
     /// When to read whether permits have expired: see [`super::expiries`].
@@ -75,18 +76,21 @@ impl BorrowedBucket {
         std::mem::replace(&mut self.cause, cause.map(Box::new))
     }
 
-    /// A bucket without requests may have just been tracked because another region needs its tokens.
+    /// When the bucket last had a request, or else was first tracked, as when another region needs its
+    /// tokens.
     fn last_used(&self) -> Micros {
         self.borrower.last_demand().max(self.tracked_at)
     }
 
-    /// A lease of permits must stay, because their holders renew them.
+    /// Whether the bucket is unused and owes no request. A lease of permits stays, because holders renew
+    /// them.
     fn may_evict(&self, now: Micros) -> bool {
         let holds_permits = self.demand.is_permits() && self.borrower.has_timed_lease(now);
         self.last_used() + IN_USE < now && !self.borrower.owes_request() && !holds_permits
     }
 
-    /// Returns `None` if the bucket is not marked, is in use again, or awaits the pool or the store.
+    /// What to do next to evict the bucket. `None` if it is not marked, is in use again, or awaits the pool
+    /// or the store.
     pub fn next_eviction_step(&mut self, sample: &DemandSample, now: Micros) -> Option<Eviction> {
         self.evicting = self.evicting && *sample == DemandSample::default() && self.may_evict(now);
         if !self.evicting || self.is_installing() || self.borrower.awaits_answer(now) {
@@ -119,9 +123,10 @@ impl BorrowedBucket {
         Some(Op::OpenWindow(OpenWindow { policy: self.demand.policy, name, start: window.start, ask }))
     }
 
-    /// Records the level in the answer to a store call. The last known level was read `before` that.
+    /// Records the level that a store call has returned. `before` is the level that was known before the
+    /// call.
     ///
-    /// Answers to callers arrive in any order with it. If one has come meanwhile, either may be the newer.
+    /// Answers to callers race with that call. If one has come meanwhile, either level may be the newer.
     pub fn note_level(&mut self, (level, at): (Tokens, Micros), before: (Tokens, Micros)) {
         let known = self.demand.level();
         self.demand.set_level(level, at);
@@ -199,7 +204,8 @@ impl Borrowed {
         self.get_mut(&bucket)
     }
 
-    /// Tracks the buckets of which other regions need what this one holds, even without local demand.
+    /// Tracks those of `buckets` in which other regions need what this region holds, even without local
+    /// demand.
     pub(super) fn track_claimed(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -286,7 +292,7 @@ impl Borrowed {
     }
 
     /// Makes the buckets due that may have something to report. A region that is cut off reports nothing, so
-    /// call this when it is heard again.
+    /// call this when it reaches the log again.
     pub fn wake_unreported(&mut self, now: Micros) {
         let unreported = self.iter().filter(|tracked| tracked.borrower.may_have_unreported());
         for bucket in Vec::from_iter(unreported.map(|tracked| tracked.demand.bucket)) {

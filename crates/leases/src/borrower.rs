@@ -55,14 +55,14 @@ pub use types::{
 
 /// A bucket without demand or lease request for this long may be forgotten. Its lease stays.
 const FORGET_AFTER: Micros = Micros::seconds(60);
-/// A tenant with at most this many requests may never come back.
+/// A tenant with at most this many requests counts as passing: it may never come back.
 const PASSING_REQUESTS: u8 = 8;
 /// How often a bucket is considered while requests wait for it.
 const WAITING_GAP: Micros = Micros::millis(20);
 /// How often a bucket is considered while its waiting requests may still outgrow the lease request in flight.
 /// A full pool loses its refill until the larger request arrives.
 const CROWD_GAP: Micros = Micros::millis(10);
-/// Requests wait for a lease request that is held back for at most this long.
+/// Callers keep waiting for a postponed lease request only if it leaves within this time.
 const HELD_BACK_MAX: Micros = Micros::millis(500);
 /// Requests that come after this much silence are a new spike, not the same flood.
 const LULL: Micros = Micros::millis(500);
@@ -72,17 +72,19 @@ const LULL: Micros = Micros::millis(500);
 pub struct Borrower {
     demand: DemandEstimate,
     exchange: Exchange,
-    /// Boxed, because most buckets have none.
+    /// The bucket's recent denials. Boxed, because most buckets have none.
     denials: Option<Box<Denials>>,
-    /// Set if the bucket has `yield` or `fair_by`.
+    /// The demand by class and tenant. Set only if the bucket has `yield` or `fair_by`.
     classes: Option<Box<Classes>>,
     refunds: Refunds,
     chore: Option<MaintenanceRequest>,
     /// See [`Self::doubt_level`].
     doubts_level: bool,
-    /// About how many requests the bucket has had. The largest number if it had a lease before.
+    /// About how many requests the bucket has had, up to `u8::MAX`. A bucket with an adopted lease starts
+    /// there.
     requests: u8,
-    /// The lease goes back at a time that may be after [`FORGET_AFTER`].
+    /// The lease is due to be returned, perhaps only after [`FORGET_AFTER`], so the bucket is tracked for
+    /// longer.
     awaits_return: bool,
 }
 
@@ -115,8 +117,8 @@ impl Borrower {
         self.exchange.restart(now);
     }
 
-    /// Takes on a lease that an earlier borrower has left, unless this one has asked for its own. A timed one
-    /// ends at about `until`. The pool still counts at `most` this much of it.
+    /// Adopts the lease that an earlier borrower has left in `record`, unless this borrower has sent a
+    /// request. The pool counts at `most` this much of it. A timed lease ends at about `until`.
     pub fn adopt(&mut self, record: &LeaseRecord, most: RateAndBurst, until: Micros) {
         if !self.exchange.has_asked() {
             self.requests = u8::MAX;
@@ -134,7 +136,7 @@ impl Borrower {
         self.doubts_level = true;
     }
 
-    /// Whether a chore is still to be sent or answered.
+    /// Whether a maintenance request is still to be sent, or any lease request is unanswered.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         self.chore.is_some() || self.exchange.unanswered().is_some()
@@ -153,8 +155,8 @@ impl Borrower {
         self.requests = self.requests.saturating_add(u8::try_from(requests).unwrap_or(u8::MAX));
     }
 
-    /// Records the same by class and tenant, for a bucket that has any. Call this after [`Self::observe`],
-    /// with the tokens that were offered there and those that wait.
+    /// Records the demand by class and tenant, for a bucket with `yield` or `fair_by`. Call this after
+    /// [`Self::observe`]. `all` has the tokens offered in that call, and the tokens that wait.
     pub fn observe_shares(
         &mut self,
         now: Micros,
@@ -168,7 +170,7 @@ impl Borrower {
         }
     }
 
-    /// The demand on a bucket with `yield` or `fair_by`, and whose it is.
+    /// The demand on a bucket with `yield` or `fair_by`, and its split by class and tenant.
     #[must_use]
     pub fn shared_demand(&self, now: Micros) -> Option<(Rate, DemandMix)> {
         Some(self.classes.as_ref()?.demand(now))
@@ -179,7 +181,7 @@ impl Borrower {
         self.refunds.add(tokens);
     }
 
-    /// Drops the refunds that the pool has not heard of. A correction, for one, replaces what came before it.
+    /// Drops the refunds that the pool has not heard of, as when an operator's correction supersedes them.
     pub fn drop_refunds(&mut self) {
         self.refunds = Refunds::default();
     }
@@ -192,7 +194,8 @@ impl Borrower {
         Decision { low_water: decision.low_water + kept_back, ..decision }
     }
 
-    /// See [`PlannerInput::kept_back`].
+    /// Runs the planner for the bucket's kind of limit. The level in `s` excludes
+    /// [`PlannerInput::kept_back`].
     fn decide(&mut self, s: &BorrowerInput<'_>, kept_back: Tokens) -> Decision {
         let largest_cost = self.demand.largest().max(s.queued_max).max(s.scale().one());
         let with_retry = self.with_retry(s);
@@ -256,7 +259,8 @@ impl Borrower {
         self.denials.as_ref()?.retry(now)
     }
 
-    /// A denied caller stays queued until a lease request has left for it, which may have to wait its turn.
+    /// Adds a denied caller's expected retry to the input as a queued request, until a lease request has been
+    /// sent for it.
     fn with_retry<'a>(&self, s: &BorrowerInput<'a>) -> BorrowerInput<'a> {
         let is_unasked = self.denials.as_ref().is_some_and(|denials| !denials.has_asked);
         match self.retry(s.now).filter(|_| s.queued == Tokens::ZERO && is_unasked) {
@@ -270,7 +274,7 @@ impl Borrower {
     /// Holds the advised plan back if it comes too soon after the last lease request.
     fn pace(&mut self, s: &BorrowerInput<'_>, advice: &Advice) -> Decision {
         let due = advice.plan.map(|plan| self.exchange.next_chance(s, &plan));
-        // A plan that is held back for nobody must leave the next caller able to wake the lease loop.
+        // If no caller waits for a postponed plan, the next caller must still be able to wake the lease loop.
         let is_awaited = s.queued.is_positive() || s.falls_short();
         let leaves_in_time = |due: Micros| due <= s.now || is_awaited && due <= s.now + HELD_BACK_MAX;
         let may_serve =
@@ -303,7 +307,8 @@ impl Borrower {
         }
     }
 
-    /// Returns whether the callers have just begun to insist.
+    /// Records a denial, if `is_denying`. Returns whether callers have just begun to insist: to keep retrying
+    /// after denials.
     fn note_denials(&mut self, s: &BorrowerInput<'_>, advice: &Advice, is_denying: bool) -> bool {
         if is_denying {
             let denials = self.denials.get_or_insert_default();
@@ -334,7 +339,8 @@ impl Borrower {
         self.exchange.next_seq()
     }
 
-    /// What the limiter must know of the request after `last`, if it has `returned` these tokens.
+    /// Describes the next lease request for the limiter. It follows `last`, and gives back the `returned`
+    /// tokens.
     #[must_use]
     pub fn next_request(&self, returned: Tokens, last: LastRequest) -> LastRequest {
         let is_replaced = self.unanswered() == Some(last.seq);
@@ -349,7 +355,7 @@ impl Borrower {
     }
 
     /// Builds the lease request for a plan. The store must already have stopped using what the plan gives up.
-    /// Earlier requests whose tokens may be lost go before it.
+    /// Unconfirmed earlier requests that carry tokens are repeated ahead of it.
     pub fn request(&mut self, plan: &LeasePlan, store: &PreparedBucket, context: &RequestContext) -> Vec<Op> {
         (self.chore, self.doubts_level) = (None, false);
         // Each request for a token bucket tells of the demand, by which the pool divides the rate.
@@ -439,7 +445,7 @@ impl Borrower {
         self.demand.last().max(self.exchange.requested_at())
     }
 
-    /// Whether the borrower has a chore to do, or a refund to deliver.
+    /// Whether the borrower has a maintenance request to send, or a refund to deliver.
     #[must_use]
     pub fn owes_request(&self) -> bool {
         self.chore.is_some() || !self.refunds.is_empty()

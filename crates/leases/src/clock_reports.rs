@@ -24,10 +24,10 @@ const READINGS_MAX: usize = 8;
 pub(super) struct ClockReports {
     readings: VecDeque<Micros>,
     reported: LastOccurrence,
-    /// The newest term at the last report, and how often cluster time had been set back.
+    /// The Raft term at the last report. `set_backs` is how often cluster time had been set back by then.
     term: u64,
     set_backs: u64,
-    /// The local pool has applied one of the readings, so it is not stale, with past windows open.
+    /// The local pool has applied one of the readings, so it is current and has no past windows open.
     confirmed: bool,
 }
 

@@ -5,7 +5,7 @@
 //! | silent | no proposal has been answered for a while | is cut off |
 //! | slow | one proposal is late or a lease request is lost, and none has overtaken it | decides `local` policies alone, and still waits for the leases of others |
 //!
-//! Both go by the region's own proposals. No caller's deadline counts, and no ping.
+//! Both states are judged by the region's own proposals alone, not by callers' deadlines or by pings.
 
 use super::pace::LastOccurrence;
 use quorate_quota::amount::Micros;
@@ -13,28 +13,29 @@ use quorate_quota::lease_times::REJOIN_WITHIN;
 
 /// The least silence that cuts a region off. It ends within the default `wait`.
 const SILENCE_MIN: Micros = Micros::millis(750);
-/// The silence must also last this part of a round trip.
+/// The silence must also last this percentage of a round trip.
 const SILENCE_PERCENT: i64 = 300;
 /// The most that one slow answer adds to the round trip.
 const ROUND_TRIP_STEP: Micros = Micros::millis(100);
-/// A proposal is late after this part of `rtt_max`, in which a healthy one takes two round trips. What
-/// answers take cannot be the measure, since that would make slowness the norm.
+/// A proposal is late after this percentage of `rtt_max`, which leaves room for the two round trips of a
+/// healthy one. Measured times are not used, since they would make slowness the norm.
 const LATE_PERCENT: i64 = 300;
-/// Soon after this, a proposal times out.
+/// The longest time after which a proposal counts as late. Soon after, it times out.
 const LATE_MAX: Micros = Micros::millis(2_500);
-/// A silence that lasts this much longer is no slowness.
+/// Once the region has been cut off for this long, the log counts only as silent, and no longer as slow.
 const SLOW_SILENCE_MAX: Micros = Micros::seconds(2);
 
-/// Times are on the daemon's clock.
+/// Tracks how promptly the log answers the region's proposals. Times are on the daemon's clock.
 #[derive(Debug)]
 pub(super) struct Contact {
     rtt_max: Micros,
     /// When the first proposal since the last answer was sent.
     unanswered_since: Option<Micros>,
-    /// `None` until the first answer.
+    /// The last proposal's round trip, rising by at most `ROUND_TRIP_STEP` at a time. `None` until the first
+    /// answer.
     round_trip: Option<Micros>,
     sent: LastOccurrence,
-    /// When the proposals were sent that are in flight and not overtaken, oldest first.
+    /// The send times of the proposals in flight that no later one has overtaken, oldest first.
     awaited: Vec<Micros>,
     late: LastOccurrence,
     /// A lease request is lost, and [`Self::finds_late`] has yet to say so.
@@ -42,7 +43,8 @@ pub(super) struct Contact {
     term: Option<u64>,
     /// No wait counts before this time, because the leader was changing.
     excused_until: Option<Micros>,
-    /// There has been an answer since the last excuse.
+    /// A proposal was answered since `excused_until` was last set, so the next change of leader may set it
+    /// again.
     may_excuse: bool,
 }
 
@@ -76,16 +78,16 @@ impl Contact {
         self.may_excuse = true;
     }
 
-    /// The proposal that was `sent` then has ended without an answer. If it `had_requests`, their callers
-    /// stop waiting now.
+    /// Records that the proposal `sent` at this time has ended without an answer. If it `had_requests` for
+    /// leases, their callers stop waiting now.
     pub(super) fn failed(&mut self, sent: Micros, had_requests: bool) {
         self.has_lost_request |=
             had_requests && self.awaited.contains(&sent) && self.counted_from(sent) == sent;
         self.awaited.retain(|other| *other != sent);
     }
 
-    /// Follows Raft's `term`. One that begins before the region `is_cut_off` is an orderly change of leader,
-    /// since an election follows only a longer silence.
+    /// Follows Raft's `term`. A term that begins before the region `is_cut_off` is an orderly change of
+    /// leader, since an election follows only a longer silence.
     pub(super) fn follow_term(&mut self, term: u64, is_cut_off: bool, now: Micros) {
         if self.term.replace(term).is_none_or(|before| before == term) {
             return;
@@ -114,7 +116,7 @@ impl Contact {
         is_late
     }
 
-    /// Whether one has been late so recently that the region still decides alone.
+    /// Whether a proposal has been late so recently that the region still decides alone.
     pub(super) fn is_slow(&self, now: Micros) -> bool {
         self.late.is_within(REJOIN_WITHIN, now)
     }
@@ -149,7 +151,8 @@ impl Contact {
         self.rtt_max.percent(LATE_PERCENT).clamp(SILENCE_MIN, LATE_MAX)
     }
 
-    /// Before the first answer, a proposal that is not even late shows no silence.
+    /// How long a silence cuts the region off. Before the first answer, it is the time after which a proposal
+    /// is late.
     fn silence(&self) -> Micros {
         self.round_trip.map_or(self.late_after(), |trip| trip.percent(SILENCE_PERCENT).max(SILENCE_MIN))
     }

@@ -10,16 +10,17 @@ use quorate_raft::{Log, PoolChanges};
 use quorate_store::RegionStore;
 use std::collections::{BTreeSet, HashMap};
 
-/// The limiter follows a debt that refill pays. One of slots falls in steps, so it is read again at each.
+/// Schedules when to read debts again. The limiter extrapolates a debt that refill pays, but a debt of slots
+/// falls in steps and must be read at each.
 #[derive(Debug, Default)]
 pub(super) struct Debts {
-    /// On the daemon's clock. Both have the same entries.
+    /// When each debt of slots next falls, on the daemon's clock. `step_of` has the same entries by bucket.
     steps: BTreeSet<(Micros, BucketId)>,
     step_of: HashMap<BucketId, Micros>,
 }
 
 impl Debts {
-    /// Call this after records or policies have changed.
+    /// Publishes the debts that these `changes` concern. Call this after records or policies have changed.
     pub(super) fn follow(&mut self, region: &Region<impl Log, impl RegionStore>, changes: &PoolChanges) {
         let pool = region.pool();
         let mut publish = |bucket| self.publish(region, &pool, bucket);
@@ -34,7 +35,7 @@ impl Debts {
         }
     }
 
-    /// Reads the debts again of which slots have freed.
+    /// Publishes again the debts of slots that have fallen since their last reading.
     pub(super) fn renew(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) {
         let due = self.steps.iter().take_while(|(at, _)| *at <= now).take(ROUND_MAX);
         for bucket in Vec::from_iter(due.map(|(_, bucket)| *bucket)) {

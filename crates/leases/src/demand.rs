@@ -30,7 +30,8 @@ pub(super) struct Planner<'a> {
     resets: &'a Resets,
     memory: &'a LedgerMemory,
     specs: Specs<'a>,
-    /// Known before the join too, which a member that restarts in a partition cannot make.
+    /// The region's id. It is known even before the join, which a member that restarts in a partition cannot
+    /// make.
     me: Option<RegionId>,
     joined: Option<(RegionId, u64)>,
     has_started: bool,
@@ -181,8 +182,9 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// A failed lease request marks its bucket as blocked. An answer removes the mark, but the bucket may
-    /// have nothing more to ask, so the region's own contact does too. Returns whether the mark stays.
+    /// Clears a bucket's `blocked` mark once the region reaches the log again, and returns whether the mark
+    /// stays. A failed lease request sets the mark. An answer clears it too, but the bucket may have nothing
+    /// more to ask.
     fn is_still_blocked(&self, tracked: &BorrowedBucket) -> bool {
         if !tracked.demand.is_blocked() {
             return false;
@@ -194,7 +196,7 @@ impl<'a> Planner<'a> {
         stays
     }
 
-    /// The region's join or renewal is on its way, and requests wait for that.
+    /// Postpones a bucket while the region's join or renewal is in flight. Its requests keep waiting.
     fn await_pool(&self, tracked: &BorrowedBucket, sample: &DemandSample) -> DemandStep {
         if self.core.link().is_pool_stale() {
             return self.rest(tracked, false);

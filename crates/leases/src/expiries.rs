@@ -1,4 +1,4 @@
-//! Reads how many leased permits are still in use once callers have stopped. Permits expire without a word,
+//! Reads how many leased permits are still in use once callers have stopped. Permits expire without an event,
 //! and other regions count on those that a region reports as spare.
 
 use super::borrowed::Borrowed;
@@ -29,7 +29,8 @@ pub(super) struct ExpiryReading {
 }
 
 impl ExpiryReadings {
-    /// Reads those of the `due` buckets in which a permit may have expired. They are due again afterwards.
+    /// Takes the buckets in which a permit may have expired out of `due`, and reads them in the background.
+    /// They are due again afterwards.
     pub(super) fn divert(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,

@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 
 /// The least time between two proposals.
 const RETRY_AFTER: Micros = Micros::seconds(2);
-/// Other regions leave it to the leader for this long. The leader may be waiting for its own store.
+/// How long a follower leaves the proposal to the leader, which may be waiting for its own store.
 const FOLLOWERS_AFTER: Micros = Micros::seconds(4);
 
 #[derive(Debug, Default)]

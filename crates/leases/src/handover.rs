@@ -16,11 +16,11 @@ use quorate_store::RegionStore;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// A daemon has heard all live replicas this long after its join.
+/// Within this time after its join, a daemon has heard from all live replicas.
 const HEARD_WITHIN: Micros = Micros::seconds(2);
 /// A bucket is in use for this long after a request.
 const IN_USE: Micros = Micros::seconds(10);
-/// A stopping daemon waits this long for the next renewal.
+/// How long a stopping daemon waits for the next renewal to complete before it gives up.
 const STALL_TIMEOUT: Micros = Micros::seconds(2);
 
 /// The epoch in which the loop last resumed the leases of earlier ones.

@@ -12,7 +12,7 @@ use quorate_store::RegionStore;
 pub(super) struct Leader {
     ticked: LastOccurrence,
     raised_level: LastOccurrence,
-    /// The first change that was due at the last proposal to make some, and when that was.
+    /// The earliest scheduled change that was due at the last `Op::MakeDueChanges`, sent at `made_changes`.
     due: Option<(Micros, CustomerId)>,
     made_changes: LastOccurrence,
 }

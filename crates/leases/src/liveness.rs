@@ -20,7 +20,7 @@ pub(super) struct Renewals {
     /// The store's time before the oldest renewal that the pool has not applied.
     unanswered: Option<Micros>,
     proposed_at: Option<Micros>,
-    /// What the store holds, as far as this session has written it.
+    /// The liveness that this session has last written to the store.
     stored: Option<Liveness>,
     write_at: Micros,
     doubted_before: Micros,
@@ -54,7 +54,7 @@ impl Renewals {
         self.doubted_before
     }
 
-    /// A time at which no later epoch of the region had begun.
+    /// The last time at which the region's epoch was certainly still current.
     pub(super) fn renewed_at(&self) -> Option<Micros> {
         self.renewed_at
     }

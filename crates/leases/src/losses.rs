@@ -15,7 +15,8 @@ use std::collections::BTreeMap;
 /// The most policies in the list, which replicas read every second.
 const POLICIES_MAX: usize = 4_096;
 
-/// The time between two looks. It grows beyond 2,000 policies, because each look reads them all.
+/// The time between two readings of what is withheld. It grows beyond 2,000 policies, since each reads them
+/// all.
 pub(super) fn interval(core: &Core) -> Micros {
     let (policies, _) = core.active().policies().size_hint();
     RETRY_INTERVAL.mul_div(i64::try_from(policies).unwrap_or(0), 2_000).max(RETRY_INTERVAL)
@@ -28,14 +29,14 @@ pub(super) struct Withheld {
     pub(super) parts: Vec<Withholding>,
 }
 
-/// `None` while the region does not know the cluster time.
+/// Reads what the limits withhold now. `None` while the region does not know the cluster time.
 pub(super) fn look(region: &Region<impl Log, impl RegionStore>) -> Option<Withheld> {
     let at = region.core().time().now()?;
     Some(Withheld { at, parts: region.pool().withheld(at) })
 }
 
-/// The pool does not keep when a change has settled. This has, by policy id, the last cluster time at which
-/// the lease loop saw its shares move.
+/// By policy id: the last cluster time at which the lease loop saw its shares move. The pool does not record
+/// when a change has settled.
 #[derive(Debug, Default)]
 pub(super) struct MoveTimes(BTreeMap<u32, Micros>);
 

@@ -4,8 +4,8 @@
 //! stay. It returns timed ones first, because the tokens of an expired lease count as spent.
 //!
 //! A ledger records spending, so it cannot be evicted early. Above half of their memory the region opens
-//! fewer, and [returns old leases](super::sweep). When ledgers run full, it opens them only for
-//! registered customers, whose further keys share a [`KeyRoom`].
+//! fewer, and [returns old leases](super::sweep). When ledgers run full, it opens them only for registered
+//! customers, whose additional keys share a [`KeyRoom`].
 
 use super::borrowed::{Borrowed, BorrowedBucket};
 use super::pace::LastOccurrence;
@@ -27,18 +27,19 @@ const FILL_PERCENT: usize = 75;
 /// Work that no caller waits for pauses while the demand table is this full. Eviction begins earlier, and
 /// makes room.
 const CHORES_PERCENT: usize = 80;
-/// Replicas hear of it a second later, so they are told of ledgers that are this full.
+/// Replicas are told that memory is lacking once the ledgers are this full, since they hear of it a second
+/// late.
 const WARNING_PERCENT: usize = 98;
-/// Further keys have this part of the ledgers' number on top, while the ledgers take less than twice their
-/// memory. One without a window counts for [`LEDGER_LASTS`].
+/// Beyond the cap, customers' additional keys may open one ledger for every `ROOM_PART` existing ones, while
+/// ledgers take less than twice their memory. A ledger without a window counts for [`LEDGER_LASTS`].
 const ROOM_PART: usize = 4;
 const LEDGER_LASTS: Micros = Micros::seconds(3_600);
 
-/// The result of the last check.
+/// The memory use of ledgers and tracked buckets, as of the last check.
 #[derive(Debug, Default)]
 pub(super) struct LedgerMemory {
     checked: LastOccurrence,
-    /// How much of their memory the ledgers took.
+    /// The percentage of their allowed memory or number that the ledgers took.
     percent: usize,
     lacked: LastOccurrence,
     is_lacking: bool,
@@ -79,7 +80,7 @@ impl LedgerMemory {
         }
     }
 
-    /// Whether further buckets get no lease.
+    /// Whether the memory for leases is full, so that new buckets get no lease.
     pub(super) fn is_lacking(&self) -> bool {
         self.is_lacking
     }

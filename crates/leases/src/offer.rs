@@ -12,11 +12,12 @@ use quorate_store::{ConsentTicket, RegionStore, Session};
 
 #[derive(Debug, Default)]
 pub(super) struct Offer {
-    /// The simulation's standby is no member of the pool.
+    /// Assumes a standby that the pool does not list, as in the simulation.
     presumes_standby: bool,
     /// The last session whose data this daemon has proposed to offer.
     offered_in: Option<Session>,
-    /// The wait that a join with this nonce ends.
+    /// The store's wait for consent, and the nonce of the join that withdraws the offer and so ends that
+    /// wait.
     withdrawal: Option<(ConsentTicket, u64)>,
     proposed: LastOccurrence,
 }
@@ -26,7 +27,7 @@ impl Offer {
         Self { presumes_standby, ..Self::default() }
     }
 
-    /// See [`Progress::has_standby`](super::LoopProgress::has_standby).
+    /// See [`LoopProgress::has_standby`](super::LoopProgress::has_standby).
     pub(super) fn has_standby(&self, region: &Region<impl Log, impl RegionStore>) -> Option<bool> {
         region.epoch().filter(|_| !region.is_standby())?;
         let pool = region.pool();

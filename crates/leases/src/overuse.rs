@@ -29,17 +29,17 @@ type Rows = Option<CustomerId>;
 
 #[derive(Debug, Default)]
 pub(super) struct Overuse {
-    /// The policy version, the book's revision and the count of reductions at the last look.
+    /// The policy version, the customers' revision and the count of reductions at the last check.
     seen: (u64, u64, u64),
-    /// By the time at which they are due.
+    /// The searches that have yet to begin, by the time at which they are due.
     waiting: BTreeSet<(Micros, Rows)>,
-    /// With the last bucket that it has read.
+    /// The searches under way, each with the last bucket that it has read.
     running: BTreeMap<Rows, Option<BucketId>>,
     next_at: Micros,
 }
 
 impl Overuse {
-    /// Makes the next such buckets send a lease request, unless the loop has enough to do.
+    /// Makes the next overused buckets send a lease request, unless the loop has enough to do.
     pub(super) fn run(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -95,7 +95,7 @@ impl Overuse {
         self.waiting.extend(changed.into_iter().flat_map(|rows| REPEATS.map(|after| (now + after, rows))));
     }
 
-    /// Single customers go before a search of all rows.
+    /// The next page of rows to check. Searches for single customers go before a search of all rows.
     fn next_page<'a>(&mut self, pool: &'a Pool, now: Micros) -> Vec<UsageRow<'a>> {
         self.waiting.retain(|&(at, rows)| {
             let begins = at <= now && !self.running.contains_key(&rows) && self.running.len() < SEARCHES_MAX;

@@ -7,7 +7,7 @@ use quorate_store::RegionStore;
 
 #[derive(Debug, Default)]
 pub(super) struct PauseExchange {
-    /// Of the pool's pauses that the limiter has.
+    /// The revision of the pool's pauses that the limiter was last given.
     revision: u64,
 }
 

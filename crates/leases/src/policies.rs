@@ -55,7 +55,8 @@ impl Policies {
         }
     }
 
-    /// The usable reserve grows with Raft time while a change settles, and once more at the end.
+    /// Refreshes the active policies while a change settles, and once more at the end, since the usable
+    /// reserve grows with Raft time.
     pub(super) fn follow_settling(&mut self, region: &Region<impl Log, impl RegionStore>) {
         let is_settling = self.version > 0 && (self.has_open_caps || !region.pool().is_settled());
         if std::mem::replace(&mut self.was_settling, is_settling) || is_settling {
@@ -226,8 +227,8 @@ impl Policies {
         Some(if region.pool().cluster().leases_stay() { Op::AckAt(ack, reached) } else { Op::Ack(ack) })
     }
 
-    /// Acknowledges reduced kept parts. A standby promises nothing, and until the dataset starts one may
-    /// still go by the former parts on a replaced primary.
+    /// Acknowledges that the region has reduced its kept parts. A standby never does. Nor does a member until
+    /// its dataset starts, since a standby on a replaced primary may still use the former parts.
     pub(super) fn acknowledge_kept(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,

@@ -1,4 +1,4 @@
-//! The region that the lease loop works for: its log, store and limiter, and who it is to each of them.
+//! The region that the lease loop works for: its log, store and limiter, and its id, session and epoch.
 
 use super::standby::Takeover;
 use quorate_bugs::{Bug, planted};
@@ -11,7 +11,7 @@ use quorate_raft::{Log, PoolGuard, SharedPool};
 use quorate_store::{RegionStore, Session};
 use std::sync::Arc;
 
-/// Only the loop changes this. Its parts read it.
+/// The region's log, store, limiter and identity. Only the loop itself changes this; its parts read it.
 pub(super) struct Region<L, S> {
     raft: L,
     pool: SharedPool,
@@ -102,7 +102,8 @@ impl<L: Log, S: RegionStore> Region<L, S> {
         self.session.is_some() && self.store.session().borrow().session() == self.session
     }
 
-    /// Until the store's dataset starts, replicas on a replaced server may use the region's reserves.
+    /// Whether the store's dataset has started. Until then, replicas on a replaced server may use the
+    /// reserves.
     pub(super) fn has_dataset_started(&self) -> bool {
         self.store.dataset_origin().start <= self.store.now()
     }
@@ -129,7 +130,8 @@ impl<L: Log, S: RegionStore> Region<L, S> {
         pool.cluster().can_lease() && (is_in_use || must_return())
     }
 
-    /// Whether peers have begun or stopped to report that the region was removed.
+    /// Whether the daemon's Raft node id has changed since `read_id`, as when peers report the region as
+    /// removed.
     pub(super) fn has_other_node(&self) -> bool {
         self.raft.node_id() != self.node
     }

@@ -72,12 +72,13 @@ impl Preparing {
 }
 
 impl ProposalBatch {
-    /// Operations other than lease requests.
+    /// A batch of operations other than lease requests.
     pub(super) fn of(ops: Vec<Op>) -> Self {
         Self { ops, ..Self::default() }
     }
 
-    /// A round for lease requests. One that `saves_memory` begins standing allotments only for customers.
+    /// An empty batch for lease requests. If it `saves_memory`, it begins standing allotments only for
+    /// customers.
     pub(super) fn new(saves_memory: bool) -> Self {
         Self { saves_memory, ..Self::default() }
     }
@@ -277,7 +278,7 @@ fn proposal_span(borrowed: &mut Borrowed, preparing: &[Preparing]) -> Span {
 /// The proposals in flight.
 pub(super) struct Proposals {
     tasks: JoinSet<Proposed>,
-    /// The tasks note their answers themselves, so that a busy loop does not look like a silent log.
+    /// Each proposal's task records its own answer here, so that a busy loop does not look like a silent log.
     contact: Arc<Mutex<Contact>>,
 }
 
@@ -335,8 +336,8 @@ pub(super) struct Proposed {
 }
 
 impl Proposed {
-    /// Wakes the waiting requests if it has failed. Success needs no action: leases come only from the local
-    /// pool.
+    /// Counts the outcome and, if the proposal has failed, wakes its waiting requests. Success needs no
+    /// action: leases come only from the local pool.
     pub(super) fn report(&self, core: &Core, borrowed: &mut Borrowed) {
         let (now, outcome) = (clock::now(), outcome(&self.result));
         core.metrics().proposed(outcome);

@@ -34,14 +34,14 @@ pub(super) struct Resets {
     confirmed: LastOccurrence,
 }
 
-/// A bucket that holds no more than its target.
+/// A corrected bucket from which the region has removed everything above the correction's target.
 #[derive(Debug, Default)]
 struct LoweredBucket {
     /// The correction's number.
     number: u64,
     shortfall: Shortfall,
-    /// The lease request that was under way. The confirmation follows it, or the tokens that it brings back
-    /// would come on top of the target.
+    /// The `seq` of the lease request that was in flight. The confirmation waits for its answer, or the
+    /// tokens that it returns would come on top of the target.
     follows: Option<u64>,
     confirmed: LastOccurrence,
 }
@@ -269,15 +269,15 @@ impl DueReset {
         lowered.allowed.then(Shortfall::default)
     }
 
-    /// The level that a correction asks for. A `split` share may have been lowered since. One that is only
-    /// withheld has its settled size, since the correction replaces that caution.
+    /// The level that a correction asks for. A `split` share may have been lowered since. A share that is
+    /// only withheld counts at its settled size, since the correction overrides the withholding.
     fn target(&self, policy: &ActivePolicy) -> Tokens {
         let size = policy.share.cap().max(policy.settled_share.cap());
         if policy.pooled { self.tokens } else { self.tokens.min(size) }
     }
 
-    /// Occupies what the region lacks of its part of a corrected sliding limit. Returns the slots to free
-    /// instead.
+    /// Occupies slots until the region has its part of a corrected sliding limit in use. Returns how many it
+    /// must free instead, or `None` to retry later.
     async fn occupy_slots(
         &self,
         region: &Region<impl Log, impl RegionStore>,
@@ -308,7 +308,8 @@ impl DueReset {
         take
     }
 
-    /// Whether the region has returned its tokens, if regions hold more of a quota than remains.
+    /// Whether the region has no tokens left to return of a quota that a correction has overdrawn. If it has
+    /// some, this schedules their return.
     fn has_returned(&self, region: &Region<impl Log, impl RegionStore>, borrowed: &mut Borrowed) -> bool {
         let Some(me) = region.id() else { return false };
         let view = {
@@ -417,8 +418,8 @@ impl DueReset {
         Some(policy.take_in((window, time.now()?), policy.store_window(window, time)?, self.bucket, cost))
     }
 
-    /// A correction's target counts on the lease as the pool knew it. The region may have been returning that
-    /// lease, and then the room for its tokens is in the pool.
+    /// Refunds to the pool what a correction's fill has overflowed. The target counts on the lease as the
+    /// pool knew it, but the region may have been returning that lease.
     fn pass_on_overflow(
         &self,
         region: &Region<impl Log, impl RegionStore>,

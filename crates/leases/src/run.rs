@@ -46,7 +46,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// A cluster's first election looks like a partition, and the region hears of its end within this time.
+/// How long after the cluster's founding a partition is ignored, because the first election looks like one.
 const FOUNDED_WITHIN: Micros = Micros::seconds(2);
 
 /// What a region logs when the log begins to be slow.
@@ -68,8 +68,8 @@ pub struct LoopProgress {
     pub is_slow: bool,
     /// Whether a standby may continue the region's data. `None` until the member has caught up with the log.
     pub has_standby: Option<bool>,
-    /// On a standby: the latest that it may keep replicas spending, on its monotonic clock. The member can
-    /// start other data only later.
+    /// On a standby: the latest time until which it may keep replicas spending, on its monotonic clock. The
+    /// member can start another dataset only after that.
     pub vouches_until: Option<Micros>,
 }
 
@@ -100,7 +100,7 @@ pub struct LeaseLoop<L, S> {
     losses: LastOccurrence,
     moves: MoveTimes,
     debts: Debts,
-    /// What the region's data lacked at the last look.
+    /// The pool's record of what the region's dataset lacks, as of the last check.
     gaps: Option<Gaps>,
     handed_back: LastOccurrence,
     usage: UsageReports,
@@ -177,7 +177,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self
     }
 
-    /// Where the host of the region's replicas tells the loop of their usage.
+    /// The handle through which the replicas' host tells the loop of their usage.
     #[must_use]
     pub fn replica_usage(&self) -> Arc<ReplicaUsage> {
         self.gap_reports.replicas()
@@ -199,7 +199,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         Self { offer: Offer::presuming_standby(has_standby), ..self }
     }
 
-    /// Reads in this `note` whether the last daemon had reported all usage, and says the same of this one.
+    /// Sets the stop `note`, in which each daemon tells the next whether it has reported all usage.
     #[must_use]
     pub fn with_stop_note(mut self, note: Arc<quorate_store::StopNote>) -> Self {
         self.usage.stop_note = note;
@@ -260,7 +260,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                 Some(()) = self.usage.store_call() => {}
                 () = sleep(pause) => {}
             }
-            // Under a flood, the log and the callers win every time.
+            // Under a flood the earlier branches win every time, so collect these results here.
             while let Some(done) = self.proposals.try_next() {
                 self.on_proposed(&done);
             }
@@ -284,7 +284,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     }
 
     fn on_proposed(&mut self, done: &Proposed) {
-        // Requests that wake to a failure may then decide alone.
+        // First update the contact, so that requests which wake to a failure may decide alone.
         self.watch_contact(clock::now());
         done.report(self.region.core(), &mut self.borrowed);
     }

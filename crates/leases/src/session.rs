@@ -13,7 +13,8 @@ pub(super) fn may_have_had_session(raft: &impl Log) -> bool {
     raft.acknowledged_version() > 0
 }
 
-/// Tells later daemons of a session, by acknowledging the first version on disk. That promises nothing else.
+/// Records on disk that the region has had a session, by acknowledging policy version 1. That promises
+/// nothing else.
 pub(super) async fn remember_session(raft: &impl Log) {
     if !may_have_had_session(raft)
         && let Err(error) = raft.acknowledge(1).await
@@ -22,7 +23,7 @@ pub(super) async fn remember_session(raft: &impl Log) {
     }
 }
 
-/// The pool ignores the clock of a region that leaves, so that one goes by its local pool.
+/// The cluster time. A region that leaves reads it from its local pool, since the pool ignores its clock.
 fn cluster_time(region: &Region<impl Log, impl RegionStore>, me: RegionId, now: Micros) -> Option<Micros> {
     region.core().time().now().or_else(|| {
         let pool = region.pool();
@@ -31,7 +32,7 @@ fn cluster_time(region: &Region<impl Log, impl RegionStore>, me: RegionId, now: 
     })
 }
 
-/// How far the region is with one session.
+/// The region's progress in joining the cluster under one session.
 #[derive(Debug, Default)]
 pub(super) struct Joining {
     joined: LastOccurrence,
@@ -42,7 +43,8 @@ pub(super) struct Joining {
 }
 
 impl Joining {
-    /// A region that `had_session` may have spent its reserves, even without joining.
+    /// If the region `had_session`, it may have spent its reserves even without joining, so it never marks
+    /// absent buckets as full.
     pub(super) fn new(had_session: bool) -> Self {
         let forgets = planted(Bug::FullAfterLoss) || planted(Bug::NoEpoch);
         Self { marked_full: had_session && !forgets, ..Self::default() }
@@ -72,9 +74,9 @@ impl Joining {
         })
     }
 
-    /// Reports the store's data id with or after the join. Every lease needs it, so a region leases nothing
-    /// from the log of an older release. All usage of the former data is reported if the last daemon stopped
-    /// in the epoch `reported`.
+    /// Reports the id of the store's dataset, with or after the join. Every lease needs it, so a region
+    /// leases nothing from the log of an older release. `reported` is the epoch in which the last daemon
+    /// stopped, if it had reported all usage.
     pub(super) fn report_data(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,

@@ -1,6 +1,7 @@
 //! Keeps idle token buckets in the store after their rate has fallen, where one region serves.
 //!
-//! A key lasts for 6 s or more after the former rate has filled its bucket, so there is that much time.
+//! A key lasts for 6 s or more after the former rate has filled its bucket. The member has that long to
+//! extend it.
 //!
 //! | after a change of | the member |
 //! | --- | --- |
@@ -26,22 +27,22 @@ use std::sync::Arc;
 const ROUND_TIME: Micros = Micros::millis(20);
 /// The most customers' buckets that wait to be read.
 const READS_MAX: usize = 65_536;
-/// How long a change is kept for a repetition: no recovery uses a copy that lags by over a minute, and a search
-/// takes some time. Of the changes in one span, the first stands for all.
+/// How long a change is remembered, to be repeated after a recovery: no recovery uses a copy that lags by
+/// over a minute, and a search takes some time. Of the changes within one `SPAN`, the first stands for all.
 const REPEATED_FOR: Micros = Micros::seconds(120);
 const SPAN: Micros = Micros::seconds(5);
 
 #[derive(Debug, Default)]
 pub(super) struct Slowed {
     seen: Option<Arc<ActivePolicies>>,
-    /// The policies before the last changes that have slowed a bucket, and when those came.
+    /// For each recent change that has slowed a bucket: when it came, and the policies before it.
     past: VecDeque<(Micros, Arc<ActivePolicies>)>,
     /// See [`RegionStore::generation`].
     generation: u64,
     search: Option<Search>,
-    /// When each is due, its policy's id, and the bucket.
+    /// The customers' buckets to read, each as its due time, its policy's id and its own id.
     reads: VecDeque<(Micros, u32, BucketId)>,
-    /// The store has failed, and is left alone until then.
+    /// After a failure of the store, the time of the next attempt.
     retry_at: Micros,
 }
 
@@ -80,7 +81,7 @@ impl Slowed {
         }
     }
 
-    /// Follows the last changes again if the store has another `generation`.
+    /// Repeats the work for the recent changes if the store has another `generation`, as after a recovery.
     fn repeat(&mut self, generation: u64, active: &ActivePolicies, now: Micros) {
         let mut past = std::mem::take(&mut self.past);
         if std::mem::replace(&mut self.generation, generation) != generation {
@@ -94,7 +95,8 @@ impl Slowed {
         self.past = past;
     }
 
-    /// Returns whether the change has slowed a bucket.
+    /// Schedules the search and the reads for the change from `before` to `active`. Returns whether it has
+    /// slowed a bucket.
     fn follow(&mut self, before: &ActivePolicies, active: &ActivePolicies, now: Micros) -> bool {
         let waiting = self.reads.len();
         let customers = active.slowed_customers_since(before).into_iter().take(READS_MAX - waiting);
@@ -138,7 +140,7 @@ impl Slowed {
         };
         let page = Vec::from_iter(self.reads.drain(..due));
         let are_read = join_all(page.iter().map(read)).await;
-        // They go to the end, so that a shard that is away does not hold up the others.
+        // Failed reads go to the end of the queue, so that a shard that is away does not hold up the others.
         self.reads
             .extend(page.iter().zip(&are_read).filter(|(_, is_read)| !**is_read).map(|(read, _)| *read));
         page.is_empty() || are_read.contains(&true)

@@ -76,7 +76,8 @@ impl<'a> Specs<'a> {
         }
     }
 
-    /// `None` for permits or a quota whose policy is gone or has changed kind, and once a window is over.
+    /// The bucket's parameters. `None` for permits or a quota whose policy is gone or has changed kind, and
+    /// once a window is over.
     pub fn of(&self, bucket: &BucketDemand) -> Option<BucketSpec> {
         let spec = self.of_policy(bucket.policy, bucket.bucket, bucket.window);
         match bucket.window {

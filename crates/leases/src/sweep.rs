@@ -1,4 +1,4 @@
-//! Walks over the pool's ledgers to find leases that no caller makes the region look at.
+//! Walks over the pool's ledgers to find idle leases that must shrink, go back or be renewed.
 //!
 //! | it finds | pace | the region then |
 //! | --- | --- | --- |
@@ -13,7 +13,7 @@
 //! | kept parts that their policy or demand wants larger or smaller | the same | renews them |
 //! | a sole region's leases that lack rate, or have too many tokens | the same | renews them |
 //!
-//! The bound depends on the first: a lease stays at its old size until its region changes it.
+//! The bound depends on the first row: a lease stays at its old size until its region changes it.
 
 use super::borrowed::Borrowed;
 use super::borrower::MaintenanceRequest;
@@ -36,17 +36,17 @@ const PROPOSALS_MAX: usize = 32;
 const GAP_IDLE: Micros = Micros::seconds(1);
 const GAP_SHORT_OF_MEMORY: Micros = Micros::millis(200);
 const GAP_FITTING: Micros = Micros::millis(10);
-/// Short of memory, a region returns the oldest of this many leases, unless it is younger than [`YOUNG`].
+/// Short of memory, a region returns the oldest one in this many leases, but none younger than [`YOUNG`].
 const ONE_IN: usize = 4;
 const YOUNG: Micros = Micros::seconds(30);
-/// The lease of a long sliding window stays for this long beyond it.
+/// How long an idle lease of a long sliding window stays after the window has passed.
 const AFTER_WINDOW: Micros = Micros::seconds(60);
 
 #[derive(Debug, Default)]
 pub(super) struct Sweep {
     /// The next step begins after this bucket.
     after: Option<BucketId>,
-    /// On the daemon's clock.
+    /// When the next step is due, on the daemon's clock.
     next_at: Micros,
     /// The newest policy version that the region uses.
     version: u64,
@@ -54,9 +54,9 @@ pub(super) struct Sweep {
     fitting: Option<ShrunkPolicies>,
     /// Set until a pass has looked for the windows and sliding limits that this version overdraws.
     seeks_overdrawn: bool,
-    /// [`Pool::customer_reductions`] when the last such pass began.
+    /// [`Pool::customer_reductions`] when the last pass for overdrawn buckets began.
     reductions: u64,
-    /// [`Cluster::returns`](quorate_pool::Cluster::returns) at that time.
+    /// [`Cluster::returns`](quorate_pool::Cluster::returns) when the last pass for overdrawn buckets began.
     returns: u64,
 }
 
@@ -67,14 +67,14 @@ struct ShrunkPolicies {
     /// Leases requested until this Raft time were made for an earlier version. `None` if only customers have
     /// changed or a region is back, which no acknowledgement waits for.
     changed_at: Option<Micros>,
-    /// No later change waits for a region that has left, so it must keep nothing.
+    /// The region is leaving, so it must give up its kept parts: no later change would wait for it.
     is_leaving: bool,
     /// The current pass has found a lease that does not fit.
     has_found: bool,
 }
 
 impl Sweep {
-    /// Assigns chores to the next buckets that need one, unless the loop has enough to do.
+    /// Assigns maintenance requests to the next buckets that need one, unless the loop has enough to do.
     pub(super) fn run(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -110,7 +110,8 @@ impl Sweep {
         let is_busy = borrowed.is_behind(now)
             || proposals > PROPOSALS_MAX
             || !memory::has_room_for_chores(core.demand());
-        // Until then the pool does not know which of its records the store holds.
+        // Until the region has named its dataset, the pool does not know which of its records the store
+        // holds.
         let Some((me, _)) = region.joined().filter(|(me, _)| pool.cluster().knows_dataset(*me) && !is_busy)
         else {
             self.next_at = now + GAP_SHORT_OF_MEMORY;
@@ -182,7 +183,7 @@ impl Sweep {
             if self.after.is_none() && !std::mem::take(&mut fitting.has_found) {
                 self.fitting = None;
             }
-            // The answers to one pass are in before the next.
+            // Pause longer between passes, so that one pass's answers are in before the next.
             (MaintenanceRequest::Renew, if self.after.is_some() { GAP_FITTING } else { GAP_SHORT_OF_MEMORY })
         } else if is_short_of_memory {
             // A customer's own lease goes only when it would anyway.
@@ -217,8 +218,8 @@ fn routine(lease: &RateLease, raft_time: Micros) -> Option<MaintenanceRequest> {
 }
 
 impl ShrunkPolicies {
-    /// A lease that fits needs a request too: its stored bucket may hold the tokens of a larger reserve, and
-    /// would still hold them if that reserve came back.
+    /// Whether a lease needs a request before the change is acknowledged. Even one that fits does: its stored
+    /// bucket may hold the tokens of a larger reserve, and would still hold them if that reserve came back.
     fn is_outdated(&self, lease: &RateLease) -> bool {
         if self.is_leaving && lease.is_miskept {
             return true;

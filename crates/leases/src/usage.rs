@@ -45,13 +45,15 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The longest that a report waits for the disk, which must know of it to use a copy after a crash.
+/// The longest that a report waits until the disk has recorded it. After a crash, the copy of the counts is
+/// usable only with that record.
 const DISK_WAIT_MAX: Micros = Micros::millis(250);
-/// The copies may take half as much memory as the ledgers, and at least this.
+/// The copies of unreported counts may take half as much memory as the ledgers, and at least this.
 const COPY_BYTES_MIN: usize = 32 << 20;
 /// The time between two pages of a copy, if the store cannot mark what is copied.
 const PAGE_GAP: Micros = Micros::millis(100);
-/// Covers requests in flight at a window's end, and the error of cluster time.
+/// How long after a window's end its usage may still come, given requests in flight and the error of cluster
+/// time.
 const LATE_MAX: Micros = Micros::seconds(10);
 /// The longest that a request is in flight.
 const REQUEST_MAX: Micros = Micros::seconds(2);
@@ -82,10 +84,10 @@ pub(super) struct UsageReports {
     disturbed: LastOccurrence,
     generation: Option<u64>,
     sent: Option<SentUsage>,
-    /// Since when the pool has confirmed nothing that was sent.
+    /// Since when reports have been sent without the pool confirming any.
     unconfirmed_since: Option<Micros>,
     copies: Copies,
-    /// When to copy next, and which page.
+    /// When to copy unreported counts to the disk next, and which page of them.
     copy_next: (Micros, usize),
     ended: EndedKeys,
     eraser: Eraser,
@@ -112,7 +114,7 @@ struct SentUsage {
     sent_at: Micros,
 }
 
-/// A report that waits until the disk has the copies' change with this number, or until that time.
+/// A report that waits until the disk has the copies' `change` with this number, but no longer than `until`.
 #[derive(Debug)]
 struct Unsent {
     report: Vec<Op>,
@@ -123,9 +125,9 @@ struct Unsent {
 /// The data whose counts a report of usage carries.
 #[derive(Clone, Copy, Debug)]
 enum ReportedDataset {
-    /// The counts of the store's dataset, and perhaps the gaps up to this number.
+    /// The store's current dataset. The report may also cover the gaps up to the number `gap`.
     Store { data: u64, gap: Option<u64> },
-    /// The copied counts of this dataset.
+    /// A lost dataset with this id, whose counts come from the member's copy.
     LostData(u64),
 }
 
@@ -138,8 +140,8 @@ enum Called {
         epoch: u64,
         cluster_time: Micros,
     },
-    /// The store has read counts for the copy, after this report. Unless it `has_marked` them, it lists them
-    /// again.
+    /// The store has read counts for the copy, after the report `last_read`. Unless it `has_marked` them as
+    /// copied, it lists them again.
     Copied {
         read: UsageReading,
         last_read: ReportId,
@@ -162,7 +164,7 @@ impl UsageReports {
         self.copies = Copies::open(data_dir);
     }
 
-    /// Reports the rest for a daemon that serves no more callers, and notes it if that is all.
+    /// Reports the remaining usage as the daemon stops. If the log then has all of it, the stop note says so.
     pub(super) async fn finish(&mut self, region: &Region<impl Log, impl RegionStore>, within: Duration) {
         let reported = match region.session() {
             Some(_) => timeout(within.max(LAST_REPORTS_MIN), self.report_rest(region)).await.ok().flatten(),
@@ -173,7 +175,8 @@ impl UsageReports {
         }
     }
 
-    /// Returns the epoch if the log has all usage, and nobody can charge the store before the next daemon.
+    /// Reports until no usage is left. Returns the epoch if the log then has all usage, and nobody can charge
+    /// the store before the next daemon.
     async fn report_rest(&mut self, region: &Region<impl Log, impl RegionStore>) -> Option<u64> {
         let core = region.core();
         let (me, epoch) = region.joined().filter(|_| is_counting(core) && !core.link().is_pool_stale())?;
@@ -396,7 +399,8 @@ impl UsageReports {
         }
     }
 
-    /// With this report, the region's usage is complete `until` that cluster time.
+    /// Prepares a report of these `counts`, with which the region's usage is complete `until` that cluster
+    /// time.
     fn report(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -419,7 +423,7 @@ impl UsageReports {
         self.sent = Some(SentUsage { id: (epoch, seq), about, counts, read_at, sent_at: now });
     }
 
-    /// Lets the copies follow a `report` of these `counts`. It then waits until the disk knows that.
+    /// Records a `report` of these `counts` in the copies, and holds it back until the disk has that change.
     fn hold(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -443,13 +447,13 @@ impl UsageReports {
         Some(self.unsent.take_if(|unsent| unsent.change <= written || unsent.until <= now)?.report)
     }
 
-    /// Hands out, once, the buckets that a settlement of a lost receipt may have changed, with their
-    /// policies.
+    /// Takes the buckets, each with its policy's id, that settling a lost receipt may have changed.
     pub(super) fn take_settled_after_loss(&mut self) -> Vec<(u32, BucketId)> {
         std::mem::take(&mut self.settled_after_loss)
     }
 
-    /// The pool has applied this report.
+    /// Handles a report that the pool has applied: drops the copies of its counts, and marks them in the
+    /// store.
     fn confirm(&mut self, region: &Region<impl Log, impl RegionStore>, sent: SentUsage, now: Micros) {
         self.unconfirmed_since = None;
         self.pace.confirm(now - sent.sent_at);
@@ -472,7 +476,8 @@ impl UsageReports {
         }
     }
 
-    /// Has the store read the next counts for the copy. No report after `last_read` exists.
+    /// Reads the next unreported counts for the copy, in the background. `last_read` is the latest report so
+    /// far.
     fn copy(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -512,7 +517,7 @@ impl UsageReports {
         let is_short = region.core().new_buckets().is_half_full();
         let step = {
             let pool = region.pool();
-            // Until then, the counts have what the restored pool lacks.
+            // Until the recount is done, the counts have what the restored pool lacks.
             let is_whole = !pool.awaits_recount(source.0);
             is_whole.then(|| self.ended.step(pool.usage(), source, is_short, now)).flatten()
         };
@@ -541,7 +546,8 @@ impl UsageReports {
         }
     }
 
-    /// Whether credit may yet be charged for what has passed without the store, itself or beyond its plan.
+    /// Whether prepaid credit may yet be charged for requests that passed while the store was away, either
+    /// directly or for what they used beyond their plan.
     fn awaits_excess(&self, core: &Core, now: Micros) -> bool {
         let within = if core.first_window_in_debt().is_some() { DEFERRED_WITHIN } else { EXCESS_WITHIN };
         let may_pass = |policy: &Policy| {
@@ -551,7 +557,7 @@ impl UsageReports {
         self.disturbed.is_within(within, now) && core.active().policies().any(|of| may_pass(&of.policy))
     }
 
-    /// Whether past usage of the policies that are meant may still be on its way to the store.
+    /// Whether past usage of the policies that `is_meant` selects may still be on its way to the store.
     fn awaits_deferred(&self, core: &Core, is_meant: fn(&Policy) -> bool, now: Micros) -> bool {
         let defers = |policy: &Policy| policy.on_store_failure == OnStoreFailure::AllowAndCount;
         self.resumed.is_within(DEFERRED_WITHIN, now)
@@ -581,7 +587,7 @@ fn age_of(time: Micros) -> impl Fn() -> Micros {
     move || age + Micros::from_duration(since.elapsed())
 }
 
-/// Whether stores count usage, what credit advances, or open estimates.
+/// Whether the stores keep any counts to report: of usage, of what credit has advanced, or of open estimates.
 fn is_counting(core: &Core) -> bool {
     let active = core.active();
     active.holds_estimates
@@ -594,7 +600,8 @@ fn usage_in(report: &Op) -> Option<&UsageReport> {
     }
 }
 
-/// A `report` of these `counts` from the dataset `data`, behind the operations that it depends on.
+/// The operations to propose for a `report` of these `counts` from the dataset `data`: those that it depends
+/// on, and then the report.
 fn ops_of(
     region: &Region<impl Log, impl RegionStore>,
     report: Op,
@@ -608,7 +615,7 @@ fn ops_of(
     estimates.into_iter().chain(advances).chain(row_limit(region)).chain([report]).collect()
 }
 
-/// The region's own limit of rows, if it has one.
+/// The operation that sets the region's limit on rows of usage, if that is not the default.
 fn row_limit(region: &Region<impl Log, impl RegionStore>) -> Option<Op> {
     let rows = region.core().usage_rows_max();
     (usize::try_from(rows) != Ok(USAGE_ROWS_MAX) && keeps_room(region)).then_some(Op::LimitUsage(rows))
@@ -627,8 +634,8 @@ fn advances(
     is_due.then(|| Op::ReportAdvances(Box::new(AdvanceReport { region: me, epoch, seq, data, counts })))
 }
 
-/// Those of the `counts` that the region's former data has counted too, while its receipts may still be
-/// settled.
+/// The buckets among `counts` that a lost dataset has counted too, each with its policy's id. Empty once that
+/// dataset's receipts can no longer be settled.
 fn used_before_loss(
     region: &Region<impl Log, impl RegionStore>,
     counts: &[StoredCount],

@@ -9,7 +9,7 @@ use quorate_quota::bucket::{AbsentBucket, Bucket, ClockInterval, ReserveShape, W
 use quorate_quota::policy::OnStoreFailure;
 use quorate_store::{RegionStore, StoreError, Take, UsageCharge};
 
-/// One bucket in a region's store, in whole tokens.
+/// A quota's bucket and its count of usage in a region's store, in whole tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreBalance {
     /// The region's total allotment.
@@ -17,12 +17,12 @@ pub struct StoreBalance {
     pub used: Tokens,
     /// What the region can spend without its overdraft, which no record shows.
     pub level: Tokens,
-    /// What is gone from the bucket beyond `used`.
+    /// The tokens that are missing from the bucket beyond those `used`.
     pub drift: Tokens,
 }
 
-/// Reads the buckets of these statements, in calls of a bounded size. It leaves out those that the store
-/// cannot tell of now. `gaps` are the pool's, for the store's present data.
+/// Reads the buckets of these statements, in calls of a bounded size. Skips buckets that cannot be checked
+/// now. `gaps` is the pool's record of what the store's current dataset lacks.
 ///
 /// # Errors
 /// The store has failed.
@@ -64,7 +64,8 @@ pub async fn read_buckets(
     Ok(all)
 }
 
-/// The part of a bucket's `shape` that a loss has taken, and that the pool does not count on.
+/// The tokens of a bucket's `shape` that went with a data loss, and so are no drift. `by_store` and `by_pool`
+/// say which of the two takes the reserve for lost.
 ///
 /// The store doubts more windows than the pool, since it allows for time that the cluster may have lost. A
 /// reserve that only the store takes for lost is therefore drift. The overdraft is in no books.

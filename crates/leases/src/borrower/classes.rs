@@ -6,23 +6,23 @@ use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::policy::{Class, Fraction};
 use std::sync::Arc;
 
-/// What a denied request had to leave counts as out of reach for this long.
+/// How long the tokens that a denied request had to leave in the bucket count as unavailable.
 const KEPT_BACK_FOR: Micros = Micros::seconds(1);
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Classes {
-    /// By the rank of the class.
+    /// The demand of each class, indexed by its rank.
     estimates: Vec<DemandEstimate>,
-    /// Each is a part of its class's demand.
+    /// The tenants, each with its fraction of its class's demand.
     tenants: Arc<[DemandMixPart]>,
     /// When the last sample was taken.
     sampled_at: Option<Micros>,
-    /// See [`ShareSample::kept_back`], and its time.
+    /// The last [`ShareSample::kept_back`], and when it was sampled.
     kept_back: (Tokens, Micros),
 }
 
 impl Classes {
-    /// Adds a `sample`. The bucket's own has `offered` this much, and requests may be `waiting`.
+    /// Adds a `sample` by class. `offered` and `waiting` are the whole bucket's offered and waiting tokens.
     pub(super) fn add(
         &mut self,
         now: Micros,
@@ -46,13 +46,13 @@ impl Classes {
         }
     }
 
-    /// The tokens in the store that are of no use to the callers who lack some.
+    /// The tokens in the store that denied callers may not take, because their requests must leave them.
     pub(super) fn kept_back(&self, now: Micros) -> Tokens {
         let (tokens, at) = self.kept_back;
         if now < at + KEPT_BACK_FOR { tokens } else { Tokens::ZERO }
     }
 
-    /// The demand of all classes, and whose it is.
+    /// The total demand of all classes, and its split by class and tenant.
     pub(super) fn demand(&self, now: Micros) -> (Rate, DemandMix) {
         let rates = Vec::from_iter(self.estimates.iter().map(|estimate| estimate.steady_rate(now)));
         let all: Rate = rates.iter().copied().sum();

@@ -1,13 +1,12 @@
-//! Decides when the pool must hear of a region's debt. It covers what it can, and other regions read the
-//! rest.
+//! Decides when a region reports its debt. The pool covers what it can, and other regions deduct the rest.
 
 use super::types::BorrowerInput;
 
 /// Growth of a debt is reported once it exceeds this part of the limit.
 const REPORT_PERCENT: i64 = 5;
 
-/// Whether a debt has begun, grown or ended since the pool heard of it. While the region `awaits_returns` for
-/// requests that wait, a report would void their claim.
+/// Whether a debt has begun, grown or ended since the last report. False while the region `awaits_returns`
+/// for waiting requests, since a report would void their claim.
 pub(super) fn must_report(s: &BorrowerInput<'_>, awaits_returns: bool) -> bool {
     if awaits_returns && s.waiting() > s.level.or_zero() {
         return false;

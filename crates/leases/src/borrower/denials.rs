@@ -2,11 +2,11 @@
 
 use quorate_quota::amount::{Micros, Tokens};
 
-/// Callers insist once they have come back after this many denials in a row, and for this long.
+/// Callers *insist* once they have retried after `INSISTING_DENIALS` denials in a row, for `INSISTING_FOR`.
 const INSISTING_DENIALS: u8 = 3;
 const INSISTING_FOR: Micros = Micros::seconds(2);
-/// [`INSISTING_FOR`] doubles up to this whenever callers stay away from their first turn, which served
-/// nobody.
+/// The most that [`INSISTING_FOR`] grows to. It doubles each time that callers leave before they use their
+/// turn.
 const INSISTING_FOR_MAX: Micros = Micros::seconds(16);
 /// A caller who could not wait for its lease is back within this time: `Retry-After` has whole seconds.
 const BACK_WITHIN: Micros = Micros::millis(2_500);
@@ -15,29 +15,29 @@ const BACK_WITHIN: Micros = Micros::millis(2_500);
 pub(super) struct Denials {
     /// When the bucket first denied a request after it last had a token to spare.
     pub(super) since: Option<Micros>,
-    /// When it last denied one.
+    /// When the bucket last denied a request.
     pub(super) last_at: Micros,
     /// The request that was denied last. `None` once it may have been repeated.
     retry: Option<Retry>,
-    /// Whether a lease request has asked for more since.
+    /// Whether a lease request has asked for more since the last denial.
     pub(super) has_asked: bool,
     /// When requests last resumed after a lull.
     pub(super) resumed_at: Micros,
     streak: Streak,
-    /// How long a streak must last.
+    /// How long a streak of denials must last before its callers count as insisting.
     required: Micros,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Retry {
     pub(super) cost: Tokens,
-    /// Smaller requests may have been denied with it. Only the largest cost is known.
+    /// Smaller requests may have been denied at the same time. Only the largest cost is known.
     may_hide_smaller: bool,
     denied_at: Micros,
 }
 
 impl Retry {
-    /// The callers are back by then.
+    /// The time by which the denied callers are expected to retry.
     pub(super) fn until(self) -> Micros {
         self.denied_at + BACK_WITHIN
     }
@@ -48,14 +48,14 @@ impl Retry {
     }
 }
 
-/// Denials, each of which came by the time that a retry of the one before was due.
+/// A run of denials, in which each came no later than a retry of the one before was due.
 #[derive(Clone, Copy, Debug, Default)]
 struct Streak {
     count: u8,
     first_at: Micros,
     last_at: Micros,
     retry_by: Micros,
-    /// Of the last denial.
+    /// The cost of the last denied request.
     cost: Tokens,
     has_booked: bool,
 }
@@ -84,8 +84,8 @@ impl Denials {
         self.streak = Streak { count, last_at: at, retry_by, cost, ..self.streak };
     }
 
-    /// Expects the callers back who were denied `at` this time: the largest `cost`, and `all` of them
-    /// together.
+    /// Expects a retry from the callers denied `at` this time. `cost` is their largest cost, and `all` the
+    /// sum.
     pub(super) fn expect_retry(&mut self, at: Micros, cost: Tokens, all: Tokens) {
         let retry = Retry { cost, may_hide_smaller: all > cost, denied_at: at };
         (self.retry, self.has_asked) = (Some(retry), false);
@@ -96,8 +96,8 @@ impl Denials {
         (self.streak.has_booked, self.streak.retry_by) = (true, self.streak.retry_by.max(retry_by));
     }
 
-    /// Notes requests of at most this cost, which came `since` then. One that follows the last denied one,
-    /// and is as large, may be its retry.
+    /// Stops expecting the retry if it may have come: requests `since` the denial had a `largest` cost at
+    /// least as high.
     pub(super) fn note_request(&mut self, largest: Tokens, since: Micros) {
         self.retry.take_if(|retry| largest >= retry.cost && since >= retry.denied_at);
     }
@@ -107,7 +107,8 @@ impl Denials {
         self.retry.filter(|retry| retry.cost.is_positive() && now < retry.until())
     }
 
-    /// The cost of callers that keep coming back, and would use all the refill that they could get.
+    /// The cost of the callers' request, if they keep retrying after denials and so would use all the refill
+    /// that they could get.
     pub(super) fn insisting(&self, now: Micros) -> Option<Tokens> {
         let Streak { count, first_at, last_at, retry_by, cost, .. } = self.streak;
         (count >= INSISTING_DENIALS && last_at - first_at >= self.required && now <= retry_by).then_some(cost)

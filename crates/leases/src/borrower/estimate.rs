@@ -1,7 +1,7 @@
 //! Estimates a bucket's demand from the tokens offered, admitted or not.
 //!
 //! The estimate is the average over the last few dozen requests, so its error is the same at any rate. It
-//! starts over after a silence in which many requests were due, and after many where none was.
+//! starts over after a silence in which many requests were due, and after a burst far above the average.
 
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
 
@@ -9,16 +9,18 @@ use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
 const REQUESTS: i64 = 40;
 const SPAN_MIN: Micros = Micros::millis(500);
 const SPAN_MAX: Micros = Micros::seconds(60);
-/// The steady average covers this many times as much. It counts while the other is within these parts of it.
+/// The steady average covers `STEADY_FACTOR` times the usual span. It is used while the usual average is
+/// within `STEADY_PERCENT` of it.
 const STEADY_FACTOR: i64 = 5;
 const STEADY_PERCENT: (i64, i64) = (65, 135);
-/// Fewer requests than this show no rate, and the absence of fewer no stop.
+/// The least number of requests that shows a rate. Demand counts as stopped once this many fail to come.
 const FEW_REQUESTS: i64 = 8;
-/// Each sample with a request leaves this much of the longest pause, and of a cost older than [`LARGE_FOR`].
+/// Each sample with a request decays the longest pause to this percentage. So does the largest cost, once it
+/// is older than [`LARGE_FOR`].
 const DECAY_PERCENT: i64 = 90;
 const LARGE_FOR: Micros = Micros::seconds(2);
-/// A pause that was taken for a stop does not decay for this long. Each such mistake costs a round trip's
-/// refill.
+/// How long a pause that was mistaken for the end of demand is kept from decaying. Each such mistake costs a
+/// round trip's refill.
 const MISTAKEN_FOR: Micros = Micros::seconds(10);
 /// Samples are at least this far apart.
 const SAMPLE_GAP: Micros = Micros::millis(10);
@@ -29,7 +31,7 @@ pub(super) struct DemandEstimate {
     /// The tokens offered during `span`, which ends at `last`.
     tokens: Tokens,
     span: Micros,
-    /// The same for a longer time.
+    /// Tokens and duration of the long averaging window, which has less noise.
     steady: (Tokens, Micros),
     /// The time of the last sample with a request.
     last: Micros,
@@ -43,7 +45,7 @@ pub(super) struct DemandEstimate {
     large_at: Micros,
     /// The longest recent pause between requests, which may come in batches.
     pause: Micros,
-    /// When a pause was last taken for a stop, or such a pause came again.
+    /// When a pause was last mistaken for the end of demand, or a pause of about that length recurred.
     mistaken_at: Micros,
     /// How late a request may enter the samples.
     lag: Micros,
@@ -135,7 +137,7 @@ impl DemandEstimate {
         }
     }
 
-    /// The same with less noise, for dividing a flooded bucket. Each move of a lease loses some refill.
+    /// Like `rate`, with less noise, for dividing a flooded bucket: each move of a lease loses some refill.
     pub(super) fn steady_rate(&self, now: Micros) -> Rate {
         let (rate, (tokens, span)) = (self.rate(now), self.steady);
         let steady = Rate(tokens.mul_div(MICROS_PER_SECOND, span.0).0);
@@ -184,7 +186,7 @@ impl DemandEstimate {
     }
 }
 
-/// The same average over at `most` this time.
+/// Scales an average's tokens and span down, so that the span is at `most` this long.
 fn within((tokens, span): (Tokens, Micros), most: Micros) -> (Tokens, Micros) {
     if most < span { (tokens.mul_div(most.0, span.0), most) } else { (tokens, span) }
 }

@@ -18,7 +18,7 @@ use quorate_quota::lease_times::LEASE_MAX;
 const GAP_MIN: Micros = Micros::millis(200);
 /// The longest backoff after lease requests that brought nothing.
 const GAP_MAX: Micros = Micros::seconds(2);
-/// The most lease requests that follow an answer without that spacing, and without a [`PAUSE`] in between.
+/// The most urgent lease requests in a row that may skip the usual gap. A [`PAUSE`] resets the count.
 const EARLY_MAX: u8 = 4;
 const PAUSE: Micros = Micros::millis(500);
 /// A lease request without an answer is superseded after this time, which doubles up to [`TIMEOUT_MAX`].
@@ -40,13 +40,13 @@ pub(super) struct Exchange {
     held: HeldLease,
     /// When this exchange began, or its newest request was sent.
     requested_at: Micros,
-    /// When the first of the requests that have replaced each other was sent.
+    /// When the region began to wait: when it sent the first of a series of requests that replace each other.
     awaited_since: Micros,
     answered_at: Micros,
     /// The wait before asking for more, which doubles while requests bring nothing.
     gap: Micros,
     timeout: Micros,
-    /// The recent requests that skipped the spacing.
+    /// How many recent requests have skipped the usual gap.
     early: u8,
 }
 
@@ -143,7 +143,7 @@ impl Exchange {
         self.held.timed.filter(|_| self.held(now) != Default::default())
     }
 
-    /// When a timed lease is half over. One of an earlier daemon is due at once.
+    /// When to renew a timed lease: when it is half over, or at once if an earlier daemon has requested it.
     pub(super) fn renew_at(&self, now: Micros) -> Option<Micros> {
         let (from, until) = (self.read.requested_at, self.timed_until(now)?);
         Some(if self.sent.is_some() { from + (until - from).percent(50) } else { now })
@@ -212,13 +212,13 @@ impl Exchange {
         self.in_flight().is_some() && now < self.requested_at + TIMEOUT_MAX
     }
 
-    /// Whether the region has waited so briefly that a larger request may replace the one in flight.
+    /// Whether the request in flight is under half a round trip old, so that a larger one may replace it.
     pub(super) fn has_just_left(&self, s: &BorrowerInput<'_>) -> bool {
         self.in_flight().is_some() && s.now - self.awaited_since <= s.rtt.percent(50)
     }
 
-    /// Whether the request in flight may bring tokens for waiting requests. If it has returned some, those
-    /// that wait now can have them back.
+    /// Whether the request in flight may bring tokens for waiting requests. One that returns tokens counts
+    /// too, since waiting requests can get those back.
     pub(super) fn serves_waiting(&self, s: &BorrowerInput<'_>) -> bool {
         let serves =
             |sent: SentLeaseRequest| sent.serves_waiting || sent.returns && s.waiting().is_positive();
@@ -230,23 +230,24 @@ impl Exchange {
         self.gap.is_positive()
     }
 
-    /// Whether other regions may still give something back in response to the last request. That takes them
-    /// one more round trip, and a new request would void what the pool pushes.
+    /// Whether the pool may still push tokens that other regions return for the last request. That takes one
+    /// more round trip, and a new request would void the push.
     pub(super) fn awaits_pushes(&self, s: &BorrowerInput<'_>) -> bool {
         let took = (self.answered_at - self.requested_at).max(s.rtt);
         self.sent.is_some_and(|sent| sent.asks_more) && s.now < self.answered_at + took + took.max(GAP_MIN)
     }
 
-    /// Whether such a push has reached the pool since the lease loop read the region's record. Its tokens are
-    /// then neither in other regions nor in the store.
+    /// Whether the pool has pushed tokens to the region's record since the lease loop last read it. Those
+    /// tokens are then neither in other regions nor in the store.
     pub(super) fn has_unread_push(&self, s: &BorrowerInput<'_>) -> bool {
         !self.is_in_flight
             && self.awaits_pushes(s)
             && s.pool.record(s.bucket, s.region).is_some_and(|record| self.accept(record).is_some())
     }
 
-    /// Whether the pool still counts what a lost request gave up of a lease or its kept part, and could hear
-    /// of it now. The lease would otherwise be of use to nobody. Permits count until it ends.
+    /// Whether a request that gave up part of a lease was lost, so that the pool still counts that part, and
+    /// a new request could get through now. Until then nobody can use the part. Permits count until their
+    /// lease ends.
     pub(super) fn has_lost_return(&self, s: &BorrowerInput<'_>) -> bool {
         let is_lost = self.is_overdue(s.now) && s.stamp_age < TIMEOUT_MAX;
         let lease = || s.pool.lease(s.bucket, s.region);
@@ -260,7 +261,7 @@ impl Exchange {
                     lease().is_some_and(|record| record.stays_in().is_some() && counts_more(record))
                 }
                 LeaseKind::Permits => lease().is_some_and(counts_more),
-                // Its record need not show the tokens: a refund may have brought them.
+                // The record need not show the returned tokens: a refund may have brought them.
                 LeaseKind::Quota => {
                     self.sent.is_some_and(|sent| sent.has_returned)
                         && s.pool.record(s.bucket, s.region).is_some()
@@ -287,8 +288,8 @@ impl Exchange {
         self.requested_at + if plan.asks_more { self.gap.max(GAP_MIN) } else { GAP_MIN }
     }
 
-    /// Whether `plan` should replace the request in flight. That ends by itself: the new request serves
-    /// waiting requests, or is larger and follows within half a round trip of the first.
+    /// Whether `plan` should replace the request in flight. This cannot go on forever: the new request must
+    /// be the first to serve waiting callers, or be larger and follows within half a round trip of the first.
     fn supersedes(&self, s: &BorrowerInput<'_>, plan: &LeasePlan, sent: SentLeaseRequest) -> bool {
         let age = (s.now - self.requested_at).max(s.rtt.percent(10));
         let has_grown = if sent.serves_waiting {
@@ -302,7 +303,7 @@ impl Exchange {
         is_newly_awaited || has_grown && plan.want > sent.want.percent(110) && self.has_just_left(s)
     }
 
-    /// Reports what the store has kept, under the next `seq`.
+    /// Builds the lease request, under the next `seq`. It reports what the store has kept.
     pub(super) fn request(
         &mut self,
         plan: &LeasePlan,
@@ -405,8 +406,8 @@ impl Exchange {
         (self.seq, self.is_in_flight, self.requested_at) = (self.next_seq(), true, context.now);
     }
 
-    /// If the record answers the request in flight, or with none in flight is a later push of the last
-    /// record: what reading it leaves, and the tokens that it adds.
+    /// Accepts a record that answers the request in flight or, with none in flight, is a later push of the
+    /// last record. Returns the new `read` state, and the tokens that the record adds.
     fn accept(&self, record: &LeaseRecord) -> Option<(ReadRecord, Tokens)> {
         let &LeaseRecord { seq, push, granted, .. } = record;
         let is_awaited = self.is_in_flight && !(planted(Bug::ForgetUnanswered) && seq != self.seq);
@@ -451,7 +452,7 @@ impl Exchange {
         Some(LeaseUpdate { lease, waited: is_answer.then(|| now - self.requested_at) })
     }
 
-    /// Notes what a record with `tokens` more lets the region hold. Returns that as a lease, unless it has
+    /// Updates `held` from a record that adds these `tokens`. Returns the lease to install, unless it has
     /// ended.
     fn hold(
         &mut self,

@@ -4,8 +4,8 @@
 //! spares, and returns spares as soon as another region waits. The store keeps the permits in use regardless
 //! of the plan, so the plan decides only about spares.
 //!
-//! A region reports how many of its permits are in use. If it has no callers, other regions count the
-//! rest as remaining. Otherwise they only wait for those before they deny.
+//! A region reports how many of its permits are in use. If it has no callers, other regions count its unused
+//! permits as remaining. Otherwise they do not, but wait for them before they deny.
 
 use super::planner_input::{Advice, IDLE_AFTER, PlannerInput, REPORT_WITHIN};
 use super::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
@@ -16,7 +16,7 @@ use quorate_quota::amount::{Micros, Rate, Tokens};
 const HORIZON: Micros = Micros::seconds(1);
 /// Spares are capped at this part of the limit, or at one request if that is more.
 const SPARE_PERCENT: i64 = 10;
-/// Permits are released and expire silently, so the region looks at a lease this often.
+/// How often the region checks a lease, since no event tells that permits are released or expire.
 const CHECK_EVERY: Micros = Micros::millis(250);
 /// The region asks its store this often while another region waits.
 const POLL_EVERY: Micros = Micros::seconds(1);
@@ -125,8 +125,8 @@ impl<'a> Planner<'a> {
             .then_some(LeasePlan { demand: plan.demand.max(Rate(1)), ..plan })
     }
 
-    /// Tells the pool of the spares once callers have stopped, and that it must not count on them afterwards.
-    /// Meanwhile it tells only of large changes.
+    /// Reports the spare permits once callers have stopped, and withdraws them when callers return. Otherwise
+    /// reports only large changes.
     fn report(&self) -> Option<LeasePlan> {
         let (o, s) = (self.o, self.o.s);
         let spare = if self.has_callers() { Tokens::ZERO } else { self.left.min(self.held) };

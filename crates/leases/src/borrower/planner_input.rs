@@ -7,16 +7,17 @@ use quorate_pool::{DemandMix, QuotaView};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 pub(super) use quorate_quota::lease_times::IDLE_AFTER;
 
-/// A lease request takes this part of the usual round trip, to be safe.
+/// Plans assume that a lease request takes this percentage of the usual round trip.
 const ROUND_TRIP_PERCENT: i64 = 150;
-/// A crowd may grow by this factor before the pool answers.
+/// The factor by which the waiting requests may grow before the pool answers.
 const CROWD_GROWTH: i64 = 16;
-/// Each charge that leaves a debt adds the smallest amount to what is queued, as a signal. So up to this part
-/// of a request beside the largest one is no second request.
+/// Each charge that leaves a debt queues the smallest amount, as a signal. So queued tokens beyond the
+/// largest request count as a second request only above this percentage of it.
 const DEBT_SIGNALS_PERCENT: i64 = 1;
-/// Other regions' `remaining`, and what is given back after a loss, lag by at most this.
+/// How soon a region reports a changed level. This bounds the lag of other regions' `remaining`, and of what
+/// is given back after a loss.
 pub(super) const REPORT_WITHIN: Micros = Micros::seconds(2);
-/// No event tells that waiting requests have taken what has come for them, so the region looks this often.
+/// How often the region checks whether waiting requests have taken their tokens, since no event tells that.
 pub(super) const SERVED_WITHIN: Micros = Micros::millis(50);
 /// Data loss destroys a lease's tokens. So of a limit that takes long to refill, an idle region keeps only
 /// this part, or [`IDLE_REQUESTS`].
@@ -28,11 +29,11 @@ pub(super) struct PlannerInput<'a> {
     pub(super) s: &'a BorrowerInput<'a>,
     pub(super) exchange: &'a Exchange,
     pub(super) demand: Rate,
-    /// The same with less noise.
+    /// The demand averaged over a longer time, which has less noise.
     pub(super) steady_demand: Rate,
-    /// Whose demand it is, if the bucket has `yield` or `fair_by`.
+    /// The demand's split by class and tenant, if the bucket has `yield` or `fair_by`.
     pub(super) mix: Option<&'a DemandMix>,
-    /// The tokens in the store that its denied callers must leave. The situation's level lacks them.
+    /// The tokens in the store that denied callers had to leave. The level in `s` excludes them.
     pub(super) kept_back: Tokens,
     /// The largest cost of one request, and at least one token.
     pub(super) largest_cost: Tokens,
@@ -43,7 +44,7 @@ pub(super) struct PlannerInput<'a> {
     pub(super) is_used_since_request: bool,
     /// How long the bucket has been denying requests, without a token to spare in between.
     pub(super) denying_for: Micros,
-    /// When the first and the last of those denials were.
+    /// When the first and the last denial of `denying_for` were.
     pub(super) denial_times: Option<(Micros, Micros)>,
     /// The cost of callers that keep coming back after denials.
     pub(super) insisting: Option<Tokens>,
@@ -69,7 +70,7 @@ pub(super) struct Advice {
     pub(super) low_water: Tokens,
     pub(super) least_claim: Tokens,
     pub(super) has_refilled: bool,
-    /// Tokens to spare are no sign that the denials are over.
+    /// The bucket is flooded, so spare tokens are no sign that its denials are over.
     pub(super) is_flooded: bool,
     /// No denied caller is expected back, so the borrower forgets the denials.
     pub(super) ends_denials: bool,
@@ -127,15 +128,15 @@ impl PlannerInput<'_> {
         !view.others_wait && self.retry.is_some_and(|retry| retry.may_be_served_by(obtainable))
     }
 
-    /// The cost of the caller who is expected back.
+    /// The cost of the denied request whose retry is expected.
     pub(super) fn retry_cost(&self) -> Option<Tokens> {
         self.retry.map(|retry| retry.cost)
     }
 }
 
-/// What a region keeps of its `own` lease, once a lowered limit has only this `whole`. Holders shrink in
-/// proportion, each by its own view of the `others`. None keeps more than an equal part unless all fit, so
-/// one request of each is enough.
+/// What a region keeps of its `own` lease once a lowered limit has only this `whole`. Holders shrink in
+/// proportion, each by its own view of what the `others` hold. None keeps more than an equal part unless all
+/// fit, so one lease request from each region is enough.
 pub(super) fn fitted(own: Tokens, others: Tokens, whole: Tokens, regions: usize) -> Tokens {
     let (all, equal) = (own + others, whole.mul_div(1, i64::try_from(regions).unwrap_or(i64::MAX)));
     own.mul_div(whole.min(all).0, all.0).min(equal.max(whole - others))

@@ -1,4 +1,5 @@
-//! Plans the allotments of prepaid credit, which has no reserve, and no next window to mend a loss.
+//! Plans the allotments of prepaid credit, which has no reserve, and no next window that would make up for a
+//! loss.
 //!
 //! | a region that | does |
 //! | --- | --- |
@@ -16,17 +17,17 @@ use super::types::{LeaseCeiling, LeasePlan};
 use quorate_pool::QuotaView;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 
-/// The most of a balance that one region holds beyond what waits.
+/// The largest percentage of a balance that one region holds, beyond the tokens for waiting requests.
 const CREDIT_HELD_PERCENT: i64 = 2;
-/// Of a small balance it holds this many of its largest requests instead. With several regions that is at
-/// most this part, so one that is away leaves the customer the rest.
+/// Of a small balance, a region may hold `FEW_REQUESTS` of its largest requests instead. With several regions
+/// that is at most `SHARED_PERCENT`, so a region that is away leaves the customer the rest.
 const FEW_REQUESTS: i64 = 5;
 const SHARED_PERCENT: i64 = 50;
 /// A region asks for more before it is down to this much demand, or this many of its largest requests. Its
 /// stock is twice that.
 const LASTS: Micros = Micros::seconds(10);
 const LASTS_REQUESTS: i64 = 12;
-/// Where the balance limits them, the stock and its low mark are these parts of the most that a region holds.
+/// The stock and its low-water mark are at most these percentages of the most that a region may hold.
 const STOCK_PERCENT: i64 = 90;
 const LOW_PERCENT: i64 = 70;
 
@@ -37,9 +38,9 @@ struct Planner<'a> {
     is_active: bool,
     /// The level below which the region asks for more.
     low: Tokens,
-    /// The level that it then asks for.
+    /// The level that the region then asks for.
     stock: Tokens,
-    /// The level above which it returns some.
+    /// The level above which the region returns tokens.
     most: Tokens,
 }
 
@@ -51,8 +52,7 @@ fn most_of(o: &PlannerInput<'_>, balance: Tokens) -> Tokens {
     balance.percent(CREDIT_HELD_PERCENT).max(few)
 }
 
-/// Whether other regions have spent so much that this one's stock is too large a part of the balance, if it
-/// has no callers.
+/// Whether an idle region's stock has become too large a part of the balance, as other regions have spent it.
 pub(crate) fn is_overstocked(view: &QuotaView) -> bool {
     view.is_prepaid && view.unspent_here > (view.left + view.unspent_here).percent(CREDIT_HELD_PERCENT)
 }

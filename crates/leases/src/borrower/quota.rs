@@ -37,9 +37,9 @@ struct Planner<'a> {
     is_scarce: bool,
     /// The level below which the region asks for more.
     low: Tokens,
-    /// The level that it then asks for.
+    /// The level that the region then asks for.
     stock: Tokens,
-    /// The most that it holds beyond what waits.
+    /// The most that the region holds beyond the tokens for waiting requests.
     most: Tokens,
 }
 
@@ -119,8 +119,8 @@ impl<'a> Planner<'a> {
             .then(|| self.keep(Tokens::ZERO))
     }
 
-    /// The least that other regions think this one has. In a short window only its last tokens matter: other
-    /// regions wait for those, or spend their overdraft in their place.
+    /// The least level that other regions assume this region to have. In a short window only its last tokens
+    /// matter: other regions wait for those, or spend their overdraft in their place.
     fn promised(&self) -> Tokens {
         let (s, view) = (self.o.s, &self.view);
         let backs_overdrafts = view.left < s.overdraft && !s.pool.cluster().has_one_holder();

@@ -37,34 +37,35 @@ use quorate_quota::policy::empty_burst_max;
 const FILL_MAX: Micros = Micros::seconds(60);
 /// A slow bucket gives up its empty burst this soon. A refund in another region needs that room in the pool.
 const SLOW_IDLE_AFTER: Micros = UNEVEN_FOR;
-/// An idle region's lease of a slow bucket keeps at most this part of the pool empty.
+/// An idle region's lease of a slow bucket has at most this percentage of the pool as empty burst.
 const IDLE_EMPTY_PERCENT: i64 = 1;
-/// A record that is off by less than this tenth of a token needs no report.
+/// A record that is off by less than this, a tenth of a token, needs no report.
 const RECORD_ERROR_MAX: Tokens = Tokens(100_000);
-/// A region leaves nothing free rather than less than this part of the pool.
+/// If less than this percentage of the pool would stay free, the region takes all of it.
 const REST_PERCENT: i64 = 10;
 /// A lease that holds this part of its burst is nearly full.
 const NEARLY_FULL_PERCENT: i64 = 75;
-/// A lease that is nearly full needs at most this part of itself, whatever its demand's average says.
+/// A nearly full lease is taken to need at most this percentage of its burst, whatever its average demand.
 const NEEDED_IF_FULL_PERCENT: i64 = 75;
-/// A lease is too small to use unless, with the reserve, it holds this part of a request.
+/// A lease is too small to use unless, with the reserve, it holds this percentage of a request's cost.
 const ROOM_PERCENT: i64 = 150;
 /// A lease changes only by more than this part of its size.
 const SLACK_PERCENT: i64 = 10;
-/// The same for a region whose tenants are compared with those of others.
+/// Replaces `SLACK_PERCENT` on a bucket with `yield` or `fair_by`, whose tenants are compared across regions.
 const SLACK_OF_MIX_PERCENT: i64 = 5;
-/// A region that wants more than it has says so this often, or the pool would forget its demand.
+/// A region that wants more than it has reports its demand this often, or the pool would forget it.
 const REPORT_EVERY: Micros = Micros::seconds(4);
-/// With `keep`, so does one whose demand exceeds this part of what it would have in a partition.
+/// With `keep`, a region repeats its demand if that exceeds this percentage of its rate in a partition.
 const KEPT_BUSY_PERCENT: i64 = 50;
-/// A lease is swapped only at this age. Before, other regions may be about to ask for the full pool.
+/// The least age at which a lease swaps its empty burst for full burst. Before, other regions may be about to
+/// ask for the full pool.
 const SWAP_AFTER: Micros = Micros::millis(500);
 /// A region without callers asks this often for tokens to pay its debt.
 const DEBT_EVERY: Micros = Micros::seconds(1);
 /// A bucket that has been denying for this long is overloaded: its requests no longer wait.
 const OVERLOADED_AFTER: Micros = Micros::seconds(1);
 /// An overloaded bucket's demand must amount to this many of its largest requests in [`OVERLOADED_AFTER`].
-/// Fewer are each worth a claim.
+/// With fewer, each request is worth a claim.
 const OVERLOAD_REQUESTS: i64 = 4;
 /// Demand is a flood if this much silence shows that it has stopped.
 const FLOOD_STOPS_WITHIN: Micros = Micros::millis(50);
@@ -77,9 +78,9 @@ const GRACE: Micros = Micros::seconds(1);
 struct Planner<'a> {
     o: &'a PlannerInput<'a>,
     view: RateView,
-    /// `None` unless other regions use the bucket.
+    /// The turns that regions take with the bucket. `None` unless other regions use it.
     turns: Option<TurnsView>,
-    /// `None` unless the region is the only one that serves.
+    /// The stock to aim for. `None` unless the region is the only one that serves.
     stock: Option<TargetStock>,
     /// The lease's rate and burst.
     rate: Rate,
@@ -93,7 +94,7 @@ struct Planner<'a> {
     fills_slowly: bool,
     /// The region takes small leases, and gives up their empty burst.
     is_slow: bool,
-    /// A request takes seconds to refill.
+    /// The bucket takes seconds to refill the cost of one request.
     is_coarse: bool,
     /// Several regions use a coarse bucket. Leased rate would gather parts of a request in each region, so
     /// regions take only tokens.
@@ -108,7 +109,7 @@ pub(super) fn advise(o: &PlannerInput<'_>) -> Advice {
     let Some(p) = Planner::new(o) else { return Advice::default() };
     let (wanted, turn) = (p.plan().map(|plan| LeasePlan { weight: p.weight, ..plan }), p.turn());
     let plan = wanted.and_then(|plan| p.sparing_kept(plan));
-    // Only buckets with new callers are told that their region is heard again.
+    // Retry by timer: when the region reaches the log again, only buckets with new callers are woken.
     let postponed_to = (wanted != plan).then_some(o.s.now + IDLE_AFTER);
     let refill = p.awaited_refill();
     let idle_at = if p.is_refilling() { p.idle_at().max(o.s.now + IDLE_AFTER) } else { p.idle_at() };
@@ -235,7 +236,8 @@ impl<'a> Planner<'a> {
         kept.burst.max(self.burst.mul_div_up(kept.rate.0, self.rate.0)).min(self.burst)
     }
 
-    /// The burst that only a claim or a chore takes from the region, since a partition may just have begun.
+    /// The burst that the region gives up only for a claim or a maintenance request, since a partition may
+    /// just have begun.
     fn floor(&self) -> Tokens {
         let s = self.o.s;
         if s.pool.plans_to_keep(s.policy) {
@@ -245,8 +247,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// A return that never arrives would take from a region what it lives on in a partition. So while one may
-    /// be lost, the plan gives up nothing, and only finds out whether the pool answers. What exceeds a
+    /// Removes the return from a plan while it may be lost, since that would cost the region the kept part
+    /// that it needs in a partition. The request then only tests whether the pool answers. What exceeds a
     /// lowered limit is returned anyway, unless the region is cut off.
     fn sparing_kept(&self, plan: LeasePlan) -> Option<LeasePlan> {
         let (s, exchange) = (self.o.s, self.o.exchange);
@@ -259,7 +261,7 @@ impl<'a> Planner<'a> {
         (plan.asks_more || !s.is_cut_off).then(|| LeasePlan { hold: plan.hold.everything(), ..plan })
     }
 
-    /// Half of what the bucket holds.
+    /// Half of the bucket's capacity in this region: reserve plus lease.
     fn half(&self) -> Tokens {
         (self.o.s.share.burst + self.burst).percent(50)
     }
@@ -281,7 +283,7 @@ impl<'a> Planner<'a> {
         if s.waiting().is_positive() { (s.waiting() - s.level).or_zero() } else { Tokens::ZERO }
     }
 
-    /// The tokens that would serve one more of them.
+    /// The tokens that would serve one more waiting request.
     fn needs(&self) -> Tokens {
         let cost = self.o.largest_cost;
         let begun = Tokens(self.o.s.level.or_zero().0.checked_rem(cost.0).unwrap_or(0));
@@ -344,7 +346,8 @@ impl<'a> Planner<'a> {
             .then(|| LeasePlan { want: hold.burst, ..self.o.plan(LeaseCeiling::Rate(hold), self.demand) })
     }
 
-    /// A flood that stops at once has probably moved to another region.
+    /// Returns all but the kept part when a flood stops abruptly, since it has probably moved to another
+    /// region.
     fn pass_on(&self) -> Option<LeasePlan> {
         let o = self.o;
         let was_flood = o.denying_for > OVERLOADED_AFTER && o.stops_at < o.last_demand + FLOOD_STOPS_WITHIN;
@@ -413,7 +416,7 @@ impl<'a> Planner<'a> {
         // Tokens that have just arrived for waiting requests would leave with their burst.
         let awaited = self.o.s.waiting().min(self.o.s.level);
         let above = self.burst - view.due_of_rest.min(needed).max(self.room()).max(awaited);
-        // What is little to this lease may be much to a light region.
+        // Limit the slack: a small part of this lease may matter a lot to a light region.
         let felt = if view.is_shortage_vague { Tokens::MAX } else { view.short_elsewhere.percent(50) };
         let slack = self.burst.percent(SLACK_PERCENT).min(view.due).min(felt);
         let is_unfair = view.short_elsewhere.is_positive() && above > slack;
@@ -468,8 +471,9 @@ impl<'a> Planner<'a> {
             && s.pool.lease(s.bucket, s.region).is_some_and(|record| record.push > 0)
     }
 
-    /// A full pool loses its refill, which one bucket for all regions would add to what this one has spent.
-    /// So the empty burst goes to the pool. The lease grows by as much, until its own rate keeps it full.
+    /// Swaps the lease's empty burst for twice as much full burst while the pool is nearly full. A full pool
+    /// loses its refill, which a single global bucket would have used to replace what this region has spent.
+    /// The lease grows until its own rate keeps it full.
     fn swap(&self) -> Option<LeasePlan> {
         let (o, s, view) = (self.o, self.o.s, &self.view);
         let is_low = s.level < self.swap_below()? && o.is_used_since_request;
@@ -558,7 +562,8 @@ impl<'a> Planner<'a> {
         is_fraction && (needs_rate || view.free_tokens >= o.largest_cost)
     }
 
-    /// An overloaded region claims only tokens that would otherwise overflow, and none of a fair share.
+    /// The least spare tokens elsewhere that are worth a claim. An overloaded region claims only tokens that
+    /// would otherwise overflow, and none of another region's fair share.
     fn least_claim(&self) -> Tokens {
         let overflowing = self.view.held_elsewhere.1.percent(50).max(self.o.largest_cost);
         let beyond_shares = self.view.needed_elsewhere + self.o.largest_cost;
@@ -582,7 +587,7 @@ impl<'a> Planner<'a> {
         view.spare_elsewhere >= least
     }
 
-    /// Tells the pool what other regions need to know, or does a chore.
+    /// Reports what other regions need to know, or carries out a maintenance request.
     fn report(&self) -> Option<LeasePlan> {
         let (o, s) = (self.o, self.o.s);
         let is_in_use = s.now < o.last_demand + FILL_MAX;
@@ -612,7 +617,7 @@ impl<'a> Planner<'a> {
         let has_waited = !s.waiting().is_positive() && !o.is_used_since_request && self.is_read();
         let waited = Some(o.exchange.awaited()).filter(|cost| has_waited && cost.is_positive());
         let cost = o.retry_cost().filter(|_| self.is_pushed_for_retry()).or(waited);
-        // Refill is no such token, although the record presumes that demand has used it.
+        // Leave out refill, although the record presumes that demand has used it.
         let refill = self.demand.min(self.rate).during(s.now - o.exchange.requested_at());
         cost.is_some_and(|cost| self.spare() - refill - self.view.spare_on_record > cost.percent(50))
     }
@@ -648,12 +653,13 @@ impl<'a> Planner<'a> {
             .then(|| LeasePlan { demand: Rate::ZERO, ..shrunk() })
     }
 
-    /// The tokens that other regions count on this one to have, if refill does not soon make that true.
+    /// The tokens that other regions assume this region to have. `None` if no region reads its record, or
+    /// refill soon makes up for any error.
     fn promised(&self) -> Option<Tokens> {
         (self.is_read() && self.fills_slowly).then_some(self.view.spare_on_record)
     }
 
-    /// Whether other regions go by the record of this one's lease.
+    /// Whether other regions rely on the record of this region's lease.
     fn is_read(&self) -> bool {
         let s = self.o.s;
         s.pool.regions().len() > 1 && !s.is_cut_off && self.burst.is_positive()
@@ -664,7 +670,8 @@ impl<'a> Planner<'a> {
         self.rate.during(time).max(RECORD_ERROR_MAX)
     }
 
-    /// Whether their `remaining` is too high, or lacks more than this region's reserve.
+    /// Whether the record makes other regions' `remaining` too high, or too low by more than this region's
+    /// reserve.
     fn is_record_stale(&self) -> bool {
         let s = self.o.s;
         // A record does not count on the reserve's refill, so reports of that would never end.
@@ -673,8 +680,8 @@ impl<'a> Planner<'a> {
         let error_max = self.error_max(IDLE_AFTER);
         match self.promised() {
             Some(promised) => self.o.doubts_level || error(promised) > error_max,
-            // They presume that the last demand has gone on, and would deny for it. Above the rate they
-            // claim.
+            // Other regions presume that the last demand has gone on, and would deny for it. Demand above the
+            // rate makes them claim instead.
             None => {
                 self.is_read()
                     && !self.view.is_contended
@@ -684,7 +691,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Once callers have paused, reports the level that other regions' answers go by.
+    /// Once callers have paused, reports the level that other regions base their answers on.
     fn update_record(&self) -> Option<LeasePlan> {
         self.update_at().filter(|at| *at <= self.o.s.now)?;
         Some(LeasePlan { demand: Rate::ZERO, ..self.keep_all() })

@@ -1,4 +1,5 @@
-//! The tokens that a region's token bucket has overflowed with or returned, until the pool has them.
+//! Tracks the tokens that a region owes the pool, from overflowing refunds or returns, until the pool has
+//! them.
 //!
 //! They must count at most once, and a lease request without an answer may have been applied. So the
 //! region sends that same request again, ahead of its next one. The pool ignores a repeat.
@@ -11,7 +12,7 @@ const UNCONFIRMED_MAX: usize = 4;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Refunds {
-    /// No request has carried these tokens, or none that can take effect.
+    /// Refunded tokens that no request has carried yet, or only one that certainly had no effect.
     unsent: Tokens,
     /// The requests with tokens that the local pool does not show yet, oldest first.
     unconfirmed: Vec<Op>,
@@ -22,7 +23,8 @@ impl Refunds {
         self.unsent += tokens.or_zero();
     }
 
-    /// Whether no refund is left. A return needs no request of its own: the pool's record shows its loss.
+    /// Whether no refund is left. A return needs no request of its own: the pool's record shows if it was
+    /// lost.
     pub(super) fn is_empty(&self) -> bool {
         !self.unsent.is_positive() && !self.unconfirmed.iter().any(|op| refund_in(op).is_positive())
     }
@@ -48,8 +50,9 @@ impl Refunds {
         self.add(void.as_ref().map_or(Tokens::ZERO, refund_in));
     }
 
-    /// Reads the region's `record` in a pool at `raft_time`. A request that has become too old never
-    /// arrived if the record is older still. Without a record nobody knows, and its refund is dropped.
+    /// Drops the requests that the region's `record` confirms at `raft_time`. One that is too old to apply
+    /// and later than the record never arrived, so its refund is queued again. Without a record nobody knows,
+    /// and its refund is dropped.
     pub(super) fn confirm(&mut self, record: Option<&LeaseRecord>, raft_time: Micros) {
         self.unconfirmed.retain(|op| {
             let Some(RateRequest { request, refund, .. }) = op.as_rate_request() else { return false };

@@ -1,4 +1,4 @@
-//! When a region tells the pool the level of a quota's bucket, although it neither asks nor returns.
+//! Decides when a region reports the level of a quota's bucket without asking for tokens or returning any.
 
 use super::debts;
 use super::planner_input::{PlannerInput, REPORT_WITHIN};
@@ -6,7 +6,7 @@ use quorate_quota::amount::Micros;
 
 pub(super) struct BorrowerReport<'a> {
     o: &'a PlannerInput<'a>,
-    /// `None` while the pool knows the level.
+    /// When the report is due. `None` while the pool knows the level.
     at: Option<Micros>,
 }
 

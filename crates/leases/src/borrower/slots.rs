@@ -25,15 +25,15 @@ use quorate_quota::policy::SHORT_WINDOW_MAX;
 const STOCK_PERCENT: i64 = 10;
 /// A record that no other region uses may be off by this part of a short window's pool.
 const UNREPORTED_PERCENT: i64 = 10;
-/// A region that has been denying for this long is starved, and overloaded if it has this many requests in
-/// it.
+/// A region is starved after denying for this long. It is overloaded if it also gets `OVERLOAD_REQUESTS` in
+/// that time.
 const STARVED_AFTER: Micros = Micros::seconds(1);
 const OVERLOAD_REQUESTS: i64 = 4;
 /// A denied caller is back within this part of the window, which allows for drift and rounding, plus the
 /// slack: the pool may save slots for others, and `Retry-After` counts whole seconds.
 const RETRY_WINDOW_PERCENT: i64 = 105;
 const RETRY_SLACK: Micros = Micros::seconds(3);
-/// An idle region looks at its lease once more by this time, before the bucket is forgotten.
+/// How long after its last request an idle lease is checked at the latest, before the bucket is forgotten.
 const LAST_LOOK: Micros = Micros::seconds(55);
 
 /// One evaluation of a bucket.
@@ -110,7 +110,8 @@ impl<'a> Planner<'a> {
         (self.o.s.share.burst + self.stock).percent(50).max(self.least())
     }
 
-    /// Passed on at once, the slots of a turn would circle among starved regions unused.
+    /// Whether to hold slots that have just arrived for a denied caller's retry. Passed on at once, they
+    /// would circle unused among starved regions.
     fn awaits_retry(&self) -> bool {
         let o = self.o;
         self.view.has_turn && o.s.level >= o.largest_cost && o.s.level < o.requests(2) && o.chore.is_none()
@@ -122,7 +123,7 @@ impl<'a> Planner<'a> {
         self.o.denial_times.filter(|(_, last)| self.o.s.now <= *last + back_within)
     }
 
-    /// One denial is not enough: its retry may well pass.
+    /// Whether the bucket has been denying for `STARVED_AFTER`. One denial is not enough: its retry may pass.
     fn is_starved(&self) -> bool {
         let now = self.o.s.denied.is_positive().then_some(self.o.s.now);
         self.recent_denials().is_some_and(|(first, last)| now.unwrap_or(last) - first > STARVED_AFTER)
@@ -145,9 +146,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// What a plan with this `lease` claims. Each lease request replaces the claim of the one before, so it
-    /// repeats that of waiting requests, of a retry while that is under way, and of a starved region's
-    /// callers.
+    /// The slots that a plan with this `lease` claims. Each lease request replaces the last one's claim, so
+    /// this repeats the claim of waiting requests, of an expected retry, and of a starved region's callers.
     fn claim(&self, lease: Tokens) -> Tokens {
         let (s, view) = (self.o.s, &self.view);
         if self.leaves_occupied(lease) {
@@ -229,7 +229,8 @@ impl<'a> Planner<'a> {
         slots.is_positive() && self.room() + certain + possible >= slots
     }
 
-    /// Requests that came after the claim may need more than it asks for.
+    /// Whether other regions may still return slots for the claim. Later requests may need more than it asks
+    /// for.
     fn awaits_returns(&self) -> bool {
         self.o.exchange.awaits_pushes(self.o.s) && self.may_get(self.needs().min(self.view.lacked_here))
     }
@@ -267,7 +268,7 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// A busy holder uses each slot again before others see it free, so they must claim occupied ones.
+    /// Claims occupied slots for a starved region. A busy holder reuses each slot before others see it free.
     fn claim_occupied(&self) -> Option<LeasePlan> {
         let (o, s, view) = (self.o, self.o.s, &self.view);
         let is_due = !o.exchange.has_asked() || s.now >= o.exchange.requested_at() + view.window;
@@ -349,8 +350,8 @@ impl<'a> Planner<'a> {
         Some(if is_due_now { soonest } else { o.exchange.requested_at() + REPORT_WITHIN })
     }
 
-    /// Whether the record may lack a use although no caller has come since the last lease request. That
-    /// request was lost, or callers waited for it. Or the region has forgotten what it has told.
+    /// Whether the record may lack a use although no caller has come since the last lease request. That is so
+    /// if the request was lost, if callers waited for it, or if the region has forgotten what it reported.
     fn may_be_untold(&self) -> bool {
         let o = self.o;
         let is_lost = o.exchange.is_overdue(o.s.now) && o.s.now < o.last_demand + LAST_LOOK;
@@ -365,7 +366,8 @@ impl<'a> Planner<'a> {
         is_occupied && (s.level > view.level_on_record || !o.exchange.has_asked())
     }
 
-    /// Reports, or does a chore. A report would void the claim of requests that wait.
+    /// Reports the level, or carries out a maintenance request. It does not report while requests wait, since
+    /// that would void their claim.
     fn report(&self) -> Option<LeasePlan> {
         let (o, s) = (self.o, self.o.s);
         if o.chore == Some(MaintenanceRequest::Return) && s.now >= o.last_demand + LAST_LOOK {
@@ -381,7 +383,8 @@ impl<'a> Planner<'a> {
         (is_due || o.chore.is_some()).then(|| self.keep(Tokens::MAX, most))
     }
 
-    /// A lease keeps its key in the store for hours, and names that try once would fill that.
+    /// Returns a passing tenant's lease. A lease keeps its key in the store for hours, so tenants that call
+    /// only once would fill the store.
     fn leave(&self) -> Option<LeasePlan> {
         let is_due = self.leave_at().is_some_and(|at| at <= self.o.s.now) && !self.o.s.is_cut_off;
         is_due.then(|| LeasePlan { demand: Rate::ZERO, ..self.keep(Tokens::ZERO, Tokens::MAX) })

@@ -45,7 +45,8 @@ pub struct BorrowerInput<'a> {
     pub now: Micros,
     /// The estimated level in the store. A negative level is a debt.
     pub level: Tokens,
-    /// The overdraft below that. Plans ask for the same with and without it, but it may let a request pass.
+    /// The overdraft that is available below `level`. Plans ask for the same with and without it, but it may
+    /// let a request pass.
     pub overdraft: Tokens,
     /// The cost of all requests that are waiting or were just denied.
     pub queued: Tokens,
@@ -100,7 +101,7 @@ pub struct Decision {
     pub plan: Option<LeasePlan>,
     /// The level below which the bucket should be considered again.
     pub low_water: Tokens,
-    /// Requests need not wait for other regions' tokens unless those have this many to spare.
+    /// Requests wait for other regions' tokens only if those regions have at least this many to spare.
     pub least_claim: Tokens,
     /// Tokens may be on their way to the waiting requests.
     pub keeps_waiting: bool,
@@ -116,7 +117,7 @@ pub enum LeaseCeiling {
     Rate(ShrinkTarget),
     /// The level of a quota's bucket, reserve included.
     Quota(Tokens),
-    /// The lease, and the free slots with those of the reserve.
+    /// The most slots to lease, and the most free slots to keep, the reserve's included.
     Slots(ShrinkTarget),
     /// Leased permits. The store keeps those in use regardless.
     Permits(Tokens),
@@ -152,14 +153,14 @@ pub struct LeasePlan {
     pub hold: LeaseCeiling,
     /// The demand to report.
     pub demand: Rate,
-    /// Each tenant with that demand counts as so many: see
-    /// [`Mix::weighted`](quorate_pool::DemandMix::weighted).
+    /// How many tenants each tenant in this demand counts as: see
+    /// [`DemandMix::weighted`](quorate_pool::DemandMix::weighted).
     pub weight: u32,
     /// The burst to lease, the level of a quota or sliding limit to reach, or the permits to have beyond
     /// those in use.
     pub want: Tokens,
-    /// The tokens that the region lacks. Of slots, only the store knows that, so this is the level that it
-    /// needs.
+    /// The tokens that the region lacks. For a sliding limit it is the level needed, since only the store
+    /// knows how many slots are free.
     pub shortfall: Tokens,
     /// The largest cost of one request.
     pub largest_cost: Tokens,

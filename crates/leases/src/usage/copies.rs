@@ -18,10 +18,10 @@ use std::sync::Arc;
 
 /// The memory of a count without its label.
 const COUNT_BYTES: usize = 80;
-/// No report about lost data can follow its copy.
+/// The `follows` of a lost dataset's copy, which no later report can overtake.
 const FINAL: ReportId = (u64::MAX, u64::MAX);
 
-/// A total with its encoded [`Label`](quorate_quota::usage::UsageLabel).
+/// A total with its encoded [`UsageLabel`](quorate_quota::usage::UsageLabel).
 type LabelledTotal = (i64, Arc<[u8]>);
 
 /// Unreported counts of one dataset. Clones are cheap.
@@ -31,11 +31,12 @@ struct DatasetCopy {
     follows: ReportId,
     counts: SharedMap<BucketId, LabelledTotal>,
     bytes: usize,
-    /// The nonce of the session that may add to it. A report of an earlier one may still be on its way.
+    /// The nonce of the session that may add to this copy. A report of an earlier session may still be on its
+    /// way.
     session: Option<u64>,
 }
 
-/// New counts for the copy with this index, or `None` for those that leave it. This is a stored format.
+/// A change to the copy with the index `copy`. A count of `None` removes its bucket. This is a stored format.
 #[derive(Debug, Serialize, Deserialize)]
 struct CopyChange {
     copy: usize,
@@ -69,9 +70,9 @@ impl DatasetCopy {
 
 #[derive(Debug, Default)]
 pub(super) struct Copies {
-    /// Without them, the copies end with the daemon.
+    /// Where the copies are saved. With `None` they end with the daemon.
     files: Option<Files>,
-    /// Oldest first. A dataset has several only until the next [review](Self::review).
+    /// The copies, oldest first. A dataset has several only until the next [review](Self::review).
     all: Vec<DatasetCopy>,
 }
 
@@ -92,7 +93,7 @@ impl Copies {
     }
 
     /// Copies `counts` that were read in this `session`, after the report `last_read` and before any other.
-    /// Unless there is `room`, it only renews those that it has.
+    /// Without `room`, it only updates counts that are already copied.
     pub(super) fn add(&mut self, session: Session, last_read: ReportId, counts: &[StoredCount], room: bool) {
         let known = self.all.iter().position(|copy| copy.session == Some(session.nonce));
         let new =
@@ -114,8 +115,9 @@ impl Copies {
         }
     }
 
-    /// Drops what the `applied` report has overtaken. The region has joined in this `session` and named its
-    /// data, so no report of another one is on its way.
+    /// Drops the copies that the `applied` report has overtaken, and merges those of one dataset. Call this
+    /// once the region has joined in this `session` and named its dataset, so that no other session's report
+    /// is on its way.
     pub(super) fn review(&mut self, applied: ReportId, session: Session) {
         let mut has_changed = false;
         for mut copy in std::mem::take(&mut self.all) {
@@ -148,7 +150,7 @@ impl Copies {
         self.change(CopyChange { copy: at, follows: copy.follows.max(id), counts: renewed.collect() });
     }
 
-    /// Notes that these `counts` are all that is unreported of the dataset `data`.
+    /// Drops from the copy of the dataset `data` all but these `counts`, which are all that is unreported.
     pub(super) fn keep_only(&mut self, data: u64, counts: &[StoredCount]) {
         let Some((at, copy)) = self.of(data) else { return };
         let unreported = std::collections::BTreeSet::from_iter(counts.iter().map(|count| count.bucket));
@@ -182,7 +184,8 @@ impl Copies {
 
     /// Forgets the `counts` of the dataset `data`, which the pool has.
     ///
-    /// While the store has them, later totals go too. It lists those again, unless a refund has undone them.
+    /// If the store still has the dataset, copies with later totals are dropped too. The store lists those
+    /// counts again, unless a refund has undone the change.
     pub(super) fn confirm(&mut self, data: u64, counts: &[StoredCount]) {
         let Some((at, copy)) = self.of(data) else { return };
         let goes = |count: &&StoredCount| {

@@ -1,7 +1,7 @@
 //! Finds the store's keys of windows whose usage is final, so that they make room before they expire.
 //!
-//! Their buckets always go. Their counts are what a [restore](super::recount) bills from, so they go only
-//! while the store is short of room.
+//! Those windows' buckets are always deleted. Their counts are what a [restore](super::recount) bills from,
+//! so they are deleted only while the store is short of room.
 
 use bytes::Bytes;
 use quorate_pool::{RegionId, Usage};
@@ -14,12 +14,13 @@ use quorate_store::{CountStatus, StoredCount};
 const ROWS_PER_STEP: usize = 4_096;
 const STEP_GAP: Micros = Micros::millis(50);
 const RETRY_GAP: Micros = Micros::seconds(1);
-/// With anchors, windows end all the time. So a pass rests for this many times its steps' gaps.
+/// After a pass, the next waits for this many times the pass's gaps between steps. With anchors, windows end
+/// all the time.
 const REST_FACTOR: i64 = 10;
 
 #[derive(Debug, Default)]
 pub(super) struct EndedKeys {
-    /// The windows that end by these cluster times have lost their buckets, and their counts too.
+    /// The cluster times up to which ended windows have had their buckets deleted, and their counts.
     buckets_until: Micros,
     counts_until: Micros,
     pass: Option<EndedWindowsPass>,
@@ -42,7 +43,8 @@ impl EndedKeys {
         self.pass.map(|_| self.next_at)
     }
 
-    /// The next counts of the dataset `source` to mark, and the pass as it is once they are.
+    /// The next counts of the dataset `source` to mark as final, their status, and the pass as it will be
+    /// afterwards.
     pub(super) fn step(
         &mut self,
         usage: &Usage,

@@ -22,15 +22,16 @@ pub(super) struct Search {
     names: ErasedNames,
     number: u64,
     session: Session,
-    /// No charge from before the erasures could still reach the store when it began.
+    /// When the search began, no charge from before the erasures could still reach the store. So none need
+    /// follow.
     is_last: bool,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Eraser {
     running: JoinSet<Result<Search, StoreError>>,
-    /// A search that is done, until the pool has its confirmation. Another would delete what a customer who
-    /// has come back has used since.
+    /// A finished search, kept until the pool has its confirmation. Searching again would delete what a
+    /// customer who has come back has used since.
     done: Option<Search>,
     is_confirmation_due: bool,
     next_at: Micros,
@@ -45,7 +46,7 @@ impl Eraser {
 }
 
 impl UsageReports {
-    /// Searches the store in the background while the pool awaits that.
+    /// Deletes erased customers' counts from the store, in the background, while the pool awaits that.
     pub(super) fn erase(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -76,7 +77,7 @@ impl UsageReports {
         let Some(names) = pool.erasures().due_in(me).filter(|_| now >= self.eraser.next_at) else { return };
         let (number, known) = (pool.erasures().last(), pool.erasures().buckets_due_in(me).collect());
         drop(pool);
-        // What waits for the store has the name too. Replicas send theirs soon after an outage.
+        // Backlogs that wait for the store have the name too. Replicas send theirs soon after an outage.
         let has_just_resumed = !self.answered.is_within(super::LATE_MAX, now);
         let awaits_replicas =
             core.replicas().are_expected() && (has_just_resumed || self.awaits_deferred(core, |_| true, now));

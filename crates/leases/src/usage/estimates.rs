@@ -8,10 +8,11 @@ use quorate_store::StoredCount;
 
 /// After an outage of the store or the daemon, callers have this long to give a sign of life.
 pub(super) const HEARD_WITHIN: Micros = Micros::seconds(30);
-/// The counts of ended estimates are what a restore books them again from. They go beyond so many.
+/// The most ended estimates whose counts stay in the store. A restore books them again from those counts.
 const ENDED_KEPT: usize = 100_000;
 
-/// What the `counts` that a `report` has read in the dataset `data` say of estimates, if anything.
+/// Builds the report on estimates from the `counts` that a usage report has read in the dataset `data`.
+/// `None` if there is nothing to tell.
 pub(super) fn report(
     &UsageReport { region, epoch, seq, .. }: &UsageReport,
     data: u64,
@@ -35,7 +36,7 @@ pub(super) fn report(
 /// The bookings that the member has dealt with, and the counts that they have made obsolete.
 #[derive(Debug, Default)]
 pub(super) struct EstimateBookings {
-    /// The number of the last one. A log that is replayed books nothing anew.
+    /// The number of the last booking seen. `None` until the join, so that a replayed log books nothing anew.
     seen: Option<u64>,
     obsolete: Vec<StoredCount>,
 }

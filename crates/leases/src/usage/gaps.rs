@@ -17,18 +17,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// The most fates in one report.
+/// The most replicas whose fates one report carries.
 const FATES_MAX: usize = 256;
 /// How long a member that stops waits to hear that its replicas have stopped too.
 const REPLICAS_GONE_WITHIN: Duration = Duration::from_secs(2);
-/// Outlasts a request in flight, and the time until a silent replica is in doubt.
+/// How long a region that leaves must have had nothing to report. This outlasts a request in flight, and the
+/// time until a silent replica is in doubt.
 const QUIET_FOR: Micros = Micros::seconds(5);
 
 #[derive(Default)]
 pub(crate) struct GapReports {
     replicas: Arc<ReplicaUsage>,
     totals: LastTotals,
-    /// Lost data whose totals are on their way to the log, and the buckets that stay in doubt.
+    /// The id of a lost dataset whose recovered totals are on their way to the log, and the buckets still in
+    /// doubt.
     recovered: Option<(u64, Vec<BucketId>)>,
     seq: u64,
     sent: Option<SentGaps>,
@@ -49,7 +51,7 @@ impl GapReports {
         Arc::clone(&self.replicas)
     }
 
-    /// Call this before the next report of `usage`.
+    /// The next report on gaps, if there is news. Call this before the next report of `usage`.
     pub(crate) async fn next(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -76,7 +78,8 @@ impl GapReports {
         let mut fates = self.replicas.untold();
         fates.truncate(FATES_MAX);
         let recovered = self.recovered.clone().filter(|_| usage.copies.of_lost_data(1).is_none());
-        // The log of an older release cannot take the report yet. The roll keeps the fates until then.
+        // The log of an older release cannot take the report yet. The unbilled list keeps the fates until
+        // then.
         if fates.is_empty() && recovered.is_none() || !region.pool().cluster().can_lease() {
             return None;
         }
@@ -166,7 +169,7 @@ impl GapReports {
         }
     }
 
-    /// Reports from memory what a store that is away may never tell.
+    /// Builds a stopping daemon's last report from its remembered answers, because the store is away.
     fn last_report(
         &self,
         region: &Region<impl Log, impl RegionStore>,

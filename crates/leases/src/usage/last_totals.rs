@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const LOOK_EVERY: Micros = Micros::seconds(1);
 /// The daemons' estimates of the store's clock agree this well.
 const CLOCK_ERROR: Micros = Micros::millis(50);
-/// A member that finds data has heard of all replicas, running or not, after this time.
+/// A member that finds existing data has heard of all its replicas, running or not, after this time.
 const HEARD_WITHIN: Micros = Micros::seconds(4);
 /// Answers from lost data reach their requests within this time.
 pub const ANSWERED_WITHIN: Micros = Micros::millis(500);
@@ -36,7 +36,7 @@ const REFUNDED_WITHIN: Micros = Micros::seconds(1);
 struct WatchedDataset {
     session: Session,
     epoch: u64,
-    /// An earlier daemon has had the answers before this time.
+    /// Answers before this time went to an earlier daemon, so this one lacks them.
     since: Micros,
     /// The log has every count as it was at this time, or later.
     reported_until: Micros,
@@ -51,7 +51,7 @@ struct WatchedDataset {
 pub(super) struct RecoveredTotals {
     pub data: u64,
     pub counts: Vec<StoredCount>,
-    /// The buckets whose rows may be off all the same.
+    /// The buckets whose rows of usage may still be wrong.
     pub doubted: Vec<BucketId>,
 }
 
@@ -59,7 +59,7 @@ pub(super) struct RecoveredTotals {
 pub(super) struct LastTotals {
     watched: Option<WatchedDataset>,
     looked: LastOccurrence,
-    /// Lost data, and when the member noticed that.
+    /// The dataset that was lost, and when the member noticed the loss.
     lost: Option<(WatchedDataset, Micros)>,
 }
 
@@ -141,7 +141,8 @@ impl LastTotals {
     }
 }
 
-/// Merges the member's own answers with `all` of its replicas, if they reach back far enough.
+/// Merges the member's own answers with `all` those of its replicas. `None` unless they reach back far
+/// enough.
 fn recover(
     region: &Region<impl Log, impl RegionStore>,
     of: &WatchedDataset,

@@ -19,9 +19,9 @@ pub struct ReplicaUsage {
 
 #[derive(Debug, Default)]
 struct State {
-    /// What the log has yet to hear, by entry on the roll.
+    /// The fates that the log has yet to hear, by entry on the unbilled list.
     untold: BTreeMap<u64, ReplicaFate>,
-    /// The entries that have a gap in the log, and whether that is open.
+    /// The entries of the unbilled list that have a gap in the log, and whether that gap is open.
     in_log: BTreeMap<u64, bool>,
     is_in_doubt: bool,
     /// By dataset and replica: the store time until which it may have charged that dataset.
@@ -30,7 +30,7 @@ struct State {
     answers: BTreeMap<u64, Answers>,
 }
 
-/// Whether replicas outlast a member that stops.
+/// A stopping member's question whether its replicas have gone, and the host's answer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Departure {
     #[default]
@@ -52,7 +52,7 @@ impl ReplicaUsage {
         !self.state().untold.contains_key(&entry)
     }
 
-    /// The entries that have a gap in the log, and whether that is open.
+    /// The entries of the unbilled list that have a gap in the log, and whether that gap is open.
     #[must_use]
     pub fn in_log(&self) -> BTreeMap<u64, bool> {
         self.state().in_log.clone()
@@ -116,8 +116,8 @@ impl ReplicaUsage {
         state.is_in_doubt || !state.untold.is_empty()
     }
 
-    /// The last answers of all replicas that may have charged `data` after this store time. `None` while
-    /// those of one are missing.
+    /// The last answers of all replicas that may have charged `data` after this store time. `None` while any
+    /// replica's are missing.
     pub(super) fn answers(&self, data: u64, after: Micros) -> Option<Vec<Answers>> {
         let state = self.state();
         let charging =
@@ -126,7 +126,7 @@ impl ReplicaUsage {
         charging.map(|((_, replica), _)| of(replica)).collect()
     }
 
-    /// Forgets all but the charges of `data` after this store time.
+    /// Forgets all answers, and all replicas but those that may have charged `data` after this store time.
     pub(super) fn forget_before(&self, data: u64, time: Micros) {
         let mut state = self.state();
         state.charging.retain(|(of, _), until| *of == data && *until > time);

@@ -10,7 +10,8 @@ use quorate_store::StoredCount;
 pub(super) const REPORT_GAP: Micros = Micros::seconds(1);
 /// The budget of a region's usage in the log.
 const COUNTS_PER_SECOND: i64 = 30_000;
-/// Applying a report holds the pool up. So it is larger than usual only if the log takes long to answer.
+/// The usual number of counts in a report. Applying one holds the pool up, so reports grow towards
+/// `COUNTS_MAX` only if the log is slow to answer.
 pub(super) const COUNTS_USUAL: usize = 1_500;
 pub(super) const COUNTS_MAX: usize = 4_500;
 /// The most bytes of labels in one report.
@@ -21,10 +22,10 @@ const BEHIND_AFTER: Micros = Micros::millis(1_500);
 #[derive(Debug)]
 pub(super) struct Pace {
     due: Micros,
-    /// Since when the oldest count waits that the last report had no room for.
+    /// Since when the oldest count that the last report had no room for has been waiting.
     waiting_since: Option<Micros>,
     counts: usize,
-    /// How many of the last report's labels would fit into one.
+    /// How many counts fit into a report, if their labels are as long as in the last one.
     fitting: usize,
 }
 
@@ -52,14 +53,14 @@ impl Pace {
         self.waiting_since.is_some_and(|since| since + BEHIND_AFTER <= now)
     }
 
-    /// Begins a report, and returns its most counts.
+    /// Begins a report, and returns the most counts that it may take.
     pub(super) fn begin(&mut self, now: Micros) -> usize {
         self.due = now + REPORT_GAP;
         self.counts.min(self.fitting)
     }
 
-    /// Notes the `counts` that were read at `read_at`, and for how long the others had waited. Drops those
-    /// that do not fit into a report, and returns whether all stay.
+    /// Drops the `counts` that do not fit into a report, returns whether all stay, and schedules the next
+    /// report. They were read at `read_at`, when the oldest unread count had waited for `backlog`.
     pub(super) fn fit(&mut self, counts: &mut Vec<StoredCount>, backlog: Micros, read_at: Micros) -> bool {
         let bytes: usize = counts.iter().map(|count| count.label.len()).sum();
         // The next labels may be a little longer.

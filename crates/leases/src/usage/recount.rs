@@ -20,7 +20,7 @@ const SEARCH_MAX: Micros = Micros::millis(100);
 #[derive(Debug, Default)]
 pub(super) struct Recount {
     epoch: u64,
-    /// The pool has every count before this.
+    /// How far the search has come. The pool has every count before this cursor.
     place: RecountCursor,
     /// The store has dropped counts of windows that are not final in the backup.
     lacks_counts: bool,
@@ -47,7 +47,7 @@ struct SentRecount {
 }
 
 impl Recount {
-    /// The next report, with the number `seq` and its counts, or at the end the operation that says so.
+    /// The next report, numbered `seq`, with its counts. At the end of the search it is `Op::Recounted`.
     pub(super) async fn next(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -76,7 +76,7 @@ impl Recount {
     }
 }
 
-/// The next counts that the pool lacks, and the place behind them.
+/// The next counts that the pool lacks, and the cursor after them.
 async fn search(
     region: &Region<impl Log, impl RegionStore>,
     mut place: RecountCursor,

@@ -15,18 +15,18 @@ const IF_HALF_PERCENT: i64 = 110;
 const IF_EMPTY_PERCENT: i64 = 160;
 /// A bucket that holds this part of its burst is about to lose refill.
 const FULL_PERCENT: i64 = 85;
-/// Requests come in clusters, so the bucket should hold so many, unless it then refills this many times
-/// faster than they come, or takes over this part of the pool.
+/// Requests come in clusters, so the bucket should hold `CLUSTER_REQUESTS`. That is limited to a rate of
+/// `CLUSTER_FACTOR` times the demand, and to `CLUSTER_PERCENT` of the pool.
 const CLUSTER_REQUESTS: i64 = 3;
 const CLUSTER_FACTOR: i64 = 4;
 const CLUSTER_PERCENT: i64 = 25;
-/// With `yield` or `fair_by`, a lease holds one large request for this long after the last, and within this
-/// part of the pool. The first few show no rate.
+/// With `yield` or `fair_by`, a lease keeps room for one large request for this long after the last, if that
+/// takes at most `ONE_REQUEST_PERCENT` of the pool. The first few requests show no rate.
 const ONE_REQUEST_FOR: Micros = IDLE_AFTER;
 const ONE_REQUEST_PERCENT: i64 = 50;
-/// A smaller part of the lease is not worth giving back.
+/// The least percentage of the lease that is worth giving back.
 const TRIM_PERCENT: i64 = 3;
-/// No event tells that the bucket has filled, so the region looks this often.
+/// How often a light region checks its level, since no event tells that the bucket has filled.
 pub(super) const LOOK_EVERY: Micros = Micros::millis(200);
 
 impl Planner<'_> {

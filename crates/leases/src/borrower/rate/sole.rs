@@ -44,7 +44,7 @@ impl Planner<'_> {
         (self.o.s.share.burst + stock.usual.min(self.burst)).percent(50).max(self.least())
     }
 
-    /// Down to this level the reserve's own rate is good enough.
+    /// The lowest level at which the reserve's own rate is good enough, without a leased rate.
     fn unleased_level(&self) -> Tokens {
         let reserve = self.o.s.share.burst;
         reserve - unleased_lack_max(reserve + self.view.whole.1)
@@ -93,7 +93,8 @@ impl Planner<'_> {
         })
     }
 
-    /// Callers may spend the surplus meanwhile. Its burst then stays, because answers take the pool for full.
+    /// Returns the tokens that an idle region holds beyond its stock. If callers spend them meanwhile, the
+    /// emptied burst stays with the region, because answers assume a full pool.
     fn return_surplus(&self, stock: TargetStock) -> Option<LeasePlan> {
         let (o, s) = (self.o, self.o.s);
         let is_idle = s.now >= self.idle_at() || o.chore.is_some() && s.now >= o.last_demand + IDLE_AFTER;

@@ -17,7 +17,8 @@ use quorate_quota::amount::{Micros, Rate, Tokens};
 const TURN: Micros = Micros::seconds(4);
 /// Callers who stay away for longer than any turn lasts have left.
 const GONE_AFTER: Micros = Micros::seconds(9);
-/// A store installs no lease a minute after its lease request, and a long queue of turns takes longer.
+/// How often a waiting region repeats its booking. A store installs no lease later than a minute after its
+/// request, and a long queue of turns takes longer.
 const REBOOK_AFTER: Micros = Micros::seconds(30);
 /// `Retry-After` counts whole seconds, so a caller may come this much later than its tokens.
 const ROUNDING: Micros = Micros::seconds(1);
@@ -57,7 +58,8 @@ impl Planner<'_> {
         Some(self.rebook_at()).filter(|at| *at > now).unwrap_or(Micros::MAX).min(now + turn.begins)
     }
 
-    /// The turn's lease arrives as an update of the last answer, so that must be recent and this borrower's.
+    /// When to repeat the booking. The turn's lease arrives as an update of the last answer, so that answer
+    /// must be recent, and to this borrower's own request.
     fn rebook_at(&self) -> Micros {
         let exchange = self.o.exchange;
         if exchange.has_asked() { exchange.requested_at() + REBOOK_AFTER } else { self.o.s.now }
@@ -81,8 +83,8 @@ impl Planner<'_> {
         Some(LeasePlan { booking, is_urgent: true, ..self.keep(kept, Tokens::MAX) })
     }
 
-    /// The refill of a whole number of requests, so that little is left over, and the time to get the lease.
-    /// All regions go by the largest `cost`, so their turns are equal.
+    /// The length of a turn: the time to refill a whole number of requests, so that little is left over, plus
+    /// the time to get the lease. All regions use the largest `cost`, so their turns are equal.
     fn turn_length(&self, turns: &TurnsView, cost: Tokens) -> Option<Micros> {
         let refill = turns.rate.time_for(cost)?;
         let requests = (TURN + refill.percent(50)).0.checked_div(refill.0)?.max(1);

@@ -1,7 +1,8 @@
 //! Keeps the copies in the data folder: whole in one file, and the changes since in a second.
 //!
-//! The second begins with the checksum of the first. Each change follows with its length and its checksum.
-//! So a crash leaves the copies as they were after some change, with the report that they followed then.
+//! The file of changes begins with the checksum of the whole file. Each change follows with its length and
+//! its checksum. So a crash leaves the copies as they were after some change, with the report that they
+//! followed then.
 
 use super::{CopyChange, DatasetCopy, LabelledTotal, ReportId, bytes_of};
 use quorate_quota::usage::UsageLabel;
@@ -16,9 +17,9 @@ use std::time::Duration;
 
 const WHOLE: &str = "unreported";
 const CHANGES: &str = "unreported.changes";
-/// Smaller copies are written whole each time.
+/// Copies below this size are written whole each time.
 const SMALL_BYTES: usize = 256 * 1_024;
-/// What a count that leaves a copy takes in the file of changes.
+/// The bytes in the file of changes for a count that is removed from a copy.
 const BUCKET_BYTES: usize = 17;
 /// After a failure, the next write waits for this long.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
@@ -50,16 +51,16 @@ struct Queue {
     whole: Option<Vec<DatasetCopy>>,
     /// The changes to write after `whole`.
     changes: Vec<CopyChange>,
-    /// The numbers of the last change that was queued, and of the last that is done with.
+    /// `queued` is the number of the last queued change, and `done` that of the last one written or given up.
     queued: u64,
     done: u64,
     is_running: bool,
-    /// The files end where the first of `changes` begins.
+    /// The files are current up to the first of `changes`, so those may be appended.
     may_append: bool,
 }
 
 impl Files {
-    /// Also returns what an earlier daemon has left.
+    /// Opens the files in `data_dir`, and returns the copies that an earlier daemon has left there.
     pub(super) fn open(data_dir: &Path) -> (Self, Vec<DatasetCopy>) {
         let whole = DataFile::new(data_dir, WHOLE);
         let writer = Writer { data_dir: data_dir.to_owned(), whole, queue: Mutex::default() };
@@ -79,7 +80,7 @@ impl Files {
         (queue.queued, queue.done)
     }
 
-    /// Saves `all` copies in the background. Whatever still waits for a slow disk gives way to this.
+    /// Saves `all` copies in the background. This replaces any write that still waits for a slow disk.
     pub(super) fn save_whole(&mut self, all: &[DatasetCopy]) {
         self.changed_bytes = 0;
         self.enqueue(|queue| {
@@ -87,7 +88,7 @@ impl Files {
         });
     }
 
-    /// Saves the `change` that has led to `all` copies, or those if that is not much more.
+    /// Appends the `change` that has led to `all` copies, or saves them whole if that costs little more.
     pub(super) fn save_change(&mut self, change: CopyChange, all: &[DatasetCopy]) {
         let bytes = change.counts.iter().map(|(_, count)| BUCKET_BYTES + bytes_of(count.as_ref()));
         self.changed_bytes += BUCKET_BYTES + bytes.sum::<usize>();
@@ -126,7 +127,7 @@ impl Writer {
                     queue.is_running = false;
                     return;
                 }
-                // Changes that follow a failed write lead on from nothing.
+                // Drop changes that follow a failed write, since the files lack the state that they apply to.
                 let (changes, may_append) = (std::mem::take(&mut queue.changes), queue.may_append);
                 (queue.whole.take(), if may_append { changes } else { Vec::new() }, queue.queued)
             };
