@@ -1,7 +1,7 @@
 //! How customers reach replicas, apart from the policies.
 //!
-//! The store holds the book in pieces, and an [`Index`] with their digests. Each bulletin has the
-//! [`RecentChanges`] changes, so a replica that keeps up reads nothing else. One that starts, has missed
+//! The store holds the customers in pieces, and an [`Index`] with their digests. Each bulletin has the
+//! [`RecentChanges`], so a replica that keeps up reads nothing else. A replica that starts, has missed
 //! changes or has a new member reads the index, and then the pieces that it lacks.
 
 mod reader;
@@ -19,7 +19,7 @@ fn digest(piece: &[u8]) -> Digest {
     blake3::hash(piece).as_bytes().first_chunk().copied().unwrap_or_default()
 }
 
-/// The book at one revision. It is written after its pieces.
+/// Lists the pieces of the customers at one revision, by digest. It is written after those pieces.
 #[derive(Debug, Serialize, Deserialize)]
 struct Index {
     /// See [`RecentChanges::session`].
@@ -28,10 +28,10 @@ struct Index {
     digests: Vec<Digest>,
 }
 
-/// The last changes of the book.
+/// The latest changes to the customers, as a bulletin carries them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct RecentChanges {
-    /// The nonce of the member's session. After a restore, another session has other books under the same
+    /// The nonce of the member's session. After a restore, another session has other customers under the same
     /// revisions.
     session: u64,
     /// The revision of this session's last index.
@@ -47,7 +47,7 @@ impl RecentChanges {
         self.since.saturating_add(u64::try_from(self.changes.len()).unwrap_or(0))
     }
 
-    /// Whether it tells replicas something that the `earlier` one did not.
+    /// Whether this tells replicas something that the `earlier` changes did not.
     pub fn is_news(&self, earlier: Option<&Self>) -> bool {
         earlier.is_none_or(|earlier| (earlier.indexed, earlier.revision()) != (self.indexed, self.revision()))
     }

@@ -20,21 +20,21 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Precedes an edition without customers.
+/// The first byte of an edition that is encoded without its customers.
 const WITHOUT_CUSTOMERS: u8 = 2;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Edition {
-    /// See [`ReplicaGate`](quorate_store::link::ReplicaGate).
+    /// The edition's number, by which the [`ReplicaGate`](quorate_store::link::ReplicaGate) admits it.
     pub number: u64,
-    /// A replica that redacts differently would use other buckets.
+    /// The fingerprint of the member's redaction. A replica that redacts differently would use other buckets.
     pub redaction: Option<u64>,
     version: u64,
     unmatched_allowed: bool,
     policies: Vec<PublishedPolicy>,
     #[serde(deserialize_with = "if_present")]
     customers: ActiveCustomers,
-    /// By policy id.
+    /// What has happened in each `split` quota's windows, by policy id.
     #[serde(deserialize_with = "if_present")]
     pasts: BTreeMap<u32, PastWindows>,
     #[serde(deserialize_with = "if_present")]
@@ -61,7 +61,7 @@ pub(super) struct LaterChanges {
 }
 
 impl LaterChanges {
-    /// Applies those that `active` lacks, if it has their edition. Returns whether there were any.
+    /// Applies the changes that `active` lacks, if it is of their edition. Returns whether there were any.
     pub fn apply_to(&self, active: &mut ActivePolicies) -> bool {
         let customer_map = &mut active.customers.customer_map;
         let known = customer_map
@@ -78,11 +78,11 @@ impl LaterChanges {
 #[derive(Debug, Serialize, Deserialize)]
 struct PublishedSchedule {
     schedule: Schedule,
-    /// Empty. It keeps the layout that releases read and have left in Redis.
+    /// Always empty. It keeps the layout that other releases read, and have left in Redis.
     unused: Option<(Micros, Share)>,
 }
 
-/// See [`ActivePolicy`].
+/// An [`ActivePolicy`] as an edition carries it.
 #[derive(Debug, Serialize, Deserialize)]
 struct PublishedPolicy {
     id: u32,
@@ -93,7 +93,8 @@ struct PublishedPolicy {
     previous_share: Option<(Micros, Share)>,
     was_never_pooled: bool,
     initial: Option<InitialLevel>,
-    /// Empty. Like `unused_flag`, it keeps the layout that releases read and have left in Redis.
+    /// Always empty. Like `unused_flag`, it keeps the layout that other releases read, and have left in
+    /// Redis.
     unused: (Option<InitialLevel>, Vec<Micros>),
     permit_lifetime: Micros,
     unused_flag: bool,
@@ -140,7 +141,7 @@ impl Edition {
         }
     }
 
-    /// Leaves the customers out.
+    /// Encodes the edition without its customers.
     pub fn encode(self) -> Bytes {
         [&[WITHOUT_CUSTOMERS][..], &encode(&self.with_customers(Customers::default()))].concat().into()
     }
@@ -158,7 +159,7 @@ impl Edition {
         }
     }
 
-    /// Makes these the replica's active policies, with the `later` changes of customers.
+    /// Makes this edition the replica's active policies, with the `later` changes of customers.
     pub fn adopt(self, later: &LaterChanges, core: &Core, clock: SharedClock) {
         let metrics = core.metrics();
         let before = core.active();

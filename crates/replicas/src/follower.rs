@@ -31,8 +31,8 @@ const RETRY_MIN: Micros = Micros::millis(10);
 /// The most buckets in a status.
 const HOT_BUCKETS_MAX: usize = 32;
 
-/// Statuses fail for a moment whenever the primary changes. For this long they fail only if Redis refuses
-/// them.
+/// How long statuses must fail before Redis counts as refusing them. They fail briefly at each change of
+/// primary.
 const REFUSED_AFTER: Micros = Micros::seconds(2);
 
 const NO_MESSAGES: &str =
@@ -47,9 +47,9 @@ const OTHER_REDACTION: &str = "its `redact` or `redact_key` differs; use the sam
 /// How a replica appears to its member.
 #[derive(Clone, Debug)]
 pub struct ReplicaIdentity {
-    /// New with each process. See [`LivenessSocket`].
+    /// The replica's id, which is new with each process. See [`LivenessSocket`].
     pub id: u64,
-    /// For operators.
+    /// The name that operators see.
     pub name: String,
 }
 
@@ -74,7 +74,7 @@ struct State {
     dataset_id: u64,
     /// The number of the edition that was read last.
     edition: u64,
-    /// Why that edition is not in use.
+    /// Why the edition that was read last is not in use.
     refusal: Option<&'static str>,
     /// The first edition waits for the customers.
     reads_customers: bool,
@@ -90,7 +90,7 @@ struct State {
 }
 
 impl<S: ReplicaLink> Follower<S> {
-    /// `core` comes from [`Core::for_replica`].
+    /// Creates the follower. `core` must come from [`Core::for_replica`].
     pub fn new(store: S, core: Arc<Core>, identity: ReplicaIdentity) -> Self {
         let pool = core.pool().remote().cloned().unwrap_or_default();
         let (accounts, published, state) = Default::default();
@@ -121,7 +121,7 @@ impl<S: ReplicaLink> Follower<S> {
         ReplicaStore { store, accounts, pool, liveness_socket: self.usage_watermark.liveness_socket.clone() }
     }
 
-    /// Runs until it is dropped.
+    /// Follows the member and reports to it, until the future is dropped.
     pub async fn run(&self) -> Infallible {
         let Self { store, core, pool, accounts, published, .. } = self;
         let reporter = Reporter { id: self.identity.id, store, core, pool, accounts, published };
@@ -228,7 +228,8 @@ impl<S: ReplicaLink> Follower<S> {
         }
     }
 
-    /// `customers` is set while they travel apart from the editions.
+    /// Reads the member's last publication, and applies it. `customers` is set while customers travel apart
+    /// from the editions.
     async fn read(&self, customers: &mut Option<Reader>) -> Result<(), StoreError> {
         let dataset_id = self.store.dataset().ok_or(StoreError::Unavailable)?.id;
         let board = self.store.read_board().await?;
@@ -281,8 +282,8 @@ impl<S: ReplicaLink> Follower<S> {
         }
     }
 
-    /// Returns the number of the edition, and why it cannot be used. `None` if it is newer than the bulletin,
-    /// and needs that of its own publication.
+    /// Activates an encoded edition. Returns its number and, if it cannot be used, why. `None` if it is newer
+    /// than the bulletin, and needs the customers of its own publication.
     fn adopt(
         &self,
         edition: &[u8],
@@ -395,7 +396,7 @@ impl<S: ReplicaLink> Follower<S> {
         state.has_sent = is_sent;
     }
 
-    /// `None` if no status is due.
+    /// The replica's next status for the member. `None` if none is due.
     fn status(&self, has_stopped: bool) -> Option<ReplicaStatus> {
         let (core, now, mut state) = (&self.core, clock::now(), self.state());
         let is_ready = core.metrics().ready.get() == 1;

@@ -17,10 +17,10 @@ const STANDBY: &str = "present\nstandby\n";
 pub enum ReplicaHistory {
     #[default]
     Never,
-    /// None can spend any more, but they may have spent the advances of quotas.
+    /// The region had replicas. None can spend any more, but they may have spent the advances of quotas.
     Past,
     Present,
-    /// A standby may also keep them spending.
+    /// The region has replicas, and a standby that may keep them spending.
     Standby,
 }
 

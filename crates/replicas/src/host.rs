@@ -20,7 +20,8 @@ const STOPPING_WITHIN: Micros = Micros::millis(800);
 pub struct Host<S, H>(Publisher<S, H>);
 
 impl<S: ReplicaLink, H: HistoryFile> Host<S, H> {
-    /// Call this before the lease loop runs or a request is decided: it tells them about earlier replicas.
+    /// Call this before the lease loop runs or a request is decided: it tells the store, the limiter and the
+    /// accounts whether the region has had replicas.
     pub fn new(
         store: S,
         core: Arc<Core>,
@@ -35,7 +36,8 @@ impl<S: ReplicaLink, H: HistoryFile> Host<S, H> {
         Arc::clone(&self.0.roster)
     }
 
-    /// Runs until it is dropped. Replicas go on under the last publication.
+    /// Publishes and serves the replicas until the future is dropped. They then go on under the last
+    /// publication.
     pub async fn run(self) -> Infallible {
         let mut publisher = self.0;
         let (store, core) = (publisher.store.clone(), Arc::clone(&publisher.core));
@@ -68,15 +70,15 @@ impl<S: ReplicaLink, H: HistoryFile> Host<S, H> {
     }
 }
 
-/// Tells a member that stops whether its replicas have stopped too, unless some are about to. If they have,
-/// it never returns.
+/// Tells a stopping member's lease loop whether the replicas have stopped too, unless some are about to. If
+/// they have, this never returns.
 async fn answer_stop(publisher: &mut Publisher<impl ReplicaLink, impl HistoryFile>, asked_at: Micros) {
     let (store, roster) = (publisher.store.clone(), Arc::clone(&publisher.roster));
     let usage = Arc::clone(&publisher.config.usage);
     let are_gone =
         || async { roster.unbilled.is_empty(&store).await && roster.unbilled.knows_all(&roster.ids()) };
     if are_gone().await {
-        // One may have started meanwhile.
+        // Check again, since a replica may have started meanwhile.
         let are_gone = publisher.withdraw().await && are_gone().await;
         usage.answer(are_gone);
         if are_gone {

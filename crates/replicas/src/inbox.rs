@@ -32,7 +32,8 @@ use tokio::time::{sleep, timeout};
 /// Older reports are dropped, and requests count as waiting for this long after a report.
 const REPORT_LIFETIME: Micros = Micros::seconds(1);
 const RETRY: Duration = Duration::from_millis(250);
-/// The most replies and openings on their way to the store. Replicas ask again for those that are dropped.
+/// The most replies and opened accounts on their way to the store. Replicas ask again for any that are
+/// dropped.
 const WRITES_MAX: usize = 4_096;
 /// The most corrected buckets of which a replica is told without asking.
 const CORRECTED_MAX: usize = 64;
@@ -46,8 +47,8 @@ struct Inbox<'a, S> {
     roster: &'a Roster,
     accounts: Option<&'a Accounts>,
     progress: &'a watch::Receiver<LoopProgress>,
-    /// Queues those that wait for the join. `progress` would wake them in random order, and a simulation's
-    /// seed would not repeat.
+    /// Orders the tasks that wait for the region's join. `progress` would wake them in random order, and a
+    /// simulation's seed would not repeat.
     join_queue: &'a Mutex<()>,
     /// Counts each replica's waiting requests in the member's demand, until the given time.
     waiting: BTreeMap<Waiter, (WaitGuard, Micros)>,
@@ -198,7 +199,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         }
     }
 
-    /// Adds a replica's tenants to the member's own, and tells it what they ask for elsewhere.
+    /// Adds a replica's demand by tenant to the member's own, and tells the replica the totals of the region.
     fn add_shares(&mut self, replica: u64, report: &ShareReport) -> Option<()> {
         let (core, active) = (self.core, self.core.active());
         let policy = &active.policy_of(report.policy, report.bucket, None)?.policy;
@@ -220,7 +221,8 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         !active.is_known() || policy.is_some_and(|policy| policy.pooled)
     }
 
-    /// Does what the limiter does for a request of its own. `None` if the bucket gets no lease.
+    /// Adds a replica's demand on a bucket to the member's, as the limiter does for its own requests. `None`
+    /// if the bucket gets no lease.
     fn add_demand(
         &mut self,
         replica: u64,
@@ -307,7 +309,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
     fn on_outcome(&mut self, (waiter, policy, outcome): (Waiter, u32, Option<LeaseOutcome>)) {
         self.watched.remove(&waiter);
         if outcome == Some(LeaseOutcome::Nothing) {
-            // Its requests give up or ask again.
+            // The replica's waiting requests give up or ask again.
             self.waiting.remove(&waiter);
         }
         self.reply(waiter, policy, outcome);
@@ -343,7 +345,8 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         unsent.estimated.push((usage.held, usage.settled));
     }
 
-    /// An inquiry names no window, and the pool's clock may still be in the one before.
+    /// The bucket's current window by cluster time. A replica's inquiry names no window, and the pool's clock
+    /// may still be in the one before.
     fn running_window(&self, policy: u32, bucket: BucketId) -> Option<Window> {
         let active = self.core.active();
         active.window_at(

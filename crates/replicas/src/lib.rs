@@ -1,7 +1,7 @@
 //! Several daemons in one region: stateless replicas serve callers from the buckets of the region's member.
 //!
-//! They meet only in the store, through [`ReplicaLink`](quorate_store::link::ReplicaLink). A replica runs the
-//! same limiter as a member. This crate stands in for its lease loop:
+//! They communicate only in the store, through [`ReplicaLink`](quorate_store::link::ReplicaLink). A replica
+//! runs the same limiter as a member. This crate stands in for its lease loop:
 //!
 //! | what travels | the member's side ([`Host`]) | the replica's side ([`Follower`]) |
 //! | --- | --- | --- |

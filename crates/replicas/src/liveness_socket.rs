@@ -27,7 +27,7 @@ const HASH_BITS: u32 = 20;
 const HASH_MASK: u64 = (1 << HASH_BITS) - 1;
 /// A message is the replica's id, and a byte that is 1 while it may hold usage.
 const MESSAGE_BYTES: usize = 9;
-/// A member and a standby may watch, and their successors.
+/// The most watchers of one socket: enough for a member, a standby and their successors.
 const WATCHERS_MAX: usize = 8;
 const QUEUE_MAX: i32 = 16;
 /// A request whose call has failed is in the backlog within this time.
@@ -38,7 +38,7 @@ fn hash(text: &str) -> u64 {
     u64::from_le_bytes([a, b, c, 0, 0, 0, 0, 0]) & HASH_MASK
 }
 
-/// Stands for all processes that share this one's abstract sockets.
+/// A hash of the boot and network namespace, which is the same for all processes that share abstract sockets.
 fn own_host() -> Option<u64> {
     let namespace = std::fs::read_link("/proc/self/ns/net").ok()?;
     Some(hash(&format!("{:x} {}", clock::boot_id()?, namespace.display())))
@@ -49,7 +49,7 @@ pub(super) fn have_one_place(id: u64, other: u64) -> bool {
     ((id ^ other) >> RANDOM_BITS) & HASH_MASK == 0
 }
 
-/// The zero byte makes the name abstract.
+/// The socket name of the replica `id`. Its leading zero byte makes it abstract.
 fn address(id: u64) -> io::Result<String> {
     match cfg!(target_os = "linux") && !clock::is_simulated() {
         true => Ok(format!("\0quorate-replica-{:010x}", id >> RANDOM_BITS)),
@@ -73,7 +73,7 @@ struct State {
 }
 
 impl LivenessSocket {
-    /// Chooses an id for the replica at this `place`.
+    /// Chooses an id for the replica at this `place`, and listens on that id's socket.
     #[must_use]
     pub fn new(place: &str) -> Self {
         // Entries on the unbilled list count up from the id.
@@ -94,21 +94,23 @@ impl LivenessSocket {
         self.id
     }
 
-    /// Call this when the store fails a request, before it is admitted.
+    /// Tells watchers that the replica may hold usage. Call this when the store fails a request, before the
+    /// request is admitted.
     pub fn note_failure(&self) {
         let mut state = self.state();
         state.failed_at = clock::now();
         self.tell(&mut state, true);
     }
 
-    /// Says whether the replica `has_backlog`.
+    /// Tells watchers whether the replica may hold usage: if it `has_backlog`, or a store call has just
+    /// failed.
     pub(super) fn update(&self, has_backlog: impl FnOnce() -> bool) {
         let mut state = self.state();
         let may_hold_usage = clock::now() < state.failed_at + DEFERRED_WITHIN || has_backlog();
         self.tell(&mut state, may_hold_usage);
     }
 
-    /// Says that the replica serves no more callers, and has no backlog.
+    /// Tells watchers that the replica serves no more callers, and has no backlog.
     pub(super) fn finish(&self) {
         self.tell(&mut self.state(), false);
     }
@@ -142,7 +144,7 @@ impl LivenessSocket {
     fn add(&self, watcher: UnixStream) {
         let mut state = self.state();
         if state.watchers.len() >= WATCHERS_MAX {
-            // It will hear of no change, so it must presume the worst.
+            // The evicted watcher will hear of no change, so it must presume the worst.
             self.write(&state.watchers.remove(0), true);
         }
         if self.write(&watcher, state.may_hold_usage) {
@@ -155,14 +157,14 @@ impl LivenessSocket {
     }
 }
 
-/// Whether the replica `id` ran beside this process, and nothing runs at its place now.
+/// Whether the replica `id` ran on this host, and nothing listens on its socket now.
 pub(super) fn is_gone(id: u64) -> bool {
     let Ok(address) = address(id) else { return false };
     own_host() == Some(id >> (HASH_BITS + RANDOM_BITS))
         && connect(&address).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
-/// Does not wait for a replica that is frozen, whose queue of connections may be full.
+/// Connects without blocking, since a frozen replica's queue of connections may be full.
 fn connect(name: &str) -> io::Result<UnixStream> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     socket.set_nonblocking(true)?;
@@ -178,7 +180,7 @@ fn listen(name: &str) -> io::Result<UnixListener> {
     Ok(OwnedFd::from(socket).into())
 }
 
-/// A member's side.
+/// A member's connection to one replica's liveness socket.
 #[derive(Debug)]
 pub(super) struct Watcher {
     id: u64,
@@ -188,12 +190,12 @@ pub(super) struct Watcher {
 }
 
 impl Watcher {
-    /// `None` unless the replica `id` runs beside this process.
+    /// Connects to the replica `id`. `None` unless it runs on this host.
     pub(super) fn of(id: u64) -> Option<Self> {
         Some(Self { id, stream: connect(&address(id).ok()?).ok()?, read: Vec::new() })
     }
 
-    /// `None` while the replica runs. Then, whether usage may have ended with it.
+    /// Polls the socket. `None` while the replica runs; once it has ended, whether it may have held usage.
     pub(super) fn end(&mut self) -> Option<bool> {
         let mut buffer = [0; 64 * MESSAGE_BYTES];
         let outcome = loop {

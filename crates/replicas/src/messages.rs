@@ -60,7 +60,8 @@ pub(super) struct Bulletin {
     pub debts: Vec<Debt>,
     #[serde(deserialize_with = "if_present")]
     pub quickest_lease: Micros,
-    /// Empty. Like the unused flags, it keeps the layout that releases read and have left in Redis.
+    /// Always empty. Like the unused flags, it keeps the layout that other releases read, and have left in
+    /// Redis.
     #[serde(deserialize_with = "if_present")]
     pub unused: Vec<Tokens>,
     /// Filled only in a bulletin that an older release has left in Redis.
@@ -70,7 +71,7 @@ pub(super) struct Bulletin {
     pub faults: KnownFaults,
     #[serde(deserialize_with = "if_present")]
     pub unused_flag: bool,
-    /// See [`Progress::is_slow`](quorate_leases::LoopProgress::is_slow).
+    /// See [`LoopProgress::is_slow`](quorate_leases::LoopProgress::is_slow).
     #[serde(deserialize_with = "if_present")]
     pub is_slow: bool,
     /// Set if the edition lacks the customers. It then takes the place of `customers`.
@@ -84,7 +85,7 @@ pub(super) struct Bulletin {
     /// See [`NewBucketLimit::room_in`](quorate_limiter::new_buckets::NewBucketLimit::room_in).
     #[serde(deserialize_with = "if_present")]
     pub room_in: Option<Micros>,
-    /// Those that run, without their values.
+    /// The pauses that are in force, without their values.
     #[serde(deserialize_with = "if_present")]
     pub pauses: Pauses,
     /// The log keeps estimates open.
@@ -92,7 +93,7 @@ pub(super) struct Bulletin {
     pub holds_estimates: bool,
 }
 
-/// See [`Faults`](quorate_limiter::faults::Faults).
+/// The part of the member's [`Faults`](quorate_limiter::faults::Faults) that replicas share.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct KnownFaults {
     pub is_cut_off: bool,
@@ -113,7 +114,7 @@ pub(super) struct NewBuckets {
     pub per_second: u32,
     pub stored_max: u64,
     pub stored: u64,
-    /// How many the callers of all daemons brought in the last second.
+    /// How many new buckets the callers of all daemons brought in the last second.
     pub wanted: u64,
 }
 
@@ -138,7 +139,7 @@ pub(super) struct Debt {
     pub lasts: Micros,
 }
 
-/// From a replica to the member.
+/// A message from a replica to the member.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ReplicaReport {
     pub from: u64,
@@ -150,21 +151,21 @@ pub(super) struct ReplicaReport {
     pub status: Option<ReplicaStatus>,
     /// The [name](quorate_limiter::demand::BucketDemand::name) of each bucket in `demand`.
     pub names: Vec<Option<BucketId>>,
-    /// The rest of each of `open`.
+    /// The `scale` and `past` of each request in `open`, which are serialized apart from it.
     pub windows: Vec<(Scale, WindowPast)>,
     pub resizes: Vec<Resize>,
     pub denials: DenialHandover,
-    /// By policy id, since the last status.
+    /// Each policy's decisions since the last status, by policy id.
     pub outcomes: Vec<(u32, Outcomes)>,
     pub unmatched: Vec<UnmatchedKind>,
-    /// Goes with a status, while a policy has usage.
+    /// The replica's state on the unbilled list. Sent with a status, while a policy has usage.
     pub usage: Option<UsageStatus>,
     pub shares: Vec<ShareReport>,
-    /// Those that no bulletin has had yet.
+    /// The new pauses that no bulletin has carried yet.
     pub pauses: Vec<(BucketId, Pause)>,
-    /// The rest of `denials`.
+    /// Further details of `denials`.
     pub particulars: HandoverDetails,
-    /// A replica of 0.7.0 leaves it out.
+    /// The denials of buckets, by cause. A replica of 0.7.0 leaves this out.
     #[serde(deserialize_with = "if_present")]
     pub bucket_denials: Vec<(BucketDenialCause, CauseCount)>,
 }
@@ -172,10 +173,10 @@ pub(super) struct ReplicaReport {
 /// What a replica knows of usage that the log may lack.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct UsageStatus {
-    /// Its entry on the unbilled list.
+    /// The replica's entry on the unbilled list.
     pub entry: u64,
     pub has_backlog: bool,
-    /// Its last answers from data that was just lost.
+    /// The last usage totals that the replica saw in a dataset that was just lost.
     pub answers: Option<Answers>,
 }
 
@@ -197,7 +198,7 @@ pub(super) struct ReplicaStatus {
     pub name: String,
     pub version: String,
     pub is_ready: bool,
-    /// This is its last status.
+    /// The replica has stopped, and this is its last status.
     pub has_stopped: bool,
     pub policies_version: u64,
     pub uptime: Micros,
@@ -211,7 +212,7 @@ pub(super) struct ReplicaStatus {
     pub decisions: HashMap<u32, Decisions>,
 }
 
-/// From the member to one replica.
+/// A message from the member to one replica.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct NewsBatch {
     /// There is a publication that should not wait for the replica's next look.
@@ -219,33 +220,36 @@ pub(super) struct NewsBatch {
     pub buckets: Vec<BucketNews>,
     /// What waiting could bring each of `buckets`.
     pub reaches: Vec<Option<Reach>>,
-    /// What the log has of the usage of each, apart from the count in the store.
+    /// For each of `buckets`: the usage that the log has, apart from the count in the store.
     pub used_elsewhere: Vec<i64>,
-    /// Of those that are sliding limits.
+    /// The prospects for slots of those `buckets` that are sliding limits.
     pub prospects: Vec<(BucketId, SlotProspect)>,
-    /// The [`Reach::turn`] of each.
+    /// The [`Reach::turn`] of each of `buckets`.
     pub turns: Vec<Option<Turn>>,
-    /// The [`Reach::details`] of each.
+    /// The [`Reach::details`] of each of `buckets`.
     pub details: Vec<Details>,
-    /// The [`Details::unseen_reserves`] of each.
+    /// The [`Details::unseen_reserves`] of each of `buckets`.
     pub unseen_reserves: Vec<Tokens>,
-    /// The [`Policy::moves`](quorate_quota::policy::Policy::moves) of each, as the pool has them.
+    /// The [`Policy::moves`](quorate_quota::policy::Policy::moves) of each of `buckets`, as the pool has
+    /// them.
     pub moves: Vec<Option<u32>>,
-    /// The [`Details::unleased`] of each.
+    /// The [`Details::unleased`] of each of `buckets`.
     pub unleased: Vec<Unleased>,
-    /// For the policies and buckets with `fair_by` that the replica has reported.
+    /// The region's totals for each policy and bucket with `fair_by` that the replica has reported.
     pub totals: Vec<(u32, BucketId, Arc<Totals>)>,
-    /// The [`UsageElsewhere::repaid`](quorate_limiter::remote_pool::UsageElsewhere::repaid) of each.
+    /// The [`UsageElsewhere::repaid`](quorate_limiter::remote_pool::UsageElsewhere::repaid) of each of
+    /// `buckets`.
     pub repaid: Vec<i64>,
-    /// What is `held` and `settled` of each, by the same type. A member of 0.7.0 leaves it out.
+    /// The `held` and `settled` of `UsageElsewhere` for each of `buckets`. A member of 0.7.0 leaves this out.
     #[serde(deserialize_with = "if_present")]
     pub estimated: Vec<(i64, i64)>,
-    /// The [`Totals::overloads`] of each of `totals`. The same holds.
+    /// The [`Totals::overloads`] of each of `totals`. A member of 0.7.0 leaves this out.
     #[serde(deserialize_with = "if_present")]
     pub overloads: Vec<Overloads>,
 }
 
-/// See [`BucketDemand`](quorate_limiter::demand::BucketDemand).
+/// The member's news of one bucket. [`BucketDemand`](quorate_limiter::demand::BucketDemand) explains the
+/// fields.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct BucketNews {
     pub policy: u32,

@@ -49,9 +49,9 @@ const PAUSES_GAP: Micros = Micros::millis(250);
 /// The member's settings that concern its replicas.
 #[derive(Clone, Debug)]
 pub struct HostConfig {
-    /// Where replicas send operators.
+    /// The URL of the member's admin listener, to which replicas refer operators.
     pub admin_url: String,
-    /// For all daemons of the region together.
+    /// The limits on new buckets, for all daemons of the region together.
     pub new_buckets: NewBucketConfig,
     /// The lease loop's progress.
     pub progress: watch::Receiver<LoopProgress>,
@@ -66,23 +66,23 @@ pub(super) struct Publisher<S, H> {
     pub accounts: Option<Arc<Accounts>>,
     pub roster: Arc<Roster>,
     history: H,
-    /// What `history` holds.
+    /// The value last read from `history`, or written to it.
     known: ReplicaHistory,
     pub config: HostConfig,
-    /// `None` before the first publication of a session.
+    /// The state of the last publication. `None` before the first one of a session.
     published: Option<Published>,
-    /// Policies that become unknown after this mean that the region was removed.
+    /// The member has had policies. If they become unknown after that, the region was removed.
     had_policies: bool,
     /// Since when the member has published without hearing a replica.
     alone_since: Option<Micros>,
-    /// The new buckets that the member's own callers brought in a period, and its end.
+    /// How many new buckets the member's own callers brought in the last period, and when that ended.
     new_buckets: (u64, Micros),
 }
 
-/// What the store holds.
+/// The last publication in the store.
 struct Published {
     session: Session,
-    /// The number of the oldest edition that it admits, if any.
+    /// The number of the oldest edition that the gate admits, if there is a gate.
     oldest: Option<u64>,
     newest: u64,
     /// The policies of the newest edition. `None` if another session wrote it, or a publication failed.
@@ -93,7 +93,7 @@ struct Published {
     at: Micros,
     /// Published editions, each with the time from which the gate excludes all older ones.
     maturing: VecDeque<(Micros, u64, Enforced)>,
-    /// `None` until the member may publish.
+    /// Writes the customers to the store. `None` until the member may publish.
     customers: Option<Writer>,
 }
 
@@ -160,7 +160,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         }
     }
 
-    /// Notes on disk whether the region has a standby. Only then may the lease loop offer it the data.
+    /// Notes on disk whether the region has a standby. The lease loop may offer the standby the data only
+    /// after that.
     async fn follow_standby(&mut self) {
         let has_standby = self.config.progress.borrow().has_standby;
         let history =
@@ -245,7 +246,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         })
     }
 
-    /// A starting member keeps the stored edition until it has joined, or its policies are at least as new.
+    /// Whether the member may replace the stored edition. A starting member may not until it has joined, or
+    /// its policies are at least as new.
     fn may_publish(&mut self, active: &ActivePolicies, published: &Published) -> bool {
         self.had_policies |= active.is_known();
         if !active.is_known() {
@@ -347,7 +349,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         Ok(())
     }
 
-    /// Also gives the member its own part of the new buckets.
+    /// Builds the next bulletin. Also sets the member's own part of the rate of new buckets.
     fn bulletin(&mut self, version: u64, shared: SharedClock, before: &Bulletin) -> Bulletin {
         let (core, now) = (&self.core, clock::now());
         if now >= self.new_buckets.1 + PERIOD {

@@ -23,7 +23,7 @@ use tokio::time::sleep;
 
 /// The least time between two reports of unmet demand: one round of the lease loop.
 const GAP_MIN: Micros = Micros::millis(10);
-/// A report that requests wait for may follow this much sooner.
+/// Divides the usual gap between reports while requests wait for the next one.
 const URGENT_DIVISOR: i64 = 5;
 /// The reporter asks again if the member's answer is this late.
 const ASK_AGAIN_AFTER: Micros = Micros::millis(200);
@@ -36,7 +36,7 @@ const MESSAGE_BUCKETS_MAX: usize = 1_024;
 
 struct Tracked {
     demand: Arc<BucketDemand>,
-    /// The waiting cost and the time of the level in the last report.
+    /// As of the last report: the cost of the waiting requests, and when the level was seen.
     reported: (Tokens, Micros),
     /// The largest cost among the waiting requests.
     largest: Tokens,
@@ -64,7 +64,7 @@ struct Buckets {
     is_urgent: bool,
     /// A bucket is new, or was short of tokens that the pool has.
     is_short: bool,
-    /// That of the policies at the last look.
+    /// The policy version at the last check.
     version: u64,
 }
 
@@ -120,7 +120,7 @@ impl<S: ReplicaLink> Reporter<'_, S> {
         }
     }
 
-    /// Returns whether there was anything to report.
+    /// Sends the member whatever is due. Returns whether there was anything to report.
     async fn report(&self, buckets: &mut Buckets) -> bool {
         let shared = self.store.shared_clock().unwrap_or_default();
         // Taken first, so that a request that begins to wait during the sample hurries the next report.
@@ -268,7 +268,7 @@ impl Buckets {
 }
 
 impl Tracked {
-    /// `None` if the member knows everything.
+    /// Takes the bucket's demand for the next report. `None` if the member knows all of it already.
     fn sample(&mut self, now: Micros, shared: SharedClock) -> Option<Demand> {
         let demand = &self.demand;
         let (level, seen_at) = demand.level();

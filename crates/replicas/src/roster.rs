@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// A replica that is silent for this long is no longer listed.
 const SILENCE_MAX: Micros = Micros::seconds(5);
-/// The most listed replicas. Further ones serve all the same.
+/// The most listed replicas. Further ones still serve callers.
 const REPLICAS_MAX: usize = 10_000;
 /// A second's traffic enters the member's meter in this many parts, one per [`Roster::tick`]. All at once, it
 /// would count twice in some readings and not at all in others.
@@ -29,7 +29,7 @@ pub struct KnownReplica {
     pub is_ready: bool,
     pub policies_version: u64,
     pub uptime: Micros,
-    /// Requests allowed and denied.
+    /// Requests allowed and denied per second.
     pub per_second: [u64; 2],
     new_buckets: u64,
     heard_at: Micros,
@@ -44,7 +44,7 @@ pub struct Roster {
 #[derive(Debug, Default)]
 struct State {
     replicas: BTreeMap<u64, KnownReplica>,
-    /// Each with the number of parts that the meter has got.
+    /// The replicas' traffic readings, each with the number of its parts that the meter has had.
     traffic: Vec<(MeterReading, i64)>,
 }
 
@@ -53,7 +53,7 @@ impl Roster {
         Self { state: Mutex::default(), unbilled: UnbilledReplicas::new(usage) }
     }
 
-    /// Those that are not ready come first, then all by name.
+    /// The listed replicas. Those that are not ready come first, and each group is sorted by name.
     pub fn list(&self) -> Vec<KnownReplica> {
         let mut all: Vec<KnownReplica> = self.state().replicas.values().cloned().collect();
         all.sort_by(|a, b| (a.is_ready, &a.name).cmp(&(b.is_ready, &b.name)));
@@ -139,7 +139,7 @@ pub fn take_outcomes(core: &Core) -> Vec<(u32, Outcomes)> {
     core.active().policies().filter_map(|policy| Some((policy.id, policy.metrics.take_outcomes()?))).collect()
 }
 
-/// Adds those that a replica has taken.
+/// Adds a replica's decisions by policy, from its `take_outcomes`, to this daemon's metrics.
 pub(super) fn add_outcomes(core: &Core, outcomes: &[(u32, Outcomes)]) {
     let active = core.active();
     for (id, outcomes) in outcomes {

@@ -10,7 +10,7 @@ use quorate_store::link::ReplicaLink;
 use quorate_store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken};
 use std::sync::Arc;
 
-/// See [`Follower::store`](super::Follower::store).
+/// A worker's store on a replica. [`Follower::store`](super::Follower::store) creates it.
 #[derive(Clone, Debug)]
 pub struct ReplicaStore<S> {
     pub(super) store: S,

@@ -1,7 +1,8 @@
 //! Decides when a standby takes its region over.
 //!
 //! The store fences a member that was only slow. So a takeover is safe if the member can have no other store,
-//! or has [offered](quorate_pool::OfferDataset) this one's data. Otherwise it needs an operator's word.
+//! or has [offered](quorate_pool::OfferDataset) this one's data. Otherwise it needs an operator's
+//! confirmation.
 
 use super::history::{HistoryFile, ReplicaHistory};
 use quorate_pool::{MemberPhase, Pool};
@@ -32,9 +33,9 @@ pub enum StandbyAction {
 #[derive(Debug)]
 pub struct TakeoverMonitor {
     looked_at: Micros,
-    /// Since when the looks have had no gap.
+    /// Since when the standby has watched the store without a gap.
     watched_since: Micros,
-    /// The last heartbeat, on the standby's clock.
+    /// The time of the member's last heartbeat, on the standby's clock.
     heard_at: Micros,
 }
 
@@ -44,7 +45,8 @@ impl TakeoverMonitor {
         Self { looked_at: now, watched_since: now, heard_at: now }
     }
 
-    /// Judges a successful look at the store. `owner` is `None` if its data is not valid.
+    /// Decides what to do after a successful reading of the store. `owner` is `None` if its data is not
+    /// valid.
     pub fn judge(
         &mut self,
         owner: Option<SessionOwner>,
@@ -81,7 +83,7 @@ impl TakeoverMonitor {
     }
 }
 
-/// A standby always presumes replicas.
+/// A standby's replica history: it always presumes replicas, and stores nothing.
 #[derive(Clone, Copy, Debug)]
 pub struct StandbyHistory;
 

@@ -1,9 +1,9 @@
 //! Finds replicas that may have gone with usage in their memory.
 //!
-//! A replica has no disk for its backlog. So while a policy has usage, it [signs](super::usage_watermark) a
-//! unbilled list in the store every second with the time at which its backlog was last empty, and signs off
-//! when it stops with an empty one. The member also remembers their statuses, since the store may lose the
-//! unbilled list.
+//! A replica has no disk for its backlog. So while a policy has usage, it writes a
+//! [watermark](super::usage_watermark) to the *unbilled list* in the store every second: the time at which
+//! its backlog was last empty. It signs off when it stops with an empty backlog. The member also remembers
+//! the replicas' statuses, since the store may lose the list.
 //!
 //! | the member finds that a replica | the log gets |
 //! | --- | --- |
@@ -25,23 +25,23 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::time::sleep;
 
-/// Operators filter by this, so it does not follow the name of the module.
+/// The log target. Operators filter by it, so it differs from the module's name.
 const LOG_TARGET: &str = "quorate::replicas::roll";
 
-/// A replica that has not signed for this long is late, and keeps windows from becoming final.
+/// A replica whose watermark is this old is late, and keeps windows from becoming final.
 const LATE_AFTER: Micros = Micros::seconds(3);
-/// How long a replica may fail to sign while the store answers its member.
+/// How old a replica's watermark may get, while the store answers the member, before the log gets a gap.
 const ABSENT_AFTER: Micros = Micros::seconds(15);
 /// A replica that can charge the store sends a status within this time.
 const STATUS_WITHIN: Micros = Micros::seconds(5);
 /// The most replicas whose statuses are remembered. The unbilled list has the others.
 const HEARD_MAX: usize = 10_000;
 
-/// The member's side.
+/// The member's view of which replicas may hold usage that the store lacks.
 #[derive(Debug, Default)]
 pub(super) struct UnbilledReplicas {
     usage: Arc<ReplicaUsage>,
-    /// By id.
+    /// Each replica's last status, by its id.
     heard: Mutex<BTreeMap<u64, LastStatus>>,
 }
 
@@ -49,20 +49,20 @@ pub(super) struct UnbilledReplicas {
 #[derive(Debug)]
 struct LastStatus {
     entry: u64,
-    /// The dataset that it used.
+    /// The id of the dataset that the replica used.
     data: u64,
     at: Micros,
-    /// When its backlog was last empty.
+    /// When the replica's backlog was last empty.
     empty_at: Micros,
     has_backlog: bool,
-    /// Once it has ended: whether usage may have ended with it.
+    /// `None` while the replica may be running. Once it has ended: whether it may have held usage.
     end: Option<bool>,
     watcher: Option<Watcher>,
-    /// The log has a gap for its silence.
+    /// The log has a gap for the replica's silence.
     is_in_log: bool,
 }
 
-/// What the store and the statuses say at one time.
+/// The entries that are late, absent or signed off, by the unbilled list and the statuses at one time.
 struct UnbilledReading {
     late: BTreeSet<u64>,
     absent: BTreeSet<u64>,
@@ -103,7 +103,7 @@ impl UnbilledReplicas {
         }
     }
 
-    /// Runs until it is dropped.
+    /// Checks the unbilled list once a period and passes replicas' fates on, until the future is dropped.
     pub(super) async fn run(&self, store: &impl ReplicaLink) -> Infallible {
         let (mut answers_since, mut judged) = (clock::now(), BTreeMap::new());
         loop {
@@ -127,7 +127,7 @@ impl UnbilledReplicas {
                     self.usage.tell(entry, fate);
                 }
             }
-            // The unbilled list keeps them until the log knows, in case the member stops too.
+            // The unbilled list keeps an entry until the log knows its fate, in case the member stops too.
             for entry in judged.keys().copied().filter(|entry| self.usage.is_told(*entry)).collect::<Vec<_>>()
             {
                 judged.remove(&entry);
@@ -139,8 +139,8 @@ impl UnbilledReplicas {
         }
     }
 
-    /// Returns whether the entry can leave the unbilled list. A replica on this host stays in view until it
-    /// ends.
+    /// Forgets an entry whose fate the log knows, and returns whether it can leave the unbilled list. A
+    /// replica on this host is still watched until it ends.
     fn forget(&self, entry: u64) -> bool {
         let mut all = self.heard();
         let Some((id, heard)) = all.iter_mut().find(|(_, heard)| heard.entry == entry) else { return true };
@@ -189,7 +189,7 @@ impl UnbilledReplicas {
         entries
     }
 
-    /// What the log should know. The store has been answering for this long.
+    /// The fate of each entry that the log should hear of. The store has been `answering` for this long.
     fn judge(&self, call: &UnbilledReading, answering: Micros) -> BTreeMap<u64, ReplicaFate> {
         let (all, in_log, mut fates) = (self.heard(), self.usage.in_log(), BTreeMap::new());
         let running = || all.values().filter(|heard| heard.is_running());

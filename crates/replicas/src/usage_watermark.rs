@@ -13,7 +13,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::time::sleep;
 
-/// For this long after a loss of data, each status has the last answers. One of them may get lost.
+/// For this long after a loss of data, each status has the last answers. They are repeated because a status
+/// may get lost.
 const REPEATED_FOR: Micros = Micros::seconds(4);
 /// The most answers in a status, and how far they reach back.
 const ANSWERS_MAX: usize = 8_192;
@@ -31,7 +32,7 @@ pub(super) struct UsageWatermark {
 #[derive(Debug, Default)]
 struct Datasets {
     present: Option<u64>,
-    /// The one before it, and when the replica noticed its loss.
+    /// The id of the dataset before `present`, and when the replica noticed its loss.
     lost: Option<(u64, Micros)>,
 }
 
@@ -40,12 +41,13 @@ impl UsageWatermark {
         Self { id, liveness_socket: None, may_be_listed: AtomicBool::new(false), datasets: Mutex::default() }
     }
 
-    /// A replica that drops usage abandons its entry, so that the member finds a gap.
+    /// The replica's entry on the unbilled list. It changes whenever the replica drops usage, so that the
+    /// member finds a gap for the old one.
     fn entry(&self, core: &Core) -> u64 {
         self.id.wrapping_add(core.gaps().found())
     }
 
-    /// Runs until it is dropped.
+    /// Writes the watermark once a period and serves the liveness socket, until the future is dropped.
     pub(super) async fn run(&self, store: &impl ReplicaLink, core: &Core) -> Infallible {
         let Some(liveness_socket) = &self.liveness_socket else { return self.sign(store, core).await };
         tokio::select! {
@@ -71,13 +73,13 @@ impl UsageWatermark {
                 let removed = store.note_unbilled(self.entry(core), None).await;
                 self.may_be_listed.store(removed.is_err(), Ordering::Relaxed);
             }
-            // The first signature follows the first policies closely.
+            // Poll faster until the first policies come, so that the first watermark follows them closely.
             sleep(PERIOD.percent(if core.active().is_known() { 100 } else { 10 }).to_duration()).await;
         }
     }
 
-    /// Says that the replica has stopped, unless usage ends with it. It waits a while for a store that is
-    /// away.
+    /// Marks the replica as stopped on the unbilled list, unless it still has a backlog. Waits a while for a
+    /// store that is away.
     pub(super) async fn sign_off(&self, store: &impl ReplicaLink, core: &Core) {
         if core.has_backlog() {
             return;
@@ -92,7 +94,7 @@ impl UsageWatermark {
         }
     }
 
-    /// What goes with a status. `None` while no policy has usage.
+    /// The usage information to send with a status. `None` while no policy has usage and there is no backlog.
     pub(super) fn status(&self, store: &impl ReplicaLink, core: &Core) -> Option<UsageStatus> {
         let (has_backlog, answers) = (core.has_backlog(), self.lost_answers(store));
         (has_backlog || core.active().keeps_usage).then(|| UsageStatus {

@@ -1,4 +1,4 @@
-//! Keeps a replica's copy of the book. It changes in place, so the replica never holds two.
+//! Keeps a replica's copy of the customers. It changes in place, so the replica never holds two.
 
 use super::{Digest, Index, RecentChanges, digest};
 use crate::messages::decode;
@@ -14,33 +14,34 @@ const STEP_MAX: Micros = Micros::millis(200);
 #[derive(Debug)]
 pub(crate) struct Reader {
     customer_map: Customers,
-    /// The session whose book of that revision `customer_map` is. `None` while it lacks pieces.
+    /// The member's session that `customer_map` and its revision come from. `None` while pieces are missing.
     session: Option<u64>,
-    /// Of the pieces that are as they were read.
+    /// Each piece's digest. `None` if the piece is unread, or has changed since it was read.
     digests: Vec<Option<Digest>>,
-    /// It has had all customers, although some may be out of date.
+    /// `customer_map` has been complete once, although some customers may be out of date.
     is_usable: bool,
     has_changed: bool,
 }
 
 impl Reader {
-    /// Begins with the book that the replica has, if any.
+    /// Begins with the customers that the replica already has, if any.
     pub fn new(customer_map: Option<Customers>) -> Self {
         let (is_usable, customer_map) = (customer_map.is_some(), customer_map.unwrap_or_default());
         Self { customer_map, session: None, digests: Vec::new(), is_usable, has_changed: false }
     }
 
-    /// `None` until it has had all customers.
+    /// The replica's customers. `None` until they have been complete once.
     pub fn customer_map(&self) -> Option<&Customers> {
         self.is_usable.then_some(&self.customer_map)
     }
 
-    /// The book, if it has changed since the last call.
+    /// The customers, if they have changed since the last call.
     pub fn changed_customer_map(&mut self) -> Option<&Customers> {
         std::mem::take(&mut self.has_changed).then_some(&self.customer_map).filter(|_| self.is_usable)
     }
 
-    /// Follows the member as far as the store allows. Returns whether more can be read at once.
+    /// Catches up with the member's customers, as far as the store allows. Returns whether more can be read
+    /// at once.
     pub async fn step(
         &mut self,
         store: &impl ReplicaLink,
@@ -62,7 +63,7 @@ impl Reader {
         Ok(has_more)
     }
 
-    /// Returns `false` unless the changes go on from the book.
+    /// Applies the `recent` changes. Returns `false` if they do not continue from the replica's revision.
     fn apply(&mut self, recent: &RecentChanges) -> bool {
         let known = self.customer_map.revision().checked_sub(recent.since);
         let known = known.filter(|_| self.session == Some(recent.session));

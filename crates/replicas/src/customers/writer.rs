@@ -1,4 +1,5 @@
-//! Keeps the member's book in the store. A *pass* writes the stale pieces of one revision, and their index.
+//! Keeps the member's customers in the store. A *pass* writes the stale pieces of one revision, and their
+//! index.
 
 use super::{Digest, Index, RecentChanges, digest};
 use crate::messages::{PERIOD, encode};
@@ -8,7 +9,7 @@ use quorate_quota::customers::{Customers, IdRanges};
 use quorate_store::link::{Bytes, CustomersPart, ReplicaLink};
 use quorate_store::{Session, StoreError};
 
-/// Fewer changes than this only travel in the bulletins.
+/// The number of changes that starts a pass. Fewer travel only in the bulletins.
 const CHANGES_PER_PASS: u64 = 128;
 /// How long a pass may hold the next publication up.
 const STEP_MAX: Micros = Micros::millis(100);
@@ -19,18 +20,18 @@ const REPEAT_FOR: Micros = Micros::seconds(5);
 /// All pieces are written again this often, so that none expires.
 const RENEW_EVERY: Micros = Micros::seconds(86_400);
 
-/// The writer of one session.
+/// Writes the customers to the store, during one session.
 pub(crate) struct Writer {
     session: Session,
     cut: IdRanges,
-    /// Of the pieces that the store is known to hold.
+    /// Each piece's digest. `None` unless the store is known to hold the piece.
     digests: Vec<Option<Digest>>,
     /// The pieces that have changed since the last pass began, up to the revision `seen`.
     is_stale: Vec<bool>,
     seen: u64,
-    /// The book of the pass that is under way, and the pieces that remain.
+    /// The customers that the current pass writes, and its remaining pieces.
     pass: Option<(Customers, Vec<usize>)>,
-    /// How many pieces that pass began with.
+    /// How many pieces the current pass began with.
     pass_size: usize,
     /// The revision of the last index, and when it was written.
     indexed: Option<(u64, Micros)>,
@@ -91,7 +92,7 @@ impl Writer {
         }
     }
 
-    /// Frees the store's memory. What a failure leaves there expires.
+    /// Deletes the index and all pieces from the store. Whatever a failure leaves there expires.
     pub async fn remove(self, store: &impl ReplicaLink) -> Result<(), StoreError> {
         for part in
             std::iter::once(CustomersPart::Index).chain((0..self.cut.pieces()).map(CustomersPart::Piece))
