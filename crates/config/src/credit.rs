@@ -9,10 +9,11 @@ use std::collections::HashMap;
 /// A problem, and its fix.
 type Fault = (String, String);
 
-/// `nodes` holds the sources of the `policies`.
+/// Reports each `then` whose credit cannot pay for its quota's requests. `nodes` holds the YAML of the
+/// `policies`.
 pub(super) fn check(nodes: &[YamlNode], policies: &[Option<Policy>], errors: &mut Diagnostics) {
     let by_name: HashMap<&str, &Policy> = policies.iter().flatten().map(|p| (&*p.name, p)).collect();
-    // A policy with an error of its own may be the one that is meant.
+    // A `then` may name a policy that failed to parse, so unknown names count only if all have parsed.
     let knows_all = policies.iter().all(Option::is_some);
     let mut named_by = HashMap::<_, (usize, &Policy)>::new();
     for (node, quota) in nodes.iter().zip(policies) {

@@ -1,4 +1,4 @@
-//! A customer's terms as JSON, in both directions.
+//! Converts a customer's terms (its plan and own limits) from and to JSON.
 
 mod scheduled;
 
@@ -22,11 +22,11 @@ use std::sync::Arc;
 
 /// The fields that a client may set.
 const FIELDS: &[&str] = &["plan", "anchor", "suspended", "limits"];
-/// The others of an answer, which may be sent back as it is.
+/// The other fields of a response. They are accepted, so that a client can send a response back as it is.
 const READ_ONLY: &[&str] =
     &["name", "revision", "in_force", "history", "scheduled", "balances", "denials", "incomplete"];
 
-/// Stands for what a [`Reader`] reads, in a JSON Schema.
+/// A marker type that gives the JSON Schema of the fields that a [`Reader`] reads.
 #[derive(Debug)]
 pub struct Fields;
 
@@ -68,7 +68,7 @@ impl JsonSchema for Fields {
     }
 }
 
-/// A fault in a customer's JSON.
+/// An error in a customer's JSON.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FieldError {
     /// The names that lead to the field.
@@ -85,7 +85,7 @@ fn at<'a>(path: &'a [&str]) -> impl FnOnce(ValueError) -> FieldError + 'a {
 }
 
 /// Applies `patch` to `base` as RFC 7396 does: `null` removes a field, and an absent one stays. A limit that
-/// the customer has had `before` may outlive its policy.
+/// the customer had `before` is accepted even if its policy is gone.
 ///
 /// # Errors
 /// The first fault.
@@ -127,15 +127,15 @@ pub fn patched(
     Ok(base)
 }
 
-/// A time without an offset is in the policies' zone. One that the customer had `before` in UTC stays, so
-/// that an import which is repeated moves no period.
+/// Parses an anchor. A time without an offset is in the policies' zone, unless it equals in UTC the anchor
+/// that the customer had `before`. That anchor stays, so that a repeated import moves no period.
 fn anchor(text: &str, before: Option<&CustomerTerms>, catalogue: &Catalogue) -> Result<Micros, ValueError> {
     let in_utc = time(text)?;
     let is_kept = before.is_some_and(|terms| terms.anchor == Some(in_utc));
     if is_kept { Ok(in_utc) } else { in_zone(text, catalogue) }
 }
 
-/// A time without an offset is in the policies' zone.
+/// Parses a time. One without an offset is in the policies' time zone.
 fn in_zone(text: &str, catalogue: &Catalogue) -> Result<Micros, ValueError> {
     time(text).map(|time| if has_offset(text) { time } else { catalogue.zone.first_shows(time).or_zero() })
 }
@@ -197,7 +197,8 @@ fn explain(error: &TermsError, terms: &CustomerTerms, catalogue: &Catalogue) -> 
     }
 }
 
-/// Reads another size of `limit`: an object as in `plans`, or just its number or `10/s, burst 20`.
+/// Reads a customer's own amount for `limit`: an object as in `plans`, a bare number, or text such as `10/s,
+/// burst 20`.
 fn amount(value: &Value, (limit, mode): &(Limit, Mode)) -> Result<Amount, ValueError> {
     let (keys, example): (&[&str], _) = match limit {
         Limit::TokenBucket(_) => (&["rate", "burst"], r#"{"rate": "10/s", "burst": 20}"#),
@@ -241,7 +242,7 @@ fn amount(value: &Value, (limit, mode): &(Limit, Mode)) -> Result<Amount, ValueE
     }
 }
 
-/// A whole number has only digits, also if JSON has it as `1500.0` or `1e6`.
+/// A JSON value as text. A whole number becomes plain digits, even if the JSON has `1500.0` or `1e6`.
 fn text(value: &Value) -> String {
     match (value, value.as_f64()) {
         (Value::String(text), _) => text.clone(),
@@ -260,7 +261,7 @@ pub fn to_json(amount: Amount) -> Value {
     }
 }
 
-/// An amount in the short form, with its tokens as `number` writes them.
+/// An amount in the short form, such as `10/s, burst 20`. `number` formats its numbers of tokens.
 #[must_use]
 pub fn to_text(amount: Amount, number: impl Fn(u64) -> String) -> String {
     match amount {

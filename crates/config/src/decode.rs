@@ -173,7 +173,7 @@ pub fn entries<'n>(
     entries_of(node, path, &[], errors)
 }
 
-/// The same. If the node is no mapping, the error names the first of the `known` keys.
+/// Like `entries`. If the node is not a mapping, the error names the first of the `known` keys.
 fn entries_of<'n>(
     node: &'n YamlNode,
     path: &str,

@@ -57,8 +57,8 @@ pub fn apply(root: &mut YamlNode, variables: &[(OsString, OsString)], errors: &m
     }
 }
 
-/// Warns of variables such as `QUORATE_PORT=8080`. They are ignored as service links, whose value would be a
-/// URL.
+/// Warns of variables such as `QUORATE_PORT=8080`. They are ignored because their names look like Docker's
+/// service links, although a real link's value would be a URL.
 pub fn warn_of_ports(variables: &[(OsString, OsString)], warnings: &mut Diagnostics) {
     for (name, value) in variables {
         let name = name.to_string_lossy();

@@ -39,7 +39,7 @@ pub struct Imported {
     pub policies: usize,
     /// In file and line order.
     pub unsupported: Vec<Unsupported>,
-    /// What was converted as it stands, but is unlikely to be meant.
+    /// Warnings about settings that were converted as written, but are probably mistakes.
     pub warnings: Vec<String>,
 }
 

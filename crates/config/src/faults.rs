@@ -9,7 +9,8 @@ use quorate_quota::policy::{Mode, OnPartition, OnStoreFailure, SHORT_WINDOW_MAX}
 /// What `on_fault: serve` stands for.
 const SERVE: [(&str, &str); 2] = [("on_partition", "local"), ("on_store_failure", "allow_and_count")];
 
-/// `limit` and `mode` are `None` if they have errors of their own.
+/// Reads a policy's `on_partition` and `on_store_failure`. `limit` and `mode` are `None` if they failed to
+/// parse.
 pub(super) fn read(
     fields: &Mapping<'_>,
     limit: Option<&Limit>,
@@ -84,7 +85,8 @@ fn on_store_failure(
     Ok(answer)
 }
 
-/// Refuses a combination that cannot work, with the nearest one that can.
+/// Refuses an `on_partition` that cannot work with this limit and mode, and suggests the nearest one that
+/// can.
 pub(super) fn check_partition(value: OnPartition, limit: &Limit, mode: Mode) -> Result<(), ValueError> {
     let (problem, hint) = match (value, limit, mode) {
         (_, _, Mode::Split) => (

@@ -28,7 +28,7 @@ pub fn read(file: &Path) -> Result<String, ConfigError> {
     })
 }
 
-/// The place of the first bytes that are no text.
+/// The position of the first bytes that cannot be decoded as text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotText {
     pub line: u64,

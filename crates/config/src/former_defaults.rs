@@ -1,4 +1,4 @@
-//! Tells an installation that may rely on a default of the previous release what to write.
+//! Warns an installation that may rely on a default of the previous release, and says what to configure.
 
 use super::error::{Diagnostics, Position};
 use super::settings::Config;
@@ -9,7 +9,8 @@ use std::path::Path;
 /// The most policies that a warning names.
 const NAMES_MAX: usize = 10;
 
-/// Like [`warn`], for a region file that was loaded already. A pipe cannot be read again, and has none.
+/// Like [`warn`], for a region file that was loaded already. A pipe cannot be read again, so it gets no
+/// warnings.
 #[must_use]
 pub fn of_file(path: &Path, config: &Config, is_upgrading: bool) -> Diagnostics {
     let (text, mut warnings) =
@@ -50,7 +51,8 @@ pub fn warn(root: &YamlNode, config: &Config, is_upgrading: bool, warnings: &mut
     }
 }
 
-/// The keys of `listen` that would let other hosts in, if such callers are likely.
+/// The settings for `listen` that would let other hosts in. `None` unless they are unset and callers on other
+/// hosts are likely.
 fn closed_listeners(root: &YamlNode, config: &Config, is_upgrading: bool) -> Option<String> {
     let mut root = root.clone();
     env::apply(&mut root, &env::of_process(), &mut Diagnostics::new(Path::new("")));
@@ -66,7 +68,7 @@ fn closed_listeners(root: &YamlNode, config: &Config, is_upgrading: bool) -> Opt
     (is_likely && serves_callers).then(|| keys.join(", "))
 }
 
-/// The policies of the region's file whose default changes.
+/// Names the policies that leave `on_partition` unset, and so are affected by its changed default.
 fn newly_kept(config: &Config) -> Option<String> {
     let file =
         config.policies.as_deref().filter(|file| file.is_file() && config.cluster.serving().len() > 1)?;

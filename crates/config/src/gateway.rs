@@ -67,7 +67,7 @@ pub struct XdsTls {
 /// The variables of envoyproxy/ratelimit that have no key in `region.yaml`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RatelimitOptions {
-    /// The daemon belongs to no cluster, and shares only a Redis with others of its kind.
+    /// The daemon belongs to no cluster, and only shares a Redis with other standalone daemons.
     pub standalone: bool,
     pub debug: SocketAddr,
     /// A further listener for metrics, and its path.

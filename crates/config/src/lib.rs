@@ -50,9 +50,9 @@ use std::time::Duration;
 
 /// The JSON Schema of a region file, in draft 7, which editors support.
 pub const REGION_SCHEMA: &str = include_str!("schema/region.json");
-/// The same of a policy file.
+/// The JSON Schema of a policy file.
 pub const POLICIES_SCHEMA: &str = include_str!("schema/policies.json");
-/// The same of a file of tests.
+/// The JSON Schema of a file of policy tests.
 pub const TESTS_SCHEMA: &str = include_str!("schema/tests.json");
 
 /// Parses a command-line duration in the files' syntax (`20ms`, `10s`, `1m`).

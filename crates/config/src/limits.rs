@@ -64,7 +64,8 @@ pub fn check_mode(node: &YamlNode, limit: &Limit, mode: Mode, errors: &mut Diagn
     None
 }
 
-/// Reports the keys of a policy that `approximate` permits have no use for, and returns `None` if it has any.
+/// Reports the keys that have no effect on an `approximate` `concurrent` limit. Returns `None` if the policy
+/// has any.
 pub fn check_approximate_permits(policy: &Mapping<'_>, errors: &mut Diagnostics) -> Option<()> {
     let is_set =
         |key: &&str| policy.get(key).is_some_and(|node| (*key, node.text()) != ("reserve", Some("0%")));

@@ -17,7 +17,7 @@ use std::sync::Arc;
 const PLANS_MAX: usize = 1_000;
 const KEEP_DAYS_MAX: u64 = 3_660;
 
-/// Adds to `policy` what `fields` say of customers and usage.
+/// Reads `customer_key`, `plans` and `usage` from `fields` into `policy`.
 pub(super) fn read(fields: &Mapping<'_>, policy: Policy, errors: &mut Diagnostics) -> Option<Policy> {
     let key = fields.read_or("customer_key", None, errors, |text| customer_key(text, &policy).map(Some));
     let amounts =
@@ -44,7 +44,7 @@ pub(super) fn read(fields: &Mapping<'_>, policy: Policy, errors: &mut Diagnostic
 }
 
 /// Reports plans of different policies whose names differ only in case, `-` and `_`. A customer has one plan
-/// under all policies, so one of them would give it the free limit.
+/// name for all policies, so the policy with the other spelling would give it the free limit.
 pub(super) fn check_spelling(policies: &[YamlNode], errors: &mut Diagnostics) {
     let mut spellings = BTreeMap::<String, &Key>::new();
     for plans in policies.iter().filter_map(|policy| policy.get("plans")) {
@@ -61,7 +61,7 @@ pub(super) fn check_spelling(policies: &[YamlNode], errors: &mut Diagnostics) {
     }
 }
 
-/// A plan's name without what people spell in different ways.
+/// A plan's name in lower case, without `-`, `_` and spaces.
 pub(super) fn letters(name: &str) -> String {
     name.to_lowercase().replace(['-', '_', ' '], "")
 }
@@ -95,7 +95,8 @@ pub(super) fn read_meter(fields: &Mapping<'_>, policy: Policy, errors: &mut Diag
     Some(Policy { meter: Some(per), calendar, plans, keeps_usage: Some(keep?), ..policy }.as_written())
 }
 
-/// Returns its reserve, which is none: no window's end would make up for the loss of one.
+/// Checks what prepaid credit needs, and returns its reserve. That is always none, because credit has no end
+/// of a window that would make up for a lost reserve.
 fn prepaid(fields: &Mapping<'_>, policy: &Policy, errors: &mut Diagnostics) -> Option<Reserve> {
     let (key, needs, hint) = if fields.get("customer_key").is_none() {
         ("limit", "a `customer_key`", "add the key of `match` whose value names the customer")
@@ -157,7 +158,7 @@ fn amounts(
     entries.iter().map(plan).collect::<Vec<_>>().into_iter().collect()
 }
 
-/// Reads another size of the policy's limit. Its kind, window and lifetime stay.
+/// Reads a plan's amount of the policy's limit. The limit's kind, window and lifetime stay the same.
 fn amount(node: &YamlNode, path: &str, policy: &Policy, errors: &mut Diagnostics) -> Option<Amount> {
     let (key, amount): (_, fn(u64) -> Amount) = match policy.limit {
         Limit::TokenBucket(_) => {

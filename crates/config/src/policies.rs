@@ -84,7 +84,7 @@ const LIMIT_ONLY_KEYS: &[&str] = &[
     "unit",
     "explain",
 ];
-/// Those of them that a meter has too.
+/// The keys of a limit that are also valid in a meter.
 const METER_KEYS: &[&str] = &["customer_key", "cost", "usage", "charge", "unit"];
 
 const NAME_BYTES_MAX: usize = 128;
@@ -199,8 +199,8 @@ impl PolicyReader<'_> {
         }
     }
 
-    /// Reads a policy that has the key `instead` in place of a limit, and may have the `allowed` keys. The
-    /// caller fills in name, domain and matches.
+    /// Reads a policy that has no limit, but the key `instead`, such as `unlimited`. It may also have the
+    /// `allowed` keys. The caller fills in name, domain and matches.
     fn without_limit(
         &mut self,
         fields: &Mapping<'_>,
@@ -216,7 +216,8 @@ impl PolicyReader<'_> {
         default_policy(limit, Mode::Split)
     }
 
-    /// Reads what a meter shares with a limit. It counts through an outage of the store.
+    /// Reads a meter: an unlimited policy that counts usage, and keeps counting through an outage of the
+    /// store.
     fn meter(&mut self, fields: &Mapping<'_>) -> Option<Policy> {
         let policy = self.without_limit(fields, ("unlimited", Limit::Unlimited), METER_KEYS);
         let cost = fields.read_or("cost", None, self.errors, |text| cost_name(text).map(Some));

@@ -1,4 +1,4 @@
-//! The limits on a file's policies taken together.
+//! Checks the limits that apply to all policies of a file together, such as their encoded size.
 
 use super::error::{Diagnostics, excerpt};
 use super::yaml::YamlNode;
@@ -9,7 +9,7 @@ use std::collections::HashMap;
 /// The most bytes of encoded policies. One log entry of 1 MiB holds them, with the regions or the reason.
 const ENCODED_BYTES_MAX: usize = 1_020 * 1_024;
 
-/// Reports policies that a cluster could not commit or enforce. `nodes` holds their sources.
+/// Reports policies that a cluster could not commit or enforce. `nodes` holds their YAML.
 pub(super) fn check(nodes: &[YamlNode], policies: &[Option<Policy>], errors: &mut Diagnostics) {
     let (mut counts, mut bytes) = (HashMap::new(), 0);
     for (node, policy) in nodes.iter().zip(policies) {

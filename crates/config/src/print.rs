@@ -63,7 +63,7 @@ fn fields(policy: &Policy) -> Vec<(&'static str, String)> {
     ];
     push_scope_fields(policy.scope(), &mut fields);
     match limit(&policy.limit) {
-        // The key, `unlimited` or `exempt`, equals the reported mode.
+        // The key, `unlimited` or `exempt`, is the same word as the policy's mode name.
         None => fields.push((policy.mode_name(), "true".to_owned())),
         Some(limit) => push_limit_fields(&policy.as_written(), limit, &mut fields),
     }
@@ -96,7 +96,7 @@ pub(super) fn list(items: impl Iterator<Item: Display>) -> String {
     format!("[{}]", Vec::from_iter(items.map(|item| item.to_string())).join(", "))
 }
 
-/// A single item stands without brackets.
+/// Prints `items` as a YAML list, or a single item without brackets.
 fn one_or_list<T>(items: &[T], print: impl Fn(&T) -> String) -> String {
     if let [only] = items { print(only) } else { list(items.iter().map(print)) }
 }

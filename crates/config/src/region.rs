@@ -397,7 +397,7 @@ impl RegionReader<'_> {
         Some(CallerTls { cert: cert?, key: key?, client_ca: client_ca? })
     }
 
-    /// Returns `Some(None)` if the key is absent.
+    /// Reads the path in `caller_tokens_file`. Returns `Some(None)` if the key is absent.
     fn caller_tokens_file(&mut self, top: &Mapping<'_>) -> Option<Option<PathBuf>> {
         top.read_or("caller_tokens_file", None, self.errors, |text| {
             let file = path(self.folder, text)?;
@@ -412,7 +412,7 @@ impl RegionReader<'_> {
         fields.read(key, self.errors, |text| path(self.folder, text))
     }
 
-    /// Returns `Some(None)` if no token is set and none is required.
+    /// Reads the admin token. Returns `Some(None)` if no token is set and none is required.
     fn admin_token(&mut self, top: &Mapping<'_>, listen: Option<&Listen>) -> Option<Option<Secret>> {
         let token = self.secret(top, "admin_token", token)?;
         match listen {
@@ -528,7 +528,7 @@ fn unmatched(text: &str) -> Result<Unmatched, ValueError> {
     choice(text, &[("allow", Unmatched::Allow), ("deny", Unmatched::Deny)])
 }
 
-/// Reads only the keys that decide what a request matches, so that the file's secrets need not be at hand.
+/// Reads only the keys that decide what a request matches, so that the file's secrets need not be available.
 pub(super) fn read_matching(
     file: &Path,
     root: &YamlNode,

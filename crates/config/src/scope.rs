@@ -16,7 +16,7 @@ const ITEMS_MAX: usize = 10_000;
 const PRICE_MAX: u64 = 1_000_000_000;
 const PATTERN: &[&str] = &["value", "network", "route", "absent"];
 
-/// Adds the four keys to a `policy` that has all others.
+/// Reads `only`, `except`, `replaces` and `prices` into a `policy` whose other keys are read already.
 pub(super) fn read(fields: &Mapping<'_>, policy: Option<Policy>, errors: &mut Diagnostics) -> Option<Policy> {
     let mut conditions_at =
         |key| fields.get(key).map_or(Some(Vec::new()), |node| conditions(node, key, errors));
@@ -97,7 +97,7 @@ fn condition(node: &YamlNode, path: &str, errors: &mut Diagnostics) -> Option<Co
         errors.push(&node.position, format!("`{path}` has {} keys", entries.len()), hint);
         return None;
     }
-    // In the syntax of `match`, it would test attributes that are called `key` and `value`.
+    // `{ key: …, value: … }` is the syntax of `match`. Here it would test attributes named `key` and `value`.
     if node.get("key").is_some() && PATTERN.iter().any(|key| node.get(key).is_some()) {
         errors.push(&node.position, format!("`{path}` is written like `match`"), hint);
         return None;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 const SECRET_FILE_BYTES_MAX: u64 = 64 * 1024;
 const TOKEN_CHARS_MIN: usize = 16;
 const CALLER_TOKENS_MAX: usize = 10_000;
-/// Fits [`CALLER_TOKENS_MAX`] lines of 800 bytes.
+/// The largest file of callers' tokens. It fits [`CALLER_TOKENS_MAX`] lines of 800 bytes.
 const CALLER_FILE_BYTES_MAX: u64 = 8 * 1024 * 1024;
 const NAME_BYTES_MAX: usize = 128;
 

@@ -32,7 +32,7 @@ pub struct Config {
     pub name: Option<String>,
     /// The threads that serve callers. Defaults to one for each core.
     pub workers: Option<usize>,
-    /// Where operators reach a member's admin listener. Its replicas name it.
+    /// The URL at which operators reach a member's admin listener. Its replicas refer operators to it.
     pub admin_url: Option<String>,
     pub listen: Listen,
     pub store: StoreConfig,
@@ -49,7 +49,8 @@ pub struct Config {
     pub clock_hold: Duration,
     /// The regions that share the limits.
     pub cluster: Cluster,
-    /// The policy file. It founds a cluster, and its changes apply at a start or at SIGHUP.
+    /// The policy file. It gives a new cluster its first policies, and its changes apply at a start or at
+    /// SIGHUP.
     pub policies: Option<PathBuf>,
     /// Set instead of `policies` if the region follows a gateway.
     pub gateway: Option<Gateway>,
@@ -69,7 +70,7 @@ pub struct Config {
     pub admin_tls: Option<AdminTls>,
     /// The public names under which the admin listener may be read, in lower case.
     pub admin_hosts: BTreeSet<Arc<str>>,
-    /// Metrics need the token too. If set, there is an admin token.
+    /// Even reads that name no tenant, such as metrics, need the admin token. Set only if there is one.
     pub admin_reads_need_token: bool,
     pub caller_tls: Option<CallerTls>,
     /// If set, every request needs a bearer token from this file. See
@@ -118,7 +119,8 @@ pub enum Role {
     Member,
     /// Only serves callers, from the member's Redis. Its [`Cluster`] has no regions.
     Replica,
-    /// Leases for the replicas while the member is away, and serves no callers.
+    /// Takes the region's leases while the member is down, so that the replicas keep working. Serves no
+    /// callers.
     Standby,
 }
 
@@ -195,7 +197,7 @@ pub enum Placement {
     Customer,
 }
 
-/// The stopped installation whose Redis a member may take, although that one had customers or usage.
+/// Which stopped installation's Redis a member may take over, even though it had customers or usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplaceInstallation {
     Id(u64),
@@ -223,8 +225,9 @@ pub struct Cluster {
     pub witnesses: Vec<RegionName>,
     /// The longest round trip between two regions that Raft's timeouts must tolerate.
     pub rtt_max: Duration,
-    /// False if `regions` only grow a cluster that began as one region. New regions that missed the first
-    /// would otherwise found a second cluster, with the whole of every limit.
+    /// Whether the `regions` may found a new cluster. False if they only join a cluster that began as one
+    /// region: new regions that cannot reach that one would otherwise found a second cluster, with the whole
+    /// of every limit.
     pub may_found: bool,
 }
 
@@ -305,7 +308,7 @@ pub struct CallerLimits {
     pub buckets: u64,
     /// The daemon's memory for buckets that need a lease.
     pub lease_memory_mib: u32,
-    /// The rows of usage above which the region's reports add none for unregistered names.
+    /// The number of usage rows above which the region's reports add no rows for unregistered names.
     pub usage_rows: u32,
 }
 
@@ -323,7 +326,7 @@ impl Default for CallerLimits {
     }
 }
 
-/// What the store remembers of requests with an id or named costs.
+/// Limits on receipts: what the store remembers of requests with an id or named costs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Receipts {
     pub ttl: Duration,
@@ -343,13 +346,14 @@ pub struct LimitHeaders {
     pub http: HeaderFamilies,
     /// For Envoy to add to its responses.
     pub grpc: HeaderFamilies,
-    /// The policies that `X-RateLimit-*` describe in place of the tightest: the first that a request matches.
+    /// The `X-RateLimit-*` headers describe the first of these policies that a request matches, instead of
+    /// its tightest limit.
     pub x_ratelimit_of: Arc<[Arc<str>]>,
     pub reset: ResetFormat,
 }
 
 impl LimitHeaders {
-    /// For HTTP, and for gRPC.
+    /// The headers to send over HTTP, and over gRPC.
     #[must_use]
     pub fn choices(&self) -> [HeaderChoice; 2] {
         let choice = |families| HeaderChoice {

@@ -15,7 +15,7 @@ const LEAVE_MAX: Fraction = Fraction::percent(90);
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(24 * 3_600);
 
-/// Adds the three keys to a `policy` that has a limit.
+/// Reads `yield`, `fair_by` and `pause_max` into a `policy` that has a limit.
 pub(super) fn read(fields: &Mapping<'_>, policy: Policy, errors: &mut Diagnostics) -> Option<Policy> {
     let yields = fields.get("yield").map_or(Some(Vec::new()), |list| yields(list, &policy, errors));
     let fair_by = fields.read_or("fair_by", None, errors, |text| free_key(text, &policy).map(Some));
@@ -65,7 +65,7 @@ fn one_yield(node: &YamlNode, policy: &Policy, errors: &mut Diagnostics) -> Opti
     Some(Yield { when: KeyMatch { key: key?, value: value? }, leave: leave? })
 }
 
-/// A key whose value can differ between the requests of one bucket.
+/// Parses an attribute key whose value must be able to differ between the requests of one bucket.
 fn free_key(text: &str, policy: &Policy) -> Result<Arc<str>, ValueError> {
     let key = decode::plain(text, KEY_BYTES_MAX)?;
     let shares = |value: &ValueMatch| value.shared_as().is_some() || value.group().is_some();

@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-/// The cell for `text`. A text that looks like a formula gets an apostrophe, even if it has some already, so
-/// that two texts stay two.
+/// The CSV cell for `text`. Text that looks like a formula gets a leading apostrophe, even if it has some
+/// already, so that different texts stay different.
 #[must_use]
 pub fn to_cell(text: &str) -> Cow<'_, str> {
     if looks_like_formula(text) { format!("'{text}").into() } else { text.into() }

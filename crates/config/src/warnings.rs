@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
-/// Like [`of_text`], for a file that was loaded already. A pipe cannot be read again, and has none.
+/// Like [`of_text`], for a file that was loaded already. A pipe cannot be read again, so it gets no warnings.
 #[must_use]
 pub fn of_file(file: &Path) -> Diagnostics {
     let text = file.is_file().then(|| super::file::read(file).ok()).flatten();
@@ -117,7 +117,8 @@ pub fn warn_of_missing_files(root: &YamlNode, config: &Config, warnings: &mut Di
     }
 }
 
-/// All policies share one list of customers, so a name under two keys is one customer.
+/// Warns if policies use different `customer_key`s. All policies share one list of customers, so the same
+/// name under two keys is one customer.
 fn warn_of_customer_keys(root: &YamlNode, warnings: &mut Diagnostics) {
     let mut seen: Vec<(&str, &Position)> = Vec::new();
     for node in items(root, "policies").iter().filter_map(|policy| policy.get("customer_key")) {
@@ -165,8 +166,9 @@ fn warn_of_similar_plans(root: &YamlNode, warnings: &mut Diagnostics) {
     }
 }
 
-/// A customer has one plan under all policies, so one that spells it differently gives it the free limit.
-/// Each policy's names come with their places.
+/// Finds plan names that look like misspellings of each other. A customer has one plan name for all policies,
+/// so a policy that spells it differently applies the free limit. `policies` gives each policy's plan names
+/// with their positions.
 fn similar_plans<'a, P: Copy>(policies: impl Iterator<Item = Vec<(&'a str, P)>>) -> Vec<(String, P)> {
     /// Further names are not compared.
     const COMPARED_MAX: usize = 1_000;
@@ -188,7 +190,8 @@ fn similar_plans<'a, P: Copy>(policies: impl Iterator<Item = Vec<(&'a str, P)>>)
     found
 }
 
-/// Whether a letter is missing, or two are swapped. Short or numbered names differ that little on purpose.
+/// Whether two names differ by one missing letter or two swapped ones. Short or numbered names do not count,
+/// since they differ that little on purpose.
 fn is_slip(a: &str, b: &str) -> bool {
     let is_word = |name: &str| name.len() >= 5 && name.chars().all(char::is_alphabetic);
     is_word(a) && is_word(b) && strsim::osa_distance(a, b) == 1 && strsim::hamming(a, b) != Ok(1)
@@ -198,7 +201,7 @@ fn items<'n>(node: &'n YamlNode, key: &str) -> &'n [YamlNode] {
     node.get(key).map_or(&[], YamlNode::items)
 }
 
-/// A value of a condition that is probably meant as a route, a list or a network.
+/// Warns of a condition's value that is probably meant as a route, a list or a network.
 fn in_condition(text: &str) -> Option<Suspicion> {
     let as_pattern = |(what, _)| (what, "write a list of values, or a `{ route: \"/users/{id}\" }`");
     let as_network = |(what, _)| (what, "write `{ network: … }`");
@@ -211,7 +214,7 @@ fn in_condition(text: &str) -> Option<Suspicion> {
 /// What is odd about a value, and a hint.
 type Suspicion = (&'static str, &'static str);
 
-/// Characters that chats and word processors put in.
+/// Warns of characters that chat programs and word processors insert.
 fn pasted(text: &str) -> Option<Suspicion> {
     let is_invisible = |c: char| {
         c.is_whitespace() && c != ' ' || "\u{ad}\u{200b}\u{200e}\u{200f}\u{2060}\u{feff}".contains(c)
@@ -230,7 +233,7 @@ fn pasted(text: &str) -> Option<Suspicion> {
     }
 }
 
-/// The pattern syntax of other tools, which is literal here.
+/// Warns of other tools' pattern syntax, which is literal text here.
 fn pattern(text: &str) -> Option<Suspicion> {
     let hint = "only a `*` at the end is a wildcard: match a prefix, or send the route's name as the value";
     if text.strip_suffix('*').unwrap_or(text).contains('*') {
@@ -250,7 +253,7 @@ fn pattern(text: &str) -> Option<Suspicion> {
     }
 }
 
-/// An address in another form than requests have it.
+/// Warns of an address that is written in another form than requests carry.
 fn address(text: &str) -> Option<Suspicion> {
     let hint = "write `network` in place of `value`";
     match text.split_once('/') {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 const SYMBOL_CHARS_MAX: usize = 16;
 
-/// Adds the two keys to a `policy` that has a limit or is a meter.
+/// Reads `unit` and `explain` into a `policy` that has a limit or is a meter.
 pub(super) fn read(fields: &Mapping<'_>, policy: Option<Policy>, errors: &mut Diagnostics) -> Option<Policy> {
     let unit = fields.get("unit").map_or(Some(None), |node| unit(node, errors).map(Some));
     let explains = fields.read_or("explain", false, errors, decode::boolean);

@@ -208,7 +208,7 @@ enum RawValue {
 }
 
 impl Raw {
-    /// `text` is the whole file.
+    /// Converts to a node with its position. `text` is the whole file.
     fn node(self, text: &str) -> YamlNode {
         let Spanned { value, referenced, defined } = self.0;
         // An alias takes its location from its use, and its text from its anchor.

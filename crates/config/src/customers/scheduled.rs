@@ -1,4 +1,4 @@
-//! What a customer's JSON says about dates: `at` and `until`, and the list `scheduled` of an import.
+//! Reads the scheduled changes in a customer's JSON: `at` and `until`, and the list `scheduled` of an import.
 
 use super::{FieldError, at, fault, in_zone, patched, to_json};
 use quorate_quota::amount::Micros;
@@ -9,37 +9,38 @@ use serde_json::{Map, Value, json};
 
 /// Stands for the end of the customer's period in `at` and `until`.
 const PERIOD_END: &str = "period-end";
-/// What an entry of `scheduled` may have. An import reads the first five.
+/// The fields allowed in an entry of `scheduled`. An import reads only the first five.
 const ENTRY_FIELDS: &[&str] = &["at", "until", "set", "before", "period_end", "id", "change", "by", "reason"];
 
-/// A customer's terms, and what is to come.
+/// A customer's current terms and its scheduled changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TermsAndSchedule {
     pub terms: CustomerTerms,
     pub scheduled: Scheduled,
 }
 
-/// What a customer's JSON means for the fields that it has, and for the others.
+/// How a customer's JSON applies to the existing customer and its scheduled changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Intent {
-    /// Each field is set, and so overrules the scheduled changes of it even if its value stays.
+    /// Sets each field in the JSON, and overrules that field's scheduled changes even if its value stays.
     Patch,
-    /// It is the whole customer. Only a field that gets another value overrules anything.
+    /// The JSON is the whole customer. Only a field whose value changes overrules its scheduled changes.
     Replace,
-    /// It is a row of a file, which may come again and again. A field may also have the value that a running
-    /// change will bring back, and `scheduled` replaces what is to come.
+    /// The JSON is a row of a file that may be imported repeatedly. A field may also have the value that a
+    /// running temporary change will restore, and `scheduled` replaces the scheduled changes.
     Import,
 }
 
 /// Reads changes of one customer.
 pub struct Reader<'a> {
     pub name: &'a str,
-    /// `None` if it is not registered.
+    /// The customer before the change. `None` if it is not registered.
     pub before: Option<&'a TermsAndSchedule>,
     pub catalogue: &'a Catalogue,
     /// The cluster time.
     pub now: Micros,
-    /// The end of the period that contains a time, if the customer had these terms from now.
+    /// Gives the end of the period that contains a time, assuming that the customer has the given terms from
+    /// now.
     pub period_end: &'a dyn Fn(&CustomerTerms, Micros) -> Option<Micros>,
 }
 
@@ -74,7 +75,8 @@ impl Reader<'_> {
         } else if intent == Intent::Import && !fields["scheduled"].is_null() {
             next = self.imported(&undated, &wanted)?;
         } else {
-            // An answer that is sent back names every field.
+            // A response that is sent back (it has `scheduled`) names every field, so naming one means
+            // nothing.
             let is_named = intent == Intent::Patch && fields["scheduled"].is_null();
             let mut settings =
                 wanted.settings(&next.terms, &if is_named { named(fields) } else { Vec::new() });
@@ -133,8 +135,8 @@ impl Reader<'_> {
         }
     }
 
-    /// The customer of a row with `scheduled`, whose other `fields` make the terms `shown`. The changes whose
-    /// time has passed since the row was saved are made.
+    /// Reads an imported row that has `scheduled`. `shown` is the terms that its other `fields` give. Applies
+    /// the changes that have become due since the row was saved.
     fn imported(&self, fields: &Value, shown: &CustomerTerms) -> Result<TermsAndSchedule, FieldError> {
         let entries = fields["scheduled"].as_array().filter(|entries| entries.len() <= SCHEDULED_MAX);
         let entries = entries.ok_or_else(|| {
@@ -146,7 +148,7 @@ impl Reader<'_> {
         let mut changes = Vec::new();
         for (index, entry) in entries.iter().enumerate() {
             let (change, before) = self.entry(entry).map_err(within(&["scheduled", &index.to_string()]))?;
-            // The row has the value of a running change, unless somebody has written another.
+            // The row shows the value of a running change, unless somebody has edited that field.
             let is_shown = |hidden: &&Setting| change.settings.contains(&hidden.value_in(shown));
             before.iter().filter(is_shown).for_each(|hidden| hidden.apply(&mut terms));
             changes.push(change);
@@ -157,7 +159,7 @@ impl Reader<'_> {
         Ok(TermsAndSchedule { terms, scheduled })
     }
 
-    /// An entry of `scheduled`, and what it hides.
+    /// Reads an entry of `scheduled`: the change, and the earlier settings that it hides while it runs.
     fn entry(&self, entry: &Value) -> Result<(ScheduledChange, Vec<Setting>), FieldError> {
         let example = r#"write one such as {"at": "2026-04-01", "set": {"plan": "pro"}}"#;
         let keys = entry.as_object().ok_or_else(|| fault(&[], "is no object", example))?.keys();
@@ -185,7 +187,7 @@ impl Reader<'_> {
 }
 
 impl TermsAndSchedule {
-    /// Its terms with every own limit that it has or will get.
+    /// The terms, with every own limit that the customer has or is scheduled to get.
     fn with_all_limits(&self) -> CustomerTerms {
         let settings = self.scheduled.changes().iter().flat_map(|change| &change.settings);
         let coming = settings.filter_map(|setting| match setting {
@@ -197,7 +199,7 @@ impl TermsAndSchedule {
     }
 }
 
-/// `key` is at fault if the change sets nothing.
+/// Refuses a change that sets nothing. The error names the field `key`.
 fn checked(change: ScheduledChange, key: &str) -> Result<ScheduledChange, FieldError> {
     if change.until.is_some() && change.until <= change.at {
         return Err(fault(&["until"], "is not after `at`", "write a later time"));
@@ -216,7 +218,7 @@ fn within<'a>(path: &'a [&str]) -> impl FnOnce(FieldError) -> FieldError + 'a {
     |fault| FieldError { path: path.iter().map(ToString::to_string).chain(fault.path).collect(), ..fault }
 }
 
-/// The fields that this JSON has, with any values.
+/// A setting for each field that this JSON names. Only the fields matter, not the settings' values.
 fn named(fields: &Value) -> Vec<Setting> {
     let plain = [
         ("plan", Setting::Plan(None)),
@@ -228,7 +230,7 @@ fn named(fields: &Value) -> Vec<Setting> {
     plain.chain(limits.map(|policy| Setting::Limit(policy.as_str().into(), None))).collect()
 }
 
-/// The `settings` as [`patched`] reads them, with an anchor as `time` writes it.
+/// The `settings` as JSON that [`patched`] reads. `time` formats the anchor.
 #[must_use]
 pub fn settings_to_json(settings: &[Setting], time: impl Fn(Micros) -> String) -> Value {
     let mut fields = json!({});

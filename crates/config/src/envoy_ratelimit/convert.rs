@@ -95,8 +95,8 @@ pub(super) fn convert(domains: &[UpstreamDomain]) -> Converted {
     converted
 }
 
-/// Fills in the `replaces` of one domain's `limits`. Several may have the name that an `upstream` limit
-/// gives.
+/// Fills in the `replaces` of one domain's `limits`. A name in an `upstream` limit's `replaces` may belong to
+/// several limits.
 fn resolve_replaces(limits: &mut [ConvertedLimit], upstream: &[Option<&RateLimit>]) {
     let mut policies = BTreeMap::<&str, Vec<String>>::new();
     for (limit, name) in limits.iter().zip(upstream).filter_map(|(of, up)| Some((of, (*up)?.name.as_ref()?)))
@@ -270,7 +270,7 @@ impl<'d> Converter<'d> {
 }
 
 impl<'d> PathRule<'d> {
-    /// A mask has none.
+    /// The upstream limit that this rule came from. `None` for a mask.
     fn upstream_limit(&self) -> Option<&'d RateLimit> {
         self.descriptor.limit.as_ref().filter(|_| self.kind != RuleKind::Mask)
     }

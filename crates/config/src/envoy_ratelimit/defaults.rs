@@ -30,7 +30,8 @@ const KEYS: &[&str] = &[
 ];
 const ENTRIES_MAX: usize = 1_000;
 
-/// The entries of a defaults file. The first that matches a policy applies; without one it is strict.
+/// The entries of a defaults file. The first entry that matches a policy applies. A policy that matches none
+/// is `strict`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Defaults(Vec<Entry>);
 
@@ -89,7 +90,7 @@ impl Defaults {
             OnStoreFailure::Local if is_quota => OnStoreFailure::Deny,
             other => other,
         };
-        // One entry covers rules of every unit, so it applies to those that it suits.
+        // One entry covers many kinds of rule, so its `on_partition` applies only where it is valid.
         policy.on_partition = entry
             .settings
             .on_partition

@@ -57,7 +57,8 @@ pub(super) fn from_trees(trees: &[(PathBuf, YamlNode)]) -> Result<GatewayPolicie
     Ok(converted)
 }
 
-/// Adds a policy for each descriptor that has a limit or no children. The latter may hide a sibling's limit.
+/// Adds a policy for each descriptor that has a limit or no children. A leaf without a limit may hide a
+/// sibling's limit.
 fn flatten(
     domain: &UpstreamDomain,
     siblings: &[UpstreamDescriptor],
@@ -94,7 +95,8 @@ fn flatten(
     Ok(())
 }
 
-/// The nearest `match` of a policy. It names buckets; the rule's path decides which descriptors match.
+/// The closest equivalent of `level` in a policy's `match`. It only names buckets: the rule's path decides
+/// which descriptors match.
 fn key_match(level: &GatewayLevel, shared: bool) -> KeyMatch {
     let start = level.value.split('*').next().unwrap_or_default();
     let value = match start {
@@ -159,7 +161,7 @@ fn assign_names(policies: &mut [Policy]) {
     }
 }
 
-/// Gateways often repeat a key as its value; the name has it once.
+/// A policy's name in readable form. Gateways often repeat a key as its value; the name has it once.
 fn readable_name(policy: &Policy) -> String {
     levels(policy).fold(policy.domain.to_string(), |name, level| match level.key == level.value {
         true => format!("{name}.{}_", level.key),

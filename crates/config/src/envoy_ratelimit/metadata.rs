@@ -1,4 +1,4 @@
-//! A descriptor's `metadata`. YAML nodes have no types, so its scalars are kept as JSON literals.
+//! Reads a descriptor's `metadata`. YAML nodes have no types, so its scalars are kept as JSON literals.
 
 use crate::error::Position;
 use crate::yaml::{Value, YamlNode};
@@ -33,7 +33,7 @@ fn character_at(position: &Position, lines: &[&str]) -> Option<char> {
     lines.get(index(line)?)?.chars().nth(index(column)?)
 }
 
-/// Keys are sorted, so that the same metadata gives the same text in every region.
+/// Converts a node to JSON. Keys are sorted, so that the same metadata gives the same text in every region.
 pub(super) fn to_json(node: &YamlNode) -> Json {
     match &node.value {
         Value::Null => Json::Null,

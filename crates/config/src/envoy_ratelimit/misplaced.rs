@@ -1,5 +1,5 @@
-//! Upstream accepts each of its keys anywhere, and ignores those in the wrong place. A file that works there
-//! must work when it is followed.
+//! Removes misplaced keys from envoyproxy/ratelimit's files. Upstream accepts each of its keys anywhere, and
+//! ignores those in the wrong place. A file that works there must also work when Quorate follows it.
 
 use super::read::{DESCRIPTOR, FILE, RATE_LIMIT};
 use crate::error::Diagnostics;

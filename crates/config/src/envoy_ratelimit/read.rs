@@ -56,7 +56,7 @@ pub(super) struct UpstreamDescriptor {
 pub(super) struct RateLimit {
     /// Requests per window of [`Unit::seconds`], aligned to the Unix epoch. `None` means unlimited.
     pub(super) amount: Option<(u32, Unit)>,
-    /// It names a unit but no `requests_per_unit`, which means 0.
+    /// The limit names a unit but no `requests_per_unit`, which means 0.
     pub(super) lacks_count: bool,
     pub(super) name: Option<String>,
     pub(super) replaces: Vec<(String, SourceLocation)>,
@@ -267,7 +267,7 @@ impl UpstreamReader<'_> {
     }
 }
 
-/// No two descriptors of a level may have the same key and value.
+/// Reports descriptors of one level that have the same key and value.
 fn check_distinct(earlier: &[UpstreamDescriptor], later: &[UpstreamDescriptor], errors: &mut Diagnostics) {
     let name = |d: &UpstreamDescriptor| (d.key.clone(), d.value.clone());
     let mut known: HashMap<_, &UpstreamDescriptor> = earlier.iter().map(|d| (name(d), d)).collect();
@@ -312,7 +312,7 @@ fn empty(node: &YamlNode) -> YamlNode {
 }
 
 impl UpstreamDescriptor {
-    /// What is valid about this descriptor, but probably not what its author meant.
+    /// A warning if this descriptor is valid, but probably not what its author meant.
     pub(super) fn warning(&self) -> Option<String> {
         let what =
             "`rate_limit` has no `requests_per_unit`, so it denies everything; write 0 if you mean that";

@@ -22,7 +22,7 @@ struct Config {
     descriptors: Vec<Bytes>,
 }
 
-/// The same for a `RateLimitDescriptor`.
+/// A `RateLimitDescriptor` whose child descriptors are still encoded.
 #[derive(prost::Message)]
 struct Descriptor {
     #[prost(string, tag = "1")]

@@ -1,4 +1,4 @@
-//! The variables that stand for keys of `region.yaml`.
+//! Translates the variables of envoyproxy/ratelimit that have an equivalent key in `region.yaml`.
 
 use super::variables::Variables;
 use crate::decode::format_duration;
@@ -25,7 +25,8 @@ pub(super) fn fill(variables: &mut Variables, standalone: bool) {
     }
 }
 
-/// The keys that a region file requires. A standalone daemon has neither peers nor an admin listener.
+/// Fills in the keys that a region file requires. A standalone daemon has neither peers nor an admin
+/// listener.
 fn cluster_of_one(variables: &mut Variables) {
     let prefix = variables.get("CACHE_KEY_PREFIX").map(|prefix| blake3::hash(prefix.as_bytes()).to_hex());
     let suffix = prefix.map(|hash| format!("-{:.16}", hash.as_str())).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The variables that have no key in `region.yaml`.
+//! Reads the variables of envoyproxy/ratelimit that have no key in `region.yaml`.
 
 use super::variables::{ALL_ADDRESSES, Variables, host, port};
 use crate::decode::ValueError;
@@ -7,7 +7,8 @@ use crate::gateway::RatelimitOptions;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// Must run before the variables fill in keys, because it asks which ones the operator has set.
+/// Reads the options. Call this before the variables fill in keys, because it checks which keys the operator
+/// has set.
 pub(super) fn read(variables: &mut Variables) -> RatelimitOptions {
     let standalone = variables.key("cluster").or(variables.key("role")).is_none();
     if !standalone {
@@ -61,7 +62,8 @@ fn prometheus(variables: &mut Variables) -> (SocketAddr, String) {
     (address.unwrap_or((ALL_ADDRESSES, 9090).into()), path.unwrap_or_else(|| "/metrics".to_owned()))
 }
 
-/// Upstream sends to localhost by default. Here some variable must ask for statsd.
+/// The statsd server and flush interval. Upstream sends to localhost by default, but Quorate sends only if a
+/// variable asks for statsd.
 fn statsd(variables: &mut Variables) -> Option<(String, Duration)> {
     let is_wanted = match variables.get("USE_STATSD") {
         Some(_) => variables.flag("USE_STATSD"),

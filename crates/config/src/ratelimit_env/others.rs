@@ -1,4 +1,5 @@
-//! The variables that are refused, and those that tune a mechanism which Quorate does not have.
+//! Handles the variables of envoyproxy/ratelimit that are refused, or that tune a mechanism which Quorate
+//! lacks.
 
 use super::variables::Variables;
 

@@ -132,7 +132,8 @@ impl Variables {
         }
     }
 
-    /// Sets a key to the mapping in a variable with comma-separated pairs. Upstream `skips_others` in some.
+    /// Sets a key to the mapping in a variable with comma-separated pairs. With `skips_others`, ignores items
+    /// without the `separator`, as upstream does for some variables.
     pub(super) fn copy_pairs(&mut self, key: &str, name: &str, separator: char, skips_others: bool) {
         let Some(pairs) = self.get(name).filter(|_| !self.yields_to(key, &[name])) else { return };
         for pair in pairs.split(',').filter(|pair| !skips_others || pair.contains(separator)) {
@@ -149,7 +150,8 @@ impl Variables {
     }
 }
 
-/// Does nothing where the file has no mapping on the way; its reader reports that.
+/// Sets the value at `path`. Does nothing if a node on the way is not a mapping; the region file's reader
+/// reports that.
 fn insert(node: &mut YamlNode, path: &[&str], value: String, position: &Position) {
     let Some((name, rest)) = path.split_first() else {
         node.value = Value::Text(value);

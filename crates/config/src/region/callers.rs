@@ -18,10 +18,10 @@ const CALLER_LIMITS: &[&str] = &[
     "lease_memory_mib",
     "usage_rows",
 ];
-/// More rows would leave too little of a snapshot for the ledgers.
+/// The largest `usage_rows`. More rows would leave too little of a snapshot for the ledgers.
 const USAGE_ROWS_MAX: u64 = 30_000_000;
 const RECEIPTS: &[&str] = &["ttl", "memory_mib"];
-/// A receipt must outlast the retries of its request.
+/// The shortest lifetime of a receipt, which must outlast the retries of its request.
 const RECEIPT_TTL_MIN: Duration = Duration::from_secs(60);
 const RECEIPT_TTL_MAX: Duration = Duration::from_secs(86_400);
 const LIMIT_HEADERS: &[&str] = &["http", "grpc", "x_ratelimit_of", "reset"];
@@ -33,7 +33,7 @@ const FAMILIES: [(&str, HeaderFamilies); 5] = [
     ("none", HeaderFamilies::NONE),
 ];
 const RESETS: [(&str, ResetFormat); 2] = [("seconds", ResetFormat::Seconds), ("epoch", ResetFormat::Epoch)];
-/// Each answer searches the list.
+/// The most policies in `x_ratelimit_of`. Each response searches that list.
 const HEADER_POLICIES_MAX: usize = 64;
 
 pub(super) fn caller_limits(top: &Mapping<'_>, errors: &mut Diagnostics) -> Option<CallerLimits> {

@@ -40,7 +40,8 @@ pub(super) fn read(node: &YamlNode, errors: &mut Diagnostics) -> Option<ForwardA
     }
     sources.sort_by(|(a, _), (b, _)| a.cmp(b));
     (sources.len() == entries.len()).then_some(())?;
-    // Neither guess is safe: with too few, all clients share a bucket, and with too many, they choose it.
+    // `trusted_proxies` has no safe default: with too few, all clients share a bucket, and with too many,
+    // clients choose their own.
     if sources.iter().any(|(_, source)| matches!(source, AttributeSource::ClientIp { .. })) {
         let hint = "`client-ip` needs it: write how many proxies and load balancers append to X-Forwarded-For, \
                     usually 1; with 0, the address is that of whoever calls the daemon";

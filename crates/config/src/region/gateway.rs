@@ -54,7 +54,7 @@ fn xds(node: &YamlNode, folder: &Path, errors: &mut Diagnostics) -> Option<Gatew
     Some(GatewaySource::Xds(Box::new(Xds { url: url?, node: id?, node_metadata, headers, tls })))
 }
 
-/// Accepts `HOST:PORT` too, as gRPC clients do.
+/// Parses the URL of an xDS server. Accepts `HOST:PORT` too, as gRPC clients do.
 fn url(text: &str, has_tls: bool) -> Result<PeerUrl, ValueError> {
     if text.contains('@') {
         return Err(ValueError::new("has credentials", "send them in `policies.xds.headers`"));

@@ -7,7 +7,7 @@ use crate::yaml::{Value, YamlNode};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 const LISTEN: &[&str] = &["http", "grpc", "peer", "admin"];
-/// The longest path of a Unix socket on every system.
+/// The longest Unix socket path that works on every system.
 const SOCKET_PATH_BYTES_MAX: usize = 103;
 
 pub(super) fn read(
@@ -22,7 +22,7 @@ pub(super) fn read(
     let loopback = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     let http = fields.read_or("http", loopback(8080).into(), errors, caller_address);
     let grpc = fields.read_or("grpc", loopback(8081).into(), errors, caller_address);
-    // With `peer_tls`, only other regions get in.
+    // With `peer_tls` only other regions can connect, so the default is then all interfaces.
     let peer = fields.read_or("peer", if tls { all(8082) } else { loopback(8082) }, errors, |text| {
         let address = address(text)?;
         if tls || is_replica || address.ip().is_loopback() {

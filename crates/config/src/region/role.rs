@@ -12,7 +12,7 @@ pub(super) fn read(top: &Mapping<'_>, errors: &mut Diagnostics) -> Option<Role> 
     top.read_or("role", Role::Member, errors, |text| choice(text, &roles))
 }
 
-/// A replica has nothing but Redis.
+/// Checks that a replica's store is Redis, its only link to its member.
 pub(super) fn check_store(top: &Mapping<'_>, store: Option<&StoreConfig>, errors: &mut Diagnostics) {
     if store == Some(&StoreConfig::Embedded) {
         let position = top.key_position("store").unwrap_or(top.position());
@@ -21,7 +21,7 @@ pub(super) fn check_store(top: &Mapping<'_>, store: Option<&StoreConfig>, errors
     }
 }
 
-/// A standby takes its member's Redis over.
+/// Checks that a standby's store is one that it can take over: its member's Redis.
 pub(super) fn check_standby(top: &Mapping<'_>, store: Option<&StoreConfig>, errors: &mut Diagnostics) {
     if matches!(store, Some(StoreConfig::Embedded | StoreConfig::None)) {
         let position = top.key_position("role").unwrap_or(top.position());

@@ -8,9 +8,9 @@ use std::collections::{HashMap, HashSet};
 
 type ByName<'p> = HashMap<&'p str, &'p Policy>;
 
-/// `nodes` holds the sources of the `policies`.
+/// Reports each invalid `replaces`. `nodes` holds the YAML of the `policies`.
 pub(crate) fn check(nodes: &[YamlNode], policies: &[Option<Policy>], errors: &mut Diagnostics) {
-    // A policy with an error of its own may be the one that is meant.
+    // A `replaces` may name a policy that failed to parse, so check only if all have parsed.
     let Some(all) = policies.iter().map(Option::as_ref).collect::<Option<Vec<&Policy>>>() else { return };
     let by_name: ByName<'_> = all.iter().map(|policy| (&*policy.name, *policy)).collect();
     let with_credit = Vec::from_iter(all.iter().copied().filter(|policy| policy.then.is_some()));
@@ -76,7 +76,7 @@ fn fault_of(policy: &Policy, other: &Policy, with_credit: &[&Policy]) -> Option<
     })
 }
 
-/// A policy that replaces itself by way of others.
+/// The name of a policy that replaces itself through a cycle of `replaces`, if there is one.
 fn in_a_circle<'p>(all: &[&'p Policy], by_name: &ByName<'p>) -> Option<&'p str> {
     let (mut done, mut on_path) = (HashSet::new(), HashSet::new());
     // Each policy is on the stack twice: to enter it, and to leave it.

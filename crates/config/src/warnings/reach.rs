@@ -42,7 +42,7 @@ pub fn warn_of_unreachable_limits(root: &YamlNode, policies: &[Policy], warnings
         (policy.domain.clone(), keys, policy.cost.clone())
     };
     let mut wide = BTreeMap::<_, Vec<&Policy>>::new();
-    // These count all that they match, and against the limit as it is written.
+    // A plain policy counts every request that it matches, against the limit as written.
     let is_plain = |of: &&Policy| of.scope().except.is_empty() && of.plans.is_none() && !of.shadow;
     for policy in policies.iter().filter(is_plain).filter(|policy| policy.limit.amount().is_some()) {
         wide.entry(kind(policy)).or_default().push(policy);
