@@ -59,7 +59,8 @@ fn region_configs(
     });
     let mut configs: Vec<GatewayConfig> = delivered.collect();
     if configs.len() < sources.len() {
-        // A silent source keeps its record, and so does a former source that it may replace.
+        // A source that has not delivered yet keeps its record, and so does a former source that it may
+        // replace.
         for &old in before {
             if configs.iter().all(|new| new.source != old.source) {
                 configs.push(old.clone());
@@ -83,7 +84,8 @@ fn merge(
     for source in sources {
         let previous = before.iter().find(|config| config.source == source.name);
         for policy in source.policies.iter().flat_map(|policies| policies.iter()) {
-            // A first sighting is no change, so a new region with an old configuration rolls nothing back.
+            // A policy seen for the first time is no change, so a new region with an old configuration rolls
+            // nothing back.
             let known = previous.and_then(|config| config.digests.get(&policy.name));
             let has_changed = known.is_some_and(|known| *known != digest(policy));
             let in_force = next.get(&*policy.name).map(|p| digest(p));

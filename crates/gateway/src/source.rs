@@ -11,15 +11,15 @@ pub struct SourceState {
     pub name: Arc<str>,
     /// The folder or URL.
     pub origin: Arc<str>,
-    /// The last valid configuration, sorted by name. `None` until the first one arrives.
+    /// The policies of the last valid configuration, sorted by name. `None` until the first one arrives.
     pub policies: Option<Arc<[Policy]>>,
-    /// Its xDS version.
+    /// The xDS version of `policies`.
     pub version: String,
     /// Why the source is unreachable, or its newest configuration was refused.
     pub problem: Option<String>,
 }
 
-/// Says why a cluster has no room for a source's policies. It may block.
+/// Checks that a source's policies fit in the cluster, or says why not. It may block.
 pub type SizeCheck = Arc<dyn Fn(SourceState) -> Result<(), String> + Send + Sync>;
 
 /// Publishes the changes of one source.

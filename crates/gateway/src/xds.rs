@@ -26,9 +26,11 @@ use tonic::metadata::AsciiMetadataKey;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const BACKOFF_MIN: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// The time between a refusal and the next stream, which brings the same version again until it is corrected.
+/// The pause between refusing a version and opening the next stream, on which the server sends the same
+/// version again until it is corrected.
 const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
-/// TCP detects a vanished server. gRPC servers in Go hang up on clients that send frequent HTTP/2 pings.
+/// The TCP keepalive time, which detects a vanished server. HTTP/2 pings will not do: gRPC servers in Go hang
+/// up on clients that send frequent ones.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 const MESSAGE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// The longest reason for a refusal.
@@ -103,7 +105,8 @@ fn node(xds: &Xds) -> Node {
     Node { id, user_agent_name, metadata: Some(Struct { fields }), ..Node::default() }
 }
 
-/// Reads the certificates for each connection, so that renewed ones apply from the next.
+/// Connects to the xDS server. Reads the certificates each time, so that renewed ones apply to the next
+/// connection.
 async fn connect(xds: &Xds) -> anyhow::Result<http2::SendRequest<tonic::body::Body>> {
     let tcp = TcpStream::connect((&*xds.url.host, xds.url.port)).await?;
     let keepalive =
