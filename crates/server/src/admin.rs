@@ -73,7 +73,7 @@ use tokio::task::JoinSet;
 /// The longest rejection text from axum that is kept.
 const REJECTION_MAX_BYTES: usize = 4 * 1024;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-/// A sum or a selection of usage walks over all rows, of which there may be tens of millions.
+/// The timeout of usage queries. A sum or a selection scans all rows, of which there may be tens of millions.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long requests in flight may still take when the server stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -107,8 +107,8 @@ pub fn member_routes(source: Arc<dyn AdminSource>, access: Access) -> Router {
         .with_state(state)
 }
 
-/// A replica's own routes, for [`router`]. Everything about the cluster is its member's business, to
-/// which it answers with `referral`.
+/// A replica's own routes, for [`router`]. Only its member knows about the cluster, so a request about that
+/// is answered with the text of `referral`.
 pub fn replica_routes(referral: impl Fn() -> String + Clone + Send + Sync + 'static) -> Router {
     let misdirected =
         any(move || std::future::ready(Problem::new(StatusCode::MISDIRECTED_REQUEST, referral())));
@@ -191,7 +191,8 @@ async fn daemon_state(State(admin): State<AdminState>) -> Json<DaemonState> {
     Json(admin.source.state().await)
 }
 
-/// Needs authorization like a change: a snapshot exposes the whole pool and costs a copy of it in memory.
+/// Streams a snapshot. It needs the same authorization as a change, because a snapshot exposes the whole pool
+/// and costs a copy of it in memory.
 async fn snapshot(
     State(admin): State<AdminState>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,

@@ -38,7 +38,8 @@ const BLOCK_FRAMES_MAX: usize = 16;
 pub(crate) struct AuthorityMask {
     /// The bytes until the next frame begins.
     skip: usize,
-    /// Empty unless a read has ended within a header block or a frame's head.
+    /// Bytes held back from the reader. Empty unless a read has ended within a header block or a frame's
+    /// head.
     held: Vec<u8>,
     /// How many of the held bytes are ready for the reader.
     scanned: usize,

@@ -12,7 +12,7 @@ pub const MESSAGE_MAX: usize = 1024 * 1024;
 /// The largest body of an HTTP request, in bytes.
 pub const BODY_MAX: usize = 64 * 1024;
 
-/// The same for a batch of requests.
+/// The largest body of a batch of requests, in bytes.
 pub const BATCH_BODY_MAX: usize = 1024 * 1024;
 
 /// The budget for all partial bodies together.

@@ -24,18 +24,18 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
 /// The most calls of one connection that may be cancelled before they are read, as by a proxy's timeout
-/// during a pause. h2 takes more than 20 for an attack, and ends the calls beside them.
+/// during a pause. By default h2 treats more than 20 as an attack, and ends the connection's other calls too.
 const CANCELLED_MAX: usize = 10_000;
-/// How often in its idle timeout a connection is checked for requests.
+/// How many times per idle timeout a connection is checked for requests.
 const IDLE_CHECKS: u32 = 20;
 /// At shutdown, a connection is cut after this long without a request. HTTP/2 would wait for the caller's
 /// goodbye, which a frozen or vanished caller never sends.
 const STOP_GRACE: Duration = Duration::from_secs(1);
-/// The same for a connection that has never carried a request.
+/// Like `STOP_GRACE`, for a connection that has never carried a request.
 const STOP_GRACE_UNUSED: Duration = Duration::from_millis(250);
 /// At shutdown, a connection to the HTTP listener stays open this long. HTTP/1 has no GOAWAY: a request that
 /// crosses the close fails, and its caller cannot tell whether it was charged. So a busy connection ends with
-/// a response that says so.
+/// a response that announces the close.
 const LINGER: Duration = Duration::from_millis(250);
 
 /// Limits on one connection.
@@ -149,7 +149,7 @@ async fn serve_stream<S, B>(
     let (mut quiet, mut is_stopping) = (Duration::ZERO, false);
     let linger = if protocol == Protocol::Http { LINGER } else { Duration::ZERO };
     let stop = || stopped_for(linger, stopping.clone()).map(|()| Event::Stop).boxed();
-    // The set polls only those that have woken, so they cost a request next to nothing.
+    // The set polls only the futures that have woken, so these events cost a request next to nothing.
     let mut events = FuturesUnordered::from_iter([stop(), Event::IdleCheck.after(wait)]);
     // Ages vary, so that connections opened together do not all close together.
     events.extend(limits.age_max.map(|age| Event::Aged.after(rand::random_range(age - age / 10..=age))));
@@ -201,7 +201,7 @@ async fn serve_stream<S, B>(
     }
 }
 
-/// What happens to a connection beside its requests.
+/// A timer or signal that affects a connection, apart from its requests.
 enum Event {
     Stop,
     Aged,

@@ -217,7 +217,8 @@ impl<D: Decide> Decisions<D> {
         }
     }
 
-    /// Reads the headers before it creates the call's future, so that the future stays small.
+    /// Handles one call. Reads the headers before it creates the call's future, so that the future stays
+    /// small.
     fn call(self: Arc<Self>, request: http::Request<Incoming>) -> ResponseFuture {
         let caller = timeout_of(request.headers());
         let span = trace::request(request.headers(), || {

@@ -17,7 +17,8 @@ pub(super) struct HeadTimer {
     has_begun: Arc<AtomicBool>,
 }
 
-/// hyper polls it after every read that leaves the head incomplete, so it needs no waker until then.
+/// The timeout of one request head. hyper polls it after every read that leaves the head incomplete, so it
+/// needs no waker until the head has begun.
 struct HeadTimeout {
     timer: HeadTimer,
     sleep: Option<Pin<Box<tokio::time::Sleep>>>,

@@ -57,7 +57,7 @@ use tracing::{Instrument as _, Span};
 
 /// The largest request head where forward-auth is configured, because proxies pass on their clients' headers.
 pub(super) const FORWARDED_HEAD_MAX: usize = 128 * 1024;
-/// The most header fields in such a head.
+/// The most header fields in a request where forward-auth is configured.
 pub(super) const FORWARDED_FIELDS_MAX: usize = 1024;
 /// An oversized body is read and discarded up to this many times its limit. Closing the connection while the
 /// caller still sends would lose the response.
@@ -141,7 +141,8 @@ impl<D: Decide> hyper::service::Service<http::Request<Incoming>> for Http<D> {
                 let endpoints = if caller == self.caller {
                     Arc::clone(&self.endpoints)
                 } else {
-                    // A caller with a token is no foreign page, and may just pass on its client's headers.
+                    // A caller with a token is not a foreign web page, and may just be passing on its
+                    // client's headers.
                     if request.uri().path() != "/v1/forward-auth" {
                         request.headers_mut().remove(header::ORIGIN);
                     }
@@ -334,7 +335,7 @@ impl<D: Decide> Endpoints<D> {
         Ok(json(Response::default(), response::reasons_json(&reasons)))
     }
 
-    /// Does not read the body, because nginx announces one but never sends it.
+    /// Handles `/v1/forward-auth`. Does not read the body, because nginx announces one but never sends it.
     async fn forward_auth(&self, headers: &HeaderMap) -> Result<Response<Full<Bytes>>, Problem> {
         let began = Instant::now();
         let Some(config) = &self.forward_auth else {
@@ -428,8 +429,8 @@ fn not_allowed(method: &'static str, detail: &str) -> Response<Full<Bytes>> {
     response
 }
 
-/// Any web page can make its visitor's browser send a POST. Forward-auth is not checked, because there the
-/// `Origin` belongs to the proxy's client.
+/// Refuses cross-origin requests, since any web page can make its visitor's browser send a POST. Forward-auth
+/// is not checked, because there the `Origin` belongs to the proxy's client.
 fn refuse_foreign_pages(headers: &HeaderMap) -> Result<(), Problem> {
     let is_own = || browser::is_same_origin(headers) && browser::host_is(headers, browser::is_private);
     if !headers.contains_key(header::ORIGIN) || is_own() {

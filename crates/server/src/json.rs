@@ -5,7 +5,7 @@ use serde::de::{Deserialize, Deserializer, Error, MapAccess, Unexpected, Visitor
 use std::fmt;
 use std::marker::PhantomData;
 
-/// Floats tell all whole numbers below this apart.
+/// Below this, an `f64` represents every whole number exactly.
 const EXACT_FLOATS: f64 = (1_u64 << f64::MANTISSA_DIGITS) as f64;
 
 /// Accepts only an object. By default serde also reads a struct from an array of its values.
@@ -55,7 +55,7 @@ impl<'de> Deserialize<'de> for WholeNumber {
     }
 }
 
-/// Reads a [`WholeNumber`] number that is not negative, for `deserialize_with`.
+/// Reads a [`WholeNumber`] that is not negative, for `deserialize_with`.
 pub fn unsigned<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     let WholeNumber(number) = WholeNumber::deserialize(deserializer)?;
     u64::try_from(number).map_err(|_| D::Error::invalid_value(Unexpected::Signed(number), &"0 or more"))

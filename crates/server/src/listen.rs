@@ -122,8 +122,8 @@ impl Acceptor {
         }
     }
 
-    /// Returns the connections that wait in the backlog, as far as the limits allow. Their callers may have
-    /// sent a request, and would have to presume it charged.
+    /// Closes the listener and returns the connections in its backlog, as far as the limits allow. Their
+    /// callers may have sent a request, and after a reset would have to presume that it was charged.
     fn close(self) -> Vec<Accepted> {
         let Self { listener, protocol, permits, addresses, .. } = self;
         let waiting = listener.close(permits.available_permits()).unwrap_or_default();

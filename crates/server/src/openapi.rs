@@ -19,7 +19,8 @@ pub struct Document {
     schemas: Schemas,
 }
 
-/// A field with a default is optional in a request, and yet always there in an answer.
+/// Separate schemas for requests and answers: a field with a default is optional in a request, but always
+/// present in an answer.
 struct Schemas {
     requests: SchemaGenerator,
     answers: SchemaGenerator,
@@ -32,7 +33,7 @@ pub struct Operation<'d> {
 }
 
 impl Document {
-    /// Every operation may take the `tokens`, each of which is a name and a description.
+    /// Starts a document. `tokens` has the name and description of each token that its operations accept.
     pub fn new(title: &str, description: &str, tokens: &[(&str, &str)]) -> Self {
         let mut root = json!({
             "openapi": "3.1.0",
@@ -84,7 +85,8 @@ impl Operation<'_> {
         self
     }
 
-    /// `place` is `path`, `query` or `header`. An object in the query stands for any other keys.
+    /// Adds a parameter. `place` is `path`, `query` or `header`. An object in the query stands for any other
+    /// keys.
     pub fn parameter(self, (place, name): (&str, &str), schema: Value, description: &str) -> Self {
         let parameter = json!({
             "in": place,
@@ -114,7 +116,7 @@ impl Operation<'_> {
         self.takes_as((JSON, schema), json!({ name: [example_item] }))
     }
 
-    /// Lets the body have only what also fits `narrower`.
+    /// Restricts the request body to values that also fit the schema `narrower`.
     pub fn narrowed(self, narrower: Value) -> Self {
         let schema = &mut self.fields["requestBody"]["content"][JSON]["schema"];
         *schema = json!({ "allOf": [schema.take(), narrower] });
@@ -143,7 +145,8 @@ impl Operation<'_> {
         })
     }
 
-    /// A status may have several kinds of body. Its first description stays.
+    /// Adds a response body of the media type `kind`. A status may have several, and keeps its first
+    /// description.
     pub fn answers_as(self, status: u16, description: &str, (kind, schema): (&str, Value)) -> Self {
         let operation = self.answers_empty(status, description);
         operation.fields["responses"][status.to_string()]["content"][kind] = json!({ "schema": schema });

@@ -62,7 +62,7 @@ impl Problem {
         self
     }
 
-    /// Adds how to fix it.
+    /// Adds a hint on how to fix the error.
     #[must_use]
     pub fn with_hint(self, hint: &str) -> Self {
         Self { detail: format!("{}; {hint}", self.detail), ..self }
@@ -105,7 +105,7 @@ impl Problem {
         }
     }
 
-    /// One retry per second is enough for every cause of unavailability.
+    /// The value of `Retry-After`, if any. One retry per second is enough for every cause of unavailability.
     pub(super) fn retry_after(&self) -> Option<&'static str> {
         (self.status == StatusCode::SERVICE_UNAVAILABLE).then_some("1")
     }

@@ -1,4 +1,5 @@
-//! What envoyproxy/ratelimit's container serves: its form of answers, `/json`, the debug port and statistics.
+//! Emulates what envoyproxy/ratelimit's container serves: its form of answers, `/json`, the debug port and
+//! statistics.
 
 pub(super) mod debug;
 mod dialect;

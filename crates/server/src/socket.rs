@@ -25,8 +25,8 @@ impl From<TcpListener> for Listener {
 }
 
 impl Listener {
-    /// Replaces a socket that nobody listens on, and no other file. The folder's permissions decide who may
-    /// connect, since a proxy usually runs as another user.
+    /// Listens on a Unix socket. Replaces a socket file that nobody listens on, but no other file. The
+    /// folder's permissions decide who may connect, since a proxy usually runs as another user.
     pub(super) fn bind_unix(path: &Path) -> io::Result<Self> {
         let is_socket = path.symlink_metadata().is_ok_and(|file| file.file_type().is_socket());
         if is_socket && UnixStream::connect(path).is_err_and(|e| e.kind() == io::ErrorKind::ConnectionRefused)
@@ -74,9 +74,10 @@ impl Listening {
         }
     }
 
-    /// Closes the listener, and returns up to `most` connections of its backlog, which that would reset.
+    /// Closes the listener, and returns up to `most` connections of its backlog, which closing would
+    /// otherwise reset.
     pub fn close(self, most: usize) -> io::Result<Vec<(Stream, SocketAddr)>> {
-        // The runtime may not know of them yet, so this asks the system.
+        // The runtime may not have seen these connections yet, so accept them directly from the kernel.
         let listener = match self {
             Self::Tcp(listener) => Listener::Tcp(listener.into_std()?),
             Self::Unix(listener) => Listener::Unix(listener.into_std()?),
@@ -105,7 +106,7 @@ pub(super) enum Stream {
 }
 
 impl Stream {
-    /// Makes it like a stream that [`Listening::accept`] returns.
+    /// Gives the stream the socket options of one that [`Listening::accept`] returns.
     fn configure(&self) -> io::Result<()> {
         match self {
             Self::Tcp(stream) => stream.set_nonblocking(true).and(stream.set_nodelay(true)),

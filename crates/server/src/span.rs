@@ -12,7 +12,7 @@ pub fn record_verdict(domain: &str, verdict: &Verdict) {
     span.record("domain", domain);
     span.record("allowed", verdict.allowed);
     if verdict.status() == Status::Unavailable {
-        // Only HTTP answers with an error then, and only its span has this field.
+        // Only HTTP answers this case with an error, and only HTTP's span has this field.
         span.record("otel.status_code", "ERROR");
     }
     if let Some(limit) = verdict.binding() {

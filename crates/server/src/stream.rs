@@ -1,4 +1,4 @@
-//! Stands between hyper and a connection's socket.
+//! Wraps a connection's socket for hyper, to batch writes and to mask gRPC's `:authority`.
 
 use super::authority::AuthorityMask;
 use super::head_timer::HeadTimer;
@@ -14,10 +14,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// other streams it copies messages of up to 1 KiB, so all ready responses share one write.
 pub(super) struct HttpStream<S> {
     stream: S,
-    /// Only for gRPC: the other listeners check the host name.
+    /// Masks `:authority`. Set only for gRPC, because the other listeners check the host name.
     mask: Option<AuthorityMask>,
     head: HeadTimer,
-    /// The next write has let the worker's other tasks go first.
+    /// The pending write has already yielded to the worker's other tasks.
     has_yielded: bool,
 }
 
@@ -47,10 +47,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for HttpStream<S> {
 
 /// Leaves [`AsyncWrite::is_write_vectored`] at its default, false.
 impl<S: AsyncWrite + Unpin> AsyncWrite for HttpStream<S> {
-    /// Lets the tasks that are ready run first. A worker thus builds all responses of a batch and then sends
-    /// them all. Taking turns, its code and the kernel's would push each other out of the processor's caches.
+    /// Yields once before writing, so that a worker builds all responses of a batch and then sends them all.
+    /// If it alternated, its code and the kernel's would evict each other from the CPU caches.
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, from: &[u8]) -> Poll<io::Result<usize>> {
-        // The responses of gRPC share their writes anyway.
+        // gRPC does not yield, because its responses share their writes anyway.
         self.has_yielded = !self.has_yielded && self.mask.is_none();
         if self.has_yielded {
             cx.waker().wake_by_ref();

@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-/// Reads UTF-8, and any other byte as Latin-1. One replacement character for all of them would put different
-/// clients into one bucket.
+/// Decodes UTF-8, and any invalid byte as Latin-1. Using one replacement character for all invalid bytes
+/// would put different clients into one bucket.
 pub fn from_bytes(bytes: &[u8]) -> Cow<'_, str> {
     if let Ok(text) = std::str::from_utf8(bytes) {
         return Cow::Borrowed(text);

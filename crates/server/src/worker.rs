@@ -7,10 +7,10 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
-/// Accepted connections that wait for a worker.
+/// The most accepted connections that may wait for a worker.
 const WORKER_QUEUE_MAX: usize = 256;
-/// How many ready tasks a worker runs before it looks for input. Under load, a plan takes less CPU with this
-/// than with tokio's 61.
+/// How many ready tasks a worker runs before it polls for I/O. Under load, a plan takes less CPU with this
+/// than with tokio's default of 61.
 const TASKS_PER_TURN: u32 = 255;
 
 /// A thread that serves connections, with a runtime of its own.

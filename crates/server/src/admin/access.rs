@@ -32,7 +32,7 @@ impl Access {
         Self { token: Arc::new(ArcSwapOption::from_pointee(token)), ..Self::default() }
     }
 
-    /// The rules of a region file.
+    /// The access rules that a region file configures.
     #[must_use]
     pub fn of(config: &Config) -> Self {
         Self {
@@ -44,8 +44,8 @@ impl Access {
         }
     }
 
-    /// Checks that the client may look a bucket up by the keys that `is_asked` selects. The answer would
-    /// confirm a guess of a redacted value.
+    /// Checks that the client may look a bucket up by the keys that `is_asked` selects. An open lookup would
+    /// let anyone confirm a guess of a redacted value.
     pub(super) fn check_lookup(
         &self,
         peer: IpAddr,
@@ -94,7 +94,7 @@ impl Access {
         if self.is_back_office(headers) { Ok(()) } else { self.check(peer, headers) }
     }
 
-    /// Whether the client may read what names a tenant.
+    /// Checks that the client may read data that names a tenant.
     pub(super) fn check_read(&self, peer: IpAddr, headers: &HeaderMap) -> Result<(), Problem> {
         if self.requires_token() { self.check_back_office(peer, headers) } else { Ok(()) }
     }
@@ -142,7 +142,8 @@ pub(super) async fn check_host(
     if let Some(Ok(host)) = request.uri().authority().map(|host| HeaderValue::from_str(host.as_str())) {
         request.headers_mut().entry(header::HOST).or_insert(host);
     }
-    // A local agent may scrape under the machine's public name. Unlike a browser, it names no language.
+    // A local agent may scrape under the machine's public name. Unlike a browser, it sends no
+    // `Accept-Language`.
     let is_scrape =
         request.uri().path() == "/metrics" && !request.headers().contains_key(header::ACCEPT_LANGUAGE);
     if matches!(request.uri().path(), "/healthz" | "/readyz")
@@ -156,10 +157,11 @@ pub(super) async fn check_host(
     Err(Problem::new(StatusCode::FORBIDDEN, detail))
 }
 
-/// The paths that name no tenant. Only `admin_reads_need_token` closes them.
+/// The paths that name no tenant. Reading them needs a token only with `admin_reads_need_token`.
 const ANONYMOUS: [&str; 5] = ["/metrics", openapi::PATH, "/v1/regions", "/v1/fail-open", "/v1/log-filter"];
 
-/// If there is a token, all else needs it, apart from probes and the console's own files.
+/// Authorizes reads. If there is a token, every path needs it except the anonymous ones, probes and the
+/// console's static files.
 pub(super) async fn check_reading(
     State(access): State<Access>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
@@ -176,7 +178,7 @@ pub(super) async fn check_reading(
     Ok(next.run(request).await)
 }
 
-/// The time does not depend on where the inputs differ, so a token cannot be guessed byte by byte.
+/// Compares in constant time, so that a token cannot be guessed byte by byte.
 fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
     let differences = a.iter().zip(b).fold(0, |all, (x, y)| std::hint::black_box(all | (x ^ y)));
     a.len() == b.len() && differences == 0

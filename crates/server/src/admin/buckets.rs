@@ -1,5 +1,5 @@
 //! `/v1/buckets`: shows a bucket, refills it (`reset`) or sets its remaining tokens (`set`) in every region.
-//! `/v1/pauses` lists those that are paused.
+//! `/v1/pauses` lists the paused buckets.
 
 use super::handler::{AdminState, checked_reason, read, reason_schema, refusal, requester};
 use super::source::{BucketError, ResetError, ResetRequest};
@@ -52,7 +52,8 @@ pub(super) async fn show_by_id(
     admin.source.bucket_by_id(&policy, &id).await.map(Json).map_err(|error| bucket_problem(&error))
 }
 
-/// It names accounts that are under attack, so it is read like the customers.
+/// Lists the paused buckets. They name accounts that are under attack, so reading them needs the same access
+/// as reading customers.
 pub(super) async fn pauses(State(admin): State<AdminState>) -> Result<Json<PauseList>, Problem> {
     Ok(Json(admin.source.pauses()))
 }

@@ -21,7 +21,8 @@ impl OpenConnections {
     pub fn add(&mut self, task: AbortHandle, used: ConnectionUse) {
         self.0.retain(|(task, _)| !task.is_finished());
         if self.0.len() >= CONNECTIONS_MAX {
-            // If stalled requests were always spared, new connections would displace only each other.
+            // Spare busy connections only while they are few. If stalled requests were always spared, new
+            // connections would displace only each other.
             let spares_busy =
                 self.0.iter().filter(|(_, used)| used.lock().requests > 0).count() < CONNECTIONS_MAX / 2;
             let displaced = self.0.iter().enumerate().min_by_key(|(_, (_, used))| {

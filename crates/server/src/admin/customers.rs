@@ -1,4 +1,5 @@
-//! `/v1/customers`. With the search, top-ups, usage and the audit it is all that the back office may use.
+//! `/v1/customers`. These routes, the search, top-ups, usage and the audit are all that the back office's
+//! token may use.
 
 use super::access::Access;
 use super::audit::{self, AuditQuery};
@@ -40,16 +41,19 @@ pub const BATCH_MAX: usize = 2_000;
 pub const IMPORT_HEADER: &str = "quorate-import";
 pub(super) const PAGE_DEFAULT: usize = 1_000;
 pub(super) const PAGE_MAX: usize = 10_000;
-/// How many walks over a whole table may run at once. Each takes a core.
+/// How many scans of a whole table may run at once. Each takes a core.
 const SCANS_MAX: usize = 1;
 
 /// The customers and their usage, as a member's admin listener sees them.
 pub trait CustomerSource: Send + Sync + 'static {
+    /// The customer with this name.
+    ///
     /// # Errors
     /// There is no such customer.
     fn customer(&self, name: &str) -> Result<CustomerState, ApplyError>;
 
-    /// Up to `limit` customers that follow the cursor `after`. It may take as long as a walk over all.
+    /// Up to `limit` customers that follow the cursor `after`. It may take as long as a scan of all
+    /// customers.
     ///
     /// # Errors
     /// The cursor is invalid.
@@ -75,8 +79,8 @@ pub trait CustomerSource: Send + Sync + 'static {
 
     fn top_up(&self, request: TopUpRequest) -> BoxFuture<'_, Result<ToppedUp, ResetError>>;
 
-    /// Ends the customer's running calendar windows and anchors new ones now, once for an `id`. Returns
-    /// whether that was used before.
+    /// Ends the customer's running calendar windows and anchors new ones now. Idempotent by `id`: returns
+    /// whether that id was used before.
     fn restart<'a>(
         &'a self,
         name: &'a str,
@@ -87,7 +91,8 @@ pub trait CustomerSource: Send + Sync + 'static {
     /// Removes a name and its notes from all that the cluster keeps.
     fn erase(&self, request: EraseRequest) -> BoxFuture<'_, Result<CustomerErased, ApplyError>>;
 
-    /// Asks all regions about a name, which need not be registered. An open `range` means the last hour.
+    /// The balances and denials of a name, which need not be registered, from all regions. An open `range`
+    /// means the last hour.
     fn activity<'a>(
         &'a self,
         name: &'a str,
@@ -132,7 +137,7 @@ impl TimeRange {
         Ok(Self { from, to })
     }
 
-    /// Whether neither is given.
+    /// Whether neither `from` nor `to` is given.
     #[must_use]
     pub fn is_open(self) -> bool {
         self.from.or(self.to).is_none()
@@ -156,12 +161,12 @@ pub enum EditAction {
     Remove,
 }
 
-/// The state in which a customer must be for a change.
+/// The precondition of a change: the state that the customer must be in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expected {
     Any,
     Present,
-    /// That of an unknown customer is 0.
+    /// The customer must have this revision. An unknown customer has revision 0.
     Revision(u64),
 }
 
@@ -175,7 +180,7 @@ pub struct WriteOptions {
 /// Why customers were not changed.
 #[derive(Debug)]
 pub enum CustomerError {
-    /// Each fault with the index of its edit.
+    /// Each error, with the index of its edit.
     Invalid(Vec<(usize, FieldError)>),
     /// The customer has this revision, and not the expected one.
     Changed(u64),
@@ -187,10 +192,10 @@ pub struct TopUpRequest {
     pub policy: String,
     /// The descriptor's entries.
     pub values: Vec<(String, String)>,
-    /// A negative one takes top-ups back.
+    /// The tokens to add. A negative amount takes top-ups back.
     pub amount: i64,
     pub id: String,
-    /// In cluster time.
+    /// When the top-up expires, in cluster time.
     pub expires: Option<Micros>,
     pub by: String,
     pub reason: String,
@@ -239,7 +244,7 @@ pub fn routes(source: Arc<dyn CustomerSource>, access: Access) -> Router {
 }
 
 impl BackOffice {
-    /// Runs a walk over a table beside the runtime, which also leases.
+    /// Runs a scan of a table on a blocking thread, because the async runtime also runs the lease loop.
     pub(super) async fn scan<T: Send + 'static>(
         &self,
         walk: impl FnOnce() -> T + Send + 'static,
@@ -299,7 +304,7 @@ pub(super) fn page_size(query: &[(String, String)]) -> Result<usize, Problem> {
     })
 }
 
-/// Like [`refusal`], but the one fault of a query is the whole message.
+/// Like [`refusal`], but a query's single error becomes the whole message.
 pub(super) fn query_problem(error: &ApplyError) -> Problem {
     if let ApplyError::Invalid(faults) = error { bad_request(faults.join("; ")) } else { refusal(error) }
 }
@@ -418,7 +423,7 @@ async fn cancel(
     changed.await.map(Json).map_err(|error| problem(error, |_| "#".into()))
 }
 
-/// `pointer` leads to the edit with an index.
+/// Converts `error` to a response. `pointer` gives the JSON pointer to the edit with an index.
 fn problem(error: CustomerError, pointer: impl Fn(usize) -> String) -> Problem {
     let faults = match error {
         CustomerError::Invalid(faults) => faults,

@@ -18,7 +18,7 @@ pub struct DenialQuery {
     pub policy: Option<String>,
     /// A bucket's id in hex.
     pub bucket: Option<String>,
-    /// A bucket must have each of them, as a value or as `key=value`.
+    /// Selects the buckets that have all of these, each given as a value or as `key=value`.
     pub tenants: Vec<String>,
     pub range: TimeRange,
     pub limit: usize,

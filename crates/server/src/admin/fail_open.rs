@@ -18,7 +18,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The longest order, so that a forgotten one ends.
+/// The longest duration of an order, so that a forgotten one ends.
 pub const FAIL_OPEN_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 /// The daemon behind these routes.
@@ -30,9 +30,9 @@ pub trait FailOpenSource: Send + Sync + 'static {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailOpenRequest {
-    /// `None` means all.
+    /// The policy that the order is for. `None` means all policies.
     pub policy: Option<String>,
-    /// `None` ends the order.
+    /// How long the order lasts. `None` ends the order.
     pub length: Option<Duration>,
     pub by: String,
     pub reason: String,

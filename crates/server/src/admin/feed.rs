@@ -68,7 +68,7 @@ impl Feed {
         }
     }
 
-    /// Drops the messages that readers could resume with. Those who lack one get the whole document.
+    /// Drops the buffered messages. A reader that would have resumed from them gets the whole document.
     pub fn drop_messages(&self) {
         self.ring().messages.clear();
     }

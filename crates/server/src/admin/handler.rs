@@ -48,7 +48,7 @@ pub fn checked_reason(reason: &str) -> Result<String, Problem> {
     Ok(reason)
 }
 
-/// Describes a field that must pass [`checked_reason`].
+/// The JSON Schema of a field that must pass [`checked_reason`].
 pub fn reason_schema(_: &mut SchemaGenerator) -> Schema {
     let description = "Why, for the audit trail. Its length counts in bytes.";
     // U+0085 is white space, but not to a schema's `\s`.
@@ -79,8 +79,8 @@ pub fn refusal(error: &ApplyError) -> Problem {
     }
 }
 
-/// Parses `If-Match` (RFC 9110, section 13.1.1) for a version that `read` answers with. Returns `None` if it
-/// is absent or `*`.
+/// Parses the version in `If-Match` (RFC 9110, section 13.1.1). `read` is the path whose `ETag` has the
+/// version. Returns `None` if the header is absent or `*`.
 pub fn expected_version(headers: &HeaderMap, read: &str) -> Result<Option<u64>, Problem> {
     let Some(value) = headers.get(header::IF_MATCH) else { return Ok(None) };
     let text = value.to_str().unwrap_or_default().trim();

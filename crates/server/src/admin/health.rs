@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 type Source = State<Arc<dyn HealthSource>>;
 
-/// Adds them to the routes of a member or a replica, for [`serve`](super::serve).
+/// Adds the shared routes to those of a member or a replica (`of_role`), for [`serve`](super::serve).
 pub fn router(source: Arc<dyn HealthSource>, of_role: Router, access: Access) -> Router {
     Router::new()
         .route("/healthz", get(|| async { "ok\n" }))

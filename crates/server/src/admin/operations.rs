@@ -79,7 +79,7 @@ struct Section<'d> {
 }
 
 impl Section<'_> {
-    /// An operation that replicas have too.
+    /// Describes an operation that replicas serve too.
     fn shared(&mut self, request: &str, id: &str, summary: &str) -> Operation<'_> {
         let is_probe = matches!(request, "GET /healthz" | "GET /readyz");
         self.document
@@ -452,7 +452,7 @@ fn dry_run(operation: Operation<'_>) -> Operation<'_> {
     operation.parameter(("query", "dry_run"), flag(), "Checks the change without making it.")
 }
 
-/// With a dry run, too.
+/// Adds the query parameters `reason` and `dry_run`.
 fn with_reason(operation: Operation<'_>) -> Operation<'_> {
     dry_run(operation).parameter(("query", "reason"), text(), "Why, for the audit trail.")
 }
@@ -476,7 +476,7 @@ fn name() -> Value {
     json!({ "type": "string", "minLength": 1 })
 }
 
-/// Empty means true.
+/// The schema of a boolean query parameter. An empty value means true.
 fn flag() -> Value {
     json!({ "type": "string", "enum": ["true", "false", "1", "0", ""] })
 }

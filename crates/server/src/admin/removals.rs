@@ -1,4 +1,4 @@
-//! `POST /v1/customer-removals`: removes many customers, under the guard on money.
+//! `POST /v1/customer-removals`: removes many customers, unless that puts too much money at stake.
 
 use super::customers::{BATCH_MAX, BackOffice, Parameters, WriteOptions, check_batch};
 use super::handler::{read, refusal};
@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 #[derive(Clone, Debug)]
 pub struct RemovalRequest {
     pub names: Vec<String>,
-    /// The most tokens that it may [put at stake](crate::state::MoneyState::exceed).
+    /// The most tokens that the removal may [put at stake](crate::state::MoneyState::exceed).
     pub max_at_stake: u64,
     pub options: WriteOptions,
 }

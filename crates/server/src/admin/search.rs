@@ -1,4 +1,5 @@
-//! `/v1/customer-search`: customers and free users by a part of their name, or by how they fare.
+//! `/v1/customer-search`: finds customers and free users by a part of their name, or ranks them by usage or
+//! denials.
 
 use super::customers::{BackOffice, PAGE_MAX, Parameters, only, page_size, parameter, query_problem};
 use super::handler::bad_request;
@@ -10,7 +11,7 @@ use axum::extract::{Query, State};
 
 #[derive(Clone, Debug)]
 pub struct CustomerSearch {
-    /// A part of the name, in any case.
+    /// A part of the name, matched case-insensitively.
     pub name: String,
     pub plan: Option<String>,
     pub order: SearchOrder,
@@ -34,7 +35,7 @@ pub enum SearchOrder {
     Denied,
 }
 
-/// A search that has its data. It may take as long as a walk over all customers and all usage.
+/// A prepared search that holds a copy of its data. Calling it may scan all customers and all usage.
 pub type SearchWalk = Box<dyn FnOnce() -> Result<CustomerMatches, ApplyError> + Send>;
 
 pub(super) async fn find(

@@ -20,13 +20,13 @@ pub trait HealthSource: Send + Sync + 'static {
     /// The reasons why the daemon is not ready; empty if it is ready.
     fn not_ready(&self) -> Vec<String>;
 
-    /// Whether the daemon answers as its policies say, if only by their rules for faults. It need not be
-    /// ready.
+    /// Whether the daemon decides as its policies say, even if only by their fallbacks for faults. It need
+    /// not be ready.
     fn is_serving(&self) -> bool {
         false
     }
 
-    /// What the region lacks, gravest first.
+    /// The reasons why the region is degraded, the gravest first.
     fn degraded(&self) -> Vec<Degradation> {
         Vec::new()
     }
@@ -124,7 +124,7 @@ pub trait AdminSource: Send + Sync + 'static {
         Box::pin(async { Err(ApplyError::Unavailable("this daemon has no cluster time".into())) })
     }
 
-    /// Ends a region's gaps in usage that have no end.
+    /// Closes a region's open-ended gaps in usage.
     fn end_gaps(&self, request: EndGapsRequest) -> BoxFuture<'_, Result<GapsEnded, ApplyError>>;
 
     /// Turns this release's features on, for the requester `by`. The client repeats the call until
@@ -225,7 +225,8 @@ pub struct ResetRequest {
     pub reason: String,
 }
 
-/// An operator's word that the silent replicas of a region have stopped.
+/// An operator's request to close a region's open-ended gaps in usage, confirming that its silent replicas
+/// have stopped.
 #[derive(Clone, Debug)]
 pub struct EndGapsRequest {
     pub region: String,
@@ -236,7 +237,7 @@ pub struct EndGapsRequest {
 /// An operator's request to give back what quotas withhold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GiveBackRequest {
-    /// `None` means all.
+    /// The policy to give back for. `None` means all policies.
     pub policy: Option<String>,
     /// Says what it would give back, and changes nothing.
     pub dry_run: bool,

@@ -27,8 +27,8 @@ pub struct StatementQuery {
     pub to: Option<String>,
 }
 
-/// The selected statements at one moment. It gives those of up to so many balances that follow a cursor, or
-/// `None` if that is invalid.
+/// A snapshot of the selected statements. Call it with a cursor and a page size, in balances, to get a page.
+/// It returns `None` if the cursor is invalid.
 pub type StatementScan = Arc<dyn Fn(Option<&str>, usize) -> Option<StatementPage> + Send + Sync>;
 
 pub(super) async fn of_all(
@@ -107,7 +107,7 @@ fn cells(of: &CreditStatement) -> Vec<String> {
         .collect()
 }
 
-/// RFC 4180.
+/// Encodes rows as CSV (RFC 4180).
 fn csv(mut rows: impl Iterator<Item = Vec<String>>) -> Vec<u8> {
     let mut out = csv::WriterBuilder::new().terminator(csv::Terminator::CRLF).from_writer(Vec::new());
     // Writing rows of equal length to memory does not fail.

@@ -1,4 +1,4 @@
-//! Top-ups and restarts: what happens to a customer once for each id.
+//! A customer's top-ups and restarts. Each carries an id, and takes effect once for that id.
 
 use super::buckets::bucket_problem;
 use super::customers::{BackOffice, Parameters, TopUpRequest, WriteOptions, with_etag};
@@ -103,7 +103,8 @@ fn checked_id(id: String, example: &str) -> Result<String, Problem> {
     Err(Problem::at("#/id", format!("is empty or too long, or has a control character; {mend}")))
 }
 
-/// Top-ups and restarts take their reason in a `body`, so the actions that need none do too.
+/// Reads the reason from the `body`. Top-ups and restarts carry it there, so the other actions on a customer
+/// accept it there too.
 pub(super) fn with_reason_in(body: &[u8], options: WriteOptions) -> Result<WriteOptions, Problem> {
     #[derive(Default, Deserialize)]
     #[serde(deny_unknown_fields, default)]

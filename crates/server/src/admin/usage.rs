@@ -17,13 +17,13 @@ use quorate_quota::amount::Micros;
 use std::borrow::Cow;
 use std::sync::Arc;
 
-/// The parameters that are no key of a policy.
+/// The query parameters of the endpoint itself. Any other parameter names a key of a policy.
 const OWN: &[&str] = &["policy", "customer", "from", "to", "after", "limit", "format"];
 /// The columns that follow the policy and its keys.
 const COLUMNS: [&str; 7] = ["start", "end", "used", "limit", "final", "lost", "incomplete"];
-/// The last columns.
+/// The last columns of the CSV, which are about estimates.
 const ESTIMATE_COLUMNS: [&str; 2] = ["held", "abandoned"];
-/// The column before those, and its name where a key has the first.
+/// The name of the plan's column, and the name that it gets if a policy has a key called `plan`.
 const PLAN_COLUMN: [&str; 2] = ["plan", "customer.plan"];
 /// The header with the number of gaps, for which CSV has no room.
 pub const GAPS_HEADER: &str = "usage-gaps";
@@ -38,31 +38,32 @@ pub struct UsageQuery {
     pub customer: Option<String>,
     /// Other keys and their values.
     pub values: Vec<(String, String)>,
-    /// They select windows, as [`Self::SELECT_BY`] says.
+    /// `from` and `to` select windows, as [`Self::SELECT_BY`] says.
     pub from: Option<Micros>,
     pub to: Option<Micros>,
-    /// Whether each of the two was written without an offset from UTC.
+    /// Whether `from` and `to` were each written without an offset from UTC.
     pub are_local: [bool; 2],
 }
 
 impl UsageQuery {
-    /// The names of the parameter that selects rows near their limit. A policy's key has the right to each,
-    /// so they arrive among the [values](Self::values), as do those of the next three.
+    /// The two names of the parameter that selects rows near their limit. A policy's key of the same name
+    /// takes precedence, so this parameter and the next three arrive among the [values](Self::values).
     pub const ABOVE: [&str; 2] = ["above", "used.above"];
-    /// Selects rows with less than an amount left.
+    /// The names of the parameter that selects rows with less than an amount left.
     pub const LEFT_BELOW: [&str; 2] = ["left_below", "used.left_below"];
-    /// Adds up the rows that agree in some keys.
+    /// The names of the parameter that adds up the rows with equal values of some keys.
     pub const SUM_BY: [&str; 2] = ["sum_by", "used.sum_by"];
-    /// Whether `from` and `to` select windows by their `end` or `start`, or all that `overlap` them.
+    /// The names of the parameter that says whether `from` and `to` select windows by their `end`, their
+    /// `start`, or any `overlap`.
     pub const SELECT_BY: [&str; 2] = ["select_by", "used.select_by"];
 }
 
-/// The selected usage at one moment. Each call may take as long as a walk over all rows.
+/// A snapshot of the selected usage. Each call may scan all rows.
 pub trait UsageScan: Send + Sync {
-    /// Up to `limit` rows that follow the cursor `after`. `None` if that is invalid.
+    /// Up to `limit` rows that follow the cursor `after`. `None` if the cursor is invalid.
     fn page(&self, after: Option<&str>, limit: usize) -> Option<UsagePage>;
 
-    /// The keys that its rows have, or that the selected policies would give them.
+    /// The keys that the selected rows have, or that the selected policies would give them.
     fn keys(&self) -> Vec<String>;
 
     /// The rows that an export encodes at a time.
@@ -84,7 +85,7 @@ pub(super) async fn list(
     let (selected, source) = (selection(&query)?, Arc::clone(&office.source));
     let scan: Arc<dyn UsageScan> =
         office.scan(move || source.usage(selected)).await?.map_err(|error| query_problem(&error))?.into();
-    // An export that ended after one page would make invoices go missing.
+    // CSV without a `limit` has all pages. An export that ended after one would make invoices go missing.
     let is_whole = is_csv && parameter(&query, "limit").is_none();
     let (after, size) = (
         parameter(&query, "after").map(str::to_owned),
@@ -154,7 +155,7 @@ fn link(query: &[(String, String)], next: &str) -> Option<HeaderValue> {
     HeaderValue::from_str(&format!("<?{}>; rel=\"next\"", link.finish())).ok()
 }
 
-/// RFC 4180, with a column for each of `keys`.
+/// Encodes `rows` as CSV (RFC 4180), with a column for each of `keys`.
 fn csv(rows: &[UsageState], keys: &[String], has_header: bool) -> Vec<u8> {
     let mut out = csv::WriterBuilder::new().terminator(csv::Terminator::CRLF).from_writer(Vec::new());
     // Writing rows of equal length to memory does not fail.

@@ -78,7 +78,8 @@ fn literal<'b>(block: &mut &'b mut [u8]) -> Option<Literal<'b>> {
     Some(Literal { is_huffman, bytes: block.split_off_mut(..length)? })
 }
 
-/// Writes as many symbols as there were, with enough long ones to leave less than a byte of padding.
+/// Overwrites a Huffman-coded string with the same number of symbols, using enough long codes to leave less
+/// than a byte of padding.
 fn mask_huffman(bytes: &mut [u8]) {
     let Some(symbols) = count_symbols(bytes) else { return };
     let long = (bytes.len() * 8 - symbols * SHORT.1) / 8;

@@ -22,7 +22,8 @@ pub fn decode(bytes: &[u8]) -> Result<RateLimitRequest, Status> {
         .map_err(|error| Status::invalid_argument(format!("the message cannot be read: {error}")))
 }
 
-/// Gives the entries of each [`WHOLE_REQUEST`] the values that forward-auth would: one for each reading.
+/// Expands the entries of each [`WHOLE_REQUEST`] descriptor as forward-auth would: one value for each way in
+/// which a service may read it.
 ///
 /// # Errors
 /// A path is too ambiguous to decide.

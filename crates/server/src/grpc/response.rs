@@ -75,7 +75,7 @@ fn status(out: &mut Vec<u8>, descriptor: &DescriptorVerdict, limit: Option<&Limi
         None => {}
         Some(limit) if limit.is_absent() => {}
         Some(limit) if limit.unlimited => number(out, 3, u64::from(u32::MAX)),
-        // Of a status with a limit, Envoy would make headers that say that nothing is left.
+        // Send no limit if the count is unknown: Envoy would turn it into headers that say nothing is left.
         Some(limit) if limit.is_count_unknown && limit.retry_after.is_none() => {}
         Some(limit) if limit.is_count_unknown => {
             message(out, 4, |out| duration(out, duration_until_reset(limit)));

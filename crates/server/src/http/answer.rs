@@ -1,5 +1,5 @@
 //! The JSON body of a decision. It is written by hand, because serde would check each byte of each name for
-//! escapes, at a twentieth of a request's cost. A test holds it to what serde writes.
+//! escapes, at a twentieth of a request's cost. A test checks that the output equals serde's.
 
 use quorate_quota::amount::Micros;
 use quorate_quota::verdict::{Explanation, LimitVerdict, Verdict};
@@ -124,7 +124,7 @@ impl<'a> AnswerJson<'a> {
         }
     }
 
-    /// About the length of its JSON.
+    /// The approximate length of the JSON, in bytes.
     pub fn length(&self) -> usize {
         64 + self.limits.len() * 224 + self.receipt.map_or(0, str::len)
     }
@@ -185,7 +185,8 @@ impl<'a> LimitJson<'a> {
     }
 }
 
-/// Each method writes the text `before` and a value, or nothing without a value.
+/// A JSON body that is being written. Each method appends the text `before` and a value, or nothing if there
+/// is no value.
 pub struct Body(pub Vec<u8>);
 
 impl Body {
@@ -212,7 +213,7 @@ impl Body {
         if value.is_some() { self.number(before, value) } else { self.raw(before).raw("null") }
     }
 
-    /// For text of our own that needs no escapes.
+    /// Appends a string that needs no escapes. Use it only for the daemon's own text.
     #[inline]
     pub fn word(&mut self, before: &str, value: Option<&str>) -> &mut Self {
         let Some(value) = value else { return self };

@@ -35,7 +35,7 @@ pub const CALLS_MAX: usize = 1_000;
 /// The largest `stall_ms`.
 pub const STALL_MS_MAX: u64 = 10_000;
 
-/// What all calls of a batch are.
+/// The kind of call that a batch consists of.
 #[derive(Clone, Copy, Debug)]
 pub enum BatchKind {
     Decisions(Operation),
@@ -68,7 +68,7 @@ impl BatchKind {
         }
     }
 
-    /// The end of its path, and the key of its list.
+    /// The last segment of the batch's path, which is also the key of its list of calls.
     pub fn name(self) -> &'static str {
         self.request().trim_start_matches("POST /v1/")
     }
@@ -128,7 +128,7 @@ impl<D: Decide> Endpoints<D> {
         let began = Instant::now();
         let calls =
             Vec::from_iter(list(kind, &bytes)?.into_iter().map(|text| BatchCall::parse(kind, receipt, text)));
-        // A caller that asks for `stall_ms` has merged calls that have no order.
+        // A caller that sets `stall_ms` has merged unrelated calls, so their order need not be kept.
         let buckets_of = |call: &BatchCall<'_>| {
             if stall.is_none() { call.buckets(&self.decide) } else { AllowedBuckets::new() }
         };
@@ -185,7 +185,7 @@ impl Member for Vec<&RawValue> {
     const MAP: &'static str = "an object with a list";
 }
 
-/// The calls of a batch. They stay text for now, so that a bad one spoils no other.
+/// Splits a batch into its calls. They stay unparsed, so that an invalid call does not fail the others.
 fn list(kind: BatchKind, bytes: &[u8]) -> Result<Vec<&RawValue>, Problem> {
     let name = kind.name();
     let hint = || format!(r#"send {{"{name}": [...]}} with nothing beside it"#);
@@ -211,7 +211,7 @@ fn stalled() -> Problem {
     Problem::new(StatusCode::TOO_EARLY, detail)
 }
 
-/// A problem as a call's answer. It has its status already.
+/// A problem as the JSON answer to one call of a batch. That JSON includes the status.
 fn problem_json(problem: &Problem) -> Vec<u8> {
     #[derive(serde::Serialize)]
     struct Failed<'a> {

@@ -23,7 +23,7 @@ const METHOD: [&str; 2] = ["x-forwarded-method", "x-original-method"];
 const HOST: [&str; 1] = ["x-forwarded-host"];
 const FORWARDED_FOR: &str = "x-forwarded-for";
 
-/// The distinct values that a service may see in one attribute.
+/// The distinct values that a service may read in one attribute.
 type Values = SmallVec<[String; 1]>;
 
 /// The attributes of the original request, omitting those without a value. `peer` is the proxy's address.
@@ -94,7 +94,8 @@ pub fn of_envoy(key: String, value: String) -> Result<(String, Values), Problem>
     Ok((key, distinct(values)))
 }
 
-/// Some proxies drop an empty header and others pass it on, so an empty value counts as none.
+/// Removes duplicate and empty values. Some proxies drop an empty header and others pass it on, so an empty
+/// value counts as none.
 fn distinct(mut values: Values) -> Values {
     values.dedup();
     if values.iter().all(String::is_empty) { Values::new() } else { values }
@@ -198,7 +199,7 @@ fn cookie(headers: &HeaderMap, name: &str) -> Values {
     )
 }
 
-/// Of a repeated name, some frameworks take the first value and others the last.
+/// The first and the last value of a repeated name. Some frameworks take the one, and some the other.
 fn first_and_last(mut values: impl Iterator<Item: Into<String>>) -> Values {
     values.next().into_iter().chain(values.last()).map(Into::into).collect()
 }

@@ -1,4 +1,4 @@
-//! What the listener does with a request, without a connection. `quorate test` calls this.
+//! Handles a request as the HTTP listener would, but without a connection. `quorate test` calls this.
 
 use super::forward_auth;
 use super::request::{DecisionBody, parse};
@@ -20,7 +20,7 @@ pub enum OfflineRequest<'a> {
 }
 
 impl OfflineRequest<'_> {
-    /// Decides it.
+    /// Decides the request.
     ///
     /// # Errors
     /// The listener would refuse it.
@@ -40,7 +40,7 @@ impl OfflineRequest<'_> {
         }
     }
 
-    /// Why each policy applies to it, or why not.
+    /// Why each policy applies to the request, or why not.
     ///
     /// # Errors
     /// The listener would refuse it.

@@ -1,4 +1,4 @@
-//! The paths that a service may take a request's path for.
+//! Normalizes a request's path in each way that a service behind the proxy might.
 
 use std::fmt::Write as _;
 

@@ -1,4 +1,5 @@
-//! The answer to a call that has succeeded. It is rendered as a response, or as a part of a batch's.
+//! The answer to a call that has succeeded. It is rendered as a response, or as an item of a batch's
+//! response.
 
 use super::answer::{AnswerJson, Body};
 use super::response::json;
@@ -11,15 +12,16 @@ use quorate_quota::amount::Micros;
 use quorate_quota::verdict::{Header, HeaderChoice, LimitVerdict, Reason, Verdict};
 use std::sync::LazyLock;
 
-/// About the length of all values of an answer's headers, and of all headers as JSON.
+/// The approximate length of an answer's header values together, and of its headers as JSON.
 const VALUES_BYTES: usize = 192;
 const HEADERS_BYTES: usize = 384;
 
 #[derive(Clone, Copy)]
 pub enum Reply<'a> {
-    /// To a check or an acquisition.
+    /// The answer to a check or an acquisition.
     Decision(&'a Answer),
-    /// The body says whether a request would pass afterwards, and the status whether the usage is counted.
+    /// The answer to a report. The body says whether a request would pass afterwards, and the status whether
+    /// the usage is counted.
     Report(&'a Answer),
     Settlement(&'a Settlement),
     Released,
@@ -31,7 +33,7 @@ impl<'a> Reply<'a> {
         json(head, self.json(0, |_| ()))
     }
 
-    /// The same body, with the status and the headers as its first fields.
+    /// The answer as an item of a batch: the usual body, with the status and the headers as its first fields.
     pub fn in_batch(self, choice: &HeaderChoice) -> Vec<u8> {
         self.json(HEADERS_BYTES, |body| {
             body.number(r#""status":"#, Some(self.status().as_u16())).raw(r#","headers":{"#);
@@ -65,7 +67,7 @@ impl<'a> Reply<'a> {
         });
     }
 
-    /// `first` writes fields of about this `length` before the body's own.
+    /// The JSON body. `first` writes extra fields at its start, of about `length` bytes.
     fn json(self, length: usize, first: impl FnOnce(&mut Body)) -> Vec<u8> {
         let answer = self.answer();
         let mut body = Body(Vec::with_capacity(length + answer.as_ref().map_or(32, AnswerJson::length)));

@@ -97,7 +97,7 @@ pub struct DecisionBody<'a> {
     age_ms: Option<WholeNumber>,
 }
 
-/// The oldest usage that a report may date.
+/// The largest `age_ms`: how old the usage in a report may be.
 const AGE_MS_MAX: i64 = quorate_quota::estimates::SETTLE_WITHIN.0 / 1_000;
 
 impl DecisionBody<'_> {
@@ -137,19 +137,20 @@ impl DecisionBody<'_> {
         self.without_cost(|request| decide.explain(request, audience))?.map_err(|error| not_matched(&error))
     }
 
-    /// An invalid request has none.
+    /// The buckets that the request would charge. Empty if the request is invalid.
     pub fn buckets(&self, decide: &impl Decide) -> AllowedBuckets {
         self.without_cost(|request| decide.buckets(request)).unwrap_or_default()
     }
 
-    /// Lets `ask` see what the policies match.
+    /// Calls `ask` with the part of the request that policies match on, without its cost.
     fn without_cost<T>(&self, ask: impl FnOnce(&Request<'_>) -> T) -> Result<T, Problem> {
         let (domain, mut entries, mut descriptors) = (self.domain(), Vec::new(), Vec::new());
         let subject = subject(domain, (&self.attributes, &self.descriptors), &mut entries, &mut descriptors)?;
         Ok(ask(&Request { domain, subject, cost: 0 }))
     }
 
-    /// Says whether the `call`'s usage is still to come, or past.
+    /// Reads `estimate` and `age_ms` into the `call`: whether its usage is still to come, or lies in the
+    /// past.
     #[cold]
     fn date(&self, call: &mut Call<'_>, cost: i64) -> Result<(), Problem> {
         let is_report = call.operation == Operation::Report;
@@ -179,7 +180,8 @@ impl DecisionBody<'_> {
         Ok(())
     }
 
-    /// The cost at the limits that name none. A report with named costs does not count as a request again.
+    /// The cost for policies that name no `cost`. It defaults to 1, but to 0 in a report with named costs, so
+    /// that the request is not counted twice.
     fn cost(&self, operation: Operation) -> Result<i64, Problem> {
         match &self.cost {
             None if operation == Operation::Report && self.costs.is_some() => Ok(0),
@@ -219,7 +221,8 @@ fn subject_schema(body: &mut Schema) {
     }
 }
 
-/// What policies match of a body. It lies in `entries` and `descriptors`, which are empty at first.
+/// The part of a body that policies match on. The result borrows from the buffers `entries` and
+/// `descriptors`, which start empty.
 #[inline]
 fn subject<'s, 'b: 's>(
     domain: &str,
@@ -283,7 +286,8 @@ pub struct PauseBody<'a> {
     for_ms: WholeNumber,
 }
 
-/// Over 30 years. A caller may pass on whatever its provider has said.
+/// The largest pause, over 30 years. It is generous because a caller may pass on whatever its provider has
+/// said.
 const PAUSE_MS_MAX: i64 = 1_000_000_000_000;
 
 impl PauseBody<'_> {
@@ -468,7 +472,7 @@ pub struct Members<'a, T>(pub Vec<(Text<'a>, T)>);
 
 /// The values of [`Members`].
 pub trait Member {
-    /// Describes a map of them in errors.
+    /// How an error message describes a map of such values.
     const MAP: &'static str;
 }
 

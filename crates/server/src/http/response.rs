@@ -13,8 +13,8 @@ use quorate_quota::verdict::{Header, HeaderChoice, Verdict};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// The answer to a proxy. Only an explained denial has a body, which is the same as that of the clients'
-/// middleware.
+/// The answer to a proxy. Only a denial with an explanation has a body: the one that the client libraries'
+/// middleware sends.
 pub fn forward_auth_response(verdict: &Verdict, choice: &HeaderChoice) -> Response<Full<Bytes>> {
     let status = status_of(verdict);
     let head = head(status, |write| choice.write(verdict, quorate_clock::wall, write));

@@ -1,8 +1,9 @@
-//! Respells schemas for generators of clients, which get unsigned formats, `allOf` and unions wrong.
+//! Rewrites schemas in a plainer form for client generators, which get unsigned formats, `allOf` and unions
+//! wrong.
 
 use serde_json::{Map, Value};
 
-/// Respells every schema in a document.
+/// Rewrites every schema of a document in the plainer form.
 pub fn respell(document: &mut Value) {
     let original = document.clone();
     visit(document, &original);
@@ -22,7 +23,7 @@ fn visit(value: &mut Value, document: &Value) {
     }
 }
 
-/// A format that a generator does not know becomes 32 bits.
+/// Replaces unsigned integer formats with signed ones. Generators take an unknown format for 32 bits.
 fn sign(schema: &mut Map<String, Value>) {
     let Some(Value::String(format)) = schema.get_mut("format") else { return };
     match format.as_str() {
@@ -32,7 +33,7 @@ fn sign(schema: &mut Map<String, Value>) {
     }
 }
 
-/// One schema for `allOf` of a reference and stricter keywords.
+/// Merges an `allOf` of a reference and stricter keywords into one schema.
 fn narrowed(schema: &Value, document: &Value) -> Option<Value> {
     let [base, stricter] = schema.get("allOf")?.as_array()?.as_slice() else { return None };
     let mut plain = resolve(base, document)?.clone();
@@ -40,7 +41,8 @@ fn narrowed(schema: &Value, document: &Value) -> Option<Value> {
     Some(plain)
 }
 
-/// One object for `anyOf` of two. It has the fields of both, and requires those that both do.
+/// Merges an `anyOf` of two objects into one. It has the fields of both, and requires those that both
+/// require.
 fn either(schema: &Value, document: &Value) -> Option<Value> {
     let [first, second] = schema.get("anyOf")?.as_array()?.as_slice() else { return None };
     let (first, second) = (resolve(first, document)?, resolve(second, document)?);

@@ -75,7 +75,7 @@ async fn limits(State(stats): State<Stats>) -> String {
     lines.concat()
 }
 
-/// `None` for a descriptor without a `rate_limit`.
+/// A policy's line in `/rlconfig`. `None` for a descriptor without a `rate_limit`.
 fn line(policy: &Policy) -> Option<String> {
     let (limit, rule) = (ReportedQuota::of(&policy.limit), policy.gateway.as_deref());
     (limit.is_some() || rule.is_none_or(|rule| rule.unlimited)).then(|| {

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
 
-/// The settings that the HTTP and gRPC front ends share.
+/// The settings for answering as envoyproxy/ratelimit does, shared by the HTTP and gRPC front ends.
 #[derive(Debug)]
 pub struct Dialect {
     pub options: Arc<RatelimitOptions>,
@@ -38,8 +38,9 @@ impl Dialect {
         Self { options, ready, was_ready: AtomicBool::new(false), leaving, values }
     }
 
-    /// Gateways also use `/healthcheck` for liveness, and admit everything while their pods restart. So a
-    /// daemon of a cluster stays healthy once it was ready, unless the operator ties its health to Redis.
+    /// Whether `/healthcheck` reports OK. Gateways also use `/healthcheck` for liveness, and admit everything
+    /// while their pods restart. So a daemon of a cluster stays healthy once it was ready, unless the
+    /// operator ties its health to Redis.
     fn is_healthy(&self) -> bool {
         let is_ready = *self.ready.borrow();
         let was_ready = self.was_ready.fetch_or(is_ready, Ordering::Relaxed);
@@ -78,7 +79,7 @@ impl Dialect {
             });
         }
         let explanation = verdict.explanation.as_ref().filter(|_| !options.shadow_mode);
-        // Quorate's own headers have it already.
+        // Quorate's own headers already include the reason for a fault.
         let fault = verdict.fault().filter(|_| !options.shadow_mode && !options.own_headers);
         let reason = fault.map(|fault| header((Header::Reason.name().into(), fault.into())));
         Ok(RateLimitResponse {

@@ -8,7 +8,7 @@ use serde_json::{Map, Value as Json, json};
 /// A request's domain, descriptors and `hits_addend`, as they were sent.
 pub type SentRequest<'a> = (&'a str, &'a [Descriptor<'a>], u32);
 
-/// The field `metadata`, merged from the limits that have room. `None` if they have no metadata.
+/// The field `metadata`, merged from the limits that are not exceeded. `None` if they have no metadata.
 pub fn of_limits(verdict: &Verdict) -> Option<Struct> {
     let passed = verdict.limits.iter().filter(|limit| limit.allowed && !limit.unlimited);
     let objects =
@@ -41,7 +41,8 @@ fn echo(descriptor: &Descriptor<'_>) -> Json {
     [("entries", entries.collect::<Json>())].into_iter().chain(limit).chain(cost).collect()
 }
 
-/// Objects are merged; otherwise the earlier descriptor's value stays.
+/// Merges `next` into `merged`. Nested objects are merged too; for any other value, the earlier descriptor's
+/// stays.
 fn merge(merged: &mut Map<String, Json>, next: Map<String, Json>) {
     for (key, value) in next {
         match (merged.get_mut(&key), value) {

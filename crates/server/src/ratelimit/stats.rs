@@ -68,7 +68,7 @@ impl Stats {
     }
 }
 
-/// In the order of [`COUNTERS`].
+/// The values of the counters, in the order of [`COUNTERS`].
 fn counts(Hits { admitted, denied, shadowed }: Hits) -> [u64; 4] {
     let total = admitted.saturating_add(denied);
     [total, admitted.saturating_sub(shadowed), denied.saturating_add(shadowed), shadowed]
@@ -95,7 +95,8 @@ fn sanitize(key: &str) -> String {
     parts.join(".")
 }
 
-/// The default mappings of envoyproxy/ratelimit and Envoy Gateway keep the first three parts of a key.
+/// The Prometheus labels for a key. The default mappings of envoyproxy/ratelimit and Envoy Gateway keep its
+/// first three parts.
 fn labels(key: &str) -> String {
     let escaped = key.replace('\\', r"\\").replace('"', "\\\"");
     let labels = ["domain", "key1", "key2"].into_iter().zip(escaped.split('.'));

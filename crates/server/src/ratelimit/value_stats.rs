@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Callers choose the values. Hits of further or longer names count under their limit's own name.
+/// The most names that are counted, since callers choose the values. Hits of further or longer names count
+/// under their limit's own name.
 const NAMES_MAX: usize = 10_000;
 const NAME_BYTES_MAX: usize = 1_024;
 /// A full table forgets the names that had no hit for this long.
@@ -46,7 +47,7 @@ impl ValueStats {
         Self { table: Mutex::default(), redaction }
     }
 
-    /// Like a policy's metrics, leaves out a request that only another limit denied.
+    /// Counts a request's hits. Like a policy's metrics, leaves out a request that only another limit denied.
     pub(super) fn count(&self, (domain, descriptors, hits_addend): SentRequest<'_>, verdict: &Verdict) {
         for limit in verdict.limits.iter().filter(|l| !l.unlimited && (verdict.allowed || !l.allowed)) {
             let rule = limit.gateway.as_deref().filter(|rule| rule.has_value_stats());
@@ -68,7 +69,8 @@ impl ValueStats {
         }
     }
 
-    /// An override has no rule, so its name has all values.
+    /// The statistics name of a descriptor with a limit override. No rule applies to it, so the name has all
+    /// its values.
     fn override_name(&self, domain: &str, entries: &[(&str, &str)]) -> String {
         entries.iter().fold(domain.to_owned(), |name, (key, value)| match value.is_empty() {
             true => format!("{name}.{key}"),

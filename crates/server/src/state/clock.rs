@@ -1,4 +1,4 @@
-//! The regions' wall clocks, and the answer to a set-back of cluster time.
+//! The admin types for the regions' wall clocks, and for the result of setting cluster time back.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -54,7 +54,7 @@ pub struct Degradation {
 }
 
 impl Degradation {
-    /// The cause for a region that can get no leases.
+    /// The cause of degradation of a region that can get no leases.
     pub const QUORUM: &str = "quorum";
 }
 
@@ -323,7 +323,7 @@ pub enum StatusQuery {
         policy: String,
         /// The bucket's id, in hex.
         bucket: String,
-        /// The revision of the customers that the answer must go by.
+        /// The revision of the customers that the answer must be based on.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         revision: Option<u64>,
     },
@@ -341,16 +341,16 @@ pub enum StatusQuery {
     MostDeniedRequests,
     /// Requests how far buckets have drifted from their counts of usage in the region's store.
     Books {
-        /// Each bucket's id in hex, after that of its policy.
+        /// Pairs of a policy's id and a bucket's id in hex.
         buckets: Vec<(u32, String)>,
     },
-    /// Requests the busiest tenants of a shared bucket, by its policy's id and its own in hex.
+    /// Requests the busiest tenants of a shared bucket, given its policy's id and the bucket's id in hex.
     Tenants { policy: u32, bucket: String },
     /// Requests the recent demand of the busiest buckets of the policies with these names.
     Demand { policies: Vec<String> },
     /// Requests denials by bucket, and the peaks of the busiest.
     BucketDenials(super::DenialSelection),
-    /// Asks whether those have the customer with this id, under one of these keys.
+    /// Asks whether the region's denials by bucket name the customer with this id, under one of these keys.
     RecordsName { customer: u64, keys: Vec<Arc<str>> },
 }
 
@@ -411,7 +411,7 @@ pub struct PeerBucket {
 }
 
 impl PeerBucket {
-    /// In micro-tokens, if it was read in this `scale`.
+    /// Converts amounts that were read in this `scale` to micro-tokens.
     #[must_use]
     pub fn shown(self, scale: Scale) -> Self {
         let shown = |amount| scale.shown(Tokens(amount)).0;

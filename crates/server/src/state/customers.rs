@@ -159,7 +159,7 @@ pub struct DenialCount {
 }
 
 impl DenialCount {
-    /// The requests in these `rows`, each once.
+    /// The number of denied requests in these `rows`, counting each request once.
     #[must_use]
     pub fn requests(rows: &[Self]) -> u64 {
         rows.iter().fold(0, |sum, row| sum.saturating_add(row.count.saturating_sub(row.repeats)))

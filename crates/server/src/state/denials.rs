@@ -88,7 +88,7 @@ pub struct DenialSelection {
     pub policy: Option<u32>,
     /// The bucket's id in hex, with or without its window.
     pub bucket: Option<String>,
-    /// A bucket must have a value from each list. They are hashed, since they may be secrets.
+    /// A bucket must have a value from each list. The values are hashed, since they may be secrets.
     pub values: Vec<Vec<u64>>,
     /// The first and the last hour, since the Unix epoch.
     pub hours: (i64, i64),

@@ -31,7 +31,7 @@ pub struct FailOpenOrder {
 }
 
 impl FailOpenOrder {
-    /// The policies that it concerns.
+    /// The policies that the order covers, as text: one name, or `all policies`.
     #[must_use]
     pub fn subject(&self) -> String {
         self.policy.as_ref().map_or_else(|| "all policies".into(), |name| format!("`{name}`"))

@@ -1,4 +1,4 @@
-//! The gateways that regions follow.
+//! The admin types that describe the gateways which regions follow.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! Quotas whose new mode, reserve or weights begin with a later window.
+//! The admin type for a quota whose new mode, reserve or weights take effect in a later window.
 
 use super::rfc3339;
 use schemars::JsonSchema;

@@ -1,4 +1,4 @@
-//! What a change of policies does to the customers' money.
+//! The admin type that says what a change of policies does to the customers' money.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,8 @@ impl MoneyState {
     pub const DOUBLED: &str = "doubled";
     pub const LOWERED: &str = "lowered";
 
-    /// Whether these `stakes` come to more than `most` tokens. One without a sum exceeds all but `u64::MAX`.
+    /// Whether these `stakes` come to more than `most` tokens. A stake whose amount is unknown (0) exceeds
+    /// every `most` but `u64::MAX`.
     #[must_use]
     pub fn exceed(stakes: &[Self], most: u64) -> bool {
         let amount = |stake: &Self| if stake.amount == 0 { u64::MAX } else { stake.amount };

@@ -51,7 +51,7 @@ pub struct CreditStatement {
 }
 
 impl CreditStatement {
-    /// The names of its [amounts](Self::amounts).
+    /// The names of a statement's [amounts](Self::amounts).
     pub const AMOUNTS: [&str; 9] = [
         "opening",
         "bought",

@@ -21,7 +21,7 @@ impl UnitState {
         policy.unit().map(|unit| Self { symbol: unit.symbol.to_string(), per: unit.per })
     }
 
-    /// Formats millionths of a token. It leaves out the fraction of a token, unless that is all.
+    /// Formats millionths of a token. Leaves out the fraction, unless the amount is less than one token.
     #[must_use]
     pub fn millionths(&self, millionths: impl Into<i128>) -> String {
         let (millionths, million) = (millionths.into(), i128::from(MICROS_PER_TOKEN));

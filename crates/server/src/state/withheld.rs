@@ -1,4 +1,4 @@
-//! What quotas withhold, and the answers of the endpoints that give it back and finish an upgrade.
+//! The admin types for what quotas withhold, for giving that back, and for finishing an upgrade.
 
 use super::rfc3339;
 use super::unit::{UnitState, amount_text};
@@ -85,7 +85,7 @@ impl WithholdingState {
         amount_text(self.unit.as_ref(), tokens)
     }
 
-    /// What may pass twice once it is given back.
+    /// Describes in words which tokens may be spent twice once the withheld part is given back.
     #[must_use]
     pub fn risk(&self) -> String {
         let is_prepaid = self.until_ms.is_none();
@@ -96,7 +96,7 @@ impl WithholdingState {
         }
     }
 
-    /// A line for each plan, to follow the policy's.
+    /// A line of text for each plan, to print below the policy's line.
     #[must_use]
     pub fn plan_lines(&self) -> String {
         let line = |WithheldOfPlan { plan, tokens, of }: &WithheldOfPlan| {

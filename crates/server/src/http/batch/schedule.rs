@@ -13,22 +13,23 @@ use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// The most calls of one batch that run at once. They fill one trip to Redis, and leave its queue to others.
+/// The most calls of one batch that run at once. They fill one round trip to Redis, and leave room in its
+/// queue for other requests.
 const RUNNING_MAX: usize = 128;
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum CallOutcome<T> {
     Done(T),
-    /// It was dropped, so that the others could be answered. It has charged nothing.
+    /// The call was dropped, so that the others could be answered. It has charged nothing.
     Stalled,
-    /// It was dropped at the deadline.
+    /// The call was dropped at the deadline.
     TimedOut,
 }
 
 /// Runs `start` for the index of each call, after all earlier calls that share one of its `buckets`.
 ///
-/// With `stall`, the batch ends early once some calls have, no other has for that time, and the rest only
-/// wait for leases.
+/// With `stall`, the batch ends early if some calls have finished, no further one has finished for that long,
+/// and the rest only wait for leases.
 pub async fn run<F: Future>(
     buckets: &[AllowedBuckets],
     stall: Option<Duration>,
