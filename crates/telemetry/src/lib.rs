@@ -52,7 +52,7 @@ pub enum LogFormat {
 pub struct TelemetryOptions {
     /// The region's name, put on every span.
     pub region: String,
-    /// Tells the daemon from the others of its cluster.
+    /// Distinguishes the daemon from the others of its cluster.
     pub instance: String,
     /// The cluster's name, put on every span.
     pub cluster: String,
@@ -264,7 +264,7 @@ fn tracer(endpoint: &str, options: &TelemetryOptions) -> Result<SdkTracerProvide
         .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
         .with_attribute(KeyValue::new("quorate.cluster", options.cluster.clone()))
         .with_attribute(KeyValue::new("quorate.region", options.region.clone()))
-        // The environment's attributes override these, and its service name overrides those.
+        // The environment's resource attributes override the ones above, and its service name overrides both.
         .with_detector(Box::new(opentelemetry_sdk::resource::EnvResourceDetector::new()))
         .with_attributes(service.map(|name| KeyValue::new("service.name", name)))
         .build();

@@ -127,7 +127,8 @@ impl Repeats {
         let mut lines = self.lines();
         let interleaved = lines.last.get(metadata.target()) != Some(&key);
         let Some(line) = lines.known.get_mut(&key).filter(|line| now < line.since + WINDOW) else {
-            // Refusals have few keys and strangers can cause them, so they are always tracked.
+            // Refusals have few distinct lines and anyone can cause them, so they are tracked even in a full
+            // table.
             if lines.known.len() < LINES_MAX
                 || metadata.name() == REFUSAL_EVENT
                 || lines.known.contains_key(&key)

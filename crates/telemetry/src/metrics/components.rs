@@ -20,7 +20,7 @@ pub struct StoreMetrics {
     pub breakers: Gauge,
     /// How often a circuit breaker has opened.
     pub breaker_opened: Counter,
-    /// Calls that Redis had forgotten, and got again.
+    /// Calls that were resent because Redis had lost them.
     pub resent: Counter,
     /// Requests in one call that takes tokens.
     pub batch: Histogram,
@@ -115,7 +115,7 @@ pub struct PoolMetrics {
     pub rates: ReportedFamily<PolicyPart>,
     /// Tokens that the pool can grant.
     pub level: ReportedFamily<PolicyLabel>,
-    /// Age of the oldest of these figures, in seconds.
+    /// The age of the oldest value in this group, in seconds.
     pub walk_age: Gauge<f64, AtomicU64>,
 }
 

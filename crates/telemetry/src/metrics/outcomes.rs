@@ -1,4 +1,4 @@
-//! Tells the denials that a tenant has earned from those that a fault has caused.
+//! Separates the denials of tenants that are over their limit from the denials that a fault has caused.
 
 use quorate_quota::verdict::Reason;
 use schemars::JsonSchema;
@@ -18,7 +18,7 @@ pub struct Outcomes {
 }
 
 impl Outcomes {
-    /// The lawful requests that were denied, by reason.
+    /// The requests that were denied although they were within their limit, by reason.
     #[must_use]
     pub fn faults(&self) -> [(Reason, u64); 4] {
         [

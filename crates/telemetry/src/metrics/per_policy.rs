@@ -10,10 +10,12 @@ use quorate_quota::verdict::Reason;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Up to this many policies, idle ones are exported too: `increase()` misses the first value of a new series.
+/// With at most this many policies, idle ones are exported too, since Prometheus' `increase()` misses the
+/// first value of a new series.
 pub(super) const IDLE_EXPORTED_MAX: usize = 100;
 
-/// A policy's counters for each mode that it has had. They share their fallbacks and waits.
+/// A policy's counters for each mode that it has had. The counters of fallbacks and waits are shared between
+/// the modes.
 type ByMode = Vec<(&'static str, PolicyMetrics)>;
 
 /// The counters of all policies, by name.
@@ -51,7 +53,7 @@ impl PolicyCounters {
         self.lock().len() <= IDLE_EXPORTED_MAX
     }
 
-    /// A copy, so that a slow scrape does not hold up a policy change.
+    /// A copy of the counters to export, so that a slow scrape does not hold up a policy change.
     fn exported(&self) -> Vec<(String, Arc<ByMode>)> {
         let all = self.exports_idle();
         let policies = self.lock();

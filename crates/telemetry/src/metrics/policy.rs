@@ -30,13 +30,14 @@ struct OutcomeCursor {
     /// The counters at the last call.
     taken: Outcomes,
     of_replicas: Outcomes,
-    /// All that replicas have told of since this daemon started.
+    /// The sum of the outcomes that replicas have reported since this daemon started.
     all_of_replicas: Outcomes,
     shadowed_by_replicas: u64,
 }
 
 impl PolicyMetrics {
-    /// New counters. Those without a `mode` label continue from the policy's `previous` mode.
+    /// Creates a policy's counters. Those without a `mode` label continue from the counters of its `previous`
+    /// mode.
     pub(super) fn new(mode: &str, previous: Option<&Self>) -> Self {
         let may_wait = mode != Mode::Split.name() && mode != UNLIMITED;
         let waits = || may_wait.then(|| WAIT_OUTCOMES.map(|_| Histogram::unsharded_latencies()));
@@ -101,7 +102,7 @@ impl PolicyMetrics {
         self.allowed.iter().map(Counter::get).fold(0, u64::saturating_add)
     }
 
-    /// The cost of the admitted and of the denied requests.
+    /// The cost of the admitted and of the denied requests, in whole tokens.
     #[must_use]
     pub fn whole_tokens(&self) -> [u64; 2] {
         self.cost.each_ref().map(TokenCounter::whole)
@@ -132,14 +133,15 @@ impl PolicyMetrics {
         Some(own.plus(std::mem::take(&mut progress.of_replicas))).filter(|new| *new != Outcomes::default())
     }
 
-    /// Adds a replica's decisions to the next [outcomes](Self::take_outcomes). It exports them itself.
+    /// Adds a replica's decisions to the next [outcomes](Self::take_outcomes). The replica exports its own
+    /// metrics for them.
     pub fn add_outcomes(&self, more: Outcomes) {
         let mut progress = self.progress();
         progress.of_replicas = progress.of_replicas.plus(more);
         progress.all_of_replicas = progress.all_of_replicas.plus(more);
     }
 
-    /// Adds the requests that passed a replica only because the policy is a shadow.
+    /// Adds the requests that a replica admitted only because the policy is a shadow.
     pub fn add_shadowed(&self, requests: u64) {
         let mut progress = self.progress();
         progress.shadowed_by_replicas = progress.shadowed_by_replicas.saturating_add(requests);

@@ -53,9 +53,9 @@ pub struct Metrics {
     is_member: bool,
     /// Tokens requested from the busiest buckets.
     pub hot_buckets: ReportedFamily<BucketResult>,
-    /// Tokens given back to them.
+    /// Tokens refunded to the busiest buckets.
     pub hot_refunds: ReportedFamily<BucketLabel>,
-    /// The most that each may admit in a minute.
+    /// The most tokens that each of the busiest buckets may admit in a minute.
     pub hot_bounds: ReportedFamily<BucketLabel>,
     /// 1 for each region that answers pings.
     pub peers_reachable: ReportedFamily<RegionLabel>,
@@ -121,9 +121,9 @@ pub struct Metrics {
     pub retries_repeated: Counter,
     /// Requests that were charged without the receipt that they asked for.
     pub receipts_not_kept: Counter,
-    /// Sums and receipts that wait for the store.
+    /// Summed charges and receipts that wait until the store is back.
     pub deferred_charges: Gauge,
-    /// Requests for which there was no room among them.
+    /// Requests whose charge was dropped because the deferred charges were at their limit.
     pub deferred_dropped: Counter,
     /// Requests that were denied without asking the store.
     pub denials_from_memory: Counter,
@@ -139,7 +139,7 @@ pub struct Metrics {
     pub ready: Gauge,
     /// 1 for each cause that degrades the region.
     pub degraded: ReportedFamily<CauseLabel>,
-    /// How full each cap is.
+    /// How full each capacity limit is, such as that on buckets or rows of usage.
     pub capacity: ReportedFamily<CapLabel>,
     /// Free bytes on the disk under the data directory.
     pub data_dir_free: ReportedValue,

@@ -135,7 +135,7 @@ table! {
     PROCESS_FDS_MAX: "process_max_fds", "Open files that this process may have";
 }
 
-/// The beginnings of the names of metrics that only a member has. A replica's zeros would set off alerts.
+/// The name prefixes of the metrics that only a member exports. A replica's zeros would set off alerts.
 const OF_MEMBERS: &[&str] = &[
     "quorate_raft_",
     "quorate_pool_",

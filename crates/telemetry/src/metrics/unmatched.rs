@@ -26,9 +26,9 @@ const SHOWN_FOR: Duration = Duration::from_secs(300);
 pub struct UnmatchedKind {
     id: u64,
     pub domain: String,
-    /// For people to read.
+    /// The keys, as text for people to read.
     pub keys: String,
-    /// The version of the policies that `count` requests have missed.
+    /// The version of the policies that the `count` requests failed to match.
     version: u64,
     pub count: u64,
 }
@@ -63,7 +63,7 @@ impl UnmatchedRequests {
         kinds.insert(kind);
     }
 
-    /// The kinds that have lately missed the policies of this `version`, the most frequent first.
+    /// The kinds that have lately matched none of the policies of this `version`, the most frequent first.
     #[must_use]
     pub fn recent(&self, version: u64) -> Vec<UnmatchedKind> {
         let kinds = self.lock();
@@ -74,7 +74,7 @@ impl UnmatchedRequests {
         recent
     }
 
-    /// Takes the counts since the last call, for a replica's member.
+    /// Takes the counts since the last call, for a replica to send to its member.
     #[must_use]
     pub fn take(&self) -> Vec<UnmatchedKind> {
         let mut kinds = self.lock();
@@ -100,7 +100,7 @@ impl UnmatchedRequests {
 }
 
 impl Kinds {
-    /// Returns whether the kind is known.
+    /// Adds `count` to the kind with this `id`, if it is in the table. Returns whether it is.
     fn add_to_known(&mut self, id: u64, version: u64, count: u64) -> bool {
         let Some((kind, at)) = self.seen.get_mut(&id) else { return false };
         let before = if kind.version == version { kind.count } else { 0 };
@@ -108,7 +108,7 @@ impl Kinds {
         true
     }
 
-    /// A full table drops the kind whose last request is the oldest.
+    /// Adds a new kind. A full table drops the kind whose last request is the oldest.
     fn insert(&mut self, kind: UnmatchedKind) {
         if self.seen.len() >= KINDS_MAX
             && let Some(oldest) = self.seen.iter().min_by_key(|(_, (_, at))| *at).map(|(id, _)| *id)
@@ -127,7 +127,7 @@ fn for_each_key<'r>(request: &Request<'r>, mut visit: impl FnMut(&'r str)) {
     }
 }
 
-/// The order of the keys makes no difference.
+/// The id of a request's kind: a hash of its domain and keys, whatever their order.
 fn id_of(request: &Request<'_>) -> u64 {
     let hash = |text: &str| {
         let mut hasher = DefaultHasher::new();
@@ -139,7 +139,7 @@ fn id_of(request: &Request<'_>) -> u64 {
     id
 }
 
-/// In the request's order, which matters for a descriptor.
+/// The request's keys as text. They keep their order, which matters for a descriptor.
 fn keys_text(request: &Request<'_>) -> String {
     let mut keys = Vec::new();
     for_each_key(request, |key| match keys.len() {
