@@ -34,8 +34,8 @@ pub fn policies(data: &[u8]) {
     }
 }
 
-/// Takes each line as a route and as a path. The index must find just the routes that accept a path in its
-/// own or its loose form.
+/// Fuzzes the index of routes, taking each line as a route and as a path. The index must find exactly the
+/// routes that accept a path in its own or its loose form.
 pub fn routes(data: &[u8]) {
     use quorate_quota::matching::Subject;
     use quorate_quota::policy::{Clause, Condition, Pattern, Route, Scope, loose_path};

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOC: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-// A second guard beside the feature `daemon`.
+// Keeps the planted bugs out of a release build. This is a second guard beside the feature `daemon`.
 const _: () = assert!(!quorate_bugs::CAN_PLANT || cfg!(debug_assertions), "the daemon has deliberate bugs");
 
 fn main() -> ExitCode {
@@ -22,7 +22,8 @@ fn main() -> ExitCode {
     // already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     if matches!(command, Command::Serve(_) | Command::Ratelimit(_) | Command::Dev(_) | Command::Snapshot(_)) {
-        // The pool names tenants' buckets, and a library creates the log's files with the default mode.
+        // Keep files private: they name tenants' buckets, and a library creates the log's files with the
+        // default mode.
         rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
     }
     let done = match command {
@@ -68,8 +69,9 @@ fn main() -> ExitCode {
     }
 }
 
-/// The allocator spreads a small heap over many huge pages, each of which is resident as a whole. That
-/// doubles a daemon's memory. `MIMALLOC_ALLOW_THP` leaves the choice to the allocator.
+/// Disables transparent huge pages. The allocator spreads a small heap over many huge pages, each of which is
+/// resident as a whole. That doubles a daemon's memory. `MIMALLOC_ALLOW_THP` leaves the choice to the
+/// allocator.
 #[cfg(target_os = "linux")]
 fn avoid_huge_pages() {
     if std::env::var_os("MIMALLOC_ALLOW_THP").is_none() {

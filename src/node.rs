@@ -209,7 +209,7 @@ impl Node {
     }
 }
 
-/// Holds a member back until its Redis has confirmed its data folder, unless Redis is away.
+/// Waits until Redis has confirmed that it belongs to the member's data folder, unless Redis is unreachable.
 async fn await_confirmation(role: &Role, tasks: &mut Tasks) -> Result<(), NodeError> {
     let Some(guard) = role.parts().installation() else { return Ok(()) };
     let (running, member) = (Arc::clone(guard), role.clone());

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// Longer than the daemon takes for any request.
+/// The timeout for one page. It is longer than the daemon takes for any request.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(20);
 const HEAD: [&str; 9] =
     ["POLICY", "BUCKET", "UNTIL", "LIMIT", "CORRECTED", "USED", "REMAINING", "DIFFERENCE", "GOES BACK"];
@@ -41,10 +41,10 @@ struct Totals {
     checked: u64,
     with_expired_credit: u64,
     unbalanced: u64,
-    /// How many of those wait for an operator, and their policies.
+    /// How many of the unbalanced buckets wait for an operator. `waiting_in` has their policies.
     waiting: u64,
     waiting_in: BTreeSet<String>,
-    /// By region, policy and reason.
+    /// The number of buckets that were not checked, by region, policy and reason.
     unchecked: BTreeMap<(Option<String>, Option<String>, String), u64>,
 }
 

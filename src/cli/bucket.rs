@@ -193,7 +193,8 @@ async fn print<T: DeserializeOwned>(
     Ok(ExitCode::SUCCESS)
 }
 
-/// A reset of an unknown name changes nothing, and fails. A correction holds from its first request on.
+/// Sends a reset or a correction, and prints the result. A reset of an unknown name changes nothing, and
+/// fails. A correction succeeds, and applies from the name's first request on.
 async fn correct(admin: &Admin, request: RequestBuilder, json: bool) -> anyhow::Result<ExitCode> {
     let (text, reset): (_, BucketReset) = admin.send(request).await?;
     reset.warnings.iter().for_each(|warning| errln!("warning: {}", escaped(warning)));
@@ -320,7 +321,7 @@ fn region_line(region: &BucketRegion, unit: Option<&UnitState>) -> String {
     }
     if let Some(level) = region.level {
         let _ = match level {
-            // The pool counts what a sliding limit has in use beyond its lease.
+            // A sliding limit has no debt here: the pool counts what is in use beyond the lease.
             ..0 if region.next_free_ms.is_some() => write!(text, ", {} left", tokens(0)),
             ..0 => write!(text, ", owes {}", tokens(level.saturating_neg())),
             _ => write!(text, ", {} left", tokens(level)),

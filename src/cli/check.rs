@@ -100,7 +100,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
         let request = client::http_client(args.ca.as_deref())?.post(format!("{base}{path}"));
         client::block_on(send(&base, client::with_token(request, args.token_file.as_deref())?, &body))
     };
-    // It is asked first, so that its failure leaves nothing charged.
+    // Ask for the explanation first, so that nothing is charged if that fails.
     let reasons: Option<Reasons> = match args.explain {
         true => {
             serde_json::from_str(&ask("/v1/explain")?).with_context(|| format!("{base} gave no reasons"))?

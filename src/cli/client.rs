@@ -9,7 +9,8 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Exceeds the admin listener's own 15 s limit, so that its report of an unknown outcome arrives first.
+/// The timeout of a request. It exceeds the admin listener's own 15 s limit, so that the listener's report of
+/// an unknown outcome arrives first.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An HTTP client that trusts only the certificates in this file, or the system's CAs if there is none.
@@ -47,7 +48,7 @@ pub fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
 /// Runs a command to its end. It is boxed, so that the runtime's code is compiled once for all commands.
 ///
 /// # Errors
-/// Those of the command, and of [`runtime`].
+/// The command fails, or [`runtime`] does.
 pub fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     runtime()?.block_on(futures::FutureExt::boxed_local(command))
 }
@@ -88,7 +89,7 @@ impl Endpoint {
         http_client(self.ca.as_deref())
     }
 
-    /// Like [`Self::http`], for an answer of any size: it gives up only when nothing arrives.
+    /// Like [`Self::http`], for an answer of any size: it times out only when no data arrives.
     ///
     /// # Errors
     /// See [`http_client`].
@@ -117,7 +118,7 @@ impl AdminArgs {
         with_token(request, self.token_file.as_deref())
     }
 
-    /// Gets what most listeners show to anyone. The token's file is read only if this one asks for it.
+    /// Sends a GET that usually needs no token. Reads the token's file only if the listener asks for a token.
     ///
     /// # Errors
     /// The daemon does not answer, or wants another token.
@@ -138,6 +139,8 @@ impl AdminArgs {
         Ok(answer)
     }
 
+    /// Creates a client of the admin listener that the flags name.
+    ///
     /// # Errors
     /// The flags are invalid.
     pub fn connect(&self) -> anyhow::Result<Admin> {
@@ -154,7 +157,7 @@ pub struct Admin {
 }
 
 impl Admin {
-    /// A request for `path`, which names the operator and has the token.
+    /// A request for `path`, with the operator's name and the admin token.
     pub fn request(
         &self,
         method: reqwest::Method,
@@ -167,12 +170,16 @@ impl Admin {
         self.token.iter().fold(request, |request, token| request.bearer_auth(token.trim()))
     }
 
+    /// Sends a request and returns the response, whatever its status.
+    ///
     /// # Errors
     /// The daemon does not answer.
     pub async fn answer(&self, request: reqwest::RequestBuilder) -> anyhow::Result<reqwest::Response> {
         request.send().await.map_err(|error| no_answer(&self.base, &error))
     }
 
+    /// Returns the response if its status is a success.
+    ///
     /// # Errors
     /// The daemon has refused.
     pub async fn accepted(&self, answer: reqwest::Response) -> anyhow::Result<reqwest::Response> {
@@ -183,7 +190,7 @@ impl Admin {
         Ok(answer)
     }
 
-    /// The body of a successful `answer`, as it is and parsed.
+    /// The body of a successful `answer`, as raw text and parsed.
     ///
     /// # Errors
     /// The daemon has refused, or the answer is something else.
@@ -202,7 +209,7 @@ impl Admin {
     /// [`Self::answer`], then [`Self::read`].
     ///
     /// # Errors
-    /// Theirs.
+    /// Either of the two fails.
     pub async fn send<T: DeserializeOwned>(
         &self,
         request: reqwest::RequestBuilder,
@@ -231,7 +238,7 @@ pub fn is_confirmed() -> anyhow::Result<bool> {
 /// Splits arguments of the form `KEY=VALUE`.
 ///
 /// # Errors
-/// One has no `=`.
+/// An argument has no `=`.
 pub fn pairs(arguments: &[String]) -> anyhow::Result<Vec<(&str, &str)>> {
     arguments
         .iter()

@@ -178,7 +178,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
                         "this daemon keeps only the last hour's denials; upgrade it, or leave out --from and --to"
                     ),
                 };
-                // It may be the value of another key, such as an address.
+                // A name that is no customer may still be the value of another key, such as an address.
                 if answer.unknown && !json {
                     let query = [&range[..], &[("tenant", name)]].concat();
                     if let Ok((_, report)) = denials::fetch(&admin, &query).await
@@ -280,7 +280,7 @@ async fn change(admin: &Admin, set: &Set) -> anyhow::Result<()> {
     show(admin, &set.name, set.json, None).await
 }
 
-/// Prints a `line` that is no part of the JSON.
+/// Prints a `line` for people, where it does not mix with the JSON output.
 fn tell(json: bool, line: &str) {
     if json { errln!("{line}") } else { outln!("{line}") }
 }
@@ -304,7 +304,7 @@ fn attributed(change: &str, by: &str, reason: &str) -> String {
     escaped(&String::from_iter(parts.flat_map(|(lead, text)| [lead, text])))
 }
 
-/// After a restart, the JSON also says whether that was `repeated`.
+/// Prints a customer. After a restart, the JSON also says whether the restart was `repeated`.
 async fn show(admin: &Admin, name: &str, json: bool, repeated: Option<bool>) -> anyhow::Result<()> {
     let (text, customer): (_, CustomerState) =
         admin.send(admin.request(Method::GET, &path(name), &[])).await?;
@@ -391,7 +391,7 @@ fn limits_text(limits: &BTreeMap<String, Value>, units: &BTreeMap<String, UnitSt
         .join("; ")
 }
 
-/// Without a `unit`, as `--limit` takes it.
+/// Formats a customer's limit. Without a `unit`, it has the form that `--limit` takes.
 fn limit_text(amount: &Value, unit: Option<&UnitState>) -> String {
     let shown = |tokens: Option<u64>| amount_text(unit, tokens.unwrap_or(0));
     match amount["rate"].as_str().and_then(|rate| rate.split_once('/')) {

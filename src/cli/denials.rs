@@ -75,7 +75,7 @@ fn of_all(report: &DenialReport) -> String {
         + &caveat(report)
 }
 
-/// The denials of the buckets that were asked for, or why there may be none to show.
+/// Formats the denials of the buckets that were asked for, or says why there may be none to show.
 pub(super) fn of_some(report: &DenialReport) -> String {
     let mut text =
         buckets(report).unwrap_or_else(|| format!("no denials are recorded since {}\n", report.from));
@@ -116,7 +116,7 @@ fn peak(BucketPeak { what, asked, limit, per, at, unit, .. }: &BucketPeak) -> [S
     [tenant(what).into(), format!("{} per {per}", amount(*asked)), share, at.clone()]
 }
 
-/// A policy without keys has one bucket.
+/// The tenant to show for a bucket's description. A policy without keys has one bucket for all.
 fn tenant(what: &str) -> &str {
     if what.is_empty() { "(everybody)" } else { what }
 }

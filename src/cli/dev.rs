@@ -31,7 +31,7 @@ const NAMES: [&str; 9] =
     ["us-east", "eu-west", "ap-south", "us-west", "eu-north", "ap-east", "sa-east", "af-south", "me-central"];
 const WITNESS: &str = "witness";
 const PORTS_PER_REGION: u16 = 10;
-/// The start lists this many policies.
+/// The most policies that are listed at startup.
 const POLICIES_SHOWN: usize = 16;
 /// The offset from `--base-port` of the endpoint that partitions regions.
 const NETWORK_PORT: u16 = 9;
@@ -85,7 +85,7 @@ impl Args {
         self.regions + u16::from(self.witness)
     }
 
-    /// Where to listen for clients that are told this loopback `address`.
+    /// The address to bind for this loopback `address`: with `--expose`, the same port on all interfaces.
     fn exposed(&self, address: SocketAddr) -> SocketAddr {
         if self.expose { (Ipv4Addr::UNSPECIFIED, address.port()).into() } else { address }
     }
@@ -176,7 +176,7 @@ fn stopped() -> anyhow::Result<impl Future<Output = ()>> {
 struct Dev {
     nodes: Vec<Node>,
     configs: Vec<Config>,
-    /// The nodes use this field and the following ones, so these are dropped last.
+    /// The nodes use this field and the following ones, so these fields are declared and dropped last.
     network: Arc<DevNetwork>,
     _redis: Vec<redis::Server>,
     _temporary: Option<TempDir>,
@@ -473,8 +473,8 @@ impl TempDir {
     }
 }
 
-/// Makes this folder, or one beside it if it exists: a process with the same id may have been killed, and its
-/// policies and counts would be in force.
+/// Creates the folder `wanted`, or one beside it if it exists. A killed process with the same id may have
+/// left it, and its policies and counts would otherwise be in force.
 fn create_unused(wanted: &Path) -> std::io::Result<PathBuf> {
     let (mut dir, mut number) = (wanted.to_owned(), 0);
     while dir.exists() {

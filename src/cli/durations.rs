@@ -1,9 +1,9 @@
-//! Durations as people say them.
+//! Formats durations for people to read.
 
 const UNITS: [(u64, &str); 4] = [(86_400, "day"), (3_600, "hour"), (60, "minute"), (1, "second")];
 
-/// Below a minute, seconds with three decimals. Above it the two largest units, rounded up so that whoever
-/// waits that long has waited enough.
+/// Formats a duration: below a minute as seconds with three decimals, otherwise in its two largest units. It
+/// rounds up, so that whoever waits that long has waited enough.
 pub(super) fn duration(ms: u64) -> String {
     if ms < 60_000 {
         return format!("{}.{:03} s", ms / 1_000, ms % 1_000);

@@ -1,4 +1,4 @@
-//! `quorate gaps`: lists the times for which usage may be missing, and ends those that have no end.
+//! `quorate gaps`: lists the times for which usage may be missing, and closes the open-ended ones.
 
 use super::client;
 use quorate_server::state::{GapsEnded, UsageGap, UsagePage};

@@ -104,7 +104,7 @@ impl ServiceManager {
         }
     }
 
-    /// Reports that the daemon is draining, and asks for the `time` that its settings add to that.
+    /// Reports that the daemon is draining, and asks for the extra `time` that its settings allow the drain.
     pub fn stopping(&mut self, time: Duration) {
         let time = (time + TIMEOUT_EXTENSION).as_micros();
         self.send(&format!("STOPPING=1\nSTATUS=draining\nEXTEND_TIMEOUT_USEC={time}"));

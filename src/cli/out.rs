@@ -47,7 +47,7 @@ pub fn write(text: Arguments<'_>) {
     }
 }
 
-/// Escapes what a terminal would act on or hide, in the way of JSON, which thus stays valid.
+/// Escapes the characters that a terminal would act on or hide. It uses JSON's escapes, so JSON stays valid.
 pub fn for_terminal(text: &str) -> String {
     let shown = |c: char| match misleads(c) && !matches!(c, '\n' | '\t') {
         true => format!("\\u{:04x}", u32::from(c)),

@@ -1,4 +1,5 @@
-//! `quorate pause`: keeps a container and its volumes there for other commands, in an image without `sleep`.
+//! `quorate pause`: does nothing until it is stopped. It keeps a container and its volumes available to other
+//! commands, in an image without `sleep`.
 
 use super::{client, serve};
 use anyhow::Context as _;

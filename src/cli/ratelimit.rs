@@ -27,12 +27,12 @@ pub struct Args {
     pub ignored: Vec<OsString>,
 }
 
-/// Rewrites the command lines with which containers start that service into `quorate ratelimit`.
+/// Rewrites the command lines with which containers start envoyproxy/ratelimit into `quorate ratelimit`.
 #[must_use]
 pub fn redirect(mut arguments: Vec<OsString>) -> Vec<OsString> {
     let is_ratelimit = |word: &OsString| Path::new(word).ends_with("ratelimit");
     let variable = |name| std::env::var_os(name).map(PathBuf::from);
-    // The image's default command, in a container that is set up for that service.
+    // The image's default command, in a container that is set up for envoyproxy/ratelimit.
     let is_swapped_image = matches!(&arguments[..], [_, command] if command == "serve")
         && variable("REDIS_URL").is_some()
         && variable("QUORATE_CONFIG").is_some_and(|file| is_unmounted(&file));

@@ -243,7 +243,7 @@ async fn add_standby(admin: &RegionsClient, name: &str, url: &str) -> anyhow::Re
     Ok(())
 }
 
-/// Why the standby `name` could not take over, as the region that has this `state` knows it.
+/// Why the standby `name` could not take over, according to one region's `state`.
 fn standby_problem(state: &State, name: &str) -> Option<String> {
     let Some(standby) = state.regions.get(name).filter(|standby| standby.reachable) else {
         let why = state.peers.iter().find(|peer| peer.region == name).and_then(|peer| peer.why.as_deref());

@@ -36,7 +36,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 /// Loads the settings again, for SIGHUP.
 pub(super) type Reload = Arc<dyn Fn() -> Result<Config, ConfigError> + Send + Sync>;
 
-/// A daemon that follows a gateway does not start without its defaults.
+/// Checks the defaults file. A daemon that follows a gateway does not start without it.
 fn check_defaults(config: &Config) -> Result<(), ConfigError> {
     let file = config.gateway.as_ref().and_then(|gateway| gateway.defaults.as_deref());
     file.map_or(Ok(()), |file| config::envoy_ratelimit::Defaults::load(file, None).map(drop))
@@ -112,7 +112,7 @@ pub(super) fn telemetry_options(config: &Config) -> telemetry::TelemetryOptions 
         region: config.region.to_string(),
         instance: match config.role {
             Role::Standby => format!("{}{STANDBY_SUFFIX}", config.region),
-            // A region has any number of these.
+            // A region may have many replicas or standalone daemons, so each gets a random suffix.
             _ if config.role == Role::Replica || config.ratelimit.is_some() => {
                 format!("{}-{:016x}", config.region, rand::random::<u64>())
             }

@@ -134,7 +134,7 @@ async fn save(target: &Target<'_>, admin: &client::AdminArgs, json: bool) -> any
     deliver(target, &content, &header, json)
 }
 
-/// Writes a verified snapshot, and prints its summary where that does not mix with it.
+/// Writes a verified snapshot, and prints its summary to a stream that the snapshot does not go to.
 fn deliver(target: &Target, content: &[u8], header: &SavedHeader, json: bool) -> anyhow::Result<ExitCode> {
     match *target {
         Target::Stdout => {

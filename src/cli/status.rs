@@ -303,8 +303,8 @@ fn replicas(state: &State) -> String {
 }
 
 /// The share of the last minute's decisions that did not wait for a lease, in all reachable regions: a line
-/// for all policies together, and one for each that had waits. A quick denial within the limit is no
-/// success, so their number takes the place of the share.
+/// for all policies together, and one for each that had waits. If requests were denied within their limit,
+/// the line shows their number instead, since a quick denial is no success.
 fn waits(state: &State) -> String {
     let add = |sums: [u64; 3], more: [u64; 3]| [0, 1, 2].map(|at| sums[at].saturating_add(more[at]));
     let is_heard = |name: &String| state.regions.get(name).is_some_and(|region| region.reachable);
@@ -313,7 +313,7 @@ fn waits(state: &State) -> String {
         heard.map(|(_, part)| [part.decisions, part.waited, part.lawful_denied]).fold([0; 3], add)
     };
     let line = |what: &str, [all, waited, denied]: [u64; 3]| {
-        // Rounded down, so that 100% means none.
+        // Rounded down, so that 100% means that no request waited.
         let permille = all.saturating_sub(waited).saturating_mul(1_000).checked_div(all)?;
         let result = match denied {
             0 => format!("{}.{}% decided without waiting", permille / 10, permille % 10),

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
-/// The log of an older release takes up to 30 s.
+/// The most requests for a step of the upgrade. The log of an older release takes up to 30 s to finish.
 const STEPS_MAX: usize = 90;
 
 /// Finish an upgrade, once every daemon runs this release.

@@ -89,7 +89,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     })
 }
 
-/// Returns whether there was a row.
+/// Prints the usage as CSV. Returns whether there was a row.
 async fn export(admin: &Admin, query: &[(&str, &str)]) -> anyhow::Result<bool> {
     let request =
         |more| admin.request(Method::GET, "usage", &[query, &[more]].concat()).timeout(WALK_TIMEOUT);
@@ -131,7 +131,7 @@ fn warn_of(gaps: &[UsageGap], stale: &[String]) {
     gaps.iter().for_each(|gap| errln!("warning: {}", super::gaps::describe(gap)));
 }
 
-/// Returns whether there was a row.
+/// Prints the usage as a table or as JSON. Returns whether there was a row.
 async fn list(admin: &Admin, query: &[(&str, &str)], json: bool) -> anyhow::Result<bool> {
     let (mut after, mut has_rows) = (None::<String>, false);
     loop {

@@ -153,7 +153,8 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Holds each region's forward-auth against the policy files among those `checked`, or else against its own.
+/// Warns of policy keys that a region's forward-auth never sends. Compares with the policy files among those
+/// `checked`, or else with the region's own.
 fn warn_of_unsent_keys(checked: &mut [Checked]) {
     let given = checked.iter().filter_map(|file| match &file.result {
         Ok(Content::Policies(policies)) => Some(policies.clone()),

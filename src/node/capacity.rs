@@ -1,4 +1,4 @@
-//! How full the caps are, for `quorate status` and the metrics.
+//! Measures how full the capacity limits (caps) are, for `quorate status` and the metrics.
 
 use arc_swap::ArcSwap;
 use quorate_config::CallerLimits;
@@ -14,9 +14,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The rate of new buckets is that of so many intervals, which is as long as a burst may last.
+/// The rate of new buckets is averaged over this many intervals, which is as long as a burst may last.
 const RATE_INTERVALS: usize = 10;
-/// The memory of a quota's ledger, for as long as there is none to measure.
+/// The assumed size of a quota's ledger, while there is no ledger to measure.
 const LEDGER_BYTES_USUAL: usize = 273;
 
 /// The caps as they were last measured.
@@ -56,7 +56,7 @@ pub async fn watch(
 /// Each cap's name, what is used of it, and its limit.
 fn of_member(core: &Core, pool: &Pool) -> [(&'static str, u64, u64); 4] {
     let (ledgers, bytes) = (pool.ledgers().count(), pool.ledgers().bytes());
-    // As many as fit if they are like those that there are.
+    // The number of ledgers that fit, at the average size of the existing ones.
     let fitting = core.ledger_bytes_max() / bytes.checked_div(ledgers).unwrap_or(LEDGER_BYTES_USUAL).max(1);
     let rows_max = usize::try_from(core.usage_rows_max()).unwrap_or(usize::MAX);
     [

@@ -1,6 +1,6 @@
 //! Compares the regions' wall clocks with cluster time.
 //!
-//! The log has only what their [steady clocks](quorate_clock::SteadyClock) show, so this goes by the regions'
+//! The log has only what their [steady clocks](quorate_clock::SteadyClock) show, so this uses the regions'
 //! reports to each other.
 
 pub mod file;
@@ -57,8 +57,8 @@ impl WallClocks {
         Self { offsets_ms: names.into_iter().map(offset).collect(), set_backs }
     }
 
-    /// How far cluster time is ahead of the latest time that a majority has reached, if that is far. A clock
-    /// that is unknown counts as right.
+    /// How far cluster time is ahead of the latest time that a majority of wall clocks has reached. `None`
+    /// unless it is far ahead. An unknown clock counts as right.
     pub fn lead(&self) -> Option<Micros> {
         let mut leads: Vec<Micros> =
             self.offsets_ms.values().map(|ms| Micros::ZERO - Micros::millis(ms.unwrap_or(0))).collect();

@@ -124,7 +124,7 @@ impl Credentials {
                     .for_each(|why| quorate_logging::warn!(why, "a certificate ends soon"));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
-            // Every connection to Redis reads its files.
+            // Every new connection to Redis reads its TLS files, so only their expiry needs refreshing.
             if poll.is_multiple_of(POLLS_PER_READ) {
                 self.expiries.read("store.redis.tls");
             }

@@ -28,7 +28,7 @@ use tokio::time::{sleep, timeout};
 
 const FOLDER: &str = "denials";
 const BUCKETS_FOLDER: &str = "bucket-denials";
-/// A member that is killed loses the counts of this long.
+/// How often new denials are saved. A member that is killed loses the counts of this long.
 const SAVE_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after a write that failed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -36,7 +36,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const PATIENCE: Duration = Duration::from_secs(2);
 
 pub struct Denials {
-    /// Locked until it is read from the disk.
+    /// Stays locked until it has been read from the disk.
     history: Arc<Mutex<DenialHistory>>,
     buckets: Arc<Mutex<Archive>>,
     peaks: std::sync::Mutex<Peaks>,
@@ -74,7 +74,7 @@ pub async fn read_buckets<T: Send + 'static>(
     update_buckets(daemon, archive, bucket_news(daemon), |archive| reader(archive)).await
 }
 
-/// Lets `reader` see all denials until now, unless the history is busy for too long.
+/// Calls `reader` with the history of all denials until now. `None` if the history is busy for too long.
 pub async fn read<T: Send + 'static>(
     daemon: &MemberDaemon,
     reader: impl FnOnce(&DenialHistory) -> T + Send + 'static,
@@ -112,7 +112,7 @@ pub async fn keep(daemon: Arc<MemberDaemon>, mut stopping: watch::Receiver<bool>
     }
 }
 
-/// Returns the first failure.
+/// Saves the new denials. Returns the first failure.
 async fn save(daemon: &MemberDaemon) -> Option<std::io::Error> {
     let (history, new) = (lock(daemon).await, new_counts(daemon));
     if new.is_empty() && history.is_saved(minute(daemon)) {
@@ -136,7 +136,7 @@ async fn save_buckets(daemon: &MemberDaemon, is_stopping: bool) -> Option<std::i
     update_buckets(daemon, archive, news, save).await?
 }
 
-/// A step of the wall clock must not expire the history.
+/// The current minute on the steady clock, because a step of the wall clock must not expire the history.
 pub fn minute(daemon: &MemberDaemon) -> Minute {
     Minute::at(daemon.core().time().steady_clock().read())
 }
@@ -149,7 +149,8 @@ async fn lock_buckets(daemon: &MemberDaemon) -> OwnedMutexGuard<Archive> {
     Arc::clone(&daemon.denials().buckets).lock_owned().await
 }
 
-/// Those of this daemon and its replicas. A standby has some only while it is in charge.
+/// Takes the new denial counts of this daemon and its replicas. A standby has some only while it is in
+/// charge.
 fn new_counts(daemon: &MemberDaemon) -> Vec<Tally> {
     daemon.serving_core().map(|core| core.denial_log().drain()).unwrap_or_default()
 }
@@ -175,7 +176,8 @@ async fn update_buckets<T: Send + 'static>(
     spawn_blocking(work).await.ok()
 }
 
-/// Adds the `new` counts, and goes on with `then`. Both run beside the runtime, which also leases.
+/// Adds the `new` counts to the history, and then calls `then`. Both run on a blocking thread, because the
+/// async runtime also runs the lease loop.
 async fn update<T: Send + 'static>(
     daemon: &MemberDaemon,
     mut history: OwnedMutexGuard<DenialHistory>,

@@ -20,7 +20,7 @@ pub enum NodeError {
     /// The data folder is not the one that the region's Redis belongs to.
     #[error("{0}")]
     Installation(String),
-    /// Customers would no longer be found under their names.
+    /// The settings for redaction have changed, so customers would no longer be found under their names.
     #[error(
         "`redact` or `redact_key` has changed for `{key}`, which names customers, so all would lose their plans, \
          credit and suspensions; restore the settings, or to register them anew, delete {}",

@@ -10,7 +10,7 @@ pub fn is_refused_by(policy: &Policy) -> bool {
     policy.counts_money() || policy.written_mode() == Mode::Strict
 }
 
-/// The words for a `policy` whose Redis evicts, and `why`.
+/// The message that refuses a `policy` because Redis evicts keys. `why` describes the eviction.
 pub fn refusal(policy: &str, why: &str) -> String {
     format!("{why}; `{policy}` is strict, or has usage or credit, and so needs a Redis that never evicts")
 }
@@ -22,15 +22,15 @@ pub fn not_ready(core: &Core, store: &StoreHealth) -> Option<String> {
     Some(format!("store: {}", refusal(&policy.policy.name, why)))
 }
 
-/// Keeps money out of a Redis that has been set to evict ever since the daemon started. One that is set so
-/// later goes on serving: it may never fill up, and an eviction counts as data loss.
+/// Keeps the limiter from using a Redis that has been set to evict ever since the daemon started. A Redis
+/// that is set to evict later goes on serving: it may never fill up, and an eviction counts as data loss.
 #[derive(Debug, Default)]
 pub struct Guard {
     has_been_safe: AtomicBool,
 }
 
 impl Guard {
-    /// Call this while the store is attached.
+    /// Refuses or accepts the store by its eviction setting. Call this while the store is attached.
     pub fn update(&self, core: &Core, store: impl FnOnce() -> StoreHealth) {
         if !self.has_been_safe.load(Ordering::Relaxed) {
             let evicts = store().evicts.is_some();

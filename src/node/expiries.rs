@@ -1,4 +1,4 @@
-//! When the certificates in use end.
+//! Tracks when the certificates in use expire.
 
 use quorate_clock as clock;
 use quorate_config::{Config, StoreConfig};
@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// A certificate is reported this long before it ends.
+/// A certificate is reported this long before it expires.
 const WARN_BEFORE_S: i64 = 14 * 86_400;
 
-/// The ends of a daemon's certificates, by their keys in the region file.
+/// The expiry times of a daemon's certificates, by their keys in the region file.
 #[derive(Debug)]
 pub struct CertificateExpiries {
     files: Vec<(&'static str, PathBuf)>,
@@ -38,10 +38,11 @@ impl CertificateExpiries {
         expiries
     }
 
-    /// Reads the files of a `section`. Call this when they have been put to use.
+    /// Reads the expiry times from the files of a `section` of the region file. Call this when those files
+    /// have been put to use.
     pub fn read(&self, section: &str) {
         for (key, path) in self.files.iter().filter(|(key, _)| key.starts_with(section)) {
-            // A chain needs all its certificates, and a list of authorities only one.
+            // A chain expires with its first certificate to expire, and a list of authorities with its last.
             let ends = tls::expiries(path).into_iter();
             let end = if key.ends_with("ca") { ends.max() } else { ends.min() };
             self.ends().extend(end.map(|end| (*key, end)));
@@ -52,7 +53,7 @@ impl CertificateExpiries {
         self.ends().iter().map(|(certificate, end)| (CertificateLabel { certificate }, *end as f64)).collect()
     }
 
-    /// One for each certificate that ends soon.
+    /// A warning for each certificate that expires soon, or has expired.
     pub fn warnings(&self) -> Vec<String> {
         let (now, ends) = (clock::wall().ceil_seconds(), self.ends());
         let warning = |(key, end): (&&str, &i64)| {

@@ -17,9 +17,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 const FILE: &str = "fail-open.json";
 const INTERVAL: Duration = Duration::from_millis(500);
-/// How long the disk and the log may take.
+/// How long a write to the disk or a commit to the log may take.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// The most notes that wait for the trail, which keeps no more either.
+/// The most notes that wait for the audit trail, which itself keeps no more than this.
 const UNTOLD_MAX: usize = 256;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ pub struct StoredOrders {
     pub orders: Vec<FailOpenOrder>,
     /// See [`FailOpens::revision`]. It follows the wall clock, so that it grows across lost data too.
     revision: u64,
-    /// What the audit trail lacks, oldest first.
+    /// The notes that are not in the audit trail yet, oldest first.
     untold: Vec<ResetNote>,
 }
 
@@ -39,7 +39,7 @@ impl StoredOrders {
         self.untold.push(note);
     }
 
-    /// On the wall clock.
+    /// The orders in the limiter's form, with their ends on the wall clock.
     fn openings(&self) -> FailOpens {
         let opening = |order: &FailOpenOrder| FailOpen {
             policy: order.policy.as_deref().map(Arc::from),
@@ -86,14 +86,14 @@ impl FailOpenOrders {
         }
     }
 
-    /// Without the orders that have run out.
+    /// Locks the stored orders, and drops those that have expired.
     pub fn stored_orders(&self) -> MutexGuard<'_, StoredOrders> {
         let mut stored_orders = self.stored_orders.lock().unwrap_or_else(PoisonError::into_inner);
         stored_orders.orders.retain(|order| now_ms() < order.until_ms);
         stored_orders
     }
 
-    /// Returns once the book would survive a power failure.
+    /// Saves the orders, and returns once they would survive a power failure.
     pub async fn save(&self) -> io::Result<()> {
         let saved = async {
             let turn = Arc::clone(&self.writing).lock_owned().await;
@@ -110,7 +110,7 @@ impl FailOpenOrders {
 }
 
 /// Takes over what operators have ordered while another daemon was in charge of the region. Returns whether
-/// the book has changed.
+/// the stored orders have changed.
 pub fn inherit(daemon: &MemberDaemon) -> bool {
     let mut stored_orders = daemon.orders().stored_orders();
     let Some(core) = daemon.serving_core() else {

@@ -19,10 +19,12 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const PROPOSE_PAUSE: Duration = Duration::from_secs(1);
 /// The most policy names in each list of a [`GatewayState`].
 const NAMES_SHOWN: usize = 20;
-/// The part of an entry that the size check of an xDS version leaves for the defaults and the note.
+/// The bytes of a log entry that the size check of an xDS version keeps free for the defaults and the audit
+/// note.
 const SPARE_BYTES: usize = 64 * 1_024;
 
-/// Runs on every member. One without a gateway withdraws what its region followed before.
+/// Follows the gateway. Runs on every member: one without a gateway withdraws what its region followed
+/// before.
 pub async fn run(daemon: Arc<MemberDaemon>) {
     let config = daemon.config();
     let gateway = config.gateway.clone().filter(|_| !config.is_witness()).unwrap_or_default();
@@ -117,7 +119,7 @@ fn operation(proposal: Proposal, version: u64, note: ChangeNote) -> Result<Op, S
     Ok(Op::FollowGateway(Box::new(FollowGateway { region, configs: proposal.configs, change })))
 }
 
-/// A conflict is no failure: the next round merges with the newer version.
+/// Commits the proposal. A conflict is no failure: the next round merges with the newer version.
 async fn commit(
     daemon: &MemberDaemon,
     version: u64,

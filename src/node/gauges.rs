@@ -24,13 +24,13 @@ use tokio::time::MissedTickBehavior;
 const TICK: Duration = Duration::from_millis(250);
 /// How often an embedded store reports its size.
 const TICKS_PER_KEY_COUNT: u32 = 4;
-/// One batch holds the pool's lock for a few hundred microseconds.
+/// The buckets in one batch, which holds the pool's lock for a few hundred microseconds.
 const BUCKETS_PER_LOCK: usize = 256;
-/// This makes about 8,000 buckets per second.
+/// The batches per tick. This makes about 8,000 buckets per second.
 const LOCKS_PER_TICK: usize = 8;
 /// A tick reads shards of the demand table until it has seen this many buckets.
 const DEMANDS_PER_TICK: usize = 4_096;
-/// The changes of policies that have a series are the last so many within this time.
+/// How many of the latest policy changes get a time series, and for how long.
 const CHANGES_SHOWN: (usize, Micros) = (100, Micros::seconds(86_400));
 const TICKS_PER_HOUR: u32 = 4 * 3_600;
 
@@ -70,7 +70,8 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
     }
 }
 
-/// The walk over the history is slow with many policies, so it runs beside the runtime.
+/// Updates the metrics of policy changes. Reading the history is slow with many policies, so it runs on a
+/// blocking thread.
 fn update_changes(daemon: &Arc<MemberDaemon>) {
     let daemon = Arc::clone(daemon);
     tokio::task::spawn_blocking(move || {
@@ -85,13 +86,15 @@ fn update_changes(daemon: &Arc<MemberDaemon>) {
 
 /// Updates the hot bucket metrics from a meter reading.
 pub fn update_hot(daemon: &MemberDaemon, reading: &MeterReading) {
-    // Replicas report late and only their busiest buckets, which would make the check of the limit fail.
+    // Skip the check of the limit if there are replicas. They report late and only their busiest buckets,
+    // which would make it fail.
     let reset = last_reset(&daemon.raft().pool().read()).filter(|_| !daemon.core().replicas().are_expected());
     let active = daemon.core().active();
     daemon.hot().update(reading, &active, reset, clock::now(), daemon.core().metrics());
 }
 
-/// The number of the last reset, correction or giving back. `None` while one or a policy change is under way.
+/// The number of the last reset, correction or give-back. `None` while one of those or a policy change is
+/// under way.
 fn last_reset(pool: &Pool) -> Option<u64> {
     let is_resetting = pool
         .resets()
@@ -147,7 +150,7 @@ struct Sums {
     frozen: u32,
     level: f64,
     free: (f64, f64),
-    /// By region.
+    /// The leased rate and burst, by region.
     leased: Vec<(f64, f64)>,
     /// The highest committed fraction of any bucket's limit.
     committed: (f64, f64),
@@ -315,7 +318,7 @@ impl OverdraftWalk {
                 let Some(policy) = active.policy_of(demand.policy, demand.bucket, start) else { continue };
                 let (level, at) = demand.level();
                 let used = overdraft(&policy, level, if at == Micros::ZERO { at } else { now - at });
-                // In proportion to the policy's own overdraft, which the gauge is compared with.
+                // Scale to the policy's own overdraft, which the gauge is compared with.
                 let usual =
                     active.policy(demand.policy).map_or(Tokens::ZERO, |shared| shared.share.overdraft);
                 let used = used.mul_div(usual.0, policy.share.overdraft.0);

@@ -17,12 +17,12 @@ use tokio::time::Instant;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(2);
-/// An ordinary election takes less than this.
+/// How long a missing quorum must last to count. An ordinary election takes less than this.
 pub const QUORUM_AFTER: Duration = Duration::from_secs(3);
 pub const ENFORCEMENT: &str = "enforcement";
-/// A planned failover of Redis takes less than this.
+/// How long a lapse in enforcement must last to count. A planned failover of Redis takes less than this.
 pub const ENFORCEMENT_AFTER: Duration = Duration::from_secs(3);
-/// One stall of the log keeps a region slow for less than this.
+/// How long a slow log must last to count. One stall keeps a region slow for less than this.
 pub const SLOW_AFTER: Duration = Duration::from_secs(5);
 /// A lasting cause is logged again this often, so that the tail of the log shows it.
 const REMIND_INTERVAL: Duration = Duration::from_secs(60);
@@ -31,12 +31,12 @@ const NAMED_MAX: usize = 4;
 
 struct Check {
     cause: &'static str,
-    /// The cause must last this long, which keeps ordinary elections and changes quiet.
+    /// The cause must last this long to count, so that ordinary elections and changes raise no alarm.
     after: Duration,
     find: fn(&MemberDaemon, &RaftStatus) -> Option<String>,
 }
 
-/// The gravest cause comes first.
+/// One check for each cause of degradation, the gravest first.
 const CHECKS: [Check; 13] = [
     Check { cause: "disk", after: Duration::ZERO, find: disk },
     Check { cause: "upgrade", after: Duration::from_secs(2), find: upgrade },
@@ -61,7 +61,7 @@ pub struct Episode {
 }
 
 impl Episode {
-    /// Logs the start, changes and end of a cause, and returns it while it counts.
+    /// Logs the start, changes and end of a cause, and returns it once it has lasted for `after`.
     pub fn update(&mut self, cause: &str, after: Duration, found: Option<String>) -> Option<Degradation> {
         let Some(detail) = found else {
             if std::mem::take(self).logged.is_some() {
@@ -141,7 +141,7 @@ fn upgrade(daemon: &MemberDaemon, status: &RaftStatus) -> Option<String> {
     if pool.regions().is_empty() || pool.cluster().can_lease() {
         return None;
     }
-    // A leader of 0.7.0 does not raise the log by itself, even if every member supports the level.
+    // A leader of 0.7.0 does not raise the log's feature level by itself, even if every member supports it.
     let remedy = match named(|peer| peer.feature_level.is_none_or(|level| level < PEER_LEVEL_MIN)) {
         Some(behind) => {
             format!(" until this release answers in {behind}; start it there, or remove the region")
@@ -251,7 +251,7 @@ fn enforcement(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
         let policies = active.policies().map(|active| &active.policy).filter(|policy| {
             let falls_back =
                 is_store_down || traffic.get(&*policy.name).is_some_and(|rate| rate.fallbacks > 0);
-            // These never deny, whatever their `on_store_failure`.
+            // Shadow policies and those without a limit never deny, whatever their `on_store_failure`.
             let is_idle = policy.shadow || policy.limit.amount().is_none();
             falls_back && !is_idle && policy.on_store_failure == action
         });

@@ -1,5 +1,5 @@
-//! Keeps the member's cluster time in its data folder, so that the next daemon knows how far it has got and
-//! can go on without a quorum: see [`cluster_time`](quorate_limiter::cluster_time).
+//! Keeps the member's cluster time in its data folder, so that the next daemon knows how far that time had
+//! advanced, and can go on without a quorum: see [`cluster_time`](quorate_limiter::cluster_time).
 
 use quorate_clock as clock;
 use quorate_limiter::Core;
@@ -14,11 +14,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Holds the horizon and then the [`SavedAnchors`] anchors, each followed by a checksum of all before it. It
+/// The file with the horizon and then the [`SavedAnchors`], each followed by a checksum of all before it. It
 /// is overwritten in place, which also works on a full disk.
 const FILE: &str = "time";
 const HEAD_BYTES: usize = 12;
-/// Older anchors may have drifted too far.
+/// The greatest age of saved anchors that are still used. Older ones may have drifted too far.
 const AGE_MAX: Micros = Micros::seconds(86_400);
 /// Redis' clock confirms the wall clock if they differ by no more than this.
 const SKEW_MAX: Micros = Micros::seconds(1);
@@ -45,8 +45,8 @@ impl Clocks {
         Self { boot: clock::boot_id(), mono: clock::now(), wall: clock::wall() }
     }
 
-    /// The time until `later`, if it is known. Across boots only the wall clock tells it, and one wall clock
-    /// must not move a window, so the time of `redis` has to confirm it.
+    /// The time that has passed until `later`, if it is known. Across a reboot only the wall clock shows it.
+    /// One wall clock alone must not move a window, so the time of `redis` has to confirm it.
     fn until(self, later: Self, redis: Option<Micros>) -> Option<Micros> {
         let passed = if self.boot.is_some() && self.boot == later.boot {
             later.mono - self.mono
@@ -128,7 +128,8 @@ fn is_sealed(bytes: &[u8], length: usize) -> bool {
     parts.is_some_and(|(body, rest)| rest.starts_with(&crc32fast::hash(body).to_le_bytes()))
 }
 
-/// A wrong time would make the region presume windows spent until then.
+/// Decodes the horizon if its checksum holds. A wrong one would make the region presume windows spent until
+/// then.
 fn decode_horizon(bytes: &[u8]) -> Option<Micros> {
     let time = bytes.first_chunk()?;
     is_sealed(bytes, time.len()).then(|| Micros(i64::from_le_bytes(*time)))
@@ -136,7 +137,7 @@ fn decode_horizon(bytes: &[u8]) -> Option<Micros> {
 
 fn decode_anchors(bytes: &[u8]) -> Option<SavedAnchors> {
     let (saved, rest) = postcard::take_from_bytes::<SavedAnchors>(bytes.get(HEAD_BYTES..)?).ok()?;
-    // 0.3.0 overwrites only the horizon.
+    // Release 0.3.0 overwrites only the horizon, so the anchors may be older than it.
     let is_newest = decode_horizon(bytes) == Some(saved.horizon);
     (is_newest && is_sealed(bytes, bytes.len() - rest.len())).then_some(saved)
 }

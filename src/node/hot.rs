@@ -28,7 +28,7 @@ pub struct HotBuckets(Mutex<Ranking>);
 
 #[derive(Debug, Default)]
 struct Ranking {
-    /// By policy and bucket.
+    /// The tracked buckets, by policy id and bucket.
     known: HashMap<(u32, BucketId), Ranked>,
     /// The policy version and the last reset, at the previous reading.
     limits: (u64, Option<u64>),
@@ -52,8 +52,8 @@ impl HotBuckets {
     /// Exports the hottest buckets, and checks that this region alone admitted no more than each bucket's
     /// whole limit.
     ///
-    /// The check starts over after a policy change or a `last_reset` of another number, and pauses without
-    /// one. It ignores requests that were admitted without the store.
+    /// The check starts over after a policy change or a change of `last_reset`, and pauses while that is
+    /// `None`. It ignores requests that were admitted without the store.
     pub fn update(
         &self,
         reading: &MeterReading,
@@ -106,8 +106,8 @@ impl Ranking {
         ranked.refunded += bucket.refunded;
     }
 
-    /// Chooses the exported buckets. One stays until another has twice its weight or its own decays to zero,
-    /// because a flapping series is useless.
+    /// Chooses the exported buckets. A bucket stays until another has twice its weight or its own weight
+    /// decays to zero, because a flapping series is useless.
     fn choose(&mut self) {
         self.known.retain(|_, ranked| ranked.weight > 0);
         let rank = |r: &Ranked| if r.shown { r.weight.saturating_mul(2) } else { r.weight };
@@ -146,7 +146,7 @@ impl Ranking {
                 .reduce(f64::max);
             bounds.extend(bound.map(|bound| (label, bound + repaid.unwrap_or_default())));
         }
-        // A scrape in between must not find admissions without what allows them.
+        // Set the bounds first, so that a scrape never sees admissions without the bound that allows them.
         metrics.hot_bounds.set(bounds);
         metrics.hot_refunds.set(refunds);
         metrics.hot_buckets.set(counts);

@@ -1,4 +1,4 @@
-//! A member's side of the [check whose Redis it has](quorate_store::installation).
+//! A member's side of the [check that its Redis belongs to its data folder](quorate_store::installation).
 //!
 //! An empty data folder is checked before Raft fills it, so that a refusal leaves it empty for a restore.
 //! Every folder is checked again before each session.
@@ -27,9 +27,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// A Redis that has not answered by then counts as away, and `on_store_failure` decides meanwhile.
+/// A Redis that has not answered by then counts as unreachable, and `on_store_failure` decides meanwhile.
 const ANSWER_WITHIN: Duration = Duration::from_millis(500);
-/// How often the record follows the log.
+/// How often the installation's record in Redis is updated from the log.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 /// The pool applies an entry this soon after its commit is on the disk.
 const APPLIED_WITHIN: Duration = Duration::from_millis(5);
@@ -74,7 +74,8 @@ pub async fn check_empty_folder(
         (Ok(_), Some(ban)) => refusal::of_banned_empty_folder(config, &ban.refusal),
         (Err(refusal), ban) => {
             let why = refusal::of_empty_folder(config, &refusal);
-            // Beside an owner that has stopped, this is most likely the place where its volume is missing.
+            // If the owner has stopped, this folder is most likely the owner's own, with its volume missing.
+            // So ban it only if Redis is in use.
             if refusal.objection == InstallationConflict::InUse || ban.is_some() {
                 Ban { key_space, refusal }.put_on_empty_folder(&config.data_dir);
             }
@@ -93,20 +94,21 @@ fn may_replace(config: &Config) -> MayReplace {
     }
 }
 
-/// Follows the check for a member that has a Redis, and tells Redis how far the log has come.
+/// Runs the installation check for a member that has a Redis, and tells Redis how far the log has advanced.
 pub struct InstallationGuard {
     check: Arc<InstallationCheck>,
     raft: Raft,
     key_space: String,
-    /// As it was at the start.
+    /// The data folder's record of the check, as it was at the start.
     memo: InstallationRecord,
     start: Unconfirmed,
-    /// Redis may hear of new commits only once the memo no longer holds the next daemon to an earlier one.
+    /// Whether Redis may be told of new commits. It may only once the folder's record no longer holds the
+    /// next daemon to an earlier commit.
     tells_commits: AtomicBool,
 }
 
 impl InstallationGuard {
-    /// `None` for a member without a Redis.
+    /// Creates the guard. `None` for a member without a Redis.
     ///
     /// # Errors
     /// An earlier refusal of the folder still holds.
@@ -125,11 +127,11 @@ impl InstallationGuard {
             InstallationRecord::read(&config.data_dir)
         };
         if memo.session.is_some_and(|then| then != session) && !has_peers(raft) {
-            // The log is a newer one, or a release that ignores the memo has served from it.
+            // The log is a newer one, or a release that ignores the folder's record has served from it.
             memo.clear();
         }
         let ban = memo.ban.as_ref().filter(|ban| ban.applies(&key_space, may_replace(config)));
-        // On any Redis, an old copy could vote twice.
+        // An old copy of the folder could vote twice in Raft, whichever Redis it uses.
         if memo.is_old_copy && (ban.is_some() || memo.ban.is_none() || has_peers(raft)) {
             return Err(NodeError::Installation(refusal::of_old_copy(config, has_other_regions(raft))));
         }
@@ -176,7 +178,7 @@ impl InstallationGuard {
         (is_open && self.start.origin == Origin::Founded).then(|| UNCONFIRMED.to_owned())
     }
 
-    /// Returns once the member may serve callers: Redis has confirmed it, or is away. A refusal makes
+    /// Returns once the member may serve callers: Redis has confirmed it, or is unreachable. A refusal makes
     /// [`Self::run`] fail the daemon.
     pub async fn admission(&self) {
         let mut findings = self.check.findings();
@@ -205,7 +207,7 @@ impl InstallationGuard {
                 CheckProgress::Refused(refusal) => {
                     memo.unconfirmed = (!is_confirmed).then_some(self.start);
                     memo.is_old_copy = refusal.objection == InstallationConflict::OldCopy;
-                    // A stranger that has only found Redis empty does not lock out its owner.
+                    // Another installation that merely found Redis empty must not lock out the owner.
                     let is_owner = memo.home.as_ref() == Some(&self.key_space)
                         && !refusal.has_superseded(&describe(config, &self.raft));
                     let ban = Ban { key_space: self.key_space.clone(), refusal: refusal.clone() };
@@ -238,14 +240,15 @@ impl InstallationGuard {
             let has_customers_or_usage = self.update(config, has_gap, is_due);
             tokio::select! {
                 Ok(()) = findings.changed() => {}
-                // The first customer must be on record at once.
+                // Update at once after a commit, so that Redis records the first customer without delay.
                 Ok(()) = commits.changed(), if !has_customers_or_usage => sleep(APPLIED_WITHIN).await,
                 () = sleep(UPDATE_INTERVAL) => {}
             }
         }
     }
 
-    /// Logs whose place the member takes, and carries over the gaps in usage that its log lacks.
+    /// Logs which installation the member replaces, and carries over that one's gaps in usage which this log
+    /// lacks.
     fn take_over(&self, parts: &NodeParts, grounds: InstallationBasis, former: Option<&Record>) {
         let owner =
             former.map_or("one of 0.5.0 or older".into(), |record| refusal::name(&record.installation));
@@ -285,7 +288,7 @@ impl InstallationGuard {
         parts.core().gaps().add();
     }
 
-    /// Returns whether the log has customers or usage.
+    /// Updates the installation's record from the log. Returns whether the log has customers or usage.
     fn update(&self, config: &Config, has_unlogged_gap: bool, with_commit: bool) -> bool {
         let (has_customers_or_usage, last_gap) = {
             let pool = self.raft.pool();
@@ -310,7 +313,8 @@ impl InstallationGuard {
         }
     }
 
-    /// Lets a successor wait for this daemon, instead of being refused.
+    /// Records in Redis that this daemon is stopping, so that a successor waits for it instead of being
+    /// refused.
     pub fn begin_stop(&self) {
         self.check.update(|condition| condition.phase = Phase::Stopping);
     }

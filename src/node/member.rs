@@ -28,9 +28,10 @@ use tokio::sync::watch;
 
 /// A member with more committed entries than this to apply is not ready.
 const LAG_MAX: u64 = 1_000;
-/// A member that has a quorum joins sooner, even with an election.
+/// How long a restarted member waits before it resumes without a quorum. With one it joins sooner, even after
+/// an election.
 const JOIN_WITHIN_MS: u64 = 5_000;
-/// Without a quorum, a member goes by its own copy of the pool after this long.
+/// Without a quorum, a member relies on its own copy of the pool after this long.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
 
 /// Shared by a member's background tasks and its admin listener.
@@ -176,7 +177,8 @@ impl MemberDaemon {
         &self.orders
     }
 
-    /// The core that a region's callers or replicas go by. A witness has none, and a standby only in charge.
+    /// The core that decides for the region's callers or replicas. A witness has none, and a standby has one
+    /// only while it is in charge.
     pub fn serving_core(&self) -> Option<Arc<Core>> {
         match self.standby() {
             Some(standby) => standby.core_in_charge(),
@@ -231,7 +233,7 @@ impl MemberDaemon {
         self.parts.not_ready(why)
     }
 
-    /// What the region has yet to get from the cluster.
+    /// What the region still waits for from the cluster before it is ready.
     fn awaited(&self, status: &RaftStatus) -> Vec<String> {
         let (core, progress, mut why) = (self.core(), self.progress.borrow().clone(), Vec::new());
         if progress.policies == 0 {

@@ -15,9 +15,10 @@ use std::pin::pin;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Running peers answer within this time, so a normal start needs no temporary admin server.
+/// How long a start waits for its peers before it opens a temporary admin server. Running peers answer within
+/// this time.
 const QUIET_WAIT: Duration = Duration::from_millis(300);
-/// A handover takes two round trips. This allows for the successor's disk on top.
+/// The time that a handover of leadership gets for the successor's disk, on top of its two round trips.
 const HANDOVER_SLACK: Duration = Duration::from_secs(1);
 /// How long a stopping member waits for a snapshot that shortens its next start.
 const LAST_SNAPSHOT_WITHIN: Duration = Duration::from_secs(3);

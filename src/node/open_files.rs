@@ -2,10 +2,11 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Kept for peers, admin, the store, the log and the listeners. If callers took every descriptor, the region
-/// could not reach its peers.
+/// The descriptors kept for peers, admin, the store, the log and the listeners. If callers took every
+/// descriptor, the region could not reach its peers.
 const RESERVED_FILES: u64 = 256;
-/// The `OPEN_MAX` of macOS. Its hard limit is none, but it refuses that as a soft limit, which starts at 256.
+/// The soft limit to ask for if there is no hard limit: the `OPEN_MAX` of macOS. That system refuses an
+/// unlimited soft limit, and starts at 256.
 const FILES_WITHOUT_HARD_LIMIT: u64 = 10_240;
 
 /// The most connections per listener that the descriptor limit allows. First raises the soft limit to the
@@ -28,7 +29,8 @@ fn raised(limit: Rlimit) -> Rlimit {
     Rlimit { current: limit.maximum.or_else(without_hard_limit), ..limit }
 }
 
-/// `files` is `None` if there is no limit.
+/// The connections that each listener may have, out of `files` descriptors. `files` is `None` if there is no
+/// limit.
 fn per_listener(files: Option<u64>, listeners: u64) -> usize {
     let Some(files) = files else { return usize::MAX };
     let callers = files.saturating_sub(RESERVED_FILES).max(files / 2) / listeners.max(1);

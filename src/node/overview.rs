@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::time::Instant;
 
-/// An older report shows as a gap in charts and causes no events.
+/// A region's report is stale after this long. It then shows as a gap in charts and causes no events.
 pub const STALE_AFTER: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
@@ -64,7 +64,7 @@ impl Overview {
         (events, data.history.state())
     }
 
-    /// What the busiest buckets of these `policies` have lately asked of this region.
+    /// The recent demand in this region on the busiest buckets of these `policies`.
     pub fn demand(&self, policies: &[String]) -> demand::RegionDemand {
         let data = self.data();
         data.demand.of(policies, &data.descriptions)

@@ -31,7 +31,8 @@ use tokio::time::{Instant, sleep};
 const KEY_COUNT_INTERVAL: Duration = Duration::from_secs(1);
 /// Once its last receipt has expired, a window becomes final and loses its keys within about this time.
 const FINAL_WITHIN: Micros = Micros::seconds(120);
-/// How long a daemon that stops waits for its store to take deferred charges, and credit its part of them.
+/// How long a stopping daemon waits for its store to take the deferred charges, and for credit to be charged
+/// its part of them.
 const DEFERRED_GRACE: Duration = Duration::from_secs(4);
 const PARTITION_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -70,7 +71,7 @@ pub struct NodeParts {
 }
 
 impl NodeParts {
-    /// A member has `raft`, and with a Redis also `installation`.
+    /// Builds the parts. A member has `raft`, and with a Redis also `installation`.
     pub fn new(
         config: Config,
         kind: DaemonKind,
@@ -148,7 +149,7 @@ impl NodeParts {
         self.is_draining.store(true, Ordering::Relaxed);
     }
 
-    /// Only a member has a disk.
+    /// Opens the file for charges that wait for the store. Only a member has a disk for it.
     pub fn open_backlog(&self, kind: DaemonKind) -> BacklogFile {
         match kind {
             DaemonKind::Member => BacklogFile::open(&self.core, &self.config.data_dir),
@@ -156,10 +157,10 @@ impl NodeParts {
         }
     }
 
-    /// Waits briefly for the store to take what `allow_and_count` holds, and for credit to take over what has
-    /// passed beyond its plans.
+    /// Waits briefly until the store has taken the charges that `allow_and_count` has deferred, and credit
+    /// has paid for what was admitted beyond the plans' quotas.
     pub async fn await_deferred(&self) {
-        // A replica has no disk for them, so it waits through a failover.
+        // A replica cannot save these charges to disk, so it waits long enough for a failover.
         let grace = if DaemonKind::of(&self.config) == DaemonKind::Replica {
             HAND_OVER_WITHIN.to_duration()
         } else {
@@ -182,7 +183,7 @@ impl NodeParts {
         drains.into_iter().chain(of_role).chain(evicts).collect()
     }
 
-    /// What the daemon lacks, whether or not it is ready.
+    /// The reasons why the daemon is degraded, whether or not it is ready.
     pub fn degraded(&self) -> Vec<Degradation> {
         self.degraded.borrow().clone()
     }

@@ -46,7 +46,7 @@ impl PolicyFile {
         Self { is_pending: is_changed.into(), ..Self::default() }
     }
 
-    /// Has the file read again.
+    /// Asks the background task to read the file again.
     pub fn reload(&self) {
         self.hung_up.notify_one();
     }
@@ -65,7 +65,7 @@ impl PolicyFile {
 /// A policy file's content.
 struct Content {
     text: String,
-    /// By name, since their order in a file changes no limit.
+    /// Sorted by name, since their order in a file changes no limit.
     policies: Vec<Policy>,
 }
 
@@ -87,7 +87,7 @@ struct PolicyFileFollower<'a> {
     last_read: Option<Vec<Policy>>,
 }
 
-/// Runs until the daemon stops.
+/// Keeps applying the policy file's changes until the daemon stops.
 pub async fn follow(daemon: Arc<MemberDaemon>) {
     // A pipe cannot be read again.
     let Some(path) = daemon.config().policies.as_deref().filter(|path| path.is_file()) else { return };
@@ -107,7 +107,8 @@ pub async fn follow(daemon: Arc<MemberDaemon>) {
 }
 
 impl PolicyFileFollower<'_> {
-    /// Takes the first copy. Nothing tells whether the file is newer than the policies in force.
+    /// Saves the first copy of the file and applies nothing, since the file may be older than the policies in
+    /// force.
     async fn begin(&mut self) {
         let Ok(file) = Content::read(self.path.to_owned()).await else { return };
         self.remember(&file).await;
@@ -147,7 +148,7 @@ impl PolicyFileFollower<'_> {
                 self.remember(&file).await;
                 state.problem.send_replace(None);
             }
-            // An operator may also mend the file.
+            // An operator may also correct the file.
             tokio::select! {
                 Ok(()) = async { progress.wait_for(|now| now.policies > version).await.map(drop) } => {}
                 () = tokio::time::sleep(MEND_INTERVAL), if state.problem().is_some() => {}

@@ -10,11 +10,11 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// The interval during a normal start, whose first callers wait.
+/// The polling interval during a normal start. It is short, because the first callers are waiting.
 const STARTING_INTERVAL: Duration = Duration::from_millis(5);
 /// A daemon that is not ready by then logs a warning.
 const USUAL_START: Duration = Duration::from_secs(3);
-/// A member's start may include an election.
+/// Like `USUAL_START`, for a member, whose start may include an election.
 const USUAL_MEMBER_START: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -29,17 +29,18 @@ impl Readiness {
         self.is_ready.subscribe()
     }
 
-    /// Set for good once [`Role::can_decide`] holds.
+    /// Becomes true, and stays so, once [`Role::can_decide`] holds.
     pub fn can_decide(&self) -> watch::Receiver<bool> {
         self.can_decide.subscribe()
     }
 
-    /// Set for good once the daemon has been ready, or has answered callers and lacked only its Redis.
+    /// Becomes true, and stays so, once the daemon has been ready, or has answered callers and lacked only
+    /// its Redis.
     pub fn has_started(&self) -> bool {
         self.has_started.load(Ordering::Relaxed)
     }
 
-    /// Keeps all three up to date, and reports a fatal error of Raft.
+    /// Keeps the flags for ready, able to decide and started up to date, and reports a fatal error of Raft.
     pub async fn monitor(&self, role: &Role) {
         let (parts, began) = (role.parts(), Instant::now());
         let usual_start = if role.member().is_some() { USUAL_MEMBER_START } else { USUAL_START };
@@ -64,7 +65,7 @@ impl Readiness {
             }
             self.is_ready.send_if_modified(|was| std::mem::replace(was, is_ready) != is_ready);
             let can_decide = !*self.can_decide.borrow() && role.can_decide();
-            // After that look, so that callers who wait for it find the store checked.
+            // Check for eviction before callers are let in, so that they find the store checked.
             parts.check_eviction();
             if can_decide {
                 self.can_decide.send_replace(true);
@@ -78,7 +79,8 @@ impl Readiness {
     }
 }
 
-/// Whether `on_store_failure` decides. A replica that has never reached Redis has no policies to go by.
+/// Whether the daemon lacks only Redis, so that `on_store_failure` decides. False for a replica that has
+/// never reached Redis, since it has no policies.
 fn lacks_only_redis(role: &Role, why: &[String]) -> bool {
     let parts = role.parts();
     matches!(parts.store(), AnyStore::Redis(store) if store.is_failing())

@@ -1,7 +1,7 @@
 //! Refuses a change of `redact` or its key that would part customers from their plans and credit.
 //!
 //! A customer is stored under the hash of a redacted name. With another hash, or none, its requests would be
-//! those of a stranger.
+//! those of a free user.
 
 use super::error::NodeError;
 use quorate_config::Config;
@@ -9,7 +9,7 @@ use quorate_os::durable;
 use quorate_raft::Raft;
 use std::collections::BTreeMap;
 
-/// In the data folder: how each redacted key showed the empty value at the last start.
+/// The file in the data folder that records how each redacted key showed the empty value at the last start.
 const FILE: &str = "redaction.json";
 
 /// Compares the settings with those of the last start, and notes them for the next.

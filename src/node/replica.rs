@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// A member publishes every second.
+/// A member counts as silent after this long. It publishes every second.
 const MEMBER_SILENT_AFTER: Micros = Micros::seconds(3);
 const NO_LEASES: &str = "this region's member is away or has no quorum, so pooled limits follow their `on_partition`; run `quorate status` against the member";
 
@@ -67,11 +67,12 @@ impl Replica {
         }
     }
 
-    /// Where operators get what a replica cannot tell them, or why nobody can.
+    /// Tells operators where to ask about the cluster, which a replica cannot show, or why no member can be
+    /// asked.
     pub fn referral(&self) -> String {
         let place = self.follower.admin_url().map(|url| format!(" at {url}")).unwrap_or_default();
         let silence = self.follower.member_silence().filter(|silence| *silence > MEMBER_SILENT_AFTER);
-        // Without Redis a replica hears nothing, although its member may be well.
+        // Without Redis a replica hears nothing, although its member may be healthy.
         let Some(silence) = silence.filter(|_| self.store.health().down.is_none()) else {
             return format!("this daemon is a replica; ask its region's member{place}");
         };
@@ -88,7 +89,7 @@ impl Replica {
         self.parts.core().metrics().replicas.member_silence.set(silence.to_duration().as_secs_f64());
     }
 
-    /// Reports when the region gets no leases or a shard is away, and wakes the follower when it has news for
+    /// Reports when the region gets no leases or a shard is down, and wakes the follower when it has news for
     /// the member.
     async fn watch(&self) {
         let mut is_ready = self.parts.readiness().is_ready();

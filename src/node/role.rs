@@ -1,4 +1,4 @@
-//! What differs between the kinds of daemon once they have their parts.
+//! The behaviour that differs between the kinds of daemon, once their common parts are built.
 
 use super::member::MemberDaemon;
 use super::parts::NodeParts;
@@ -79,7 +79,7 @@ impl Role {
         }
     }
 
-    /// Why the charges that wait for Redis would end with this daemon. `None` if none would.
+    /// Why the charges that wait for Redis would be lost if this daemon stopped. `None` if none would.
     pub fn unsaved_usage(&self) -> Option<String> {
         let (core, store) = (self.parts().core(), self.parts().store().health());
         let is_store_down = store.down.is_some() || !store.away.is_empty();

@@ -1,4 +1,4 @@
-//! Has a leader replaced that stays slow.
+//! Replaces a Raft leader that stays slow.
 
 use super::health::SLOW_AFTER;
 use super::member::MemberDaemon;
@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The pause after a handover. It doubles with each further one, in case they do not help.
+/// The shortest pause after a handover of leadership. It doubles with each further handover, in case they do
+/// not help.
 const PAUSE_MIN: Duration = Duration::from_secs(60);
 const PAUSE_MAX: Duration = Duration::from_secs(1_800);
 

@@ -24,16 +24,17 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
-/// While the member is silent, every look opens new connections.
+/// The time between checks of Redis while a takeover is blocked. With the member silent, every check opens
+/// new connections.
 const BLOCKED_LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, PartialEq, Eq)]
 enum State {
     Watching,
-    /// Why it cannot take over.
+    /// The standby cannot take over, for this reason.
     Blocked(String),
     AwaitsOperator(String),
-    /// An operator has promised that the member has stopped. The next look uses that promise or drops it.
+    /// An operator has promised that the member has stopped. The next check uses that promise or drops it.
     Approved,
     Joining,
     InCharge,
@@ -42,7 +43,7 @@ enum State {
 /// A standby's connection to its region's Redis.
 #[derive(Clone)]
 pub enum StandbyStore {
-    /// The duration of the last look, or why it failed.
+    /// Only watching: how long the last check of Redis took, or why it failed.
     Watched(Result<Duration, String>),
     TakenOver(AnyStore, Arc<Roster>),
 }
@@ -54,18 +55,20 @@ pub struct Standby {
     redis: RedisConfig,
     state: Mutex<State>,
     store: watch::Sender<StandbyStore>,
-    /// Set during a takeover.
+    /// The core that leases for the region. Set only during a takeover.
     core: ArcSwapOption<Core>,
-    /// The clock of its witness, which may be holding a step when a takeover begins.
+    /// The clock of the standby's witness, which may be holding back a step of the wall clock when a takeover
+    /// begins.
     clock: ArcSwap<SteadyClock>,
 }
 
-/// A takeover that begins now, by the standby's own [duty](StandbyAction::TakeOver) or an operator's word.
+/// A takeover that begins now, by the standby's own [decision](StandbyAction::TakeOver) or with an operator's
+/// approval.
 #[derive(Clone, Copy)]
 struct DueTakeover {
-    /// The silent member.
+    /// The Raft node id of the silent member.
     node: u64,
-    /// It lasts only as long as the member's offer.
+    /// The takeover lasts only as long as the member's offer of the region to its standby.
     on_offer: bool,
 }
 
@@ -114,7 +117,7 @@ impl Standby {
         self.store.borrow().clone()
     }
 
-    /// Replicas report only to the daemon that is in charge.
+    /// The replicas that report to this standby. They report only to the daemon that is in charge.
     pub fn replicas(&self) -> Vec<KnownReplica> {
         match self.store() {
             StandbyStore::Watched(_) => Vec::new(),
@@ -201,7 +204,8 @@ impl Standby {
         }
     }
 
-    /// What to do about the `owner` of the region's Redis, or why this Redis may be another.
+    /// Decides what to do, given the `owner` of the region's Redis. Fails with the reason if this Redis may
+    /// not be the region's.
     fn judge(
         &self,
         takeover_monitor: &mut TakeoverMonitor,
@@ -234,7 +238,7 @@ impl Standby {
         }
     }
 
-    /// Records the result of a look. Returns the takeover, if one begins.
+    /// Records the result of a check of Redis. Returns the takeover, if one begins.
     fn advance(&self, duty: Result<StandbyAction, &String>) -> Option<DueTakeover> {
         let (region, mut state) = (self.region(), self.state());
         let next = match duty {
@@ -282,7 +286,7 @@ impl Standby {
             self.wiring.lease_loop(raft.clone(), any.clone(), &core).standing_in_for(node, own_id, on_offer);
         let (mut progress, settings) =
             (lease_loop.progress(), self.wiring.host_config(&lease_loop, store.session()));
-        // The accounts of `split` quotas are on the member's disk, so the standby opens nothing.
+        // The accounts of `split` quotas are on the member's disk, so the standby opens no accounts.
         let host = Host::new(store.clone(), Arc::clone(&core), None, StandbyHistory, settings);
         let taken = StandbyStore::TakenOver(any.clone(), host.roster());
         let report = async {

@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Dropping this aborts them all.
+/// A set of background tasks. Dropping it aborts them all.
 #[derive(Default)]
 pub struct Tasks {
     stopping: watch::Sender<bool>,
@@ -15,13 +15,13 @@ pub struct Tasks {
 }
 
 impl Tasks {
-    /// Runs a task that may be dropped wherever it waits.
+    /// Runs a task that is safe to abort at any `await`.
     pub fn spawn(&mut self, task: impl Future<Output: Send> + Send + 'static) {
         // Boxed, so that tokio's code for a task is compiled once for all.
         self.abortable.spawn(task.map(drop).boxed());
     }
 
-    /// Runs a task that ends by itself, once the channel that it gets is set.
+    /// Runs a task that ends by itself once the stop signal that it is given becomes true.
     pub fn spawn_graceful<F>(&mut self, task: impl FnOnce(watch::Receiver<bool>) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -29,7 +29,7 @@ impl Tasks {
         self.graceful.spawn(task(self.stopping.subscribe()).boxed());
     }
 
-    /// Tells the graceful tasks to end, and waits until the others are dropped.
+    /// Tells the graceful tasks to end, and waits until the other tasks are aborted.
     pub async fn stop(&mut self, within: Duration) {
         self.stopping.send_replace(true);
         // Only a task that blocks its thread takes time.

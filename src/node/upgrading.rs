@@ -1,4 +1,5 @@
-//! Tells a data folder of an earlier release from one that has this release's defaults, without its log.
+//! Tells whether a data folder is still that of an earlier release or has this release's defaults, without
+//! reading its log.
 
 use super::member::MemberDaemon;
 use quorate_os::durable;
@@ -7,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// It holds the log's feature level.
+/// The file in the data folder that holds the log's feature level.
 const FILE: &str = "feature-level";
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -96,7 +96,7 @@ pub struct Setup {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
     Allowed,
-    /// Holds the reason.
+    /// A denial, with its reason.
     Denied(String),
 }
 

@@ -5,7 +5,7 @@ use quorate_server::state::{Balance, CustomerActivity, DenialCount, amount_text}
 
 pub(super) const LAST_HOUR: &str = "in the last hour";
 
-/// `when` names the time that the denials cover.
+/// Formats the balances and denials. `when` names the time that the denials cover.
 pub(super) fn describe(
     CustomerActivity { balances, denials, incomplete, .. }: &CustomerActivity,
     when: &str,
@@ -25,7 +25,7 @@ pub(super) fn describe(
     text
 }
 
-/// A balance, and then each part of it that expires.
+/// The table rows of a balance: one for the whole, and one for each part of it that expires.
 fn rows(of: &Balance) -> impl Iterator<Item = [String; 5]> {
     let dated = of.expiring.iter().map(|part| {
         [
@@ -67,7 +67,7 @@ fn denial(of: DenialCount) -> [String; 7] {
     [minute, policy, of.reason, of.region, of.count.to_string(), cost, left]
 }
 
-/// A line if the rows do not add up to the requests.
+/// A line with the number of denied requests, if the rows do not add up to it.
 fn total(denials: &[DenialCount]) -> String {
     match DenialCount::requests(denials) {
         _ if denials.iter().all(|row| row.repeats == 0) => String::new(),

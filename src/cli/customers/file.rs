@@ -20,7 +20,8 @@ use std::collections::HashMap;
 
 /// The most faults that are collected.
 const FAULTS_MAX: usize = 100;
-/// A record that is put after the last. It ends up in a cell whose quote is not closed.
+/// A sentinel record that is appended to the text. If it ends up inside a cell, that cell's quote was not
+/// closed.
 const END: &str = "\0";
 /// The most cells of a row: twice as many as a spreadsheet has. Each takes memory, even if it is empty.
 const CELLS_MAX: usize = 32_768;
@@ -37,7 +38,7 @@ pub(super) struct Row {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Fault {
     pub line: u64,
-    /// The problem and its mend.
+    /// The problem and how to fix it.
     pub text: String,
 }
 
@@ -54,7 +55,7 @@ pub(super) fn decode(bytes: &[u8], encoding: &'static Encoding) -> Result<String
     })
 }
 
-/// The columns of CSV may name these `policies`.
+/// Parses the text into rows and errors. CSV columns may be named after these `policies`.
 pub(super) fn parse(text: &str, policies: &[&str], choice: &Choice) -> (Vec<Row>, Vec<Fault>) {
     let (mut rows, mut faults, mut lines) = (Vec::new(), Vec::new(), HashMap::new());
     let mut add = |line: u64, fields: Result<Fields, String>| {
@@ -164,7 +165,7 @@ fn read_csv(
 /// A row has more than [`CELLS_MAX`] cells.
 fn without_spaces_before_quotes(text: &str, delimiter: u8) -> Result<Vec<u8>, Fault> {
     enum Place {
-        /// Only spaces follow this offset of the output, where a cell begins.
+        /// A cell begins at this offset of the output, and has only spaces so far.
         Start(usize),
         Bare,
         Quoted,
@@ -197,7 +198,8 @@ fn without_spaces_before_quotes(text: &str, delimiter: u8) -> Result<Vec<u8>, Fa
     Ok(out)
 }
 
-/// A row with all fields is a whole customer, as `list` prints it. It has no limits but those that it names.
+/// Treats a row with all fields as a whole customer, as `list` prints it: it keeps no limits but those that
+/// the row names.
 fn as_saved(mut row: Fields, policies: &[&str]) -> Fields {
     if ["plan", "anchor", "suspended"].iter().all(|field| row.contains_key(*field))
         && let Some(Value::Object(limits)) = row.get_mut("limits")
@@ -207,7 +209,7 @@ fn as_saved(mut row: Fields, policies: &[&str]) -> Fields {
     row
 }
 
-/// An empty cell removes its setting.
+/// Converts a CSV record to a customer's JSON fields. An empty cell removes its setting.
 fn fields(columns: &[Column], record: &csv::StringRecord, delimiter: u8) -> Result<Fields, String> {
     let (mut fields, mut limits) = (Fields::new(), Fields::new());
     let is_named = |at: usize| columns.get(at).is_some_and(|column| *column != Column::Unnamed);

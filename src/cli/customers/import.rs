@@ -23,7 +23,7 @@ use std::process::ExitCode;
 const FILE_BYTES_MAX: u64 = 1 << 30;
 /// A batch of this much JSON fits an entry of the log.
 const BATCH_BYTES_MAX: usize = 512 * 1_024;
-/// The batches on their way at once, which hides a round trip.
+/// The most batches in flight at once. Overlapping them hides a round trip.
 const IN_FLIGHT: usize = 2;
 /// The most faults that are printed.
 pub(super) const FAULTS_MAX: usize = 20;
@@ -157,7 +157,7 @@ fn batches(mut rows: &[Row]) -> Vec<&[Row]> {
     all
 }
 
-/// Returns the faults of the batch's rows, if it has any.
+/// Sends one batch. The inner error has the errors in its rows.
 async fn send(
     admin: &Admin,
     batch: &[Row],

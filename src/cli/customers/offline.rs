@@ -29,7 +29,7 @@ pub fn read(path: &Path, policies: &[Policy]) -> anyhow::Result<BTreeMap<String,
     let mut customers = BTreeMap::new();
     for row in rows {
         let mut fields: Value = serde_json::from_str(&row.json)?;
-        // Without a cluster there is no time, so a row with a date counts as made.
+        // Without a cluster there is no time, so a row's dated change counts as already in force.
         fields.as_object_mut().into_iter().for_each(|all| all.retain(|key, _| key != "at" && key != "until"));
         let name = fields["name"].as_str().unwrap_or_default();
         match patched((name, None), CustomerTerms::default(), &fields, &catalogue) {

@@ -37,9 +37,9 @@ pub struct Args {
 /// The registered customers that a file lacks.
 #[derive(Default)]
 pub(super) struct Pruning {
-    /// As they are stored, and sorted.
+    /// Their names, sorted and in the form in which they are stored.
     names: Vec<String>,
-    /// What a dry run has found.
+    /// What the removal would do, according to a dry run.
     pub expected: CustomersRemoved,
     is_file_empty: bool,
 }
@@ -50,7 +50,8 @@ struct Named {
 }
 
 impl Pruning {
-    /// `redacted` are the hashes under which names of the `rows` are stored.
+    /// Finds the registered customers that the `rows` lack. `redacted` has the hashes under which redacted
+    /// names of the rows are stored.
     pub(super) async fn find(admin: &Admin, rows: &[Row], redacted: Vec<String>) -> anyhow::Result<Self> {
         let (mut kept, mut names) = (HashSet::<String>::from_iter(redacted), Vec::new());
         for row in rows {
@@ -65,7 +66,7 @@ impl Pruning {
         Ok(Self { expected: pruning.send(admin, ("dry_run", "1"), u64::MAX).await?, ..pruning })
     }
 
-    /// A line for each of the first so many customers, and as many for the money.
+    /// A line for each of the first `most` customers, and up to `most` lines about the money at stake.
     pub(super) fn describe(&self, most: usize) -> String {
         let names = self.names.iter().map(|name| format!("would remove {}\n", escaped(name)));
         let more = self.names.len().saturating_sub(most);
@@ -75,7 +76,7 @@ impl Pruning {
         names.take(most).chain(more).chain(money.take(most)).collect()
     }
 
-    /// Why a script with these flags is refused, if it is.
+    /// Why a non-interactive run with these flags must not remove the customers, if there is a reason.
     pub(super) fn objection(&self, args: &Args) -> Option<String> {
         let (count, money) = (self.names.len(), &self.expected.money);
         Some(match (args.max_removals, args.max_at_stake) {
@@ -116,7 +117,8 @@ impl Pruning {
         removed.context("the file is imported, but not all others are removed; this is safe to repeat")
     }
 
-    /// The daemon works the money out again, so each batch may have what those before have left of `most`.
+    /// Removes the customers in batches. The daemon works out the money again for each batch, which may put
+    /// at stake what the earlier ones have left of `most`.
     async fn send(
         &self,
         admin: &Admin,

@@ -49,7 +49,7 @@ pub(super) async fn cancel(admin: &Admin, args: &Cancel) -> anyhow::Result<ExitC
     Ok(if cancelled > 0 || args.all { ExitCode::SUCCESS } else { ExitCode::from(EXIT_NO) })
 }
 
-/// A line for each, with the next to be due first.
+/// A line for each scheduled change, the next one due first.
 pub(super) fn describe(scheduled: &[ScheduledState]) -> String {
     let mut scheduled = Vec::from_iter(scheduled);
     scheduled.sort_by_key(|change| change.at.as_ref().or(change.until.as_ref()));
@@ -59,7 +59,7 @@ pub(super) fn describe(scheduled: &[ScheduledState]) -> String {
     scheduled.into_iter().map(line).collect()
 }
 
-/// Tells of the scheduled changes that another change has `cancelled`.
+/// Warns that a change has `cancelled` this many scheduled changes.
 pub(super) fn warn_of(cancelled: u64, dry_run: bool) {
     let (does, plural) =
         (if dry_run { "would cancel" } else { "has cancelled" }, if cancelled > 1 { "s" } else { "" });

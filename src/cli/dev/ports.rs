@@ -3,9 +3,9 @@
 use super::NETWORK_PORT;
 use std::net::{Ipv4Addr, TcpListener};
 
-/// Systems give the ports of outgoing connections from above this range.
+/// The ports to choose from. Systems take the ports of outgoing connections from above this range.
 const RANGE: std::ops::Range<u16> = 10_000..15_000;
-/// Enough for the most regions and a witness.
+/// The ports in one block: enough for the most regions and a witness.
 const BLOCK: u16 = 100;
 
 /// Finds a block of free ports, and returns its first one and the listener of the network's port. That

@@ -130,7 +130,7 @@ fn warn(change: &AppliedPolicies) {
     for grave in change.large_removal.as_deref().into_iter().chain(money) {
         errln!("warning: {grave}{}", if change.dry_run { "" } else { &undo });
     }
-    // The command has told of similar plans already, with their lines.
+    // The command has already warned of similar plan names, with their line numbers.
     let untold =
         change.warnings.iter().filter(|warning| !warning.ends_with(quorate_config::warnings::PLANS_HINT));
     untold.for_each(|warning| errln!("warning: {warning}"));
@@ -211,7 +211,7 @@ fn summary(done: &AppliedPolicies) -> String {
     line
 }
 
-/// For each policy of a dry run: its former and its new limit, and whom that would deny.
+/// For each policy of a dry run: its former and its new limit, and whom the new limit would deny.
 pub fn effects(plan: &AppliedPolicies) -> Vec<String> {
     let mut lines = Vec::new();
     for change in &plan.changes {

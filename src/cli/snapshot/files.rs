@@ -8,16 +8,16 @@ use std::num::NonZeroUsize;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-/// Ends the name of a file while it is written.
+/// The suffix of a file's name while the file is being written.
 pub const TEMPORARY: &str = ".tmp";
-/// Far above the largest pool, so that it only ends an input without end.
+/// The most input that is read. It is far above the largest pool, so it only stops endless input.
 const STDIN_GIB_MAX: u64 = 4;
 
 /// Where a snapshot goes.
 pub enum Target<'a> {
     Stdout,
     File(&'a Path),
-    /// With the number of snapshots to keep there.
+    /// A folder, with the number of snapshots to keep there.
     Folder(&'a Path, Option<NonZeroUsize>),
 }
 
@@ -61,7 +61,8 @@ pub fn read(file: &Path) -> anyhow::Result<Vec<u8>> {
     Ok(content)
 }
 
-/// Unlike other output, this fails on a closed pipe: half a backup must not look like success.
+/// Writes a snapshot to standard output. Unlike other output, this fails on a closed pipe: half a backup must
+/// not look like success.
 pub fn write_to_stdout(content: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(content).and_then(|()| out.flush())

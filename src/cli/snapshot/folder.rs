@@ -9,7 +9,7 @@ use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 
 const EXTENSION: &str = ".save";
-/// In UTC, so that names sort by time.
+/// The format of the time in a file's name. It is in UTC, so that names sort by time.
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 
 /// The name of a snapshot's file.
@@ -74,7 +74,7 @@ fn refounding_of(folder: &Path, owner: &str) -> anyhow::Result<Option<Refounding
     }))
 }
 
-/// Whether this `file` is a snapshot from before a [`Refounding`] that has led to the `new` one.
+/// Whether `file` is a snapshot from before a [`Refounding`], and the `new` snapshot from after it.
 pub fn knows_more(file: &Path, new: &SavedHeader) -> bool {
     let content = file.is_file().then(|| fs::read(file).ok()).flatten();
     let before = content.and_then(|content| SavedPool::verify(&content).ok());
@@ -104,9 +104,9 @@ pub fn newest(folder: &Path) -> anyhow::Result<Result<PathBuf, String>> {
 /// Removes all but `keep` snapshots of the region of `new`, which was just saved, and what interrupted saves
 /// left behind.
 ///
-/// It spares and returns those from before a [`Refounding`]: the new cluster would otherwise replace every
-/// backup that could restore the former. Its own first snapshot stays too, since only that shows where it
-/// began.
+/// Snapshots from before a [`Refounding`] are kept and returned: the new cluster's would otherwise replace
+/// every backup of the former cluster. The new cluster's first snapshot stays too, since only that one shows
+/// where it began.
 pub fn prune(folder: &Path, new: &SavedHeader, keep: NonZeroUsize) -> anyhow::Result<Vec<PathBuf>> {
     let (owner, newest) = (owner(new), name(new));
     let is_own = |name: &str| parse(name).is_some_and(|(found, _)| found == owner);

@@ -1,4 +1,4 @@
-//! Holds a verdict against what a step expects, and puts the difference into words.
+//! Compares a verdict with what a test step expects, and describes the difference.
 
 use crate::cli::durations;
 use quorate_config::policy_tests::Expected;
@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 type Names = BTreeSet<Arc<str>>;
 
-/// The first difference. It continues a sentence that begins with the request. `is_last` says that the step
-/// does not repeat it.
+/// The first difference between the verdict and the expectation, as the rest of a sentence that begins with
+/// the request. `is_last` is true for the step's last repetition of the request.
 pub(super) fn fault(
     policies: &[Policy],
     expected: &Expected,
@@ -38,7 +38,7 @@ pub(super) fn fault(
         ));
     }
     if let Some(wanted) = &expected.policies {
-        // Credit goes with its quota, and a customer who has none gets no limit for it.
+        // Ignore credit policies: they apply with their quota, but not to a customer without credit.
         let is_credit = |name: &Arc<str>| policies.iter().any(|quota| quota.then.as_ref() == Some(name));
         let applied = names(|_| true);
         if !applied.symmetric_difference(wanted).all(is_credit) {

@@ -41,7 +41,7 @@ pub(super) struct Region<'f> {
 }
 
 impl<'f> Region<'f> {
-    /// Sets this thread's clocks to `start`. Tokio's must be paused.
+    /// Creates the region, and sets this thread's clocks to `start`. Tokio's clock must be paused.
     pub(super) fn new(file: &'f TestFile, start: Micros) -> Self {
         START.set(Some((Instant::now(), start)));
         clock::follow(read_clock);
@@ -78,7 +78,8 @@ impl<'f> Region<'f> {
         }
     }
 
-    /// Before the test `has_begun`, no window is running, so all follow a new anchor at once.
+    /// Applies `fields` to a customer. Before the test `has_begun`, no window is running, so a new anchor
+    /// applies to all windows at once.
     pub(super) fn set_customer(
         &self,
         name: &str,

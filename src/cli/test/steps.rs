@@ -1,4 +1,4 @@
-//! Takes the steps of one test, until one fails.
+//! Runs the steps of one test, until one fails.
 
 use super::judge;
 use super::region::Region;
@@ -11,7 +11,7 @@ use serde::Serialize;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// The step that has ended a test.
+/// The failed step that has ended a test.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Failure {
     pub(super) line: u64,
@@ -34,7 +34,7 @@ struct Run<'a> {
     met: &'a mut BTreeSet<Arc<str>>,
 }
 
-/// Adds the policies that apply to a request to those that were `met`.
+/// Runs one test. Adds each policy that applies to one of its requests to `met`.
 pub(super) async fn run(file: &TestFile, test: &Test, met: &mut BTreeSet<Arc<str>>) -> Result<(), Failure> {
     let mut run = Run { file, region: Region::new(file, test.start), permits: VecDeque::new(), met };
     let setup = test.setup.iter().map(|step| (step, false));

@@ -58,7 +58,7 @@ pub fn describe_failure(text: &mut String, policy: &Policy, local: &str) -> std:
     Ok(())
 }
 
-/// What giving back risks.
+/// Says in words which tokens may be spent twice if what the policy withholds is given back.
 fn passes_twice(policy: &Policy) -> &'static str {
     if policy.slides_over().is_some() {
         "what was in use of that region's lease"

@@ -1,4 +1,4 @@
-//! What a partition costs the tenants of a policy, and which setting would prevent that.
+//! Describes what a partition costs the tenants of a policy, and which setting would prevent that.
 
 use super::numbers::{per_second, tokens};
 use super::topology::Topology;
@@ -26,7 +26,7 @@ impl<'a> Partition<'a> {
         })
     }
 
-    /// One line: the cost, then its prevention.
+    /// One line: what a partition costs, and which setting prevents that.
     pub(super) fn line(&self) -> String {
         if !self.has_pool() {
             return "costs nothing, since each region's share is fixed".into();
@@ -53,7 +53,7 @@ impl<'a> Partition<'a> {
         self.division.pooled && (self.division.pool().1.is_positive() || self.policy.is_sized())
     }
 
-    /// The share of the region that has the least.
+    /// The smallest share that any region has.
     fn least(&self) -> Share {
         self.division.shares.iter().copied().min_by_key(|share| (share.cap(), share.rate)).unwrap_or_default()
     }
@@ -88,7 +88,7 @@ impl<'a> Partition<'a> {
         )
     }
 
-    /// What is denied where no lease is kept.
+    /// Says in words what a cut-off region denies if it keeps no lease.
     fn cost(&self) -> String {
         let (reserve, liveness) = (self.reserve(), LIVENESS_DEFAULT.ceil_seconds());
         if self.policy.is_prepaid() {

@@ -6,21 +6,23 @@ use quorate_quota::limit::Limit;
 use quorate_quota::policy::{Class, Floor, Fraction, Policy, Sharing};
 use serde_json::{Value as Json, json};
 
-/// What is kept for others protects requests if it holds so many of them, since they come in clusters.
+/// Requests arrive in clumps, so the tokens kept for others protect a request only if they cover this many
+/// like it.
 const CLUSTER: i64 = 5;
 
 /// What one class can take of a full bucket.
 struct ClassRoom {
     name: String,
     leaves: i64,
-    /// By one tenant, in small requests.
+    /// The most tokens that one tenant can take at once, in small requests.
     at_once: i64,
 }
 
 /// The figures of a token bucket with `yield` or `fair_by`, in whole tokens.
 struct Figures {
     classes: Vec<ClassRoom>,
-    /// The least that a flood leaves to those who come before it, if one region has all of the bucket.
+    /// The fewest tokens that a flood leaves to those with priority over it, if one region has the whole
+    /// bucket.
     kept: i64,
 }
 

@@ -25,7 +25,7 @@ impl<'a> Sliding<'a> {
         Some(Self { policy, regions, quota, slide: policy.slide()?, division: policy.divide(regions)? })
     }
 
-    /// It has the fields of the same limit in `split`.
+    /// The guarantee as JSON, with the same fields as this limit has in `split` mode.
     pub(super) fn to_json(&self) -> Json {
         let Self { policy, regions, quota, slide, division } = self;
         let count = |tokens| policy.scale.count(tokens);

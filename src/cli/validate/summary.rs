@@ -1,4 +1,4 @@
-//! What matters of a policy, in a few lines: its bound, what waits, and what faults cost.
+//! Summarizes a policy in a few lines: its bound, which requests wait, and what faults cost.
 
 use super::numbers::{exact, tokens};
 use super::partition::Partition;
@@ -133,8 +133,8 @@ fn waits(policy: &Policy, division: &Division, topology: &Topology) -> String {
     }
 }
 
-/// The costs within a burst, a sliding limit or permits for which no wait helps, since other regions keep
-/// their reserves.
+/// Names the most of a burst, a sliding limit or permits that one region can get, if that is less than the
+/// whole because other regions keep their reserves.
 fn too_large(policy: &Policy, division: &Division) -> String {
     let reach = division.shares.iter().map(Share::cap).min().unwrap_or_default() + division.pool().1;
     let (largest, whole) = (policy.scale.count(reach), policy.scale.count(division.burst));

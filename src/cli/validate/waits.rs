@@ -40,7 +40,7 @@ impl<'a> Waits<'a> {
         format!("{at_first} may wait a round trip, at most {most} ms")
     }
 
-    /// The rarer waits, and what would prevent all.
+    /// Describes the rarer waits, and which settings would prevent all waits.
     fn describe(&self, text: &mut String) -> Result {
         if self.overshoot_covers_limit() {
             return Ok(());
@@ -52,7 +52,7 @@ impl<'a> Waits<'a> {
         writeln!(text, "  {} waits", self.prevention())
     }
 
-    /// What the region with the least admits without a lease.
+    /// The tokens that the region with the smallest share admits without a lease.
     fn at_once(&self) -> Tokens {
         self.division.shares.iter().map(Share::cap).min().unwrap_or_default()
     }
@@ -91,7 +91,7 @@ impl<'a> Waits<'a> {
         }
     }
 
-    /// The settings that help, up to the verb of the last clause.
+    /// Names the settings that prevent waits. The text stops before its last verb, which the caller adds.
     fn prevention(&self) -> String {
         if self.policy.leases_permits() && self.policy.mode != Mode::Strict {
             return "with `mode: split` no request".to_owned();

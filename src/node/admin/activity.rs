@@ -1,4 +1,4 @@
-//! What support needs to know of a customer: the balance of each limit, and its denials.
+//! Gathers a customer's activity for support staff: the balance of each limit, and its denials.
 
 use super::customers::time_text;
 use super::dated;
@@ -21,21 +21,22 @@ use std::collections::BTreeMap;
 const BUCKETS_MAX: usize = 16;
 /// The most buckets that the regions are asked about.
 const READS_MAX: usize = 64;
-/// A [`bucket_view`] counts millionths of a token, in which larger limits do not fit.
+/// The largest limit that is read through a [`bucket_view`], which counts millionths of a token and would
+/// overflow.
 const VIEWED_MAX: u64 = 1_000_000_000_000;
 
 /// A balance as far as the pool knows it.
 struct DraftBalance {
     balance: Balance,
-    /// The policy's id and the bucket, if it is about one.
+    /// The policy's id and the bucket, if the balance is that of a single bucket.
     bucket: Option<(u32, BucketId)>,
-    /// The most of a debt that credit which has just expired will pay.
+    /// The most debt that will be paid from credit that has just expired.
     cover: u64,
     /// What resets and corrections have added to the limit. It may be negative.
     corrected: i64,
 }
 
-/// `given` is the name in the request, and `stored` its redacted form.
+/// A customer's balances and denials. `given` is the name in the request, and `stored` its redacted form.
 pub(super) async fn of(
     daemon: &MemberDaemon,
     given: &str,
@@ -71,7 +72,8 @@ pub(super) async fn of(
     }
 }
 
-/// Adds what the regions hold. Without an answer from all of them, the usage tells what is left.
+/// Completes a balance with what the regions' stores hold. If a region does not answer, the remainder is
+/// derived from the usage.
 async fn completed(
     daemon: &MemberDaemon,
     DraftBalance { balance, bucket, cover, corrected }: DraftBalance,
@@ -100,7 +102,8 @@ struct Account<'a> {
 }
 
 impl Account<'_> {
-    /// Where requests bring further values, only the usage knows the customer's buckets.
+    /// The customer's balances under one policy, as far as the pool knows them. If the policy has keys beside
+    /// the customer's, only the rows of usage show which buckets the customer has.
     fn drafts(&self, id: u32, policy: &Policy) -> Vec<DraftBalance> {
         let customer_map = self.pool.customers();
         let window =
@@ -162,13 +165,13 @@ impl Account<'_> {
     }
 }
 
-/// The bucket without a window of the customer with this `name` and `id`, if the policy gives it just one.
+/// The id, without a window, of the customer's bucket, if the policy gives each customer exactly one.
 pub(super) fn only_bucket(
     redaction: &Redaction,
     policy: &Policy,
     (name, id): (&str, CustomerId),
 ) -> Option<BucketId> {
-    // The hash of a redacted name leads to no bucket of its customer.
+    // If `name` is the hash of a redacted name, it leads to a bucket that is not this customer's.
     let bucket = bucket_of(redaction, policy, &policy.values_of_customer(name)?)?;
     (CustomerId::in_bucket(bucket) == id).then_some(bucket)
 }

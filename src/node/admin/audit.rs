@@ -1,4 +1,4 @@
-//! Checks one page of buckets: the pool's statement of each, plus what the stores know and the pool does not.
+//! Audits one page of buckets: checks the pool's statement of each, and adds what only the stores know.
 
 mod blockers;
 mod check;
@@ -22,7 +22,8 @@ use tokio::time::Instant;
 const PAGE_TIME: Duration = Duration::from_secs(3);
 /// The rows that are looked at before other tasks get a turn.
 const ROWS_STEP: usize = 2_048;
-/// A request that spans shards charges its bucket before its count, and a peer may lag behind the log.
+/// The pause before a difference is read again. It may be transient: a request that spans shards charges its
+/// bucket before its usage, and a peer may lag behind the log.
 const SECOND_READING_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) async fn page(daemon: &MemberDaemon, query: AuditQuery) -> Result<AuditPage, ApplyError> {
@@ -58,7 +59,7 @@ pub(super) async fn page(daemon: &MemberDaemon, query: AuditQuery) -> Result<Aud
     Ok(AuditPage { next, ..report(daemon, &walk.selection, checks) })
 }
 
-/// Goes through a copy of the usage, so it needs no lock.
+/// A scan over a copy of the usage, which therefore needs no lock.
 struct Walk {
     selection: Selection,
     after: Option<BucketId>,
@@ -71,7 +72,7 @@ impl Walk {
         self.is_done || Instant::now() >= self.until
     }
 
-    /// The next buckets to check. It moves on by at least one row, however late it is.
+    /// The next buckets to check. Advances by at least one row, even after the deadline.
     async fn take(&mut self, count: usize) -> Vec<BucketId> {
         let mut buckets = Vec::new();
         loop {

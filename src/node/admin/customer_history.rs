@@ -6,7 +6,7 @@ use quorate_pool::{ChangeNote, Corrected, CustomerEventKind, HISTORY_MAX, Histor
 use quorate_quota::customers::{CustomerId, CustomerTerms, Setting};
 use quorate_server::state::{CustomerHistoryEntry, UnitState, amount_text, rfc3339};
 
-/// Newest first.
+/// The customer's history, newest first.
 pub(super) fn of(pool: &Pool, customer: CustomerId) -> Vec<CustomerHistoryEntry> {
     let mut expiries = dated::history(pool, customer);
     expiries.sort_by_key(|(at, _)| *at);
@@ -58,7 +58,7 @@ fn describe(pool: &Pool, change: &HistoryChange) -> Option<String> {
     }
 }
 
-/// `None` for an expiry, which [`dated::history`] tells with its amount.
+/// Describes a change in words. `None` for an expiry, which [`dated::history`] describes with its amount.
 fn made(pool: &Pool, change: &CustomerEventKind) -> Option<String> {
     let shown = |policy: &str, tokens: u64| shown(pool, policy, tokens);
     let units = &|policy: &str| unit(pool, policy);

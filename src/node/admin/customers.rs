@@ -43,7 +43,7 @@ struct CustomerCatalog<'a> {
     customer_map: Customers,
     scheduled: AllScheduled,
     policies: Vec<Arc<Policy>>,
-    /// Their `customer_key`s, of which most clusters have one.
+    /// The distinct `customer_key`s of those policies. Most clusters have one.
     keys: BTreeSet<Arc<str>>,
     redaction: &'a Redaction,
 }
@@ -65,7 +65,7 @@ impl<'a> CustomerCatalog<'a> {
         }
     }
 
-    /// The name under which a customer is stored, which hides a redacted one.
+    /// The name under which a customer is stored: a hash if its key is redacted.
     fn stored_name(&self, name: &str) -> Result<String, ApplyError> {
         let mut names: BTreeSet<_> =
             self.keys.iter().map(|key| self.redaction.display_once(key, name)).collect();
@@ -107,7 +107,7 @@ impl<'a> CustomerCatalog<'a> {
         ))
     }
 
-    /// What `edits` ask for.
+    /// Works out the changes that the `edits` ask for.
     fn plan(&self, daemon: &MemberDaemon, edits: &[CustomerEdit]) -> Result<Planned, CustomerError> {
         let catalogue = Catalogue::of(self.policies.iter().map(|policy| &**policy));
         let (pool, now, mut planned) = (daemon.raft().pool(), daemon.core().time().now(), Planned::default());
@@ -139,7 +139,8 @@ impl<'a> CustomerCatalog<'a> {
                     let kept = before.as_ref().filter(|_| *intent != Intent::Replace);
                     let mut base = kept.map(|kept| kept.terms.clone()).unwrap_or_default();
                     if *intent == Intent::Replace && fields.get("anchor").is_none() {
-                        // The sender of a replacement cannot know the anchor that a restart has set.
+                        // A client that replaces the customer cannot know the anchor that a restart has set,
+                        // so keep it.
                         base.anchor = pool.read().anchor_of_restart(CustomerId::of(&name));
                     } else {
                         is_blind = *intent == Intent::Replace && edit.expected == Expected::Any;
@@ -184,7 +185,7 @@ impl<'a> CustomerCatalog<'a> {
     }
 }
 
-/// The parts of an operation, and how many of its changes are of which kind.
+/// The contents of the operation to propose, and the number of its changes of each kind.
 #[derive(Default)]
 struct Planned {
     changes: Vec<CustomerChange>,
@@ -193,7 +194,8 @@ struct Planned {
 }
 
 impl Planned {
-    /// A change that `is_blind` does not build on the customer as it was `before`, with this `revision`.
+    /// Adds the change of one customer from `before` to `next`. It requires the customer to still have this
+    /// `revision`, unless it `is_blind`: independent of the earlier state.
     fn add(
         &mut self,
         name: String,
@@ -211,14 +213,14 @@ impl Planned {
         let scheduled = scheduled.unwrap_or_default();
         self.counts.cancelled += before.scheduled.lost_in(&scheduled).count() as u64;
         if let Some(terms) = &terms {
-            // The pool does this much by itself.
+            // The pool cancels these overruled changes by itself.
             before.scheduled.overrule(&terms.settings(&before.terms, &[]));
             if before.scheduled != scheduled {
                 self.scheduled.insert(CustomerId::of(&name), scheduled);
                 expected = Some(revision);
             }
         }
-        // Even an unchanged one goes through the log, because this copy may lag.
+        // Even an unchanged customer goes through the log, because this copy of the pool may lag.
         self.changes.push(CustomerChange { name, expected, terms });
     }
 }
@@ -367,7 +369,8 @@ impl CustomerSource for MemberDaemon {
     }
 }
 
-/// Plans again if another change came between, since the edits may build on what it changed.
+/// Plans and commits the `edits`. Plans again if another change came between, since the edits may depend on
+/// what it changed.
 async fn edit(
     daemon: &MemberDaemon,
     edits: Vec<CustomerEdit>,
@@ -431,8 +434,8 @@ async fn remove(daemon: &MemberDaemon, request: RemovalRequest) -> Result<Custom
     }
 }
 
-/// Returns once this region's limiter goes by the change, so that the client's next request does. True means
-/// that it was a repeat, which has changed nothing.
+/// Commits `op`, and returns once this region's limiter applies it, so that the client's next request sees
+/// it. True means that it was a repeat, which has changed nothing.
 pub(super) async fn commit(
     daemon: &MemberDaemon,
     op: Op,

@@ -7,7 +7,7 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
 use quorate_server::state::{CustomerHistoryEntry, Expiring};
 
-/// What is unspent of a bucket's dated credit, the first to expire first.
+/// The unspent parts of a bucket's expiring credit, the first to expire first.
 pub(super) fn expiring(pool: &Pool, bucket: BucketId) -> Vec<Expiring> {
     let credit = pool.dated_credit(bucket).unwrap_or_default();
     let unspent = credit.valid().filter(|part| part.unspent > 0);
@@ -20,7 +20,7 @@ pub(super) fn expired(pool: &Pool, bucket: BucketId) -> i64 {
     pool.dated_credit(bucket).as_ref().map_or(0, DatedCredit::expired)
 }
 
-/// Keeps what is `expiring` within what regions say is `remaining`, which is newer than their usage.
+/// Caps the `expiring` parts at what the regions say is `remaining`, which is more recent than their usage.
 pub(super) fn within(mut expiring: Vec<Expiring>, mut remaining: u64) -> Vec<Expiring> {
     for part in expiring.iter_mut().rev() {
         part.amount = part.amount.min(remaining);

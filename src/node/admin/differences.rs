@@ -65,7 +65,7 @@ impl<'a> Differences<'a> {
         is_large.then(|| format!("this removes {removed} of {total} policies"))
     }
 
-    /// The part of `all` that concerns the policies that differ.
+    /// The withholdings among `all` that belong to the changed policies.
     pub fn withheld(&self, all: Vec<Withholding>) -> Vec<WithheldState> {
         let names: HashSet<_> = self.added().chain(self.changed()).map(|policy| &policy.name).collect();
         let state = |withheld: Withholding| WithheldState {
@@ -86,7 +86,7 @@ impl<'a> Differences<'a> {
         let removed = self.removed().filter(|policy| allowance(policy).is_some());
         let removed: HashMap<_, _> = removed.map(|old| ((&old.domain, &old.matches), old)).collect();
         let warnings = self.0.iter().filter_map(|&(old, new)| {
-            // `money` tells what becomes of credit.
+            // The module `money` warns about credit.
             let new = new.filter(|new| !new.is_prepaid() || new.plans.is_none())?;
             let name = &new.name;
             let effect = format!("counting starts anew, so every caller gets a second {}", allowance(new)?);
@@ -113,7 +113,7 @@ impl<'a> Differences<'a> {
             })
         });
         let of_usage = self.0.iter().filter_map(|&(old, new)| usage_warning(old?, new?));
-        // `money` tells of the costs of the others.
+        // The module `money` warns about the costs of billed policies.
         let of_costs =
             self.0.iter().filter_map(|&(old, new)| cost_warning(old.filter(|old| !is_billed(old))?, new?));
         let warnings =
@@ -127,7 +127,7 @@ impl<'a> Differences<'a> {
     }
 }
 
-/// A policy's limit, with those of its plans that its `other` version lacks or has in another size.
+/// A policy's limit as text, with the plans that its `other` version lacks or gives another amount.
 fn limit_text(policy: &Policy, other: Option<&Policy>) -> String {
     let others = other.and_then(|other| other.plans.as_ref());
     let plans = policy.plans.iter().flat_map(|plans| &plans.amounts);
@@ -143,7 +143,8 @@ fn limit_text(policy: &Policy, other: Option<&Policy>) -> String {
     text
 }
 
-/// What the first rows of a policy lack that gets `usage`. `money` tells of one that loses it.
+/// Warns that a policy which gains `usage` lacks the earlier charges in its first rows. The module `money`
+/// warns about a policy that loses `usage`.
 fn usage_warning(old: &Policy, new: &Policy) -> Option<String> {
     let begins = old.keeps_usage.is_none() && new.keeps_usage.is_some() && old.period().is_some();
     let effect =
@@ -156,7 +157,7 @@ pub(super) fn is_billed(policy: &Policy) -> bool {
     (policy.plans.is_some() || policy.keeps_usage.is_some()) && !policy.shadow
 }
 
-/// A request with `costs` pays nothing to a policy whose cost it does not name.
+/// Warns of a changed `cost`: a request with `costs` pays nothing to a policy whose cost it does not name.
 pub(super) fn cost_warning(old: &Policy, new: &Policy) -> Option<String> {
     let effect = match (&old.cost, &new.cost) {
         (Some(cost), None) => format!("no longer charges the cost `{cost}`, but the request's plain `cost`"),
@@ -190,7 +191,7 @@ pub(super) fn counts_alike(old: &Policy, new: &Policy) -> bool {
         && old.matches.iter().map(in_ids).eq(new.matches.iter().map(in_ids))
 }
 
-/// What a bucket's id has of a match, apart from the request's value.
+/// The parts of a `match` entry that go into a bucket's id, apart from the request's value.
 fn in_ids(key: &KeyMatch) -> (&str, Option<&str>, Option<quorate_quota::policy::Group>) {
     (&key.key, key.value.shared_as(), key.value.group())
 }

@@ -25,13 +25,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Replicas may send charges for a minute after an outage. Then the store is searched, and the log replaced.
+/// The usual time until an erased name is gone. Replicas may send charges for a minute after an outage. Then
+/// the store is searched, and the log replaced.
 const GONE_WITHIN: Micros = Micros::seconds(120);
-/// Searching and snapshots take a second longer for each so many ledgers, customers and rows.
+/// An erasure's searches and snapshots take a second longer per this many ledgers, customers and rows.
 const ITEMS_PER_SECOND: i64 = 10_000;
 /// The most balances of credit whose spending the regions are asked about.
 const CREDITS_MAX: usize = 64;
-/// The key that `quorate usage --customer` goes by in a policy without a `customer_key`.
+/// The key that `quorate usage --customer` matches in a policy without a `customer_key`.
 const USUAL_KEY: &str = "customer";
 const OUT_OF_REACH: [&str; 4] = [
     "backups from `quorate snapshot save`, copies of a `data_dir`, and exports",
@@ -40,7 +41,7 @@ const OUT_OF_REACH: [&str; 4] = [
     "policies that name the customer, and reasons that were given for other changes",
 ];
 
-/// `stored` is the redacted form of the request's name.
+/// Erases a customer. `stored` is the redacted form of the request's name.
 pub(super) async fn erase(
     daemon: &MemberDaemon,
     stored: &str,
@@ -80,7 +81,7 @@ pub(super) async fn erase(
         }
         commit(daemon, op, Instant::now() + COMMIT_TIMEOUT).await?.map_err(refused)?;
         quorate_logging::info!(rows, by, reason, "a customer was erased through the admin listener");
-        // Until a region has confirmed, it does not count what the name uses anew.
+        // Until a region has confirmed the erasure, it does not count the name's new usage.
         catch_up(|| {
             let pool = daemon.raft().pool();
             let pool = pool.read();
@@ -105,7 +106,7 @@ fn customer_keys(pool: &Pool) -> Vec<Arc<str>> {
     Vec::from_iter(BTreeSet::from_iter(keys.chain([USUAL_KEY.into()])))
 }
 
-/// The rows that have the name without being the customer's own. It walks a copy of the table.
+/// The rows of usage that contain the name but are not the customer's own. Scans a copy of the table.
 async fn other_rows(
     daemon: &MemberDaemon,
     id: CustomerId,

@@ -84,7 +84,7 @@ fn is_approximate(policy: &Policy) -> bool {
     matches!(policy.written_mode(), Mode::Approximate { .. })
 }
 
-/// Replaces an earlier order for the same policies.
+/// Adds a `fail-open` order. It replaces an earlier order for the same policies.
 fn begin(stored_orders: &mut StoredOrders, order: &FailOpenOrder) -> Result<(), ApplyError> {
     stored_orders.orders.retain(|earlier| earlier.policy != order.policy);
     if stored_orders.orders.len() >= ORDERS_MAX && order.policy.is_some() {
@@ -96,7 +96,7 @@ fn begin(stored_orders: &mut StoredOrders, order: &FailOpenOrder) -> Result<(), 
     Ok(())
 }
 
-/// Returns whether any order was in force.
+/// Ends the orders that `order` covers. Returns whether any was in force.
 fn end(stored_orders: &mut StoredOrders, order: &FailOpenOrder) -> Result<bool, ApplyError> {
     if order.policy.is_some() && stored_orders.orders.iter().any(|earlier| earlier.policy.is_none()) {
         let why = "all policies are open; end that order, and open those that need it one by one";

@@ -24,11 +24,11 @@ use replay::ReplayOutcome;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Each estimate may read all of its policy's rows of usage.
+/// The most estimates in one dry run. Each may read all of its policy's rows of usage.
 const ESTIMATES_MAX: usize = 32;
 const EXAMPLES_MAX: usize = 3;
 
-/// One policy's change, and the policy in force whose buckets tell of its requests.
+/// One policy's change, and the policy in force whose buckets show the demand that it would meet.
 struct ImpactQuery {
     old: Option<Policy>,
     new: Policy,
@@ -38,7 +38,7 @@ struct ImpactQuery {
 /// What the cluster knows of its tenants, at the cluster time `now`.
 #[derive(Default)]
 struct TenantData {
-    /// By tenant, added up over the regions.
+    /// The recent demand of each tenant, added up over the regions.
     demand: BTreeMap<BucketId, BucketDemand>,
     observed: Micros,
     missing_regions: Vec<String>,
@@ -86,7 +86,7 @@ pub(super) async fn of_changes(
     blocking(answer).await.map_err(ApplyError::Refused)
 }
 
-/// Whether the change can alter who is denied, in a region that is well.
+/// Whether the change can alter who is denied, in a healthy region.
 fn matters(old: &Policy, new: &Policy) -> bool {
     (&old.limit, &old.plans, old.shadow) != (&new.limit, &new.plans, new.shadow) || !charges_alike(old, new)
 }
@@ -102,7 +102,8 @@ fn unknown(why: &str) -> Impact {
 }
 
 impl ImpactQuery {
-    /// Fails with the reason why nothing can be known.
+    /// Finds a policy in force that counts the same requests as `new`. Fails with the reason why no estimate
+    /// is possible.
     fn of(old: Option<&Policy>, new: &Policy, in_force: &[Arc<Policy>]) -> Result<Self, &'static str> {
         if new.permits().is_some() {
             return Err("nothing records how many permits a tenant holds at once");
@@ -111,7 +112,8 @@ impl ImpactQuery {
             return Err("that depends on each customer's credit");
         }
         let tells = |source: &&Policy| {
-            // Credit sees only what its quotas leave, and a bucket's id has its customer only under that key.
+            // Credit will not do, since it sees only what its quotas leave. The `customer_key` must be the
+            // same, since only then does a bucket's id identify the customer.
             let is_metered = source.limit.amount().is_some() && !source.is_prepaid();
             let has_customers = new.customer_key().is_none_or(|key| source.customer_key() == Some(key));
             is_metered && has_customers && charges_alike(source, new)
@@ -122,7 +124,7 @@ impl ImpactQuery {
         Ok(Self { old: old.cloned(), new: new.clone(), source: source.clone() })
     }
 
-    /// Whether the new quota goes on from what its tenants have used of the running windows.
+    /// Whether the new quota keeps what its tenants have used in the running windows.
     fn keeps_counts(&self) -> bool {
         let is_fixed = matches!(self.new.limit, Limit::Quota(of) if of.algorithm == Algorithm::FixedWindow);
         is_fixed && self.source.name == self.new.name && counts_alike(&self.source, &self.new)
@@ -171,7 +173,8 @@ impl TenantData {
         }
     }
 
-    /// `counted` are the buckets whose rows of usage tell of the question.
+    /// Estimates whom one change would deny. `counted` has the buckets whose rows of usage are relevant to
+    /// it.
     fn impact(&self, question: &ImpactQuery, counted: &[BucketId]) -> Impact {
         let ImpactQuery { old, new, source } = question;
         let mut impact = Impact { missing_regions: self.missing_regions.clone(), ..Impact::default() };
@@ -221,8 +224,8 @@ impl TenantData {
             && self.customer_map.window_at(policy, row.bucket, self.now) == Some(row.period.window)
     }
 
-    /// What a tenant has used of a quota's running window, by what its last caller was told. Under `split`
-    /// that is one region's remainder, which says too little.
+    /// What a tenant has used of a quota's running window, judging by the remainder in its last response.
+    /// That is of no use under `split`, where it is only one region's remainder.
     fn used(&self, policy: &Policy, bucket: BucketId, demand: &BucketDemand) -> Option<u64> {
         let (last, window) = (demand.samples.last()?, self.customer_map.window_at(policy, bucket, self.now)?);
         let Limit::Quota(quota) = self.limit(policy, bucket) else { return None };

@@ -9,7 +9,7 @@ pub(super) fn is_customer(pool: &Pool, id: CustomerId) -> bool {
     pool.customers().get(id).is_some() || pool.usage().rows(Some(id), None).next().is_some()
 }
 
-/// Whether the pool has the name anywhere but in rows of policies without a `customer_key`.
+/// Whether the pool has the name anywhere, not counting the rows of policies without a `customer_key`.
 pub(super) fn has_trace(pool: &Pool, id: CustomerId, names: &ErasedNames) -> bool {
     is_customer(pool, id)
         || pool.customers().knows(id)

@@ -49,7 +49,7 @@ struct Balance {
 /// A policy's buckets in their running windows.
 struct RunningBuckets {
     used: BTreeMap<BucketId, u64>,
-    /// The usage is known, and no bucket can be missing.
+    /// True if the usage is known, and no bucket can be missing.
     are_exact: bool,
 }
 
@@ -101,12 +101,13 @@ pub(super) fn at_stake(
         }
     }
     stakes.extend(added.iter().filter_map(|new| credit_beside_quota(accounts, new, next)));
-    // A refusal names only the first.
+    // Put stakes with a known amount first, because a refusal names only the first few.
     stakes.sort_by_key(|stake| stake.amount == 0);
     stakes
 }
 
-/// A policy stops holding some requests to what was bought, which matters if it has customers or rows.
+/// The stake if a policy stops enforcing what was bought on some requests. That matters only if it has
+/// customers or rows of usage.
 fn unenforced(old: &Policy, new: &Policy) -> Option<MoneyState> {
     let effect = if new.domain != old.domain {
         "has another domain, so today's requests are no longer limited or billed"
@@ -120,13 +121,13 @@ fn unenforced(old: &Policy, new: &Policy) -> Option<MoneyState> {
     Some(without_sum(old, MoneyState::GIVEN_AWAY, 0, format!("`{}` {effect}", old.name)))
 }
 
-/// A policy stops billing, or drops rows, which matters if it has any. `kept` is its next
+/// The stake if a policy stops billing or drops rows, which matters only if it has rows. `kept` is its next
 /// version, and an `added` policy may take its place.
 fn unbilled(old: &Policy, kept: Option<&Policy>, added: &[&Policy]) -> Option<MoneyState> {
     let keep = old.keeps_usage?;
     let counts_the_same = |new: &&Policy| new.keeps_usage.is_some() && takes_the_place(old, new);
     let effect = match kept {
-        // `new_credit` tells of removed credit, and `new_quota` of a renamed quota.
+        // `new_credit` reports removed credit, and `new_quota` a renamed quota.
         None if old.is_prepaid() || added.iter().any(counts_the_same) => return None,
         None => "is removed, so its requests are no longer billed",
         Some(new) if new.keeps_usage.is_none() => {
@@ -138,7 +139,7 @@ fn unbilled(old: &Policy, kept: Option<&Policy>, added: &[&Policy]) -> Option<Mo
     Some(without_sum(old, MoneyState::GIVEN_AWAY, 0, format!("`{}` {effect}", old.name)))
 }
 
-/// Whether the `new` version lacks requests of the `old`: it needs a further key, or other values.
+/// Whether the `new` version matches fewer requests than the `old`: it needs a further key, or other values.
 fn narrows(old: &Policy, new: &Policy) -> bool {
     let is_any = |value: &ValueMatch| {
         matches!(value, ValueMatch::Any | ValueMatch::Grouped(_)) || value.shared_as() == Some("")
@@ -153,7 +154,8 @@ fn narrows(old: &Policy, new: &Policy) -> bool {
     new.matches.iter().any(|new| !old.matches.iter().any(|old| covers(new, old)))
 }
 
-/// New credit that no quota names in `then` is charged on top of a quota with the same requests.
+/// The stake if new credit is named in no quota's `then`, and so is charged on top of a quota for the same
+/// requests.
 fn credit_beside_quota(
     accounts: &CustomerSnapshot,
     credit: &Policy,
@@ -182,13 +184,13 @@ fn takes_the_place(old: &Policy, new: &Policy) -> bool {
     sells(old) == sells(new) && old.customer_key() == new.customer_key()
 }
 
-/// Credit whose buckets are given up for those of `new`, or for none.
+/// The stakes if credit loses its buckets: it is replaced by the fresh buckets of `new`, or removed.
 fn new_credit(cohorts: &Cohorts<'_>, old: &Policy, new: Option<&Policy>) -> Vec<MoneyState> {
     let sample = &cohorts.sample(&[old, new.unwrap_or(old)], TopUps::Count);
     let (before, after) = (cohorts.balances(sample, old), new.map(|new| cohorts.balances(sample, new)));
     let after = |id| after.as_ref().and_then(|after| after.of.get(&id)).copied().unwrap_or_default();
     let voided = before.amounts(sample, |id, was| was.left.saturating_sub(after(id).left));
-    // What a customer has bought under `new` is its own.
+    // Cap at the base amount: what a customer has bought under `new` is not given away.
     let again = before.amounts(sample, |id, was| after(id).left.saturating_sub(was.left).min(after(id).base));
     let fix = "keep its name, `match` keys and `customer_key` to keep the balances";
     let voided = before.stake(old, MoneyState::VOIDED, voided, |sum, customers| {
@@ -200,7 +202,7 @@ fn new_credit(cohorts: &Cohorts<'_>, old: &Policy, new: Option<&Policy>) -> Vec<
     voided.into_iter().chain(again).collect()
 }
 
-/// A quota whose buckets are given up for those of `new`.
+/// The stakes if a quota's buckets are replaced by the fresh buckets of `new`.
 fn new_quota(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Vec<MoneyState> {
     let sample = &cohorts.sample(&[old, new], TopUps::Count);
     let (before, after) = (cohorts.balances(sample, old), cohorts.balances(sample, new));
@@ -216,7 +218,7 @@ fn new_quota(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Vec<MoneyStat
     voided.into_iter().chain(again).collect()
 }
 
-/// The top-ups of the balances `before` that those `after` lack.
+/// The stake of the top-ups that the balances have `before` the change and lack `after` it.
 fn lost_top_ups(
     sample: &Sample,
     before: &Balances,
@@ -230,7 +232,7 @@ fn lost_top_ups(
     })
 }
 
-/// No bucket changes, but every amount is worth another sum.
+/// The stake if the policy's `unit` changes: the buckets stay, but each token is worth a different sum.
 fn other_unit(old: &Policy, new: &Policy) -> Option<MoneyState> {
     let (was, is) = old.unit().zip(new.unit()).filter(|(was, is)| was != is)?;
     let [before, after] = [old, new].map(|policy| policy.amount_text(was.per));
@@ -246,12 +248,14 @@ fn other_unit(old: &Policy, new: &Policy) -> Option<MoneyState> {
     ))
 }
 
-/// Nothing tells what requests will cost instead, so there is no sum to name.
+/// The stake if the policy's `cost` changes. It has no amount, since the future costs of requests are
+/// unknown.
 fn other_cost(old: &Policy, new: &Policy) -> Option<MoneyState> {
     Some(without_sum(old, MoneyState::GIVEN_AWAY, 0, cost_warning(old, new)?))
 }
 
-/// Nothing tells how many requests another condition or price concerns, so there is no sum to name.
+/// The stake if a condition or a price changes. It has no amount, since the number of affected requests is
+/// unknown.
 fn other_requests(
     (old, new): (&Policy, &Policy),
     (before, next): (&[Arc<Policy>], &[Arc<Policy>]),
@@ -275,7 +279,8 @@ fn other_requests(
     Some(without_sum(old, MoneyState::GIVEN_AWAY, 0, format!("`{}` {effect}", old.name)))
 }
 
-/// A lower limit applies at once. Only registered customers can have paid for theirs.
+/// The stake if a limit is lowered, which applies at once. Only registered customers count, since only they
+/// can have paid.
 fn lowered_limit(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Option<MoneyState> {
     let (customer_map, offered, kept) =
         (&cohorts.accounts.customer_map, &old.plans.as_ref()?.amounts, &new.plans.as_ref()?.amounts);
@@ -330,13 +335,13 @@ fn customers_text(count: u64) -> String {
     format!("{count} customer{}", if count == 1 { "" } else { "s" })
 }
 
-/// Existing customers get the difference of a higher starting credit too.
+/// The stake if the starting credit is raised: existing customers get the difference too.
 fn raised_start(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Option<MoneyState> {
     let plans =
         [old, new].into_iter().flat_map(|policy| &policy.plans).flat_map(|plans| plans.amounts.keys());
     let mut plans = plans.map(|plan| Some(Arc::clone(plan))).chain([Plan::None]);
     plans.find(|plan| starting_credit(old, plan) < starting_credit(new, plan))?;
-    // A customer gets it once for each of its buckets.
+    // A customer gets the difference once for each of its buckets.
     let (before, customer_map) =
         (Balances { of: BTreeMap::new(), are_exact: old.matches.len() == 1 }, &cohorts.accounts.customer_map);
     let sample = cohorts.sample(&[old, new], TopUps::CancelOut);
@@ -349,7 +354,7 @@ fn raised_start(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Option<Mon
     })
 }
 
-/// Credit that no quota names in `then` any more applies to every request by itself.
+/// The stake if no quota names this credit in `then` any more, so that it is charged for every request.
 fn lost_quota(
     cohorts: &Cohorts<'_>,
     credit: &Policy,
@@ -399,7 +404,7 @@ impl Cohorts<'_> {
         self.accounts.balances_in(&self.buckets(sample, policy), policy)
     }
 
-    /// The buckets of the `sample`, and all that have a row.
+    /// The policy's buckets of the customers in the `sample`, and all its buckets that have a row of usage.
     fn buckets(&self, sample: &Sample, policy: &Policy) -> RunningBuckets {
         let CustomerSnapshot { customer_map, usage, redaction, now } = self.accounts;
         let running = |id: CustomerId| customer_map.window_at(policy, id.mark(BucketId::default()), *now);

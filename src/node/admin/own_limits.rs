@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::mem::discriminant;
 use std::sync::Arc;
 
-/// One warning for each policy. It reads all customers only if a policy takes other amounts than `before`.
+/// One warning for each such policy. Reads all customers only if a policy accepts other amounts than it did
+/// `before`.
 pub(super) fn warnings(
     customer_map: &Customers,
     before: &[Arc<Policy>],

@@ -124,10 +124,10 @@ async fn attempt(daemon: &MemberDaemon, change: &PolicyChange) -> Result<Applied
     }
 }
 
-/// Answers a request for the policies that this member has `in_force`.
+/// Answers a request to apply the policies that this member already has `in_force`.
 ///
-/// The member may be cut off and have missed a change, so the log must confirm its version. It refuses a
-/// change that expects an impossible one, and names its own.
+/// The member may be cut off and have missed a change, so the log must confirm its version. The member
+/// proposes a change that expects an impossible version, and the refusal names the true one.
 async fn leave_unchanged(
     daemon: &MemberDaemon,
     in_force: &InForce,
@@ -183,7 +183,8 @@ fn check_stores(daemon: &MemberDaemon, differences: &Differences<'_>) -> Result<
     why.map_or(Ok(()), |why| Err(eviction::refusal(&policy, &why)))
 }
 
-/// What the pool would withhold of these policies' limits, and which layouts would begin later.
+/// What the pool would withhold of these policies' limits, and which changes of mode, reserve or weights
+/// would take effect in a later window.
 async fn preview(
     daemon: &MemberDaemon,
     policies: Vec<Policy>,

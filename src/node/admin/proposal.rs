@@ -30,7 +30,7 @@ pub async fn catch_up(is_there: impl Fn() -> bool) -> bool {
     true
 }
 
-/// The note for a change that this region proposes now.
+/// The audit note (who, where, when and why) for a change that this region proposes now.
 pub fn note(daemon: &MemberDaemon, by: String, reason: String) -> ChangeNote {
     ChangeNote { by, region: daemon.config().region.to_string(), at: clock::wall(), reason, restores: None }
 }

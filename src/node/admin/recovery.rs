@@ -12,7 +12,8 @@ use quorate_server::admin::{ApplyError, GiveBackRequest};
 use quorate_server::state::{GivenBack, UpgradeStep, WithholdingState};
 use tokio::time::Instant;
 
-/// A difference in a bucket with complete usage is not withheld, but on its way back.
+/// What each quota withholds. Leaves out a difference in a bucket whose usage is complete, since that is
+/// given back automatically.
 pub async fn withheld(daemon: &MemberDaemon) -> Vec<WithholdingState> {
     let (_, all) = withheld_with_plans(daemon);
     let is_unlisted = |id| all.iter().all(|(listed, _)| *listed != id);
@@ -38,7 +39,8 @@ pub async fn give_back(daemon: &MemberDaemon, request: GiveBackRequest) -> Resul
     let (mut policies, given_back): (Vec<_>, Vec<_>) = due.into_iter().unzip();
     let mut answer =
         GivenBack { dry_run, given_back, still_withheld: others.into_iter().map(|(_, part)| part).collect() };
-    // The walk over a very large table ends early, and the pool then finds out about a policy that is named.
+    // The scan of a very large table ends early. If the request names a policy, the pool then checks it
+    // itself.
     let unknown = policy.filter(|_| !undecided.is_empty());
     policies.extend(undecided.into_iter().filter(|_| unknown.is_some()));
     if dry_run || policies.is_empty() {
@@ -84,7 +86,7 @@ pub async fn finish_upgrade(daemon: &MemberDaemon, by: String) -> Result<Upgrade
             status.peers.iter().filter(move |peer| peer.feature_level.is_none_or(|level| level < least));
         Vec::from_iter(peers.map(|peer| &*peer.region))
     };
-    // Beside members of the previous release, it finishes the upgrade to that one.
+    // While members of the previous release remain, finish the upgrade to that release instead.
     let is_previous = !raft.pool().read().cluster().can_lease() && !below(FEATURE_LEVEL).is_empty();
     let level = if is_previous { PEER_LEVEL_MIN } else { FEATURE_LEVEL };
     let behind = below(level);

@@ -83,7 +83,7 @@ pub async fn commit_reset(daemon: &MemberDaemon, request: ResetRequest) -> Resul
     })
 }
 
-/// Whether every region has its share of the bucket, and none has needed more or paused it.
+/// Whether the bucket is untouched: every region still has its share, and none has needed more or paused it.
 fn is_unused(
     daemon: &MemberDaemon,
     (id, bucket, start): (u32, BucketId, Option<Micros>),
@@ -98,7 +98,8 @@ fn is_unused(
         && serving.all(|member| held.get(&member.name).is_some_and(|holds| holds.level >= holds.cap))
 }
 
-/// The operation that gives a corrected bucket a row, if its policy keeps usage and the cluster can do that.
+/// The operation that creates a row of usage for a corrected bucket, if its policy keeps usage and the
+/// cluster supports that.
 fn usage_row(
     daemon: &MemberDaemon,
     policy: &Policy,
@@ -147,7 +148,8 @@ pub(super) async fn spent_by_region(
     spending(&epochs, &read_in_all_regions(daemon, policy, bucket).await)
 }
 
-/// Read these before the stores, so that no spending passes for that of a later epoch.
+/// The regions' current epochs. Read them before the stores, so that no spending is attributed to a later
+/// epoch.
 fn epochs(daemon: &MemberDaemon) -> Vec<(RegionName, RegionId, u64)> {
     let pool = daemon.raft().pool();
     let pool = pool.read();

@@ -9,7 +9,7 @@ use quorate_server::state::{ScheduledState, UnitState, amount_text};
 /// Finds a policy's unit by its name.
 pub(super) type Units<'a> = &'a dyn Fn(&str) -> Option<UnitState>;
 
-/// For a customer with these `terms`.
+/// The scheduled changes of a customer with these `terms`, as the admin API shows them.
 pub(super) fn states(noted: &NotedChanges, terms: &CustomerTerms, units: Units<'_>) -> Vec<ScheduledState> {
     let (scheduled, lasting) = (&noted.scheduled, noted.scheduled.lasting(terms));
     let json = |settings: &[Setting]| {
@@ -38,7 +38,7 @@ pub(super) fn states(noted: &NotedChanges, terms: &CustomerTerms, units: Units<'
     scheduled.changes().iter().map(state).collect()
 }
 
-/// Such as `plan pro from … until …`.
+/// A scheduled change in words, such as `plan pro from … until …`.
 pub(super) fn describe(change: &ScheduledChange, units: Units<'_>) -> String {
     let times = [("from", change.at), ("until", change.until)];
     let times = times.into_iter().filter_map(|(word, time)| Some(format!("{word} {}", time_text(time?))));

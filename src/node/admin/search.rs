@@ -32,8 +32,8 @@ struct Candidate<'a> {
 
 /// One running quota, and how full it is.
 struct QuotaFill<'a> {
-    /// Whether its window ends, and the millionths that are used. A share of prepaid credit comes last,
-    /// because it is one of all credit that was ever bought.
+    /// The sort key: whether the window ends, and the used fraction in millionths. Prepaid credit ranks last,
+    /// because its fraction is of all credit that was ever bought.
     rank: (bool, u128),
     policy: &'a str,
     used: u64,
@@ -41,7 +41,7 @@ struct QuotaFill<'a> {
 }
 
 impl Directory {
-    /// Walks all customers and all usage. `stored` is the wanted text in the form of a redacted name.
+    /// Scans all customers and all usage. `stored` is the search text, hashed as a redacted name would be.
     pub(super) fn search(
         &self,
         search: &CustomerSearch,
@@ -83,7 +83,8 @@ impl Directory {
         self.customer_map.get(id).is_some_and(|known| known.terms.is_some())
     }
 
-    /// The name of a free user who was denied lately. A removed customer may still be in the book.
+    /// The name of a free user who was denied lately. A removed customer may still have an entry among the
+    /// customers.
     fn denied_name(&self, id: CustomerId) -> Option<&str> {
         let total = self.denied.get(&id.0).filter(|_| !self.is_registered(id))?;
         total.name.as_deref().or_else(|| Some(&self.customer_map.get(id)?.name))
@@ -94,9 +95,9 @@ impl Directory {
         ids.filter_map(|id| Some(Candidate { id, name: self.denied_name(id)?, terms: None }))
     }
 
-    /// The other free users.
+    /// The free users that have rows of usage and are not listed already.
     fn free_users(&self) -> impl Iterator<Item = Candidate<'_>> {
-        // A customer's rows are neighbours.
+        // A customer's rows are adjacent.
         let mut last = None;
         self.usage.rows(None, None).filter_map(move |row| {
             let id = Some(CustomerId::in_bucket(row.bucket)).filter(|id| last != Some(*id))?;

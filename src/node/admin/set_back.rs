@@ -41,7 +41,8 @@ pub async fn set_back(daemon: &MemberDaemon, request: SetBackRequest) -> Result<
         spendable_twice,
         ..unchanged
     };
-    // The table may have millions of rows, and this runtime also leases.
+    // Count on another thread: the table may have millions of rows, and this runtime also runs the lease
+    // loop.
     let count = move || usage.rows(None, None).filter(|row| wrong.concerns(row.period.window)).count() as u64;
     let marked = tokio::task::spawn_blocking(count);
     if !dry_run {
@@ -55,7 +56,8 @@ pub async fn set_back(daemon: &MemberDaemon, request: SetBackRequest) -> Result<
     Ok(TimeSetBack { rows_marked: marked.await.unwrap_or_default(), ..answer })
 }
 
-/// The quotas in which a running window had ended, or may have for a customer with an anchor.
+/// The quotas whose running window the wrong time had ended, so that it may be spent twice. With customers'
+/// anchors, any window may have ended.
 fn spendable_twice(pool: &Pool, wrong: &WrongTime) -> Vec<String> {
     let had_ended = |policy: &&Policy| {
         let has_anchors = policy.plans.is_some()

@@ -4,7 +4,7 @@ use crate::node::clocks::WallClocks;
 use crate::node::health::list;
 use crate::node::member::MemberDaemon;
 
-/// Empty while every region can report its usage to this one.
+/// Why the usage may be stale. Empty while every region can report its usage to this one.
 pub(super) fn reasons(daemon: &MemberDaemon) -> Vec<String> {
     let (status, mut why) = (daemon.raft().status(), Vec::new());
     let region = &status.region;

@@ -1,4 +1,4 @@
-//! Selects statements of credit from a copy of the pool's.
+//! Selects the statements of prepaid credit from a copy of the pool's statements.
 
 use super::customers::{time_text, unknown};
 use crate::node::member::MemberDaemon;
@@ -19,13 +19,13 @@ struct Selection {
     statements: CreditStatements,
     customer_map: Customers,
     usage: Usage,
-    /// The prepaid ones in force, by name. Statements outlive their policy.
+    /// The prepaid policies in force, by name. A statement may outlive its policy.
     policies: BTreeMap<Arc<str>, Arc<Policy>>,
-    /// The pool's own time, since it books by that.
+    /// The pool's own time, by which it assigns bookings to months.
     now: Micros,
 }
 
-/// The `query` names its customer as the book does.
+/// Copies the statements that the `query` selects. The query must name its customer in the stored form.
 pub(super) fn scan(daemon: &MemberDaemon, query: StatementQuery) -> Result<StatementScan, ApplyError> {
     let pool = daemon.raft().pool();
     let pool = pool.read();
@@ -61,7 +61,7 @@ impl Selection {
         self.statements.accounts(self.owner(), after).filter(|(_, account)| self.is_selected(&account.policy))
     }
 
-    /// A misspelt name must not look like a month without credit.
+    /// Refuses a query with an unknown name: a misspelling must not look like a month without credit.
     fn check(&self) -> Result<(), ApplyError> {
         if self.accounts(None).next().is_some() {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Top-ups and restarts: what happens to a customer once for each id.
+//! A customer's top-ups and restarts. Each carries an id, and takes effect once for that id.
 
 use super::customers::{commit, refused, time_text, unknown};
 use super::proposal::{CATCH_UP_TIMEOUT, COMMIT_TIMEOUT, catch_up, note};
@@ -95,7 +95,8 @@ fn stranger(daemon: &MemberDaemon, name: &str) -> Option<String> {
     (!is_known).then(|| format!("{} is not registered and has no usage; {mend}", excerpt(name)))
 }
 
-/// Returns once this region is in the new windows. True means that the id was used before.
+/// Restarts a customer's windows, and returns once this region uses the new ones. True means that the id was
+/// used before.
 pub(super) async fn restart(
     daemon: &MemberDaemon,
     customer: String,

@@ -26,7 +26,7 @@ use sums::{BY_WINDOW, Grouping};
 
 /// The rows that an export encodes at a time.
 const CHUNK_ROWS: usize = 10_000;
-/// Each chunk of sums may take a walk over all rows, so they are larger.
+/// The sums that an export encodes at a time. Each chunk may scan all rows, so it is larger than one of rows.
 const CHUNK_SUMS: usize = 50_000;
 
 /// A share of a limit, in hundredths of a percent.
@@ -47,7 +47,7 @@ impl Threshold {
     }
 }
 
-/// The buckets of the `rows`, in their order, for those who ask about one policy after another.
+/// The buckets of the `rows`, grouped by policy and in the rows' order.
 pub(super) fn buckets_by_policy<'a>(
     rows: impl Iterator<Item = UsageRow<'a>>,
 ) -> BTreeMap<&'a str, Vec<BucketId>> {
@@ -59,7 +59,7 @@ pub(super) fn buckets_by_policy<'a>(
 pub(super) struct Selection {
     usage: Usage,
     gaps: UsageGaps,
-    /// The gaps in the times of the query, and in the windows that it selects.
+    /// The gaps in usage within the query's time range, or within the windows that it selects.
     listed_gaps: Vec<UsageGap>,
     former_terms: FormerTerms,
     set_backs: SetBacks,
@@ -175,7 +175,8 @@ impl Selection {
         Err(invalid(format!("sum_by: {} is no key of these policies; {hint}", excerpt(unknown))))
     }
 
-    /// Takes a parameter out of the values, under each of its `names` that is no key.
+    /// Removes a parameter from the query's values and returns it. Tries each of its `names`, except one that
+    /// is also a policy's key.
     fn take(&mut self, names: [&str; 2], has_removed: bool) -> Option<String> {
         let mut taken = None;
         for name in names {
@@ -187,7 +188,7 @@ impl Selection {
         taken
     }
 
-    /// Whether a selected policy has this key, or with `in_rows` one of their rows.
+    /// Whether a selected policy has this key, or, with `in_rows`, whether one of its rows has.
     fn is_key(&self, name: &str, in_rows: bool) -> bool {
         let mut rows = self.usage.rows(None, None).filter(|row| self.is_of_policy(row));
         self.policies.values().flat_map(|policy| &policy.matches).any(|m| &*m.key == name)
@@ -203,7 +204,8 @@ impl Selection {
         self.query.from.or(self.query.to).is_none() || self.rule.selects(&self.query, period.window, zone())
     }
 
-    /// The times of the query, widened to the windows that it selects. Credit's endless one is left out.
+    /// The query's time range, widened to the windows that it selects. The endless window of credit is left
+    /// out.
     fn span(&self) -> TimeRange {
         let (mut from, mut to) = (self.query.from, self.query.to);
         let is_asked = |period: &&UsagePeriod| {
@@ -220,7 +222,8 @@ impl Selection {
         TimeRange { from, to }
     }
 
-    /// Nobody is near the limit of an ended window, so those count only if the query has times.
+    /// Whether the row passes the query's filters on nearness to the limit. An ended window passes only if
+    /// the query has a time range.
     fn is_near_limit(&self, row: &UsageRow<'_>) -> bool {
         if self.above.is_none() && self.left_below.is_none() {
             return true;
@@ -238,7 +241,7 @@ impl Selection {
         self.policies.get(&row.period.policy).filter(|_| self.now < row.period.window.end)
     }
 
-    /// `None` for a meter.
+    /// The limit of the row's bucket. `None` for a meter.
     fn limit(&self, row: &UsageRow<'_>) -> Option<u64> {
         let limit = self.running_policy(row).and_then(|policy| {
             self.customer_map.limit(policy, row.bucket).as_ref().unwrap_or(&policy.limit).amount()
@@ -250,7 +253,7 @@ impl Selection {
         }
     }
 
-    /// A misspelt parameter must not look like a month without usage.
+    /// Refuses a query with an unknown key: a misspelt parameter must not look like a month without usage.
     fn check_keys(&self) -> Result<(), ApplyError> {
         let mut known: BTreeSet<&str> =
             self.policies.values().flat_map(|policy| &policy.matches).map(|m| &*m.key).collect();
@@ -290,8 +293,8 @@ impl Selection {
         self.usage.rows(self.owner, after).filter(|row| self.selects(row))
     }
 
-    /// Every row's bucket, and whether it is selected, has a limit, and is in its running window. Unlike
-    /// [`Self::rows`], each step takes little time.
+    /// Every row's bucket, with true if the row is selected, has a limit and is in its running window. Unlike
+    /// with [`Self::rows`], each step of the iterator is quick.
     pub(super) fn running_buckets(&self, after: Option<BucketId>) -> impl Iterator<Item = (BucketId, bool)> {
         self.usage.rows(self.owner, after).map(|row| {
             let has_limit = self.running_policy(&row).is_some_and(|policy| policy.meter.is_none());
@@ -316,7 +319,7 @@ impl Selection {
             let value = self.redaction.display_once(key, value);
             row.values.entries().any(|entry| entry == (key, Values::shortened(&value)))
         };
-        // The `customer_key` of a removed policy is the one whose value has marked the bucket.
+        // For a removed policy, the customer is the value whose id is encoded in the bucket's id.
         let is_marked = |customer: &str| {
             let marks = |key| {
                 CustomerId::of(&self.redaction.display_once(key, customer))
@@ -334,7 +337,7 @@ impl Selection {
             && self.is_near_limit(row)
     }
 
-    /// The regions whose gaps mark the row.
+    /// The regions that have a gap in usage which affects the row.
     fn lost(&self, row: &UsageRow<'_>) -> Vec<String> {
         let marking = self.gaps.marking(row, (self.query.from, self.query.to), self.now);
         let regions = marking.map(|gap| Arc::clone(&gap.region)).chain(self.usage.lost_in(row.period.window));

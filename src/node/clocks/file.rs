@@ -1,4 +1,5 @@
-//! Keeps a member's steady clock in its data folder, so that a restart does not end the hold of a step.
+//! Saves a member's steady clock in its data folder, so that a step of the wall clock that is being held back
+//! stays so after a restart.
 
 use quorate_clock::{self as clock, SteadyState};
 use quorate_limiter::Core;
@@ -20,8 +21,8 @@ struct SavedClocks {
     clock: SteadyState,
 }
 
-/// Goes on from what an earlier daemon has saved in this boot, and returns the task that saves. That also
-/// passes a set-back of cluster time on to the accounts.
+/// Resumes the steady clock that an earlier daemon has saved since this boot, and returns the task that keeps
+/// saving it. That task also passes a set-back of cluster time on to the store's accounts.
 pub fn keep(core: Arc<Core>, store: AnyStore, data_dir: &Path) -> impl Future<Output = ()> + use<> {
     let (path, boot, steady) = (data_dir.join(FILE), clock::boot_id(), core.time().steady_clock());
     let found =

@@ -1,7 +1,8 @@
 //! 14 days of denials by bucket, whatever its keys, with the peaks of the busiest buckets.
 //!
-//! Each hour has a file, which is replaced whole. Memory holds only the last two hours, and those that the
-//! disk has not taken yet. A search reads the others. Values may be secrets, so only memory has them whole.
+//! Each hour has a file, which is replaced whole. Memory holds only the last two hours, and those that are
+//! not saved yet. A search reads the other hours from disk. Values may be secrets, so only memory has them
+//! whole.
 
 mod hour;
 mod peaks;
@@ -25,11 +26,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// New denials are saved as often as this rate allows, and new peaks alone once a minute.
+/// The budget for disk writes. New denials are saved as often as it allows, and new peaks alone once a
+/// minute.
 const SAVED_BYTES_PER_SECOND: u64 = 16 << 10;
 const PEAKS_SAVED_AFTER: Duration = Duration::from_secs(60);
 
-/// What has happened since the last [`Archive::add`].
+/// The denials and peaks since the last [`Archive::add`].
 #[derive(Debug, Default)]
 pub struct NewDenials {
     pub denials: Vec<(BucketDenialCause, CauseCount)>,
@@ -40,7 +42,7 @@ pub struct NewDenials {
 pub struct Archive {
     folder: PathBuf,
     hours: BTreeMap<HourNumber, Hour>,
-    /// The hours that have changed, and when they are to be saved.
+    /// The hours with unsaved changes. `save_at` says when they are due to be saved.
     unsaved: BTreeSet<HourNumber>,
     save_at: Option<Instant>,
     /// The earliest time for the next save of new denials.
@@ -61,7 +63,7 @@ impl Archive {
         Self { folder, hours, unsaved, save_at, rested_at: Instant::now(), tidied_in }
     }
 
-    /// Adds the `news`, without the names that were lately `erased`: replicas hand those over late.
+    /// Adds the `news`, without the names that were lately `erased`: replicas may report their denials late.
     pub fn add(&mut self, news: NewDenials, erased: &ErasedNames, now: Minute) {
         if news.is_empty() {
             return;
@@ -78,7 +80,7 @@ impl Archive {
         self.unsaved.insert(number);
     }
 
-    /// Whether [`Self::save`] is due. At a stop, it is for every change.
+    /// Whether [`Self::save`] is due. While the daemon stops, any unsaved change makes it due.
     pub fn is_due(&self, now: Minute, is_stopping: bool) -> bool {
         self.save_at.is_some_and(|at| is_stopping || at <= Instant::now())
             || self.tidied_in != Some(split(now).0)
@@ -109,7 +111,8 @@ impl Archive {
         self.hours.values_mut().for_each(|hour| hour.erase(names));
         for number in Vec::from_iter(files::numbers(&self.folder)) {
             let mut hour = self.read(number).into_owned();
-            // The file of an hour in memory may have more names, and so may a damaged one.
+            // Also rewrite the file of an hour that is in memory or damaged: it may have names that `hour`
+            // lacks.
             if hour.has(names) || hour.is_damaged || self.hours.contains_key(&number) {
                 hour.erase(names);
                 self.write(number, hour)?;
@@ -140,7 +143,7 @@ impl Archive {
         Cow::Owned(hour.unwrap_or_else(Hour::damaged))
     }
 
-    /// Returns the file's size.
+    /// Writes an hour's file, and returns its size.
     fn write(&self, number: HourNumber, mut hour: Hour) -> io::Result<usize> {
         hour.hide_values();
         hour.fit_file();

@@ -12,11 +12,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 
-/// Has the number of the last erasure that the files are free of. It lies beside their folder.
+/// The extension of the file, beside the denials' folder, that holds the number of the last erasure applied
+/// to them.
 const EXTENSION: &str = "erased";
 /// A replica normally hands its denials over within this time.
 const HANDED_OVER_WITHIN: Duration = Duration::from_secs(2);
-/// A replica that cannot reach its member keeps them for less than this.
+/// A replica that cannot reach its member keeps its denials for less than this.
 const KEPT_BY_REPLICAS: Micros = Micros::seconds(2 * 3_600);
 
 #[derive(Default)]
@@ -26,7 +27,7 @@ pub(super) struct Eraser {
 }
 
 impl Eraser {
-    /// Follows the pool's erasures. Returns the first failure of the disk.
+    /// Applies the pool's new erasures to the denials. Returns the first failure of the disk.
     pub(super) async fn step(&mut self, daemon: &MemberDaemon) -> Option<io::Error> {
         let last = Some(daemon.raft().pool().read().erasures().last()).filter(|last| *last > 0)?;
         let path = daemon.config().data_dir.join(FOLDER).with_extension(EXTENSION);
@@ -59,12 +60,13 @@ impl Eraser {
     }
 }
 
-/// The erasures of whose names replicas may still have counts.
+/// The erasures that are so recent that replicas may still have counts for their names.
 pub(super) fn recent(erasures: &Erasures, now: Minute) -> impl Iterator<Item = &Erasure> {
     erasures.since(now.start() - KEPT_BY_REPLICAS)
 }
 
-/// Whether a recent erasure covers this name under all these keys. Its files may have it for a moment yet.
+/// Whether a recent erasure covers this name under all these keys. The files of denials may still have the
+/// name for a moment.
 pub fn was_just_erased(daemon: &MemberDaemon, customer: CustomerId, keys: &[Arc<str>]) -> bool {
     let now = minute(daemon);
     recent(daemon.raft().pool().read().erasures(), now)

@@ -12,13 +12,13 @@ use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
-/// A format that releases cannot read needs another extension.
+/// The extension of the files. A format that earlier releases cannot read needs another one.
 const EXTENSION: &str = "v1";
 pub const HEAD_BYTES: usize = 8;
-/// Above the size of a full hour.
+/// The largest file that is read. A full hour is smaller.
 const FILE_BYTES_MAX: u64 = 32 << 20;
 
-/// Reads what can be read: a daemon must start without its denials.
+/// Loads the history, skipping what is unreadable: a daemon must start even without its denials.
 pub fn load(folder: &Path) -> DenialHistory {
     let mut history = DenialHistory::default();
     for number in numbers(folder) {
@@ -59,7 +59,7 @@ fn read_into(path: &Path, bytes: &mut Vec<u8>) -> io::Result<usize> {
     File::open(path)?.take(FILE_BYTES_MAX).read_to_end(bytes)
 }
 
-/// The hour, and whether its file is one sound frame.
+/// Reads an hour's file. Also returns whether the file is exactly one undamaged frame.
 fn read(path: &Path) -> (Hour, bool) {
     let mut bytes = Vec::new();
     let is_read = read_into(path, &mut bytes).is_ok();
@@ -79,7 +79,7 @@ fn read(path: &Path) -> (Hour, bool) {
     (hour, is_sound && frames == 1)
 }
 
-/// Makes all the changes that it can, and returns the hours of the others.
+/// Applies the changes to the files, and returns the hours whose change failed.
 pub fn save(folder: &Path, changes: Vec<(HourNumber, HourFileChange)>) -> Vec<(HourNumber, io::Error)> {
     let make = |number, change| match change {
         HourFileChange::Append(more) => {
@@ -92,7 +92,7 @@ pub fn save(folder: &Path, changes: Vec<(HourNumber, HourFileChange)>) -> Vec<(H
 }
 
 pub fn replace(folder: &Path, number: HourNumber, frame: &[u8]) -> io::Result<()> {
-    // A `data_dir` that was deleted must not come back.
+    // Create only this folder, not its parents: a `data_dir` that was deleted must not come back.
     unless(ErrorKind::AlreadyExists, DirBuilder::new().mode(0o700).create(folder))?;
     durable::replace(&folder.join(name(number)), &framed(frame))
 }

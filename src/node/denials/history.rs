@@ -1,8 +1,8 @@
-//! 14 days of denials in a bounded room, and which of them the disk lacks.
+//! 14 days of denials by customer, in bounded memory, and which of them are not saved yet.
 //!
-//! The hours that the last 60 minutes touch are *open*: each of their minutes has its own room. The others
-//! share one. When that is full, the oldest hours are folded, and only then do the largest lose counts. So a
-//! flood costs only the hours in which it lasts.
+//! The hours that the last 60 minutes touch are *open*: each of their minutes has its own capacity. The
+//! closed hours share one. When that is full, the oldest hours first merge their minutes, and only then do
+//! the largest hours lose counts. So a flood costs only the hours in which it lasts.
 
 use super::hour::{Group, Hour, HourCount, MINUTE_COUNTS_MAX, MINUTES, NAMES_MAX, minutes};
 use quorate_limiter::denial_log::{Detail, Minute, Refused, Tally};
@@ -15,13 +15,13 @@ use std::ops::Range;
 const HOUR: i64 = MINUTES as i64;
 const DAY: i64 = 24 * HOUR;
 pub const KEPT_MINUTES: i64 = 14 * DAY;
-/// How far back the ranking looks. Only it needs the names of strangers.
+/// How far back the ranking of the most denied looks. Only the ranking needs the names of free users.
 pub const RANKED_MINUTES: i64 = DAY;
-/// The most counts of all hours that are not open, of customers and of strangers.
+/// The most counts in all closed hours together: of customers, and of free users.
 const CLOSED_COUNTS_MAX: [usize; 2] = [1_000_000, 250_000];
 /// An open hour's file is replaced once it has grown by a quarter and this many bytes.
 const APPEND_BYTES: usize = 256 << 10;
-/// What the manual promises.
+/// The most disk space that the files take, as the manual promises.
 const DISK_BYTES_MAX: usize = 128 << 20;
 const _: () = {
     let (count_bytes, open) = (43, (MINUTE_COUNTS_MAX[0] + MINUTE_COUNTS_MAX[1]) * MINUTES as usize);
@@ -37,19 +37,19 @@ const _: () = {
 pub type HourNumber = i64;
 
 /// The requests that one policy denied for one reason: the first minute with such a denial, the number of
-/// minutes up to and with the last, the policy's id, the reason, the number of requests and their
-/// detail. Peers send that apart.
+/// minutes up to and with the last, the policy's id, the reason, the number of requests and their detail.
+/// Peers send the detail separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Span(pub Minute, pub u32, pub u32, pub Reason, pub u64, #[serde(skip)] pub Detail);
 
 /// One name's denials in the ranking.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Total {
-    /// Those by its own limits, of which one request may have several.
+    /// The denials by the name's own limits. One request may have several.
     pub denials: u64,
-    /// Its requests that any limit has denied.
+    /// The name's requests that any limit has denied.
     pub requests: u64,
-    /// A stranger's name, if there was room for it.
+    /// A free user's name, if there was room for it.
     pub name: Option<Box<str>>,
 }
 
@@ -58,7 +58,7 @@ pub struct Total {
 pub struct Spans {
     /// Newest first.
     pub counts: Vec<Span>,
-    /// Some may have found no room, or were in a damaged file.
+    /// True if counts may be missing, because they found no room or were in a damaged file.
     pub is_incomplete: bool,
 }
 
@@ -89,13 +89,13 @@ struct KeptHour {
 }
 
 impl DenialHistory {
-    /// Takes an hour from its file, which is replaced unless it `is_compact`.
+    /// Adds an hour that was read from its file. The file will be rewritten unless it `is_compact`.
     pub fn restore(&mut self, number: HourNumber, hour: Hour, is_compact: bool) {
         self.hours.insert(number, KeptHour { hour, ..KeptHour::default() });
         self.changed.extend((!is_compact).then_some(number));
     }
 
-    /// Adds new counts, and makes room once a minute.
+    /// Adds new counts, and drops or merges old ones once a minute.
     pub fn add(&mut self, tallies: Vec<Tally>, customer_map: &Customers, now: Minute) {
         let mut additions = BTreeMap::<HourNumber, Hour>::new();
         for Tally { minute, by_cause, names, refused } in tallies {
@@ -131,7 +131,7 @@ impl DenialHistory {
         }
     }
 
-    /// Forgets what is too old, and fits the closed hours into their `rooms`.
+    /// Drops the hours that are too old, and shrinks the closed hours to at most `rooms` counts.
     fn tidy(&mut self, now: Minute, rooms: [usize; 2]) {
         let kept = self.hours.split_off(&split(now.plus(-KEPT_MINUTES)).0);
         self.changed.extend(std::mem::replace(&mut self.hours, kept).into_keys());
@@ -185,7 +185,7 @@ impl DenialHistory {
         self.changed.is_empty() && self.tidied_at == Some(now)
     }
 
-    /// What brings the files up to date.
+    /// Takes the changes that bring the files up to date.
     pub fn take_changes(&mut self) -> Vec<(HourNumber, HourFileChange)> {
         let change = |number| {
             (number, self.hours.get_mut(&number).map_or(HourFileChange::Remove, KeptHour::take_change))
@@ -199,7 +199,7 @@ impl DenialHistory {
         self.changed.insert(number);
     }
 
-    /// A name's denials in these minutes. `revision` is that of its entry in the book, if it has one.
+    /// A name's denials in these minutes. `revision` is that of its entry among the customers, if it has one.
     pub fn of(&self, customer: CustomerId, revision: Option<u64>, within: &Range<Minute>) -> Spans {
         let mut found = Spans::default();
         for (start, wanted, hour) in self.hours_in(within) {
@@ -235,7 +235,7 @@ impl DenialHistory {
         totals
     }
 
-    /// Each hour with its first minute, and the bits of those of its minutes that are `within` the range.
+    /// Each hour with its first minute, and a bit mask of its minutes that are `within` the range.
     fn hours_in(&self, within: &Range<Minute>) -> impl Iterator<Item = (Minute, u64, &Hour)> {
         self.hours.iter().filter_map(move |(number, kept)| {
             let start = Minute(number.saturating_mul(HOUR));

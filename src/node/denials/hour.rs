@@ -1,5 +1,5 @@
-//! One hour's denials. Callers choose names freely, so strangers have their own room, apart from registered
-//! customers.
+//! One hour's denials by customer. Callers choose names freely, so free users have their own capacity, apart
+//! from registered customers.
 
 use quorate_limiter::denial_log::{Detail, Names};
 use quorate_quota::customers::CustomerId;
@@ -9,12 +9,13 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 pub const MINUTES: u8 = 60;
-/// The most counts that begin in one minute, of customers and of strangers.
+/// The most counts that begin in one minute, of customers and of free users.
 pub const MINUTE_COUNTS_MAX: [usize; 2] = [4_096, 2_048];
-/// The most names of strangers in one hour. Beyond that, the half with the most denials stays.
+/// The most names of free users in one hour. Beyond that, the half with the most denials stays.
 pub const NAMES_MAX: usize = 1_024;
 
-/// The requests of one name that one policy denied for one reason. It is stored, so it must not change.
+/// The requests of one name that one policy denied for one reason. This is a stored format, so it must not
+/// change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HourCount {
     pub customer: CustomerId,
@@ -24,12 +25,12 @@ pub struct HourCount {
     pub first: u8,
     pub last: u8,
     pub requests: u32,
-    /// Stored behind the hour.
+    /// Encoded separately, after the hour.
     #[serde(skip)]
     pub detail: Detail,
 }
 
-/// The denials of the customers, or those of the strangers. It is stored, so it must not change.
+/// The denials of the customers, or those of the free users. This is a stored format, so it must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
     /// Sorted by [`HourCount::key`], which is unique.
@@ -38,15 +39,15 @@ pub struct Group {
     lost: u64,
 }
 
-/// An hour, or an addition to it. It is stored, so it must not change.
+/// An hour's denials, or an addition to them. This is a stored format, so it must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hour {
-    /// The customers, and the strangers.
+    /// The denials of customers, and those of free users.
     pub parts: [Group; 2],
-    /// The lowest revision of the book by which names were sorted into the parts. A customer who has not
-    /// changed since was no stranger in this hour.
+    /// The lowest revision of the customers by which names were sorted into the `parts`. A customer that has
+    /// not changed since then was not a free user in this hour.
     pub revision: Option<u64>,
-    /// Stored behind the hour.
+    /// The names of free users. They are encoded separately, after the hour.
     #[serde(skip)]
     pub names: Names,
 }
@@ -66,13 +67,13 @@ impl HourCount {
         self.detail.absorb(&later.detail);
     }
 
-    /// The requests that no other count has.
+    /// The number of requests, without those that another count has too.
     pub fn distinct(&self) -> u64 {
         self.requests.saturating_sub(self.detail.repeats).into()
     }
 }
 
-/// The bits of the minutes from `first` to `last`.
+/// A bit mask of the minutes from `first` to `last`.
 pub fn minutes(first: u8, last: u8) -> u64 {
     (first..=last.min(MINUTES - 1)).fold(0, |bits, minute| bits | 1 << minute)
 }
@@ -99,7 +100,7 @@ impl Group {
         self.lost |= minutes;
     }
 
-    /// Adds a count in any place, until the next [`Self::sort`].
+    /// Appends a count. The group is unsorted until the next [`Self::sort`].
     pub fn push(&mut self, count: HourCount) {
         self.counts.push(count);
     }
@@ -110,7 +111,8 @@ impl Group {
         self.join(|count, later| count.key() == later.key());
     }
 
-    /// Leaves out those of the counts in `more` for which their minute has no `room` here.
+    /// Drops from `more` the new counts whose minute already has `room` counts, and marks those minutes as
+    /// lost.
     pub fn make_fit(&self, more: &mut Self, room: usize) {
         let mut taken = [0_usize; 1 << u8::BITS];
         self.counts.iter().for_each(|count| taken[usize::from(count.first)] += 1);
@@ -123,7 +125,7 @@ impl Group {
         });
     }
 
-    /// Joins the minutes of each cause, which keeps every sum.
+    /// Merges the per-minute counts of each cause into one, which keeps every total.
     pub fn fold(&mut self) {
         self.join(|count, later| count.cause() == later.cause());
         self.shrink();
@@ -148,7 +150,7 @@ impl Group {
 }
 
 impl Hour {
-    /// The hour, and then the details and names, which the files of 0.6.0 lack.
+    /// Encodes the hour, followed by the details and names. The files of 0.6.0 lack those two.
     pub fn encode(&self) -> Vec<u8> {
         let details = self.parts.iter().flat_map(|part| &part.counts).map(|count| &count.detail);
         // Serializing these types to memory cannot fail.
@@ -166,7 +168,7 @@ impl Hour {
         Some(hour)
     }
 
-    /// Adds `more` in any place, until the next [`Self::sort`].
+    /// Appends `more`. The hour is unsorted until the next [`Self::sort`].
     pub fn append(&mut self, more: &Self) {
         for (part, more) in self.parts.iter_mut().zip(&more.parts) {
             part.counts.extend(&more.counts);
@@ -192,7 +194,8 @@ impl Hour {
         size(self) < before
     }
 
-    /// A name that is dropped keeps its counts, and returns with its next denial.
+    /// Keeps only the names of the most denied free users. A dropped name keeps its counts, and returns with
+    /// its next denial.
     fn keep_most_denied_names(&mut self) {
         let [_, strangers] = &self.parts;
         let mut ids = Vec::from_iter(self.names.keys().copied());

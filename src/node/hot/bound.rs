@@ -8,18 +8,19 @@ use quorate_quota::limit::{Algorithm, Limit};
 
 const MINUTE_S: i64 = 60;
 
-/// Follows one bucket's limit, with its customer's plan and top-ups.
+/// Computes one bucket's bound per minute from its limit, with its customer's plan and top-ups.
 #[derive(Debug, Default)]
 pub struct MinuteBound {
     /// A token bucket's burst at the last update.
     burst: f64,
-    /// A burst that is raised may be full at once, although the former one was spent.
+    /// The burst before a change. A raised burst may be full at once, although the former one was spent.
     former_burst: f64,
     raised_at: Micros,
 }
 
 impl MinuteBound {
-    /// In whole tokens. `None` without a limit, and for permits, which may be taken any number of times.
+    /// The bucket's bound in whole tokens. `None` without a limit, and for permits, which may be taken any
+    /// number of times.
     pub fn update(
         &mut self,
         active: &ActivePolicy,

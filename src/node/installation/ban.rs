@@ -1,4 +1,4 @@
-//! Keeps a folder that was refused from taking over later.
+//! Keeps a data folder that Redis has refused from taking that Redis over later.
 //!
 //! A supervisor restarts a refused daemon for ever. Sooner or later it would find the owner stopped, or Redis
 //! empty. So a refusal lasts until the operator names another Redis, or allows the takeover.
@@ -9,13 +9,14 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::Path;
 
-/// The ban of an empty folder. Every release takes a folder for empty whose files end like this.
+/// The file that holds the ban of an empty folder. Every release treats a folder as empty if all its files
+/// end in `.tmp`.
 const FILE: &str = "refused.tmp";
 
-/// This is a stored format.
+/// A lasting refusal of a data folder by one Redis. This is a stored format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Ban {
-    /// That of the Redis which has refused the folder.
+    /// The key space of the Redis that has refused the folder.
     pub(super) key_space: String,
     pub(super) refusal: InstallationRefusal,
 }
@@ -43,9 +44,9 @@ impl Ban {
         }
     }
 
-    /// Call this once the folder is no longer empty.
+    /// Removes the file with an empty folder's ban. Call this once the folder is no longer empty.
     pub(super) fn lift_from_empty_folder(data_dir: &Path) {
-        // A file that stays is not read again.
+        // Ignore a failure: a leftover file is not read again.
         let _ = std::fs::remove_file(data_dir.join(FILE));
     }
 }

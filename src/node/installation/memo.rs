@@ -1,4 +1,4 @@
-//! What a data folder remembers of the check.
+//! What a data folder remembers of the check that its Redis belongs to it.
 //!
 //! Every folder that Redis has confirmed has this file. So copying the current folder over a refused copy
 //! replaces the refusal together with the log.
@@ -14,24 +14,25 @@ const FILE: &str = "installation.json";
 /// The most replaced records that are remembered.
 const REPLACED_MAX: usize = 16;
 
-/// This is a stored format.
+/// The data folder's record of the installation check. This is a stored format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct InstallationRecord {
     /// Set while daemons have run on the folder without an answer from Redis.
     pub(super) unconfirmed: Option<Unconfirmed>,
-    /// An old copy stays refused after Redis has lost the record that showed it. Without a `ban`, as 0.6.0
-    /// writes it, that holds for every Redis.
+    /// The folder is an outdated copy. It stays refused even after Redis has lost the record that proved
+    /// this. Without a `ban`, as 0.6.0 writes it, every Redis refuses it.
     pub(super) is_old_copy: bool,
     pub(super) ban: Option<Ban>,
-    /// The last session in the log that the fields above are about.
+    /// The log's last session when the fields above were written.
     pub(super) session: Option<u64>,
     /// The key space of the last Redis that has confirmed the folder.
     pub(super) home: Option<String>,
     pub(super) replaced: Vec<Replaced>,
 }
 
-/// The folder as the first of those daemons found it. Their entries must not make up for those it lacks.
+/// The folder as it was before the first daemon ran on it without an answer from Redis. Log entries that were
+/// added since must not make up for those that it lacked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Unconfirmed {
     pub(super) origin: Origin,
@@ -50,7 +51,7 @@ impl InstallationRecord {
         })
     }
 
-    /// Forgets all doubts about the folder.
+    /// Clears the refusal and the unconfirmed state.
     pub(super) fn clear(&mut self) {
         (self.unconfirmed, self.is_old_copy, self.ban, self.session) = (None, false, None, None);
     }
@@ -64,7 +65,8 @@ impl InstallationRecord {
         self.replaced.drain(..self.replaced.len().saturating_sub(REPLACED_MAX));
     }
 
-    /// Returns whether the memo would survive a power failure. Health reports a disk that fails.
+    /// Saves the record, and returns whether it would survive a power failure. The health checks report a
+    /// disk that fails.
     pub(super) async fn write(&self, data_dir: &Path) -> bool {
         let (path, content) = (data_dir.join(FILE), serde_json::to_vec_pretty(self));
         let write = move || durable::replace(&path, &content?).and_then(|()| durable::sync_folder_of(&path));

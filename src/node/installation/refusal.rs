@@ -6,10 +6,10 @@ use quorate_raft::RaftError;
 use quorate_store::installation::{Installation, InstallationConflict, InstallationRefusal, Origin};
 
 const SEE: &str = "see docs/operating/recover.md#a-daemon-refuses-its-redis";
-/// What keeps an empty folder apart from another installation.
+/// The advice on how to keep an empty folder apart from another installation.
 const EMPTY_APART: &str =
     "another database or server in `store.redis.url`, or another `cluster.name` or `region`";
-/// The same for a folder with a log, whose names cannot change.
+/// The advice for a folder with a log, whose cluster and region names cannot change.
 const APART: &str = "another database or server in `store.redis.url`, or an empty data_dir and another `cluster.name` or `region`";
 const SYNC: &str = "copy the current data_dir over this one, as `rsync -a --delete` does";
 /// The most characters of a host or a path from Redis.
@@ -27,7 +27,7 @@ pub(super) fn of_empty_folder(config: &Config, refusal: &InstallationRefusal) ->
     explain(config, refusal, "it is empty, but", EMPTY_APART, None)
 }
 
-/// The folder has the id `own`.
+/// The message for a refused data folder that has the installation id `own`.
 pub(super) fn of_folder(config: &Config, refusal: &InstallationRefusal, own: u64, origin: Origin) -> String {
     let state = match origin {
         _ if refusal.owner.id == own => "it is a copy, and".to_owned(),
@@ -46,7 +46,8 @@ pub(super) fn of_banned_folder(config: &Config, refusal: &InstallationRefusal, o
     explain_ban(config, refusal, APART, Some(own))
 }
 
-/// `state` describes the folder, and `apart` what keeps two installations apart.
+/// The message for a refusal. `state` describes the folder, and `apart` says how to keep two installations
+/// apart.
 fn explain(
     config: &Config,
     refusal: &InstallationRefusal,

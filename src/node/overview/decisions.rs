@@ -10,19 +10,19 @@ const SPAN: Micros = Micros::seconds(60);
 pub(super) struct RecentDecisions {
     /// The time that all readings so far have covered.
     elapsed: Micros,
-    /// Each with the value of `elapsed` at its end, oldest first.
+    /// Each reading's decisions by policy id, with the value of `elapsed` at its end. Oldest first.
     readings: VecDeque<(Micros, HashMap<u32, Decisions>)>,
 }
 
 impl RecentDecisions {
-    /// Adds the counts, by policy id, of the `time` since the last ones.
+    /// Adds the decisions, by policy id, of the `time` since the last call.
     pub(super) fn add(&mut self, counts: HashMap<u32, Decisions>, time: Micros) {
         self.elapsed += time;
         self.readings.retain(|(end, _)| *end + SPAN > self.elapsed);
         self.readings.push_back((self.elapsed, counts));
     }
 
-    /// By policy id.
+    /// The last minute's decisions, by policy id.
     pub(super) fn totals(&self) -> HashMap<u32, Decisions> {
         let mut totals: HashMap<u32, Decisions> = HashMap::new();
         for (policy, counts) in self.readings.iter().flat_map(|(_, counts)| counts) {

@@ -1,4 +1,4 @@
-//! What this region's busiest buckets have asked for in the last five minutes. A dry run replays it.
+//! The demand on this region's busiest buckets in the last five minutes. A dry run replays it.
 //!
 //! It keeps no labels, so an erasure has nothing to remove here.
 
@@ -13,14 +13,15 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
 pub const KEPT_FOR: Micros = Micros::seconds(300);
-/// Callers control the number of buckets. The meter bounds how many get a sample each second.
+/// The most buckets that are tracked, since callers control their number. The meter bounds how many get a
+/// sample each second.
 const BUCKETS_MAX: usize = 1_024;
 /// The most samples in one answer. As JSON they fit a call between peers.
 const SAMPLES_TOLD_MAX: usize = 16_000;
 
 #[derive(Debug, Default)]
 pub struct RecentDemand {
-    /// By [`tenant_of`].
+    /// The samples of each tenant, keyed by [`tenant_of`].
     buckets: HashMap<BucketId, Series>,
     /// The time for which the meter has been read, up to [`KEPT_FOR`].
     observed: Micros,
@@ -43,7 +44,7 @@ struct Series {
 pub struct Sample {
     /// The time since the reading.
     pub age: Micros,
-    /// The time that it covers.
+    /// The length of time that the reading covers.
     pub span: Micros,
     pub tokens: Tokens,
 }
@@ -70,15 +71,15 @@ pub struct RegionDemand {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct BucketDemand {
     pub policy: String,
-    /// The same in all regions and windows.
+    /// Identifies the tenant. It is the same in all regions and windows.
     pub tenant: BucketId,
-    /// That of the last sample.
+    /// The bucket of the last sample.
     pub bucket: BucketId,
-    /// Such as `tenant=42`. Empty once the meter has forgotten the bucket.
+    /// The bucket's values, such as `tenant=42`. Empty once the meter has forgotten the bucket.
     pub label: String,
     /// Oldest first.
     pub samples: Vec<Sample>,
-    /// The whole tokens that the last caller was told of, unless the policies have changed since.
+    /// The whole tokens remaining according to the last response, unless the policies have changed since.
     pub remaining: Option<u64>,
 }
 
@@ -129,7 +130,8 @@ impl RecentDemand {
         RegionDemand { observed: self.observed, buckets: buckets.collect() }
     }
 
-    /// By the number of readings with requests first, since the tokens of two policies may be of other units.
+    /// The buckets, the busiest first. They rank by their number of readings with requests before their
+    /// tokens, since two policies may count in different units.
     fn busiest_first(&self) -> impl Iterator<Item = (&BucketId, &Series)> {
         let mut all = Vec::from_iter(&self.buckets);
         all.sort_by_cached_key(|(bucket, series)| {
@@ -140,7 +142,8 @@ impl RecentDemand {
     }
 }
 
-/// Each window of a quota has a bucket of its own, so there the label tells tenants apart, unless it is cut.
+/// An id of the reading's tenant that is the same in all windows. Each window of a quota has a bucket of its
+/// own, so there the id is a hash of the label, unless the label was truncated.
 pub fn tenant_of(policy: &Policy, read: &BucketReading) -> BucketId {
     if policy.window_period().is_none() || read.label.contains('…') {
         return read.bucket;

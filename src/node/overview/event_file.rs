@@ -7,7 +7,7 @@ use std::io::{self, ErrorKind, Read as _};
 use std::path::Path;
 
 const NAME: &str = "events.json";
-/// Far above the size of a full journal.
+/// The largest file that is read. A full journal is far smaller.
 const BYTES_MAX: u64 = 16 * 1_024 * 1_024;
 
 /// The saved journal, or an empty one: a daemon must start without its events.

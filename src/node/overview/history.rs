@@ -25,7 +25,7 @@ pub struct TrafficHistory {
 
 #[derive(Debug, Default)]
 struct PolicyHistory {
-    /// By region.
+    /// The policy's traffic, by region.
     series: BTreeMap<String, Series>,
     /// The sum of all series, which ranks the policy.
     total: u64,

@@ -15,16 +15,17 @@ const LAPSES_MAX: usize = 16;
 pub struct EventLog {
     events: VecDeque<Event>,
     last_id: u64,
-    /// The [`Lapse::names`] of those that tell of a lapse, by their ids.
+    /// The [`Lapse::names`] of the events about lapsed estimates, by event id.
     names: BTreeMap<u64, BTreeSet<CustomerId>>,
     /// The newest policy version and reset with an event. Replaying the log after a restart repeats neither.
     pub seen_version: u64,
     pub seen_reset: u64,
-    /// The same for the revision of the customers. Their changes are only logged, and have no events.
+    /// The newest revision of the customers that was logged. Their changes are only logged, and have no
+    /// events.
     pub seen_customers: u64,
     /// The number of the last erasure whose events are gone.
     pub seen_erasure: u64,
-    /// The same for the bookings of estimates.
+    /// The number of the newest booking of an estimate that was seen.
     pub seen_booking: u64,
     /// The last [`Observed::redaction`].
     redaction: Option<u64>,
@@ -47,9 +48,9 @@ pub struct Observed {
     pub changes: BTreeMap<u64, String>,
     /// A message for each reset after [`EventLog::seen_reset`], by reset number.
     pub resets: BTreeMap<u64, String>,
-    /// The same after [`EventLog::seen_customers`].
+    /// A message for each change of customers after [`EventLog::seen_customers`], by revision.
     pub customers: BTreeMap<u64, String>,
-    /// The same for this region's estimates that have lapsed, after [`EventLog::seen_booking`].
+    /// This region's estimates that have lapsed after [`EventLog::seen_booking`], by booking number.
     pub lapses: BTreeMap<u64, Lapse>,
     /// The number of the last booking of an estimate.
     pub last_booking: u64,
@@ -64,7 +65,8 @@ pub struct Observed {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lapse {
     pub text: String,
-    /// Its customer is among these, since the text may have shortened the name. Empty if nothing tells.
+    /// The ids among which the estimate's customer is, since the text may have shortened the name. Empty if
+    /// the customer is unknown.
     pub names: BTreeSet<CustomerId>,
 }
 
@@ -91,7 +93,7 @@ struct DraftEvent {
     level: &'static str,
     region: Option<String>,
     text: String,
-    /// Set for a lapse.
+    /// The possible customers, if the event is about a lapsed estimate.
     names: Option<BTreeSet<CustomerId>>,
 }
 
@@ -133,8 +135,8 @@ impl EventLog {
         drafts.into_iter().map(|draft| self.add(draft, at_ms)).collect()
     }
 
-    /// For the erasures up to this `number`: drops the lapses whose customer `is_erased` or unknown, and the
-    /// resets whose text `has_name`.
+    /// Applies the erasures up to this `number`: drops the lapses whose customer `is_erased` or is unknown,
+    /// and the resets whose text `has_name`.
     pub fn erase(
         &mut self,
         number: u64,

@@ -1,4 +1,4 @@
-//! The lawful requests that each policy has lately denied.
+//! Counts each policy's recent denials of *lawful* requests: those that were within their limit.
 
 use quorate_quota::amount::Micros;
 use quorate_server::state::RateState;
@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// Denials are counted for as long as [decisions](super::decisions).
 const COUNTED_FOR: Micros = Micros::seconds(60);
-/// Their share is of this span, so that it soon follows the start and the end of a fault.
+/// The share of denied requests is measured over this span, so that it soon follows the start and the end of
+/// a fault.
 const RECENT: Micros = Micros::seconds(10);
 /// After a partition, leases are back within this time.
 const HEALED_AFTER: Micros = Micros::seconds(5);
@@ -16,16 +17,16 @@ const HEALED_AFTER: Micros = Micros::seconds(5);
 pub(super) struct RecentOutcomes {
     /// The time that all readings so far have covered.
     elapsed: Micros,
-    /// Each with the value of `elapsed` at its end, oldest first.
+    /// Each reading's outcomes by policy id, with the value of `elapsed` at its end. Oldest first.
     readings: VecDeque<(Micros, Vec<(u32, Outcomes)>)>,
     /// The region's [contact](crate::node::health::contact) at the last reading.
     pub contact: Option<usize>,
-    /// The value of `elapsed` when that last grew.
+    /// The value of `elapsed` when `contact` last grew.
     healed_at: Option<Micros>,
 }
 
 impl RecentOutcomes {
-    /// Adds the counts, by policy id, of the `time` since the last ones.
+    /// Adds the outcomes, by policy id, of the `time` since the last call.
     pub(super) fn add(&mut self, counts: Vec<(u32, Outcomes)>, time: Micros, contact: usize) {
         self.elapsed += time;
         if self.contact.replace(contact).is_some_and(|before| before < contact) {
@@ -35,14 +36,14 @@ impl RecentOutcomes {
         self.readings.push_back((self.elapsed, counts));
     }
 
-    /// Completes those of the `policies` that have denied lawful requests.
+    /// Adds these figures to the entry in `policies` of each policy that has denied lawful requests.
     pub(super) fn fill(
         &self,
         policies: &mut BTreeMap<String, RateState>,
         name: impl Fn(u32) -> Option<String>,
     ) {
         let mut sums = BTreeMap::<u32, (u64, Outcomes)>::new();
-        // What a partition has denied says nothing about the leases that the region gets since.
+        // Denials during a partition say nothing about the leases that the region has got since it healed.
         let healed_at = self.healed_at.map(|at| at + HEALED_AFTER);
         for (end, counts) in &self.readings {
             for (policy, outcomes) in counts {

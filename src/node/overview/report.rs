@@ -105,8 +105,8 @@ impl SmoothedRates {
         self.outcomes.contact.is_some_and(|before| before < contact)
     }
 
-    /// The region's requests, from the member's `totals` after this much more `time`, and each replica's
-    /// requests per second.
+    /// The region's rates of allowed and denied requests. `totals` are the member's counts, `time` has passed
+    /// since the last call, and `replicas` has each replica's requests per second.
     pub fn requests(&mut self, totals: [u64; 2], time: Micros, replicas: &[[u64; 2]]) -> RequestRates {
         let (before, rates) = self.requests;
         let [admitted, denied] = [0, 1].map(|result| {

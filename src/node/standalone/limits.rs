@@ -22,10 +22,11 @@ const SAVE_RETRY: Duration = Duration::from_secs(1);
 /// The most management servers whose configurations one Redis keeps.
 const SAVED_MAX: usize = 16;
 
-/// The store's note: the last configuration of each node and management server, oldest first.
+/// What is saved in the store: the last configuration for each xDS node id and management server, oldest
+/// first.
 type SavedConfigs = Vec<((Arc<str>, Arc<str>), Arc<[Policy]>)>;
 
-/// What follows [`SavedConfigs`] in the note. Earlier releases neither read nor write it.
+/// The data that is saved in the store after [`SavedConfigs`]. Earlier releases neither read nor write it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Counts {
     /// See [`upgraded_at`].
@@ -49,7 +50,8 @@ pub(super) async fn follow(config: Config, core: Arc<Core>, store: AnyStore) {
     let gateway = config.gateway.clone().unwrap_or_default();
     let mut follower =
         GatewayFollower::start(&gateway, config.ratelimit.as_ref().is_some_and(|o| o.quota_mode), None);
-    // A folder is there when a pod starts, and its path does not identify a gateway.
+    // Save only xDS configurations. A folder is available when a pod starts, and its path does not identify a
+    // gateway.
     let saves = gateway.sources.iter().all(|source| matches!(source, GatewaySource::Xds(_)));
     let (mut followed, mut save_at) = (Followed::default(), Instant::now());
     let (mut note, mut in_use, mut time) = (None, None, None);
@@ -85,8 +87,8 @@ pub(super) async fn follow(config: Config, core: Arc<Core>, store: AnyStore) {
     }
 }
 
-/// Notes how the policies count and, if it `saves`, the configurations of the sources that are up to date.
-/// Returns all that the store has.
+/// Saves in the store which counts the policies use and, if it `saves`, the configurations of the sources
+/// that are up to date. Returns everything that the store has saved.
 async fn save(
     store: &AnyStore,
     followed: &Followed,
@@ -115,7 +117,8 @@ async fn save(
     Ok((saved, counts))
 }
 
-/// The policies of all sources by name, or `None` while one has neither delivered nor been saved.
+/// The policies of all sources by name, or `None` while some source has neither delivered a configuration nor
+/// has a saved one.
 fn policies(followed: &Followed, saved: &SavedConfigs) -> Option<Vec<Policy>> {
     let mut all = BTreeMap::new();
     for source in &followed.sources {
@@ -126,8 +129,8 @@ fn policies(followed: &Followed, saved: &SavedConfigs) -> Option<Vec<Policy>> {
     Some(all.into_values().collect())
 }
 
-/// Gives this Redis the whole limit, and so all of each override. A local bucket in each daemon would
-/// multiply it.
+/// Makes the policy give this Redis the whole limit, and the whole of each override. It gets no local
+/// buckets, since one in each daemon would multiply the limit.
 fn whole(policy: Policy) -> Policy {
     let on_store_failure = match policy.on_store_failure {
         OnStoreFailure::Local => OnStoreFailure::Deny,

@@ -1,6 +1,7 @@
 //! The time of a standalone daemon. All take it from their Redis, so that they agree on the windows.
 //!
-//! They have no invoices and no operator's command, so they follow a step back too once it has lasted.
+//! They bill nothing and have no command to set the time back, so they also follow a backward step once it
+//! has lasted.
 
 use quorate_clock::{self as clock, SteadyClock};
 use quorate_limiter::Core;
@@ -8,7 +9,8 @@ use quorate_limiter::cluster_time::Anchor;
 use quorate_quota::amount::Micros;
 use std::time::Duration;
 
-/// Windows wait for a step back up to this size, since Redis still has their counts.
+/// After a backward step up to this size, windows wait for the clock to catch up, since Redis still has their
+/// counts.
 const AWAITED_MAX: Micros = Micros::seconds(5);
 
 pub(super) struct RedisTime(SteadyClock);

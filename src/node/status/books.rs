@@ -10,13 +10,14 @@ use quorate_store::RegionStore as _;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The most buckets in one query. They fit a call between peers, and a store reads them well within its time.
+/// The most buckets in one query. They fit a call between peers, and a store reads them well within its
+/// timeout.
 pub const BUCKETS_MAX: usize = 256;
 
 /// The answer to [`StatusQuery::Books`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Drifts {
-    /// A standby in charge answers for its region.
+    /// The region's name. A standby in charge answers under the name of the region that it stands in for.
     pub region: String,
     /// The dataset that was read. `None` if the store has failed.
     pub data: Option<u64>,
@@ -24,7 +25,8 @@ pub struct Drifts {
     pub tokens: Vec<Option<i64>>,
 }
 
-/// The answers that come in time. Each bucket is given with its policy's id.
+/// Asks all regions for the buckets' drifts, and returns the answers that come in time. Each bucket is given
+/// with its policy's id.
 pub async fn everywhere(daemon: &MemberDaemon, buckets: &[(u32, BucketId)]) -> Vec<Drifts> {
     let query = StatusQuery::Books {
         buckets: buckets.iter().map(|(policy, bucket)| (*policy, bucket.to_string())).collect(),
@@ -34,14 +36,14 @@ pub async fn everywhere(daemon: &MemberDaemon, buckets: &[(u32, BucketId)]) -> V
     others.into_values().chain(mine.ok().flatten()).collect()
 }
 
-/// Answers another region.
+/// Answers another region's query for the drifts of these buckets.
 pub async fn answer(daemon: &MemberDaemon, buckets: &[(u32, String)]) -> Option<Drifts> {
     (buckets.len() <= BUCKETS_MAX).then_some(())?;
     let parsed = buckets.iter().map(|(policy, bucket)| Some((*policy, parse_bucket_id(bucket)?)));
     here(daemon, &parsed.collect::<Option<Vec<_>>>()?).await
 }
 
-/// `None` if this daemon serves no region.
+/// Reads the buckets' drifts from this region's store. `None` if this daemon serves no region.
 async fn here(daemon: &MemberDaemon, buckets: &[(u32, BucketId)]) -> Option<Drifts> {
     let core = daemon.serving_core()?;
     let store = match daemon.standby().map(Standby::store) {
@@ -62,11 +64,11 @@ async fn here(daemon: &MemberDaemon, buckets: &[(u32, BucketId)]) -> Option<Drif
         (Some(session), Some(gaps)) => {
             read_buckets(&core, &store.only_in(session), gaps, statements).await.ok()
         }
-        // The pool does not know yet which reserves this data has.
+        // The pool does not know yet which reserves this dataset has.
         (Some(_), None) => Some(Vec::new()),
         (None, _) => None,
     };
-    // A call that is sent again may have been answered by new data.
+    // A resent call may have been answered from a new dataset.
     let is_same = store.session().borrow().session() == session;
     let data = session.filter(|_| read.is_some() && is_same).map(|session| session.dataset_id);
     let drifts =

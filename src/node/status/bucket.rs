@@ -107,7 +107,7 @@ pub async fn bucket_view(daemon: &MemberDaemon, policy: &str, id: u32, bucket: B
         let share = capped.map_or_else(|| pool.reserve(id, bucket, region), |(_, share)| share);
         let shown = |tokens| pool.scale(id).shown(tokens);
         let stored = held.remove(&name).map(|stored| stored.shown(pool.scale(id)));
-        // What the pool has allotted and the store lacks is on its way, there or back.
+        // What the pool has allotted and the store lacks is in transit, to the store or back.
         let moving = |stored: &PeerBucket| {
             let allotted = pool.allotment(bucket, region, pool.epoch(region).0).filter(|_| counts_moving);
             allotted.map_or(Tokens::ZERO, |allotted| shown(allotted + share.cap()) - Tokens(stored.cap))
@@ -224,8 +224,8 @@ pub async fn ask_peers<T: DeserializeOwned>(
 /// Reads a bucket from this region's store; `None` if the store does not answer or the policy has no
 /// limit.
 ///
-/// A region's share follows the customer's limit, so shares add up only if all regions go by the asker's
-/// `revision` of the customers. One that does not reach it soon gives no answer.
+/// A region's share follows the customer's limit, so shares add up only if all regions use the asker's
+/// `revision` of the customers. A region that does not reach that revision soon gives no answer.
 pub async fn read_bucket(
     daemon: &MemberDaemon,
     policy: &str,

@@ -38,7 +38,7 @@ pub async fn has_name_here(daemon: &MemberDaemon, customer: CustomerId, keys: Ve
     denials::read_buckets(daemon, move |archive| archive.has(&names)).await
 }
 
-/// Whether a region that answers has this customer's name under one of these `keys`.
+/// Whether a region that answers has denials that name this customer under one of these `keys`.
 pub async fn has_name(daemon: &MemberDaemon, customer: CustomerId, keys: Vec<Arc<str>>) -> bool {
     let query = StatusQuery::RecordsName { customer: customer.0, keys: keys.clone() };
     let (here, elsewhere) = tokio::join!(has_name_here(daemon, customer, keys), ask_peers(daemon, &query));
@@ -83,8 +83,8 @@ fn selection(daemon: &MemberDaemon, query: &DenialQuery) -> Result<DenialSelecti
     Ok(DenialSelection { policy, bucket: query.bucket.clone(), values, hours: (split(from).0, split(to).0) })
 }
 
-/// The hashes of all that a bucket may have in place of an operator's `text`: a value or a `key=value`, which
-/// policies may group or redact.
+/// The hashes of every form in which a bucket may store an operator's `text`. The text is a value or a
+/// `key=value`, which policies may group or redact.
 fn stored_forms(text: &str, active: &ActivePolicies, redaction: &Redaction) -> Vec<u64> {
     let hash = |value: &str| CustomerId::of(Values::shortened(value)).0;
     let mut forms = BTreeSet::from([hash(text)]);
@@ -100,7 +100,8 @@ fn stored_forms(text: &str, active: &ActivePolicies, redaction: &Redaction) -> V
     forms.into_iter().collect()
 }
 
-/// The values of a `label`. Those that were hidden are whole again if the policy or a customer has them.
+/// The values of a `label`, for display. A masked value is shown in full if the policy names it, or a
+/// customer has it as its name.
 fn shown(label: &RedactedValues, policy: u32, active: &ActivePolicies) -> Values {
     let rules = active.policy(policy).into_iter().flat_map(|active| &active.policy.matches);
     let written = Vec::from_iter(rules.filter_map(|rule| match &rule.value {
@@ -132,7 +133,7 @@ fn totals(answers: &BTreeMap<RegionName, RegionMatches>, active: &ActivePolicies
     sums.into_iter().map(total).collect()
 }
 
-/// The most requests first.
+/// Merges the regions' denials by bucket, those with the most requests first.
 fn buckets(answers: BTreeMap<RegionName, RegionMatches>, active: &ActivePolicies) -> Vec<BucketDenials> {
     let mut sums = HashMap::<_, (Denied, BTreeSet<String>)>::new();
     for (node, found) in answers {
@@ -161,7 +162,8 @@ fn buckets(answers: BTreeMap<RegionName, RegionMatches>, active: &ActivePolicies
     sums.into_iter().map(row).collect()
 }
 
-/// Compares the tenants' peaks with today's limits. Those of another period than today's tell nothing.
+/// Compares the tenants' peaks with the current limits. Ignores peaks that were measured over a different
+/// period than the limit has now.
 fn busiest(series: Vec<Series>, id: u32, active: &ActivePolicies) -> Vec<BucketPeak> {
     let Some(policy) = active.policy(id).map(|active| &*active.policy) else { return Vec::new() };
     let mut sums = BTreeMap::<_, (Series, u64)>::new();

@@ -24,10 +24,10 @@ const COUNTS_MAX: usize = 900;
 /// One region's answer about a customer.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RegionDenials<T> {
-    /// Newest first.
+    /// The counts of denials, newest first.
     counts: Vec<T>,
     is_incomplete: bool,
-    /// That of each count.
+    /// The detail of each count, in the same order.
     details: Vec<Detail>,
 }
 
@@ -46,12 +46,12 @@ impl<T> RegionDenials<T> {
     }
 }
 
-/// The past minutes, the running one, and the next, in which a replica's clock may be.
+/// The last `minutes`, the running minute, and the next one, which a replica's clock may have reached.
 fn last(minutes: i64) -> Range<Minute> {
     Minute::now().plus(-minutes)..Minute::now().plus(2)
 }
 
-/// The minutes that the `range` touches and that are kept. Without a range, the last hour.
+/// The minutes that the `range` touches and the history still keeps. Without a range, the last hour.
 pub fn minutes_of(range: TimeRange) -> Range<Minute> {
     if range.is_open() {
         return last(60);
@@ -93,7 +93,7 @@ async fn gather<T: DeserializeOwned>(
     all.map(|(node, told)| (node, told.spans(span))).collect()
 }
 
-/// The counts, newest first, and the regions that may have denied more.
+/// A customer's denial counts in all regions, newest first, and the regions whose counts may be incomplete.
 pub async fn everywhere(
     daemon: &MemberDaemon,
     customer: CustomerId,
@@ -143,7 +143,7 @@ pub async fn everywhere(
     (counts.collect(), unsure.map(|member| member.name.to_string()).collect())
 }
 
-/// What stands for the policy with this `id` in a history.
+/// The name of the policy with this `id`, or `(override)` or `(removed)` if it has none.
 pub fn policy_name(active: &ActivePolicies, id: u32) -> &str {
     let nameless = if id == active.overrides.id { "(override)" } else { "(removed)" };
     active.policy(id).map_or(nameless, |active| &active.policy.name)
@@ -153,7 +153,7 @@ pub fn text(minute: Minute) -> String {
     rfc3339(u64::try_from(minute.start().ceil_millis()).unwrap_or(0))
 }
 
-/// The ids of which this region has denied the most requests.
+/// The customer ids with the most denied requests in this region.
 pub async fn most_requests_here(daemon: &MemberDaemon) -> Option<Vec<(u64, Total)>> {
     let most = denials::read(daemon, move |history| {
         let mut totals = Vec::from_iter(history.totals(&last(RANKED_MINUTES)));
@@ -164,7 +164,8 @@ pub async fn most_requests_here(daemon: &MemberDaemon) -> Option<Vec<(u64, Total
     most.await
 }
 
-/// The denials of the last 24 hours by customer's id: all of this region, and the largest of the others.
+/// The denials of the last 24 hours by customer's id: all totals of this region, and the largest totals of
+/// the other regions.
 pub async fn last_day(daemon: &MemberDaemon) -> HashMap<u64, Total> {
     let (mine, others) = tokio::join!(
         denials::read(daemon, |history| history.totals(&last(RANKED_MINUTES))),

@@ -9,7 +9,7 @@ use quorate_pool::ErasedNames;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 
-/// The meter forgets an idle bucket sooner.
+/// How long after an erasure its buckets are hidden. The meter forgets an idle bucket sooner.
 const METERED_FOR: Micros = Micros::seconds(300);
 
 /// Drops the events of customers that were erased since the last call, or while this member was down.
@@ -35,7 +35,7 @@ fn is_about(event: &str, names: &ErasedNames) -> bool {
 }
 
 /// Hides the buckets of erased customers that have not called again: in this region's `reading`, and in the
-/// last reports of regions that are away.
+/// last reports of regions that are unreachable.
 pub fn hide_erased(daemon: &MemberDaemon, reading: &mut MeterReading) {
     let since = daemon.core().time().now().unwrap_or_default() - METERED_FOR;
     let names: ErasedNames = daemon.raft().pool().read().erasures().since(since).collect();

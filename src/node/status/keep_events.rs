@@ -7,7 +7,8 @@ use tokio::task::JoinHandle;
 
 #[derive(Default)]
 pub struct EventSaver {
-    /// The id of the newest event on disk, and the customers' revision and the last erasure there.
+    /// What is on disk: the id of the newest event, the customers' revision, and the number of the last
+    /// erasure.
     saved: (u64, u64, u64),
     running: Option<JoinHandle<io::Result<(u64, u64, u64)>>>,
     is_failing: bool,

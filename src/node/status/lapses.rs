@@ -6,7 +6,7 @@ use quorate_pool::{BookedChange, EstimateBooking, Pool};
 use quorate_quota::customers::CustomerId;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Each lapse in this `region` that follows the booking with the number `seen`.
+/// The estimates of this `region` that have lapsed after the booking with the number `seen`.
 pub fn lapses_after(pool: &Pool, region: &str, seen: u64) -> BTreeMap<u64, Lapse> {
     let is_own = |of: &EstimateBooking| {
         pool.regions().get(usize::from(of.region.0)).is_some_and(|name| **name == *region)
@@ -15,8 +15,8 @@ pub fn lapses_after(pool: &Pool, region: &str, seen: u64) -> BTreeMap<u64, Lapse
     lapses.map(|(number, of)| (number, Lapse { text: describe(pool, of), names: names(pool, of) })).collect()
 }
 
-/// The hashes of all that may name a booking's customer. A policy without a `customer_key` has the name only
-/// among a row's values.
+/// The hashes of every value that may be the name of a booking's customer. A policy without a `customer_key`
+/// has the name only among a row's values.
 fn names(pool: &Pool, EstimateBooking { estimate, changes, .. }: &EstimateBooking) -> BTreeSet<CustomerId> {
     let owners = changes.iter().map(|change| CustomerId::in_bucket(change.name));
     let rows = changes.iter().filter_map(|change| pool.usage().row(change.payer.bucket));

@@ -1,11 +1,12 @@
-//! Says where lawful requests are being denied, and what an operator can do about it.
+//! Says where lawful requests, which are within their limit, are being denied, and what an operator can do
+//! about it.
 
 use crate::node::health::list;
 use quorate_quota::verdict::Reason;
 use quorate_server::state::{LawfulDenials, RegionView, State};
 use std::collections::BTreeMap;
 
-/// A smaller share of a policy's lawful requests is only counted.
+/// Denials of a smaller share of a policy's lawful requests are counted, but not reported.
 const PERCENT_MIN: u64 = 1;
 
 /// One entry for each reason in each region that answers.
@@ -36,7 +37,7 @@ pub(super) fn denials(state: &State) -> Vec<LawfulDenials> {
     found.into_iter().filter_map(entry).collect()
 }
 
-/// The cause, and the mend.
+/// The cause of such denials, and how to fix it.
 fn advice(reason: Reason, region: &RegionView) -> (&'static str, &'static str) {
     match reason {
         Reason::Withheld => (

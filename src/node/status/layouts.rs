@@ -1,10 +1,10 @@
-//! The layouts that have yet to begin, as operators read them.
+//! Describes for operators the changes of a quota's mode, reserve or weights that wait for a later window.
 
 use crate::node::member::MemberDaemon;
 use quorate_pool::LayoutChange;
 use quorate_server::state::LayoutChangeState;
 
-/// The most that `/v1/state` names.
+/// The most such changes that `/v1/state` names.
 const SHOWN: usize = 20;
 
 pub fn layout_changes(daemon: &MemberDaemon) -> Vec<LayoutChangeState> {

@@ -102,7 +102,7 @@ async fn answer_query(daemon: &MemberDaemon, query: &[u8]) -> Option<Vec<u8>> {
     match serde_json::from_slice(query).ok()? {
         StatusQuery::Report => {
             let mine = daemon.overview().data().own_report.clone();
-            // Before the first refresh it is blank, which would read as ready.
+            // Before the first refresh the report is blank, which would read as ready. So send none.
             serde_json::to_vec(&mine).ok().filter(|_| !mine.region.version.is_empty())
         }
         StatusQuery::Bucket { policy, bucket, revision } => {

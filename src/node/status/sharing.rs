@@ -1,4 +1,4 @@
-//! Shows who takes the limits with `yield` or `fair_by`, and which buckets are paused.
+//! Shows which tenants use the limits with `yield` or `fair_by`, and which buckets are paused.
 
 use super::bucket::running_bucket;
 use crate::node::member::MemberDaemon;
@@ -12,9 +12,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The tenants of a bucket or policy that a region names. It sums the others up by class.
+/// The most tenants of a bucket or policy that a region names. It sums the others up by class.
 const NAMED_MAX: usize = 10;
-/// The most policies with such metrics.
+/// The most policies that get metrics by tenant.
 const POLICIES_MAX: usize = 100;
 /// The label of the tenants that are not named.
 const OTHERS: &str = "(others)";
@@ -25,7 +25,7 @@ pub fn tenants_here(daemon: &MemberDaemon, policy: u32, bucket: BucketId) -> Opt
     Some(busiest(daemon, active.policy(policy)?.policy.floors()?, shared.rates(), NAMED_MAX))
 }
 
-/// Adds up the `rates` of equal tenants, which different buckets may have, and names the first few.
+/// Adds up the `rates` of each tenant across buckets, and names the `named_max` busiest tenants.
 fn busiest(
     daemon: &MemberDaemon,
     sharing: &Sharing,
@@ -52,7 +52,7 @@ fn busiest(
     named.chain(others.into_iter().map(|(class, rates)| state(class, None, rates))).collect()
 }
 
-/// What is left of the pause of a `bucket`, which for a quota is that of the window with this `start`.
+/// The time left of a `bucket`'s pause. For a quota, `start` is the start of the bucket's window.
 pub fn pause_of(daemon: &MemberDaemon, id: u32, bucket: BucketId, start: Option<Micros>) -> Option<Micros> {
     let (core, active) = (daemon.core(), daemon.core().active());
     let policy = &active.policy(id)?.policy;
@@ -87,7 +87,7 @@ pub fn update_metrics(daemon: &MemberDaemon) {
     for shared in core.shares().all() {
         rates.entry(shared.policy).or_default().extend(shared.rates());
     }
-    // Metrics that are open beside a token must name no tenant.
+    // If there is an admin token but metrics can be read without it, they must name no tenant.
     let are_open = daemon.config().admin_token.is_some() && !daemon.config().admin_reads_need_token;
     let (mut series, named_max) = (Vec::new(), if are_open { 0 } else { NAMED_MAX });
     for (id, rates) in rates.into_iter().take(POLICIES_MAX) {

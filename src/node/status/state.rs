@@ -97,7 +97,7 @@ pub fn describe(daemon: &MemberDaemon) -> State {
     };
     describe_cluster(daemon, &mut state, mine, &status, &pool_at);
     state.lawful_denials = super::lawful_denials::denials(&state);
-    // The reports are still those of the partition.
+    // Just after a partition the reports are still from during it, so hide their `no_lease` denials.
     if daemon.overview().data().rates.has_just_healed(contact(&status)) {
         state.lawful_denials.retain(|denials| denials.reason != Reason::NoLease.name());
     }

@@ -6,7 +6,7 @@ use quorate_pool::{ChangeNote, CustomerEvent, CustomerEventKind, Pool, ResetNote
 use quorate_server::state::{UnitState, amount_text, rfc3339};
 use std::collections::BTreeMap;
 
-/// An event that a region notices later than this says when it happened.
+/// An event says when it happened if the region notices it later than this.
 const LATE_MS: u64 = 10_000;
 
 /// A message for each recorded change after this policy version.

@@ -1,4 +1,4 @@
-//! Finds the policies of which only single buckets lack something, by a walk over all rows of usage.
+//! Finds the policies in which only individual buckets lack tokens, by scanning all rows of usage.
 
 use super::withheld::describe;
 use crate::node::member::MemberDaemon;
@@ -12,17 +12,17 @@ use tokio::time::Instant;
 
 /// The rows that are read under one lock.
 const ROWS_STEP: usize = 512;
-/// Leaves a request the time to commit a give-back.
+/// The longest scan. It leaves a request the time to commit a give-back.
 const WALK_TIME: Duration = Duration::from_secs(4);
 
-/// What a walk has found, with each policy's id.
+/// What a scan has found, with each policy's id.
 pub struct Unbalanced {
     pub parts: Vec<(u32, WithholdingState)>,
     /// The policies that keep books and had shown no difference when the time ran out.
     pub undecided: BTreeSet<u32>,
 }
 
-/// Looks at the `wanted` policies, and there at the statements that `counts` accepts.
+/// Scans the buckets of the `wanted` policies for differences, in the statements that `counts` accepts.
 pub async fn find(
     daemon: &MemberDaemon,
     wanted: impl Fn(u32) -> bool,

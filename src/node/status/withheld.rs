@@ -7,19 +7,19 @@ use quorate_server::state::{UnitState, WithheldInDoubt, WithheldOfPlan, Withhold
 use quorate_telemetry::metrics::PolicyLabel;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The most policies that have the metrics.
+/// The most policies that get the metrics of withheld tokens.
 const SERIES_MAX: usize = 100;
 /// A window that ends later than this is that of prepaid credit.
 const NEVER: Micros = Micros::seconds(100 * 365 * 86_400);
 
 const BUSY: &str = "the cluster is noting a loss or giving back, which takes minutes for a million buckets";
 
-/// The largest part first, with the version of the policies.
+/// The version of the policies, and what each quota withholds, the largest part first.
 pub fn withheld(daemon: &MemberDaemon) -> (u64, Vec<(u32, WithholdingState)>) {
     list(daemon, |_, _, _| BTreeMap::new())
 }
 
-/// The same with what each plan lacks, which takes too long for anything but an operator's request.
+/// Like `withheld`, with what each plan lacks. That is too slow for anything but an operator's request.
 pub fn withheld_with_plans(daemon: &MemberDaemon) -> (u64, Vec<(u32, WithholdingState)>) {
     list(daemon, Pool::withheld_of_plans)
 }
@@ -61,7 +61,8 @@ fn list(
 
 pub fn update_metrics(daemon: &MemberDaemon) {
     let ((_, mut all), metrics) = (withheld(daemon), daemon.core().metrics());
-    // These metrics speak of every caller. The lease loop has those of single buckets.
+    // These metrics cover only what is withheld from every caller. The lease loop exports those of single
+    // buckets.
     all.retain(|(_, part)| part.in_doubt.is_none());
     let labelled =
         || all.iter().take(SERIES_MAX).map(|(_, part)| (PolicyLabel { policy: part.policy.clone() }, part));
@@ -113,7 +114,7 @@ pub(super) fn describe(
     }
 }
 
-/// Why this cannot be given back.
+/// Why this withheld part cannot be given back, if it cannot.
 fn obstacle(part: &Withholding) -> Option<&'static str> {
     let is_change = part.causes.contains(&WithheldBy::Change);
     (!part.can_be_given_back).then_some(if !part.can_ever_be_given_back {

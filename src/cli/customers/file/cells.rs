@@ -14,7 +14,8 @@ pub(super) fn bare(cell: &str) -> &str {
     protected.filter(|text| !text.contains('"')).map_or(cell, |text| text.trim_matches(is_padding))
 }
 
-/// Joiners are not among them, because some scripts need them within a word.
+/// Whether `c` is an invisible formatting character. Joiners do not count, because some scripts need them
+/// within a word.
 fn is_invisible(c: char) -> bool {
     matches!(c, '\u{ad}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
 }
@@ -68,7 +69,7 @@ pub(super) fn number(cell: &str, delimiter: u8) -> Result<String, String> {
     {
         let (whole, part) = digits.split_once(['.', ',']).unwrap_or((digits, ""));
         let part = part.trim_end_matches('0');
-        // A spreadsheet writes `E+`, and only the digits that it shows. Just a round number is believed.
+        // A spreadsheet writes `E+`, and only the digits that it shows. So only a round number is trusted.
         let is_rounded = match cell.contains('+') {
             true => part.len() > 1 || power >= ROUNDED_FROM_POWER && digits != whole,
             false => part.len() > 2,

@@ -32,7 +32,7 @@ pub(super) enum Column {
     /// A customer's own limit under this policy.
     Limit(String),
     Skipped,
-    /// Spreadsheets save the empty columns that once had a format.
+    /// A column without a title. Spreadsheets save empty columns that were once formatted.
     Unnamed,
 }
 
@@ -59,13 +59,14 @@ impl Choice {
         self.column.is_empty() && self.skip.is_empty() && !self.skip_unknown
     }
 
-    /// What the column with this `title` holds, by a flag or by itself.
+    /// What the column with this `title` holds, according to a flag or else to the title.
     pub(super) fn column_of(&self, title: &str, policies: &[&str]) -> Option<Column> {
         let field = self.column.iter().find(|(_, wanted)| is_same(wanted, title)).map(|(field, _)| &**field);
         Column::titled(field.unwrap_or(title), policies)
     }
 
-    /// The columns with these `titles`, unless it is unclear which has the names. Adds all their `faults`.
+    /// The columns with these `titles`, or `None` if it is unclear which one has the customers' names. Adds
+    /// every error to `faults`.
     pub(super) fn columns(
         &self,
         titles: &[&str],
@@ -109,12 +110,12 @@ impl Choice {
             faults.push("there is no column `name`; name the columns in the first row, or choose one with --column name=TITLE".into());
             return None;
         }
-        // Skipping them unasked would lose the limits under a misspelt policy.
+        // Skipping unknown columns by default would lose the limits under a misspelt policy name.
         faults.extend(unknown_columns(&unknown, policies).filter(|_| !self.skip_unknown));
         id.is_none().then_some(columns)
     }
 
-    /// The fields of `--column`, each with its title.
+    /// The columns that `--column` assigns, each with its title.
     fn chosen(&self, titles: &[&str], policies: &[&str], faults: &mut Vec<String>) -> Vec<(Column, &str)> {
         let named = self.column.iter().map(|(_, title)| title).chain(&self.skip);
         for (at, title) in named.clone().enumerate() {

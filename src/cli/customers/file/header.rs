@@ -6,11 +6,11 @@ use std::cmp::Reverse;
 
 /// The most lines above the header.
 const LINES_ABOVE_MAX: usize = 20;
-/// How much of a line is looked at. Its cells take far more memory.
+/// The most characters of a line that are examined. Split into cells, it takes far more memory.
 const LINE_CHARS_MAX: usize = 64 << 10;
 
-/// The text from its header on, and its delimiter. Empty lines stand for those above, so that the others keep
-/// their numbers. `column_of` says what a title means.
+/// The text from its header on, and its delimiter. The lines above the header become empty, so that line
+/// numbers stay the same. `column_of` says what a title means.
 pub(super) fn from_here(text: &str, column_of: impl Fn(&str) -> Option<Column>) -> (String, u8) {
     let is_blank = |line: &str| line.chars().all(|c| c.is_whitespace() || ",;".contains(c));
     let beginnings = text
@@ -25,7 +25,7 @@ pub(super) fn from_here(text: &str, column_of: impl Fn(&str) -> Option<Column>) 
         let delimiter = delimiter_of(lines[at].1);
         let titles = filled_cells(lines[at].1, delimiter);
         let columns = Vec::from_iter(titles.iter().filter_map(|title| column_of(title)));
-        // A row above that is as full as this one is a customer, and no title.
+        // A line above with as many filled cells as this one is a customer's row, not a title.
         let is_title = |(_, line): &(usize, &str)| filled_cells(line, delimiter).len() < titles.len().max(2);
         (columns.contains(&Column::Name) && lines[..at].iter().all(is_title)).then_some(columns.len())
     };

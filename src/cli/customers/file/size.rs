@@ -3,7 +3,7 @@
 use anyhow::ensure;
 use quorate_pool::CUSTOMERS_MAX;
 
-/// A header, and a line that names the delimiter.
+/// The most lines that are not customers: a header, and a line that names the delimiter.
 const HEADERS_MAX: usize = 2;
 /// Parsing holds this many copies of the text, and this many bytes for each line.
 const COPIES: usize = 4;

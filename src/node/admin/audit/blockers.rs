@@ -1,11 +1,11 @@
-//! Says whether a bucket's difference goes back by itself, and why.
+//! Says whether a difference in a bucket's books will be mended automatically, and why or why not.
 
 use crate::node::member::MemberDaemon;
 use quorate_pool::{KEEPS_BOOKS, Pool, Statement, WithheldBy};
 use quorate_quota::amount::Tokens;
 use std::collections::BTreeMap;
 
-/// What holds a policy's differences back.
+/// What keeps the differences in a policy's books from being mended.
 #[derive(Clone, Copy, Debug)]
 enum AuditBlocker {
     Upgrade,
@@ -13,7 +13,7 @@ enum AuditBlocker {
     Unsettled,
 }
 
-/// Asks the pool once about each policy.
+/// Caches each policy's blocker, so that the pool is asked only once about it.
 #[derive(Debug, Default)]
 pub(super) struct Outlooks(BTreeMap<u32, Option<AuditBlocker>>);
 

@@ -1,4 +1,4 @@
-//! Holds the pool's statements of some buckets against what the regions' stores say.
+//! Compares the pool's statements of some buckets with what the regions' stores hold.
 
 use crate::node::member::MemberDaemon;
 use crate::node::status::books::{self, Drifts};
@@ -24,7 +24,7 @@ pub(super) enum Subject {
 pub(super) struct Check {
     policy: Arc<str>,
     pub bucket: BucketId,
-    /// `None` if it has no books to check.
+    /// `None` if the bucket has no books to check.
     pub verdict: Option<AuditVerdict>,
     /// What was left out, and why.
     pub omissions: Vec<(Subject, &'static str)>,
@@ -33,7 +33,7 @@ pub(super) struct Check {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AuditVerdict {
     pub statement: Statement,
-    /// What the stores have drifted beyond what their regions have stated.
+    /// How far the stores have drifted from their counts of usage, beyond what their regions have reported.
     drift: Tokens,
 }
 
@@ -44,7 +44,8 @@ impl AuditVerdict {
 }
 
 impl Check {
-    /// A statement is exact at any moment, but a store's part may be under way, and a region may be busy.
+    /// Whether to read the bucket again. The pool's statement is exact at any moment, but a store may be in
+    /// the middle of a change, and a region may be too busy to answer.
     pub(super) fn needs_second_reading(&self) -> bool {
         self.drift().is_some_and(|drift| drift != Tokens::ZERO)
             || self.omissions.iter().any(|(_, why)| [UNREADABLE, LATE].contains(why))
@@ -54,7 +55,7 @@ impl Check {
         self.verdict.map(|verdict| verdict.drift)
     }
 
-    /// What this reading and the `second` prove together. A drift counts only if both have found it.
+    /// Combines this reading with the `second`. A drift counts only if both have found it.
     pub(super) fn then(&self, mut second: Self) -> Self {
         let is_new =
             |verdict: &&mut AuditVerdict| ![Some(Tokens::ZERO), self.drift()].contains(&Some(verdict.drift));
@@ -68,7 +69,7 @@ impl Check {
     }
 }
 
-/// Leaves out the buckets whose window or policy has ended meanwhile.
+/// Checks the `buckets` once. Leaves out those whose window or policy has ended meanwhile.
 pub(super) async fn check(daemon: &MemberDaemon, buckets: &[BucketId]) -> Vec<Check> {
     let (asked, mut checks) = sort_out(&daemon.raft().pool().read(), buckets);
     if asked.is_empty() {
@@ -141,7 +142,7 @@ fn why_no_books(policy: &Policy) -> &'static str {
     }
 }
 
-/// The region's answer, or why it has given none that counts.
+/// The drifts that one region has reported, or why it has given no usable answer.
 fn drifts_of<'a>(
     pool: &Pool,
     member: &Member,

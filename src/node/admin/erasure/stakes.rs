@@ -5,7 +5,7 @@ use quorate_quota::limit::Period;
 use quorate_server::state::{Balance, CustomerActivity, MoneyState, UnitState, amount_text};
 use std::collections::BTreeMap;
 
-/// For a customer with these `rows` of usage and this `activity`.
+/// What erasing a customer with these `rows` of usage and this `activity` puts at stake.
 pub(super) fn of(pool: &Pool, rows: &[UsageRow<'_>], activity: &CustomerActivity) -> Vec<MoneyState> {
     let is_prepaid =
         |name: &str| pool.policies().any(|of| *of.policy.name == *name && of.policy.is_prepaid());
@@ -16,7 +16,8 @@ pub(super) fn of(pool: &Pool, rows: &[UsageRow<'_>], activity: &CustomerActivity
     unbilled(pool, rows).chain(balances.flatten()).collect()
 }
 
-/// Nothing tells which final rows were billed, so they count too. Credit was paid beforehand.
+/// The usage that may not be billed yet. Final rows count too, since nothing records which were billed.
+/// Credit does not count, because it was paid in advance.
 fn unbilled(pool: &Pool, rows: &[UsageRow<'_>]) -> impl Iterator<Item = MoneyState> {
     let mut sums = BTreeMap::<(&str, bool), u64>::new();
     let ends = |row: &&UsageRow<'_>| row.period.window != Period::Never.window_at(row.period.window.start);

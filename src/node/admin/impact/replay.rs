@@ -1,14 +1,14 @@
 //! Replays one tenant's recent demand against a limit.
 //!
-//! A sample does not say when in its span the requests came. Each doubt goes in the tenant's favour, so a
-//! limit may deny more than this finds.
+//! A sample does not say when in its span the requests came. Each uncertainty is resolved in the tenant's
+//! favour, so a limit may deny more than this finds.
 
 use crate::node::overview::demand::Sample;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::calendar::Window;
 use quorate_quota::limit::{Algorithm, Limit, TokenBucket};
 
-/// Fewer samples, or a shorter time, show no pace.
+/// The fewest samples from which a rate of demand is inferred. A shorter time gives no rate either.
 const PACE_SAMPLES_MIN: usize = 3;
 const PACE_TIME_MIN: Micros = Micros::seconds(2);
 
@@ -20,8 +20,8 @@ pub enum ReplayOutcome {
     Denied,
 }
 
-/// `samples` come oldest first. `used` is what the tenant has used of a quota's running window, and `window`
-/// gives the fixed window of so long ago.
+/// Replays the `samples`, oldest first, against `limit`. `used` is what the tenant has used of a quota's
+/// running window, and `window` gives the fixed window at a given age.
 pub fn outcome(
     limit: &Limit,
     samples: &[Sample],
@@ -47,7 +47,7 @@ pub fn outcome(
     }
 }
 
-/// Whether a bucket that was full runs out.
+/// Whether the samples would empty a bucket that starts full.
 fn empties(bucket: &TokenBucket, samples: &[Sample]) -> bool {
     let (mut lacking, mut age) = (Tokens::ZERO, Micros::ZERO);
     samples.iter().any(|sample| {
@@ -67,7 +67,7 @@ fn most_in_a_window(samples: &[Sample], window: impl Fn(Micros) -> Option<Window
     sums.max().unwrap_or_default()
 }
 
-/// The most tokens in any time of this `length`.
+/// The most tokens requested within any interval of this `length`.
 fn most_within(samples: &[Sample], length: Micros) -> Tokens {
     let (mut first, mut sum, mut most) = (0, Tokens::ZERO, Tokens::ZERO);
     for (at, last) in samples.iter().enumerate() {
@@ -81,7 +81,7 @@ fn most_within(samples: &[Sample], length: Micros) -> Tokens {
     most
 }
 
-/// Whether the demand since the first sample is more than `amount` in so many `seconds`.
+/// Whether the average demand since the first sample exceeds `amount` per this many `seconds`.
 fn outpaces(samples: &[Sample], amount: u64, seconds: i64) -> bool {
     let Some((first, later)) = samples.split_first() else { return false };
     let tokens: Tokens = later.iter().map(|sample| sample.tokens).sum();

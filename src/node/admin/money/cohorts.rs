@@ -15,12 +15,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-/// The cohorts of some customers. They are read at the first question.
+/// The cohorts of a set of customers. They are computed on first use.
 pub(super) struct Cohorts<'a> {
     pub(super) accounts: &'a CustomerSnapshot,
-    /// `None` is all customers, and also the rows of free users.
+    /// The customers to group. `None` means all customers, and also the rows of free users.
     only: Option<&'a [CustomerId]>,
-    /// What the policies ask of a customer's name.
+    /// The patterns that the policies match a customer's name against.
     rules: BTreeSet<&'a ValueMatch>,
     index: OnceCell<Index<'a>>,
 }
@@ -33,30 +33,31 @@ struct Index<'a> {
     cohort_of: BTreeMap<CustomerId, usize>,
     /// The buckets with a row of usage, by policy.
     rows: BTreeMap<&'a str, Vec<BucketId>>,
-    /// By policy.
+    /// The customers that have a limit of their own, by policy.
     own_limits: BTreeMap<&'a str, Vec<CustomerId>>,
-    /// The sum of each bucket's top-ups, largest first. Nothing tells of which policy a bucket is.
+    /// The sum of each bucket's top-ups, largest first. A bucket's id does not say which policy it belongs
+    /// to.
     top_ups: Vec<(u64, CustomerId)>,
-    /// Those with a bucket whose quota a request has overridden.
+    /// The customers with a bucket whose quota a request has overridden.
     overridden: Vec<CustomerId>,
 }
 
-/// Whether a question is about top-ups.
+/// Whether top-ups affect the calculation that a sample is drawn for.
 #[derive(Clone, Copy)]
 pub(super) enum TopUps {
     Count,
-    /// It compares the same buckets under two limits, to which a top-up adds the same.
+    /// The calculation compares the same buckets under two limits, and a top-up adds the same to both.
     CancelOut,
 }
 
-/// The customers that stand for all, under some policies.
+/// Customers that together represent all customers, under some policies.
 pub(super) struct Sample {
-    /// Each with the number that it stands for, itself included.
+    /// Each customer with the number of customers that it represents, itself included.
     pub(super) customers: BTreeMap<CustomerId, u64>,
 }
 
 impl<'a> Cohorts<'a> {
-    /// Questions may be about these `policies`.
+    /// Groups the customers for calculations about these `policies`.
     pub(super) fn new(
         accounts: &'a CustomerSnapshot,
         only: Option<&'a [CustomerId]>,
@@ -83,11 +84,12 @@ impl<'a> Cohorts<'a> {
         self.index().members.iter().filter_map(|members| members.first().copied())
     }
 
-    /// Whoever stands for others has a lower id than they do.
+    /// The customers that represent all others under these `policies`. A representative has a lower id than
+    /// those that it represents.
     pub(super) fn sample(&self, policies: &[&Policy], top_ups: TopUps) -> Sample {
         let index = self.index();
         if policies.iter().any(|policy| policy.is_prepaid()) {
-            // Each may have kept another starting credit.
+            // No customer can represent another, since each may have kept a different starting credit.
             return Sample { customers: index.cohort_of.keys().map(|id| (*id, 1)).collect() };
         }
         let mut customers = BTreeMap::new();
@@ -106,7 +108,7 @@ impl<'a> Cohorts<'a> {
         Sample { customers }
     }
 
-    /// Those who may differ from their cohort under a policy.
+    /// The customers that may differ from their cohort under a policy.
     fn exceptions(&self, policy: &Policy, top_ups: TopUps) -> impl Iterator<Item = CustomerId> {
         let index = self.index();
         let harmless = match top_ups {
@@ -135,7 +137,7 @@ impl<'a> Cohorts<'a> {
         })
     }
 
-    /// The `customers` are sorted.
+    /// Adds the `customers`, which must be sorted, to the index.
     fn add(&self, index: &mut Index<'a>, customers: impl Iterator<Item = (CustomerId, &'a Customer)>) {
         let (customer_map, mut positions) = (&self.accounts.customer_map, HashMap::new());
         for (id, customer) in customers {
@@ -161,7 +163,7 @@ impl<'a> Cohorts<'a> {
 }
 
 impl Sample {
-    /// How many customers one stands for. A free user stands for itself.
+    /// How many customers the one with this `id` represents. A free user represents only itself.
     pub(super) fn count(&self, id: CustomerId) -> u64 {
         self.customers.get(&id).copied().unwrap_or(1)
     }
@@ -172,18 +174,18 @@ impl Sample {
         self
     }
 
-    /// Each customer's `amount`, and the number that have it.
+    /// Each sampled customer's `amount`, with the number of customers that it represents.
     pub(super) fn amounts(&self, amount: impl Fn(CustomerId) -> u64) -> impl Iterator<Item = (u64, u64)> {
         self.customers.iter().map(move |(id, count)| (amount(*id), *count))
     }
 
-    /// How many customers it stands for.
+    /// How many customers the sample represents.
     pub(super) fn total(&self) -> u64 {
         self.customers.values().sum()
     }
 }
 
-/// Top-ups up to this sum add in full to every plan of the policy.
+/// The largest sum of top-ups that can be added in full to every plan of the policy.
 fn room_for_top_ups(policy: &Policy) -> u64 {
     let of_plans = policy.plans.iter().flat_map(|plans| plans.amounts.values());
     let quotas = of_plans.map(|amount| if let Amount::Quota(quota) = amount { *quota } else { 0 });

@@ -9,7 +9,8 @@ use quorate_server::state::MoneyState;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// For the registered `customers`, under the `policies` that have a `customer_key`.
+/// The money at stake if the registered `customers` are removed, under the `policies` that have a
+/// `customer_key`.
 pub(in crate::node::admin) fn of_removal(
     accounts: &CustomerSnapshot,
     policies: &[Arc<Policy>],
@@ -64,7 +65,8 @@ impl Removal<'_> {
         (count > 0).then(|| without_sum(policy, MoneyState::LOWERED, count, text))
     }
 
-    /// The rows stay, but whoever bills only customers would miss them. Of credit, only a debt is unpaid.
+    /// The usage that may go unbilled: its rows stay, but an export of registered customers would miss them.
+    /// For credit, only a debt is unpaid.
     fn usage(&self, policy: &Policy) -> Option<MoneyState> {
         let unpaid = |row: UsageRow<'_>| {
             row.used.max(0).unsigned_abs().saturating_sub(if policy.is_prepaid() { row.limit } else { 0 })
@@ -82,7 +84,8 @@ impl Removal<'_> {
         })
     }
 
-    /// A removal ends a suspension under every policy, of which this is one.
+    /// The stake if suspended customers are removed, which ends their suspension under every policy. It is
+    /// reported under this `policy`.
     fn resumed(&self, policy: &Policy) -> Option<MoneyState> {
         let terms =
             self.customers.iter().filter_map(|id| self.accounts.customer_map.get(*id)?.terms.as_ref());

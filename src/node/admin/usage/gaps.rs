@@ -1,4 +1,4 @@
-//! Lists the gaps in usage, and ends those that only an operator can.
+//! Lists the gaps in usage, and closes those that only an operator can close.
 
 use crate::node::admin::customers::time_text;
 use crate::node::admin::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, note};

@@ -5,10 +5,11 @@ use quorate_quota::calendar::Window;
 use quorate_quota::zone::Zone;
 use quorate_server::admin::UsageQuery;
 
-/// Which windows belong to a range of time.
+/// The rule by which a time range selects windows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Rule {
-    /// Each window is in one of several adjacent ranges, and a range that has passed has only ended ones.
+    /// Selects the windows that end in the range. Adjacent ranges then share no window, and a past range has
+    /// only ended windows.
     #[default]
     End,
     Start,

@@ -8,21 +8,24 @@ use quorate_server::state::UsageState;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-/// Keeps windows apart. As in CSV, a key of that name is written with [`KEY_PREFIX`].
+/// The name in `sum_by` that gives each window its own sum. As in CSV, a policy's key of that name is written
+/// with [`KEY_PREFIX`].
 pub const BY_WINDOW: &str = "start";
 const KEY_PREFIX: &str = "values.";
 
-/// What the rows of one sum have in common. That is always the policy too, since policies differ in unit.
+/// The keys that the rows of one sum have in common. They always share the policy too, since policies differ
+/// in unit.
 #[derive(Debug)]
 pub struct Grouping {
     keys: Vec<String>,
     by_window: bool,
 }
 
-/// Names a sum, and orders the pages.
+/// Identifies a sum, and gives the order of the sums across pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Cursor {
-    /// Set if each sum belongs to one customer. Its rows are neighbours, so a page need not read all others.
+    /// Set if each sum belongs to one customer. A customer's rows are adjacent, so a page need not read all
+    /// other rows.
     customer: Option<CustomerId>,
     hash: BucketId,
 }
@@ -40,14 +43,14 @@ impl Cursor {
         self.customer.map_or_else(|| self.hash.to_string(), |id| format!("{}-{:016x}", self.hash, id.0))
     }
 
-    /// The last bucket before the rows of its customer.
+    /// The last bucket id before the rows of the cursor's customer.
     fn rows_after(self) -> Option<BucketId> {
         Some(CustomerId(self.customer?.0.checked_sub(1)?).mark(BucketId([u8::MAX; 16])))
     }
 }
 
 impl Grouping {
-    /// Reads names with commas between them.
+    /// Parses a comma-separated list of keys.
     pub fn parse(text: &str) -> Self {
         let names = || text.split(',').map(str::trim).filter(|name| !["", "policy"].contains(name));
         let keys = names().filter(|name| *name != BY_WINDOW);
@@ -61,10 +64,12 @@ impl Grouping {
         &self.keys
     }
 
-    /// The first `limit` sums that follow the cursor `after`, and the next cursor. `None` if that is invalid.
+    /// The first `limit` sums that follow the cursor `after`, and the next cursor. `None` if `after` is
+    /// invalid.
     ///
-    /// `rows` gives those that follow a bucket, and `customer_key` that of a policy. It holds only one page.
-    /// The first walks all rows, and so do the others unless the sums are by customer.
+    /// `rows` gives the rows that follow a bucket, and `customer_key` gives a policy's customer key. Only one
+    /// page is held in memory. The first page scans all rows, and so do later ones unless the sums are by
+    /// customer.
     pub fn page<'a, Rows: Iterator<Item = UsageRow<'a>>>(
         &self,
         rows: impl Fn(Option<BucketId>) -> Rows,
@@ -106,15 +111,15 @@ impl Grouping {
         Some((sums.into_values().collect(), next))
     }
 
-    /// Whether all rows of its sum are its customer's, if that holds for them too. A row from before its
-    /// policy had this `customer_key` belongs to no customer.
+    /// Whether the row's sum belongs to one customer: the sums are by `customer_key`, and the row is that
+    /// customer's. A row from before its policy had this `customer_key` belongs to no customer.
     fn is_by_customer(&self, row: &UsageRow<'_>, customer_key: &str) -> bool {
         let owns =
             |(key, name)| key == customer_key && CustomerId::of(name) == CustomerId::in_bucket(row.bucket);
         self.keys.iter().any(|key| key == customer_key) && row.values.entries().any(owns)
     }
 
-    /// A hash of what the row shares with the others of its sum.
+    /// A hash of what the row shares with the other rows of its sum.
     fn hash(&self, row: &UsageRow<'_>) -> BucketId {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&if self.by_window { row.period.window.start.0 } else { 0 }.to_le_bytes());

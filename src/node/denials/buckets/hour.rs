@@ -1,5 +1,5 @@
-//! One hour's denials by bucket, and its peaks. Callers choose values freely, so it has a bounded room, in
-//! which a flood on one policy displaces only that policy's smallest counts.
+//! One hour's denials by bucket, and its peaks. Callers choose values freely, so its size is bounded, and a
+//! flood on one policy displaces only that policy's smallest counts.
 
 use super::NewDenials;
 use super::peaks::{Peak, PeakKey};
@@ -9,9 +9,9 @@ use quorate_pool::ErasedNames;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a file holds: about 1,400 addresses, and the peaks. The files of 14 days take at most 64 MiB.
+/// The capacity of a file: about 1,400 addresses, and the peaks. The files of 14 days take at most 64 MiB.
 const FILE: HourRoom = HourRoom { denial_bytes: 96 << 10, peaks: 256 };
-/// The running hour has more, since small counts may yet grow.
+/// The capacity of the running hour in memory. It is larger, since small counts may yet grow.
 const MEMORY: HourRoom = HourRoom { denial_bytes: 1 << 20, peaks: 4_096 };
 
 #[derive(Clone, Copy)]
@@ -20,13 +20,13 @@ struct HourRoom {
     peaks: usize,
 }
 
-/// It is stored, so it must not change.
+/// One hour's denials by bucket, and its peaks. This is a stored format, so it must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hour {
     /// Each count with the first and the last minute of the hour that added to it.
     pub denials: BTreeMap<BucketDenialCause, (CauseCount, [u8; 2])>,
     pub peaks: BTreeMap<PeakKey, Peak>,
-    /// Its file could not be read, so counts may be missing.
+    /// The hour's file could not be read, so counts may be missing.
     pub is_damaged: bool,
 }
 
@@ -47,7 +47,7 @@ impl Hour {
         later.peaks.into_iter().for_each(|(key, peak)| peak.add_to(&mut self.peaks, key));
         let bytes: usize = self.denials.values().map(|(count, _)| count.size()).sum();
         if bytes > MEMORY.denial_bytes || self.peaks.len() > MEMORY.peaks {
-            // Half, so that the next additions need no sorting.
+            // Shrink to half the capacity, so that the next additions need no sorting.
             self.fit(HourRoom { denial_bytes: MEMORY.denial_bytes / 2, peaks: MEMORY.peaks / 2 });
         }
     }
@@ -101,7 +101,7 @@ impl Hour {
         }
     }
 
-    /// Keeps the largest counts and peaks of each policy in turn.
+    /// Shrinks the hour to `room`, keeping the largest counts and peaks of each policy in turn.
     fn fit(&mut self, room: HourRoom) {
         let mut counts =
             Vec::from_iter(self.named().map(|(cause, count)| (cause, count.requests, count.size())));

@@ -1,4 +1,5 @@
-//! The most that the meter's buckets are asked for in one period of their limit, such as a second or a month.
+//! Tracks the peak demand of the busiest buckets: the most tokens requested in one period of their limit,
+//! such as a second or a month.
 
 use crate::node::overview::demand::tenant_of;
 use quorate_limiter::active::ActivePolicies;
@@ -17,30 +18,31 @@ const HOUR: Period = Period::Calendar(Unit::Hour);
 /// The most running periods, and the most new peaks. Callers control the number of buckets.
 const ENTRIES_MAX: usize = 8_192;
 
-/// It is stored, so it must not change.
+/// Identifies one tenant's peak in one period. This is a stored format, so it must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PeakKey {
     pub policy: u32,
-    /// The same in all of a bucket's windows.
+    /// Identifies the tenant. Unlike a bucket's id, it is the same in all windows.
     pub tenant: BucketId,
-    /// The start of the period, or for one below an hour, of its hour.
+    /// The start of the period. For a period shorter than an hour, the start of the hour.
     pub start: Micros,
 }
 
-/// It is stored, so it must not change.
+/// A tenant's peak demand. This is a stored format, so it must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peak {
     pub bucket: BucketId,
     pub label: RedactedValues,
     pub per: Period,
-    /// Of a period below an hour, the busiest. Of a longer one, what this hour has added.
+    /// The tokens requested: in the busiest period if periods are shorter than an hour, and otherwise during
+    /// this hour.
     pub asked: Tokens,
-    /// The whole tokens that its limit then allowed in a period.
+    /// The whole tokens per period that the limit allowed at the time.
     pub limit: u64,
 }
 
 impl Peak {
-    /// In millionths of the limit.
+    /// The demand as a fraction of the limit, in millionths.
     pub fn share(&self) -> u64 {
         self.asked.0.unsigned_abs() / self.limit.max(1)
     }
@@ -56,7 +58,8 @@ impl Peak {
 
 #[derive(Debug, Default)]
 pub struct Peaks {
-    /// What each bucket has been asked for in its short period, and when that ends.
+    /// For periods shorter than an hour: the tokens requested from each bucket in its running period, and
+    /// when that period ends.
     running: HashMap<BucketId, (Tokens, Micros)>,
     new: BTreeMap<PeakKey, Peak>,
 }
@@ -70,7 +73,7 @@ pub fn allowance(policy: &Policy, customer_map: &Customers, bucket: BucketId) ->
     }
 }
 
-/// Divides a meter's `text`, such as `customer=acme, model=large`, at the policy's keys.
+/// Splits a bucket's label, such as `customer=acme, model=large`, into the values of the policy's keys.
 fn label_of(mut text: &str, policy: &Policy) -> RedactedValues {
     let mut keys = policy.matches.iter().map(|rule| &*rule.key).peekable();
     let entries = std::iter::from_fn(|| {
@@ -115,7 +118,7 @@ impl Peaks {
         std::mem::take(&mut self.new)
     }
 
-    /// What the bucket has been asked for in its running period, with this reading.
+    /// The tokens requested from the bucket in its running period, including this reading.
     fn in_short_period(
         &mut self,
         read: &BucketReading,

@@ -1,4 +1,4 @@
-//! Adds up the hours of one region, and then the answers of all regions.
+//! Searches the denials by bucket: adds up the hours of one region, and then the answers of all regions.
 
 use super::hour::Hour;
 use super::peaks::{Peak, PeakKey};
@@ -16,7 +16,7 @@ use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 
-/// With these, an answer fits a call between peers as JSON.
+/// Limits on one region's answer, so that its JSON fits in a call between peers.
 const DENIAL_BYTES_MAX: usize = 128 << 10;
 const TOTALS_MAX: usize = 2_000;
 const SERIES_MAX: usize = 20;
@@ -24,9 +24,9 @@ const SERIES_MAX: usize = 20;
 /// One region's answer.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct RegionMatches {
-    /// The most requests first.
+    /// The denials, those with the most requests first.
     pub denials: Vec<Denied>,
-    /// Some of those were left out.
+    /// True if some denials were left out.
     pub more: bool,
     /// By policy and reason: all requests, and those that count under no bucket.
     pub totals: Vec<((u32, Reason), [u64; 2])>,
@@ -46,9 +46,9 @@ pub struct Denied {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Series {
     pub tenant: BucketId,
-    /// Only what is of the same period counts.
+    /// The newest peak. Only peaks with the same length of period count.
     pub latest: Peak,
-    /// By [`PeakKey::start`].
+    /// The tokens requested, by [`PeakKey::start`].
     asked: BTreeMap<i64, Tokens>,
 }
 
@@ -74,7 +74,7 @@ impl Series {
         self.latest = other.latest;
     }
 
-    /// Its busiest period's start, and what that asked for.
+    /// The start of the tenant's busiest period, and the tokens requested in it.
     pub fn highest(&self) -> (Micros, Tokens) {
         let highest = self.asked.iter().max_by_key(|(_, asked)| **asked);
         highest.map(|(start, asked)| (Micros(*start), *asked)).unwrap_or_default()
@@ -85,7 +85,7 @@ impl Series {
     }
 }
 
-/// The `hours` come oldest first.
+/// Adds up the denials and peaks that the selection matches. The `hours` must come oldest first.
 pub(super) fn search<'a>(
     hours: impl Iterator<Item = (HourNumber, Cow<'a, Hour>)>,
     DenialSelection { policy, bucket, values, .. }: &DenialSelection,
