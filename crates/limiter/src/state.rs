@@ -137,7 +137,7 @@ pub struct Core {
 
 impl std::fmt::Debug for Core {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Core").field("fallback", &self.local_buckets).finish_non_exhaustive()
+        f.debug_struct("Core").field("local_buckets", &self.local_buckets).finish_non_exhaustive()
     }
 }
 

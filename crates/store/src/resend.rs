@@ -13,7 +13,7 @@ mod journal;
 mod memory;
 mod recovery;
 
-pub use again::{PrepareAgain, takes_again};
+pub use again::{PrepareAgain, retry_lasts, takes_again};
 pub use answers::{Answers, LastAnswer};
 pub use journal::{CallJournal, MembershipChange, WaitingReplicas};
 pub use memory::{CallLog, Effect, Remembered, Resendable, SequenceNumber};

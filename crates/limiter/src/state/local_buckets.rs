@@ -406,7 +406,7 @@ fn outage_bucket(bucket: BucketId, began: Micros) -> BucketId {
 
 impl std::fmt::Debug for LocalBuckets {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Fallback")
+        f.debug_struct("LocalBuckets")
             .field("outage_began", &self.outage_began)
             .field("debt_count", &self.debt_count)
             .finish_non_exhaustive()

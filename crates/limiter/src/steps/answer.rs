@@ -20,7 +20,7 @@ pub fn limits(core: &Core, order: &Order<'_>, views: &[View]) -> Vec<LimitVerdic
         limits.push(match views.get(index) {
             Some(view) => {
                 let (bucket, stored, waited) = (line.bucket(), line.stored(), line.waited);
-                quorate_logging::trace!(%bucket, ?stored, ?waited, ?line.terms, ?line.owed, sight = ?view, "judged");
+                quorate_logging::trace!(%bucket, ?stored, ?waited, ?line.terms, ?line.owed, ?view, "judged");
                 rule(view)
             }
             None => rule(&look::cached_view(core, line, order.now)),

@@ -47,6 +47,10 @@ impl Encoder<'_> {
             AnsweredCall::Encoded(script, call) => {
                 return Some((script, call.clone().renumbered(range, sequence)?));
             }
+            AnsweredCall::WithRetries(until, forms) => {
+                let (script, call) = &forms[usize::from(self.now > *until)];
+                return Some((script, call.clone().renumbered(range, sequence)?));
+            }
             AnsweredCall::Prepares(prepares) => {
                 let are_permits = prepares.iter().any(|again| again.prepare.is_of_permits());
                 (SCRIPTS.of_prepares(are_permits), self.keys.prepare_again(range, prepares))

@@ -32,7 +32,16 @@ struct StoredHandover {
     dataset_id: u64,
     stopped: Stopped,
     scripts: Vec<String>,
-    journal: CallJournal<Packed>,
+    journal: CallJournal<StoredCall>,
+}
+
+/// A call in a handover. Nobody knows yet when it will be resent, and a retry may stand for its first attempt
+/// only while the receipt lasts. So a call with retries is stored both with and without them.
+#[derive(Serialize, Deserialize)]
+struct StoredCall {
+    without_retries: Packed,
+    /// The call with its retries, and the store time until which it may be sent.
+    with_retries: Option<(Micros, Packed)>,
 }
 
 /// The state of a shard when a daemon stopped.
@@ -55,12 +64,19 @@ impl Handover {
     /// Serializes the handover. `keys` and `numbers` are the Redis keys for the daemon's own calls. `None` if
     /// a call cannot be sent again.
     pub(super) fn encode(&self, keys: &SessionKeys, numbers: &Key) -> Option<Vec<u8>> {
-        let (encoder, mut scripts) = (Encoder { keys, numbers, now: Micros::MAX }, Vec::<Script>::new());
+        let mut scripts = Vec::<Script>::new();
         let journal = self.journal.convert(|remembered: &Remembered<AnsweredCall>| {
-            let (script, call) = encoder.encode(remembered)?;
-            let known = scripts.iter().position(|known| known.sha1() == script.sha1());
-            scripts.extend(known.is_none().then(|| script.clone()));
-            Some(Packed::new(known.unwrap_or(scripts.len() - 1), call))
+            let mut pack = |now| {
+                let (script, call) = Encoder { keys, numbers, now }.encode(remembered)?;
+                let known = scripts.iter().position(|known| known.sha1() == script.sha1());
+                scripts.extend(known.is_none().then(|| script.clone()));
+                Some(Packed::new(known.unwrap_or(scripts.len() - 1), call))
+            };
+            let with_retries = match remembered.call.retries_until(remembered.at) {
+                Some(until) => Some((until, pack(until)?)),
+                None => None,
+            };
+            Some(StoredCall { without_retries: pack(Micros::MAX)?, with_retries })
         })?;
         let scripts = scripts.iter().map(|script| Some(script.lua()?.to_string())).collect::<Option<_>>()?;
         let Self { dataset_id, stopped, .. } = *self;
@@ -76,8 +92,14 @@ impl Handover {
             postcard::from_bytes(&bytes.ok()?).ok()?;
         let scripts = Vec::from_iter(scripts.into_iter().map(Script::from_lua));
         let scripts = Vec::from_iter(&scripts);
-        let journal = journal.convert(|packed: &Remembered<Packed>| {
-            packed.call.unpack(&scripts).map(|(script, call)| AnsweredCall::Encoded(script, call))
+        let journal = journal.convert(|stored: &Remembered<StoredCall>| {
+            let (script, call) = stored.call.without_retries.unpack(&scripts)?;
+            Some(match &stored.call.with_retries {
+                Some((until, with)) => {
+                    AnsweredCall::WithRetries(*until, Box::new([with.unpack(&scripts)?, (script, call)]))
+                }
+                None => AnsweredCall::Encoded(script, call),
+            })
         })?;
         Some(Self { dataset_id, stopped, journal })
     }

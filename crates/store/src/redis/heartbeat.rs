@@ -215,7 +215,9 @@ impl<'a> Heartbeats<'a> {
         match write_with_effect(self.live, &SCRIPTS.admit, call, Effect::Admits(change.admit)).await {
             Ok(()) => writers.journal().confirm_membership(),
             Err(error) if error.ends_connection() => return Err(error),
-            Err(error) => quorate_logging::debug!(fault = %error, "the roll of replicas cannot be kept"),
+            Err(error) => {
+                quorate_logging::debug!(fault = %error, "the replicas' membership cannot be updated")
+            }
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ use super::scripts::{ScriptCall, run};
 use super::sent::PackedTakes;
 use super::state::{LiveConnection, RedisState, ShardSession, lock};
 use super::wire::{SessionKeys, decode_time};
-use crate::resend::{self, CallJournal, Effect, PrepareAgain, SequenceNumber};
+use crate::resend::{self, CallJournal, Effect, PrepareAgain, SequenceNumber, retry_lasts};
 use crate::session::new_nonce;
 use crate::{Take, Taken};
 use bytes::Bytes;
@@ -29,23 +29,46 @@ pub(super) enum AnsweredCall {
     Script(&'static Script, ScriptCall),
     /// Another daemon's call, which that daemon has already encoded for resending.
     Encoded(Script, ScriptCall),
+    /// A stopped daemon's call, encoded twice. The first form has its retries, and holds until that store time.
+    WithRetries(Micros, Box<[(Script, ScriptCall); 2]>),
+}
+
+impl AnsweredCall {
+    /// The store time until which all retries in this call can be resent. The call ran `at` that time. `None`
+    /// if it has no retries.
+    pub(super) fn retries_until(&self, at: Micros) -> Option<Micros> {
+        match self {
+            Self::Takes(takes) => {
+                let (sent, taken) = takes.unpack()?;
+                let lasts =
+                    sent.takes.iter().zip(&taken).filter_map(|(take, taken)| retry_lasts(take, taken));
+                lasts.min().map(|lasts| at + lasts - Micros(1))
+            }
+            Self::WithRetries(until, _) => Some(*until),
+            Self::Prepares(_) | Self::Script(..) | Self::Encoded(..) => None,
+        }
+    }
 }
 
 impl resend::Resendable for AnsweredCall {
     fn bytes(&self) -> usize {
+        let encoded = |call: &ScriptCall| {
+            let keys = call.keys.iter().map(|key| size_of::<Key>() + key.as_bytes().len());
+            keys.chain(call.args.iter().map(Bytes::len)).sum::<usize>()
+        };
         let held = match self {
             Self::Takes(call) => call.bytes(),
             Self::Prepares(prepares) => size_of_val(&prepares[..]),
-            Self::Script(_, call) | Self::Encoded(_, call) => {
-                let keys = call.keys.iter().map(|key| size_of::<Key>() + key.as_bytes().len());
-                keys.chain(call.args.iter().map(Bytes::len)).sum()
-            }
+            Self::Script(_, call) | Self::Encoded(_, call) => encoded(call),
+            Self::WithRetries(_, forms) => forms.iter().map(|(_, call)| encoded(call)).sum(),
         };
         CALL_BYTES + held
     }
 
     fn visit_takes(&self, mut visit: impl FnMut(&Take, &Taken)) -> bool {
-        let Self::Takes(takes) = self else { return !matches!(self, Self::Encoded(..)) };
+        let Self::Takes(takes) = self else {
+            return !matches!(self, Self::Encoded(..) | Self::WithRetries(..));
+        };
         let Some((sent, taken)) = takes.unpack() else { return false };
         sent.takes.iter().zip(&taken).for_each(|(take, taken)| visit(take, taken));
         true

@@ -2,8 +2,8 @@
 //! holds.
 
 use crate::{
-    Charge, ChargeOutcome, FoundReceipt, KeptLease, Prepare, Prepared, ReceiptAction, ReceiptKept,
-    ReceiptOutcome, ReceiptStep, Take, Taken,
+    Charge, ChargeOutcome, KeptLease, Prepare, Prepared, ReceiptAction, ReceiptKept, ReceiptOutcome, Take,
+    Taken,
 };
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
@@ -35,7 +35,7 @@ fn forced(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
     let has_receipt = match taken.receipt {
         Some(ReceiptOutcome::Applied) => true,
         None | Some(ReceiptOutcome::NoRoom) => false,
-        Some(ReceiptOutcome::Found(found)) if stands_for_first(take.receipt.as_deref()?, found, age) => true,
+        Some(ReceiptOutcome::Found(_)) if stands_for_first(take, taken, age) => true,
         Some(ReceiptOutcome::Found(_) | ReceiptOutcome::Absent) => return None,
     };
     let mut again = Take { receipt: take.receipt.clone().filter(|_| has_receipt), ..take.clone() };
@@ -59,13 +59,21 @@ fn forced(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
 }
 
 /// Whether to resend a retry in place of its first attempt, which nobody remembers if its answer was lost.
-/// The retry ran `age` ago. Once the receipt that it has `found` may have expired, resending could charge
+/// The retry ran `age` ago. Once the receipt that it has found may have expired, resending could charge
 /// twice.
-fn stands_for_first(step: &ReceiptStep, found: FoundReceipt, age: Micros) -> bool {
-    found.is_same
-        && matches!(step.action, ReceiptAction::Issue | ReceiptAction::Settle)
-        && found.age + age < step.limits.lifetime
-        && !planted(Bug::RetryNotResent)
+fn stands_for_first(take: &Take, taken: &Taken, age: Micros) -> bool {
+    retry_lasts(take, taken).is_some_and(|lasts| age < lasts) && !planted(Bug::RetryNotResent)
+}
+
+/// For a retry that has found the receipt of its first attempt: how much longer that receipt lasted. For so
+/// long, [`takes_again`] keeps the retry. `None` for any other request.
+#[must_use]
+pub fn retry_lasts(take: &Take, taken: &Taken) -> Option<Micros> {
+    let (Some(step), Some(ReceiptOutcome::Found(found))) = (&take.receipt, taken.receipt) else {
+        return None;
+    };
+    (found.is_same && matches!(step.action, ReceiptAction::Issue | ReceiptAction::Settle))
+        .then(|| step.limits.lifetime - found.age)
 }
 
 /// Rewrites a charge that `was_taken` to be unconditional, and any other to only read. `outcome` is its first

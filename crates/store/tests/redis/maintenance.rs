@@ -49,7 +49,7 @@ impl Replica {
 async fn empty_membership(redis: &Redis) {
     let admin = redis.admin().await;
     let is_empty = || async { command::<Vec<String>>(&admin, "KEYS", &["*writers"]).await.is_empty() };
-    until("the roll is empty", is_empty).await;
+    until("the membership is empty", is_empty).await;
 }
 
 impl Store for Replica {
@@ -82,6 +82,18 @@ async fn member(config: &RedisConfig) -> (RedisStore, Session) {
 
 async fn save(redis: &Redis) {
     let _: () = command(&redis.admin().await, "SAVE", &[]).await;
+}
+
+async fn save_without_receipts(redis: &Redis) {
+    let admin = redis.admin().await;
+    let pages: Vec<String> = command(&admin, "KEYS", &["*ids[0-9]*"]).await;
+    for page in &pages {
+        let _: () = command(&admin, "RENAME", &[page, &format!("aside:{page}")]).await;
+    }
+    save(redis).await;
+    for page in &pages {
+        let _: () = command(&admin, "RENAME", &[&format!("aside:{page}"), page]).await;
+    }
 }
 
 /// Brings Redis back with what it has saved, and returns the member's session then.
@@ -155,16 +167,8 @@ async fn a_settlement_counts_and_a_retry_does_not_if_their_receipts_have_expired
     let brief = |id, action| ReceiptStep { limits, ..step(id, action) };
     send(&store, step(1, Issue), &[settled.charge(90)]).await;
     send(&store, brief(2, Issue), &[retried.charge(10)]).await;
-    let admin = redis.admin().await;
-    // The dump is that of a server that has been away for longer than these pages last.
-    let pages: Vec<String> = command(&admin, "KEYS", &["*ids[0-9]*"]).await;
-    for page in &pages {
-        let _: () = command(&admin, "RENAME", &[page, &format!("aside:{page}")]).await;
-    }
-    save(&redis).await;
-    for page in &pages {
-        let _: () = command(&admin, "RENAME", &[&format!("aside:{page}"), page]).await;
-    }
+    // The dump is that of a server that has been away for longer than these receipts last.
+    save_without_receipts(&redis).await;
     assert_eq!(send(&store, step(1, Settle), &[settled.charge(-80)]).await.1, [90]);
     let levels = send(&store, brief(2, Issue), &[retried.charge(10)]).await.1;
     pass(limits.lifetime).await;
@@ -355,6 +359,47 @@ async fn the_calls_of_members_that_have_stopped_are_sent_again() {
     assert_eq!(spend_retrying(&third.store, b, 1).await, (true, 3));
     assert_eq!(crash(&mut redis, &third.store).await, third.session);
     assert_eq!((third.session.dataset_id, level(&third.store, b).await), (dataset_id, 3));
+}
+
+#[tokio::test]
+async fn a_stopped_members_retry_stands_for_its_first_attempt_while_the_receipt_lasts() {
+    for (lifetime, is_late, left) in [(LIMITS.lifetime, false, 90), (Micros::seconds(3), true, 100)] {
+        let (mut redis, folder) = (Redis::start(&[]).await, tempfile::tempdir().unwrap());
+        let (first, b) = (OnDisk::start(folder.path(), &redis.config()).await, bucket(1, 0, 100));
+        let step = ReceiptStep { limits: ReceiptLimits { lifetime, ..LIMITS }, ..step(1, Issue) };
+        // The dump has neither the receipt nor a charge on `b`, and nobody will resend the first attempt.
+        send(&first.store, step.clone(), &[bucket(2, 0, 100).charge(10)]).await;
+        save_without_receipts(&redis).await;
+        let (receipt, levels) = send(&first.store, step, &[b.charge(10)]).await;
+        first.stop().await;
+        // The handover is passed on once more.
+        OnDisk::start(folder.path(), &redis.config()).await.stop().await;
+        if is_late {
+            pass(lifetime).await;
+        }
+        redis.kill();
+        redis.run().await;
+        // On a slow machine, the short receipt has expired before the retry, which is then a request like any.
+        let left = if matches!(receipt, Some(ReceiptOutcome::Found(_))) { left } else { levels[0] };
+        assert_eq!(level(&OnDisk::start(folder.path(), &redis.config()).await.store, b).await, left);
+    }
+}
+
+#[tokio::test]
+async fn a_recovery_ends_a_replicas_request_for_one() {
+    let redis = Redis::start(&[]).await;
+    let (store, first) = member(&redis.config()).await;
+    let (replica, admin) = (Replica::start(&redis.config()).await, redis.admin().await);
+    let membership: Vec<String> = command(&admin, "KEYS", &["*writers"]).await;
+    let id: Vec<String> = command(&admin, "ZRANGE", &[&membership[0], "0", "-1"]).await;
+    // The replica hands its calls over and stops, so it cannot take the request back itself.
+    replica.stop(&redis).await;
+    let _: i64 = command(&admin, "ZADD", &[&membership[0], "-2", &id[0]]).await;
+    let is_served = || async {
+        command::<Vec<String>>(&admin, "ZRANGEBYSCORE", &[&membership[0], "-2", "-2"]).await.is_empty()
+    };
+    until("the request is gone", is_served).await;
+    assert_eq!(session(&store, None).await, first);
 }
 
 #[tokio::test]

@@ -24,7 +24,7 @@
 --                                                   and KEYS[8..] each '<I4': a length, and the numbers
 -- collect  takes some deposits                      for each '<I4': its length, and the deposit
 -- close    names the server in ARGV[4], and with ARGV[5] marks the dataset as full
-local APPLIES, LEAVES, COLLECTED_MAX = -1, -4, 4194304
+local APPLIES, PLEADS, LEAVES, COLLECTED_MAX = -1, -2, -4, 4194304
 
 ---@param value string|false begins with a session
 ---@return boolean
@@ -82,6 +82,10 @@ else
   meta = ARGV[5] == '1' and with_bytes(meta, MARK_AT, '\1') or meta
   -- The mailbox of a lagging copy may hold messages that the member has already read.
   redis.call('DEL', KEYS[7])
+  -- This recovery has served the replicas that asked for one. Their requests must not start another.
+  for _, replica in ipairs(redis.call('ZRANGEBYSCORE', KEYS[3], PLEADS, PLEADS)) do
+    redis.call('ZADD', KEYS[3], string.format('%.0f', TIME), replica)
+  end
 end
 write_meta(meta, ttl)
 redis.call('PEXPIRE', KEYS[2], string.format('%.0f', ttl / 1000))
