@@ -22,6 +22,9 @@ const BEHIND: (i64, i64) = (40, 70);
 const GAP: (i64, i64) = (5, 30);
 /// Callers begin this long before anything happens, and go on for as long afterwards.
 const CALM: Duration = Duration::from_secs(3);
+/// A member finds a slot's new master within this time. Nothing tells an earlier copy of that master from one
+/// that was made during the move, so it counts as data loss.
+const MOVE_NOTICED_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pair {
@@ -69,7 +72,8 @@ impl Pair {
         let mut events = Vec::from_iter(self.falls_behind(first));
         events.push(self.event(first, self.behind));
         let at = if self.second_goes_back_before_first() { 0 } else { events.len() };
-        events.splice(at..at, self.falls_behind(second));
+        let waits = if first == Kind::Reshard { MOVE_NOTICED_WITHIN } else { Duration::ZERO };
+        events.splice(at..at, self.falls_behind(second).map(|event| Event { at: waits, ..event }));
         events.push(self.event(second, self.gap));
         vec![Event { at: CALM, lasts: None, fault: Fault::Series(events) }]
     }
