@@ -60,7 +60,7 @@ const PASSING_REQUESTS: u8 = 8;
 /// How often a bucket is considered while requests wait for it.
 const WAITING_GAP: Micros = Micros::millis(20);
 /// How often a bucket is considered while its waiting requests may still outgrow the lease request in flight.
-/// A full pool loses its refill until the larger request arrives.
+/// It is short, because a full pool wastes its refill until a larger request arrives.
 const CROWD_GAP: Micros = Micros::millis(10);
 /// Callers keep waiting for a postponed lease request only if it leaves within this time.
 const HELD_BACK_MAX: Micros = Micros::millis(500);

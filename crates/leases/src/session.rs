@@ -38,7 +38,8 @@ pub(super) struct Joining {
     joined: LastOccurrence,
     reported_data: LastOccurrence,
     described: LastOccurrence,
-    /// Absent buckets are marked as full, or must not be.
+    /// There is no need to mark the store's absent buckets as full: that is done, or an earlier session may
+    /// have spent from them.
     marked_full: bool,
 }
 

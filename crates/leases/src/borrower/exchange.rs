@@ -18,7 +18,8 @@ use quorate_quota::lease_times::LEASE_MAX;
 const GAP_MIN: Micros = Micros::millis(200);
 /// The longest backoff after lease requests that brought nothing.
 const GAP_MAX: Micros = Micros::seconds(2);
-/// The most urgent lease requests in a row that may skip the usual gap. A [`PAUSE`] resets the count.
+/// How many urgent lease requests in a row may skip the usual gap. The count restarts after [`PAUSE`] without
+/// a lease request.
 const EARLY_MAX: u8 = 4;
 const PAUSE: Micros = Micros::millis(500);
 /// A lease request without an answer is superseded after this time, which doubles up to [`TIMEOUT_MAX`].

@@ -92,7 +92,7 @@ struct Planner<'a> {
     /// The tokens that callers spend before a lease request is answered.
     ahead: Tokens,
     fills_slowly: bool,
-    /// The region takes small leases, and gives up their empty burst.
+    /// The region takes small leases, and returns the leased burst that holds no tokens.
     is_slow: bool,
     /// The bucket takes seconds to refill the cost of one request.
     is_coarse: bool,

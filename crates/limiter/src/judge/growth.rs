@@ -33,8 +33,9 @@ pub enum Growth {
 pub struct AboveFloor {
     pub growth: Growth,
     pub floor: Floor,
-    /// The burst that the floor is a part of, and the tokens of it that `growth` does not count.
+    /// The burst from which the floor is computed.
     pub size: Tokens,
+    /// The tokens of that burst that `growth` does not include.
     pub outside: Tokens,
 }
 

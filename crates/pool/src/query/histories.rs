@@ -23,7 +23,7 @@ impl Pool {
         all
     }
 
-    /// The customer's anchor, if a restart has set it.
+    /// The time from which the customer's windows are counted, if it was set by restarting those windows.
     #[must_use]
     pub fn anchor_of_restart(&self, customer: CustomerId) -> Option<Micros> {
         let anchor = self.customers().get(customer)?.anchor()?;

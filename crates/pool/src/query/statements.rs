@@ -55,7 +55,7 @@ impl Statement {
     }
 }
 
-/// Finds the statements of rows of usage.
+/// Looks up the [`Statement`] for a row of usage.
 pub struct Statements<'a> {
     pool: &'a Pool,
     ids: BTreeMap<&'a str, u32>,

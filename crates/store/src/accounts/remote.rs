@@ -26,7 +26,8 @@ const CACHED_MAX: usize = 50_000;
 const REQUESTS_MAX: usize = 1_024;
 /// The pauses between a waiting request's polls for the member's answer, half a second in all.
 const POLLS_MS: [u64; 11] = [1, 2, 2, 5, 10, 20, 40, 60, 100, 120, 140];
-/// The least time between two requests to open more of one bucket ahead of need.
+/// The least time between two early requests for one bucket. Such a request asks the member for more of the
+/// quota before the bucket runs out.
 const EARLY_REQUEST_GAP: Micros = Micros::millis(250);
 /// How late a replica may learn that an operator has supplemented an account.
 const SUPPLEMENT_SEEN_WITHIN: Micros = Micros::seconds(1);
