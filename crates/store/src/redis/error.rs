@@ -24,7 +24,7 @@ pub(super) enum CallError {
     /// The server has run a call with this number before.
     Repeated,
     /// The gate does not admit a replica's edition, or a publication is older than the gate's newest edition.
-    OtherTerms,
+    EditionRefused,
     /// The replica may not write yet: a recovery is under way, or the member has not admitted it.
     Held,
     /// The server's clock was outside the call's time range: the call was late, or the clock stepped.
@@ -83,7 +83,7 @@ impl std::fmt::Display for CallError {
             Self::AwaitsMember(why) => write!(f, "waiting for the region's member: {why}"),
             Self::LacksCalls | Self::Repeated => f.write_str("Redis lacks calls that it has answered"),
             Self::Held => f.write_str("waiting for the region's member: it is checking that Redis has all calls"),
-            Self::OtherTerms => f.write_str("Redis refuses: these terms are not in force"),
+            Self::EditionRefused => f.write_str("Redis refuses: these terms are not in force"),
             Self::Lost(why) => write!(f, "its data counts as lost: {why}"),
             Self::Replaced => f.write_str("another server is the primary"),
             Self::Clock => f.write_str("the call reached Redis too late, or Redis' clock has stepped"),

@@ -113,7 +113,7 @@ impl Encoder<'_> {
 async fn send(client: &Client, script: &Script, call: ScriptCall) -> Result<(), CallError> {
     match AnswerReader::open(run_in_time(client, script, call).await?) {
         // The server has the call already, or a later publication has superseded it.
-        Ok(_) | Err(CallError::Repeated | CallError::OtherTerms) => Ok(()),
+        Ok(_) | Err(CallError::Repeated | CallError::EditionRefused) => Ok(()),
         Err(error) => Err(error),
     }
 }

@@ -19,7 +19,7 @@ impl AnswerReader {
             Ok(b'D') => Err(CallError::Repeated),
             Ok(b'H') => Err(CallError::Held),
             Ok(b'C') => Err(CallError::Clock),
-            Ok(b'T') => Err(CallError::OtherTerms),
+            Ok(b'T') => Err(CallError::EditionRefused),
             _ => Err(malformed()),
         }
     }
