@@ -106,7 +106,7 @@ impl StoreMembership {
                 Entry::Admitted(at) => {
                     listed.silent.extend((now >= *at + STRUCK_OFF_AFTER).then_some(replica))
                 }
-                Entry::Pleads => listed.has_plea = true,
+                Entry::Pleads => listed.requests_recovery = true,
                 Entry::Leaves(_) => listed.leaving.push(replica),
             }
         }

@@ -127,7 +127,7 @@ pub fn lead(own: &mut Numbering, progress: &mut Progress, server: &StoreServer, 
 /// Returns false if a replica asks for a recovery.
 fn update_membership(own: &mut Numbering, state: &mut StoreState, session: Session, now: Micros) -> bool {
     let listed = state.data.membership.listed(now);
-    if listed.has_plea {
+    if listed.requests_recovery {
         return false;
     }
     for (replica, entry) in &state.data.membership.replicas {

@@ -202,7 +202,7 @@ impl<'a> Heartbeats<'a> {
     /// store's time.
     async fn update_membership(&self, mut listed: WaitingReplicas, now: Micros) -> Result<(), CallError> {
         let Some(writers) = &self.live.attached.writers else { return Ok(()) };
-        if listed.has_plea {
+        if listed.requests_recovery {
             return Err(CallError::LacksCalls);
         }
         handover::collect(self.live, writers, &mut listed.leaving, now).await;

@@ -39,7 +39,7 @@ pub struct WaitingReplicas {
     /// The replicas that have stopped, and left their calls for the member.
     pub leaving: Vec<u64>,
     /// A replica has found that the server lacks its calls, and asks for a recovery.
-    pub has_plea: bool,
+    pub requests_recovery: bool,
 }
 
 /// A call of the member that changes the membership.

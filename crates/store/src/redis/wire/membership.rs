@@ -81,7 +81,7 @@ impl AnswerReader {
         let mut listed = WaitingReplicas::default();
         while !self.0.is_empty() {
             match (self.unsigned()?, self.number()?) {
-                (_, PLEADS) => listed.has_plea = true,
+                (_, PLEADS) => listed.requests_recovery = true,
                 (id, LEAVES) => listed.leaving.push(id),
                 (id, ..0) => listed.applying.push(id),
                 (id, _) => listed.silent.push(id),
