@@ -30,7 +30,7 @@ pub enum Entry {
     Applies,
     /// It may take, and has last signed at this time.
     Admitted(Micros),
-    Pleads,
+    RequestsRecovery,
     /// It has stopped, and left these calls for the member.
     Leaves(Box<CallLog<Placed>>),
 }
@@ -85,7 +85,9 @@ impl StoreMembership {
         }
         let is_former = self.term < journal.term() && !planted(Bug::OldServerNotLeft);
         let (entry, standing) = match () {
-            () if is_former || !self.has_calls(replica, journal) => (Entry::Pleads, MembershipStatus::Pleads),
+            () if is_former || !self.has_calls(replica, journal) => {
+                (Entry::RequestsRecovery, MembershipStatus::RequestsRecovery)
+            }
             () if planted(Bug::TakesOffTheRoll) => return MembershipStatus::Admitted,
             () if self.admits(replica) => (Entry::Admitted(now), MembershipStatus::Admitted),
             () if matches!(self.replicas.get(&replica), Some(Entry::Leaves(_))) => {
@@ -106,7 +108,7 @@ impl StoreMembership {
                 Entry::Admitted(at) => {
                     listed.silent.extend((now >= *at + STRUCK_OFF_AFTER).then_some(replica))
                 }
-                Entry::Pleads => listed.requests_recovery = true,
+                Entry::RequestsRecovery => listed.requests_recovery = true,
                 Entry::Leaves(_) => listed.leaving.push(replica),
             }
         }
@@ -131,7 +133,8 @@ impl StoreMembership {
     ) -> RecoveryOpened {
         self.term = (self.term.max(journal.term()) + 1).max(time.0.unsigned_abs());
         (self.named, self.deposits) = (None, Some(Vec::new()));
-        let may_have_written = |(_, entry): &(_, &Entry)| matches!(entry, Entry::Admitted(_) | Entry::Pleads);
+        let may_have_written =
+            |(_, entry): &(_, &Entry)| matches!(entry, Entry::Admitted(_) | Entry::RequestsRecovery);
         RecoveryOpened {
             time,
             term: self.term,
@@ -150,7 +153,7 @@ impl StoreMembership {
         (self.named, self.deposits) = (Some(server), None);
         for entry in self.replicas.values_mut() {
             match entry {
-                Entry::Admitted(_) | Entry::Pleads => *entry = Entry::Admitted(now),
+                Entry::Admitted(_) | Entry::RequestsRecovery => *entry = Entry::Admitted(now),
                 Entry::Applies | Entry::Leaves(_) => {}
             }
         }

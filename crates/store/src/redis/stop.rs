@@ -86,7 +86,7 @@ async fn leave_membership(
                 return Ok(());
             }
             MembershipStatus::Applies => sleep(POLL_INTERVAL).await,
-            MembershipStatus::Called(_) | MembershipStatus::Pleads => return Err(CallError::Held),
+            MembershipStatus::Called(_) | MembershipStatus::RequestsRecovery => return Err(CallError::Held),
         }
     }
 }

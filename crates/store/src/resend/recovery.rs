@@ -220,7 +220,7 @@ pub enum MembershipStatus {
     /// A recovery is open. Holds the replica's sequence numbers on this server.
     Called(Vec<u64>),
     /// The server lacks calls or a term, and the member will begin a recovery.
-    Pleads,
+    RequestsRecovery,
 }
 
 /// What a replica does next.
@@ -263,7 +263,7 @@ impl Rejoin {
                 RejoinStep::Deposit(numbers)
             }
             MembershipStatus::Applies => RejoinStep::Wait("it has yet to admit this replica; is it running?"),
-            MembershipStatus::Admitted | MembershipStatus::Called(_) | MembershipStatus::Pleads => {
+            MembershipStatus::Admitted | MembershipStatus::Called(_) | MembershipStatus::RequestsRecovery => {
                 RejoinStep::Wait("it is checking that Redis has all calls")
             }
         }

@@ -267,7 +267,7 @@ pub(in crate::redis) fn decode_enrolment(answer: Bytes) -> Result<Enrolment, Cal
         b'K' => MembershipStatus::Admitted,
         b'W' => MembershipStatus::Applies,
         b'H' => MembershipStatus::Called(decode_numbers(reader.0)?),
-        b'B' => MembershipStatus::Pleads,
+        b'B' => MembershipStatus::RequestsRecovery,
         _ => return Err(malformed()),
     };
     Ok(Enrolment { time, full, term, standing })
