@@ -8,7 +8,7 @@ use super::usage::Selection;
 use crate::node::member::MemberDaemon;
 use crate::node::status::books::BUCKETS_MAX;
 use crate::node::status::bucket::parse_bucket_id;
-use blockers::Outlooks;
+use blockers::BlockerCache;
 use check::{AuditVerdict, Check, Subject, check};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::BucketId;
@@ -99,7 +99,7 @@ impl Walk {
 
 fn report(daemon: &MemberDaemon, selection: &Selection, checks: Vec<Check>) -> AuditPage {
     let (mut page, mut unchecked, mut outlooks) =
-        (AuditPage::default(), BTreeMap::new(), Outlooks::default());
+        (AuditPage::default(), BTreeMap::new(), BlockerCache::default());
     for Check { bucket, verdict, omissions, .. } in checks {
         let is_read = omissions.is_empty();
         omissions.into_iter().for_each(|omission| *unchecked.entry(omission).or_default() += 1);

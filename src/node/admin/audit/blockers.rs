@@ -15,9 +15,9 @@ enum AuditBlocker {
 
 /// Caches each policy's blocker, so that the pool is asked only once about it.
 #[derive(Debug, Default)]
-pub(super) struct Outlooks(BTreeMap<u32, Option<AuditBlocker>>);
+pub(super) struct BlockerCache(BTreeMap<u32, Option<AuditBlocker>>);
 
-impl Outlooks {
+impl BlockerCache {
     pub(super) fn of(&mut self, daemon: &MemberDaemon, found: &Statement) -> (bool, &'static str) {
         let known = self.0.entry(found.policy);
         match *known.or_insert_with(|| hindrance(&daemon.raft().pool().read(), found.policy)) {
