@@ -20,7 +20,7 @@ pub(super) struct BlockerCache(BTreeMap<u32, Option<AuditBlocker>>);
 impl BlockerCache {
     pub(super) fn of(&mut self, daemon: &MemberDaemon, found: &Statement) -> (bool, &'static str) {
         let known = self.0.entry(found.policy);
-        match *known.or_insert_with(|| hindrance(&daemon.raft().pool().read(), found.policy)) {
+        match *known.or_insert_with(|| blocker_of(&daemon.raft().pool().read(), found.policy)) {
             Some(AuditBlocker::Upgrade) => (false, "no books are mended before `quorate upgrade finish`"),
             _ if found.difference == Tokens::ZERO => (true, "a store's own count of usage proves it"),
             Some(AuditBlocker::Restore) => (false, "what a restore withholds is the operator's choice"),
@@ -34,7 +34,7 @@ impl BlockerCache {
     }
 }
 
-fn hindrance(pool: &Pool, policy: u32) -> Option<AuditBlocker> {
+fn blocker_of(pool: &Pool, policy: u32) -> Option<AuditBlocker> {
     if pool.cluster().feature_level() < KEEPS_BOOKS {
         return Some(AuditBlocker::Upgrade);
     }
