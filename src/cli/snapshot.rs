@@ -124,7 +124,7 @@ async fn save(target: &Target<'_>, admin: &client::AdminArgs, json: bool) -> any
     }
     let header = SavedPool::verify(&content).context("the answer is not a snapshot")?;
     if let Target::File(file) = target
-        && folder::knows_more(file, &header)
+        && folder::predates_refounding(file, &header)
     {
         return Ok(refuse(&format!(
             "{} knows more than the new snapshot, whose cluster was founded anew: was a data_dir lost? Restore that file, or move it away",

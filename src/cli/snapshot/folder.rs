@@ -75,7 +75,7 @@ fn refounding_of(folder: &Path, owner: &str) -> anyhow::Result<Option<Refounding
 }
 
 /// Whether `file` is a snapshot from before a [`Refounding`], and the `new` snapshot from after it.
-pub fn knows_more(file: &Path, new: &SavedHeader) -> bool {
+pub fn predates_refounding(file: &Path, new: &SavedHeader) -> bool {
     let content = file.is_file().then(|| fs::read(file).ok()).flatten();
     let before = content.and_then(|content| SavedPool::verify(&content).ok());
     before.is_some_and(|old| {
