@@ -46,7 +46,7 @@ pub struct Archive {
     unsaved: BTreeSet<HourNumber>,
     save_at: Option<Instant>,
     /// The earliest time for the next save of new denials.
-    rested_at: Instant,
+    next_save_at: Instant,
     /// The hour in which old files were last removed.
     tidied_in: Option<HourNumber>,
 }
@@ -60,7 +60,7 @@ impl NewDenials {
 impl Archive {
     pub fn new(folder: PathBuf) -> Self {
         let (hours, unsaved, save_at, tidied_in) = Default::default();
-        Self { folder, hours, unsaved, save_at, rested_at: Instant::now(), tidied_in }
+        Self { folder, hours, unsaved, save_at, next_save_at: Instant::now(), tidied_in }
     }
 
     /// Adds the `news`, without the names that were lately `erased`: replicas may report their denials late.
@@ -68,7 +68,8 @@ impl Archive {
         if news.is_empty() {
             return;
         }
-        let due = if news.denials.is_empty() { Instant::now() + PEAKS_SAVED_AFTER } else { self.rested_at };
+        let due =
+            if news.denials.is_empty() { Instant::now() + PEAKS_SAVED_AFTER } else { self.next_save_at };
         self.save_at = Some(self.save_at.map_or(due, |at| at.min(due)));
         let (number, minute) = split(now);
         let mut more = Hour::of(news, minute);
@@ -102,7 +103,8 @@ impl Archive {
         self.hours.retain(|number, _| (running - 1..=running).contains(number));
         self.unsaved.clear();
         self.save_at = None;
-        self.rested_at = Instant::now() + Duration::from_secs(1.max(bytes as u64 / SAVED_BYTES_PER_SECOND));
+        self.next_save_at =
+            Instant::now() + Duration::from_secs(1.max(bytes as u64 / SAVED_BYTES_PER_SECOND));
         Ok(())
     }
 
