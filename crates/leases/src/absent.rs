@@ -127,7 +127,7 @@ impl AbsentLevels {
     }
 
     /// Whether an operator has made absent buckets full, and [`Self::update`] has yet to follow.
-    pub(super) fn lacks_gift(&self, pool: &Pool, me: RegionId) -> bool {
+    pub(super) fn lacks_give_back(&self, pool: &Pool, me: RegionId) -> bool {
         let mut short = self.by_policy.iter().filter(|(_, absent)| absent.levels() != [None; 2]);
         short.any(|(policy, _)| is_given_back(pool, *policy, me))
     }

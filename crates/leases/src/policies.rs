@@ -109,7 +109,7 @@ impl Policies {
         let raft_time = region.raft_time(&pool, clock::now());
         let shares = RegionShares { pool: &pool, me, raft_time, cluster_time: core.time().now() };
         core.metrics().customers.set(i64::try_from(pool.customers().size()).unwrap_or(i64::MAX));
-        let is_current = shares.are_in(&before) && !self.absent.lacks_gift(&pool, me);
+        let is_current = shares.are_in(&before) && !self.absent.lacks_give_back(&pool, me);
         if (before.version, before.awaits_store) == (version, awaits_store) && is_current {
             if before.customers.customer_map.revision() != pool.customers().revision() {
                 if before.customers.customer_map.adjusted() < OVERRIDES_MAX
