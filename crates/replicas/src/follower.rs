@@ -232,7 +232,7 @@ impl<S: ReplicaLink> Follower<S> {
     /// from the editions.
     async fn read(&self, customers: &mut Option<Reader>) -> Result<(), StoreError> {
         let dataset_id = self.store.dataset().ok_or(StoreError::Unavailable)?.id;
-        let board = self.store.read_board().await?;
+        let board = self.store.read_publication().await?;
         let shared = self.store.shared_clock().ok_or(StoreError::Unavailable)?;
         let mut gate = board.gate;
         let mut read = None;

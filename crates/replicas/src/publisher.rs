@@ -137,7 +137,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let mut is_recorded = self.core.replicas().are_expected();
         let mut sessions = self.config.sessions.clone();
         while !is_recorded {
-            if self.store.read_board().await.is_ok_and(|board| board.has_mail || board.gate.is_some()) {
+            if self.store.read_publication().await.is_ok_and(|board| board.has_mail || board.gate.is_some()) {
                 self.apply(ReplicaHistory::Present);
                 match self.history.write(ReplicaHistory::Present).await {
                     Ok(()) => {
@@ -222,7 +222,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
     async fn read(&self, session: Session) -> Result<Published, StoreError> {
         // Replicas must not find tokens in the store that the member has spent during an outage.
         self.core.repay_fallback(&self.store).await?;
-        let board = self.store.read_board().await?;
+        let board = self.store.read_publication().await?;
         let bulletin: Bulletin = decode(&board.bulletin).unwrap_or_default();
         let shared = self.store.shared_clock().ok_or(StoreError::Unavailable)?;
         self.core.time().set_published(bulletin.time.as_ref(), shared.ahead_of_daemon.0);

@@ -28,7 +28,7 @@ pub trait ReplicaLink: Store + AccountedStore {
     fn expect(&self, company: OtherDaemons);
 
     /// Reads the last publication, without its edition.
-    fn read_board(&self) -> impl Future<Output = Result<LastPublication, StoreError>> + Send;
+    fn read_publication(&self) -> impl Future<Output = Result<LastPublication, StoreError>> + Send;
 
     /// Reads the last published edition. Empty if there is none.
     fn read_edition(&self) -> impl Future<Output = Result<Bytes, StoreError>> + Send;
@@ -170,7 +170,7 @@ pub struct Publication {
     pub lasts: Micros,
 }
 
-/// The answer of [`ReplicaLink::read_board`].
+/// The answer of [`ReplicaLink::read_publication`].
 #[derive(Clone, Debug, Default)]
 pub struct LastPublication {
     pub gate: Option<ReplicaGate>,

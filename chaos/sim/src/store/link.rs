@@ -151,7 +151,7 @@ impl ReplicaLink for SimStore {
         self.consent.require(company == OtherDaemons::Standby);
     }
 
-    async fn read_board(&self) -> Result<LastPublication, StoreError> {
+    async fn read_publication(&self) -> Result<LastPublication, StoreError> {
         self.call(self.attached(), |state, _, _| LastPublication {
             gate: state.data.gate,
             has_mail: state.data.mail.contains_key(&Mailbox::Member),

@@ -34,7 +34,7 @@ impl ReplicaLink for GateStore {
         Some(SharedClock::default())
     }
     fn expect(&self, _: OtherDaemons) {}
-    async fn read_board(&self) -> Answer<LastPublication> {
+    async fn read_publication(&self) -> Answer<LastPublication> {
         Ok(LastPublication { has_mail: true, ..LastPublication::default() })
     }
     async fn publish(&self, _: Session, publication: Option<Publication>) -> Answer<bool> {

@@ -108,7 +108,7 @@ impl ReplicaLink for RedisStore {
         self.shards.state.sharing.expect(company);
     }
 
-    async fn read_board(&self) -> Result<LastPublication, StoreError> {
+    async fn read_publication(&self) -> Result<LastPublication, StoreError> {
         let (index, lane) = self.link_lane()?;
         let live = lane.live()?;
         let call = live.attached.keys.board(&lane.shard.prefix, lane.time_range()?);

@@ -26,7 +26,7 @@ async fn the_liveness_outlasts_every_other_write_of_the_meta_key() {
     let deadline = lease(&store, &[b], 1).await;
     let has_gate = async || {
         let mut standby = RedisStore::watch_owner(&redis.config(), None).unwrap();
-        let (seen, board) = untimed(async { (standby.look().await, store.read_board().await) }).await;
+        let (seen, board) = untimed(async { (standby.look().await, store.read_publication().await) }).await;
         (board.unwrap().gate.is_some(), seen.unwrap().owner.unwrap().unattended_for.is_some())
     };
     assert_eq!(has_gate().await, (false, false));
