@@ -342,7 +342,7 @@ impl Limits {
     }
 
     /// Applies these give-backs on trial, until [`Self::take_gifts_back`] undoes them.
-    pub(super) fn try_gifts(&mut self, gifts: Vec<(u32, GiveBackAmount)>) -> BeforeGiveBack {
+    pub(super) fn try_give_back(&mut self, gifts: Vec<(u32, GiveBackAmount)>) -> BeforeGiveBack {
         let Self { caps, layouts, schedules, late_regions, given_back, books, .. } = self;
         let before = BeforeGiveBack {
             shares: (caps.clone(), layouts.clone(), schedules.clone(), late_regions.clone()),
@@ -352,7 +352,7 @@ impl Limits {
         before
     }
 
-    /// Undoes `try_gifts`, and returns the give-backs that were tried.
+    /// Undoes `try_give_back`, and returns the give-backs that were tried.
     pub(super) fn take_gifts_back(&mut self, before: BeforeGiveBack) -> Vec<(u32, GiveBackAmount)> {
         (self.caps, self.layouts, self.schedules, self.late_regions) = before.shares;
         let mut tried = Vec::new();

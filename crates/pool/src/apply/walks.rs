@@ -210,7 +210,7 @@ impl Pool {
                 },
             )
         }));
-        let former = self.limits.try_gifts(gifts);
+        let former = self.limits.try_give_back(gifts);
         self.balance_page(give_back_progress, &visits);
         let sizes = Vec::from_iter(visits.iter().map(|visit| self.pool_size(visit.policy, visit.bucket)));
         give_back_progress.gifts =
