@@ -341,7 +341,7 @@ impl Limits {
         self.books.take_ahead(id);
     }
 
-    /// Applies these give-backs on trial, until [`Self::take_gifts_back`] undoes them.
+    /// Applies these give-backs on trial, until [`Self::undo_give_back`] undoes them.
     pub(super) fn try_give_back(&mut self, gifts: Vec<(u32, GiveBackAmount)>) -> BeforeGiveBack {
         let Self { caps, layouts, schedules, late_regions, given_back, books, .. } = self;
         let before = BeforeGiveBack {
@@ -353,7 +353,7 @@ impl Limits {
     }
 
     /// Undoes `try_give_back`, and returns the give-backs that were tried.
-    pub(super) fn take_gifts_back(&mut self, before: BeforeGiveBack) -> Vec<(u32, GiveBackAmount)> {
+    pub(super) fn undo_give_back(&mut self, before: BeforeGiveBack) -> Vec<(u32, GiveBackAmount)> {
         (self.caps, self.layouts, self.schedules, self.late_regions) = before.shares;
         let mut tried = Vec::new();
         for (id, gift, ahead) in before.gifts {

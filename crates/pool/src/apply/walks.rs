@@ -214,7 +214,7 @@ impl Pool {
         self.balance_page(give_back_progress, &visits);
         let sizes = Vec::from_iter(visits.iter().map(|visit| self.pool_size(visit.policy, visit.bucket)));
         give_back_progress.gifts =
-            self.limits.take_gifts_back(former).into_iter().map(|(id, gift)| (id, gift.unused)).collect();
+            self.limits.undo_give_back(former).into_iter().map(|(id, gift)| (id, gift.unused)).collect();
         for (GiveBackBucket { policy, bucket, size, .. }, last) in visits.into_iter().zip(sizes) {
             if give_back_progress.gifts.contains_key(&policy)
                 && let Some(window) = self.window_of(bucket)
