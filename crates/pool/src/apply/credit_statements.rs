@@ -92,7 +92,7 @@ impl Pool {
         }
         let Some(after) = statements.walk else { return };
         let policies =
-            Vec::from_iter(self.sold_policies().into_iter().filter(|policy| has_statements(policy)));
+            Vec::from_iter(self.customer_policies().into_iter().filter(|policy| has_statements(policy)));
         let most = if policies.is_empty() { 0 } else { WALK_STEP };
         let page = Vec::from_iter(self.customers().after(after).map(|(id, _)| id).take(most));
         page.iter().for_each(|id| self.update_statements_of(*id, &policies));

@@ -41,7 +41,7 @@ impl Pool {
         scheduled: &BTreeMap<CustomerId, Scheduled>,
         applied: &mut Applied,
     ) -> Result<u64, CustomerRefusal> {
-        let (policies, now) = (self.sold_policies(), self.cluster.caught_up_time());
+        let (policies, now) = (self.customer_policies(), self.cluster.caught_up_time());
         let catalogue = Catalogue::of(policies.iter().map(|policy| &**policy));
         self.check_changes(&set.changes, (&policies, &catalogue), now)?;
         self.check_scheduled(&set.changes, scheduled, &catalogue)?;
@@ -59,7 +59,7 @@ impl Pool {
 
     /// Applies and records the `edits` at cluster time `now`. No two may concern the same customer.
     pub(super) fn make_edits(&mut self, edits: &[Edit], now: Micros, applied: &mut Applied) {
-        let (policies, reductions) = (self.sold_policies(), self.customer_reductions());
+        let (policies, reductions) = (self.customer_policies(), self.customer_reductions());
         for together in edits.chunk_by(|a, b| a.note == b.note) {
             let made = together.iter().map(|edit| (edit, self.make_edit(edit, &policies, now)));
             let made = Vec::from_iter(made.filter(|(_, events)| !events.is_empty()));
@@ -99,7 +99,7 @@ impl Pool {
     }
 
     /// The policies with a `customer_key`.
-    pub(crate) fn sold_policies(&self) -> Vec<Arc<Policy>> {
+    pub(crate) fn customer_policies(&self) -> Vec<Arc<Policy>> {
         let sold = self.limits.policies.iter().filter(|(_, policy, _)| policy.plans.is_some());
         sold.map(|(_, policy, _)| Arc::clone(policy)).collect()
     }

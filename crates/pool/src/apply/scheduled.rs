@@ -142,7 +142,7 @@ impl Pool {
     pub(super) fn set_scheduled_back(&mut self, now: Micros, note: &ChangeNote, applied: &mut Applied) {
         let reason = "cluster time was set back".into();
         let note = Arc::new(crate::audit_trail::bounded(&ChangeNote { reason, ..note.clone() }));
-        let offered = Catalogue::of(self.sold_policies().iter().map(|policy| &**policy)).plans;
+        let offered = Catalogue::of(self.customer_policies().iter().map(|policy| &**policy)).plans;
         let mut edits = Vec::new();
         for (id, early) in &self.scheduled.take_early() {
             let Some(name) = self.customers().get(*id).map(|known| known.name.to_string()) else { continue };

@@ -29,7 +29,7 @@ impl Pool {
         }
         let now = self.cluster.caught_up_time().ok_or(CustomerRefusal::NoTime)?;
         // Rounded down, so that the very next top-up goes to the new window.
-        let (at, policies) = (Micros::seconds(now.0.div_euclid(MICROS_PER_SECOND)), self.sold_policies());
+        let (at, policies) = (Micros::seconds(now.0.div_euclid(MICROS_PER_SECOND)), self.customer_policies());
         let next =
             known.restarted(policies.iter().map(|policy| &**policy), at).ok_or(CustomerRefusal::TooSoon)?;
         self.renew_usage_limits(id, &policies, now);
@@ -84,7 +84,7 @@ impl Pool {
         }
         let plans: Vec<Plan> =
             self.limits.customers.subscribers().keys().cloned().map(Some).chain([None]).collect();
-        for policy in self.sold_policies().iter().filter(|policy| policy.is_prepaid()) {
+        for policy in self.customer_policies().iter().filter(|policy| policy.is_prepaid()) {
             let next = next.iter().find(|next| next.name == policy.name);
             for plan in &plans {
                 let credit = starting_credit(policy, plan);

@@ -54,7 +54,7 @@ impl Pool {
         now: Micros,
         wall: Micros,
     ) -> Option<Micros> {
-        let policies = self.sold_policies();
+        let policies = self.customer_policies();
         let customer = self.customer_with((name, Some(terms.clone())), &policies, now);
         customer.period_end(policies.iter().map(|policy| &**policy), wall)
     }
