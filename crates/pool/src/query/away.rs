@@ -23,7 +23,7 @@ impl Pool {
         me: RegionId,
     ) -> Option<QuotaView> {
         let view = self.quota(of, raft_time, me)?;
-        let Some(mut viewpoint) = self.beside_away(of, raft_time, me) else { return Some(view) };
+        let Some(mut viewpoint) = self.viewpoint_if_region_away(of, raft_time, me) else { return Some(view) };
         let unspent = |region| {
             let reserve = || self.limits.reserve(&viewpoint.capacity, region).burst;
             viewpoint.ledger.record(region).map_or_else(reserve, LeaseRecord::unspent)
@@ -44,13 +44,13 @@ impl Pool {
 
     /// What regions that are away hold of a quota's window, as far as the pool may allot it to `me`.
     pub(crate) fn held_by_away(&self, of: (u32, BucketId, KnownCapacity<'_>), me: RegionId) -> Tokens {
-        self.beside_away(of, self.cluster.raft_time, me)
+        self.viewpoint_if_region_away(of, self.cluster.raft_time, me)
             .map_or(Tokens::ZERO, |viewpoint| viewpoint.held_by_away())
     }
 
     /// The bucket as `me` sees it. `None` unless another region is away and the policy lets the others use
     /// its part.
-    fn beside_away<'a>(
+    fn viewpoint_if_region_away<'a>(
         &'a self,
         (policy, bucket, known): (u32, BucketId, KnownCapacity<'a>),
         raft_time: Micros,
