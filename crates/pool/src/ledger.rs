@@ -205,11 +205,8 @@ impl Ledger {
         let most = if planted(Bug::TombstoneDroppedEarly) { Tokens::MAX } else { record.burst - held };
         // The pool refills the burst of a lease that has ended. What a delayed request has been granted since
         // must not pass for that burst, and carry the old tokens back or hold unread ones.
-        let (sent_back, room) = if sender.speaks_of_ended_lease {
-            Default::default()
-        } else {
-            (request.returned.or_zero(), held)
-        };
+        let (sent_back, room) =
+            if sender.is_for_ended_lease { Default::default() } else { (request.returned.or_zero(), held) };
         let all = match sender.correction {
             PendingCorrection::None => sent_back + unread.or_zero(),
             PendingCorrection::BeforeGrant => unread.or_zero(),
@@ -289,7 +286,7 @@ pub(super) struct RequestingRegion {
     /// The region's first epoch with its store's current dataset.
     pub(super) since: u64,
     /// The region prepared the request in another incarnation than its record's, so that lease has ended.
-    pub(super) speaks_of_ended_lease: bool,
+    pub(super) is_for_ended_lease: bool,
     pub(super) correction: PendingCorrection,
 }
 

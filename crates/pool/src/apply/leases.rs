@@ -80,9 +80,9 @@ impl Pool {
             }
             return;
         }
-        let speaks_of_ended_lease =
+        let is_for_ended_lease =
             terms.held_in != self.record_incarnation(bucket, region) && !planted(Bug::ReturnOutlivesLease);
-        let sender = RequestingRegion { speaks_of_ended_lease, ..self.sender(&op.request, since) };
+        let sender = RequestingRegion { is_for_ended_lease, ..self.sender(&op.request, since) };
         self.answer_with(&op.request, None, applied, |capacity, ledger| {
             rate::answer(capacity, ledger, (op, terms, mix), (sender, incarnation))
         });
@@ -215,7 +215,7 @@ impl Pool {
         RequestingRegion {
             is_active: self.cluster.members.phase(request.region) == MemberPhase::Active,
             since,
-            speaks_of_ended_lease: false,
+            is_for_ended_lease: false,
             correction: self.pending_correction(request),
         }
     }
