@@ -194,12 +194,12 @@ impl Usage {
     /// What repayments have added to a bucket's row. It is negative for credit.
     #[must_use]
     pub fn repaid(&self, bucket: BucketId) -> i64 {
-        self.of_source(bucket, REPAID)
+        self.total_of_source(bucket, REPAID)
     }
 
     /// What one dataset has counted in a bucket.
     #[must_use]
-    pub fn of_source(&self, bucket: BucketId, source: UsageSource) -> i64 {
+    pub fn total_of_source(&self, bucket: BucketId, source: UsageSource) -> i64 {
         let mut totals = self.rows.get(&RowKey::of(bucket)).into_iter().flat_map(|row| &row.totals);
         totals.find(|(of, _)| *of == source).map_or(0, |(_, total)| *total)
     }
@@ -207,7 +207,7 @@ impl Usage {
     /// Whether a report that `source` has counted `total` in a bucket of `window` would change its row.
     #[must_use]
     pub fn lacks(&self, source: UsageSource, bucket: BucketId, window: Window, total: i64) -> bool {
-        self.of_source(bucket, source) != total && window.end > self.final_until
+        self.total_of_source(bucket, source) != total && window.end > self.final_until
     }
 
     /// The rows that follow the bucket `after`, of one `customer` or of all.
@@ -380,7 +380,7 @@ impl Usage {
     ) {
         let UsageLabel { period, bucket, values } = of;
         let count =
-            UsageCount { bucket, values, total: self.of_source(bucket, source).saturating_add(tokens) };
+            UsageCount { bucket, values, total: self.total_of_source(bucket, source).saturating_add(tokens) };
         let (limit, owner_of) = (limit.filter(|_| self.row(bucket).is_none()), |_: &str, _| owner);
         self.add_count(&period, &count, source, limit, &mut UsageRoom::new(usize::MAX, &owner_of));
         self.revision = self.revision.saturating_add(1);

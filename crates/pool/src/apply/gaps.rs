@@ -150,7 +150,7 @@ impl Pool {
         for (period, counts) in report.periods.iter().filter(|(period, _)| period.window.end <= final_until) {
             let source = (report.region, data);
             let late =
-                counts.iter().filter(|count| self.usage.of_source(count.bucket, source) != count.total);
+                counts.iter().filter(|count| self.usage.total_of_source(count.bucket, source) != count.total);
             let late: BTreeSet<_> = late.map(|count| count.bucket).collect();
             if !late.is_empty() {
                 self.gaps.add(Gap {

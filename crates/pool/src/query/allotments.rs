@@ -93,8 +93,10 @@ impl Pool {
         if !self.limits.given_back.has_counted(id, start) {
             return None;
         }
-        let used =
-            self.cluster.dataset_id(region).map_or(0, |data| self.usage.of_source(bucket, (region, data)));
+        let used = self
+            .cluster
+            .dataset_id(region)
+            .map_or(0, |data| self.usage.total_of_source(bucket, (region, data)));
         Some(policy.scale.tokens(used) + self.stated_drift(bucket, region))
     }
 
