@@ -11,7 +11,7 @@ use quorate_pool::{BookedChange, EstimateBooking};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
-use quorate_quota::estimates::{EstimateLabel, OPEN_MAX, SETTLE_WITHIN, ToldCost};
+use quorate_quota::estimates::{EstimateLabel, OPEN_MAX, ReportedCost, SETTLE_WITHIN};
 use quorate_quota::matching::{ChargeLimit, MatchedCharge};
 use quorate_quota::usage::REPORT_WITHIN;
 use quorate_quota::verdict::Verdict;
@@ -42,8 +42,10 @@ pub async fn keep_open(
     receipt.check(&active, so_far)?;
     let lifetime = core.receipt_limits().lifetime;
     let until = (age + lifetime).min(OPEN_MAX);
-    let told =
-        ToldCost { until: Some(receipt.windows_at + until), costs: costs(&active, &receipt, so_far, false) };
+    let told = ReportedCost {
+        until: Some(receipt.windows_at + until),
+        costs: costs(&active, &receipt, so_far, false),
+    };
     send(store, &active, count(&receipt, (&age.0.to_le_bytes(), told), lifetime + lifetime)).await?;
     Ok((until - age).or_zero())
 }
@@ -89,13 +91,13 @@ fn costs(
 
 /// The count that tells the pool the `actual` cost.
 pub fn final_count(active: &ActivePolicies, receipt: &Receipt, actual: ActualCosts<'_>) -> Counter {
-    let told = ToldCost { until: None, costs: costs(active, receipt, actual, true) };
+    let told = ReportedCost { until: None, costs: costs(active, receipt, actual, true) };
     count(receipt, (b"settled", told), REPORT_WITHIN)
 }
 
 /// Encodes a reported cost as a usage count that lasts for `ttl`. Its id derives from the receipt and
 /// `purpose`.
-fn count(receipt: &Receipt, (purpose, told): (&[u8], ToldCost), ttl: Micros) -> Counter {
+fn count(receipt: &Receipt, (purpose, told): (&[u8], ReportedCost), ttl: Micros) -> Counter {
     let id = |purpose| count_id((receipt.id, receipt.home), receipt.windows_at, purpose);
     let window = Window { start: receipt.windows_at, end: Micros::MAX };
     Counter { bucket: id(purpose), window, ttl, label: EstimateLabel::Told(id(&[]), told).encode().into() }

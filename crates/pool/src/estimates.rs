@@ -8,7 +8,7 @@ use crate::usage::UsageSource;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{CustomerId, SharedMap};
-use quorate_quota::estimates::{OpenEstimate, SETTLE_WITHIN, ToldCost};
+use quorate_quota::estimates::{OpenEstimate, ReportedCost, SETTLE_WITHIN};
 use quorate_quota::usage::Payer;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -62,7 +62,7 @@ pub(super) struct KnownEstimate {
     /// `None` if the settlement was reported before the estimate.
     pub(super) estimate: Option<OpenEstimate>,
     /// The cost that the caller has reported last.
-    pub(super) told: Option<ToldCost>,
+    pub(super) told: Option<ReportedCost>,
     /// For each of the estimate's costs: the tokens charged so far, as `[limits, credit]`.
     pub(super) booked: Vec<[i64; 2]>,
     pub(super) stage: EstimateStage,

@@ -21,7 +21,7 @@ pub enum EstimateLabel {
     /// The label of an estimate's count if the store has received the settlement but not the check.
     Closed,
     /// The caller has reported the cost of the estimate with this id. The pool books that cost.
-    Told(BucketId, ToldCost),
+    Told(BucketId, ReportedCost),
 }
 
 /// What a check has charged to fixed windows, prepaid credit and meters.
@@ -61,7 +61,7 @@ pub struct Charged {
 
 /// The cost that a caller has reported for an open estimate: interim, or final.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ToldCost {
+pub struct ReportedCost {
     /// The new time at which the estimate lapses. `None` for a settlement.
     pub until: Option<Micros>,
     /// Whole tokens by [`Charged::name`], including the part that credit pays.
@@ -81,7 +81,7 @@ impl EstimatedCost {
     }
 }
 
-impl ToldCost {
+impl ReportedCost {
     /// The amount that the caller has reported for this `cost`, or else 0.
     #[must_use]
     pub fn of(&self, cost: &EstimatedCost) -> i64 {

@@ -3,7 +3,7 @@
 use quorate_limiter::{Core, follow_booking};
 use quorate_pool::{EstimateReport, Pool, RegionId, UsageReport};
 use quorate_quota::amount::Micros;
-use quorate_quota::estimates::{EstimateLabel, ToldCost};
+use quorate_quota::estimates::{EstimateLabel, ReportedCost};
 use quorate_store::StoredCount;
 
 /// After an outage of the store or the daemon, callers have this long to give a sign of life.
@@ -63,7 +63,7 @@ impl EstimateBookings {
     /// The counts that can go once the log has the `reported` ones.
     pub(super) fn take_obsolete(&mut self, pool: &Pool, reported: &[StoredCount]) -> Vec<StoredCount> {
         let is_obsolete = |count: &&StoredCount| match EstimateLabel::decode(&count.label) {
-            Some(EstimateLabel::Told(_, ToldCost { until, .. })) => {
+            Some(EstimateLabel::Told(_, ReportedCost { until, .. })) => {
                 until.is_some() || pool.ended_estimates() > ENDED_KEPT
             }
             _ => false,

@@ -14,7 +14,7 @@ use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
-use quorate_quota::estimates::{Charged, EstimatedCost, OpenEstimate, ToldCost};
+use quorate_quota::estimates::{Charged, EstimatedCost, OpenEstimate, ReportedCost};
 use quorate_quota::usage::{AdvanceLabel, PaidFor, Payer, Values};
 use std::collections::BTreeSet;
 
@@ -88,7 +88,7 @@ impl Pool {
         }
     }
 
-    fn note_told(&mut self, id: BucketId, told: &ToldCost) {
+    fn note_told(&mut self, id: BucketId, told: &ReportedCost) {
         let Some(known) = self.estimates.get(id) else { return };
         let is_news = match known.told.as_ref().map(|earlier| earlier.until) {
             _ if known.stage == EstimateStage::SettledInStore => false,
@@ -148,7 +148,7 @@ impl Pool {
         }
         let stage = match &known.told {
             None if !is_lapse => EstimateStage::SettledInStore,
-            Some(ToldCost { until: None, .. }) => EstimateStage::SettledInPool,
+            Some(ReportedCost { until: None, .. }) => EstimateStage::SettledInPool,
             _ => EstimateStage::Lapsed,
         };
         let (mut changes, costs) = (Vec::new(), known.estimate.iter().flat_map(|estimate| &estimate.costs));

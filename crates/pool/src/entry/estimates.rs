@@ -3,7 +3,7 @@
 use super::RegionId;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::estimates::{OpenEstimate, ToldCost};
+use quorate_quota::estimates::{OpenEstimate, ReportedCost};
 use serde::{Deserialize, Serialize};
 
 /// The estimates that a region has opened and settled. This precedes the [`UsageReport`](super::UsageReport)
@@ -19,7 +19,7 @@ pub struct EstimateReport {
     /// The estimates that the store has settled. `true` means that it has not seen the estimate's check,
     /// which may yet be reported.
     pub closed: Vec<(BucketId, bool)>,
-    pub told: Vec<(BucketId, ToldCost)>,
+    pub told: Vec<(BucketId, ReportedCost)>,
     /// With this report, the region has passed on all costs that callers reported before this cluster time.
     pub heard_until: Option<Micros>,
 }
