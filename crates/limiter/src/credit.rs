@@ -133,7 +133,9 @@ pub async fn prepare(
         match findings.of(order, payers) {
             Some(PlanFinding::Paid(tokens)) => {
                 sources::divide(order, payers, tokens);
-                order.lines[payers.quotas()].iter_mut().for_each(|quota| set_duty(quota, PayerState::Idle));
+                order.lines[payers.quotas()]
+                    .iter_mut()
+                    .for_each(|quota| set_payer_state(quota, PayerState::Idle));
             }
             _ if !is_check(quota) => divide_by_reading(core, store, order, payers).await?,
             Some(PlanFinding::Left(tokens)) => sources::divide(order, payers, tokens),
@@ -158,12 +160,12 @@ async fn skip_used_up_plan(core: &Core, order: &mut Order<'_>, payers: Payers) {
     for at in payers.quotas().filter(|_| !planted(Bug::CreditNotAsked)) {
         if let Some(spent) = spent_if_used_up(core, &order.lines[at]).await {
             sources::divide(order, payers, Tokens::ZERO);
-            return set_duty(&mut order.lines[at], PayerState::IdleIfSpent(spent));
+            return set_payer_state(&mut order.lines[at], PayerState::IdleIfSpent(spent));
         }
     }
 }
 
-fn set_duty(line: &mut Line<'_>, duty: PayerState) {
+fn set_payer_state(line: &mut Line<'_>, duty: PayerState) {
     sources::change_portion(line, |portion| portion.duty = duty);
 }
 
@@ -267,7 +269,7 @@ async fn let_credit_debt_deny(
     let (reading, read, views) = read_balances(core, store, order, payers).await?;
     let is_used_up = read.quotas().any(|at| !left(&reading, &views, at).is_positive());
     if is_used_up && left(&reading, &views, read.credit) < Tokens::ZERO {
-        set_duty(&mut order.lines[payers.credit], PayerState::Pays);
+        set_payer_state(&mut order.lines[payers.credit], PayerState::Pays);
     }
     Ok(())
 }
@@ -450,10 +452,10 @@ fn deny_for_credit((order, views): (&mut Order<'_>, &[View]), payers: Payers) {
     let denying = payers.quotas().filter(|at| order.lines[*at].denies());
     let (enough, lacking): (Vec<_>, Vec<_>) = denying.partition(has_rest);
     if !lacking.is_empty() && order.lines[payers.first].rule == ChargeRule::Fitting {
-        enough.into_iter().for_each(|at| set_duty(&mut order.lines[at], PayerState::Idle));
+        enough.into_iter().for_each(|at| set_payer_state(&mut order.lines[at], PayerState::Idle));
         lacking.into_iter().for_each(|at| sources::assign(&mut order.lines[at], rest, PayerState::Pays));
     }
-    set_duty(&mut order.lines[payers.credit], PayerState::TooLittle);
+    set_payer_state(&mut order.lines[payers.credit], PayerState::TooLittle);
 }
 
 /// Caches for later requests whether the quota in line `at` is used up.
