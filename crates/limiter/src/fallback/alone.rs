@@ -148,7 +148,7 @@ pub(crate) fn allow_debts(core: &Core, order: &mut Order<'_>, views: &[View]) ->
 /// Whether the region may go into debt: not if other regions owe more than is left. Where the region's own
 /// debts are in doubt, only if the policy or an operator prefers a token that passes twice.
 fn may_owe(core: &Core, line: &Line<'_>, now: Micros) -> bool {
-    let accepts_doubt = || line.is_deferrable() || core.faults().is_opened(&line.policy.policy.name);
+    let accepts_doubt = || line.is_deferrable() || core.faults().is_failed_open(&line.policy.policy.name);
     !line.owed.is_positive() && (!may_have_lost_debt(core, line, now) || accepts_doubt())
 }
 

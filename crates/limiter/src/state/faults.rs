@@ -141,7 +141,8 @@ impl Faults {
     pub(crate) fn may_decide_alone(&self, policy: &ActivePolicy) -> bool {
         policy.pooled
             && (policy.count.is_none() || policy.policy.mode != Mode::Strict)
-            && (policy.policy.on_partition == Some(OnPartition::Local) || self.is_opened(&policy.policy.name))
+            && (policy.policy.on_partition == Some(OnPartition::Local)
+                || self.is_failed_open(&policy.policy.name))
     }
 
     /// Notes that the memory for leases is full, on this daemon or its member.
@@ -246,7 +247,7 @@ impl Faults {
     }
 
     /// Whether an operator's fail-open order is in force for this policy.
-    pub(crate) fn is_opened(&self, policy: &str) -> bool {
+    pub(crate) fn is_failed_open(&self, policy: &str) -> bool {
         let covers = |opening: &FailOpen| opening.policy.as_deref().is_none_or(|named| named == policy);
         lock(&self.openings).list.iter().any(|opening| covers(opening) && clock::now() < opening.until)
     }
