@@ -46,7 +46,7 @@ pub fn of_count(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros
 
 /// The funds of a local bucket while the store is down. It knows only what was admitted in the time that it
 /// has `lasted`, and holds the rest back, since the store may have admitted that before.
-pub fn of_fallback(line: &Line<'_>, stored: &StoreAnswer, lasted: Micros) -> Funds {
+pub fn of_local_buckets(line: &Line<'_>, stored: &StoreAnswer, lasted: Micros) -> Funds {
     let (share, none) = (line.share(), View::default());
     let span =
         line.policy.policy.slides_over().or(line.policy.count.map(|(_, span)| span)).unwrap_or_default();
