@@ -23,11 +23,11 @@ const QUICKEST_LEASE_STEP: Micros = Micros::millis(25);
 /// Most elections are over this long after the region has noticed the silence.
 const ELECTION_USUAL: Micros = Micros::seconds(2);
 
-type CachedLevel = dyn Fn(&mut PoolReader<'_>) + Send + Sync;
+type WithPool = dyn Fn(&mut PoolReader<'_>) + Send + Sync;
 
 enum PoolSource {
     /// Reads the local pool, unless an entry is being applied.
-    Local(Box<CachedLevel>),
+    Local(Box<WithPool>),
     Member(Arc<RemotePool>),
     /// The daemon is in no cluster.
     Absent,
