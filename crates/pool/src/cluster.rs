@@ -124,8 +124,8 @@ impl Cluster {
         self.agreed_time().filter(|_| !self.leases_stay() || self.lead.has_caught_up(&self.members))
     }
 
-    /// Sets cluster time back to `now`, after which every member must report its clock again. A data loss that
-    /// is dated after `now` is redated to `now`.
+    /// Sets cluster time back to `now`, after which every member must report its clock again. A data loss
+    /// that is dated after `now` is redated to `now`.
     pub(super) fn set_back(&mut self, now: Micros) {
         self.clocks.set_back(now, self.raft_time);
         self.lead = ClockLead::default();
