@@ -11,6 +11,7 @@ mod admin;
 mod capacity;
 mod clocks;
 mod credentials;
+mod deferred;
 mod denials;
 mod error;
 mod eviction;

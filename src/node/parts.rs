@@ -4,7 +4,7 @@ use super::credentials::Credentials;
 use super::error::NodeError;
 use super::installation::InstallationGuard;
 use super::readiness::Readiness;
-use super::{eviction, open_files};
+use super::{deferred, eviction, open_files};
 use quorate_clock as clock;
 use quorate_config::{self as config, Config, RedisTls, RedisUrl, StoreConfig};
 use quorate_limiter::{BacklogFile, Core, Limiter};
@@ -31,9 +31,6 @@ use tokio::time::{Instant, sleep};
 const KEY_COUNT_INTERVAL: Duration = Duration::from_secs(1);
 /// Once its last receipt has expired, a window becomes final and loses its keys within about this time.
 const FINAL_WITHIN: Micros = Micros::seconds(120);
-/// How long a stopping daemon waits for its store to take the deferred charges, and for credit to be charged
-/// its part of them.
-const DEFERRED_GRACE: Duration = Duration::from_secs(4);
 const PARTITION_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -164,12 +161,11 @@ impl NodeParts {
         let grace = if DaemonKind::of(&self.config) == DaemonKind::Replica {
             HAND_OVER_WITHIN.to_duration()
         } else {
-            DEFERRED_GRACE
+            deferred::SENT_WITHIN
         };
-        let (deferred, until) = (&self.core.metrics().deferred_charges, Instant::now() + grace);
-        while (deferred.get() > 0 || self.core.first_window_in_debt().is_some()) && Instant::now() < until {
-            sleep(DEFERRED_GRACE / 100).await;
-        }
+        let charges = &self.core.metrics().deferred_charges;
+        let is_pending = || charges.get() > 0 || self.core.first_window_in_debt().is_some();
+        deferred::await_sent(grace, is_pending, || self.store.health().down.is_some()).await;
     }
 
     pub fn is_draining(&self) -> bool {
