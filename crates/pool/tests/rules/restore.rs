@@ -256,12 +256,16 @@ fn restoring_is_deterministic() {
 
 #[test]
 fn an_estimate_that_the_search_after_a_restore_does_not_find_was_settled() {
-    use quorate_fixtures::books::{QUOTA, bucket_of};
+    use quorate_fixtures::books::{CREDIT, QUOTA, bucket_of};
     for is_whole in [true, false] {
         let saved = quorate_fixtures::estimates::shop_with_estimates();
         let (data, names) = (saved.cluster().dataset_id(A).unwrap(), [saved.member(A).unwrap().name.clone()]);
         let mut pool = saved.restored(&names, &[], AssumeSpent::AsKnown).unwrap();
-        let row = |pool: &Pool| pool.usage().row(bucket_of(QUOTA)).map(|row| (row.used, row.held)).unwrap();
+        // The quota takes over what the credit has paid for an estimate that ends, so only the sum stays.
+        let row = |pool: &Pool| {
+            let [quota, credit] = [QUOTA, CREDIT].map(|id| pool.usage().row(bucket_of(id)).unwrap());
+            (quota.used + credit.used, quota.held)
+        };
         let (used, held) = row(&pool);
         let ops = vec![
             Op::Join(Join { region: A, previous: pool.epoch(A).0, nonce: 9 }),

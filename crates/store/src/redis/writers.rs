@@ -29,7 +29,7 @@ pub(super) enum AnsweredCall {
     Script(&'static Script, ScriptCall),
     /// Another daemon's call, which that daemon has already encoded for resending.
     Encoded(Script, ScriptCall),
-    /// A stopped daemon's call, encoded twice. The first form has its retries, and holds until that store time.
+    /// A stopped daemon's call, encoded twice. The first form has its retries, and holds until this time.
     WithRetries(Micros, Box<[(Script, ScriptCall); 2]>),
 }
 

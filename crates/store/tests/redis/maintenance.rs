@@ -379,7 +379,7 @@ async fn a_stopped_members_retry_stands_for_its_first_attempt_while_the_receipt_
         }
         redis.kill();
         redis.run().await;
-        // On a slow machine, the short receipt has expired before the retry, which is then a request like any.
+        // On a slow machine, the short receipt has expired before the retry, which is then a new request.
         let left = if matches!(receipt, Some(ReceiptOutcome::Found(_))) { left } else { levels[0] };
         assert_eq!(level(&OnDisk::start(folder.path(), &redis.config()).await.store, b).await, left);
     }
