@@ -11,7 +11,6 @@ mod admin;
 mod capacity;
 mod clocks;
 mod credentials;
-mod deferred;
 mod denials;
 mod error;
 mod eviction;
@@ -38,6 +37,7 @@ mod slow_leader;
 mod standalone;
 mod standby;
 mod status;
+mod stop_deadline;
 mod tasks;
 mod upgrading;
 
@@ -61,6 +61,7 @@ use standby::Standby;
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
+use stop_deadline::StopDeadline;
 use tasks::Tasks;
 
 /// The time beyond [`Config::drain_within`] that the lease loop gets to finish its current round.
@@ -174,9 +175,12 @@ impl Node {
     /// 3. Renews its leases for its replicas or returns them, and reports the rest of its usage, for about
     ///    [`Config::drain_within`].
     /// 4. Stops the background tasks, leaves the cluster or its member, and hands its last calls of Redis on.
+    ///
+    /// A replica's waits for its store and its member all end at one deadline: see `StopDeadline`.
     pub async fn drain(mut self) {
         quorate_logging::info!("draining");
         let config = self.role.parts().config();
+        let deadline = StopDeadline::new(config.drain_wait);
         self.role.parts().begin_drain();
         self.role.parts().installation().inspect(|guard| guard.begin_stop());
         if let Some(why) = self.role.unsaved_usage() {
@@ -194,16 +198,16 @@ impl Node {
         {
             quorate_logging::warn!("closed connections that did not finish in time");
         }
-        self.role.parts().await_deferred().await;
+        self.role.parts().await_deferred(deadline).await;
         if !self.leasing.finish(config.drain_within + LEASE_LOOP_GRACE).await {
             quorate_logging::warn!("leases were not returned in time; they will expire");
         }
         self.tasks.stop(TASKS_GRACE).await;
-        self.role.leave().await;
+        self.role.leave(deadline.remaining()).await;
         if let Some(guard) = self.role.parts().installation() {
             guard.finish_stop(self.role.parts()).await;
         }
-        self.role.parts().store().close().await;
+        self.role.parts().store().close(deadline.remaining()).await;
         self.role.parts().stop_note().write().await;
         self.tasks.finish(TASKS_GRACE).await;
         quorate_logging::info!("stopped");

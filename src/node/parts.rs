@@ -4,7 +4,8 @@ use super::credentials::Credentials;
 use super::error::NodeError;
 use super::installation::InstallationGuard;
 use super::readiness::Readiness;
-use super::{deferred, eviction, open_files};
+use super::stop_deadline::StopDeadline;
+use super::{eviction, open_files};
 use quorate_clock as clock;
 use quorate_config::{self as config, Config, RedisTls, RedisUrl, StoreConfig};
 use quorate_limiter::{BacklogFile, Core, Limiter};
@@ -17,7 +18,6 @@ use quorate_server::state::Degradation;
 use quorate_server::{self as server, Listeners, Options, Server, ServerError};
 use quorate_store::memory::MemoryStore;
 use quorate_store::redis::{Placement, PlacementRule, RedisConfig, RedisStore, STANDALONE_REGION, UrlSource};
-use quorate_store::resend::HAND_OVER_WITHIN;
 use quorate_store::{AnyStore, RegionStore as _, StopNote, Store};
 use quorate_telemetry::Metrics;
 use quorate_wiring::{PoolAccess, Wiring};
@@ -154,18 +154,12 @@ impl NodeParts {
         }
     }
 
-    /// Waits briefly until the store has taken the charges that `allow_and_count` has deferred, and credit
+    /// Waits until the store has taken the charges that `allow_and_count` has deferred, and credit
     /// has paid for what was admitted beyond the plans' quotas.
-    pub async fn await_deferred(&self) {
-        // A replica cannot save these charges to disk, so it waits long enough for a failover.
-        let grace = if DaemonKind::of(&self.config) == DaemonKind::Replica {
-            HAND_OVER_WITHIN.to_duration()
-        } else {
-            deferred::SENT_WITHIN
-        };
+    pub async fn await_deferred(&self, deadline: StopDeadline) {
         let charges = &self.core.metrics().deferred_charges;
         let is_pending = || charges.get() > 0 || self.core.first_window_in_debt().is_some();
-        deferred::await_sent(grace, is_pending, || self.store.health().down.is_some()).await;
+        deadline.await_sent(DaemonKind::of(&self.config) == DaemonKind::Member, is_pending).await;
     }
 
     pub fn is_draining(&self) -> bool {

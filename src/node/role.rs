@@ -12,6 +12,7 @@ use quorate_server::listen::Listener;
 use quorate_server::state::Degradation;
 use quorate_server::{Listeners, Server, ServerError};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::watch;
 
 #[derive(Clone)]
@@ -92,11 +93,12 @@ impl Role {
         Some(format!("{} charges wait for Redis, and {why}", core.metrics().deferred_charges.get()))
     }
 
-    /// Tells the other daemons that this one stops. Its tasks must have stopped.
-    pub async fn leave(&self) {
+    /// Tells the other daemons that this one stops. Its tasks must have stopped. A replica waits up to
+    /// `within` for a store that is away.
+    pub async fn leave(&self, within: Duration) {
         match self {
             Self::Member(member) => membership::leave(member.raft()).await,
-            Self::Replica(replica) => replica.follower().sign_off().await,
+            Self::Replica(replica) => replica.follower().sign_off(within).await,
             Self::Standalone(_) => {}
         }
     }

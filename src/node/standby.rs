@@ -177,7 +177,7 @@ impl Standby {
                     for gauge in [&metrics.replicas.alive, &metrics.replicas.ready, &metrics.buckets] {
                         gauge.set(0);
                     }
-                    store.close().await;
+                    store.close(Duration::ZERO).await;
                 }
                 Err(error) => quorate_logging::error!(%error, "the standby cannot take over"),
             }

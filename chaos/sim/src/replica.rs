@@ -4,7 +4,7 @@ use super::daemon::{Daemon, new_core, seed_ids};
 use super::lock::lock;
 use super::machine::Machine;
 use super::store::client::SimStore;
-use super::store::link::Claim;
+use super::store::link::{Claim, STOP_STEP_WITHIN};
 use super::store::route::Route;
 use futures::future::join;
 use quorate_quota::policy::RegionName;
@@ -56,7 +56,7 @@ impl Replica {
         let leave = async move {
             tokio::select! {
                 biased;
-                () = follower.sign_off() => {}
+                () = follower.sign_off(STOP_STEP_WITHIN.to_duration()) => {}
                 never = daemon.store.supervise_as(Claim::Replica) => match never {},
             }
             daemon.store.leave_membership().await;

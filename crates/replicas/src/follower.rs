@@ -22,6 +22,7 @@ use quorate_store::link::{Mailbox, ReplicaGate, ReplicaLink, SharedClock, UNATTE
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 use tokio::sync::Notify;
 
 /// A member that has not published for this long counts as away.
@@ -140,9 +141,9 @@ impl<S: ReplicaLink> Follower<S> {
         self.published.notify_one();
     }
 
-    /// Tells the member that this replica has stopped.
-    pub async fn sign_off(&self) {
-        self.usage_watermark.sign_off(&self.store, &self.core).await;
+    /// Tells the member that this replica has stopped. Waits up to `within` for a store that is away.
+    pub async fn sign_off(&self, within: Duration) {
+        self.usage_watermark.sign_off(&self.store, &self.core, within).await;
         self.send_status(true).await;
     }
 

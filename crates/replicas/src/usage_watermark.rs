@@ -7,10 +7,11 @@ use quorate_leases::ANSWERED_WITHIN;
 use quorate_limiter::Core;
 use quorate_quota::amount::Micros;
 use quorate_store::link::{ReplicaLink, SIGNED_OFF};
-use quorate_store::resend::{Answers, HAND_OVER_WITHIN};
+use quorate_store::resend::Answers;
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 use tokio::time::sleep;
 
 /// For this long after a loss of data, each status has the last answers. They are repeated because a status
@@ -78,14 +79,14 @@ impl UsageWatermark {
         }
     }
 
-    /// Marks the replica as stopped on the unbilled list, unless it still has a backlog. Waits a while for a
-    /// store that is away.
-    pub(super) async fn sign_off(&self, store: &impl ReplicaLink, core: &Core) {
+    /// Marks the replica as stopped on the unbilled list, unless it still has a backlog. Waits up to `within`
+    /// for a store that is away.
+    pub(super) async fn sign_off(&self, store: &impl ReplicaLink, core: &Core, within: Duration) {
         if core.has_backlog() {
             return;
         }
         self.liveness_socket.iter().for_each(|liveness_socket| liveness_socket.finish());
-        let until = clock::now() + HAND_OVER_WITHIN;
+        let until = clock::now() + Micros::from_duration(within);
         while self.may_be_listed.load(Ordering::Relaxed)
             && store.note_unbilled(self.entry(core), Some(SIGNED_OFF)).await.is_err()
             && clock::now() < until

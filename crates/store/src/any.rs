@@ -88,12 +88,13 @@ impl AnyStore {
         }
     }
 
-    /// Closes the accounts, and the Redis connections and tasks of this handle and its workers.
-    pub async fn close(&self) {
+    /// Closes the accounts, and the Redis connections and tasks of this handle and its workers. See
+    /// [`RedisStore::close`] for `within`.
+    pub async fn close(&self, within: Duration) {
         let accounts = match self {
             Self::Memory(store) => store.accounts().cloned(),
             Self::Redis(store) => {
-                store.close().await;
+                store.close(within).await;
                 store.accounts().cloned()
             }
         };

@@ -28,8 +28,6 @@ use quorate_quota::amount::Micros;
 pub const STRUCK_OFF_AFTER: Micros = Micros::seconds(5);
 /// How long a recovery waits for a replica. It outlasts a silent connection, which is given up after 5 s.
 pub const RECOVERY_MAX: Micros = Micros::seconds(8);
-/// How long a replica that stops waits for its member to take its calls.
-pub const HAND_OVER_WITHIN: Micros = Micros::seconds(8);
 /// How long the sequence numbers of a replica outside the membership are relied on: half the time for which
 /// the store keeps them. Later, their absence proves nothing.
 pub const SEQUENCE_TTL: Micros = Micros::seconds(12 * 3_600);

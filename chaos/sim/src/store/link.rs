@@ -14,7 +14,6 @@ use quorate_store::link::{
     ABSENT_MAX, Bytes, CustomersPart, LastPublication, Mailbox, OtherDaemons, Publication, ReplicaLink,
     SIGNED_OFF, SharedClock,
 };
-use quorate_store::resend::HAND_OVER_WITHIN;
 use quorate_store::{Session, SessionState, StoreError};
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;
@@ -24,6 +23,8 @@ use std::time::Duration;
 const HEARTBEAT_GAP_MAX: Micros = Micros::millis(400);
 /// The same while it recovers the data, or waits for that.
 const POLL_GAP_MAX: Micros = Micros::millis(150);
+/// How long each step of a replica's stop waits. It is shorter than a daemon's, so that more stops give up.
+pub const STOP_STEP_WITHIN: Micros = Micros::seconds(8);
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAILBOX_MAX: usize = 512;
 
@@ -116,7 +117,7 @@ impl SimStore {
         let Some(own) = &self.numbering else { return };
         lock(own).journal.memory.stop();
         let (mut progress, mut has_left, until) =
-            (Progress::default(), None, quorate_clock::now() + HAND_OVER_WITHIN);
+            (Progress::default(), None, quorate_clock::now() + STOP_STEP_WITHIN);
         let mut is_taken = || {
             self.route
                 .reach()

@@ -387,9 +387,9 @@ impl RedisStore {
     }
 
     /// Hands the daemon's remembered calls to a member, and closes all connections of this handle and its
-    /// workers.
-    pub async fn close(&self) {
-        stop::close(&self.shards).await;
+    /// workers. A replica waits up to `within` for Redis and its member; other daemons ignore that time.
+    pub async fn close(&self, within: Duration) {
+        stop::close(&self.shards, within).await;
     }
 }
 

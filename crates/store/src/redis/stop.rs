@@ -13,7 +13,7 @@ use super::succession::SUCCESSOR_WITHIN;
 use super::wire::{EnrolStep, SessionKeys};
 use super::writers::Writers;
 use super::{follow, heartbeat};
-use crate::resend::{HAND_OVER_WITHIN, MembershipStatus};
+use crate::resend::MembershipStatus;
 use futures::future::join_all;
 use quorate_quota::amount::Micros;
 use std::sync::atomic::Ordering;
@@ -29,10 +29,11 @@ const KEPT_FOR: Micros = Micros::seconds(60);
 const BRIEF_WAIT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Hands the daemon's calls on, and ends the tasks of all handles.
-pub(super) async fn close(shards: &Shards) {
+/// Hands the daemon's calls on, and ends the tasks of all handles. A replica waits up to `within` for Redis
+/// and its member, but at least for [`STEP_WITHIN`].
+pub(super) async fn close(shards: &Shards, within: Duration) {
     let state = &shards.state;
-    let within = if state.sharing.is_replica { HAND_OVER_WITHIN.to_duration() } else { STEP_WITHIN };
+    let within = if state.sharing.is_replica { within.max(STEP_WITHIN) } else { STEP_WITHIN };
     let is_first = !state.stopping.send_replace(true);
     // Each shard's supervisor holds a receiver until it has made its last call.
     if timeout(within, state.stopping.closed()).await.is_err() && state.sharing.is_replica {

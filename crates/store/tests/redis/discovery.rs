@@ -30,7 +30,7 @@ async fn the_only_node_of_the_url_crashes() {
     }
     decides_on(&store, &cluster.replicas[0]).await;
     // A standby makes a new store for each takeover.
-    store.close().await;
+    store.close(CLOSE_WITHIN).await;
     decides_on(&RedisStore::connect(&config).unwrap(), &cluster.replicas[0]).await;
 }
 
@@ -42,7 +42,7 @@ async fn a_silent_node_in_the_url_is_passed_over() {
     for master in &cluster.masters {
         let store = RedisStore::connect(&naming(&[&silent, master])).unwrap();
         session(&store, None).await;
-        store.close().await;
+        store.close(CLOSE_WITHIN).await;
     }
 }
 

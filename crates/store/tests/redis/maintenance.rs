@@ -41,7 +41,7 @@ impl Replica {
 
     /// Returns once the member has taken its calls, even if the replica has not waited for that long.
     async fn stop(&self, redis: &Redis) {
-        self.control.close().await;
+        self.control.close(CLOSE_WITHIN).await;
         empty_membership(redis).await;
     }
 }
@@ -329,7 +329,7 @@ async fn a_replica_that_stops_while_redis_is_away_waits_for_it() {
     assert_eq!(spend(&replica, b, 3).await, Ok((true, 7)));
     redis.kill();
     detached(&replica.control).await;
-    tokio::join!(replica.control.close(), redis.run());
+    tokio::join!(replica.control.close(CLOSE_WITHIN), redis.run());
     assert_eq!((session(&store, None).await, level(&store, b).await), (first, 7));
 }
 

@@ -30,7 +30,7 @@ async fn expect_refusal(config: &RedisConfig, hint: &str) {
     let store = RedisStore::connect(config).unwrap();
     until(hint, || async { store.health().down.is_some_and(|why| why.contains(hint)) }).await;
     assert_eq!(store.session().borrow().session(), None);
-    store.close().await;
+    store.close(CLOSE_WITHIN).await;
 }
 
 #[tokio::test]
@@ -125,6 +125,6 @@ async fn abandoned_handshakes_leave_no_connections() {
         proxy.accepted.load(Ordering::Relaxed) > 0 && clients().await > 1
     })
     .await;
-    store.close().await;
+    store.close(CLOSE_WITHIN).await;
     until("only the test is connected", || async { clients().await == 1 }).await;
 }

@@ -196,9 +196,12 @@ pub async fn healthy(store: &RedisStore) {
     until("the store is healthy", || async { store.health().down.is_none() }).await;
 }
 
+/// How long a replica that stops waits for Redis and its member.
+pub const CLOSE_WITHIN: Duration = Duration::from_secs(8);
+
 /// Closes the store, and gives its last calls all the time that they need.
 pub async fn close(store: &RedisStore) {
-    untimed(store.close()).await;
+    untimed(store.close(CLOSE_WITHIN)).await;
 }
 
 /// How often a server has run scripts by their digests.
