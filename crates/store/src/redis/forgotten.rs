@@ -2,7 +2,7 @@
 
 use super::error::CallError;
 use super::scripts::{SCRIPTS, ScriptCall, run_in_time};
-use super::sent::PackedTakes;
+use super::sent::UnpackedTakes;
 use super::wire::{AnswerReader, CallOptions, SessionKeys, TakeBatch, resent_range};
 use super::writers::AnsweredCall;
 use crate::resend::{AfterDeposit, Deposit, Effect, Remembered, takes_again};
@@ -37,13 +37,7 @@ impl Encoder<'_> {
     ) -> Option<(&'c Script, ScriptCall)> {
         let (sequence, range) = (remembered.sequence, resent_range(remembered.at));
         let (script, call) = match &remembered.call {
-            AnsweredCall::Takes(takes) => {
-                let options =
-                    CallOptions { sequence: Some((self.numbers, sequence)), ..CallOptions::default() };
-                let batch = batch_again(takes, self.now - remembered.at)?;
-                let (script, call, _) = batch.into_call(self.keys, range, options);
-                return Some((SCRIPTS.of_takes(script), call));
-            }
+            AnsweredCall::Takes(takes) => return self.encode_takes(remembered, &takes.unpack()?),
             AnsweredCall::Encoded(script, call) => {
                 return Some((script, call.clone().renumbered(range, sequence)?));
             }
@@ -58,6 +52,26 @@ impl Encoder<'_> {
             AnsweredCall::Script(script, call) => (*script, call.clone().within(range)),
         };
         Some((script, call.numbered(self.numbers, Some(sequence), &[])))
+    }
+
+    /// Like [`Self::encode`], for a call whose `takes` are already unpacked.
+    pub(super) fn encode_takes(
+        &self,
+        remembered: &Remembered<AnsweredCall>,
+        takes: &UnpackedTakes,
+    ) -> Option<(&'static Script, ScriptCall)> {
+        let again = takes_again(takes.requests(), self.now - remembered.at);
+        let is_counted =
+            again.iter().flat_map(|take| &take.charges).any(|charge| charge.as_bucket().is_none());
+        let mut batch = if is_counted { TakeBatch::counted() } else { TakeBatch::default() };
+        if !again.iter().all(|take| batch.push(take)) {
+            return None;
+        }
+        batch.convert_times(takes.sent.clock_offset);
+        let options =
+            CallOptions { sequence: Some((self.numbers, remembered.sequence)), ..CallOptions::default() };
+        let (script, call, _) = batch.into_call(self.keys, resent_range(remembered.at), options);
+        Some((SCRIPTS.of_takes(script), call))
     }
 
     /// Packs a replica's `calls` into deposits, its answer to a recovery. With `None`, the only deposit says
@@ -116,16 +130,6 @@ async fn send(client: &Client, script: &Script, call: ScriptCall) -> Result<(), 
         Ok(_) | Err(CallError::Repeated | CallError::EditionRefused) => Ok(()),
         Err(error) => Err(error),
     }
-}
-
-fn batch_again(call: &PackedTakes, age: Micros) -> Option<TakeBatch> {
-    let (sent, taken) = call.unpack()?;
-    let takes = takes_again(sent.takes.iter().zip(&taken), age);
-    let is_counted = takes.iter().flat_map(|take| &take.charges).any(|charge| charge.as_bucket().is_none());
-    let mut batch = if is_counted { TakeBatch::counted() } else { TakeBatch::default() };
-    let fits = takes.iter().all(|take| batch.push(take));
-    batch.convert_times(sent.clock_offset);
-    fits.then_some(batch)
 }
 
 /// An encoded call on its way to another daemon.

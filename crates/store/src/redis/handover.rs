@@ -66,13 +66,27 @@ impl Handover {
     pub(super) fn encode(&self, keys: &SessionKeys, numbers: &Key) -> Option<Vec<u8>> {
         let mut scripts = Vec::<Script>::new();
         let journal = self.journal.convert(|remembered: &Remembered<AnsweredCall>| {
+            let (retries_until, takes) = match &remembered.call {
+                AnsweredCall::Takes(packed) => {
+                    let takes = packed.unpack()?;
+                    (takes.retries_until(remembered.at), Some(takes))
+                }
+                AnsweredCall::WithRetries(until, _) => (Some(*until), None),
+                AnsweredCall::Prepares(_) | AnsweredCall::Script(..) | AnsweredCall::Encoded(..) => {
+                    (None, None)
+                }
+            };
             let mut pack = |now| {
-                let (script, call) = Encoder { keys, numbers, now }.encode(remembered)?;
+                let encoder = Encoder { keys, numbers, now };
+                let (script, call) = match &takes {
+                    Some(takes) => encoder.encode_takes(remembered, takes)?,
+                    None => encoder.encode(remembered)?,
+                };
                 let known = scripts.iter().position(|known| known.sha1() == script.sha1());
                 scripts.extend(known.is_none().then(|| script.clone()));
                 Some(Packed::new(known.unwrap_or(scripts.len() - 1), call))
             };
-            let with_retries = match remembered.call.retries_until(remembered.at) {
+            let with_retries = match retries_until {
                 Some(until) => Some((until, pack(until)?)),
                 None => None,
             };

@@ -1,6 +1,7 @@
 //! A call of `take.lua`, as the daemon keeps it for its answer and then for sending it again.
 
 use super::wire::{BatchLayout, decode_take};
+use crate::resend::retry_lasts;
 use crate::{Take, Taken};
 use bytes::Bytes;
 use quorate_quota::amount::Micros;
@@ -27,6 +28,26 @@ pub(super) struct PackedTakes {
     serialized_len: usize,
 }
 
+/// A call's requests with their decoded answers.
+pub(super) struct UnpackedTakes {
+    pub(super) sent: SentTakes,
+    taken: Vec<Taken>,
+}
+
+impl UnpackedTakes {
+    /// Each request with its answer.
+    pub(super) fn requests(&self) -> impl Iterator<Item = (&Take, &Taken)> {
+        self.sent.takes.iter().zip(&self.taken)
+    }
+
+    /// The store time until which all retries in this call can be resent. The call ran `at` that time. `None`
+    /// if it has no retries.
+    pub(super) fn retries_until(&self, at: Micros) -> Option<Micros> {
+        let lasts = self.requests().filter_map(|(take, taken)| retry_lasts(take, taken));
+        lasts.min().map(|lasts| at + lasts - Micros(1))
+    }
+}
+
 impl PackedTakes {
     pub(super) fn new(sent: &SentTakes, answer: &[u8]) -> Self {
         let room = Vec::with_capacity(sent.takes.len() * REQUEST_BYTES + answer.len());
@@ -42,10 +63,10 @@ impl PackedTakes {
         self.serialized_len
     }
 
-    pub(super) fn unpack(&self) -> Option<(SentTakes, Vec<Taken>)> {
+    pub(super) fn unpack(&self) -> Option<UnpackedTakes> {
         let bytes = lz4_flex::block::decompress(&self.compressed, self.serialized_len).ok()?;
         let (sent, answer): (SentTakes, _) = postcard::take_from_bytes(&bytes).ok()?;
         let taken = decode_take(Bytes::copy_from_slice(answer), &sent.layout).ok()?;
-        Some((sent, taken))
+        Some(UnpackedTakes { sent, taken })
     }
 }

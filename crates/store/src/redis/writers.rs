@@ -5,7 +5,7 @@ use super::scripts::{ScriptCall, run};
 use super::sent::PackedTakes;
 use super::state::{LiveConnection, RedisState, ShardSession, lock};
 use super::wire::{SessionKeys, decode_time};
-use crate::resend::{self, CallJournal, Effect, PrepareAgain, SequenceNumber, retry_lasts};
+use crate::resend::{self, CallJournal, Effect, PrepareAgain, SequenceNumber};
 use crate::session::new_nonce;
 use crate::{Take, Taken};
 use bytes::Bytes;
@@ -33,23 +33,6 @@ pub(super) enum AnsweredCall {
     WithRetries(Micros, Box<[(Script, ScriptCall); 2]>),
 }
 
-impl AnsweredCall {
-    /// The store time until which all retries in this call can be resent. The call ran `at` that time. `None`
-    /// if it has no retries.
-    pub(super) fn retries_until(&self, at: Micros) -> Option<Micros> {
-        match self {
-            Self::Takes(takes) => {
-                let (sent, taken) = takes.unpack()?;
-                let lasts =
-                    sent.takes.iter().zip(&taken).filter_map(|(take, taken)| retry_lasts(take, taken));
-                lasts.min().map(|lasts| at + lasts - Micros(1))
-            }
-            Self::WithRetries(until, _) => Some(*until),
-            Self::Prepares(_) | Self::Script(..) | Self::Encoded(..) => None,
-        }
-    }
-}
-
 impl resend::Resendable for AnsweredCall {
     fn bytes(&self) -> usize {
         let encoded = |call: &ScriptCall| {
@@ -69,8 +52,8 @@ impl resend::Resendable for AnsweredCall {
         let Self::Takes(takes) = self else {
             return !matches!(self, Self::Encoded(..) | Self::WithRetries(..));
         };
-        let Some((sent, taken)) = takes.unpack() else { return false };
-        sent.takes.iter().zip(&taken).for_each(|(take, taken)| visit(take, taken));
+        let Some(takes) = takes.unpack() else { return false };
+        takes.requests().for_each(|(take, taken)| visit(take, taken));
         true
     }
 }
