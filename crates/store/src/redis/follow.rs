@@ -67,7 +67,7 @@ async fn join(
     address: &Address,
 ) -> Result<Arc<ShardSession>, CallError> {
     let (Meta { dataset_id, placement, dataset_origin, .. }, ..) = read(shard, connection).await?;
-    let keys = SessionKeys::of_replica(&shard.prefix, dataset_id).placed(&shard.prefix, placement);
+    let keys = SessionKeys::without_session(&shard.prefix, dataset_id).placed(&shard.prefix, placement);
     // The writers are reused across sessions for as long as the dataset is the same.
     let writers = shard.writers().filter(|writers| writers.dataset_id == dataset_id).unwrap_or_else(|| {
         *shard.clock() = None;

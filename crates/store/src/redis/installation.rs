@@ -151,7 +151,10 @@ async fn has_counts(
 ) -> Result<bool, CallError> {
     let Some(last) = traces.session else { return Ok(false) };
     let searches = state.shards.iter().zip(connections).map(|(shard, connection)| {
-        has_key(&connection.client, SessionKeys::of_replica(&shard.prefix, last.dataset_id).usage_pattern())
+        has_key(
+            &connection.client,
+            SessionKeys::without_session(&shard.prefix, last.dataset_id).usage_pattern(),
+        )
     });
     let found = timeout(SEARCH_MAX + ABANDON_AFTER, try_join_all(searches)).await;
     Ok(found.map_err(|_| CallError::no_answer(ABANDON_AFTER))??.contains(&true))

@@ -33,7 +33,7 @@ pub(super) async fn attend(
     if is_alive && of_session.is_some() && !meta.is_in_recovery() {
         return Ok(());
     }
-    let keys = SessionKeys::of_replica(prefix, meta.dataset_id).placed(prefix, meta.placement);
+    let keys = SessionKeys::without_session(prefix, meta.dataset_id).placed(prefix, meta.placement);
     let call = async |term, step| {
         let call = keys.enrol((STANDBY, term), &[], step);
         decode_enrolment(run_in_time(&connection.client, &SCRIPTS.enrol, call).await?)

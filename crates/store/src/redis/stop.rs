@@ -106,7 +106,7 @@ async fn leave_calls(state: &RedisState, index: usize, Lane { shard, cell, .. }:
     let Some(writers) = shard.writers().filter(|writers| is_of_use(writers)) else { return };
     // A member that has never attached only passes on encoded calls, which need no keys.
     let keys = shard.attached.borrow().as_ref().map(|attached| attached.keys.clone());
-    let keys = keys.unwrap_or_else(|| SessionKeys::of_replica(&shard.prefix, writers.dataset_id));
+    let keys = keys.unwrap_or_else(|| SessionKeys::without_session(&shard.prefix, writers.dataset_id));
     let Some(calls) = encode(shard, &keys, &writers) else { return };
     state.stop_note.set_calls(index, &calls);
     if let Some(live) = cell.live.load_full() {

@@ -30,7 +30,7 @@ pub(super) const SUCCESSOR_WITHIN: Micros = Micros::seconds(15);
 pub(super) fn read_note(state: &RedisState) {
     for (index, shard) in state.shards.iter().enumerate() {
         if let Some(handover) = state.stop_note.take_calls(index).and_then(|bytes| Handover::decode(&bytes)) {
-            let keys = SessionKeys::of_replica(&shard.prefix, handover.dataset_id);
+            let keys = SessionKeys::without_session(&shard.prefix, handover.dataset_id);
             *shard.predecessor() = Some(handover.stopped);
             shard.use_writers(Writers::new(state, &keys, Some(handover.journal)));
         }
@@ -90,7 +90,8 @@ fn predecessor(state: &RedisState, index: usize, meta: &Meta) -> Option<Arc<Writ
     let shard = &state.shards[index];
     if state.memo.last_write(index) == Some((meta.session, meta.written_at)) {
         // A server with the last write of 0.7.0 has all its calls.
-        let writers = Writers::new(state, &SessionKeys::of_replica(&shard.prefix, meta.dataset_id), None);
+        let writers =
+            Writers::new(state, &SessionKeys::without_session(&shard.prefix, meta.dataset_id), None);
         writers.journal().begin_session(meta.session);
         return Some(writers);
     }

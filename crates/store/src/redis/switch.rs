@@ -28,7 +28,7 @@ pub(super) async fn is_due(
         return Ok(false);
     }
     let unreported = state.shards.iter().zip(connections).map(|(shard, connection)| {
-        let key = SessionKeys::of_replica(&shard.prefix, found.dataset_id).unreported();
+        let key = SessionKeys::without_session(&shard.prefix, found.dataset_id).unreported();
         ask::<u64>(&connection.client, "ZCARD", vec![Value::Bytes(key.into_bytes())])
     });
     let is_due = try_join_all(unreported).await?.iter().all(|counts| *counts == 0);

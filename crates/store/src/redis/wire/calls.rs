@@ -139,8 +139,9 @@ impl SessionKeys {
         Self { placement, meta, barrier, ..self }
     }
 
-    /// The keys of a daemon without a session. It can read, and take under [`Self::under_edition`].
-    pub fn of_replica(prefix: &KeyPrefix, dataset_id: u64) -> Self {
+    /// A dataset's keys, for use outside a session. Their calls can read, and a replica's can take under
+    /// [`Self::under_edition`].
+    pub fn without_session(prefix: &KeyPrefix, dataset_id: u64) -> Self {
         Self::new(prefix, 0, dataset_id)
     }
 
