@@ -186,7 +186,7 @@ fn merge(
     // If the store has outlived a failed call, a total may include that, and lack its refund.
     let alive_at = of.alive_at.max(answered_at);
     let outlived = failures.iter().filter(|(_, at)| *at + CLOCK_ERROR < alive_at).map(|(bucket, _)| *bucket);
-    let is_unusable = |last: &LastAnswer| last.flags.1 || last.label.is_empty();
+    let is_unusable = |last: &LastAnswer| last.is_order_unknown || last.label.is_empty();
     let unusable = latest.iter().filter(|(_, last)| is_unusable(last)).map(|(bucket, _)| *bucket);
     let mut doubted: BTreeSet<BucketId> = outlived.chain(unusable).collect();
     latest.retain(|bucket, _| !doubted.contains(bucket));

@@ -33,8 +33,10 @@ pub struct LastAnswer {
     pub label: Bytes,
     /// When a call last stayed without an answer, although it may have counted. Zero if none has.
     pub failed_at: Micros,
-    /// A replica of 0.7.0 sets the second flag if it does not know which of its calls was the last.
-    pub flags: (bool, bool),
+    /// Never read. It keeps the layout that replicas of 0.7.0 send.
+    pub unused: bool,
+    /// The daemon does not know which of its calls was the last. Only a replica of 0.7.0 sets this.
+    pub is_order_unknown: bool,
 }
 
 /// The time and bucket of each charge of usage that was reported as failed, although it may have run.
