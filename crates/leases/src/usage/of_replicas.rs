@@ -75,7 +75,7 @@ impl ReplicaUsage {
 
     pub fn add_answers(&self, replica: u64, answers: Answers) {
         let mut state = self.state();
-        if state.charging.contains_key(&(answers.data, replica)) {
+        if state.charging.contains_key(&(answers.dataset_id, replica)) {
             state.answers.insert(replica, answers);
         }
     }
@@ -122,7 +122,7 @@ impl ReplicaUsage {
         let state = self.state();
         let charging =
             state.charging.range((data, 0)..=(data, u64::MAX)).filter(|(_, until)| **until > after);
-        let of = |replica| state.answers.get(replica).filter(|answers| answers.data == data).cloned();
+        let of = |replica| state.answers.get(replica).filter(|answers| answers.dataset_id == data).cloned();
         charging.map(|((_, replica), _)| of(replica)).collect()
     }
 

@@ -17,7 +17,7 @@ const UNANSWERED_MAX: usize = 16_384;
 /// The latest total that one daemon has seen of each count in one dataset. Times are on the store's clock.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Answers {
-    pub data: u64,
+    pub dataset_id: u64,
     /// No answer after this time is missing.
     pub since: Micros,
     pub counts: Vec<(BucketId, LastAnswer)>,
@@ -65,9 +65,9 @@ impl<C: Resendable> CallLog<C> {
         self.dropped_at = dropped.map(|(at, _)| at).fold(self.dropped_at, Ord::max);
     }
 
-    /// The latest totals among the answers within `span` before the last call. `data` is the dataset's id.
+    /// The latest totals among the answers within `span` before the last call.
     #[must_use]
-    pub fn answers(&self, data: u64, span: Micros) -> Answers {
+    pub fn answers(&self, dataset_id: u64, span: Micros) -> Answers {
         let from = (self.last_at() - span).max(self.dropped_at);
         let (mut since, mut counts) = (from, BTreeMap::new());
         for one in self.calls.iter().filter(|one| one.at > from) {
@@ -79,7 +79,7 @@ impl<C: Resendable> CallLog<C> {
             let last = counts.entry(*bucket).or_default();
             last.failed_at = last.failed_at.max(*at);
         }
-        Answers { data, since, counts: counts.into_iter().collect() }
+        Answers { dataset_id, since, counts: counts.into_iter().collect() }
     }
 }
 
