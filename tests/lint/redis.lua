@@ -61,6 +61,10 @@ write_meta = nil
 ---@type fun(meta: string, checkpoint: string, gate: string, liveness: string): string
 with_tail = nil
 
+-- membership.lua
+---@type integer, integer, integer, integer
+APPLIES, REQUESTS_RECOVERY, SELF_ADMITTED, LEAVES = 0, 0, 0, 0
+
 -- placement.lua
 ---@type fun(first: string, second?: string): string|false, boolean
 find_meta = nil

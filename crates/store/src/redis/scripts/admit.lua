@@ -1,5 +1,4 @@
--- Admits replicas to the membership, and removes others. Follows core.lua. enrol.lua describes the
--- membership.
+-- Admits replicas to the membership, and removes others. Follows core.lua. See membership.lua.
 --
 -- KEYS[2]    the membership
 -- KEYS[3..]  for each replica: its numbers, and the calls that it leaves when it stops

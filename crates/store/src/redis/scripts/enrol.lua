@@ -1,9 +1,5 @@
--- A replica's operations on the membership: the set of replicas that may write. Follows numbers.lua and
--- meta.lua.
---
--- The membership is a sorted set of ids. A score is the time of that replica's last heartbeat, or a request
--- to the member: APPLIES for admission, PLEADS for a recovery, UNSEEN if it writes without the member's
--- admission, or LEAVES if it has stopped and left its calls for the member.
+-- A replica's operations on the membership: the set of replicas that may write. Follows numbers.lua, meta.lua
+-- and membership.lua.
 --
 -- KEYS     the first six of recovery.lua, with the replica's numbers in place of the member's
 -- KEYS[7]  the calls that the replica leaves
@@ -16,7 +12,6 @@
 --          W: it waits for admission, or for the member to take its calls
 --          H: a recovery is open, and the replica's numbers follow
 --          B: the server lacks calls or a term
-local APPLIES, PLEADS, UNSEEN, LEAVES = -1, -2, -3, -4
 local MEMBER_SILENT_AFTER = 3000000
 local GATE_UNTIL_AT, NEVER = 186, 9007199254740991
 
@@ -49,7 +44,7 @@ if ARGV[3] == 'look' then
   return 'K' .. state
 end
 if check_sequence(numbers) or has_caller and term < known_term then
-  set_membership(PLEADS)
+  set_membership(REQUESTS_RECOVERY)
   return 'B' .. state
 end
 local score = tonumber(redis.call('ZSCORE', KEYS[3], name))
@@ -62,7 +57,7 @@ if ARGV[3] == 'leave' then
 end
 
 if score and score ~= APPLIES and string.byte(numbers) == 1 then
-  set_membership(score > 0 and TIME or UNSEEN)
+  set_membership(score > 0 and TIME or SELF_ADMITTED)
   redis.call('PEXPIRE', KEYS[4], SEQUENCE_KEY_TTL_MS)
   return 'K' .. state
 end
@@ -75,6 +70,6 @@ if has_caller and (is_member_near or deadline > 0 and deadline < NEVER) then
   set_membership(APPLIES)
   return 'W' .. state
 end
-set_membership(UNSEEN)
+set_membership(SELF_ADMITTED)
 redis.call('PSETEX', KEYS[4], SEQUENCE_KEY_TTL_MS, '\1' .. string.sub(numbers, 2))
 return 'K' .. state

@@ -3,7 +3,7 @@
 --
 -- KEYS[1]  the meta key (see attach.lua)
 -- KEYS[2]  the term (see recovery.lua)
--- KEYS[3]  the membership (see enrol.lua)
+-- KEYS[3]  the membership (see membership.lua)
 -- KEYS[4]  a key that never exists, so that a Cluster refuses the call for as long as its slot migrates
 -- KEYS[5]  under placement by customer: the barrier (see placement.lua)
 -- ARGV[1]  16 bytes: session and dataset. A replica sends session 0, and only reads.

@@ -1,10 +1,10 @@
--- The member's steps of a recovery. Follows meta.lua.
+-- The member's steps of a recovery. Follows meta.lua and membership.lua.
 --
 -- While a recovery is open, the meta key names no server: its run id is a question mark and the term. So
 -- replicas charge nothing, and a daemon that starts presumes the data lost.
 --
 -- KEYS[2]  '<dd': the session that runs recoveries, and the term of the last recovery
--- KEYS[3]  the membership (see enrol.lua)
+-- KEYS[3]  the membership (see membership.lua)
 -- KEYS[4]  the member's numbers
 -- KEYS[5]  the replicas' deposits: a list
 -- KEYS[6]  the calls that a member leaves when it stops
@@ -24,7 +24,7 @@
 --                                                   and KEYS[8..] each '<I4': a length, and the numbers
 -- collect  takes some deposits                      for each '<I4': its length, and the deposit
 -- close    names the server in ARGV[4], and with ARGV[5] marks the dataset as full
-local APPLIES, PLEADS, LEAVES, COLLECTED_MAX = -1, -2, -4, 4194304
+local COLLECTED_MAX = 4194304
 
 ---@param value string|false begins with a session
 ---@return boolean
@@ -83,7 +83,7 @@ else
   -- The mailbox of a lagging copy may hold messages that the member has already read.
   redis.call('DEL', KEYS[7])
   -- This recovery has served the replicas that asked for one. Their requests must not start another.
-  for _, replica in ipairs(redis.call('ZRANGEBYSCORE', KEYS[3], PLEADS, PLEADS)) do
+  for _, replica in ipairs(redis.call('ZRANGEBYSCORE', KEYS[3], REQUESTS_RECOVERY, REQUESTS_RECOVERY)) do
     redis.call('ZADD', KEYS[3], string.format('%.0f', TIME), replica)
   end
 end

@@ -17,8 +17,8 @@ use fred::types::Key;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::EXACT_MAX;
 
-/// Scores in the membership: `PLEADS` for a replica that asks for a recovery, `LEAVES` for a stopped one.
-const PLEADS: i64 = -2;
+/// Scores in the membership, which `membership.lua` describes.
+const REQUESTS_RECOVERY: i64 = -2;
 const LEAVES: i64 = -4;
 /// Where the sequence number begins in a call's second argument.
 const SEQUENCE_AT: usize = 16;
@@ -81,7 +81,7 @@ impl AnswerReader {
         let mut listed = WaitingReplicas::default();
         while !self.0.is_empty() {
             match (self.unsigned()?, self.number()?) {
-                (_, PLEADS) => listed.requests_recovery = true,
+                (_, REQUESTS_RECOVERY) => listed.requests_recovery = true,
                 (id, LEAVES) => listed.leaving.push(id),
                 (id, ..0) => listed.applying.push(id),
                 (id, _) => listed.silent.push(id),
