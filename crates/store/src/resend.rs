@@ -25,7 +25,7 @@ pub use recovery::{
 use quorate_quota::amount::Micros;
 
 /// The member removes a replica from the membership once it has been silent for this long.
-pub const STRUCK_OFF_AFTER: Micros = Micros::seconds(5);
+pub const REPLICA_REMOVED_AFTER: Micros = Micros::seconds(5);
 /// How long a recovery waits for a replica. It outlasts a silent connection, which is given up after 5 s.
 pub const RECOVERY_MAX: Micros = Micros::seconds(8);
 /// How long the sequence numbers of a replica outside the membership are relied on: half the time for which

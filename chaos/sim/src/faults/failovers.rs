@@ -13,7 +13,7 @@ use crate::store::route::Route;
 use crate::store::server::StoreServer;
 use crate::world::{Effect, World};
 use quorate_quota::amount::Micros;
-use quorate_store::resend::STRUCK_OFF_AFTER;
+use quorate_store::resend::REPLICA_REMOVED_AFTER;
 use std::sync::Arc;
 
 /// The longest lags, in milliseconds. The last exceeds what a daemon remembers.
@@ -99,7 +99,7 @@ pub async fn fail_over(
     let replica = region.replicas.get(rng.index(region.replicas.len()));
     if let Some(replica) = replica.filter(|_| twist == Twist::ReplicaJoins) {
         replica.route.set_cut(true);
-        sleep(STRUCK_OFF_AFTER + Micros::seconds(1)).await;
+        sleep(REPLICA_REMOVED_AFTER + Micros::seconds(1)).await;
         replica.route.set_cut(false);
     }
     let copy = LaggingCopy::of(&region.store);

@@ -7,7 +7,7 @@ use super::change::{DaemonId, Placed};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_store::resend::{
-    CallJournal, CallLog, Deposit, MembershipChange, MembershipStatus, RecoveryOpened, STRUCK_OFF_AFTER,
+    CallJournal, CallLog, Deposit, MembershipChange, MembershipStatus, REPLICA_REMOVED_AFTER, RecoveryOpened,
     SequenceNumber, WaitingReplicas,
 };
 use std::collections::BTreeMap;
@@ -81,7 +81,7 @@ impl StoreMembership {
         now: Micros,
     ) -> MembershipStatus {
         if self.deposits.is_some() {
-            return MembershipStatus::Called(self.numbers_of(replica));
+            return MembershipStatus::InRecovery(self.numbers_of(replica));
         }
         let is_former = self.term < journal.term() && !planted(Bug::OldServerNotLeft);
         let (entry, standing) = match () {
@@ -91,9 +91,9 @@ impl StoreMembership {
             () if planted(Bug::TakesOffTheRoll) => return MembershipStatus::Admitted,
             () if self.admits(replica) => (Entry::Admitted(now), MembershipStatus::Admitted),
             () if matches!(self.replicas.get(&replica), Some(Entry::Leaves(_))) => {
-                return MembershipStatus::Applies;
+                return MembershipStatus::AwaitsMember;
             }
-            () => (Entry::Applies, MembershipStatus::Applies),
+            () => (Entry::Applies, MembershipStatus::AwaitsMember),
         };
         self.replicas.insert(replica, entry);
         standing
@@ -106,7 +106,7 @@ impl StoreMembership {
             match entry {
                 Entry::Applies => listed.applying.push(replica),
                 Entry::Admitted(at) => {
-                    listed.silent.extend((now >= *at + STRUCK_OFF_AFTER).then_some(replica))
+                    listed.silent.extend((now >= *at + REPLICA_REMOVED_AFTER).then_some(replica))
                 }
                 Entry::RequestsRecovery => listed.requests_recovery = true,
                 Entry::Leaves(_) => listed.leaving.push(replica),
@@ -117,8 +117,8 @@ impl StoreMembership {
 
     pub fn change(&mut self, change: &MembershipChange, now: Micros) {
         let silent = self.listed(now).silent;
-        let is_silent = |replica| silent.contains(replica) && change.strike_if_silent.contains(replica);
-        let struck = Vec::from_iter(change.strike.iter().chain(silent.iter().filter(|id| is_silent(*id))));
+        let is_silent = |replica| silent.contains(replica) && change.remove_if_silent.contains(replica);
+        let struck = Vec::from_iter(change.remove.iter().chain(silent.iter().filter(|id| is_silent(*id))));
         self.replicas.retain(|replica, _| !struck.contains(&replica));
         self.replicas.extend(change.admit.iter().map(|replica| (*replica, Entry::Admitted(now))));
     }

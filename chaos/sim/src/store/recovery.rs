@@ -187,8 +187,8 @@ pub fn follow(own: &mut Numbering, progress: &mut Progress, server: &StoreServer
         own.start_over(server.new_id(), session.dataset_id);
     }
     let membership = &mut state.data.membership;
-    let standing = membership.sign(own.id, &own.journal, time);
-    let answer = Enrolment { time, full: false, term: membership.term, standing };
+    let status = membership.sign(own.id, &own.journal, time);
+    let answer = Enrolment { time, full: false, term: membership.term, status };
     match progress.rejoin.signed(&mut own.journal, is_named, answer) {
         RejoinStep::Serve => own.server = Some(identity),
         RejoinStep::Deposit(numbers) => {

@@ -26,7 +26,7 @@ pub(super) enum CallError {
     /// The gate does not admit a replica's edition, or a publication is older than the gate's newest edition.
     EditionRefused,
     /// The replica may not write yet: a recovery is under way, or the member has not admitted it.
-    Held,
+    ReplicaBlocked,
     /// The server's clock was outside the call's time range: the call was late, or the clock stepped.
     Clock,
     /// The connection broke, or the answer was late or malformed. The call may have taken effect.
@@ -82,7 +82,7 @@ impl std::fmt::Display for CallError {
             Self::Fenced => f.write_str("the data is gone, or another daemon has taken over (in a cluster, all but one daemon of a region need `role: replica`)"),
             Self::AwaitsMember(why) => write!(f, "waiting for the region's member: {why}"),
             Self::LacksCalls | Self::Repeated => f.write_str("Redis lacks calls that it has answered"),
-            Self::Held => f.write_str("waiting for the region's member: it is checking that Redis has all calls"),
+            Self::ReplicaBlocked => f.write_str("waiting for the region's member: it is checking that Redis has all calls"),
             Self::EditionRefused => f.write_str("Redis refuses: these terms are not in force"),
             Self::Lost(why) => write!(f, "its data counts as lost: {why}"),
             Self::Replaced => f.write_str("another server is the primary"),

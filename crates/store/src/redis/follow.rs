@@ -106,12 +106,12 @@ async fn enrol(
         if meta.dataset_id != keys.dataset_id {
             return Err(CallError::Fenced);
         }
-        let is_named = meta.names(&connection.info);
+        let is_recorded_server = meta.records_server(&connection.info);
         let mut why = "Redis has restarted or failed over since it last attached";
-        if is_named || meta.is_in_recovery() {
+        if is_recorded_server || meta.is_in_recovery() {
             let enrolment = call(&connection.client, keys, writers, EnrolStep::Sign).await?;
             let (term, now) = (enrolment.term, enrolment.time);
-            let step = rejoin.signed(&mut writers.journal(), is_named, enrolment);
+            let step = rejoin.signed(&mut writers.journal(), is_recorded_server, enrolment);
             why = match step {
                 RejoinStep::Serve => {
                     return set_clock(shard, connection, reading, rejoin.has_answered()).await;
@@ -151,11 +151,11 @@ pub(super) async fn sign(live: &LiveConnection) -> Result<HeartbeatAnswer, CallE
     let writers = live.attached.writers.as_ref().ok_or(CallError::Fenced)?;
     let call = live.attached.keys.enrol((writers.id, writers.term()), &writers.expected(), EnrolStep::Sign);
     match decode_enrolment(run(&live.client, &SCRIPTS.enrol, call).await?)? {
-        Enrolment { time, full, term, standing: MembershipStatus::Admitted } if term == writers.term() => {
+        Enrolment { time, full, term, status: MembershipStatus::Admitted } if term == writers.term() => {
             writers.note_signature();
             Ok(HeartbeatAnswer { time, full, written_at: time, listed: WaitingReplicas::default() })
         }
-        _ => Err(CallError::Held),
+        _ => Err(CallError::ReplicaBlocked),
     }
 }
 
@@ -170,22 +170,22 @@ pub(super) async fn call(
     decode_enrolment(run_in_time(client, &SCRIPTS.enrol, call).await?)
 }
 
-/// Sets the bounds on the shard's clock, once it can be trusted. `has_called` says that the member has
+/// Sets the bounds on the shard's clock, once it can be trusted. `was_recovered` says that the member has
 /// checked this server in a recovery.
 async fn set_clock(
     shard: &ShardState,
     connection: &Connection,
     (first, sent, received): &MetaReading,
-    has_called: bool,
+    was_recovered: bool,
 ) -> Result<(), CallError> {
     let (sent, received, known) = (*sent, *received, *shard.clock());
     let clock = match known {
         // Nothing can be spent before the next publication.
         _ if first.gate.is_none() => Some(ClockBounds::new(sent, received, first.time)),
-        _ if connection.info.hides_failovers() && !has_called => None,
+        _ if connection.info.hides_failovers() && !was_recovered => None,
         Some(_) if shard.lost.load(Ordering::SeqCst) => None,
         Some(mut clock) => {
-            let observe = if has_called { ClockBounds::observe_other } else { ClockBounds::observe };
+            let observe = if was_recovered { ClockBounds::observe_other } else { ClockBounds::observe };
             (observe(&mut clock, sent, received, first.time) == ClockReading::Consistent).then_some(clock)
         }
         None => {

@@ -10,7 +10,7 @@ use super::timeouts::{ABANDON_AFTER, BACKGROUND_TIMEOUT, META_TTL};
 use super::wire::{DatasetMark, HeartbeatAnswer, decode_heartbeat};
 use super::writers::{write, write_with_effect};
 use super::{follow, handover, migration};
-use crate::resend::{Effect, STRUCK_OFF_AFTER, WaitingReplicas};
+use crate::resend::{Effect, REPLICA_REMOVED_AFTER, WaitingReplicas};
 use fred::types::Value;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
@@ -169,8 +169,8 @@ impl<'a> Heartbeats<'a> {
         if self.state.sharing.is_replica {
             return follow::sign(live).await;
         }
-        let may_strike = clock::now() >= self.writable_since + STRUCK_OFF_AFTER;
-        let silence = if may_strike { STRUCK_OFF_AFTER } else { Micros::ZERO };
+        let may_remove = clock::now() >= self.writable_since + REPLICA_REMOVED_AFTER;
+        let silence = if may_remove { REPLICA_REMOVED_AFTER } else { Micros::ZERO };
         if writes {
             let call = attached.keys.heartbeat(
                 META_TTL,

@@ -141,7 +141,7 @@ impl<'a> ShardSupervisor<'a> {
     /// Records that the shard is down. Workers keep using its server unless `why` casts doubt on it.
     fn note_absence(&self, why: &CallError) {
         let (state, shard) = (self.state, self.shard());
-        if why.doubts_server() || *why == CallError::Held {
+        if why.doubts_server() || *why == CallError::ReplicaBlocked {
             shard.leave();
         }
         let was_down = shard.is_down();

@@ -52,7 +52,7 @@ pub(super) async fn refund_all(
             match sent.inspect_err(|failure| lane.shard.report_error(&failure.error, &lane.cell, &live)) {
                 Ok(_) => true,
                 Err(Failure { lost: Some(lost), .. }) => lane.recall(*lost).await?.is_some(),
-                Err(Failure { error: CallError::Clock | CallError::Held, .. }) => false,
+                Err(Failure { error: CallError::Clock | CallError::ReplicaBlocked, .. }) => false,
                 Err(Failure { error, .. }) if error.doubts_server() || error.is_migration() => false,
                 Err(Failure { error, .. }) if error == CallError::left() => false,
                 Err(Failure { error, .. }) => return Err(error),

@@ -41,8 +41,8 @@ impl OwnerWatch {
         let seen = timeout(ABANDON_AFTER, self.read()).await;
         let seen = seen.unwrap_or_else(|_| Err(CallError::no_answer(ABANDON_AFTER)));
         let owner = seen.as_ref().ok().and_then(|seen| seen.owner);
-        let is_called = seen.as_ref().is_ok_and(|seen| seen.is_in_recovery);
-        if is_called || owner.is_none_or(|owner| owner.silent_for >= TAKEOVER_AFTER) {
+        let is_in_recovery = seen.as_ref().is_ok_and(|seen| seen.is_in_recovery);
+        if is_in_recovery || owner.is_none_or(|owner| owner.silent_for >= TAKEOVER_AFTER) {
             // The member may have moved to another primary.
             self.connections.clear();
         }
@@ -100,7 +100,7 @@ async fn read_owner(
     };
     let is_alive = (Micros::ZERO..TAKEOVER_AFTER).contains(&owner.silent_for);
     // The checks by which an attach keeps the data.
-    let same_server = meta.names(&server) && !server.hides_restarts() && !server.may_have_evicted();
+    let same_server = meta.records_server(&server) && !server.hides_restarts() && !server.may_have_evicted();
     let clock =
         ClockCheckpoint::resume(meta.checkpoint, MachineClocks::read(), (sent, clock::now(), meta.time));
     standby_promise::attend((state, index), connection, &meta, is_alive).await?;

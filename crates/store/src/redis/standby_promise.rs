@@ -47,7 +47,7 @@ pub(super) async fn attend(
     }
     let term = of_session.map_or(0, |known| known.term).max(found.term);
     let watched = WatchedSession { dataset: meta.dataset_id, session: meta.session, term };
-    if memo.note_watched(index, watched).await && matches!(found.standing, MembershipStatus::Called(_)) {
+    if memo.note_watched(index, watched).await && matches!(found.status, MembershipStatus::InRecovery(_)) {
         let rest =
             if memo.contested() == meta.session { AfterDeposit::Forgotten } else { AfterDeposit::Nothing };
         call(found.term, EnrolStep::Deposit(empty_deposit(STANDBY, rest))).await?;

@@ -567,7 +567,9 @@ impl ShardState {
             cell.retire(live);
         }
         self.note_migration(error, &live.attached);
-        if error.doubts_server() || matches!(error, CallError::Fenced | CallError::Held | CallError::Clock) {
+        if error.doubts_server()
+            || matches!(error, CallError::Fenced | CallError::ReplicaBlocked | CallError::Clock)
+        {
             self.check_now.notify_one();
         }
         if error.ends_connection() {

@@ -78,16 +78,18 @@ async fn leave_membership(
     let calls = calls.ok_or_else(|| CallError::Refused("a call cannot be sent again".to_owned()))?;
     handover::store(&live.client, keys.handover(Some(writers.id)), calls.into(), KEPT_FOR).await?;
     loop {
-        match follow::call(&live.client, keys, writers, EnrolStep::Leave).await?.standing {
+        match follow::call(&live.client, keys, writers, EnrolStep::Leave).await?.status {
             MembershipStatus::Admitted => return Ok(()),
-            MembershipStatus::Applies if !state.can_fail_over() && began.elapsed() > BRIEF_WAIT => {
+            MembershipStatus::AwaitsMember if !state.can_fail_over() && began.elapsed() > BRIEF_WAIT => {
                 quorate_logging::info!(
                     "the member is away, so Redis keeps this replica's last calls for it; save Redis' data before you stop it"
                 );
                 return Ok(());
             }
-            MembershipStatus::Applies => sleep(POLL_INTERVAL).await,
-            MembershipStatus::Called(_) | MembershipStatus::RequestsRecovery => return Err(CallError::Held),
+            MembershipStatus::AwaitsMember => sleep(POLL_INTERVAL).await,
+            MembershipStatus::InRecovery(_) | MembershipStatus::RequestsRecovery => {
+                return Err(CallError::ReplicaBlocked);
+            }
         }
     }
 }

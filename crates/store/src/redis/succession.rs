@@ -65,7 +65,7 @@ async fn complete_shard(
     let Some(writers) = predecessor(state, index, &meta) else { return Ok(false) };
     let nonce = writers.journal().sessions().last().copied().unwrap_or_default();
     let keys = SessionKeys::new(&shard.prefix, nonce, meta.dataset_id).placed(&shard.prefix, meta.placement);
-    if meta.names(info) && !info.hides_restarts() {
+    if meta.records_server(info) && !info.hides_restarts() {
         let check = keys.heartbeat(Micros::ZERO, Micros::ZERO, DatasetMark::Unchanged, None);
         let check = check.numbered(&writers.key, None, &writers.expected());
         match decode_heartbeat(run_in_time(&connection.client, &SCRIPTS.heartbeat, check).await?) {

@@ -47,8 +47,8 @@ pub struct WaitingReplicas {
 pub struct MembershipChange {
     pub admit: Vec<u64>,
     /// The replicas to remove, unless they have sent a heartbeat meanwhile.
-    pub strike_if_silent: Vec<u64>,
-    pub strike: Vec<u64>,
+    pub remove_if_silent: Vec<u64>,
+    pub remove: Vec<u64>,
 }
 
 impl<C> CallJournal<C> {
@@ -113,7 +113,7 @@ impl<C> CallJournal<C> {
     }
 
     /// Makes every recovery wait for these `replicas`, until a remembered call has admitted them.
-    pub(super) fn expect(&mut self, replicas: impl IntoIterator<Item = u64>) {
+    pub(super) fn add_unconfirmed(&mut self, replicas: impl IntoIterator<Item = u64>) {
         self.unconfirmed.extend(replicas);
         self.unconfirmed.retain(|replica| !self.stopped.contains_key(replica));
     }
@@ -156,9 +156,9 @@ impl<C: Resendable> CallJournal<C> {
     pub fn update_membership(&mut self, listed: WaitingReplicas, now: Micros) -> Option<MembershipChange> {
         self.stopped.retain(|_, (at, _)| now < *at + REMEMBERED_FOR);
         // A replica may write as soon as the call has run, even if its answer is lost.
-        self.expect(listed.applying);
+        self.add_unconfirmed(listed.applying);
         let admit = self.unconfirmed.iter().copied().filter(|id| !listed.leaving.contains(id)).collect();
-        let change = MembershipChange { admit, strike_if_silent: listed.silent, strike: listed.leaving };
+        let change = MembershipChange { admit, remove_if_silent: listed.silent, remove: listed.leaving };
         (change != MembershipChange::default()).then_some(change)
     }
 }

@@ -171,7 +171,7 @@ impl<C: Resendable> Recovery<C> {
             }
             // The former server may have removed the replica in a call whose answer was lost, and may come
             // back.
-            journal.expect([replica]);
+            journal.add_unconfirmed([replica]);
             self.calls.extend(calls);
         }
         Ok(self.next())
@@ -208,7 +208,7 @@ pub struct Enrolment {
     /// See [`DatasetOrigin::full`](quorate_quota::bucket::DatasetOrigin::full).
     pub full: bool,
     pub term: u64,
-    pub standing: MembershipStatus,
+    pub status: MembershipStatus,
 }
 
 /// Whether a replica may write.
@@ -216,9 +216,9 @@ pub struct Enrolment {
 pub enum MembershipStatus {
     Admitted,
     /// The replica waits for the member to admit it to the membership, or to remove it.
-    Applies,
+    AwaitsMember,
     /// A recovery is open. Holds the replica's sequence numbers on this server.
-    Called(Vec<u64>),
+    InRecovery(Vec<u64>),
     /// The server lacks calls or a term, and the member will begin a recovery.
     RequestsRecovery,
 }
@@ -243,27 +243,31 @@ pub struct Rejoin {
 }
 
 impl Rejoin {
-    /// Chooses the next step from the `answer` to the replica's heartbeat. `is_named` says that the member
+    /// Chooses the next step from the `answer` to the replica's heartbeat. `is_recorded_server` says that the member
     /// had, before that heartbeat, recorded this server as the one with all data.
     pub fn signed<C>(
         &mut self,
         journal: &mut CallJournal<C>,
-        is_named: bool,
+        is_recorded_server: bool,
         answer: Enrolment,
     ) -> RejoinStep {
-        match answer.standing {
-            // `is_named` is needed because a recovery seen here may have ended on another server.
-            MembershipStatus::Admitted if is_named => {
+        match answer.status {
+            // `is_recorded_server` is needed because a recovery seen here may have ended on another server.
+            MembershipStatus::Admitted if is_recorded_server => {
                 journal.raise_term(answer.term);
                 RejoinStep::Serve
             }
-            MembershipStatus::Called(numbers) if self.answered != Some(answer.term) => {
+            MembershipStatus::InRecovery(numbers) if self.answered != Some(answer.term) => {
                 journal.raise_term(answer.term);
                 self.answered = Some(answer.term);
                 RejoinStep::Deposit(numbers)
             }
-            MembershipStatus::Applies => RejoinStep::Wait("it has yet to admit this replica; is it running?"),
-            MembershipStatus::Admitted | MembershipStatus::Called(_) | MembershipStatus::RequestsRecovery => {
+            MembershipStatus::AwaitsMember => {
+                RejoinStep::Wait("it has yet to admit this replica; is it running?")
+            }
+            MembershipStatus::Admitted
+            | MembershipStatus::InRecovery(_)
+            | MembershipStatus::RequestsRecovery => {
                 RejoinStep::Wait("it is checking that Redis has all calls")
             }
         }

@@ -5,7 +5,7 @@
 -- ARGV[4]    '<dd' for each replica: its id, and the silence after which it is removed (0: at once). A
 --            negative one admits it.
 -- Answer     K, '<d': now
-local STRUCK_TTL_MS = '86400000'
+local REMOVED_TTL_MS = '86400000'
 local refusal = enter() or record_sequence()
 if refusal then
   return refusal
@@ -21,7 +21,7 @@ for k = 3, #KEYS, 2 do
   elseif silence == 0 or score and score > 0 and score <= TIME - silence then
     redis.call('DEL', KEYS[k + 1])
     redis.call('ZREM', KEYS[2], name)
-    redis.call('PSETEX', KEYS[k], STRUCK_TTL_MS, '\0' .. numbers)
+    redis.call('PSETEX', KEYS[k], REMOVED_TTL_MS, '\0' .. numbers)
   end
 end
 return 'K' .. pack('<d', now)

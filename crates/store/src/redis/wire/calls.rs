@@ -225,7 +225,7 @@ impl SessionKeys {
         });
         let checkpoint = checkpoint.map_or_else(Vec::new, |checkpoint| checkpoint.encode()).into();
         ScriptCall {
-            keys: [self.meta.clone(), self.term(), self.writers(), self.absent()]
+            keys: [self.meta.clone(), self.term(), self.membership(), self.absent()]
                 .into_iter()
                 .chain(self.barrier.clone())
                 .collect(),

@@ -17,7 +17,7 @@ impl AnswerReader {
             Ok(b'F') => Err(CallError::Fenced),
             Ok(b'B') => Err(CallError::LacksCalls),
             Ok(b'D') => Err(CallError::Repeated),
-            Ok(b'H') => Err(CallError::Held),
+            Ok(b'H') => Err(CallError::ReplicaBlocked),
             Ok(b'C') => Err(CallError::Clock),
             Ok(b'T') => Err(CallError::EditionRefused),
             _ => Err(malformed()),

@@ -9,7 +9,7 @@ use crate::redis::scripts::ScriptCall;
 use crate::redis::server_info::ServerInfo;
 use crate::redis::timeouts::META_TTL;
 use crate::resend::{
-    CallJournal, Enrolment, MembershipChange, MembershipStatus, RecoveryOpened, STRUCK_OFF_AFTER,
+    CallJournal, Enrolment, MembershipChange, MembershipStatus, REPLICA_REMOVED_AFTER, RecoveryOpened,
     SequenceNumber, WaitingReplicas,
 };
 use bytes::{Buf as _, Bytes};
@@ -122,7 +122,7 @@ impl SessionKeys {
     }
 
     /// The key of the membership of replicas that may write.
-    pub(super) fn writers(&self) -> Key {
+    pub(super) fn membership(&self) -> Key {
         Key::from(format!("{}writers", self.prefix))
     }
 
@@ -139,7 +139,7 @@ impl SessionKeys {
         vec![
             self.meta.clone(),
             self.term(),
-            self.writers(),
+            self.membership(),
             self.numbers(replica),
             deposits,
             self.handover(None),
@@ -156,9 +156,9 @@ impl SessionKeys {
 
     /// A call of `admit.lua`.
     pub fn admit(&self, time_range: TimeRange, change: &MembershipChange) -> ScriptCall {
-        let (mut keys, mut replicas) = (vec![self.writers()], Vec::new());
+        let (mut keys, mut replicas) = (vec![self.membership()], Vec::new());
         let silences =
-            [(&change.admit, -1), (&change.strike_if_silent, STRUCK_OFF_AFTER.0), (&change.strike, 0)];
+            [(&change.admit, -1), (&change.remove_if_silent, REPLICA_REMOVED_AFTER.0), (&change.remove, 0)];
         for (ids, silence) in silences {
             for id in ids {
                 keys.extend([self.numbers(Some(*id)), self.handover(Some(*id))]);
@@ -263,12 +263,12 @@ pub(in crate::redis) fn decode_enrolment(answer: Bytes) -> Result<Enrolment, Cal
         return Err(CallError::Fenced);
     }
     let (time, full, term) = (Micros(reader.number()?), reader.flag()?, reader.unsigned()?);
-    let standing = match letter {
+    let status = match letter {
         b'K' => MembershipStatus::Admitted,
-        b'W' => MembershipStatus::Applies,
-        b'H' => MembershipStatus::Called(decode_numbers(reader.0)?),
+        b'W' => MembershipStatus::AwaitsMember,
+        b'H' => MembershipStatus::InRecovery(decode_numbers(reader.0)?),
         b'B' => MembershipStatus::RequestsRecovery,
         _ => return Err(malformed()),
     };
-    Ok(Enrolment { time, full, term, standing })
+    Ok(Enrolment { time, full, term, status })
 }

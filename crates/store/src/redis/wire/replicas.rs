@@ -92,7 +92,7 @@ impl Meta {
     }
 
     /// Whether the member has recorded this `server` as the one with all data.
-    pub fn names(&self, server: &ServerInfo) -> bool {
+    pub fn records_server(&self, server: &ServerInfo) -> bool {
         self.run_id == server.run_id
             && (self.replication == server.replication || server.replication_may_change)
     }
