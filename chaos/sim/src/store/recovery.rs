@@ -189,7 +189,7 @@ pub fn follow(own: &mut Numbering, progress: &mut Progress, server: &StoreServer
     let membership = &mut state.data.membership;
     let status = membership.sign(own.id, &own.journal, time);
     let answer = Enrolment { time, full: false, term: membership.term, status };
-    match progress.rejoin.signed(&mut own.journal, is_named, answer) {
+    match progress.rejoin.next_step(&mut own.journal, is_named, answer) {
         RejoinStep::Serve => own.server = Some(identity),
         RejoinStep::Deposit(numbers) => {
             let calls = own.journal.memory.lacking(&numbers);

@@ -98,7 +98,7 @@ async fn enrol(
     writers: &Writers,
 ) -> Result<(), CallError> {
     let (began, mut rejoin) = (Instant::now(), Rejoin::default());
-    if writers.signed_at().is_some_and(|at| clock::now() > at + SEQUENCE_TTL) {
+    if writers.last_heartbeat_at().is_some_and(|at| clock::now() > at + SEQUENCE_TTL) {
         writers.journal().memory.require_none();
     }
     loop {
@@ -109,9 +109,9 @@ async fn enrol(
         let is_recorded_server = meta.records_server(&connection.info);
         let mut why = "Redis has restarted or failed over since it last attached";
         if is_recorded_server || meta.is_in_recovery() {
-            let enrolment = call(&connection.client, keys, writers, EnrolStep::Sign).await?;
+            let enrolment = call(&connection.client, keys, writers, EnrolStep::Heartbeat).await?;
             let (term, now) = (enrolment.term, enrolment.time);
-            let step = rejoin.signed(&mut writers.journal(), is_recorded_server, enrolment);
+            let step = rejoin.next_step(&mut writers.journal(), is_recorded_server, enrolment);
             why = match step {
                 RejoinStep::Serve => {
                     return set_clock(shard, connection, reading, rejoin.has_answered()).await;
@@ -147,12 +147,13 @@ async fn deposit(
 }
 
 /// A replica's heartbeat.
-pub(super) async fn sign(live: &LiveConnection) -> Result<HeartbeatAnswer, CallError> {
+pub(super) async fn send_heartbeat(live: &LiveConnection) -> Result<HeartbeatAnswer, CallError> {
     let writers = live.attached.writers.as_ref().ok_or(CallError::Fenced)?;
-    let call = live.attached.keys.enrol((writers.id, writers.term()), &writers.expected(), EnrolStep::Sign);
+    let call =
+        live.attached.keys.enrol((writers.id, writers.term()), &writers.expected(), EnrolStep::Heartbeat);
     match decode_enrolment(run(&live.client, &SCRIPTS.enrol, call).await?)? {
         Enrolment { time, full, term, status: MembershipStatus::Admitted } if term == writers.term() => {
-            writers.note_signature();
+            writers.note_heartbeat();
             Ok(HeartbeatAnswer { time, full, written_at: time, listed: WaitingReplicas::default() })
         }
         _ => Err(CallError::ReplicaBlocked),

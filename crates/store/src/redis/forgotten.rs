@@ -160,7 +160,7 @@ impl Packed {
 /// The scripts that a [`PackedDeposit`] can name by index. Keep the order: the member may run the next
 /// release.
 fn scripts_of_replicas() -> [&'static Script; 3] {
-    [&SCRIPTS.take, &SCRIPTS.take_counts, &SCRIPTS.sign_off]
+    [&SCRIPTS.take, &SCRIPTS.take_counts, &SCRIPTS.unbilled_remove]
 }
 
 /// A [`Deposit`] as Redis holds it.

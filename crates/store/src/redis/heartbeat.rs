@@ -147,7 +147,7 @@ impl<'a> Heartbeats<'a> {
             return Err(state.lose(migration::BROKEN_OFF));
         }
         if writes {
-            *lock(&state.sharing.wrote_at) = Some(began);
+            *lock(&state.sharing.heartbeat_stored_at) = Some(began);
         }
         self.live.attached.record_mark(answer.full);
         state.observe_rtt((received - sent).to_duration());
@@ -167,7 +167,7 @@ impl<'a> Heartbeats<'a> {
     async fn send(&self, writes: bool) -> Result<HeartbeatAnswer, CallError> {
         let (live, attached) = (self.live, &self.live.attached);
         if self.state.sharing.is_replica {
-            return follow::sign(live).await;
+            return follow::send_heartbeat(live).await;
         }
         let may_remove = clock::now() >= self.writable_since + REPLICA_REMOVED_AFTER;
         let silence = if may_remove { REPLICA_REMOVED_AFTER } else { Micros::ZERO };

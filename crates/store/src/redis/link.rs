@@ -9,7 +9,7 @@ use super::handle::RedisStore;
 use super::lane::Lane;
 use super::scripts::{SCRIPTS, ScriptCall, run};
 use super::timeouts::{ABANDON_AFTER, META_TTL};
-use super::wire::{KeyPrefix, SessionKeys, decode_board, decode_time};
+use super::wire::{KeyPrefix, SessionKeys, decode_publication, decode_time};
 use super::writers::write_as_is;
 use crate::Consent;
 use crate::link::{
@@ -111,16 +111,16 @@ impl ReplicaLink for RedisStore {
     async fn read_publication(&self) -> Result<LastPublication, StoreError> {
         let (index, lane) = self.link_lane()?;
         let live = lane.live()?;
-        let call = live.attached.keys.board(&lane.shard.prefix, lane.time_range()?);
-        let read = async { decode_board(run(&live.client, &SCRIPTS.board, call).await?) };
-        let mut board = within(CALL_TIMEOUT, read).await?;
-        if let Some(gate) = board.gate.as_mut().filter(|_| index > 0) {
+        let call = live.attached.keys.read_publication(&lane.shard.prefix, lane.time_range()?);
+        let read = async { decode_publication(run(&live.client, &SCRIPTS.read_publication, call).await?) };
+        let mut publication = within(CALL_TIMEOUT, read).await?;
+        if let Some(gate) = publication.gate.as_mut().filter(|_| index > 0) {
             // Convert the gate's times from this shard's clock to the shared one.
             let offsets = self.first_lane()?.shard.offset().zip(lane.shard.offset());
             let shift = offsets.map(|(shared, own)| shared.0 - own.0).ok_or(StoreError::Unavailable)?;
             (gate.published_at, gate.until) = (gate.published_at + shift, gate.until + shift);
         }
-        Ok(board)
+        Ok(publication)
     }
 
     async fn read_edition(&self) -> Result<Bytes, StoreError> {
@@ -187,11 +187,11 @@ impl ReplicaLink for RedisStore {
             let mut call =
                 live.attached.keys.call_on_keys(lane.time_range()?, vec![unbilled], replica.into());
             call.args.extend(at.map(|at| at.0.to_string().into()));
-            let removed = write_as_is(&live, &SCRIPTS.sign_off, call, decode_time);
+            let removed = write_as_is(&live, &SCRIPTS.unbilled_remove, call, decode_time);
             return within(CALL_TIMEOUT, removed).await.map(drop);
         };
         let call = ScriptCall { keys: vec![unbilled], args: vec![replica.into(), at.0.to_string().into()] };
-        within(CALL_TIMEOUT, run(&live.client, &SCRIPTS.sign, call)).await.map(drop)
+        within(CALL_TIMEOUT, run(&live.client, &SCRIPTS.unbilled_update, call)).await.map(drop)
     }
 
     async fn absent_since(&self, time: Micros) -> Result<Vec<(u64, Micros)>, StoreError> {

@@ -127,7 +127,8 @@ impl<'a> RedisRecovery<'a> {
     /// Whether the recovery needs the standby's answer, because it may have taken over on the former server.
     fn awaits_standby(&self, is_alone: bool) -> bool {
         let sharing = &self.state.sharing;
-        let was_heard = lock(&sharing.wrote_at).is_some_and(|at| at.elapsed() < NO_TAKEOVER_WITHIN);
+        let was_heard =
+            lock(&sharing.heartbeat_stored_at).is_some_and(|at| at.elapsed() < NO_TAKEOVER_WITHIN);
         sharing.consent.is_required() && (!was_heard || self.state.may_have_two_primaries() && !is_alone)
     }
 

@@ -56,12 +56,12 @@ pub(super) struct Scripts {
     pub(super) succeed: Script,
     pub(super) follow: Script,
     pub(super) publish: Script,
-    pub(super) board: Script,
+    pub(super) read_publication: Script,
     pub(super) set_value: Script,
     pub(super) receipt_room: Script,
     pub(super) send: Script,
-    pub(super) sign: Script,
-    pub(super) sign_off: Script,
+    pub(super) unbilled_update: Script,
+    pub(super) unbilled_remove: Script,
 }
 
 impl Scripts {
@@ -104,12 +104,12 @@ impl Scripts {
             succeed: on_buckets(numbered!("core", "meta", "succeed")),
             follow: plain(lua!("placement", "follow")),
             publish: on_buckets(numbered!("core", "meta", "publish")),
-            board: on_buckets(lua!("core", "meta", "board")),
+            read_publication: on_buckets(lua!("core", "meta", "read_publication")),
             set_value: on_buckets(numbered!("core", "set_value")),
             receipt_room: on_buckets(lua!("core", "tally", "receipt_room")),
             send: Script::from_lua(lua!("send")),
-            sign: Script::from_lua(lua!("sign")),
-            sign_off: on_buckets(numbered!("core", "sign_off")),
+            unbilled_update: Script::from_lua(lua!("unbilled_update")),
+            unbilled_remove: on_buckets(numbered!("core", "unbilled_remove")),
         }
     }
 

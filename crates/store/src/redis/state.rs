@@ -85,7 +85,7 @@ pub(super) struct StoreSharing {
     pub(super) must_read_note: AtomicBool,
     /// When the member sent the last heartbeat that a shard has stored. A standby takes over no sooner than
     /// `TAKEOVER_AFTER` later.
-    pub(super) wrote_at: Mutex<Option<Instant>>,
+    pub(super) heartbeat_stored_at: Mutex<Option<Instant>>,
     /// Some `INFO` has shown that Redis is replicated.
     pub(super) saw_replication: AtomicBool,
     /// The servers are several masters of a Redis Cluster, which stop serving when they are partitioned.

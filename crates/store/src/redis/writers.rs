@@ -65,7 +65,7 @@ pub(super) struct Writers {
     /// The Redis key of this daemon's sequence numbers.
     pub(super) key: Key,
     /// When this replica's last heartbeat was accepted, on the daemon's clock.
-    signed_at: Mutex<Option<Micros>>,
+    last_heartbeat_at: Mutex<Option<Micros>>,
     journal: Mutex<CallJournal<AnsweredCall>>,
 }
 
@@ -86,7 +86,13 @@ impl Writers {
         let mut journal = journal.unwrap_or_else(|| CallJournal::new(bytes_max));
         journal.resume(bytes_max);
         let (dataset_id, key) = (keys.dataset_id, keys.numbers(state.sharing.is_replica.then_some(id)));
-        Arc::new(Self { id, dataset_id, key, signed_at: Mutex::default(), journal: Mutex::new(journal) })
+        Arc::new(Self {
+            id,
+            dataset_id,
+            key,
+            last_heartbeat_at: Mutex::default(),
+            journal: Mutex::new(journal),
+        })
     }
 
     /// Gives a call its sequence number, and occupies a writer until the result is dropped.
@@ -105,12 +111,12 @@ impl Writers {
         self.journal().memory.expected().filter(|_| !planted(Bug::RollbackUndetected)).collect()
     }
 
-    pub(super) fn signed_at(&self) -> Option<Micros> {
-        *lock(&self.signed_at)
+    pub(super) fn last_heartbeat_at(&self) -> Option<Micros> {
+        *lock(&self.last_heartbeat_at)
     }
 
-    pub(super) fn note_signature(&self) {
-        *lock(&self.signed_at) = Some(quorate_clock::now());
+    pub(super) fn note_heartbeat(&self) {
+        *lock(&self.last_heartbeat_at) = Some(quorate_clock::now());
     }
 
     pub(super) fn term(&self) -> u64 {

@@ -100,9 +100,9 @@ pub(in crate::redis) enum RecoveryCall<'a> {
     Close { server: &'a ServerInfo, is_full: bool },
 }
 
-/// A step of `enrol.lua`, which describes each. `Sign` is a replica's heartbeat.
+/// A step of `enrol.lua`, which describes each. `Heartbeat` is a replica's heartbeat.
 pub(in crate::redis) enum EnrolStep {
-    Sign,
+    Heartbeat,
     Deposit(Vec<u8>),
     Leave,
     Look,
@@ -199,7 +199,7 @@ impl SessionKeys {
         let head = doubles(&[exact_u64(replica), exact_u64(term)]);
         let mut args = vec![self.caller.clone(), with_sequence(&head, None, expected)];
         match step {
-            EnrolStep::Sign => args.push("sign".into()),
+            EnrolStep::Heartbeat => args.push("sign".into()),
             EnrolStep::Deposit(deposit) => args.extend(["deposit".into(), deposit.into()]),
             EnrolStep::Leave => args.push("leave".into()),
             EnrolStep::Look => args.push("look".into()),

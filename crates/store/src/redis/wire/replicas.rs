@@ -35,7 +35,7 @@ impl SessionKeys {
         Key::from(Bytes::from([self.bucket(id).as_bytes(), b"o"].concat()))
     }
 
-    pub fn board(&self, prefix: &KeyPrefix, time_range: TimeRange) -> ScriptCall {
+    pub fn read_publication(&self, prefix: &KeyPrefix, time_range: TimeRange) -> ScriptCall {
         self.call_on_keys(time_range, vec![self.mailbox(Mailbox::Member), prefix.bulletin()], Vec::new())
     }
 
@@ -122,7 +122,7 @@ pub(in crate::redis) fn decode_meta(answer: Bytes) -> Result<Meta, CallError> {
     })
 }
 
-pub(in crate::redis) fn decode_board(answer: Bytes) -> Result<LastPublication, CallError> {
+pub(in crate::redis) fn decode_publication(answer: Bytes) -> Result<LastPublication, CallError> {
     let mut reader = AnswerReader::open(answer)?;
     Ok(LastPublication { has_mail: reader.flag()?, gate: gate(&mut reader)?, bulletin: reader.0 })
 }

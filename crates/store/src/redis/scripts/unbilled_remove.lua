@@ -2,7 +2,7 @@
 -- number, because an entry that came back after a failover would look like a replica that has gone with
 -- usage.
 --
--- KEYS[2]  the key of sign.lua
+-- KEYS[2]  the key of unbilled_update.lua
 -- ARGV[4]  the replica's id
 -- ARGV[5]  the score with which its entry stays for the member to see. Without one, the entry goes.
 -- Answer   K, '<d': now
