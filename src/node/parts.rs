@@ -246,11 +246,11 @@ fn open_store(
     let redis = redis_config(config, redis);
     Ok(AnyStore::Redis(match raft {
         Some(raft) => {
-            let company = HistoryOnDisk::new(&config.data_dir).read().company();
+            let other_daemons = HistoryOnDisk::new(&config.data_dir).read().other_daemons();
             RedisStore::connect_member(
                 &redis,
                 raft.node_id(),
-                company,
+                other_daemons,
                 installation.map(InstallationGuard::check),
                 Some((&config.data_dir, Arc::clone(stop_note))),
             )?

@@ -26,7 +26,7 @@ pub enum ReplicaHistory {
 
 impl ReplicaHistory {
     #[must_use]
-    pub fn company(self) -> OtherDaemons {
+    pub fn other_daemons(self) -> OtherDaemons {
         match self {
             Self::Never | Self::Past => OtherDaemons::None,
             Self::Present => OtherDaemons::Replicas,

@@ -125,8 +125,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
 
     fn apply(&mut self, history: ReplicaHistory) {
         self.known = history;
-        self.store.expect(history.company());
-        self.core.expect_replicas(history.company() != OtherDaemons::None);
+        self.store.expect_daemons(history.other_daemons());
+        self.core.expect_replicas(history.other_daemons() != OtherDaemons::None);
         if let Some(accounts) = self.accounts.as_ref().filter(|_| history != ReplicaHistory::Never) {
             accounts.grant_advances();
         }

@@ -25,7 +25,7 @@ pub trait ReplicaLink: Store + AccountedStore {
     fn shared_clock(&self) -> Option<SharedClock>;
 
     /// Says which other daemons may use the store.
-    fn expect(&self, company: OtherDaemons);
+    fn expect_daemons(&self, other_daemons: OtherDaemons);
 
     /// Reads the last publication, without its edition.
     fn read_publication(&self) -> impl Future<Output = Result<LastPublication, StoreError>> + Send;

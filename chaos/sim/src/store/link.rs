@@ -147,9 +147,9 @@ impl ReplicaLink for SimStore {
         Some(SharedClock { ahead_of_daemon: (offset, offset), ..SharedClock::default() })
     }
 
-    fn expect(&self, company: OtherDaemons) {
-        self.expects_replicas.store(company != OtherDaemons::None, Ordering::Relaxed);
-        self.consent.require(company == OtherDaemons::Standby);
+    fn expect_daemons(&self, other_daemons: OtherDaemons) {
+        self.expects_replicas.store(other_daemons != OtherDaemons::None, Ordering::Relaxed);
+        self.consent.require(other_daemons == OtherDaemons::Standby);
     }
 
     async fn read_publication(&self) -> Result<LastPublication, StoreError> {

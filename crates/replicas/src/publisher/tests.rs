@@ -33,7 +33,7 @@ impl ReplicaLink for GateStore {
     fn shared_clock(&self) -> Option<SharedClock> {
         Some(SharedClock::default())
     }
-    fn expect(&self, _: OtherDaemons) {}
+    fn expect_daemons(&self, _: OtherDaemons) {}
     async fn read_publication(&self) -> Answer<LastPublication> {
         Ok(LastPublication { has_mail: true, ..LastPublication::default() })
     }

@@ -55,14 +55,14 @@ impl RedisStore {
     }
 
     /// Like [`Self::connect`], with the same errors, for the member with this Raft node id. Its sessions
-    /// inherit that node's leases. `company` names the other daemons to
-    /// [expect](crate::link::ReplicaLink::expect) at first.
+    /// inherit that node's leases. `other_daemons` names the other daemons to
+    /// [expect](crate::link::ReplicaLink::expect_daemons) at first.
     pub fn connect_as(
         config: &RedisConfig,
         node: u64,
-        company: OtherDaemons,
+        other_daemons: OtherDaemons,
     ) -> Result<Self, RedisConfigError> {
-        Self::connect_member(config, node, company, None, None)
+        Self::connect_member(config, node, other_daemons, None, None)
     }
 
     /// Like [`Self::connect_as`], with the same errors, but opens no session that the `check` refuses. The
@@ -71,12 +71,12 @@ impl RedisStore {
     pub fn connect_member(
         config: &RedisConfig,
         node: u64,
-        company: OtherDaemons,
+        other_daemons: OtherDaemons,
         check: Option<Arc<InstallationCheck>>,
         folder: Option<(&Path, Arc<StopNote>)>,
     ) -> Result<Self, RedisConfigError> {
         let mut state = Self::configure(config)?;
-        (state.sharing, state.installation) = (StoreSharing::expecting(company), check);
+        (state.sharing, state.installation) = (StoreSharing::expecting(other_daemons), check);
         if let Some((data_dir, stop_note)) = folder {
             (state.memo, state.stop_note) = (ServerRecord::open(data_dir), stop_note);
             succession::read_note(&state);

@@ -104,8 +104,8 @@ impl ReplicaLink for RedisStore {
         Some(SharedClock { ahead_of_daemon: (low, high), ahead_of_store })
     }
 
-    fn expect(&self, company: OtherDaemons) {
-        self.shards.state.sharing.expect(company);
+    fn expect_daemons(&self, other_daemons: OtherDaemons) {
+        self.shards.state.sharing.expect_daemons(other_daemons);
     }
 
     async fn read_publication(&self) -> Result<LastPublication, StoreError> {

@@ -97,15 +97,15 @@ pub(super) struct StoreSharing {
 }
 
 impl StoreSharing {
-    pub(super) fn expecting(company: OtherDaemons) -> Self {
+    pub(super) fn expecting(other_daemons: OtherDaemons) -> Self {
         let sharing = Self::default();
-        sharing.expect(company);
+        sharing.expect_daemons(other_daemons);
         sharing
     }
 
-    pub(super) fn expect(&self, company: OtherDaemons) {
-        self.expects_replicas.store(company != OtherDaemons::None, Ordering::SeqCst);
-        self.consent.require(company == OtherDaemons::Standby);
+    pub(super) fn expect_daemons(&self, other_daemons: OtherDaemons) {
+        self.expects_replicas.store(other_daemons != OtherDaemons::None, Ordering::SeqCst);
+        self.consent.require(other_daemons == OtherDaemons::Standby);
     }
 }
 
