@@ -11,7 +11,7 @@
 //!
 //! **Maintenance.** A daemon's `writers` number and remember its calls. Each shard's `keeper` watches it
 //! (`heartbeat`), and finds it again after a fault. On another server, or one that lacks calls, the member
-//! runs a `recovery`, and sends again what is `forgotten`. A daemon that ends (`stop`) leaves its calls in a
+//! runs a `recovery`, and sends the lost calls again (`resending`). A daemon that ends (`stop`) leaves its calls in a
 //! `handover`, with which the next member goes on (`succession`).
 //!
 //! **Replicas** open no session: they `follow` the member's dataset, behind a gate that it sets (`link`).
@@ -45,7 +45,6 @@ mod dialer;
 mod error;
 mod exchange;
 mod follow;
-mod forgotten;
 mod former_counts;
 mod handle;
 mod handover;
@@ -67,6 +66,7 @@ mod probe;
 mod prolong;
 mod receipt_room;
 mod recovery;
+mod resending;
 mod salvage;
 mod sample;
 mod scripts;

@@ -9,14 +9,14 @@
 
 mod again;
 mod answers;
+mod call_log;
 mod journal;
-mod memory;
 mod recovery;
 
-pub use again::{PrepareAgain, retry_lasts, takes_again};
+pub use again::{PrepareAgain, retry_valid_for, takes_again};
 pub use answers::{Answers, LastAnswer};
+pub use call_log::{CallLog, Effect, Remembered, Resendable, SequenceNumber};
 pub use journal::{CallJournal, MembershipChange, WaitingReplicas};
-pub use memory::{CallLog, Effect, Remembered, Resendable, SequenceNumber};
 pub use recovery::{
     AfterDeposit, Deposit, Enrolment, LossReason, MembershipStatus, Recovery, RecoveryOpened, RecoveryStep,
     Rejoin, RejoinStep, STANDBY,

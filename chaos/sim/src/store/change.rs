@@ -57,7 +57,7 @@ impl Resendable for Placed {
         1
     }
 
-    fn place(&self) -> u64 {
+    fn tie_breaker(&self) -> u64 {
         self.place
     }
 

@@ -179,7 +179,7 @@ impl AccountedStore for SimStore {
             && Some(lock(own).dataset_id) == dataset_id
         {
             let now = self.now();
-            lock(own).journal.memory.note_unanswered(now, &usage);
+            lock(own).journal.own_calls.note_unanswered(now, &usage);
         }
         taken?
     }

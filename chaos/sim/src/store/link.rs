@@ -115,7 +115,7 @@ impl SimStore {
     /// Waits until the member has taken the calls of a replica that stops in order, but not for long.
     pub async fn leave_membership(&self) {
         let Some(own) = &self.numbering else { return };
-        lock(own).journal.memory.stop();
+        lock(own).journal.own_calls.stop();
         let (mut progress, mut has_left, until) =
             (Progress::default(), None, quorate_clock::now() + STOP_STEP_WITHIN);
         let mut is_taken = || {

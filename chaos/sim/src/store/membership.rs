@@ -56,7 +56,7 @@ impl StoreMembership {
     /// Whether the server has all calls that the `daemon` with this `journal` was answered.
     pub fn has_calls(&self, daemon: DaemonId, journal: &CallJournal<Placed>) -> bool {
         let stored = self.numbers_of(daemon).into_iter().chain(std::iter::repeat(0));
-        journal.memory.expected().zip(stored).all(|(expected, stored)| stored >= expected)
+        journal.own_calls.expected().zip(stored).all(|(expected, stored)| stored >= expected)
     }
 
     /// Stores the number of a call that is about to run.

@@ -64,7 +64,7 @@ impl Numbering {
 
     /// Ends the calls of a member, and returns what the next one starts with.
     pub fn hand_over(&mut self) -> Self {
-        self.journal.memory.stop();
+        self.journal.own_calls.stop();
         let mut next = Self { server: None, former: None, ..self.clone() };
         next.journal.resume(self.calls_max);
         next
@@ -75,7 +75,7 @@ impl Numbering {
         let former = self.former.iter().map(|(id, journal)| (*id, journal));
         let (_, journal) =
             former.chain([(self.dataset_id, &self.journal)]).find(|(id, _)| *id == dataset_id)?;
-        Some(journal.memory.answers(dataset_id, span))
+        Some(journal.own_calls.answers(dataset_id, span))
     }
 
     /// Whether the membership lets this daemon take under its `session`.
@@ -86,7 +86,7 @@ impl Numbering {
 
     /// Runs a call of the control task, which is answered at once.
     pub fn call_now(&mut self, state: &mut StoreState, session: Session, now: Micros, change: Change) {
-        let Some(sequence) = self.journal.memory.begin() else { return };
+        let Some(sequence) = self.journal.own_calls.begin() else { return };
         let _ = self.run(
             state,
             (session, sequence, Fate::Remembered),
@@ -98,7 +98,7 @@ impl Numbering {
                 ((), Some(change))
             },
         );
-        self.journal.memory.end(sequence);
+        self.journal.own_calls.end(sequence);
     }
 
     /// An answer that will arrive is remembered at once, as if the daemon read it before it left a server.
@@ -117,12 +117,12 @@ impl Numbering {
         match script(state, session, now, fate) {
             (answer, _) if fate != Fate::Remembered => Ok(answer),
             (answer, None) => {
-                self.journal.memory.answered(sequence);
+                self.journal.own_calls.answered(sequence);
                 Ok(answer)
             }
             (answer, Some(change)) => {
                 let (effect, change) = (change.effect(), Arc::new(change));
-                self.journal.memory.remember(
+                self.journal.own_calls.remember(
                     sequence,
                     now,
                     effect,
@@ -141,7 +141,7 @@ impl Drop for Busy<'_> {
     fn drop(&mut self) {
         let mut own = lock(self.0);
         if own.id == self.1 {
-            own.journal.memory.end(self.2);
+            own.journal.own_calls.end(self.2);
         }
     }
 }
@@ -156,7 +156,7 @@ pub async fn call<T: Send + 'static>(
     let identity = route.server().state().identity;
     let (sequence, id) = {
         let mut own = lock(numbering);
-        let sequence = (own.server == Some(identity)).then(|| own.journal.memory.begin()).flatten();
+        let sequence = (own.server == Some(identity)).then(|| own.journal.own_calls.begin()).flatten();
         (sequence.ok_or(StoreError::Unavailable)?, own.id)
     };
     let _busy = Busy(numbering, id, sequence);

@@ -192,7 +192,7 @@ pub fn follow(own: &mut Numbering, progress: &mut Progress, server: &StoreServer
     match progress.rejoin.next_step(&mut own.journal, is_named, answer) {
         RejoinStep::Serve => own.server = Some(identity),
         RejoinStep::Deposit(numbers) => {
-            let calls = own.journal.memory.lacking(&numbers);
+            let calls = own.journal.own_calls.lacking(&numbers);
             let rest = if calls.is_some() { AfterDeposit::Nothing } else { AfterDeposit::Forgotten };
             let deposit = Deposit { replica: own.id, calls: calls.unwrap_or_default(), rest };
             // A replica whose call fails asks again, and so may deposit twice.
@@ -230,7 +230,7 @@ pub fn leave(
             .data
             .membership
             .replicas
-            .insert(own.id, Entry::Leaves(Box::new(own.journal.memory.clone())));
+            .insert(own.id, Entry::Leaves(Box::new(own.journal.own_calls.clone())));
         (own.server, *has_left) = (None, Some(identity));
     }
     false

@@ -175,7 +175,7 @@ pub(super) fn note_unanswered(shard: &ShardState, on: &ShardSession, takes: &[Ta
     let Some(writers) = &on.writers else { return };
     let ago = Micros::from_duration(sent_at.elapsed().saturating_sub(shard.timeout));
     let at = quorate_clock::now() - ago + shard.offset().map_or(on.clock_offset, |(low, _)| low);
-    writers.journal().memory.note_unanswered(at, takes.iter().flat_map(|take| &take.usage));
+    writers.journal().own_calls.note_unanswered(at, takes.iter().flat_map(|take| &take.usage));
 }
 
 fn copy_of(writer: &BusyWriter) -> AnswerCopy {
@@ -219,7 +219,7 @@ impl SessionLane {
             let live = self.connection().await.ok_or(CallError::Fenced)?;
             match read_copy(&live, &writer).await {
                 Ok(None) => {
-                    writer.writers.journal().memory.disown(writer.sequence);
+                    writer.writers.journal().own_calls.note_not_run(writer.sequence);
                     return Ok(None);
                 }
                 Ok(Some(copy)) => {

@@ -12,7 +12,7 @@ use super::checkpoint::{ClockCheckpoint, MachineClocks};
 use super::clock::{ClockBounds, ClockReading};
 use super::connection::{Address, Connection};
 use super::error::CallError;
-use super::forgotten::Encoder;
+use super::resending::ResendEncoder;
 use super::scripts::{SCRIPTS, ScriptCall, run, run_in_time};
 use super::state::{LiveConnection, RedisState, ShardSession, ShardState};
 use super::wire::{EnrolStep, HeartbeatAnswer, Meta, SessionKeys, decode_enrolment, decode_meta};
@@ -99,7 +99,7 @@ async fn enrol(
 ) -> Result<(), CallError> {
     let (began, mut rejoin) = (Instant::now(), Rejoin::default());
     if writers.last_heartbeat_at().is_some_and(|at| clock::now() > at + SEQUENCE_TTL) {
-        writers.journal().memory.require_none();
+        writers.journal().own_calls.require_none();
     }
     loop {
         let reading @ (meta, ..) = &read(shard, connection).await?;
@@ -138,8 +138,8 @@ async fn deposit(
     numbers: &[u64],
     (term, now): (u64, Micros),
 ) -> Result<(), CallError> {
-    let calls = writers.journal().memory.lacking(numbers);
-    for deposit in (Encoder { keys, numbers: &writers.key, now }).deposits(writers.id, calls) {
+    let calls = writers.journal().own_calls.lacking(numbers);
+    for deposit in (ResendEncoder { keys, numbers: &writers.key, now }).deposits(writers.id, calls) {
         let call = keys.enrol((writers.id, term), &[], EnrolStep::Deposit(deposit));
         decode_enrolment(run_in_time(&connection.client, &SCRIPTS.enrol, call).await?)?;
     }

@@ -433,7 +433,7 @@ impl Store for RedisStore {
     fn last_answers(&self, dataset_id: u64, span: Micros) -> Option<Answers> {
         let [lane] = &*self.shards.lanes else { return None };
         let writers = lane.shard.writers_of(dataset_id)?;
-        Some(writers.journal().memory.answers(dataset_id, span))
+        Some(writers.journal().own_calls.answers(dataset_id, span))
     }
 
     async fn contains(&self, buckets: Vec<BucketId>) -> Result<(u64, Vec<bool>), StoreError> {

@@ -6,7 +6,7 @@
 
 use super::connection::ask;
 use super::error::CallError;
-use super::forgotten::{Encoder, Packed};
+use super::resending::{PackedCall, ResendEncoder};
 use super::state::LiveConnection;
 use super::wire::SessionKeys;
 use super::writers::{AnsweredCall, Writers};
@@ -30,7 +30,7 @@ const COLLECTED_MAX: usize = 16 << 20;
 #[derive(Serialize, Deserialize)]
 struct StoredHandover {
     dataset_id: u64,
-    stopped: Stopped,
+    stopped: ShardAtStop,
     scripts: Vec<String>,
     journal: CallJournal<StoredCall>,
 }
@@ -39,14 +39,14 @@ struct StoredHandover {
 /// only while the receipt lasts. So a call with retries is stored both with and without them.
 #[derive(Serialize, Deserialize)]
 struct StoredCall {
-    without_retries: Packed,
+    without_retries: PackedCall,
     /// The call with its retries, and the store time until which it may be sent.
-    with_retries: Option<(Micros, Packed)>,
+    with_retries: Option<(Micros, PackedCall)>,
 }
 
 /// The state of a shard when a daemon stopped.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
-pub(super) struct Stopped {
+pub(super) struct ShardAtStop {
     /// When the daemon stopped, on the shard's clock.
     pub(super) at: Micros,
     /// See [`DatasetOrigin::full`](quorate_quota::bucket::DatasetOrigin::full).
@@ -56,7 +56,7 @@ pub(super) struct Stopped {
 /// The remembered calls that a stopped daemon has left for one shard.
 pub(super) struct Handover {
     pub(super) dataset_id: u64,
-    pub(super) stopped: Stopped,
+    pub(super) stopped: ShardAtStop,
     pub(super) journal: CallJournal<AnsweredCall>,
 }
 
@@ -77,14 +77,14 @@ impl Handover {
                 }
             };
             let mut pack = |now| {
-                let encoder = Encoder { keys, numbers, now };
+                let encoder = ResendEncoder { keys, numbers, now };
                 let (script, call) = match &takes {
                     Some(takes) => encoder.encode_takes(remembered, takes)?,
                     None => encoder.encode(remembered)?,
                 };
                 let known = scripts.iter().position(|known| known.sha1() == script.sha1());
                 scripts.extend(known.is_none().then(|| script.clone()));
-                Some(Packed::new(known.unwrap_or(scripts.len() - 1), call))
+                Some(PackedCall::new(known.unwrap_or(scripts.len() - 1), call))
             };
             let with_retries = match retries_until {
                 Some(until) => Some((until, pack(until)?)),
@@ -138,7 +138,7 @@ pub(super) async fn collect(live: &LiveConnection, writers: &Writers, leaving: &
         && let Ok(found) = fetch(&live.client, live.attached.keys.handover(Some(replica))).await
     {
         if let Some(handover) = Handover::decode(&found) {
-            writers.journal().inherit(replica, handover.journal.memory, now);
+            writers.journal().inherit(replica, handover.journal.own_calls, now);
         }
         (collected, bytes) = (collected + 1, bytes + found.len());
     }
@@ -155,14 +155,15 @@ mod tests {
     fn encoded() -> Vec<u8> {
         let keys = SessionKeys::new(&KeyPrefix::new("prod", "us", None), 1, 2);
         let mut journal = CallJournal::new(1 << 20);
-        let (sequence, range) = (journal.memory.begin().unwrap(), (Micros(5), Micros(6)));
+        let (sequence, range) = (journal.own_calls.begin().unwrap(), (Micros(5), Micros(6)));
         let call = AnsweredCall::Script(
             &SCRIPTS.set_value,
             keys.write_value(range, keys.note(), "a".into(), Micros(9_000)),
         );
-        journal.memory.remember(sequence, Micros(5), Effect::Admits(vec![7]), call);
+        journal.own_calls.remember(sequence, Micros(5), Effect::Admits(vec![7]), call);
         journal.begin_session(1);
-        let handover = Handover { dataset_id: 2, stopped: Stopped { at: Micros(8), is_full: true }, journal };
+        let handover =
+            Handover { dataset_id: 2, stopped: ShardAtStop { at: Micros(8), is_full: true }, journal };
         handover.encode(&keys, &keys.numbers(None)).unwrap()
     }
 

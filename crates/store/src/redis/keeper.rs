@@ -235,7 +235,7 @@ impl<'a> ShardSupervisor<'a> {
             let live = LiveConnection::new(connection.client.clone(), Arc::clone(attached));
             let renewed = timeout(ABANDON_AFTER, renew_on(shard, &live, None)).await;
             renewed.map_err(|_| CallError::no_answer(ABANDON_AFTER))??;
-            writers.journal().memory.require_all();
+            writers.journal().own_calls.require_all();
         }
         call.close(resent).await
     }

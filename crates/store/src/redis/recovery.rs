@@ -6,7 +6,7 @@
 use super::clock::ClockReading;
 use super::connection::Connection;
 use super::error::CallError;
-use super::forgotten::{Encoder, decode_deposit};
+use super::resending::{ResendEncoder, decode_deposit};
 use super::scripts::{SCRIPTS, run_in_time};
 use super::state::{RedisState, ShardSession, lock};
 use super::timeouts::BACKGROUND_TIMEOUT;
@@ -142,7 +142,7 @@ impl<'a> RedisRecovery<'a> {
     }
 
     async fn resend(&self, calls: &[(u64, Remembered<AnsweredCall>)], now: Micros) -> Result<(), CallError> {
-        let encoder = Encoder { keys: &self.session.keys, numbers: &self.writers.key, now };
+        let encoder = ResendEncoder { keys: &self.session.keys, numbers: &self.writers.key, now };
         encoder.send_again(&self.connection.client, calls).await.map_err(|error| match error {
             // Unlike a full or busy server's refusal, this would recur for good.
             CallError::Refused(why) if why.starts_with("ERR ") => {

@@ -1,7 +1,7 @@
 //! A call of `take.lua`, as the daemon keeps it for its answer and then for sending it again.
 
 use super::wire::{BatchLayout, decode_take};
-use crate::resend::retry_lasts;
+use crate::resend::retry_valid_for;
 use crate::{Take, Taken};
 use bytes::Bytes;
 use quorate_quota::amount::Micros;
@@ -43,7 +43,7 @@ impl UnpackedTakes {
     /// The store time until which all retries in this call can be resent. The call ran `at` that time. `None`
     /// if it has no retries.
     pub(super) fn retries_until(&self, at: Micros) -> Option<Micros> {
-        let lasts = self.requests().filter_map(|(take, taken)| retry_lasts(take, taken));
+        let lasts = self.requests().filter_map(|(take, taken)| retry_valid_for(take, taken));
         lasts.min().map(|lasts| at + lasts - Micros(1))
     }
 }

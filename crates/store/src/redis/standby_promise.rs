@@ -8,8 +8,8 @@
 
 use super::connection::Connection;
 use super::error::CallError;
-use super::forgotten::empty_deposit;
 use super::memo::{ServerRecord, WatchedSession};
+use super::resending::empty_deposit;
 use super::scripts::{SCRIPTS, run_in_time};
 use super::state::RedisState;
 use super::wire::{EnrolStep, Meta, SessionKeys, decode_enrolment};

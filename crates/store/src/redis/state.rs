@@ -5,7 +5,7 @@ use super::clock::{ClockBounds, TOLERANCE, TimeRange};
 use super::connection::{Address, Connection};
 use super::deployment::Deployment;
 use super::error::CallError;
-use super::handover::Stopped;
+use super::handover::ShardAtStop;
 use super::memo::ServerRecord;
 use super::migration::Migration;
 use super::placement::{Placement, PlacementRule};
@@ -135,7 +135,7 @@ pub(super) struct ShardState {
     /// The writers of the last dataset and of the one before, whose remembered answers show the usage lost
     /// with it.
     writers: Mutex<[Option<Arc<Writers>>; 2]>,
-    predecessor: Mutex<Option<Stopped>>,
+    predecessor: Mutex<Option<ShardAtStop>>,
 }
 
 /// A session as established on one shard and one server.
@@ -479,7 +479,7 @@ impl ShardState {
     }
 
     /// The shard's state when the last member stopped, if that member has left its calls in the data folder.
-    pub(super) fn predecessor(&self) -> MutexGuard<'_, Option<Stopped>> {
+    pub(super) fn predecessor(&self) -> MutexGuard<'_, Option<ShardAtStop>> {
         lock(&self.predecessor)
     }
 

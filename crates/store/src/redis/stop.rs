@@ -5,7 +5,7 @@
 //! for a successor that starts on another data folder.
 
 use super::error::CallError;
-use super::handover::{self, Handover, Stopped};
+use super::handover::{self, Handover, ShardAtStop};
 use super::lane::Lane;
 use super::shards::Shards;
 use super::state::{LiveConnection, RedisState, ShardState};
@@ -124,11 +124,12 @@ fn encode(shard: &ShardState, keys: &SessionKeys, writers: &Writers) -> Option<V
     shard.leave();
     let journal = {
         let mut journal = writers.journal();
-        journal.memory.stop();
+        journal.own_calls.stop();
         journal.clone()
     };
     let is_full = shard.attached.borrow().as_ref().map(|attached| attached.dataset_origin().full);
     let now = shard.offset().map(|(low, _)| quorate_clock::now() + low);
-    let stopped = now.zip(is_full).map(|(at, is_full)| Stopped { at, is_full }).or(*shard.predecessor())?;
+    let stopped =
+        now.zip(is_full).map(|(at, is_full)| ShardAtStop { at, is_full }).or(*shard.predecessor())?;
     Handover { dataset_id: writers.dataset_id, stopped, journal }.encode(keys, &writers.key)
 }

@@ -97,7 +97,7 @@ impl Writers {
 
     /// Gives a call its sequence number, and occupies a writer until the result is dropped.
     pub(super) fn begin(self: &Arc<Self>) -> Result<BusyWriter, CallError> {
-        let sequence = self.journal().memory.begin();
+        let sequence = self.journal().own_calls.begin();
         let why = "too many calls await their answers, or the daemon has stopped";
         let sequence = sequence.ok_or_else(|| CallError::Refused(why.to_owned()))?;
         let sequence =
@@ -108,7 +108,7 @@ impl Writers {
     /// For each writer, the least number that Redis must have. See
     /// [`CallLog::expected`](resend::CallLog::expected).
     pub(super) fn expected(&self) -> Vec<u64> {
-        self.journal().memory.expected().filter(|_| !planted(Bug::RollbackUndetected)).collect()
+        self.journal().own_calls.expected().filter(|_| !planted(Bug::RollbackUndetected)).collect()
     }
 
     pub(super) fn last_heartbeat_at(&self) -> Option<Micros> {
@@ -141,13 +141,13 @@ impl BusyWriter {
         changed: Option<(Micros, Effect, AnsweredCall)>,
     ) -> bool {
         // A recovery takes this lock after the daemon has left.
-        let memory = &mut self.writers.journal().memory;
+        let log = &mut self.writers.journal().own_calls;
         if on.is_over() {
             return false;
         }
         match changed.filter(|_| !planted(Bug::RollbackUndetected)) {
-            Some((at, effect, call)) => memory.remember(self.sequence, at, effect, call),
-            None => memory.answered(self.sequence),
+            Some((at, effect, call)) => log.remember(self.sequence, at, effect, call),
+            None => log.answered(self.sequence),
         }
         true
     }
@@ -155,7 +155,7 @@ impl BusyWriter {
 
 impl Drop for BusyWriter {
     fn drop(&mut self) {
-        self.writers.journal().memory.end(self.sequence);
+        self.writers.journal().own_calls.end(self.sequence);
     }
 }
 

@@ -14,7 +14,7 @@ use quorate_quota::counted::{Allowance, CountAction, CountKind, CountState};
 use std::collections::BTreeMap;
 
 /// The least lifetime of a bucket that is not full, even on a server whose clock is ahead.
-const KEYS_LAST: Micros = Micros::seconds(3);
+const BUCKET_LIFETIME_MIN: Micros = Micros::seconds(3);
 
 /// Rewrites the requests of a call that ran `age` ago so that none can be denied. Leaves out the requests
 /// that changed nothing.
@@ -23,7 +23,7 @@ pub fn takes_again<'a>(call: impl IntoIterator<Item = (&'a Take, &'a Taken)>, ag
     let mut levels = BTreeMap::new();
     let again = |(take, taken)| {
         let mut again = forced(take, taken, age)?;
-        if age > KEYS_LAST {
+        if age > BUCKET_LIFETIME_MIN {
             keep_levels(&mut again, taken, &mut levels);
         }
         Some(again)
@@ -62,13 +62,13 @@ fn forced(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
 /// The retry ran `age` ago. Once the receipt that it has found may have expired, resending could charge
 /// twice.
 fn stands_for_first(take: &Take, taken: &Taken, age: Micros) -> bool {
-    retry_lasts(take, taken).is_some_and(|lasts| age < lasts) && !planted(Bug::RetryNotResent)
+    retry_valid_for(take, taken).is_some_and(|lasts| age < lasts) && !planted(Bug::RetryNotResent)
 }
 
 /// For a retry that has found the receipt of its first attempt: how much longer that receipt lasted. For so
 /// long, [`takes_again`] keeps the retry. `None` for any other request.
 #[must_use]
-pub fn retry_lasts(take: &Take, taken: &Taken) -> Option<Micros> {
+pub fn retry_valid_for(take: &Take, taken: &Taken) -> Option<Micros> {
     let (Some(step), Some(ReceiptOutcome::Found(found))) = (&take.receipt, taken.receipt) else {
         return None;
     };

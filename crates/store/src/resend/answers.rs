@@ -3,7 +3,7 @@
 //! Each answer has the total of its count. So the daemons of a region together know what a store had not
 //! reported when it lost its data.
 
-use super::memory::{CallLog, Resendable};
+use super::call_log::{CallLog, Resendable};
 use crate::{Take, Taken, UsageCharge};
 use bytes::Bytes;
 use quorate_quota::amount::Micros;
@@ -136,12 +136,12 @@ mod tests {
     }
 
     fn memory_of(calls_max: usize, calls: &[(i64, &[Request])]) -> CallLog<Batch> {
-        let mut memory = CallLog::new(calls_max);
+        let mut log = CallLog::new(calls_max);
         for &(second, requests) in calls {
-            let (sequence, at) = (memory.begin().unwrap(), Micros::seconds(second));
-            memory.remember(sequence, at, Effect::Data, Batch(at, requests.to_vec()));
+            let (sequence, at) = (log.begin().unwrap(), Micros::seconds(second));
+            log.remember(sequence, at, Effect::Data, Batch(at, requests.to_vec()));
         }
-        memory
+        log
     }
 
     fn totals(answers: &Answers) -> Vec<(u8, i64)> {
@@ -150,17 +150,16 @@ mod tests {
 
     #[test]
     fn the_last_total_is_that_of_the_last_request_of_the_latest_call() {
-        let memory =
-            memory_of(9, &[(2, &[(1, 10, 10), (1, -3, 7), (2, 0, 4)]), (1, &[(1, 5, 5), (3, 1, 1)])]);
-        assert_eq!(totals(&memory.answers(0, Micros::seconds(60))), [(1, 7), (3, 1)]);
+        let log = memory_of(9, &[(2, &[(1, 10, 10), (1, -3, 7), (2, 0, 4)]), (1, &[(1, 5, 5), (3, 1, 1)])]);
+        assert_eq!(totals(&log.answers(0, Micros::seconds(60))), [(1, 7), (3, 1)]);
     }
 
     #[test]
     fn answers_say_since_when_they_are_whole_and_which_charges_have_failed() {
-        let mut memory = memory_of(2, &[(10, &[(1, 1, 1)]), (11, &[(2, 1, 1)]), (15, &[(3, 1, 1)])]);
-        assert_eq!(memory.answers(0, Micros::seconds(60)).since, Micros::seconds(10));
-        memory.note_unanswered(Micros::seconds(900), &[charge(4, 1)]);
-        let answers = memory.answers(0, Micros::seconds(2));
+        let mut log = memory_of(2, &[(10, &[(1, 1, 1)]), (11, &[(2, 1, 1)]), (15, &[(3, 1, 1)])]);
+        assert_eq!(log.answers(0, Micros::seconds(60)).since, Micros::seconds(10));
+        log.note_unanswered(Micros::seconds(900), &[charge(4, 1)]);
+        let answers = log.answers(0, Micros::seconds(2));
         assert_eq!((answers.since, totals(&answers)), (Micros::seconds(13), vec![(3, 1), (4, 0)]));
         assert_eq!(answers.counts[1].1.failed_at, Micros::seconds(900));
     }

@@ -1,7 +1,7 @@
 //! All that a daemon knows about the calls on one shard: its own, and those that others have handed to it.
 
 use super::SEQUENCE_TTL;
-use super::memory::{CallLog, REMEMBERED_FOR, Remembered, Resendable};
+use super::call_log::{CallLog, REMEMBERED_FOR, Remembered, Resendable};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
@@ -18,10 +18,10 @@ const SESSIONS_MAX: usize = 64;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CallJournal<C> {
     /// The daemon's own calls. On a member they reach back to the first of `sessions`.
-    pub memory: CallLog<C>,
+    pub own_calls: CallLog<C>,
     /// The highest term of a recovery that the daemon knows.
     term: u64,
-    /// The members' sessions that have followed each other without a gap in `memory`, the oldest first.
+    /// The members' sessions that have followed each other without a gap in `own_calls`, the oldest first.
     sessions: Vec<u64>,
     /// The replicas that may write, although no remembered call has admitted them.
     unconfirmed: BTreeSet<u64>,
@@ -56,15 +56,15 @@ impl<C> CallJournal<C> {
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         let (term, sessions, unconfirmed, stopped) = Default::default();
-        Self { memory: CallLog::new(bytes_max), term, sessions, unconfirmed, stopped, bytes_max }
+        Self { own_calls: CallLog::new(bytes_max), term, sessions, unconfirmed, stopped, bytes_max }
     }
 
     /// See [`CallLog::convert`].
     pub fn convert<D>(&self, mut convert: impl FnMut(&Remembered<C>) -> Option<D>) -> Option<CallJournal<D>> {
-        let memory = self.memory.convert(&mut convert)?;
+        let own_calls = self.own_calls.convert(&mut convert)?;
         let stopped = self.stopped.iter().map(|(id, (at, of))| Some((*id, (*at, of.convert(&mut convert)?))));
         Some(CallJournal {
-            memory,
+            own_calls,
             term: self.term,
             sessions: self.sessions.clone(),
             unconfirmed: self.unconfirmed.clone(),
@@ -128,7 +128,7 @@ impl<C: Resendable> CallJournal<C> {
     /// Makes a stopped member's journal usable, with `bytes_max` of memory for the daemon's own calls.
     pub fn resume(&mut self, bytes_max: usize) {
         self.bytes_max = bytes_max;
-        self.memory.resume(bytes_max);
+        self.own_calls.resume(bytes_max);
         self.stopped.values_mut().for_each(|(_, calls)| calls.resume(bytes_max));
     }
 

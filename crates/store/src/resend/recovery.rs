@@ -4,8 +4,8 @@
 //! what to do next. After a failure of the store, both sides begin anew.
 
 use super::RECOVERY_MAX;
+use super::call_log::{Effect, Remembered, Resendable};
 use super::journal::CallJournal;
-use super::memory::{Effect, Remembered, Resendable};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
@@ -111,7 +111,7 @@ impl<C: Resendable> Recovery<C> {
     ) -> Result<RecoveryStep<C>, LossReason> {
         journal.raise_term(opened.term);
         journal.expire(opened.time);
-        let mut calls = journal.memory.lacking(&opened.numbers).ok_or(LossReason::BeyondMember)?;
+        let mut calls = journal.own_calls.lacking(&opened.numbers).ok_or(LossReason::BeyondMember)?;
         let mut awaited = BTreeSet::from_iter(opened.membership);
         awaited.extend(journal.unconfirmed());
         for call in calls.iter().filter(|_| !planted(Bug::ForgottenAdmissionIgnored)) {
@@ -119,9 +119,9 @@ impl<C: Resendable> Recovery<C> {
                 awaited.extend(replicas);
             }
         }
-        for (replica, (_, memory)) in &mut journal.stopped {
+        for (replica, (_, log)) in &mut journal.stopped {
             let numbers = opened.numbers_of_stopped.get(replica).map_or(&[][..], Vec::as_slice);
-            calls.extend(memory.lacking(numbers).ok_or(LossReason::BeyondReplicas)?);
+            calls.extend(log.lacking(numbers).ok_or(LossReason::BeyondReplicas)?);
             awaited.remove(replica);
         }
         awaited.extend(awaits_standby.then_some(STANDBY));
@@ -189,7 +189,7 @@ impl<C: Resendable> Recovery<C> {
         }
         let (mut calls, mut session) = (std::mem::take(&mut self.calls), self.session);
         if !planted(Bug::ResentOutOfOrder) {
-            calls.sort_by_key(|one| (one.at, one.call.place(), one.sequence.number));
+            calls.sort_by_key(|one| (one.at, one.call.tie_breaker(), one.sequence.number));
         }
         let under_its_session = |one: Remembered<C>| match one.effect {
             Effect::BeginsSession(next) => (std::mem::replace(&mut session, next), one),
@@ -283,7 +283,7 @@ impl Rejoin {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::resend::memory::tests::call;
+    use crate::resend::call_log::tests::call;
     use crate::resend::{CallLog, WaitingReplicas};
 
     const REPLICA: u64 = 7;
@@ -300,11 +300,11 @@ mod tests {
     /// Session 1 makes the call `a`, and hands on to session 2, which makes `c`.
     fn restarted_member() -> CallJournal<char> {
         let mut journal = CallJournal::new(1_000);
-        call(&mut journal.memory, 1, Some('a'));
-        let sequence = journal.memory.begin().unwrap();
-        journal.memory.remember(sequence, Micros::seconds(3), Effect::BeginsSession(2), 'b');
-        journal.memory.end(sequence);
-        call(&mut journal.memory, 4, Some('c'));
+        call(&mut journal.own_calls, 1, Some('a'));
+        let sequence = journal.own_calls.begin().unwrap();
+        journal.own_calls.remember(sequence, Micros::seconds(3), Effect::BeginsSession(2), 'b');
+        journal.own_calls.end(sequence);
+        call(&mut journal.own_calls, 4, Some('c'));
         journal
     }
 

@@ -14,8 +14,8 @@ use std::collections::VecDeque;
 pub(super) const REMEMBERED_FOR: Micros = Micros::seconds(60);
 /// The most writers of a daemon. Each takes 8 bytes in a key that every call reads.
 const WRITERS_MAX: usize = 4_096;
-/// The most calls whose [absence](CallLog::disown) is remembered.
-const DISOWNED_MAX: usize = 1_024;
+/// The most calls whose [absence](CallLog::note_not_run) is remembered.
+const NOT_RUN_MAX: usize = 1_024;
 
 /// What a daemon needs to send a call again.
 pub trait Resendable: Clone {
@@ -24,7 +24,7 @@ pub trait Resendable: Clone {
 
     /// Breaks ties between calls with the same store time. Only the simulation needs this: its calls take no
     /// time.
-    fn place(&self) -> u64 {
+    fn tie_breaker(&self) -> u64 {
         0
     }
 
@@ -83,7 +83,7 @@ pub struct CallLog<C> {
     pub(super) calls: VecDeque<Remembered<C>>,
     /// The store time of the last call that is forgotten.
     pub(super) dropped_at: Micros,
-    disowned: VecDeque<SequenceNumber>,
+    not_run: VecDeque<SequenceNumber>,
     /// The idle writers, as a stack. Reusing the last one first soon reveals a store that lacks its call.
     #[serde(skip)]
     idle: Vec<usize>,
@@ -100,12 +100,12 @@ pub struct CallLog<C> {
 impl<C> CallLog<C> {
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
-        let (writers, calls, dropped_at, disowned, idle, unanswered) = Default::default();
+        let (writers, calls, dropped_at, not_run, idle, unanswered) = Default::default();
         Self {
             writers,
             calls,
             dropped_at,
-            disowned,
+            not_run,
             idle,
             bytes: 0,
             bytes_max,
@@ -130,7 +130,7 @@ impl<C> CallLog<C> {
             writers: self.writers.clone(),
             calls: self.calls.iter().map(convert).collect::<Option<_>>()?,
             dropped_at: self.dropped_at,
-            disowned: self.disowned.clone(),
+            not_run: self.not_run.clone(),
             ..CallLog::new(0)
         })
     }
@@ -188,9 +188,9 @@ impl<C: Resendable> CallLog<C> {
 
     /// Notes that an unanswered call is absent from the current server, so the daemon will not refund it. A
     /// former primary may still have run it, and then cannot be recovered.
-    pub fn disown(&mut self, sequence: SequenceNumber) {
-        self.disowned.truncate(DISOWNED_MAX - 1);
-        self.disowned.push_front(sequence);
+    pub fn note_not_run(&mut self, sequence: SequenceNumber) {
+        self.not_run.truncate(NOT_RUN_MAX - 1);
+        self.not_run.push_front(sequence);
     }
 
     /// For each writer, the least number that a store must have.
@@ -207,7 +207,7 @@ impl<C: Resendable> CallLog<C> {
             stored.iter().copied().chain(std::iter::repeat(0)).take(self.writers.len()).collect();
         let is_too_old = self.writers.iter().zip(&last).any(|(writer, stored)| writer.dropped > *stored);
         if is_too_old && !planted(Bug::ShortMemoryUnnoticed)
-            || self.disowned.iter().any(|sequence| last.get(sequence.writer) == Some(&sequence.number))
+            || self.not_run.iter().any(|sequence| last.get(sequence.writer) == Some(&sequence.number))
         {
             return None;
         }
@@ -282,20 +282,19 @@ pub(super) mod tests {
         }
     }
 
-    pub(in crate::resend) fn call(memory: &mut CallLog<char>, second: i64, name: Option<char>) {
-        let sequence = memory.begin().unwrap();
+    pub(in crate::resend) fn call(log: &mut CallLog<char>, second: i64, name: Option<char>) {
+        let sequence = log.begin().unwrap();
         match name {
-            Some(name) => memory.remember(sequence, Micros::seconds(second), Effect::Data, name),
-            None => memory.answered(sequence),
+            Some(name) => log.remember(sequence, Micros::seconds(second), Effect::Data, name),
+            None => log.answered(sequence),
         }
-        memory.end(sequence);
+        log.end(sequence);
     }
 
     /// The lacking calls, each as its name and the `after` and `number` of its sequence number.
-    fn lacking(memory: &mut CallLog<char>, stored: &[u64]) -> Option<Vec<(char, u64, u64)>> {
+    fn lacking(log: &mut CallLog<char>, stored: &[u64]) -> Option<Vec<(char, u64, u64)>> {
         Some(
-            memory
-                .lacking(stored)?
+            log.lacking(stored)?
                 .iter()
                 .map(|one| (one.call, one.sequence.after, one.sequence.number))
                 .collect(),
@@ -304,15 +303,15 @@ pub(super) mod tests {
 
     #[test]
     fn a_store_lacks_the_calls_after_its_numbers() {
-        let mut memory = CallLog::new(1_000);
-        let busy = memory.begin().unwrap();
-        [Some('a'), None, Some('b'), None].into_iter().for_each(|name| call(&mut memory, 1, name));
-        memory.remember(busy, Micros::seconds(1), Effect::Data, 'c');
-        assert_eq!(Vec::from_iter(memory.expected()), [1, 4]);
-        assert_eq!(lacking(&mut memory, &[1, 4]).unwrap(), []);
-        assert_eq!(lacking(&mut memory, &[]).unwrap(), [('a', 0, 1), ('b', 1, 3), ('c', 0, 1)]);
-        assert_eq!(Vec::from_iter(memory.expected()), [1, 3], "nobody sends the last number again");
-        assert_eq!(lacking(&mut memory, &[1, 2]).unwrap(), [('b', 2, 3)], "a second failover");
+        let mut log = CallLog::new(1_000);
+        let busy = log.begin().unwrap();
+        [Some('a'), None, Some('b'), None].into_iter().for_each(|name| call(&mut log, 1, name));
+        log.remember(busy, Micros::seconds(1), Effect::Data, 'c');
+        assert_eq!(Vec::from_iter(log.expected()), [1, 4]);
+        assert_eq!(lacking(&mut log, &[1, 4]).unwrap(), []);
+        assert_eq!(lacking(&mut log, &[]).unwrap(), [('a', 0, 1), ('b', 1, 3), ('c', 0, 1)]);
+        assert_eq!(Vec::from_iter(log.expected()), [1, 3], "nobody sends the last number again");
+        assert_eq!(lacking(&mut log, &[1, 2]).unwrap(), [('b', 2, 3)], "a second failover");
     }
 
     #[test]
@@ -332,23 +331,23 @@ pub(super) mod tests {
 
     #[test]
     fn a_call_without_an_answer_is_not_expected_and_keeps_its_number() {
-        let mut memory = CallLog::<char>::new(1_000);
-        let lost = memory.begin().unwrap();
-        memory.end(lost);
-        assert_eq!(memory.begin(), Some(SequenceNumber { writer: 0, after: 0, number: 2 }));
-        assert_eq!(std::iter::from_fn(|| memory.begin()).count(), WRITERS_MAX - 1);
+        let mut log = CallLog::<char>::new(1_000);
+        let lost = log.begin().unwrap();
+        log.end(lost);
+        assert_eq!(log.begin(), Some(SequenceNumber { writer: 0, after: 0, number: 2 }));
+        assert_eq!(std::iter::from_fn(|| log.begin()).count(), WRITERS_MAX - 1);
     }
 
     #[test]
     fn a_former_primary_that_has_run_a_disowned_call_will_not_do() {
-        let mut memory = CallLog::new(1_000);
-        call(&mut memory, 1, Some('a'));
-        let unanswered = memory.begin().unwrap();
-        memory.disown(unanswered);
-        memory.end(unanswered);
-        call(&mut memory, 2, Some('b'));
-        assert_eq!(lacking(&mut memory, &[1]).unwrap(), [('b', 1, 3)]);
-        assert_eq!(lacking(&mut memory, &[2]), None);
+        let mut log = CallLog::new(1_000);
+        call(&mut log, 1, Some('a'));
+        let unanswered = log.begin().unwrap();
+        log.note_not_run(unanswered);
+        log.end(unanswered);
+        call(&mut log, 2, Some('b'));
+        assert_eq!(lacking(&mut log, &[1]).unwrap(), [('b', 1, 3)]);
+        assert_eq!(lacking(&mut log, &[2]), None);
     }
 
     #[test]

@@ -21,7 +21,7 @@ const IN_FLIGHT_MAX: usize = 1_024;
 
 /// Encodes one daemon's remembered calls for resending.
 #[derive(Clone, Copy)]
-pub(super) struct Encoder<'a> {
+pub(super) struct ResendEncoder<'a> {
     pub(super) keys: &'a SessionKeys,
     /// The Redis key of the daemon's sequence numbers.
     pub(super) numbers: &'a Key,
@@ -29,7 +29,7 @@ pub(super) struct Encoder<'a> {
     pub(super) now: Micros,
 }
 
-impl Encoder<'_> {
+impl ResendEncoder<'_> {
     /// Builds the script call that repeats a remembered call. `None` if it cannot be sent again.
     pub(super) fn encode<'c>(
         &self,
@@ -84,7 +84,7 @@ impl Encoder<'_> {
         let pack = |one: &Remembered<AnsweredCall>| {
             let (script, call) = self.encode(one)?;
             let script = scripts_of_replicas().iter().position(|known| known.sha1() == script.sha1())?;
-            Some(((one.at, one.sequence.number), Packed::new(script, call)))
+            Some(((one.at, one.sequence.number), PackedCall::new(script, call)))
         };
         let Some(packed) = calls.and_then(|calls| calls.iter().map(pack).collect::<Option<Vec<_>>>()) else {
             return vec![empty_deposit(replica, AfterDeposit::Forgotten)];
@@ -134,20 +134,20 @@ async fn send(client: &Client, script: &Script, call: ScriptCall) -> Result<(), 
 
 /// An encoded call on its way to another daemon.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Packed {
+pub(super) struct PackedCall {
     /// The index of the call's script in the accompanying list of scripts.
     script: usize,
-    keys: Vec<Part>,
-    args: Vec<Part>,
+    keys: Vec<PackedBytes>,
+    args: Vec<PackedBytes>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-struct Part(#[serde(with = "crate::plain_bytes")] Bytes);
+struct PackedBytes(#[serde(with = "crate::plain_bytes")] Bytes);
 
-impl Packed {
+impl PackedCall {
     pub(super) fn new(script: usize, ScriptCall { keys, args }: ScriptCall) -> Self {
-        let keys = keys.into_iter().map(|key| Part(key.into_bytes())).collect();
-        Self { script, keys, args: args.into_iter().map(Part).collect() }
+        let keys = keys.into_iter().map(|key| PackedBytes(key.into_bytes())).collect();
+        Self { script, keys, args: args.into_iter().map(PackedBytes).collect() }
     }
 
     pub(super) fn unpack(&self, scripts: &[&Script]) -> Option<(Script, ScriptCall)> {
@@ -169,7 +169,7 @@ struct PackedDeposit {
     replica: u64,
     rest: AfterDeposit,
     /// The calls, each with its store time and its sequence number.
-    calls: Vec<((Micros, u64), Packed)>,
+    calls: Vec<((Micros, u64), PackedCall)>,
 }
 
 impl PackedDeposit {
@@ -184,7 +184,7 @@ pub(super) fn empty_deposit(replica: u64, rest: AfterDeposit) -> Vec<u8> {
 
 pub(super) fn decode_deposit(bytes: &[u8]) -> Option<Deposit<AnsweredCall>> {
     let PackedDeposit { replica, rest, calls } = postcard::from_bytes(bytes).ok()?;
-    let unpack = |((at, _), packed): ((Micros, u64), Packed)| {
+    let unpack = |((at, _), packed): ((Micros, u64), PackedCall)| {
         let (script, call) = packed.unpack(&scripts_of_replicas())?;
         Some(Remembered {
             sequence: call.sequence()?,
