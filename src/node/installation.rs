@@ -174,14 +174,14 @@ impl InstallationGuard {
     /// Why a new installation is not ready.
     pub fn problem(&self) -> Option<String> {
         let is_open =
-            matches!(*self.check.findings().borrow(), CheckProgress::Pending | CheckProgress::Watching);
+            matches!(*self.check.watch_progress().borrow(), CheckProgress::Pending | CheckProgress::Watching);
         (is_open && self.start.origin == Origin::Founded).then(|| UNCONFIRMED.to_owned())
     }
 
     /// Returns once the member may serve callers: Redis has confirmed it, or is unreachable. A refusal makes
     /// [`Self::run`] fail the daemon.
     pub async fn admission(&self) {
-        let mut findings = self.check.findings();
+        let mut findings = self.check.watch_progress();
         let _ = timeout(ANSWER_WITHIN, findings.wait_for(|finding| *finding != CheckProgress::Pending)).await;
         let _ = findings
             .wait_for(|finding| matches!(finding, CheckProgress::Pending | CheckProgress::Confirmed(..)))
@@ -193,7 +193,7 @@ impl InstallationGuard {
         let (config, core, mut memo) = (parts.config(), parts.core(), self.memo.clone());
         let (mut saved, mut is_confirmed, began) = (memo.clone(), false, Instant::now());
         let (mut findings, mut commits, mut told_at) =
-            (self.check.findings(), self.raft.synced_commits(), began);
+            (self.check.watch_progress(), self.raft.synced_commits(), began);
         let mut finding = CheckProgress::Pending;
         loop {
             let has_news = std::mem::replace(&mut finding, findings.borrow_and_update().clone()) != finding;

@@ -296,7 +296,10 @@ impl Folder {
 
     /// Decides whether the member may use Redis, once the last daemon has stopped. `None` if that depends on
     /// whether the last daemon had customers or usage.
-    pub(super) fn grounds(&self, traces: &Traces) -> Option<Result<InstallationBasis, InstallationRefusal>> {
+    pub(super) fn basis_for_use(
+        &self,
+        traces: &Traces,
+    ) -> Option<Result<InstallationBasis, InstallationRefusal>> {
         let is_outlived = self.has_outlived_record(traces);
         if let Some(own) = self.own_record(traces) {
             let is_old = self.last_written_at.is_none() && own.condition.commit > self.commit && !is_outlived;
@@ -328,7 +331,7 @@ impl Folder {
 
     /// Decides whether the member may replace another installation that has stopped. `has_counts` says that
     /// Redis holds counts of usage, which the record may not show yet.
-    pub(super) fn grounds_against(
+    pub(super) fn basis_for_replacing(
         &self,
         traces: &Traces,
         has_counts: bool,
@@ -370,8 +373,8 @@ impl Folder {
 
     /// Whether the data in Redis must count as lost. Another installation's counts must not get into this
     /// log, but a container that starts with an empty folder each time keeps its buckets.
-    pub(super) fn discards_data(&self, grounds: InstallationBasis, traces: &Traces) -> bool {
-        match grounds {
+    pub(super) fn discards_data(&self, basis: InstallationBasis, traces: &Traces) -> bool {
+        match basis {
             InstallationBasis::Own | InstallationBasis::Unrecorded | InstallationBasis::Successor => {
                 self.has_left_data(traces)
             }

@@ -11,7 +11,7 @@ pub struct InstallationCheck {
     folder: Mutex<Folder>,
     /// The record that this daemon keeps in Redis.
     record: Mutex<Record>,
-    finding: watch::Sender<CheckProgress>,
+    progress: watch::Sender<CheckProgress>,
     condition: watch::Sender<Condition>,
     /// The last condition that was written to Redis.
     written: watch::Sender<Option<Condition>>,
@@ -20,13 +20,13 @@ pub struct InstallationCheck {
 impl InstallationCheck {
     #[must_use]
     pub fn new(folder: Folder, condition: Condition) -> Self {
-        let (record, finding, written) = Default::default();
-        Self { folder: folder.into(), record, finding, condition: watch::Sender::new(condition), written }
+        let (record, progress, written) = Default::default();
+        Self { folder: folder.into(), record, progress, condition: watch::Sender::new(condition), written }
     }
 
     #[must_use]
-    pub fn findings(&self) -> watch::Receiver<CheckProgress> {
-        self.finding.subscribe()
+    pub fn watch_progress(&self) -> watch::Receiver<CheckProgress> {
+        self.progress.subscribe()
     }
 
     /// Changes what the record says. Redis gets it as soon as it can.
@@ -60,11 +60,11 @@ impl InstallationCheck {
             true => (CheckProgress::Pending, CheckProgress::Watching),
             false => (CheckProgress::Watching, CheckProgress::Pending),
         };
-        self.finding.send_if_modified(|finding| (*finding == from).then(|| *finding = to).is_some());
+        self.progress.send_if_modified(|progress| (*progress == from).then(|| *progress = to).is_some());
     }
 
     pub(crate) fn refuse(&self, refusal: InstallationRefusal) {
-        self.finding.send_replace(CheckProgress::Refused(refusal));
+        self.progress.send_replace(CheckProgress::Refused(refusal));
     }
 
     /// Builds the record with which this daemon replaces the `former` one, at Redis' `time`.
@@ -78,15 +78,15 @@ impl InstallationCheck {
         Record { installation, condition, session: 0, owned_since, written_at: time, replaces }
     }
 
-    pub(crate) fn confirm(&self, grounds: InstallationBasis, former: Option<Record>, record: Record) {
+    pub(crate) fn confirm(&self, basis: InstallationBasis, former: Option<Record>, record: Record) {
         let mut folder = lock(&self.folder);
         let is_first = folder.last_written_at.replace(record.written_at).is_none();
-        let other = former.as_ref().filter(|_| grounds != InstallationBasis::Own);
+        let other = former.as_ref().filter(|_| basis != InstallationBasis::Own);
         folder.replaced.extend(other.map(Record::as_replaced));
         folder.origin = Origin::Established;
         *lock(&self.record) = record;
         if is_first || other.is_some() {
-            self.finding.send_replace(CheckProgress::Confirmed(grounds, former));
+            self.progress.send_replace(CheckProgress::Confirmed(basis, former));
         }
     }
 

@@ -38,8 +38,8 @@ fn with_record(mut traces: Traces, change: impl FnOnce(&mut Record)) -> Traces {
 }
 
 fn judge(folder: &Folder, traces: &Traces) -> Result<InstallationBasis, InstallationConflict> {
-    let grounds = folder.grounds(traces).unwrap_or_else(|| folder.grounds_against(traces, false));
-    grounds.map_err(|refusal| refusal.objection)
+    let basis = folder.basis_for_use(traces).unwrap_or_else(|| folder.basis_for_replacing(traces, false));
+    basis.map_err(|refusal| refusal.objection)
 }
 
 #[test]

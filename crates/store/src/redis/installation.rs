@@ -36,31 +36,31 @@ pub(super) async fn await_permission(
     check: &InstallationCheck,
     connections: &[Connection],
 ) -> Result<(), CallError> {
-    if matches!(*check.findings().borrow(), CheckProgress::Refused(_)) {
+    if matches!(*check.watch_progress().borrow(), CheckProgress::Refused(_)) {
         return Err(CallError::Fenced);
     }
     let (shard, client) = first_shard(state, connections)?;
     let (found, judged) = judge(state, &check.folder(), connections, || check.set_watching(true)).await?;
     // The log may have caught up during a wait.
     let folder = check.folder();
-    let grounds = match judged {
-        Ok(grounds) => grounds,
+    let basis = match judged {
+        Ok(basis) => basis,
         Err(refusal) => {
             let is_in_its_place = refusal.objection == InstallationConflict::OldCopy
                 || refusal.objection == InstallationConflict::HadCustomersOrUsage
                     && folder.origin == Origin::Founded;
             if is_in_its_place && check.conditions().borrow().has_unlogged_gap {
-                leave_gap(shard, client, &found).await;
+                record_gap(shard, client, &found).await;
             }
             check.refuse(refusal);
             return Err(CallError::Fenced);
         }
     };
     let record = check.first_record(found.traces.record.as_ref(), found.time);
-    let discards_data = folder.discards_data(grounds, &found.traces);
+    let discards_data = folder.discards_data(basis, &found.traces);
     if discards_data
         && matches!(
-            grounds,
+            basis,
             InstallationBasis::Own | InstallationBasis::Unrecorded | InstallationBasis::Successor
         )
     {
@@ -70,16 +70,16 @@ pub(super) async fn await_permission(
     }
     state.lost.fetch_or(discards_data, Ordering::SeqCst);
     // A member's own record is renewed under its session, which a standby may still have.
-    if grounds != InstallationBasis::Own {
+    if basis != InstallationBasis::Own {
         decode_recorded(call(client, shard.prefix.replace_record(&found, &record)).await?)?;
     }
-    check.confirm(grounds, found.traces.record, record);
+    check.confirm(basis, found.traces.record, record);
     Ok(())
 }
 
 /// Marks a gap in usage in the rightful installation's record: this daemon has admitted requests in its
 /// place, which will never be counted.
-async fn leave_gap(shard: &ShardState, client: &Client, found: &FoundTraces) {
+async fn record_gap(shard: &ShardState, client: &Client, found: &FoundTraces) {
     let Some(mut record) = found.traces.record.clone() else { return };
     record.condition.has_unlogged_gap = true;
     if let Err(error) =
@@ -136,9 +136,11 @@ async fn judge(
             silent_at = clock::now() + needed;
         }
     }
-    let judged = match folder.grounds(&found.traces) {
+    let judged = match folder.basis_for_use(&found.traces) {
         Some(judged) => judged,
-        None => folder.grounds_against(&found.traces, has_counts(state, connections, &found.traces).await?),
+        None => {
+            folder.basis_for_replacing(&found.traces, has_counts(state, connections, &found.traces).await?)
+        }
     };
     Ok((found, judged))
 }
@@ -173,7 +175,10 @@ async fn has_key(client: &Client, pattern: String) -> Result<bool, CallError> {
 }
 
 /// Writes a member's record whenever its condition changes. `connections` are those of its session.
-pub(super) async fn keep(state: &RedisState, connections: &[Arc<LiveConnection>]) -> Infallible {
+pub(super) async fn keep_record_current(
+    state: &RedisState,
+    connections: &[Arc<LiveConnection>],
+) -> Infallible {
     let (Some(check), Some(shard), Some(live)) =
         (&state.installation, state.shards.first(), connections.first())
     else {

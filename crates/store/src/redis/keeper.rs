@@ -112,7 +112,7 @@ impl<'a> ShardSupervisor<'a> {
         };
         let keep_record = async {
             match index {
-                0 => installation::keep(state, std::slice::from_ref(&live)).await,
+                0 => installation::keep_record_current(state, std::slice::from_ref(&live)).await,
                 _ => std::future::pending().await,
             }
         };
