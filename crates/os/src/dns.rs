@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 /// How long a cached answer may replace a slow look-up. An older address may belong to somebody else.
 const KEPT_FOR: Duration = Duration::from_secs(30);
 /// How long a caller waits for a new answer if there is a recent one.
-const PATIENCE: Duration = Duration::from_millis(50);
+const REFRESH_WAIT: Duration = Duration::from_millis(50);
 /// How long a caller waits if there is no recent answer.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
@@ -43,7 +43,7 @@ pub async fn resolve(host: &str) -> io::Result<Vec<IpAddr>> {
         return Ok(vec![address]);
     }
     let mut name = look_up(host)?;
-    let wait = if name.borrow().recent().is_some_and(Result::is_ok) { PATIENCE } else { WAIT_MAX };
+    let wait = if name.borrow().recent().is_some_and(Result::is_ok) { REFRESH_WAIT } else { WAIT_MAX };
     // The answer is read below, whether or not it is new.
     let _ = timeout(wait, name.wait_for(|name| !name.is_being_looked_up)).await;
     let answer = name.borrow().recent().cloned();

@@ -40,12 +40,12 @@ pub struct ClientFiles {
 
 /// A PEM file is unreadable or invalid.
 #[derive(Debug, thiserror::Error)]
-#[error("{} cannot be used: {why}; {mend}", path.display())]
+#[error("{} cannot be used: {why}; {remedy}", path.display())]
 pub struct TlsError {
     pub path: PathBuf,
     /// The reason. It never quotes the file's content.
     pub why: String,
-    mend: &'static str,
+    remedy: &'static str,
 }
 
 impl TlsFiles {
@@ -226,16 +226,16 @@ fn key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
 
 fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(path).map_err(|error| {
-        let mend = match error.kind() {
+        let remedy = match error.kind() {
             std::io::ErrorKind::PermissionDenied => "let the user that runs Quorate read it",
             _ => "give the path of a PEM file",
         };
-        TlsError { mend, ..unusable(path, &error) }
+        TlsError { remedy, ..unusable(path, &error) }
     })
 }
 
 fn unusable(path: &Path, why: &dyn Display) -> TlsError {
-    TlsError { path: path.to_owned(), why: why.to_string(), mend: "give a PEM file" }
+    TlsError { path: path.to_owned(), why: why.to_string(), remedy: "give a PEM file" }
 }
 
 #[cfg(test)]

@@ -77,10 +77,10 @@ impl DataFile {
     }
 
     pub async fn write(&self, content: Content<Vec<u8>>) -> Written {
-        let (shared, turn) = (Arc::clone(&self.0), Arc::clone(&self.0.writing).lock_owned().await);
+        let (shared, guard) = (Arc::clone(&self.0), Arc::clone(&self.0.writing).lock_owned().await);
         let write = move || {
             let written = shared.write(&content);
-            drop(turn);
+            drop(guard);
             written
         };
         tokio::task::spawn_blocking(write).await.unwrap_or(Written::Perhaps)

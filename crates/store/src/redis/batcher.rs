@@ -52,7 +52,7 @@ struct PendingCall {
     number: u64,
     live: Arc<LiveConnection>,
     sent_at: Instant,
-    patience: CallTimeout,
+    timeout: CallTimeout,
     /// The waiters of each script's requests, in order. `None` once the call has timed out and they have
     /// failed.
     waiters: Option<[Vec<Waiter>; 2]>,
@@ -81,7 +81,7 @@ pub(super) async fn run_batcher(
     let (mut is_set, mut is_delayed) = (false, false);
     loop {
         // Queued requests need no timer: they proceed when a pending call completes or times out.
-        let next = pending.iter().filter(|call| !call.is_late()).map(|call| call.patience.next_check()).min();
+        let next = pending.iter().filter(|call| !call.is_late()).map(|call| call.timeout.next_check()).min();
         if let Some(next) = next.filter(|next| !is_set || *next < timer.deadline()) {
             timer.as_mut().reset(next);
             is_set = true;
@@ -129,8 +129,8 @@ pub(super) async fn run_batcher(
             sent += 1;
             let (number, sent_at) = (sent, Instant::now());
             let waiters = Some([&mut plain.waiters, &mut counted.waiters].map(std::mem::take));
-            let patience = CallTimeout::new(shard.timeout, sent_at);
-            pending.push(PendingCall { number, live: Arc::clone(&live), sent_at, patience, waiters });
+            let timeout = CallTimeout::new(shard.timeout, sent_at);
+            pending.push(PendingCall { number, live: Arc::clone(&live), sent_at, timeout, waiters });
             calls.push(boxed(|| async move {
                 if counted.takes.is_empty() {
                     return (number, [call(shard, cell, &live, plain).await, None]);
@@ -158,7 +158,7 @@ impl PendingCall {
 
     /// Fails all waiters if the call has timed out.
     fn check_timeout(&mut self, stalls: &Stalls, now: Instant) {
-        if !self.is_late() && self.patience.runs_out(stalls, now) {
+        if !self.is_late() && self.timeout.runs_out(stalls, now) {
             self.waiters.take().into_iter().flatten().for_each(|waiters| fail(waiters, StoreError::Unknown));
         }
     }

@@ -82,14 +82,14 @@ impl CallTimeout {
 
 /// Waits for the answer of a single call. `None` if it times out.
 pub(super) async fn wait<T>(timeout: Duration, answer: impl Future<Output = T>) -> Option<T> {
-    let (mut patience, mut stalls) = (CallTimeout::new(timeout, Instant::now()), Stalls::default());
+    let (mut call_timeout, mut stalls) = (CallTimeout::new(timeout, Instant::now()), Stalls::default());
     let mut answer = pin!(answer);
     loop {
-        if let Ok(answer) = timeout_at(patience.next_check, &mut answer).await {
+        if let Ok(answer) = timeout_at(call_timeout.next_check, &mut answer).await {
             return Some(answer);
         }
-        stalls.note(patience.next_check, Instant::now());
-        if patience.runs_out(&stalls, Instant::now()) {
+        stalls.note(call_timeout.next_check, Instant::now());
+        if call_timeout.runs_out(&stalls, Instant::now()) {
             return None;
         }
     }
@@ -101,11 +101,12 @@ mod tests {
 
     /// When a call of 20 ms times out, if its first checks run late by these milliseconds.
     fn gives_up_after(stalls: &mut Stalls, sent: Instant, delays: &[u64]) -> u128 {
-        let (mut patience, mut delays) = (CallTimeout::new(Duration::from_millis(20), sent), delays.iter());
+        let (mut call_timeout, mut delays) =
+            (CallTimeout::new(Duration::from_millis(20), sent), delays.iter());
         loop {
-            let now = patience.next_check + Duration::from_millis(*delays.next().unwrap_or(&0));
-            stalls.note(patience.next_check, now);
-            if patience.runs_out(stalls, now) {
+            let now = call_timeout.next_check + Duration::from_millis(*delays.next().unwrap_or(&0));
+            stalls.note(call_timeout.next_check, now);
+            if call_timeout.runs_out(stalls, now) {
                 return (now - sent).as_millis();
             }
         }

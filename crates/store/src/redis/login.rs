@@ -40,7 +40,7 @@ pub(super) struct LoginSource {
     pub(super) sentinel: Rotation,
     reader: Option<LoginReader>,
     /// Held while the reader runs.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    read_lock: Arc<tokio::sync::Mutex<()>>,
     /// Why the last read has failed.
     fault: Mutex<Option<String>>,
     polling: Once,
@@ -69,7 +69,14 @@ impl LoginSource {
     pub(super) fn new(logins: Logins, reader: Option<LoginReader>) -> Self {
         let [server, sentinel] = [logins.server, logins.sentinel]
             .map(|newest| Rotation(watch::Sender::new(RotationState { newest, ..RotationState::default() })));
-        Self { server, sentinel, reader, turn: Arc::default(), fault: Mutex::default(), polling: Once::new() }
+        Self {
+            server,
+            sentinel,
+            reader,
+            read_lock: Arc::default(),
+            fault: Mutex::default(),
+            polling: Once::new(),
+        }
     }
 
     pub(super) fn may_change(&self) -> bool {
@@ -89,11 +96,11 @@ impl LoginSource {
     async fn read(&self) {
         let Some(reader) = self.reader.clone() else { return };
         let read = async {
-            let turn = Arc::clone(&self.turn).lock_owned().await;
-            tokio::task::spawn_blocking(move || (reader(), turn)).await.ok()
+            let guard = Arc::clone(&self.read_lock).lock_owned().await;
+            tokio::task::spawn_blocking(move || (reader(), guard)).await.ok()
         };
         // The lock is held until the logins are stored, so that no earlier read overtakes a later one.
-        let (read, _turn) = timeout(READ_TIMEOUT, read).await.ok().flatten().unzip();
+        let (read, _guard) = timeout(READ_TIMEOUT, read).await.ok().flatten().unzip();
         let mut fault = self.fault.lock().unwrap_or_else(PoisonError::into_inner);
         match read.unwrap_or_else(|| Err("reading it takes too long".to_owned())) {
             Ok(logins) => {

@@ -54,7 +54,7 @@ pub(super) struct ServerRecord {
     data_dir: Option<PathBuf>,
     stored: Arc<Mutex<StoredServerRecord>>,
     /// Held while the file is written.
-    turn: Arc<Mutex<()>>,
+    write_lock: Arc<Mutex<()>>,
     /// The clean stop that the last daemon has recorded, if it ran 0.7.0.
     found: Option<Stop>,
 }
@@ -77,7 +77,7 @@ impl ServerRecord {
             found: found.filter(|stop| Some(stop.folder) == identity(data_dir)),
             data_dir: Some(data_dir.to_owned()),
             stored: Arc::new(Mutex::new(stored)),
-            turn: Arc::default(),
+            write_lock: Arc::default(),
         }
     }
 
@@ -131,9 +131,9 @@ impl ServerRecord {
 
     async fn save(&self) -> bool {
         let Some(data_dir) = self.data_dir.clone() else { return false };
-        let (stored, turn) = (Arc::clone(&self.stored), Arc::clone(&self.turn));
+        let (stored, write_lock) = (Arc::clone(&self.stored), Arc::clone(&self.write_lock));
         let save = move || {
-            let (_turn, latest) = (lock(&turn), lock(&stored).clone());
+            let (_guard, latest) = (lock(&write_lock), lock(&stored).clone());
             write(&data_dir, &latest).inspect_err(|error| {
                 quorate_logging::warn!(%error, "cannot note in data_dir which Redis server has all data");
             })
