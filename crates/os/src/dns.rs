@@ -19,16 +19,16 @@ const REFRESH_WAIT: Duration = Duration::from_millis(50);
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The names that are being looked up, or were within [`KEPT_FOR`].
-static NAMES: Mutex<BTreeMap<String, watch::Sender<Name>>> = Mutex::new(BTreeMap::new());
+static NAMES: Mutex<BTreeMap<String, watch::Sender<CachedLookup>>> = Mutex::new(BTreeMap::new());
 
 #[derive(Default)]
-struct Name {
+struct CachedLookup {
     is_being_looked_up: bool,
     /// The last answer, and when it came.
     answer: Option<(Result<Vec<IpAddr>, String>, Instant)>,
 }
 
-impl Name {
+impl CachedLookup {
     fn recent(&self) -> Option<&Result<Vec<IpAddr>, String>> {
         self.answer.as_ref().filter(|(_, at)| at.elapsed() < KEPT_FOR).map(|(answer, _)| answer)
     }
@@ -52,7 +52,7 @@ pub async fn resolve(host: &str) -> io::Result<Vec<IpAddr>> {
 }
 
 /// Begins a look-up, unless one is under way.
-fn look_up(host: &str) -> io::Result<watch::Receiver<Name>> {
+fn look_up(host: &str) -> io::Result<watch::Receiver<CachedLookup>> {
     let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
     names.retain(|_, name| {
         let name = name.borrow();
@@ -67,7 +67,8 @@ fn look_up(host: &str) -> io::Result<watch::Receiver<Name>> {
     let started = std::thread::Builder::new().name("dns".into()).spawn(move || {
         let found = (host.as_str(), 0).to_socket_addrs().map_err(|error| error.to_string());
         let found = found.map(|found| found.map(|address| address.ip()).collect());
-        result.send_replace(Name { is_being_looked_up: false, answer: Some((found, Instant::now())) });
+        result
+            .send_replace(CachedLookup { is_being_looked_up: false, answer: Some((found, Instant::now())) });
     });
     started.inspect_err(|_| name.send_modify(|name| name.is_being_looked_up = false))?;
     Ok(name.subscribe())

@@ -10,12 +10,12 @@ use tokio::sync::Notify;
 /// gives it.
 #[derive(Debug, Default)]
 pub struct Consent {
-    state: Mutex<State>,
+    state: Mutex<ConsentState>,
     given: Notify,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct ConsentState {
     is_required: bool,
     is_awaited: bool,
     is_given: bool,
@@ -51,8 +51,11 @@ impl Consent {
     /// Resets the consent and voids earlier tickets. Call this before a new session is announced.
     pub fn attached(&self) {
         let mut state = self.state();
-        *state =
-            State { is_required: state.is_required, attachments: state.attachments + 1, ..State::default() };
+        *state = ConsentState {
+            is_required: state.is_required,
+            attachments: state.attachments + 1,
+            ..ConsentState::default()
+        };
     }
 
     #[must_use]
@@ -74,7 +77,7 @@ impl Consent {
         self.given.notified().await;
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ConsentState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -45,10 +45,10 @@ pub enum Written {
 /// A checksummed file with one value. Writes take effect in the order in which they began, even if their
 /// caller is dropped.
 #[derive(Clone, Debug)]
-pub struct DataFile(Arc<Shared>);
+pub struct DataFile(Arc<FileState>);
 
 #[derive(Debug)]
-struct Shared {
+struct FileState {
     path: PathBuf,
     writing: Arc<tokio::sync::Mutex<()>>,
     is_failing: AtomicBool,
@@ -58,7 +58,7 @@ impl DataFile {
     #[must_use]
     pub fn new(data_dir: &Path, name: &str) -> Self {
         let (writing, is_failing) = Default::default();
-        Self(Arc::new(Shared { path: data_dir.join(name), writing, is_failing }))
+        Self(Arc::new(FileState { path: data_dir.join(name), writing, is_failing }))
     }
 
     /// Reads the file. This blocks, so call it only while the daemon starts.
@@ -92,7 +92,7 @@ impl DataFile {
     }
 }
 
-impl Shared {
+impl FileState {
     fn write(&self, content: &Content<Vec<u8>>) -> Written {
         let written = match content {
             Content::Absent => remove(&self.path),

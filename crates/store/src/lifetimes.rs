@@ -8,7 +8,7 @@ pub(super) const SAMPLE_KEYS: usize = 64;
 
 /// How long one key has left. `Micros::MAX` if it never expires.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Lifetime {
+pub(super) struct KeyLifetime {
     pub left: Micros,
     /// The key is a count of usage, which a full store drops once its window is final.
     pub is_count: bool,
@@ -17,11 +17,11 @@ pub(super) struct Lifetime {
 /// Estimates from a `sample` of a store's `stored` keys how long it takes until fewer than `most` are left. A
 /// window is final about `final_after` after its end.
 pub(super) fn time_for_room(
-    sample: &[Lifetime],
+    sample: &[KeyLifetime],
     (stored, most): (u64, u64),
     final_after: Micros,
 ) -> Option<Micros> {
-    let left = |key: &Lifetime| match key.is_count {
+    let left = |key: &KeyLifetime| match key.is_count {
         true => (key.left - REPORT_WITHIN + final_after).or_zero(),
         false => key.left,
     };
@@ -39,7 +39,7 @@ mod tests {
 
     #[test]
     fn short_keys_make_room_only_if_there_are_enough_of_them() {
-        let key = |seconds, is_count| Lifetime { left: Micros::seconds(seconds), is_count };
+        let key = |seconds, is_count| KeyLifetime { left: Micros::seconds(seconds), is_count };
         let week = REPORT_WITHIN.ceil_seconds();
         let sample =
             [vec![key(30, false); 16], vec![key(900_000, false); 24], vec![key(week + 800_000, true); 24]];

@@ -5,7 +5,7 @@
 use super::accounts::{self, AccountedStore, Accounts, Dataset};
 use super::interface::{Store, StoreError};
 use super::lease::{Install, Prepare, Prepared};
-use super::lifetimes::Lifetime;
+use super::lifetimes::KeyLifetime;
 use super::maps::BucketMap;
 use super::receipt::Receipts;
 use super::session::{Session, SessionState, new_nonce};
@@ -42,10 +42,10 @@ const EXPIRE_STEP: usize = 1_024;
 /// Buckets in memory. Clones share them.
 #[derive(Clone)]
 pub struct MemoryStore {
-    inner: Arc<Inner>,
+    inner: Arc<MemoryState>,
 }
 
-struct Inner {
+struct MemoryState {
     clock: Box<dyn Fn() -> Micros + Send + Sync>,
     shards: Vec<Mutex<MemoryShard>>,
     session: Session,
@@ -74,7 +74,7 @@ impl MemoryStore {
     pub fn new(clock: impl Fn() -> Micros + Send + Sync + 'static) -> Self {
         let nonce = new_nonce();
         let session = Session { nonce, kept: false, dataset_id: nonce };
-        let inner = Inner {
+        let inner = MemoryState {
             start: clock(),
             clock: Box::new(clock),
             shards: (0..SHARDS).map(|_| Mutex::default()).collect(),
@@ -109,13 +109,13 @@ impl MemoryStore {
     }
 
     /// Samples one key from each shard, the next in its sweep queue, and returns how long each has left.
-    pub(super) fn sample_lifetimes(&self) -> Vec<Lifetime> {
+    pub(super) fn sample_lifetimes(&self) -> Vec<KeyLifetime> {
         let now = self.now();
         let next = |shard: MutexGuard<'_, MemoryShard>| {
             let id = shard.sweep_queue.front()?;
             let of_count = || shard.counts.get(id).map(|(count, span)| count.keep_until(*span));
             let until = shard.buckets.get(id).map(Bucket::keep_until).or_else(of_count)?;
-            Some(Lifetime { left: (until - now).or_zero(), is_count: false })
+            Some(KeyLifetime { left: (until - now).or_zero(), is_count: false })
         };
         self.inner.shards.iter().map(lock_shard).filter_map(next).collect()
     }

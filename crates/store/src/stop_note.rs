@@ -20,7 +20,7 @@ const FILE: &str = "stopped.json";
 /// The content of `stopped.json`, a stored format.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Content {
+struct StoredStopNote {
     /// The epoch at whose end the log had all usage. The pool checks that no daemon has joined since.
     epoch: Option<u64>,
     /// The inode and birth time of the file itself.
@@ -34,8 +34,8 @@ struct Content {
 #[derive(Debug, Default)]
 pub struct StopNote {
     path: Option<PathBuf>,
-    found: Mutex<Content>,
-    own: Mutex<Content>,
+    found: Mutex<StoredStopNote>,
+    own: Mutex<StoredStopNote>,
 }
 
 impl StopNote {
@@ -43,11 +43,11 @@ impl StopNote {
     #[must_use]
     pub fn take(data_dir: &Path) -> Self {
         let path = data_dir.join(FILE);
-        let take = || -> io::Result<Option<Content>> {
+        let take = || -> io::Result<Option<StoredStopNote>> {
             let (file, content) = (identity(&File::open(&path)?)?, fs::read(&path)?);
             fs::remove_file(&path)?;
             durable::sync_folder_of(&path)?;
-            Ok(Some(serde_json::from_slice::<Content>(&content)?).filter(|found| found.file == file))
+            Ok(Some(serde_json::from_slice::<StoredStopNote>(&content)?).filter(|found| found.file == file))
         };
         let found = take().ok().flatten().unwrap_or_default();
         Self { path: Some(path), found: Mutex::new(found), own: Mutex::default() }
@@ -112,7 +112,7 @@ fn identity(file: &File) -> io::Result<(u64, Option<SystemTime>)> {
     file.metadata().map(|metadata| (metadata.ino(), metadata.created().ok()))
 }
 
-fn lock(content: &Mutex<Content>) -> MutexGuard<'_, Content> {
+fn lock(content: &Mutex<StoredStopNote>) -> MutexGuard<'_, StoredStopNote> {
     content.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -209,19 +209,19 @@ struct StoredUsageCount {
 #[derive(Clone, Debug, Default)]
 pub struct UsageCounts {
     counts: BTreeMap<BucketId, StoredUsageCount>,
-    unreported: Queue,
-    copied: Queue,
+    unreported: BucketQueue,
+    copied: BucketQueue,
     expiring: BTreeSet<(Micros, BucketId)>,
 }
 
 /// Buckets, each with the time since which it waits.
 #[derive(Clone, Debug, Default)]
-struct Queue {
+struct BucketQueue {
     since: BTreeMap<BucketId, Micros>,
     oldest_first: BTreeSet<(Micros, BucketId)>,
 }
 
-impl Queue {
+impl BucketQueue {
     /// Queues a bucket. One that is already queued keeps its place.
     fn add(&mut self, bucket: BucketId, since: Micros) {
         self.oldest_first.insert((*self.since.entry(bucket).or_insert(since), bucket));

@@ -33,7 +33,7 @@ const EARLY_REQUEST_GAP: Micros = Micros::millis(250);
 const SUPPLEMENT_SEEN_WITHIN: Micros = Micros::seconds(1);
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Cached {
+struct CachedAccount {
     dataset_id: u64,
     /// The account as last read from the store, and the time until which it may be used.
     opened: Option<(OpenedAccount, Micros)>,
@@ -46,7 +46,7 @@ struct Cached {
 /// The accounts that a replica has read, and its requests for more.
 #[derive(Debug, Default)]
 pub struct RemoteAccounts {
-    cached: Mutex<BucketMap<Cached>>,
+    cached: Mutex<BucketMap<CachedAccount>>,
     requests: Mutex<BTreeMap<BucketId, OpenRequest>>,
     /// Notified for each new request.
     pub requested: Notify,
@@ -84,14 +84,19 @@ impl RemoteAccounts {
         self.requested.notify_one();
     }
 
-    fn update<T>(&self, bucket: BucketId, dataset: &Dataset, change: impl FnOnce(&mut Cached) -> T) -> T {
+    fn update<T>(
+        &self,
+        bucket: BucketId,
+        dataset: &Dataset,
+        change: impl FnOnce(&mut CachedAccount) -> T,
+    ) -> T {
         let mut all = lock(&self.cached);
         if all.len() >= CACHED_MAX {
             all.clear();
         }
         let cached = all.entry(bucket).or_default();
         if cached.dataset_id != dataset.id {
-            *cached = Cached { dataset_id: dataset.id, ..Cached::default() };
+            *cached = CachedAccount { dataset_id: dataset.id, ..CachedAccount::default() };
         }
         change(cached)
     }
@@ -99,14 +104,20 @@ impl RemoteAccounts {
     /// Whether the account may have a supplement that this replica has not seen. Only a window with lost data
     /// or a capped share needs supplements.
     fn may_lack_supplement(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> bool {
-        let is_stale =
-            |cached: &mut Cached| cached.read_at.is_none_or(|at| clock::now() >= at + SUPPLEMENT_SEEN_WITHIN);
+        let is_stale = |cached: &mut CachedAccount| {
+            cached.read_at.is_none_or(|at| clock::now() >= at + SUPPLEMENT_SEEN_WITHIN)
+        };
         (window.is_capped || window.past.given_back_at.is_some() || !dataset.covers(charge.initial))
             && self.update(charge.bucket, dataset, is_stale)
     }
 
     /// What this replica may spend of the bucket. `None` if it has no advance and its account is unknown.
-    fn capacity(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> Option<Capacity> {
+    fn capacity(
+        &self,
+        charge: &TakeCharge,
+        window: &ChargeWindow,
+        dataset: &Dataset,
+    ) -> Option<SpendableCapacity> {
         let share = charge.shape.cap;
         let advance = dataset.covers(charge.initial).then(|| advance(share, window));
         let cached = lock(&self.cached).get(&charge.bucket).and_then(|cached| cached.opened);
@@ -117,18 +128,18 @@ impl RemoteAccounts {
         };
         let Some((OpenedAccount { opened, lost, supplement, is_overdue, .. }, _)) = cached.filter(applies)
         else {
-            return advance.map(|open| Capacity { open, most: share, is_overdue: false });
+            return advance.map(|open| SpendableCapacity { open, most: share, is_overdue: false });
         };
         let open = (opened.min(share + supplement) - lost).max(advance.unwrap_or_default());
         // The member adds given-back tokens to the supplement only when it next opens the account.
         let given = window.given_back(lost, advance.unwrap_or_default());
-        Some(Capacity { open, most: (share + supplement.max(given) - lost).max(open), is_overdue })
+        Some(SpendableCapacity { open, most: (share + supplement.max(given) - lost).max(open), is_overdue })
     }
 }
 
 /// What the current dataset may spend of a bucket.
 #[derive(Clone, Copy, Debug, Default)]
-struct Capacity {
+struct SpendableCapacity {
     open: Tokens,
     /// The most that `open` can reach.
     most: Tokens,
@@ -196,7 +207,8 @@ where
         dataset: &Dataset,
         outcome: &TakenCharge,
     ) -> (Tokens, bool) {
-        let Some(Capacity { open, most, .. }) = self.accounts.capacity(charge, window, dataset) else {
+        let Some(SpendableCapacity { open, most, .. }) = self.accounts.capacity(charge, window, dataset)
+        else {
             return (Tokens::ZERO, !outcome.fits);
         };
         let spent = outcome.cap - outcome.level;

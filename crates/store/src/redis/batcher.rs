@@ -8,7 +8,7 @@
 
 use super::batch_delay::BatchDelay;
 use super::call_timeout::{CallTimeout, Stalls};
-use super::exchange::{self, Answered, Failure, MissedAnswer, SessionLane};
+use super::exchange::{self, AnsweredBatch, BatchFailure, MissedAnswer, SessionLane};
 use super::late;
 use super::placement::Placement;
 use super::state::{ConnectionCell, LiveConnection, ShardState};
@@ -29,7 +29,7 @@ pub(super) const QUEUE_MAX: usize = 16_384;
 const CALLS_MAX: usize = 2;
 
 /// A queued request.
-pub(super) struct Job {
+pub(super) struct QueuedTake {
     pub(super) take: Take,
     /// The placement by which the request was routed to this shard.
     pub(super) placement: Placement,
@@ -45,7 +45,7 @@ pub(super) struct Waiter {
 type BatchOutcome<T> = Result<T, StoreError>;
 /// The answers of `take.lua` and `take_counts.lua`.
 /// `None` for a script that had no requests.
-type Outcomes = [Option<Result<Answered, Failure>>; 2];
+type Outcomes = [Option<Result<AnsweredBatch, BatchFailure>>; 2];
 
 /// Calls that were sent together: at most one for each of the two scripts.
 struct PendingCall {
@@ -69,13 +69,13 @@ struct ScriptBatch {
 pub(super) async fn run_batcher(
     shard: &Arc<ShardState>,
     cell: &Arc<ConnectionCell>,
-    mut jobs: mpsc::Receiver<Job>,
+    mut jobs: mpsc::Receiver<QueuedTake>,
     mut batch_delay: BatchDelay,
 ) {
     let mut calls: FuturesUnordered<BoxFuture<'_, (u64, Outcomes)>> = FuturesUnordered::new();
     let (mut sent, mut stalls, mut sessions) = (0, Stalls::default(), shard.attached.subscribe());
     let mut pending: Vec<PendingCall> = Vec::with_capacity(CALLS_MAX);
-    let mut waiting: Option<Job> = None;
+    let mut waiting: Option<QueuedTake> = None;
     // One timer serves all requests, because a timer for each would cost more than this loop.
     let mut timer = pin!(sleep_until(Instant::now()));
     let (mut is_set, mut is_delayed) = (false, false);
@@ -211,8 +211,8 @@ impl Waiter {
 fn gather(
     shard: &ShardState,
     placement: Placement,
-    waiting: &mut Option<Job>,
-    jobs: &mut mpsc::Receiver<Job>,
+    waiting: &mut Option<QueuedTake>,
+    jobs: &mut mpsc::Receiver<QueuedTake>,
 ) -> [ScriptBatch; 2] {
     let empty = |batch| ScriptBatch { batch, takes: Vec::new(), waiters: Vec::new() };
     let (mut plain, mut counted) = (empty(TakeBatch::default()), empty(TakeBatch::counted()));
@@ -246,7 +246,7 @@ fn gather(
     [plain, counted]
 }
 
-fn refuse_all(waiting: &mut Option<Job>, jobs: &mut mpsc::Receiver<Job>) {
+fn refuse_all(waiting: &mut Option<QueuedTake>, jobs: &mut mpsc::Receiver<QueuedTake>) {
     while let Some(job) = waiting.take().or_else(|| jobs.try_recv().ok()) {
         job.waiter.answer(Err(StoreError::Unavailable));
     }
@@ -257,7 +257,7 @@ async fn call(
     cell: &ConnectionCell,
     live: &Arc<LiveConnection>,
     ScriptBatch { batch, takes, .. }: ScriptBatch,
-) -> Option<Result<Answered, Failure>> {
+) -> Option<Result<AnsweredBatch, BatchFailure>> {
     if takes.is_empty() {
         return None;
     }

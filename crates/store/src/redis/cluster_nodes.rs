@@ -5,7 +5,7 @@
 
 mod tally;
 
-use self::tally::{NodeAnswer, Tally};
+use self::tally::{NodeAnswer, SlotMapVote};
 use super::connection::{Address, ask};
 use super::dialer::Dialer;
 use super::error::CallError;
@@ -28,16 +28,16 @@ const CONNECTION_KEPT_FOR: Duration = Duration::from_secs(3);
 static LAST_MAPS: Mutex<Vec<(Vec<Address>, Arc<SlotMap>)>> = Mutex::new(Vec::new());
 
 pub(super) struct ClusterNodes {
-    shared: Arc<Shared>,
-    askers: Mutex<Vec<NodePoller>>,
+    shared: Arc<PollingState>,
+    pollers: Mutex<Vec<NodePoller>>,
 }
 
-struct Shared {
+struct PollingState {
     dialer: Arc<Dialer>,
     configured: Vec<Address>,
     /// When the last round of questions began.
     round: watch::Sender<Option<Instant>>,
-    tally: watch::Sender<Tally>,
+    tally: watch::Sender<SlotMapVote>,
 }
 
 /// The task that asks one node. Dropping this aborts it.
@@ -45,13 +45,16 @@ struct NodePoller(Address, JoinHandle<()>);
 
 impl ClusterNodes {
     pub(super) fn new(dialer: Arc<Dialer>, configured: Vec<Address>) -> Self {
-        let mut tally = Tally::new(&configured);
+        let mut tally = SlotMapVote::new(&configured);
         if let Some((_, map)) = lock(&LAST_MAPS).iter().find(|(nodes, _)| *nodes == configured) {
             dialer.names.update(map);
             tally.learn(map);
         }
         let (round, tally) = (watch::Sender::new(None), watch::Sender::new(tally));
-        Self { shared: Arc::new(Shared { dialer, configured, round, tally }), askers: Mutex::default() }
+        Self {
+            shared: Arc::new(PollingState { dialer, configured, round, tally }),
+            pollers: Mutex::default(),
+        }
     }
 
     /// The master of each shard.
@@ -76,7 +79,7 @@ impl ClusterNodes {
 
     /// Begins a round of asking all nodes, unless one has just begun. Returns when the round began.
     fn join_round(&self) -> Instant {
-        let mut askers = lock(&self.askers);
+        let mut pollers = lock(&self.pollers);
         if let Some(began) = self.shared.round.borrow().filter(|began| began.elapsed() < ROUND) {
             return began;
         }
@@ -84,18 +87,18 @@ impl ClusterNodes {
         self.shared.round.send_replace(Some(began));
         let addresses: Vec<Address> = self.shared.tally.borrow().addresses().cloned().collect();
         // A task ends with the runtime of the call that has spawned it.
-        askers.retain(|NodePoller(address, task)| addresses.contains(address) && !task.is_finished());
+        pollers.retain(|NodePoller(address, task)| addresses.contains(address) && !task.is_finished());
         for address in addresses {
-            if askers.iter().all(|asker| asker.0 != address) {
+            if pollers.iter().all(|poller| poller.0 != address) {
                 let task = tokio::spawn(Arc::clone(&self.shared).ask_each_round(address.clone()));
-                askers.push(NodePoller(address, task));
+                pollers.push(NodePoller(address, task));
             }
         }
         began
     }
 
     fn learn(&self, map: &Arc<SlotMap>) {
-        let Shared { dialer, configured, tally, .. } = &*self.shared;
+        let PollingState { dialer, configured, tally, .. } = &*self.shared;
         dialer.names.update(map);
         tally.send_modify(|tally| tally.learn(map));
         let mut last_maps = lock(&LAST_MAPS);
@@ -104,7 +107,7 @@ impl ClusterNodes {
     }
 }
 
-impl Shared {
+impl PollingState {
     /// Asks one node for its slot map in each round, beginning with the current one. Never returns.
     async fn ask_each_round(self: Arc<Self>, address: Address) {
         let mut rounds = self.round.subscribe();

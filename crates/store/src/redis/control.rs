@@ -28,21 +28,21 @@ const SURVEY_INTERVAL: Duration = Duration::from_secs(10);
 /// Keeps the store attached, and never returns. `cells` has one element for each shard.
 pub(super) async fn supervise(state: &RedisState, cells: &[Arc<ConnectionCell>], history: SessionHistory) {
     let is_member = !state.sharing.is_replica && !state.is_standalone();
-    let control = Control { state, cells, history, backoff: Backoff::new() };
+    let control = ControlTask { state, cells, history, backoff: Backoff::new() };
     tokio::select! {
         never = control.run() => match never {},
         never = state.primary.run(&state.deployment, is_member) => match never {},
     }
 }
 
-struct Control<'a> {
+struct ControlTask<'a> {
     state: &'a RedisState,
     cells: &'a [Arc<ConnectionCell>],
     history: SessionHistory,
     backoff: Backoff,
 }
 
-impl Control<'_> {
+impl ControlTask<'_> {
     async fn run(mut self) -> Infallible {
         let (state, primary) = (self.state, &self.state.primary);
         loop {

@@ -4,7 +4,7 @@ use super::config::RedisConfig;
 use super::connection::{self, Address, ConnectionTask};
 use super::error::CallError;
 use super::location::Location;
-use super::login::{Login, LoginReader, LoginSource, Logins, Rotation};
+use super::login::{Login, LoginReader, LoginRotation, LoginSource, Logins};
 use super::tls_names::{AnnouncedNames, is_wrong_name};
 use fred::clients::Client;
 use fred::types::config::{Config, ServerConfig, TlsConfig, TlsConnector};
@@ -59,7 +59,7 @@ impl Dialer {
 
     /// Connects with the newest login or, if that is refused, with the last one that worked. The open
     /// connection then switches to later logins as they appear.
-    async fn log_in(&self, config: &Config, rotation: &Rotation) -> Dialled {
+    async fn log_in(&self, config: &Config, rotation: &LoginRotation) -> Dialled {
         self.logins.follow().await;
         let (mut login, former) = rotation.logins();
         let mut dialled = dial_as(config, &login).await;

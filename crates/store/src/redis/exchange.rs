@@ -32,14 +32,14 @@ use tokio::time::{Instant, sleep, timeout};
 const RECALL_WITHIN: Duration = Duration::from_secs(12 * 3_600);
 
 /// A batch that Redis has run.
-pub(super) struct Answered {
+pub(super) struct AnsweredBatch {
     sent: SentTakes,
     answer: Bytes,
     /// The decoded answer to each request.
     pub(super) taken: Vec<Taken>,
 }
 
-impl Answered {
+impl AnsweredBatch {
     fn decode(sent: SentTakes, answer: Bytes) -> Result<Self, CallError> {
         let taken = decode_take(answer.clone(), &sent.layout)?;
         Ok(Self { sent, answer, taken })
@@ -67,13 +67,13 @@ impl Answered {
 }
 
 /// Why a batch has no answer.
-pub(super) struct Failure {
+pub(super) struct BatchFailure {
     pub(super) error: CallError,
     /// Set if Redis may have run the batch, and can later be asked whether it has.
     pub(super) lost: Option<Box<LostCall>>,
 }
 
-impl From<CallError> for Failure {
+impl From<CallError> for BatchFailure {
     fn from(error: CallError) -> Self {
         Self { error, lost: None }
     }
@@ -81,13 +81,13 @@ impl From<CallError> for Failure {
 
 /// The answer to a call whose requests have already been failed: it came late, or must be fetched.
 pub(super) enum MissedAnswer {
-    Late(Answered),
+    Late(AnsweredBatch),
     Lost(Box<LostCall>),
 }
 
 impl MissedAnswer {
     /// Extracts the missed answer. `None` if the call has not run, or that cannot be found out.
-    pub(super) fn of(outcome: Result<Answered, Failure>) -> Option<Self> {
+    pub(super) fn of(outcome: Result<AnsweredBatch, BatchFailure>) -> Option<Self> {
         outcome.map_or_else(|failure| failure.lost.map(Self::Lost), |answered| Some(Self::Late(answered)))
     }
 }
@@ -96,7 +96,7 @@ pub(super) struct LostCall {
     writer: BusyWriter,
     /// `Ok` has an answer from a server that the daemon has left. `Err` has the requests, whose answer must
     /// be read from the copy in Redis.
-    known: Result<Answered, SentTakes>,
+    known: Result<AnsweredBatch, SentTakes>,
 }
 
 /// Gives access to a lane's current connection, across reconnects, for as long as one session lasts.
@@ -111,7 +111,7 @@ pub(super) async fn take(
     shard: &ShardState,
     live: &LiveConnection,
     (mut batch, takes): (TakeBatch, Vec<Take>),
-) -> Result<Answered, Failure> {
+) -> Result<AnsweredBatch, BatchFailure> {
     let (sent_at, attached) = (quorate_clock::now(), &live.attached);
     // The call leaves only when the connection's task runs, which a busy daemon delays.
     let time_range = shard.call_range(sent_at, shard.timeout + BUSY_MAX);
@@ -149,7 +149,7 @@ pub(super) async fn take(
             }
             let writer = writer.filter(|_| has_copy && may_have_run);
             let lost = writer.map(|writer| Box::new(LostCall { writer, known: Err(sent) }));
-            return Err(Failure { error, lost });
+            return Err(BatchFailure { error, lost });
         }
     };
     if lacks_setrange(&answer) && !live.lacks_setrange.swap(true, Relaxed) {
@@ -159,12 +159,12 @@ pub(super) async fn take(
     }
     live.lacks_own_keys.fetch_or(lacks_own_keys(&answer), Relaxed);
     let writer = writer.filter(|_| is_numbered(&answer));
-    let answered = Answered::decode(sent, answer)?;
+    let answered = AnsweredBatch::decode(sent, answer)?;
     match writer {
         Some(writer) if !answered.note(&writer, attached) => {
             note_unanswered(shard, attached, answered.takes(), began);
             let lost = Some(Box::new(LostCall { writer, known: Ok(answered) }));
-            Err(Failure { error: CallError::answered_too_late(), lost })
+            Err(BatchFailure { error: CallError::answered_too_late(), lost })
         }
         _ => Ok(answered),
     }
@@ -206,14 +206,17 @@ impl SessionLane {
     ///
     /// # Errors
     /// Nobody can tell any more.
-    pub(super) async fn recall(&self, lost: LostCall) -> Result<Option<Answered>, CallError> {
+    pub(super) async fn recall(&self, lost: LostCall) -> Result<Option<AnsweredBatch>, CallError> {
         // The call may still be on its way, on the old connection.
         sleep(self.shard.longest_call().to_duration()).await;
         let found = timeout(RECALL_WITHIN, self.find(lost)).await;
         found.unwrap_or_else(|_| Err(CallError::no_answer(RECALL_WITHIN)))
     }
 
-    async fn find(&self, LostCall { writer, mut known }: LostCall) -> Result<Option<Answered>, CallError> {
+    async fn find(
+        &self,
+        LostCall { writer, mut known }: LostCall,
+    ) -> Result<Option<AnsweredBatch>, CallError> {
         let mut backoff = Backoff::new();
         loop {
             let live = self.connection().await.ok_or(CallError::Fenced)?;
@@ -223,7 +226,7 @@ impl SessionLane {
                     return Ok(None);
                 }
                 Ok(Some(copy)) => {
-                    let answered = known.or_else(|sent| Answered::decode(sent, copy))?;
+                    let answered = known.or_else(|sent| AnsweredBatch::decode(sent, copy))?;
                     // The call's refund will be remembered for resending, so the call must be too.
                     if answered.note(&writer, &live.attached) {
                         return Ok(Some(answered));

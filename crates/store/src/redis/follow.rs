@@ -15,7 +15,7 @@ use super::error::CallError;
 use super::resending::ResendEncoder;
 use super::scripts::{SCRIPTS, ScriptCall, run, run_in_time};
 use super::state::{LiveConnection, RedisState, ShardSession, ShardState};
-use super::wire::{EnrolStep, HeartbeatAnswer, Meta, SessionKeys, decode_enrolment, decode_meta};
+use super::wire::{EnrolStep, HeartbeatAnswer, MetaKey, SessionKeys, decode_enrolment, decode_meta};
 use super::writers::Writers;
 use crate::Session;
 use crate::resend::{Enrolment, MembershipStatus, Rejoin, RejoinStep, SEQUENCE_TTL, WaitingReplicas};
@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const POLL_MAX: Duration = Duration::from_millis(2_500);
 
 /// A shard's meta key, and when the call that read it was sent and answered.
-type MetaReading = (Meta, Micros, Micros);
+type MetaReading = (MetaKey, Micros, Micros);
 
 /// Connects to every shard, and joins the member's dataset on each.
 pub(super) async fn follow(
@@ -66,7 +66,7 @@ async fn join(
     connection: &Connection,
     address: &Address,
 ) -> Result<Arc<ShardSession>, CallError> {
-    let (Meta { dataset_id, placement, dataset_origin, .. }, ..) = read(shard, connection).await?;
+    let (MetaKey { dataset_id, placement, dataset_origin, .. }, ..) = read(shard, connection).await?;
     let keys = SessionKeys::without_session(&shard.prefix, dataset_id).placed(&shard.prefix, placement);
     // The writers are reused across sessions for as long as the dataset is the same.
     let writers = shard.writers().filter(|writers| writers.dataset_id == dataset_id).unwrap_or_else(|| {
@@ -207,7 +207,7 @@ async fn set_clock(
 async fn await_publication(
     shard: &ShardState,
     connection: &Connection,
-    first: &Meta,
+    first: &MetaKey,
     mut read_after: Micros,
 ) -> Result<ClockBounds, CallError> {
     let began = Instant::now();

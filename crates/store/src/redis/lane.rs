@@ -36,7 +36,7 @@ const COUNTS_PER_TRIP: usize = 3 * BUCKETS_PER_CALL;
 pub(super) struct Lane {
     pub(super) shard: Arc<ShardState>,
     pub(super) cell: Arc<ConnectionCell>,
-    pub(super) jobs: mpsc::Sender<batcher::Job>,
+    pub(super) jobs: mpsc::Sender<batcher::QueuedTake>,
     /// If set, calls that bypass the queue fail under any other session.
     pub(super) only_in: Option<Session>,
     /// If set, calls that bypass the queue fail under any other placement.
@@ -110,7 +110,9 @@ impl Lane {
         }
         let (reply, answer) = oneshot::channel();
         let waiter = batcher::Waiter { send_by, reply };
-        self.jobs.try_send(batcher::Job { take, placement, waiter }).map_err(|_| StoreError::Unavailable)?;
+        self.jobs
+            .try_send(batcher::QueuedTake { take, placement, waiter })
+            .map_err(|_| StoreError::Unavailable)?;
         self.arrivals.add();
         answer.await.unwrap_or(Err(StoreError::Unknown))
     }

@@ -2,7 +2,7 @@
 
 use super::backoff::Backoff;
 use super::error::CallError;
-use super::exchange::{self, Failure, MissedAnswer, SessionLane};
+use super::exchange::{self, BatchFailure, MissedAnswer, SessionLane};
 use super::split::{frees, undo};
 use super::wire::TakeBatch;
 use crate::{Charge, ChargeOutcome, IfLate, ReceiptAction, ReceiptOutcome, ReceiptStep, Take, Taken};
@@ -51,11 +51,11 @@ pub(super) async fn refund_all(
         let has_run =
             match sent.inspect_err(|failure| lane.shard.report_error(&failure.error, &lane.cell, &live)) {
                 Ok(_) => true,
-                Err(Failure { lost: Some(lost), .. }) => lane.recall(*lost).await?.is_some(),
-                Err(Failure { error: CallError::Clock | CallError::ReplicaBlocked, .. }) => false,
-                Err(Failure { error, .. }) if error.doubts_server() || error.is_migration() => false,
-                Err(Failure { error, .. }) if error == CallError::left() => false,
-                Err(Failure { error, .. }) => return Err(error),
+                Err(BatchFailure { lost: Some(lost), .. }) => lane.recall(*lost).await?.is_some(),
+                Err(BatchFailure { error: CallError::Clock | CallError::ReplicaBlocked, .. }) => false,
+                Err(BatchFailure { error, .. }) if error.doubts_server() || error.is_migration() => false,
+                Err(BatchFailure { error, .. }) if error == CallError::left() => false,
+                Err(BatchFailure { error, .. }) => return Err(error),
             };
         if has_run {
             rest = later;

@@ -4,7 +4,7 @@ use super::connection::send_command;
 use super::handle::RedisStore;
 use super::lane::Lane;
 use super::timeouts::BACKGROUND_TIMEOUT;
-use crate::lifetimes::{Lifetime, SAMPLE_KEYS};
+use crate::lifetimes::{KeyLifetime, SAMPLE_KEYS};
 use bytes::Bytes;
 use fred::types::Value;
 use futures::future::join_all;
@@ -17,7 +17,7 @@ const BUCKET_CHARS: usize = 22;
 impl RedisStore {
     /// Samples the lifetimes of random keys. Empty if Redis refuses `RANDOMKEY` or `PTTL`, or does not
     /// answer.
-    pub(crate) async fn sample_lifetimes(&self) -> Vec<Lifetime> {
+    pub(crate) async fn sample_lifetimes(&self) -> Vec<KeyLifetime> {
         let mut calls = Vec::new();
         for lane in self.shards.lanes.iter().cycle().take(SAMPLE_KEYS) {
             calls.push(of_random_key(lane));
@@ -28,7 +28,7 @@ impl RedisStore {
 
 /// The lifetime of one random key. `None` on an error, or for one of the region's keys that is neither a
 /// bucket nor a count.
-async fn of_random_key(lane: &Lane) -> Option<Lifetime> {
+async fn of_random_key(lane: &Lane) -> Option<KeyLifetime> {
     let live = lane.live().ok()?;
     let key = send_command::<Option<Bytes>>(&live.client, "RANDOMKEY", Vec::new()).await.ok()??;
     // What follows the shard in a key's name: the dataset, and then the bucket and a suffix.
@@ -42,8 +42,8 @@ async fn of_random_key(lane: &Lane) -> Option<Lifetime> {
         is_ours && suffix.is_some_and(|suffix| suffix == b"u") && name.starts_with(dataset.as_bytes());
     let millis: i64 = send_command(&live.client, "PTTL", vec![Value::Bytes(key)]).await.ok()?;
     match millis {
-        -1 => Some(Lifetime { left: Micros::MAX, is_count: false }),
+        -1 => Some(KeyLifetime { left: Micros::MAX, is_count: false }),
         ..0 => None,
-        _ => Some(Lifetime { left: Micros::millis(millis), is_count }),
+        _ => Some(KeyLifetime { left: Micros::millis(millis), is_count }),
     }
 }

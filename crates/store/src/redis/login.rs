@@ -36,8 +36,8 @@ pub(super) type LoginReader = Arc<dyn Fn() -> Result<Logins, String> + Send + Sy
 
 /// The last logins that could be read. They stay in use while their file is missing or half written.
 pub(super) struct LoginSource {
-    pub(super) server: Rotation,
-    pub(super) sentinel: Rotation,
+    pub(super) server: LoginRotation,
+    pub(super) sentinel: LoginRotation,
     reader: Option<LoginReader>,
     /// Held while the reader runs.
     read_lock: Arc<tokio::sync::Mutex<()>>,
@@ -48,7 +48,7 @@ pub(super) struct LoginSource {
 
 /// The current and the former login for one kind of server: Redis or Sentinel.
 #[derive(Clone)]
-pub(super) struct Rotation(watch::Sender<RotationState>);
+pub(super) struct LoginRotation(watch::Sender<RotationState>);
 
 #[derive(Default)]
 struct RotationState {
@@ -67,8 +67,9 @@ impl Login {
 
 impl LoginSource {
     pub(super) fn new(logins: Logins, reader: Option<LoginReader>) -> Self {
-        let [server, sentinel] = [logins.server, logins.sentinel]
-            .map(|newest| Rotation(watch::Sender::new(RotationState { newest, ..RotationState::default() })));
+        let [server, sentinel] = [logins.server, logins.sentinel].map(|newest| {
+            LoginRotation(watch::Sender::new(RotationState { newest, ..RotationState::default() }))
+        });
         Self {
             server,
             sentinel,
@@ -129,7 +130,7 @@ async fn poll(source: Weak<LoginSource>) {
     }
 }
 
-impl Rotation {
+impl LoginRotation {
     /// The newest login, and the one that worked before it.
     pub(super) fn logins(&self) -> (Login, Option<Login>) {
         let state = self.0.borrow();

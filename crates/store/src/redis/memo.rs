@@ -25,7 +25,7 @@ struct StoredServerRecord {
     dataset: u64,
     terms: BTreeMap<usize, u64>,
     #[serde(skip_serializing)]
-    stop: Option<Stop>,
+    stop: Option<LegacyStop>,
     watched: BTreeMap<usize, WatchedSession>,
     /// The last session of the member that this standby has tried to take over.
     contested: u64,
@@ -41,7 +41,7 @@ pub(super) struct WatchedSession {
 
 /// A clean stop as 0.7.0 records it. It is valid for the next start only, and never in a copy of the folder.
 #[derive(Clone, Deserialize)]
-struct Stop {
+struct LegacyStop {
     /// The inode and birth time of the data folder.
     folder: (u64, Option<SystemTime>),
     session: u64,
@@ -56,7 +56,7 @@ pub(super) struct ServerRecord {
     /// Held while the file is written.
     write_lock: Arc<Mutex<()>>,
     /// The clean stop that the last daemon has recorded, if it ran 0.7.0.
-    found: Option<Stop>,
+    found: Option<LegacyStop>,
 }
 
 fn identity(folder: &Path) -> Option<(u64, Option<SystemTime>)> {

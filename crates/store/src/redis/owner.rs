@@ -7,7 +7,7 @@ use super::scripts::{SCRIPTS, ScriptCall, run};
 use super::standby_promise;
 use super::state::RedisState;
 use super::timeouts::ABANDON_AFTER;
-use super::wire::{Meta, decode_meta};
+use super::wire::{MetaKey, decode_meta};
 use crate::{SessionOwner, TAKEOVER_AFTER};
 use futures::future::try_join_all;
 use quorate_clock as clock;
@@ -66,7 +66,7 @@ impl OwnerWatch {
         let read = shards.map(|(index, connection)| read_owner((&self.state, index), connection));
         let (metas, owners): (Vec<_>, Vec<_>) = try_join_all(read).await?.into_iter().unzip();
         let session = metas.iter().flatten().next().map(|meta| meta.session);
-        let is_in_recovery = metas.iter().flatten().any(Meta::is_in_recovery);
+        let is_in_recovery = metas.iter().flatten().any(MetaKey::is_in_recovery);
         let common = owners.into_iter().reduce(|a, b| {
             a.zip(b).filter(|(a, b)| a.dataset_id == b.dataset_id).map(|(a, b)| SessionOwner {
                 silent_for: a.silent_for.min(b.silent_for),
@@ -82,7 +82,7 @@ impl OwnerWatch {
 async fn read_owner(
     (state, index): (&RedisState, usize),
     connection: &Connection,
-) -> Result<(Option<Meta>, Option<SessionOwner>), CallError> {
+) -> Result<(Option<MetaKey>, Option<SessionOwner>), CallError> {
     let server = info(&connection.client).await?;
     if let Some(why) = server.unusable {
         return Err(CallError::NotPrimary(why));

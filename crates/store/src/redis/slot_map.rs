@@ -13,11 +13,11 @@ pub(super) struct SlotMap {
     /// The master of each shard.
     pub(super) owners: Vec<Address>,
     /// The masters, beginning with the owners, and then their replicas.
-    pub(super) nodes: Vec<Node>,
+    pub(super) nodes: Vec<ClusterNode>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Node {
+pub(super) struct ClusterNode {
     pub(super) address: Address,
     pub(super) id: Option<String>,
     pub(super) hostname: Option<String>,
@@ -38,8 +38,8 @@ impl SlotMap {
         for range in ranges {
             let [first, last, master, others @ ..] = elements(range) else { return Err(malformed()) };
             let slots = first.as_u64().zip(last.as_u64()).ok_or_else(malformed)?;
-            masters.push((slots.0..=slots.1, Node::parse(master, asked, true).ok_or_else(malformed)?));
-            replicas.extend(others.iter().filter_map(|replica| Node::parse(replica, asked, false)));
+            masters.push((slots.0..=slots.1, ClusterNode::parse(master, asked, true).ok_or_else(malformed)?));
+            replicas.extend(others.iter().filter_map(|replica| ClusterNode::parse(replica, asked, false)));
         }
         let owner = |shard| {
             let slot = u64::from(slot(shard));
@@ -47,7 +47,7 @@ impl SlotMap {
             found.ok_or_else(|| CallError::Unknown(format!("no node serves slot {slot}")))
         };
         let owners = (0..SHARDS).map(owner).collect::<Result<Vec<_>, _>>()?;
-        let mut nodes: Vec<Node> = Vec::new();
+        let mut nodes: Vec<ClusterNode> = Vec::new();
         for node in owners.iter().copied().chain(masters.iter().map(|(_, master)| master)).chain(&replicas) {
             if nodes.len() < NODES_MAX && nodes.iter().all(|known| known.address != node.address) {
                 nodes.push(node.clone());
@@ -56,7 +56,7 @@ impl SlotMap {
         Ok(Self { owners: owners.iter().map(|owner| owner.address.clone()).collect(), nodes })
     }
 
-    pub(super) fn node(&self, address: &Address) -> Option<&Node> {
+    pub(super) fn node(&self, address: &Address) -> Option<&ClusterNode> {
         self.nodes.iter().find(|node| node.address == *address)
     }
 
@@ -71,7 +71,7 @@ impl SlotMap {
     }
 }
 
-impl Node {
+impl ClusterNode {
     /// Reads `[host, port, id, ["hostname", name]]`.
     fn parse(value: &Value, asked: &Address, is_master: bool) -> Option<Self> {
         let fields = elements(value);

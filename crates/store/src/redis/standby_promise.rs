@@ -12,7 +12,7 @@ use super::memo::{ServerRecord, WatchedSession};
 use super::resending::empty_deposit;
 use super::scripts::{SCRIPTS, run_in_time};
 use super::state::RedisState;
-use super::wire::{EnrolStep, Meta, SessionKeys, decode_enrolment};
+use super::wire::{EnrolStep, MetaKey, SessionKeys, decode_enrolment};
 use crate::Contender;
 use crate::resend::{AfterDeposit, MembershipStatus, STANDBY};
 
@@ -24,7 +24,7 @@ use crate::resend::{AfterDeposit, MembershipStatus, STANDBY};
 pub(super) async fn attend(
     (state, index): (&RedisState, usize),
     connection: &Connection,
-    meta: &Meta,
+    meta: &MetaKey,
     is_alive: bool,
 ) -> Result<(), CallError> {
     let (memo, prefix) = (&state.memo, &state.shards[index].prefix);

@@ -12,7 +12,7 @@ use super::recovery::RedisRecovery;
 use super::scripts::{SCRIPTS, run_in_time};
 use super::state::{LiveConnection, RedisState, ShardSession, ShardState};
 use super::timeouts::{ABANDON_AFTER, BACKGROUND_TIMEOUT};
-use super::wire::{DatasetMark, Meta, SessionKeys, decode_heartbeat};
+use super::wire::{DatasetMark, MetaKey, SessionKeys, decode_heartbeat};
 use super::writers::{Writers, write_with_effect};
 use crate::Session;
 use crate::resend::Effect;
@@ -86,7 +86,7 @@ async fn complete_shard(
 }
 
 /// The writers of the last member, if the server with this `meta` key has one of their sessions.
-fn predecessor(state: &RedisState, index: usize, meta: &Meta) -> Option<Arc<Writers>> {
+fn predecessor(state: &RedisState, index: usize, meta: &MetaKey) -> Option<Arc<Writers>> {
     let shard = &state.shards[index];
     if state.memo.last_write(index) == Some((meta.session, meta.written_at)) {
         // A server with the last write of 0.7.0 has all its calls.

@@ -25,6 +25,6 @@ pub(super) use membership::{
     resent_range,
 };
 pub(super) use receipts::decode_receipt_room;
-pub(super) use replicas::{Meta, decode_meta, decode_publication};
+pub(super) use replicas::{MetaKey, decode_meta, decode_publication};
 pub(super) use taken::{BatchLayout, decode_take, is_numbered, lacks_own_keys, lacks_setrange};
 pub(super) use usage::AnswerCopy;

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 pub(super) type NodeAnswer = Result<Arc<SlotMap>, CallError>;
 
 /// The nodes to ask, beginning with those of the URL, and what they have said.
-pub(super) struct Tally {
+pub(super) struct SlotMapVote {
     voters: Vec<Voter>,
     /// The last map that has won.
     known: Option<Arc<SlotMap>>,
@@ -43,7 +43,7 @@ impl Voter {
     }
 }
 
-impl Tally {
+impl SlotMapVote {
     pub(super) fn new(configured: &[Address]) -> Self {
         let mut voters: Vec<Voter> = Vec::new();
         for address in configured {
@@ -136,7 +136,7 @@ impl Tally {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::redis::slot_map::Node;
+    use crate::redis::slot_map::ClusterNode;
     use std::time::Duration;
 
     fn at(name: char) -> Address {
@@ -145,7 +145,7 @@ mod tests {
 
     /// Each letter is a node. The first master owns the shards.
     fn map(masters: &str, replicas: &str) -> Arc<SlotMap> {
-        let node = |name| Node {
+        let node = |name| ClusterNode {
             address: at(name),
             id: Some(name.into()),
             hostname: None,
@@ -156,11 +156,11 @@ mod tests {
     }
 
     /// A tally whose URL names `a`, and its clock.
-    struct Poll(Tally, Instant);
+    struct Poll(SlotMapVote, Instant);
 
     impl Poll {
         fn knowing(known: &Arc<SlotMap>) -> Self {
-            let mut tally = Tally::new(&[at('a')]);
+            let mut tally = SlotMapVote::new(&[at('a')]);
             tally.learn(known);
             Self(tally, Instant::now())
         }

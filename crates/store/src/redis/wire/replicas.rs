@@ -72,7 +72,7 @@ impl SessionKeys {
 
 /// The answer of `follow.lua`.
 #[derive(Clone, Debug)]
-pub(in crate::redis) struct Meta {
+pub(in crate::redis) struct MetaKey {
     pub time: Micros,
     /// The time of the owner's last heartbeat.
     pub written_at: Micros,
@@ -86,7 +86,7 @@ pub(in crate::redis) struct Meta {
     pub gate: Option<ReplicaGate>,
 }
 
-impl Meta {
+impl MetaKey {
     pub fn is_in_recovery(&self) -> bool {
         self.run_id.starts_with(b"?")
     }
@@ -98,7 +98,7 @@ impl Meta {
     }
 }
 
-pub(in crate::redis) fn decode_meta(answer: Bytes) -> Result<Meta, CallError> {
+pub(in crate::redis) fn decode_meta(answer: Bytes) -> Result<MetaKey, CallError> {
     let mut reader = AnswerReader::open(answer)?;
     let (time, placement, session) = (Micros(reader.number()?), reader.placement()?, reader.unsigned()?);
     let (dataset_id, start) = (reader.unsigned()?, Micros(reader.number()?));
@@ -107,7 +107,7 @@ pub(in crate::redis) fn decode_meta(answer: Bytes) -> Result<Meta, CallError> {
     let (run_id, replication) = (next(ID_BYTES), next(ID_BYTES));
     let checkpoint = ClockCheckpoint::decode(&next(CHECKPOINT_BYTES));
     let dataset_origin = DatasetOrigin { start, full: mark == 1 };
-    Ok(Meta {
+    Ok(MetaKey {
         time,
         written_at,
         session,
