@@ -165,7 +165,7 @@ impl Standby {
                 _ = stop.wait_for(|stop| *stop) => return,
                 due = self.watch(&mut owner, &raft) => due,
             };
-            if !owner.contest(&seen).await {
+            if !owner.record_takeover(&seen).await {
                 *self.state() = State::Blocked("the member is silent, but data_dir cannot be written".into());
                 continue;
             }

@@ -10,7 +10,9 @@ use super::recovery::RedisRecovery;
 use super::scripts::{SCRIPTS, run};
 use super::state::{RedisState, ShardSession, ShardState, lock};
 use super::timeouts::{ABANDON_AFTER, META_TTL};
-use super::wire::{AttachAnswer, AttachCall, HELD, KEPT, LOST, NOT_STARTED, SessionKeys, decode_attach};
+use super::wire::{
+    AttachAnswer, AttachCall, DATA_KEPT, DATA_LOST, NOT_STARTED, OWNED_BY_OTHER, SessionKeys, decode_attach,
+};
 use super::writers::Writers;
 use super::{installation, salvage, succession, switch};
 use crate::link::FAILOVER_GRACE;
@@ -69,11 +71,11 @@ struct SessionBid {
     /// The daemon already knows that the stored data is invalid.
     lost: bool,
     /// The daemon leaves the buckets to an owner that is alive.
-    yields: bool,
+    yields_to_owner: bool,
     /// Delays a new dataset's start until calls on the previous server have ended.
     grace: Micros,
     /// A new dataset needs [consent](crate::Consent), which the daemon lacks.
-    keeps_only: bool,
+    may_not_start_data: bool,
     /// The placement to use if a new dataset starts.
     placement: Placement,
 }
@@ -124,7 +126,8 @@ pub(super) async fn attach(
     let grace = if has_replicas && state.can_fail_over() { grace.max(FAILOVER_GRACE) } else { grace };
     // If this attempt fails or is cancelled, the next one must still know of the loss.
     let lost = state.lost.load(Ordering::SeqCst);
-    let agreed = agree(state, history, &connections, (lost, grace, new_placement), is_verified).await;
+    let agreed =
+        claim_all_shards(state, history, &connections, (lost, grace, new_placement), is_verified).await;
     let answers = agreed.inspect_err(|error| {
         if *error == awaits_consent() {
             state.sharing.consent.wait();
@@ -143,7 +146,7 @@ pub(super) async fn attach(
     if history.session.is_some() {
         state.sharing.must_read_note.store(session.kept && has_replicas, Ordering::SeqCst);
     }
-    keep_usage(state, &std::mem::take(&mut history.healthy), session, &connections).await;
+    salvage_usage(state, &std::mem::take(&mut history.healthy), session, &connections).await;
     (history.session, history.run_ids, history.ousted) = (Some(session), run_ids, false);
     Ok(connections.into_iter().zip(attached).collect())
 }
@@ -179,7 +182,7 @@ async fn begin(
 }
 
 /// Rescues the unreported counts from the `healthy` shards of a lost dataset, for the lease loop to report.
-async fn keep_usage(
+async fn salvage_usage(
     state: &RedisState,
     healthy: &[Option<Arc<ShardSession>>],
     session: Session,
@@ -251,25 +254,33 @@ fn is_unverifiable(history: &SessionHistory, connections: &[Connection]) -> bool
 
 /// Takes each shard's meta key in order, so that all end with the same session and dataset. `is_verified`
 /// says that the data is known to have all calls of the last member.
-async fn agree(
+async fn claim_all_shards(
     state: &RedisState,
     history: &SessionHistory,
     connections: &[Connection],
     (lost, grace, placement): (bool, Micros, Placement),
     is_verified: bool,
 ) -> Result<Vec<TimedAnswer>, CallError> {
-    let (session, yields) =
+    let (session, yields_to_owner) =
         (history.contender.nonce(new_nonce()), history.ousted || history.contender.standby);
-    let keeps_only = state.may_have_two_primaries() && !state.sharing.consent.allows_new_data();
-    let mut bid = SessionBid { session, dataset_id: new_nonce(), lost, yields, grace, keeps_only, placement };
+    let may_not_start_data = state.may_have_two_primaries() && !state.sharing.consent.allows_new_data();
+    let mut bid = SessionBid {
+        session,
+        dataset_id: new_nonce(),
+        lost,
+        yields_to_owner,
+        grace,
+        may_not_start_data,
+        placement,
+    };
     let mut answers: Vec<TimedAnswer> = Vec::with_capacity(connections.len());
     for (shard, connection) in state.shards.iter().zip(connections) {
         let mut answer = attach_shard(shard, history, connection, &bid).await?;
-        if answer.1.kind == HELD && history.contender.outranks(answer.1.session) {
-            bid.yields = false;
+        if answer.1.kind == OWNED_BY_OTHER && history.contender.outranks(answer.1.session) {
+            bid.yields_to_owner = false;
             answer = attach_shard(shard, history, connection, &bid).await?;
         }
-        if answer.1.kind == HELD {
+        if answer.1.kind == OWNED_BY_OTHER {
             return Err(CallError::Fenced);
         }
         answers.push(answer);
@@ -282,13 +293,13 @@ async fn agree(
         clock_stepped(by);
     } else if (is_verified || !is_unverifiable(history, connections))
         && answers.iter().all(|answer| Some(identity(answer)) == first)
-        && !switches(state, history, connections, &answers, placement).await?
+        && !must_switch_placement(state, history, connections, &answers, placement).await?
     {
         return Ok(answers);
     }
     // Start a new dataset on every shard.
     bid.lost = true;
-    let fresh = (LOST, bid.session, bid.dataset_id);
+    let fresh = (DATA_LOST, bid.session, bid.dataset_id);
     let shards = state.shards.iter().zip(connections);
     for ((shard, connection), answer) in
         shards.zip(&mut answers).filter(|(_, answer)| identity(answer) != fresh)
@@ -299,7 +310,7 @@ async fn agree(
 }
 
 /// Whether to discard the data in order to change its placement. Only a member's first session may do so.
-async fn switches(
+async fn must_switch_placement(
     state: &RedisState,
     history: &SessionHistory,
     connections: &[Connection],
@@ -341,11 +352,11 @@ async fn attach_shard(
             replication: &replication,
             replication_may_change: info.replication_may_change,
             lost: bid.lost && !blind,
-            yields: bid.yields,
+            yields_to_owner: bid.yields_to_owner,
             alive_within: if history.contender.standby { TAKEOVER_AFTER } else { ALIVE_WITHIN },
             ttl: META_TTL,
             grace: bid.grace,
-            keeps_only: bid.keeps_only,
+            may_not_start_data: bid.may_not_start_data,
             new_placement: bid.placement,
         };
         let sent = clock::now();
@@ -361,7 +372,7 @@ async fn attach_shard(
 /// Checks Redis' clock against the previous daemon's checkpoint. Returns the resumed bounds, or the size of a
 /// clock step as the error. `None` unless the buckets were kept.
 fn resumed_clock(((sent, received), answer): &TimedAnswer) -> Option<Result<ClockBounds, Micros>> {
-    let kept = answer.kind == KEPT && !planted(Bug::RollbackUndetected);
+    let kept = answer.kind == DATA_KEPT && !planted(Bug::RollbackUndetected);
     kept.then(|| {
         ClockCheckpoint::resume(answer.checkpoint, MachineClocks::read(), (*sent, *received, answer.time))
     })
@@ -369,14 +380,15 @@ fn resumed_clock(((sent, received), answer): &TimedAnswer) -> Option<Result<Cloc
 
 /// Returns the session that the shards agree on, and updates their clock bounds.
 fn session_of(state: &RedisState, answers: &[TimedAnswer]) -> Result<Session, CallError> {
-    let first = answers.first().map(|(_, first)| first).filter(|first| matches!(first.kind, KEPT | LOST));
+    let first =
+        answers.first().map(|(_, first)| first).filter(|first| matches!(first.kind, DATA_KEPT | DATA_LOST));
     let malformed = || CallError::Unknown("attach.lua gave an answer that is none of its own".to_owned());
     let first = first.ok_or_else(malformed)?;
     for (shard, timed @ ((sent, received), answer)) in state.shards.iter().zip(answers) {
         let resumed = resumed_clock(timed).and_then(Result::ok);
         *shard.clock() = Some(resumed.unwrap_or_else(|| ClockBounds::new(*sent, *received, answer.time)));
     }
-    Ok(Session { nonce: first.session, kept: first.kind == KEPT, dataset_id: first.dataset_id })
+    Ok(Session { nonce: first.session, kept: first.kind == DATA_KEPT, dataset_id: first.dataset_id })
 }
 
 fn awaits_consent() -> CallError {

@@ -67,7 +67,7 @@ pub(super) struct ConnectionTask {
     driver: AbortHandle,
     /// The task that ends after `driver`, once all pending calls have failed.
     closer: JoinHandle<()>,
-    companion: Option<JoinHandle<()>>,
+    side_task: Option<JoinHandle<()>>,
 }
 
 /// Connects without reading `INFO`. Resolves the host itself, since fred would count that against the connect
@@ -194,12 +194,12 @@ impl ConnectionTask {
             // fred keeps its queue for a next connection, where later calls would wait until they time out.
             drop(client.inner().take_command_rx());
         });
-        Self { driver, closer, companion: None }
+        Self { driver, closer, side_task: None }
     }
 
-    /// Runs `companion` on the current runtime, until the connection is dropped.
-    pub(super) fn accompany(&mut self, companion: impl Future<Output = ()> + Send + 'static) {
-        self.companion = Some(tokio::spawn(companion));
+    /// Runs `side_task` on the current runtime, until the connection is dropped.
+    pub(super) fn spawn_alongside(&mut self, side_task: impl Future<Output = ()> + Send + 'static) {
+        self.side_task = Some(tokio::spawn(side_task));
     }
 
     /// Waits until the connection is lost.
@@ -211,7 +211,7 @@ impl ConnectionTask {
 impl Drop for ConnectionTask {
     fn drop(&mut self) {
         self.driver.abort();
-        self.companion.iter().for_each(JoinHandle::abort);
+        self.side_task.iter().for_each(JoinHandle::abort);
     }
 }
 

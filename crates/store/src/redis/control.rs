@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 /// How often the task samples keys and memory, and looks up the primaries.
-const SURVEY_INTERVAL: Duration = Duration::from_secs(10);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Keeps the store attached, and never returns. `cells` has one element for each shard.
 pub(super) async fn supervise(state: &RedisState, cells: &[Arc<ConnectionCell>], history: SessionHistory) {
@@ -97,7 +97,7 @@ impl ControlTask<'_> {
             shards.into_iter().zip(stopping).enumerate().map(keep).collect();
         let why = tokio::select! {
             Some(why) = keepers.next() => why,
-            never = survey(state, cells, &located) => match never {},
+            never = sample_and_locate(state, cells, &located) => match never {},
             never = receipt_room::follow(state, cells) => match never {},
         };
         self.history.note_end(state, &why);
@@ -139,12 +139,12 @@ fn note_masters(state: &RedisState) {
 
 /// Periodically samples the servers and looks up the primaries, because a partitioned primary does not know
 /// that it was replaced.
-async fn survey(
+async fn sample_and_locate(
     state: &RedisState,
     cells: &[Arc<ConnectionCell>],
     located: &watch::Sender<Vec<Address>>,
 ) -> Infallible {
-    let mut ticks = interval(SURVEY_INTERVAL);
+    let mut ticks = interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut first = true;
     loop {

@@ -75,7 +75,7 @@ impl Dialer {
         }
         let (client, mut task) = dialled?;
         if self.logins.may_change() {
-            task.accompany(rotation.clone().keep_logged_in(client.clone(), login));
+            task.spawn_alongside(rotation.clone().keep_logged_in(client.clone(), login));
         }
         Ok((client, task))
     }

@@ -35,7 +35,7 @@ pub(super) enum CallError {
 
 impl CallError {
     /// The error for a call on a server that the daemon no longer uses.
-    pub(super) fn left() -> Self {
+    pub(super) fn server_left() -> Self {
         Self::Refused("the daemon has left this server".to_owned())
     }
 

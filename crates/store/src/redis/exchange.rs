@@ -118,7 +118,7 @@ pub(super) async fn take(
     let time_range =
         time_range.ok_or_else(|| CallError::Refused("its clock has not been read".to_owned()))?;
     if attached.is_over() {
-        return Err(CallError::left().into());
+        return Err(CallError::server_left().into());
     }
     if batch.dataset_id.is_some_and(|data| data != attached.keys.dataset_id) {
         return Err(CallError::Refused("its data is not what it was a moment ago".to_owned()).into());

@@ -78,7 +78,7 @@ impl RedisStore {
         let mut state = Self::configure(config)?;
         (state.sharing, state.installation) = (StoreSharing::expecting(other_daemons), check);
         if let Some((data_dir, stop_note)) = folder {
-            (state.memo, state.stop_note) = (ServerRecord::open(data_dir), stop_note);
+            (state.server_record, state.stop_note) = (ServerRecord::open(data_dir), stop_note);
             succession::read_note(&state);
         }
         Ok(Self::run(state, SessionHistory::new(Contender { node, standby: false }, Vec::new())))
@@ -125,7 +125,7 @@ impl RedisStore {
         data_dir: Option<&Path>,
     ) -> Result<OwnerWatch, RedisConfigError> {
         let mut state = Self::configure(config)?;
-        state.memo = data_dir.map(ServerRecord::open).unwrap_or_default();
+        state.server_record = data_dir.map(ServerRecord::open).unwrap_or_default();
         Ok(OwnerWatch { state, connections: Vec::new() })
     }
 

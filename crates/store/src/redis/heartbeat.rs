@@ -64,7 +64,9 @@ pub(super) async fn watch(
         };
         if count.is_multiple_of(per_info) {
             match await_answer(state, shard, info(&live.client)).await {
-                Ok(now) if shard.check_evictions(&now) => return state.lose("Redis has evicted keys"),
+                Ok(now) if shard.check_evictions(&now) => {
+                    return state.declare_lost("Redis has evicted keys");
+                }
                 Ok(now) if now.unusable.is_none() && now.continues(&connection.info) => {
                     shard.health().evicts = now.evicts;
                     state.sharing.saw_replication.fetch_or(now.is_replicated, Ordering::SeqCst);
@@ -144,7 +146,7 @@ impl<'a> Heartbeats<'a> {
             Err(error) => return Err(error),
         };
         if was_moving && !state.is_standalone() {
-            return Err(state.lose(migration::BROKEN_OFF));
+            return Err(state.declare_lost(migration::BROKEN_OFF));
         }
         if writes {
             *lock(&state.sharing.heartbeat_stored_at) = Some(began);

@@ -104,7 +104,7 @@ impl<'a> ShardSupervisor<'a> {
         stopping: &mut watch::Receiver<bool>,
     ) -> Option<CallError> {
         let (state, shard, index) = (self.state, &self.state.shards[self.index], self.index);
-        let Some(live) = self.cells[index].live.load_full() else { return Some(CallError::left()) };
+        let Some(live) = self.cells[index].live.load_full() else { return Some(CallError::server_left()) };
         self.located.mark_unchanged();
         let located = &mut self.located;
         let is_elsewhere = async {
@@ -183,7 +183,7 @@ impl<'a> ShardSupervisor<'a> {
             shard.leave();
         }
         if state.lost.load(Ordering::SeqCst) {
-            return Err(state.lose("Redis has evicted keys"));
+            return Err(state.declare_lost("Redis has evicted keys"));
         }
         let attached = match former.is_over() {
             true => Arc::new(former.on(info, address)),
@@ -193,13 +193,13 @@ impl<'a> ShardSupervisor<'a> {
             None => attach::rejoin_shared(shard, &connection).await?,
             Some(_) if state.sharing.is_replica => follow::rejoin(shard, &connection, &attached).await?,
             Some(writers) if former.is_over() => {
-                let is_alone = self.has_former_stopped || info.run_id == former.server.run_id;
+                let is_sole_primary = self.has_former_stopped || info.run_id == former.server.run_id;
                 let has_moved = shard.migration().is_some()
                     || info.is_cluster_node
                         && *address != former.address
                         && !info.descends_from(&former.server);
-                let is_alone = is_alone && !info.hides_failovers();
-                self.run_recovery(&connection, (&attached, writers), is_alone, has_moved).await?;
+                let is_sole_primary = is_sole_primary && !info.hides_failovers();
+                self.run_recovery(&connection, (&attached, writers), is_sole_primary, has_moved).await?;
             }
             Some(_) => self.catch_up(&connection, &attached).await?,
         }
@@ -209,13 +209,13 @@ impl<'a> ShardSupervisor<'a> {
         Ok((connection, attached))
     }
 
-    /// Resends the calls that the server lacks. `is_alone` says that the former server is known to have
+    /// Resends the calls that the server lacks. `is_sole_primary` says that the former server is known to have
     /// stopped. `has_moved` says that the shard may have migrated here key by key.
     async fn run_recovery(
         &self,
         connection: &Connection,
         (attached, writers): (&Arc<ShardSession>, &Writers),
-        is_alone: bool,
+        is_sole_primary: bool,
         has_moved: bool,
     ) -> Result<(), CallError> {
         let (state, shard) = (self.state, self.shard());
@@ -223,12 +223,13 @@ impl<'a> ShardSupervisor<'a> {
             // Its member may be back on the former server, and nothing would keep the two apart.
             return Err(CallError::Fenced);
         }
-        let doubt = shard.migration().as_ref().and_then(|of| of.doubt(&connection.info, &attached.address));
+        let doubt =
+            shard.migration().as_ref().and_then(|of| of.why_incomplete(&connection.info, &attached.address));
         if let Some(why) = doubt.filter(|_| !planted(Bug::RollbackUndetected)) {
-            return Err(state.lose(why));
+            return Err(state.declare_lost(why));
         }
         let call = RedisRecovery::new((state, self.index), (attached, writers), connection);
-        let resent = call.restore(is_alone).await?;
+        let resent = call.restore(is_sole_primary).await?;
         self.catch_up(connection, attached).await?;
         if has_moved {
             // A copy of this server from during the move may have all numbers, and yet lack keys.
@@ -245,7 +246,7 @@ impl<'a> ShardSupervisor<'a> {
         let Some((_, liveness)) = self.state.liveness().filter(|(of, _)| *of == attached.session) else {
             return Ok(());
         };
-        let clock = ShardClock::of(self.state, self.shard()).ok_or_else(CallError::left)?;
+        let clock = ShardClock::of(self.state, self.shard()).ok_or_else(CallError::server_left)?;
         let live = LiveConnection::new(connection.client.clone(), Arc::clone(attached));
         let renewed =
             timeout(ABANDON_AFTER, renew_on(self.shard(), &live, Some(clock.liveness(liveness)))).await;

@@ -54,7 +54,7 @@ pub(super) async fn refund_all(
                 Err(BatchFailure { lost: Some(lost), .. }) => lane.recall(*lost).await?.is_some(),
                 Err(BatchFailure { error: CallError::Clock | CallError::ReplicaBlocked, .. }) => false,
                 Err(BatchFailure { error, .. }) if error.doubts_server() || error.is_migration() => false,
-                Err(BatchFailure { error, .. }) if error == CallError::left() => false,
+                Err(BatchFailure { error, .. }) if error == CallError::server_left() => false,
                 Err(BatchFailure { error, .. }) => return Err(error),
             };
         if has_run {

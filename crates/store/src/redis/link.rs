@@ -131,7 +131,7 @@ impl ReplicaLink for RedisStore {
     async fn publish(&self, session: Session, publication: Option<Publication>) -> Result<bool, StoreError> {
         let mut present = self.shards.present();
         let (index, link) = present.next().ok_or(StoreError::Unavailable)?;
-        let has_moved = self.shards.state.sharing.linked_on.swap(index, Ordering::SeqCst) != index;
+        let has_moved = self.shards.state.sharing.publication_shard.swap(index, Ordering::SeqCst) != index;
         if has_moved && publication.as_ref().is_some_and(|publication| publication.edition.is_none()) {
             // The next attempt brings the edition, which this shard lacks.
             return Err(StoreError::Unavailable);
@@ -210,7 +210,7 @@ impl ReplicaLink for RedisStore {
         let mut sessions = shard.attached.subscribe();
         let attached = sessions.borrow_and_update().clone().filter(|attached| !attached.is_over());
         let attached = attached.ok_or(StoreError::Unavailable)?;
-        let mut idle = self.shards.state.sharing.mail.lock().await;
+        let mut idle = self.shards.state.sharing.mailbox_connection.lock().await;
         // The connection is put back only after a whole answer, so an error or a cancellation closes it.
         let connection = match idle.take().filter(|(_, session)| Arc::ptr_eq(session, &attached)) {
             Some((connection, _)) => connection,

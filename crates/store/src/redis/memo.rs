@@ -118,13 +118,13 @@ impl ServerRecord {
         self.save().await
     }
 
-    pub(super) fn contested(&self) -> u64 {
+    pub(super) fn last_takeover(&self) -> u64 {
         lock(&self.stored).contested
     }
 
     /// Records that the standby is about to take over from this `session`. Returns whether that has reached
     /// the disk.
-    pub(super) async fn note_contested(&self, session: u64) -> bool {
+    pub(super) async fn note_takeover(&self, session: u64) -> bool {
         lock(&self.stored).contested = session;
         self.save().await
     }

@@ -41,7 +41,7 @@ impl Migration {
     }
 
     /// Why the slot may lack keys on the `server` that has it now.
-    pub(super) fn doubt(&self, server: &ServerInfo, address: &Address) -> Option<&'static str> {
+    pub(super) fn why_incomplete(&self, server: &ServerInfo, address: &Address) -> Option<&'static str> {
         if server.descends_from(&self.source) {
             return Some(BROKEN_OFF);
         }
@@ -68,11 +68,12 @@ mod tests {
             migration.note_target(&CallError::Refused(why.to_owned()));
         }
         tokio::time::advance(Duration::from_secs(10)).await;
-        let doubt =
-            |id, uptime, port| migration.doubt(&server(id, uptime), &Address::Tcp("::1".into(), port));
-        assert_eq!(doubt('b', 11, 7001), None);
-        assert_eq!(doubt('b', 10, 7001), Some(TARGET_REPLACED));
-        assert_eq!(doubt('c', 900, 7002), Some(TARGET_REPLACED));
-        assert_eq!(doubt('a', 910, 7000), Some(BROKEN_OFF));
+        let why_incomplete = |id, uptime, port| {
+            migration.why_incomplete(&server(id, uptime), &Address::Tcp("::1".into(), port))
+        };
+        assert_eq!(why_incomplete('b', 11, 7001), None);
+        assert_eq!(why_incomplete('b', 10, 7001), Some(TARGET_REPLACED));
+        assert_eq!(why_incomplete('c', 900, 7002), Some(TARGET_REPLACED));
+        assert_eq!(why_incomplete('a', 910, 7000), Some(BROKEN_OFF));
     }
 }

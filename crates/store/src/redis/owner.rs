@@ -51,8 +51,8 @@ impl OwnerWatch {
 
     /// Records on disk that the standby is about to take over what was `seen`. Returns false if that fails,
     /// and the takeover must then not begin.
-    pub async fn contest(&self, seen: &OwnerObservation) -> bool {
-        standby_promise::contest(&self.state.memo, seen.session).await
+    pub async fn record_takeover(&self, seen: &OwnerObservation) -> bool {
+        standby_promise::record_takeover(&self.state.server_record, seen.session).await
     }
 
     async fn read(&mut self) -> Result<OwnerObservation, CallError> {
@@ -103,6 +103,6 @@ async fn read_owner(
     let same_server = meta.records_server(&server) && !server.hides_restarts() && !server.may_have_evicted();
     let clock =
         ClockCheckpoint::resume(meta.checkpoint, MachineClocks::read(), (sent, clock::now(), meta.time));
-    standby_promise::attend((state, index), connection, &meta, is_alive).await?;
+    standby_promise::follow_session((state, index), connection, &meta, is_alive).await?;
     Ok((Some(meta), (is_alive || same_server && clock.is_ok()).then_some(owner)))
 }

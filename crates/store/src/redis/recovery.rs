@@ -51,12 +51,12 @@ impl<'a> RedisRecovery<'a> {
         let term = decode_term(self.step(RecoveryCall::Begin).await?)?;
         self.writers.journal().raise_term(term);
         // A member that was killed has left no calls with which to complete such a server.
-        if term < self.state.memo.term(self.writers.dataset_id, self.index)
+        if term < self.state.server_record.term(self.writers.dataset_id, self.index)
             && !planted(Bug::RollbackUndetected)
         {
-            return Err(self.state.lose("Redis has gone back to a server that had been replaced"));
+            return Err(self.state.declare_lost("Redis has gone back to a server that had been replaced"));
         }
-        self.state.memo.note_term(self.writers.dataset_id, self.index, term).await;
+        self.state.server_record.note_term(self.writers.dataset_id, self.index, term).await;
         Ok(())
     }
 
@@ -69,8 +69,8 @@ impl<'a> RedisRecovery<'a> {
     }
 
     /// Gives the server all calls that it lacks, and returns how many those were. [`Self::close`] must
-    /// follow. `is_alone` says that the former server is known to have stopped.
-    pub(super) async fn restore(&self, is_alone: bool) -> Result<usize, CallError> {
+    /// follow. `is_sole_primary` says that the former server is known to have stopped.
+    pub(super) async fn restore(&self, is_sole_primary: bool) -> Result<usize, CallError> {
         let (mut recovery, mut step, mut now, mut resent) =
             (Recovery::default(), RecoveryStep::Open, Micros::ZERO, 0);
         loop {
@@ -78,7 +78,7 @@ impl<'a> RedisRecovery<'a> {
                 RecoveryStep::Open => {
                     let opened = self.open().await?;
                     now = opened.time;
-                    let awaits_standby = self.awaits_standby(is_alone);
+                    let awaits_standby = self.awaits_standby(is_sole_primary);
                     recovery.opened(&mut self.writers.journal(), opened, awaits_standby, clock::now())
                 }
                 RecoveryStep::Collect => match self.collect().await? {
@@ -92,13 +92,13 @@ impl<'a> RedisRecovery<'a> {
                 }
                 RecoveryStep::Close => return Ok(resent),
             };
-            step = next.map_err(|loss| self.state.lose(&loss.to_string()))?;
+            step = next.map_err(|loss| self.state.declare_lost(&loss.to_string()))?;
         }
     }
 
     /// Ends the recovery, so that all daemons may use the server. `resent` is the number of calls sent again.
     pub(super) async fn close(&self, resent: usize) -> Result<(), CallError> {
-        self.state.memo.note_term(self.writers.dataset_id, self.index, self.writers.term()).await;
+        self.state.server_record.note_term(self.writers.dataset_id, self.index, self.writers.term()).await;
         let (server, is_full) = (&self.connection.info, self.session.dataset_origin().full);
         decode_term(self.step(RecoveryCall::Close { server, is_full }).await?)?;
         if let Some(metrics) = self.state.metrics.get() {
@@ -112,24 +112,25 @@ impl<'a> RedisRecovery<'a> {
         let sent = clock::now();
         let answer = self.step(RecoveryCall::Open).await?;
         let opened = decode_open(answer, self.writers.journal().stopped()).map_err(|error| match error {
-            CallError::Fenced => self.state.lose("Redis has come back without the member's session"),
+            CallError::Fenced => self.state.declare_lost("Redis has come back without the member's session"),
             error => error,
         })?;
         let mut bounds = self.state.shards[self.index].clock();
         match bounds.as_mut().map(|bounds| bounds.observe_other(sent, clock::now(), opened.time)) {
             Some(ClockReading::Step(by)) => {
-                Err(self.state.lose(&format!("Redis' clock is off by {} ms", by.0 / 1_000)))
+                Err(self.state.declare_lost(&format!("Redis' clock is off by {} ms", by.0 / 1_000)))
             }
             _ => Ok(opened),
         }
     }
 
     /// Whether the recovery needs the standby's answer, because it may have taken over on the former server.
-    fn awaits_standby(&self, is_alone: bool) -> bool {
+    fn awaits_standby(&self, is_sole_primary: bool) -> bool {
         let sharing = &self.state.sharing;
         let was_heard =
             lock(&sharing.heartbeat_stored_at).is_some_and(|at| at.elapsed() < NO_TAKEOVER_WITHIN);
-        sharing.consent.is_required() && (!was_heard || self.state.may_have_two_primaries() && !is_alone)
+        sharing.consent.is_required()
+            && (!was_heard || self.state.may_have_two_primaries() && !is_sole_primary)
     }
 
     /// Fetches some of the replicas' deposits, and pauses if there are none. `None` if one cannot be decoded.
@@ -146,7 +147,7 @@ impl<'a> RedisRecovery<'a> {
         encoder.send_again(&self.connection.client, calls).await.map_err(|error| match error {
             // Unlike a full or busy server's refusal, this would recur for good.
             CallError::Refused(why) if why.starts_with("ERR ") => {
-                self.state.lose(&format!("a call cannot be sent again ({why})"))
+                self.state.declare_lost(&format!("a call cannot be sent again ({why})"))
             }
             error => error,
         })

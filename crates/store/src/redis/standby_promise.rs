@@ -21,14 +21,14 @@ use crate::resend::{AfterDeposit, MembershipStatus, STANDBY};
 ///
 /// # Errors
 /// Redis has failed, or the session has left this server.
-pub(super) async fn attend(
+pub(super) async fn follow_session(
     (state, index): (&RedisState, usize),
     connection: &Connection,
     meta: &MetaKey,
     is_alive: bool,
 ) -> Result<(), CallError> {
-    let (memo, prefix) = (&state.memo, &state.shards[index].prefix);
-    let known = memo.watched(index).filter(|known| known.dataset == meta.dataset_id);
+    let (server_record, prefix) = (&state.server_record, &state.shards[index].prefix);
+    let known = server_record.watched(index).filter(|known| known.dataset == meta.dataset_id);
     let of_session = known.filter(|known| known.session == meta.session);
     if is_alive && of_session.is_some() && !meta.is_in_recovery() {
         return Ok(());
@@ -47,9 +47,14 @@ pub(super) async fn attend(
     }
     let term = of_session.map_or(0, |known| known.term).max(found.term);
     let watched = WatchedSession { dataset: meta.dataset_id, session: meta.session, term };
-    if memo.note_watched(index, watched).await && matches!(found.status, MembershipStatus::InRecovery(_)) {
-        let rest =
-            if memo.contested() == meta.session { AfterDeposit::Forgotten } else { AfterDeposit::Nothing };
+    if server_record.note_watched(index, watched).await
+        && matches!(found.status, MembershipStatus::InRecovery(_))
+    {
+        let rest = if server_record.last_takeover() == meta.session {
+            AfterDeposit::Forgotten
+        } else {
+            AfterDeposit::Nothing
+        };
         call(found.term, EnrolStep::Deposit(empty_deposit(STANDBY, rest))).await?;
     }
     Ok(())
@@ -57,9 +62,9 @@ pub(super) async fn attend(
 
 /// Records on disk that the standby will take over from this `session`. Returns whether the takeover may
 /// begin.
-pub(super) async fn contest(memo: &ServerRecord, session: Option<u64>) -> bool {
+pub(super) async fn record_takeover(server_record: &ServerRecord, session: Option<u64>) -> bool {
     match session.filter(|session| !Contender::of(*session).standby) {
-        Some(session) => memo.note_contested(session).await,
+        Some(session) => server_record.note_takeover(session).await,
         None => true,
     }
 }

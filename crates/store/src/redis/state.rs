@@ -46,7 +46,7 @@ pub(super) struct RedisState {
     /// call.
     pub(super) stopping: watch::Sender<bool>,
     pub(super) closed: watch::Sender<bool>,
-    pub(super) memo: ServerRecord,
+    pub(super) server_record: ServerRecord,
     pub(super) stop_note: Arc<StopNote>,
     /// See [`ShardState::lost`].
     pub(super) lost: Arc<AtomicBool>,
@@ -91,9 +91,9 @@ pub(super) struct StoreSharing {
     /// The servers are several masters of a Redis Cluster, which stop serving when they are partitioned.
     pub(super) stops_old_primaries: AtomicBool,
     /// The shard of the member's last publication.
-    pub(super) linked_on: AtomicUsize,
+    pub(super) publication_shard: AtomicUsize,
     /// The connection that blocks on this daemon's mailbox, while it is idle.
-    pub(super) mail: tokio::sync::Mutex<Option<(Connection, Arc<ShardSession>)>>,
+    pub(super) mailbox_connection: tokio::sync::Mutex<Option<(Connection, Arc<ShardSession>)>>,
 }
 
 impl StoreSharing {
@@ -268,7 +268,7 @@ impl RedisState {
             session: watch::Sender::new(SessionState::Detached { why }),
             stopping: watch::Sender::new(false),
             closed: watch::Sender::new(false),
-            memo: ServerRecord::default(),
+            server_record: ServerRecord::default(),
             stop_note: Arc::default(),
             salvaged: Mutex::default(),
             liveness: Mutex::default(),
@@ -293,7 +293,7 @@ impl RedisState {
     }
 
     /// Counts the data as lost, and returns the error that ends its session.
-    pub(super) fn lose(&self, why: &str) -> CallError {
+    pub(super) fn declare_lost(&self, why: &str) -> CallError {
         self.lost.store(true, Ordering::SeqCst);
         CallError::Lost(why.to_owned())
     }

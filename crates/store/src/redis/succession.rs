@@ -75,7 +75,9 @@ async fn complete_shard(
     }
     let stopped = shard.predecessor().unwrap_or_default();
     if meta.gate.is_some_and(|gate| gate.until.0 >= EXACT_MAX) && meta.time > stopped.at + SUCCESSOR_WITHIN {
-        return Err(state.lose("it may lack the calls of a replica that has started while no member ran"));
+        return Err(
+            state.declare_lost("it may lack the calls of a replica that has started while no member ran")
+        );
     }
     let session = Session { nonce, kept: true, dataset_id: meta.dataset_id };
     let origin = DatasetOrigin { full: stopped.is_full, ..meta.dataset_origin };
@@ -88,7 +90,7 @@ async fn complete_shard(
 /// The writers of the last member, if the server with this `meta` key has one of their sessions.
 fn predecessor(state: &RedisState, index: usize, meta: &MetaKey) -> Option<Arc<Writers>> {
     let shard = &state.shards[index];
-    if state.memo.last_write(index) == Some((meta.session, meta.written_at)) {
+    if state.server_record.last_write(index) == Some((meta.session, meta.written_at)) {
         // A server with the last write of 0.7.0 has all its calls.
         let writers =
             Writers::new(state, &SessionKeys::without_session(&shard.prefix, meta.dataset_id), None);

@@ -8,7 +8,7 @@ use super::connection::{Connection, ask};
 use super::error::CallError;
 use super::placement::{Placement, PlacementRule};
 use super::state::RedisState;
-use super::wire::{AttachAnswer, KEPT, SessionKeys};
+use super::wire::{AttachAnswer, DATA_KEPT, SessionKeys};
 use fred::types::Value;
 use futures::future::try_join_all;
 
@@ -24,7 +24,7 @@ pub(super) async fn is_due(
     found: &AttachAnswer,
     new: Placement,
 ) -> Result<bool, CallError> {
-    if found.kind != KEPT || found.placement == new || state.placement_rule.chosen != Some(new) {
+    if found.kind != DATA_KEPT || found.placement == new || state.placement_rule.chosen != Some(new) {
         return Ok(false);
     }
     let unreported = state.shards.iter().zip(connections).map(|(shard, connection)| {

@@ -13,8 +13,9 @@ mod taken;
 pub(super) mod usage;
 
 pub(super) use answers::{
-    AttachAnswer, HELD, HeartbeatAnswer, KEPT, KeyCount, LOST, NOT_STARTED, decode_attach, decode_contains,
-    decode_heartbeat, decode_install, decode_prepare, decode_prepare_permits, decode_probe, decode_time,
+    AttachAnswer, DATA_KEPT, DATA_LOST, HeartbeatAnswer, KeyCount, NOT_STARTED, OWNED_BY_OTHER,
+    decode_attach, decode_contains, decode_heartbeat, decode_install, decode_prepare, decode_prepare_permits,
+    decode_probe, decode_time,
 };
 pub(super) use batch::{CallOptions, TAKES_MAX, TakeBatch, TakeScript};
 pub(super) use calls::{AttachCall, DatasetMark, KeyPrefix, SessionKeys};

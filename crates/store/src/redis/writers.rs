@@ -172,7 +172,7 @@ pub(super) async fn write<T>(
         return decode(run(&live.client, script, call).await?).map(|(decoded, _)| decoded);
     };
     if live.attached.is_over() {
-        return Err(CallError::left());
+        return Err(CallError::server_left());
     }
     let writer = writers.begin()?;
     let call = call.numbered(&writers.key, Some(writer.sequence), &writers.expected());

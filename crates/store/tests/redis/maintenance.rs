@@ -519,7 +519,7 @@ async fn goes_on_beside_a_standby(has_disk: bool, has_contested: bool) -> bool {
     if has_contested {
         let mut standby = RedisStore::watch_owner(&redis.config(), folder).unwrap();
         let seen = untimed(standby.look()).await.unwrap();
-        assert!(untimed(standby.contest(&seen)).await);
+        assert!(untimed(standby.record_takeover(&seen)).await);
     }
     save(&redis).await;
     crash_beside_standby(&mut redis, &store, folder).await == first

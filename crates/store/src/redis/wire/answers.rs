@@ -107,18 +107,18 @@ pub(in crate::redis) fn decode_heartbeat(answer: Bytes) -> Result<HeartbeatAnswe
 }
 
 /// A new session keeps the buckets.
-pub(in crate::redis) const KEPT: u8 = b'R';
+pub(in crate::redis) const DATA_KEPT: u8 = b'R';
 /// A new session starts without data.
-pub(in crate::redis) const LOST: u8 = b'L';
+pub(in crate::redis) const DATA_LOST: u8 = b'L';
 /// Another daemon holds the buckets.
-pub(in crate::redis) const HELD: u8 = b'H';
+pub(in crate::redis) const OWNED_BY_OTHER: u8 = b'H';
 /// There is no data to keep, and the daemon may start none.
 pub(in crate::redis) const NOT_STARTED: u8 = b'N';
 
 /// An answer of `attach.lua`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::redis) struct AttachAnswer {
-    /// One of [`KEPT`], [`LOST`], [`HELD`] and [`NOT_STARTED`].
+    /// One of [`DATA_KEPT`], [`DATA_LOST`], [`OWNED_BY_OTHER`] and [`NOT_STARTED`].
     pub kind: u8,
     pub time: Micros,
     pub session: u64,

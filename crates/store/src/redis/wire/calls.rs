@@ -401,11 +401,11 @@ pub(in crate::redis) struct AttachCall<'a> {
     pub replication: &'a str,
     pub replication_may_change: bool,
     pub lost: bool,
-    pub yields: bool,
+    pub yields_to_owner: bool,
     pub alive_within: Micros,
     pub ttl: Micros,
     pub grace: Micros,
-    pub keeps_only: bool,
+    pub may_not_start_data: bool,
     pub new_placement: Placement,
 }
 
@@ -422,9 +422,9 @@ impl AttachCall<'_> {
             Bytes::copy_from_slice(self.replication.as_bytes()),
             flag(self.replication_may_change),
             flag(self.lost),
-            flag(self.yields),
+            flag(self.yields_to_owner),
             doubles(&[self.alive_within.0, self.ttl.0, self.grace.0]),
-            flag(self.keeps_only),
+            flag(self.may_not_start_data),
             flag(self.new_placement == Placement::ByCustomer),
         ];
         ScriptCall { keys: prefix.metas(), args }
