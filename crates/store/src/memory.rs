@@ -215,11 +215,11 @@ impl MemoryStore {
         if take.receipt.is_none() {
             return self.charge(take);
         }
-        self.inner
-            .receipts
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .once(take, self.now(), |take| self.charge(take))
+        self.inner.receipts.lock().unwrap_or_else(PoisonError::into_inner).charge_once(
+            take,
+            self.now(),
+            |take| self.charge(take),
+        )
     }
 
     fn charge(&self, take: &Take) -> Result<Taken, StoreError> {

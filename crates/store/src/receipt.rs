@@ -198,7 +198,7 @@ impl Receipts {
     ///
     /// # Errors
     /// Those of `charge`.
-    pub fn once<E>(
+    pub fn charge_once<E>(
         &mut self,
         take: &Take,
         now: Micros,

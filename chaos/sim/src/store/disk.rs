@@ -40,9 +40,9 @@ impl AccountsDisk {
         let mut inner = self.inner();
         let power_failed = std::mem::take(&mut inner.power_failed);
         let accounts = match &inner.accounts {
-            Some(_) if power_failed => Accounts::reading(&inner.synced, false),
-            Some(last) => Accounts::reading(&last.saved(), true),
-            None => Accounts::reading(&SavedAccounts::default(), true),
+            Some(_) if power_failed => Accounts::from_saved(&inner.synced, false),
+            Some(last) => Accounts::from_saved(&last.saved(), true),
+            None => Accounts::from_saved(&SavedAccounts::default(), true),
         };
         let accounts = Arc::new(accounts);
         (inner.synced, inner.accounts) = (accounts.saved(), Some(Arc::clone(&accounts)));

@@ -130,7 +130,7 @@ impl StoreState {
     pub fn take(&mut self, take: &Take, session: Session, now: Micros) -> Taken {
         let mut receipts = std::mem::take(&mut self.data.receipts);
         let Ok(mut taken) =
-            receipts.once(take, now, |take| Ok::<_, Infallible>(self.charge(take, session, now)));
+            receipts.charge_once(take, now, |take| Ok::<_, Infallible>(self.charge(take, session, now)));
         self.data.receipts = receipts;
         self.data.usage.add(take, &mut taken);
         taken

@@ -459,7 +459,7 @@ impl Accounts {
     /// Recovers accounts as a starting daemon does. `is_complete` is false if the last seconds may be
     /// missing.
     #[must_use]
-    pub fn reading(saved: &SavedAccounts, is_complete: bool) -> Self {
+    pub fn from_saved(saved: &SavedAccounts, is_complete: bool) -> Self {
         let read = |(id, a): &(BucketId, Account)| {
             let is_unverified = a.is_unverified || !is_complete;
             let Account { opened, lost, supplement, dataset_id, expires_at, .. } = *a;

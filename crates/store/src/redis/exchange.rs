@@ -51,7 +51,7 @@ impl AnsweredBatch {
 
     /// Records the call with its `writer`, which keeps it for resending unless it has changed nothing. See
     /// [`BusyWriter::answered`].
-    fn note(&self, writer: &BusyWriter, on: &ShardSession) -> bool {
+    fn record(&self, writer: &BusyWriter, on: &ShardSession) -> bool {
         let is_unconditional = |take: &Take| {
             take.charges.iter().any(Charge::is_unconditional)
                 || take.usage.iter().any(|of| of.is_unconditional)
@@ -96,7 +96,7 @@ pub(super) struct LostCall {
     writer: BusyWriter,
     /// `Ok` has an answer from a server that the daemon has left. `Err` has the requests, whose answer must
     /// be read from the copy in Redis.
-    known: Result<AnsweredBatch, SentTakes>,
+    answer_or_takes: Result<AnsweredBatch, SentTakes>,
 }
 
 /// Gives access to a lane's current connection, across reconnects, for as long as one session lasts.
@@ -148,7 +148,7 @@ pub(super) async fn take(
                 note_unanswered(shard, attached, &sent.takes, began);
             }
             let writer = writer.filter(|_| has_copy && may_have_run);
-            let lost = writer.map(|writer| Box::new(LostCall { writer, known: Err(sent) }));
+            let lost = writer.map(|writer| Box::new(LostCall { writer, answer_or_takes: Err(sent) }));
             return Err(BatchFailure { error, lost });
         }
     };
@@ -161,9 +161,9 @@ pub(super) async fn take(
     let writer = writer.filter(|_| is_numbered(&answer));
     let answered = AnsweredBatch::decode(sent, answer)?;
     match writer {
-        Some(writer) if !answered.note(&writer, attached) => {
+        Some(writer) if !answered.record(&writer, attached) => {
             note_unanswered(shard, attached, answered.takes(), began);
-            let lost = Some(Box::new(LostCall { writer, known: Ok(answered) }));
+            let lost = Some(Box::new(LostCall { writer, answer_or_takes: Ok(answered) }));
             Err(BatchFailure { error: CallError::answered_too_late(), lost })
         }
         _ => Ok(answered),
@@ -215,7 +215,7 @@ impl SessionLane {
 
     async fn find(
         &self,
-        LostCall { writer, mut known }: LostCall,
+        LostCall { writer, mut answer_or_takes }: LostCall,
     ) -> Result<Option<AnsweredBatch>, CallError> {
         let mut backoff = Backoff::new();
         loop {
@@ -226,12 +226,12 @@ impl SessionLane {
                     return Ok(None);
                 }
                 Ok(Some(copy)) => {
-                    let answered = known.or_else(|sent| AnsweredBatch::decode(sent, copy))?;
+                    let answered = answer_or_takes.or_else(|sent| AnsweredBatch::decode(sent, copy))?;
                     // The call's refund will be remembered for resending, so the call must be too.
-                    if answered.note(&writer, &live.attached) {
+                    if answered.record(&writer, &live.attached) {
                         return Ok(Some(answered));
                     }
-                    known = Ok(answered);
+                    answer_or_takes = Ok(answered);
                 }
                 Err(error) => self.shard.report_error(&error, &self.cell, &live),
             }

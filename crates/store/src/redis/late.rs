@@ -3,7 +3,7 @@
 use super::backoff::Backoff;
 use super::error::CallError;
 use super::exchange::{self, BatchFailure, MissedAnswer, SessionLane};
-use super::split::{frees, undo};
+use super::split::{is_refund_or_release, undo};
 use super::wire::TakeBatch;
 use crate::{Charge, ChargeOutcome, IfLate, ReceiptAction, ReceiptOutcome, ReceiptStep, Take, Taken};
 use quorate_quota::amount::{Micros, Tokens};
@@ -98,7 +98,7 @@ fn refund_of(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
     let step = take.receipt.as_deref().filter(|_| taken.receipt == Some(ReceiptOutcome::Applied));
     refund.receipt = step.map(|step| Box::new(ReceiptStep { action: ReceiptAction::Revoke, ..*step }));
     let has_effect = refund.receipt.is_some()
-        || refund.charges.iter().any(frees)
+        || refund.charges.iter().any(is_refund_or_release)
         || refund.usage.iter().any(|usage| usage.cost != 0);
     has_effect.then_some(refund)
 }
@@ -106,7 +106,8 @@ fn refund_of(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
 /// Whether a request may be refunded when its answer is late. One with a receipt must be refundable in full:
 /// if a part stayed and the receipt went, a retry would repeat that part.
 pub(super) fn is_refundable(take: &Take) -> bool {
-    let has_refund = take.charges.iter().any(frees) || take.usage.iter().any(|usage| usage.cost < 0);
+    let has_refund =
+        take.charges.iter().any(is_refund_or_release) || take.usage.iter().any(|usage| usage.cost < 0);
     let has_unconditional = take.charges.iter().any(Charge::is_unconditional)
         || take.usage.iter().any(|usage| usage.is_unconditional);
     match (take.if_late, take.receipt.as_deref()) {

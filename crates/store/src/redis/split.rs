@@ -76,7 +76,7 @@ pub(super) fn scatter<T: Clone>(merged: &mut [T], indexes: &[usize], values: &[T
 }
 
 /// Whether the charge is a refund or releases permits.
-pub(super) fn frees(charge: &Charge) -> bool {
+pub(super) fn is_refund_or_release(charge: &Charge) -> bool {
     match charge {
         Charge::Bucket(c) => c.cost < Tokens::ZERO,
         Charge::Count(c) => c.cost < Tokens::ZERO || matches!(c.action, CountAction::Release(_)),
@@ -84,7 +84,7 @@ pub(super) fn frees(charge: &Charge) -> bool {
 }
 
 /// Turns a charge into one that only reads.
-pub(super) fn make_probe(charge: &mut Charge) {
+pub(super) fn make_read_only(charge: &mut Charge) {
     match charge {
         Charge::Bucket(c) => c.cost = Tokens::ZERO,
         Charge::Count(c) => (c.cost, c.action) = (Tokens::ZERO, CountAction::Count),

@@ -18,7 +18,7 @@ use crate::redis::exchange::{self, SessionLane};
 use crate::redis::late;
 use crate::redis::placement::Placement;
 use crate::redis::split::{
-    ShardCharges, as_dry_run, by_shard, frees, make_probe, scatter, split_by_shard, undo,
+    ShardCharges, as_dry_run, by_shard, is_refund_or_release, make_read_only, scatter, split_by_shard, undo,
 };
 use crate::redis::state::LiveConnection;
 use crate::redis::wire::TakeBatch;
@@ -63,22 +63,22 @@ impl CrossShardTake {
         &self,
         mut take: Take,
         until: Instant,
-        marked: &mut PartReceipts,
+        part_receipts: &mut PartReceipts,
     ) -> Result<Taken, StoreError> {
-        let (mut standing, began) = (Vec::new(), Instant::now());
+        let (mut applied, began) = (Vec::new(), Instant::now());
         let taken = async {
-            let mut taken = self.take_charges(&take, until, &mut standing, marked).await?;
+            let mut taken = self.take_charges(&take, until, &mut applied, part_receipts).await?;
             if !take.usage.is_empty() {
                 take.usage = for_later_step(&take, &taken).collect();
                 taken.used =
-                    self.count_usage(&take, taken.allowed, until, &mut standing, marked).await?.into();
+                    self.count_usage(&take, taken.allowed, until, &mut applied, part_receipts).await?.into();
             }
             Ok(taken)
         };
         let taken = taken.await;
-        standing.iter().for_each(|done| marked.note(&done.taken));
+        applied.iter().for_each(|done| part_receipts.note(&done.taken));
         if taken.is_err() {
-            standing.into_iter().for_each(|done| self.refund(done, began));
+            applied.into_iter().for_each(|done| self.refund(done, began));
         }
         taken
     }
@@ -91,14 +91,14 @@ impl CrossShardTake {
         tokio::spawn(async move { late::refund_all(&lane, &[(&take, &taken)], began).await });
     }
 
-    /// Counts the usage of a decided request. Returns the totals, and adds what it counted to `standing`.
+    /// Counts the usage of a decided request. Returns the totals, and adds what it counted to `applied`.
     async fn count_usage(
         &self,
         take: &Take,
         is_allowed: bool,
         until: Instant,
-        standing: &mut Vec<ShardTake>,
-        marked: &mut PartReceipts,
+        applied: &mut Vec<ShardTake>,
+        part_receipts: &mut PartReceipts,
     ) -> Result<Vec<i64>, StoreError> {
         let counts = |usage: &UsageCharge| {
             if is_allowed || usage.is_unconditional { usage.clone() } else { usage.as_reading() }
@@ -107,14 +107,14 @@ impl CrossShardTake {
         let counted = parts.into_iter().map(|(shard, (indexes, usage))| {
             let sent =
                 Take { usage: usage.into(), edition: take.edition, if_late: take.if_late, ..Take::default() };
-            let sent = if is_allowed { marked.mark(shard, sent) } else { sent };
+            let sent = if is_allowed { part_receipts.add_receipt(shard, sent) } else { sent };
             self.take_part(ShardCharges { shard, indexes }, sent, until)
         });
         let (counted, mut merged) = (join_all(counted).await, vec![0; take.usage.len()]);
         let is_whole = counted.iter().all(Result::is_ok);
         for done in counted.into_iter().flatten() {
             scatter(&mut merged, &done.part.indexes, &done.taken.used);
-            standing.push(done);
+            applied.push(done);
         }
         if is_whole { Ok(merged) } else { Err(StoreError::Unknown) }
     }
@@ -137,7 +137,7 @@ impl CrossShardTake {
         take: &Take,
         until: Instant,
         done: &mut Vec<ShardTake>,
-        marked: &mut PartReceipts,
+        part_receipts: &mut PartReceipts,
     ) -> Result<Taken, StoreError> {
         let parts = split_by_shard(self.placement, take, |_| true);
         let outcomes = take.outcomes(std::iter::empty(), &[]);
@@ -149,13 +149,16 @@ impl CrossShardTake {
             used: Default::default(),
         };
         let may_deny = take.receipt.is_none() || take.charges.iter().any(Charge::is_enforced);
-        let defers_refunds = parts.len() > 1 && may_deny && take.charges.iter().any(frees);
+        let defers_refunds = parts.len() > 1 && may_deny && take.charges.iter().any(is_refund_or_release);
         for (at, part) in parts.iter().enumerate() {
             let mut sent = part.select(take);
             if defers_refunds {
-                sent.charges.iter_mut().filter(|charge| frees(charge)).for_each(make_probe);
+                sent.charges
+                    .iter_mut()
+                    .filter(|charge| is_refund_or_release(charge))
+                    .for_each(make_read_only);
             }
-            match self.take_part(part.clone(), marked.mark(part.shard, sent), until).await {
+            match self.take_part(part.clone(), part_receipts.add_receipt(part.shard, sent), until).await {
                 Ok(passed) if passed.taken.allowed => {
                     part.merge_into(&passed.taken, &mut merged);
                     done.extend((!passed.taken.is_skipped()).then_some(passed));
@@ -183,7 +186,7 @@ impl CrossShardTake {
             }
         }
         if defers_refunds {
-            self.apply_refunds(take, until, &mut merged, marked).await;
+            self.apply_refunds(take, until, &mut merged, part_receipts).await;
         }
         Ok(merged)
     }
@@ -227,16 +230,16 @@ impl CrossShardTake {
         take: &Take,
         until: Instant,
         merged: &mut Taken,
-        marked: &mut PartReceipts,
+        part_receipts: &mut PartReceipts,
     ) {
-        let parts = split_by_shard(self.placement, take, frees);
-        marked.begin_refunds();
-        let refunds = parts
-            .iter()
-            .map(|part| self.take_on(part.shard, marked.mark(part.shard, part.select(take)), until));
+        let parts = split_by_shard(self.placement, take, is_refund_or_release);
+        part_receipts.begin_refunds();
+        let refunds = parts.iter().map(|part| {
+            self.take_on(part.shard, part_receipts.add_receipt(part.shard, part.select(take)), until)
+        });
         for (part, answer) in parts.iter().zip(join_all(refunds).await) {
             if let Ok(answer) = answer {
-                marked.note(&answer);
+                part_receipts.note(&answer);
                 part.merge_into(&answer, merged);
             }
         }

@@ -442,7 +442,7 @@ impl<'a> Trace<'a> {
                     self.coverage.caught_up += self.model.catch_up(take, when);
                     let charge =
                         |take: &Take| Ok::<_, Infallible>(self.model.take(take, &mut self.counts, when));
-                    let Ok(mut expected) = self.receipts.once(take, when.now, charge);
+                    let Ok(mut expected) = self.receipts.charge_once(take, when.now, charge);
                     assert_eq!(taken.receipt, expected.receipt, "{take:?}");
                     self.usage.add(take, &mut expected);
                     self.coverage.record(take, &taken);

@@ -40,13 +40,13 @@ pub(in crate::redis) struct TakeBatch {
     counted: bool,
     /// A request on counted limits does more than release permits, so a full Redis must refuse the batch.
     needs_memory: bool,
-    /// The token buckets, each with its index in `order`, its reserve, and its level if absent.
+    /// The token buckets, each with its index in `bucket_ids`, its reserve, and its level if absent.
     buckets: BucketMap<(u16, ReserveShape, AbsentBucket)>,
-    order: Vec<BucketId>,
+    bucket_ids: Vec<BucketId>,
     shapes: Vec<u8>,
     histories: BatchHistories,
     counts: BucketMap<(u16, CountKind, Allowance)>,
-    count_order: Vec<BucketId>,
+    count_ids: Vec<BucketId>,
     /// The counted limits for which the region may hold a lease.
     permit_leases: Vec<BucketId>,
     allowances: Vec<u8>,
@@ -58,7 +58,7 @@ pub(in crate::redis) struct TakeBatch {
     requests: Vec<i64>,
     /// The indexes in `requests` of charges of usage. Their key numbers are relative to the first count of
     /// usage until the call is encoded.
-    usage_places: Vec<usize>,
+    usage_positions: Vec<usize>,
     layout: BatchLayout,
     charges: usize,
     /// See [`Take::edition`].
@@ -93,10 +93,10 @@ impl TakeBatch {
         let [charges, usage] =
             [take.charges.len(), take.usage.len()].map(|each| (count * each).min(CALL_CHARGES_MAX));
         self.buckets.reserve(charges);
-        self.order.reserve(charges);
+        self.bucket_ids.reserve(charges);
         self.shapes.reserve(charges * SHAPE_BYTES);
         self.requests.reserve(count + 2 * (charges + usage));
-        self.usage_places.reserve(usage);
+        self.usage_positions.reserve(usage);
         self.usage.reserve(usage);
         self.receipts.reserve(count * usize::from(take.receipt.is_some()));
         self.layout.requests.reserve(count);
@@ -225,25 +225,25 @@ impl TakeBatch {
             self.receipts.into_arg(),
             self.usage.into_arg(key_of),
             copy,
-            self.histories.into_arg(self.order.len()).unwrap_or_default(),
+            self.histories.into_arg(self.bucket_ids.len()).unwrap_or_default(),
         ];
         let needed = more.iter().rposition(|arg| !arg.is_empty()).map_or(0, |last| last + 1);
         call.args.extend(more.into_iter().take(needed).map(Bytes::from));
-        self.layout.buckets = self.order.len() + self.permit_leases.len();
+        self.layout.buckets = self.bucket_ids.len() + self.permit_leases.len();
         (if self.counted { TakeScript::Counts } else { TakeScript::Buckets }, call, self.layout)
     }
 
     fn keys(&self, session: &SessionKeys, options: CallOptions<'_>) -> Vec<Key> {
         let most =
-            self.order.len() + 2 * (self.count_order.len() + self.receipts.len()) + self.usage.len() + 6;
+            self.bucket_ids.len() + 2 * (self.count_ids.len() + self.receipts.len()) + self.usage.len() + 6;
         let mut keys = Vec::with_capacity(most);
         keys.push(session.meta.clone());
-        keys.extend(session.all_suffixed(&self.order, ""));
+        keys.extend(session.all_suffixed(&self.bucket_ids, ""));
         keys.extend(self.permit_leases.iter().map(|id| session.permit_lease(id)));
         keys.extend(session.usage(self.usage.buckets()));
         self.receipts.push_pages(session, &mut keys);
         keys.extend(options.sequence.map(|(numbers, _)| numbers.clone()));
-        keys.extend(self.count_order.iter().map(|id| session.bucket(id)));
+        keys.extend(self.count_ids.iter().map(|id| session.bucket(id)));
         self.receipts.push_report_ids(session, &mut keys);
         keys.extend(self.has_usage().then(|| session.unreported()));
         keys.extend(options.copy.map(|copy| session.answer_copy(copy)));
@@ -255,9 +255,9 @@ impl TakeBatch {
 
     fn encoded_requests(&mut self, options: CallOptions<'_>) -> Vec<u8> {
         let [buckets, leases, usage, steps] =
-            [self.order.len(), self.permit_leases.len(), self.usage.len(), self.receipts.len()]
+            [self.bucket_ids.len(), self.permit_leases.len(), self.usage.len(), self.receipts.len()]
                 .map(|count| i64::try_from(count).unwrap_or(0));
-        for place in &self.usage_places {
+        for place in &self.usage_positions {
             self.requests[*place] += i64::from(FIRST_KEY) + buckets + leases;
         }
         let (may_patch, own_keys) = (!options.lacks_setrange, if options.lacks_own_keys { 0 } else { steps });
@@ -295,7 +295,7 @@ impl TakeBatch {
 
     /// The index of the charge's bucket, which it adds if need be.
     fn index_of(&mut self, charge: &TakeCharge) -> u16 {
-        let next = u16::try_from(self.order.len()).unwrap_or(u16::MAX);
+        let next = u16::try_from(self.bucket_ids.len()).unwrap_or(u16::MAX);
         match self.buckets.entry(charge.bucket) {
             Entry::Occupied(mut earlier) => {
                 let (index, shape, _) = earlier.get_mut();
@@ -304,7 +304,7 @@ impl TakeBatch {
             }
             Entry::Vacant(new) => {
                 new.insert((next, charge.shape, charge.initial));
-                self.order.push(charge.bucket);
+                self.bucket_ids.push(charge.bucket);
                 put_shape(&mut self.shapes, charge.shape, charge.initial);
                 next
             }
@@ -341,7 +341,7 @@ impl TakeBatch {
     /// Encodes a charge of usage. Returns whether it qualifies for the fast path of `take.lua`.
     fn put_usage(&mut self, charge: &UsageCharge) -> bool {
         let (rule, least) = usage_rule(charge);
-        self.usage_places.push(self.requests.len());
+        self.usage_positions.push(self.requests.len());
         let key = i64::from(self.usage.index_of(charge));
         self.requests.extend([key + PER_RULE * rule, charge.cost.saturating_neg()]);
         self.requests.extend(least);
@@ -349,12 +349,12 @@ impl TakeBatch {
     }
 
     fn put_count(&mut self, charge: &CountCharge) {
-        let next = u16::try_from(self.count_order.len() + 1).unwrap_or(u16::MAX);
+        let next = u16::try_from(self.count_ids.len() + 1).unwrap_or(u16::MAX);
         let number = match self.counts.entry(charge.bucket) {
             Entry::Occupied(earlier) => earlier.get().0,
             Entry::Vacant(new) => {
                 new.insert((next, charge.kind, charge.allowance));
-                self.count_order.push(charge.bucket);
+                self.count_ids.push(charge.bucket);
                 put_allowance(&mut self.allowances, charge.kind, &charge.allowance);
                 self.permit_leases.extend(charge.allowance.leased.map(|_| charge.bucket));
                 next

@@ -107,16 +107,16 @@ pub(in crate::redis) struct SessionKeys {
     pub(super) meta: Key,
     /// Under placement by customer: the key that takes the usual meta key's name. See `placement.lua`.
     barrier: Option<Key>,
-    pub(super) caller: Bytes,
+    pub(super) session_arg: Bytes,
     /// The prefix of all bucket keys in this dataset.
     pub prefix: String,
 }
 
 impl SessionKeys {
     pub fn new(prefix: &KeyPrefix, session: u64, dataset_id: u64) -> Self {
-        let mut caller = Vec::with_capacity(16);
-        put(&mut caller, exact_u64(session));
-        put(&mut caller, exact_u64(dataset_id));
+        let mut session_arg = Vec::with_capacity(16);
+        put(&mut session_arg, exact_u64(session));
+        put(&mut session_arg, exact_u64(dataset_id));
         // 36 of the id's 52 random bits suffice to avoid a collision with an earlier dataset.
         let mark =
             URL_SAFE_NO_PAD.encode(dataset_id.to_le_bytes()).chars().take(DATASET_CHARS).collect::<String>();
@@ -125,7 +125,7 @@ impl SessionKeys {
             placement: Placement::ByBucket,
             meta: prefix.meta(),
             barrier: None,
-            caller: caller.into(),
+            session_arg: session_arg.into(),
             prefix: format!("{}{mark}", prefix.base),
         }
     }
@@ -229,7 +229,7 @@ impl SessionKeys {
                 .into_iter()
                 .chain(self.barrier.clone())
                 .collect(),
-            args: vec![self.caller.clone(), doubles(&[ttl.0, silence.0]), flag, checkpoint],
+            args: vec![self.session_arg.clone(), doubles(&[ttl.0, silence.0]), flag, checkpoint],
         }
     }
 
@@ -256,7 +256,7 @@ impl SessionKeys {
         rest: Vec<u8>,
     ) -> ScriptCall {
         let args = vec![
-            self.caller.clone(),
+            self.session_arg.clone(),
             doubles(&[time_range.0.0, time_range.1.0]),
             Bytes::from(shapes),
             Bytes::from(rest),

@@ -33,7 +33,7 @@ impl AnswerReader {
     }
 
     /// A flag that travels as a number.
-    pub(super) fn is_one(&mut self) -> Result<bool, CallError> {
+    pub(super) fn number_as_flag(&mut self) -> Result<bool, CallError> {
         Ok(self.number()? == 1)
     }
 

@@ -148,8 +148,8 @@ impl SessionKeys {
 
     /// Rewrites any daemon's `call` so that it runs under this `session`.
     pub fn under_session(&self, session: u64, mut call: ScriptCall) -> ScriptCall {
-        if let Some(caller) = call.args.first_mut() {
-            *caller = doubles(&[exact_u64(session), exact_u64(self.dataset_id)]);
+        if let Some(session_arg) = call.args.first_mut() {
+            *session_arg = doubles(&[exact_u64(session), exact_u64(self.dataset_id)]);
         }
         call
     }
@@ -179,7 +179,7 @@ impl SessionKeys {
         keys.push(self.mailbox(Mailbox::Member));
         let mut known = vec![META_TTL.0, exact_u64(journal.term())];
         known.extend(journal.sessions().iter().map(|session| exact_u64(*session)));
-        let mut args = vec![self.caller.clone(), doubles(&known)];
+        let mut args = vec![self.session_arg.clone(), doubles(&known)];
         match step {
             RecoveryCall::Begin => args.push("begin".into()),
             RecoveryCall::Open => {
@@ -197,7 +197,7 @@ impl SessionKeys {
 
     pub fn enrol(&self, (replica, term): (u64, u64), expected: &[u64], step: EnrolStep) -> ScriptCall {
         let head = doubles(&[exact_u64(replica), exact_u64(term)]);
-        let mut args = vec![self.caller.clone(), with_sequence(&head, None, expected)];
+        let mut args = vec![self.session_arg.clone(), with_sequence(&head, None, expected)];
         match step {
             EnrolStep::Heartbeat => args.push("sign".into()),
             EnrolStep::Deposit(deposit) => args.extend(["deposit".into(), deposit.into()]),

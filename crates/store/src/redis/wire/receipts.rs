@@ -31,7 +31,7 @@ pub(super) struct ReceiptSteps {
     /// The number of each step's page.
     pages: Vec<u32>,
     /// The indices of the steps whose ids are [kept for a day](ReceiptKept::ForADay).
-    lasting: Vec<usize>,
+    report_id_steps: Vec<usize>,
     encoded: Vec<u8>,
 }
 
@@ -60,7 +60,7 @@ impl ReceiptSteps {
         let page = page_selector(step.id) % limits.pages;
         let same_page = if self.pages.contains(&page) { SAME_PAGE } else { 0 };
         if step.kept == ReceiptKept::ForADay {
-            self.lasting.push(self.ids.len());
+            self.report_id_steps.push(self.ids.len());
         }
         self.ids.push(step.id);
         self.pages.push(page);
@@ -93,17 +93,17 @@ impl ReceiptSteps {
     /// Appends the keys that `report_ids.lua` uses.
     pub fn push_report_ids(&self, session: &SessionKeys, keys: &mut Vec<Key>) {
         let Some(pages) = self.limits.map(ReceiptLimits::pages_of_report_ids) else { return };
-        let numbers = self.lasting.iter().map(|step| page_selector(self.ids[*step]) % pages);
+        let numbers = self.report_id_steps.iter().map(|step| page_selector(self.ids[*step]) % pages);
         keys.extend(numbers.map(|number| Key::from(format!("{}idsday{pages}:{number}", session.prefix))));
-        keys.extend((!self.lasting.is_empty()).then(|| session.report_id_tally()));
+        keys.extend((!self.report_id_steps.is_empty()).then(|| session.report_id_tally()));
     }
 
     pub fn into_arg(mut self) -> Vec<u8> {
-        if let Some(limits) = self.limits.filter(|_| !self.lasting.is_empty()) {
+        if let Some(limits) = self.limits.filter(|_| !self.report_id_steps.is_empty()) {
             self.encoded.put_u32_le(limits.pages_of_report_ids());
             let flags_at = self.encoded.len();
             self.encoded.put_bytes(0, self.ids.len());
-            self.lasting.iter().for_each(|step| self.encoded[flags_at + step] = 1);
+            self.report_id_steps.iter().for_each(|step| self.encoded[flags_at + step] = 1);
         }
         self.encoded
     }
@@ -155,8 +155,8 @@ impl AnswerReader {
             2 => ReceiptOutcome::NoRoom,
             3 => ReceiptOutcome::Absent,
             4 => ReceiptOutcome::Found(FoundReceipt {
-                is_same: self.is_one()?,
-                is_settled: self.is_one()?,
+                is_same: self.number_as_flag()?,
+                is_settled: self.number_as_flag()?,
                 age: Micros(self.number()?),
                 windows_at: Micros(self.number()?),
             }),

@@ -141,7 +141,7 @@ impl TakenReader<'_> {
     fn count(&mut self) -> Result<CountOutcome, CallError> {
         let numbers = &mut self.numbers;
         let outcome = CountOutcome {
-            fits: numbers.is_one()?,
+            fits: numbers.number_as_flag()?,
             remaining: numbers.number()?,
             used: numbers.number()?,
             wait: Some(Micros(numbers.number()?)).filter(|wait| *wait >= Micros::ZERO),

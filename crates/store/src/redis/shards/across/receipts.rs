@@ -11,7 +11,7 @@
 //! complete.
 
 use super::CrossShardTake;
-use crate::redis::split::frees;
+use crate::redis::split::is_refund_or_release;
 use crate::redis::timeouts::QUEUE_WAIT_MAX;
 use crate::{
     Charge, IfLate, ReceiptAction, ReceiptId, ReceiptKept, ReceiptLimits, ReceiptOutcome, ReceiptStep,
@@ -111,7 +111,7 @@ pub(super) struct PartReceipts {
 
 impl PartReceipts {
     /// Gives one shard's `part` its own receipt.
-    pub(super) fn mark(&mut self, shard: usize, part: Take) -> Take {
+    pub(super) fn add_receipt(&mut self, shard: usize, part: Take) -> Take {
         let Some(whole) = &self.step else { return part };
         let kept = if whole.kept == ReceiptKept::ForADay { ReceiptKept::AsUsual } else { whole.kept };
         let step = ReceiptStep { id: self.id_of(&part, whole), action: ReceiptAction::Issue, kept, ..*whole };
@@ -131,21 +131,22 @@ impl PartReceipts {
     /// has, because a backlog repeats a request with only its quotas.
     fn id_of(&self, part: &Take, step: &ReceiptStep) -> ReceiptId {
         let mut hasher = blake3::Hasher::new();
-        let is_named = |bucket: &BucketId| self.customer != Some(CustomerId::in_bucket(*bucket));
+        let is_hashed = |bucket: &BucketId| self.customer != Some(CustomerId::in_bucket(*bucket));
         // Deferred refunds visit the same shard again.
-        let is_refund = part.charges.iter().any(frees) && (self.customer.is_none() || self.is_refunding);
+        let is_refund =
+            part.charges.iter().any(is_refund_or_release) && (self.customer.is_none() || self.is_refunding);
         hasher.update(&step.id.0).update(&[step.action as u8, is_refund.into()]);
         if step.action == ReceiptAction::Issue {
             hasher.update(&step.digest);
         }
-        for bucket in part.charges.iter().map(Charge::bucket).filter(is_named) {
+        for bucket in part.charges.iter().map(Charge::bucket).filter(is_hashed) {
             hasher.update(&bucket.0);
         }
-        if part.usage.iter().any(|usage| !is_named(&usage.bucket)) {
+        if part.usage.iter().any(|usage| !is_hashed(&usage.bucket)) {
             hasher.update(b"usage of the customer");
         }
         // Each attempt gives its open estimate another id.
-        for usage in part.usage.iter().filter(|usage| is_named(&usage.bucket) && !usage.is_of_estimate()) {
+        for usage in part.usage.iter().filter(|usage| is_hashed(&usage.bucket) && !usage.is_of_estimate()) {
             hasher.update(b"usage").update(&usage.bucket.0);
         }
         let mut id = ReceiptId([0; 16]);
