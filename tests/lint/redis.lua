@@ -28,11 +28,11 @@ meta, is_replica = '', false
 pack, unpack_at, format = struct.pack, struct.unpack, string.format
 floor, min, max = math.floor, math.min, math.max
 ---@type fun(needs_no_edition?: boolean, fetched_meta?: string|false): string?
-enter = nil
+check_call = nil
 ---@type fun(key: string, keep_until: number, value: string)
 put = nil
 ---@type fun(value: string, held: number, missing: number, moves: number, pool: number): string
-noted = nil
+with_overdraft = nil
 ---@type fun(level: number, rem: number, rate: number, time: number, cap: number): number, number
 accrued = nil
 ---@alias Arithmetic fun(...: number): number
@@ -84,7 +84,7 @@ may_patch, has_many_shapes = false, false
 ---@type fun(key: string, old: string, offset: string, bytes: string): boolean
 patch = nil
 ---@type table<integer, SlotLog>, table<string, function>?
-logs, counting = {}, nil
+logs, counted_limits = {}, nil
 
 -- tally.lua
 ---@type fun(stored: string|false, lifetime?: number): Tally
@@ -124,7 +124,7 @@ answer, size, flags, flag_count = {}, 0, {}, 0
 ---@type number[], (number|false)[], number[], table<integer, number>
 levels, found, patch_from, rems = {}, {}, {}, {}
 ---@type table<integer, Bucket>, table<integer, number>?
-tabled, dropped = {}, nil
+table_of, dropped = {}, nil
 ---@type number, number, number, number, number, number, number
 shape_rate, shape_cap, overdraft, moves, shape_level, shape_at, pool = 0, 0, 0, 0, 0, 0, 0
 ---@type Tally

@@ -6,7 +6,7 @@
 --            negative one admits it.
 -- Answer     K, '<d': now
 local REMOVED_TTL_MS = '86400000'
-local refusal = enter() or record_sequence()
+local refusal = check_call() or record_sequence()
 if refusal then
   return refusal
 end

@@ -3,7 +3,7 @@
 -- KEYS    those of the buckets, and then the tallies of receipts and of reports' ids
 -- Answer  K, '<dd': the number of keys in Redis (0 if DBSIZE fails), and of this shard's keys for receipts;
 --         for each bucket 'B': 1 if it is stored
-local refusal = enter(true)
+local refusal = check_call(true)
 if refusal then
   return refusal
 end

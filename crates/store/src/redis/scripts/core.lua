@@ -72,7 +72,7 @@ local RESERVE_LOST = 2147483648
 local floor, min, max = math.floor, math.min, math.max
 local pack, unpack_at, format = struct.pack, struct.unpack, string.format
 
--- Set by `enter`. Refill counts up to `now` and leases end by `late`, so a clock error favours denial.
+-- Set by `check_call`. Refill counts up to `now` and leases end by `late`, so a clock error favours denial.
 local now, late, session, dataset_start, dataset_full
 -- The region's liveness: the lowest stored `push` that belongs to its incarnation, and its deadline.
 local live_push, live_until = 0, 0
@@ -81,7 +81,7 @@ local meta, is_replica
 local slots, define_slots, tables, define_tables
 
 -- Checks the session and the clock. Returns the status letter if the script must stop.
-local function enter(needs_no_edition, fetched_meta)
+local function check_call(needs_no_edition, fetched_meta)
   -- GET would fail on a barrier: see placement.lua.
   meta = fetched_meta or redis.call('MGET', KEYS[1])[1]
   if not meta then
@@ -181,7 +181,7 @@ end
 ---@param moves number
 ---@param pool number
 ---@return string
-local function noted(value, held, missing, moves, pool)
+local function with_overdraft(value, held, missing, moves, pool)
   if held + missing > 0 then
     value = pack('<c0dd', value, -held, -missing)
   end

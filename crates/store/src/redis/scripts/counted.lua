@@ -405,9 +405,9 @@ local function check_memory()
   end
 end
 
--- Writes an allowed action on permits to Redis. Returns the permits' lifetime. A positive `told` is the
+-- Writes an allowed action on permits to Redis. Returns the permits' lifetime. A positive `promised` is the
 -- lifetime already promised to their holder, and is used as it is.
-local function apply_permits(count, action, cost, permit_id, told)
+local function apply_permits(count, action, cost, permit_id, promised)
   check_memory()
   if action == 4 then -- forget
     call('DEL', count.key)
@@ -415,7 +415,7 @@ local function apply_permits(count, action, cost, permit_id, told)
     return 0
   end
   call('ZREMRANGEBYSCORE', count.key, '-inf', text(now))
-  local ends = action == 3 and late or told > 0 and late + told or expiry_for(count, action, cost, permit_id)
+  local ends = action == 3 and late or promised > 0 and late + promised or expiry_for(count, action, cost, permit_id)
   for member in members(permit_id, cost) do
     if action == 3 then -- release
       call('ZREM', count.key, member)

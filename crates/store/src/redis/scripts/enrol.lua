@@ -15,15 +15,15 @@
 local MEMBER_SILENT_AFTER = 3000000
 local GATE_UNTIL_AT, NEVER = 186, 9007199254740991
 
-local meta, calling, stored = unpack(redis.call('MGET', KEYS[1], KEYS[2], KEYS[4]))
+local meta, term_record, stored = unpack(redis.call('MGET', KEYS[1], KEYS[2], KEYS[4]))
 if not meta or string.sub(meta, 9, 16) ~= string.sub(ARGV[1], 9) then
   return 'F'
 end
 local id, known_term = struct.unpack('<dd', ARGV[2])
 local name, numbers = string.format('%.0f', id), stored or '\0'
 -- A member that attaches has a session before it has a term.
-local has_caller = calling and string.sub(calling, 1, 8) == string.sub(meta, 1, 8)
-local term = calling and struct.unpack('<d', calling, 9) or 0
+local has_term = term_record and string.sub(term_record, 1, 8) == string.sub(meta, 1, 8)
+local term = term_record and struct.unpack('<d', term_record, 9) or 0
 local state = struct.pack('<dBd', TIME, string.byte(meta, MARK_AT), term)
 
 ---@param score number
@@ -43,7 +43,7 @@ end
 if ARGV[3] == 'look' then
   return 'K' .. state
 end
-if check_sequence(numbers) or has_caller and term < known_term then
+if check_sequence(numbers) or has_term and term < known_term then
   set_membership(REQUESTS_RECOVERY)
   return 'B' .. state
 end
@@ -65,8 +65,8 @@ end
 -- because a member that has left this server would never learn of it.
 local deadline = #meta > GATE_UNTIL_AT and struct.unpack('<d', meta, GATE_UNTIL_AT) or 0
 -- The next member relies on a stopped member's handover to know every replica, so none may admit itself then.
-local is_member_near = TIME < written_at(meta) + MEMBER_SILENT_AFTER or redis.call('EXISTS', KEYS[6]) == 1
-if has_caller and (is_member_near or deadline > 0 and deadline < NEVER) then
+local is_member_recent = TIME < written_at(meta) + MEMBER_SILENT_AFTER or redis.call('EXISTS', KEYS[6]) == 1
+if has_term and (is_member_recent or deadline > 0 and deadline < NEVER) then
   set_membership(APPLIES)
   return 'W' .. state
 end

@@ -3,7 +3,7 @@
 -- ARGV[4]  for each bucket '<ddddddddd': seq, push, tokens granted so far under seq, burst, rate, deadline,
 --          incarnation (0: the lease does not stay), kept burst, kept rate
 -- Answer   K, '<d': now; for each bucket '<d': its new level
-local refusal = enter() or record_sequence()
+local refusal = check_call() or record_sequence()
 if refusal then
   return refusal
 end

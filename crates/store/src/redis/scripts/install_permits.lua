@@ -4,7 +4,7 @@
 -- ARGV[4]    for each bucket '<ddddd': seq, push, burst, rate, deadline
 -- ARGV[5]    for each bucket: see load_counts
 -- Answer     K, '<d': now; for each bucket '<d': the permits available afterwards
-local refusal = enter() or record_sequence()
+local refusal = check_call() or record_sequence()
 if refusal then
   return refusal
 end

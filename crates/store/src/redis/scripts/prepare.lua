@@ -7,7 +7,7 @@
 -- ARGV[5]  only if the call is sent again, '<d' for each bucket: see PrepareAgain::answered
 -- Answer   K, '<d': now; for each bucket '<ddddd': the new level; the tokens removed; the lease's new burst
 --          and rate; how many entries of a sliding limit's log follow
-local refusal = enter() or record_sequence()
+local refusal = check_call() or record_sequence()
 if refusal then
   return refusal
 end

@@ -6,7 +6,7 @@
 -- ARGV[5]    for each bucket: see load_counts
 -- ARGV[6]    only if the call is sent again, '<d' for each bucket: the permits that it has reported as held
 -- Answer     K, '<d': now; for each bucket '<dd': the permits still available, the permits to report as held
-local refusal = enter() or record_sequence()
+local refusal = check_call() or record_sequence()
 if refusal then
   return refusal
 end

@@ -9,7 +9,7 @@
 -- ARGV[6]     the TTL of all keys, in milliseconds
 -- ARGV[7..8]  the edition (empty: unchanged) and the bulletin. Without them, the shard keeps neither.
 -- Answer      K, '<d': now
-local refusal = enter() or record_sequence()
+local refusal = check_call() or record_sequence()
 if refusal then
   return refusal
 end

@@ -2,7 +2,7 @@
 --
 -- KEYS[2..3]  the member's mailbox and the bulletin
 -- Answer      K, 'B': 1 if the member has mail; if there is one, the gate (see publish.lua); the bulletin
-local refusal = enter(true)
+local refusal = check_call(true)
 if refusal then
   return refusal
 end

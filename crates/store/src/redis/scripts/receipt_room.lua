@@ -2,4 +2,4 @@
 --
 -- KEYS[2]  the tally
 -- Answer   K, '<d': the room
-return enter(true) or ('K' .. pack('<d', load_tally(redis.call('GET', KEYS[2])).room))
+return check_call(true) or ('K' .. pack('<d', load_tally(redis.call('GET', KEYS[2])).room))

@@ -28,23 +28,23 @@ local COLLECTED_MAX = 4194304
 
 ---@param value string|false begins with a session
 ---@return boolean
-local function is_own(value)
+local function is_own_session(value)
   return value and string.find(ARGV[2], string.sub(value, 1, 8), 17, true) ~= nil
 end
 
-local meta, calling = unpack(redis.call('MGET', KEYS[1], KEYS[2]))
+local meta, term_record = unpack(redis.call('MGET', KEYS[1], KEYS[2]))
 local step = ARGV[3]
-if not is_own(meta) or string.sub(meta, 9, 16) ~= string.sub(ARGV[1], 9)
-  or not is_own(calling) and step ~= 'begin'
+if not is_own_session(meta) or string.sub(meta, 9, 16) ~= string.sub(ARGV[1], 9)
+  or not is_own_session(term_record) and step ~= 'begin'
 then
   return 'F'
 end
 local ttl, known_term = struct.unpack('<dd', ARGV[2])
-local term = calling and struct.unpack('<d', calling, 9) or 0
+local term = term_record and struct.unpack('<d', term_record, 9) or 0
 local answer = {}
 
 if step == 'begin' then
-  if not is_own(calling) then
+  if not is_own_session(term_record) then
     redis.call('SET', KEYS[2], string.sub(ARGV[1], 1, 8) .. struct.pack('<d', term))
     redis.call('DEL', KEYS[4])
   end
@@ -52,7 +52,7 @@ if step == 'begin' then
 elseif step == 'open' then
   -- Using the time puts the term above that of any recovery that this server has never heard of.
   term = math.max(term + 1, known_term + 1, TIME)
-  redis.call('SET', KEYS[2], with_bytes(calling, 9, struct.pack('<d', term)))
+  redis.call('SET', KEYS[2], with_bytes(term_record, 9, struct.pack('<d', term)))
   redis.call('DEL', KEYS[5])
   -- `written_at` was on another clock.
   meta = with_bytes(meta, WRITTEN_AT, struct.pack('<d', 0))

@@ -7,7 +7,7 @@
 -- ARGV[5]  '<d': the meta key's TTL in microseconds
 -- ARGV[6]  the clock checkpoint
 -- Answer   K, '<d': now
-local refusal = enter() or record_sequence()
+local refusal = check_call() or record_sequence()
 if refusal then
   return refusal
 end

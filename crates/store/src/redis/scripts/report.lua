@@ -22,7 +22,7 @@
 local LIST, READ, CONFIRM, FIND, UNCOPIED, DROP, ERASE = 0, 1, 2, 3, 4, 6, 7
 local ID_CHARS = 22
 local SET_TTL_MS, REPORT_WITHIN_MS = '3456000000', '604800000'
-local refusal = enter() or record_sequence()
+local refusal = check_call() or record_sequence()
 if refusal then
   return refusal
 end

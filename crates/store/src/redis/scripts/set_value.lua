@@ -4,7 +4,7 @@
 -- ARGV[4]  its content; empty removes it
 -- ARGV[5]  its TTL in milliseconds
 -- Answer   K, '<d': now
-local refusal = enter() or record_sequence()
+local refusal = check_call() or record_sequence()
 if refusal then
   return refusal
 end

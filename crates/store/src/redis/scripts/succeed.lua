@@ -4,12 +4,12 @@
 -- KEYS[2]  the term (see recovery.lua)
 -- ARGV[4]  '<ddd': the former session, the new one, and the TTL of both keys in microseconds
 -- Answer   F if another session has come between the two. Otherwise K, '<d': now.
-local calling, new = redis.call('GET', KEYS[2]) or '', string.sub(ARGV[4], 9, 16)
-local refusal = enter() or string.sub(calling, 1, 8) ~= string.sub(ARGV[4], 1, 8) and 'F' or record_sequence()
+local term_record, new = redis.call('GET', KEYS[2]) or '', string.sub(ARGV[4], 9, 16)
+local refusal = check_call() or string.sub(term_record, 1, 8) ~= string.sub(ARGV[4], 1, 8) and 'F' or record_sequence()
 if refusal then
   return refusal
 end
 local ttl = unpack_at('<d', ARGV[4], 17)
 write_meta(with_bytes(meta, 1, new), ttl)
-redis.call('PSETEX', KEYS[2], format('%.0f', ttl / 1000), with_bytes(calling, 1, new))
+redis.call('PSETEX', KEYS[2], format('%.0f', ttl / 1000), with_bytes(term_record, 1, new))
 return 'K' .. pack('<d', now)

@@ -390,7 +390,7 @@ function define_tables()
         if bucket.refills_from > now then
           value = value .. pack('<d', bucket.refills_from)
         end
-        value = noted(value, bucket.held, bucket.missing, bucket.moves, bucket.pool)
+        value = with_overdraft(value, bucket.held, bucket.missing, bucket.moves, bucket.pool)
         if bucket.log then
           keep_until, value = max(keep_until, bucket.log.last_at), slots.encode(bucket.log, value)
         elseif bucket.unread_log then

@@ -88,7 +88,7 @@ while at <= last do
         rule, must_leave, debt_max, at = rule - 2, requests[at], requests[at + 1], at + 2
       end
       if outside > 0 then -- see DebtRule::floor
-        must_leave = must_leave - max(min(outside, must_leave - (tabled[k] and tabled[k].missing or 0)), 0)
+        must_leave = must_leave - max(min(outside, must_leave - (table_of[k] and table_of[k].missing or 0)), 0)
       end
       if is_skipped then
         rule, cost, must_leave, debt_max, is_too_high = 1, 0, 0, -1, false
@@ -110,8 +110,8 @@ while at <= last do
       answer[first + n], flags[verdict_at + n] = level, fits and 1 or 0
     end
     size, flag_count = first + n, verdict_at + n
-    if counting then
-      is_allowed = counting.decide(is_allowed, is_skipped)
+    if counted_limits then
+      is_allowed = counted_limits.decide(is_allowed, is_skipped)
     end
 
     -- A denied request keeps only its unconditional charges.

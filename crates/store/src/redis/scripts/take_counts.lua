@@ -11,17 +11,17 @@
 local ALLOWANCE_BYTES = 50
 
 memory_checked = requests[6] == 0
-local counts = load_counts(numbers_key + 1, tabled, last_plain, numbers_key + #ARGV[5] / ALLOWANCE_BYTES)
+local counts = load_counts(numbers_key + 1, table_of, last_plain, numbers_key + #ARGV[5] / ALLOWANCE_BYTES)
 -- The place up to which ARGV[6] is read.
 local offset = 1
 
 -- Reads a charge, and applies it in memory.
 local function check_count_charge(is_skipped)
   local number, rule, action, cost, permit_id
-  local debt_max, told = -1, 0
+  local debt_max, promised = -1, 0
   number, rule, action, cost, offset = unpack_at('<HBBd', ARGV[6], offset)
   if action == 5 then
-    permit_id, told, offset = unpack_at('<c16d', ARGV[6], offset)
+    permit_id, promised, offset = unpack_at('<c16d', ARGV[6], offset)
   elseif action > 0 and action < 4 then
     permit_id, offset = unpack_at('c16', ARGV[6], offset)
   end
@@ -35,7 +35,7 @@ local function check_count_charge(is_skipped)
   local count_charge = {
     is_enforced = rule == 1, action = action, cost = cost, permit_id = permit_id, debt_max = debt_max,
     count = count, stored = count.stored, added = count.added, touched = count.touched, lifetime = 0,
-    told = told,
+    promised = promised,
   }
   count_charge.fits, count_charge.wait, count_charge.not_refunded =
     check_count(count, action, cost, permit_id, debt_max)
@@ -61,7 +61,7 @@ local function commit_count_charges(count_charges, is_allowed)
     local count_charge = count_charges[i]
     if count_charge.fits == 1 and count_charge.action > 0 and count_charge.count.kind == PERMITS then
       count_charge.lifetime = apply_permits(count_charge.count, count_charge.action, count_charge.cost,
-        count_charge.permit_id, count_charge.told)
+        count_charge.permit_id, count_charge.promised)
     end
   end
 end
@@ -83,10 +83,10 @@ local function answer_count_charges(count_charges)
   end
 end
 
-counting = {}
+counted_limits = {}
 
 -- Takes and answers a request's charges, after those on token buckets. Returns whether all allow it.
-function counting.decide(is_allowed, is_skipped)
+function counted_limits.decide(is_allowed, is_skipped)
   local count_charges, n = {}, string.byte(ARGV[6], offset)
   offset = offset + 1
   for i = 1, n do
@@ -98,6 +98,6 @@ function counting.decide(is_allowed, is_skipped)
   return is_allowed
 end
 
-function counting.save()
+function counted_limits.save()
   save_counts(counts)
 end

@@ -29,7 +29,7 @@ local numbers_key = #ARGV[2] >= SEQUENCE_AT and last_fetched + 1 or last_fetched
 local stored = call('MGET', unpack(keys, 1, numbers_key))
 -- The daemon's stored sequence numbers. False if the call has no sequence number.
 local numbers = numbers_key > last_fetched and (stored[numbers_key] or '')
-local refusal = enter(false, stored[1])
+local refusal = check_call(false, stored[1])
   or numbers and (check_sequence(numbers) or is_replica and string.byte(numbers) ~= 1 and 'H')
 if refusal then
   return refusal
@@ -50,12 +50,12 @@ local levels, found, patch_from = { unpack(requests, 1, last_count) }, { unpack(
 local floors = { unpack(requests, 1, last_count) }
 -- The remainders that are not 0, the buckets that are not plain, and the logs of sliding limits.
 ---@type table<integer, number>, table<integer, Bucket>, table<integer, SlotLog>
-local rems, tabled, logs = {}, {}, {}
+local rems, table_of, logs = {}, {}, {}
 -- What the current request's refunds had no room for, by the number of the bucket's key.
 ---@type table<integer, number>?
 local dropped
 -- Set by take_counts.lua.
-local counting
+local counted_limits
 
 -- Overwrites a part of a key's `old` value with SETRANGE, at less than half the cost of PSETEX. Returns false
 -- if Redis refuses that.
@@ -163,7 +163,7 @@ for k = 2, last_bucket do
       define_tables()
     end
     local bucket = tables.read(k, value, k <= last_plain)
-    tabled[k], logs[k], level, rem, least = bucket, bucket.log, bucket.level, bucket.rem, NEVER
+    table_of[k], logs[k], level, rem, least = bucket, bucket.log, bucket.level, bucket.rem, NEVER
     rate = min(max(bucket.rate, 0) + bucket.lease_rate, EXACT_MAX)
     cap = min(bucket.cap + bucket.burst, EXACT_MAX)
   elseif reserve then

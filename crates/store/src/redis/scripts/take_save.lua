@@ -9,8 +9,8 @@ local shared_level, shared_until, shared_value = nil, 0, ''
 
 for k = 2, last_bucket do
   local level, old = levels[k], stored[k]
-  if tables and tabled[k] then
-    local bucket = tabled[k]
+  if tables and table_of[k] then
+    local bucket = table_of[k]
     bucket.level, bucket.rem, bucket.dirty = level, rems[k] or 0, bucket.dirty or level ~= found[k]
     tables.save({ bucket })
   elseif level == shared_level and not old and level ~= found[k] then
@@ -56,7 +56,7 @@ for k = 2, last_bucket do
       value = slots.encode(log, value)
     else
       if rate >= 0 and overdraft + moves + pool > 0 then
-        value = noted(value, overdraft, 0, moves, pool)
+        value = with_overdraft(value, overdraft, 0, moves, pool)
       end
       if not old and not has_many_shapes and dataset_full then
         shared_level, shared_until, shared_value = level, keep_until, value
@@ -67,8 +67,8 @@ for k = 2, last_bucket do
   end
 end
 
-if counting then
-  counting.save()
+if counted_limits then
+  counted_limits.save()
 end
 if step_count > 0 then
   tally.save(keys[last_count + 1])

@@ -6,7 +6,7 @@
 -- ARGV[4]  the replica's id
 -- ARGV[5]  the score with which its entry stays for the member to see. Without one, the entry goes.
 -- Answer   K, '<d': now
-local refusal = enter(true) or record_sequence()
+local refusal = check_call(true) or record_sequence()
 if refusal then
   return refusal
 end
