@@ -11,8 +11,8 @@
 //!
 //! **Maintenance.** A daemon's `writers` number and remember its calls. Each shard's `keeper` watches it
 //! (`heartbeat`), and finds it again after a fault. On another server, or one that lacks calls, the member
-//! runs a `recovery`, and sends the lost calls again (`resending`). A daemon that ends (`stop`) leaves its calls in a
-//! `handover`, with which the next member goes on (`succession`).
+//! runs a `recovery`, and sends the lost calls again (`resending`). A daemon that ends (`stop`) leaves its
+//! calls in a `handover`, with which the next member goes on (`succession`).
 //!
 //! **Replicas** open no session: they `follow` the member's dataset, behind a gate that it sets (`link`).
 //!

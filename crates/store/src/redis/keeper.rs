@@ -209,8 +209,8 @@ impl<'a> ShardSupervisor<'a> {
         Ok((connection, attached))
     }
 
-    /// Resends the calls that the server lacks. `is_sole_primary` says that the former server is known to have
-    /// stopped. `has_moved` says that the shard may have migrated here key by key.
+    /// Resends the calls that the server lacks. `is_sole_primary` says that the former server is known to
+    /// have stopped. `has_moved` says that the shard may have migrated here key by key.
     async fn run_recovery(
         &self,
         connection: &Connection,

@@ -243,8 +243,8 @@ pub struct Rejoin {
 }
 
 impl Rejoin {
-    /// Chooses the next step from the `answer` to the replica's heartbeat. `is_recorded_server` says that the member
-    /// had, before that heartbeat, recorded this server as the one with all data.
+    /// Chooses the next step from the `answer` to the replica's heartbeat. `is_recorded_server` says that the
+    /// member had, before that heartbeat, recorded this server as the one with all data.
     pub fn next_step<C>(
         &mut self,
         journal: &mut CallJournal<C>,

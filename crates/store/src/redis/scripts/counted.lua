@@ -415,7 +415,8 @@ local function apply_permits(count, action, cost, permit_id, promised)
     return 0
   end
   call('ZREMRANGEBYSCORE', count.key, '-inf', text(now))
-  local ends = action == 3 and late or promised > 0 and late + promised or expiry_for(count, action, cost, permit_id)
+  local ends = action == 3 and late or promised > 0 and late + promised
+    or expiry_for(count, action, cost, permit_id)
   for member in members(permit_id, cost) do
     if action == 3 then -- release
       call('ZREM', count.key, member)

@@ -5,7 +5,8 @@
 -- ARGV[4]  '<ddd': the former session, the new one, and the TTL of both keys in microseconds
 -- Answer   F if another session has come between the two. Otherwise K, '<d': now.
 local term_record, new = redis.call('GET', KEYS[2]) or '', string.sub(ARGV[4], 9, 16)
-local refusal = check_call() or string.sub(term_record, 1, 8) ~= string.sub(ARGV[4], 1, 8) and 'F' or record_sequence()
+local refusal = check_call() or string.sub(term_record, 1, 8) ~= string.sub(ARGV[4], 1, 8) and 'F'
+  or record_sequence()
 if refusal then
   return refusal
 end

@@ -88,7 +88,8 @@ while at <= last do
         rule, must_leave, debt_max, at = rule - 2, requests[at], requests[at + 1], at + 2
       end
       if outside > 0 then -- see DebtRule::floor
-        must_leave = must_leave - max(min(outside, must_leave - (table_of[k] and table_of[k].missing or 0)), 0)
+        must_leave = must_leave
+          - max(min(outside, must_leave - (table_of[k] and table_of[k].missing or 0)), 0)
       end
       if is_skipped then
         rule, cost, must_leave, debt_max, is_too_high = 1, 0, 0, -1, false
