@@ -16,13 +16,13 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// A smaller change of the wall clock does not count as a step.
+/// The wall clock has stepped if it moves by more than this against the monotonic clock.
 const STEP_MIN: Micros = Micros::seconds(1);
 /// Until this long after the boot, a step ahead is taken for the first synchronization.
 const JUST_BOOTED: Micros = Micros::seconds(120);
 
-/// A wall clock that follows a step of the system's only after `hold`. The default has no hold, and so always
-/// shows the system's wall clock.
+/// A wall clock that follows a step of the system's wall clock only once the step has lasted for `hold`. The
+/// default has no hold, and so always shows the system's wall clock.
 #[derive(Debug, Default)]
 pub struct SteadyClock {
     hold: Micros,
@@ -34,11 +34,12 @@ pub struct SteadyClock {
 /// The state of a `SteadyClock`, valid for one boot. Offsets are from the monotonic clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SteadyState {
+    /// How far the steady time is ahead of the monotonic clock.
     offset: Micros,
     /// The monotonic time of the last check for a step.
     at: Micros,
     held: Option<ClockStep>,
-    /// The offset comes from cluster time, and from no wall clock.
+    /// The offset was copied from cluster time, because the wall clock was too far behind.
     is_borrowed: bool,
     /// How often cluster time had been set back.
     set_backs: u64,
@@ -115,12 +116,13 @@ impl SteadyClock {
         clock
     }
 
+    /// Whether this clock delays steps of the wall clock at all.
     #[must_use]
     pub fn holds_steps(&self) -> bool {
         self.hold.is_positive()
     }
 
-    /// The time, if the wall clock shows `shown` and the monotonic clock `now`.
+    /// The steady time at the moment when the wall clock shows `shown` and the monotonic clock `now`.
     #[must_use]
     pub fn at(&self, now: Micros, shown: Micros) -> Micros {
         let steady = now + Micros(self.offset.load(Ordering::Relaxed));
@@ -139,7 +141,7 @@ impl SteadyClock {
         if self.state().is_borrowed { super::wall() } else { self.read() }
     }
 
-    /// Looks for a step, and returns the time. Call this about once a second.
+    /// Checks whether the wall clock has stepped, and returns the steady time. Call this about once a second.
     pub fn watch(&self, now: Micros, shown: Micros, cluster_time: Option<Micros>) -> Micros {
         if self.holds_steps() {
             let mut state = self.lock();

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout};
 
 /// How long a cached answer may replace a slow look-up. An older address may belong to somebody else.
 const KEPT_FOR: Duration = Duration::from_secs(30);
-/// How long a caller waits for a new answer if there is a recent one.
+/// How long a caller waits for a new look-up before it uses the cached answer.
 const REFRESH_WAIT: Duration = Duration::from_millis(50);
 /// How long a caller waits if there is no recent answer.
 const WAIT_MAX: Duration = Duration::from_secs(30);

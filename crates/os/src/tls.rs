@@ -1,7 +1,7 @@
 //! Builds TLS configurations from PEM files, and detects when files change.
 //!
 //! All listeners, peer calls and Redis connections use these configurations: rustls with *ring*, and TLS 1.2
-//! or 1.3. No session outlives the process.
+//! or 1.3. No TLS session outlives the process.
 
 mod listed;
 
@@ -45,6 +45,7 @@ pub struct TlsError {
     pub path: PathBuf,
     /// The reason. It never quotes the file's content.
     pub why: String,
+    /// What the operator should do.
     remedy: &'static str,
 }
 
@@ -126,8 +127,9 @@ pub fn external_client(files: &ClientFiles) -> Result<Arc<ClientConfig>, TlsErro
 }
 
 /// Builds the client configuration of a command. `trusted` holds authorities, or the listener's own
-/// certificate, which is accepted under any name: inside a pod, commands dial an address that it lacks.
-/// Without that file it trusts the system's authorities. A system may have none, and plain HTTP still works.
+/// certificate, which is accepted under any name: inside a pod, commands dial an address that the certificate
+/// does not name. Without that file it trusts the system's authorities. A system may have none, and plain
+/// HTTP still works.
 ///
 /// # Errors
 /// The file is unusable.

@@ -1,7 +1,7 @@
-//! Keeps a member from starting new data while its standby may continue the old.
+//! Keeps a member from starting a new dataset while its standby may continue the old dataset.
 //!
 //! The member may have reached a new primary, and the standby only the replaced one. So the member first
-//! withdraws its offer through the log, and the lease loop then consents.
+//! withdraws, through the Raft log, its offer that lets the standby take over. The lease loop then consents.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
@@ -19,6 +19,7 @@ struct ConsentState {
     is_required: bool,
     is_awaited: bool,
     is_given: bool,
+    /// How many sessions have begun. A ticket is valid only while this stays the same.
     attachments: u64,
 }
 
@@ -58,6 +59,7 @@ impl Consent {
         };
     }
 
+    /// A ticket for [`Self::give`], if the store is waiting for consent.
     #[must_use]
     pub fn awaited(&self) -> Option<ConsentTicket> {
         let state = self.state();

@@ -7,7 +7,8 @@ use quorate_quota::bucket::SESSIONS_PER_NODE;
 /// its daemon dies. Safety does not depend on this time, because the store fences the previous daemon.
 pub const TAKEOVER_AFTER: Micros = Micros::seconds(3);
 
-/// How many session numbers a member has. Its standby has as many: the upper half of the node's range.
+/// How many session numbers a member can choose from. Its standby has as many: the upper half of the node's
+/// range.
 const SESSIONS_PER_ROLE: u64 = SESSIONS_PER_NODE / 2;
 
 /// A member or standby that opens sessions. Each session's number encodes which daemon opened it.

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 const FORMAT: u8 = 1;
 
-/// What a file holds.
+/// What a [`DataFile`] holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Content<T> {
     Absent,
@@ -31,7 +31,7 @@ impl Content<Vec<u8>> {
     }
 }
 
-/// What came of a write.
+/// The outcome of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Written {
     /// The content would survive a power failure.

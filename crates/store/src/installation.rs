@@ -32,6 +32,7 @@ pub struct Installation {
     pub place: Option<String>,
 }
 
+/// Whether the installation's member is running.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
@@ -57,13 +58,13 @@ pub struct Condition {
     pub log: Option<LoggedData>,
 }
 
-/// What a log says of its region's data in Redis.
+/// What a Raft log says of its region's data in Redis.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LoggedData {
     /// The dataset that the log names as the region's current one.
     pub dataset_id: Option<u64>,
-    /// How many sessions have joined, also before a restore.
+    /// How many of the region's sessions have joined the log, including those before a restore.
     pub sessions: u32,
 }
 
@@ -106,7 +107,8 @@ pub enum MayReplace {
     Any,
 }
 
-/// A record that an installation has replaced. A Redis that restarts from an old dump brings it back.
+/// Another installation's record, which this installation has overwritten. A Redis that restarts from an old
+/// dump brings it back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replaced {
     pub id: u64,
@@ -126,7 +128,8 @@ pub struct Folder {
     pub log: LoggedData,
     pub replaced: Vec<Replaced>,
     pub may_replace: MayReplace,
-    /// Traces whose daemon has already been watched and found silent, so no further wait is needed.
+    /// What an earlier check found in Redis and saw stay unchanged. If Redis still has the same, its daemon
+    /// has stopped, and no further wait is needed.
     pub silent: Option<Traces>,
     /// When this daemon last wrote its record. `None` until Redis has confirmed the folder.
     pub last_written_at: Option<Micros>,
@@ -169,7 +172,7 @@ pub struct InstallationRefusal {
     pub owner_replaces: Option<u64>,
 }
 
-/// On which grounds a member uses its Redis.
+/// Why a member may use its Redis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InstallationBasis {
     /// The record in Redis is this installation's own.
@@ -248,7 +251,7 @@ impl Folder {
         traces.record.as_ref().filter(|record| record.installation.id == self.installation.id)
     }
 
-    /// Whether data without a record is that of this folder's log.
+    /// Whether the dataset in Redis is the one that this folder's log names.
     fn knows_data(&self, traces: &Traces) -> bool {
         traces.session.is_some_and(|last| Some(last.dataset_id) == self.log.dataset_id)
     }

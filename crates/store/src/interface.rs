@@ -47,13 +47,13 @@ pub trait Store: Clone + Send + Sync + 'static {
     -> impl Future<Output = Result<Vec<Tokens>, StoreError>> + Send;
 }
 
-/// The further operations that the lease loop needs.
+/// The operations on sessions, liveness and usage that the lease loop needs beyond [`Store`].
 pub trait RegionStore: Store {
     /// The current session, or the reason why there is none.
     fn session(&self) -> watch::Receiver<SessionState>;
 
-    /// A handle that prepares and installs only while `session` is current. A later session may have returned
-    /// the lease in question.
+    /// A handle that prepares and installs only while `session` is current. Otherwise it could install a
+    /// lease that a later session has already returned.
     #[must_use]
     fn only_in(&self, session: Session) -> Self;
 
@@ -93,13 +93,13 @@ pub trait RegionStore: Store {
         None
     }
 
-    /// Changes whenever the daemon finds the data on another process of Redis, or on one that had lost calls.
-    /// Whatever [`Self::prolong`] has done may then be undone.
+    /// A counter that changes whenever the daemon finds the data on another Redis process, or on a process
+    /// that had lost calls. Whatever [`Self::prolong`] has done may then be undone.
     fn generation(&self) -> u64 {
         0
     }
 
-    /// Whether the store may fail over to older data without showing it in its identity.
+    /// Whether the store may fail over to older data without a change of the ids that the server reports.
     fn hides_failovers(&self) -> bool;
 
     /// Whether another server may take a primary's place.

@@ -22,7 +22,7 @@ pub struct Prepare {
     pub keep: KeptLease,
 }
 
-/// What a bucket keeps in a [`Prepare`]. It gives up the rest.
+/// How much of its lease a bucket keeps in a [`Prepare`]. The rest may go back to the pool.
 #[derive(Clone, Copy, Debug)]
 pub enum KeptLease {
     /// Part of a token bucket's lease. The rate is discounted for clock drift, like the installed rate.

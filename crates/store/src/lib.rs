@@ -1,8 +1,8 @@
-//! A region's store, which holds its buckets: [`redis`] or [`memory`]. [`AnyStore`] is either.
+//! A region's store, which holds its buckets: [`redis`] or [`memory`]. [`AnyStore`] selects between the two.
 //!
 //! The limiter sends a [`Take`] for each request. The lease loop sends a [`Prepare`] before each lease
-//! request, and an [`Install`] for each lease that the pool grants. Leases that stay all last as long as the
-//! region's liveness: see [`RegionStore::renew`].
+//! request, and an [`Install`] for each lease that the pool grants. Leases without a deadline of their own
+//! all last as long as the region's liveness: see [`RegionStore::renew`].
 //!
 //! Times are on the *store's* clock (Redis' `TIME`) unless stated otherwise: microseconds since the Unix
 //! epoch, the same for every daemon of the region.

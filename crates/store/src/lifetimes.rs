@@ -6,7 +6,7 @@ use quorate_quota::usage::REPORT_WITHIN;
 /// The keys in one sample.
 pub(super) const SAMPLE_KEYS: usize = 64;
 
-/// How long one key has left. `Micros::MAX` if it never expires.
+/// The time until one key expires. `Micros::MAX` if it never expires.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct KeyLifetime {
     pub left: Micros,

@@ -24,7 +24,7 @@ pub trait ReplicaLink: Store + AccountedStore {
     /// Bounds on the clock that all daemons can read. `None` until the store's clock has been read.
     fn shared_clock(&self) -> Option<SharedClock>;
 
-    /// Says which other daemons may use the store.
+    /// Tells the store which other daemons of the region may use it.
     fn expect_daemons(&self, other_daemons: OtherDaemons);
 
     /// Reads the last publication, without its edition.
@@ -90,7 +90,8 @@ pub trait ReplicaLink: Store + AccountedStore {
     fn receive(&self, mailbox: Mailbox) -> impl Future<Output = Result<Vec<Bytes>, StoreError>> + Send;
 }
 
-/// The other daemons of a region, as far as they matter on a store that can fail over.
+/// Which other daemons may use the store. That matters when a new dataset starts on a store that can fail
+/// over.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OtherDaemons {
     #[default]
@@ -165,6 +166,7 @@ pub struct Publication {
     pub newest: u64,
     /// The edition with the number `newest`, unless the store has it already.
     pub edition: Option<Bytes>,
+    /// The news for replicas that changes more often than the edition. The store does not decode it.
     pub bulletin: Bytes,
     /// How long a store that can fail over admits replicas; at most [`UNATTENDED_MAX`].
     pub lasts: Micros,

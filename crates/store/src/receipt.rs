@@ -58,7 +58,8 @@ pub enum ReceiptHome {
 }
 
 impl ReceiptHome {
-    /// The home of a request whose limits have these `customers`. It does not depend on their order.
+    /// The owner of the receipt of a request whose limits have these `customers`. It does not depend on their
+    /// order.
     #[must_use]
     pub fn of(customers: impl IntoIterator<Item = Option<CustomerId>>) -> Self {
         let mut customers = customers.into_iter();
@@ -84,7 +85,7 @@ pub enum ReceiptKept {
     /// For [`ReceiptLimits::lifetime`].
     #[default]
     AsUsual,
-    /// For [`ReceiptStep::BRIEF_LIFETIME`]. The store backdates the receipt to that end.
+    /// For [`ReceiptStep::BRIEF_LIFETIME`]. The store achieves that by backdating the receipt.
     Briefly,
     /// Like `AsUsual`, but the receipt's id is remembered [for a day](report_ids).
     ForADay,
@@ -152,6 +153,7 @@ impl ReceiptOutcome {
     }
 }
 
+/// What the store reports of a receipt to which a step did not apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FoundReceipt {
     /// The step has the digest of the request that issued the receipt or, later, settled it.
@@ -165,6 +167,7 @@ pub struct FoundReceipt {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ReceiptStage {
     Issued,
+    /// A retry has found the receipt, so it can no longer be revoked.
     Repeated,
     Settled,
     Retired,
@@ -187,7 +190,7 @@ pub struct Receipts {
     by_id: HashMap<ReceiptId, Receipt>,
     /// The receipts by time of issue, oldest first. The second queue has those that are kept briefly.
     issued: [VecDeque<(Micros, ReceiptId)>; 2],
-    /// How many in `by_id` are not retired.
+    /// How many receipts in `by_id` are not retired.
     counted: u64,
     report_ids: report_ids::ReportIds,
 }
@@ -213,7 +216,8 @@ impl Receipts {
         Ok(taken.with_receipt(outcome))
     }
 
-    /// The outcome if the step does not apply. Otherwise take the charges, and then call [`Self::apply`].
+    /// Returns the outcome if the step does not apply. After `None`, the caller must take the charges, and
+    /// then call [`Self::apply`].
     pub(super) fn refuse(&mut self, step: &ReceiptStep, now: Micros) -> Option<ReceiptOutcome> {
         self.expire(now - step.limits.lifetime);
         let is_full = self.is_full(step);

@@ -2,10 +2,10 @@
 //! so the daemon and the simulation run the same code.
 //!
 //! A daemon numbers its calls and keeps the last ones in its [`CallLog`]. The store keeps the numbers too, so
-//! the daemon can tell which answered calls a server lacks. In a [`Recovery`] the member gathers those of all
-//! daemons, and sends them again at their former store times. Each must then have the effect that its first
-//! answer reported: see [`takes_again`] and [`PrepareAgain`]. A daemon that stops hands its [`CallJournal`]
-//! to a member. `docs/design/protocol.md` has the whole protocol.
+//! the daemon can tell which answered calls a server lacks. In a [`Recovery`] the member gathers the missing
+//! calls of all daemons, and sends them again at their former store times. Each must then have the effect
+//! that its first answer reported: see [`takes_again`] and [`PrepareAgain`]. A daemon that stops hands its
+//! [`CallJournal`] to a member. `docs/design/protocol.md` has the whole protocol.
 
 mod again;
 mod answers;
@@ -24,7 +24,8 @@ pub use recovery::{
 
 use quorate_quota::amount::Micros;
 
-/// The member removes a replica from the membership once it has been silent for this long.
+/// The member removes a replica from the membership (the set of replicas that may write) once it has been
+/// silent for this long.
 pub const REPLICA_REMOVED_AFTER: Micros = Micros::seconds(5);
 /// How long a recovery waits for a replica. It outlasts a silent connection, which is given up after 5 s.
 pub const RECOVERY_MAX: Micros = Micros::seconds(8);

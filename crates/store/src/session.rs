@@ -52,7 +52,8 @@ pub struct StoreHealth {
     pub address: Option<String>,
     /// The server's product and version.
     pub version: Option<String>,
-    /// What the store hides or refuses while it works, and what that costs.
+    /// Warnings for operators about what a working server does not report or allow, each with its
+    /// consequence.
     pub limitations: Vec<String>,
     /// The placement of a Redis Cluster's data, while the store is attached.
     pub placement: Option<super::redis::Placement>,

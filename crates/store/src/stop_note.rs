@@ -1,7 +1,7 @@
 //! The stop note: what a member that stops cleanly leaves in its data folder for the next member.
 //!
 //! The note holds only until a daemon uses the store again. So each daemon removes it as it starts. A copy of
-//! the file says nothing, since the original folder may have gone on.
+//! the file is ignored, since a daemon may have run on the original folder afterwards.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -21,9 +21,10 @@ const FILE: &str = "stopped.json";
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct StoredStopNote {
-    /// The epoch at whose end the log had all usage. The pool checks that no daemon has joined since.
+    /// The stopped member's epoch, if the Raft log had all its usage. The pool checks that no daemon has
+    /// joined since.
     epoch: Option<u64>,
-    /// The inode and birth time of the file itself.
+    /// The inode and birth time of the file itself, which tell it from a copy.
     file: (u64, Option<SystemTime>),
     /// By shard of Redis: the member's last calls, in base64.
     calls: BTreeMap<usize, String>,

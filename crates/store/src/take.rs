@@ -37,6 +37,7 @@ pub struct Take {
 /// What becomes of a request's charges if Redis turns out to have taken them after the caller got an error.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum IfLate {
+    /// The charges stay.
     #[default]
     Stands,
     /// The charges are refunded, except for unconditional ones.
@@ -126,12 +127,12 @@ impl Take {
             })
     }
 
-    /// Whether it has no charge on a counted limit.
+    /// Whether all of the request's charges are on token buckets.
     pub(super) fn is_plain(&self) -> bool {
         self.charges.iter().all(|charge| matches!(charge, Charge::Bucket(_)))
     }
 
-    /// A request without a receipt that only reads the same limits.
+    /// A copy of this request that only reads its limits, and has no receipt.
     #[must_use]
     pub fn as_reading(&self) -> Self {
         let (cost, enforce) = (Tokens::ZERO, false);
@@ -167,7 +168,7 @@ pub enum Charge {
 }
 
 impl Charge {
-    /// Whether the store takes it even if the request is denied.
+    /// Whether the store takes this charge even if the request is denied.
     pub(super) fn is_unconditional(&self) -> bool {
         match self {
             Self::Bucket(charge) => charge.debt.debt_max.is_some(),
@@ -175,7 +176,7 @@ impl Charge {
         }
     }
 
-    /// Whether it can deny the request.
+    /// Whether this charge can deny the request.
     pub(super) fn is_enforced(&self) -> bool {
         match self {
             Self::Bucket(charge) => charge.enforce,
@@ -238,7 +239,8 @@ pub struct AccountedCharges {
     /// The window of each charge that has an account.
     #[serde(skip)]
     pub windows: ThinVec<ChargeWindow>,
-    /// For the refund that applies an operator's correction: the level that it must be able to reach.
+    /// Set if the request is a refund that applies an operator's correction: the level that the bucket must
+    /// be able to reach.
     #[serde(skip)]
     pub corrected_to: Option<Tokens>,
     /// The only dataset that may serve the request, because the opened capacity depends on it.
@@ -282,12 +284,12 @@ impl ChargeWindow {
     }
 }
 
-/// What has happened to a `split` quota in a window.
+/// The events in a `split` quota's window that change how much counts as lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct WindowPast {
     /// The region's share before a reduction, or zero.
     pub largest_share: Tokens,
-    /// The cluster time at which an operator gave back what earlier data may have spent.
+    /// The cluster time at which an operator gave back the tokens that counted as spent after a loss of data.
     pub given_back_at: Option<Micros>,
 }
 

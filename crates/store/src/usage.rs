@@ -2,8 +2,8 @@
 //!
 //! A count changes together with its request's charges, and is then *unreported*. The lease loop reads the
 //! oldest such counts, and marks them as reported once the pool has them, unless they have changed again.
-//! Those that it has *copied* to its disk meanwhile wait apart, so that it copies only what changes.
-//! `usage.lua` and `report.lua` are the twins of [`UsageCounts`].
+//! Counts that the lease loop has meanwhile *copied* to its disk wait in a separate queue, so that it copies
+//! each change only once. `usage.lua` and `report.lua` are the twins of [`UsageCounts`].
 
 use super::take::{Take, TakeCharge, Taken, TakenCharge};
 use bytes::Bytes;
@@ -40,14 +40,14 @@ pub struct UsageCharge {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UsageRefund {
     Whole,
-    /// The refund lowers the count to this total at most.
+    /// The refund does not lower the count below this total.
     DownTo(i64),
     /// Like `DownTo`, and limited to what the request has put back into the bucket, which must count whole
     /// tokens.
     AsBucket(i64),
 }
 
-/// A request's usage, without the refunds that its buckets have dropped.
+/// A request's usage, with each refund reduced by the part that did not fit into its bucket.
 pub(super) fn as_taken(take: &Take, taken: &Taken) -> impl Iterator<Item = UsageCharge> {
     let mut dropped = BTreeMap::new();
     take.usage.iter().cloned().map(move |mut usage| {
@@ -93,20 +93,20 @@ impl UsageCharge {
         self.label.len() == LOCAL_LABEL.len()
     }
 
-    /// Whether it concerns an [open estimate](quorate_quota::estimates), and no row of usage.
+    /// Whether this charge counts an [open estimate](quorate_quota::estimates) instead of a row of usage.
     #[must_use]
     pub fn is_of_estimate(&self) -> bool {
         EstimateLabel::marks(&self.label)
     }
 
-    /// The same count, only read.
+    /// A charge that only reads the same count.
     #[must_use]
     pub fn as_reading(&self) -> Self {
         Self { cost: 0, label: Bytes::new(), ..*self }
     }
 }
 
-/// A count that the log may lack.
+/// A count of usage as read from the store. The Raft log may not have it yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredCount {
     pub bucket: BucketId,
@@ -151,7 +151,7 @@ pub enum CountStatus {
 }
 
 impl CountStatus {
-    /// This status as it reads a time `later`, with its `ago` increased.
+    /// This status with `later` added to its `ago`, for a call that is sent that much later.
     #[must_use]
     pub fn after(self, later: Micros) -> Self {
         match self {
@@ -214,7 +214,7 @@ pub struct UsageCounts {
     expiring: BTreeSet<(Micros, BucketId)>,
 }
 
-/// Buckets, each with the time since which it waits.
+/// A queue of buckets, ordered by how long each has waited.
 #[derive(Clone, Debug, Default)]
 struct BucketQueue {
     since: BTreeMap<BucketId, Micros>,

@@ -1,6 +1,7 @@
-//! Accepts a server whose own certificate is one of the authorities, as OpenSSL and Go do.
+//! Accepts a server whose own certificate is listed among the trusted authorities, as OpenSSL and Go do.
 //!
-//! `openssl req -x509` marks a self-signed certificate as an authority, and webpki refuses one as a server's.
+//! `openssl req -x509` marks a self-signed certificate as an authority, and webpki refuses an authority's
+//! certificate when a server presents it.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{VerifierBuilderError, WebPkiServerVerifier, verify_server_name};
@@ -10,6 +11,7 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use std::sync::Arc;
 
+/// Accepts a certificate that is itself `listed` as trusted, or that a trusted authority has `issued`.
 #[derive(Debug)]
 pub(super) struct ListedOrIssued {
     listed: Vec<CertificateDer<'static>>,

@@ -7,12 +7,12 @@ use quorate_quota::calendar::Window;
 use quorate_quota::policy;
 use serde::{Deserialize, Serialize};
 
-/// The percentage of its share that the region opens beyond current demand.
+/// How much of a quota the region opens to the store beyond current demand, in percent of its share.
 pub(super) const OPEN_AHEAD_PERCENT: i64 = 1;
 /// How long an account outlives its window.
 pub(super) const RETENTION: Micros = Micros::seconds(600);
 
-/// The data that a store holds between two losses.
+/// The identity and origin of a store's data since it was last empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Dataset {
     /// Changes whenever the store loses data.

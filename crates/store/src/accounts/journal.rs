@@ -149,7 +149,7 @@ struct JournalState {
     /// `None` after a write error. The file is then removed, so that the next daemon does not trust stale
     /// records.
     file: Option<File>,
-    /// The file can be neither written nor removed, so nothing more may be opened.
+    /// The file can be neither written nor removed, so no more of any quota may be opened.
     is_stuck: bool,
     records: usize,
     is_dirty: bool,
@@ -164,7 +164,8 @@ impl AccountJournal {
         Self { path, state: Mutex::default() }
     }
 
-    /// Appends a record. Returns `false` if the caller must not act on it.
+    /// Appends a record. Returns `false` if the disk keeps a journal without it: the caller must then not
+    /// open the tokens.
     pub(super) fn write(&self, record: &JournalRecord) -> bool {
         let (mut state, bytes) = (self.state(), record.encode());
         append(&mut state.copy, &bytes, 1);

@@ -20,7 +20,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The most cached accounts. A forgotten one costs a read from the store.
+/// The most cached accounts. An account that is not cached costs a read from the store.
 const CACHED_MAX: usize = 50_000;
 /// The most requests that wait to be sent to the member.
 const REQUESTS_MAX: usize = 1_024;
@@ -141,7 +141,7 @@ impl RemoteAccounts {
 #[derive(Clone, Copy, Debug, Default)]
 struct SpendableCapacity {
     open: Tokens,
-    /// The most that `open` can reach.
+    /// What `open` would be if the member opened the region's whole share.
     most: Tokens,
     is_overdue: bool,
 }

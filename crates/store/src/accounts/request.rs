@@ -17,7 +17,7 @@ const ATTEMPTS_MAX: usize = 8;
 /// How much longer the store keeps the bucket of an overdue window.
 const OVERDUE_RETENTION: Micros = Micros::seconds(40 * 86_400);
 
-/// A store that accounts can sit in front of.
+/// A store whose `split` quotas can be limited by accounts.
 pub trait AccountedStore {
     /// `None` while the store has no usable data.
     fn dataset(&self) -> Option<Dataset>;
@@ -27,7 +27,8 @@ pub trait AccountedStore {
     fn take_direct(&self, take: Take) -> impl Future<Output = Result<Taken, StoreError>> + Send;
 }
 
-/// The accounts themselves, or a replica's view of them. [`Accounts`] describes the methods.
+/// Tells a request how much of each quota is open: a member's accounts, or a replica's view of them.
+/// [`Accounts`] describes the methods.
 pub(super) trait AccountSource: Sync {
     /// Runs before each attempt, and may wait for another daemon to open more.
     fn catch_up(
@@ -183,7 +184,7 @@ impl Attempt {
         });
     }
 
-    /// Restates the levels of blocked shares as withheld.
+    /// Reports the tokens of each blocked share as withheld instead of available.
     fn withhold_blocked(&self, taken: &mut Taken) {
         for at in &self.blocked {
             if let (Some(Charge::Bucket(charge)), Some(ChargeOutcome::Bucket(outcome))) =

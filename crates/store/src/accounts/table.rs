@@ -44,6 +44,7 @@ struct AccountShard {
 /// The accounts of a region.
 pub struct Accounts {
     shards: Vec<Mutex<AccountShard>>,
+    /// The accounts are complete for windows that began after this cluster time.
     complete_since: AtomicI64,
     /// The latest cluster time seen in a request.
     now: AtomicI64,
@@ -58,13 +59,13 @@ pub struct Accounts {
 /// The capacity that the store is given for a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OpenedCapacity {
-    /// The open amount of its account, and [`Account::is_overdue`].
+    /// The open amount of the bucket's account, and [`Account::is_overdue`].
     Open(Tokens, bool),
-    /// Zero: the bucket has no account yet, and the store's answer starts one.
+    /// No capacity: the bucket has no account yet, and the store's answer starts one.
     Probe,
     /// The whole share: there is no space for another account.
     Untracked,
-    /// Zero: the amount spent is unknown.
+    /// No capacity: the amount spent is unknown.
     Closed,
 }
 
@@ -121,7 +122,8 @@ impl Accounts {
         accounts
     }
 
-    /// Opens enough for this charge and those in flight, if the region's share allows it.
+    /// Opens enough of the quota for this charge and the other charges in flight, if the region's share
+    /// allows it.
     pub(super) fn open_for(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) {
         let now = self.now.fetch_max(window.now.0, Ordering::Relaxed).max(window.now.0);
         if self.complete_since.load(Ordering::Relaxed) == UNKNOWN_TIME {
@@ -222,6 +224,7 @@ impl Accounts {
         self.journal.write(&JournalRecord::CompleteSince(time));
     }
 
+    /// The capacity to give the store for this charge's bucket.
     pub(super) fn opening(
         &self,
         charge: &TakeCharge,

@@ -1,4 +1,5 @@
-//! Carries the check's findings to the member, and the member's condition to Redis.
+//! The state that a member shares with the check of who owns Redis: the check's progress, and the condition
+//! to write into the installation's record.
 
 use super::{CheckProgress, Condition, Folder, InstallationBasis, InstallationRefusal, Origin, Record};
 use quorate_quota::amount::Micros;
@@ -29,7 +30,8 @@ impl InstallationCheck {
         self.progress.subscribe()
     }
 
-    /// Changes what the record says. Redis gets it as soon as it can.
+    /// Changes the condition in the installation's record. The control task writes it to Redis as soon as it
+    /// can.
     pub fn update(&self, change: impl FnOnce(&mut Condition)) {
         self.condition.send_if_modified(|condition| {
             let before = *condition;
@@ -54,7 +56,8 @@ impl InstallationCheck {
         self.condition.subscribe()
     }
 
-    /// Marks the beginning or the end of a wait, unless the folder is confirmed or refused.
+    /// Notes whether the member is waiting for signs of another daemon, unless the folder is confirmed or
+    /// refused.
     pub(crate) fn set_watching(&self, is_watching: bool) {
         let (from, to) = match is_watching {
             true => (CheckProgress::Pending, CheckProgress::Watching),

@@ -27,7 +27,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::time::timeout;
 
-/// A daemon that wrote the meta key this recently counts as alive, so the daemon that it ousted waits.
+/// A daemon that has written the meta key within this time counts as alive. A daemon that it has ousted does
+/// not take the buckets back meanwhile.
 const ALIVE_WITHIN: Micros = Micros::seconds(5);
 
 /// What this daemon remembers of its last session.
@@ -70,7 +71,7 @@ struct SessionBid {
     dataset_id: u64,
     /// The daemon already knows that the stored data is invalid.
     lost: bool,
-    /// The daemon leaves the buckets to an owner that is alive.
+    /// The daemon does not take the buckets from another daemon that is still alive.
     yields_to_owner: bool,
     /// Delays a new dataset's start until calls on the previous server have ended.
     grace: Micros,

@@ -1,4 +1,4 @@
-//! Fills the batches of a busy worker.
+//! Delays a batch while its worker is still reading requests, so that batches get larger.
 //!
 //! A call costs Redis as much as half a dozen requests. So while a worker still has requests to read, a
 //! shard's batch waits for them. A worker that has none sends at once: no batch ever waits for a timer.

@@ -10,12 +10,13 @@ use std::pin::pin;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// The checks in one timeout.
+/// The number of checks into which a timeout is divided.
 const CHECKS: u32 = 4;
 /// A check that runs later than this shows a stall. Timers have a resolution of 1 ms.
 const DELAY_MAX: Duration = Duration::from_millis(2);
 /// The timeout grows by this multiple of the longest recent stall: a call waits for a CPU several times.
 const STALL_FACTOR: u32 = 8;
+/// How long a stall lengthens later timeouts.
 const REMEMBERED_FOR: Duration = Duration::from_secs(5);
 
 /// The longest recent stall of one thread, and when it ended.
@@ -41,6 +42,7 @@ pub(super) struct CallTimeout {
     timeout: Duration,
     /// When the call was sent, or the daemon's last stall ended.
     listens_since: Instant,
+    /// The latest time to which stalls can extend the timeout.
     busy_until: Instant,
     next_check: Instant,
 }

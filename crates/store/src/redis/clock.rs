@@ -73,7 +73,7 @@ impl ClockBounds {
         self.low = low.max(seen_low.min(high));
         self.high = high.min(seen_high.max(low));
         (self.at, self.lag) = (received, (low - seen_high).or_zero());
-        // A slow answer tells nothing of the lead.
+        // A slow answer does not show how far Redis' clock is ahead, so keep the earlier estimate.
         self.lead = self.lead.max(seen_low - high).min(seen_high - high);
         if self.lead <= Micros::ZERO || lead_max <= TOLERANCE {
             self.lead = Micros::ZERO;

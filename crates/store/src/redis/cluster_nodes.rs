@@ -1,7 +1,7 @@
 //! Finds the masters of a Redis Cluster by asking the nodes in the URL, and all nodes that they name.
 //!
-//! Each node has a task, so none waits for another. A look-up asks them all, and the `tally` weighs their
-//! answers. A stale map that still wins is found out by a `MOVED` error.
+//! Each node has a task, so none waits for another. A look-up asks them all, and `tally` takes a vote over
+//! their slot maps. If a stale map wins, a `MOVED` error reveals that later.
 
 mod tally;
 

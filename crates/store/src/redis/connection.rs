@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout};
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The keys that Redis looks at in one step of a search.
 const SCAN_KEYS: i64 = 1_000;
-/// For this long, an address that has been silent is tried after the others of its name.
+/// After a connection attempt has timed out, the host's other addresses are tried first for this long.
 const SILENT_FOR: Duration = Duration::from_secs(60);
 /// How long sent bytes may stay unacknowledged before the kernel closes the connection. Only Linux has
 /// this option. Elsewhere a dead connection is noticed by its calls' timeouts alone.

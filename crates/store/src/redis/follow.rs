@@ -28,8 +28,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How often a waiting replica polls for its member's action. `POLL_MAX` limits that on one connection.
+/// How often a replica that waits for its member checks Redis.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a replica waits for its member on one connection.
 const POLL_MAX: Duration = Duration::from_millis(2_500);
 
 /// A shard's meta key, and when the call that read it was sent and answered.
@@ -146,7 +147,7 @@ async fn deposit(
     Ok(())
 }
 
-/// A replica's heartbeat.
+/// Sends a replica's heartbeat. Fails unless the replica is still admitted, and has missed no recovery.
 pub(super) async fn send_heartbeat(live: &LiveConnection) -> Result<HeartbeatAnswer, CallError> {
     let writers = live.attached.writers.as_ref().ok_or(CallError::Fenced)?;
     let call =
@@ -228,6 +229,7 @@ async fn await_publication(
     Err(CallError::AwaitsMember("only it can tell whether Redis' clock has stepped or its data is old"))
 }
 
+/// Reads the shard's meta key.
 pub(super) async fn read(shard: &ShardState, connection: &Connection) -> Result<MetaReading, CallError> {
     let (call, sent) = (ScriptCall { keys: shard.prefix.metas(), args: Vec::new() }, clock::now());
     let meta = decode_meta(run_in_time(&connection.client, &SCRIPTS.follow, call).await?)?;

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 const FORMAT: u8 = 1;
 /// The largest uncompressed size of a handover, twice what a journal may hold. A larger one is damaged.
 const UNPACKED_MAX: usize = 320 << 20;
-/// The bytes of handovers after which a heartbeat leaves the rest for the next one.
+/// Once a heartbeat has read this many bytes of handovers, it leaves the others to the next heartbeat.
 const COLLECTED_MAX: usize = 16 << 20;
 
 /// A handover as stored: the byte [`FORMAT`], then this struct serialized with postcard and compressed with

@@ -112,7 +112,7 @@ struct Heartbeats<'a> {
     live: &'a LiveConnection,
     /// Redis has refused the last heartbeat that wrote.
     is_refused: bool,
-    /// Since when Redis has accepted the replicas' heartbeats, as far as the member can tell.
+    /// The time since which Redis has been up without a break, so that replicas could send heartbeats.
     writable_since: Micros,
 }
 
@@ -225,7 +225,8 @@ impl<'a> Heartbeats<'a> {
     }
 }
 
-/// Narrows the bounds on Redis' clock with one exchange. A step that they cannot follow is data loss.
+/// Narrows the bounds on Redis' clock with one exchange. A clock step that is too large for the bounds counts
+/// as data loss.
 fn follow_clock(
     shard: &ShardState,
     (sent, received, time): (Micros, Micros, Micros),

@@ -77,8 +77,8 @@ pub(super) async fn await_permission(
     Ok(())
 }
 
-/// Marks a gap in usage in the rightful installation's record: this daemon has admitted requests in its
-/// place, which will never be counted.
+/// Marks a gap in usage in the rightful installation's record: this daemon has admitted requests instead of
+/// that installation's member, and they will never be counted.
 async fn record_gap(shard: &ShardState, client: &Client, found: &FoundTraces) {
     let Some(mut record) = found.traces.record.clone() else { return };
     record.condition.has_unlogged_gap = true;

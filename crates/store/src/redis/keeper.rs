@@ -25,7 +25,7 @@ pub(super) struct ShardSupervisor<'a> {
     index: usize,
     /// The control connections of all shards.
     cells: &'a [Arc<ConnectionCell>],
-    /// The primaries, whenever they have been looked up.
+    /// Receives each shard's primary after every periodic look-up.
     located: watch::Receiver<Vec<Address>>,
     /// The former server is known to serve no more: it has said that it is no primary, or the member has
     /// stopped it.
@@ -96,7 +96,8 @@ impl<'a> ShardSupervisor<'a> {
         &self.state.shards[self.index]
     }
 
-    /// Watches the shard until its connection is of no more use. `None` after the daemon's last call.
+    /// Watches the shard until its connection is of no more use, and returns why. `None` after the daemon's
+    /// last call.
     async fn watch(
         &mut self,
         connection: &mut Connection,
@@ -220,7 +221,7 @@ impl<'a> ShardSupervisor<'a> {
     ) -> Result<(), CallError> {
         let (state, shard) = (self.state, self.shard());
         if state.sharing.is_standby {
-            // Its member may be back on the former server, and nothing would keep the two apart.
+            // Its member may be back on the former server, and nothing would stop both from spending.
             return Err(CallError::Fenced);
         }
         let doubt =

@@ -225,7 +225,8 @@ impl Lane {
                 let live = &live;
                 calls.push(self.await_call(live, StoreCall::Usage, async move {
                     match mark {
-                        // A failover must not bring the counts back. Any other mark is simply made again.
+                        // A failover must not bring the counts back. Any other status is simply set again by
+                        // the next report.
                         CountStatus::Erased => {
                             write_as_is(live, &SCRIPTS.report, call, wire::decode_time).await.map(drop)
                         }

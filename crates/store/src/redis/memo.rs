@@ -1,7 +1,8 @@
 //! What a member or a standby must still know after a crash about the servers that it has seen.
 //!
-//! A server that a recovery has left behind may go on with the same dataset. So `redis.json` has each shard's
-//! term, which rises with every recovery. A standby also keeps its [promise](super::standby_promise) there.
+//! After a recovery on a new primary, the former primary may still serve a stale copy of the same dataset. So
+//! `redis.json` has each shard's term, which rises with every recovery. A standby also keeps its
+//! [promise](super::standby_promise) there.
 
 use super::state::lock;
 use quorate_os::durable;

@@ -40,7 +40,7 @@ impl Migration {
         self.target = self.target.take().or(target);
     }
 
-    /// Why the slot may lack keys on the `server` that has it now.
+    /// Why the slot may lack keys on the `server` that has it now. `None` if it has all.
     pub(super) fn why_incomplete(&self, server: &ServerInfo, address: &Address) -> Option<&'static str> {
         if server.descends_from(&self.source) {
             return Some(BROKEN_OFF);

@@ -20,7 +20,7 @@ pub struct OwnerWatch {
     pub(super) connections: Vec<Connection>,
 }
 
-/// What a standby saw.
+/// What a standby has read in the meta keys of its region's Redis.
 #[derive(Clone, Debug)]
 pub struct OwnerObservation {
     /// The last session and its heartbeat's age. `None` if a new session would not keep the data.
@@ -99,7 +99,7 @@ async fn read_owner(
         unattended_for: meta.gate.map(|gate| gate.until - meta.time),
     };
     let is_alive = (Micros::ZERO..TAKEOVER_AFTER).contains(&owner.silent_for);
-    // The checks by which an attach keeps the data.
+    // These are the checks by which a new session decides whether to keep the data.
     let same_server = meta.records_server(&server) && !server.hides_restarts() && !server.may_have_evicted();
     let clock =
         ClockCheckpoint::resume(meta.checkpoint, MachineClocks::read(), (sent, clock::now(), meta.time));

@@ -39,7 +39,7 @@ impl Placement {
         usize::from(u16::from_le_bytes(selector)) % SHARDS
     }
 
-    /// The customer beside whose buckets the receipt lies, if any.
+    /// The customer on whose shard the receipt is stored, if any.
     pub(super) fn customer_of(self, step: &ReceiptStep) -> Option<CustomerId> {
         step.home.customer().filter(|_| self == Self::ByCustomer)
     }

@@ -64,7 +64,7 @@ pub(super) async fn follow(state: &RedisState, cells: &[Arc<ConnectionCell>]) ->
         if room.is_needed.swap(false, Relaxed) {
             let each = join_all(state.shards.iter().zip(cells).map(|(shard, cell)| read(shard, cell))).await;
             for (used, read) in room.used.iter().zip(each) {
-                // The heartbeat finds out what a failure means.
+                // After a failed read, keep the last value. The heartbeat handles the failure.
                 used.store(read.unwrap_or_else(|| used.load(Relaxed)), Relaxed);
             }
         } else {

@@ -50,7 +50,7 @@ impl<'a> RedisRecovery<'a> {
     pub(super) async fn begin(&self) -> Result<(), CallError> {
         let term = decode_term(self.step(RecoveryCall::Begin).await?)?;
         self.writers.journal().raise_term(term);
-        // A member that was killed has left no calls with which to complete such a server.
+        // A server with an older term lacks calls, and a member that was killed has left none to resend.
         if term < self.state.server_record.term(self.writers.dataset_id, self.index)
             && !planted(Bug::RollbackUndetected)
         {
@@ -68,8 +68,8 @@ impl<'a> RedisRecovery<'a> {
         term.inspect(|term| self.writers.journal().raise_term(*term)).is_some()
     }
 
-    /// Gives the server all calls that it lacks, and returns how many those were. [`Self::close`] must
-    /// follow. `is_sole_primary` says that the former server is known to have stopped.
+    /// Resends all calls that the server lacks, and returns their number. [`Self::close`] must follow.
+    /// `is_sole_primary` says that the former server is known to have stopped.
     pub(super) async fn restore(&self, is_sole_primary: bool) -> Result<usize, CallError> {
         let (mut recovery, mut step, mut now, mut resent) =
             (Recovery::default(), RecoveryStep::Open, Micros::ZERO, 0);

@@ -1,4 +1,4 @@
-//! Encodes the calls that a server lacks, carries a replica's to the member, and sends all again.
+//! Encodes the calls that a server lacks, carries a replica's calls to the member, and resends them.
 
 use super::error::CallError;
 use super::scripts::{SCRIPTS, ScriptCall, run_in_time};

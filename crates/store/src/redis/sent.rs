@@ -20,8 +20,8 @@ pub(super) struct SentTakes {
     pub(super) clock_offset: Micros,
 }
 
-/// A call with its answer, serialized and compressed. The requests of one call are much alike, so that takes
-/// a third of the memory.
+/// A call with its answer, serialized and compressed. The requests of one call are much alike, so compression
+/// saves two thirds of the memory.
 #[derive(Clone)]
 pub(super) struct PackedTakes {
     compressed: Arc<[u8]>,

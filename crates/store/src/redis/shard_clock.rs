@@ -26,7 +26,7 @@ impl ShardClock {
         Some(Self { low: low - clock_offset, high: high - clock_offset })
     }
 
-    /// The latest shard time that the store time `at` can be. Use it for starts.
+    /// The latest shard time that the store time `at` can be. Use it for start times.
     pub(super) fn latest(self, at: Micros) -> Micros {
         let at = at + self.high;
         Micros(at.0.div_euclid(START_GRANULARITY.0).saturating_add(1).saturating_mul(START_GRANULARITY.0))

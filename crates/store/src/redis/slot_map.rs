@@ -1,4 +1,4 @@
-//! What a node of a Redis Cluster says of its cluster.
+//! The slot map of a Redis Cluster, as one node reports it in `CLUSTER SLOTS`.
 
 use super::connection::Address;
 use super::error::CallError;

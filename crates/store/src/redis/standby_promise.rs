@@ -3,8 +3,8 @@
 //! A standby has no calls to hand over. It says that it has never tried to take over the member's session,
 //! and from then on takes over on no server with a lower term. Both facts are on its disk before it answers.
 //!
-//! The member does without this answer if no takeover can have happened: a shard has stored its heartbeat
-//! more recently than a standby waits, and the former primary cannot go on.
+//! The member does not wait for this answer if no takeover can have happened: a shard has stored its
+//! heartbeat more recently than a standby waits, and the former primary cannot go on.
 
 use super::connection::Connection;
 use super::error::CallError;

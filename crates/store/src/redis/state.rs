@@ -36,7 +36,7 @@ use tokio::time::Instant;
 const TWO_MASTERS: &str = "its shards are on two masters; unless the Cluster has a third, it stops as a whole \
                            when one dies, since the other is no majority";
 
-/// The state of the whole store.
+/// The state of the Redis store that is common to all shards.
 pub(super) struct RedisState {
     pub(super) deployment: Arc<Deployment>,
     /// One for a single server; several for a Redis Cluster.
@@ -45,6 +45,7 @@ pub(super) struct RedisState {
     /// Set when the daemon stops, before `closed`. Each shard's supervisor holds a receiver until its last
     /// call.
     pub(super) stopping: watch::Sender<bool>,
+    /// Set once the last calls are made. It ends the tasks of all handles.
     pub(super) closed: watch::Sender<bool>,
     pub(super) server_record: ServerRecord,
     pub(super) stop_note: Arc<StopNote>,
@@ -92,7 +93,7 @@ pub(super) struct StoreSharing {
     pub(super) stops_old_primaries: AtomicBool,
     /// The shard of the member's last publication.
     pub(super) publication_shard: AtomicUsize,
-    /// The connection that blocks on this daemon's mailbox, while it is idle.
+    /// The connection for blocking reads of this daemon's mailbox, kept here between two reads.
     pub(super) mailbox_connection: tokio::sync::Mutex<Option<(Connection, Arc<ShardSession>)>>,
 }
 
@@ -132,8 +133,8 @@ pub(super) struct ShardState {
     evicted: Mutex<Option<(String, u64)>>,
     /// Set from when a server says that the shard's slot is moving, until the shard is found elsewhere.
     migration: Mutex<Option<Migration>>,
-    /// The writers of the last dataset and of the one before, whose remembered answers show the usage lost
-    /// with it.
+    /// The writers of the current dataset and of the previous one. The previous writers' remembered answers
+    /// show the usage that was lost with their dataset.
     writers: Mutex<[Option<Arc<Writers>>; 2]>,
     predecessor: Mutex<Option<ShardAtStop>>,
 }
@@ -169,14 +170,14 @@ impl ShardSession {
         Self { session, keys, server, address, generation, start, clock_offset, writers, full, over }
     }
 
-    /// The same session on another server.
+    /// A copy of this session for another server.
     pub(super) fn on(&self, server: &ServerInfo, address: &Address) -> Self {
         let origin = (self.dataset_origin(), self.clock_offset);
         Self::new(self.session, self.keys.clone(), (server, address), origin, self.writers.clone())
     }
 
-    /// Whether the daemon has left the server. Senders must compute their time range before this check, so
-    /// that [`ShardState::end_session`] covers their call.
+    /// Whether the daemon has left the server. A sender must compute its call's time range before this check,
+    /// so that the wait returned by [`ShardState::end_session`] covers the call.
     pub(super) fn is_over(&self) -> bool {
         self.over.load(Ordering::SeqCst)
     }
@@ -185,6 +186,7 @@ impl ShardSession {
         DatasetOrigin { start: self.start, full: self.full.load(Ordering::SeqCst) }
     }
 
+    /// Notes that Redis has the dataset marked as full: see [`DatasetOrigin::full`].
     pub(super) fn record_mark(&self, is_full: bool) {
         self.full.fetch_or(is_full, Ordering::SeqCst);
     }

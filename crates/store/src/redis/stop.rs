@@ -46,7 +46,8 @@ pub(super) async fn close(shards: &Shards, within: Duration) {
     let _ = timeout(STEP_WITHIN, state.closed.closed()).await;
 }
 
-/// A daemon's last use of one shard. After an error, a replica must find the shard again and repeat this.
+/// Makes a stopping daemon's last call on one shard: a member's heartbeat, or a replica's handover. After an
+/// error, a replica must find the shard again and repeat this.
 pub(super) async fn last_call(
     state: &RedisState,
     shard: &ShardState,
@@ -106,7 +107,7 @@ async fn leave_calls(state: &RedisState, index: usize, Lane { shard, cell, .. }:
     let is_of_use =
         |writers: &Writers| !writers.journal().sessions().is_empty() && !state.lost.load(Ordering::SeqCst);
     let Some(writers) = shard.writers().filter(|writers| is_of_use(writers)) else { return };
-    // A member that has never attached only passes on encoded calls, which need no keys.
+    // A member that has never attached has no session. It only passes on calls that are already encoded.
     let keys = shard.attached.borrow().as_ref().map(|attached| attached.keys.clone());
     let keys = keys.unwrap_or_else(|| SessionKeys::without_session(&shard.prefix, writers.dataset_id));
     let Some(calls) = encode(shard, &keys, &writers) else { return };

@@ -1,8 +1,8 @@
 //! Lets a starting member take over the remembered calls of the last one, if that has stopped cleanly.
 //!
-//! With those calls the member completes a server that has failed over or restarted in between. It then
-//! continues their sequence numbers, so that a later recovery can also use a Redis replica from before the
-//! stop.
+//! With those calls the member restores the lost writes of a server that has failed over or restarted in
+//! between. It then continues their sequence numbers, so that a later recovery can also use a Redis replica
+//! from before the stop.
 
 use super::connection::{Address, Connection};
 use super::error::CallError;
@@ -37,8 +37,8 @@ pub(super) fn read_note(state: &RedisState) {
     }
 }
 
-/// Gives each shard's server what it lacks of the last member's calls, before the first session. Returns
-/// whether all are then known to be complete.
+/// Resends those of the last member's calls that each shard's server lacks, before the first session. Returns
+/// whether all servers are then known to have every call.
 pub(super) async fn complete(
     state: &RedisState,
     connections: &[Connection],

@@ -3,8 +3,8 @@
 use quorate_quota::amount::Micros;
 use std::time::Duration;
 
-/// How long a request may wait to be sent. With this limit, it still runs before the lease loop acknowledges
-/// a policy change.
+/// How long a request may wait to be sent. With this limit, a request under the old policies still runs
+/// before the lease loop acknowledges a policy change.
 pub(super) const QUEUE_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How long a busy daemon may delay sending a call or reading its answer.
 pub(super) const BUSY_MAX: Duration = Duration::from_millis(500);

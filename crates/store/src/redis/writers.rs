@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The memory for a daemon's calls. Each shard has an equal part.
 const MEMORY_BYTES: usize = 32 << 20;
-/// What a remembered call takes beside its arguments.
+/// The bytes of memory that a remembered call takes in addition to its arguments.
 const CALL_BYTES: usize = 256;
 
 /// An answered call that has changed Redis.
@@ -58,6 +58,7 @@ impl resend::Resendable for AnsweredCall {
     }
 }
 
+/// Numbers and remembers a daemon's calls on one shard of one dataset.
 pub(super) struct Writers {
     /// A random id. For a replica it is also its id in the membership.
     pub(super) id: u64,
@@ -193,7 +194,7 @@ pub(super) async fn write_as_is<T>(
     write(live, script, call, |answer| Ok((decode(answer)?, Some(again)))).await
 }
 
-/// Like [`write_as_is`], for a call whose `effect` concerns a recovery.
+/// Like [`write_as_is`], for a call that changes the membership or the session.
 pub(super) async fn write_with_effect(
     live: &LiveConnection,
     script: &'static Script,

@@ -13,7 +13,7 @@ use quorate_quota::bucket::{
 use quorate_quota::counted::{Allowance, CountAction, CountKind, CountState};
 use std::collections::BTreeMap;
 
-/// The least lifetime of a bucket that is not full, even on a server whose clock is ahead.
+/// The key of a bucket that is not full lasts at least this long, even on a server whose clock is ahead.
 const BUCKET_LIFETIME_MIN: Micros = Micros::seconds(3);
 
 /// Rewrites the requests of a call that ran `age` ago so that none can be denied. Leaves out the requests

@@ -18,7 +18,7 @@ const UNANSWERED_MAX: usize = 16_384;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Answers {
     pub dataset_id: u64,
-    /// No answer after this time is missing.
+    /// `counts` reflects every answer after this time.
     pub since: Micros,
     pub counts: Vec<(BucketId, LastAnswer)>,
 }
@@ -56,7 +56,8 @@ impl Answers {
 }
 
 impl<C: Resendable> CallLog<C> {
-    /// Notes charges of `usage` that have failed for their callers `at` this time, and may have counted.
+    /// Notes charges of `usage` that were reported as failed `at` this time, although the store may have
+    /// counted them.
     pub fn note_unanswered<'a>(&mut self, at: Micros, usage: impl IntoIterator<Item = &'a UsageCharge>) {
         let unanswered = &mut self.unanswered.0;
         let counted = usage.into_iter().filter(|charge| is_change(charge) && !charge.is_of_estimate());

@@ -10,14 +10,15 @@ use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
-/// A call is remembered until another is answered this much later. So a daemon forgets nothing in an outage.
+/// A call is remembered until another call is answered this much later. An outage has no answers, so the
+/// daemon forgets nothing during one.
 pub(super) const REMEMBERED_FOR: Micros = Micros::seconds(60);
 /// The most writers of a daemon. Each takes 8 bytes in a key that every call reads.
 const WRITERS_MAX: usize = 4_096;
-/// The most calls whose [absence](CallLog::note_not_run) is remembered.
+/// The most calls that are remembered as [not run](CallLog::note_not_run).
 const NOT_RUN_MAX: usize = 1_024;
 
-/// What a daemon needs to send a call again.
+/// A call that a daemon can remember and send again.
 pub trait Resendable: Clone {
     /// The bytes of memory that the remembered call takes.
     fn bytes(&self) -> usize;
@@ -43,7 +44,7 @@ pub struct SequenceNumber {
     pub number: u64,
 }
 
-/// What a recovery must know about a call.
+/// A call's effect on the membership or the session, which a recovery must know.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Effect {
     /// The call has only changed data.
@@ -65,14 +66,17 @@ pub struct Remembered<C> {
     pub call: C,
 }
 
+/// One writer's sequence numbers.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct Writer {
+    /// The number of the last call that was sent.
     sent: u64,
+    /// The number of the last call that was answered.
     answered: u64,
     at: Micros,
-    /// `changed` is the number of the writer's last call that changed the store, and `dropped` that of the
-    /// last such call that is forgotten.
+    /// The number of the writer's last call that changed the store.
     changed: u64,
+    /// The number of the last call that changed the store and is no longer remembered.
     dropped: u64,
 }
 
@@ -83,6 +87,7 @@ pub struct CallLog<C> {
     pub(super) calls: VecDeque<Remembered<C>>,
     /// The store time of the last call that is forgotten.
     pub(super) dropped_at: Micros,
+    /// Unanswered calls that the current server has not run, newest first.
     not_run: VecDeque<SequenceNumber>,
     /// The idle writers, as a stack. Reusing the last one first soon reveals a store that lacks its call.
     #[serde(skip)]
@@ -169,7 +174,7 @@ impl<C: Resendable> CallLog<C> {
         self.idle.push(sequence.writer);
     }
 
-    /// Notes that the store has this number, from a call that changed nothing else.
+    /// Notes the answer to a call that has changed nothing but its writer's number in the store.
     pub fn answered(&mut self, sequence: SequenceNumber) {
         if let Some(writer) = self.writers.get_mut(sequence.writer) {
             writer.answered = sequence.number;
@@ -199,7 +204,7 @@ impl<C: Resendable> CallLog<C> {
     }
 
     /// The calls that a store with the `stored` numbers lacks, each with `after` set to the call before it.
-    /// `None` if the store lacks more than is remembered, or has a call that is disowned.
+    /// `None` if the store lacks more than is remembered, or has a call that was noted as not run.
     ///
     /// From now on, the store need not have the numbers of later calls that changed nothing.
     pub fn lacking(&mut self, stored: &[u64]) -> Option<Vec<Remembered<C>>> {

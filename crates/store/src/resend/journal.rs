@@ -9,8 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The calls of all stopped replicas may take this many times the memory of the member's own.
 const STOPPED_MEMORY_FACTOR: usize = 4;
-/// The most stopped replicas whose calls a member keeps. `SESSIONS_MAX` limits its list of sessions.
+/// The most stopped replicas whose calls a member keeps.
 const STOPPED_MAX: usize = 256;
+/// The most sessions that a journal lists.
 const SESSIONS_MAX: usize = 64;
 
 /// A daemon's remembered calls on one shard, and what a recovery needs besides. A stopping daemon serializes
@@ -19,7 +20,7 @@ const SESSIONS_MAX: usize = 64;
 pub struct CallJournal<C> {
     /// The daemon's own calls. On a member they reach back to the first of `sessions`.
     pub own_calls: CallLog<C>,
-    /// The highest term of a recovery that the daemon knows.
+    /// The highest recovery term that the daemon has seen. Each recovery has a higher term than the last.
     term: u64,
     /// The members' sessions that have followed each other without a gap in `own_calls`, the oldest first.
     sessions: Vec<u64>,
@@ -34,7 +35,9 @@ pub struct CallJournal<C> {
 /// The replicas that need their member, as a heartbeat finds them in the membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WaitingReplicas {
+    /// The replicas that wait for admission.
     pub applying: Vec<u64>,
+    /// The replicas whose heartbeats have stopped.
     pub silent: Vec<u64>,
     /// The replicas that have stopped, and left their calls for the member.
     pub leaving: Vec<u64>,
@@ -48,6 +51,7 @@ pub struct MembershipChange {
     pub admit: Vec<u64>,
     /// The replicas to remove, unless they have sent a heartbeat meanwhile.
     pub remove_if_silent: Vec<u64>,
+    /// The replicas to remove in any case, because they have stopped.
     pub remove: Vec<u64>,
 }
 
@@ -82,7 +86,8 @@ impl<C> CallJournal<C> {
         self.term = self.term.max(term);
     }
 
-    /// A recovery can complete any server that has one of these sessions. The last is the latest.
+    /// The members' sessions whose calls the journal has, oldest first. A recovery works on any server whose
+    /// data is from one of them.
     #[must_use]
     pub fn sessions(&self) -> &[u64] {
         &self.sessions
@@ -98,12 +103,12 @@ impl<C> CallJournal<C> {
         (self.sessions, self.unconfirmed, self.stopped) = Default::default();
     }
 
-    /// The replicas whose calls the member holds.
+    /// The stopped replicas whose calls the member holds.
     pub fn stopped(&self) -> impl Iterator<Item = u64> {
         self.stopped.keys().copied()
     }
 
-    /// Call this once the store has answered the last [`MembershipChange`].
+    /// Marks all replicas as confirmed. Call this once the store has answered the last [`MembershipChange`].
     pub fn confirm_membership(&mut self) {
         self.unconfirmed.clear();
     }

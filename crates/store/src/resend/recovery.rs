@@ -35,11 +35,11 @@ pub enum RecoveryStep<C> {
     /// Blocks the replicas' writes, and asks them for their calls under a higher term. See
     /// [`Recovery::opened`].
     Open,
-    /// Takes what the replicas have deposited. See [`Recovery::collected`].
+    /// Fetches the calls that the replicas have deposited in the store. See [`Recovery::collected`].
     Collect,
     /// Sends these calls in order, each under its session. See [`Recovery::resent`].
     Resend(Vec<(u64, Remembered<C>)>),
-    /// Notes the term on the disk, and lets all daemons use the server.
+    /// Saves the recovery's term to disk, and lets all daemons use the server.
     Close,
 }
 
@@ -48,16 +48,17 @@ pub enum RecoveryStep<C> {
 pub struct RecoveryOpened {
     pub time: Micros,
     pub term: u64,
-    /// The one among [`CallJournal::sessions`] that the server has.
+    /// The session in the server's data. It is one of [`CallJournal::sessions`].
     pub session: u64,
     /// The replicas in the server's membership. They may have made calls that have not reached this server.
     pub membership: Vec<u64>,
-    /// The member's sequence numbers on the server. The next field has those of [`CallJournal::stopped`].
+    /// The member's sequence numbers on the server.
     pub numbers: Vec<u64>,
+    /// The sequence numbers on the server of each replica in [`CallJournal::stopped`].
     pub numbers_of_stopped: BTreeMap<u64, Vec<u64>>,
 }
 
-/// A part of a replica's answer to a recovery.
+/// A batch of the calls that a server lacks, which a replica hands to the member during a recovery.
 #[derive(Clone, Debug)]
 pub struct Deposit<C> {
     pub replica: u64,
@@ -79,10 +80,11 @@ pub enum AfterDeposit {
 pub struct Recovery<C> {
     session: u64,
     awaits_standby: bool,
+    /// The replicas, and perhaps the standby, that have not finished depositing.
     awaited: BTreeSet<u64>,
     calls: Vec<Remembered<C>>,
     deposited_bytes: usize,
-    /// When the recovery was opened, or a replica last promised more.
+    /// When the recovery was opened, or a replica last said that it has more calls to deposit.
     heard_at: Micros,
     /// The standby has answered only for an earlier session than the member's, so a second round must follow.
     must_repeat: bool,
@@ -177,7 +179,7 @@ impl<C: Resendable> Recovery<C> {
         Ok(self.next())
     }
 
-    /// Call this once the server has run all of [`RecoveryStep::Resend`].
+    /// Returns the next step, once the server has run all calls of [`RecoveryStep::Resend`].
     #[must_use]
     pub fn resent(&self) -> RecoveryStep<C> {
         if self.must_repeat { RecoveryStep::Open } else { RecoveryStep::Close }
@@ -226,7 +228,7 @@ pub enum MembershipStatus {
 /// What a replica does next.
 #[derive(Debug, PartialEq, Eq)]
 pub enum RejoinStep {
-    /// Uses the server.
+    /// Resumes deciding requests on this server.
     Serve,
     /// Leaves all servers, and deposits the calls that a server with these numbers
     /// [lacks](super::CallLog::lacking). Then sends another heartbeat.

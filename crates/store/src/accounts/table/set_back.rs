@@ -1,4 +1,4 @@
-//! The accounts when cluster time is set back.
+//! Adjusts the accounts when an operator sets cluster time back.
 
 use super::{Accounts, CLOCK_SLACK, UNKNOWN_TIME};
 use crate::accounts::account::RETENTION;

@@ -3,7 +3,7 @@
 -- KEYS[2]    the membership
 -- KEYS[3..]  for each replica: its numbers, and the calls that it leaves when it stops
 -- ARGV[4]    '<dd' for each replica: its id, and the silence after which it is removed (0: at once). A
---            negative one admits it.
+--            negative silence admits the replica.
 -- Answer     K, '<d': now
 local REMOVED_TTL_MS = '86400000'
 local refusal = check_call() or record_sequence()

@@ -21,7 +21,7 @@
 --     F  fenced: another session owns the buckets, or the data is gone. Nothing changed.
 --     C  the clock is outside the time range. Nothing changed.
 --     T  the gate (see publish.lua) does not admit a replica's edition. Nothing changed.
---     H  the replica is held, by a recovery or because it is not admitted (see enrol.lua). Nothing changed.
+--     H  a recovery blocks the replica, or it is not admitted (see enrol.lua). Nothing changed.
 --     B  the server lacks a call that it has answered (see numbers.lua). Nothing changed.
 --     D  the server has run this call before. Nothing changed.
 --
@@ -39,8 +39,9 @@
 --
 -- Releases up to 0.5.0 take the note for a lent rate that has ended, and never run beside `CapacityMoves`.
 --
--- A lease that stays has its incarnation times PUSHES added to `push`. Its `deadline` is the region's as of
--- the bucket's last write. Without an incarnation, the deadline is the lease's own.
+-- A lease that lasts with the region's liveness has its incarnation times PUSHES added to `push`. Its
+-- `deadline` is the region's as of the bucket's last write. Without an incarnation, the deadline is the
+-- lease's own.
 --
 -- A lease with a deadline of EXACT_MAX is an allotment of a quota, and `burst` is its total. RESERVE_LOST is
 -- added to a quota's remainder for `Bucket::is_reserve_lost`.
@@ -156,6 +157,7 @@ local function accrued(level, rem, rate, time, cap)
   return level, rem
 end
 
+-- The microseconds until a bucket at `level` is full, at most KEEP_MAX.
 local function time_to_fill(level, rate, cap)
   if level >= cap then
     return 0
@@ -174,7 +176,7 @@ local function absent_full_at(rate, cap, level, at)
   return level < 0 and after_loss or max(after_loss, at + time_to_fill(level, rate, cap))
 end
 
--- Appends a token bucket's note of its overdraft, and its moves, to its stored `value`.
+-- Appends the state of a token bucket's overdraft, and its `CapacityMoves`, to its stored `value`.
 ---@param value string
 ---@param held number
 ---@param missing number
@@ -191,6 +193,7 @@ end
 -- The last two formatted TTLs. Most buckets of a limit get the same one, and a plan's limits alternate.
 local last_ttl_ms, last_ttl_text, other_ttl_ms, other_ttl_text
 
+-- Stores `value` under `key`, which expires KEEP_MARGIN after `keep_until`.
 local function put(key, keep_until, value)
   local ms = (keep_until - now + KEEP_MARGIN) / 1000
   ms = ms - ms % 1 + 1

@@ -1,4 +1,5 @@
--- Counted limits. Follows core.lua, and must match `quota::counted` exactly.
+-- The arithmetic and storage of counted limits: sliding counters, sliding logs and permits. Follows core.lua,
+-- and must match `quota::counted` exactly.
 --
 -- Amounts are whole tokens, up to 2^32. A key lives until nothing in it counts any more. By kind, it holds:
 --     1 counters  a string, '<ddd': the current window's start, the previous count, the current count

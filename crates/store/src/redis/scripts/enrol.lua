@@ -6,7 +6,8 @@
 -- ARGV[1]  16 bytes: 0 and the dataset
 -- ARGV[2]  '<dd': the replica's id, and the highest term that it knows. Then a sequence number with the
 --          number 0.
--- ARGV[3]  the step: sign, deposit (ARGV[4], in the recovery of that term), leave, or look for a standby
+-- ARGV[3]  the step: sign (a heartbeat), deposit (ARGV[4], in the recovery of that term), leave, or look
+--          (a standby reads the term)
 -- Answer   F if the dataset is gone. Otherwise a letter, '<dBd': time, the dataset's mark, the term.
 --          K: done
 --          W: it waits for admission, or for the member to take its calls

@@ -14,7 +14,8 @@ local function fence(bucket, seq, keep_until)
   bucket.fenced_until, bucket.dirty = max(bucket.fenced_until, keep_until), true
 end
 
--- Sets the kept part, as far as the lease has it. An empty one is nil.
+-- Sets the part of a lease that outlasts the region's liveness, at most the whole lease. An empty part is
+-- nil.
 local function set_kept(bucket, burst, rate)
   burst, rate = min(burst, bucket.burst), min(rate, bucket.lease_rate)
   local is_any = bucket.incarnation > 0 and (burst > 0 or rate > 0)
@@ -71,7 +72,8 @@ local function shrink_allotment(bucket, keep, counted)
   return returned
 end
 
--- Installs a lease, unless it has ended or is no newer than the last one. It stays if `incarnation` is not 0.
+-- Installs a lease, unless it has ended or is no newer than the last one. It lasts with the region's liveness
+-- if `incarnation` is not 0.
 local function install(bucket, seq, push, granted, burst, lease_rate, deadline, incarnation, kept_burst, kept_rate)
   local newer = not bucket.seq or seq > bucket.seq or seq == bucket.seq and push > bucket.push
   if not newer or deadline <= late then

@@ -1,4 +1,5 @@
--- Where receipts are kept. Follows take_load.lua and tally.lua. receipts.lua describes the argument.
+-- Stores receipts, packed into pages. Follows take_load.lua and tally.lua. receipts.lua describes the
+-- argument.
 --
 -- An id selects one of a shard's pages. A page is a string of records, oldest first, and expires with the
 -- last. A record has 22 bytes:
@@ -86,7 +87,8 @@ if step_count > 0 then
       -- A key that outlasted its slice of the tally would count as a bucket.
       return put(key, after + lifetime - KEEP_MARGIN, value)
     end
-    -- A full Redis refuses only a script's first write, and lets removals pass. This one changes nothing.
+    -- A full Redis refuses only a script's first write, and lets removals pass. So make a write that changes
+    -- nothing before the removal.
     call('SET', keys[1], '', 'NX')
     call('DEL', key)
   end

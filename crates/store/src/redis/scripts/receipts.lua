@@ -28,7 +28,8 @@ if step_count > 0 then
     room_of_0_3 = OWN_KEY_ROOM * (periods < 1 and issued + before or periods < 2 and issued or 0)
   end
 
-  -- Where else receipts may be, from before an upgrade or under another `receipts.memory_mib`: see Tally.
+  -- Receipts from before an upgrade, or from another `receipts.memory_mib`, may be under other keys. See
+  -- `Tally.layouts`.
   has_own_keys = room_of_0_3 > 0 or tally.layouts[0]
   local other_layouts = has_own_keys and own_key_count > 0 and { 0 } or {}
   for layout in pairs(tally.layouts) do

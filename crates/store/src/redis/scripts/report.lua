@@ -58,7 +58,7 @@ if step == LIST or step == UNCOPIED then
   local skipped = unpack_at('<d', ARGV[4], offset)
   local most = string.format('%d', skipped + number)
   local oldest = redis.call('ZRANGE', set, string.format('%d', skipped), most)
-  -- A score costs more than its bucket, so only one is read.
+  -- Reading a score costs more than reading its bucket, so only one score is read.
   local since = min(tonumber(score_at(set, most)) or EXACT_MAX, tonumber(others_since) or EXACT_MAX)
   local backlog = since < EXACT_MAX and max(now - since * 1000 + 1000, 1) or 0
   return 'K' .. pack('<d', backlog) .. table.concat(oldest, '', 1, min(#oldest, number))

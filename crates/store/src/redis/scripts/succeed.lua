@@ -1,5 +1,5 @@
--- Lets a new session go on with the numbers of a member that has stopped in order. Follows core.lua and
--- meta.lua. When it is sent again, it stands for that session's attach.lua too.
+-- Lets a new session continue the sequence numbers of a member that has stopped cleanly. Follows core.lua and
+-- meta.lua. When this call is resent, it also does the work of that session's attach.lua.
 --
 -- KEYS[2]  the term (see recovery.lua)
 -- ARGV[4]  '<ddd': the former session, the new one, and the TTL of both keys in microseconds

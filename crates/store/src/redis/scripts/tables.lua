@@ -1,5 +1,6 @@
--- Buckets in any state, each as a table. Follows core.lua and slots.lua, and must match `quota::bucket`
--- exactly. Decisions need it only for buckets that are not plain: see take_load.lua.
+-- Loads, advances and saves buckets in any state, each as a Lua table. Follows core.lua and slots.lua, and
+-- must match `quota::bucket` exactly. Decisions need it only for buckets that are not plain: see
+-- take_load.lua.
 --
 -- ARGV[10]  of a decision, if one of its buckets has a history. For each bucket '<dI4I4': the time of the
 --           last step (0: it has none), the place of its steps in ARGV[10], and their number. Then the steps,

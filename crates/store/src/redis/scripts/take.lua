@@ -1,5 +1,5 @@
 -- Decides a batch of requests, in order. Each takes all of its charges or none. Must match `quota::bucket`
--- exactly. Follows the other files of its script, but for take_save.lua.
+-- exactly. Follows all other files of its script except take_save.lua.
 --
 -- KEYS[2..]  buckets; leases of permits; counts of usage; with receipts two tallies and each step's page;
 --            with a sequence number the daemon's numbers; counted limits; pages of reports' ids; with usage
@@ -42,7 +42,7 @@ while at <= last do
   local first, is_allowed = size, true
   flag_count = flag_count + 1
 
-  -- Nearly every request is usual, and fits.
+  -- The fast path: nearly every request is usual, and fits.
   if is_usual and not is_skipped then
     for place = at + 1, at + n + n, 2 do
       local k = requests[place]

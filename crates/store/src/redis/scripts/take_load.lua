@@ -45,16 +45,17 @@ answer[1], flags[1] = now, 0
 ---@type number[], (number|false)[], number[]
 local levels, found, patch_from = { unpack(requests, 1, last_count) }, { unpack(requests, 1, last_count) },
   { unpack(requests, 1, last_bucket) }
--- What a charge must leave, unless it says otherwise: a bucket's overdraft.
+-- By key index: the level that a charge must leave unless its rule says otherwise. It is the bucket's
+-- overdraft.
 ---@type number[]
 local floors = { unpack(requests, 1, last_count) }
 -- The remainders that are not 0, the buckets that are not plain, and the logs of sliding limits.
 ---@type table<integer, number>, table<integer, Bucket>, table<integer, SlotLog>
 local rems, table_of, logs = {}, {}, {}
--- What the current request's refunds had no room for, by the number of the bucket's key.
+-- By key index: the part of the current request's refunds that exceeded the bucket's capacity.
 ---@type table<integer, number>?
 local dropped
--- Set by take_counts.lua.
+-- The functions for counted limits, if the script includes take_counts.lua.
 local counted_limits
 
 -- Overwrites a part of a key's `old` value with SETRANGE, at less than half the cost of PSETEX. Returns false
@@ -74,7 +75,7 @@ end
 local shapes, has_many_shapes, histories = ARGV[3], #ARGV[3] > SHAPE_BYTES, ARGV[10]
 local period_start, long_period_start = now - now % PERIOD, now - now % LONG_PERIOD
 local seconds_left = (period_start + PERIOD - now) / 1000000
--- The shape of the bucket at hand.
+-- The reserve of the bucket being loaded, as ARGV[3] has it: see core.lua.
 local shape_rate, shape_cap, overdraft, moves, shape_level, shape_at, pool = 0, 0, 0, 0, 0, 0, 0
 if last_bucket > 1 then
   shape_rate, shape_cap, overdraft, moves, shape_level, shape_at, pool = unpack_at('<ddddddd', shapes)
@@ -154,7 +155,8 @@ for k = 2, last_bucket do
     end
   end
 
-  -- A bucket that is older than its history's last step may have had other reserves, although its own fits.
+  -- A bucket that is older than its history's last step may have had other reserves in between, even if its
+  -- stored reserve is the current one.
   if not level or k > last_plain or reserve and moves > 0
     or histories and value
       and unpack_at('<d', value, 9) < unpack_at('<d', histories, (k - 2) * HISTORY_BYTES + 1)

@@ -2,7 +2,8 @@
 -- `tables.save` would give it.
 
 -- Redis blocks while it removes expired keys, and those of a flood would expire as fast as they came. So a
--- call with several buckets keeps its token buckets for up to 30 s longer. The clock's last digits choose.
+-- call with several buckets keeps its token buckets for up to 30 s longer. The clock's last digits serve as
+-- the random number.
 local ttl_jitter = last_bucket > 2 and now % 31 * 1000000 or 0
 -- Absent buckets of one shape mostly end at the same level, so they share the encoding of the last one.
 local shared_level, shared_until, shared_value = nil, 0, ''
@@ -74,7 +75,8 @@ if step_count > 0 then
   tally.save(keys[last_count + 1])
 end
 
--- The counts of usage.lua. Their lifetime follows from their window, so it is renewed only with the bucket's.
+-- Writes the changed counts of usage (see usage.lua). Their lifetime follows from their window, so it is
+-- renewed only with the bucket's.
 local has_copy = ARGV[9] and ARGV[9] ~= ''
 local set_key = #keys - own_key_count - (has_copy and 1 or 0)
 if last_count > last_bucket then

@@ -54,7 +54,7 @@ pub(in crate::redis) struct TakeBatch {
     count_charges: Vec<u8>,
     receipts: ReceiptSteps,
     usage: BatchUsage,
-    /// The charges on buckets and of usage.
+    /// The encoded charges on token buckets and on counts of usage.
     requests: Vec<i64>,
     /// The indexes in `requests` of charges of usage. Their key numbers are relative to the first count of
     /// usage until the call is encoded.
@@ -69,7 +69,7 @@ pub(in crate::redis) struct TakeBatch {
     needs_copy: bool,
 }
 
-/// What a call depends on beside its requests.
+/// The inputs of a call other than its requests.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::redis) struct CallOptions<'a> {
     /// The key of the daemon's sequence numbers, and this call's number.

@@ -26,7 +26,9 @@ const BUCKET_CHARS: usize = 22;
 /// store that has lost its data.
 #[derive(Clone, Debug)]
 pub(in crate::redis) struct KeyPrefix {
+    /// The prefix of all the region's keys.
     root: String,
+    /// `root`, followed on a Redis Cluster by the shard's hash tag.
     base: String,
 }
 
@@ -107,6 +109,7 @@ pub(in crate::redis) struct SessionKeys {
     pub(super) meta: Key,
     /// Under placement by customer: the key that takes the usual meta key's name. See `placement.lua`.
     barrier: Option<Key>,
+    /// The first argument of each call: the session and the dataset.
     pub(super) session_arg: Bytes,
     /// The prefix of all bucket keys in this dataset.
     pub prefix: String,
@@ -161,7 +164,7 @@ impl SessionKeys {
         self.bucket_pattern() + "u"
     }
 
-    /// The first argument of a replica's call.
+    /// The first argument of a replica's call, which names its edition instead of a session.
     pub(super) fn under_edition(&self, edition: u64) -> Bytes {
         doubles(&[-exact_u64(edition), exact_u64(self.dataset_id)])
     }
@@ -205,7 +208,7 @@ impl SessionKeys {
         keys.into()
     }
 
-    /// A key that never exists.
+    /// A key that never exists. While its slot migrates, Redis Cluster refuses any command that names it.
     pub fn absent(&self) -> Key {
         Key::from(format!("{}absent", self.prefix))
     }

@@ -32,12 +32,12 @@ impl AnswerReader {
         Ok(if self.flag()? { Placement::ByCustomer } else { Placement::ByBucket })
     }
 
-    /// A flag that travels as a number.
+    /// Reads a flag that is encoded as a double.
     pub(super) fn number_as_flag(&mut self) -> Result<bool, CallError> {
         Ok(self.number()? == 1)
     }
 
-    /// A sliding limit's log, with its times counted from `now`.
+    /// Reads a sliding limit's log, with its times counted from `now`.
     pub(super) fn forecast(&mut self, now: Micros) -> Result<Forecast, CallError> {
         let entries = (0..self.number()?).map(|_| Ok((Micros(self.number()?) - now, Tokens(self.number()?))));
         entries.collect::<Result<Vec<_>, _>>().map(Forecast::of)
@@ -104,12 +104,13 @@ fn start_on_wire(start: WindowStart) -> i64 {
     }
 }
 
-/// `number` must be exactly representable as a double.
+/// Appends `number` as a double. It must be exactly representable as a double.
 #[allow(clippy::cast_precision_loss)]
 pub(super) fn put(to: &mut Vec<u8>, number: i64) {
     to.put_f64_le(number as f64);
 }
 
+/// Packs `numbers` as doubles, each clamped to the range that is exact.
 pub(super) fn doubles(numbers: &[i64]) -> Bytes {
     let mut to = Vec::with_capacity(8 * numbers.len());
     for number in numbers {
@@ -118,6 +119,7 @@ pub(super) fn doubles(numbers: &[i64]) -> Bytes {
     to.into()
 }
 
+/// Clamps `x` to the non-negative integers that a double holds exactly.
 pub(super) fn exact(x: i64) -> i64 {
     x.clamp(0, EXACT_MAX)
 }

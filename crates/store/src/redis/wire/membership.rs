@@ -52,13 +52,13 @@ impl ScriptCall {
         self
     }
 
-    /// The call with another time range.
+    /// This call with its time range replaced.
     pub(in crate::redis) fn within(mut self, (from, until): TimeRange) -> Self {
         self.args[1] = doubles(&[from.0, until.0]);
         self
     }
 
-    /// A numbered call with another time range and `sequence`.
+    /// This numbered call with its time range and sequence number replaced.
     pub(in crate::redis) fn renumbered(
         mut self,
         (from, until): TimeRange,
@@ -100,7 +100,7 @@ pub(in crate::redis) enum RecoveryCall<'a> {
     Close { server: &'a ServerInfo, is_full: bool },
 }
 
-/// A step of `enrol.lua`, which describes each. `Heartbeat` is a replica's heartbeat.
+/// A step of `enrol.lua`, which describes each.
 pub(in crate::redis) enum EnrolStep {
     Heartbeat,
     Deposit(Vec<u8>),
@@ -210,7 +210,7 @@ impl SessionKeys {
     }
 }
 
-/// The term after any step of `recovery.lua`.
+/// Decodes the recovery's term from the answer to any step of `recovery.lua`.
 pub(in crate::redis) fn decode_term(answer: Bytes) -> Result<u64, CallError> {
     open_recovery(answer).map(|(_, term, _)| term)
 }

@@ -85,7 +85,7 @@ impl ReceiptSteps {
         }
     }
 
-    /// The keys that older releases gave each receipt.
+    /// The keys under which older releases stored these receipts, one key for each.
     pub fn own_keys(&self, session: &SessionKeys) -> impl Iterator<Item = Key> + use<> {
         session.all_suffixed(&self.ids.iter().map(|id| BucketId(id.0)).collect::<Vec<_>>(), "r")
     }

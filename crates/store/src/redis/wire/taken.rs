@@ -70,7 +70,7 @@ pub(in crate::redis) fn lacks_setrange(answer: &[u8]) -> bool {
     matches!(answer, [b'K', _, _, 1 | 5, ..])
 }
 
-/// Whether the script has found that no receipt has a key of its own. Only older releases wrote such.
+/// Whether the script has found that no receipt has a key of its own. Only older releases wrote such keys.
 pub(in crate::redis) fn lacks_own_keys(answer: &[u8]) -> bool {
     matches!(answer, [b'K', _, _, 4..=6, ..])
 }
@@ -163,7 +163,7 @@ impl TakenReader<'_> {
     }
 }
 
-/// The numbers of the bits that are set, lowest first.
+/// The indexes of the bits that are set, lowest first.
 fn places(mut mask: u64) -> impl Iterator<Item = usize> {
     std::iter::from_fn(move || {
         let place = (mask != 0).then_some(mask.trailing_zeros() as usize);

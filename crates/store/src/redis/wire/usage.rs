@@ -130,12 +130,12 @@ fn step(step: u8, number: i64) -> Vec<u8> {
     rest
 }
 
-/// The counts that one call charges.
+/// The counts of usage that one call charges.
 #[derive(Debug, Default)]
 pub(super) struct BatchUsage {
     indexes: BucketMap<u16>,
     buckets: Vec<BucketId>,
-    /// The lifetime and the label of each.
+    /// The lifetime and the label of each count.
     details: Vec<(Micros, Bytes)>,
 }
 

@@ -1,4 +1,5 @@
-//! Charges a request once on a Redis Cluster, where its shards cannot change together.
+//! Makes a request that spans shards of a Redis Cluster idempotent, although no script can change several
+//! shards atomically.
 //!
 //! The receipt lives on the shard of its id or its customer. The request reads it first and writes it last.
 //! In between, each shard's charges leave a receipt of their own there. So a retry of a request that broke
@@ -80,8 +81,8 @@ impl CrossShardTake {
         }
     }
 
-    /// Retires the parts' receipts in the background. One that this misses keeps its room for a whole
-    /// lifetime.
+    /// Retires the parts' receipts in the background. A receipt that is not retired keeps its room for a
+    /// whole lifetime.
     fn retire(&self, parts: PartReceipts, edition: u64) {
         let (store, until) = (self.clone(), Instant::now() + QUEUE_WAIT_MAX);
         tokio::spawn(async move {
