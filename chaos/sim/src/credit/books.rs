@@ -6,7 +6,8 @@
 //! - X4: a retry is divided like its first attempt.
 //! - X5: checks keep both sources within their bounds. Credit may pay again what the quota can have repaid.
 //! - X6: a check that fits both together is not `over_limit`, and without a fault it is not denied twice.
-//! - X14: credit takes over only what reports and settlements in that region have charged the quota.
+//! - X14: credit takes over only what that region has charged the quota without asking for room: reports,
+//!   settlements, and checks during an outage of the store.
 
 use super::offer::Offer;
 use quorate_quota::amount::Micros;
@@ -194,7 +195,7 @@ impl Books {
             {
                 "X2: credit pays although the quota has tokens"
             }
-            Kind::MovedDebt if of_credit > self.charged_by_reports(entry.region) => {
+            Kind::MovedDebt if of_credit > self.charged_unchecked(entry.region) => {
                 "X14: credit takes over what no report has charged"
             }
             _ if entry.cost < 0 && self.due_to_credit(entry).is_some_and(|due| due != -of_credit) => {
@@ -212,10 +213,11 @@ impl Books {
         Some(rule)
     }
 
-    /// What reports and settlements in a `region` have charged the quota, and credit has not taken over.
-    fn charged_by_reports(&self, region: usize) -> i64 {
+    /// What a `region` has charged the quota without asking for room, and credit has not taken over.
+    fn charged_unchecked(&self, region: usize) -> i64 {
         let of = |entry: &Entry| match entry.kind {
             Kind::Report | Kind::Settlement(_) => entry.paid[QUOTA].max(0),
+            Kind::Check if entry.is_without_store => entry.paid[QUOTA],
             Kind::MovedDebt => entry.paid[QUOTA],
             _ => 0,
         };
