@@ -2,8 +2,6 @@
 //! install.
 
 use super::borrower::{Borrower, LeasePlan, LeaseUpdate, MaintenanceRequest, is_overstocked};
-use super::pace::{ROUND_GAP, ROUND_MAX};
-use super::region::Region;
 use super::spec::BucketSpec;
 use quorate_clock as clock;
 use quorate_limiter::Core;
@@ -15,8 +13,11 @@ use quorate_pool::{
 use quorate_quota::amount::{DRIFT_PPM, Level, Micros, Tokens};
 use quorate_quota::bucket::{BucketId, Lease};
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::{ROUND_GAP, ROUND_MAX};
 use quorate_store::RegionStore;
 use quorate_telemetry::trace::SpanLink;
+use quorate_usage::Leases;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
@@ -313,11 +314,6 @@ impl Borrowed {
         self.wakes.insert((at, bucket));
     }
 
-    /// Whether the loop is overloaded. Flagged buckets then go first.
-    pub fn is_behind(&self, now: Micros) -> bool {
-        self.wakes.first().is_some_and(|(due, _)| *due + BEHIND < now)
-    }
-
     /// When the next round or install is due.
     pub fn next_work(&self) -> Option<Micros> {
         let round = self.wakes.first().map(|(at, _)| self.next_round.max(*at));
@@ -326,6 +322,7 @@ impl Borrowed {
 
     /// Tracks the buckets that the limiter has flagged, and takes those due in this round, earliest first.
     pub fn take_due(&mut self, table: &DemandTable, now: Micros) -> Vec<BucketId> {
+        // In an overloaded loop, flagged buckets go first.
         let is_behind = self.is_behind(now);
         for demand in table.take_flagged() {
             let bucket = demand.bucket;
@@ -417,6 +414,20 @@ impl Borrowed {
             if let Some(install) = tracked.install {
                 self.installs.remove(&(install.0, *bucket));
             }
+        }
+    }
+}
+
+impl Leases for Borrowed {
+    fn is_behind(&self, now: Micros) -> bool {
+        self.wakes.first().is_some_and(|(due, _)| *due + BEHIND < now)
+    }
+
+    fn renew(&mut self, demand: Arc<BucketDemand>, now: Micros) {
+        let bucket = demand.bucket;
+        self.track(demand, now);
+        if let Some(tracked) = self.get_mut(&bucket).filter(|tracked| !tracked.borrower.awaits_answer(now)) {
+            tracked.borrower.assign(MaintenanceRequest::Renew);
         }
     }
 }

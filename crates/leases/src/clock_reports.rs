@@ -1,12 +1,12 @@
 //! Reports the region's wall clock to the cluster, and passes cluster time to the limiter.
 
-use super::pace::{LastOccurrence, RETRY_INTERVAL};
-use super::region::Region;
 use quorate_clock as clock;
 use quorate_limiter::cluster_time::Anchor;
 use quorate_pool::{COUNTS_EXACTLY, ClockReport, Op};
 use quorate_quota::amount::Micros;
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::{LastOccurrence, RETRY_INTERVAL};
 use quorate_store::RegionStore;
 use std::collections::VecDeque;
 

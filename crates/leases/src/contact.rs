@@ -7,9 +7,9 @@
 //!
 //! Both states are judged by the region's own proposals alone, not by callers' deadlines or by pings.
 
-use super::pace::LastOccurrence;
 use quorate_quota::amount::Micros;
 use quorate_quota::lease_times::REJOIN_WITHIN;
+use quorate_region::pace::LastOccurrence;
 
 /// The least silence that cuts a region off. It ends within the default `wait`.
 const SILENCE_MIN: Micros = Micros::millis(750);

@@ -1,12 +1,12 @@
 //! Tells the limiter of other regions' debts.
 
-use super::pace::ROUND_MAX;
-use super::region::Region;
 use quorate_clock as clock;
 use quorate_pool::Pool;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_raft::{Log, PoolChanges};
+use quorate_region::Region;
+use quorate_region::pace::ROUND_MAX;
 use quorate_store::RegionStore;
 use std::collections::{BTreeSet, HashMap};
 

@@ -4,9 +4,6 @@ use super::borrowed::{Borrowed, BorrowedBucket, Eviction};
 use super::borrower::{BorrowerInput, Decision, LeaseKind, LeasePlan};
 use super::expiries::READ_AFTER;
 use super::memory::LedgerMemory;
-use super::pace::RETRY_INTERVAL;
-use super::region::Region;
-use super::request::PROPOSE_WITHIN;
 use super::resets::Resets;
 use super::spec::{BucketSpec, Specs};
 use quorate_limiter::active::ActivePolicies;
@@ -16,6 +13,8 @@ use quorate_pool::{Pool, RegionDemand, RegionId};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::{PROPOSE_WITHIN, RETRY_INTERVAL};
 use quorate_store::RegionStore;
 use std::sync::Arc;
 

@@ -8,9 +8,7 @@
 
 use super::borrowed::{Borrowed, BorrowedBucket};
 use super::borrower::LeasePlan;
-use super::pace::BATCH;
-use super::region::Region;
-use super::request::{self, PROPOSE_WITHIN, ProposalBatch, Proposals};
+use super::request::{self, ProposalBatch, Proposals};
 use super::resets::Resets;
 use super::spec::Specs;
 use quorate_clock as clock;
@@ -20,6 +18,8 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::Division;
 use quorate_raft::{Log, ProposeError};
+use quorate_region::Region;
+use quorate_region::pace::{BATCH, PROPOSE_WITHIN};
 use quorate_store::{RegionStore, StoreError};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

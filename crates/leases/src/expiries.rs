@@ -2,14 +2,14 @@
 //! and other regions count on those that a region reports as spare.
 
 use super::borrowed::Borrowed;
-use super::pace::{RETRY_INTERVAL, ROUND_MAX};
-use super::region::Region;
 use super::spec::Specs;
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::counted::{Allowance, CountAction, CountKind};
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::{RETRY_INTERVAL, ROUND_MAX};
 use quorate_store::{Charge, ChargeOutcome, CountCharge, RegionStore, StoreError, Take, Taken};
 use tokio::task::JoinSet;
 

@@ -9,11 +9,11 @@
 //! The pool refuses a proposal that finds nothing to give back, so it is safe to repeat.
 
 use super::losses::Withheld;
-use super::pace::LastOccurrence;
-use super::region::Region;
 use quorate_pool::{ChangeNote, GiveBack, Op, Pool, WithheldBy, Withholding};
 use quorate_quota::amount::Micros;
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::LastOccurrence;
 use quorate_store::RegionStore;
 use std::collections::BTreeSet;
 

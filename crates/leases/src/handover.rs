@@ -6,12 +6,12 @@
 use super::borrowed::Borrowed;
 use super::borrower::MaintenanceRequest;
 use super::liveness::Renewals;
-use super::pace::LastOccurrence;
-use super::region::Region;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::LastOccurrence;
 use quorate_store::RegionStore;
 use std::collections::BTreeSet;
 use std::time::Duration;

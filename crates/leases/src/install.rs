@@ -3,8 +3,6 @@
 
 use super::borrowed::{Borrowed, URGENT};
 use super::borrower::LeaseUpdate;
-use super::pace::{BATCH, RETRY_INTERVAL, RETRY_STORE, ROUND_MAX};
-use super::region::Region;
 use super::spec::Specs;
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
@@ -13,6 +11,8 @@ use quorate_pool::LeaseRecord;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::{BATCH, RETRY_INTERVAL, RETRY_STORE, ROUND_MAX};
 use quorate_store::RegionStore;
 use quorate_telemetry::trace;
 use quorate_telemetry::trace::CAUSES_MAX;

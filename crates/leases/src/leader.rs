@@ -1,11 +1,11 @@
 //! What the lease loop proposes for the whole cluster while its region is the Raft leader.
 
-use super::pace::{LastOccurrence, RETRY_INTERVAL};
-use super::region::Region;
 use quorate_pool::{FEATURE_LEVEL, Op};
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::CustomerId;
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::{LastOccurrence, RETRY_INTERVAL};
 use quorate_store::RegionStore;
 
 #[derive(Debug, Default)]

@@ -17,7 +17,7 @@
 //! # Other parts
 //!
 //! The store and Raft meet only in this loop, so it also keeps them consistent. Each part owns its state, and
-//! reads the region's log, store and identity in `region.rs`.
+//! reads the region's log, store and identity in [`quorate_region`]. The loop also drives [`quorate_usage`].
 //!
 //! | file | job |
 //! | --- | --- |
@@ -33,15 +33,11 @@
 //! | `clock_reports.rs` | reports the wall clock and reads cluster time |
 //! | `resets.rs` | applies an operator's resets and corrections |
 //! | `give_back.rs` | gives back what data loss has taken from policies with `allow_and_count`, and what usage proves unspent |
-//! | `books.rs` | checks that each bucket's books balance |
-//! | `usage.rs` | reports usage, and the gaps in it |
 //! | `leader.rs` | advances Raft time, raises the feature level and makes scheduled changes, on the leader |
 //! | `handover.rs` | resumes the previous daemon's leases, and renews them for the next |
 //! | `drain.rs` | returns the other leases at shutdown |
-//! | `standby.rs` | ends a standby's takeover |
 
 mod absent;
-mod books;
 mod borrowed;
 pub mod borrower;
 mod clock_reports;
@@ -61,20 +57,14 @@ mod losses;
 mod memory;
 mod offer;
 mod overuse;
-mod pace;
 mod pauses;
 mod policies;
-mod region;
 mod request;
 mod resets;
 mod run;
 mod session;
 mod slowed;
 mod spec;
-mod standby;
 mod sweep;
-mod usage;
 
-pub use books::{StoreBalance, read_buckets};
 pub use run::{LATE_LINE, LeaseLoop, LoopProgress};
-pub use usage::{ANSWERED_WITHIN, ReplicaUsage};

@@ -3,14 +3,14 @@
 //! A renewal begins with a write to the store. A region that could return no lease, because its store is full
 //! or dead, therefore stops renewing, and its leases end. A shard that is away holds up only its own buckets.
 
-use super::pace::RETRY_INTERVAL;
-use super::region::Region;
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{Op, RenewLiveness};
 use quorate_quota::amount::{DRIFT_PPM, Micros};
 use quorate_quota::bucket::Liveness;
 use quorate_quota::lease_times::RENEWALS;
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::RETRY_INTERVAL;
 use quorate_store::RegionStore;
 
 /// The renewals of one daemon. Times are on its monotonic clock.

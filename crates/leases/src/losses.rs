@@ -1,7 +1,5 @@
 //! Tells the limiter what lost data has taken from the limits, so that its denials can say so.
 
-use super::pace::RETRY_INTERVAL;
-use super::region::Region;
 use quorate_limiter::Core;
 use quorate_limiter::faults::Losses;
 use quorate_pool::{Pool, RegionId, WithheldBy, Withholding};
@@ -9,6 +7,8 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::Fraction;
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::RETRY_INTERVAL;
 use quorate_store::RegionStore;
 use std::collections::BTreeMap;
 

@@ -8,8 +8,6 @@
 //! customers, whose additional keys share a [`KeyRoom`].
 
 use super::borrowed::{Borrowed, BorrowedBucket};
-use super::pace::LastOccurrence;
-use super::region::Region;
 use quorate_clock as clock;
 use quorate_limiter::demand::DemandTable;
 use quorate_limiter::faults::LACK_LASTS;
@@ -18,6 +16,8 @@ use quorate_pool::Pool;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::Tenant;
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::LastOccurrence;
 use quorate_store::RegionStore;
 
 /// The time between checks. Under pressure, each one reads all tracked buckets.

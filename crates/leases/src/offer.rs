@@ -1,13 +1,13 @@
 //! A member's side of a takeover on a store that can fail over: it offers its data to the standby, and
 //! withdraws the offer before it starts other data.
 
-use super::pace::LastOccurrence;
-use super::region::Region;
 use quorate_clock as clock;
 use quorate_pool::{Join, MemberPhase, OfferDataset, Op};
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::STANDBY_SUFFIX;
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::LastOccurrence;
 use quorate_store::{ConsentTicket, RegionStore, Session};
 
 #[derive(Debug, Default)]

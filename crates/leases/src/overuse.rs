@@ -6,14 +6,15 @@
 use super::borrowed::Borrowed;
 use super::borrower::MaintenanceRequest;
 use super::memory;
-use super::region::Region;
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{Pool, UsageRow};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{CreditOwner, CustomerId, EntryChange};
 use quorate_raft::Log;
+use quorate_region::Region;
 use quorate_store::RegionStore;
+use quorate_usage::Leases as _;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The rows that one step reads, and the least time between two steps.

@@ -1,8 +1,8 @@
 //! Passes callers' pauses to the log, and the log's to the limiter.
 
-use super::region::Region;
 use quorate_pool::Op;
 use quorate_raft::Log;
+use quorate_region::Region;
 use quorate_store::RegionStore;
 
 #[derive(Debug, Default)]

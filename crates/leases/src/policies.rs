@@ -1,8 +1,6 @@
 //! Compiles the pool's policies for the limiter, and acknowledges them.
 
 use super::absent::{AbsentLevels, IN_FLIGHT_MAX};
-use super::pace::LastOccurrence;
-use super::region::Region;
 use super::sweep::Sweep;
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
@@ -16,6 +14,8 @@ use quorate_quota::bucket::InitialLevel;
 use quorate_quota::counted::CountKind;
 use quorate_quota::policy::{Layouts, Share};
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::LastOccurrence;
 use quorate_store::{RegionStore, Session};
 use std::collections::BTreeSet;
 use std::sync::Arc;

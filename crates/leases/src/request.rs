@@ -8,8 +8,6 @@ use super::borrower::{
     LeaseCeiling, LeaseKind, LeasePlan, MaintenanceRequest, PreparedBucket, RequestContext,
 };
 use super::contact::Contact;
-use super::pace::{RETRY_INTERVAL, RETRY_STORE};
-use super::region::Region;
 use super::resets::Resets;
 use super::spec::{BucketSpec, Specs};
 use quorate_bugs::{Bug, planted};
@@ -21,19 +19,17 @@ use quorate_quota::amount::{DRIFT_PPM, Micros, Tokens};
 use quorate_quota::bucket::{BucketId, Incarnation, ShrinkTarget};
 use quorate_quota::customers::Tenant;
 use quorate_raft::{Log, ProposeError};
+use quorate_region::Region;
+use quorate_region::pace::{PROPOSE_WITHIN, RETRY_INTERVAL, RETRY_STORE};
 use quorate_store::{KeptLease, Prepare, Prepared, RegionStore, StoreError};
 use quorate_telemetry::trace;
 use quorate_telemetry::trace::CAUSES_MAX;
 use quorate_telemetry::trace_span;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::field::Empty;
 use tracing::{Instrument as _, Span};
-
-/// The timeout of a proposal.
-pub(super) const PROPOSE_WITHIN: Duration = Duration::from_secs(3);
 
 /// Operations that share a proposal.
 #[derive(Default)]

@@ -7,8 +7,6 @@
 use super::borrowed::Borrowed;
 use super::borrower::MaintenanceRequest;
 use super::install::Installer;
-use super::pace::LastOccurrence;
-use super::region::Region;
 use quorate_clock as clock;
 use quorate_limiter::active::ActivePolicy;
 use quorate_limiter::{Core, alone};
@@ -18,6 +16,8 @@ use quorate_quota::bucket::{BucketId, EXACT_MAX};
 use quorate_quota::calendar::Window;
 use quorate_quota::counted::{CountAction, CountKind};
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::LastOccurrence;
 use quorate_store::{Charge, ChargeOutcome, RegionStore, StoreError, Take, Taken};
 use std::collections::BTreeMap;
 

@@ -1,6 +1,5 @@
 //! The lease loop's task: waits for an event, then runs its parts.
 
-use super::books::Reconciler;
 use super::borrowed::Borrowed;
 use super::clock_reports::ClockReports;
 use super::debts::Debts;
@@ -16,17 +15,13 @@ use super::losses::{self, MoveTimes};
 use super::memory::LedgerMemory;
 use super::offer::Offer;
 use super::overuse::Overuse;
-use super::pace::{BATCH, LastOccurrence, RETRY_INTERVAL, ROUND_GAP};
 use super::pauses::PauseExchange;
 use super::policies::Policies;
-use super::region::Region;
 use super::request::{ProposalBatch, Proposals, Proposed};
 use super::resets::Resets;
 use super::session::{self, Joining};
 use super::slowed::Slowed;
-use super::standby::Takeover;
 use super::sweep::Sweep;
-use super::usage::{GapReports, ReplicaUsage, UsageReports};
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
 use quorate_limiter::{Core, alone};
@@ -36,9 +31,12 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::lease_times::LIVENESS_DEFAULT;
 use quorate_quota::policy::RegionName;
 use quorate_raft::{Log, PoolChanges};
+use quorate_region::pace::{BATCH, LastOccurrence, RETRY_INTERVAL, ROUND_GAP};
+use quorate_region::{Region, Takeover};
 use quorate_store::link::UNATTENDED_MAX;
 use quorate_store::{RegionStore, Session};
 use quorate_telemetry::metrics::InvariantCheck;
+use quorate_usage::{Accounting, ReplicaUsage};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
@@ -103,9 +101,7 @@ pub struct LeaseLoop<L, S> {
     /// The pool's record of what the region's dataset lacks, as of the last check.
     gaps: Option<Gaps>,
     handed_back: LastOccurrence,
-    usage: UsageReports,
-    gap_reports: GapReports,
-    reconciler: Reconciler,
+    accounting: Accounting,
     pauses: PauseExchange,
     progress: watch::Sender<LoopProgress>,
     drain_within: Duration,
@@ -149,9 +145,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             debts: Debts::default(),
             gaps: None,
             handed_back: LastOccurrence::default(),
-            usage: UsageReports::default(),
-            gap_reports: GapReports::default(),
-            reconciler: Reconciler::default(),
+            accounting: Accounting::default(),
             pauses: PauseExchange::default(),
             progress: watch::Sender::default(),
             drain_within: drain::WITHIN_DEFAULT,
@@ -173,14 +167,14 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     /// Keeps usage that the log cannot take yet in this folder.
     #[must_use]
     pub fn with_data_dir(mut self, data_dir: &Path) -> Self {
-        self.usage.keep_in(data_dir);
+        self.accounting.reports.keep_in(data_dir);
         self
     }
 
     /// The handle through which the replicas' host tells the loop of their usage.
     #[must_use]
     pub fn replica_usage(&self) -> Arc<ReplicaUsage> {
-        self.gap_reports.replicas()
+        self.accounting.replica_usage()
     }
 
     /// Makes this the loop of a standby for the member `node`. It reports its wall clock as `own_id`. A
@@ -202,7 +196,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     /// Sets the stop `note`, in which each daemon tells the next whether it has reported all usage.
     #[must_use]
     pub fn with_stop_note(mut self, note: Arc<quorate_store::StopNote>) -> Self {
-        self.usage.stop_note = note;
+        self.accounting.reports.stop_note = note;
         self
     }
 
@@ -234,8 +228,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                 if last.are_over(&self.borrowed, &self.liveness) {
                     let drain = Drain::new(&self.region, &mut self.borrowed, &self.resets, last.time_left());
                     drain.run(last.kept(), &mut self.proposals).await;
-                    self.gap_reports.finish(&self.region, &mut self.usage).await;
-                    return self.usage.finish(&self.region, last.time_left()).await;
+                    return self.accounting.finish(&self.region, || last.time_left()).await;
                 }
             }
             if self.region.session().is_some() {
@@ -257,7 +250,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                 () = self.region.core().demand().flagged() => {}
                 Some(done) = self.proposals.next() => self.on_proposed(&done),
                 Some(reading) = self.expiries.next() => reading.note(&mut self.borrowed),
-                Some(()) = self.usage.store_call() => {}
+                Some(()) = self.accounting.reports.store_call() => {}
                 () = sleep(pause) => {}
             }
             // Under a flood the earlier branches win every time, so collect these results here.
@@ -293,7 +286,12 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     fn pause(&self) -> Duration {
         let now = clock::now();
         let pauses_at = self.region.core().pauses().next_batch().unwrap_or(Micros::MAX);
-        let at = self.sweep.next_at().min(self.usage.next_at(now)).min(self.slowed.next_at()).min(pauses_at);
+        let at = self
+            .sweep
+            .next_at()
+            .min(self.accounting.reports.next_at(now))
+            .min(self.slowed.next_at())
+            .min(pauses_at);
         let at = at.clamp(now + ROUND_GAP, now + RETRY_INTERVAL);
         let at = self.proposals.contact().next_deadline(now).map_or(at, |deadline| deadline.min(at));
         (self.borrowed.next_work().map_or(at, |work| work.min(at)) - now).or_zero().to_duration()
@@ -411,13 +409,12 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         // The raise comes first, so that the rest of its entry applies at the new level.
         let mut ops = Vec::from_iter(self.leader.raise_level(region, now));
         ops.extend(self.joining.join(region, now));
-        ops.extend(self.joining.report_data(region, self.usage.stop_note.reported_epoch(), now));
+        ops.extend(self.joining.report_data(region, self.accounting.reports.stop_note.reported_epoch(), now));
         ops.extend(self.joining.describe_data(region, now));
         ops.extend(self.offer.next(region, now));
         ops.extend(self.liveness.next(region, now).await);
         ops.extend(self.clock_reports.sync(region, self.installer.rtt(), now));
-        if !region.core().active().is_closed || self.gap_reports.has_told_all(region, &self.usage, now).await
-        {
+        if !region.core().active().is_closed || self.accounting.has_reported_all(region, now).await {
             ops.extend(self.policies.acknowledge(region, &self.sweep, now).await);
         }
         ops.extend(self.policies.acknowledge_kept(region, now));
@@ -433,16 +430,8 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self.resets.fill(region, borrowed).await;
         self.policies.write_note(region).await;
         self.slowed.run(region).await;
-        if let Some(report) = self.gap_reports.next(region, &mut self.usage, clock::now()).await {
-            self.proposals.send(region, ProposalBatch::of(vec![report]));
-        }
-        if let Some(report) = self.usage.next(region, clock::now()).await {
-            self.proposals.send(region, ProposalBatch::of(report));
-        }
-        self.reconciler.suspect(self.usage.take_settled_after_loss(), now);
-        if let Some(op) = self.reconciler.next(region, borrowed, clock::now()).await {
-            self.proposals.send(region, ProposalBatch::of(vec![op]));
-        }
+        let propose = |ops| self.proposals.send(region, ProposalBatch::of(ops));
+        self.accounting.step(region, borrowed, now, propose).await;
     }
 
     /// Handles entries that the local pool has applied.
@@ -487,7 +476,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self.joining = Joining::new(std::mem::replace(&mut self.had_session, true));
         self.liveness.restart();
         if before.is_some() || session.kept {
-            self.usage.stop_note.forget_reported_epoch();
+            self.accounting.reports.stop_note.forget_reported_epoch();
         }
         // Another daemon had the store in between, so this one knows no more of it than after a restart.
         let is_regained = before.is_some() && session.kept;

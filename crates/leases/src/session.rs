@@ -1,11 +1,11 @@
 //! Joins under a new epoch for each store session, and tells the store what to presume about absent buckets.
 
-use super::pace::LastOccurrence;
-use super::region::Region;
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{DescribeDataset, Gaps, Join, MemberPhase, NameDataset, Op, RegionId, TakeOver};
 use quorate_quota::amount::Micros;
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::LastOccurrence;
 use quorate_store::RegionStore;
 
 /// Whether an earlier daemon of the region may have had a session.

@@ -11,14 +11,14 @@
 //! A recovery does not send those steps again, so after one the member repeats them for its last changes.
 
 use super::absent::IN_FLIGHT_MAX;
-use super::pace::{BATCH, RETRY_INTERVAL};
-use super::region::Region;
 use futures::future::join_all;
 use quorate_clock as clock;
 use quorate_limiter::active::ActivePolicies;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, Slowdowns};
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::{BATCH, RETRY_INTERVAL};
 use quorate_store::{KeyCursor, RegionStore};
 use std::collections::VecDeque;
 use std::sync::Arc;

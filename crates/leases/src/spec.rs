@@ -1,7 +1,6 @@
 //! What the store must be told of a bucket, and what its levels mean, under the policies in force.
 
 use super::borrower::LeaseKind;
-use super::region::Region;
 use quorate_clock as clock;
 use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::cluster_time::ClusterTime;
@@ -14,6 +13,7 @@ use quorate_quota::calendar::Window;
 use quorate_quota::counted::Allowance;
 use quorate_quota::policy::Share;
 use quorate_raft::Log;
+use quorate_region::Region;
 use quorate_store::{Install, RegionStore};
 use std::sync::Arc;
 

@@ -18,7 +18,6 @@
 use super::borrowed::Borrowed;
 use super::borrower::MaintenanceRequest;
 use super::memory::{self, LedgerMemory};
-use super::region::Region;
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{Failovers, MemberPhase, Pool, RateLease, RegionId};
 use quorate_quota::amount::Micros;
@@ -27,7 +26,9 @@ use quorate_quota::customers::Tenant;
 use quorate_quota::lease_times::IDLE_LEASE_MAX;
 use quorate_quota::policy::{Policy, SHORT_WINDOW_MAX};
 use quorate_raft::Log;
+use quorate_region::Region;
 use quorate_store::RegionStore;
+use quorate_usage::Leases as _;
 
 /// The ledgers that one step reads.
 const PAGE: usize = 512;

@@ -1,6 +1,12 @@
 //! The region that the lease loop works for: its log, store and limiter, and its id, session and epoch.
+//!
+//! The loop's parts in `quorate_leases` and `quorate_usage` all read one [`Region`], and keep one [`pace`].
 
-use super::standby::Takeover;
+pub mod pace;
+mod takeover;
+
+pub use takeover::Takeover;
+
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
 use quorate_limiter::Core;
@@ -11,8 +17,11 @@ use quorate_raft::{Log, PoolGuard, SharedPool};
 use quorate_store::{RegionStore, Session};
 use std::sync::Arc;
 
+/// The log target. Operators filter by it, so it differs from the module's name.
+const LOG_TARGET: &str = "quorate::leases::region";
+
 /// The region's log, store, limiter and identity. Only the loop itself changes this; its parts read it.
-pub(super) struct Region<L, S> {
+pub struct Region<L, S> {
     raft: L,
     pool: SharedPool,
     store: S,
@@ -28,87 +37,87 @@ pub(super) struct Region<L, S> {
 }
 
 impl<L: Log, S: RegionStore> Region<L, S> {
-    pub(super) fn new(raft: L, store: S, core: Arc<Core>, name: RegionName) -> Self {
+    pub fn new(raft: L, store: S, core: Arc<Core>, name: RegionName) -> Self {
         let (pool, (takeover, node, id, session, epoch)) = (raft.pool(), Default::default());
         Self { raft, pool, store, core, name, takeover, node, id, session, epoch }
     }
 
-    pub(super) fn raft(&self) -> &L {
+    pub fn raft(&self) -> &L {
         &self.raft
     }
 
     /// Locks the local pool. Raft applies nothing meanwhile, and a second lock could deadlock.
-    pub(super) fn pool(&self) -> PoolGuard<'_> {
+    pub fn pool(&self) -> PoolGuard<'_> {
         self.pool.read()
     }
 
     /// The Raft time at `now`, as far as the locked `pool` tells.
-    pub(super) fn raft_time(&self, pool: &Pool, now: Micros) -> Micros {
+    pub fn raft_time(&self, pool: &Pool, now: Micros) -> Micros {
         self.raft.applied_at().raft_time(pool, now)
     }
 
-    pub(super) fn store(&self) -> &S {
+    pub fn store(&self) -> &S {
         &self.store
     }
 
     /// The store, restricted to the session that the loop knows.
-    pub(super) fn session_store(&self) -> S {
+    pub fn session_store(&self) -> S {
         self.session.map_or_else(|| self.store.clone(), |session| self.store.only_in(session))
     }
 
-    pub(super) fn core(&self) -> &Arc<Core> {
+    pub fn core(&self) -> &Arc<Core> {
         &self.core
     }
 
-    pub(super) fn name(&self) -> &RegionName {
+    pub fn name(&self) -> &RegionName {
         &self.name
     }
 
     /// The region's id in the pool, while it is a member.
-    pub(super) fn id(&self) -> Option<RegionId> {
+    pub fn id(&self) -> Option<RegionId> {
         self.id
     }
 
     /// The id under which the daemon's wall clock counts.
-    pub(super) fn clock_id(&self) -> Option<RegionId> {
+    pub fn clock_id(&self) -> Option<RegionId> {
         self.id.map(|id| self.takeover.as_ref().map_or(id, Takeover::own_id))
     }
 
-    pub(super) fn session(&self) -> Option<Session> {
+    pub fn session(&self) -> Option<Session> {
         self.session
     }
 
     /// The region's epoch, once it has joined under its session.
-    pub(super) fn epoch(&self) -> Option<u64> {
+    pub fn epoch(&self) -> Option<u64> {
         self.epoch
     }
 
     /// The region's id and epoch, once it has both.
-    pub(super) fn joined(&self) -> Option<(RegionId, u64)> {
+    pub fn joined(&self) -> Option<(RegionId, u64)> {
         self.id.zip(self.epoch)
     }
 
-    pub(super) fn is_standby(&self) -> bool {
+    pub fn is_standby(&self) -> bool {
         self.takeover.is_some()
     }
 
     /// Whether this is a standby whose takeover rests on the member's offer.
-    pub(super) fn is_on_offer(&self) -> bool {
+    pub fn is_on_offer(&self) -> bool {
         self.takeover.as_ref().is_some_and(Takeover::is_on_offer)
     }
 
     /// Whether the store is attached under the session that the loop knows.
-    pub(super) fn is_attached(&self) -> bool {
+    pub fn is_attached(&self) -> bool {
         self.session.is_some() && self.store.session().borrow().session() == self.session
     }
 
     /// Whether the store's dataset has started. Until then, replicas on a replaced server may use the
     /// reserves.
-    pub(super) fn has_dataset_started(&self) -> bool {
+    pub fn has_dataset_started(&self) -> bool {
         self.store.dataset_origin().start <= self.store.now()
     }
 
-    pub(super) fn failovers(&self) -> Failovers {
+    pub fn failovers(&self) -> Failovers {
         if self.store.hides_failovers() {
             Failovers::Hidden
         } else if self.store.can_fail_over() && self.core.replicas().are_expected() {
@@ -119,7 +128,7 @@ impl<L: Log, S: RegionStore> Region<L, S> {
     }
 
     /// Whether the region may hold leases or allotments that stay, or its replicas rely on its liveness.
-    pub(super) fn needs_liveness(&self) -> bool {
+    pub fn needs_liveness(&self) -> bool {
         let is_in_use = self.core.active().needs_liveness || self.is_on_offer();
         let pool = self.pool();
         // Kept parts outlast the last token bucket, and only a live region can return them.
@@ -132,12 +141,12 @@ impl<L: Log, S: RegionStore> Region<L, S> {
 
     /// Whether the daemon's Raft node id has changed since `read_id`, as when peers report the region as
     /// removed.
-    pub(super) fn has_other_node(&self) -> bool {
+    pub fn has_other_node(&self) -> bool {
         self.raft.node_id() != self.node
     }
 
     /// Looks the region up in the local pool. Returns whether its membership has changed.
-    pub(super) fn read_id(&mut self) -> bool {
+    pub fn read_id(&mut self) -> bool {
         self.node = self.raft.node_id();
         let member = self.node.map(|own| self.takeover.as_ref().map_or(own, Takeover::member));
         let id = member.and_then(|node| self.pool().region_of_node(&self.name, node));
@@ -145,21 +154,25 @@ impl<L: Log, S: RegionStore> Region<L, S> {
             return false;
         }
         if id.is_none() {
-            quorate_logging::warn!(region = %self.name, "the region has left the cluster and now denies all requests");
+            quorate_logging::warn!(
+                target: LOG_TARGET,
+                region = %self.name,
+                "the region has left the cluster and now denies all requests"
+            );
         }
         self.read_epoch();
         true
     }
 
     /// Begins a new session, under which the region must join again.
-    pub(super) fn set_session(&mut self, session: Session) {
+    pub fn set_session(&mut self, session: Session) {
         self.session = Some(session);
         self.epoch = self.epoch.filter(|_| planted(Bug::NoEpoch));
         self.read_epoch();
     }
 
     /// Adopts the pool's epoch for this region if it belongs to the current session.
-    pub(super) fn read_epoch(&mut self) {
+    pub fn read_epoch(&mut self) {
         let (Some(id), Some(session)) = (self.id, self.session) else { return };
         if (planted(Bug::NoEpoch) || planted(Bug::TwoSessions)) && self.epoch.is_some() {
             return;
@@ -173,12 +186,12 @@ impl<L: Log, S: RegionStore> Region<L, S> {
         self.epoch = joined;
     }
 
-    pub(super) fn take_over(&mut self, takeover: Takeover) {
+    pub fn take_over(&mut self, takeover: Takeover) {
         self.takeover = Some(takeover);
     }
 
     /// Why a standby's takeover has ended, if it has. `current` is the store's session.
-    pub(super) fn takeover_end(&mut self, current: Option<Session>) -> Option<&'static str> {
+    pub fn takeover_end(&mut self, current: Option<Session>) -> Option<&'static str> {
         self.takeover.as_mut()?.end(&self.pool.read(), self.id, current, clock::now())
     }
 }

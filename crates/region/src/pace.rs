@@ -2,33 +2,37 @@
 
 use quorate_quota::amount::Micros;
 use quorate_quota::lease_times::LOOP_PAUSE_MAX;
+use std::time::Duration;
 
 /// The least time between rounds, so that concurrent demand shares a proposal.
-pub(super) const ROUND_GAP: Micros = Micros::millis(10);
+pub const ROUND_GAP: Micros = Micros::millis(10);
 /// The most buckets that one round considers or installs. The rest wait for the next round.
-pub(super) const ROUND_MAX: usize = 512;
+pub const ROUND_MAX: usize = 512;
 /// The most buckets per store call, because the store serves no requests during the call.
-pub(super) const BATCH: usize = 64;
+pub const BATCH: usize = 64;
 /// The retry interval for an operation that has not taken effect.
-pub(super) const RETRY_INTERVAL: Micros = LOOP_PAUSE_MAX;
+pub const RETRY_INTERVAL: Micros = LOOP_PAUSE_MAX;
 /// The retry interval for a failed prepare or install.
-pub(super) const RETRY_STORE: Micros = Micros::millis(20);
+pub const RETRY_STORE: Micros = Micros::millis(20);
+/// The timeout of a proposal.
+pub const PROPOSE_WITHIN: Duration = Duration::from_secs(3);
 
 /// When something last happened, if ever, on the daemon's monotonic clock.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct LastOccurrence(Option<Micros>);
+pub struct LastOccurrence(Option<Micros>);
 
 impl LastOccurrence {
-    pub(super) fn set(&mut self, now: Micros) {
+    pub fn set(&mut self, now: Micros) {
         self.0 = Some(now);
     }
 
-    pub(super) fn is_within(self, span: Micros, now: Micros) -> bool {
+    #[must_use]
+    pub fn is_within(self, span: Micros, now: Micros) -> bool {
         self.0.is_some_and(|at| now < at + span)
     }
 
     /// Counts an attempt and returns true, unless the last one was within [`RETRY_INTERVAL`].
-    pub(super) fn retry(&mut self, now: Micros) -> bool {
+    pub fn retry(&mut self, now: Micros) -> bool {
         let is_due = !self.is_within(RETRY_INTERVAL, now);
         if is_due {
             self.set(now);

@@ -14,7 +14,7 @@ const DETACHED_MAX: Micros = Micros::seconds(3);
 
 /// A standby's lease loop in place of its member's.
 #[derive(Debug)]
-pub(super) struct Takeover {
+pub struct Takeover {
     /// The Raft node id of the region's member.
     member: u64,
     /// The standby's own id, under which its wall clock counts.
@@ -27,24 +27,25 @@ pub(super) struct Takeover {
 }
 
 impl Takeover {
-    pub(super) fn new(member: u64, own_id: RegionId, on_offer: bool, now: Micros) -> Self {
+    #[must_use]
+    pub fn new(member: u64, own_id: RegionId, on_offer: bool, now: Micros) -> Self {
         Self { member, own_id, on_offer, session: None, attached_at: now, has_joined: false }
     }
 
-    pub(super) fn member(&self) -> u64 {
+    pub(crate) fn member(&self) -> u64 {
         self.member
     }
 
-    pub(super) fn own_id(&self) -> RegionId {
+    pub(crate) fn own_id(&self) -> RegionId {
         self.own_id
     }
 
-    pub(super) fn is_on_offer(&self) -> bool {
+    pub(crate) fn is_on_offer(&self) -> bool {
         self.on_offer
     }
 
     /// Why the takeover has ended, if it has.
-    pub(super) fn end(
+    pub(crate) fn end(
         &mut self,
         pool: &Pool,
         region: Option<RegionId>,

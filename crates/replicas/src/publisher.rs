@@ -19,7 +19,7 @@ use super::messages::{
 use super::roster::Roster;
 use futures::future::join_all;
 use quorate_clock as clock;
-use quorate_leases::{LoopProgress, ReplicaUsage};
+use quorate_leases::LoopProgress;
 use quorate_limiter::Core;
 use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::new_buckets::NewBucketConfig;
@@ -31,6 +31,7 @@ use quorate_store::link::{
     Mailbox, OtherDaemons, Publication, ReplicaGate, ReplicaLink, SharedClock, UNATTENDED_MAX,
 };
 use quorate_store::{Session, SessionState, StoreError};
+use quorate_usage::ReplicaUsage;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::sync::watch;

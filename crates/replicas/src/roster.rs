@@ -3,13 +3,13 @@
 use super::messages::ReplicaStatus;
 use super::unbilled::UnbilledReplicas;
 use quorate_clock as clock;
-use quorate_leases::ReplicaUsage;
 use quorate_limiter::Core;
 use quorate_limiter::bucket_denials::{BucketDenialCause, CauseCount};
 use quorate_limiter::meter::MeterReading;
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros};
 use quorate_quota::verdict::Reason;
 use quorate_telemetry::metrics::Outcomes;
+use quorate_usage::ReplicaUsage;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

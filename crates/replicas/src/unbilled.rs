@@ -15,11 +15,11 @@
 use super::liveness_socket::{self, Watcher};
 use super::messages::{PERIOD, UsageStatus};
 use quorate_clock as clock;
-use quorate_leases::ReplicaUsage;
 use quorate_pool::ReplicaFate;
 use quorate_quota::amount::Micros;
 use quorate_store::StoreError;
 use quorate_store::link::{ABSENT_MAX, ReplicaLink, SIGNED_OFF};
+use quorate_usage::ReplicaUsage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

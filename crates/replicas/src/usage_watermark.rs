@@ -3,11 +3,11 @@
 use super::liveness_socket::LivenessSocket;
 use super::messages::{PERIOD, UsageStatus};
 use quorate_clock as clock;
-use quorate_leases::ANSWERED_WITHIN;
 use quorate_limiter::Core;
 use quorate_quota::amount::Micros;
 use quorate_store::link::{ReplicaLink, SIGNED_OFF};
 use quorate_store::resend::{Answers, HAND_OVER_WITHIN};
+use quorate_usage::ANSWERED_WITHIN;
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};

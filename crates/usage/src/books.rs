@@ -16,18 +16,20 @@ mod reading;
 
 pub use self::reading::{StoreBalance, read_buckets};
 
-use super::borrowed::Borrowed;
-use super::borrower::MaintenanceRequest;
-use super::region::Region;
+use crate::Leases;
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{KEEPS_BOOKS, Op, Pool, Reconcile, Reconciled, RegionId, Statement};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_raft::Log;
+use quorate_region::Region;
 use quorate_store::RegionStore;
 use quorate_telemetry::metrics::PolicyLabel;
 use std::collections::BTreeMap;
+
+/// The log target. Operators filter by it, so it differs from the module's name.
+const LOG_TARGET: &str = "quorate::leases::books";
 
 /// The most rows of usage that one step reads, and the most suspect buckets.
 const PAGE: usize = 256;
@@ -95,10 +97,10 @@ impl Reconciler {
     pub(super) async fn next(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
-        borrowed: &mut Borrowed,
+        leases: &mut impl Leases,
         now: Micros,
     ) -> Option<Op> {
-        if now < self.next_at || borrowed.is_behind(now) || planted(Bug::BooksNotChecked) {
+        if now < self.next_at || leases.is_behind(now) || planted(Bug::BooksNotChecked) {
             return None;
         }
         self.next_at = now + STEP_GAP;
@@ -108,7 +110,7 @@ impl Reconciler {
             // Until the region has described its data, the pool does not know which reserves it has.
             let gaps = pool.cluster().gaps_of(me, data)?;
             (region.is_attached() && !region.core().link().is_cut_off()).then_some(())?;
-            self.return_for_credit(region, (&pool, me), borrowed, now);
+            self.return_for_credit(region, (&pool, me), leases, now);
             (gaps, self.due(region, &pool, now))
         };
         let read = read_buckets(region.core(), &region.session_store(), gaps, due).await.ok()?;
@@ -117,7 +119,7 @@ impl Reconciler {
             let Some(finding) = self.confirm(region, (&pool, me), (found, reading), now) else { continue };
             let is_on_record = finding.on_record == reading.allotted;
             if !is_on_record || finding.has_untold_refund {
-                renew(region, (&pool, me), borrowed, (found.policy, found.bucket, found.window), now);
+                renew(region, (&pool, me), leases, (found.policy, found.bucket, found.window), now);
             }
             let is_off = finding.difference != Tokens::ZERO || finding.stated_drift != reading.drift;
             if is_on_record && is_off && pool.cluster().feature_level() >= KEEPS_BOOKS {
@@ -135,13 +137,13 @@ impl Reconciler {
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
         (pool, me): (&Pool, RegionId),
-        borrowed: &mut Borrowed,
+        leases: &mut impl Leases,
         now: Micros,
     ) {
         let page = Vec::from_iter(pool.advanced_after(self.advances_after).take(PAGE));
         self.advances_after = page.get(PAGE - 1).copied();
         for held in page.into_iter().filter_map(|id| pool.must_return_for_credit(id, me)) {
-            renew(region, (pool, me), borrowed, held, now);
+            renew(region, (pool, me), leases, held, now);
         }
     }
 
@@ -240,18 +242,13 @@ impl Reconciler {
 fn renew(
     region: &Region<impl Log, impl RegionStore>,
     (pool, me): (&Pool, RegionId),
-    borrowed: &mut Borrowed,
+    leases: &mut impl Leases,
     (policy, bucket, window): (u32, BucketId, Window),
     now: Micros,
 ) {
     let level = pool.reach(policy, bucket, pool.raft_time(), me).level();
     if let Some(demand) = region.core().demand().get_or_insert(policy, bucket, Some(window), level) {
-        borrowed.track(demand, now);
-        if let Some(tracked) =
-            borrowed.get_mut(&bucket).filter(|tracked| !tracked.borrower.awaits_answer(now))
-        {
-            tracked.borrower.assign(MaintenanceRequest::Renew);
-        }
+        leases.renew(demand, now);
     }
 }
 
@@ -262,6 +259,7 @@ fn log(region: &Region<impl Log, impl RegionStore>, pool: &Pool, found: Statemen
     region.core().metrics().books_mended.inc();
     let policy = &*row.period.policy;
     quorate_logging::info!(
+        target: LOG_TARGET,
         policy,
         values,
         tokens,

@@ -22,9 +22,6 @@ use self::ended::{EndedKeys, EndedWindowsPass};
 use self::erasure::Eraser;
 use self::pace::{COUNTS_MAX, Pace, REPORT_GAP};
 use self::recount::Recount;
-use super::pace::{LastOccurrence, RETRY_INTERVAL, ROUND_GAP};
-use super::region::Region;
-use super::request::PROPOSE_WITHIN;
 use quorate_clock as clock;
 use quorate_limiter::Core;
 use quorate_pool::{
@@ -36,6 +33,8 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::{OnStoreFailure, Policy};
 use quorate_quota::usage::{AdvanceLabel, UsageLabel, UsagePeriod};
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::{LastOccurrence, PROPOSE_WITHIN, RETRY_INTERVAL, ROUND_GAP};
 use quorate_store::{
     CountStatus, Listing, RegionStore, Session, StopNote, StoreError, StoredCount, Unreported,
 };
@@ -44,6 +43,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
+
+/// The log target. Operators filter by it, so it differs from the module's name.
+const LOG_TARGET: &str = "quorate::leases::usage";
 
 /// The longest that a report waits until the disk has recorded it. After a crash, the copy of the counts is
 /// usable only with that record.
@@ -69,8 +71,9 @@ const LAST_REPORTS_MIN: Duration = Duration::from_secs(2);
 /// A report's epoch and number.
 type ReportId = (u64, u64);
 
+/// Moves the counts of usage from the region's store to the log.
 #[derive(Debug, Default)]
-pub(super) struct UsageReports {
+pub struct UsageReports {
     seq: u64,
     pace: Pace,
     /// The call to the store that is under way, and its result until the next step.
@@ -95,7 +98,8 @@ pub(super) struct UsageReports {
     /// For the report that is being made: see [`quorate_pool::EstimateReport::heard_until`].
     heard_until: Option<Micros>,
     recount: Recount,
-    pub(super) stop_note: Arc<StopNote>,
+    /// Tells the next daemon whether this one has reported all usage.
+    pub stop_note: Arc<StopNote>,
     /// Usage of past windows may still come, so none must become final.
     is_held: bool,
     /// No replica can charge the store before the next daemon.
@@ -160,7 +164,7 @@ struct UsageReading {
 
 impl UsageReports {
     /// Keeps in this folder what the log cannot take yet.
-    pub(super) fn keep_in(&mut self, data_dir: &Path) {
+    pub fn keep_in(&mut self, data_dir: &Path) {
         self.copies = Copies::open(data_dir);
     }
 
@@ -205,19 +209,23 @@ impl UsageReports {
     }
 
     /// Waits for the call to the store that is under way. `None` at once if there is none.
-    pub(super) async fn store_call(&mut self) -> Option<()> {
+    pub async fn store_call(&mut self) -> Option<()> {
         let called = self.call.join_next().await?.ok()?;
         self.keep_result(called);
         Some(())
     }
 
     fn keep_result(&mut self, called: Result<Called, StoreError>) {
-        self.called =
-            called.inspect_err(|error| quorate_logging::debug!(%error, "a call for usage has failed")).ok();
+        self.called = called
+            .inspect_err(
+                |error| quorate_logging::debug!(target: LOG_TARGET, %error, "a call for usage has failed"),
+            )
+            .ok();
     }
 
     /// When a backlog needs the next step.
-    pub(super) fn next_at(&self, now: Micros) -> Micros {
+    #[must_use]
+    pub fn next_at(&self, now: Micros) -> Micros {
         // No event tells of the disk's progress, or that the local pool has a report.
         let expects = |sent: &SentUsage| self.pace.has_more() && now < sent.sent_at + REPORT_GAP;
         if self.unsent.is_some() || self.sent.as_ref().is_some_and(expects) {
@@ -573,6 +581,7 @@ impl UsageReports {
         if dropped > 0 {
             metrics.usage_dropped.inc_by(dropped);
             quorate_logging::error!(
+                target: LOG_TARGET,
                 dropped,
                 "usage is lost: its table is full, or a count came after its window was final"
             );

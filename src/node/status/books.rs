@@ -3,10 +3,10 @@
 use super::bucket::{PEER_QUERY_TIMEOUT, ask_peers, parse_bucket_id};
 use crate::node::member::MemberDaemon;
 use crate::node::standby::{Standby, StandbyStore};
-use quorate_leases::read_buckets;
 use quorate_quota::bucket::BucketId;
 use quorate_server::state::StatusQuery;
 use quorate_store::RegionStore as _;
+use quorate_usage::read_buckets;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -1,12 +1,12 @@
 //! Reads quotas' buckets together with their counts of usage.
 
-use crate::pace::BATCH;
 use quorate_clock as clock;
 use quorate_limiter::Core;
 use quorate_pool::{Gaps, Statement};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{AbsentBucket, Bucket, ClockInterval, ReserveShape, WindowStart};
 use quorate_quota::policy::OnStoreFailure;
+use quorate_region::pace::BATCH;
 use quorate_store::{RegionStore, StoreError, Take, UsageCharge};
 
 /// A quota's bucket and its count of usage in a region's store, in whole tokens.

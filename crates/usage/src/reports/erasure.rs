@@ -2,14 +2,17 @@
 //! name. `pool/apply/erase.rs` has all steps of an erasure.
 
 use super::{ReportedDataset, UsageReports};
-use crate::region::Region;
 use bytes::Bytes;
 use quorate_pool::{ConfirmErasures, ErasedNames, Op, RegionId};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_raft::Log;
+use quorate_region::Region;
 use quorate_store::{CountPage, CountStatus, KeyCursor, RegionStore, Session, StoreError, StoredCount};
 use tokio::task::JoinSet;
+
+/// The log target. Operators filter by it, so it differs from the module's name.
+const LOG_TARGET: &str = "quorate::leases::usage::erasure";
 
 /// The time before a search that has failed or come too early begins again.
 const SEARCH_AGAIN_AFTER: Micros = Micros::seconds(2);
@@ -56,7 +59,11 @@ impl UsageReports {
     ) {
         if let Some(result) = self.eraser.running.try_join_next() {
             let search = result.ok().and_then(|searched| {
-                searched.inspect_err(|error| quorate_logging::debug!(%error, "an erasure must wait")).ok()
+                searched
+                    .inspect_err(
+                        |error| quorate_logging::debug!(target: LOG_TARGET, %error, "an erasure must wait"),
+                    )
+                    .ok()
             });
             self.eraser.done = search.filter(|search| search.is_last);
             self.eraser.next_at = if self.eraser.done.is_some() { now } else { now + SEARCH_AGAIN_AFTER };
@@ -113,6 +120,7 @@ async fn delete(
     while let Some(from) = cursor {
         let CountPage::Found { mut counts, next, .. } = store.find_counts(from).await? else {
             quorate_logging::warn!(
+                target: LOG_TARGET,
                 "Redis refuses SCAN, so an erasure deletes only counts that had a row of usage; allow SCAN"
             );
             let count = |bucket| StoredCount { bucket, total: 0, label: Bytes::new() };

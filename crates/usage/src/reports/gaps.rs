@@ -4,18 +4,20 @@ use super::last_totals::{LastTotals, RecoveredTotals};
 use super::of_replicas::ReplicaUsage;
 use super::pace::{COUNTS_MAX, keep_within_budget};
 use super::{ReportId, UsageReports, by_period, ops_of};
-use crate::pace::LastOccurrence;
-use crate::region::Region;
-use crate::request::PROPOSE_WITHIN;
 use quorate_clock as clock;
 use quorate_pool::{GAP_BUCKETS_MAX, GapCause, GapReport, Op, ReplicaFate, UsageReport};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::{LastOccurrence, PROPOSE_WITHIN};
 use quorate_store::{Listing, RegionStore};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
+
+/// The log target. Operators filter by it, so it differs from the module's name.
+const LOG_TARGET: &str = "quorate::leases::usage::gaps";
 
 /// The most replicas whose fates one report carries.
 const FATES_MAX: usize = 256;
@@ -27,7 +29,7 @@ const QUIET_FOR: Micros = Micros::seconds(5);
 
 #[derive(Default)]
 pub(crate) struct GapReports {
-    replicas: Arc<ReplicaUsage>,
+    pub(crate) replicas: Arc<ReplicaUsage>,
     totals: LastTotals,
     /// The id of a lost dataset whose recovered totals are on their way to the log, and the buckets still in
     /// doubt.
@@ -47,10 +49,6 @@ struct SentGaps {
 }
 
 impl GapReports {
-    pub(crate) fn replicas(&self) -> Arc<ReplicaUsage> {
-        Arc::clone(&self.replicas)
-    }
-
     /// The next report on gaps, if there is news. Call this before the next report of `usage`.
     pub(crate) async fn next(
         &mut self,
@@ -62,6 +60,7 @@ impl GapReports {
             self.totals.step(region, &self.replicas, now).await
         {
             quorate_logging::info!(
+                target: LOG_TARGET,
                 counts = counts.len(),
                 "the daemons remember the usage that Redis has lost"
             );

@@ -4,8 +4,6 @@
 //! answers. Otherwise the gap stays as it is.
 
 use super::of_replicas::ReplicaUsage;
-use crate::pace::LastOccurrence;
-use crate::region::Region;
 use bytes::Bytes;
 use quorate_pool::COUNTS_EXACTLY;
 use quorate_quota::amount::Micros;
@@ -13,6 +11,8 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::estimates::EstimateLabel;
 use quorate_quota::usage::{UsageLabel, Values};
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::LastOccurrence;
 use quorate_store::resend::{Answers, LastAnswer};
 use quorate_store::{Listing, RegionStore, Session, StoredCount};
 use std::collections::{BTreeMap, BTreeSet};

@@ -4,15 +4,18 @@
 
 use super::by_period;
 use super::pace::{COUNTS_USUAL, keep_within_budget};
-use crate::region::Region;
-use crate::request::PROPOSE_WITHIN;
 use quorate_clock as clock;
 use quorate_pool::{Op, Recounted, UsageReport};
 use quorate_quota::amount::Micros;
 use quorate_quota::estimates::EstimateLabel;
 use quorate_quota::usage::{AdvanceLabel, UsageLabel};
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::PROPOSE_WITHIN;
 use quorate_store::{CountPage, KeyCursor, RegionStore, StoredCount};
+
+/// The log target. Operators filter by it, so it differs from the module's name.
+const LOG_TARGET: &str = "quorate::leases::usage::recount";
 
 /// How long one search may hold up the lease loop.
 const SEARCH_MAX: Micros = Micros::millis(100);
@@ -89,10 +92,14 @@ async fn search(
         && clock::now() < until
     {
         let page = store.find_counts(cursor).await;
-        let page =
-            page.inspect_err(|error| quorate_logging::debug!(%error, "usage cannot be searched yet")).ok()?;
+        let page = page
+            .inspect_err(
+                |error| quorate_logging::debug!(target: LOG_TARGET, %error, "usage cannot be searched yet"),
+            )
+            .ok()?;
         let CountPage::Found { counts, next, dropped_until } = page else {
             quorate_logging::warn!(
+                target: LOG_TARGET,
                 "Redis refuses SCAN, so usage since the snapshot is reported again only for buckets that are used again"
             );
             return Some((lacking, RecountCursor::End { is_whole: false }));
