@@ -187,29 +187,31 @@ impl Borrower {
     }
 
     /// Decides whether to send a lease request, and what becomes of the requests that wait.
-    pub fn consider(&mut self, s: &BorrowerInput<'_>) -> Decision {
-        let kept_back =
-            self.classes.as_ref().map_or(Tokens::ZERO, |of| of.kept_back(s.now).min(s.level.or_zero()));
-        let decision = self.decide(&BorrowerInput { level: s.level - kept_back, ..*s }, kept_back);
+    pub fn consider(&mut self, state: &BorrowerInput<'_>) -> Decision {
+        let kept_back = self
+            .classes
+            .as_ref()
+            .map_or(Tokens::ZERO, |of| of.kept_back(state.now).min(state.level.or_zero()));
+        let decision = self.decide(&BorrowerInput { level: state.level - kept_back, ..*state }, kept_back);
         Decision { low_water: decision.low_water + kept_back, ..decision }
     }
 
-    /// Runs the planner for the bucket's kind of limit. The level in `s` excludes
+    /// Runs the planner for the bucket's kind of limit. The level in `state` excludes
     /// [`PlannerInput::kept_back`].
-    fn decide(&mut self, s: &BorrowerInput<'_>, kept_back: Tokens) -> Decision {
-        let largest_cost = self.demand.largest().max(s.queued_max).max(s.scale().one());
-        let with_retry = self.with_retry(s);
+    fn decide(&mut self, state: &BorrowerInput<'_>, kept_back: Tokens) -> Decision {
+        let largest_cost = self.demand.largest().max(state.queued_max).max(state.scale().one());
+        let with_retry = self.with_retry(state);
         let denying_since = self.denials.as_ref().and_then(|denials| denials.since);
         let denying_for = denying_since.map_or(Micros::ZERO, |since| self.demand.last() - since);
-        let (shared, mix) = self.shared_demand(s.now).unzip();
-        let demand = shared.unwrap_or_else(|| self.demand.rate(s.now));
-        self.exchange.expire(s.now);
-        self.refunds.confirm(s.pool.record(s.bucket, s.region), s.pool.raft_time());
-        let outlook = PlannerInput {
-            s: &with_retry,
+        let (shared, mix) = self.shared_demand(state.now).unzip();
+        let demand = shared.unwrap_or_else(|| self.demand.rate(state.now));
+        self.exchange.expire(state.now);
+        self.refunds.confirm(state.pool.record(state.bucket, state.region), state.pool.raft_time());
+        let input = PlannerInput {
+            state: &with_retry,
             exchange: &self.exchange,
             demand,
-            steady_demand: shared.unwrap_or_else(|| self.demand.steady_rate(s.now)),
+            steady_demand: shared.unwrap_or_else(|| self.demand.steady_rate(state.now)),
             mix: mix.as_ref(),
             kept_back,
             largest_cost,
@@ -218,28 +220,28 @@ impl Borrower {
             is_used_since_request: self.is_used_since_request(),
             denying_for,
             denial_times: self.denials.as_ref().and_then(|denials| Some((denials.since?, denials.last_at))),
-            insisting: self.denials.as_ref().and_then(|denials| denials.insisting(s.now)),
-            retry: self.retry(s.now),
+            insisting: self.denials.as_ref().and_then(|denials| denials.insisting(state.now)),
+            retry: self.retry(state.now),
             busy_for: self
                 .denials
                 .as_ref()
                 .map_or(Micros::ZERO, |denials| denying_for.min(self.demand.last() - denials.resumed_at)),
             stops_at: self.demand.stops_at(),
-            has_refund: !self.refunds.is_empty() && !s.is_cut_off,
+            has_refund: !self.refunds.is_empty() && !state.is_cut_off,
             doubts_level: self.doubts_level,
             is_passing: self.requests <= PASSING_REQUESTS,
             chore: self
                 .chore
-                .or_else(|| self.exchange.has_lost_return(s).then_some(MaintenanceRequest::Renew)),
+                .or_else(|| self.exchange.has_lost_return(state).then_some(MaintenanceRequest::Renew)),
         };
-        let advice = match s.kind {
-            LeaseKind::Rate => rate::advise(&outlook),
-            LeaseKind::Slots => slots::advise(&outlook),
-            LeaseKind::Quota => quota::advise(&outlook),
-            LeaseKind::Permits => permits::advise(&outlook),
+        let advice = match state.kind {
+            LeaseKind::Rate => rate::advise(&input),
+            LeaseKind::Slots => slots::advise(&input),
+            LeaseKind::Quota => quota::advise(&input),
+            LeaseKind::Permits => permits::advise(&input),
         };
-        let has_spare = s.level >= s.queued + largest_cost + demand.during(WAITING_GAP);
-        if has_spare && !self.demand.is_pausing(s.now) && !advice.is_flooded || advice.ends_denials {
+        let has_spare = state.level >= state.queued + largest_cost + demand.during(WAITING_GAP);
+        if has_spare && !self.demand.is_pausing(state.now) && !advice.is_flooded || advice.ends_denials {
             self.denials.iter_mut().for_each(|denials| denials.since = None);
         }
         self.awaits_return = advice.awaits_return;
@@ -249,10 +251,10 @@ impl Borrower {
         if advice.drops_refunds {
             self.drop_refunds();
         }
-        if self.exchange.has_unread_push(s) {
-            return self.pace(s, &Advice { plan: None, tokens_may_come: true, ..advice });
+        if self.exchange.has_unread_push(state) {
+            return self.pace(state, &Advice { plan: None, tokens_may_come: true, ..advice });
         }
-        self.pace(s, &advice)
+        self.pace(state, &advice)
     }
 
     fn retry(&self, now: Micros) -> Option<Retry> {
@@ -261,76 +263,77 @@ impl Borrower {
 
     /// Adds a denied caller's expected retry to the input as a queued request, until a lease request has been
     /// sent for it.
-    fn with_retry<'a>(&self, s: &BorrowerInput<'a>) -> BorrowerInput<'a> {
+    fn with_retry<'a>(&self, state: &BorrowerInput<'a>) -> BorrowerInput<'a> {
         let is_unasked = self.denials.as_ref().is_some_and(|denials| !denials.has_asked);
-        match self.retry(s.now).filter(|_| s.queued == Tokens::ZERO && is_unasked) {
-            Some(Retry { cost, .. }) if cost > s.level => {
-                BorrowerInput { queued: cost, denied: cost, queued_max: cost, ..*s }
+        match self.retry(state.now).filter(|_| state.queued == Tokens::ZERO && is_unasked) {
+            Some(Retry { cost, .. }) if cost > state.level => {
+                BorrowerInput { queued: cost, denied: cost, queued_max: cost, ..*state }
             }
-            _ => *s,
+            _ => *state,
         }
     }
 
     /// Holds the advised plan back if it comes too soon after the last lease request.
-    fn pace(&mut self, s: &BorrowerInput<'_>, advice: &Advice) -> Decision {
-        let due = advice.plan.map(|plan| self.exchange.next_chance(s, &plan));
+    fn pace(&mut self, state: &BorrowerInput<'_>, advice: &Advice) -> Decision {
+        let due = advice.plan.map(|plan| self.exchange.next_chance(state, &plan));
         // If no caller waits for a postponed plan, the next caller must still be able to wake the lease loop.
-        let is_awaited = s.queued.is_positive() || s.falls_short();
-        let leaves_in_time = |due: Micros| due <= s.now || is_awaited && due <= s.now + HELD_BACK_MAX;
+        let is_awaited = state.queued.is_positive() || state.falls_short();
+        let leaves_in_time = |due: Micros| due <= state.now || is_awaited && due <= state.now + HELD_BACK_MAX;
         let may_serve =
             advice.plan.is_some_and(|plan| plan.serves_waiting) && due.is_some_and(leaves_in_time);
-        let keeps_waiting = advice.tokens_may_come || may_serve || self.exchange.serves_waiting(s);
-        let is_denying = s.denied.is_positive() || !keeps_waiting && s.falls_short();
-        let begins_insisting = self.note_denials(s, advice, is_denying);
+        let keeps_waiting = advice.tokens_may_come || may_serve || self.exchange.serves_waiting(state);
+        let is_denying = state.denied.is_positive() || !keeps_waiting && state.falls_short();
+        let begins_insisting = self.note_denials(state, advice, is_denying);
         // Callers cannot wake the lease loop while it keeps requests waiting, so it must look by itself.
         let must_look =
-            begins_insisting || advice.tokens_may_come || keeps_waiting && s.waiting().is_positive();
-        let gap = if self.exchange.has_just_left(s) { CROWD_GAP } else { WAITING_GAP };
-        let poll = must_look.then_some(s.now + gap);
+            begins_insisting || advice.tokens_may_come || keeps_waiting && state.waiting().is_positive();
+        let gap = if self.exchange.has_just_left(state) { CROWD_GAP } else { WAITING_GAP };
+        let poll = must_look.then_some(state.now + gap);
         let forget = self.last_use() + FORGET_AFTER + Micros(1);
         // No event tells that a refund was lost on its way, or what waiting requests have spent.
-        let is_open = !self.refunds.is_empty() || s.waiting().is_positive();
-        let later = is_open.then_some(s.now + planner_input::REPORT_WITHIN);
-        let retry = self.retry(s.now).filter(|_| s.kind == LeaseKind::Quota).map(denials::Retry::until);
+        let is_open = !self.refunds.is_empty() || state.waiting().is_positive();
+        let later = is_open.then_some(state.now + planner_input::REPORT_WITHIN);
+        let retry =
+            self.retry(state.now).filter(|_| state.kind == LeaseKind::Quota).map(denials::Retry::until);
         let times =
             [due, poll, later, retry, advice.again_at, self.exchange.timeout_at()].into_iter().flatten();
         Decision {
-            plan: advice.plan.filter(|_| due.is_some_and(|due| due <= s.now)),
+            plan: advice.plan.filter(|_| due.is_some_and(|due| due <= state.now)),
             low_water: advice.low_water,
             least_claim: advice.least_claim,
             keeps_waiting,
             has_refilled: advice.has_refilled,
             again_at: times
-                .filter(|at| *at > s.now)
+                .filter(|at| *at > state.now)
                 .min()
-                .unwrap_or(forget.max(s.now + FORGET_AFTER.percent(10))),
+                .unwrap_or(forget.max(state.now + FORGET_AFTER.percent(10))),
         }
     }
 
     /// Records a denial, if `is_denying`. Returns whether callers have just begun to insist: to keep retrying
     /// after denials.
-    fn note_denials(&mut self, s: &BorrowerInput<'_>, advice: &Advice, is_denying: bool) -> bool {
+    fn note_denials(&mut self, state: &BorrowerInput<'_>, advice: &Advice, is_denying: bool) -> bool {
         if is_denying {
             let denials = self.denials.get_or_insert_default();
-            (denials.since, denials.last_at) = (denials.since.or(Some(s.now)), s.now);
-            if s.denied.is_positive() {
+            (denials.since, denials.last_at) = (denials.since.or(Some(state.now)), state.now);
+            if state.denied.is_positive() {
                 denials.expect_retry(
                     self.demand.last(),
-                    s.scale().down(s.queued_max),
-                    s.scale().down(s.denied),
+                    state.scale().down(state.queued_max),
+                    state.scale().down(state.denied),
                 );
             }
         }
         let (Some(denials), Some(retry_by)) = (&mut self.denials, advice.retry_by) else { return false };
-        let insisted = denials.insisting(s.now).is_some();
+        let insisted = denials.insisting(state.now).is_some();
         // A denial of less than a token stands for a debt: see `DemandSample::denied`.
-        if is_denying && s.queued_max >= s.scale().one() {
-            denials.add(self.demand.last(), s.queued_max, retry_by);
+        if is_denying && state.queued_max >= state.scale().one() {
+            denials.add(self.demand.last(), state.queued_max, retry_by);
         }
         if advice.awaits_turn {
             denials.await_turn(retry_by);
         }
-        !insisted && denials.insisting(s.now).is_some()
+        !insisted && denials.insisting(state.now).is_some()
     }
 
     /// The next request's sequence number. After `prepare`, the store must reject leases with a smaller one.

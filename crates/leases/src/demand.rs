@@ -223,7 +223,7 @@ impl<'a> Planner<'a> {
         let queued = sample.queued + sample.denied;
         // A request that waits for another bucket is queued here too, although it did fit.
         let largest_unfit = tracked.demand.take_largest_unfit().unwrap_or(queued);
-        let situation = BorrowerInput {
+        let state = BorrowerInput {
             pool,
             policy: tracked.demand.policy,
             bucket,
@@ -243,8 +243,8 @@ impl<'a> Planner<'a> {
             is_cut_off: self.core.link().is_cut_off(),
             saves_ledgers: self.memory.is_short(),
         };
-        let decision = tracked.borrower.consider(&situation);
-        quorate_logging::trace!(%bucket, region = me.0, level = ?situation.level, ?sample, ?decision, "considered");
+        let decision = tracked.borrower.consider(&state);
+        quorate_logging::trace!(%bucket, region = me.0, level = ?state.level, ?sample, ?decision, "considered");
         let Decision { plan, low_water, least_claim, keeps_waiting, has_refilled, again_at } = decision;
         tracked.demand.set_marks(low_water + spec.overdraft, least_claim);
         tracked.publish_pool_level(pool, raft_time, me);
@@ -254,7 +254,7 @@ impl<'a> Planner<'a> {
         let again_at =
             if self.is_still_blocked(tracked) { again_at.min(now + RETRY_INTERVAL) } else { again_at };
         // A region that is cut off has yet to tell what its callers have used or refunded.
-        let is_over = plan.is_none() && tracked.borrower.is_idle(now) && !situation.is_cut_off;
+        let is_over = plan.is_none() && tracked.borrower.is_idle(now) && !state.is_cut_off;
         if self.resets.holds_lease(pool, &bucket, me, epoch) {
             let plan = plan.map(|plan| LeasePlan { hold: plan.hold.everything(), ..plan });
             return DemandStep { plan, again_at: again_at.min(now + RETRY_INTERVAL), is_over };

@@ -7,21 +7,22 @@ const REPORT_PERCENT: i64 = 5;
 
 /// Whether a debt has begun, grown or ended since the last report. False while the region `awaits_returns`
 /// for waiting requests, since a report would void their claim.
-pub(super) fn must_report(s: &BorrowerInput<'_>, awaits_returns: bool) -> bool {
-    if awaits_returns && s.waiting() > s.level.or_zero() {
+pub(super) fn must_report(state: &BorrowerInput<'_>, awaits_returns: bool) -> bool {
+    if awaits_returns && state.waiting() > state.level.or_zero() {
         return false;
     }
-    let (debt, reported) = (s.debt(), s.pool.debt_of(s.region, s.bucket, s.raft_time()));
-    let limit = s.pool.whole(s.policy, s.bucket).unwrap_or_default();
+    let (debt, reported) = (state.debt(), state.pool.debt_of(state.region, state.bucket, state.raft_time()));
+    let limit = state.pool.whole(state.policy, state.bucket).unwrap_or_default();
     debt > reported + limit.percent(REPORT_PERCENT) || debt.is_positive() != reported.is_positive()
 }
 
 /// Whether a refund has left the debt a token or more below what other regions deduct.
-pub(super) fn is_overstated(s: &BorrowerInput<'_>) -> bool {
-    s.debt() + s.scale().one() <= s.pool.debt_of(s.region, s.bucket, s.raft_time())
+pub(super) fn is_overstated(state: &BorrowerInput<'_>) -> bool {
+    state.debt() + state.scale().one() <= state.pool.debt_of(state.region, state.bucket, state.raft_time())
 }
 
 /// Whether the debt is half a token or more above what other regions deduct from their `remaining`.
-pub(super) fn is_understated(s: &BorrowerInput<'_>) -> bool {
-    (s.debt() - s.pool.debt_of(s.region, s.bucket, s.raft_time())).percent(200) >= s.scale().one()
+pub(super) fn is_understated(state: &BorrowerInput<'_>) -> bool {
+    (state.debt() - state.pool.debt_of(state.region, state.bucket, state.raft_time())).percent(200)
+        >= state.scale().one()
 }

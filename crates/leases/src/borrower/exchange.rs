@@ -164,8 +164,8 @@ impl Exchange {
     }
 
     /// Whether the region's reserve or overdraft has another size than at its last request.
-    pub(super) fn is_resized(&self, s: &BorrowerInput<'_>) -> bool {
-        self.sent.is_some_and(|sent| (sent.reserve, sent.overdraft) != (s.share.burst, s.overdraft))
+    pub(super) fn is_resized(&self, state: &BorrowerInput<'_>) -> bool {
+        self.sent.is_some_and(|sent| (sent.reserve, sent.overdraft) != (state.share.burst, state.overdraft))
     }
 
     pub(super) fn requested_at(&self) -> Micros {
@@ -214,16 +214,16 @@ impl Exchange {
     }
 
     /// Whether the request in flight is under half a round trip old, so that a larger one may replace it.
-    pub(super) fn has_just_left(&self, s: &BorrowerInput<'_>) -> bool {
-        self.in_flight().is_some() && s.now - self.awaited_since <= s.rtt.percent(50)
+    pub(super) fn has_just_left(&self, state: &BorrowerInput<'_>) -> bool {
+        self.in_flight().is_some() && state.now - self.awaited_since <= state.rtt.percent(50)
     }
 
     /// Whether the request in flight may bring tokens for waiting requests. One that returns tokens counts
     /// too, since waiting requests can get those back.
-    pub(super) fn serves_waiting(&self, s: &BorrowerInput<'_>) -> bool {
+    pub(super) fn serves_waiting(&self, state: &BorrowerInput<'_>) -> bool {
         let serves =
-            |sent: SentLeaseRequest| sent.serves_waiting || sent.returns && s.waiting().is_positive();
-        self.awaits_answer(s.now) && self.sent.is_some_and(serves)
+            |sent: SentLeaseRequest| sent.serves_waiting || sent.returns && state.waiting().is_positive();
+        self.awaits_answer(state.now) && self.sent.is_some_and(serves)
     }
 
     /// Whether the region has asked for more, and has got nothing since.
@@ -233,31 +233,35 @@ impl Exchange {
 
     /// Whether the pool may still push tokens that other regions return for the last request. That takes one
     /// more round trip, and a new request would void the push.
-    pub(super) fn awaits_pushes(&self, s: &BorrowerInput<'_>) -> bool {
-        let took = (self.answered_at - self.requested_at).max(s.rtt);
-        self.sent.is_some_and(|sent| sent.asks_more) && s.now < self.answered_at + took + took.max(GAP_MIN)
+    pub(super) fn awaits_pushes(&self, state: &BorrowerInput<'_>) -> bool {
+        let took = (self.answered_at - self.requested_at).max(state.rtt);
+        self.sent.is_some_and(|sent| sent.asks_more)
+            && state.now < self.answered_at + took + took.max(GAP_MIN)
     }
 
     /// Whether the pool has pushed tokens to the region's record since the lease loop last read it. Those
     /// tokens are then neither in other regions nor in the store.
-    pub(super) fn has_unread_push(&self, s: &BorrowerInput<'_>) -> bool {
+    pub(super) fn has_unread_push(&self, state: &BorrowerInput<'_>) -> bool {
         !self.is_in_flight
-            && self.awaits_pushes(s)
-            && s.pool.record(s.bucket, s.region).is_some_and(|record| self.accept(record).is_some())
+            && self.awaits_pushes(state)
+            && state
+                .pool
+                .record(state.bucket, state.region)
+                .is_some_and(|record| self.accept(record).is_some())
     }
 
     /// Whether a request that gave up part of a lease was lost, so that the pool still counts that part, and
     /// a new request could get through now. Until then nobody can use the part. Permits count until their
     /// lease ends.
-    pub(super) fn has_lost_return(&self, s: &BorrowerInput<'_>) -> bool {
-        let is_lost = self.is_overdue(s.now) && s.stamp_age < TIMEOUT_MAX;
-        let lease = || s.pool.lease(s.bucket, s.region);
+    pub(super) fn has_lost_return(&self, state: &BorrowerInput<'_>) -> bool {
+        let is_lost = self.is_overdue(state.now) && state.stamp_age < TIMEOUT_MAX;
+        let lease = || state.pool.lease(state.bucket, state.region);
         let counts_more = |record: &LeaseRecord| {
-            s.pool.cluster().held(record).burst > self.held.burst
+            state.pool.cluster().held(record).burst > self.held.burst
                 || self.sent.is_some_and(|sent| record.kept.less(sent.kept).is_any())
         };
         is_lost
-            && match s.kind {
+            && match state.kind {
                 LeaseKind::Rate | LeaseKind::Slots => {
                     lease().is_some_and(|record| record.stays_in().is_some() && counts_more(record))
                 }
@@ -265,7 +269,7 @@ impl Exchange {
                 // The record need not show the returned tokens: a refund may have brought them.
                 LeaseKind::Quota => {
                     self.sent.is_some_and(|sent| sent.has_returned)
-                        && s.pool.record(s.bucket, s.region).is_some()
+                        && state.pool.record(state.bucket, state.region).is_some()
                 }
             }
     }
@@ -275,33 +279,33 @@ impl Exchange {
     }
 
     /// The earliest time at which `plan` may be sent.
-    pub(super) fn next_chance(&self, s: &BorrowerInput<'_>, plan: &LeasePlan) -> Micros {
-        let Some(sent) = self.sent else { return s.now };
-        let age = s.now - self.requested_at;
+    pub(super) fn next_chance(&self, state: &BorrowerInput<'_>, plan: &LeasePlan) -> Micros {
+        let Some(sent) = self.sent else { return state.now };
+        let age = state.now - self.requested_at;
         if let Some(timeout_at) = self.timeout_at() {
             // The local pool has applied an entry that the request should have preceded.
-            let is_lost = age - s.stamp_age > PAUSE.max(s.rtt.percent(300));
-            return if self.supersedes(s, plan, sent) || is_lost { s.now } else { timeout_at };
+            let is_lost = age - state.stamp_age > PAUSE.max(state.rtt.percent(300));
+            return if self.supersedes(state, plan, sent) || is_lost { state.now } else { timeout_at };
         }
         if plan.is_urgent && !sent.is_void && (self.early < EARLY_MAX || age >= PAUSE) {
-            return s.now;
+            return state.now;
         }
         self.requested_at + if plan.asks_more { self.gap.max(GAP_MIN) } else { GAP_MIN }
     }
 
     /// Whether `plan` should replace the request in flight. This cannot go on forever: the new request must
     /// be the first to serve waiting callers, or be larger and follows within half a round trip of the first.
-    fn supersedes(&self, s: &BorrowerInput<'_>, plan: &LeasePlan, sent: SentLeaseRequest) -> bool {
-        let age = (s.now - self.requested_at).max(s.rtt.percent(10));
+    fn supersedes(&self, state: &BorrowerInput<'_>, plan: &LeasePlan, sent: SentLeaseRequest) -> bool {
+        let age = (state.now - self.requested_at).max(state.rtt.percent(10));
         let has_grown = if sent.serves_waiting {
-            let crowd = plan.waiting.mul_div(s.rtt.0, age.0);
+            let crowd = plan.waiting.mul_div(state.rtt.0, age.0);
             plan.is_urgent && plan.serves_waiting && plan.waiting > sent.waiting && crowd > sent.want
         } else {
             // The first of a flood's requests shows too little of its demand.
             plan.asks_more && plan.shortfall > sent.want + sent.want
         };
         let is_newly_awaited = plan.is_urgent && plan.serves_waiting && !sent.serves_waiting;
-        is_newly_awaited || has_grown && plan.want > sent.want.percent(110) && self.has_just_left(s)
+        is_newly_awaited || has_grown && plan.want > sent.want.percent(110) && self.has_just_left(state)
     }
 
     /// Builds the lease request, under the next `seq`. It reports what the store has kept.

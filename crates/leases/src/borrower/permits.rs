@@ -23,7 +23,7 @@ const POLL_EVERY: Micros = Micros::seconds(1);
 
 /// One evaluation of a bucket.
 struct Planner<'a> {
-    o: &'a PlannerInput<'a>,
+    input: &'a PlannerInput<'a>,
     view: PermitsView,
     held: Tokens,
     /// The permits that are not in use, reserve included.
@@ -33,82 +33,91 @@ struct Planner<'a> {
     low: Tokens,
 }
 
-pub(super) fn advise(o: &PlannerInput<'_>) -> Advice {
-    let s = o.s;
-    let Some(p) = Planner::new(o) else { return Advice::default() };
-    let is_starved = s.queued > p.left;
-    let plan = if is_starved { p.take() } else { p.give().or_else(|| p.stock_up()) };
+pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
+    let state = input.state;
+    let Some(planner) = Planner::new(input) else { return Advice::default() };
+    let is_starved = state.queued > planner.left;
+    let plan = if is_starved { planner.take() } else { planner.give().or_else(|| planner.stock_up()) };
     Advice {
-        plan: plan.or_else(|| p.cover()).or_else(|| p.renew()).or_else(|| p.report()),
-        low_water: p.low,
+        plan: plan.or_else(|| planner.cover()).or_else(|| planner.renew()).or_else(|| planner.report()),
+        low_water: planner.low,
         tokens_may_come: is_starved
-            && p.view.elsewhere.is_positive()
-            && p.left + p.view.free + p.view.elsewhere >= s.queued_max,
-        again_at: (p.held + p.view.unleased).is_positive().then_some(s.now + CHECK_EVERY),
+            && planner.view.elsewhere.is_positive()
+            && planner.left + planner.view.free + planner.view.elsewhere >= state.queued_max,
+        again_at: (planner.held + planner.view.unleased).is_positive().then_some(state.now + CHECK_EVERY),
         ..Advice::default()
     }
 }
 
 impl<'a> Planner<'a> {
-    fn new(o: &'a PlannerInput<'a>) -> Option<Self> {
-        let s = o.s;
-        let view = s.pool.permits(s.policy, s.bucket, s.raft_time(), s.region)?;
-        let most = s.pool.whole(s.policy, s.bucket)?.percent(SPARE_PERCENT).max(o.largest_cost);
-        let spare = o.demand.during(HORIZON).ceil_to_whole().clamp(o.largest_cost, most);
-        let low = o.ahead(o.demand) + o.largest_cost;
-        Some(Self { o, view, held: o.exchange.held(s.now).1, left: s.level.or_zero(), spare, low })
+    fn new(input: &'a PlannerInput<'a>) -> Option<Self> {
+        let state = input.state;
+        let view = state.pool.permits(state.policy, state.bucket, state.raft_time(), state.region)?;
+        let most =
+            state.pool.whole(state.policy, state.bucket)?.percent(SPARE_PERCENT).max(input.largest_cost);
+        let spare = input.demand.during(HORIZON).ceil_to_whole().clamp(input.largest_cost, most);
+        let low = input.ahead(input.demand) + input.largest_cost;
+        Some(Self {
+            input,
+            view,
+            held: input.exchange.held(state.now).1,
+            left: state.level.or_zero(),
+            spare,
+            low,
+        })
     }
 
     fn is_active(&self) -> bool {
-        self.o.s.queued.is_positive() || self.o.demand.is_positive()
+        self.input.state.queued.is_positive() || self.input.demand.is_positive()
     }
 
     fn has_callers(&self) -> bool {
-        self.o.s.queued.is_positive() || self.o.s.now < self.o.last_demand + REPORT_WITHIN
+        self.input.state.queued.is_positive() || self.input.state.now < self.input.last_demand + REPORT_WITHIN
     }
 
     /// A plan that keeps at most `held` leased permits, and wants `want` beyond those in use.
     fn keep(&self, held: Tokens, want: Tokens) -> LeasePlan {
         let (demand, want) =
-            if self.has_callers() { (self.o.demand.max(Rate(1)), want) } else { Default::default() };
-        let plan = self.o.plan(LeaseCeiling::Permits(Tokens::whole(held.or_zero().floor())), demand);
-        let shortfall = (self.o.s.queued - self.left).or_zero().ceil_to_whole();
+            if self.has_callers() { (self.input.demand.max(Rate(1)), want) } else { Default::default() };
+        let plan = self.input.plan(LeaseCeiling::Permits(Tokens::whole(held.or_zero().floor())), demand);
+        let shortfall = (self.input.state.queued - self.left).or_zero().ceil_to_whole();
         LeasePlan { want: want.ceil_to_whole(), shortfall, ..plan }
     }
 
     fn take(&self) -> Option<LeasePlan> {
-        let (s, view) = (self.o.s, &self.view);
-        let is_known = view.unmet >= s.queued - self.left;
+        let (state, view) = (self.input.state, &self.view);
+        let is_known = view.unmet >= state.queued - self.left;
         // Other regions return their spares when they see that a request waits here.
-        let may_ask_others = view.elsewhere.is_positive() && !(is_known && self.o.exchange.awaits_pushes(s));
+        let may_ask_others =
+            view.elsewhere.is_positive() && !(is_known && self.input.exchange.awaits_pushes(state));
         // The pool still counts what a lost request has returned, or what a lost answer has brought.
-        let is_free =
-            view.free.is_positive() || view.offered > self.held && !self.o.exchange.awaits_answer(s.now);
-        let is_urgent = s.waiting() > self.left && (is_free || !is_known);
+        let is_free = view.free.is_positive()
+            || view.offered > self.held && !self.input.exchange.awaits_answer(state.now);
+        let is_urgent = state.waiting() > self.left && (is_free || !is_known);
         (is_free || may_ask_others).then(|| LeasePlan {
             asks_more: true,
             serves_waiting: true,
             is_urgent,
-            ..self.keep(self.held, s.queued)
+            ..self.keep(self.held, state.queued)
         })
     }
 
     fn give(&self) -> Option<LeasePlan> {
-        let (s, unused) = (self.o.s, self.left.min(self.held));
-        let age = s.now - self.o.exchange.requested_at();
+        let (state, unused) = (self.input.state, self.left.min(self.held));
+        let age = state.now - self.input.exchange.requested_at();
         if self.held.is_positive()
             && self.view.missing.is_positive()
             && (unused.is_positive() || age >= POLL_EVERY)
         {
             let plan = self.keep(self.held - self.view.missing, Tokens::ZERO);
-            return Some(LeasePlan { is_urgent: self.left > s.queued, ..plan });
+            return Some(LeasePlan { is_urgent: self.left > state.queued, ..plan });
         }
         (unused > self.spare + self.spare && age >= IDLE_AFTER)
             .then(|| self.keep(self.held - unused + self.spare, self.spare))
     }
 
     fn stock_up(&self) -> Option<LeasePlan> {
-        let is_used = self.o.s.now < self.o.last_demand + HORIZON;
+        let is_used = self.input.state.now < self.input.last_demand + HORIZON;
         (is_used && self.left < self.low.min(self.spare) && self.view.free.is_positive()).then(|| {
             let plan = self.keep(self.held, self.spare.min(self.left + self.view.free));
             LeasePlan { asks_more: true, serves_waiting: true, ..plan }
@@ -118,8 +127,8 @@ impl<'a> Planner<'a> {
     /// Keeps claiming the permits that a shadow has in use without a lease. Other regions would otherwise
     /// take them for free.
     fn cover(&self) -> Option<LeasePlan> {
-        let s = self.o.s;
-        let is_due = s.now >= self.o.exchange.requested_at() + REPORT_WITHIN && !s.is_cut_off;
+        let state = self.input.state;
+        let is_due = state.now >= self.input.exchange.requested_at() + REPORT_WITHIN && !state.is_cut_off;
         let plan = self.keep(self.held, Tokens::ZERO);
         (is_due && self.view.unleased.is_positive())
             .then_some(LeasePlan { demand: plan.demand.max(Rate(1)), ..plan })
@@ -128,9 +137,9 @@ impl<'a> Planner<'a> {
     /// Reports the spare permits once callers have stopped, and withdraws them when callers return. Otherwise
     /// reports only large changes.
     fn report(&self) -> Option<LeasePlan> {
-        let (o, s) = (self.o, self.o.s);
+        let (input, state) = (self.input, self.input.state);
         let spare = if self.has_callers() { Tokens::ZERO } else { self.left.min(self.held) };
-        let is_due = s.now >= o.exchange.requested_at() + REPORT_WITHIN && !s.is_cut_off;
+        let is_due = state.now >= input.exchange.requested_at() + REPORT_WITHIN && !state.is_cut_off;
         let unused = self.left.min(self.held);
         let is_off = (unused - self.view.unused).max(self.view.unused - unused) > self.spare + self.spare;
         (is_due && self.held.is_positive() && (spare != self.view.spare || is_off))
@@ -138,20 +147,20 @@ impl<'a> Planner<'a> {
     }
 
     fn renew(&self) -> Option<LeasePlan> {
-        let now = self.o.s.now;
+        let now = self.input.state.now;
         // Under `on_partition: local`, the pool ends a lease with the liveness, and the store does not.
         let is_ended = self.held.is_positive()
             && !self.view.offered.is_positive()
-            && !self.o.s.is_cut_off
-            && now >= self.o.exchange.requested_at() + POLL_EVERY
-            && self.o.s.pool.ends_permits_with_liveness(self.o.s.policy);
+            && !self.input.state.is_cut_off
+            && now >= self.input.exchange.requested_at() + POLL_EVERY
+            && self.input.state.pool.ends_permits_with_liveness(self.input.state.policy);
         if is_ended
-            || self.o.chore == Some(MaintenanceRequest::Renew)
+            || self.input.chore == Some(MaintenanceRequest::Renew)
                 && (self.held.is_positive() || self.view.offered.is_positive())
         {
             return Some(self.keep(self.held, Tokens::ZERO));
         }
-        self.o.exchange.renew_at(now).filter(|at| *at <= now)?;
+        self.input.exchange.renew_at(now).filter(|at| *at <= now)?;
         let spare = if self.is_active() { self.spare } else { Tokens::ZERO };
         Some(self.keep(spare, spare))
     }

@@ -26,14 +26,14 @@ const IDLE_REQUESTS: i64 = 2;
 
 /// A planner's input.
 pub(super) struct PlannerInput<'a> {
-    pub(super) s: &'a BorrowerInput<'a>,
+    pub(super) state: &'a BorrowerInput<'a>,
     pub(super) exchange: &'a Exchange,
     pub(super) demand: Rate,
     /// The demand averaged over a longer time, which has less noise.
     pub(super) steady_demand: Rate,
     /// The demand's split by class and tenant, if the bucket has `yield` or `fair_by`.
     pub(super) mix: Option<&'a DemandMix>,
-    /// The tokens in the store that denied callers had to leave. The level in `s` excludes them.
+    /// The tokens in the store that denied callers had to leave. The level in `state` excludes them.
     pub(super) kept_back: Tokens,
     /// The largest cost of one request, and at least one token.
     pub(super) largest_cost: Tokens,
@@ -89,7 +89,7 @@ pub(super) struct Advice {
 impl PlannerInput<'_> {
     /// A plan that keeps `hold`, reports `demand`, and asks for nothing.
     pub(super) fn plan(&self, hold: LeaseCeiling, demand: Rate) -> LeasePlan {
-        LeasePlan { demand, waiting: self.s.waiting(), ..LeasePlan::holding(hold, self.largest_cost) }
+        LeasePlan { demand, waiting: self.state.waiting(), ..LeasePlan::holding(hold, self.largest_cost) }
     }
 
     /// The cost of `count` requests.
@@ -99,16 +99,16 @@ impl PlannerInput<'_> {
 
     /// The tokens that `rate` spends before a lease request is answered.
     pub(super) fn ahead(&self, rate: Rate) -> Tokens {
-        rate.during(self.s.rtt.percent(ROUND_TRIP_PERCENT))
+        rate.during(self.state.rtt.percent(ROUND_TRIP_PERCENT))
     }
 
     /// The tokens that a crowd may need, if several requests wait. They wait for only one or two round trips,
     /// so the region asks generously at once.
     pub(super) fn crowd(&self) -> Tokens {
-        let others = self.s.queued - self.s.queued_max;
-        let is_crowd =
-            others > self.s.queued_max.percent(DEBT_SIGNALS_PERCENT) && self.s.queued > self.s.level;
-        if is_crowd { self.s.queued.mul_div(CROWD_GROWTH, 1) } else { Tokens::ZERO }
+        let others = self.state.queued - self.state.queued_max;
+        let is_crowd = others > self.state.queued_max.percent(DEBT_SIGNALS_PERCENT)
+            && self.state.queued > self.state.level;
+        if is_crowd { self.state.queued.mul_div(CROWD_GROWTH, 1) } else { Tokens::ZERO }
     }
 
     /// What an idle region keeps of a `limit` that takes long to refill.
@@ -118,13 +118,13 @@ impl PlannerInput<'_> {
 
     /// The region's overdraft, unless it has begun to use that.
     pub(super) fn unused_overdraft(&self) -> Tokens {
-        if self.s.debt().is_positive() { Tokens::ZERO } else { self.s.overdraft }
+        if self.state.debt().is_positive() { Tokens::ZERO } else { self.state.overdraft }
     }
 
     /// Whether the region keeps a quota's tokens, and those that are still to come, for a caller's retry.
     pub(super) fn keeps_for_retry(&self, view: &QuotaView) -> bool {
         let obtainable =
-            self.s.level.max(view.unspent_here) + view.left + view.elsewhere + self.unused_overdraft();
+            self.state.level.max(view.unspent_here) + view.left + view.elsewhere + self.unused_overdraft();
         !view.others_wait && self.retry.is_some_and(|retry| retry.may_be_served_by(obtainable))
     }
 

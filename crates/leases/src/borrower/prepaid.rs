@@ -33,7 +33,7 @@ const LOW_PERCENT: i64 = 70;
 
 /// One evaluation of a bucket.
 struct Planner<'a> {
-    o: &'a PlannerInput<'a>,
+    input: &'a PlannerInput<'a>,
     view: QuotaView,
     is_active: bool,
     /// The level below which the region asks for more.
@@ -45,9 +45,9 @@ struct Planner<'a> {
 }
 
 /// The most that a region holds of this `balance`.
-fn most_of(o: &PlannerInput<'_>, balance: Tokens) -> Tokens {
-    let few = o.largest_charge.mul_div(FEW_REQUESTS, 1);
-    let is_sole = o.s.pool.cluster().has_one_holder() && balance.is_positive();
+fn most_of(input: &PlannerInput<'_>, balance: Tokens) -> Tokens {
+    let few = input.largest_charge.mul_div(FEW_REQUESTS, 1);
+    let is_sole = input.state.pool.cluster().has_one_holder() && balance.is_positive();
     let few = if is_sole { few } else { few.min(balance.percent(SHARED_PERCENT)) };
     balance.percent(CREDIT_HELD_PERCENT).max(few)
 }
@@ -57,39 +57,42 @@ pub(crate) fn is_overstocked(view: &QuotaView) -> bool {
     view.is_prepaid && view.unspent_here > (view.left + view.unspent_here).percent(CREDIT_HELD_PERCENT)
 }
 
-pub(super) fn advise(o: &PlannerInput<'_>, view: QuotaView) -> Advice {
-    let p = Planner::new(o, view);
+pub(super) fn advise(input: &PlannerInput<'_>, view: QuotaView) -> Advice {
+    let planner = Planner::new(input, view);
     let rules = [Planner::serve, Planner::give, Planner::fill, Planner::report];
-    let again_at = p.timer().again_at();
+    let again_at = planner.timer().again_at();
     Advice {
-        plan: rules.iter().find_map(|rule| rule(&p)),
+        plan: rules.iter().find_map(|rule| rule(&planner)),
         // The first charge after a report starts the timer for the next.
-        low_water: if again_at.is_some() { p.low.max(o.largest_cost) } else { Tokens::MAX },
-        tokens_may_come: p.awaits_returns(),
+        low_water: if again_at.is_some() { planner.low.max(input.largest_cost) } else { Tokens::MAX },
+        tokens_may_come: planner.awaits_returns(),
         again_at,
         ..Advice::default()
     }
 }
 
 impl<'a> Planner<'a> {
-    fn new(o: &'a PlannerInput<'a>, view: QuotaView) -> Self {
-        let s = o.s;
-        let is_active = s.queued.is_positive() || s.now < o.last_demand + IDLE_AFTER;
+    fn new(input: &'a PlannerInput<'a>, view: QuotaView) -> Self {
+        let state = input.state;
+        let is_active = state.queued.is_positive() || state.now < input.last_demand + IDLE_AFTER;
         let is_wanted_elsewhere =
-            view.others_wait || view.overdrawn || view.is_drained && !s.pool.cluster().has_one_holder();
-        let balance =
-            if is_wanted_elsewhere { Tokens::ZERO } else { (view.left + s.level - s.waiting()).or_zero() };
-        let most = most_of(o, balance);
-        let need = o.demand.during(LASTS).max(o.largest_charge.mul_div(LASTS_REQUESTS, 1));
-        let low = s.scale().down(need.min(most.percent(LOW_PERCENT)).min(balance));
-        let stock = s.scale().down((need + need).min(most.percent(STOCK_PERCENT)).min(balance));
-        Self { o, view, is_active, low, stock, most }
+            view.others_wait || view.overdrawn || view.is_drained && !state.pool.cluster().has_one_holder();
+        let balance = if is_wanted_elsewhere {
+            Tokens::ZERO
+        } else {
+            (view.left + state.level - state.waiting()).or_zero()
+        };
+        let most = most_of(input, balance);
+        let need = input.demand.during(LASTS).max(input.largest_charge.mul_div(LASTS_REQUESTS, 1));
+        let low = state.scale().down(need.min(most.percent(LOW_PERCENT)).min(balance));
+        let stock = state.scale().down((need + need).min(most.percent(STOCK_PERCENT)).min(balance));
+        Self { input, view, is_active, low, stock, most }
     }
 
     /// A plan that returns the tokens above `level`.
     fn keep(&self, level: Tokens) -> LeasePlan {
-        let demand = if self.is_active { self.o.demand.max(Rate(1)) } else { Rate::ZERO };
-        self.o.plan(LeaseCeiling::Quota(level), demand)
+        let demand = if self.is_active { self.input.demand.max(Rate(1)) } else { Rate::ZERO };
+        self.input.plan(LeaseCeiling::Quota(level), demand)
     }
 
     /// A plan that asks for this level.
@@ -100,60 +103,69 @@ impl<'a> Planner<'a> {
     /// The cost of the callers that wait, and of those just denied as far as the balance covers their
     /// retries.
     fn queued(&self) -> Tokens {
-        let s = self.o.s;
-        let balance = s.level + self.view.left + self.view.elsewhere + self.o.unused_overdraft();
-        let covered =
-            [s.queued, s.queued_max, s.queued - s.queued_max].into_iter().find(|cost| *cost <= balance);
-        covered.unwrap_or_default().max(s.waiting())
+        let state = self.input.state;
+        let balance = state.level + self.view.left + self.view.elsewhere + self.input.unused_overdraft();
+        let covered = [state.queued, state.queued_max, state.queued - state.queued_max]
+            .into_iter()
+            .find(|cost| *cost <= balance);
+        covered.unwrap_or_default().max(state.waiting())
     }
 
     fn awaits_returns(&self) -> bool {
-        self.o.exchange.awaits_pushes(self.o.s) && self.view.elsewhere.min(self.view.unmet).is_positive()
+        self.input.exchange.awaits_pushes(self.input.state)
+            && self.view.elsewhere.min(self.view.unmet).is_positive()
     }
 
     fn serve(&self) -> Option<LeasePlan> {
-        let (o, s, view) = (self.o, self.o.s, &self.view);
-        let lacks = self.queued() - s.level;
+        let (input, state, view) = (self.input, self.input.state, &self.view);
+        let lacks = self.queued() - state.level;
         if !lacks.is_positive() || view.overdrawn {
             return None;
         }
         // Other regions return their stock when they see that a request waits here.
-        let is_claimed = view.unmet >= lacks && o.exchange.awaits_pushes(s);
+        let is_claimed = view.unmet >= lacks && input.exchange.awaits_pushes(state);
         let is_useful = view.left.is_positive() || view.elsewhere.is_positive() && !is_claimed;
         let is_urgent =
-            view.left.is_positive() || s.waiting().is_positive() && !o.exchange.has_asked_in_vain();
+            view.left.is_positive() || state.waiting().is_positive() && !input.exchange.has_asked_in_vain();
         // The stock is a part of what the retries leave.
-        let most = most_of(o, (view.left + s.level - self.queued()).or_zero()).min(self.most);
-        let want = self.queued() + s.scale().down(self.stock.max(o.crowd()).min(most.percent(STOCK_PERCENT)));
+        let most = most_of(input, (view.left + state.level - self.queued()).or_zero()).min(self.most);
+        let want = self.queued()
+            + state.scale().down(self.stock.max(input.crowd()).min(most.percent(STOCK_PERCENT)));
         is_useful.then(|| LeasePlan { shortfall: lacks, is_urgent, ..self.ask(want) })
     }
 
     fn give(&self) -> Option<LeasePlan> {
-        let (s, view) = (self.o.s, &self.view);
+        let (state, view) = (self.input.state, &self.view);
         // Tokens that have just arrived belong to the requests that wait, or will retry. Those that a
         // cut-off region returns would not arrive.
-        if (s.waiting().is_positive() || self.o.keeps_for_retry(view) || s.is_cut_off) && !view.overdrawn {
+        if (state.waiting().is_positive() || self.input.keeps_for_retry(view) || state.is_cut_off)
+            && !view.overdrawn
+        {
             return None;
         }
         // Other regions count on this region's recorded tokens until it reports them spent.
-        let has_too_much = s.level > self.most
-            || view.unspent_here > most_of(self.o, view.left + view.unspent_here)
+        let has_too_much = state.level > self.most
+            || view.unspent_here > most_of(self.input, view.left + view.unspent_here)
             || view.others_wait && view.unspent_here.is_positive();
-        let kept = self.stock.max(s.scale().down(self.most.percent(50)));
+        let kept = self.stock.max(state.scale().down(self.most.percent(50)));
         has_too_much.then(|| LeasePlan { is_urgent: view.others_wait, want: self.stock, ..self.keep(kept) })
     }
 
     fn fill(&self) -> Option<LeasePlan> {
-        let is_low = self.is_active && self.o.s.level < self.low;
+        let is_low = self.is_active && self.input.state.level < self.low;
         (is_low && self.view.left.is_positive()).then(|| self.ask(self.stock))
     }
 
     fn timer(&self) -> BorrowerReport<'_> {
-        BorrowerReport::new(self.o, self.o.doubts_level || self.o.s.level.or_zero() != self.view.unspent_here)
+        BorrowerReport::new(
+            self.input,
+            self.input.doubts_level || self.input.state.level.or_zero() != self.view.unspent_here,
+        )
     }
 
     fn report(&self) -> Option<LeasePlan> {
-        let plan = LeasePlan { want: self.stock, shortfall: self.o.s.debt(), ..self.keep(Tokens::MAX) };
+        let plan =
+            LeasePlan { want: self.stock, shortfall: self.input.state.debt(), ..self.keep(Tokens::MAX) };
         self.timer().is_due(self.awaits_returns()).then_some(plan)
     }
 }

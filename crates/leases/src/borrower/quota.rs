@@ -29,7 +29,7 @@ const SCARCE_REQUESTS: i64 = 8;
 
 /// One evaluation of a bucket. Amounts include the reserve.
 struct Planner<'a> {
-    o: &'a PlannerInput<'a>,
+    input: &'a PlannerInput<'a>,
     view: QuotaView,
     is_active: bool,
     /// No other region uses this short window. The region takes half of the pool at a time, and keeps it.
@@ -43,33 +43,40 @@ struct Planner<'a> {
     most: Tokens,
 }
 
-pub(super) fn advise(o: &PlannerInput<'_>) -> Advice {
-    let s = o.s;
-    let Some(view) =
-        s.pool.quota_in_reach((s.policy, s.bucket, KnownCapacity::only(s.window)), s.raft_time(), s.region)
-    else {
+pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
+    let state = input.state;
+    let Some(view) = state.pool.quota_in_reach(
+        (state.policy, state.bucket, KnownCapacity::only(state.window)),
+        state.raft_time(),
+        state.region,
+    ) else {
         return Advice::default();
     };
     if view.is_prepaid {
-        return prepaid::advise(o, view);
+        return prepaid::advise(input, view);
     }
-    let Some(p) = Planner::new(o, view) else { return Advice::default() };
-    let plan = if p.view.overdrawn { p.clear() } else { p.take().or_else(|| p.give()) };
-    let lacking = (s.queued_max - s.level.or_zero() - o.unused_overdraft()).max(s.scale().one());
-    let tokens_may_come = o.exchange.awaits_pushes(s) && p.view.elsewhere >= lacking;
-    let timer = BorrowerReport::new(o, p.is_level_untold());
-    let want = if p.is_active { p.stock } else { Tokens::ZERO };
-    let report = LeasePlan { want, shortfall: s.debt(), ..p.keep(Tokens::MAX) };
-    let idle_at = Some(o.exchange.requested_at() + IDLE_AFTER).filter(|at| *at > s.now).or_else(|| {
-        // Demand may stop unnoticed while the bucket is above its low-water mark.
-        (s.level > s.share.burst && p.is_active || s.is_cut_off).then_some(s.now + IDLE_AFTER)
-    });
-    let yields_at = Some(o.last_demand + s.rtt).filter(|at| p.view.others_wait && *at > s.now);
+    let Some(planner) = Planner::new(input, view) else { return Advice::default() };
+    let plan =
+        if planner.view.overdrawn { planner.clear() } else { planner.take().or_else(|| planner.give()) };
+    let lacking =
+        (state.queued_max - state.level.or_zero() - input.unused_overdraft()).max(state.scale().one());
+    let tokens_may_come = input.exchange.awaits_pushes(state) && planner.view.elsewhere >= lacking;
+    let timer = BorrowerReport::new(input, planner.is_level_untold());
+    let want = if planner.is_active { planner.stock } else { Tokens::ZERO };
+    let report = LeasePlan { want, shortfall: state.debt(), ..planner.keep(Tokens::MAX) };
+    let idle_at =
+        Some(input.exchange.requested_at() + IDLE_AFTER).filter(|at| *at > state.now).or_else(|| {
+            // Demand may stop unnoticed while the bucket is above its low-water mark.
+            (state.level > state.share.burst && planner.is_active || state.is_cut_off)
+                .then_some(state.now + IDLE_AFTER)
+        });
+    let yields_at =
+        Some(input.last_demand + state.rtt).filter(|at| planner.view.others_wait && *at > state.now);
     let report_at = timer.again_at();
-    let promised = if report_at.is_some() { Tokens::ZERO } else { p.promised() };
+    let promised = if report_at.is_some() { Tokens::ZERO } else { planner.promised() };
     Advice {
         plan: plan.or(timer.is_due(tokens_may_come).then_some(report)),
-        low_water: p.low.max(o.largest_cost).max(promised),
+        low_water: planner.low.max(input.largest_cost).max(promised),
         tokens_may_come,
         again_at: report_at.or(idle_at).into_iter().chain(yields_at).min(),
         ..Advice::default()
@@ -77,115 +84,119 @@ pub(super) fn advise(o: &PlannerInput<'_>) -> Advice {
 }
 
 impl<'a> Planner<'a> {
-    fn new(o: &'a PlannerInput<'a>, view: QuotaView) -> Option<Self> {
-        let s = o.s;
-        let quota = s.pool.whole(s.policy, s.bucket)?;
-        let is_active = s.queued.is_positive() || s.now < o.last_demand + IDLE_AFTER;
-        let demand = if is_active { o.demand } else { Rate::ZERO };
+    fn new(input: &'a PlannerInput<'a>, view: QuotaView) -> Option<Self> {
+        let state = input.state;
+        let quota = state.pool.whole(state.policy, state.bucket)?;
+        let is_active = state.queued.is_positive() || state.now < input.last_demand + IDLE_AFTER;
+        let demand = if is_active { input.demand } else { Rate::ZERO };
         let is_alone = !view.is_budget && !view.is_shared;
-        let scarce_below = quota.percent(SCARCE_PERCENT).max(o.requests(SCARCE_REQUESTS));
+        let scarce_below = quota.percent(SCARCE_PERCENT).max(input.requests(SCARCE_REQUESTS));
         let is_scarce = !is_alone && view.left < scarce_below;
-        let kept = s.share.burst - s.share.burst.percent(100 - KEPT_PERCENT);
-        let idle = s.share.burst + o.idle_stock(quota);
-        let idle = if is_alone { idle.max(s.scale().up(view.left.percent(50))) } else { idle };
+        let kept = state.share.burst - state.share.burst.percent(100 - KEPT_PERCENT);
+        let idle = state.share.burst + input.idle_stock(quota);
+        let idle = if is_alone { idle.max(state.scale().up(view.left.percent(50))) } else { idle };
         let most = if view.is_budget { quota.percent(ALLOTMENT_MAX_PERCENT).max(idle) } else { quota };
         // Keep whole tokens, because a leftover fraction could never be spent.
-        let soon = s.scale().down(o.ahead(demand)).min(most);
-        let is_spending = s.level >= o.largest_cost && s.now < o.last_demand + s.rtt;
+        let soon = state.scale().down(input.ahead(demand)).min(most);
+        let is_spending = state.level >= input.largest_cost && state.now < input.last_demand + state.rtt;
         // A stock that makes the quota scarce would go back at once.
         let most_stock =
-            if is_alone { most } else { (s.level + view.left - scarce_below).max(soon).min(most) };
+            if is_alone { most } else { (state.level + view.left - scarce_below).max(soon).min(most) };
         let (low, stock) = match is_scarce {
             true if view.others_wait && !is_spending => Default::default(),
             true => (soon, soon),
             false => (
-                (soon + o.largest_cost).max(kept).min(most_stock),
+                (soon + input.largest_cost).max(kept).min(most_stock),
                 (demand.during(STOCK) + kept).max(idle).min(most_stock),
             ),
         };
-        Some(Self { o, view, is_active, is_alone, is_scarce, low, stock, most })
+        Some(Self { input, view, is_active, is_alone, is_scarce, low, stock, most })
     }
 
     /// A plan that returns the tokens above `level`.
     fn keep(&self, level: Tokens) -> LeasePlan {
-        let demand = if self.is_active { self.o.demand.max(Rate(1)) } else { Rate::ZERO };
-        self.o.plan(LeaseCeiling::Quota(level), demand)
+        let demand = if self.is_active { self.input.demand.max(Rate(1)) } else { Rate::ZERO };
+        self.input.plan(LeaseCeiling::Quota(level), demand)
     }
 
     /// Returns everything, because regions hold more than the quota has left.
     fn clear(&self) -> Option<LeasePlan> {
         // No lease record shows tokens that callers refunded here.
-        (self.view.unspent_here.is_positive() || self.o.s.level.is_positive())
+        (self.view.unspent_here.is_positive() || self.input.state.level.is_positive())
             .then(|| self.keep(Tokens::ZERO))
     }
 
     /// The least level that other regions assume this region to have. In a short window only its last tokens
     /// matter: other regions wait for those, or spend their overdraft in their place.
     fn promised(&self) -> Tokens {
-        let (s, view) = (self.o.s, &self.view);
-        let backs_overdrafts = view.left < s.overdraft && !s.pool.cluster().has_one_holder();
+        let (state, view) = (self.input.state, &self.view);
+        let backs_overdrafts = view.left < state.overdraft && !state.pool.cluster().has_one_holder();
         let is_read = view.is_budget || self.is_scarce || backs_overdrafts;
-        if is_read { view.unspent_here - s.share.burst } else { Tokens::ZERO }
+        if is_read { view.unspent_here - state.share.burst } else { Tokens::ZERO }
     }
 
     /// Whether the region's record is too far from its level.
     fn is_level_untold(&self) -> bool {
-        let (s, exchange) = (self.o.s, self.o.exchange);
-        let is_told = (self.promised()..=self.view.unspent_here).contains(&s.level.or_zero())
-            && !exchange.is_resized(s)
-            && !(self.view.is_budget && (self.o.doubts_level || debts::is_understated(s)));
+        let (state, exchange) = (self.input.state, self.input.exchange);
+        let is_told = (self.promised()..=self.view.unspent_here).contains(&state.level.or_zero())
+            && !exchange.is_resized(state)
+            && !(self.view.is_budget && (self.input.doubts_level || debts::is_understated(state)));
         // Only a lease request creates a record, and a cut-off region's would not arrive.
-        let is_read = s.pool.record(s.bucket, s.region).is_some() && !s.is_cut_off;
+        let is_read = state.pool.record(state.bucket, state.region).is_some() && !state.is_cut_off;
         is_read && !is_told && !planted(Bug::SpendingUntold)
     }
 
     fn take(&self) -> Option<LeasePlan> {
-        let (o, s, view) = (self.o, self.o.s, &self.view);
+        let (input, state, view) = (self.input, self.input.state, &self.view);
         // Smaller requests may have spent some of what has come for a retry.
-        let retry = o.retry_cost().filter(|cost| o.is_used_since_request && *cost <= s.level + view.left);
-        let queued = s.queued.max(retry.unwrap_or_default());
+        let retry =
+            input.retry_cost().filter(|cost| input.is_used_since_request && *cost <= state.level + view.left);
+        let queued = state.queued.max(retry.unwrap_or_default());
         // A part of a token only signals a debt. Claiming it would draw a whole token that others need.
-        let lacks = (s.scale().down(queued) - s.level).or_zero();
+        let lacks = (state.scale().down(queued) - state.level).or_zero();
         let plan = LeasePlan { asks_more: true, serves_waiting: true, ..self.keep(Tokens::MAX) };
         // A region without callers may not know its level, and must not compete for the last tokens.
-        if lacks.is_positive() && (self.is_active || s.debt().is_positive()) {
-            let is_claimed = view.unmet >= lacks && o.exchange.awaits_pushes(s);
+        if lacks.is_positive() && (self.is_active || state.debt().is_positive()) {
+            let is_claimed = view.unmet >= lacks && input.exchange.awaits_pushes(state);
             // Other regions return their spare tokens when they see that a request waits here.
             let is_useful = view.left.is_positive() || view.elsewhere.is_positive() && !is_claimed;
-            let crowd = if self.is_scarce { Tokens::ZERO } else { o.crowd().min(self.most) };
+            let crowd = if self.is_scarce { Tokens::ZERO } else { input.crowd().min(self.most) };
             let want = queued + self.stock.max(crowd);
-            let is_urgent =
-                view.left.is_positive() || s.waiting().is_positive() && !o.exchange.has_asked_in_vain();
+            let is_urgent = view.left.is_positive()
+                || state.waiting().is_positive() && !input.exchange.has_asked_in_vain();
             return is_useful.then_some(LeasePlan { want, shortfall: lacks, is_urgent, ..plan });
         }
-        let is_first_visit = s.saves_ledgers && s.pool.ledgers().policy_of(s.bucket).is_none();
-        let is_low = self.is_active && s.level < self.low && !is_first_visit;
+        let is_first_visit = state.saves_ledgers && state.pool.ledgers().policy_of(state.bucket).is_none();
+        let is_low = self.is_active && state.level < self.low && !is_first_visit;
         (is_low && view.left.is_positive()).then_some(LeasePlan { want: self.stock, ..plan })
     }
 
     fn give(&self) -> Option<LeasePlan> {
-        let (o, s, view) = (self.o, self.o.s, &self.view);
-        if self.is_alone || s.waiting().is_positive() || s.queued > s.level && !view.others_wait {
+        let (input, state, view) = (self.input, self.input.state, &self.view);
+        if self.is_alone || state.waiting().is_positive() || state.queued > state.level && !view.others_wait {
             // Tokens that have just arrived belong to the requests that wait.
             return None;
         }
-        if o.keeps_for_retry(view) {
+        if input.keeps_for_retry(view) {
             return None;
         }
-        if s.is_cut_off {
+        if state.is_cut_off {
             // The return would not arrive, and the region lives on what it has.
             return None;
         }
         if self.is_scarce {
             // Other regions wait for this region's recorded tokens until it reports them spent.
             let is_urgent = view.others_wait && self.stock == Tokens::ZERO;
-            let has_more = s.level.max(view.unspent_here) > self.stock;
+            let has_more = state.level.max(view.unspent_here) > self.stock;
             let is_wanted = view.is_budget || view.others_wait || view.is_drained;
             return (has_more && is_wanted).then(|| LeasePlan { is_urgent, ..self.keep(self.stock) });
         }
-        let keep =
-            s.scale().up(if self.is_active { (self.stock + self.stock).min(self.most) } else { self.stock });
-        let is_unused = s.now >= o.exchange.requested_at() + IDLE_AFTER;
-        (is_unused && s.level > keep + o.largest_cost).then(|| self.keep(keep))
+        let keep = state.scale().up(if self.is_active {
+            (self.stock + self.stock).min(self.most)
+        } else {
+            self.stock
+        });
+        let is_unused = state.now >= input.exchange.requested_at() + IDLE_AFTER;
+        (is_unused && state.level > keep + input.largest_cost).then(|| self.keep(keep))
     }
 }

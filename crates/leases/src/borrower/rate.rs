@@ -76,7 +76,7 @@ const GRACE: Micros = Micros::seconds(1);
 
 /// One evaluation of a bucket.
 struct Planner<'a> {
-    o: &'a PlannerInput<'a>,
+    input: &'a PlannerInput<'a>,
     view: RateView,
     /// The turns that regions take with the bucket. `None` unless other regions use it.
     turns: Option<TurnsView>,
@@ -105,20 +105,26 @@ struct Planner<'a> {
     is_beyond_share: bool,
 }
 
-pub(super) fn advise(o: &PlannerInput<'_>) -> Advice {
-    let Some(p) = Planner::new(o) else { return Advice::default() };
-    let (wanted, turn) = (p.plan().map(|plan| LeasePlan { weight: p.weight, ..plan }), p.turn());
-    let plan = wanted.and_then(|plan| p.sparing_kept(plan));
+pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
+    let Some(planner) = Planner::new(input) else { return Advice::default() };
+    let (wanted, turn) =
+        (planner.plan().map(|plan| LeasePlan { weight: planner.weight, ..plan }), planner.turn());
+    let plan = wanted.and_then(|plan| planner.sparing_kept(plan));
     // Retry by timer: when the region reaches the log again, only buckets with new callers are woken.
-    let postponed_to = (wanted != plan).then_some(o.s.now + IDLE_AFTER);
-    let refill = p.awaited_refill();
-    let idle_at = if p.is_refilling() { p.idle_at().max(o.s.now + IDLE_AFTER) } else { p.idle_at() };
-    let stops_at = p.is_overloaded().then_some(o.stops_at);
+    let postponed_to = (wanted != plan).then_some(input.state.now + IDLE_AFTER);
+    let refill = planner.awaited_refill();
+    let idle_at = if planner.is_refilling() {
+        planner.idle_at().max(input.state.now + IDLE_AFTER)
+    } else {
+        planner.idle_at()
+    };
+    let stops_at = planner.is_overloaded().then_some(input.stops_at);
     // No event tells of refill that pays a debt, so a timer checks whether the lease may shrink by now.
-    let debt_at = p.debt_due_at().map(|at| if at > o.s.now { at } else { o.s.now + IDLE_AFTER });
-    let turn_at = turn.map(|turn| p.follow_at(turn));
-    let is_served = o.s.waiting().is_positive() && o.exchange.awaited().is_positive();
-    let served_at = is_served.then_some(o.s.now + SERVED_WITHIN);
+    let debt_at =
+        planner.debt_due_at().map(|at| if at > input.state.now { at } else { input.state.now + IDLE_AFTER });
+    let turn_at = turn.map(|turn| planner.follow_at(turn));
+    let is_served = input.state.waiting().is_positive() && input.exchange.awaited().is_positive();
+    let served_at = is_served.then_some(input.state.now + SERVED_WITHIN);
     let timers = [
         refill,
         turn_at,
@@ -127,56 +133,74 @@ pub(super) fn advise(o: &PlannerInput<'_>) -> Advice {
         debt_at,
         postponed_to,
         served_at,
-        p.even_at(),
-        p.update_at(),
-        p.is_light.then_some(o.s.now + light::LOOK_EVERY),
+        planner.even_at(),
+        planner.update_at(),
+        planner.is_light.then_some(input.state.now + light::LOOK_EVERY),
     ];
-    let promised = if p.is_record_stale() { None } else { p.promised() };
-    let shared_low_water = || p.half().max(p.least()).max(promised.max(p.swap_below()).unwrap_or_default());
+    let promised = if planner.is_record_stale() { None } else { planner.promised() };
+    let shared_low_water =
+        || planner.half().max(planner.least()).max(promised.max(planner.swap_below()).unwrap_or_default());
     Advice {
         is_flooded: false,
         plan,
-        low_water: p.stock.map_or_else(shared_low_water, |stock| p.low_water_alone(stock)),
-        least_claim: p.least_claim(),
-        has_refilled: refill.is_some() && o.s.level >= o.largest_cost.min(o.s.waiting()),
+        low_water: planner.stock.map_or_else(shared_low_water, |stock| planner.low_water_alone(stock)),
+        least_claim: planner.least_claim(),
+        has_refilled: refill.is_some() && input.state.level >= input.largest_cost.min(input.state.waiting()),
         ends_denials: false,
         drops_refunds: false,
-        tokens_may_come: refill.is_some() || p.awaits_returns(),
-        retry_by: p.retry_by(),
-        awaits_turn: p.awaited_turn().is_some(),
+        tokens_may_come: refill.is_some() || planner.awaits_returns(),
+        retry_by: planner.retry_by(),
+        awaits_turn: planner.awaited_turn().is_some(),
         awaits_return: false,
-        again_at: timers.into_iter().flatten().filter(|at| *at > o.s.now).min(),
+        again_at: timers.into_iter().flatten().filter(|at| *at > input.state.now).min(),
     }
 }
 
 impl<'a> Planner<'a> {
-    fn new(o: &'a PlannerInput<'a>) -> Option<Self> {
-        let s = o.s;
-        let division = s.pool.division_of(s.policy, s.bucket)?;
+    fn new(input: &'a PlannerInput<'a>) -> Option<Self> {
+        let state = input.state;
+        let division = state.pool.division_of(state.policy, state.bucket)?;
         let view_of = |rate, mix: Option<&DemandMix>| {
-            s.pool.rate(s.policy, s.bucket, s.raft_time(), s.region, RegionDemand { rate, mix })
+            state.pool.rate(
+                state.policy,
+                state.bucket,
+                state.raft_time(),
+                state.region,
+                RegionDemand { rate, mix },
+            )
         };
-        let is_coarse = division.rate.during(TURNS_WITHIN) < o.largest_cost;
-        let is_scattered = is_coarse && view_of(Rate::ZERO, o.mix)?.is_shared;
+        let is_coarse = division.rate.during(TURNS_WITHIN) < input.largest_cost;
+        let is_scattered = is_coarse && view_of(Rate::ZERO, input.mix)?.is_shared;
         let fills_slowly = division.rate.during(FILL_MAX).percent(101) < division.burst;
         // A slow bucket's small leases would leave nothing to keep.
-        let is_slow = is_scattered || fills_slowly && !s.pool.plans_to_keep(s.policy);
+        let is_slow = is_scattered || fills_slowly && !state.pool.plans_to_keep(state.policy);
         // Nearly any demand exceeds a slow rate, but it needs that rate only once the tokens are gone.
-        let has_tokens = || s.pool.free(s.policy, s.bucket, s.raft_time()) >= o.largest_cost;
-        let demand = if is_scattered || is_slow && has_tokens() { Rate::ZERO } else { o.demand };
-        let (view, ahead) =
-            (view_of(demand, o.mix)?, Tokens::whole(o.ahead(o.demand.min(division.rate)).floor()));
-        let (rate, burst) = o.exchange.held(s.now);
-        let turns = || s.pool.turns(s.policy, s.bucket, s.raft_time(), (s.region, o.largest_cost));
+        let has_tokens =
+            || state.pool.free(state.policy, state.bucket, state.raft_time()) >= input.largest_cost;
+        let demand = if is_scattered || is_slow && has_tokens() { Rate::ZERO } else { input.demand };
+        let (view, ahead) = (
+            view_of(demand, input.mix)?,
+            Tokens::whole(input.ahead(input.demand.min(division.rate)).floor()),
+        );
+        let (rate, burst) = input.exchange.held(state.now);
+        let turns = || {
+            state.pool.turns(
+                state.policy,
+                state.bucket,
+                state.raft_time(),
+                (state.region, input.largest_cost),
+            )
+        };
         let turns = view.is_shared.then(turns).flatten();
-        let stock = s.pool.stock(s.policy, s.bucket, s.raft_time(), o.largest_cost);
-        let is_steady = !fills_slowly && !is_scattered && goes_by_rate(division.rate, o.largest_cost, o.mix);
+        let stock = state.pool.stock(state.policy, state.bucket, state.raft_time(), input.largest_cost);
+        let is_steady =
+            !fills_slowly && !is_scattered && goes_by_rate(division.rate, input.largest_cost, input.mix);
         let is_flooded = view.is_contended && view.is_shared && is_steady;
-        let is_denying = o.denying_for > OVERLOADED_AFTER || o.kept_back.is_positive();
+        let is_denying = input.denying_for > OVERLOADED_AFTER || input.kept_back.is_positive();
         let is_light = is_flooded && view.is_met && demand.is_positive();
         let is_beyond_share = is_flooded && !view.is_met && is_denying && view.needed_elsewhere.is_positive();
         let planner = Self {
-            o,
+            input,
             view,
             turns,
             stock,
@@ -196,7 +220,7 @@ impl<'a> Planner<'a> {
             return Some(planner);
         }
         let (demand, weight) = planner.demand_if_light();
-        let mix = o.mix.map(|mix| mix.weighted(weight));
+        let mix = input.mix.map(|mix| mix.weighted(weight));
         let view = view_of(demand, mix.as_ref())?;
         Some(Self { demand, weight, view: RateView { is_contended: true, ..view }, ..planner })
     }
@@ -229,8 +253,8 @@ impl<'a> Planner<'a> {
     /// The burst of the smallest fraction of the lease that holds its kept part. That part is what other
     /// regions have left, so its rate and burst need not be in proportion.
     fn kept(&self) -> Tokens {
-        let s = self.o.s;
-        let Some(kept) = s.pool.lease(s.bucket, s.region).map(|record| record.kept) else {
+        let state = self.input.state;
+        let Some(kept) = state.pool.lease(state.bucket, state.region).map(|record| record.kept) else {
             return Tokens::ZERO;
         };
         kept.burst.max(self.burst.mul_div_up(kept.rate.0, self.rate.0)).min(self.burst)
@@ -239,8 +263,8 @@ impl<'a> Planner<'a> {
     /// The burst that the region gives up only for a claim or a maintenance request, since a partition may
     /// just have begun.
     fn floor(&self) -> Tokens {
-        let s = self.o.s;
-        if s.pool.plans_to_keep(s.policy) {
+        let state = self.input.state;
+        if state.pool.plans_to_keep(state.policy) {
             self.kept().min(self.view.whole.1.percent(50))
         } else {
             Tokens::ZERO
@@ -251,60 +275,61 @@ impl<'a> Planner<'a> {
     /// that it needs in a partition. The request then only tests whether the pool answers. What exceeds a
     /// lowered limit is returned anyway, unless the region is cut off.
     fn sparing_kept(&self, plan: LeasePlan) -> Option<LeasePlan> {
-        let (s, exchange) = (self.o.s, self.o.exchange);
-        let is_unanswered = exchange.unanswered().is_some() && !exchange.awaits_answer(s.now);
+        let (state, exchange) = (self.input.state, self.input.exchange);
+        let is_unanswered = exchange.unanswered().is_some() && !exchange.awaits_answer(state.now);
         let returns = matches!(plan.hold, LeaseCeiling::Rate(hold) if hold.burst < self.burst);
         let is_fitting = || self.fit().is_some_and(|fit| fit.hold == plan.hold);
-        if !(s.is_cut_off || is_unanswered && !is_fitting()) || !returns || !self.kept().is_positive() {
+        if !(state.is_cut_off || is_unanswered && !is_fitting()) || !returns || !self.kept().is_positive() {
             return Some(plan);
         }
-        (plan.asks_more || !s.is_cut_off).then(|| LeasePlan { hold: plan.hold.everything(), ..plan })
+        (plan.asks_more || !state.is_cut_off).then(|| LeasePlan { hold: plan.hold.everything(), ..plan })
     }
 
     /// Half of the bucket's capacity in this region: reserve plus lease.
     fn half(&self) -> Tokens {
-        (self.o.s.share.burst + self.burst).percent(50)
+        (self.input.state.share.burst + self.burst).percent(50)
     }
 
     /// Below this level, callers may have to wait.
     fn least(&self) -> Tokens {
-        self.ahead + self.o.largest_cost
+        self.ahead + self.input.largest_cost
     }
 
     /// The tokens beyond the reserve that no request waits for.
     fn spare(&self) -> Tokens {
-        let s = self.o.s;
-        (s.level + self.o.kept_back - s.share.burst - s.waiting()).min(self.burst).or_zero()
+        let state = self.input.state;
+        (state.level + self.input.kept_back - state.share.burst - state.waiting()).min(self.burst).or_zero()
     }
 
     /// The tokens that waiting requests lack.
     fn lacks(&self) -> Tokens {
-        let s = self.o.s;
-        if s.waiting().is_positive() { (s.waiting() - s.level).or_zero() } else { Tokens::ZERO }
+        let state = self.input.state;
+        if state.waiting().is_positive() { (state.waiting() - state.level).or_zero() } else { Tokens::ZERO }
     }
 
     /// The tokens that would serve one more waiting request.
     fn needs(&self) -> Tokens {
-        let cost = self.o.largest_cost;
-        let begun = Tokens(self.o.s.level.or_zero().0.checked_rem(cost.0).unwrap_or(0));
+        let cost = self.input.largest_cost;
+        let begun = Tokens(self.input.state.level.or_zero().0.checked_rem(cost.0).unwrap_or(0));
         self.lacks().min(cost - begun)
     }
 
     /// The tokens that the next request lacks, whether it waits or is expected to retry.
     fn needs_next(&self) -> Tokens {
-        let s = self.o.s;
+        let state = self.input.state;
         match self.lacks().is_positive() {
             true => self.needs(),
-            false if s.denied.is_positive() && s.queued_max >= s.scale().one() => {
-                (s.queued_max - s.level).or_zero()
+            false if state.denied.is_positive() && state.queued_max >= state.scale().one() => {
+                (state.queued_max - state.level).or_zero()
             }
             false => Tokens::ZERO,
         }
     }
 
     fn is_overloaded(&self) -> bool {
-        let is_frequent = self.o.demand.during(OVERLOADED_AFTER) >= self.o.requests(OVERLOAD_REQUESTS);
-        self.o.denying_for > OVERLOADED_AFTER && self.view.is_contended && is_frequent
+        let is_frequent =
+            self.input.demand.during(OVERLOADED_AFTER) >= self.input.requests(OVERLOAD_REQUESTS);
+        self.input.denying_for > OVERLOADED_AFTER && self.view.is_contended && is_frequent
     }
 
     /// A plan that keeps the fraction with this `burst`, and returns the tokens above `level`.
@@ -312,7 +337,7 @@ impl<'a> Planner<'a> {
         let burst = burst.clamp(Tokens::ZERO, self.burst);
         let rate = if burst < self.burst { self.rate.mul_div(burst.0, self.burst.0) } else { Rate::MAX };
         let hold = LeaseCeiling::Rate(ShrinkTarget { burst, rate, tokens: level, ..ShrinkTarget::ALL });
-        LeasePlan { want: burst, ..self.o.plan(hold, self.demand) }
+        LeasePlan { want: burst, ..self.input.plan(hold, self.demand) }
     }
 
     fn keep_all(&self) -> LeasePlan {
@@ -322,17 +347,17 @@ impl<'a> Planner<'a> {
     /// Like [`Self::keep`], and leaves the bucket as full as it was. Lease and pool then fill together, and
     /// neither loses refill.
     fn shrink_to(&self, burst: Tokens) -> LeasePlan {
-        let s = self.o.s;
+        let state = self.input.state;
         let kept = self.spare().mul_div(burst.0, self.burst.0);
-        let request = Some(self.o.largest_cost).filter(|cost| *cost <= s.level).unwrap_or_default();
-        self.keep(burst, (s.share.burst + kept).max(request) + s.waiting())
+        let request = Some(self.input.largest_cost).filter(|cost| *cost <= state.level).unwrap_or_default();
+        self.keep(burst, (state.share.burst + kept).max(request) + state.waiting())
     }
 
     /// Shrinks the lease after a limit is lowered.
     fn fit(&self) -> Option<LeasePlan> {
         let ((rate, burst), (other_rate, other_burst)) = (self.view.whole, self.view.held_elsewhere);
         let ([own, others, whole], regions) =
-            ([self.rate, other_rate, rate].map(|rate| Tokens(rate.0)), self.o.s.pool.regions().len());
+            ([self.rate, other_rate, rate].map(|rate| Tokens(rate.0)), self.input.state.pool.regions().len());
         let mut hold = ShrinkTarget {
             burst: fitted(self.burst, other_burst, burst, regions),
             rate: Rate(fitted(own, others, whole, regions).0),
@@ -343,19 +368,17 @@ impl<'a> Planner<'a> {
             hold.rate = rate.mul_div(hold.burst.0, burst.0);
         }
         (hold.burst < self.burst || hold.rate < self.rate)
-            .then(|| LeasePlan { want: hold.burst, ..self.o.plan(LeaseCeiling::Rate(hold), self.demand) })
+            .then(|| LeasePlan { want: hold.burst, ..self.input.plan(LeaseCeiling::Rate(hold), self.demand) })
     }
 
     /// Returns all but the kept part when a flood stops abruptly, since it has probably moved to another
     /// region.
     fn pass_on(&self) -> Option<LeasePlan> {
-        let o = self.o;
-        let was_flood = o.denying_for > OVERLOADED_AFTER && o.stops_at < o.last_demand + FLOOD_STOPS_WITHIN;
-        (was_flood && o.s.now >= o.stops_at && self.burst > self.kept() && !self.is_slow).then(|| LeasePlan {
-            is_urgent: true,
-            demand: Rate::ZERO,
-            ..self.keep(self.kept(), Tokens::MAX)
-        })
+        let input = self.input;
+        let was_flood =
+            input.denying_for > OVERLOADED_AFTER && input.stops_at < input.last_demand + FLOOD_STOPS_WITHIN;
+        (was_flood && input.state.now >= input.stops_at && self.burst > self.kept() && !self.is_slow)
+            .then(|| LeasePlan { is_urgent: true, demand: Rate::ZERO, ..self.keep(self.kept(), Tokens::MAX) })
     }
 
     /// Answers the claims of other regions.
@@ -367,54 +390,59 @@ impl<'a> Planner<'a> {
         if is_urgent && self.is_unused() && !self.is_light || self.must_make_room() {
             return Some(LeasePlan {
                 is_urgent,
-                ..self.o.plan(LeaseCeiling::Rate(ShrinkTarget::RESERVE), Rate::ZERO)
+                ..self.input.plan(LeaseCeiling::Rate(ShrinkTarget::RESERVE), Rate::ZERO)
             });
         }
         let tokens = self.tokens_to_give();
         let released = tokens.max(self.burst_above_share());
-        let plan = self.keep(self.burst - released, self.o.s.level + self.o.kept_back - tokens);
+        let plan = self.keep(self.burst - released, self.input.state.level + self.input.kept_back - tokens);
         released.is_positive().then_some(LeasePlan { is_urgent: tokens.is_positive(), ..plan })
     }
 
     /// Whether callers have stopped, or come too rarely to need a lease, and have left no debt for it to pay.
     fn is_unused(&self) -> bool {
-        let o = self.o;
-        let usual = o.largest_cost.max(o.largest_charge);
-        let is_rare = o.demand.during(GRACE) < usual.percent(25) && o.s.now >= o.last_demand + GRACE;
-        o.s.queued == Tokens::ZERO && !o.s.debt().is_positive() && (is_rare || o.demand == Rate::ZERO)
+        let input = self.input;
+        let usual = input.largest_cost.max(input.largest_charge);
+        let is_rare =
+            input.demand.during(GRACE) < usual.percent(25) && input.state.now >= input.last_demand + GRACE;
+        input.state.queued == Tokens::ZERO
+            && !input.state.debt().is_positive()
+            && (is_rare || input.demand == Rate::ZERO)
     }
 
     /// The smallest leased burst that is of use.
     fn room(&self) -> Tokens {
-        self.o.largest_cost.percent(ROOM_PERCENT) - self.o.s.share.burst
+        self.input.largest_cost.percent(ROOM_PERCENT) - self.input.state.share.burst
     }
 
     /// Whether the burst is too small to share, and a request elsewhere needs it.
     fn must_make_room(&self) -> bool {
-        let (o, view) = (self.o, &self.view);
+        let (input, view) = (self.input, &self.view);
         let is_too_small = view.room_lacked_elsewhere > view.free_burst && view.due < self.room();
-        is_too_small && (o.s.queued == Tokens::ZERO || o.s.now >= o.exchange.requested_at() + GRACE)
+        is_too_small
+            && (input.state.queued == Tokens::ZERO
+                || input.state.now >= input.exchange.requested_at() + GRACE)
     }
 
     /// The spare tokens for callers in other regions, unless they are too few to help.
     fn tokens_to_give(&self) -> Tokens {
-        let (o, lacked) = (self.o, self.view.lacked_elsewhere);
+        let (input, lacked) = (self.input, self.view.lacked_elsewhere);
         let spare = (self.spare() - self.ahead).or_zero();
-        let kept = if o.s.now < o.stops_at { spare.percent(50) } else { Tokens::ZERO };
+        let kept = if input.state.now < input.stops_at { spare.percent(50) } else { Tokens::ZERO };
         let tokens = self.whole_if_scattered(spare - kept).max(lacked).min(spare);
         let tokens = if self.is_light { tokens.min((self.burst - self.view.due).or_zero()) } else { tokens };
-        let missing = lacked.min(o.largest_cost) - self.view.free_tokens;
+        let missing = lacked.min(input.largest_cost) - self.view.free_tokens;
         if lacked.is_positive() && tokens >= missing.percent(25) { tokens } else { Tokens::ZERO }
     }
 
     /// The burst beyond the region's fair share, if another region is short of its own.
     fn burst_above_share(&self) -> Tokens {
         let view = &self.view;
-        let is_in_use = self.is_light || self.o.kept_back.is_positive();
+        let is_in_use = self.is_light || self.input.kept_back.is_positive();
         let is_nearly_full = !is_in_use && self.spare() >= self.burst.percent(NEARLY_FULL_PERCENT);
         let needed = if is_nearly_full { self.burst.percent(NEEDED_IF_FULL_PERCENT) } else { Tokens::MAX };
         // Tokens that have just arrived for waiting requests would leave with their burst.
-        let awaited = self.o.s.waiting().min(self.o.s.level);
+        let awaited = self.input.state.waiting().min(self.input.state.level);
         let above = self.burst - view.due_of_rest.min(needed).max(self.room()).max(awaited);
         // Limit the slack: a small part of this lease may matter a lot to a light region.
         let felt = if view.is_shortage_vague { Tokens::MAX } else { view.short_elsewhere.percent(50) };
@@ -425,34 +453,37 @@ impl<'a> Planner<'a> {
 
     /// Asks for more when the bucket runs low.
     fn take(&self) -> Option<LeasePlan> {
-        let (o, s, view) = (self.o, self.o.s, &self.view);
-        let is_debt_due = self.debt_due_at().is_some_and(|at| at <= s.now);
-        let has_callers = o.is_used_since_request && s.now < o.last_demand + IDLE_AFTER;
-        let is_used = s.queued.is_positive() || has_callers || is_debt_due || self.is_pushed_for_retry();
-        let is_first_visit = s.saves_ledgers && !self.burst.is_positive() && !s.queued.is_positive();
-        if !is_used || is_first_visit || s.level >= self.half().max(self.least()).max(s.queued) {
+        let (input, state, view) = (self.input, self.input.state, &self.view);
+        let is_debt_due = self.debt_due_at().is_some_and(|at| at <= state.now);
+        let has_callers = input.is_used_since_request && state.now < input.last_demand + IDLE_AFTER;
+        let is_used = state.queued.is_positive() || has_callers || is_debt_due || self.is_pushed_for_retry();
+        let is_first_visit = state.saves_ledgers && !self.burst.is_positive() && !state.queued.is_positive();
+        if !is_used || is_first_visit || state.level >= self.half().max(self.least()).max(state.queued) {
             return None;
         }
         let shortfall = self.shortfall();
         let from_pool = self.is_pool_useful(shortfall);
         let from_others = shortfall.is_positive() && self.are_others_useful();
-        let slack = if o.mix.is_some() && !self.is_light { SLACK_OF_MIX_PERCENT } else { SLACK_PERCENT };
+        let slack = if input.mix.is_some() && !self.is_light { SLACK_OF_MIX_PERCENT } else { SLACK_PERCENT };
         let is_short = view.due > self.burst + self.burst.percent(slack) + Tokens(1)
             && (shortfall.is_positive() || self.is_light);
-        let is_doubted = s.pool.lease(s.bucket, s.region).is_some_and(|r| r.requested_at < s.doubted_before);
-        let is_claimed = o.exchange.awaits_pushes(s) && view.lacked_here >= self.needs();
+        let is_doubted = state
+            .pool
+            .lease(state.bucket, state.region)
+            .is_some_and(|r| r.requested_at < state.doubted_before);
+        let is_claimed = input.exchange.awaits_pushes(state) && view.lacked_here >= self.needs();
         if !(from_pool || is_doubted || (from_others || is_short) && !is_claimed) {
             return None;
         }
         // The empty burst of a slow bucket refills sooner in the pool.
-        let kept = if self.is_slow { (s.level - s.share.burst).max(view.due) } else { self.burst };
+        let kept = if self.is_slow { (state.level - state.share.burst).max(view.due) } else { self.burst };
         let plan = self.keep(kept.max(self.floor()), Tokens::MAX);
         let obtainable = view.free_tokens + if from_others { view.spare_elsewhere } else { Tokens::ZERO };
         let serves_waiting =
-            is_doubted || obtainable >= (self.needs() - self.o.unused_overdraft()).max(Tokens(1));
+            is_doubted || obtainable >= (self.needs() - self.input.unused_overdraft()).max(Tokens(1));
         Some(LeasePlan {
             want: (plan.want + self.increase(shortfall)).min(view.whole.1),
-            shortfall: if from_others || s.queued.is_positive() && !self.is_beyond_share {
+            shortfall: if from_others || state.queued.is_positive() && !self.is_beyond_share {
                 shortfall
             } else {
                 Tokens::ZERO
@@ -466,20 +497,20 @@ impl<'a> Planner<'a> {
 
     /// Whether other regions have given something for a denied caller, who has yet to retry.
     fn is_pushed_for_retry(&self) -> bool {
-        let s = self.o.s;
-        self.o.retry_cost().is_some()
-            && s.pool.lease(s.bucket, s.region).is_some_and(|record| record.push > 0)
+        let state = self.input.state;
+        self.input.retry_cost().is_some()
+            && state.pool.lease(state.bucket, state.region).is_some_and(|record| record.push > 0)
     }
 
     /// Swaps the lease's empty burst for twice as much full burst while the pool is nearly full. A full pool
     /// loses its refill, which a single global bucket would have used to replace what this region has spent.
     /// The lease grows until its own rate keeps it full.
     fn swap(&self) -> Option<LeasePlan> {
-        let (o, s, view) = (self.o, self.o.s, &self.view);
-        let is_low = s.level < self.swap_below()? && o.is_used_since_request;
-        let is_heard = !s.is_cut_off && o.exchange.unanswered().is_none();
-        let is_soon_full = view.free_tokens + o.ahead(view.whole.0) >= view.free_burst;
-        let is_new = o.exchange.has_asked() && s.now < o.exchange.requested_at() + SWAP_AFTER;
+        let (input, state, view) = (self.input, self.input.state, &self.view);
+        let is_low = state.level < self.swap_below()? && input.is_used_since_request;
+        let is_heard = !state.is_cut_off && input.exchange.unanswered().is_none();
+        let is_soon_full = view.free_tokens + input.ahead(view.whole.0) >= view.free_burst;
+        let is_new = input.exchange.has_asked() && state.now < input.exchange.requested_at() + SWAP_AFTER;
         if !is_low || !is_heard || !is_soon_full || is_new {
             return None;
         }
@@ -490,25 +521,26 @@ impl<'a> Planner<'a> {
 
     /// The level below which [`Self::swap`] is worth a lease request, if it ever is.
     fn swap_below(&self) -> Option<Tokens> {
-        let empty = empty_burst_max(self.view.whole.1, self.o.largest_cost);
+        let empty = empty_burst_max(self.view.whole.1, self.input.largest_cost);
         let is_divided = self.burst.min(self.view.free_burst) > empty;
-        (is_divided && !self.fills_slowly && !self.is_slow).then(|| self.o.s.share.burst + self.burst - empty)
+        (is_divided && !self.fills_slowly && !self.is_slow)
+            .then(|| self.input.state.share.burst + self.burst - empty)
     }
 
     /// The tokens to claim. A scattered bucket's claim is served whole or not at all, so a large request of
     /// the past must not stand in the way of a small one that waits.
     fn shortfall(&self) -> Tokens {
-        let s = self.o.s;
-        if self.is_coarse && s.debt().is_positive() {
+        let state = self.input.state;
+        if self.is_coarse && state.debt().is_positive() {
             // The pool counts a served claim as spent, so other regions would not see what is claimed ahead,
             // even those whose first request is still on its way. Less than a token waits only for the debt.
-            return s.debt() + s.scale().down(s.waiting());
+            return state.debt() + state.scale().down(state.waiting());
         }
-        let usual = (s.queued.max(self.least()) - s.level).or_zero();
+        let usual = (state.queued.max(self.least()) - state.level).or_zero();
         if self.is_scattered && self.needs_next().is_positive() {
             let (lacks, free) = (self.lacks().max(self.needs_next()), self.view.free_tokens);
             let (beside_overdraft, obtainable) =
-                (lacks - self.o.unused_overdraft(), free + self.view.spare_elsewhere);
+                (lacks - self.input.unused_overdraft(), free + self.view.spare_elsewhere);
             let needs_overdraft = free >= beside_overdraft || (beside_overdraft..lacks).contains(&obtainable);
             return usual.min(free.max(if needs_overdraft { beside_overdraft } else { lacks }));
         }
@@ -517,19 +549,19 @@ impl<'a> Planner<'a> {
 
     /// When a debt makes the region ask again, if no caller does.
     fn debt_due_at(&self) -> Option<Micros> {
-        let (exchange, now) = (self.o.exchange, self.o.s.now);
+        let (exchange, now) = (self.input.exchange, self.input.state.now);
         let at = if exchange.has_asked() { exchange.requested_at() + DEBT_EVERY } else { now };
-        self.o.s.debt().is_positive().then_some(at)
+        self.input.state.debt().is_positive().then_some(at)
     }
 
     /// The burst to add to a lease that is `shortfall` tokens short.
     fn increase(&self, shortfall: Tokens) -> Tokens {
-        let (o, whole) = (self.o, self.view.whole.1);
+        let (input, whole) = (self.input, self.view.whole.1);
         let free = if self.is_scattered { self.view.free_tokens } else { self.view.free_burst };
         let half = free.percent(50);
-        let usual = if self.is_slow { half.min(o.idle_stock(whole).max(self.burst)) } else { half };
-        let crowd = if self.is_overloaded() { Tokens::ZERO } else { o.crowd() };
-        let debt = if o.s.debt() > self.view.free_tokens { whole } else { Tokens::ZERO };
+        let usual = if self.is_slow { half.min(input.idle_stock(whole).max(self.burst)) } else { half };
+        let crowd = if self.is_overloaded() { Tokens::ZERO } else { input.crowd() };
+        let debt = if input.state.debt() > self.view.free_tokens { whole } else { Tokens::ZERO };
         let more = self.whole_if_scattered(usual).max(crowd).max(debt).max(shortfall + shortfall);
         let leaves_little = free - more < whole.percent(REST_PERCENT) && !self.is_slow;
         if leaves_little { free } else { more.min(free) }.max(shortfall)
@@ -538,35 +570,35 @@ impl<'a> Planner<'a> {
     /// Rounds a scattered bucket's `tokens` up to whole ones. A part of one would end in a reserve, which no
     /// claim reaches and refill is slow to complete.
     fn whole_if_scattered(&self, tokens: Tokens) -> Tokens {
-        if self.is_scattered { self.o.s.scale().up(tokens) } else { tokens }
+        if self.is_scattered { self.input.state.scale().up(tokens) } else { tokens }
     }
 
     /// Whether the pool has tokens or a fraction that is worth a lease request.
     fn is_pool_useful(&self, shortfall: Tokens) -> bool {
-        let (o, view) = (self.o, &self.view);
+        let (input, view) = (self.input, &self.view);
         let needs = self.needs_next();
         let serves_next =
-            needs.is_positive() && view.free_tokens >= (needs - self.o.unused_overdraft()).max(Tokens(1));
+            needs.is_positive() && view.free_tokens >= (needs - self.input.unused_overdraft()).max(Tokens(1));
         if self.is_scattered {
             // A pool that fills beside a debt would lose its refill.
-            let due = o.s.debt().min(view.free_burst.percent(50));
+            let due = input.state.debt().min(view.free_burst.percent(50));
             return serves_next
                 || view.free_tokens
-                    >= if due.is_positive() { due.min(o.largest_cost) } else { o.largest_cost };
+                    >= if due.is_positive() { due.min(input.largest_cost) } else { input.largest_cost };
         }
         let is_fraction = view.free_burst > self.burst.percent(1).max(Tokens(1_000));
         if serves_next {
             return true;
         }
         let needs_rate = !self.is_slow || shortfall.is_positive() && view.due > self.burst;
-        is_fraction && (needs_rate || view.free_tokens >= o.largest_cost)
+        is_fraction && (needs_rate || view.free_tokens >= input.largest_cost)
     }
 
     /// The least spare tokens elsewhere that are worth a claim. An overloaded region claims only tokens that
     /// would otherwise overflow, and none of another region's fair share.
     fn least_claim(&self) -> Tokens {
-        let overflowing = self.view.held_elsewhere.1.percent(50).max(self.o.largest_cost);
-        let beyond_shares = self.view.needed_elsewhere + self.o.largest_cost;
+        let overflowing = self.view.held_elsewhere.1.percent(50).max(self.input.largest_cost);
+        let beyond_shares = self.view.needed_elsewhere + self.input.largest_cost;
         let least = if self.is_overloaded() && !self.is_light { overflowing } else { Tokens::ZERO };
         if self.is_beyond_share { least.max(beyond_shares) } else { least }
     }
@@ -580,7 +612,7 @@ impl<'a> Planner<'a> {
             // A denied caller was promised the refill that their full leases lose.
             Tokens(1)
         } else if self.needs_next().is_positive() {
-            (self.needs_next() - self.o.unused_overdraft() - view.free_tokens).max(Tokens(1))
+            (self.needs_next() - self.input.unused_overdraft() - view.free_tokens).max(Tokens(1))
         } else {
             self.least() + self.least()
         };
@@ -589,65 +621,67 @@ impl<'a> Planner<'a> {
 
     /// Reports what other regions need to know, or carries out a maintenance request.
     fn report(&self) -> Option<LeasePlan> {
-        let (o, s) = (self.o, self.o.s);
-        let is_in_use = s.now < o.last_demand + FILL_MAX;
-        if o.chore == Some(MaintenanceRequest::Return) && !is_in_use {
-            return Some(o.plan(LeaseCeiling::Rate(ShrinkTarget::RESERVE), Rate::ZERO));
+        let (input, state) = (self.input, self.input.state);
+        let is_in_use = state.now < input.last_demand + FILL_MAX;
+        if input.chore == Some(MaintenanceRequest::Return) && !is_in_use {
+            return Some(input.plan(LeaseCeiling::Rate(ShrinkTarget::RESERVE), Rate::ZERO));
         }
-        let is_low = s.level < self.least() && o.is_used_since_request && self.burst.is_positive();
-        let is_hungry = self.demand > self.rate && s.now >= o.exchange.requested_at() + REPORT_EVERY;
-        let error_max = self.burst.percent(50).max(o.requests(2)).min(self.error_max(REPORT_EVERY));
+        let is_low = state.level < self.least() && input.is_used_since_request && self.burst.is_positive();
+        let is_hungry = self.demand > self.rate && state.now >= input.exchange.requested_at() + REPORT_EVERY;
+        let error_max = self.burst.percent(50).max(input.requests(2)).min(self.error_max(REPORT_EVERY));
         let is_overrated = self.view.spare_on_record - self.spare() > error_max;
         let is_due = is_low && (is_hungry || is_overrated)
             || self.is_underrated()
             || self.must_claim_kept_part()
-            || o.has_refund
-            || o.chore.is_some();
+            || input.has_refund
+            || input.chore.is_some();
         // Stale demand would get an idle lease back what it has given up.
-        let is_idle = o.chore.is_some() && s.now >= o.last_demand + IDLE_AFTER;
+        let is_idle = input.chore.is_some() && state.now >= input.last_demand + IDLE_AFTER;
         let keep = LeasePlan { demand: if is_idle { Rate::ZERO } else { self.demand }, ..self.keep_all() };
-        let has_new_debt = debts::must_report(s, self.awaits_returns());
+        let has_new_debt = debts::must_report(state, self.awaits_returns());
         (is_due || has_new_debt).then_some(keep)
     }
 
     /// Whether the record counts tokens as spent that came for callers who have not taken them: they have yet
     /// to retry, or another limit has denied them.
     fn is_underrated(&self) -> bool {
-        let (o, s) = (self.o, self.o.s);
-        let has_waited = !s.waiting().is_positive() && !o.is_used_since_request && self.is_read();
-        let waited = Some(o.exchange.awaited()).filter(|cost| has_waited && cost.is_positive());
-        let cost = o.retry_cost().filter(|_| self.is_pushed_for_retry()).or(waited);
+        let (input, state) = (self.input, self.input.state);
+        let has_waited = !state.waiting().is_positive() && !input.is_used_since_request && self.is_read();
+        let waited = Some(input.exchange.awaited()).filter(|cost| has_waited && cost.is_positive());
+        let cost = input.retry_cost().filter(|_| self.is_pushed_for_retry()).or(waited);
         // Leave out refill, although the record presumes that demand has used it.
-        let refill = self.demand.min(self.rate).during(s.now - o.exchange.requested_at());
+        let refill = self.demand.min(self.rate).during(state.now - input.exchange.requested_at());
         cost.is_some_and(|cost| self.spare() - refill - self.view.spare_on_record > cost.percent(50))
     }
 
     /// Whether to repeat the demand by which regions divide their kept parts. A region that stays quiet may
     /// be left with half of an even share.
     fn must_claim_kept_part(&self) -> bool {
-        let (o, s, view) = (self.o, self.o.s, &self.view);
+        let (input, state, view) = (self.input, self.input.state, &self.view);
         let is_scarce = self.burst + view.held_elsewhere.1 > view.whole.1.percent(50);
-        let is_due = o.is_used_since_request && s.now >= o.exchange.requested_at() + REPORT_EVERY;
+        let is_due = input.is_used_since_request && state.now >= input.exchange.requested_at() + REPORT_EVERY;
         let kept_rate = || self.rate.mul_div(self.kept().0, self.burst.0);
         is_due
             && is_scarce
             && view.held_elsewhere.1.is_positive()
             && self.burst.is_positive()
-            && !s.is_cut_off
-            && s.pool.plans_to_keep(s.policy)
-            && self.demand > (s.share.rate + kept_rate()).percent(KEPT_BUSY_PERCENT)
+            && !state.is_cut_off
+            && state.pool.plans_to_keep(state.policy)
+            && self.demand > (state.share.rate + kept_rate()).percent(KEPT_BUSY_PERCENT)
     }
 
     /// Leaves enough in the pool for a request that lands in another region.
     fn rest(&self) -> Option<LeasePlan> {
-        let (o, whole) = (self.o, self.view.whole.1);
+        let (input, whole) = (self.input, self.view.whole.1);
         let most = if self.is_slow { self.slow_idle_lease() } else { whole };
         let most = most.min(self.idle_lease());
         // A small lease is soon full, and would lose the refill that a denied caller was promised.
-        let is_promised = self.is_slow && o.denial_times.is_some() && o.s.level < o.largest_cost;
-        let is_useless = is_promised || self.is_scattered && self.spare() < o.largest_cost;
+        let is_promised =
+            self.is_slow && input.denial_times.is_some() && input.state.level < input.largest_cost;
+        let is_useless = is_promised || self.is_scattered && self.spare() < input.largest_cost;
         let most = if is_useless { Tokens::ZERO } else { most }.max(self.floor());
-        let is_idle = o.s.now >= self.idle_at() && !o.s.debt().is_positive() && !self.is_refilling();
+        let is_idle =
+            input.state.now >= self.idle_at() && !input.state.debt().is_positive() && !self.is_refilling();
         let shrunk = || if self.is_slow { self.keep(most, Tokens::MAX) } else { self.shrink_to(most) };
         (is_idle && self.burst > most.percent(100 + SLACK_PERCENT))
             .then(|| LeasePlan { demand: Rate::ZERO, ..shrunk() })
@@ -661,8 +695,8 @@ impl<'a> Planner<'a> {
 
     /// Whether other regions rely on the record of this region's lease.
     fn is_read(&self) -> bool {
-        let s = self.o.s;
-        s.pool.regions().len() > 1 && !s.is_cut_off && self.burst.is_positive()
+        let state = self.input.state;
+        state.pool.regions().len() > 1 && !state.is_cut_off && self.burst.is_positive()
     }
 
     /// The error of a record that the lease's refill makes up for within this `time`.
@@ -673,34 +707,34 @@ impl<'a> Planner<'a> {
     /// Whether the record makes other regions' `remaining` too high, or too low by more than this region's
     /// reserve.
     fn is_record_stale(&self) -> bool {
-        let s = self.o.s;
+        let state = self.input.state;
         // A record does not count on the reserve's refill, so reports of that would never end.
-        let spare = self.spare() - s.share.rate.during(s.now - self.o.exchange.requested_at());
-        let error = |promised: Tokens| (promised - s.level.or_zero()).max(spare - promised);
+        let spare = self.spare() - state.share.rate.during(state.now - self.input.exchange.requested_at());
+        let error = |promised: Tokens| (promised - state.level.or_zero()).max(spare - promised);
         let error_max = self.error_max(IDLE_AFTER);
         match self.promised() {
-            Some(promised) => self.o.doubts_level || error(promised) > error_max,
+            Some(promised) => self.input.doubts_level || error(promised) > error_max,
             // Other regions presume that the last demand has gone on, and would deny for it. Demand above the
             // rate makes them claim instead.
             None => {
                 self.is_read()
                     && !self.view.is_contended
                     && spare - self.view.spare_on_record
-                        > self.error_max(UNEVEN_FOR).max(self.o.largest_charge.min(self.burst.percent(5)))
+                        > self.error_max(UNEVEN_FOR).max(self.input.largest_charge.min(self.burst.percent(5)))
             }
         }
     }
 
     /// Once callers have paused, reports the level that other regions base their answers on.
     fn update_record(&self) -> Option<LeasePlan> {
-        self.update_at().filter(|at| *at <= self.o.s.now)?;
+        self.update_at().filter(|at| *at <= self.input.state.now)?;
         Some(LeasePlan { demand: Rate::ZERO, ..self.keep_all() })
     }
 
     /// When [`Self::update_record`] has something to do.
     fn update_at(&self) -> Option<Micros> {
-        let owes_more = self.o.is_used_since_request && debts::is_understated(self.o.s);
-        let is_debt_stale = self.fills_slowly && (owes_more || debts::is_overstated(self.o.s));
+        let owes_more = self.input.is_used_since_request && debts::is_understated(self.input.state);
+        let is_debt_stale = self.fills_slowly && (owes_more || debts::is_overstated(self.input.state));
         (is_debt_stale || self.is_record_stale()).then(|| self.uneven_until())
     }
 
@@ -708,14 +742,14 @@ impl<'a> Planner<'a> {
     /// empty burst, so little of that stays.
     fn slow_idle_lease(&self) -> Tokens {
         let whole = self.view.whole.1;
-        self.o.idle_stock(whole).min(self.spare() + whole.percent(IDLE_EMPTY_PERCENT))
+        self.input.idle_stock(whole).min(self.spare() + whole.percent(IDLE_EMPTY_PERCENT))
     }
 
     /// The most burst that an idle region keeps: half of the pool, or one request. Empty burst would keep
     /// refunds out of a slow bucket's pool, so there a lease goes back unless half holds a request.
     fn idle_lease(&self) -> Tokens {
-        let (whole, cost) = (self.view.whole.1, self.o.largest_cost);
-        let (half, request) = (whole.percent(50), cost - self.o.s.share.burst);
+        let (whole, cost) = (self.view.whole.1, self.input.largest_cost);
+        let (half, request) = (whole.percent(50), cost - self.input.state.share.burst);
         let is_too_large = request > half && (self.is_slow || cost >= whole);
         if is_too_large { Tokens::ZERO } else { half.max(request) }
     }
@@ -723,13 +757,14 @@ impl<'a> Planner<'a> {
     /// When the bucket is idle, unless a request comes first.
     fn idle_at(&self) -> Micros {
         let after = if self.is_slow { SLOW_IDLE_AFTER } else { IDLE_AFTER };
-        self.o.last_demand.max(self.o.exchange.requested_at()) + after
+        self.input.last_demand.max(self.input.exchange.requested_at()) + after
     }
 
     /// Whether the lease is about to bring the request that a denied caller was promised.
     fn is_refilling(&self) -> bool {
-        let lacks = self.o.largest_cost - self.o.s.level;
-        let is_coming = lacks.is_positive() && (self.o.s.share.rate + self.rate).during(FILL_MAX) >= lacks;
+        let lacks = self.input.largest_cost - self.input.state.level;
+        let is_coming =
+            lacks.is_positive() && (self.input.state.share.rate + self.rate).during(FILL_MAX) >= lacks;
         self.idle_lease().is_positive()
             && !self.is_slow
             && !self.fills_slowly
@@ -739,7 +774,8 @@ impl<'a> Planner<'a> {
 
     /// Whether other regions may still return tokens for the requests that wait.
     fn awaits_returns(&self) -> bool {
-        let is_claimed = self.o.exchange.awaits_pushes(self.o.s) && self.view.lacked_here.is_positive();
+        let is_claimed =
+            self.input.exchange.awaits_pushes(self.input.state) && self.view.lacked_here.is_positive();
         is_claimed && !self.is_overloaded() && self.are_others_useful()
     }
 
@@ -748,14 +784,14 @@ impl<'a> Planner<'a> {
     /// Regions that share a bucket each hold a part of its burst. By chance one part runs empty while the
     /// whole is not. Its rate then brings a token sooner than another region could return one.
     fn awaited_refill(&self) -> Option<Micros> {
-        let (o, s) = (self.o, self.o.s);
+        let (input, state) = (self.input, self.input.state);
         let is_elsewhere =
-            self.view.spare_elsewhere + self.view.free_tokens >= s.waiting().min(o.largest_cost);
-        if !s.waiting().is_positive() || self.least_claim().is_positive() || !is_elsewhere {
+            self.view.spare_elsewhere + self.view.free_tokens >= state.waiting().min(input.largest_cost);
+        if !state.waiting().is_positive() || self.least_claim().is_positive() || !is_elsewhere {
             return None;
         }
-        let rate = s.share.rate + self.rate;
+        let rate = state.share.rate + self.rate;
         rate.time_for(self.lacks()).filter(|all| *all <= REFILL_WAIT_MAX)?;
-        Some(s.now + rate.time_for((o.largest_cost.min(s.waiting()) - s.level).or_zero())?)
+        Some(state.now + rate.time_for((input.largest_cost.min(state.waiting()) - state.level).or_zero())?)
     }
 }

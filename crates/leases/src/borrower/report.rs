@@ -5,26 +5,26 @@ use super::planner_input::{PlannerInput, REPORT_WITHIN};
 use quorate_quota::amount::Micros;
 
 pub(super) struct BorrowerReport<'a> {
-    o: &'a PlannerInput<'a>,
+    input: &'a PlannerInput<'a>,
     /// When the report is due. `None` while the pool knows the level.
     at: Option<Micros>,
 }
 
 impl<'a> BorrowerReport<'a> {
-    pub(super) fn new(o: &'a PlannerInput<'a>, is_level_untold: bool) -> Self {
-        Self { o, at: is_level_untold.then(|| o.exchange.requested_at() + REPORT_WITHIN) }
+    pub(super) fn new(input: &'a PlannerInput<'a>, is_level_untold: bool) -> Self {
+        Self { input, at: is_level_untold.then(|| input.exchange.requested_at() + REPORT_WITHIN) }
     }
 
     pub(super) fn is_due(&self, tokens_may_come: bool) -> bool {
-        let (o, s) = (self.o, self.o.s);
+        let (input, state) = (self.input, self.input.state);
         // A report would void the claim of the requests that wait.
-        let is_time = self.at.is_some_and(|at| at <= s.now) && !s.waiting().is_positive();
-        is_time || o.has_refund || o.chore.is_some() || debts::must_report(s, tokens_may_come)
+        let is_time = self.at.is_some_and(|at| at <= state.now) && !state.waiting().is_positive();
+        is_time || input.has_refund || input.chore.is_some() || debts::must_report(state, tokens_may_come)
     }
 
     /// When to look again, unless the pool knows the level.
     pub(super) fn again_at(&self) -> Option<Micros> {
-        let now = self.o.s.now;
+        let now = self.input.state.now;
         self.at.map(|at| if at > now { at } else { now + REPORT_WITHIN })
     }
 }

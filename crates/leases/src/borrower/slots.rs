@@ -38,14 +38,14 @@ const LAST_LOOK: Micros = Micros::seconds(55);
 
 /// One evaluation of a bucket.
 struct Planner<'a> {
-    o: &'a PlannerInput<'a>,
+    input: &'a PlannerInput<'a>,
     view: SlotView,
     /// The free slots to have.
     stock: Tokens,
 }
 
-pub(super) fn advise(o: &PlannerInput<'_>) -> Advice {
-    let Some(p) = Planner::new(o) else { return Advice::default() };
+pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
+    let Some(planner) = Planner::new(input) else { return Advice::default() };
     let rules = [
         Planner::fit,
         Planner::give,
@@ -55,84 +55,90 @@ pub(super) fn advise(o: &PlannerInput<'_>) -> Advice {
         Planner::report,
         Planner::rest,
     ];
-    let plan = if p.awaits_retry() { p.fit() } else { rules.iter().find_map(|rule| rule(&p)) };
+    let plan =
+        if planner.awaits_retry() { planner.fit() } else { rules.iter().find_map(|rule| rule(&planner)) };
     // A return that never arrives would take from a region what it lives on in a partition. What exceeds a
     // lowered limit is returned anyway, unless the region is cut off.
-    let may_be_lost = o.s.is_cut_off || o.exchange.is_overdue(o.s.now) && p.fit().is_none();
+    let may_be_lost =
+        input.state.is_cut_off || input.exchange.is_overdue(input.state.now) && planner.fit().is_none();
     let timers = [
-        p.awaits_retry().then_some(o.s.now + SERVED_WITHIN),
-        p.report_at(),
+        planner.awaits_retry().then_some(input.state.now + SERVED_WITHIN),
+        planner.report_at(),
         // A record frees slots later than the store, and may hide their new use until then. Those of a
         // shorter window are free again by that time.
-        (p.reuses_slots() && p.view.window > REPORT_WITHIN).then_some(o.s.now + REPORT_WITHIN),
-        Some(p.idle_at()),
-        p.leave_at(),
-        p.is_overloaded().then_some(o.stops_at),
+        (planner.reuses_slots() && planner.view.window > REPORT_WITHIN)
+            .then_some(input.state.now + REPORT_WITHIN),
+        Some(planner.idle_at()),
+        planner.leave_at(),
+        planner.is_overloaded().then_some(input.stops_at),
     ];
     Advice {
         plan: plan
             .map(|plan| if may_be_lost { LeasePlan { hold: plan.hold.everything(), ..plan } } else { plan }),
-        low_water: p.low().max(p.reported_below()),
-        least_claim: if p.is_overloaded() { Tokens::MAX } else { Tokens::ZERO },
-        is_flooded: p.is_overloaded() && o.demand.during(p.view.window) > p.view.whole,
-        ends_denials: p.recent_denials().is_none(),
-        tokens_may_come: p.awaits_returns() && !p.is_overloaded(),
-        drops_refunds: o.has_refund && !p.is_read() && o.exchange.unanswered().is_none(),
-        awaits_return: p.leave_at().is_some(),
-        again_at: timers.into_iter().flatten().filter(|at| *at > o.s.now).min(),
+        low_water: planner.low().max(planner.reported_below()),
+        least_claim: if planner.is_overloaded() { Tokens::MAX } else { Tokens::ZERO },
+        is_flooded: planner.is_overloaded() && input.demand.during(planner.view.window) > planner.view.whole,
+        ends_denials: planner.recent_denials().is_none(),
+        tokens_may_come: planner.awaits_returns() && !planner.is_overloaded(),
+        drops_refunds: input.has_refund && !planner.is_read() && input.exchange.unanswered().is_none(),
+        awaits_return: planner.leave_at().is_some(),
+        again_at: timers.into_iter().flatten().filter(|at| *at > input.state.now).min(),
         ..Advice::default()
     }
 }
 
 impl<'a> Planner<'a> {
-    fn new(o: &'a PlannerInput<'a>) -> Option<Self> {
-        let s = o.s;
-        let view = s.pool.slots(s.policy, s.bucket, s.raft_time(), s.region)?;
+    fn new(input: &'a PlannerInput<'a>) -> Option<Self> {
+        let state = input.state;
+        let view = state.pool.slots(state.policy, state.bucket, state.raft_time(), state.region)?;
         let half = view.whole.percent(50);
         // Data loss and partitions strand a lease for a whole window.
-        let stock = match view.window <= SHORT_WINDOW_MAX || s.pool.plans_to_keep(s.policy) {
+        let stock = match view.window <= SHORT_WINDOW_MAX || state.pool.plans_to_keep(state.policy) {
             true => half,
-            false => o
+            false => input
                 .demand
                 .during(IDLE_AFTER)
                 .min(view.whole.percent(STOCK_PERCENT))
-                .max(o.idle_stock(view.whole)),
+                .max(input.idle_stock(view.whole)),
         };
-        Some(Self { o, view, stock: (s.share.burst + stock.min(half)).max(o.largest_cost) })
+        Some(Self { input, view, stock: (state.share.burst + stock.min(half)).max(input.largest_cost) })
     }
 
     /// Below this level, callers may have to wait.
     fn least(&self) -> Tokens {
-        self.o.ahead(self.o.demand) + self.o.largest_cost
+        self.input.ahead(self.input.demand) + self.input.largest_cost
     }
 
     fn low(&self) -> Tokens {
-        (self.o.s.share.burst + self.stock).percent(50).max(self.least())
+        (self.input.state.share.burst + self.stock).percent(50).max(self.least())
     }
 
     /// Whether to hold slots that have just arrived for a denied caller's retry. Passed on at once, they
     /// would circle unused among starved regions.
     fn awaits_retry(&self) -> bool {
-        let o = self.o;
-        self.view.has_turn && o.s.level >= o.largest_cost && o.s.level < o.requests(2) && o.chore.is_none()
+        let input = self.input;
+        self.view.has_turn
+            && input.state.level >= input.largest_cost
+            && input.state.level < input.requests(2)
+            && input.chore.is_none()
     }
 
     /// [`PlannerInput::denial_times`], for as long as the last denied caller may still retry.
     fn recent_denials(&self) -> Option<(Micros, Micros)> {
         let back_within = self.view.window.percent(RETRY_WINDOW_PERCENT) + RETRY_SLACK;
-        self.o.denial_times.filter(|(_, last)| self.o.s.now <= *last + back_within)
+        self.input.denial_times.filter(|(_, last)| self.input.state.now <= *last + back_within)
     }
 
     /// Whether the bucket has been denying for `STARVED_AFTER`. One denial is not enough: its retry may pass.
     fn is_starved(&self) -> bool {
-        let now = self.o.s.denied.is_positive().then_some(self.o.s.now);
+        let now = self.input.state.denied.is_positive().then_some(self.input.state.now);
         self.recent_denials().is_some_and(|(first, last)| now.unwrap_or(last) - first > STARVED_AFTER)
     }
 
     fn is_overloaded(&self) -> bool {
-        let o = self.o;
-        let is_frequent = o.demand.during(STARVED_AFTER) >= o.requests(OVERLOAD_REQUESTS);
-        o.busy_for > STARVED_AFTER && is_frequent && o.s.now < o.stops_at
+        let input = self.input;
+        let is_frequent = input.demand.during(STARVED_AFTER) >= input.requests(OVERLOAD_REQUESTS);
+        input.busy_for > STARVED_AFTER && is_frequent && input.state.now < input.stops_at
     }
 
     /// A plan that keeps at most this `lease` and these `free` slots.
@@ -142,85 +148,93 @@ impl<'a> Planner<'a> {
             shortfall: self.claim(lease),
             largest_cost: self.next_cost(),
             is_denying: self.is_starved(),
-            ..self.o.plan(hold, self.o.demand)
+            ..self.input.plan(hold, self.input.demand)
         }
     }
 
     /// The slots that a plan with this `lease` claims. Each lease request replaces the last one's claim, so
     /// this repeats the claim of waiting requests, of an expected retry, and of a starved region's callers.
     fn claim(&self, lease: Tokens) -> Tokens {
-        let (s, view) = (self.o.s, &self.view);
+        let (state, view) = (self.input.state, &self.view);
         if self.leaves_occupied(lease) {
             return Tokens::ZERO;
         }
-        let has_far_less = view.leased + self.o.requests(2) <= view.largest_elsewhere;
+        let has_far_less = view.leased + self.input.requests(2) <= view.largest_elsewhere;
         let is_owed = has_far_less && view.level_on_record >= Tokens::ZERO && self.is_starved();
         let owed = is_owed.then(|| self.next_cost());
-        let retry = self.o.retry_cost().filter(|_| self.o.exchange.awaits_pushes(s));
-        owed.max(retry).filter(|cost| s.level < *cost).unwrap_or_default().max(s.waiting())
+        let retry = self.input.retry_cost().filter(|_| self.input.exchange.awaits_pushes(state));
+        owed.max(retry).filter(|cost| state.level < *cost).unwrap_or_default().max(state.waiting())
     }
 
     /// Whether this `lease` leaves occupied slots to a starved region. A claim would take those back first,
     /// which is worth it only for a slot that is surely free.
     fn leaves_occupied(&self, lease: Tokens) -> bool {
-        let (s, view) = (self.o.s, &self.view);
-        let gives_occupied = view.owes && s.level < (view.leased - lease).or_zero();
+        let (state, view) = (self.input.state, &self.view);
+        let gives_occupied = view.owes && state.level < (view.leased - lease).or_zero();
         let free = (view.room + view.level_on_record.min(Tokens::ZERO)).or_zero() + view.spare_elsewhere.0;
         // Requests that are charged already have no cost queued, and wait for their debt.
-        gives_occupied && s.queued_max.is_positive() && free < self.next_cost()
+        gives_occupied && state.queued_max.is_positive() && free < self.next_cost()
     }
 
     /// The cost of the next request to serve. The pool answers no claim with fewer slots.
     fn next_cost(&self) -> Tokens {
-        Some(self.o.s.queued_max).filter(|cost| cost.is_positive()).unwrap_or(self.o.largest_cost)
+        Some(self.input.state.queued_max).filter(|cost| cost.is_positive()).unwrap_or(self.input.largest_cost)
     }
 
     /// Shrinks the lease after a limit is lowered.
     fn fit(&self) -> Option<LeasePlan> {
         let SlotView { whole, leased, leased_elsewhere, .. } = self.view;
-        let lease = fitted(leased, leased_elsewhere, whole, self.o.s.pool.regions().len());
+        let lease = fitted(leased, leased_elsewhere, whole, self.input.state.pool.regions().len());
         (lease < leased).then(|| self.keep(lease, Tokens::MAX))
     }
 
     /// Answers the claims of other regions.
     fn give(&self) -> Option<LeasePlan> {
-        let (o, s, view) = (self.o, self.o.s, &self.view);
-        let level = s.level.max(view.level_on_record);
+        let (input, state, view) = (self.input, self.input.state, &self.view);
+        let level = state.level.max(view.level_on_record);
         // Parts of a request in two regions would serve neither.
-        let awaited = if level >= s.waiting().min(self.next_cost()) { s.waiting() } else { Tokens::ZERO };
+        let awaited =
+            if level >= state.waiting().min(self.next_cost()) { state.waiting() } else { Tokens::ZERO };
         let needed = if self.is_overloaded() { awaited.max(self.least()) } else { awaited };
-        let is_reported = o.exchange.has_asked() && !o.is_used_since_request;
+        let is_reported = input.exchange.has_asked() && !input.is_used_since_request;
         if !view.is_claimed()
             || view.fair_lease.is_none() && is_reported && needed.is_positive() && level <= needed
         {
             return None;
         }
-        let rest = if s.now < o.stops_at {
-            s.level.percent(50).min(s.level - view.lacked_elsewhere)
+        let rest = if state.now < input.stops_at {
+            state.level.percent(50).min(state.level - view.lacked_elsewhere)
         } else {
             Tokens::ZERO
         };
         let lease = view.fair_lease.filter(|_| !awaited.is_positive()).unwrap_or(Tokens::MAX);
         // Requests go on waiting for the answer, since the plan may repeat their claim.
-        let asks_more = s.waiting() > level.or_zero();
+        let asks_more = state.waiting() > level.or_zero();
         Some(LeasePlan { is_urgent: true, asks_more, ..self.keep(lease, rest.max(needed)) })
     }
 
     /// The slots that would serve one more request. One that is charged already waits only for its debt.
     fn needs(&self) -> Tokens {
-        let s = self.o.s;
-        if s.debt().is_positive() && s.waiting().is_positive() {
-            return s.debt();
+        let state = self.input.state;
+        if state.debt().is_positive() && state.waiting().is_positive() {
+            return state.debt();
         }
-        if s.queued <= s.level { Tokens::ZERO } else { (s.queued_max - s.level).max(Tokens(1)) }
+        if state.queued <= state.level {
+            Tokens::ZERO
+        } else {
+            (state.queued_max - state.level).max(Tokens(1))
+        }
     }
 
     /// What a lease request would bring at once. The store may have dropped a lease that the pool still
     /// counts.
     fn room(&self) -> Tokens {
-        let s = self.o.s;
-        let is_doubted = s.pool.lease(s.bucket, s.region).is_some_and(|r| r.requested_at < s.doubted_before);
-        let held = if is_doubted { Tokens::ZERO } else { self.o.exchange.held(s.now).1 };
+        let state = self.input.state;
+        let is_doubted = state
+            .pool
+            .lease(state.bucket, state.region)
+            .is_some_and(|r| r.requested_at < state.doubted_before);
+        let held = if is_doubted { Tokens::ZERO } else { self.input.exchange.held(state.now).1 };
         self.view.room + (self.view.leased - held).or_zero()
     }
 
@@ -232,57 +246,61 @@ impl<'a> Planner<'a> {
     /// Whether other regions may still return slots for the claim. Later requests may need more than it asks
     /// for.
     fn awaits_returns(&self) -> bool {
-        self.o.exchange.awaits_pushes(self.o.s) && self.may_get(self.needs().min(self.view.lacked_here))
+        self.input.exchange.awaits_pushes(self.input.state)
+            && self.may_get(self.needs().min(self.view.lacked_here))
     }
 
     /// Asks for more when the bucket runs low.
     fn take(&self) -> Option<LeasePlan> {
-        let (o, s, room) = (self.o, self.o.s, self.room());
-        let is_used = s.queued.is_positive() || o.is_used_since_request;
-        let is_first_visit = s.saves_ledgers && !self.view.leased.is_positive() && !s.queued.is_positive();
+        let (input, state, room) = (self.input, self.input.state, self.room());
+        let is_used = state.queued.is_positive() || input.is_used_since_request;
+        let is_first_visit =
+            state.saves_ledgers && !self.view.leased.is_positive() && !state.queued.is_positive();
         if !is_used
             || is_first_visit
-            || s.level >= self.low().max(s.queued)
+            || state.level >= self.low().max(state.queued)
             || self.leaves_occupied(Tokens::MAX)
         {
             return None;
         }
-        let stocks_up = room - self.view.lacked_elsewhere > s.debt() && !self.needs().is_positive();
+        let stocks_up = room - self.view.lacked_elsewhere > state.debt() && !self.needs().is_positive();
         let claims = self.may_get(self.needs()) && (room >= self.needs() || !self.awaits_returns());
         if !stocks_up && !claims {
             return None;
         }
         // Nobody else needs the rest of a bucket that only this region uses, and that it is about to use up.
-        let left = s.level + room - s.waiting();
-        let most = if self.view.is_shared { (s.level + left).percent(50) } else { left };
-        let crowd = if self.is_overloaded() { Tokens::ZERO } else { o.crowd() };
+        let left = state.level + room - state.waiting();
+        let most = if self.view.is_shared { (state.level + left).percent(50) } else { left };
+        let crowd = if self.is_overloaded() { Tokens::ZERO } else { input.crowd() };
         Some(LeasePlan {
-            want: (s.waiting() + self.stock.min(most).max(self.least() + o.ahead(o.demand))).max(crowd),
-            shortfall: s.waiting().max(s.queued_max).max(s.queued.min(s.scale().one())),
+            want: (state.waiting() + self.stock.min(most).max(self.least() + input.ahead(input.demand)))
+                .max(crowd),
+            shortfall: state.waiting().max(state.queued_max).max(state.queued.min(state.scale().one())),
             // Requests that are charged already have no cost queued, and will occupy no further slots.
-            waiting: if s.queued_max.is_positive() { s.waiting() } else { Tokens::ZERO },
+            waiting: if state.queued_max.is_positive() { state.waiting() } else { Tokens::ZERO },
             asks_more: true,
             serves_waiting: true,
-            is_urgent: s.falls_short() && !self.is_overloaded(),
+            is_urgent: state.falls_short() && !self.is_overloaded(),
             ..self.keep(Tokens::MAX, Tokens::MAX)
         })
     }
 
     /// Claims occupied slots for a starved region. A busy holder reuses each slot before others see it free.
     fn claim_occupied(&self) -> Option<LeasePlan> {
-        let (o, s, view) = (self.o, self.o.s, &self.view);
-        let is_due = !o.exchange.has_asked() || s.now >= o.exchange.requested_at() + view.window;
-        let is_denied = s.denied.is_positive() && s.queued_max <= view.whole && !s.is_cut_off;
+        let (input, state, view) = (self.input, self.input.state, &self.view);
+        let is_due = !input.exchange.has_asked() || state.now >= input.exchange.requested_at() + view.window;
+        let is_denied = state.denied.is_positive() && state.queued_max <= view.whole && !state.is_cut_off;
         // A region that has given up occupied slots would only get those back.
         let has_less = view.leased < view.leased_elsewhere && view.level_on_record >= Tokens::ZERO;
         (is_due && is_denied && has_less && self.is_starved())
-            .then(|| LeasePlan { shortfall: s.queued_max, ..self.keep(Tokens::MAX, Tokens::MAX) })
+            .then(|| LeasePlan { shortfall: state.queued_max, ..self.keep(Tokens::MAX, Tokens::MAX) })
     }
 
     /// By how much the region's record may be off.
     fn tolerance(&self) -> Tokens {
-        let is_exact =
-            self.view.is_shared || self.view.window > SHORT_WINDOW_MAX || self.o.s.level < self.least();
+        let is_exact = self.view.is_shared
+            || self.view.window > SHORT_WINDOW_MAX
+            || self.input.state.level < self.least();
         if is_exact { Tokens::ZERO } else { self.view.whole.percent(UNREPORTED_PERCENT) }
     }
 
@@ -300,113 +318,123 @@ impl<'a> Planner<'a> {
 
     /// The region's reserve and lease. Its record's level reaches this once all slots have freed.
     fn held(&self) -> Tokens {
-        self.o.s.share.burst + self.view.leased
+        self.input.state.share.burst + self.view.leased
     }
 
     /// Whether callers keep occupying slots while earlier ones free.
     fn reuses_slots(&self) -> bool {
-        let o = self.o;
-        let is_busy = o.is_used_since_request && o.s.now < o.last_demand + REPORT_WITHIN;
+        let input = self.input;
+        let is_busy = input.is_used_since_request && input.state.now < input.last_demand + REPORT_WITHIN;
         is_busy && self.view.level_on_record < self.held()
     }
 
     /// Whether anybody goes by the region's record. Nobody counts on its reserve, and a sole region reads
     /// its own forecast only to tell when a debt ends.
     fn is_read(&self) -> bool {
-        let (s, view) = (self.o.s, &self.view);
+        let (state, view) = (self.input.state, &self.view);
         let is_beyond_reserve =
             (view.leased + view.ended).is_positive() || view.level_on_record < Tokens::ZERO;
-        s.debt().is_positive() || is_beyond_reserve && s.pool.regions().len() > 1
+        state.debt().is_positive() || is_beyond_reserve && state.pool.regions().len() > 1
     }
 
     /// When the region must tell the pool what callers have done since its last lease request.
     fn report_at(&self) -> Option<Micros> {
-        let (o, s, view) = (self.o, self.o.s, &self.view);
-        if s.is_cut_off || !self.is_read() {
+        let (input, state, view) = (self.input, self.input.state, &self.view);
+        if state.is_cut_off || !self.is_read() {
             return None;
         }
         // Slots free unseen, so an empty bucket soon seems to have spent more than its record shows.
-        let is_fresh = s.level.is_positive() || s.now <= o.last_demand + IDLE_AFTER;
+        let is_fresh = state.level.is_positive() || state.now <= input.last_demand + IDLE_AFTER;
         let has_spent = is_fresh
-            && (o.is_used_since_request || s.denied.is_positive())
-            && s.level < view.level_on_record - self.tolerance();
+            && (input.is_used_since_request || state.denied.is_positive())
+            && state.level < view.level_on_record - self.tolerance();
         // The store frees a slot a little before the record does, and a caller may have taken it since.
         let has_reused = is_fresh
-            && o.is_used_since_request
+            && input.is_used_since_request
             && self.tolerance() == Tokens::ZERO
-            && (s.level.or_zero() < view.spare_on_record || self.is_record_late());
-        if !(has_spent || has_reused || o.has_refund || view.awaited.is_positive()) {
+            && (state.level.or_zero() < view.spare_on_record || self.is_record_late());
+        if !(has_spent || has_reused || input.has_refund || view.awaited.is_positive()) {
             // A lowered limit makes a debt of what the region has used of its former reserve.
-            let owes_more = s.debt().is_positive() && s.level < view.level_on_record;
+            let owes_more = state.debt().is_positive() && state.level < view.level_on_record;
             let is_in_doubt = self.may_be_untold() && self.tolerance() == Tokens::ZERO;
-            return (owes_more || is_in_doubt).then(|| o.exchange.requested_at() + REPORT_WITHIN);
+            return (owes_more || is_in_doubt).then(|| input.exchange.requested_at() + REPORT_WITHIN);
         }
         // Other regions would wait in vain, or deny what a refund has freed.
-        let is_scarce = view.room + view.level_on_record.min(s.level) < self.least() + self.least();
-        let is_understated = view.awaited.is_positive() && s.level > view.level_on_record - view.awaited;
-        let is_due_now =
-            (is_scarce || is_understated || o.has_refund) && !self.is_overloaded() || !o.exchange.has_asked();
-        let soonest = if s.waiting().is_positive() { s.now + SERVED_WITHIN } else { s.now };
-        Some(if is_due_now { soonest } else { o.exchange.requested_at() + REPORT_WITHIN })
+        let is_scarce = view.room + view.level_on_record.min(state.level) < self.least() + self.least();
+        let is_understated = view.awaited.is_positive() && state.level > view.level_on_record - view.awaited;
+        let is_due_now = (is_scarce || is_understated || input.has_refund) && !self.is_overloaded()
+            || !input.exchange.has_asked();
+        let soonest = if state.waiting().is_positive() { state.now + SERVED_WITHIN } else { state.now };
+        Some(if is_due_now { soonest } else { input.exchange.requested_at() + REPORT_WITHIN })
     }
 
     /// Whether the record may lack a use although no caller has come since the last lease request. That is so
     /// if the request was lost, if callers waited for it, or if the region has forgotten what it reported.
     fn may_be_untold(&self) -> bool {
-        let o = self.o;
-        let is_lost = o.exchange.is_overdue(o.s.now) && o.s.now < o.last_demand + LAST_LOOK;
-        is_lost || o.exchange.awaited().is_positive() || o.doubts_level || self.view.ended.is_positive()
+        let input = self.input;
+        let is_lost =
+            input.exchange.is_overdue(input.state.now) && input.state.now < input.last_demand + LAST_LOOK;
+        is_lost
+            || input.exchange.awaited().is_positive()
+            || input.doubts_level
+            || self.view.ended.is_positive()
     }
 
     /// Whether slots that the record counts as occupied may have freed and been taken again. The Raft clock
     /// stands still without a leader, so a record can be late by any time.
     fn is_record_late(&self) -> bool {
-        let (o, s, view) = (self.o, self.o.s, &self.view);
-        let is_occupied = view.level_on_record < self.held() && !s.denied.is_positive();
-        is_occupied && (s.level > view.level_on_record || !o.exchange.has_asked())
+        let (input, state, view) = (self.input, self.input.state, &self.view);
+        let is_occupied = view.level_on_record < self.held() && !state.denied.is_positive();
+        is_occupied && (state.level > view.level_on_record || !input.exchange.has_asked())
     }
 
     /// Reports the level, or carries out a maintenance request. It does not report while requests wait, since
     /// that would void their claim.
     fn report(&self) -> Option<LeasePlan> {
-        let (o, s) = (self.o, self.o.s);
-        if o.chore == Some(MaintenanceRequest::Return) && s.now >= o.last_demand + LAST_LOOK {
+        let (input, state) = (self.input, self.input.state);
+        if input.chore == Some(MaintenanceRequest::Return) && state.now >= input.last_demand + LAST_LOOK {
             return Some(self.keep(Tokens::ZERO, Tokens::MAX));
         }
-        let is_due = self.report_at().is_some_and(|at| at <= s.now) && !s.waiting().is_positive();
+        let is_due = self.report_at().is_some_and(|at| at <= state.now) && !state.waiting().is_positive();
         // The size of the stock is unknown once the bucket was forgotten.
-        let most = if o.chore.is_some() || o.has_refund {
+        let most = if input.chore.is_some() || input.has_refund {
             Tokens::MAX
         } else {
             (self.stock + self.least()).percent(200)
         };
-        (is_due || o.chore.is_some()).then(|| self.keep(Tokens::MAX, most))
+        (is_due || input.chore.is_some()).then(|| self.keep(Tokens::MAX, most))
     }
 
     /// Returns a passing tenant's lease. A lease keeps its key in the store for hours, so tenants that call
     /// only once would fill the store.
     fn leave(&self) -> Option<LeasePlan> {
-        let is_due = self.leave_at().is_some_and(|at| at <= self.o.s.now) && !self.o.s.is_cut_off;
+        let is_due =
+            self.leave_at().is_some_and(|at| at <= self.input.state.now) && !self.input.state.is_cut_off;
         is_due.then(|| LeasePlan { demand: Rate::ZERO, ..self.keep(Tokens::ZERO, Tokens::MAX) })
     }
 
     /// When a passing tenant's lease goes back. The sweep returns those of long windows.
     fn leave_at(&self) -> Option<Micros> {
-        let (o, s, view) = (self.o, self.o.s, &self.view);
+        let (input, state, view) = (self.input, self.input.state, &self.view);
         let is_leased = view.leased.is_positive() && view.window <= SHORT_WINDOW_MAX;
-        (o.is_passing && is_leased && !s.queued.is_positive() && !s.pool.plans_to_keep(s.policy))
-            .then(|| o.last_demand + view.window + IDLE_AFTER)
+        (input.is_passing
+            && is_leased
+            && !state.queued.is_positive()
+            && !state.pool.plans_to_keep(state.policy))
+        .then(|| input.last_demand + view.window + IDLE_AFTER)
     }
 
     /// Leaves enough in the pool for a request that lands in another region.
     fn rest(&self) -> Option<LeasePlan> {
-        let (o, idle_at) = (self.o, self.idle_at());
-        let is_due = o.s.now >= idle_at && o.exchange.requested_at() < idle_at && !o.s.is_cut_off;
-        let has_surplus = self.view.level_on_record > self.stock + self.stock.percent(25).max(o.largest_cost);
+        let (input, idle_at) = (self.input, self.idle_at());
+        let is_due =
+            input.state.now >= idle_at && input.exchange.requested_at() < idle_at && !input.state.is_cut_off;
+        let has_surplus =
+            self.view.level_on_record > self.stock + self.stock.percent(25).max(input.largest_cost);
         (is_due && has_surplus).then(|| self.keep(Tokens::MAX, self.stock))
     }
 
     fn idle_at(&self) -> Micros {
-        self.o.last_demand + (self.view.window + IDLE_AFTER).min(LAST_LOOK)
+        self.input.last_demand + (self.view.window + IDLE_AFTER).min(LAST_LOOK)
     }
 }

@@ -15,7 +15,7 @@ const SMALL_REQUEST_PERCENT: i64 = 25;
 
 impl Planner<'_> {
     pub(super) fn even_out(&self) -> Option<LeasePlan> {
-        let (burst, tokens) = self.even_lease().filter(|_| self.o.s.now >= self.uneven_until())?;
+        let (burst, tokens) = self.even_lease().filter(|_| self.input.state.now >= self.uneven_until())?;
         Some(LeasePlan { demand: Rate::ZERO, ..self.keep(burst, tokens) })
     }
 
@@ -25,36 +25,41 @@ impl Planner<'_> {
     }
 
     pub(super) fn uneven_until(&self) -> Micros {
-        self.o.last_demand.max(self.o.exchange.requested_at()) + UNEVEN_FOR
+        self.input.last_demand.max(self.input.exchange.requested_at()) + UNEVEN_FOR
     }
 
     /// The burst and the level to keep, unless the lease is even enough.
     fn even_lease(&self) -> Option<(Tokens, Tokens)> {
-        let (o, s, view) = (self.o, self.o.s, &self.view);
-        let is_promised = o.denial_times.is_some() && s.share.burst + self.burst >= o.largest_cost;
+        let (input, state, view) = (self.input, self.input.state, &self.view);
+        let is_promised =
+            input.denial_times.is_some() && state.share.burst + self.burst >= input.largest_cost;
         // Where demand exceeds the rate, claims move the leases.
         let is_contended = view.is_contended && view.is_shared && !self.is_slow;
-        if s.is_cut_off || s.debt().is_positive() || is_contended || is_promised && self.is_refilling() {
+        if state.is_cut_off
+            || state.debt().is_positive()
+            || is_contended
+            || is_promised && self.is_refilling()
+        {
             return None;
         }
         let all = self.burst + view.free_burst + view.held_elsewhere.1;
         let in_all = (self.spare() + view.free_tokens + view.spare_elsewhere).min(all);
         let (even, empty) = (in_all.mul_div(self.burst.0, all.0), self.burst - self.spare());
         let (low, high) = UNEVEN_PERCENT;
-        let least = o.largest_cost.min(all.percent(high)).max(all.percent(low)).max(RECORD_ERROR_MAX);
+        let least = input.largest_cost.min(all.percent(high)).max(all.percent(low)).max(RECORD_ERROR_MAX);
         // What the reserve's rate has added to an idle lease makes up for the refill that it will lose.
-        let extra = s.share.rate.during(s.now + UNEVEN_FOR - self.uneven_until());
+        let extra = state.share.rate.during(state.now + UNEVEN_FOR - self.uneven_until());
         if (self.spare() - extra - even).max(even - self.spare()) <= least.max(self.rate.during(LATE_MAX)) {
             return None;
         }
         let is_emptier = self.spare() < even;
-        let request = Some(o.largest_cost).filter(|cost| *cost <= all.percent(SMALL_REQUEST_PERCENT));
+        let request = Some(input.largest_cost).filter(|cost| *cost <= all.percent(SMALL_REQUEST_PERCENT));
         let burst = match is_emptier {
             true => self.spare().mul_div(all.0, in_all.0),
             false => empty.mul_div(all.0, (all - in_all).0).max(empty + request.unwrap_or_default()),
         };
         let burst = burst.max(self.floor());
-        let level = if is_emptier { Tokens::MAX } else { s.share.burst + burst - empty };
+        let level = if is_emptier { Tokens::MAX } else { state.share.burst + burst - empty };
         (self.burst - burst > least).then_some((burst, level))
     }
 }

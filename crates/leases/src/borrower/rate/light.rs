@@ -32,51 +32,54 @@ pub(super) const LOOK_EVERY: Micros = Micros::millis(200);
 impl Planner<'_> {
     /// The demand that gets the region the lease that it needs now, and the weight of its tenants.
     pub(super) fn demand_if_light(&self) -> (Rate, u32) {
-        let (o, s, (rate, burst)) = (self.o, self.o.s, self.view.whole);
-        let to_hold = |tokens: Tokens| s.share.rate + rate.mul_div(tokens.or_zero().0, burst.0);
-        let for_cluster = to_hold(o.requests(CLUSTER_REQUESTS) - s.share.burst);
+        let (input, state, (rate, burst)) = (self.input, self.input.state, self.view.whole);
+        let to_hold = |tokens: Tokens| state.share.rate + rate.mul_div(tokens.or_zero().0, burst.0);
+        let for_cluster = to_hold(input.requests(CLUSTER_REQUESTS) - state.share.burst);
         // The first requests show too little of their rate.
-        let most = if o.denial_times.is_some() { Rate::MAX } else { o.demand.mul_div(CLUSTER_FACTOR, 1) };
+        let most =
+            if input.denial_times.is_some() { Rate::MAX } else { input.demand.mul_div(CLUSTER_FACTOR, 1) };
         let floor = for_cluster.min(most).max(to_hold(self.room()));
         // Beside a flood that leaves no spare tokens, a lease that cannot hold one request serves none.
-        let for_one = to_hold(o.largest_cost.percent(IF_HALF_PERCENT) - s.share.burst);
-        let is_expected = s.queued.is_positive() || s.now < o.last_demand + ONE_REQUEST_FOR;
-        let is_worth_it = o.mix.is_some() && is_expected && for_one <= rate.percent(ONE_REQUEST_PERCENT);
+        let for_one = to_hold(input.largest_cost.percent(IF_HALF_PERCENT) - state.share.burst);
+        let is_expected = state.queued.is_positive() || state.now < input.last_demand + ONE_REQUEST_FOR;
+        let is_worth_it = input.mix.is_some() && is_expected && for_one <= rate.percent(ONE_REQUEST_PERCENT);
         let floor =
             floor.min(rate.percent(CLUSTER_PERCENT)).max(if is_worth_it { for_one } else { Rate::ZERO });
         // Such a lease is empty after each request and full before the next, so its level tells nothing. A
         // trim would take what the request must leave, and replicas would go by the size before it.
-        if is_worth_it && for_one.percent(IF_HALF_PERCENT) >= o.steady_demand {
+        if is_worth_it && for_one.percent(IF_HALF_PERCENT) >= input.steady_demand {
             // A lease is one fraction of rate and burst, so room for a large request may take more than an
             // equal part of the rate. Its tenant counts as several, none of whom asks for more than it does.
-            let asked =
-                o.steady_demand.max(Rate(o.largest_cost.mul_div(MICROS_PER_SECOND, ONE_REQUEST_FOR.0).0));
+            let asked = input
+                .steady_demand
+                .max(Rate(input.largest_cost.mul_div(MICROS_PER_SECOND, ONE_REQUEST_FOR.0).0));
             let weight = Tokens(1).mul_div_up(for_one.0, asked.0);
-            return (floor.max(o.steady_demand), u32::try_from(weight.0).unwrap_or(1).max(1));
+            return (floor.max(input.steady_demand), u32::try_from(weight.0).unwrap_or(1).max(1));
         }
         let [least, most, if_empty] = [IF_FULL_PERCENT, IF_HALF_PERCENT, IF_EMPTY_PERCENT]
-            .map(|part| o.steady_demand.percent(part).max(floor));
-        let demand = if s.level < self.half() {
-            most + (if_empty - most).mul_div((self.half() - s.level.or_zero()).0, self.half().0)
+            .map(|part| input.steady_demand.percent(part).max(floor));
+        let demand = if state.level < self.half() {
+            most + (if_empty - most).mul_div((self.half() - state.level.or_zero()).0, self.half().0)
         } else if self.is_nearly_overflowing() {
             least
         } else {
-            (s.share.rate + self.rate).clamp(least, if_empty)
+            (state.share.rate + self.rate).clamp(least, if_empty)
         };
         (demand, 1)
     }
 
     fn is_nearly_overflowing(&self) -> bool {
-        self.o.s.level >= (self.o.s.share.burst + self.burst).percent(FULL_PERCENT)
+        self.input.state.level >= (self.input.state.share.burst + self.burst).percent(FULL_PERCENT)
     }
 
     /// Gives back what would overflow, and keeps the pool from forgetting the region's demand.
     pub(super) fn trim(&self) -> Option<LeasePlan> {
-        let (o, needed) = (self.o, self.view.due.max(self.floor()));
+        let (input, needed) = (self.input, self.view.due.max(self.floor()));
         let is_surplus =
             self.is_nearly_overflowing() && self.burst - needed > self.burst.percent(TRIM_PERCENT);
-        let is_due = o.is_used_since_request && o.s.now >= o.exchange.requested_at() + REPORT_EVERY;
+        let is_due =
+            input.is_used_since_request && input.state.now >= input.exchange.requested_at() + REPORT_EVERY;
         let plan = || if is_surplus { self.shrink_to(needed) } else { self.keep_all() };
-        (self.is_light && !o.s.is_cut_off && (is_surplus || is_due)).then(plan)
+        (self.is_light && !input.state.is_cut_off && (is_surplus || is_due)).then(plan)
     }
 }

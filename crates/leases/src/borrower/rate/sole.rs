@@ -20,11 +20,11 @@ const STOCK_FOR: Micros = Micros::seconds(2);
 impl Planner<'_> {
     /// The plan of the first rule that applies.
     pub(super) fn plan_alone(&self, stock: TargetStock) -> Option<LeasePlan> {
-        let (o, s) = (self.o, self.o.s);
-        if o.chore == Some(MaintenanceRequest::Return) && s.now >= o.last_demand + FILL_MAX {
-            return Some(o.plan(LeaseCeiling::Rate(ShrinkTarget::RESERVE), Rate::ZERO));
+        let (input, state) = (self.input, self.input.state);
+        if input.chore == Some(MaintenanceRequest::Return) && state.now >= input.last_demand + FILL_MAX {
+            return Some(input.plan(LeaseCeiling::Rate(ShrinkTarget::RESERVE), Rate::ZERO));
         }
-        let confirm = || (o.has_refund || o.chore.is_some()).then(|| self.hold_all());
+        let confirm = || (input.has_refund || input.chore.is_some()).then(|| self.hold_all());
         // A change may have left the pool tokens, which come with the answer or the request after it.
         let fit = self.fit().map(|plan| {
             let is_awaited = self.lacks().is_positive();
@@ -41,36 +41,39 @@ impl Planner<'_> {
     }
 
     fn low_level(&self, stock: TargetStock) -> Tokens {
-        (self.o.s.share.burst + stock.usual.min(self.burst)).percent(50).max(self.least())
+        (self.input.state.share.burst + stock.usual.min(self.burst)).percent(50).max(self.least())
     }
 
     /// The lowest level at which the reserve's own rate is good enough, without a leased rate.
     fn unleased_level(&self) -> Tokens {
-        let reserve = self.o.s.share.burst;
+        let reserve = self.input.state.share.burst;
         reserve - unleased_lack_max(reserve + self.view.whole.1)
     }
 
     fn hold_all(&self) -> LeasePlan {
-        LeasePlan { want: self.burst, ..self.o.plan(LeaseCeiling::Rate(ShrinkTarget::ALL), Rate::ZERO) }
+        LeasePlan { want: self.burst, ..self.input.plan(LeaseCeiling::Rate(ShrinkTarget::ALL), Rate::ZERO) }
     }
 
     fn is_first_visit(&self) -> bool {
-        self.o.s.saves_ledgers && !self.burst.is_positive() && !self.o.s.queued.is_positive()
+        self.input.state.saves_ledgers && !self.burst.is_positive() && !self.input.state.queued.is_positive()
     }
 
     fn restock(&self, stock: TargetStock) -> Option<LeasePlan> {
-        let (o, s, free) = (self.o, self.o.s, self.view.free_tokens);
+        let (input, state, free) = (self.input, self.input.state, self.view.free_tokens);
         // A caller that the pool cannot serve either must not draw its tokens into the store.
-        let wanted = if s.queued <= s.level + free { s.queued } else { s.waiting() };
-        let has_callers = o.is_used_since_request && s.now < o.last_demand + IDLE_AFTER;
-        let is_used = wanted.is_positive() || has_callers || s.debt().is_positive();
-        let is_low = s.level < self.low_level(stock).max(wanted);
-        let is_doubted = s.pool.lease(s.bucket, s.region).is_some_and(|r| r.requested_at < s.doubted_before);
+        let wanted = if state.queued <= state.level + free { state.queued } else { state.waiting() };
+        let has_callers = input.is_used_since_request && state.now < input.last_demand + IDLE_AFTER;
+        let is_used = wanted.is_positive() || has_callers || state.debt().is_positive();
+        let is_low = state.level < self.low_level(stock).max(wanted);
+        let is_doubted = state
+            .pool
+            .lease(state.bucket, state.region)
+            .is_some_and(|r| r.requested_at < state.doubted_before);
         if !is_used || !is_low || self.is_first_visit() || !(free.is_positive() || is_doubted) {
             return None;
         }
-        let lacks = (wanted - s.level).or_zero();
-        let more = lacks + stock.usual.max(o.crowd()).max(o.demand.during(STOCK_FOR));
+        let lacks = (wanted - state.level).or_zero();
+        let more = lacks + stock.usual.max(input.crowd()).max(input.demand.during(STOCK_FOR));
         let leaves_little = !self.fills_slowly && free - more < self.view.whole.1.percent(REST_PERCENT);
         let serves_waiting = is_doubted || free >= self.needs();
         Some(LeasePlan {
@@ -85,7 +88,8 @@ impl Planner<'_> {
 
     fn gather(&self, stock: TargetStock) -> Option<LeasePlan> {
         let has_empty_burst = self.view.free_burst > self.view.free_tokens;
-        let is_in_use = self.burst.is_positive() || has_empty_burst || self.o.s.level < self.unleased_level();
+        let is_in_use =
+            self.burst.is_positive() || has_empty_burst || self.input.state.level < self.unleased_level();
         (stock.is_incomplete && is_in_use && !self.is_first_visit()).then(|| LeasePlan {
             want: self.burst.max(stock.usual).max(Tokens(1)),
             asks_more: true,
@@ -96,16 +100,17 @@ impl Planner<'_> {
     /// Returns the tokens that an idle region holds beyond its stock. If callers spend them meanwhile, the
     /// emptied burst stays with the region, because answers assume a full pool.
     fn return_surplus(&self, stock: TargetStock) -> Option<LeasePlan> {
-        let (o, s) = (self.o, self.o.s);
-        let is_idle = s.now >= self.idle_at() || o.chore.is_some() && s.now >= o.last_demand + IDLE_AFTER;
+        let (input, state) = (self.input, self.input.state);
+        let is_idle = state.now >= self.idle_at()
+            || input.chore.is_some() && state.now >= input.last_demand + IDLE_AFTER;
         let burst = (self.burst - (self.spare() - stock.usual)).max(Tokens(1));
         let hold = ShrinkTarget {
             burst,
-            tokens: s.share.burst + stock.usual,
+            tokens: state.share.burst + stock.usual,
             keeps_empty_burst: true,
             ..ShrinkTarget::ALL
         };
-        (is_idle && self.spare() > stock.most && !s.is_cut_off)
-            .then(|| LeasePlan { want: burst, ..o.plan(LeaseCeiling::Rate(hold), Rate::ZERO) })
+        (is_idle && self.spare() > stock.most && !state.is_cut_off)
+            .then(|| LeasePlan { want: burst, ..input.plan(LeaseCeiling::Rate(hold), Rate::ZERO) })
     }
 }

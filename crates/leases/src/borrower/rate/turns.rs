@@ -29,9 +29,10 @@ impl Planner<'_> {
     /// The region's turn, unless it is over.
     pub(super) fn turn(&self) -> Option<Turn> {
         let turn = self.turns?.own?;
-        let (o, ends) = (self.o, self.o.s.now + turn.ends);
+        let (input, ends) = (self.input, self.input.state.now + turn.ends);
         // Otherwise a caller who comes late to a turn for one request would never be served.
-        let is_awaited = o.s.level >= o.largest_cost && o.last_demand + TURN.percent(50) < ends;
+        let is_awaited =
+            input.state.level >= input.largest_cost && input.last_demand + TURN.percent(50) < ends;
         let ends = if is_awaited { turn.ends + ROUNDING } else { turn.ends };
         ends.is_positive().then_some(Turn { ends, ..turn })
     }
@@ -39,7 +40,7 @@ impl Planner<'_> {
     /// The plan before and in the region's turn.
     pub(super) fn follow(&self, turn: Turn) -> Option<LeasePlan> {
         let moves = match turn.begins.is_positive() {
-            true => (self.burst.is_positive() || self.rebook_at() <= self.o.s.now)
+            true => (self.burst.is_positive() || self.rebook_at() <= self.input.state.now)
                 .then(|| self.keep(Tokens::ZERO, Tokens::MAX)),
             false => {
                 self.view.free_burst.is_positive().then(|| LeasePlan { asks_more: true, ..self.keep_all() })
@@ -51,7 +52,7 @@ impl Planner<'_> {
 
     /// When [`Self::follow`] next has something to do.
     pub(super) fn follow_at(&self, turn: Turn) -> Micros {
-        let now = self.o.s.now;
+        let now = self.input.state.now;
         if !turn.begins.is_positive() {
             return now + turn.ends;
         }
@@ -61,21 +62,21 @@ impl Planner<'_> {
     /// When to repeat the booking. The turn's lease arrives as an update of the last answer, so that answer
     /// must be recent, and to this borrower's own request.
     fn rebook_at(&self) -> Micros {
-        let exchange = self.o.exchange;
-        if exchange.has_asked() { exchange.requested_at() + REBOOK_AFTER } else { self.o.s.now }
+        let exchange = self.input.exchange;
+        if exchange.has_asked() { exchange.requested_at() + REBOOK_AFTER } else { self.input.state.now }
     }
 
     pub(super) fn book_turn(&self) -> Option<LeasePlan> {
-        let (s, turns, cost) = (self.o.s, self.turns?, self.o.insisting?);
-        let has_room = s.share.burst + self.burst + self.view.free_burst >= cost;
-        let are_gone = s.now > self.o.last_demand + GONE_AFTER;
-        if are_gone || s.is_cut_off || self.is_scattered || has_room && turns.booked_elsewhere.is_none() {
+        let (state, turns, cost) = (self.input.state, self.turns?, self.input.insisting?);
+        let has_room = state.share.burst + self.burst + self.view.free_burst >= cost;
+        let are_gone = state.now > self.input.last_demand + GONE_AFTER;
+        if are_gone || state.is_cut_off || self.is_scattered || has_room && turns.booked_elsewhere.is_none() {
             return None;
         }
         let largest = turns.booked_elsewhere.unwrap_or_default().max(cost);
         // Demand below the rate would leave much of each turn unused, so a tight part serves it better.
         let room = if self.view.is_contended { largest.percent(ROOM_PERCENT) } else { largest };
-        if s.share.burst + turns.equal_burst >= room {
+        if state.share.burst + turns.equal_burst >= room {
             return None;
         }
         let kept = if turns.booked_elsewhere.is_some() { Tokens::ZERO } else { self.burst };
@@ -88,7 +89,7 @@ impl Planner<'_> {
     fn turn_length(&self, turns: &TurnsView, cost: Tokens) -> Option<Micros> {
         let refill = turns.rate.time_for(cost)?;
         let requests = (TURN + refill.percent(50)).0.checked_div(refill.0)?.max(1);
-        Some(refill.mul_div(requests, 1) + Turn::handover(self.o.s.rtt) + CALLER_DELAY)
+        Some(refill.mul_div(requests, 1) + Turn::handover(self.input.state.rtt) + CALLER_DELAY)
     }
 
     /// Leaves the pool to the regions that take turns.
@@ -101,18 +102,19 @@ impl Planner<'_> {
 
     /// When a caller who is denied now will be back, if it obeys `Retry-After`.
     pub(super) fn retry_by(&self) -> Option<Micros> {
-        let (s, refill) = (self.o.s, self.view.whole.0.time_for(self.o.largest_cost)?);
-        let hint = refill.min(IDLE_AFTER) + s.rtt + s.rtt;
+        let (state, refill) = (self.input.state, self.view.whole.0.time_for(self.input.largest_cost)?);
+        let hint = refill.min(IDLE_AFTER) + state.rtt + state.rtt;
         let delay = match self.awaited_turn() {
             Some(turn) => turn.begins + hint + ROUNDING,
             None => Micros::seconds(hint.ceil_seconds()),
         };
-        Some(s.now + delay + CALLER_DELAY)
+        Some(state.now + delay + CALLER_DELAY)
     }
 
     /// The region's turn, while its lease has yet to arrive.
     pub(super) fn awaited_turn(&self) -> Option<Turn> {
-        self.turn()
-            .filter(|_| self.o.s.share.burst + self.burst < self.o.largest_cost || !self.burst.is_positive())
+        self.turn().filter(|_| {
+            self.input.state.share.burst + self.burst < self.input.largest_cost || !self.burst.is_positive()
+        })
     }
 }
