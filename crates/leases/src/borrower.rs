@@ -37,10 +37,10 @@ mod slots;
 mod tests;
 mod types;
 
-use classes::Classes;
-use denials::{Denials, Retry};
+use classes::DemandByClass;
+use denials::{Denials, ExpectedRetry};
 use estimate::DemandEstimate;
-use exchange::Exchange;
+use exchange::LeaseExchange;
 use planner_input::{Advice, PlannerInput};
 use quorate_pool::{DemandMix, LastRequest, LeaseRecord, Op, ShareSample};
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -71,11 +71,11 @@ const LULL: Micros = Micros::millis(500);
 #[derive(Clone, Debug)]
 pub struct Borrower {
     demand: DemandEstimate,
-    exchange: Exchange,
+    exchange: LeaseExchange,
     /// The bucket's recent denials. Boxed, because most buckets have none.
     denials: Option<Box<Denials>>,
     /// The demand by class and tenant. Set only if the bucket has `yield` or `fair_by`.
-    classes: Option<Box<Classes>>,
+    classes: Option<Box<DemandByClass>>,
     refunds: Refunds,
     chore: Option<MaintenanceRequest>,
     /// See [`Self::doubt_level`].
@@ -92,7 +92,7 @@ impl Borrower {
     /// A borrower without demand. It finds an earlier lease in the pool's record.
     #[must_use]
     pub fn new(now: Micros) -> Self {
-        let (demand, exchange) = (DemandEstimate::new(now), Exchange::new(now));
+        let (demand, exchange) = (DemandEstimate::new(now), LeaseExchange::new(now));
         Self {
             demand,
             exchange,
@@ -257,7 +257,7 @@ impl Borrower {
         self.pace(state, &advice)
     }
 
-    fn retry(&self, now: Micros) -> Option<Retry> {
+    fn retry(&self, now: Micros) -> Option<ExpectedRetry> {
         self.denials.as_ref()?.retry(now)
     }
 
@@ -266,7 +266,7 @@ impl Borrower {
     fn with_retry<'a>(&self, state: &BorrowerInput<'a>) -> BorrowerInput<'a> {
         let is_unasked = self.denials.as_ref().is_some_and(|denials| !denials.has_asked);
         match self.retry(state.now).filter(|_| state.queued == Tokens::ZERO && is_unasked) {
-            Some(Retry { cost, .. }) if cost > state.level => {
+            Some(ExpectedRetry { cost, .. }) if cost > state.level => {
                 BorrowerInput { queued: cost, denied: cost, queued_max: cost, ..*state }
             }
             _ => *state,
@@ -293,8 +293,10 @@ impl Borrower {
         // No event tells that a refund was lost on its way, or what waiting requests have spent.
         let is_open = !self.refunds.is_empty() || state.waiting().is_positive();
         let later = is_open.then_some(state.now + planner_input::REPORT_WITHIN);
-        let retry =
-            self.retry(state.now).filter(|_| state.kind == LeaseKind::Quota).map(denials::Retry::until);
+        let retry = self
+            .retry(state.now)
+            .filter(|_| state.kind == LeaseKind::Quota)
+            .map(denials::ExpectedRetry::until);
         let times =
             [due, poll, later, retry, advice.again_at, self.exchange.timeout_at()].into_iter().flatten();
         Decision {

@@ -27,7 +27,7 @@ const SLOW_SILENCE_MAX: Micros = Micros::seconds(2);
 
 /// Tracks how promptly the log answers the region's proposals. Times are on the daemon's clock.
 #[derive(Debug)]
-pub(super) struct Contact {
+pub(super) struct LogContact {
     rtt_max: Micros,
     /// When the first proposal since the last answer was sent.
     unanswered_since: Option<Micros>,
@@ -48,7 +48,7 @@ pub(super) struct Contact {
     may_excuse: bool,
 }
 
-impl Contact {
+impl LogContact {
     pub(super) fn new(rtt_max: Micros) -> Self {
         let (unanswered_since, round_trip, sent, awaited, late, term, excused_until) = Default::default();
         Self {
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn a_far_region_is_not_cut_off_while_its_first_proposals_are_in_time() {
-        let (mut contact, took) = (Contact::new(Micros::millis(450)), Micros::millis(900));
+        let (mut contact, took) = (LogContact::new(Micros::millis(450)), Micros::millis(900));
         for sent in (0..5).map(Micros::seconds) {
             contact.sent(sent);
             assert!(contact.lost_at() > Some(sent + took), "sent at {sent:?}");

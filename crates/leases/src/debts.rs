@@ -13,13 +13,13 @@ use std::collections::{BTreeSet, HashMap};
 /// Schedules when to read debts again. The limiter extrapolates a debt that refill pays, but a debt of slots
 /// falls in steps and must be read at each.
 #[derive(Debug, Default)]
-pub(super) struct Debts {
+pub(super) struct DebtPublisher {
     /// When each debt of slots next falls, on the daemon's clock. `step_of` has the same entries by bucket.
     steps: BTreeSet<(Micros, BucketId)>,
     step_of: HashMap<BucketId, Micros>,
 }
 
-impl Debts {
+impl DebtPublisher {
     /// Publishes the debts that these `changes` concern. Call this after records or policies have changed.
     pub(super) fn follow(&mut self, region: &Region<impl Log, impl RegionStore>, changes: &PoolChanges) {
         let pool = region.pool();

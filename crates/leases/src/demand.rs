@@ -5,7 +5,7 @@ use super::borrower::{BorrowerInput, Decision, LeaseKind, LeasePlan};
 use super::expiries::READ_AFTER;
 use super::memory::LedgerMemory;
 use super::resets::Resets;
-use super::spec::{BucketSpec, Specs};
+use super::spec::{BucketSpec, BucketSpecs};
 use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::demand::{DemandSample, RequestState};
 use quorate_limiter::{Core, Link};
@@ -22,13 +22,13 @@ use std::sync::Arc;
 const RETRY_JOINING: Micros = Micros::millis(50);
 
 /// What all buckets of a batch are planned with.
-pub(super) struct Planner<'a> {
+pub(super) struct BatchPlanner<'a> {
     core: &'a Core,
     active: Arc<ActivePolicies>,
     pool: &'a Pool,
     resets: &'a Resets,
     memory: &'a LedgerMemory,
-    specs: Specs<'a>,
+    specs: BucketSpecs<'a>,
     /// The region's id. It is known even before the join, which a member that restarts in a partition cannot
     /// make.
     me: Option<RegionId>,
@@ -49,7 +49,7 @@ struct DemandStep {
     is_over: bool,
 }
 
-impl<'a> Planner<'a> {
+impl<'a> BatchPlanner<'a> {
     pub(super) fn new(
         region: &'a Region<impl Log, impl RegionStore>,
         pool: &'a Pool,
@@ -61,7 +61,7 @@ impl<'a> Planner<'a> {
     ) -> Self {
         let (core, joined, has_started) = (&**region.core(), region.joined(), region.has_dataset_started());
         let (specs, store_now, raft_time) =
-            (Specs::new(region), region.store().now(), region.raft_time(pool, now));
+            (BucketSpecs::new(region), region.store().now(), region.raft_time(pool, now));
         Self {
             core,
             active: core.active(),

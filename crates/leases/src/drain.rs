@@ -10,7 +10,7 @@ use super::borrowed::{Borrowed, BorrowedBucket};
 use super::borrower::LeasePlan;
 use super::request::{self, ProposalBatch, Proposals};
 use super::resets::Resets;
-use super::spec::Specs;
+use super::spec::BucketSpecs;
 use quorate_clock as clock;
 use quorate_limiter::Core;
 use quorate_pool::{Op, RegionId};
@@ -98,7 +98,7 @@ impl<'a, L: Log, S: RegionStore> Drain<'a, L, S> {
     /// Plans for all buckets that may hold a lease, the costliest to lose first.
     fn plans_by_loss(&self) -> Vec<(BucketId, LeasePlan)> {
         let (now, store_now) = (clock::now(), self.region.store().now());
-        let (specs, pool) = (Specs::new(self.region), self.region.pool());
+        let (specs, pool) = (BucketSpecs::new(self.region), self.region.pool());
         let plan = |tracked: &BorrowedBucket| {
             let may_hold =
                 tracked.borrower.lease(now) != Default::default() || tracked.borrower.awaits_answer(now);

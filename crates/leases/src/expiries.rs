@@ -2,7 +2,7 @@
 //! and other regions count on those that a region reports as spare.
 
 use super::borrowed::Borrowed;
-use super::spec::Specs;
+use super::spec::BucketSpecs;
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -41,7 +41,7 @@ impl ExpiryReadings {
         if !region.is_attached() {
             return;
         }
-        let specs = Specs::new(region);
+        let specs = BucketSpecs::new(region);
         let mut begin = |bucket: BucketId| {
             let tracked = borrowed.get_mut(&bucket).filter(|tracked| tracked.demand.is_permits())?;
             let is_due = tracked.read_permits_at <= now && tracked.borrower.has_timed_lease(now);

@@ -5,7 +5,7 @@
 
 use super::borrowed::Borrowed;
 use super::borrower::MaintenanceRequest;
-use super::liveness::Renewals;
+use super::liveness::LivenessRenewals;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -67,7 +67,7 @@ impl LastRenewals {
     pub(super) fn begin(
         region: &Region<impl Log, impl RegionStore>,
         borrowed: &mut Borrowed,
-        liveness: &mut Renewals,
+        liveness: &mut LivenessRenewals,
         joined: LastOccurrence,
         within: Duration,
     ) -> Self {
@@ -99,7 +99,7 @@ impl LastRenewals {
     }
 
     /// Whether all renewals are installed, they have stalled, or the time is up.
-    pub(super) fn are_over(&mut self, borrowed: &Borrowed, liveness: &Renewals) -> bool {
+    pub(super) fn are_over(&mut self, borrowed: &Borrowed, liveness: &LivenessRenewals) -> bool {
         let now = clock::now();
         let is_renewed = |bucket: &mut BucketId| {
             let tracked = borrowed.get(bucket);

@@ -3,7 +3,7 @@
 
 use super::borrowed::{Borrowed, URGENT};
 use super::borrower::LeaseUpdate;
-use super::spec::Specs;
+use super::spec::BucketSpecs;
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
 use quorate_limiter::demand::RequestState;
@@ -86,7 +86,7 @@ impl Installer {
 pub(super) async fn write_queued(region: &Region<impl Log, impl RegionStore>, borrowed: &mut Borrowed) {
     let (core, now) = (region.core(), clock::now());
     for _ in 0..ROUND_MAX / BATCH {
-        let (batch, specs) = (borrowed.take_installs(now, BATCH), Specs::new(region));
+        let (batch, specs) = (borrowed.take_installs(now, BATCH), BucketSpecs::new(region));
         if batch.is_empty() {
             return;
         }

@@ -9,7 +9,7 @@ use quorate_region::pace::{LastOccurrence, RETRY_INTERVAL};
 use quorate_store::RegionStore;
 
 #[derive(Debug, Default)]
-pub(super) struct Leader {
+pub(super) struct LeaderDuties {
     ticked: LastOccurrence,
     raised_level: LastOccurrence,
     /// The earliest scheduled change that was due at the last `Op::MakeDueChanges`, sent at `made_changes`.
@@ -17,7 +17,7 @@ pub(super) struct Leader {
     made_changes: LastOccurrence,
 }
 
-impl Leader {
+impl LeaderDuties {
     /// Whether to propose an entry, even an empty one: see
     /// [`Pool::needs_ticks`](quorate_pool::Pool::needs_ticks).
     pub(super) fn ticks(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) -> bool {

@@ -15,7 +15,7 @@ use quorate_store::RegionStore;
 
 /// The renewals of one daemon. Times are on its monotonic clock.
 #[derive(Debug)]
-pub(super) struct Renewals {
+pub(super) struct LivenessRenewals {
     length: Micros,
     /// The store's time before the oldest renewal that the pool has not applied.
     unanswered: Option<Micros>,
@@ -28,7 +28,7 @@ pub(super) struct Renewals {
     renewed_at: Option<Micros>,
 }
 
-impl Renewals {
+impl LivenessRenewals {
     pub(super) fn new(length: Micros) -> Self {
         let (unanswered, proposed_at, stored, write_at, doubted_before, renewed_at) = Default::default();
         Self { length, unanswered, proposed_at, stored, write_at, doubted_before, renewed_at }

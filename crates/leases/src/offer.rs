@@ -11,7 +11,7 @@ use quorate_region::pace::LastOccurrence;
 use quorate_store::{ConsentTicket, RegionStore, Session};
 
 #[derive(Debug, Default)]
-pub(super) struct Offer {
+pub(super) struct StandbyOffer {
     /// Assumes a standby that the pool does not list, as in the simulation.
     presumes_standby: bool,
     /// The last session whose data this daemon has proposed to offer.
@@ -22,7 +22,7 @@ pub(super) struct Offer {
     proposed: LastOccurrence,
 }
 
-impl Offer {
+impl StandbyOffer {
     pub(super) fn presuming_standby(presumes_standby: bool) -> Self {
         Self { presumes_standby, ..Self::default() }
     }

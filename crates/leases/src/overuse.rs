@@ -26,20 +26,20 @@ const SEARCHES_MAX: usize = 4_096;
 const REPEATS: [Micros; 3] = [Micros::ZERO, Micros::seconds(2), Micros::seconds(30)];
 
 /// The rows of one customer, or of all.
-type Rows = Option<CustomerId>;
+type RowFilter = Option<CustomerId>;
 
 #[derive(Debug, Default)]
-pub(super) struct Overuse {
+pub(super) struct OveruseSearch {
     /// The policy version, the customers' revision and the count of reductions at the last check.
     seen: (u64, u64, u64),
     /// The searches that have yet to begin, by the time at which they are due.
-    waiting: BTreeSet<(Micros, Rows)>,
+    waiting: BTreeSet<(Micros, RowFilter)>,
     /// The searches under way, each with the last bucket that it has read.
-    running: BTreeMap<Rows, Option<BucketId>>,
+    running: BTreeMap<RowFilter, Option<BucketId>>,
     next_at: Micros,
 }
 
-impl Overuse {
+impl OveruseSearch {
     /// Makes the next overused buckets send a lease request, unless the loop has enough to do.
     pub(super) fn run(
         &mut self,
@@ -84,7 +84,7 @@ impl Overuse {
         if (version, reductions) == (pool.version(), pool.customer_reductions()) {
             return;
         }
-        let changed: Vec<Rows> = match pool.customers().changes_since(revision) {
+        let changed: Vec<RowFilter> = match pool.customers().changes_since(revision) {
             Some(changes) if version == pool.version() && self.waiting.len() < SEARCHES_MAX => {
                 changes.iter().map(rows_of).collect()
             }
@@ -117,7 +117,7 @@ impl Overuse {
     }
 }
 
-fn rows_of(change: &EntryChange) -> Rows {
+fn rows_of(change: &EntryChange) -> RowFilter {
     match change {
         EntryChange::Customer(id, _) | EntryChange::Credit(_, CreditOwner::Customer(id), _) => Some(*id),
         EntryChange::Bucket(bucket, _) => Some(CustomerId::in_bucket(*bucket)),

@@ -24,7 +24,7 @@ use std::sync::Arc;
 const EMPTY: InitialLevel = InitialLevel { level: Tokens::ZERO, at: Micros(i64::MAX / 4) };
 
 #[derive(Debug, Default)]
-pub(super) struct Policies {
+pub(super) struct PolicyActivation {
     unmatched_allowed: bool,
     version: u64,
     /// A policy change was settling at the last look.
@@ -38,7 +38,7 @@ pub(super) struct Policies {
     absent: AbsentLevels,
 }
 
-impl Policies {
+impl PolicyActivation {
     pub(super) fn new(unmatched_allowed: bool) -> Self {
         Self { unmatched_allowed, ..Self::default() }
     }

@@ -7,9 +7,9 @@ use super::borrowed::Borrowed;
 use super::borrower::{
     LeaseCeiling, LeaseKind, LeasePlan, MaintenanceRequest, PreparedBucket, RequestContext,
 };
-use super::contact::Contact;
+use super::contact::LogContact;
 use super::resets::Resets;
-use super::spec::{BucketSpec, Specs};
+use super::spec::{BucketSpec, BucketSpecs};
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
 use quorate_limiter::Core;
@@ -42,7 +42,7 @@ pub(super) struct ProposalBatch {
 }
 
 /// A bucket that the store is preparing.
-struct Preparing {
+struct PreparingBucket {
     bucket: BucketId,
     plan: LeasePlan,
     spec: BucketSpec,
@@ -54,7 +54,7 @@ struct Preparing {
     last: LastRequest,
 }
 
-impl Preparing {
+impl PreparingBucket {
     /// Tells the limiter what a token bucket is about to return. Callers may see the smaller lease before
     /// the lease loop does, and would take the difference for a grant on its way.
     fn announce(&self, borrowed: &Borrowed, store_now: Micros) {
@@ -114,7 +114,7 @@ impl ProposalBatch {
         quorate_logging::debug!(%error, "buckets could not be prepared; trying again");
         let now = clock::now();
         let later = if error == StoreError::Fenced { now + RETRY_INTERVAL } else { now + RETRY_STORE };
-        for Preparing { bucket, last, .. } in preparing {
+        for PreparingBucket { bucket, last, .. } in preparing {
             let Some(tracked) = borrowed.get_mut(&bucket) else { continue };
             tracked.demand.set_last_request(last);
             if error == StoreError::Unknown {
@@ -132,14 +132,14 @@ impl ProposalBatch {
         region: &Region<impl Log, impl RegionStore>,
         borrowed: &mut Borrowed,
         resets: &Resets,
-        prepared: impl Iterator<Item = (Preparing, Prepared)>,
+        prepared: impl Iterator<Item = (PreparingBucket, Prepared)>,
         store_now: Micros,
     ) {
         let Some((me, epoch)) = region.joined() else { return };
         let (now, seen, has_started) =
             (clock::now(), region.raft().applied_at(), region.has_dataset_started());
         let pool = region.pool();
-        for (Preparing { bucket, plan, spec, keeping, held_in, known, last }, prepared) in prepared {
+        for (PreparingBucket { bucket, plan, spec, keeping, held_in, known, last }, prepared) in prepared {
             let Some(tracked) = borrowed.get_mut(&bucket) else { continue };
             // Requests that were served since the plan have left the level already.
             let plan = LeasePlan { waiting: plan.waiting.min(tracked.demand.waiting()), ..plan };
@@ -189,8 +189,8 @@ fn store_calls(
     region: &Region<impl Log, impl RegionStore>,
     borrowed: &Borrowed,
     plans: &[(BucketId, LeasePlan)],
-) -> (Vec<Prepare>, Vec<Preparing>) {
-    let (specs, pool) = (Specs::new(region), region.pool());
+) -> (Vec<Prepare>, Vec<PreparingBucket>) {
+    let (specs, pool) = (BucketSpecs::new(region), region.pool());
     let call = |&(bucket, plan): &(BucketId, LeasePlan)| {
         let tracked = borrowed.get(&bucket)?;
         let spec = specs.of(&tracked.demand)?;
@@ -223,7 +223,7 @@ fn store_calls(
         let (known, last) = (tracked.demand.level(), tracked.demand.last_request());
         Some((
             Prepare { bucket, shape, initial, seq, keep },
-            Preparing { bucket, plan, spec, keeping, held_in, known, last },
+            PreparingBucket { bucket, plan, spec, keeping, held_in, known, last },
         ))
     };
     plans.iter().filter_map(call).unzip()
@@ -243,12 +243,12 @@ fn plant_bugs(store: &mut PreparedBucket, plan: &LeasePlan, kind: LeaseKind, is_
 
 /// Opens the proposal's span within the traces of the waiting requests. The resulting installs join the
 /// same traces.
-fn proposal_span(borrowed: &mut Borrowed, preparing: &[Preparing]) -> Span {
+fn proposal_span(borrowed: &mut Borrowed, preparing: &[PreparingBucket]) -> Span {
     if !trace::is_enabled() {
         return Span::none();
     }
     let (mut causes, mut traced) = (Vec::new(), Vec::new());
-    for Preparing { bucket, .. } in preparing {
+    for PreparingBucket { bucket, .. } in preparing {
         let Some(tracked) = borrowed.get_mut(bucket) else { continue };
         tracked.replace_cause(None);
         if let Some(cause) = tracked.demand.take_cause().filter(|_| causes.len() < CAUSES_MAX) {
@@ -273,14 +273,14 @@ fn proposal_span(borrowed: &mut Borrowed, preparing: &[Preparing]) -> Span {
 
 /// The proposals in flight.
 pub(super) struct Proposals {
-    tasks: JoinSet<Proposed>,
+    tasks: JoinSet<FinishedProposal>,
     /// Each proposal's task records its own answer here, so that a busy loop does not look like a silent log.
-    contact: Arc<Mutex<Contact>>,
+    contact: Arc<Mutex<LogContact>>,
 }
 
 impl Proposals {
     pub(super) fn new(rtt_max: Micros) -> Self {
-        Self { tasks: JoinSet::new(), contact: Arc::new(Mutex::new(Contact::new(rtt_max))) }
+        Self { tasks: JoinSet::new(), contact: Arc::new(Mutex::new(LogContact::new(rtt_max))) }
     }
 
     /// Proposes in the background.
@@ -302,17 +302,17 @@ impl Proposals {
                 _ => contact.answered(sent, Micros::from_duration(began.elapsed())),
             }
             span.record("outcome", outcome(&result));
-            Proposed { requests: round.requests, result }
+            FinishedProposal { requests: round.requests, result }
         });
     }
 
     /// The next proposal to finish, or `None` at once if there is none.
-    pub(super) async fn next(&mut self) -> Option<Proposed> {
+    pub(super) async fn next(&mut self) -> Option<FinishedProposal> {
         self.tasks.join_next().await?.ok()
     }
 
     /// A proposal that has finished already.
-    pub(super) fn try_next(&mut self) -> Option<Proposed> {
+    pub(super) fn try_next(&mut self) -> Option<FinishedProposal> {
         self.tasks.try_join_next()?.ok()
     }
 
@@ -320,18 +320,18 @@ impl Proposals {
         self.tasks.len()
     }
 
-    pub(super) fn contact(&self) -> MutexGuard<'_, Contact> {
+    pub(super) fn contact(&self) -> MutexGuard<'_, LogContact> {
         self.contact.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// A finished proposal.
-pub(super) struct Proposed {
+pub(super) struct FinishedProposal {
     requests: Vec<(BucketId, u64)>,
     result: Result<Applied, ProposeError>,
 }
 
-impl Proposed {
+impl FinishedProposal {
     /// Counts the outcome and, if the proposal has failed, wakes its waiting requests. Success needs no
     /// action: leases come only from the local pool.
     pub(super) fn report(&self, core: &Core, borrowed: &mut Borrowed) {

@@ -2,25 +2,25 @@
 
 use super::borrowed::Borrowed;
 use super::clock_reports::ClockReports;
-use super::debts::Debts;
-use super::demand::Planner;
+use super::debts::DebtPublisher;
+use super::demand::BatchPlanner;
 use super::drain::{self, Drain};
 use super::expiries::ExpiryReadings;
 use super::give_back::AutomaticGiveBack;
 use super::handover::{LastRenewals, Resumption};
 use super::install::{self, Installer};
-use super::leader::Leader;
-use super::liveness::Renewals;
+use super::leader::LeaderDuties;
+use super::liveness::LivenessRenewals;
 use super::losses::{self, MoveTimes};
 use super::memory::LedgerMemory;
-use super::offer::Offer;
-use super::overuse::Overuse;
+use super::offer::StandbyOffer;
+use super::overuse::OveruseSearch;
 use super::pauses::PauseExchange;
-use super::policies::Policies;
-use super::request::{ProposalBatch, Proposals, Proposed};
+use super::policies::PolicyActivation;
+use super::request::{FinishedProposal, ProposalBatch, Proposals};
 use super::resets::Resets;
 use super::session::{self, Joining};
-use super::slowed::Slowed;
+use super::slowed::SlowedBuckets;
 use super::sweep::Sweep;
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
@@ -79,25 +79,25 @@ pub struct LeaseLoop<L, S> {
     expiries: ExpiryReadings,
     installer: Installer,
     joining: Joining,
-    offer: Offer,
+    offer: StandbyOffer,
     /// This daemon or another of the region may have had a session with a store.
     had_session: bool,
-    liveness: Renewals,
-    policies: Policies,
+    liveness: LivenessRenewals,
+    policies: PolicyActivation,
     sweep: Sweep,
-    slowed: Slowed,
-    overuse: Overuse,
+    slowed: SlowedBuckets,
+    overuse: OveruseSearch,
     memory: LedgerMemory,
     resets: Resets,
     clock_reports: ClockReports,
     resumption: Resumption,
-    leader: Leader,
+    leader: LeaderDuties,
     giving_back: AutomaticGiveBack,
     /// When the region last had no policies, because the cluster was not founded or had not added it.
     unfounded: LastOccurrence,
     losses: LastOccurrence,
     moves: MoveTimes,
-    debts: Debts,
+    debts: DebtPublisher,
     /// The pool's record of what the region's dataset lacks, as of the last check.
     gaps: Option<Gaps>,
     handed_back: LastOccurrence,
@@ -127,22 +127,22 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             expiries: ExpiryReadings::default(),
             installer: Installer::default(),
             joining: Joining::default(),
-            offer: Offer::default(),
-            liveness: Renewals::new(LIVENESS_DEFAULT),
-            policies: Policies::new(unmatched_allowed),
+            offer: StandbyOffer::default(),
+            liveness: LivenessRenewals::new(LIVENESS_DEFAULT),
+            policies: PolicyActivation::new(unmatched_allowed),
             sweep: Sweep::default(),
-            slowed: Slowed::default(),
-            overuse: Overuse::default(),
+            slowed: SlowedBuckets::default(),
+            overuse: OveruseSearch::default(),
             memory: LedgerMemory::default(),
             resets: Resets::default(),
             clock_reports: ClockReports::default(),
             resumption: Resumption::default(),
-            leader: Leader::default(),
+            leader: LeaderDuties::default(),
             giving_back: AutomaticGiveBack::default(),
             unfounded: LastOccurrence::default(),
             losses: LastOccurrence::default(),
             moves: MoveTimes::default(),
-            debts: Debts::default(),
+            debts: DebtPublisher::default(),
             gaps: None,
             handed_back: LastOccurrence::default(),
             accounting: Accounting::default(),
@@ -161,7 +161,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     /// Sets how long one renewal keeps the region live.
     #[must_use]
     pub fn live_for(self, length: Duration) -> Self {
-        Self { liveness: Renewals::new(Micros::from_duration(length)), ..self }
+        Self { liveness: LivenessRenewals::new(Micros::from_duration(length)), ..self }
     }
 
     /// Keeps usage that the log cannot take yet in this folder.
@@ -190,7 +190,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     /// Says whether the region has a standby that the pool does not know.
     #[must_use]
     pub fn presuming_standby(self, has_standby: bool) -> Self {
-        Self { offer: Offer::presuming_standby(has_standby), ..self }
+        Self { offer: StandbyOffer::presuming_standby(has_standby), ..self }
     }
 
     /// Sets the stop `note`, in which each daemon tells the next whether it has reported all usage.
@@ -276,7 +276,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         }
     }
 
-    fn on_proposed(&mut self, done: &Proposed) {
+    fn on_proposed(&mut self, done: &FinishedProposal) {
         // First update the contact, so that requests which wake to a failure may decide alone.
         self.watch_contact(clock::now());
         done.report(self.region.core(), &mut self.borrowed);
@@ -315,7 +315,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                 let (pool, rtt, doubted_before) =
                     (region.pool(), self.installer.rtt(), self.liveness.doubted_before());
                 let planner =
-                    Planner::new(region, &pool, &self.resets, &self.memory, rtt, doubted_before, now);
+                    BatchPlanner::new(region, &pool, &self.resets, &self.memory, rtt, doubted_before, now);
                 planner.plan(&mut self.borrowed, batch)
             };
             if !plans.is_empty() {

@@ -33,13 +33,13 @@ const REPEATED_FOR: Micros = Micros::seconds(120);
 const SPAN: Micros = Micros::seconds(5);
 
 #[derive(Debug, Default)]
-pub(super) struct Slowed {
+pub(super) struct SlowedBuckets {
     seen: Option<Arc<ActivePolicies>>,
     /// For each recent change that has slowed a bucket: when it came, and the policies before it.
     past: VecDeque<(Micros, Arc<ActivePolicies>)>,
     /// See [`RegionStore::generation`].
     generation: u64,
-    search: Option<Search>,
+    search: Option<ProlongSearch>,
     /// The customers' buckets to read, each as its due time, its policy's id and its own id.
     reads: VecDeque<(Micros, u32, BucketId)>,
     /// After a failure of the store, the time of the next attempt.
@@ -47,7 +47,7 @@ pub(super) struct Slowed {
 }
 
 #[derive(Debug, Default)]
-struct Search {
+struct ProlongSearch {
     slowdowns: Slowdowns,
     due: Micros,
     place: KeyCursor,
@@ -55,7 +55,7 @@ struct Search {
     again_at: Option<Micros>,
 }
 
-impl Slowed {
+impl SlowedBuckets {
     /// When [`Self::run`] has work.
     pub(super) fn next_at(&self) -> Micros {
         let due = self.search.iter().map(|search| search.due).chain(self.reads.front().map(|read| read.0));

@@ -58,14 +58,14 @@ impl BucketSpec {
 }
 
 /// Finds the parameters of buckets at one moment.
-pub struct Specs<'a> {
+pub struct BucketSpecs<'a> {
     active: Arc<ActivePolicies>,
     time: &'a ClusterTime,
     dataset_origin: DatasetOrigin,
     store_now: Micros,
 }
 
-impl<'a> Specs<'a> {
+impl<'a> BucketSpecs<'a> {
     pub(super) fn new(region: &'a Region<impl Log, impl RegionStore>) -> Self {
         let (core, store) = (region.core(), region.store());
         Self {

@@ -1,14 +1,14 @@
 //! How customers reach replicas, apart from the policies.
 //!
-//! The store holds the customers in pieces, and an [`Index`] with their digests. Each bulletin has the
+//! The store holds the customers in pieces, and an [`PieceIndex`] with their digests. Each bulletin has the
 //! [`RecentChanges`], so a replica that keeps up reads nothing else. A replica that starts, has missed
 //! changes or has a new member reads the index, and then the pieces that it lacks.
 
 mod reader;
 mod writer;
 
-pub(super) use reader::Reader;
-pub(super) use writer::Writer;
+pub(super) use reader::CustomersReader;
+pub(super) use writer::CustomersWriter;
 
 use quorate_quota::customers::{CustomersHeader, EntryChange};
 use serde::{Deserialize, Serialize};
@@ -21,7 +21,7 @@ fn digest(piece: &[u8]) -> Digest {
 
 /// Lists the pieces of the customers at one revision, by digest. It is written after those pieces.
 #[derive(Debug, Serialize, Deserialize)]
-struct Index {
+struct PieceIndex {
     /// See [`RecentChanges::session`].
     session: u64,
     outline: CustomersHeader,

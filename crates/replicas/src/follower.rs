@@ -1,6 +1,6 @@
 //! A replica's task: adopts what the member publishes, and reports its own status.
 
-use super::customers::{Reader, RecentChanges};
+use super::customers::{CustomersReader, RecentChanges};
 use super::edition::{Edition, LaterChanges};
 use super::liveness_socket::LivenessSocket;
 use super::messages::{Bulletin, Debt, PERIOD, ReplicaReport, ReplicaStatus, SILENT_AFTER, decode, encode};
@@ -64,11 +64,11 @@ pub struct Follower<S> {
     accounts: Arc<RemoteAccounts>,
     published: Notify,
     started_at: Micros,
-    state: Mutex<State>,
+    state: Mutex<FollowerState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct FollowerState {
     gate: Option<ReplicaGate>,
     /// The dataset of `gate`.
     dataset_id: u64,
@@ -230,7 +230,7 @@ impl<S: ReplicaLink> Follower<S> {
 
     /// Reads the member's last publication, and applies it. `customers` is set while customers travel apart
     /// from the editions.
-    async fn read(&self, customers: &mut Option<Reader>) -> Result<(), StoreError> {
+    async fn read(&self, customers: &mut Option<CustomersReader>) -> Result<(), StoreError> {
         let dataset_id = self.store.dataset().ok_or(StoreError::Unavailable)?.id;
         let board = self.store.read_publication().await?;
         let shared = self.store.shared_clock().ok_or(StoreError::Unavailable)?;
@@ -265,14 +265,14 @@ impl<S: ReplicaLink> Follower<S> {
         Ok(())
     }
 
-    async fn read_customers(&self, customers: &mut Option<Reader>, recent: Option<RecentChanges>) {
+    async fn read_customers(&self, customers: &mut Option<CustomersReader>, recent: Option<RecentChanges>) {
         let Some(recent) = recent else {
             *customers = None;
             return;
         };
         let reader = customers.get_or_insert_with(|| {
             let active = self.core.active();
-            Reader::new(active.is_known().then(|| active.customers.customer_map.clone()))
+            CustomersReader::new(active.is_known().then(|| active.customers.customer_map.clone()))
         });
         match reader.step(&self.store, &recent).await {
             Ok(true) => self.wake(),
@@ -287,7 +287,7 @@ impl<S: ReplicaLink> Follower<S> {
     fn adopt(
         &self,
         edition: &[u8],
-        (later, customers): (&LaterChanges, &mut Option<Reader>),
+        (later, customers): (&LaterChanges, &mut Option<CustomersReader>),
         newest: u64,
         shared: SharedClock,
     ) -> Option<(u64, Option<&'static str>)> {
@@ -430,7 +430,7 @@ impl<S: ReplicaLink> Follower<S> {
         })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, FollowerState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

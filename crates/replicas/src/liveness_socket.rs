@@ -62,11 +62,11 @@ fn address(id: u64) -> io::Result<String> {
 pub struct LivenessSocket {
     id: u64,
     listener: Option<UnixListener>,
-    state: Mutex<State>,
+    state: Mutex<SocketState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct SocketState {
     watchers: Vec<UnixStream>,
     may_hold_usage: bool,
     failed_at: Micros,
@@ -115,7 +115,7 @@ impl LivenessSocket {
         self.tell(&mut self.state(), false);
     }
 
-    fn tell(&self, state: &mut State, may_hold_usage: bool) {
+    fn tell(&self, state: &mut SocketState, may_hold_usage: bool) {
         if std::mem::replace(&mut state.may_hold_usage, may_hold_usage) != may_hold_usage {
             state.watchers.retain(|watcher| self.write(watcher, may_hold_usage));
         }
@@ -152,7 +152,7 @@ impl LivenessSocket {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, SocketState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -182,14 +182,14 @@ fn listen(name: &str) -> io::Result<UnixListener> {
 
 /// A member's connection to one replica's liveness socket.
 #[derive(Debug)]
-pub(super) struct Watcher {
+pub(super) struct SocketWatcher {
     id: u64,
     stream: UnixStream,
     /// The last message, and the beginning of the next.
     read: Vec<u8>,
 }
 
-impl Watcher {
+impl SocketWatcher {
     /// Connects to the replica `id`. `None` unless it runs on this host.
     pub(super) fn of(id: u64) -> Option<Self> {
         Some(Self { id, stream: connect(&address(id).ok()?).ok()?, read: Vec::new() })
@@ -224,7 +224,7 @@ mod tests {
         for has_failed in [false, true] {
             let place = format!("test {}", rand::random::<u64>());
             let liveness_socket = LivenessSocket::new(&place);
-            let (id, mut watcher) = (liveness_socket.id(), Watcher::of(liveness_socket.id()).unwrap());
+            let (id, mut watcher) = (liveness_socket.id(), SocketWatcher::of(liveness_socket.id()).unwrap());
             let is_watched = async {
                 while liveness_socket.state().watchers.is_empty() {
                     tokio::task::yield_now().await;

@@ -10,7 +10,7 @@
 #[cfg(test)]
 mod tests;
 
-use super::customers::Writer;
+use super::customers::CustomersWriter;
 use super::edition::{Edition, LaterChanges};
 use super::history::{HistoryFile, ReplicaHistory};
 use super::messages::{
@@ -71,7 +71,7 @@ pub(super) struct Publisher<S, H> {
     known: ReplicaHistory,
     pub config: HostConfig,
     /// The state of the last publication. `None` before the first one of a session.
-    published: Option<Published>,
+    published: Option<LastPublication>,
     /// The member has had policies. If they become unknown after that, the region was removed.
     had_policies: bool,
     /// Since when the member has published without hearing a replica.
@@ -81,7 +81,7 @@ pub(super) struct Publisher<S, H> {
 }
 
 /// The last publication in the store.
-struct Published {
+struct LastPublication {
     session: Session,
     /// The number of the oldest edition that the gate admits, if there is a gate.
     oldest: Option<u64>,
@@ -95,7 +95,7 @@ struct Published {
     /// Published editions, each with the time from which the gate excludes all older ones.
     maturing: VecDeque<(Micros, u64, Enforced)>,
     /// Writes the customers to the store. `None` until the member may publish.
-    customers: Option<Writer>,
+    customers: Option<CustomersWriter>,
 }
 
 impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
@@ -220,7 +220,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         self.store.publish(session, None).await == Ok(true)
     }
 
-    async fn read(&self, session: Session) -> Result<Published, StoreError> {
+    async fn read(&self, session: Session) -> Result<LastPublication, StoreError> {
         // Replicas must not find tokens in the store that the member has spent during an outage.
         self.core.repay_fallback(&self.store).await?;
         let board = self.store.read_publication().await?;
@@ -233,7 +233,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         if absence > SILENT_AFTER {
             self.core.faults().note_absence(absence - SILENT_AFTER);
         }
-        Ok(Published {
+        Ok(LastPublication {
             session,
             oldest: board.gate.map(|ReplicaGate { oldest, .. }| oldest),
             newest: board.gate.map_or(0, |ReplicaGate { newest, .. }| newest),
@@ -249,7 +249,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
 
     /// Whether the member may replace the stored edition. A starting member may not until it has joined, or
     /// its policies are at least as new.
-    fn may_publish(&mut self, active: &ActivePolicies, published: &Published) -> bool {
+    fn may_publish(&mut self, active: &ActivePolicies, published: &LastPublication) -> bool {
         self.had_policies |= active.is_known();
         if !active.is_known() {
             return self.had_policies;
@@ -258,7 +258,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         !active.awaits_store && (has_caught_up || active.version >= published.bulletin.version)
     }
 
-    async fn write_customers(&mut self, published: &mut Published) -> Result<(), StoreError> {
+    async fn write_customers(&mut self, published: &mut LastPublication) -> Result<(), StoreError> {
         let (active, policies) = (self.core.active(), self.config.progress.borrow().policies);
         // The lease loop tells its progress just after it has activated the first policies.
         if !self.may_publish(&active, published) || active.is_known() && policies == 0 {
@@ -267,13 +267,13 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let (session, customer_map) = (published.session, &active.customers.customer_map);
         published
             .customers
-            .get_or_insert_with(|| Writer::new(session, customer_map))
+            .get_or_insert_with(|| CustomersWriter::new(session, customer_map))
             .step(&self.store, customer_map)
             .await;
         Ok(())
     }
 
-    async fn publish(&mut self, published: &mut Published) -> Result<(), StoreError> {
+    async fn publish(&mut self, published: &mut LastPublication) -> Result<(), StoreError> {
         self.write_customers(published).await?;
         let now = clock::now();
         let active = self.core.active();

@@ -34,7 +34,7 @@ const FORGET_AFTER: Micros = Micros::seconds(10);
 /// The most buckets in one message.
 const MESSAGE_BUCKETS_MAX: usize = 1_024;
 
-struct Tracked {
+struct ReportedBucket {
     demand: Arc<BucketDemand>,
     /// As of the last report: the cost of the waiting requests, and when the level was seen.
     reported: (Tokens, Micros),
@@ -56,8 +56,8 @@ pub(super) struct Reporter<'a, S> {
 }
 
 #[derive(Default)]
-struct Buckets {
-    tracked: BTreeMap<BucketId, Tracked>,
+struct ReportedBuckets {
+    tracked: BTreeMap<BucketId, ReportedBucket>,
     /// The buckets to sample for the next report.
     due: BTreeSet<BucketId>,
     /// Requests wait for the next report.
@@ -70,7 +70,7 @@ struct Buckets {
 
 impl<S: ReplicaLink> Reporter<'_, S> {
     pub async fn run(self) -> Infallible {
-        let mut buckets = Buckets::default();
+        let mut buckets = ReportedBuckets::default();
         let mut next = receive(self.store, Mailbox::Replica(self.id)).boxed();
         let (mut sent_at, mut swept_at) = (clock::now(), clock::now());
         loop {
@@ -121,7 +121,7 @@ impl<S: ReplicaLink> Reporter<'_, S> {
     }
 
     /// Sends the member whatever is due. Returns whether there was anything to report.
-    async fn report(&self, buckets: &mut Buckets) -> bool {
+    async fn report(&self, buckets: &mut ReportedBuckets) -> bool {
         let shared = self.store.shared_clock().unwrap_or_default();
         // Taken first, so that a request that begins to wait during the sample hurries the next report.
         let (mut inquiries, mut open) = (self.pool.take_inquiries(), self.accounts.take_requests());
@@ -153,7 +153,7 @@ impl<S: ReplicaLink> Reporter<'_, S> {
         has_reported
     }
 
-    fn on_news(&self, buckets: &mut Buckets, news: &NewsBatch) {
+    fn on_news(&self, buckets: &mut ReportedBuckets, news: &NewsBatch) {
         if news.has_published || self.pool.member_is_away() {
             self.published.notify_one();
         }
@@ -206,10 +206,10 @@ fn one_token(core: &Core, policy: u32) -> Tokens {
     core.active().policy(policy).map(|active| active.policy.scale).unwrap_or_default().one()
 }
 
-impl Buckets {
+impl ReportedBuckets {
     fn track_flagged(&mut self, core: &Core, now: Micros) {
         for demand in core.demand().take_flagged() {
-            let new = || Tracked {
+            let new = || ReportedBucket {
                 demand: Arc::clone(&demand),
                 reported: Default::default(),
                 largest: Tokens::ZERO,
@@ -267,7 +267,7 @@ impl Buckets {
     }
 }
 
-impl Tracked {
+impl ReportedBucket {
     /// Takes the bucket's demand for the next report. `None` if the member knows all of it already.
     fn sample(&mut self, now: Micros, shared: SharedClock) -> Option<Demand> {
         let demand = &self.demand;

@@ -37,12 +37,12 @@ pub struct KnownReplica {
 
 #[derive(Debug, Default)]
 pub struct Roster {
-    state: Mutex<State>,
+    state: Mutex<RosterState>,
     pub(super) unbilled: UnbilledReplicas,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct RosterState {
     replicas: BTreeMap<u64, KnownReplica>,
     /// The replicas' traffic readings, each with the number of its parts that the meter has had.
     traffic: Vec<(MeterReading, i64)>,
@@ -129,7 +129,7 @@ impl Roster {
         core.metrics().replicas.ready.set(i64::try_from(ready).unwrap_or(i64::MAX));
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, RosterState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

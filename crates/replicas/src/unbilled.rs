@@ -12,7 +12,7 @@
 //! | is only silent | a gap without an end |
 //! | is heard again with an empty backlog | the withdrawal of that gap |
 
-use super::liveness_socket::{self, Watcher};
+use super::liveness_socket::{self, SocketWatcher};
 use super::messages::{PERIOD, UsageStatus};
 use quorate_clock as clock;
 use quorate_pool::ReplicaFate;
@@ -57,7 +57,7 @@ struct LastStatus {
     has_backlog: bool,
     /// `None` while the replica may be running. Once it has ended: whether it may have held usage.
     end: Option<bool>,
-    watcher: Option<Watcher>,
+    watcher: Option<SocketWatcher>,
     /// The log has a gap for the replica's silence.
     is_in_log: bool,
 }
@@ -95,7 +95,7 @@ impl UnbilledReplicas {
         // A status may have waited for the member.
         let at = clock::now() - (shared.now() - sent_at).or_zero();
         let empty_at = before.as_ref().filter(|_| has_backlog).map_or(at, |before| before.empty_at);
-        let watcher = before.map_or_else(|| Watcher::of(id), |before| before.watcher);
+        let watcher = before.map_or_else(|| SocketWatcher::of(id), |before| before.watcher);
         let end = has_stopped.then_some(has_backlog);
         if all.len() < HEARD_MAX {
             let (data, is_in_log) = (dataset.id, false);
@@ -155,7 +155,7 @@ impl UnbilledReplicas {
     /// Notes which replicas on this host have ended.
     fn watch(&self, store: &impl ReplicaLink) {
         for (id, heard) in self.heard().iter_mut().filter(|(_, heard)| heard.end.is_none()) {
-            heard.end = heard.watcher.as_mut().and_then(Watcher::end);
+            heard.end = heard.watcher.as_mut().and_then(SocketWatcher::end);
             if let Some(shared) = store.shared_clock().filter(|_| heard.end.is_some()) {
                 self.usage.may_charge(heard.data, *id, shared.now());
             }

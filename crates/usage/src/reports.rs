@@ -17,10 +17,10 @@ pub(super) use self::gaps::GapReports;
 pub use self::last_totals::ANSWERED_WITHIN;
 pub use self::of_replicas::ReplicaUsage;
 
-use self::copies::Copies;
+use self::copies::UnreportedCopies;
 use self::ended::{EndedKeys, EndedWindowsPass};
 use self::erasure::Eraser;
-use self::pace::{COUNTS_MAX, Pace, REPORT_GAP};
+use self::pace::{COUNTS_MAX, REPORT_GAP, ReportPace};
 use self::recount::Recount;
 use quorate_clock as clock;
 use quorate_limiter::Core;
@@ -75,11 +75,11 @@ type ReportId = (u64, u64);
 #[derive(Debug, Default)]
 pub struct UsageReports {
     seq: u64,
-    pace: Pace,
+    pace: ReportPace,
     /// The call to the store that is under way, and its result until the next step.
-    call: JoinSet<Result<Called, StoreError>>,
-    called: Option<Called>,
-    unsent: Option<Unsent>,
+    call: JoinSet<Result<StoreCallResult, StoreError>>,
+    called: Option<StoreCallResult>,
+    unsent: Option<UnsentReport>,
     /// When the store last answered, and when it first did after an outage.
     answered: LastOccurrence,
     resumed: LastOccurrence,
@@ -89,7 +89,7 @@ pub struct UsageReports {
     sent: Option<SentUsage>,
     /// Since when reports have been sent without the pool confirming any.
     unconfirmed_since: Option<Micros>,
-    copies: Copies,
+    copies: UnreportedCopies,
     /// When to copy unreported counts to the disk next, and which page of them.
     copy_next: (Micros, usize),
     ended: EndedKeys,
@@ -120,7 +120,7 @@ struct SentUsage {
 
 /// A report that waits until the disk has the copies' `change` with this number, but no longer than `until`.
 #[derive(Debug)]
-struct Unsent {
+struct UnsentReport {
     report: Vec<Op>,
     change: u64,
     until: Micros,
@@ -137,7 +137,7 @@ enum ReportedDataset {
 
 /// The result of a call to the store.
 #[derive(Debug)]
-enum Called {
+enum StoreCallResult {
     /// The store has read counts for a report of this epoch, at this cluster time.
     Read {
         read: UsageReading,
@@ -165,7 +165,7 @@ struct UsageReading {
 impl UsageReports {
     /// Keeps in this folder what the log cannot take yet.
     pub fn keep_in(&mut self, data_dir: &Path) {
-        self.copies = Copies::open(data_dir);
+        self.copies = UnreportedCopies::open(data_dir);
     }
 
     /// Reports the remaining usage as the daemon stops. If the log then has all of it, the stop note says so.
@@ -215,7 +215,7 @@ impl UsageReports {
         Some(())
     }
 
-    fn keep_result(&mut self, called: Result<Called, StoreError>) {
+    fn keep_result(&mut self, called: Result<StoreCallResult, StoreError>) {
         self.called = called
             .inspect_err(
                 |error| quorate_logging::debug!(target: LOG_TARGET, %error, "a call for usage has failed"),
@@ -304,12 +304,12 @@ impl UsageReports {
     fn note(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
-        called: Called,
+        called: StoreCallResult,
         now: Micros,
     ) -> Option<(UsageReading, u64, Micros)> {
         match called {
-            Called::Read { read, epoch, cluster_time } => return Some((read, epoch, cluster_time)),
-            Called::Copied { read: UsageReading { session, at, found }, last_read, has_marked } => {
+            StoreCallResult::Read { read, epoch, cluster_time } => return Some((read, epoch, cluster_time)),
+            StoreCallResult::Copied { read: UsageReading { session, at, found }, last_read, has_marked } => {
                 self.copies.add(session, last_read, &found.counts, has_marked || self.has_room(region));
                 self.copy_next = match (found.backlog.is_positive(), has_marked) {
                     (false, _) => (at + RETRY_INTERVAL, 0),
@@ -317,8 +317,8 @@ impl UsageReports {
                     (true, false) => (at + PAGE_GAP, self.copy_next.1 + 1),
                 };
             }
-            Called::Dropped(pass) => self.ended.advance(pass, now),
-            Called::Confirmed => {}
+            StoreCallResult::Dropped(pass) => self.ended.advance(pass, now),
+            StoreCallResult::Confirmed => {}
         }
         None
     }
@@ -354,7 +354,11 @@ impl UsageReports {
                 (region.session_store(), region.core().time().now().unwrap_or_default());
             self.call.spawn(async move {
                 let found = store.unreported(max, Listing::Oldest).await?;
-                Ok(Called::Read { read: UsageReading { session, at: now, found }, epoch, cluster_time })
+                Ok(StoreCallResult::Read {
+                    read: UsageReading { session, at: now, found },
+                    epoch,
+                    cluster_time,
+                })
             });
         }
     }
@@ -447,7 +451,8 @@ impl UsageReports {
         }
         let report =
             ops_of(region, report, (former.unwrap_or(session.dataset_id), counts), self.heard_until.take());
-        self.unsent = Some(Unsent { report, change: self.copies.changes().0, until: now + DISK_WAIT_MAX });
+        self.unsent =
+            Some(UnsentReport { report, change: self.copies.changes().0, until: now + DISK_WAIT_MAX });
     }
 
     fn ready_report(&mut self, now: Micros) -> Option<Vec<Op>> {
@@ -479,7 +484,7 @@ impl UsageReports {
                 if !obsolete.is_empty() {
                     store.mark_counts(obsolete, CountStatus::Obsolete).await?;
                 }
-                Ok(Called::Confirmed)
+                Ok(StoreCallResult::Confirmed)
             });
         }
     }
@@ -507,7 +512,11 @@ impl UsageReports {
             let has_marked = marks
                 && found.backlog.is_positive()
                 && store.mark_counts(found.counts.clone(), mark).await.is_ok();
-            Ok(Called::Copied { read: UsageReading { session, at: now, found }, last_read, has_marked })
+            Ok(StoreCallResult::Copied {
+                read: UsageReading { session, at: now, found },
+                last_read,
+                has_marked,
+            })
         });
     }
 
@@ -531,7 +540,9 @@ impl UsageReports {
         };
         let Some((counts, mark, pass)) = step else { return };
         let store = region.session_store();
-        self.call.spawn(async move { store.mark_counts(counts, mark).await.map(|()| Called::Dropped(pass)) });
+        self.call.spawn(async move {
+            store.mark_counts(counts, mark).await.map(|()| StoreCallResult::Dropped(pass))
+        });
     }
 
     fn note_answer(&mut self, now: Micros) {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 const KEPT_BACK_FOR: Micros = Micros::seconds(1);
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Classes {
+pub(super) struct DemandByClass {
     /// The demand of each class, indexed by its rank.
     estimates: Vec<DemandEstimate>,
     /// The tenants, each with its fraction of its class's demand.
@@ -21,7 +21,7 @@ pub(super) struct Classes {
     kept_back: (Tokens, Micros),
 }
 
-impl Classes {
+impl DemandByClass {
     /// Adds a `sample` by class. `offered` and `waiting` are the whole bucket's offered and waiting tokens.
     pub(super) fn add(
         &mut self,

@@ -8,7 +8,7 @@ const INSISTING_FOR: Micros = Micros::seconds(2);
 /// The most that [`INSISTING_FOR`] grows to. It doubles each time that callers leave before they use their
 /// turn.
 const INSISTING_FOR_MAX: Micros = Micros::seconds(16);
-/// A caller who could not wait for its lease is back within this time: `Retry-After` has whole seconds.
+/// A caller who could not wait for its lease is back within this time: `ExpectedRetry-After` has whole seconds.
 const BACK_WITHIN: Micros = Micros::millis(2_500);
 
 #[derive(Clone, Debug)]
@@ -18,25 +18,25 @@ pub(super) struct Denials {
     /// When the bucket last denied a request.
     pub(super) last_at: Micros,
     /// The request that was denied last. `None` once it may have been repeated.
-    retry: Option<Retry>,
+    retry: Option<ExpectedRetry>,
     /// Whether a lease request has asked for more since the last denial.
     pub(super) has_asked: bool,
     /// When requests last resumed after a lull.
     pub(super) resumed_at: Micros,
-    streak: Streak,
+    streak: DenialStreak,
     /// How long a streak of denials must last before its callers count as insisting.
     required: Micros,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Retry {
+pub(super) struct ExpectedRetry {
     pub(super) cost: Tokens,
     /// Smaller requests may have been denied at the same time. Only the largest cost is known.
     may_hide_smaller: bool,
     denied_at: Micros,
 }
 
-impl Retry {
+impl ExpectedRetry {
     /// The time by which the denied callers are expected to retry.
     pub(super) fn until(self) -> Micros {
         self.denied_at + BACK_WITHIN
@@ -50,7 +50,7 @@ impl Retry {
 
 /// A run of denials, in which each came no later than a retry of the one before was due.
 #[derive(Clone, Copy, Debug, Default)]
-struct Streak {
+struct DenialStreak {
     count: u8,
     first_at: Micros,
     last_at: Micros,
@@ -78,16 +78,16 @@ impl Denials {
             self.required = if has_used_turns { INSISTING_FOR } else { doubled };
         }
         if at > before.retry_by || cost > before.cost + before.cost && !before.has_booked {
-            self.streak = Streak { first_at: at, ..Streak::default() };
+            self.streak = DenialStreak { first_at: at, ..DenialStreak::default() };
         }
         let count = self.streak.count.saturating_add(u8::from(at != self.streak.last_at));
-        self.streak = Streak { count, last_at: at, retry_by, cost, ..self.streak };
+        self.streak = DenialStreak { count, last_at: at, retry_by, cost, ..self.streak };
     }
 
     /// Expects a retry from the callers denied `at` this time. `cost` is their largest cost, and `all` the
     /// sum.
     pub(super) fn expect_retry(&mut self, at: Micros, cost: Tokens, all: Tokens) {
-        let retry = Retry { cost, may_hide_smaller: all > cost, denied_at: at };
+        let retry = ExpectedRetry { cost, may_hide_smaller: all > cost, denied_at: at };
         (self.retry, self.has_asked) = (Some(retry), false);
     }
 
@@ -103,14 +103,14 @@ impl Denials {
     }
 
     /// The denied caller who is expected back.
-    pub(super) fn retry(&self, now: Micros) -> Option<Retry> {
+    pub(super) fn retry(&self, now: Micros) -> Option<ExpectedRetry> {
         self.retry.filter(|retry| retry.cost.is_positive() && now < retry.until())
     }
 
     /// The cost of the callers' request, if they keep retrying after denials and so would use all the refill
     /// that they could get.
     pub(super) fn insisting(&self, now: Micros) -> Option<Tokens> {
-        let Streak { count, first_at, last_at, retry_by, cost, .. } = self.streak;
+        let DenialStreak { count, first_at, last_at, retry_by, cost, .. } = self.streak;
         (count >= INSISTING_DENIALS && last_at - first_at >= self.required && now <= retry_by).then_some(cost)
     }
 }

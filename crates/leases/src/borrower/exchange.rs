@@ -28,7 +28,7 @@ const TIMEOUT_MAX: Micros = Micros::seconds(6);
 
 /// One bucket's exchange with the pool. Times are on the daemon's monotonic clock.
 #[derive(Clone, Debug)]
-pub(super) struct Exchange {
+pub(super) struct LeaseExchange {
     /// The newest request's sequence number. It starts from the clock, so it keeps growing when a borrower
     /// is dropped and recreated.
     seq: u64,
@@ -93,7 +93,7 @@ struct HeldLease {
     timed: Option<Micros>,
 }
 
-impl Exchange {
+impl LeaseExchange {
     pub(super) fn new(now: Micros) -> Self {
         let seq = u64::try_from(now.0).unwrap_or(0);
         Self {

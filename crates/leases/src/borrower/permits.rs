@@ -22,7 +22,7 @@ const CHECK_EVERY: Micros = Micros::millis(250);
 const POLL_EVERY: Micros = Micros::seconds(1);
 
 /// One evaluation of a bucket.
-struct Planner<'a> {
+struct PermitPlanner<'a> {
     input: &'a PlannerInput<'a>,
     view: PermitsView,
     held: Tokens,
@@ -35,7 +35,7 @@ struct Planner<'a> {
 
 pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
     let state = input.state;
-    let Some(planner) = Planner::new(input) else { return Advice::default() };
+    let Some(planner) = PermitPlanner::new(input) else { return Advice::default() };
     let is_starved = state.queued > planner.left;
     let plan = if is_starved { planner.take() } else { planner.give().or_else(|| planner.stock_up()) };
     Advice {
@@ -49,7 +49,7 @@ pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
     }
 }
 
-impl<'a> Planner<'a> {
+impl<'a> PermitPlanner<'a> {
     fn new(input: &'a PlannerInput<'a>) -> Option<Self> {
         let state = input.state;
         let view = state.pool.permits(state.policy, state.bucket, state.raft_time(), state.region)?;

@@ -1,7 +1,7 @@
 //! What a planner knows of a bucket, and what it answers.
 
-use super::denials::Retry;
-use super::exchange::Exchange;
+use super::denials::ExpectedRetry;
+use super::exchange::LeaseExchange;
 use super::types::{BorrowerInput, LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::{DemandMix, QuotaView};
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -27,7 +27,7 @@ const IDLE_REQUESTS: i64 = 2;
 /// A planner's input.
 pub(super) struct PlannerInput<'a> {
     pub(super) state: &'a BorrowerInput<'a>,
-    pub(super) exchange: &'a Exchange,
+    pub(super) exchange: &'a LeaseExchange,
     pub(super) demand: Rate,
     /// The demand averaged over a longer time, which has less noise.
     pub(super) steady_demand: Rate,
@@ -49,7 +49,7 @@ pub(super) struct PlannerInput<'a> {
     /// The cost of callers that keep coming back after denials.
     pub(super) insisting: Option<Tokens>,
     /// A denied caller who is expected back.
-    pub(super) retry: Option<Retry>,
+    pub(super) retry: Option<ExpectedRetry>,
     /// The part of `denying_for` since the last lull in the requests.
     pub(super) busy_for: Micros,
     /// When the demand counts as stopped, unless a request comes first.

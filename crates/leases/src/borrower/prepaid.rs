@@ -12,7 +12,7 @@
 //! | is idle | keeps its stock, so that a rare caller does not wait |
 
 use super::planner_input::{Advice, IDLE_AFTER, PlannerInput};
-use super::report::BorrowerReport;
+use super::report::LevelReport;
 use super::types::{LeaseCeiling, LeasePlan};
 use quorate_pool::QuotaView;
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -32,7 +32,7 @@ const STOCK_PERCENT: i64 = 90;
 const LOW_PERCENT: i64 = 70;
 
 /// One evaluation of a bucket.
-struct Planner<'a> {
+struct PrepaidPlanner<'a> {
     input: &'a PlannerInput<'a>,
     view: QuotaView,
     is_active: bool,
@@ -58,8 +58,8 @@ pub(crate) fn is_overstocked(view: &QuotaView) -> bool {
 }
 
 pub(super) fn advise(input: &PlannerInput<'_>, view: QuotaView) -> Advice {
-    let planner = Planner::new(input, view);
-    let rules = [Planner::serve, Planner::give, Planner::fill, Planner::report];
+    let planner = PrepaidPlanner::new(input, view);
+    let rules = [PrepaidPlanner::serve, PrepaidPlanner::give, PrepaidPlanner::fill, PrepaidPlanner::report];
     let again_at = planner.timer().again_at();
     Advice {
         plan: rules.iter().find_map(|rule| rule(&planner)),
@@ -71,7 +71,7 @@ pub(super) fn advise(input: &PlannerInput<'_>, view: QuotaView) -> Advice {
     }
 }
 
-impl<'a> Planner<'a> {
+impl<'a> PrepaidPlanner<'a> {
     fn new(input: &'a PlannerInput<'a>, view: QuotaView) -> Self {
         let state = input.state;
         let is_active = state.queued.is_positive() || state.now < input.last_demand + IDLE_AFTER;
@@ -156,8 +156,8 @@ impl<'a> Planner<'a> {
         (is_low && self.view.left.is_positive()).then(|| self.ask(self.stock))
     }
 
-    fn timer(&self) -> BorrowerReport<'_> {
-        BorrowerReport::new(
+    fn timer(&self) -> LevelReport<'_> {
+        LevelReport::new(
             self.input,
             self.input.doubts_level || self.input.state.level.or_zero() != self.view.unspent_here,
         )

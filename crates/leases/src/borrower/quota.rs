@@ -9,7 +9,7 @@
 //! its level once that has fallen by more than the reserve, or has risen.
 
 use super::planner_input::{Advice, IDLE_AFTER, PlannerInput};
-use super::report::BorrowerReport;
+use super::report::LevelReport;
 use super::types::{LeaseCeiling, LeasePlan};
 use super::{debts, prepaid};
 use quorate_bugs::{Bug, planted};
@@ -28,7 +28,7 @@ const SCARCE_PERCENT: i64 = 10;
 const SCARCE_REQUESTS: i64 = 8;
 
 /// One evaluation of a bucket. Amounts include the reserve.
-struct Planner<'a> {
+struct QuotaPlanner<'a> {
     input: &'a PlannerInput<'a>,
     view: QuotaView,
     is_active: bool,
@@ -55,13 +55,13 @@ pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
     if view.is_prepaid {
         return prepaid::advise(input, view);
     }
-    let Some(planner) = Planner::new(input, view) else { return Advice::default() };
+    let Some(planner) = QuotaPlanner::new(input, view) else { return Advice::default() };
     let plan =
         if planner.view.overdrawn { planner.clear() } else { planner.take().or_else(|| planner.give()) };
     let lacking =
         (state.queued_max - state.level.or_zero() - input.unused_overdraft()).max(state.scale().one());
     let tokens_may_come = input.exchange.awaits_pushes(state) && planner.view.elsewhere >= lacking;
-    let timer = BorrowerReport::new(input, planner.is_level_untold());
+    let timer = LevelReport::new(input, planner.is_level_untold());
     let want = if planner.is_active { planner.stock } else { Tokens::ZERO };
     let report = LeasePlan { want, shortfall: state.debt(), ..planner.keep(Tokens::MAX) };
     let idle_at =
@@ -83,7 +83,7 @@ pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
     }
 }
 
-impl<'a> Planner<'a> {
+impl<'a> QuotaPlanner<'a> {
     fn new(input: &'a PlannerInput<'a>, view: QuotaView) -> Option<Self> {
         let state = input.state;
         let quota = state.pool.whole(state.policy, state.bucket)?;

@@ -75,7 +75,7 @@ const REFILL_WAIT_MAX: Micros = Micros::seconds(1);
 const GRACE: Micros = Micros::seconds(1);
 
 /// One evaluation of a bucket.
-struct Planner<'a> {
+struct RatePlanner<'a> {
     input: &'a PlannerInput<'a>,
     view: RateView,
     /// The turns that regions take with the bucket. `None` unless other regions use it.
@@ -106,7 +106,7 @@ struct Planner<'a> {
 }
 
 pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
-    let Some(planner) = Planner::new(input) else { return Advice::default() };
+    let Some(planner) = RatePlanner::new(input) else { return Advice::default() };
     let (wanted, turn) =
         (planner.plan().map(|plan| LeasePlan { weight: planner.weight, ..plan }), planner.turn());
     let plan = wanted.and_then(|plan| planner.sparing_kept(plan));
@@ -156,7 +156,7 @@ pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
     }
 }
 
-impl<'a> Planner<'a> {
+impl<'a> RatePlanner<'a> {
     fn new(input: &'a PlannerInput<'a>) -> Option<Self> {
         let state = input.state;
         let division = state.pool.division_of(state.policy, state.bucket)?;

@@ -4,13 +4,13 @@ use super::debts;
 use super::planner_input::{PlannerInput, REPORT_WITHIN};
 use quorate_quota::amount::Micros;
 
-pub(super) struct BorrowerReport<'a> {
+pub(super) struct LevelReport<'a> {
     input: &'a PlannerInput<'a>,
     /// When the report is due. `None` while the pool knows the level.
     at: Option<Micros>,
 }
 
-impl<'a> BorrowerReport<'a> {
+impl<'a> LevelReport<'a> {
     pub(super) fn new(input: &'a PlannerInput<'a>, is_level_untold: bool) -> Self {
         Self { input, at: is_level_untold.then(|| input.exchange.requested_at() + REPORT_WITHIN) }
     }

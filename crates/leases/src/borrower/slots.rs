@@ -30,14 +30,14 @@ const UNREPORTED_PERCENT: i64 = 10;
 const STARVED_AFTER: Micros = Micros::seconds(1);
 const OVERLOAD_REQUESTS: i64 = 4;
 /// A denied caller is back within this part of the window, which allows for drift and rounding, plus the
-/// slack: the pool may save slots for others, and `Retry-After` counts whole seconds.
+/// slack: the pool may save slots for others, and `ExpectedRetry-After` counts whole seconds.
 const RETRY_WINDOW_PERCENT: i64 = 105;
 const RETRY_SLACK: Micros = Micros::seconds(3);
 /// How long after its last request an idle lease is checked at the latest, before the bucket is forgotten.
 const LAST_LOOK: Micros = Micros::seconds(55);
 
 /// One evaluation of a bucket.
-struct Planner<'a> {
+struct SlotPlanner<'a> {
     input: &'a PlannerInput<'a>,
     view: SlotView,
     /// The free slots to have.
@@ -45,15 +45,15 @@ struct Planner<'a> {
 }
 
 pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
-    let Some(planner) = Planner::new(input) else { return Advice::default() };
+    let Some(planner) = SlotPlanner::new(input) else { return Advice::default() };
     let rules = [
-        Planner::fit,
-        Planner::give,
-        Planner::take,
-        Planner::claim_occupied,
-        Planner::leave,
-        Planner::report,
-        Planner::rest,
+        SlotPlanner::fit,
+        SlotPlanner::give,
+        SlotPlanner::take,
+        SlotPlanner::claim_occupied,
+        SlotPlanner::leave,
+        SlotPlanner::report,
+        SlotPlanner::rest,
     ];
     let plan =
         if planner.awaits_retry() { planner.fit() } else { rules.iter().find_map(|rule| rule(&planner)) };
@@ -87,7 +87,7 @@ pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
     }
 }
 
-impl<'a> Planner<'a> {
+impl<'a> SlotPlanner<'a> {
     fn new(input: &'a PlannerInput<'a>) -> Option<Self> {
         let state = input.state;
         let view = state.pool.slots(state.policy, state.bucket, state.raft_time(), state.region)?;

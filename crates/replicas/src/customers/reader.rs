@@ -1,6 +1,6 @@
 //! Keeps a replica's copy of the customers. It changes in place, so the replica never holds two.
 
-use super::{Digest, Index, RecentChanges, digest};
+use super::{Digest, PieceIndex, RecentChanges, digest};
 use crate::messages::decode;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
@@ -12,7 +12,7 @@ use quorate_store::link::{CustomersPart, ReplicaLink};
 const STEP_MAX: Micros = Micros::millis(200);
 
 #[derive(Debug)]
-pub(crate) struct Reader {
+pub(crate) struct CustomersReader {
     customer_map: Customers,
     /// The member's session that `customer_map` and its revision come from. `None` while pieces are missing.
     session: Option<u64>,
@@ -23,7 +23,7 @@ pub(crate) struct Reader {
     has_changed: bool,
 }
 
-impl Reader {
+impl CustomersReader {
     /// Begins with the customers that the replica already has, if any.
     pub fn new(customer_map: Option<Customers>) -> Self {
         let (is_usable, customer_map) = (customer_map.is_some(), customer_map.unwrap_or_default());
@@ -56,7 +56,7 @@ impl Reader {
         if !recent.indexed.is_some_and(is_better) {
             return Ok(false);
         }
-        let index = decode::<Index>(&store.read_customers_part(CustomersPart::Index).await?);
+        let index = decode::<PieceIndex>(&store.read_customers_part(CustomersPart::PieceIndex).await?);
         let Some(index) = index.filter(|index| index.session == recent.session) else { return Ok(false) };
         let has_more = self.read_pieces(store, &index).await?;
         self.apply(recent);
@@ -81,7 +81,11 @@ impl Reader {
         true
     }
 
-    async fn read_pieces(&mut self, store: &impl ReplicaLink, index: &Index) -> Result<bool, StoreError> {
+    async fn read_pieces(
+        &mut self,
+        store: &impl ReplicaLink,
+        index: &PieceIndex,
+    ) -> Result<bool, StoreError> {
         let (cut, until) = (IdRanges::new(index.digests.len()), clock::now() + STEP_MAX);
         if self.digests.len() != index.digests.len() {
             self.digests = vec![None; index.digests.len()];

@@ -1,7 +1,7 @@
 //! Keeps the member's customers in the store. A *pass* writes the stale pieces of one revision, and their
 //! index.
 
-use super::{Digest, Index, RecentChanges, digest};
+use super::{Digest, PieceIndex, RecentChanges, digest};
 use crate::messages::{PERIOD, encode};
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
@@ -21,7 +21,7 @@ const REPEAT_FOR: Micros = Micros::seconds(5);
 const RENEW_EVERY: Micros = Micros::seconds(86_400);
 
 /// Writes the customers to the store, during one session.
-pub(crate) struct Writer {
+pub(crate) struct CustomersWriter {
     session: Session,
     cut: IdRanges,
     /// Each piece's digest. `None` unless the store is known to hold the piece.
@@ -41,7 +41,7 @@ pub(crate) struct Writer {
     renews_at: Micros,
 }
 
-impl Writer {
+impl CustomersWriter {
     pub fn new(session: Session, customer_map: &Customers) -> Self {
         let (cut, now) = (IdRanges::of(customer_map), clock::now());
         Self {
@@ -95,7 +95,7 @@ impl Writer {
     /// Deletes the index and all pieces from the store. Whatever a failure leaves there expires.
     pub async fn remove(self, store: &impl ReplicaLink) -> Result<(), StoreError> {
         for part in
-            std::iter::once(CustomersPart::Index).chain((0..self.cut.pieces()).map(CustomersPart::Piece))
+            std::iter::once(CustomersPart::PieceIndex).chain((0..self.cut.pieces()).map(CustomersPart::Piece))
         {
             store.write_customers_part(self.session, part, Bytes::new()).await?;
         }
@@ -142,8 +142,8 @@ impl Writer {
             stale.pop();
         }
         let digests = self.digests.iter().map(|digest| digest.unwrap_or_default()).collect();
-        let index = Index { session: self.session.nonce, outline: customer_map.outline(), digests };
-        store.write_customers_part(self.session, CustomersPart::Index, encode(&index)).await?;
+        let index = PieceIndex { session: self.session.nonce, outline: customer_map.outline(), digests };
+        store.write_customers_part(self.session, CustomersPart::PieceIndex, encode(&index)).await?;
         let now = clock::now();
         self.indexed = Some((customer_map.revision(), now));
         self.pauses_until = now + PAUSE_PER_PIECE.mul_div(i64::try_from(self.pass_size).unwrap_or(0), 1);

@@ -6,7 +6,7 @@
 
 mod files;
 
-use self::files::Files;
+use self::files::CopyFiles;
 use super::ReportId;
 use bytes::Bytes;
 use quorate_quota::bucket::BucketId;
@@ -69,16 +69,16 @@ impl DatasetCopy {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Copies {
+pub(super) struct UnreportedCopies {
     /// Where the copies are saved. With `None` they end with the daemon.
-    files: Option<Files>,
+    files: Option<CopyFiles>,
     /// The copies, oldest first. A dataset has several only until the next [review](Self::review).
     all: Vec<DatasetCopy>,
 }
 
-impl Copies {
+impl UnreportedCopies {
     pub(super) fn open(data_dir: &Path) -> Self {
-        let (files, all) = Files::open(data_dir);
+        let (files, all) = CopyFiles::open(data_dir);
         Self { files: Some(files), all }
     }
 
@@ -89,7 +89,7 @@ impl Copies {
 
     /// The number of the last change, and that of the last one which the disk has taken or refused.
     pub(super) fn changes(&self) -> (u64, u64) {
-        self.files.as_ref().map_or((0, 0), Files::changes)
+        self.files.as_ref().map_or((0, 0), CopyFiles::changes)
     }
 
     /// Copies `counts` that were read in this `session`, after the report `last_read` and before any other.

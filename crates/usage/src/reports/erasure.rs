@@ -21,7 +21,7 @@ const CONFIRM_AGAIN_AFTER: Micros = Micros::seconds(1);
 
 /// One search of the store, for all erasures up to a `number`.
 #[derive(Clone, Debug)]
-pub(super) struct Search {
+pub(super) struct ErasureSearch {
     names: ErasedNames,
     number: u64,
     session: Session,
@@ -32,17 +32,17 @@ pub(super) struct Search {
 
 #[derive(Debug, Default)]
 pub(super) struct Eraser {
-    running: JoinSet<Result<Search, StoreError>>,
+    running: JoinSet<Result<ErasureSearch, StoreError>>,
     /// A finished search, kept until the pool has its confirmation. Searching again would delete what a
     /// customer who has come back has used since.
-    done: Option<Search>,
+    done: Option<ErasureSearch>,
     is_confirmation_due: bool,
     next_at: Micros,
 }
 
 impl Eraser {
     /// The search to confirm with the next report, if any.
-    pub(super) fn take_done(&mut self, session: Session) -> Option<Search> {
+    pub(super) fn take_done(&mut self, session: Session) -> Option<ErasureSearch> {
         let is_due = std::mem::take(&mut self.is_confirmation_due);
         self.done.clone().filter(|search| is_due && search.session == session)
     }
@@ -88,7 +88,8 @@ impl UsageReports {
         let has_just_resumed = !self.answered.is_within(super::LATE_MAX, now);
         let awaits_replicas =
             core.replicas().are_expected() && (has_just_resumed || self.awaits_deferred(core, |_| true, now));
-        let search = Search { names, number, session, is_last: !core.has_backlog() && !awaits_replicas };
+        let search =
+            ErasureSearch { names, number, session, is_last: !core.has_backlog() && !awaits_replicas };
         let store = region.session_store();
         self.eraser.running.spawn(async move { delete(&store, &search.names, known).await.map(|()| search) });
     }
@@ -99,7 +100,7 @@ impl UsageReports {
         region: &Region<impl Log, impl RegionStore>,
         (me, epoch): (RegionId, u64),
         session: Session,
-        Search { names, number, .. }: Search,
+        ErasureSearch { names, number, .. }: ErasureSearch,
         now: Micros,
     ) {
         self.copies.erase(|bucket, label| names.in_label(bucket, label));

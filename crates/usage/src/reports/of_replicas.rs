@@ -13,12 +13,12 @@ const CHARGING_MAX: usize = 16_384;
 
 #[derive(Debug, Default)]
 pub struct ReplicaUsage {
-    state: Mutex<State>,
+    state: Mutex<ReplicaUsageState>,
     departure: watch::Sender<Departure>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct ReplicaUsageState {
     /// The fates that the log has yet to hear, by entry on the unbilled list.
     untold: BTreeMap<u64, ReplicaFate>,
     /// The entries of the unbilled list that have a gap in the log, and whether that gap is open.
@@ -92,7 +92,7 @@ impl ReplicaUsage {
         self.departure.send_replace(Departure::Answered { are_gone });
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ReplicaUsageState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

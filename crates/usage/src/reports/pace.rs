@@ -20,7 +20,7 @@ const LABEL_BYTES_MAX: usize = 512 * 1_024;
 const BEHIND_AFTER: Micros = Micros::millis(1_500);
 
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(super) struct ReportPace {
     due: Micros,
     /// Since when the oldest count that the last report had no room for has been waiting.
     waiting_since: Option<Micros>,
@@ -29,13 +29,13 @@ pub(super) struct Pace {
     fitting: usize,
 }
 
-impl Default for Pace {
+impl Default for ReportPace {
     fn default() -> Self {
         Self { due: Micros::ZERO, waiting_since: None, counts: COUNTS_USUAL, fitting: COUNTS_MAX }
     }
 }
 
-impl Pace {
+impl ReportPace {
     pub(super) fn due(&self) -> Micros {
         self.due
     }
@@ -100,7 +100,7 @@ mod tests {
     /// Also returns how many reports had to leave counts out.
     fn reported(takes: Micros, label_bytes: usize) -> (usize, usize) {
         let count = StoredCount { bucket: BucketId::default(), total: 1, label: vec![0; label_bytes].into() };
-        let (mut pace, mut now, mut all, mut cut) = (Pace::default(), Micros::ZERO, 0, 0);
+        let (mut pace, mut now, mut all, mut cut) = (ReportPace::default(), Micros::ZERO, 0, 0);
         while now < Micros::seconds(10) {
             let mut counts = vec![count.clone(); pace.begin(now)];
             cut += usize::from(!pace.fit(&mut counts, Micros::seconds(5), now));
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn young_counts_wait_for_their_second() {
-        let (mut pace, now) = (Pace::default(), Micros::seconds(7));
+        let (mut pace, now) = (ReportPace::default(), Micros::seconds(7));
         for (backlog, due) in [(0, 1_000), (300, 700), (2_000, 0)] {
             pace.fit(&mut Vec::new(), Micros::millis(backlog), now);
             assert_eq!((pace.due() - now, pace.is_behind(now)), (Micros::millis(due), due == 0));

@@ -3,7 +3,7 @@
 //! Each part of a bucket refills at its own fraction of the rate, and a part that is full loses its refill.
 //! So the parts refill like one bucket only if they become full together.
 
-use super::{Planner, RECORD_ERROR_MAX};
+use super::{RECORD_ERROR_MAX, RatePlanner};
 use crate::borrower::types::LeasePlan;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::lease_times::{UNEVEN_FOR, UNEVEN_PERCENT};
@@ -13,7 +13,7 @@ const LATE_MAX: Micros = Micros::seconds(1);
 /// A full lease keeps room for a request that takes at most this part of the pool.
 const SMALL_REQUEST_PERCENT: i64 = 25;
 
-impl Planner<'_> {
+impl RatePlanner<'_> {
     pub(super) fn even_out(&self) -> Option<LeasePlan> {
         let (burst, tokens) = self.even_lease().filter(|_| self.input.state.now >= self.uneven_until())?;
         Some(LeasePlan { demand: Rate::ZERO, ..self.keep(burst, tokens) })

@@ -4,7 +4,7 @@
 //! rate from the flood. So the region goes by its level. It reports more than its demand when its bucket is
 //! half empty, and gives back to a little less when that is nearly full.
 
-use super::{Planner, REPORT_EVERY};
+use super::{REPORT_EVERY, RatePlanner};
 use crate::borrower::planner_input::IDLE_AFTER;
 use crate::borrower::types::LeasePlan;
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
@@ -29,7 +29,7 @@ const TRIM_PERCENT: i64 = 3;
 /// How often a light region checks its level, since no event tells that the bucket has filled.
 pub(super) const LOOK_EVERY: Micros = Micros::millis(200);
 
-impl Planner<'_> {
+impl RatePlanner<'_> {
     /// The demand that gets the region the lease that it needs now, and the weight of its tenants.
     pub(super) fn demand_if_light(&self) -> (Rate, u32) {
         let (input, state, (rate, burst)) = (self.input, self.input.state, self.view.whole);

@@ -6,7 +6,7 @@
 //! | its bucket lacks tokens, and the pool has rate or empty burst | asks, and gets all of both |
 //! | it is idle, and has far more than its stock | returns full burst, and no rate |
 
-use super::{FILL_MAX, Planner, REST_PERCENT};
+use super::{FILL_MAX, REST_PERCENT, RatePlanner};
 use crate::borrower::planner_input::IDLE_AFTER;
 use crate::borrower::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::TargetStock;
@@ -17,7 +17,7 @@ use quorate_quota::policy::unleased_lack_max;
 /// A busy region takes what its demand spends in this time.
 const STOCK_FOR: Micros = Micros::seconds(2);
 
-impl Planner<'_> {
+impl RatePlanner<'_> {
     /// The plan of the first rule that applies.
     pub(super) fn plan_alone(&self, stock: TargetStock) -> Option<LeasePlan> {
         let (input, state) = (self.input, self.input.state);

@@ -7,7 +7,7 @@
 //! | in its turn | takes all that is free, and answers no claim |
 //! | without a turn, while others take them | keeps only what they can spare |
 
-use super::{Planner, ROOM_PERCENT};
+use super::{ROOM_PERCENT, RatePlanner};
 use crate::borrower::planner_input::IDLE_AFTER;
 use crate::borrower::types::LeasePlan;
 use quorate_pool::{Turn, TurnBooking, TurnsView};
@@ -20,12 +20,12 @@ const GONE_AFTER: Micros = Micros::seconds(9);
 /// How often a waiting region repeats its booking. A store installs no lease later than a minute after its
 /// request, and a long queue of turns takes longer.
 const REBOOK_AFTER: Micros = Micros::seconds(30);
-/// `Retry-After` counts whole seconds, so a caller may come this much later than its tokens.
+/// `ExpectedRetry-After` counts whole seconds, so a caller may come this much later than its tokens.
 const ROUNDING: Micros = Micros::seconds(1);
 /// The time that callers themselves take to come back.
 const CALLER_DELAY: Micros = Micros::millis(150);
 
-impl Planner<'_> {
+impl RatePlanner<'_> {
     /// The region's turn, unless it is over.
     pub(super) fn turn(&self) -> Option<Turn> {
         let turn = self.turns?.own?;
@@ -100,7 +100,7 @@ impl Planner<'_> {
         (self.burst > most).then(|| LeasePlan { demand, is_urgent: true, ..self.keep(most, Tokens::MAX) })
     }
 
-    /// When a caller who is denied now will be back, if it obeys `Retry-After`.
+    /// When a caller who is denied now will be back, if it obeys `ExpectedRetry-After`.
     pub(super) fn retry_by(&self) -> Option<Micros> {
         let (state, refill) = (self.input.state, self.view.whole.0.time_for(self.input.largest_cost)?);
         let hint = refill.min(IDLE_AFTER) + state.rtt + state.rtt;

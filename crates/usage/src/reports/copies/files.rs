@@ -33,21 +33,21 @@ struct StoredCopy {
 }
 
 #[derive(Debug)]
-pub(super) struct Files {
-    writer: Arc<Writer>,
+pub(super) struct CopyFiles {
+    writer: Arc<CopyWriter>,
     /// The bytes of the changes since the copies were last saved whole.
     changed_bytes: usize,
 }
 
 #[derive(Debug)]
-struct Writer {
+struct CopyWriter {
     data_dir: PathBuf,
     whole: DataFile,
-    queue: Mutex<Queue>,
+    queue: Mutex<WriteQueue>,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
+struct WriteQueue {
     whole: Option<Vec<DatasetCopy>>,
     /// The changes to write after `whole`.
     changes: Vec<CopyChange>,
@@ -59,11 +59,11 @@ struct Queue {
     may_append: bool,
 }
 
-impl Files {
+impl CopyFiles {
     /// Opens the files in `data_dir`, and returns the copies that an earlier daemon has left there.
     pub(super) fn open(data_dir: &Path) -> (Self, Vec<DatasetCopy>) {
         let whole = DataFile::new(data_dir, WHOLE);
-        let writer = Writer { data_dir: data_dir.to_owned(), whole, queue: Mutex::default() };
+        let writer = CopyWriter { data_dir: data_dir.to_owned(), whole, queue: Mutex::default() };
         let stored: Vec<StoredCopy> =
             if let Content::Value(all) = writer.whole.read() { all } else { Vec::new() };
         let mut all = Vec::from_iter(stored.into_iter().map(DatasetCopy::from));
@@ -74,7 +74,7 @@ impl Files {
         (Self { writer: Arc::new(writer), changed_bytes: 0 }, all)
     }
 
-    /// See [`Copies::changes`](super::Copies::changes).
+    /// See [`UnreportedCopies::changes`](super::UnreportedCopies::changes).
     pub(super) fn changes(&self) -> (u64, u64) {
         let queue = self.writer.queue();
         (queue.queued, queue.done)
@@ -102,7 +102,7 @@ impl Files {
         self.enqueue(|queue| queue.changes.push(change));
     }
 
-    fn enqueue(&self, add: impl FnOnce(&mut Queue)) {
+    fn enqueue(&self, add: impl FnOnce(&mut WriteQueue)) {
         let mut queue = self.writer.queue();
         add(&mut queue);
         queue.queued += 1;
@@ -113,8 +113,8 @@ impl Files {
     }
 }
 
-impl Writer {
-    fn queue(&self) -> MutexGuard<'_, Queue> {
+impl CopyWriter {
+    fn queue(&self) -> MutexGuard<'_, WriteQueue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
