@@ -244,7 +244,7 @@ impl Borrowed {
                 && let Some(tracked) = self.track_unflagged(region.core(), &pool, me, (policy, bucket), now)
                 && is_pushed
             {
-                tracked.borrower.assign(MaintenanceRequest::Renew);
+                tracked.borrower.schedule_maintenance(MaintenanceRequest::Renew);
             }
         }
     }
@@ -427,7 +427,7 @@ impl Leases for Borrowed {
         let bucket = demand.bucket;
         self.track(demand, now);
         if let Some(tracked) = self.get_mut(&bucket).filter(|tracked| !tracked.borrower.awaits_answer(now)) {
-            tracked.borrower.assign(MaintenanceRequest::Renew);
+            tracked.borrower.schedule_maintenance(MaintenanceRequest::Renew);
         }
     }
 }

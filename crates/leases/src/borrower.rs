@@ -77,7 +77,7 @@ pub struct Borrower {
     /// The demand by class and tenant. Set only if the bucket has `yield` or `fair_by`.
     classes: Option<Box<DemandByClass>>,
     refunds: Refunds,
-    chore: Option<MaintenanceRequest>,
+    maintenance: Option<MaintenanceRequest>,
     /// See [`Self::doubt_level`].
     doubts_level: bool,
     /// About how many requests the bucket has had, up to `u8::MAX`. A bucket with an adopted lease starts
@@ -99,7 +99,7 @@ impl Borrower {
             denials: None,
             classes: None,
             refunds: Refunds::default(),
-            chore: None,
+            maintenance: None,
             doubts_level: false,
             requests: 0,
             awaits_return: false,
@@ -111,7 +111,7 @@ impl Borrower {
     pub fn restart(&mut self, now: Micros) {
         if self.exchange.may_be_granted(now) {
             // The pool would count a lease that the store never gets.
-            self.chore.get_or_insert(MaintenanceRequest::Renew);
+            self.maintenance.get_or_insert(MaintenanceRequest::Renew);
         }
         self.doubts_level = self.may_have_unreported();
         self.exchange.restart(now);
@@ -127,8 +127,8 @@ impl Borrower {
     }
 
     /// Makes the next plan a lease request, whatever the demand.
-    pub fn assign(&mut self, chore: MaintenanceRequest) {
-        self.chore = Some(chore);
+    pub fn schedule_maintenance(&mut self, maintenance: MaintenanceRequest) {
+        self.maintenance = Some(maintenance);
     }
 
     /// Notes that the known level may lack a charge or a refund, until a lease request reads the store again.
@@ -139,7 +139,7 @@ impl Borrower {
     /// Whether a maintenance request is still to be sent, or any lease request is unanswered.
     #[must_use]
     pub fn is_busy(&self) -> bool {
-        self.chore.is_some() || self.exchange.unanswered().is_some()
+        self.maintenance.is_some() || self.exchange.unanswered().is_some()
     }
 
     /// Records the tokens `offered` since the previous call, admitted or not, and the `largest` single cost.
@@ -230,8 +230,8 @@ impl Borrower {
             has_refund: !self.refunds.is_empty() && !state.is_cut_off,
             doubts_level: self.doubts_level,
             is_passing: self.requests <= PASSING_REQUESTS,
-            chore: self
-                .chore
+            maintenance: self
+                .maintenance
                 .or_else(|| self.exchange.has_lost_return(state).then_some(MaintenanceRequest::Renew)),
         };
         let advice = match state.kind {
@@ -246,7 +246,7 @@ impl Borrower {
         }
         self.awaits_return = advice.awaits_return;
         if advice.plan.is_none() {
-            self.chore = None;
+            self.maintenance = None;
         }
         if advice.drops_refunds {
             self.drop_refunds();
@@ -362,7 +362,7 @@ impl Borrower {
     /// Builds the lease request for a plan. The store must already have stopped using what the plan gives up.
     /// Unconfirmed earlier requests that carry tokens are repeated ahead of it.
     pub fn request(&mut self, plan: &LeasePlan, store: &PreparedBucket, context: &RequestContext) -> Vec<Op> {
-        (self.chore, self.doubts_level) = (None, false);
+        (self.maintenance, self.doubts_level) = (None, false);
         // Each request for a token bucket tells of the demand, by which the pool divides the rate.
         let asks = plan.asks_more || matches!(plan.hold, LeaseCeiling::Rate(_));
         self.denials.iter_mut().for_each(|denials| denials.has_asked |= asks);
@@ -453,7 +453,7 @@ impl Borrower {
     /// Whether the borrower has a maintenance request to send, or a refund to deliver.
     #[must_use]
     pub fn owes_request(&self) -> bool {
-        self.chore.is_some() || !self.refunds.is_empty()
+        self.maintenance.is_some() || !self.refunds.is_empty()
     }
 
     /// Whether the bucket has long been unused, and may be forgotten.

@@ -44,7 +44,7 @@ impl Resumption {
             if pool.leases_permits(policy) {
                 tracked.demand.mark_permits();
             }
-            tracked.borrower.assign(MaintenanceRequest::Renew);
+            tracked.borrower.schedule_maintenance(MaintenanceRequest::Renew);
             leases += 1;
         }
         if leases > 0 {
@@ -83,7 +83,7 @@ impl LastRenewals {
             let is_allotted =
                 tracked.demand.window.is_some() && !tracked.is_window_over(region.core().time());
             if is_in_use && (is_timed || is_allotted) {
-                tracked.borrower.assign(MaintenanceRequest::Renew);
+                tracked.borrower.schedule_maintenance(MaintenanceRequest::Renew);
                 borrowed.wake(bucket, now);
                 pending.push(bucket);
             }

@@ -26,7 +26,7 @@ const CHECK_INTERVAL: Micros = Micros::millis(200);
 const FILL_PERCENT: usize = 75;
 /// Work that no caller waits for pauses while the demand table is this full. Eviction begins earlier, and
 /// makes room.
-const CHORES_PERCENT: usize = 80;
+const MAINTENANCE_PERCENT: usize = 80;
 /// Replicas are told that memory is lacking once the ledgers are this full, since they hear of it a second
 /// late.
 const WARNING_PERCENT: usize = 98;
@@ -122,6 +122,6 @@ impl LedgerMemory {
 }
 
 /// Whether the demand table has room for a bucket that no caller has flagged.
-pub(super) fn has_room_for_chores(table: &DemandTable) -> bool {
-    table.len() * 100 < table.capacity() * CHORES_PERCENT
+pub(super) fn has_room_for_maintenance(table: &DemandTable) -> bool {
+    table.len() * 100 < table.capacity() * MAINTENANCE_PERCENT
 }

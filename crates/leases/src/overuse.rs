@@ -53,7 +53,7 @@ impl OveruseSearch {
         }
         let pool = region.pool();
         self.note_changes(&pool, now);
-        if borrowed.is_behind(now) || !memory::has_room_for_chores(core.demand()) {
+        if borrowed.is_behind(now) || !memory::has_room_for_maintenance(core.demand()) {
             return;
         }
         let page = self.next_page(&pool, now);
@@ -73,7 +73,7 @@ impl OveruseSearch {
                 borrowed
                     .get_mut(&bucket)
                     .into_iter()
-                    .for_each(|tracked| tracked.borrower.assign(MaintenanceRequest::Renew));
+                    .for_each(|tracked| tracked.borrower.schedule_maintenance(MaintenanceRequest::Renew));
             }
         }
     }

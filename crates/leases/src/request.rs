@@ -119,7 +119,7 @@ impl ProposalBatch {
             tracked.demand.set_last_request(last);
             if error == StoreError::Unknown {
                 // The lease may have shrunk, and the pool must learn that even if the plan is dropped.
-                tracked.borrower.assign(MaintenanceRequest::Renew);
+                tracked.borrower.schedule_maintenance(MaintenanceRequest::Renew);
             }
             borrowed.reschedule(bucket, later, now);
         }

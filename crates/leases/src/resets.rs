@@ -449,7 +449,7 @@ impl DueReset {
             && let Some(tracked) =
                 borrowed.track_unflagged(region.core(), &pool, me, (self.policy, self.bucket), now)
         {
-            tracked.borrower.assign(MaintenanceRequest::Renew);
+            tracked.borrower.schedule_maintenance(MaintenanceRequest::Renew);
             borrowed.wake(self.bucket, now);
         }
     }
@@ -470,7 +470,7 @@ impl DueReset {
             let tracked =
                 borrowed.track_unflagged(region.core(), &region.pool(), me, (self.policy, key), clock::now());
             if let Some(tracked) = tracked.filter(|_| slides || self.correction.is_some()) {
-                tracked.borrower.assign(MaintenanceRequest::Renew);
+                tracked.borrower.schedule_maintenance(MaintenanceRequest::Renew);
             }
         }
         let stored = |first: &ChargeOutcome| first.as_bucket().map_or(first.level(), |b| b.stored_level());

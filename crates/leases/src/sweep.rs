@@ -110,7 +110,7 @@ impl Sweep {
         }
         let is_busy = borrowed.is_behind(now)
             || proposals > PROPOSALS_MAX
-            || !memory::has_room_for_chores(core.demand());
+            || !memory::has_room_for_maintenance(core.demand());
         // Until the region has named its dataset, the pool does not know which of its records the store
         // holds.
         let Some((me, _)) = region.joined().filter(|(me, _)| pool.cluster().knows_dataset(*me) && !is_busy)
@@ -119,10 +119,10 @@ impl Sweep {
             return;
         };
         let is_short = memory.is_short() || core.new_buckets().is_nearly_full();
-        for (bucket, policy, chore) in self.step(&pool, (me, region.failovers()), is_short, now) {
+        for (bucket, policy, maintenance) in self.step(&pool, (me, region.failovers()), is_short, now) {
             let tracked = borrowed.track_unflagged(core, &pool, me, (policy, bucket), now);
             if let Some(tracked) = tracked.filter(|tracked| !tracked.borrower.awaits_answer(now)) {
-                tracked.borrower.assign(chore);
+                tracked.borrower.schedule_maintenance(maintenance);
             }
         }
     }
@@ -177,7 +177,7 @@ impl Sweep {
         self.after = page.get(PAGE - 1).map(|(bucket, _)| *bucket);
         let mut leases: Vec<(BucketId, RateLease)> =
             page.into_iter().filter_map(|(b, lease)| Some((b, lease?))).collect();
-        let (chore, gap) = if let Some(fitting) = &mut self.fitting {
+        let (maintenance, gap) = if let Some(fitting) = &mut self.fitting {
             leases.retain(|(_, lease)| fitting.is_outdated(lease) && !planted(Bug::AckBeforeShrinking));
             // No request can shrink the leases of an ended incarnation, so they must run out.
             fitting.has_found |= !leases.is_empty() || pool.cluster().has_former_leases(me);
@@ -204,7 +204,7 @@ impl Sweep {
             return leases.into_iter().filter_map(due).collect();
         };
         self.next_at = now + gap;
-        leases.into_iter().map(|(bucket, lease)| (bucket, lease.policy, chore)).collect()
+        leases.into_iter().map(|(bucket, lease)| (bucket, lease.policy, maintenance)).collect()
     }
 }
 

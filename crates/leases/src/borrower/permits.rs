@@ -155,7 +155,7 @@ impl<'a> PermitPlanner<'a> {
             && now >= self.input.exchange.requested_at() + POLL_EVERY
             && self.input.state.pool.ends_permits_with_liveness(self.input.state.policy);
         if is_ended
-            || self.input.chore == Some(MaintenanceRequest::Renew)
+            || self.input.maintenance == Some(MaintenanceRequest::Renew)
                 && (self.held.is_positive() || self.view.offered.is_positive())
         {
             return Some(self.keep(self.held, Tokens::ZERO));

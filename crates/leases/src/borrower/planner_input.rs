@@ -59,7 +59,7 @@ pub(super) struct PlannerInput<'a> {
     pub(super) doubts_level: bool,
     /// The bucket is new to the region, and has had only a few requests.
     pub(super) is_passing: bool,
-    pub(super) chore: Option<MaintenanceRequest>,
+    pub(super) maintenance: Option<MaintenanceRequest>,
 }
 
 /// A planner's output.

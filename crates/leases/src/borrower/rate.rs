@@ -623,7 +623,7 @@ impl<'a> RatePlanner<'a> {
     fn report(&self) -> Option<LeasePlan> {
         let (input, state) = (self.input, self.input.state);
         let is_in_use = state.now < input.last_demand + FILL_MAX;
-        if input.chore == Some(MaintenanceRequest::Return) && !is_in_use {
+        if input.maintenance == Some(MaintenanceRequest::Return) && !is_in_use {
             return Some(input.plan(LeaseCeiling::Rate(ShrinkTarget::RESERVE), Rate::ZERO));
         }
         let is_low = state.level < self.least() && input.is_used_since_request && self.burst.is_positive();
@@ -634,9 +634,9 @@ impl<'a> RatePlanner<'a> {
             || self.is_underrated()
             || self.must_claim_kept_part()
             || input.has_refund
-            || input.chore.is_some();
+            || input.maintenance.is_some();
         // Stale demand would get an idle lease back what it has given up.
-        let is_idle = input.chore.is_some() && state.now >= input.last_demand + IDLE_AFTER;
+        let is_idle = input.maintenance.is_some() && state.now >= input.last_demand + IDLE_AFTER;
         let keep = LeasePlan { demand: if is_idle { Rate::ZERO } else { self.demand }, ..self.keep_all() };
         let has_new_debt = debts::must_report(state, self.awaits_returns());
         (is_due || has_new_debt).then_some(keep)

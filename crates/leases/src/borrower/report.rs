@@ -19,7 +19,10 @@ impl<'a> LevelReport<'a> {
         let (input, state) = (self.input, self.input.state);
         // A report would void the claim of the requests that wait.
         let is_time = self.at.is_some_and(|at| at <= state.now) && !state.waiting().is_positive();
-        is_time || input.has_refund || input.chore.is_some() || debts::must_report(state, tokens_may_come)
+        is_time
+            || input.has_refund
+            || input.maintenance.is_some()
+            || debts::must_report(state, tokens_may_come)
     }
 
     /// When to look again, unless the pool knows the level.

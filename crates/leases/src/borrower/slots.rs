@@ -120,7 +120,7 @@ impl<'a> SlotPlanner<'a> {
         self.view.has_turn
             && input.state.level >= input.largest_cost
             && input.state.level < input.requests(2)
-            && input.chore.is_none()
+            && input.maintenance.is_none()
     }
 
     /// [`PlannerInput::denial_times`], for as long as the last denied caller may still retry.
@@ -392,17 +392,18 @@ impl<'a> SlotPlanner<'a> {
     /// that would void their claim.
     fn report(&self) -> Option<LeasePlan> {
         let (input, state) = (self.input, self.input.state);
-        if input.chore == Some(MaintenanceRequest::Return) && state.now >= input.last_demand + LAST_LOOK {
+        if input.maintenance == Some(MaintenanceRequest::Return) && state.now >= input.last_demand + LAST_LOOK
+        {
             return Some(self.keep(Tokens::ZERO, Tokens::MAX));
         }
         let is_due = self.report_at().is_some_and(|at| at <= state.now) && !state.waiting().is_positive();
         // The size of the stock is unknown once the bucket was forgotten.
-        let most = if input.chore.is_some() || input.has_refund {
+        let most = if input.maintenance.is_some() || input.has_refund {
             Tokens::MAX
         } else {
             (self.stock + self.least()).percent(200)
         };
-        (is_due || input.chore.is_some()).then(|| self.keep(Tokens::MAX, most))
+        (is_due || input.maintenance.is_some()).then(|| self.keep(Tokens::MAX, most))
     }
 
     /// Returns a passing tenant's lease. A lease keeps its key in the store for hours, so tenants that call

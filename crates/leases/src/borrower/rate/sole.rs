@@ -21,10 +21,11 @@ impl RatePlanner<'_> {
     /// The plan of the first rule that applies.
     pub(super) fn plan_alone(&self, stock: TargetStock) -> Option<LeasePlan> {
         let (input, state) = (self.input, self.input.state);
-        if input.chore == Some(MaintenanceRequest::Return) && state.now >= input.last_demand + FILL_MAX {
+        if input.maintenance == Some(MaintenanceRequest::Return) && state.now >= input.last_demand + FILL_MAX
+        {
             return Some(input.plan(LeaseCeiling::Rate(ShrinkTarget::RESERVE), Rate::ZERO));
         }
-        let confirm = || (input.has_refund || input.chore.is_some()).then(|| self.hold_all());
+        let confirm = || (input.has_refund || input.maintenance.is_some()).then(|| self.hold_all());
         // A change may have left the pool tokens, which come with the answer or the request after it.
         let fit = self.fit().map(|plan| {
             let is_awaited = self.lacks().is_positive();
@@ -102,7 +103,7 @@ impl RatePlanner<'_> {
     fn return_surplus(&self, stock: TargetStock) -> Option<LeasePlan> {
         let (input, state) = (self.input, self.input.state);
         let is_idle = state.now >= self.idle_at()
-            || input.chore.is_some() && state.now >= input.last_demand + IDLE_AFTER;
+            || input.maintenance.is_some() && state.now >= input.last_demand + IDLE_AFTER;
         let burst = (self.burst - (self.spare() - stock.usual)).max(Tokens(1));
         let hold = ShrinkTarget {
             burst,
