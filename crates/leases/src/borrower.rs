@@ -364,7 +364,7 @@ impl Borrower {
     pub fn request(&mut self, plan: &LeasePlan, store: &PreparedBucket, context: &RequestContext) -> Vec<Op> {
         (self.maintenance, self.doubts_level) = (None, false);
         // Each request for a token bucket tells of the demand, by which the pool divides the rate.
-        let asks = plan.asks_more || matches!(plan.hold, LeaseCeiling::Rate(_));
+        let asks = plan.asks_more || matches!(plan.ceiling, LeaseCeiling::Rate(_));
         self.denials.iter_mut().for_each(|denials| denials.has_asked |= asks);
         let mix = self.shared_demand(context.now).map(|(_, mix)| mix.weighted(plan.weight));
         self.refunds.send(|refund| match (self.exchange.request(plan, store, refund, context), mix) {

@@ -256,7 +256,7 @@ impl<'a> BatchPlanner<'a> {
         // A region that is cut off has yet to tell what its callers have used or refunded.
         let is_over = plan.is_none() && tracked.borrower.is_idle(now) && !state.is_cut_off;
         if self.resets.holds_lease(pool, &bucket, me, epoch) {
-            let plan = plan.map(|plan| LeasePlan { hold: plan.hold.everything(), ..plan });
+            let plan = plan.map(|plan| LeasePlan { ceiling: plan.ceiling.everything(), ..plan });
             return DemandStep { plan, again_at: again_at.min(now + RETRY_INTERVAL), is_over };
         }
         if !keeps_waiting && !tracked.is_installing() {

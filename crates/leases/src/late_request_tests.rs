@@ -62,12 +62,12 @@ impl Cluster {
         }
     }
 
-    /// Makes the store `hold` no more, and returns the lease request, which asks for a burst of `want`.
-    async fn prepare(&mut self, id: RegionId, hold: ShrinkTarget, want: i64) -> Vec<Op> {
+    /// Makes the store `ceiling` no more, and returns the lease request, which asks for a burst of `want`.
+    async fn prepare(&mut self, id: RegionId, ceiling: ShrinkTarget, want: i64) -> Vec<Op> {
         let (region, (shape, initial)) = (self.region(id), no_reserve());
         region.seq += 1;
         let (seq, (read_seq, read_granted)) = (region.seq, region.read);
-        let prepare = Prepare { bucket: BUCKET, shape, initial, seq, keep: KeptLease::Lease(hold) };
+        let prepare = Prepare { bucket: BUCKET, shape, initial, seq, keep: KeptLease::Lease(ceiling) };
         let held = region.store.prepare(vec![prepare]).await.unwrap().1.remove(0);
         let request = LeaseRequest {
             read_seq,
@@ -97,9 +97,9 @@ impl Cluster {
     }
 
     /// Lease requests without delays. Beside a claim, each gets only half of what is free.
-    async fn lease(&mut self, id: RegionId, hold: ShrinkTarget, want: i64) {
+    async fn lease(&mut self, id: RegionId, ceiling: ShrinkTarget, want: i64) {
         for _ in 0..30 {
-            let ops = self.prepare(id, hold, want).await;
+            let ops = self.prepare(id, ceiling, want).await;
             apply(&mut self.pool, 0, ops);
             let lease = self.read(id);
             self.install(id, lease).await;

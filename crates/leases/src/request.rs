@@ -58,10 +58,11 @@ impl PreparingBucket {
     /// Tells the limiter what a token bucket is about to return. Callers may see the smaller lease before
     /// the lease loop does, and would take the difference for a grant on its way.
     fn announce(&self, borrowed: &Borrowed, store_now: Micros) {
-        let (LeaseCeiling::Rate(hold), Some(tracked)) = (self.plan.hold, borrowed.get(&self.bucket)) else {
+        let (LeaseCeiling::Rate(ceiling), Some(tracked)) = (self.plan.ceiling, borrowed.get(&self.bucket))
+        else {
             return;
         };
-        let kept = (self.spec.shape.cap + hold.burst).min(hold.tokens + self.spec.overdraft);
+        let kept = (self.spec.shape.cap + ceiling.burst).min(ceiling.tokens + self.spec.overdraft);
         let returned = (tracked.level(&self.spec, store_now, clock::now()) - kept).or_zero();
         tracked.demand.set_last_request(tracked.borrower.next_request(returned, self.last));
     }
@@ -197,12 +198,17 @@ fn store_calls(
         let mut shape = spec.shape;
         let keeping = if region.core().link().is_cut_off() { Pool::keeping_most } else { Pool::keeping };
         let keeping = keeping(&pool, tracked.demand.policy, bucket, region.id()?, region.failovers());
-        let keep = match if planted(Bug::StopAfterSending) { plan.hold.everything() } else { plan.hold } {
-            LeaseCeiling::Rate(hold) | LeaseCeiling::Slots(hold) => KeptLease::Lease(ShrinkTarget {
-                rate: hold.rate.discount(DRIFT_PPM),
-                tokens: hold.tokens + spec.overdraft,
-                kept: if planted(Bug::KeptShrunkInPoolFirst) { hold.kept } else { keeping.own.discounted() },
-                ..hold
+        let keep = match if planted(Bug::StopAfterSending) { plan.ceiling.everything() } else { plan.ceiling }
+        {
+            LeaseCeiling::Rate(ceiling) | LeaseCeiling::Slots(ceiling) => KeptLease::Lease(ShrinkTarget {
+                rate: ceiling.rate.discount(DRIFT_PPM),
+                tokens: ceiling.tokens + spec.overdraft,
+                kept: if planted(Bug::KeptShrunkInPoolFirst) {
+                    ceiling.kept
+                } else {
+                    keeping.own.discounted()
+                },
+                ..ceiling
             }),
             // The store's total is never above this one: it installs only what this copy of the pool has
             // applied.
@@ -235,9 +241,9 @@ fn plant_bugs(store: &mut PreparedBucket, plan: &LeasePlan, kind: LeaseKind, is_
         (store.burst, store.rate) = Default::default();
     }
     if planted(Bug::StopAfterSending)
-        && let LeaseCeiling::Rate(hold) = plan.hold
+        && let LeaseCeiling::Rate(ceiling) = plan.ceiling
     {
-        (store.burst, store.rate) = (store.burst.min(hold.burst), store.rate.min(hold.rate));
+        (store.burst, store.rate) = (store.burst.min(ceiling.burst), store.rate.min(ceiling.rate));
     }
 }
 

@@ -316,7 +316,7 @@ impl LeaseExchange {
         refund: Tokens,
         context: &RequestContext,
     ) -> Op {
-        let returns = match plan.hold {
+        let returns = match plan.ceiling {
             LeaseCeiling::Rate(_) | LeaseCeiling::Slots(_) => store.returned.is_positive(),
             // The pool may count a standing allotment that the store never had.
             LeaseCeiling::Quota(kept) => kept < Tokens::MAX,
@@ -344,9 +344,9 @@ impl LeaseExchange {
             age: context.age.or_zero(),
         };
         (self.held.rate, self.held.burst) = (store.rate, store.burst);
-        match plan.hold {
-            LeaseCeiling::Rate(hold) => {
-                let want = if hold.keeps_empty_burst { store.burst } else { plan.want };
+        match plan.ceiling {
+            LeaseCeiling::Rate(ceiling) => {
+                let want = if ceiling.keeps_empty_burst { store.burst } else { plan.want };
                 let request = LeaseRequest { level: request.level - plan.waiting, want, ..request };
                 let &RequestContext { held_in, keeping, .. } = context;
                 let terms = RateTerms { held_in, keeping, booking: plan.booking };
@@ -438,7 +438,7 @@ impl LeaseExchange {
         let is_answer = self.is_in_flight && record.seq == self.seq;
         let before = self.held;
         self.read = read;
-        let lease = self.hold(record, tokens, liveness, now);
+        let lease = self.update_held(record, tokens, liveness, now);
         let has_gained =
             tokens.is_positive() || self.held.burst > before.burst || self.held.rate > before.rate;
         if has_gained {
@@ -459,7 +459,7 @@ impl LeaseExchange {
 
     /// Updates `held` from a record that adds these `tokens`. Returns the lease to install, unless it has
     /// ended.
-    fn hold(
+    fn update_held(
         &mut self,
         record: &LeaseRecord,
         tokens: Tokens,

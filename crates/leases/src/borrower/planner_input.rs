@@ -87,9 +87,9 @@ pub(super) struct Advice {
 }
 
 impl PlannerInput<'_> {
-    /// A plan that keeps `hold`, reports `demand`, and asks for nothing.
-    pub(super) fn plan(&self, hold: LeaseCeiling, demand: Rate) -> LeasePlan {
-        LeasePlan { demand, waiting: self.state.waiting(), ..LeasePlan::holding(hold, self.largest_cost) }
+    /// A plan that keeps `ceiling`, reports `demand`, and asks for nothing.
+    pub(super) fn plan(&self, ceiling: LeaseCeiling, demand: Rate) -> LeasePlan {
+        LeasePlan { demand, waiting: self.state.waiting(), ..LeasePlan::holding(ceiling, self.largest_cost) }
     }
 
     /// The cost of `count` requests.

@@ -277,12 +277,13 @@ impl<'a> RatePlanner<'a> {
     fn sparing_kept(&self, plan: LeasePlan) -> Option<LeasePlan> {
         let (state, exchange) = (self.input.state, self.input.exchange);
         let is_unanswered = exchange.unanswered().is_some() && !exchange.awaits_answer(state.now);
-        let returns = matches!(plan.hold, LeaseCeiling::Rate(hold) if hold.burst < self.burst);
-        let is_fitting = || self.fit().is_some_and(|fit| fit.hold == plan.hold);
+        let returns = matches!(plan.ceiling, LeaseCeiling::Rate(ceiling) if ceiling.burst < self.burst);
+        let is_fitting = || self.fit().is_some_and(|fit| fit.ceiling == plan.ceiling);
         if !(state.is_cut_off || is_unanswered && !is_fitting()) || !returns || !self.kept().is_positive() {
             return Some(plan);
         }
-        (plan.asks_more || !state.is_cut_off).then(|| LeasePlan { hold: plan.hold.everything(), ..plan })
+        (plan.asks_more || !state.is_cut_off)
+            .then(|| LeasePlan { ceiling: plan.ceiling.everything(), ..plan })
     }
 
     /// Half of the bucket's capacity in this region: reserve plus lease.
@@ -336,8 +337,8 @@ impl<'a> RatePlanner<'a> {
     fn keep(&self, burst: Tokens, level: Tokens) -> LeasePlan {
         let burst = burst.clamp(Tokens::ZERO, self.burst);
         let rate = if burst < self.burst { self.rate.mul_div(burst.0, self.burst.0) } else { Rate::MAX };
-        let hold = LeaseCeiling::Rate(ShrinkTarget { burst, rate, tokens: level, ..ShrinkTarget::ALL });
-        LeasePlan { want: burst, ..self.input.plan(hold, self.demand) }
+        let ceiling = LeaseCeiling::Rate(ShrinkTarget { burst, rate, tokens: level, ..ShrinkTarget::ALL });
+        LeasePlan { want: burst, ..self.input.plan(ceiling, self.demand) }
     }
 
     fn keep_all(&self) -> LeasePlan {
@@ -358,17 +359,19 @@ impl<'a> RatePlanner<'a> {
         let ((rate, burst), (other_rate, other_burst)) = (self.view.whole, self.view.held_elsewhere);
         let ([own, others, whole], regions) =
             ([self.rate, other_rate, rate].map(|rate| Tokens(rate.0)), self.input.state.pool.regions().len());
-        let mut hold = ShrinkTarget {
+        let mut ceiling = ShrinkTarget {
             burst: fitted(self.burst, other_burst, burst, regions),
             rate: Rate(fitted(own, others, whole, regions).0),
             ..ShrinkTarget::ALL
         };
         // A region that has served alone gives up the rate beyond its fraction.
-        if self.stock.is_none() && hold.rate == rate && hold.burst < burst {
-            hold.rate = rate.mul_div(hold.burst.0, burst.0);
+        if self.stock.is_none() && ceiling.rate == rate && ceiling.burst < burst {
+            ceiling.rate = rate.mul_div(ceiling.burst.0, burst.0);
         }
-        (hold.burst < self.burst || hold.rate < self.rate)
-            .then(|| LeasePlan { want: hold.burst, ..self.input.plan(LeaseCeiling::Rate(hold), self.demand) })
+        (ceiling.burst < self.burst || ceiling.rate < self.rate).then(|| LeasePlan {
+            want: ceiling.burst,
+            ..self.input.plan(LeaseCeiling::Rate(ceiling), self.demand)
+        })
     }
 
     /// Returns all but the kept part when a flood stops abruptly, since it has probably moved to another

@@ -73,8 +73,9 @@ pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
         planner.is_overloaded().then_some(input.stops_at),
     ];
     Advice {
-        plan: plan
-            .map(|plan| if may_be_lost { LeasePlan { hold: plan.hold.everything(), ..plan } } else { plan }),
+        plan: plan.map(|plan| {
+            if may_be_lost { LeasePlan { ceiling: plan.ceiling.everything(), ..plan } } else { plan }
+        }),
         low_water: planner.low().max(planner.reported_below()),
         least_claim: if planner.is_overloaded() { Tokens::MAX } else { Tokens::ZERO },
         is_flooded: planner.is_overloaded() && input.demand.during(planner.view.window) > planner.view.whole,
@@ -143,12 +144,12 @@ impl<'a> SlotPlanner<'a> {
 
     /// A plan that keeps at most this `lease` and these `free` slots.
     fn keep(&self, lease: Tokens, free: Tokens) -> LeasePlan {
-        let hold = LeaseCeiling::Slots(ShrinkTarget { burst: lease, tokens: free, ..ShrinkTarget::ALL });
+        let ceiling = LeaseCeiling::Slots(ShrinkTarget { burst: lease, tokens: free, ..ShrinkTarget::ALL });
         LeasePlan {
             shortfall: self.claim(lease),
             largest_cost: self.next_cost(),
             is_denying: self.is_starved(),
-            ..self.input.plan(hold, self.input.demand)
+            ..self.input.plan(ceiling, self.input.demand)
         }
     }
 

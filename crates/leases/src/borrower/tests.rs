@@ -83,9 +83,11 @@ impl Region {
     }
 
     fn request(&mut self, plan: &LeasePlan) -> Vec<Op> {
-        let (LeaseCeiling::Rate(hold), store) = (plan.hold, &mut self.store) else { panic!("{plan:?}") };
-        (store.burst, store.rate) = (store.burst.min(hold.burst), store.rate.min(hold.rate));
-        store.returned = (store.level - hold.tokens.min(store.burst)).or_zero();
+        let (LeaseCeiling::Rate(ceiling), store) = (plan.ceiling, &mut self.store) else {
+            panic!("{plan:?}")
+        };
+        (store.burst, store.rate) = (store.burst.min(ceiling.burst), store.rate.min(ceiling.rate));
+        store.returned = (store.level - ceiling.tokens.min(store.burst)).or_zero();
         store.level -= store.returned;
         let now = self.pool.raft_time();
         let context = RequestContext {
@@ -139,8 +141,8 @@ fn the_tokens_of_a_lost_return_reach_the_pool_once() {
         let plan = region.plan(10, Caller::Waits(40)).expect("a plan");
         region.send(&plan);
         region.read();
-        let hold = LeaseCeiling::Rate(ShrinkTarget::RESERVE);
-        let give_back = LeasePlan { hold, want: Tokens::ZERO, shortfall: Tokens::ZERO, ..plan };
+        let ceiling = LeaseCeiling::Rate(ShrinkTarget::RESERVE);
+        let give_back = LeasePlan { ceiling, want: Tokens::ZERO, shortfall: Tokens::ZERO, ..plan };
         let first = region.request(&give_back);
         assert!(region.store.returned >= Tokens::whole(40));
         apply(&mut region.pool, 1_600, if arrives { first } else { Vec::new() });
@@ -185,8 +187,8 @@ fn a_region_that_is_cut_off_returns_nothing_of_a_kept_rate() {
         assert_eq!(region.pool.lease(BUCKET, A).unwrap().kept, kept);
         region.store.level -= Tokens::whole(30);
         region.is_cut_off = true;
-        let plan = region.plan(4_000, Caller::None).map(|plan| plan.hold);
-        matches!(plan, Some(LeaseCeiling::Rate(hold)) if hold.rate < region.store.rate)
+        let plan = region.plan(4_000, Caller::None).map(|plan| plan.ceiling);
+        matches!(plan, Some(LeaseCeiling::Rate(ceiling)) if ceiling.rate < region.store.rate)
     });
     assert_eq!(shrinks, [true, false]);
 }
@@ -198,7 +200,7 @@ fn a_kept_lease_shrinks_to_a_lowered_limit_although_the_last_request_was_refused
     let plan = region.plan(10, Caller::Waits(30)).expect("a plan");
     region.send(&plan);
     region.read();
-    region.request(&LeasePlan { hold: plan.hold.everything(), ..plan });
+    region.request(&LeasePlan { ceiling: plan.ceiling.everything(), ..plan });
     region.borrower.void_request();
 
     apply(&mut region.pool, 1, set(vec![limit(2, 2, 0)]));
@@ -215,7 +217,7 @@ fn a_lost_request_is_repeated_if_it_has_lowered_a_kept_part() {
         region.send(&plan);
         region.read();
         region.kept = lowered;
-        region.request(&LeasePlan { hold: plan.hold.everything(), ..plan });
+        region.request(&LeasePlan { ceiling: plan.ceiling.everything(), ..plan });
         apply(&mut region.pool, 1_600, Vec::new());
         region.borrower.exchange.has_lost_return(&situation(&region.pool, region.store.level))
     });
@@ -229,10 +231,10 @@ fn a_quota_s_lost_return_is_repeated_although_a_later_request_was_lost_too() {
         let plan = region.plan(10, Caller::Waits(40)).expect("a plan");
         region.send(&plan);
         region.read();
-        let keeps = LeasePlan { hold: plan.hold.everything(), ..plan };
+        let keeps = LeasePlan { ceiling: plan.ceiling.everything(), ..plan };
         for lost in [
             if returns {
-                LeasePlan { hold: LeaseCeiling::Rate(ShrinkTarget::RESERVE), ..plan }
+                LeasePlan { ceiling: LeaseCeiling::Rate(ShrinkTarget::RESERVE), ..plan }
             } else {
                 keeps
             },

@@ -150,7 +150,7 @@ impl LeaseCeiling {
 /// The decision to send a lease request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeasePlan {
-    pub hold: LeaseCeiling,
+    pub ceiling: LeaseCeiling,
     /// The demand to report.
     pub demand: Rate,
     /// How many tenants each tenant in this demand counts as: see
@@ -180,11 +180,11 @@ pub struct LeasePlan {
 impl LeasePlan {
     /// A plan that asks for nothing.
     #[must_use]
-    pub fn holding(hold: LeaseCeiling, largest_cost: Tokens) -> Self {
+    pub fn holding(ceiling: LeaseCeiling, largest_cost: Tokens) -> Self {
         let (demand, want, shortfall, waiting, asks_more, serves_waiting, is_urgent) = Default::default();
         Self {
             weight: 1,
-            hold,
+            ceiling,
             demand,
             want,
             shortfall,

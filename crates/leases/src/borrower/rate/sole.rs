@@ -105,13 +105,13 @@ impl RatePlanner<'_> {
         let is_idle = state.now >= self.idle_at()
             || input.maintenance.is_some() && state.now >= input.last_demand + IDLE_AFTER;
         let burst = (self.burst - (self.spare() - stock.usual)).max(Tokens(1));
-        let hold = ShrinkTarget {
+        let ceiling = ShrinkTarget {
             burst,
             tokens: state.share.burst + stock.usual,
             keeps_empty_burst: true,
             ..ShrinkTarget::ALL
         };
         (is_idle && self.spare() > stock.most && !state.is_cut_off)
-            .then(|| LeasePlan { want: burst, ..input.plan(LeaseCeiling::Rate(hold), Rate::ZERO) })
+            .then(|| LeasePlan { want: burst, ..input.plan(LeaseCeiling::Rate(ceiling), Rate::ZERO) })
     }
 }

@@ -36,7 +36,7 @@ fn run_borrower(borrower: &mut Borrower, pool: &mut Pool, later: i64, queued: i6
             saves_ledgers: false,
         })
         .plan?;
-    let LeaseCeiling::Permits(kept) = plan.hold else { panic!("{plan:?}") };
+    let LeaseCeiling::Permits(kept) = plan.ceiling else { panic!("{plan:?}") };
     let held = held.min(kept);
     let store = PreparedBucket { level: held, burst: held, ..PreparedBucket::default() };
     let epoch = pool.epoch(A).0;

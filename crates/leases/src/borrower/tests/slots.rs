@@ -79,6 +79,6 @@ fn slots_shrink_to_a_lowered_limit_although_the_last_request_was_refused() {
     borrower.void_request();
 
     apply(&mut pool, 1, set(vec![sliding(5)]));
-    let hold = plan(&mut borrower, &mut pool, 4, 0, 0).map(|plan| plan.hold);
-    assert!(matches!(hold, Some(LeaseCeiling::Slots(hold)) if hold.burst == Tokens(2)), "{hold:?}");
+    let ceiling = plan(&mut borrower, &mut pool, 4, 0, 0).map(|plan| plan.ceiling);
+    assert!(matches!(ceiling, Some(LeaseCeiling::Slots(ceiling)) if ceiling.burst == Tokens(2)), "{hold:?}");
 }
