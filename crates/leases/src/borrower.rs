@@ -56,16 +56,16 @@ pub use types::{
 /// A bucket without demand or lease request for this long may be forgotten. Its lease stays.
 const FORGET_AFTER: Micros = Micros::seconds(60);
 /// A tenant with at most this many requests counts as passing: it may never come back.
-const PASSING_REQUESTS: u8 = 8;
+const TRANSIENT_REQUESTS_MAX: u8 = 8;
 /// How often a bucket is considered while requests wait for it.
-const WAITING_GAP: Micros = Micros::millis(20);
+const WAITING_POLL_GAP: Micros = Micros::millis(20);
 /// How often a bucket is considered while its waiting requests may still outgrow the lease request in flight.
 /// It is short, because a full pool wastes its refill until a larger request arrives.
-const CROWD_GAP: Micros = Micros::millis(10);
+const CROWD_POLL_GAP: Micros = Micros::millis(10);
 /// Callers keep waiting for a postponed lease request only if it leaves within this time.
-const HELD_BACK_MAX: Micros = Micros::millis(500);
+const POSTPONED_WAIT_MAX: Micros = Micros::millis(500);
 /// Requests that come after this much silence are a new spike, not the same flood.
-const LULL: Micros = Micros::millis(500);
+const NEW_SPIKE_AFTER: Micros = Micros::millis(500);
 
 /// A region's side of one bucket. Times are on the daemon's monotonic clock.
 #[derive(Clone, Debug)]
@@ -82,7 +82,7 @@ pub struct Borrower {
     doubts_level: bool,
     /// About how many requests the bucket has had, up to `u8::MAX`. A bucket with an adopted lease starts
     /// there.
-    requests: u8,
+    request_count: u8,
     /// The lease is due to be returned, perhaps only after [`FORGET_AFTER`], so the bucket is tracked for
     /// longer.
     awaits_return: bool,
@@ -101,7 +101,7 @@ impl Borrower {
             refunds: Refunds::default(),
             maintenance: None,
             doubts_level: false,
-            requests: 0,
+            request_count: 0,
             awaits_return: false,
         }
     }
@@ -121,7 +121,7 @@ impl Borrower {
     /// request. The pool counts at `most` this much of it. A timed lease ends at about `until`.
     pub fn adopt(&mut self, record: &LeaseRecord, most: RateAndBurst, until: Micros) {
         if !self.exchange.has_asked() {
-            self.requests = u8::MAX;
+            self.request_count = u8::MAX;
         }
         self.exchange.adopt(record, most, until);
     }
@@ -145,14 +145,17 @@ impl Borrower {
     /// Records the tokens `offered` since the previous call, admitted or not, and the `largest` single cost.
     /// Replicas report theirs up to `lag` late. Call this before every [`Self::consider`].
     pub fn observe(&mut self, now: Micros, offered: Tokens, largest: Tokens, lag: Micros) {
-        if now - self.demand.last() > LULL {
+        if now - self.demand.last() > NEW_SPIKE_AFTER {
             self.denials.iter_mut().for_each(|denials| denials.resumed_at = now);
         }
         self.denials.iter_mut().for_each(|denials| denials.note_request(largest, now - lag));
         self.demand.add(now, offered, largest, lag);
-        let requests =
-            offered.0.checked_div(self.demand.grain().0).unwrap_or(0).max(offered.is_positive().into());
-        self.requests = self.requests.saturating_add(u8::try_from(requests).unwrap_or(u8::MAX));
+        let requests = offered
+            .0
+            .checked_div(self.demand.largest_charge().0)
+            .unwrap_or(0)
+            .max(offered.is_positive().into());
+        self.request_count = self.request_count.saturating_add(u8::try_from(requests).unwrap_or(u8::MAX));
     }
 
     /// Records the demand by class and tenant, for a bucket with `yield` or `fair_by`. Call this after
@@ -215,12 +218,12 @@ impl Borrower {
             mix: mix.as_ref(),
             kept_back,
             largest_cost,
-            largest_charge: self.demand.grain(),
+            largest_charge: self.demand.largest_charge(),
             last_demand: self.demand.last(),
             is_used_since_request: self.is_used_since_request(),
             denying_for,
             denial_times: self.denials.as_ref().and_then(|denials| Some((denials.since?, denials.last_at))),
-            insisting: self.denials.as_ref().and_then(|denials| denials.insisting(state.now)),
+            insisting_cost: self.denials.as_ref().and_then(|denials| denials.insisting_cost(state.now)),
             retry: self.retry(state.now),
             busy_for: self
                 .denials
@@ -229,7 +232,7 @@ impl Borrower {
             stops_at: self.demand.stops_at(),
             has_refund: !self.refunds.is_empty() && !state.is_cut_off,
             doubts_level: self.doubts_level,
-            is_passing: self.requests <= PASSING_REQUESTS,
+            is_transient: self.request_count <= TRANSIENT_REQUESTS_MAX,
             maintenance: self
                 .maintenance
                 .or_else(|| self.exchange.has_lost_return(state).then_some(MaintenanceRequest::Renew)),
@@ -240,7 +243,7 @@ impl Borrower {
             LeaseKind::Quota => quota::advise(&input),
             LeaseKind::Permits => permits::advise(&input),
         };
-        let has_spare = state.level >= state.queued + largest_cost + demand.during(WAITING_GAP);
+        let has_spare = state.level >= state.queued + largest_cost + demand.during(WAITING_POLL_GAP);
         if has_spare && !self.demand.is_pausing(state.now) && !advice.is_flooded || advice.ends_denials {
             self.denials.iter_mut().for_each(|denials| denials.since = None);
         }
@@ -275,10 +278,11 @@ impl Borrower {
 
     /// Holds the advised plan back if it comes too soon after the last lease request.
     fn pace(&mut self, state: &BorrowerInput<'_>, advice: &Advice) -> Decision {
-        let due = advice.plan.map(|plan| self.exchange.next_chance(state, &plan));
+        let due = advice.plan.map(|plan| self.exchange.earliest_send_at(state, &plan));
         // If no caller waits for a postponed plan, the next caller must still be able to wake the lease loop.
         let is_awaited = state.queued.is_positive() || state.falls_short();
-        let leaves_in_time = |due: Micros| due <= state.now || is_awaited && due <= state.now + HELD_BACK_MAX;
+        let leaves_in_time =
+            |due: Micros| due <= state.now || is_awaited && due <= state.now + POSTPONED_WAIT_MAX;
         let may_serve =
             advice.plan.is_some_and(|plan| plan.serves_waiting) && due.is_some_and(leaves_in_time);
         let keeps_waiting = advice.tokens_may_come || may_serve || self.exchange.serves_waiting(state);
@@ -287,7 +291,7 @@ impl Borrower {
         // Callers cannot wake the lease loop while it keeps requests waiting, so it must look by itself.
         let must_look =
             begins_insisting || advice.tokens_may_come || keeps_waiting && state.waiting().is_positive();
-        let gap = if self.exchange.has_just_left(state) { CROWD_GAP } else { WAITING_GAP };
+        let gap = if self.exchange.was_just_sent(state) { CROWD_POLL_GAP } else { WAITING_POLL_GAP };
         let poll = must_look.then_some(state.now + gap);
         let forget = self.last_use() + FORGET_AFTER + Micros(1);
         // No event tells that a refund was lost on its way, or what waiting requests have spent.
@@ -327,7 +331,7 @@ impl Borrower {
             }
         }
         let (Some(denials), Some(retry_by)) = (&mut self.denials, advice.retry_by) else { return false };
-        let insisted = denials.insisting(state.now).is_some();
+        let insisted = denials.insisting_cost(state.now).is_some();
         // A denial of less than a token stands for a debt: see `DemandSample::denied`.
         if is_denying && state.queued_max >= state.scale().one() {
             denials.add(self.demand.last(), state.queued_max, retry_by);
@@ -335,7 +339,7 @@ impl Borrower {
         if advice.awaits_turn {
             denials.await_turn(retry_by);
         }
-        !insisted && denials.insisting(state.now).is_some()
+        !insisted && denials.insisting_cost(state.now).is_some()
     }
 
     /// The next request's sequence number. After `prepare`, the store must reject leases with a smaller one.
@@ -437,8 +441,8 @@ impl Borrower {
     /// Whether callers may have spent or refunded what the pool has not heard of.
     #[must_use]
     pub fn may_have_unreported(&self) -> bool {
-        let is_untold = self.unanswered().is_some() || self.exchange.awaited().is_positive();
-        self.doubts_level || self.is_used_since_request() || is_untold
+        let is_unreported = self.unanswered().is_some() || self.exchange.awaited_cost().is_positive();
+        self.doubts_level || self.is_used_since_request() || is_unreported
     }
 
     /// Whether callers have come since the last lease request.

@@ -9,7 +9,7 @@ const INSISTING_FOR: Micros = Micros::seconds(2);
 /// turn.
 const INSISTING_FOR_MAX: Micros = Micros::seconds(16);
 /// A caller who could not wait for its lease is back within this time: `ExpectedRetry-After` has whole seconds.
-const BACK_WITHIN: Micros = Micros::millis(2_500);
+const RETRIES_WITHIN: Micros = Micros::millis(2_500);
 
 #[derive(Clone, Debug)]
 pub(super) struct Denials {
@@ -25,7 +25,7 @@ pub(super) struct Denials {
     pub(super) resumed_at: Micros,
     streak: DenialStreak,
     /// How long a streak of denials must last before its callers count as insisting.
-    required: Micros,
+    streak_required: Micros,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +39,7 @@ pub(super) struct ExpectedRetry {
 impl ExpectedRetry {
     /// The time by which the denied callers are expected to retry.
     pub(super) fn until(self) -> Micros {
-        self.denied_at + BACK_WITHIN
+        self.denied_at + RETRIES_WITHIN
     }
 
     /// Whether these `tokens` may be enough for one of the denied callers.
@@ -63,7 +63,7 @@ struct DenialStreak {
 impl Default for Denials {
     fn default() -> Self {
         let (since, last_at, retry, resumed_at, streak) = Default::default();
-        Self { since, last_at, retry, has_asked: false, resumed_at, streak, required: INSISTING_FOR }
+        Self { since, last_at, retry, has_asked: false, resumed_at, streak, streak_required: INSISTING_FOR }
     }
 }
 
@@ -73,9 +73,9 @@ impl Denials {
     pub(super) fn add(&mut self, at: Micros, cost: Tokens, retry_by: Micros) {
         let before = self.streak;
         if at > before.retry_by && before.has_booked {
-            let has_used_turns = before.last_at - before.first_at > self.required + INSISTING_FOR_MAX;
-            let doubled = (self.required + self.required).min(INSISTING_FOR_MAX);
-            self.required = if has_used_turns { INSISTING_FOR } else { doubled };
+            let has_used_turns = before.last_at - before.first_at > self.streak_required + INSISTING_FOR_MAX;
+            let doubled = (self.streak_required + self.streak_required).min(INSISTING_FOR_MAX);
+            self.streak_required = if has_used_turns { INSISTING_FOR } else { doubled };
         }
         if at > before.retry_by || cost > before.cost + before.cost && !before.has_booked {
             self.streak = DenialStreak { first_at: at, ..DenialStreak::default() };
@@ -109,8 +109,9 @@ impl Denials {
 
     /// The cost of the callers' request, if they keep retrying after denials and so would use all the refill
     /// that they could get.
-    pub(super) fn insisting(&self, now: Micros) -> Option<Tokens> {
+    pub(super) fn insisting_cost(&self, now: Micros) -> Option<Tokens> {
         let DenialStreak { count, first_at, last_at, retry_by, cost, .. } = self.streak;
-        (count >= INSISTING_DENIALS && last_at - first_at >= self.required && now <= retry_by).then_some(cost)
+        (count >= INSISTING_DENIALS && last_at - first_at >= self.streak_required && now <= retry_by)
+            .then_some(cost)
     }
 }

@@ -6,7 +6,7 @@
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
 
 /// The average covers this many requests, but no less than [`SPAN_MIN`] and no more than [`SPAN_MAX`].
-const REQUESTS: i64 = 40;
+const AVERAGED_REQUESTS: i64 = 40;
 const SPAN_MIN: Micros = Micros::millis(500);
 const SPAN_MAX: Micros = Micros::seconds(60);
 /// The steady average covers `STEADY_FACTOR` times the usual span. It is used while the usual average is
@@ -16,12 +16,12 @@ const STEADY_PERCENT: (i64, i64) = (65, 135);
 /// The least number of requests that shows a rate. Demand counts as stopped once this many fail to come.
 const FEW_REQUESTS: i64 = 8;
 /// Each sample with a request decays the longest pause to this percentage. So does the largest cost, once it
-/// is older than [`LARGE_FOR`].
+/// is older than [`LARGEST_COST_KEPT_FOR`].
 const DECAY_PERCENT: i64 = 90;
-const LARGE_FOR: Micros = Micros::seconds(2);
+const LARGEST_COST_KEPT_FOR: Micros = Micros::seconds(2);
 /// How long a pause that was mistaken for the end of demand is kept from decaying. Each such mistake costs a
 /// round trip's refill.
-const MISTAKEN_FOR: Micros = Micros::seconds(10);
+const MISTAKEN_PAUSE_KEPT_FOR: Micros = Micros::seconds(10);
 /// Samples are at least this far apart.
 const SAMPLE_GAP: Micros = Micros::millis(10);
 
@@ -40,8 +40,8 @@ pub(super) struct DemandEstimate {
     /// The largest cost of one recent request.
     largest: Tokens,
     /// Like `largest`, but also counts usage that callers report afterwards.
-    grain: Tokens,
-    /// When a request of about `grain` last came.
+    largest_charge: Tokens,
+    /// When a request of about `largest_charge` last came.
     large_at: Micros,
     /// The longest recent pause between requests, which may come in batches.
     pause: Micros,
@@ -54,7 +54,7 @@ pub(super) struct DemandEstimate {
 impl DemandEstimate {
     /// No demand, as of `now`.
     pub(super) fn new(now: Micros) -> Self {
-        let (tokens, span, largest, grain, pause, lag) = Default::default();
+        let (tokens, span, largest, largest_charge, pause, lag) = Default::default();
         Self {
             tokens,
             span,
@@ -62,7 +62,7 @@ impl DemandEstimate {
             last: Micros(i64::MIN),
             sampled_at: now,
             largest,
-            grain,
+            largest_charge,
             large_at: now,
             pause,
             mistaken_at: Micros(i64::MIN),
@@ -79,11 +79,11 @@ impl DemandEstimate {
         }
         // The requests may have come at any time since the previous sample.
         let has_stopped = self.has_stopped(previous);
-        let is_rise = offered >= largest.mul_div(FEW_REQUESTS, 1).max(self.requests(FEW_REQUESTS))
+        let is_rise = offered >= largest.mul_div(FEW_REQUESTS, 1).max(self.cost_of_requests(FEW_REQUESTS))
             && offered > self.average().during(now - previous).mul_div(FEW_REQUESTS, 1);
         let silence = now - self.last;
         let pause = Some(silence).filter(|pause| *pause < SPAN_MIN);
-        let is_remembered = now < self.mistaken_at + MISTAKEN_FOR;
+        let is_remembered = now < self.mistaken_at + MISTAKEN_PAUSE_KEPT_FOR;
         if pause.is_some_and(|pause| has_stopped || is_remembered && pause >= self.pause.percent(50)) {
             self.mistaken_at = now;
         }
@@ -99,7 +99,7 @@ impl DemandEstimate {
                 ..Self::new(now)
             };
         } else if has_stopped {
-            (self.tokens, self.span) = (self.requests(FEW_REQUESTS), silence + silence);
+            (self.tokens, self.span) = (self.cost_of_requests(FEW_REQUESTS), silence + silence);
             self.steady = (self.tokens, self.span);
         } else {
             self.span += silence;
@@ -108,21 +108,23 @@ impl DemandEstimate {
         self.tokens += offered;
         self.last = now;
         self.note_cost(now, largest, offered);
-        let enough = self.span.mul_div(self.requests(REQUESTS).0, self.tokens.0);
+        let enough = self.span.mul_div(self.cost_of_requests(AVERAGED_REQUESTS).0, self.tokens.0);
         let span = enough.clamp(SPAN_MIN, SPAN_MAX);
-        (self.tokens, self.span) = within((self.tokens, self.span), span);
-        self.steady = within((self.steady.0 + offered, self.steady.1), span.mul_div(STEADY_FACTOR, 1));
+        (self.tokens, self.span) = with_span_at_most((self.tokens, self.span), span);
+        self.steady =
+            with_span_at_most((self.steady.0 + offered, self.steady.1), span.mul_div(STEADY_FACTOR, 1));
     }
 
     fn note_cost(&mut self, now: Micros, largest: Tokens, offered: Tokens) {
-        let grain = if largest.is_positive() { largest } else { offered };
-        if grain >= self.grain.percent(50) {
+        let largest_charge = if largest.is_positive() { largest } else { offered };
+        if largest_charge >= self.largest_charge.percent(50) {
             self.large_at = now;
-        } else if now >= self.large_at + LARGE_FOR {
-            (self.largest, self.grain) =
-                (self.largest.percent(DECAY_PERCENT), self.grain.percent(DECAY_PERCENT));
+        } else if now >= self.large_at + LARGEST_COST_KEPT_FOR {
+            (self.largest, self.largest_charge) =
+                (self.largest.percent(DECAY_PERCENT), self.largest_charge.percent(DECAY_PERCENT));
         }
-        (self.largest, self.grain) = (self.largest.max(largest), self.grain.max(grain));
+        (self.largest, self.largest_charge) =
+            (self.largest.max(largest), self.largest_charge.max(largest_charge));
     }
 
     /// The demand at `now`.
@@ -131,7 +133,7 @@ impl DemandEstimate {
             _ if !self.has_stopped(now) => self.average(),
             // A short silence may be chance at a lower rate.
             silence if silence < SPAN_MIN => {
-                Rate(self.requests(FEW_REQUESTS / 2).mul_div(MICROS_PER_SECOND, silence.0).0)
+                Rate(self.cost_of_requests(FEW_REQUESTS / 2).mul_div(MICROS_PER_SECOND, silence.0).0)
             }
             _ => Rate::ZERO,
         }
@@ -146,8 +148,11 @@ impl DemandEstimate {
     }
 
     fn average(&self) -> Rate {
-        let span =
-            if self.tokens < self.requests(FEW_REQUESTS) { SPAN_MAX } else { self.span.max(SAMPLE_GAP) };
+        let span = if self.tokens < self.cost_of_requests(FEW_REQUESTS) {
+            SPAN_MAX
+        } else {
+            self.span.max(SAMPLE_GAP)
+        };
         Rate(self.tokens.mul_div(MICROS_PER_SECOND, span.0).0)
     }
 
@@ -162,12 +167,12 @@ impl DemandEstimate {
 
     /// When the demand counts as stopped, unless a request comes first.
     pub(super) fn stops_at(&self) -> Micros {
-        let silence = self.average().time_for(self.requests(FEW_REQUESTS)).unwrap_or(SPAN_MAX);
+        let silence = self.average().time_for(self.cost_of_requests(FEW_REQUESTS)).unwrap_or(SPAN_MAX);
         self.last + silence.clamp(self.pause + self.pause, SPAN_MAX) + self.lag + SAMPLE_GAP
     }
 
-    fn requests(&self, count: i64) -> Tokens {
-        self.grain.mul_div(count, 1)
+    fn cost_of_requests(&self, count: i64) -> Tokens {
+        self.largest_charge.mul_div(count, 1)
     }
 
     /// The largest cost of one recent request.
@@ -176,8 +181,8 @@ impl DemandEstimate {
     }
 
     /// Like [`Self::largest`], but also counts usage that callers report afterwards.
-    pub(super) fn grain(&self) -> Tokens {
-        self.grain
+    pub(super) fn largest_charge(&self) -> Tokens {
+        self.largest_charge
     }
 
     /// The time of the last request, or the distant past.
@@ -187,7 +192,7 @@ impl DemandEstimate {
 }
 
 /// Scales an average's tokens and span down, so that the span is at `most` this long.
-fn within((tokens, span): (Tokens, Micros), most: Micros) -> (Tokens, Micros) {
+fn with_span_at_most((tokens, span): (Tokens, Micros), most: Micros) -> (Tokens, Micros) {
     if most < span { (tokens.mul_div(most.0, span.0), most) } else { (tokens, span) }
 }
 

@@ -15,13 +15,16 @@ use quorate_quota::bucket::{Lease, LeaseEnd, Liveness, RateAndBurst};
 use quorate_quota::lease_times::LEASE_MAX;
 
 /// The least time between two lease requests, unless callers wait for the second.
-const GAP_MIN: Micros = Micros::millis(200);
+const REQUEST_GAP_MIN: Micros = Micros::millis(200);
 /// The longest backoff after lease requests that brought nothing.
-const GAP_MAX: Micros = Micros::seconds(2);
-/// How many urgent lease requests in a row may skip the usual gap. The count restarts after [`PAUSE`] without
+const BACKOFF_MAX: Micros = Micros::seconds(2);
+/// How many urgent lease requests in a row may skip the usual gap. The count restarts after [`EARLY_COUNT_LASTS`] without
 /// a lease request.
-const EARLY_MAX: u8 = 4;
-const PAUSE: Micros = Micros::millis(500);
+const EARLY_REQUESTS_MAX: u8 = 4;
+const EARLY_COUNT_LASTS: Micros = Micros::millis(500);
+/// An unanswered request counts as lost once the local pool has applied an entry that is later by this time,
+/// and by three round trips.
+const LOST_AFTER_MIN: Micros = Micros::millis(500);
 /// A lease request without an answer is superseded after this time, which doubles up to [`TIMEOUT_MAX`].
 const TIMEOUT_MIN: Micros = Micros::millis(1_500);
 const TIMEOUT_MAX: Micros = Micros::seconds(6);
@@ -45,10 +48,10 @@ pub(super) struct LeaseExchange {
     awaited_since: Micros,
     answered_at: Micros,
     /// The wait before asking for more, which doubles while requests bring nothing.
-    gap: Micros,
+    backoff: Micros,
     timeout: Micros,
     /// How many recent requests have skipped the usual gap.
-    early: u8,
+    early_requests: u8,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -105,9 +108,9 @@ impl LeaseExchange {
             requested_at: now,
             awaited_since: now,
             answered_at: now,
-            gap: Micros::ZERO,
+            backoff: Micros::ZERO,
             timeout: TIMEOUT_MIN,
-            early: 0,
+            early_requests: 0,
         }
     }
 
@@ -129,7 +132,7 @@ impl LeaseExchange {
     /// Drops a timed lease that has ended, and with it the reason to back off.
     pub(super) fn expire(&mut self, now: Micros) {
         if self.held.timed.is_some_and(|until| until <= now) {
-            (self.held, self.gap) = Default::default();
+            (self.held, self.backoff) = Default::default();
         }
     }
 
@@ -182,7 +185,7 @@ impl LeaseExchange {
     }
 
     /// The cost of the callers that waited for the newest request, once that is answered.
-    pub(super) fn awaited(&self) -> Tokens {
+    pub(super) fn awaited_cost(&self) -> Tokens {
         self.sent.filter(|_| !self.is_in_flight).map_or(Tokens::ZERO, |sent| sent.waiting)
     }
 
@@ -214,7 +217,7 @@ impl LeaseExchange {
     }
 
     /// Whether the request in flight is under half a round trip old, so that a larger one may replace it.
-    pub(super) fn has_just_left(&self, state: &BorrowerInput<'_>) -> bool {
+    pub(super) fn was_just_sent(&self, state: &BorrowerInput<'_>) -> bool {
         self.in_flight().is_some() && state.now - self.awaited_since <= state.rtt.percent(50)
     }
 
@@ -227,8 +230,8 @@ impl LeaseExchange {
     }
 
     /// Whether the region has asked for more, and has got nothing since.
-    pub(super) fn has_asked_in_vain(&self) -> bool {
-        self.gap.is_positive()
+    pub(super) fn is_backing_off(&self) -> bool {
+        self.backoff.is_positive()
     }
 
     /// Whether the pool may still push tokens that other regions return for the last request. That takes one
@@ -236,7 +239,7 @@ impl LeaseExchange {
     pub(super) fn awaits_pushes(&self, state: &BorrowerInput<'_>) -> bool {
         let took = (self.answered_at - self.requested_at).max(state.rtt);
         self.sent.is_some_and(|sent| sent.asks_more)
-            && state.now < self.answered_at + took + took.max(GAP_MIN)
+            && state.now < self.answered_at + took + took.max(REQUEST_GAP_MIN)
     }
 
     /// Whether the pool has pushed tokens to the region's record since the lease loop last read it. Those
@@ -279,18 +282,21 @@ impl LeaseExchange {
     }
 
     /// The earliest time at which `plan` may be sent.
-    pub(super) fn next_chance(&self, state: &BorrowerInput<'_>, plan: &LeasePlan) -> Micros {
+    pub(super) fn earliest_send_at(&self, state: &BorrowerInput<'_>, plan: &LeasePlan) -> Micros {
         let Some(sent) = self.sent else { return state.now };
         let age = state.now - self.requested_at;
         if let Some(timeout_at) = self.timeout_at() {
             // The local pool has applied an entry that the request should have preceded.
-            let is_lost = age - state.stamp_age > PAUSE.max(state.rtt.percent(300));
+            let is_lost = age - state.stamp_age > LOST_AFTER_MIN.max(state.rtt.percent(300));
             return if self.supersedes(state, plan, sent) || is_lost { state.now } else { timeout_at };
         }
-        if plan.is_urgent && !sent.is_void && (self.early < EARLY_MAX || age >= PAUSE) {
+        if plan.is_urgent
+            && !sent.is_void
+            && (self.early_requests < EARLY_REQUESTS_MAX || age >= EARLY_COUNT_LASTS)
+        {
             return state.now;
         }
-        self.requested_at + if plan.asks_more { self.gap.max(GAP_MIN) } else { GAP_MIN }
+        self.requested_at + if plan.asks_more { self.backoff.max(REQUEST_GAP_MIN) } else { REQUEST_GAP_MIN }
     }
 
     /// Whether `plan` should replace the request in flight. This cannot go on forever: the new request must
@@ -305,7 +311,7 @@ impl LeaseExchange {
             plan.asks_more && plan.shortfall > sent.want + sent.want
         };
         let is_newly_awaited = plan.is_urgent && plan.serves_waiting && !sent.serves_waiting;
-        is_newly_awaited || has_grown && plan.want > sent.want.percent(110) && self.has_just_left(state)
+        is_newly_awaited || has_grown && plan.want > sent.want.percent(110) && self.was_just_sent(state)
     }
 
     /// Builds the lease request, under the next `seq`. It reports what the store has kept.
@@ -389,8 +395,10 @@ impl LeaseExchange {
         if !self.in_flight().is_some_and(|sent| sent.asks_more && age < self.timeout) {
             self.awaited_since = context.now;
         }
-        let is_early = self.sent.is_some() && self.in_flight().is_none() && age < self.gap.max(GAP_MIN);
-        self.early = if age >= PAUSE { 0 } else { self.early }.saturating_add(is_early.into());
+        let is_early =
+            self.sent.is_some() && self.in_flight().is_none() && age < self.backoff.max(REQUEST_GAP_MIN);
+        self.early_requests =
+            if age >= EARLY_COUNT_LASTS { 0 } else { self.early_requests }.saturating_add(is_early.into());
         let &LeasePlan { want, waiting, asks_more, .. } = plan;
         // The plan has not seen the tokens that the replaced request returns, and will get them back.
         let follows_return = self.in_flight().is_some_and(|sent| sent.returns && age < self.timeout);
@@ -442,9 +450,9 @@ impl LeaseExchange {
         let has_gained =
             tokens.is_positive() || self.held.burst > before.burst || self.held.rate > before.rate;
         if has_gained {
-            self.gap = Micros::ZERO;
+            self.backoff = Micros::ZERO;
         } else if is_answer && self.sent.is_some_and(|sent| sent.asks_more) {
-            self.gap = (self.gap + self.gap).clamp(GAP_MIN, GAP_MAX);
+            self.backoff = (self.backoff + self.backoff).clamp(REQUEST_GAP_MIN, BACKOFF_MAX);
         }
         if is_answer {
             (self.is_in_flight, self.answered_at, self.timeout) = (false, now, TIMEOUT_MIN);

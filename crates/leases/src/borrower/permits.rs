@@ -13,7 +13,7 @@ use quorate_pool::PermitsView;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 
 /// A region holds spare permits for this much demand.
-const HORIZON: Micros = Micros::seconds(1);
+const SPARES_FOR: Micros = Micros::seconds(1);
 /// Spares are capped at this part of the limit, or at one request if that is more.
 const SPARE_PERCENT: i64 = 10;
 /// How often the region checks a lease, since no event tells that permits are released or expire.
@@ -27,23 +27,30 @@ struct PermitPlanner<'a> {
     view: PermitsView,
     held: Tokens,
     /// The permits that are not in use, reserve included.
-    left: Tokens,
+    not_in_use: Tokens,
     /// The permits to have beyond those in use.
     spare: Tokens,
-    low: Tokens,
+    low_water: Tokens,
 }
 
 pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
     let state = input.state;
     let Some(planner) = PermitPlanner::new(input) else { return Advice::default() };
-    let is_starved = state.queued > planner.left;
-    let plan = if is_starved { planner.take() } else { planner.give().or_else(|| planner.stock_up()) };
+    let is_starved = state.queued > planner.not_in_use;
+    let plan = if is_starved {
+        planner.ask_for_more()
+    } else {
+        planner.return_spares().or_else(|| planner.stock_up())
+    };
     Advice {
-        plan: plan.or_else(|| planner.cover()).or_else(|| planner.renew()).or_else(|| planner.report()),
-        low_water: planner.low,
+        plan: plan
+            .or_else(|| planner.claim_unleased())
+            .or_else(|| planner.renew())
+            .or_else(|| planner.report()),
+        low_water: planner.low_water,
         tokens_may_come: is_starved
             && planner.view.elsewhere.is_positive()
-            && planner.left + planner.view.free + planner.view.elsewhere >= state.queued_max,
+            && planner.not_in_use + planner.view.free + planner.view.elsewhere >= state.queued_max,
         again_at: (planner.held + planner.view.unleased).is_positive().then_some(state.now + CHECK_EVERY),
         ..Advice::default()
     }
@@ -55,15 +62,15 @@ impl<'a> PermitPlanner<'a> {
         let view = state.pool.permits(state.policy, state.bucket, state.raft_time(), state.region)?;
         let most =
             state.pool.whole(state.policy, state.bucket)?.percent(SPARE_PERCENT).max(input.largest_cost);
-        let spare = input.demand.during(HORIZON).ceil_to_whole().clamp(input.largest_cost, most);
-        let low = input.ahead(input.demand) + input.largest_cost;
+        let spare = input.demand.during(SPARES_FOR).ceil_to_whole().clamp(input.largest_cost, most);
+        let low_water = input.round_trip_cost(input.demand) + input.largest_cost;
         Some(Self {
             input,
             view,
             held: input.exchange.held(state.now).1,
-            left: state.level.or_zero(),
+            not_in_use: state.level.or_zero(),
             spare,
-            low,
+            low_water,
         })
     }
 
@@ -80,20 +87,20 @@ impl<'a> PermitPlanner<'a> {
         let (demand, want) =
             if self.has_callers() { (self.input.demand.max(Rate(1)), want) } else { Default::default() };
         let plan = self.input.plan(LeaseCeiling::Permits(Tokens::whole(held.or_zero().floor())), demand);
-        let shortfall = (self.input.state.queued - self.left).or_zero().ceil_to_whole();
+        let shortfall = (self.input.state.queued - self.not_in_use).or_zero().ceil_to_whole();
         LeasePlan { want: want.ceil_to_whole(), shortfall, ..plan }
     }
 
-    fn take(&self) -> Option<LeasePlan> {
+    fn ask_for_more(&self) -> Option<LeasePlan> {
         let (state, view) = (self.input.state, &self.view);
-        let is_known = view.unmet >= state.queued - self.left;
+        let is_known = view.unmet >= state.queued - self.not_in_use;
         // Other regions return their spares when they see that a request waits here.
         let may_ask_others =
             view.elsewhere.is_positive() && !(is_known && self.input.exchange.awaits_pushes(state));
         // The pool still counts what a lost request has returned, or what a lost answer has brought.
         let is_free = view.free.is_positive()
             || view.offered > self.held && !self.input.exchange.awaits_answer(state.now);
-        let is_urgent = state.waiting() > self.left && (is_free || !is_known);
+        let is_urgent = state.waiting() > self.not_in_use && (is_free || !is_known);
         (is_free || may_ask_others).then(|| LeasePlan {
             asks_more: true,
             serves_waiting: true,
@@ -102,31 +109,33 @@ impl<'a> PermitPlanner<'a> {
         })
     }
 
-    fn give(&self) -> Option<LeasePlan> {
-        let (state, unused) = (self.input.state, self.left.min(self.held));
+    fn return_spares(&self) -> Option<LeasePlan> {
+        let (state, unused) = (self.input.state, self.not_in_use.min(self.held));
         let age = state.now - self.input.exchange.requested_at();
         if self.held.is_positive()
             && self.view.missing.is_positive()
             && (unused.is_positive() || age >= POLL_EVERY)
         {
             let plan = self.keep(self.held - self.view.missing, Tokens::ZERO);
-            return Some(LeasePlan { is_urgent: self.left > state.queued, ..plan });
+            return Some(LeasePlan { is_urgent: self.not_in_use > state.queued, ..plan });
         }
         (unused > self.spare + self.spare && age >= IDLE_AFTER)
             .then(|| self.keep(self.held - unused + self.spare, self.spare))
     }
 
     fn stock_up(&self) -> Option<LeasePlan> {
-        let is_used = self.input.state.now < self.input.last_demand + HORIZON;
-        (is_used && self.left < self.low.min(self.spare) && self.view.free.is_positive()).then(|| {
-            let plan = self.keep(self.held, self.spare.min(self.left + self.view.free));
-            LeasePlan { asks_more: true, serves_waiting: true, ..plan }
-        })
+        let is_used = self.input.state.now < self.input.last_demand + SPARES_FOR;
+        (is_used && self.not_in_use < self.low_water.min(self.spare) && self.view.free.is_positive()).then(
+            || {
+                let plan = self.keep(self.held, self.spare.min(self.not_in_use + self.view.free));
+                LeasePlan { asks_more: true, serves_waiting: true, ..plan }
+            },
+        )
     }
 
     /// Keeps claiming the permits that a shadow has in use without a lease. Other regions would otherwise
     /// take them for free.
-    fn cover(&self) -> Option<LeasePlan> {
+    fn claim_unleased(&self) -> Option<LeasePlan> {
         let state = self.input.state;
         let is_due = state.now >= self.input.exchange.requested_at() + REPORT_WITHIN && !state.is_cut_off;
         let plan = self.keep(self.held, Tokens::ZERO);
@@ -138,9 +147,9 @@ impl<'a> PermitPlanner<'a> {
     /// reports only large changes.
     fn report(&self) -> Option<LeasePlan> {
         let (input, state) = (self.input, self.input.state);
-        let spare = if self.has_callers() { Tokens::ZERO } else { self.left.min(self.held) };
+        let spare = if self.has_callers() { Tokens::ZERO } else { self.not_in_use.min(self.held) };
         let is_due = state.now >= input.exchange.requested_at() + REPORT_WITHIN && !state.is_cut_off;
-        let unused = self.left.min(self.held);
+        let unused = self.not_in_use.min(self.held);
         let is_off = (unused - self.view.unused).max(self.view.unused - unused) > self.spare + self.spare;
         (is_due && self.held.is_positive() && (spare != self.view.spare || is_off))
             .then(|| self.keep(self.held, Tokens::ZERO))

@@ -47,7 +47,7 @@ pub(super) struct PlannerInput<'a> {
     /// When the first and the last denial of `denying_for` were.
     pub(super) denial_times: Option<(Micros, Micros)>,
     /// The cost of callers that keep coming back after denials.
-    pub(super) insisting: Option<Tokens>,
+    pub(super) insisting_cost: Option<Tokens>,
     /// A denied caller who is expected back.
     pub(super) retry: Option<ExpectedRetry>,
     /// The part of `denying_for` since the last lull in the requests.
@@ -58,7 +58,7 @@ pub(super) struct PlannerInput<'a> {
     /// The level may be out of date, so it does not show that the region's record is right.
     pub(super) doubts_level: bool,
     /// The bucket is new to the region, and has had only a few requests.
-    pub(super) is_passing: bool,
+    pub(super) is_transient: bool,
     pub(super) maintenance: Option<MaintenanceRequest>,
 }
 
@@ -93,18 +93,18 @@ impl PlannerInput<'_> {
     }
 
     /// The cost of `count` requests.
-    pub(super) fn requests(&self, count: i64) -> Tokens {
+    pub(super) fn cost_of_requests(&self, count: i64) -> Tokens {
         self.largest_cost.mul_div(count, 1)
     }
 
     /// The tokens that `rate` spends before a lease request is answered.
-    pub(super) fn ahead(&self, rate: Rate) -> Tokens {
+    pub(super) fn round_trip_cost(&self, rate: Rate) -> Tokens {
         rate.during(self.state.rtt.percent(ROUND_TRIP_PERCENT))
     }
 
     /// The tokens that a crowd may need, if several requests wait. They wait for only one or two round trips,
     /// so the region asks generously at once.
-    pub(super) fn crowd(&self) -> Tokens {
+    pub(super) fn crowd_cost(&self) -> Tokens {
         let others = self.state.queued - self.state.queued_max;
         let is_crowd = others > self.state.queued_max.percent(DEBT_SIGNALS_PERCENT)
             && self.state.queued > self.state.level;
@@ -113,7 +113,7 @@ impl PlannerInput<'_> {
 
     /// What an idle region keeps of a `limit` that takes long to refill.
     pub(super) fn idle_stock(&self, limit: Tokens) -> Tokens {
-        limit.percent(IDLE_PERCENT).max(self.requests(IDLE_REQUESTS))
+        limit.percent(IDLE_PERCENT).max(self.cost_of_requests(IDLE_REQUESTS))
     }
 
     /// The region's overdraft, unless it has begun to use that.
@@ -137,7 +137,7 @@ impl PlannerInput<'_> {
 /// What a region keeps of its `own` lease once a lowered limit has only this `whole`. Holders shrink in
 /// proportion, each by its own view of what the `others` hold. None keeps more than an equal part unless all
 /// fit, so one lease request from each region is enough.
-pub(super) fn fitted(own: Tokens, others: Tokens, whole: Tokens, regions: usize) -> Tokens {
+pub(super) fn kept_after_lowering(own: Tokens, others: Tokens, whole: Tokens, regions: usize) -> Tokens {
     let (all, equal) = (own + others, whole.mul_div(1, i64::try_from(regions).unwrap_or(i64::MAX)));
     own.mul_div(whole.min(all).0, all.0).min(equal.max(whole - others))
 }
@@ -155,7 +155,8 @@ mod tests {
             for (me, earlier) in [(0, &[][..]), (1, &[(0, 1)]), (2, &[(0, 2), (1, 4)])] {
                 let mut seen = before;
                 earlier.iter().filter(|(_, bit)| sees & bit != 0).for_each(|(of, _)| seen[*of] = after[*of]);
-                after[me] = fitted(before[me], seen.into_iter().sum::<Tokens>() - before[me], whole, 3);
+                after[me] =
+                    kept_after_lowering(before[me], seen.into_iter().sum::<Tokens>() - before[me], whole, 3);
             }
             assert!(after.into_iter().sum::<Tokens>() <= whole, "{sees:03b}: {after:?}");
         }

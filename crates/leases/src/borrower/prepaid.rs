@@ -25,8 +25,8 @@ const FEW_REQUESTS: i64 = 5;
 const SHARED_PERCENT: i64 = 50;
 /// A region asks for more before it is down to this much demand, or this many of its largest requests. Its
 /// stock is twice that.
-const LASTS: Micros = Micros::seconds(10);
-const LASTS_REQUESTS: i64 = 12;
+const LOW_WATER_FOR: Micros = Micros::seconds(10);
+const LOW_WATER_REQUESTS: i64 = 12;
 /// The stock and its low-water mark are at most these percentages of the most that a region may hold.
 const STOCK_PERCENT: i64 = 90;
 const LOW_PERCENT: i64 = 70;
@@ -37,15 +37,15 @@ struct PrepaidPlanner<'a> {
     view: QuotaView,
     is_active: bool,
     /// The level below which the region asks for more.
-    low: Tokens,
+    low_water: Tokens,
     /// The level that the region then asks for.
     stock: Tokens,
     /// The level above which the region returns tokens.
-    most: Tokens,
+    most_held: Tokens,
 }
 
 /// The most that a region holds of this `balance`.
-fn most_of(input: &PlannerInput<'_>, balance: Tokens) -> Tokens {
+fn held_max(input: &PlannerInput<'_>, balance: Tokens) -> Tokens {
     let few = input.largest_charge.mul_div(FEW_REQUESTS, 1);
     let is_sole = input.state.pool.cluster().has_one_holder() && balance.is_positive();
     let few = if is_sole { few } else { few.min(balance.percent(SHARED_PERCENT)) };
@@ -59,12 +59,17 @@ pub(crate) fn is_overstocked(view: &QuotaView) -> bool {
 
 pub(super) fn advise(input: &PlannerInput<'_>, view: QuotaView) -> Advice {
     let planner = PrepaidPlanner::new(input, view);
-    let rules = [PrepaidPlanner::serve, PrepaidPlanner::give, PrepaidPlanner::fill, PrepaidPlanner::report];
-    let again_at = planner.timer().again_at();
+    let rules = [
+        PrepaidPlanner::ask_for_queued,
+        PrepaidPlanner::return_surplus,
+        PrepaidPlanner::restock,
+        PrepaidPlanner::report,
+    ];
+    let again_at = planner.level_report().again_at();
     Advice {
         plan: rules.iter().find_map(|rule| rule(&planner)),
         // The first charge after a report starts the timer for the next.
-        low_water: if again_at.is_some() { planner.low.max(input.largest_cost) } else { Tokens::MAX },
+        low_water: if again_at.is_some() { planner.low_water.max(input.largest_cost) } else { Tokens::MAX },
         tokens_may_come: planner.awaits_returns(),
         again_at,
         ..Advice::default()
@@ -82,11 +87,12 @@ impl<'a> PrepaidPlanner<'a> {
         } else {
             (view.left + state.level - state.waiting()).or_zero()
         };
-        let most = most_of(input, balance);
-        let need = input.demand.during(LASTS).max(input.largest_charge.mul_div(LASTS_REQUESTS, 1));
-        let low = state.scale().down(need.min(most.percent(LOW_PERCENT)).min(balance));
-        let stock = state.scale().down((need + need).min(most.percent(STOCK_PERCENT)).min(balance));
-        Self { input, view, is_active, low, stock, most }
+        let most_held = held_max(input, balance);
+        let need =
+            input.demand.during(LOW_WATER_FOR).max(input.largest_charge.mul_div(LOW_WATER_REQUESTS, 1));
+        let low_water = state.scale().down(need.min(most_held.percent(LOW_PERCENT)).min(balance));
+        let stock = state.scale().down((need + need).min(most_held.percent(STOCK_PERCENT)).min(balance));
+        Self { input, view, is_active, low_water, stock, most_held }
     }
 
     /// A plan that returns the tokens above `level`.
@@ -116,7 +122,7 @@ impl<'a> PrepaidPlanner<'a> {
             && self.view.elsewhere.min(self.view.unmet).is_positive()
     }
 
-    fn serve(&self) -> Option<LeasePlan> {
+    fn ask_for_queued(&self) -> Option<LeasePlan> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         let lacks = self.queued() - state.level;
         if !lacks.is_positive() || view.overdrawn {
@@ -126,15 +132,16 @@ impl<'a> PrepaidPlanner<'a> {
         let is_claimed = view.unmet >= lacks && input.exchange.awaits_pushes(state);
         let is_useful = view.left.is_positive() || view.elsewhere.is_positive() && !is_claimed;
         let is_urgent =
-            view.left.is_positive() || state.waiting().is_positive() && !input.exchange.has_asked_in_vain();
+            view.left.is_positive() || state.waiting().is_positive() && !input.exchange.is_backing_off();
         // The stock is a part of what the retries leave.
-        let most = most_of(input, (view.left + state.level - self.queued()).or_zero()).min(self.most);
+        let most_held =
+            held_max(input, (view.left + state.level - self.queued()).or_zero()).min(self.most_held);
         let want = self.queued()
-            + state.scale().down(self.stock.max(input.crowd()).min(most.percent(STOCK_PERCENT)));
+            + state.scale().down(self.stock.max(input.crowd_cost()).min(most_held.percent(STOCK_PERCENT)));
         is_useful.then(|| LeasePlan { shortfall: lacks, is_urgent, ..self.ask(want) })
     }
 
-    fn give(&self) -> Option<LeasePlan> {
+    fn return_surplus(&self) -> Option<LeasePlan> {
         let (state, view) = (self.input.state, &self.view);
         // Tokens that have just arrived belong to the requests that wait, or will retry. Those that a
         // cut-off region returns would not arrive.
@@ -144,19 +151,19 @@ impl<'a> PrepaidPlanner<'a> {
             return None;
         }
         // Other regions count on this region's recorded tokens until it reports them spent.
-        let has_too_much = state.level > self.most
-            || view.unspent_here > most_of(self.input, view.left + view.unspent_here)
+        let has_too_much = state.level > self.most_held
+            || view.unspent_here > held_max(self.input, view.left + view.unspent_here)
             || view.others_wait && view.unspent_here.is_positive();
-        let kept = self.stock.max(state.scale().down(self.most.percent(50)));
+        let kept = self.stock.max(state.scale().down(self.most_held.percent(50)));
         has_too_much.then(|| LeasePlan { is_urgent: view.others_wait, want: self.stock, ..self.keep(kept) })
     }
 
-    fn fill(&self) -> Option<LeasePlan> {
-        let is_low = self.is_active && self.input.state.level < self.low;
+    fn restock(&self) -> Option<LeasePlan> {
+        let is_low = self.is_active && self.input.state.level < self.low_water;
         (is_low && self.view.left.is_positive()).then(|| self.ask(self.stock))
     }
 
-    fn timer(&self) -> LevelReport<'_> {
+    fn level_report(&self) -> LevelReport<'_> {
         LevelReport::new(
             self.input,
             self.input.doubts_level || self.input.state.level.or_zero() != self.view.unspent_here,
@@ -166,6 +173,6 @@ impl<'a> PrepaidPlanner<'a> {
     fn report(&self) -> Option<LeasePlan> {
         let plan =
             LeasePlan { want: self.stock, shortfall: self.input.state.debt(), ..self.keep(Tokens::MAX) };
-        self.timer().is_due(self.awaits_returns()).then_some(plan)
+        self.level_report().is_due(self.awaits_returns()).then_some(plan)
     }
 }

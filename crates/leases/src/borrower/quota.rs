@@ -18,7 +18,7 @@ use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::guarantee::ALLOTMENT_MAX_PERCENT;
 
 /// A region holds tokens for this much demand.
-const STOCK: Micros = Micros::seconds(5);
+const STOCK_FOR: Micros = Micros::seconds(5);
 /// The part of the reserve that the region saves while the pool has tokens.
 const KEPT_PERCENT: i64 = 50;
 /// A quota is *scarce* when the pool has less than this part of it, or tokens for fewer than
@@ -36,11 +36,11 @@ struct QuotaPlanner<'a> {
     is_alone: bool,
     is_scarce: bool,
     /// The level below which the region asks for more.
-    low: Tokens,
+    low_water: Tokens,
     /// The level that the region then asks for.
     stock: Tokens,
     /// The most that the region holds beyond the tokens for waiting requests.
-    most: Tokens,
+    most_held: Tokens,
 }
 
 pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
@@ -56,12 +56,15 @@ pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
         return prepaid::advise(input, view);
     }
     let Some(planner) = QuotaPlanner::new(input, view) else { return Advice::default() };
-    let plan =
-        if planner.view.overdrawn { planner.clear() } else { planner.take().or_else(|| planner.give()) };
+    let plan = if planner.view.overdrawn {
+        planner.return_all()
+    } else {
+        planner.ask_for_more().or_else(|| planner.return_surplus())
+    };
     let lacking =
         (state.queued_max - state.level.or_zero() - input.unused_overdraft()).max(state.scale().one());
     let tokens_may_come = input.exchange.awaits_pushes(state) && planner.view.elsewhere >= lacking;
-    let timer = LevelReport::new(input, planner.is_level_untold());
+    let level_report = LevelReport::new(input, planner.is_level_unreported());
     let want = if planner.is_active { planner.stock } else { Tokens::ZERO };
     let report = LeasePlan { want, shortfall: state.debt(), ..planner.keep(Tokens::MAX) };
     let idle_at =
@@ -72,11 +75,11 @@ pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
         });
     let yields_at =
         Some(input.last_demand + state.rtt).filter(|at| planner.view.others_wait && *at > state.now);
-    let report_at = timer.again_at();
-    let promised = if report_at.is_some() { Tokens::ZERO } else { planner.promised() };
+    let report_at = level_report.again_at();
+    let promised = if report_at.is_some() { Tokens::ZERO } else { planner.assumed_level() };
     Advice {
-        plan: plan.or(timer.is_due(tokens_may_come).then_some(report)),
-        low_water: planner.low.max(input.largest_cost).max(promised),
+        plan: plan.or(level_report.is_due(tokens_may_come).then_some(report)),
+        low_water: planner.low_water.max(input.largest_cost).max(promised),
         tokens_may_come,
         again_at: report_at.or(idle_at).into_iter().chain(yields_at).min(),
         ..Advice::default()
@@ -90,27 +93,30 @@ impl<'a> QuotaPlanner<'a> {
         let is_active = state.queued.is_positive() || state.now < input.last_demand + IDLE_AFTER;
         let demand = if is_active { input.demand } else { Rate::ZERO };
         let is_alone = !view.is_budget && !view.is_shared;
-        let scarce_below = quota.percent(SCARCE_PERCENT).max(input.requests(SCARCE_REQUESTS));
+        let scarce_below = quota.percent(SCARCE_PERCENT).max(input.cost_of_requests(SCARCE_REQUESTS));
         let is_scarce = !is_alone && view.left < scarce_below;
         let kept = state.share.burst - state.share.burst.percent(100 - KEPT_PERCENT);
         let idle = state.share.burst + input.idle_stock(quota);
         let idle = if is_alone { idle.max(state.scale().up(view.left.percent(50))) } else { idle };
-        let most = if view.is_budget { quota.percent(ALLOTMENT_MAX_PERCENT).max(idle) } else { quota };
+        let most_held = if view.is_budget { quota.percent(ALLOTMENT_MAX_PERCENT).max(idle) } else { quota };
         // Keep whole tokens, because a leftover fraction could never be spent.
-        let soon = state.scale().down(input.ahead(demand)).min(most);
+        let round_trip_stock = state.scale().down(input.round_trip_cost(demand)).min(most_held);
         let is_spending = state.level >= input.largest_cost && state.now < input.last_demand + state.rtt;
         // A stock that makes the quota scarce would go back at once.
-        let most_stock =
-            if is_alone { most } else { (state.level + view.left - scarce_below).max(soon).min(most) };
-        let (low, stock) = match is_scarce {
+        let most_stock = if is_alone {
+            most_held
+        } else {
+            (state.level + view.left - scarce_below).max(round_trip_stock).min(most_held)
+        };
+        let (low_water, stock) = match is_scarce {
             true if view.others_wait && !is_spending => Default::default(),
-            true => (soon, soon),
+            true => (round_trip_stock, round_trip_stock),
             false => (
-                (soon + input.largest_cost).max(kept).min(most_stock),
-                (demand.during(STOCK) + kept).max(idle).min(most_stock),
+                (round_trip_stock + input.largest_cost).max(kept).min(most_stock),
+                (demand.during(STOCK_FOR) + kept).max(idle).min(most_stock),
             ),
         };
-        Some(Self { input, view, is_active, is_alone, is_scarce, low, stock, most })
+        Some(Self { input, view, is_active, is_alone, is_scarce, low_water, stock, most_held })
     }
 
     /// A plan that returns the tokens above `level`.
@@ -120,7 +126,7 @@ impl<'a> QuotaPlanner<'a> {
     }
 
     /// Returns everything, because regions hold more than the quota has left.
-    fn clear(&self) -> Option<LeasePlan> {
+    fn return_all(&self) -> Option<LeasePlan> {
         // No lease record shows tokens that callers refunded here.
         (self.view.unspent_here.is_positive() || self.input.state.level.is_positive())
             .then(|| self.keep(Tokens::ZERO))
@@ -128,7 +134,7 @@ impl<'a> QuotaPlanner<'a> {
 
     /// The least level that other regions assume this region to have. In a short window only its last tokens
     /// matter: other regions wait for those, or spend their overdraft in their place.
-    fn promised(&self) -> Tokens {
+    fn assumed_level(&self) -> Tokens {
         let (state, view) = (self.input.state, &self.view);
         let backs_overdrafts = view.left < state.overdraft && !state.pool.cluster().has_one_holder();
         let is_read = view.is_budget || self.is_scarce || backs_overdrafts;
@@ -136,17 +142,17 @@ impl<'a> QuotaPlanner<'a> {
     }
 
     /// Whether the region's record is too far from its level.
-    fn is_level_untold(&self) -> bool {
+    fn is_level_unreported(&self) -> bool {
         let (state, exchange) = (self.input.state, self.input.exchange);
-        let is_told = (self.promised()..=self.view.unspent_here).contains(&state.level.or_zero())
+        let is_reported = (self.assumed_level()..=self.view.unspent_here).contains(&state.level.or_zero())
             && !exchange.is_resized(state)
             && !(self.view.is_budget && (self.input.doubts_level || debts::is_understated(state)));
         // Only a lease request creates a record, and a cut-off region's would not arrive.
         let is_read = state.pool.record(state.bucket, state.region).is_some() && !state.is_cut_off;
-        is_read && !is_told && !planted(Bug::SpendingUntold)
+        is_read && !is_reported && !planted(Bug::SpendingUntold)
     }
 
-    fn take(&self) -> Option<LeasePlan> {
+    fn ask_for_more(&self) -> Option<LeasePlan> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         // Smaller requests may have spent some of what has come for a retry.
         let retry =
@@ -160,18 +166,18 @@ impl<'a> QuotaPlanner<'a> {
             let is_claimed = view.unmet >= lacks && input.exchange.awaits_pushes(state);
             // Other regions return their spare tokens when they see that a request waits here.
             let is_useful = view.left.is_positive() || view.elsewhere.is_positive() && !is_claimed;
-            let crowd = if self.is_scarce { Tokens::ZERO } else { input.crowd().min(self.most) };
+            let crowd = if self.is_scarce { Tokens::ZERO } else { input.crowd_cost().min(self.most_held) };
             let want = queued + self.stock.max(crowd);
-            let is_urgent = view.left.is_positive()
-                || state.waiting().is_positive() && !input.exchange.has_asked_in_vain();
+            let is_urgent =
+                view.left.is_positive() || state.waiting().is_positive() && !input.exchange.is_backing_off();
             return is_useful.then_some(LeasePlan { want, shortfall: lacks, is_urgent, ..plan });
         }
         let is_first_visit = state.saves_ledgers && state.pool.ledgers().policy_of(state.bucket).is_none();
-        let is_low = self.is_active && state.level < self.low && !is_first_visit;
+        let is_low = self.is_active && state.level < self.low_water && !is_first_visit;
         (is_low && view.left.is_positive()).then_some(LeasePlan { want: self.stock, ..plan })
     }
 
-    fn give(&self) -> Option<LeasePlan> {
+    fn return_surplus(&self) -> Option<LeasePlan> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         if self.is_alone || state.waiting().is_positive() || state.queued > state.level && !view.others_wait {
             // Tokens that have just arrived belong to the requests that wait.
@@ -192,7 +198,7 @@ impl<'a> QuotaPlanner<'a> {
             return (has_more && is_wanted).then(|| LeasePlan { is_urgent, ..self.keep(self.stock) });
         }
         let keep = state.scale().up(if self.is_active {
-            (self.stock + self.stock).min(self.most)
+            (self.stock + self.stock).min(self.most_held)
         } else {
             self.stock
         });

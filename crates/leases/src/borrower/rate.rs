@@ -25,7 +25,7 @@ mod sole;
 mod turns;
 
 use super::debts;
-use super::planner_input::{Advice, IDLE_AFTER, PlannerInput, SERVED_WITHIN, fitted};
+use super::planner_input::{Advice, IDLE_AFTER, PlannerInput, SERVED_WITHIN, kept_after_lowering};
 use super::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::{DemandMix, RateView, RegionDemand, TargetStock, TurnsView, goes_by_rate};
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -34,7 +34,9 @@ use quorate_quota::lease_times::{TURNS_WITHIN, UNEVEN_FOR};
 use quorate_quota::policy::empty_burst_max;
 
 /// A bucket that takes longer than this to fill is slow.
-const FILL_MAX: Micros = Micros::seconds(60);
+const SLOW_FILL_TIME: Micros = Micros::seconds(60);
+/// A maintenance request returns no lease that has had a caller within this time.
+const IN_USE_FOR: Micros = Micros::seconds(60);
 /// A slow bucket gives up its empty burst this soon. A refund in another region needs that room in the pool.
 const SLOW_IDLE_AFTER: Micros = UNEVEN_FOR;
 /// An idle region's lease of a slow bucket has at most this percentage of the pool as empty burst.
@@ -42,13 +44,13 @@ const IDLE_EMPTY_PERCENT: i64 = 1;
 /// A record that is off by less than this, a tenth of a token, needs no report.
 const RECORD_ERROR_MAX: Tokens = Tokens(100_000);
 /// If less than this percentage of the pool would stay free, the region takes all of it.
-const REST_PERCENT: i64 = 10;
+const LEFTOVER_PERCENT: i64 = 10;
 /// A lease that holds this part of its burst is nearly full.
 const NEARLY_FULL_PERCENT: i64 = 75;
 /// A nearly full lease is taken to need at most this percentage of its burst, whatever its average demand.
 const NEEDED_IF_FULL_PERCENT: i64 = 75;
 /// A lease is too small to use unless, with the reserve, it holds this percentage of a request's cost.
-const ROOM_PERCENT: i64 = 150;
+const USEFUL_LEASE_PERCENT: i64 = 150;
 /// A lease changes only by more than this part of its size.
 const SLACK_PERCENT: i64 = 10;
 /// Replaces `SLACK_PERCENT` on a bucket with `yield` or `fair_by`, whose tenants are compared across regions.
@@ -72,7 +74,7 @@ const FLOOD_STOPS_WITHIN: Micros = Micros::millis(50);
 /// Requests wait for the region's own refill if it serves them within this time.
 const REFILL_WAIT_MAX: Micros = Micros::seconds(1);
 /// A claim takes a whole lease from its region's callers only once they have had this long to use it.
-const GRACE: Micros = Micros::seconds(1);
+const CLAIM_GRACE: Micros = Micros::seconds(1);
 
 /// One evaluation of a bucket.
 struct RatePlanner<'a> {
@@ -90,7 +92,7 @@ struct RatePlanner<'a> {
     /// See [`LeasePlan::weight`].
     weight: u32,
     /// The tokens that callers spend before a lease request is answered.
-    ahead: Tokens,
+    round_trip_cost: Tokens,
     fills_slowly: bool,
     /// The region takes small leases, and returns the leased burst that holds no tokens.
     is_slow: bool,
@@ -98,7 +100,7 @@ struct RatePlanner<'a> {
     is_coarse: bool,
     /// Several regions use a coarse bucket. Leased rate would gather parts of a request in each region, so
     /// regions take only tokens.
-    is_scattered: bool,
+    takes_tokens_only: bool,
     /// Others flood the bucket, and the region's fair share covers its demand.
     is_light: bool,
     /// The region wants more than its fair share, and other regions need their spare tokens for theirs.
@@ -109,7 +111,7 @@ pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
     let Some(planner) = RatePlanner::new(input) else { return Advice::default() };
     let (wanted, turn) =
         (planner.plan().map(|plan| LeasePlan { weight: planner.weight, ..plan }), planner.turn());
-    let plan = wanted.and_then(|plan| planner.sparing_kept(plan));
+    let plan = wanted.and_then(|plan| planner.without_risky_return(plan));
     // Retry by timer: when the region reaches the log again, only buckets with new callers are woken.
     let postponed_to = (wanted != plan).then_some(input.state.now + IDLE_AFTER);
     let refill = planner.awaited_refill();
@@ -122,8 +124,8 @@ pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
     // No event tells of refill that pays a debt, so a timer checks whether the lease may shrink by now.
     let debt_at =
         planner.debt_due_at().map(|at| if at > input.state.now { at } else { input.state.now + IDLE_AFTER });
-    let turn_at = turn.map(|turn| planner.follow_at(turn));
-    let is_served = input.state.waiting().is_positive() && input.exchange.awaited().is_positive();
+    let turn_at = turn.map(|turn| planner.next_turn_event(turn));
+    let is_served = input.state.waiting().is_positive() && input.exchange.awaited_cost().is_positive();
     let served_at = is_served.then_some(input.state.now + SERVED_WITHIN);
     let timers = [
         refill,
@@ -133,13 +135,17 @@ pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
         debt_at,
         postponed_to,
         served_at,
-        planner.even_at(),
-        planner.update_at(),
-        planner.is_light.then_some(input.state.now + light::LOOK_EVERY),
+        planner.even_out_at(),
+        planner.record_update_at(),
+        planner.is_light.then_some(input.state.now + light::CHECK_EVERY),
     ];
-    let promised = if planner.is_record_stale() { None } else { planner.promised() };
-    let shared_low_water =
-        || planner.half().max(planner.least()).max(promised.max(planner.swap_below()).unwrap_or_default());
+    let promised = if planner.is_record_stale() { None } else { planner.assumed_level() };
+    let shared_low_water = || {
+        planner
+            .half_capacity()
+            .max(planner.safe_level())
+            .max(promised.max(planner.swap_below()).unwrap_or_default())
+    };
     Advice {
         is_flooded: false,
         plan,
@@ -170,17 +176,17 @@ impl<'a> RatePlanner<'a> {
             )
         };
         let is_coarse = division.rate.during(TURNS_WITHIN) < input.largest_cost;
-        let is_scattered = is_coarse && view_of(Rate::ZERO, input.mix)?.is_shared;
-        let fills_slowly = division.rate.during(FILL_MAX).percent(101) < division.burst;
+        let takes_tokens_only = is_coarse && view_of(Rate::ZERO, input.mix)?.is_shared;
+        let fills_slowly = division.rate.during(SLOW_FILL_TIME).percent(101) < division.burst;
         // A slow bucket's small leases would leave nothing to keep.
-        let is_slow = is_scattered || fills_slowly && !state.pool.plans_to_keep(state.policy);
+        let is_slow = takes_tokens_only || fills_slowly && !state.pool.plans_to_keep(state.policy);
         // Nearly any demand exceeds a slow rate, but it needs that rate only once the tokens are gone.
         let has_tokens =
             || state.pool.free(state.policy, state.bucket, state.raft_time()) >= input.largest_cost;
-        let demand = if is_scattered || is_slow && has_tokens() { Rate::ZERO } else { input.demand };
-        let (view, ahead) = (
+        let demand = if takes_tokens_only || is_slow && has_tokens() { Rate::ZERO } else { input.demand };
+        let (view, round_trip_cost) = (
             view_of(demand, input.mix)?,
-            Tokens::whole(input.ahead(input.demand.min(division.rate)).floor()),
+            Tokens::whole(input.round_trip_cost(input.demand.min(division.rate)).floor()),
         );
         let (rate, burst) = input.exchange.held(state.now);
         let turns = || {
@@ -194,7 +200,7 @@ impl<'a> RatePlanner<'a> {
         let turns = view.is_shared.then(turns).flatten();
         let stock = state.pool.stock(state.policy, state.bucket, state.raft_time(), input.largest_cost);
         let is_steady =
-            !fills_slowly && !is_scattered && goes_by_rate(division.rate, input.largest_cost, input.mix);
+            !fills_slowly && !takes_tokens_only && goes_by_rate(division.rate, input.largest_cost, input.mix);
         let is_flooded = view.is_contended && view.is_shared && is_steady;
         let is_denying = input.denying_for > OVERLOADED_AFTER || input.kept_back.is_positive();
         let is_light = is_flooded && view.is_met && demand.is_positive();
@@ -208,11 +214,11 @@ impl<'a> RatePlanner<'a> {
             burst,
             demand,
             weight: 1,
-            ahead,
+            round_trip_cost,
             fills_slowly,
             is_slow,
             is_coarse,
-            is_scattered,
+            takes_tokens_only,
             is_light,
             is_beyond_share,
         };
@@ -231,19 +237,19 @@ impl<'a> RatePlanner<'a> {
             return self.plan_alone(stock);
         }
         if let Some(turn) = self.turn() {
-            return self.follow(turn);
+            return self.plan_for_turn(turn);
         }
         let rules = [
-            Self::fit,
+            Self::fit_lowered_limit,
             Self::book_turn,
-            Self::stand_aside,
-            Self::pass_on,
-            Self::give,
-            Self::take,
-            Self::trim,
-            Self::swap,
+            Self::yield_to_turns,
+            Self::release_after_flood,
+            Self::answer_claims,
+            Self::ask_for_more,
+            Self::trim_light_lease,
+            Self::swap_empty_burst,
             Self::report,
-            Self::rest,
+            Self::shrink_when_idle,
             Self::even_out,
             Self::update_record,
         ];
@@ -252,7 +258,7 @@ impl<'a> RatePlanner<'a> {
 
     /// The burst of the smallest fraction of the lease that holds its kept part. That part is what other
     /// regions have left, so its rate and burst need not be in proportion.
-    fn kept(&self) -> Tokens {
+    fn kept_burst(&self) -> Tokens {
         let state = self.input.state;
         let Some(kept) = state.pool.lease(state.bucket, state.region).map(|record| record.kept) else {
             return Tokens::ZERO;
@@ -262,10 +268,10 @@ impl<'a> RatePlanner<'a> {
 
     /// The burst that the region gives up only for a claim or a maintenance request, since a partition may
     /// just have begun.
-    fn floor(&self) -> Tokens {
+    fn burst_floor(&self) -> Tokens {
         let state = self.input.state;
         if state.pool.plans_to_keep(state.policy) {
-            self.kept().min(self.view.whole.1.percent(50))
+            self.kept_burst().min(self.view.whole.1.percent(50))
         } else {
             Tokens::ZERO
         }
@@ -274,12 +280,15 @@ impl<'a> RatePlanner<'a> {
     /// Removes the return from a plan while it may be lost, since that would cost the region the kept part
     /// that it needs in a partition. The request then only tests whether the pool answers. What exceeds a
     /// lowered limit is returned anyway, unless the region is cut off.
-    fn sparing_kept(&self, plan: LeasePlan) -> Option<LeasePlan> {
+    fn without_risky_return(&self, plan: LeasePlan) -> Option<LeasePlan> {
         let (state, exchange) = (self.input.state, self.input.exchange);
         let is_unanswered = exchange.unanswered().is_some() && !exchange.awaits_answer(state.now);
         let returns = matches!(plan.ceiling, LeaseCeiling::Rate(ceiling) if ceiling.burst < self.burst);
-        let is_fitting = || self.fit().is_some_and(|fit| fit.ceiling == plan.ceiling);
-        if !(state.is_cut_off || is_unanswered && !is_fitting()) || !returns || !self.kept().is_positive() {
+        let is_fitting = || self.fit_lowered_limit().is_some_and(|fit| fit.ceiling == plan.ceiling);
+        if !(state.is_cut_off || is_unanswered && !is_fitting())
+            || !returns
+            || !self.kept_burst().is_positive()
+        {
             return Some(plan);
         }
         (plan.asks_more || !state.is_cut_off)
@@ -287,39 +296,39 @@ impl<'a> RatePlanner<'a> {
     }
 
     /// Half of the bucket's capacity in this region: reserve plus lease.
-    fn half(&self) -> Tokens {
+    fn half_capacity(&self) -> Tokens {
         (self.input.state.share.burst + self.burst).percent(50)
     }
 
     /// Below this level, callers may have to wait.
-    fn least(&self) -> Tokens {
-        self.ahead + self.input.largest_cost
+    fn safe_level(&self) -> Tokens {
+        self.round_trip_cost + self.input.largest_cost
     }
 
     /// The tokens beyond the reserve that no request waits for.
-    fn spare(&self) -> Tokens {
+    fn spare_tokens(&self) -> Tokens {
         let state = self.input.state;
         (state.level + self.input.kept_back - state.share.burst - state.waiting()).min(self.burst).or_zero()
     }
 
     /// The tokens that waiting requests lack.
-    fn lacks(&self) -> Tokens {
+    fn waiting_deficit(&self) -> Tokens {
         let state = self.input.state;
         if state.waiting().is_positive() { (state.waiting() - state.level).or_zero() } else { Tokens::ZERO }
     }
 
     /// The tokens that would serve one more waiting request.
-    fn needs(&self) -> Tokens {
+    fn deficit_of_one_request(&self) -> Tokens {
         let cost = self.input.largest_cost;
-        let begun = Tokens(self.input.state.level.or_zero().0.checked_rem(cost.0).unwrap_or(0));
-        self.lacks().min(cost - begun)
+        let toward_next = Tokens(self.input.state.level.or_zero().0.checked_rem(cost.0).unwrap_or(0));
+        self.waiting_deficit().min(cost - toward_next)
     }
 
     /// The tokens that the next request lacks, whether it waits or is expected to retry.
-    fn needs_next(&self) -> Tokens {
+    fn deficit_of_next_request(&self) -> Tokens {
         let state = self.input.state;
-        match self.lacks().is_positive() {
-            true => self.needs(),
+        match self.waiting_deficit().is_positive() {
+            true => self.deficit_of_one_request(),
             false if state.denied.is_positive() && state.queued_max >= state.scale().one() => {
                 (state.queued_max - state.level).or_zero()
             }
@@ -329,7 +338,7 @@ impl<'a> RatePlanner<'a> {
 
     fn is_overloaded(&self) -> bool {
         let is_frequent =
-            self.input.demand.during(OVERLOADED_AFTER) >= self.input.requests(OVERLOAD_REQUESTS);
+            self.input.demand.during(OVERLOADED_AFTER) >= self.input.cost_of_requests(OVERLOAD_REQUESTS);
         self.input.denying_for > OVERLOADED_AFTER && self.view.is_contended && is_frequent
     }
 
@@ -349,19 +358,19 @@ impl<'a> RatePlanner<'a> {
     /// neither loses refill.
     fn shrink_to(&self, burst: Tokens) -> LeasePlan {
         let state = self.input.state;
-        let kept = self.spare().mul_div(burst.0, self.burst.0);
+        let kept = self.spare_tokens().mul_div(burst.0, self.burst.0);
         let request = Some(self.input.largest_cost).filter(|cost| *cost <= state.level).unwrap_or_default();
         self.keep(burst, (state.share.burst + kept).max(request) + state.waiting())
     }
 
     /// Shrinks the lease after a limit is lowered.
-    fn fit(&self) -> Option<LeasePlan> {
+    fn fit_lowered_limit(&self) -> Option<LeasePlan> {
         let ((rate, burst), (other_rate, other_burst)) = (self.view.whole, self.view.held_elsewhere);
         let ([own, others, whole], regions) =
             ([self.rate, other_rate, rate].map(|rate| Tokens(rate.0)), self.input.state.pool.regions().len());
         let mut ceiling = ShrinkTarget {
-            burst: fitted(self.burst, other_burst, burst, regions),
-            rate: Rate(fitted(own, others, whole, regions).0),
+            burst: kept_after_lowering(self.burst, other_burst, burst, regions),
+            rate: Rate(kept_after_lowering(own, others, whole, regions).0),
             ..ShrinkTarget::ALL
         };
         // A region that has served alone gives up the rate beyond its fraction.
@@ -376,16 +385,20 @@ impl<'a> RatePlanner<'a> {
 
     /// Returns all but the kept part when a flood stops abruptly, since it has probably moved to another
     /// region.
-    fn pass_on(&self) -> Option<LeasePlan> {
+    fn release_after_flood(&self) -> Option<LeasePlan> {
         let input = self.input;
         let was_flood =
             input.denying_for > OVERLOADED_AFTER && input.stops_at < input.last_demand + FLOOD_STOPS_WITHIN;
-        (was_flood && input.state.now >= input.stops_at && self.burst > self.kept() && !self.is_slow)
-            .then(|| LeasePlan { is_urgent: true, demand: Rate::ZERO, ..self.keep(self.kept(), Tokens::MAX) })
+        (was_flood && input.state.now >= input.stops_at && self.burst > self.kept_burst() && !self.is_slow)
+            .then(|| LeasePlan {
+                is_urgent: true,
+                demand: Rate::ZERO,
+                ..self.keep(self.kept_burst(), Tokens::MAX)
+            })
     }
 
     /// Answers the claims of other regions.
-    fn give(&self) -> Option<LeasePlan> {
+    fn answer_claims(&self) -> Option<LeasePlan> {
         if !self.view.is_claimed() || self.view.is_booked_elsewhere || !self.burst.is_positive() {
             return None;
         }
@@ -406,33 +419,33 @@ impl<'a> RatePlanner<'a> {
     fn is_unused(&self) -> bool {
         let input = self.input;
         let usual = input.largest_cost.max(input.largest_charge);
-        let is_rare =
-            input.demand.during(GRACE) < usual.percent(25) && input.state.now >= input.last_demand + GRACE;
+        let is_rare = input.demand.during(CLAIM_GRACE) < usual.percent(25)
+            && input.state.now >= input.last_demand + CLAIM_GRACE;
         input.state.queued == Tokens::ZERO
             && !input.state.debt().is_positive()
             && (is_rare || input.demand == Rate::ZERO)
     }
 
     /// The smallest leased burst that is of use.
-    fn room(&self) -> Tokens {
-        self.input.largest_cost.percent(ROOM_PERCENT) - self.input.state.share.burst
+    fn useful_burst_min(&self) -> Tokens {
+        self.input.largest_cost.percent(USEFUL_LEASE_PERCENT) - self.input.state.share.burst
     }
 
     /// Whether the burst is too small to share, and a request elsewhere needs it.
     fn must_make_room(&self) -> bool {
         let (input, view) = (self.input, &self.view);
-        let is_too_small = view.room_lacked_elsewhere > view.free_burst && view.due < self.room();
+        let is_too_small = view.room_lacked_elsewhere > view.free_burst && view.due < self.useful_burst_min();
         is_too_small
             && (input.state.queued == Tokens::ZERO
-                || input.state.now >= input.exchange.requested_at() + GRACE)
+                || input.state.now >= input.exchange.requested_at() + CLAIM_GRACE)
     }
 
     /// The spare tokens for callers in other regions, unless they are too few to help.
     fn tokens_to_give(&self) -> Tokens {
         let (input, lacked) = (self.input, self.view.lacked_elsewhere);
-        let spare = (self.spare() - self.ahead).or_zero();
+        let spare = (self.spare_tokens() - self.round_trip_cost).or_zero();
         let kept = if input.state.now < input.stops_at { spare.percent(50) } else { Tokens::ZERO };
-        let tokens = self.whole_if_scattered(spare - kept).max(lacked).min(spare);
+        let tokens = self.round_if_tokens_only(spare - kept).max(lacked).min(spare);
         let tokens = if self.is_light { tokens.min((self.burst - self.view.due).or_zero()) } else { tokens };
         let missing = lacked.min(input.largest_cost) - self.view.free_tokens;
         if lacked.is_positive() && tokens >= missing.percent(25) { tokens } else { Tokens::ZERO }
@@ -442,26 +455,30 @@ impl<'a> RatePlanner<'a> {
     fn burst_above_share(&self) -> Tokens {
         let view = &self.view;
         let is_in_use = self.is_light || self.input.kept_back.is_positive();
-        let is_nearly_full = !is_in_use && self.spare() >= self.burst.percent(NEARLY_FULL_PERCENT);
+        let is_nearly_full = !is_in_use && self.spare_tokens() >= self.burst.percent(NEARLY_FULL_PERCENT);
         let needed = if is_nearly_full { self.burst.percent(NEEDED_IF_FULL_PERCENT) } else { Tokens::MAX };
         // Tokens that have just arrived for waiting requests would leave with their burst.
         let awaited = self.input.state.waiting().min(self.input.state.level);
-        let above = self.burst - view.due_of_rest.min(needed).max(self.room()).max(awaited);
+        let above = self.burst - view.due_of_rest.min(needed).max(self.useful_burst_min()).max(awaited);
         // Limit the slack: a small part of this lease may matter a lot to a light region.
-        let felt = if view.is_shortage_vague { Tokens::MAX } else { view.short_elsewhere.percent(50) };
-        let slack = self.burst.percent(SLACK_PERCENT).min(view.due).min(felt);
+        let noticed_elsewhere =
+            if view.is_shortage_vague { Tokens::MAX } else { view.short_elsewhere.percent(50) };
+        let slack = self.burst.percent(SLACK_PERCENT).min(view.due).min(noticed_elsewhere);
         let is_unfair = view.short_elsewhere.is_positive() && above > slack;
         if is_unfair { above } else { Tokens::ZERO }
     }
 
     /// Asks for more when the bucket runs low.
-    fn take(&self) -> Option<LeasePlan> {
+    fn ask_for_more(&self) -> Option<LeasePlan> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         let is_debt_due = self.debt_due_at().is_some_and(|at| at <= state.now);
         let has_callers = input.is_used_since_request && state.now < input.last_demand + IDLE_AFTER;
         let is_used = state.queued.is_positive() || has_callers || is_debt_due || self.is_pushed_for_retry();
         let is_first_visit = state.saves_ledgers && !self.burst.is_positive() && !state.queued.is_positive();
-        if !is_used || is_first_visit || state.level >= self.half().max(self.least()).max(state.queued) {
+        if !is_used
+            || is_first_visit
+            || state.level >= self.half_capacity().max(self.safe_level()).max(state.queued)
+        {
             return None;
         }
         let shortfall = self.shortfall();
@@ -474,18 +491,19 @@ impl<'a> RatePlanner<'a> {
             .pool
             .lease(state.bucket, state.region)
             .is_some_and(|r| r.requested_at < state.doubted_before);
-        let is_claimed = input.exchange.awaits_pushes(state) && view.lacked_here >= self.needs();
+        let is_claimed =
+            input.exchange.awaits_pushes(state) && view.lacked_here >= self.deficit_of_one_request();
         if !(from_pool || is_doubted || (from_others || is_short) && !is_claimed) {
             return None;
         }
         // The empty burst of a slow bucket refills sooner in the pool.
         let kept = if self.is_slow { (state.level - state.share.burst).max(view.due) } else { self.burst };
-        let plan = self.keep(kept.max(self.floor()), Tokens::MAX);
+        let plan = self.keep(kept.max(self.burst_floor()), Tokens::MAX);
         let obtainable = view.free_tokens + if from_others { view.spare_elsewhere } else { Tokens::ZERO };
-        let serves_waiting =
-            is_doubted || obtainable >= (self.needs() - self.input.unused_overdraft()).max(Tokens(1));
+        let serves_waiting = is_doubted
+            || obtainable >= (self.deficit_of_one_request() - self.input.unused_overdraft()).max(Tokens(1));
         Some(LeasePlan {
-            want: (plan.want + self.increase(shortfall)).min(view.whole.1),
+            want: (plan.want + self.burst_increase(shortfall)).min(view.whole.1),
             shortfall: if from_others || state.queued.is_positive() && !self.is_beyond_share {
                 shortfall
             } else {
@@ -493,7 +511,7 @@ impl<'a> RatePlanner<'a> {
             },
             asks_more: true,
             serves_waiting,
-            is_urgent: self.lacks().is_positive() && serves_waiting && !self.is_overloaded(),
+            is_urgent: self.waiting_deficit().is_positive() && serves_waiting && !self.is_overloaded(),
             ..plan
         })
     }
@@ -508,21 +526,21 @@ impl<'a> RatePlanner<'a> {
     /// Swaps the lease's empty burst for twice as much full burst while the pool is nearly full. A full pool
     /// loses its refill, which a single global bucket would have used to replace what this region has spent.
     /// The lease grows until its own rate keeps it full.
-    fn swap(&self) -> Option<LeasePlan> {
+    fn swap_empty_burst(&self) -> Option<LeasePlan> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         let is_low = state.level < self.swap_below()? && input.is_used_since_request;
-        let is_heard = !state.is_cut_off && input.exchange.unanswered().is_none();
-        let is_soon_full = view.free_tokens + input.ahead(view.whole.0) >= view.free_burst;
+        let is_pool_answering = !state.is_cut_off && input.exchange.unanswered().is_none();
+        let is_soon_full = view.free_tokens + input.round_trip_cost(view.whole.0) >= view.free_burst;
         let is_new = input.exchange.has_asked() && state.now < input.exchange.requested_at() + SWAP_AFTER;
-        if !is_low || !is_heard || !is_soon_full || is_new {
+        if !is_low || !is_pool_answering || !is_soon_full || is_new {
             return None;
         }
-        let empty = (self.burst - self.spare()).min(view.free_burst);
-        let plan = self.keep((self.burst - empty).max(self.floor()), Tokens::MAX);
+        let empty = (self.burst - self.spare_tokens()).min(view.free_burst);
+        let plan = self.keep((self.burst - empty).max(self.burst_floor()), Tokens::MAX);
         Some(LeasePlan { want: self.burst + empty, asks_more: true, ..plan })
     }
 
-    /// The level below which [`Self::swap`] is worth a lease request, if it ever is.
+    /// The level below which [`Self::swap_empty_burst`] is worth a lease request, if it ever is.
     fn swap_below(&self) -> Option<Tokens> {
         let empty = empty_burst_max(self.view.whole.1, self.input.largest_cost);
         let is_divided = self.burst.min(self.view.free_burst) > empty;
@@ -539,9 +557,10 @@ impl<'a> RatePlanner<'a> {
             // even those whose first request is still on its way. Less than a token waits only for the debt.
             return state.debt() + state.scale().down(state.waiting());
         }
-        let usual = (state.queued.max(self.least()) - state.level).or_zero();
-        if self.is_scattered && self.needs_next().is_positive() {
-            let (lacks, free) = (self.lacks().max(self.needs_next()), self.view.free_tokens);
+        let usual = (state.queued.max(self.safe_level()) - state.level).or_zero();
+        if self.takes_tokens_only && self.deficit_of_next_request().is_positive() {
+            let (lacks, free) =
+                (self.waiting_deficit().max(self.deficit_of_next_request()), self.view.free_tokens);
             let (beside_overdraft, obtainable) =
                 (lacks - self.input.unused_overdraft(), free + self.view.spare_elsewhere);
             let needs_overdraft = free >= beside_overdraft || (beside_overdraft..lacks).contains(&obtainable);
@@ -558,31 +577,31 @@ impl<'a> RatePlanner<'a> {
     }
 
     /// The burst to add to a lease that is `shortfall` tokens short.
-    fn increase(&self, shortfall: Tokens) -> Tokens {
+    fn burst_increase(&self, shortfall: Tokens) -> Tokens {
         let (input, whole) = (self.input, self.view.whole.1);
-        let free = if self.is_scattered { self.view.free_tokens } else { self.view.free_burst };
+        let free = if self.takes_tokens_only { self.view.free_tokens } else { self.view.free_burst };
         let half = free.percent(50);
         let usual = if self.is_slow { half.min(input.idle_stock(whole).max(self.burst)) } else { half };
-        let crowd = if self.is_overloaded() { Tokens::ZERO } else { input.crowd() };
+        let crowd = if self.is_overloaded() { Tokens::ZERO } else { input.crowd_cost() };
         let debt = if input.state.debt() > self.view.free_tokens { whole } else { Tokens::ZERO };
-        let more = self.whole_if_scattered(usual).max(crowd).max(debt).max(shortfall + shortfall);
-        let leaves_little = free - more < whole.percent(REST_PERCENT) && !self.is_slow;
+        let more = self.round_if_tokens_only(usual).max(crowd).max(debt).max(shortfall + shortfall);
+        let leaves_little = free - more < whole.percent(LEFTOVER_PERCENT) && !self.is_slow;
         if leaves_little { free } else { more.min(free) }.max(shortfall)
     }
 
     /// Rounds a scattered bucket's `tokens` up to whole ones. A part of one would end in a reserve, which no
     /// claim reaches and refill is slow to complete.
-    fn whole_if_scattered(&self, tokens: Tokens) -> Tokens {
-        if self.is_scattered { self.input.state.scale().up(tokens) } else { tokens }
+    fn round_if_tokens_only(&self, tokens: Tokens) -> Tokens {
+        if self.takes_tokens_only { self.input.state.scale().up(tokens) } else { tokens }
     }
 
     /// Whether the pool has tokens or a fraction that is worth a lease request.
     fn is_pool_useful(&self, shortfall: Tokens) -> bool {
         let (input, view) = (self.input, &self.view);
-        let needs = self.needs_next();
+        let needs = self.deficit_of_next_request();
         let serves_next =
             needs.is_positive() && view.free_tokens >= (needs - self.input.unused_overdraft()).max(Tokens(1));
-        if self.is_scattered {
+        if self.takes_tokens_only {
             // A pool that fills beside a debt would lose its refill.
             let due = input.state.debt().min(view.free_burst.percent(50));
             return serves_next
@@ -611,13 +630,16 @@ impl<'a> RatePlanner<'a> {
         let view = &self.view;
         let least = if self.least_claim().is_positive() {
             self.least_claim()
-        } else if self.is_slow && self.needs_next().is_positive() && !self.lacks().is_positive() {
+        } else if self.is_slow
+            && self.deficit_of_next_request().is_positive()
+            && !self.waiting_deficit().is_positive()
+        {
             // A denied caller was promised the refill that their full leases lose.
             Tokens(1)
-        } else if self.needs_next().is_positive() {
-            (self.needs_next() - self.input.unused_overdraft() - view.free_tokens).max(Tokens(1))
+        } else if self.deficit_of_next_request().is_positive() {
+            (self.deficit_of_next_request() - self.input.unused_overdraft() - view.free_tokens).max(Tokens(1))
         } else {
-            self.least() + self.least()
+            self.safe_level() + self.safe_level()
         };
         view.spare_elsewhere >= least
     }
@@ -625,16 +647,19 @@ impl<'a> RatePlanner<'a> {
     /// Reports what other regions need to know, or carries out a maintenance request.
     fn report(&self) -> Option<LeasePlan> {
         let (input, state) = (self.input, self.input.state);
-        let is_in_use = state.now < input.last_demand + FILL_MAX;
+        let is_in_use = state.now < input.last_demand + IN_USE_FOR;
         if input.maintenance == Some(MaintenanceRequest::Return) && !is_in_use {
             return Some(input.plan(LeaseCeiling::Rate(ShrinkTarget::RESERVE), Rate::ZERO));
         }
-        let is_low = state.level < self.least() && input.is_used_since_request && self.burst.is_positive();
-        let is_hungry = self.demand > self.rate && state.now >= input.exchange.requested_at() + REPORT_EVERY;
-        let error_max = self.burst.percent(50).max(input.requests(2)).min(self.error_max(REPORT_EVERY));
-        let is_overrated = self.view.spare_on_record - self.spare() > error_max;
-        let is_due = is_low && (is_hungry || is_overrated)
-            || self.is_underrated()
+        let is_low =
+            state.level < self.safe_level() && input.is_used_since_request && self.burst.is_positive();
+        let wants_more_rate =
+            self.demand > self.rate && state.now >= input.exchange.requested_at() + REPORT_EVERY;
+        let error_max =
+            self.burst.percent(50).max(input.cost_of_requests(2)).min(self.error_max(REPORT_EVERY));
+        let is_record_too_high = self.view.spare_on_record - self.spare_tokens() > error_max;
+        let is_due = is_low && (wants_more_rate || is_record_too_high)
+            || self.is_record_too_low()
             || self.must_claim_kept_part()
             || input.has_refund
             || input.maintenance.is_some();
@@ -647,14 +672,15 @@ impl<'a> RatePlanner<'a> {
 
     /// Whether the record counts tokens as spent that came for callers who have not taken them: they have yet
     /// to retry, or another limit has denied them.
-    fn is_underrated(&self) -> bool {
+    fn is_record_too_low(&self) -> bool {
         let (input, state) = (self.input, self.input.state);
-        let has_waited = !state.waiting().is_positive() && !input.is_used_since_request && self.is_read();
-        let waited = Some(input.exchange.awaited()).filter(|cost| has_waited && cost.is_positive());
+        let has_waited =
+            !state.waiting().is_positive() && !input.is_used_since_request && self.is_record_relied_on();
+        let waited = Some(input.exchange.awaited_cost()).filter(|cost| has_waited && cost.is_positive());
         let cost = input.retry_cost().filter(|_| self.is_pushed_for_retry()).or(waited);
         // Leave out refill, although the record presumes that demand has used it.
         let refill = self.demand.min(self.rate).during(state.now - input.exchange.requested_at());
-        cost.is_some_and(|cost| self.spare() - refill - self.view.spare_on_record > cost.percent(50))
+        cost.is_some_and(|cost| self.spare_tokens() - refill - self.view.spare_on_record > cost.percent(50))
     }
 
     /// Whether to repeat the demand by which regions divide their kept parts. A region that stays quiet may
@@ -663,7 +689,7 @@ impl<'a> RatePlanner<'a> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         let is_scarce = self.burst + view.held_elsewhere.1 > view.whole.1.percent(50);
         let is_due = input.is_used_since_request && state.now >= input.exchange.requested_at() + REPORT_EVERY;
-        let kept_rate = || self.rate.mul_div(self.kept().0, self.burst.0);
+        let kept_rate = || self.rate.mul_div(self.kept_burst().0, self.burst.0);
         is_due
             && is_scarce
             && view.held_elsewhere.1.is_positive()
@@ -674,15 +700,15 @@ impl<'a> RatePlanner<'a> {
     }
 
     /// Leaves enough in the pool for a request that lands in another region.
-    fn rest(&self) -> Option<LeasePlan> {
+    fn shrink_when_idle(&self) -> Option<LeasePlan> {
         let (input, whole) = (self.input, self.view.whole.1);
         let most = if self.is_slow { self.slow_idle_lease() } else { whole };
         let most = most.min(self.idle_lease());
         // A small lease is soon full, and would lose the refill that a denied caller was promised.
         let is_promised =
             self.is_slow && input.denial_times.is_some() && input.state.level < input.largest_cost;
-        let is_useless = is_promised || self.is_scattered && self.spare() < input.largest_cost;
-        let most = if is_useless { Tokens::ZERO } else { most }.max(self.floor());
+        let is_useless = is_promised || self.takes_tokens_only && self.spare_tokens() < input.largest_cost;
+        let most = if is_useless { Tokens::ZERO } else { most }.max(self.burst_floor());
         let is_idle =
             input.state.now >= self.idle_at() && !input.state.debt().is_positive() && !self.is_refilling();
         let shrunk = || if self.is_slow { self.keep(most, Tokens::MAX) } else { self.shrink_to(most) };
@@ -692,12 +718,12 @@ impl<'a> RatePlanner<'a> {
 
     /// The tokens that other regions assume this region to have. `None` if no region reads its record, or
     /// refill soon makes up for any error.
-    fn promised(&self) -> Option<Tokens> {
-        (self.is_read() && self.fills_slowly).then_some(self.view.spare_on_record)
+    fn assumed_level(&self) -> Option<Tokens> {
+        (self.is_record_relied_on() && self.fills_slowly).then_some(self.view.spare_on_record)
     }
 
     /// Whether other regions rely on the record of this region's lease.
-    fn is_read(&self) -> bool {
+    fn is_record_relied_on(&self) -> bool {
         let state = self.input.state;
         state.pool.regions().len() > 1 && !state.is_cut_off && self.burst.is_positive()
     }
@@ -712,15 +738,16 @@ impl<'a> RatePlanner<'a> {
     fn is_record_stale(&self) -> bool {
         let state = self.input.state;
         // A record does not count on the reserve's refill, so reports of that would never end.
-        let spare = self.spare() - state.share.rate.during(state.now - self.input.exchange.requested_at());
+        let spare =
+            self.spare_tokens() - state.share.rate.during(state.now - self.input.exchange.requested_at());
         let error = |promised: Tokens| (promised - state.level.or_zero()).max(spare - promised);
         let error_max = self.error_max(IDLE_AFTER);
-        match self.promised() {
+        match self.assumed_level() {
             Some(promised) => self.input.doubts_level || error(promised) > error_max,
             // Other regions presume that the last demand has gone on, and would deny for it. Demand above the
             // rate makes them claim instead.
             None => {
-                self.is_read()
+                self.is_record_relied_on()
                     && !self.view.is_contended
                     && spare - self.view.spare_on_record
                         > self.error_max(UNEVEN_FOR).max(self.input.largest_charge.min(self.burst.percent(5)))
@@ -730,22 +757,22 @@ impl<'a> RatePlanner<'a> {
 
     /// Once callers have paused, reports the level that other regions base their answers on.
     fn update_record(&self) -> Option<LeasePlan> {
-        self.update_at().filter(|at| *at <= self.input.state.now)?;
+        self.record_update_at().filter(|at| *at <= self.input.state.now)?;
         Some(LeasePlan { demand: Rate::ZERO, ..self.keep_all() })
     }
 
     /// When [`Self::update_record`] has something to do.
-    fn update_at(&self) -> Option<Micros> {
+    fn record_update_at(&self) -> Option<Micros> {
         let owes_more = self.input.is_used_since_request && debts::is_understated(self.input.state);
         let is_debt_stale = self.fills_slowly && (owes_more || debts::is_overstated(self.input.state));
-        (is_debt_stale || self.is_record_stale()).then(|| self.uneven_until())
+        (is_debt_stale || self.is_record_stale()).then(|| self.quiet_at())
     }
 
     /// What an idle region keeps of a slow bucket. After a minute no refund in another region can reach its
     /// empty burst, so little of that stays.
     fn slow_idle_lease(&self) -> Tokens {
         let whole = self.view.whole.1;
-        self.input.idle_stock(whole).min(self.spare() + whole.percent(IDLE_EMPTY_PERCENT))
+        self.input.idle_stock(whole).min(self.spare_tokens() + whole.percent(IDLE_EMPTY_PERCENT))
     }
 
     /// The most burst that an idle region keeps: half of the pool, or one request. Empty burst would keep
@@ -767,7 +794,7 @@ impl<'a> RatePlanner<'a> {
     fn is_refilling(&self) -> bool {
         let lacks = self.input.largest_cost - self.input.state.level;
         let is_coming =
-            lacks.is_positive() && (self.input.state.share.rate + self.rate).during(FILL_MAX) >= lacks;
+            lacks.is_positive() && (self.input.state.share.rate + self.rate).during(SLOW_FILL_TIME) >= lacks;
         self.idle_lease().is_positive()
             && !self.is_slow
             && !self.fills_slowly
@@ -794,7 +821,7 @@ impl<'a> RatePlanner<'a> {
             return None;
         }
         let rate = state.share.rate + self.rate;
-        rate.time_for(self.lacks()).filter(|all| *all <= REFILL_WAIT_MAX)?;
+        rate.time_for(self.waiting_deficit()).filter(|all| *all <= REFILL_WAIT_MAX)?;
         Some(state.now + rate.time_for((input.largest_cost.min(state.waiting()) - state.level).or_zero())?)
     }
 }

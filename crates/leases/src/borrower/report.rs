@@ -11,8 +11,8 @@ pub(super) struct LevelReport<'a> {
 }
 
 impl<'a> LevelReport<'a> {
-    pub(super) fn new(input: &'a PlannerInput<'a>, is_level_untold: bool) -> Self {
-        Self { input, at: is_level_untold.then(|| input.exchange.requested_at() + REPORT_WITHIN) }
+    pub(super) fn new(input: &'a PlannerInput<'a>, is_level_unreported: bool) -> Self {
+        Self { input, at: is_level_unreported.then(|| input.exchange.requested_at() + REPORT_WITHIN) }
     }
 
     pub(super) fn is_due(&self, tokens_may_come: bool) -> bool {

@@ -14,7 +14,9 @@
 //! | has had only a few requests, and none for a short window | returns its lease |
 //! | is idle | keeps its stock |
 
-use super::planner_input::{Advice, IDLE_AFTER, PlannerInput, REPORT_WITHIN, SERVED_WITHIN, fitted};
+use super::planner_input::{
+    Advice, IDLE_AFTER, PlannerInput, REPORT_WITHIN, SERVED_WITHIN, kept_after_lowering,
+};
 use super::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::SlotView;
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -34,7 +36,7 @@ const OVERLOAD_REQUESTS: i64 = 4;
 const RETRY_WINDOW_PERCENT: i64 = 105;
 const RETRY_SLACK: Micros = Micros::seconds(3);
 /// How long after its last request an idle lease is checked at the latest, before the bucket is forgotten.
-const LAST_LOOK: Micros = Micros::seconds(55);
+const IDLE_CHECK_WITHIN: Micros = Micros::seconds(55);
 
 /// One evaluation of a bucket.
 struct SlotPlanner<'a> {
@@ -47,20 +49,23 @@ struct SlotPlanner<'a> {
 pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
     let Some(planner) = SlotPlanner::new(input) else { return Advice::default() };
     let rules = [
-        SlotPlanner::fit,
-        SlotPlanner::give,
-        SlotPlanner::take,
+        SlotPlanner::fit_lowered_limit,
+        SlotPlanner::answer_claims,
+        SlotPlanner::ask_for_more,
         SlotPlanner::claim_occupied,
-        SlotPlanner::leave,
+        SlotPlanner::return_if_transient,
         SlotPlanner::report,
-        SlotPlanner::rest,
+        SlotPlanner::shrink_when_idle,
     ];
-    let plan =
-        if planner.awaits_retry() { planner.fit() } else { rules.iter().find_map(|rule| rule(&planner)) };
+    let plan = if planner.awaits_retry() {
+        planner.fit_lowered_limit()
+    } else {
+        rules.iter().find_map(|rule| rule(&planner))
+    };
     // A return that never arrives would take from a region what it lives on in a partition. What exceeds a
     // lowered limit is returned anyway, unless the region is cut off.
-    let may_be_lost =
-        input.state.is_cut_off || input.exchange.is_overdue(input.state.now) && planner.fit().is_none();
+    let may_be_lost = input.state.is_cut_off
+        || input.exchange.is_overdue(input.state.now) && planner.fit_lowered_limit().is_none();
     let timers = [
         planner.awaits_retry().then_some(input.state.now + SERVED_WITHIN),
         planner.report_at(),
@@ -69,20 +74,22 @@ pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
         (planner.reuses_slots() && planner.view.window > REPORT_WITHIN)
             .then_some(input.state.now + REPORT_WITHIN),
         Some(planner.idle_at()),
-        planner.leave_at(),
+        planner.transient_return_at(),
         planner.is_overloaded().then_some(input.stops_at),
     ];
     Advice {
         plan: plan.map(|plan| {
             if may_be_lost { LeasePlan { ceiling: plan.ceiling.everything(), ..plan } } else { plan }
         }),
-        low_water: planner.low().max(planner.reported_below()),
+        low_water: planner.restock_level().max(planner.report_below()),
         least_claim: if planner.is_overloaded() { Tokens::MAX } else { Tokens::ZERO },
         is_flooded: planner.is_overloaded() && input.demand.during(planner.view.window) > planner.view.whole,
         ends_denials: planner.recent_denials().is_none(),
         tokens_may_come: planner.awaits_returns() && !planner.is_overloaded(),
-        drops_refunds: input.has_refund && !planner.is_read() && input.exchange.unanswered().is_none(),
-        awaits_return: planner.leave_at().is_some(),
+        drops_refunds: input.has_refund
+            && !planner.is_record_relied_on()
+            && input.exchange.unanswered().is_none(),
+        awaits_return: planner.transient_return_at().is_some(),
         again_at: timers.into_iter().flatten().filter(|at| *at > input.state.now).min(),
         ..Advice::default()
     }
@@ -106,12 +113,12 @@ impl<'a> SlotPlanner<'a> {
     }
 
     /// Below this level, callers may have to wait.
-    fn least(&self) -> Tokens {
-        self.input.ahead(self.input.demand) + self.input.largest_cost
+    fn safe_level(&self) -> Tokens {
+        self.input.round_trip_cost(self.input.demand) + self.input.largest_cost
     }
 
-    fn low(&self) -> Tokens {
-        (self.input.state.share.burst + self.stock).percent(50).max(self.least())
+    fn restock_level(&self) -> Tokens {
+        (self.input.state.share.burst + self.stock).percent(50).max(self.safe_level())
     }
 
     /// Whether to hold slots that have just arrived for a denied caller's retry. Passed on at once, they
@@ -120,7 +127,7 @@ impl<'a> SlotPlanner<'a> {
         let input = self.input;
         self.view.has_turn
             && input.state.level >= input.largest_cost
-            && input.state.level < input.requests(2)
+            && input.state.level < input.cost_of_requests(2)
             && input.maintenance.is_none()
     }
 
@@ -138,7 +145,7 @@ impl<'a> SlotPlanner<'a> {
 
     fn is_overloaded(&self) -> bool {
         let input = self.input;
-        let is_frequent = input.demand.during(STARVED_AFTER) >= input.requests(OVERLOAD_REQUESTS);
+        let is_frequent = input.demand.during(STARVED_AFTER) >= input.cost_of_requests(OVERLOAD_REQUESTS);
         input.busy_for > STARVED_AFTER && is_frequent && input.state.now < input.stops_at
     }
 
@@ -157,10 +164,10 @@ impl<'a> SlotPlanner<'a> {
     /// this repeats the claim of waiting requests, of an expected retry, and of a starved region's callers.
     fn claim(&self, lease: Tokens) -> Tokens {
         let (state, view) = (self.input.state, &self.view);
-        if self.leaves_occupied(lease) {
+        if self.gives_up_occupied(lease) {
             return Tokens::ZERO;
         }
-        let has_far_less = view.leased + self.input.requests(2) <= view.largest_elsewhere;
+        let has_far_less = view.leased + self.input.cost_of_requests(2) <= view.largest_elsewhere;
         let is_owed = has_far_less && view.level_on_record >= Tokens::ZERO && self.is_starved();
         let owed = is_owed.then(|| self.next_cost());
         let retry = self.input.retry_cost().filter(|_| self.input.exchange.awaits_pushes(state));
@@ -169,7 +176,7 @@ impl<'a> SlotPlanner<'a> {
 
     /// Whether this `lease` leaves occupied slots to a starved region. A claim would take those back first,
     /// which is worth it only for a slot that is surely free.
-    fn leaves_occupied(&self, lease: Tokens) -> bool {
+    fn gives_up_occupied(&self, lease: Tokens) -> bool {
         let (state, view) = (self.input.state, &self.view);
         let gives_occupied = view.owes && state.level < (view.leased - lease).or_zero();
         let free = (view.room + view.level_on_record.min(Tokens::ZERO)).or_zero() + view.spare_elsewhere.0;
@@ -183,20 +190,21 @@ impl<'a> SlotPlanner<'a> {
     }
 
     /// Shrinks the lease after a limit is lowered.
-    fn fit(&self) -> Option<LeasePlan> {
+    fn fit_lowered_limit(&self) -> Option<LeasePlan> {
         let SlotView { whole, leased, leased_elsewhere, .. } = self.view;
-        let lease = fitted(leased, leased_elsewhere, whole, self.input.state.pool.regions().len());
+        let lease =
+            kept_after_lowering(leased, leased_elsewhere, whole, self.input.state.pool.regions().len());
         (lease < leased).then(|| self.keep(lease, Tokens::MAX))
     }
 
     /// Answers the claims of other regions.
-    fn give(&self) -> Option<LeasePlan> {
+    fn answer_claims(&self) -> Option<LeasePlan> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         let level = state.level.max(view.level_on_record);
         // Parts of a request in two regions would serve neither.
         let awaited =
             if level >= state.waiting().min(self.next_cost()) { state.waiting() } else { Tokens::ZERO };
-        let needed = if self.is_overloaded() { awaited.max(self.least()) } else { awaited };
+        let needed = if self.is_overloaded() { awaited.max(self.safe_level()) } else { awaited };
         let is_reported = input.exchange.has_asked() && !input.is_used_since_request;
         if !view.is_claimed()
             || view.fair_lease.is_none() && is_reported && needed.is_positive() && level <= needed
@@ -215,7 +223,7 @@ impl<'a> SlotPlanner<'a> {
     }
 
     /// The slots that would serve one more request. One that is charged already waits only for its debt.
-    fn needs(&self) -> Tokens {
+    fn deficit_of_one_request(&self) -> Tokens {
         let state = self.input.state;
         if state.debt().is_positive() && state.waiting().is_positive() {
             return state.debt();
@@ -229,7 +237,7 @@ impl<'a> SlotPlanner<'a> {
 
     /// What a lease request would bring at once. The store may have dropped a lease that the pool still
     /// counts.
-    fn room(&self) -> Tokens {
+    fn available_at_once(&self) -> Tokens {
         let state = self.input.state;
         let is_doubted = state
             .pool
@@ -241,41 +249,44 @@ impl<'a> SlotPlanner<'a> {
 
     fn may_get(&self, slots: Tokens) -> bool {
         let (certain, possible) = self.view.spare_elsewhere;
-        slots.is_positive() && self.room() + certain + possible >= slots
+        slots.is_positive() && self.available_at_once() + certain + possible >= slots
     }
 
     /// Whether other regions may still return slots for the claim. Later requests may need more than it asks
     /// for.
     fn awaits_returns(&self) -> bool {
         self.input.exchange.awaits_pushes(self.input.state)
-            && self.may_get(self.needs().min(self.view.lacked_here))
+            && self.may_get(self.deficit_of_one_request().min(self.view.lacked_here))
     }
 
     /// Asks for more when the bucket runs low.
-    fn take(&self) -> Option<LeasePlan> {
-        let (input, state, room) = (self.input, self.input.state, self.room());
+    fn ask_for_more(&self) -> Option<LeasePlan> {
+        let (input, state, room) = (self.input, self.input.state, self.available_at_once());
         let is_used = state.queued.is_positive() || input.is_used_since_request;
         let is_first_visit =
             state.saves_ledgers && !self.view.leased.is_positive() && !state.queued.is_positive();
         if !is_used
             || is_first_visit
-            || state.level >= self.low().max(state.queued)
-            || self.leaves_occupied(Tokens::MAX)
+            || state.level >= self.restock_level().max(state.queued)
+            || self.gives_up_occupied(Tokens::MAX)
         {
             return None;
         }
-        let stocks_up = room - self.view.lacked_elsewhere > state.debt() && !self.needs().is_positive();
-        let claims = self.may_get(self.needs()) && (room >= self.needs() || !self.awaits_returns());
+        let stocks_up =
+            room - self.view.lacked_elsewhere > state.debt() && !self.deficit_of_one_request().is_positive();
+        let claims = self.may_get(self.deficit_of_one_request())
+            && (room >= self.deficit_of_one_request() || !self.awaits_returns());
         if !stocks_up && !claims {
             return None;
         }
         // Nobody else needs the rest of a bucket that only this region uses, and that it is about to use up.
         let left = state.level + room - state.waiting();
         let most = if self.view.is_shared { (state.level + left).percent(50) } else { left };
-        let crowd = if self.is_overloaded() { Tokens::ZERO } else { input.crowd() };
+        let crowd = if self.is_overloaded() { Tokens::ZERO } else { input.crowd_cost() };
         Some(LeasePlan {
-            want: (state.waiting() + self.stock.min(most).max(self.least() + input.ahead(input.demand)))
-                .max(crowd),
+            want: (state.waiting()
+                + self.stock.min(most).max(self.safe_level() + input.round_trip_cost(input.demand)))
+            .max(crowd),
             shortfall: state.waiting().max(state.queued_max).max(state.queued.min(state.scale().one())),
             // Requests that are charged already have no cost queued, and will occupy no further slots.
             waiting: if state.queued_max.is_positive() { state.waiting() } else { Tokens::ZERO },
@@ -301,24 +312,24 @@ impl<'a> SlotPlanner<'a> {
     fn tolerance(&self) -> Tokens {
         let is_exact = self.view.is_shared
             || self.view.window > SHORT_WINDOW_MAX
-            || self.input.state.level < self.least();
+            || self.input.state.level < self.safe_level();
         if is_exact { Tokens::ZERO } else { self.view.whole.percent(UNREPORTED_PERCENT) }
     }
 
     /// The level below which a request may make a report due.
-    fn reported_below(&self) -> Tokens {
+    fn report_below(&self) -> Tokens {
         match self.report_at() {
             Some(_) => Tokens::ZERO,
             // The mark follows the record's level, or each request would wake the lease loop.
             None if self.reuses_slots() && self.tolerance().is_positive() => {
                 self.view.level_on_record - self.tolerance()
             }
-            None => self.held() - self.tolerance(),
+            None => self.capacity() - self.tolerance(),
         }
     }
 
     /// The region's reserve and lease. Its record's level reaches this once all slots have freed.
-    fn held(&self) -> Tokens {
+    fn capacity(&self) -> Tokens {
         self.input.state.share.burst + self.view.leased
     }
 
@@ -326,12 +337,12 @@ impl<'a> SlotPlanner<'a> {
     fn reuses_slots(&self) -> bool {
         let input = self.input;
         let is_busy = input.is_used_since_request && input.state.now < input.last_demand + REPORT_WITHIN;
-        is_busy && self.view.level_on_record < self.held()
+        is_busy && self.view.level_on_record < self.capacity()
     }
 
     /// Whether anybody goes by the region's record. Nobody counts on its reserve, and a sole region reads
     /// its own forecast only to tell when a debt ends.
-    fn is_read(&self) -> bool {
+    fn is_record_relied_on(&self) -> bool {
         let (state, view) = (self.input.state, &self.view);
         let is_beyond_reserve =
             (view.leased + view.ended).is_positive() || view.level_on_record < Tokens::ZERO;
@@ -341,7 +352,7 @@ impl<'a> SlotPlanner<'a> {
     /// When the region must tell the pool what callers have done since its last lease request.
     fn report_at(&self) -> Option<Micros> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
-        if state.is_cut_off || !self.is_read() {
+        if state.is_cut_off || !self.is_record_relied_on() {
             return None;
         }
         // Slots free unseen, so an empty bucket soon seems to have spent more than its record shows.
@@ -357,11 +368,12 @@ impl<'a> SlotPlanner<'a> {
         if !(has_spent || has_reused || input.has_refund || view.awaited.is_positive()) {
             // A lowered limit makes a debt of what the region has used of its former reserve.
             let owes_more = state.debt().is_positive() && state.level < view.level_on_record;
-            let is_in_doubt = self.may_be_untold() && self.tolerance() == Tokens::ZERO;
+            let is_in_doubt = self.may_have_unreported_use() && self.tolerance() == Tokens::ZERO;
             return (owes_more || is_in_doubt).then(|| input.exchange.requested_at() + REPORT_WITHIN);
         }
         // Other regions would wait in vain, or deny what a refund has freed.
-        let is_scarce = view.room + view.level_on_record.min(state.level) < self.least() + self.least();
+        let is_scarce =
+            view.room + view.level_on_record.min(state.level) < self.safe_level() + self.safe_level();
         let is_understated = view.awaited.is_positive() && state.level > view.level_on_record - view.awaited;
         let is_due_now = (is_scarce || is_understated || input.has_refund) && !self.is_overloaded()
             || !input.exchange.has_asked();
@@ -371,12 +383,12 @@ impl<'a> SlotPlanner<'a> {
 
     /// Whether the record may lack a use although no caller has come since the last lease request. That is so
     /// if the request was lost, if callers waited for it, or if the region has forgotten what it reported.
-    fn may_be_untold(&self) -> bool {
+    fn may_have_unreported_use(&self) -> bool {
         let input = self.input;
-        let is_lost =
-            input.exchange.is_overdue(input.state.now) && input.state.now < input.last_demand + LAST_LOOK;
+        let is_lost = input.exchange.is_overdue(input.state.now)
+            && input.state.now < input.last_demand + IDLE_CHECK_WITHIN;
         is_lost
-            || input.exchange.awaited().is_positive()
+            || input.exchange.awaited_cost().is_positive()
             || input.doubts_level
             || self.view.ended.is_positive()
     }
@@ -385,7 +397,7 @@ impl<'a> SlotPlanner<'a> {
     /// stands still without a leader, so a record can be late by any time.
     fn is_record_late(&self) -> bool {
         let (input, state, view) = (self.input, self.input.state, &self.view);
-        let is_occupied = view.level_on_record < self.held() && !state.denied.is_positive();
+        let is_occupied = view.level_on_record < self.capacity() && !state.denied.is_positive();
         is_occupied && (state.level > view.level_on_record || !input.exchange.has_asked())
     }
 
@@ -393,7 +405,8 @@ impl<'a> SlotPlanner<'a> {
     /// that would void their claim.
     fn report(&self) -> Option<LeasePlan> {
         let (input, state) = (self.input, self.input.state);
-        if input.maintenance == Some(MaintenanceRequest::Return) && state.now >= input.last_demand + LAST_LOOK
+        if input.maintenance == Some(MaintenanceRequest::Return)
+            && state.now >= input.last_demand + IDLE_CHECK_WITHIN
         {
             return Some(self.keep(Tokens::ZERO, Tokens::MAX));
         }
@@ -402,24 +415,24 @@ impl<'a> SlotPlanner<'a> {
         let most = if input.maintenance.is_some() || input.has_refund {
             Tokens::MAX
         } else {
-            (self.stock + self.least()).percent(200)
+            (self.stock + self.safe_level()).percent(200)
         };
         (is_due || input.maintenance.is_some()).then(|| self.keep(Tokens::MAX, most))
     }
 
     /// Returns a passing tenant's lease. A lease keeps its key in the store for hours, so tenants that call
     /// only once would fill the store.
-    fn leave(&self) -> Option<LeasePlan> {
-        let is_due =
-            self.leave_at().is_some_and(|at| at <= self.input.state.now) && !self.input.state.is_cut_off;
+    fn return_if_transient(&self) -> Option<LeasePlan> {
+        let is_due = self.transient_return_at().is_some_and(|at| at <= self.input.state.now)
+            && !self.input.state.is_cut_off;
         is_due.then(|| LeasePlan { demand: Rate::ZERO, ..self.keep(Tokens::ZERO, Tokens::MAX) })
     }
 
     /// When a passing tenant's lease goes back. The sweep returns those of long windows.
-    fn leave_at(&self) -> Option<Micros> {
+    fn transient_return_at(&self) -> Option<Micros> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         let is_leased = view.leased.is_positive() && view.window <= SHORT_WINDOW_MAX;
-        (input.is_passing
+        (input.is_transient
             && is_leased
             && !state.queued.is_positive()
             && !state.pool.plans_to_keep(state.policy))
@@ -427,7 +440,7 @@ impl<'a> SlotPlanner<'a> {
     }
 
     /// Leaves enough in the pool for a request that lands in another region.
-    fn rest(&self) -> Option<LeasePlan> {
+    fn shrink_when_idle(&self) -> Option<LeasePlan> {
         let (input, idle_at) = (self.input, self.idle_at());
         let is_due =
             input.state.now >= idle_at && input.exchange.requested_at() < idle_at && !input.state.is_cut_off;
@@ -437,6 +450,6 @@ impl<'a> SlotPlanner<'a> {
     }
 
     fn idle_at(&self) -> Micros {
-        self.input.last_demand + (self.view.window + IDLE_AFTER).min(LAST_LOOK)
+        self.input.last_demand + (self.view.window + IDLE_AFTER).min(IDLE_CHECK_WITHIN)
     }
 }

@@ -9,22 +9,22 @@ use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::lease_times::{UNEVEN_FOR, UNEVEN_PERCENT};
 
 /// A lease that its own refill would even out within this time stays as it is.
-const LATE_MAX: Micros = Micros::seconds(1);
+const EVENS_ITSELF_WITHIN: Micros = Micros::seconds(1);
 /// A full lease keeps room for a request that takes at most this part of the pool.
 const SMALL_REQUEST_PERCENT: i64 = 25;
 
 impl RatePlanner<'_> {
     pub(super) fn even_out(&self) -> Option<LeasePlan> {
-        let (burst, tokens) = self.even_lease().filter(|_| self.input.state.now >= self.uneven_until())?;
+        let (burst, tokens) = self.even_lease().filter(|_| self.input.state.now >= self.quiet_at())?;
         Some(LeasePlan { demand: Rate::ZERO, ..self.keep(burst, tokens) })
     }
 
     /// When [`Self::even_out`] has something to do.
-    pub(super) fn even_at(&self) -> Option<Micros> {
-        self.even_lease().map(|_| self.uneven_until())
+    pub(super) fn even_out_at(&self) -> Option<Micros> {
+        self.even_lease().map(|_| self.quiet_at())
     }
 
-    pub(super) fn uneven_until(&self) -> Micros {
+    pub(super) fn quiet_at(&self) -> Micros {
         self.input.last_demand.max(self.input.exchange.requested_at()) + UNEVEN_FOR
     }
 
@@ -43,22 +43,24 @@ impl RatePlanner<'_> {
             return None;
         }
         let all = self.burst + view.free_burst + view.held_elsewhere.1;
-        let in_all = (self.spare() + view.free_tokens + view.spare_elsewhere).min(all);
-        let (even, empty) = (in_all.mul_div(self.burst.0, all.0), self.burst - self.spare());
+        let all_tokens = (self.spare_tokens() + view.free_tokens + view.spare_elsewhere).min(all);
+        let (even, empty) = (all_tokens.mul_div(self.burst.0, all.0), self.burst - self.spare_tokens());
         let (low, high) = UNEVEN_PERCENT;
         let least = input.largest_cost.min(all.percent(high)).max(all.percent(low)).max(RECORD_ERROR_MAX);
         // What the reserve's rate has added to an idle lease makes up for the refill that it will lose.
-        let extra = state.share.rate.during(state.now + UNEVEN_FOR - self.uneven_until());
-        if (self.spare() - extra - even).max(even - self.spare()) <= least.max(self.rate.during(LATE_MAX)) {
+        let extra = state.share.rate.during(state.now + UNEVEN_FOR - self.quiet_at());
+        if (self.spare_tokens() - extra - even).max(even - self.spare_tokens())
+            <= least.max(self.rate.during(EVENS_ITSELF_WITHIN))
+        {
             return None;
         }
-        let is_emptier = self.spare() < even;
+        let is_emptier = self.spare_tokens() < even;
         let request = Some(input.largest_cost).filter(|cost| *cost <= all.percent(SMALL_REQUEST_PERCENT));
         let burst = match is_emptier {
-            true => self.spare().mul_div(all.0, in_all.0),
-            false => empty.mul_div(all.0, (all - in_all).0).max(empty + request.unwrap_or_default()),
+            true => self.spare_tokens().mul_div(all.0, all_tokens.0),
+            false => empty.mul_div(all.0, (all - all_tokens).0).max(empty + request.unwrap_or_default()),
         };
-        let burst = burst.max(self.floor());
+        let burst = burst.max(self.burst_floor());
         let level = if is_emptier { Tokens::MAX } else { state.share.burst + burst - empty };
         (self.burst - burst > least).then_some((burst, level))
     }

@@ -27,18 +27,18 @@ const ONE_REQUEST_PERCENT: i64 = 50;
 /// The least percentage of the lease that is worth giving back.
 const TRIM_PERCENT: i64 = 3;
 /// How often a light region checks its level, since no event tells that the bucket has filled.
-pub(super) const LOOK_EVERY: Micros = Micros::millis(200);
+pub(super) const CHECK_EVERY: Micros = Micros::millis(200);
 
 impl RatePlanner<'_> {
     /// The demand that gets the region the lease that it needs now, and the weight of its tenants.
     pub(super) fn demand_if_light(&self) -> (Rate, u32) {
         let (input, state, (rate, burst)) = (self.input, self.input.state, self.view.whole);
         let to_hold = |tokens: Tokens| state.share.rate + rate.mul_div(tokens.or_zero().0, burst.0);
-        let for_cluster = to_hold(input.requests(CLUSTER_REQUESTS) - state.share.burst);
+        let for_cluster = to_hold(input.cost_of_requests(CLUSTER_REQUESTS) - state.share.burst);
         // The first requests show too little of their rate.
         let most =
             if input.denial_times.is_some() { Rate::MAX } else { input.demand.mul_div(CLUSTER_FACTOR, 1) };
-        let floor = for_cluster.min(most).max(to_hold(self.room()));
+        let floor = for_cluster.min(most).max(to_hold(self.useful_burst_min()));
         // Beside a flood that leaves no spare tokens, a lease that cannot hold one request serves none.
         let for_one = to_hold(input.largest_cost.percent(IF_HALF_PERCENT) - state.share.burst);
         let is_expected = state.queued.is_positive() || state.now < input.last_demand + ONE_REQUEST_FOR;
@@ -58,8 +58,9 @@ impl RatePlanner<'_> {
         }
         let [least, most, if_empty] = [IF_FULL_PERCENT, IF_HALF_PERCENT, IF_EMPTY_PERCENT]
             .map(|part| input.steady_demand.percent(part).max(floor));
-        let demand = if state.level < self.half() {
-            most + (if_empty - most).mul_div((self.half() - state.level.or_zero()).0, self.half().0)
+        let demand = if state.level < self.half_capacity() {
+            most + (if_empty - most)
+                .mul_div((self.half_capacity() - state.level.or_zero()).0, self.half_capacity().0)
         } else if self.is_nearly_overflowing() {
             least
         } else {
@@ -73,8 +74,8 @@ impl RatePlanner<'_> {
     }
 
     /// Gives back what would overflow, and keeps the pool from forgetting the region's demand.
-    pub(super) fn trim(&self) -> Option<LeasePlan> {
-        let (input, needed) = (self.input, self.view.due.max(self.floor()));
+    pub(super) fn trim_light_lease(&self) -> Option<LeasePlan> {
+        let (input, needed) = (self.input, self.view.due.max(self.burst_floor()));
         let is_surplus =
             self.is_nearly_overflowing() && self.burst - needed > self.burst.percent(TRIM_PERCENT);
         let is_due =

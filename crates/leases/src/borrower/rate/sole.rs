@@ -6,7 +6,7 @@
 //! | its bucket lacks tokens, and the pool has rate or empty burst | asks, and gets all of both |
 //! | it is idle, and has far more than its stock | returns full burst, and no rate |
 
-use super::{FILL_MAX, REST_PERCENT, RatePlanner};
+use super::{IN_USE_FOR, LEFTOVER_PERCENT, RatePlanner};
 use crate::borrower::planner_input::IDLE_AFTER;
 use crate::borrower::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::TargetStock;
@@ -21,18 +21,20 @@ impl RatePlanner<'_> {
     /// The plan of the first rule that applies.
     pub(super) fn plan_alone(&self, stock: TargetStock) -> Option<LeasePlan> {
         let (input, state) = (self.input, self.input.state);
-        if input.maintenance == Some(MaintenanceRequest::Return) && state.now >= input.last_demand + FILL_MAX
+        if input.maintenance == Some(MaintenanceRequest::Return)
+            && state.now >= input.last_demand + IN_USE_FOR
         {
             return Some(input.plan(LeaseCeiling::Rate(ShrinkTarget::RESERVE), Rate::ZERO));
         }
-        let confirm = || (input.has_refund || input.maintenance.is_some()).then(|| self.hold_all());
+        let confirm =
+            || (input.has_refund || input.maintenance.is_some()).then(|| self.keep_all_without_demand());
         // A change may have left the pool tokens, which come with the answer or the request after it.
-        let fit = self.fit().map(|plan| {
-            let is_awaited = self.lacks().is_positive();
+        let fit = self.fit_lowered_limit().map(|plan| {
+            let is_awaited = self.waiting_deficit().is_positive();
             LeasePlan { serves_waiting: is_awaited, is_urgent: is_awaited, ..plan }
         });
         let plan = fit.or_else(|| self.restock(stock)).or_else(|| self.return_surplus(stock));
-        plan.or_else(|| self.gather(stock)).or_else(confirm)
+        plan.or_else(|| self.lease_unheld_part(stock)).or_else(confirm)
     }
 
     /// Below this level the bucket needs a lease request.
@@ -42,7 +44,7 @@ impl RatePlanner<'_> {
     }
 
     fn low_level(&self, stock: TargetStock) -> Tokens {
-        (self.input.state.share.burst + stock.usual.min(self.burst)).percent(50).max(self.least())
+        (self.input.state.share.burst + stock.usual.min(self.burst)).percent(50).max(self.safe_level())
     }
 
     /// The lowest level at which the reserve's own rate is good enough, without a leased rate.
@@ -51,7 +53,7 @@ impl RatePlanner<'_> {
         reserve - unleased_lack_max(reserve + self.view.whole.1)
     }
 
-    fn hold_all(&self) -> LeasePlan {
+    fn keep_all_without_demand(&self) -> LeasePlan {
         LeasePlan { want: self.burst, ..self.input.plan(LeaseCeiling::Rate(ShrinkTarget::ALL), Rate::ZERO) }
     }
 
@@ -74,27 +76,27 @@ impl RatePlanner<'_> {
             return None;
         }
         let lacks = (wanted - state.level).or_zero();
-        let more = lacks + stock.usual.max(input.crowd()).max(input.demand.during(STOCK_FOR));
-        let leaves_little = !self.fills_slowly && free - more < self.view.whole.1.percent(REST_PERCENT);
-        let serves_waiting = is_doubted || free >= self.needs();
+        let more = lacks + stock.usual.max(input.crowd_cost()).max(input.demand.during(STOCK_FOR));
+        let leaves_little = !self.fills_slowly && free - more < self.view.whole.1.percent(LEFTOVER_PERCENT);
+        let serves_waiting = is_doubted || free >= self.deficit_of_one_request();
         Some(LeasePlan {
             want: self.burst + if leaves_little { free } else { more.min(free) },
             shortfall: lacks,
             asks_more: true,
             serves_waiting,
-            is_urgent: self.lacks().is_positive() && serves_waiting,
-            ..self.hold_all()
+            is_urgent: self.waiting_deficit().is_positive() && serves_waiting,
+            ..self.keep_all_without_demand()
         })
     }
 
-    fn gather(&self, stock: TargetStock) -> Option<LeasePlan> {
+    fn lease_unheld_part(&self, stock: TargetStock) -> Option<LeasePlan> {
         let has_empty_burst = self.view.free_burst > self.view.free_tokens;
         let is_in_use =
             self.burst.is_positive() || has_empty_burst || self.input.state.level < self.unleased_level();
         (stock.is_incomplete && is_in_use && !self.is_first_visit()).then(|| LeasePlan {
             want: self.burst.max(stock.usual).max(Tokens(1)),
             asks_more: true,
-            ..self.hold_all()
+            ..self.keep_all_without_demand()
         })
     }
 
@@ -104,14 +106,14 @@ impl RatePlanner<'_> {
         let (input, state) = (self.input, self.input.state);
         let is_idle = state.now >= self.idle_at()
             || input.maintenance.is_some() && state.now >= input.last_demand + IDLE_AFTER;
-        let burst = (self.burst - (self.spare() - stock.usual)).max(Tokens(1));
+        let burst = (self.burst - (self.spare_tokens() - stock.usual)).max(Tokens(1));
         let ceiling = ShrinkTarget {
             burst,
             tokens: state.share.burst + stock.usual,
             keeps_empty_burst: true,
             ..ShrinkTarget::ALL
         };
-        (is_idle && self.spare() > stock.most && !state.is_cut_off)
+        (is_idle && self.spare_tokens() > stock.most && !state.is_cut_off)
             .then(|| LeasePlan { want: burst, ..input.plan(LeaseCeiling::Rate(ceiling), Rate::ZERO) })
     }
 }

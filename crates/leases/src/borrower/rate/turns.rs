@@ -7,21 +7,21 @@
 //! | in its turn | takes all that is free, and answers no claim |
 //! | without a turn, while others take them | keeps only what they can spare |
 
-use super::{ROOM_PERCENT, RatePlanner};
+use super::{RatePlanner, USEFUL_LEASE_PERCENT};
 use crate::borrower::planner_input::IDLE_AFTER;
 use crate::borrower::types::LeasePlan;
 use quorate_pool::{Turn, TurnBooking, TurnsView};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 
 /// A turn lasts about this long. Each handover loses a round trip's refill.
-const TURN: Micros = Micros::seconds(4);
+const TURN_LENGTH: Micros = Micros::seconds(4);
 /// Callers who stay away for longer than any turn lasts have left.
 const GONE_AFTER: Micros = Micros::seconds(9);
 /// How often a waiting region repeats its booking. A store installs no lease later than a minute after its
 /// request, and a long queue of turns takes longer.
 const REBOOK_AFTER: Micros = Micros::seconds(30);
 /// `ExpectedRetry-After` counts whole seconds, so a caller may come this much later than its tokens.
-const ROUNDING: Micros = Micros::seconds(1);
+const RETRY_AFTER_ROUNDING: Micros = Micros::seconds(1);
 /// The time that callers themselves take to come back.
 const CALLER_DELAY: Micros = Micros::millis(150);
 
@@ -32,13 +32,13 @@ impl RatePlanner<'_> {
         let (input, ends) = (self.input, self.input.state.now + turn.ends);
         // Otherwise a caller who comes late to a turn for one request would never be served.
         let is_awaited =
-            input.state.level >= input.largest_cost && input.last_demand + TURN.percent(50) < ends;
-        let ends = if is_awaited { turn.ends + ROUNDING } else { turn.ends };
+            input.state.level >= input.largest_cost && input.last_demand + TURN_LENGTH.percent(50) < ends;
+        let ends = if is_awaited { turn.ends + RETRY_AFTER_ROUNDING } else { turn.ends };
         ends.is_positive().then_some(Turn { ends, ..turn })
     }
 
     /// The plan before and in the region's turn.
-    pub(super) fn follow(&self, turn: Turn) -> Option<LeasePlan> {
+    pub(super) fn plan_for_turn(&self, turn: Turn) -> Option<LeasePlan> {
         let moves = match turn.begins.is_positive() {
             true => (self.burst.is_positive() || self.rebook_at() <= self.input.state.now)
                 .then(|| self.keep(Tokens::ZERO, Tokens::MAX)),
@@ -46,12 +46,12 @@ impl RatePlanner<'_> {
                 self.view.free_burst.is_positive().then(|| LeasePlan { asks_more: true, ..self.keep_all() })
             }
         };
-        let plan = self.fit().or(moves).or_else(|| self.report())?;
+        let plan = self.fit_lowered_limit().or(moves).or_else(|| self.report())?;
         Some(LeasePlan { booking: Some(TurnBooking::Same), ..plan })
     }
 
-    /// When [`Self::follow`] next has something to do.
-    pub(super) fn follow_at(&self, turn: Turn) -> Micros {
+    /// When [`Self::plan_for_turn`] next has something to do.
+    pub(super) fn next_turn_event(&self, turn: Turn) -> Micros {
         let now = self.input.state.now;
         if !turn.begins.is_positive() {
             return now + turn.ends;
@@ -67,15 +67,19 @@ impl RatePlanner<'_> {
     }
 
     pub(super) fn book_turn(&self) -> Option<LeasePlan> {
-        let (state, turns, cost) = (self.input.state, self.turns?, self.input.insisting?);
+        let (state, turns, cost) = (self.input.state, self.turns?, self.input.insisting_cost?);
         let has_room = state.share.burst + self.burst + self.view.free_burst >= cost;
         let are_gone = state.now > self.input.last_demand + GONE_AFTER;
-        if are_gone || state.is_cut_off || self.is_scattered || has_room && turns.booked_elsewhere.is_none() {
+        if are_gone
+            || state.is_cut_off
+            || self.takes_tokens_only
+            || has_room && turns.booked_elsewhere.is_none()
+        {
             return None;
         }
         let largest = turns.booked_elsewhere.unwrap_or_default().max(cost);
         // Demand below the rate would leave much of each turn unused, so a tight part serves it better.
-        let room = if self.view.is_contended { largest.percent(ROOM_PERCENT) } else { largest };
+        let room = if self.view.is_contended { largest.percent(USEFUL_LEASE_PERCENT) } else { largest };
         if state.share.burst + turns.equal_burst >= room {
             return None;
         }
@@ -88,12 +92,12 @@ impl RatePlanner<'_> {
     /// the time to get the lease. All regions use the largest `cost`, so their turns are equal.
     fn turn_length(&self, turns: &TurnsView, cost: Tokens) -> Option<Micros> {
         let refill = turns.rate.time_for(cost)?;
-        let requests = (TURN + refill.percent(50)).0.checked_div(refill.0)?.max(1);
+        let requests = (TURN_LENGTH + refill.percent(50)).0.checked_div(refill.0)?.max(1);
         Some(refill.mul_div(requests, 1) + Turn::handover(self.input.state.rtt) + CALLER_DELAY)
     }
 
     /// Leaves the pool to the regions that take turns.
-    pub(super) fn stand_aside(&self) -> Option<LeasePlan> {
+    pub(super) fn yield_to_turns(&self) -> Option<LeasePlan> {
         let turns = self.turns.filter(|turns| turns.booked_elsewhere.is_some())?;
         let (most, demand) =
             if self.is_unused() { (Tokens::ZERO, Rate::ZERO) } else { (turns.burst_beside, self.demand) };
@@ -105,7 +109,7 @@ impl RatePlanner<'_> {
         let (state, refill) = (self.input.state, self.view.whole.0.time_for(self.input.largest_cost)?);
         let hint = refill.min(IDLE_AFTER) + state.rtt + state.rtt;
         let delay = match self.awaited_turn() {
-            Some(turn) => turn.begins + hint + ROUNDING,
+            Some(turn) => turn.begins + hint + RETRY_AFTER_ROUNDING,
             None => Micros::seconds(hint.ceil_seconds()),
         };
         Some(state.now + delay + CALLER_DELAY)
