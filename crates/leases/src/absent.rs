@@ -23,10 +23,10 @@ pub(super) struct AbsentLevels {
     /// By policy id. Empty while the daemon does not know the store.
     by_policy: BTreeMap<u32, AbsentLevel>,
     /// The note in the store, or `None` until it is read.
-    noted: Option<LevelsAfterChange>,
+    stored_note: Option<LevelsAfterChange>,
     /// The note that the store should hold. `None` until the daemon has caught up with the policies and read
     /// the stored note, which it must not erase before.
-    to_note: Option<LevelsAfterChange>,
+    next_note: Option<LevelsAfterChange>,
     /// See [`upgraded_at`].
     upgraded_at: Micros,
 }
@@ -37,7 +37,7 @@ struct LevelsAfterChange {
     levels: Vec<(Option<InitialLevel>, ShareChange)>,
     /// For each of `levels`: the region's part of the rate, and the level that holds if that part falls.
     /// Notes of 0.2.0 lack this, and their levels hold for any part.
-    if_moved: Vec<(Fraction, Option<InitialLevel>)>,
+    if_part_falls: Vec<(Fraction, Option<InitialLevel>)>,
     /// See `AbsentLevels::upgraded_at`. Notes of 0.2.0 lack this.
     upgraded_at: Option<Micros>,
     /// The newest policy version under which the store was used. Notes of 0.4.0 lack this.
@@ -68,7 +68,8 @@ impl AbsentLevels {
     /// Updates the levels, and the next note, for region `me`'s shares of the pool's policies at `raft_time`.
     pub(super) fn update(&mut self, pool: &Pool, me: RegionId, raft_time: Micros, store: &impl RegionStore) {
         let before = std::mem::take(&mut self.by_policy);
-        let version = self.noted.as_ref().map_or(0, |noted| noted.version).max(pool.version());
+        let version =
+            self.stored_note.as_ref().map_or(0, |stored_note| stored_note.version).max(pool.version());
         let mut note = LevelsAfterChange {
             upgraded_at: Some(self.upgraded_at),
             version,
@@ -76,7 +77,7 @@ impl AbsentLevels {
         };
         let (dataset_origin, now) = (store.dataset_origin(), store.now());
         // A restart may have lost changes, under which used buckets have expired early.
-        let later = self.noted.as_ref().filter(|_| version > pool.version());
+        let later = self.stored_note.as_ref().filter(|_| version > pool.version());
         for view in pool.policies().filter(|view| view.policy.is_token_bucket()) {
             let (policy, part) = (view.id, part_of_rate(pool, view, me));
             let shape = pool.limits().usable_reserve(policy, me).unwrap_or_default().shape();
@@ -91,7 +92,7 @@ impl AbsentLevels {
                     .map(|level| if dataset_origin.full { level.on_clock(raft_time, now) } else { empty }));
                 AbsentLevel::new(shape, part, [level; 2])
             };
-            let known = before.get(&policy).copied().or_else(|| self.noted.as_ref()?.find(key?));
+            let known = before.get(&policy).copied().or_else(|| self.stored_note.as_ref()?.find(key?));
             let known = known.filter(|_| !is_given_back(pool, policy, me));
             let change = ChangeContext {
                 dataset_origin,
@@ -100,29 +101,32 @@ impl AbsentLevels {
                 is_part_held: pool.cluster().leases_stay(),
             };
             let absent = known.unwrap_or_else(presumed).changed(shape, part, change);
-            if let (Some(key), [level, if_moved]) = (key, absent.levels()) {
+            if let (Some(key), [level, if_part_falls]) = (key, absent.levels()) {
                 note.levels.push((level, key));
-                note.if_moved.push((part, if_moved));
+                note.if_part_falls.push((part, if_part_falls));
             }
             if later.is_none_or(|later| later.is_unchanged(policy, shape, key)) {
                 note.reserves.insert(policy, (shape.rate(), shape.cap));
             }
             self.by_policy.insert(policy, absent);
         }
-        self.to_note = Some(note);
+        self.next_note = Some(note);
     }
 
     /// The noted histories, if they lead to this policy `version`.
     pub(super) fn histories(&self, version: u64) -> Option<&Histories> {
-        self.noted.as_ref().filter(|noted| noted.version == version).map(|noted| &noted.histories)
+        self.stored_note
+            .as_ref()
+            .filter(|stored_note| stored_note.version == version)
+            .map(|stored_note| &stored_note.histories)
     }
 
     /// Adds the `histories` that lead to this `version` to the next note. A daemon whose log is behind keeps
     /// the noted ones.
     pub(super) fn note_histories(&mut self, version: u64, histories: Histories) {
-        let later = self.noted.as_ref().filter(|noted| noted.version > version);
-        if let Some(note) = &mut self.to_note {
-            note.histories = later.map_or(histories, |noted| noted.histories.clone());
+        let later = self.stored_note.as_ref().filter(|stored_note| stored_note.version > version);
+        if let Some(note) = &mut self.next_note {
+            note.histories = later.map_or(histories, |stored_note| stored_note.histories.clone());
         }
     }
 
@@ -134,7 +138,7 @@ impl AbsentLevels {
 
     /// Forgets the levels, because the daemon no longer knows under which policies the store has been used.
     pub(super) fn forget_levels(&mut self) {
-        (self.by_policy, self.to_note) = Default::default();
+        (self.by_policy, self.next_note) = Default::default();
     }
 
     pub(super) fn upgraded_at(&self) -> Micros {
@@ -142,17 +146,17 @@ impl AbsentLevels {
     }
 
     pub(super) fn is_note_read(&self) -> bool {
-        self.noted.is_some()
+        self.stored_note.is_some()
     }
 
     /// Call this when another daemon may have written the note.
     pub(super) fn forget_note(&mut self) {
-        (self.noted, self.to_note) = (None, None);
+        (self.stored_note, self.next_note) = (None, None);
     }
 
     /// Call this when the store has lost its data.
     pub(super) fn clear_note(&mut self) {
-        (self.noted, self.upgraded_at) = (Some(LevelsAfterChange::default()), Micros::ZERO);
+        (self.stored_note, self.upgraded_at) = (Some(LevelsAfterChange::default()), Micros::ZERO);
     }
 
     /// Reads the note of an earlier daemon, which the limiter waits for. Returns whether this call read it.
@@ -162,8 +166,9 @@ impl AbsentLevels {
         }
         match store.read_note().await {
             Ok(bytes) => {
-                let noted = self.noted.insert(LevelsAfterChange::decode(&bytes).unwrap_or_default());
-                self.upgraded_at = noted.upgraded_at.unwrap_or_else(|| upgraded_at(store));
+                let stored_note =
+                    self.stored_note.insert(LevelsAfterChange::decode(&bytes).unwrap_or_default());
+                self.upgraded_at = stored_note.upgraded_at.unwrap_or_else(|| upgraded_at(store));
             }
             Err(error) => quorate_logging::debug!(%error, "what an earlier daemon noted cannot be read yet"),
         }
@@ -172,24 +177,24 @@ impl AbsentLevels {
 
     /// Whether the note names another policy version.
     pub(super) fn is_note_outdated_by(&self, version: u64) -> bool {
-        self.to_note.as_ref().is_some_and(|note| note.version != version)
+        self.next_note.as_ref().is_some_and(|note| note.version != version)
     }
 
     /// Sets the next note's policy `version`, which a restore may lower. Call this once the region has
     /// joined, and so knows the newest version.
     pub(super) fn confirm_version(&mut self, version: u64) {
-        self.to_note.iter_mut().for_each(|note| note.version = version);
+        self.next_note.iter_mut().for_each(|note| note.version = version);
     }
 
     /// Writes the note for later daemons if it has changed.
     pub(super) async fn write_note(&mut self, store: &impl RegionStore) {
-        let (Some(noted), Some(to_note)) = (&self.noted, &self.to_note) else { return };
-        if noted == to_note {
+        let (Some(stored_note), Some(next_note)) = (&self.stored_note, &self.next_note) else { return };
+        if stored_note == next_note {
             return;
         }
-        let Ok(bytes) = postcard::to_stdvec(to_note) else { return };
+        let Ok(bytes) = postcard::to_stdvec(next_note) else { return };
         match store.write_note(bytes).await {
-            Ok(()) => self.noted.clone_from(&self.to_note),
+            Ok(()) => self.stored_note.clone_from(&self.next_note),
             Err(error) => quorate_logging::debug!(%error, "nothing can be noted for later daemons yet"),
         }
     }
@@ -198,12 +203,12 @@ impl AbsentLevels {
 impl LevelsAfterChange {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (levels, rest) = postcard::take_from_bytes(bytes).ok()?;
-        let ((if_moved, upgraded_at), rest) =
+        let ((if_part_falls, upgraded_at), rest) =
             if rest.is_empty() { Default::default() } else { postcard::take_from_bytes(rest).ok()? };
         let ((version, reserves), rest) =
             if rest.is_empty() { Default::default() } else { postcard::take_from_bytes(rest).ok()? };
         let histories = postcard::from_bytes(rest).unwrap_or_default();
-        Some(Self { levels, if_moved, upgraded_at, version, reserves, histories })
+        Some(Self { levels, if_part_falls, upgraded_at, version, reserves, histories })
     }
 
     /// Whether the policy's reserve has this `shape` in the note, and no later change than the `known` one.
@@ -215,10 +220,10 @@ impl LevelsAfterChange {
     }
 
     fn find(&self, key: ShareChange) -> Option<AbsentLevel> {
-        let at = self.levels.iter().position(|(_, noted)| *noted == key)?;
+        let at = self.levels.iter().position(|(_, stored_note)| *stored_note == key)?;
         let (level, _) = self.levels[at];
-        let (part, if_moved) = self.if_moved.get(at).copied().unwrap_or((Fraction::NONE, level));
-        Some(AbsentLevel::new(ReserveShape::refilling(key.rate, key.cap), part, [level, if_moved]))
+        let (part, if_part_falls) = self.if_part_falls.get(at).copied().unwrap_or((Fraction::NONE, level));
+        Some(AbsentLevel::new(ReserveShape::refilling(key.rate, key.cap), part, [level, if_part_falls]))
     }
 }
 
@@ -270,14 +275,14 @@ mod tests {
     }
 
     fn restarted(note: &[u8]) -> AbsentLevels {
-        AbsentLevels { noted: LevelsAfterChange::decode(note), ..AbsentLevels::default() }
+        AbsentLevels { stored_note: LevelsAfterChange::decode(note), ..AbsentLevels::default() }
     }
 
     #[tokio::test]
     async fn absent_buckets_are_full_after_a_reduction_until_the_regions_part_falls() {
         let (mut pool, mut levels, store) = reduced(FEATURE_LEVEL).await;
         assert_eq!(tokens(&mut levels, &pool, &store), None);
-        let note = postcard::to_stdvec(levels.to_note.as_ref().unwrap()).unwrap();
+        let note = postcard::to_stdvec(levels.next_note.as_ref().unwrap()).unwrap();
         assert_eq!(tokens(&mut restarted(&note), &pool, &store), None);
         assert_eq!(tokens(&mut restarted(&[]), &pool, &store), Some(5), "the pool presumes the worst");
 
@@ -292,11 +297,11 @@ mod tests {
     #[tokio::test]
     async fn absent_buckets_are_empty_if_a_restart_has_lost_a_change_that_was_in_use() {
         let (_, levels, store) = reduced(FEATURE_LEVEL).await;
-        let note = postcard::to_stdvec(levels.to_note.as_ref().unwrap()).unwrap();
+        let note = postcard::to_stdvec(levels.next_note.as_ref().unwrap()).unwrap();
         let (earlier, mut levels) = (cluster(vec![limit(100, 100, 100)]), restarted(&note));
         assert_eq!(tokens(&mut restarted(&[]), &earlier, &store), None);
         assert_eq!(tokens(&mut levels, &earlier, &store), Some(0));
-        let note = postcard::to_stdvec(levels.to_note.as_ref().unwrap()).unwrap();
+        let note = postcard::to_stdvec(levels.next_note.as_ref().unwrap()).unwrap();
         assert_eq!(tokens(&mut restarted(&note), &earlier, &store), Some(0), "after a second restart");
     }
 
@@ -307,7 +312,7 @@ mod tests {
         apply(&mut pool, 2, set(vec![limit(10, 100, 100), other]));
         tokens(&mut levels, &pool, &store);
         for _restart in 0..2 {
-            levels = restarted(&postcard::to_stdvec(levels.to_note.as_ref().unwrap()).unwrap());
+            levels = restarted(&postcard::to_stdvec(levels.next_note.as_ref().unwrap()).unwrap());
             assert_eq!(tokens(&mut levels, &earlier, &store), None);
         }
 
@@ -315,7 +320,7 @@ mod tests {
         let (earlier, other) = (pool.clone(), Policy { name: "other".into(), ..limit(5, 5, 100) });
         apply(&mut pool, 1, set(vec![limit(100, 100, 100), other]));
         tokens(&mut levels, &pool, &store);
-        let note = postcard::to_stdvec(levels.to_note.as_ref().unwrap()).unwrap();
+        let note = postcard::to_stdvec(levels.next_note.as_ref().unwrap()).unwrap();
         assert_eq!(tokens(&mut restarted(&note), &earlier, &store), None, "a policy that has never changed");
     }
 
@@ -323,7 +328,7 @@ mod tests {
     async fn in_an_older_log_only_a_note_makes_absent_buckets_full() {
         let (pool, mut levels, store) = reduced(quorate_pool::LEASES_STAY - 1).await;
         assert_eq!(tokens(&mut levels, &pool, &store), Some(5));
-        let (_, key) = levels.to_note.unwrap().levels[0];
+        let (_, key) = levels.next_note.unwrap().levels[0];
         let note = postcard::to_stdvec(&vec![(None::<InitialLevel>, key)]).unwrap();
         assert_eq!(tokens(&mut restarted(&note), &pool, &store), None);
     }

@@ -24,9 +24,9 @@ use std::sync::Arc;
 /// A due time that sorts first, for buckets with waiting requests.
 pub const URGENT: Micros = Micros::ZERO;
 /// The loop is overloaded if a bucket is overdue by this much.
-const BEHIND: Micros = Micros::millis(20);
+const OVERLOADED_AFTER: Micros = Micros::millis(20);
 /// A bucket counts as in use for this long after a request, so that a denied caller's retry finds the lease.
-const IN_USE: Micros = Micros::millis(1_500);
+const IN_USE_FOR: Micros = Micros::millis(1_500);
 
 /// All buckets that the lease loop tracks.
 #[derive(Debug, Default)]
@@ -87,7 +87,7 @@ impl BorrowedBucket {
     /// them.
     fn may_evict(&self, now: Micros) -> bool {
         let holds_permits = self.demand.is_permits() && self.borrower.has_timed_lease(now);
-        self.last_used() + IN_USE < now && !self.borrower.owes_request() && !holds_permits
+        self.last_used() + IN_USE_FOR < now && !self.borrower.owes_request() && !holds_permits
     }
 
     /// What to do next to evict the bucket. `None` if it is not marked, is in use again, or awaits the pool
@@ -383,14 +383,14 @@ impl Borrowed {
     pub fn restart(&mut self, now: Micros) {
         self.installs.clear();
         self.buckets.values_mut().for_each(|tracked| tracked.install = None);
-        self.lapse(now);
+        self.forget_leases(now);
     }
 
     /// Forgets all leases, because the region's liveness had a gap, and makes every bucket due.
     ///
     /// Unlike [`Self::restart`] it leaves the queued installs. One may have been granted after the gap, and
     /// dropping it would lose its tokens. One from before the gap is harmless: the store finds it expired.
-    pub fn lapse(&mut self, now: Micros) {
+    pub fn forget_leases(&mut self, now: Micros) {
         self.wakes.clear();
         for (bucket, tracked) in &mut self.buckets {
             tracked.borrower.restart(now);
@@ -420,7 +420,7 @@ impl Borrowed {
 
 impl Leases for Borrowed {
     fn is_behind(&self, now: Micros) -> bool {
-        self.wakes.first().is_some_and(|(due, _)| *due + BEHIND < now)
+        self.wakes.first().is_some_and(|(due, _)| *due + OVERLOADED_AFTER < now)
     }
 
     fn renew(&mut self, demand: Arc<BucketDemand>, now: Micros) {

@@ -36,54 +36,54 @@ pub(super) struct LogContact {
     round_trip: Option<Micros>,
     sent: LastOccurrence,
     /// The send times of the proposals in flight that no later one has overtaken, oldest first.
-    awaited: Vec<Micros>,
+    in_flight: Vec<Micros>,
     late: LastOccurrence,
     /// A lease request is lost, and [`Self::finds_late`] has yet to say so.
     has_lost_request: bool,
     term: Option<u64>,
     /// No wait counts before this time, because the leader was changing.
-    excused_until: Option<Micros>,
-    /// A proposal was answered since `excused_until` was last set, so the next change of leader may set it
+    grace_until: Option<Micros>,
+    /// A proposal was answered since `grace_until` was last set, so the next change of leader may set it
     /// again.
-    may_excuse: bool,
+    may_grant_grace: bool,
 }
 
 impl LogContact {
     pub(super) fn new(rtt_max: Micros) -> Self {
-        let (unanswered_since, round_trip, sent, awaited, late, term, excused_until) = Default::default();
+        let (unanswered_since, round_trip, sent, in_flight, late, term, grace_until) = Default::default();
         Self {
             rtt_max,
             unanswered_since,
             round_trip,
             sent,
-            awaited,
+            in_flight,
             late,
             term,
-            excused_until,
+            grace_until,
             has_lost_request: false,
-            may_excuse: false,
+            may_grant_grace: false,
         }
     }
 
     pub(super) fn sent(&mut self, now: Micros) {
         self.unanswered_since.get_or_insert(now);
         self.sent.set(now);
-        self.awaited.push(now);
+        self.in_flight.push(now);
     }
 
     pub(super) fn answered(&mut self, sent: Micros, took: Micros) {
         let before = self.round_trip.unwrap_or(self.rtt_max);
         (self.unanswered_since, self.round_trip) = (None, Some(took.min(before + ROUND_TRIP_STEP)));
-        self.awaited.retain(|other| *other > sent);
-        self.may_excuse = true;
+        self.in_flight.retain(|other| *other > sent);
+        self.may_grant_grace = true;
     }
 
     /// Records that the proposal `sent` at this time has ended without an answer. If it `had_requests` for
     /// leases, their callers stop waiting now.
     pub(super) fn failed(&mut self, sent: Micros, had_requests: bool) {
         self.has_lost_request |=
-            had_requests && self.awaited.contains(&sent) && self.counted_from(sent) == sent;
-        self.awaited.retain(|other| *other != sent);
+            had_requests && self.in_flight.contains(&sent) && self.counted_from(sent) == sent;
+        self.in_flight.retain(|other| *other != sent);
     }
 
     /// Follows Raft's `term`. A term that begins before the region `is_cut_off` is an orderly change of
@@ -93,19 +93,19 @@ impl LogContact {
             return;
         }
         self.forget_slowness();
-        if !is_cut_off && std::mem::take(&mut self.may_excuse) {
-            self.excused_until = Some(now + self.rtt_max);
+        if !is_cut_off && std::mem::take(&mut self.may_grant_grace) {
+            self.grace_until = Some(now + self.rtt_max);
         }
     }
 
     pub(super) fn forget_slowness(&mut self) {
-        self.awaited.clear();
+        self.in_flight.clear();
         (self.late, self.has_lost_request) = (LastOccurrence::default(), false);
     }
 
     /// Whether a proposal is late now. Call this regularly.
     pub(super) fn finds_late(&mut self, now: Micros) -> bool {
-        if self.lost_at().is_some_and(|at| at + SLOW_SILENCE_MAX <= now) {
+        if self.cut_off_at().is_some_and(|at| at + SLOW_SILENCE_MAX <= now) {
             self.forget_slowness();
         }
         let is_late =
@@ -122,29 +122,29 @@ impl LogContact {
     }
 
     /// When the region is cut off, unless an answer comes first.
-    pub(super) fn lost_at(&self) -> Option<Micros> {
-        Some(self.counted_from(self.unanswered_since?) + self.silence())
+    pub(super) fn cut_off_at(&self) -> Option<Micros> {
+        Some(self.counted_from(self.unanswered_since?) + self.silence_limit())
     }
 
     /// The next time after `now` at which the log would be silent or slow.
     pub(super) fn next_deadline(&self, now: Micros) -> Option<Micros> {
-        self.lost_at().into_iter().chain(self.late_at()).filter(|at| *at > now).min()
+        self.cut_off_at().into_iter().chain(self.late_at()).filter(|at| *at > now).min()
     }
 
     /// Whether to propose an entry, even an empty one. Only an answer ends a silence, and a region that
     /// decides alone may have no lease request that would show whether the log is still slow.
     pub(super) fn needs_probe(&self, now: Micros) -> bool {
         let is_due = |within: Micros| !self.sent.is_within(within.percent(50), now);
-        self.unanswered_since.is_some() && is_due(self.silence())
+        self.unanswered_since.is_some() && is_due(self.silence_limit())
             || self.is_slow(now) && is_due(self.late_after())
     }
 
     fn late_at(&self) -> Option<Micros> {
-        Some(self.counted_from(*self.awaited.first()?) + self.late_after())
+        Some(self.counted_from(*self.in_flight.first()?) + self.late_after())
     }
 
     fn counted_from(&self, sent: Micros) -> Micros {
-        self.excused_until.map_or(sent, |until| until.max(sent))
+        self.grace_until.map_or(sent, |until| until.max(sent))
     }
 
     fn late_after(&self) -> Micros {
@@ -153,7 +153,7 @@ impl LogContact {
 
     /// How long a silence cuts the region off. Before the first answer, it is the time after which a proposal
     /// is late.
-    fn silence(&self) -> Micros {
+    fn silence_limit(&self) -> Micros {
         self.round_trip.map_or(self.late_after(), |trip| trip.percent(SILENCE_PERCENT).max(SILENCE_MIN))
     }
 }
@@ -167,7 +167,7 @@ mod tests {
         let (mut contact, took) = (LogContact::new(Micros::millis(450)), Micros::millis(900));
         for sent in (0..5).map(Micros::seconds) {
             contact.sent(sent);
-            assert!(contact.lost_at() > Some(sent + took), "sent at {sent:?}");
+            assert!(contact.cut_off_at() > Some(sent + took), "sent at {sent:?}");
             contact.answered(sent, took);
         }
     }

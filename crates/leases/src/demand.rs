@@ -46,7 +46,7 @@ struct DemandStep {
     plan: Option<LeasePlan>,
     again_at: Micros,
     /// The loop need not track the bucket any more.
-    is_over: bool,
+    may_forget: bool,
 }
 
 impl<'a> BatchPlanner<'a> {
@@ -93,9 +93,9 @@ impl<'a> BatchPlanner<'a> {
                 borrowed.reschedule(bucket, self.now + RETRY_INTERVAL, self.now);
                 return None;
             }
-            let DemandStep { plan, again_at, is_over } = self.step(tracked, spec);
+            let DemandStep { plan, again_at, may_forget } = self.step(tracked, spec);
             borrowed.reschedule(bucket, again_at, self.now);
-            if is_over {
+            if may_forget {
                 borrowed.forget(&bucket, self.core.demand());
             }
             Some((bucket, plan?))
@@ -121,8 +121,8 @@ impl<'a> BatchPlanner<'a> {
             return self.await_pool(tracked, &sample);
         }
         let (Some(spec), Some((me, epoch))) = (spec, self.joined) else {
-            let is_over = tracked.is_window_over(core.time()) || tracked.borrower.is_idle(now);
-            return self.rest(tracked, is_over || eviction.is_some());
+            let may_forget = tracked.is_window_over(core.time()) || tracked.borrower.is_idle(now);
+            return self.end_waits(tracked, may_forget || eviction.is_some());
         };
         if let Some(record) = pool.lease(bucket, me) {
             tracked.borrower.adopt(
@@ -139,20 +139,20 @@ impl<'a> BatchPlanner<'a> {
         if !spec.is_pooled {
             let stays = pool.lease(bucket, me).is_some_and(|record| record.stays_in().is_some());
             let may_return = stays && is_answered && !tracked.borrower.awaits_answer(now);
-            return DemandStep { plan: may_return.then_some(return_all), ..self.rest(tracked, !stays) };
+            return DemandStep { plan: may_return.then_some(return_all), ..self.end_waits(tracked, !stays) };
         }
         if !is_answered {
             return self.await_pool(tracked, &sample);
         }
         match eviction.filter(|_| !self.resets.holds_lease(pool, &bucket, me, epoch)) {
-            Some(Eviction::Forget) => self.rest(tracked, true),
+            Some(Eviction::Forget) => self.end_waits(tracked, true),
             // A partitioned region would lose what it returns.
             Some(Eviction::Return) if !core.link().is_pool_stale() => {
-                DemandStep { plan: Some(return_all), ..self.rest(tracked, false) }
+                DemandStep { plan: Some(return_all), ..self.end_waits(tracked, false) }
             }
             _ if !self.memory.has_room_for(tracked, pool, core.time().now()) => {
                 tracked.demand.set_blocked(true);
-                self.rest(tracked, tracked.borrower.is_idle(now))
+                self.end_waits(tracked, tracked.borrower.is_idle(now))
             }
             _ => self.consider(tracked, &spec, (me, epoch), &sample),
         }
@@ -198,16 +198,16 @@ impl<'a> BatchPlanner<'a> {
     /// Postpones a bucket while the region's join or renewal is in flight. Its requests keep waiting.
     fn await_pool(&self, tracked: &BorrowedBucket, sample: &DemandSample) -> DemandStep {
         if self.core.link().is_pool_stale() {
-            return self.rest(tracked, false);
+            return self.end_waits(tracked, false);
         }
         let pause = if sample.queued.is_positive() { RETRY_JOINING } else { RETRY_INTERVAL };
-        DemandStep { plan: None, again_at: self.now + pause, is_over: false }
+        DemandStep { plan: None, again_at: self.now + pause, may_forget: false }
     }
 
     /// Ends the waits for a bucket that gets no tokens.
-    fn rest(&self, tracked: &BorrowedBucket, is_over: bool) -> DemandStep {
+    fn end_waits(&self, tracked: &BorrowedBucket, may_forget: bool) -> DemandStep {
         tracked.demand.set_request_state(RequestState::Idle);
-        DemandStep { plan: None, again_at: self.now + RETRY_INTERVAL, is_over }
+        DemandStep { plan: None, again_at: self.now + RETRY_INTERVAL, may_forget }
     }
 
     /// Asks the bucket's borrower, and passes its decision on to the limiter.
@@ -254,14 +254,14 @@ impl<'a> BatchPlanner<'a> {
         let again_at =
             if self.is_still_blocked(tracked) { again_at.min(now + RETRY_INTERVAL) } else { again_at };
         // A region that is cut off has yet to tell what its callers have used or refunded.
-        let is_over = plan.is_none() && tracked.borrower.is_idle(now) && !state.is_cut_off;
+        let may_forget = plan.is_none() && tracked.borrower.is_idle(now) && !state.is_cut_off;
         if self.resets.holds_lease(pool, &bucket, me, epoch) {
             let plan = plan.map(|plan| LeasePlan { ceiling: plan.ceiling.everything(), ..plan });
-            return DemandStep { plan, again_at: again_at.min(now + RETRY_INTERVAL), is_over };
+            return DemandStep { plan, again_at: again_at.min(now + RETRY_INTERVAL), may_forget };
         }
         if !keeps_waiting && !tracked.is_installing() {
             tracked.demand.set_request_state(RequestState::Idle);
         }
-        DemandStep { plan, again_at, is_over }
+        DemandStep { plan, again_at, may_forget }
     }
 }

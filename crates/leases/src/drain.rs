@@ -19,7 +19,7 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::Division;
 use quorate_raft::{Log, ProposeError};
 use quorate_region::Region;
-use quorate_region::pace::{BATCH, PROPOSE_WITHIN};
+use quorate_region::pace::{PROPOSE_WITHIN, STORE_BATCH_MAX};
 use quorate_store::{RegionStore, StoreError};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -29,7 +29,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// The default time limit of a drain.
-pub(super) const WITHIN_DEFAULT: Duration = Duration::from_secs(10);
+pub(super) const TIME_LIMIT_DEFAULT: Duration = Duration::from_secs(10);
 /// A drain ends after this long without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most buckets in one proposal.
@@ -37,12 +37,12 @@ const BUCKETS_PER_PROPOSAL: usize = 4_096;
 /// The most proposals in flight, well below the leader's queue limit.
 const PROPOSALS_MAX: usize = 8;
 /// The retry interval for a failed store call or proposal.
-const RETRY: Duration = Duration::from_millis(50);
+const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 /// The cost of losing a lease: the time to refill its tokens, and their part of the burst in millionths.
 type LeaseLossCost = (Micros, i64);
 
-fn loss(division: &Division, leased: Tokens) -> LeaseLossCost {
+fn loss_cost(division: &Division, leased: Tokens) -> LeaseLossCost {
     // A quota never refills.
     let refill = division.rate.time_for(leased).unwrap_or(Micros::MAX);
     (refill, Tokens(1_000_000).mul_div(leased.0, division.burst.0).0)
@@ -108,22 +108,22 @@ impl<'a, L: Log, S: RegionStore> Drain<'a, L, S> {
             let division = pool
                 .division_of(tracked.demand.policy, tracked.demand.bucket)
                 .filter(|_| spec.permits.is_none());
-            let loss = division.map(|division| loss(&division, leased)).unwrap_or_default();
+            let loss_cost = division.map(|division| loss_cost(&division, leased)).unwrap_or_default();
             Some((
-                Reverse(loss),
+                Reverse(loss_cost),
                 tracked.demand.bucket,
                 tracked.borrower.plan_return(spec.kind, spec.share.burst),
             ))
         };
         let mut plans: Vec<_> = self.borrowed.iter().filter_map(plan).collect();
-        plans.sort_by_key(|(loss, bucket, _)| (*loss, *bucket));
+        plans.sort_by_key(|(loss_cost, bucket, _)| (*loss_cost, *bucket));
         plans.into_iter().map(|(_, bucket, plan)| (bucket, plan)).collect()
     }
 
     /// Prepares the buckets and adds their lease requests to the round. Returns `false` if the drain must
     /// end.
     async fn prepare(&mut self, chunk: &[(BucketId, LeasePlan)], round: &mut ProposalBatch) -> bool {
-        for batch in chunk.chunks(BATCH) {
+        for batch in chunk.chunks(STORE_BATCH_MAX) {
             loop {
                 let deadline = self.deadline();
                 match timeout_at(deadline, round.prepare(self.region, self.borrowed, self.resets, batch))
@@ -132,7 +132,7 @@ impl<'a, L: Log, S: RegionStore> Drain<'a, L, S> {
                     Ok(Ok(())) => break,
                     // A store that is away fails at once, so the timeout alone would never end this.
                     Ok(Err(StoreError::Unavailable | StoreError::Unknown)) if Instant::now() < deadline => {
-                        sleep(RETRY).await;
+                        sleep(RETRY_AFTER).await;
                     }
                     Ok(Err(_)) | Err(_) => return false,
                 }
@@ -206,9 +206,9 @@ async fn propose_returns<L: Log>(
             Err(ProposeError::Unknown) => may_have_counted = true,
             Err(ProposeError::NotSent { .. } | ProposeError::Refused) => {}
         }
-        if Instant::now() + RETRY >= until {
+        if Instant::now() + RETRY_AFTER >= until {
             return 0;
         }
-        sleep(RETRY).await;
+        sleep(RETRY_AFTER).await;
     }
 }

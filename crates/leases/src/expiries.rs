@@ -24,14 +24,14 @@ pub(super) struct ExpiryReadings(JoinSet<ExpiryReading>);
 pub(super) struct ExpiryReading {
     bucket: BucketId,
     /// The last known level before the call, and its time.
-    known: (Tokens, Micros),
+    level_before: (Tokens, Micros),
     taken: Result<Taken, StoreError>,
 }
 
 impl ExpiryReadings {
     /// Takes the buckets in which a permit may have expired out of `due`, and reads them in the background.
     /// They are due again afterwards.
-    pub(super) fn divert(
+    pub(super) fn start_readings(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
         borrowed: &mut Borrowed,
@@ -47,10 +47,14 @@ impl ExpiryReadings {
             let is_due = tracked.read_permits_at <= now && tracked.borrower.has_timed_lease(now);
             let allowance =
                 (is_due && self.0.len() < ROUND_MAX).then(|| specs.of(&tracked.demand))??.permits?;
-            let (store, known) = (region.store().clone(), tracked.demand.level());
+            let (store, level_before) = (region.store().clone(), tracked.demand.level());
             tracked.read_permits_at = now + READ_AFTER;
             self.0.spawn(async move {
-                ExpiryReading { bucket, known, taken: store.take(count_of(bucket, allowance)).await }
+                ExpiryReading {
+                    bucket,
+                    level_before,
+                    taken: store.take(permit_count_call(bucket, allowance)).await,
+                }
             });
             borrowed.reschedule(bucket, now + RETRY_INTERVAL, now);
             Some(())
@@ -74,16 +78,17 @@ impl ExpiryReading {
     pub(super) fn note(self, borrowed: &mut Borrowed) {
         let now = clock::now();
         borrowed.wake(self.bucket, now);
-        let tracked = borrowed.get_mut(&self.bucket).filter(|tracked| tracked.demand.level() == self.known);
+        let tracked =
+            borrowed.get_mut(&self.bucket).filter(|tracked| tracked.demand.level() == self.level_before);
         let (Some(tracked), Ok(taken)) = (tracked, self.taken) else { return };
         let Some(count) = taken.outcomes.first().and_then(ChargeOutcome::as_count) else { return };
-        tracked.note_level((Tokens::whole(count.remaining), taken.now), self.known);
+        tracked.note_level((Tokens::whole(count.remaining), taken.now), self.level_before);
         tracked.read_permits_at =
             if count.reset.is_positive() { now + count.reset.max(READ_AFTER) } else { Micros::MAX };
     }
 }
 
-fn count_of(bucket: BucketId, allowance: Allowance) -> Take {
+fn permit_count_call(bucket: BucketId, allowance: Allowance) -> Take {
     let (kind, action, cost) = (CountKind::Permits, CountAction::Count, Tokens::ZERO);
     let charge = CountCharge { bucket, kind, allowance, cost, action, enforce: false, debt_max: None };
     Take::of([Charge::Count(charge)])

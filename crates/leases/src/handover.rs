@@ -17,9 +17,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Within this time after its join, a daemon has heard from all live replicas.
-const HEARD_WITHIN: Micros = Micros::seconds(2);
+const REPLICAS_HEARD_WITHIN: Micros = Micros::seconds(2);
 /// A bucket is in use for this long after a request.
-const IN_USE: Micros = Micros::seconds(10);
+const IN_USE_FOR: Micros = Micros::seconds(10);
 /// How long a stopping daemon waits for the next renewal to complete before it gives up.
 const STALL_TIMEOUT: Micros = Micros::seconds(2);
 
@@ -72,12 +72,12 @@ impl LastRenewals {
         within: Duration,
     ) -> Self {
         let (now, replicas) = (clock::now(), region.core().replicas());
-        let may_be_unheard = replicas.are_expected() && joined.is_within(HEARD_WITHIN, now);
+        let may_be_unheard = replicas.are_expected() && joined.is_within(REPLICAS_HEARD_WITHIN, now);
         let has_replicas = (replicas.alive() > 0 || may_be_unheard) && region.epoch().is_some();
         let (mut kept, mut pending) = (BTreeSet::new(), Vec::new());
         for bucket in borrowed.buckets().filter(|_| has_replicas).collect::<BTreeSet<_>>() {
             let Some(tracked) = borrowed.get_mut(&bucket) else { continue };
-            let is_in_use = now < tracked.borrower.last_demand() + IN_USE;
+            let is_in_use = now < tracked.borrower.last_demand() + IN_USE_FOR;
             let is_timed = tracked.borrower.has_timed_lease(now);
             // An allotment does not expire, but it runs out.
             let is_allotted =

@@ -12,7 +12,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_raft::Log;
 use quorate_region::Region;
-use quorate_region::pace::{BATCH, RETRY_INTERVAL, RETRY_STORE, ROUND_MAX};
+use quorate_region::pace::{RETRY_INTERVAL, RETRY_STORE, ROUND_MAX, STORE_BATCH_MAX};
 use quorate_store::RegionStore;
 use quorate_telemetry::trace;
 use quorate_telemetry::trace::CAUSES_MAX;
@@ -45,7 +45,7 @@ impl Installer {
         buckets: BTreeSet<BucketId>,
     ) {
         let Some((me, epoch)) = region.joined() else { return };
-        let (now, pool, exceeds_batch) = (clock::now(), region.pool(), buckets.len() > BATCH);
+        let (now, pool, exceeds_batch) = (clock::now(), region.pool(), buckets.len() > STORE_BATCH_MAX);
         let liveness = pool.cluster().liveness(me, epoch);
         for bucket in buckets {
             // Other regions may need what this one can spare.
@@ -85,8 +85,8 @@ impl Installer {
 /// Writes the queued leases to the store. Installing is idempotent, so failures are retried.
 pub(super) async fn write_queued(region: &Region<impl Log, impl RegionStore>, borrowed: &mut Borrowed) {
     let (core, now) = (region.core(), clock::now());
-    for _ in 0..ROUND_MAX / BATCH {
-        let (batch, specs) = (borrowed.take_installs(now, BATCH), BucketSpecs::new(region));
+    for _ in 0..ROUND_MAX / STORE_BATCH_MAX {
+        let (batch, specs) = (borrowed.take_installs(now, STORE_BATCH_MAX), BucketSpecs::new(region));
         if batch.is_empty() {
             return;
         }

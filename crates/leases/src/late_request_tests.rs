@@ -119,7 +119,7 @@ impl Cluster {
     }
 
     /// `A` is silent for longer than its liveness, and comes back.
-    fn lapse(&mut self) {
+    fn forget_leases(&mut self) {
         self.pass(14, &[B]);
         self.pass(1, &[A, B]);
     }
@@ -131,7 +131,7 @@ async fn late_return(feature_level: u32) -> u32 {
     cluster.lease(A, ShrinkTarget::ALL, 100).await;
     let wants = cluster.prepare(A, ShrinkTarget::ALL, 100).await;
     let returns = cluster.prepare(A, ShrinkTarget::RESERVE, 0).await;
-    cluster.lapse();
+    cluster.forget_leases();
     cluster.lease(B, ShrinkTarget::ALL, 100).await;
     let first = cluster.flood(B).await;
     cluster.lease(B, ShrinkTarget::RESERVE, 0).await;
@@ -147,7 +147,7 @@ async fn late_retry(feature_level: u32) -> u32 {
     cluster.lease(B, ShrinkTarget::ALL, 50).await;
     let late =
         [cluster.prepare(A, ShrinkTarget::ALL, 50).await, cluster.prepare(A, ShrinkTarget::ALL, 50).await];
-    cluster.lapse();
+    cluster.forget_leases();
     cluster.flood(B).await;
     cluster.lease(B, ShrinkTarget::ALL, 50).await;
     apply(&mut cluster.pool, 0, late.concat());

@@ -20,7 +20,7 @@ pub(super) struct LeaderDuties {
 impl LeaderDuties {
     /// Whether to propose an entry, even an empty one: see
     /// [`Pool::needs_ticks`](quorate_pool::Pool::needs_ticks).
-    pub(super) fn ticks(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) -> bool {
+    pub(super) fn needs_tick(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) -> bool {
         // An election loses the Raft time since the last entry. Regions notice that only from a new stamp.
         // Until they report their clocks again, the pool may refuse requests for the current window, and
         // scheduled changes are late.

@@ -30,7 +30,7 @@ pub(super) struct Withheld {
 }
 
 /// Reads what the limits withhold now. `None` while the region does not know the cluster time.
-pub(super) fn look(region: &Region<impl Log, impl RegionStore>) -> Option<Withheld> {
+pub(super) fn read_withheld(region: &Region<impl Log, impl RegionStore>) -> Option<Withheld> {
     let at = region.core().time().now()?;
     Some(Withheld { at, parts: region.pool().withheld(at) })
 }
@@ -57,18 +57,19 @@ pub(super) fn publish(
 ) {
     let (Some(me), Some(session)) = (region.id(), region.session()) else { return };
     let (core, pool) = (region.core(), region.pool());
-    let is_felt = |part: &&Withholding| {
+    let affects_region = |part: &&Withholding| {
         let is_elsewhere = |by: &WithheldBy| matches!(by, WithheldBy::DataLoss(of) if of != region.name());
         pool.division_of(part.id, BucketId::default()).is_some_and(|division| division.pooled)
             || !part.causes.iter().all(is_elsewhere)
     };
-    let listed = withheld.into_iter().flat_map(|withheld| &withheld.parts).filter(is_felt);
+    let listed = withheld.into_iter().flat_map(|withheld| &withheld.parts).filter(affects_region);
     let moved = withheld.map(|withheld| moves.lacking(&pool, withheld.at)).unwrap_or_default();
     // The limiter takes a token bucket's part of its burst, which is without the overshoot.
     let burst = |id| pool.division(id).filter(|of| of.rate.is_positive()).map(|of| of.burst);
     let all = listed.map(|of| (of.id, of.tokens, burst(of.id).unwrap_or(of.whole))).chain(moved);
-    let all = all.map(|(id, tokens, whole)| (id, part(tokens, whole)));
-    let withheld = all.chain(of_rates(&pool, me, region.raft_time(&pool, now))).take(POLICIES_MAX);
+    let all = all.map(|(id, tokens, whole)| (id, fraction_of(tokens, whole)));
+    let withheld =
+        all.chain(restored_rate_limits(&pool, me, region.raft_time(&pool, now))).take(POLICIES_MAX);
     // From here on, the usage of the lost data counts as being elsewhere.
     core.pool().set_usage(pool.usage(), Some((me, session.dataset_id)));
     let is_untold = pool.cluster().dataset_id(me) != Some(session.dataset_id);
@@ -77,16 +78,20 @@ pub(super) fn publish(
 }
 
 /// The token buckets whose pools start below their capacity after a restore.
-fn of_rates(pool: &Pool, me: RegionId, raft_time: Micros) -> impl Iterator<Item = (u32, Fraction)> {
+fn restored_rate_limits(
+    pool: &Pool,
+    me: RegionId,
+    raft_time: Micros,
+) -> impl Iterator<Item = (u32, Fraction)> {
     pool.policies().filter(|view| pool.is_restored() && view.policy.leases_rate()).filter_map(move |view| {
         let (division, unused) = (view.division?, pool.reach(view.id, BucketId::default(), raft_time, me));
         let lacking = division.pool().1 - unused.level();
-        lacking.is_positive().then(|| (view.id, part(lacking, division.burst)))
+        lacking.is_positive().then(|| (view.id, fraction_of(lacking, division.burst)))
     })
 }
 
 /// `tokens` as a fraction of `whole`, rounded up.
-fn part(tokens: Tokens, whole: Tokens) -> Fraction {
+fn fraction_of(tokens: Tokens, whole: Tokens) -> Fraction {
     let rest = (whole - tokens).or_zero().mul_div(Fraction::ALL.0.into(), whole.0);
     Fraction(Fraction::ALL.0.saturating_sub(u32::try_from(rest.0).unwrap_or(0)))
 }

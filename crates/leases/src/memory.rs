@@ -30,9 +30,9 @@ const MAINTENANCE_PERCENT: usize = 80;
 /// Replicas are told that memory is lacking once the ledgers are this full, since they hear of it a second
 /// late.
 const WARNING_PERCENT: usize = 98;
-/// Beyond the cap, customers' additional keys may open one ledger for every `ROOM_PART` existing ones, while
+/// Beyond the cap, customers' additional keys may open one ledger for every `BEYOND_CAP_ONE_IN` existing ones, while
 /// ledgers take less than twice their memory. A ledger without a window counts for [`LEDGER_LASTS`].
-const ROOM_PART: usize = 4;
+const BEYOND_CAP_ONE_IN: usize = 4;
 const LEDGER_LASTS: Micros = Micros::seconds(3_600);
 
 /// The memory use of ledgers and tracked buckets, as of the last check.
@@ -41,7 +41,7 @@ pub(super) struct LedgerMemory {
     checked: LastOccurrence,
     /// The percentage of their allowed memory or number that the ledgers took.
     percent: usize,
-    lacked: LastOccurrence,
+    last_lack: LastOccurrence,
     is_lacking: bool,
     beyond_cap: KeyRoom,
 }
@@ -70,7 +70,7 @@ impl LedgerMemory {
             Tenant::Stranger => false,
             Tenant::Customer => true,
             Tenant::FurtherKey(customer) => {
-                let size = if self.percent < 200 { pool.ledgers().count() / ROOM_PART } else { 0 };
+                let size = if self.percent < 200 { pool.ledgers().count() / BEYOND_CAP_ONE_IN } else { 0 };
                 let lasts =
                     tracked.demand.window.zip(time).map_or(LEDGER_LASTS, |(window, now)| window.end - now);
                 tracked.has_room =
@@ -108,13 +108,13 @@ impl LedgerMemory {
         }
         let (len, capacity) = (region.core().demand().len(), region.core().demand().capacity());
         if region.core().demand().take_refusal() || len >= capacity || self.is_full() {
-            self.lacked.set(now);
+            self.last_lack.set(now);
             quorate_logging::warn!(
                 full = if self.is_full() { "ledgers" } else { "tracked buckets" },
                 "the memory for leases is full, so unregistered names get no more leases; raise caller_limits.lease_memory_mib"
             );
         }
-        self.is_lacking = self.lacked.is_within(LACK_LASTS, now);
+        self.is_lacking = self.last_lack.is_within(LACK_LASTS, now);
         if let excess @ 1.. = len.saturating_sub(capacity * FILL_PERCENT / 100) {
             borrowed.evict_oldest(excess, now);
         }

@@ -23,7 +23,7 @@ const GAP: Micros = Micros::millis(50);
 /// Beyond this many waiting searches, one for all rows replaces them.
 const SEARCHES_MAX: usize = 4_096;
 /// Usage from before a change may still be unreported, so each search is repeated after these times.
-const REPEATS: [Micros; 3] = [Micros::ZERO, Micros::seconds(2), Micros::seconds(30)];
+const REPEAT_AFTER: [Micros; 3] = [Micros::ZERO, Micros::seconds(2), Micros::seconds(30)];
 
 /// The rows of one customer, or of all.
 type RowFilter = Option<CustomerId>;
@@ -93,7 +93,8 @@ impl OveruseSearch {
                 vec![None]
             }
         };
-        self.waiting.extend(changed.into_iter().flat_map(|rows| REPEATS.map(|after| (now + after, rows))));
+        self.waiting
+            .extend(changed.into_iter().flat_map(|rows| REPEAT_AFTER.map(|after| (now + after, rows))));
     }
 
     /// The next page of rows to check. Searches for single customers go before a search of all rows.

@@ -49,7 +49,7 @@ struct PreparingBucket {
     keeping: LeaseRetention,
     held_in: Option<Incarnation>,
     /// The last known level before the call, and its time.
-    known: (Tokens, Micros),
+    level_before: (Tokens, Micros),
     /// The lease request before this one.
     last: LastRequest,
 }
@@ -57,7 +57,7 @@ struct PreparingBucket {
 impl PreparingBucket {
     /// Tells the limiter what a token bucket is about to return. Callers may see the smaller lease before
     /// the lease loop does, and would take the difference for a grant on its way.
-    fn announce(&self, borrowed: &Borrowed, store_now: Micros) {
+    fn announce_return(&self, borrowed: &Borrowed, store_now: Micros) {
         let (LeaseCeiling::Rate(ceiling), Some(tracked)) = (self.plan.ceiling, borrowed.get(&self.bucket))
         else {
             return;
@@ -102,7 +102,7 @@ impl ProposalBatch {
             borrowed.reschedule(bucket, clock::now() + RETRY_INTERVAL, clock::now());
         }
         let (prepares, preparing) = store_calls(region, borrowed, &plans);
-        preparing.iter().for_each(|one| one.announce(borrowed, region.store().now()));
+        preparing.iter().for_each(|one| one.announce_return(borrowed, region.store().now()));
         let error = match region.session_store().prepare(prepares).await {
             Ok((store_now, prepared)) => {
                 self.span.get_or_insert(proposal_span(borrowed, &preparing));
@@ -140,7 +140,9 @@ impl ProposalBatch {
         let (now, seen, has_started) =
             (clock::now(), region.raft().applied_at(), region.has_dataset_started());
         let pool = region.pool();
-        for (PreparingBucket { bucket, plan, spec, keeping, held_in, known, last }, prepared) in prepared {
+        for (PreparingBucket { bucket, plan, spec, keeping, held_in, level_before, last }, prepared) in
+            prepared
+        {
             let Some(tracked) = borrowed.get_mut(&bucket) else { continue };
             // Requests that were served since the plan have left the level already.
             let plan = LeasePlan { waiting: plan.waiting.min(tracked.demand.waiting()), ..plan };
@@ -174,7 +176,7 @@ impl ProposalBatch {
             let saves_memory = self.saves_memory && pool.tenant(context.policy, bucket) != Tenant::Customer;
             self.ops.extend(tracked.open_window(&plan, me, saves_memory));
             self.ops.extend(tracked.borrower.request(&plan, &store, &context));
-            tracked.note_level((prepared.level, store_now), known);
+            tracked.note_level((prepared.level, store_now), level_before);
             if plan.serves_waiting {
                 tracked.demand.set_request_state(RequestState::InFlight);
             }
@@ -226,10 +228,10 @@ fn store_calls(
         };
         let (initial, seq) = (spec.initial, tracked.borrower.next_seq());
         let held_in = pool.record_incarnation(bucket, region.id()?);
-        let (known, last) = (tracked.demand.level(), tracked.demand.last_request());
+        let (level_before, last) = (tracked.demand.level(), tracked.demand.last_request());
         Some((
             Prepare { bucket, shape, initial, seq, keep },
-            PreparingBucket { bucket, plan, spec, keeping, held_in, known, last },
+            PreparingBucket { bucket, plan, spec, keeping, held_in, level_before, last },
         ))
     };
     plans.iter().filter_map(call).unzip()

@@ -42,7 +42,7 @@ struct LoweredBucket {
     shortfall: Shortfall,
     /// The `seq` of the lease request that was in flight. The confirmation waits for its answer, or the
     /// tokens that it returns would come on top of the target.
-    follows: Option<u64>,
+    request_in_flight: Option<u64>,
     confirmed: LastOccurrence,
 }
 
@@ -52,12 +52,12 @@ struct Shortfall {
     tokens: Tokens,
     /// Where one region serves: the empty burst that the target leaves a token bucket. Leases bring their
     /// tokens with burst, so less room means that refunds or refill have made up for some of the `tokens`.
-    room: Option<Tokens>,
+    empty_burst: Option<Tokens>,
 }
 
 impl From<Tokens> for Shortfall {
     fn from(tokens: Tokens) -> Self {
-        Self { tokens, room: None }
+        Self { tokens, empty_burst: None }
     }
 }
 
@@ -147,13 +147,18 @@ impl Resets {
         for due in unlowered {
             let Some(shortfall) = due.remove_excess(region, borrowed, installer).await else { continue };
             let tracked = borrowed.get_mut(&due.bucket).filter(|_| region.pool().leases_rate(due.policy));
-            let follows = tracked.and_then(|tracked| {
+            let request_in_flight = tracked.and_then(|tracked| {
                 tracked.borrower.drop_refunds();
                 tracked.borrower.unanswered()
             });
             self.lowered.insert(
                 due.bucket,
-                LoweredBucket { number: due.number, shortfall, follows, ..LoweredBucket::default() },
+                LoweredBucket {
+                    number: due.number,
+                    shortfall,
+                    request_in_flight,
+                    ..LoweredBucket::default()
+                },
             );
         }
     }
@@ -198,7 +203,7 @@ impl Resets {
 
 impl LoweredBucket {
     fn awaits_answer(&self, borrowed: &Borrowed, bucket: &BucketId, now: Micros) -> bool {
-        let request = self.follows.zip(borrowed.get(bucket));
+        let request = self.request_in_flight.zip(borrowed.get(bucket));
         request.is_some_and(|(seq, of)| !of.borrower.is_answered(seq) && of.borrower.awaits_answer(now))
     }
 }
@@ -260,8 +265,12 @@ impl DueReset {
         let probe = region.store().take(self.charge(policy, core, Tokens::ZERO)?).await.ok()?;
         let above = level_of(&probe)? - self.target(policy);
         if !above.is_positive() {
-            let room = room_of(&probe).filter(|_| policy.is_sole && policy.policy.is_token_bucket());
-            return Some(Shortfall { tokens: -above, room: room.map(|room| room + above) });
+            let empty_burst =
+                empty_burst_of(&probe).filter(|_| policy.is_sole && policy.policy.is_token_bucket());
+            return Some(Shortfall {
+                tokens: -above,
+                empty_burst: empty_burst.map(|empty_burst| empty_burst + above),
+            });
         }
         // If requests spend some tokens first, this charge does not fit and is retried.
         let lowered = region.store().take(self.charge(policy, core, above)?).await.ok()?;
@@ -358,14 +367,16 @@ impl DueReset {
         &self,
         store: &impl RegionStore,
         policy: &ActivePolicy,
-        Shortfall { tokens, room }: Shortfall,
+        Shortfall { tokens, empty_burst }: Shortfall,
     ) -> Result<Tokens, StoreError> {
-        let Some(room) = room.filter(|_| tokens.is_positive() && policy.policy.is_token_bucket()) else {
+        let Some(empty_burst) =
+            empty_burst.filter(|_| tokens.is_positive() && policy.policy.is_token_bucket())
+        else {
             return Ok(tokens);
         };
         let probe = store.take(policy.take(self.bucket, Tokens::ZERO)).await;
-        let room_now = room_of(&probe.map_err(|_| StoreError::Unavailable)?);
-        Ok(room_now.map_or(tokens, |now| tokens.min(now - room)))
+        let empty_burst_now = empty_burst_of(&probe.map_err(|_| StoreError::Unavailable)?);
+        Ok(empty_burst_now.map_or(tokens, |now| tokens.min(now - empty_burst)))
     }
 
     fn correction_call(&self, policy: &ActivePolicy, core: &Core, lacks: Tokens) -> Option<Take> {
@@ -507,7 +518,7 @@ fn level_of(taken: &Taken) -> Option<Tokens> {
 }
 
 /// The empty burst in the answer to a single charge.
-fn room_of(taken: &Taken) -> Option<Tokens> {
+fn empty_burst_of(taken: &Taken) -> Option<Tokens> {
     taken.outcomes.first()?.as_bucket().map(|bucket| bucket.cap - bucket.level)
 }
 

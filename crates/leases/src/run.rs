@@ -31,7 +31,7 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::lease_times::LIVENESS_DEFAULT;
 use quorate_quota::policy::RegionName;
 use quorate_raft::{Log, PoolChanges};
-use quorate_region::pace::{BATCH, LastOccurrence, RETRY_INTERVAL, ROUND_GAP};
+use quorate_region::pace::{LastOccurrence, RETRY_INTERVAL, ROUND_GAP, STORE_BATCH_MAX};
 use quorate_region::{Region, Takeover};
 use quorate_store::link::UNATTENDED_MAX;
 use quorate_store::{RegionStore, Session};
@@ -45,7 +45,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 /// How long after the cluster's founding a partition is ignored, because the first election looks like one.
-const FOUNDED_WITHIN: Micros = Micros::seconds(2);
+const FOUNDING_GRACE: Micros = Micros::seconds(2);
 
 /// What a region logs when the log begins to be slow.
 pub const LATE_LINE: &str =
@@ -68,7 +68,7 @@ pub struct LoopProgress {
     pub has_standby: Option<bool>,
     /// On a standby: the latest time until which it may keep replicas spending, on its monotonic clock. The
     /// member can start another dataset only after that.
-    pub vouches_until: Option<Micros>,
+    pub replicas_may_spend_until: Option<Micros>,
 }
 
 /// The lease loop of one region. It owns the parts, and hands each what it needs of the others.
@@ -92,15 +92,15 @@ pub struct LeaseLoop<L, S> {
     clock_reports: ClockReports,
     resumption: Resumption,
     leader: LeaderDuties,
-    giving_back: AutomaticGiveBack,
+    give_back: AutomaticGiveBack,
     /// When the region last had no policies, because the cluster was not founded or had not added it.
-    unfounded: LastOccurrence,
-    losses: LastOccurrence,
+    last_unfounded: LastOccurrence,
+    last_losses_check: LastOccurrence,
     moves: MoveTimes,
     debts: DebtPublisher,
     /// The pool's record of what the region's dataset lacks, as of the last check.
     gaps: Option<Gaps>,
-    handed_back: LastOccurrence,
+    last_hand_back: LastOccurrence,
     accounting: Accounting,
     pauses: PauseExchange,
     progress: watch::Sender<LoopProgress>,
@@ -138,17 +138,17 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             clock_reports: ClockReports::default(),
             resumption: Resumption::default(),
             leader: LeaderDuties::default(),
-            giving_back: AutomaticGiveBack::default(),
-            unfounded: LastOccurrence::default(),
-            losses: LastOccurrence::default(),
+            give_back: AutomaticGiveBack::default(),
+            last_unfounded: LastOccurrence::default(),
+            last_losses_check: LastOccurrence::default(),
             moves: MoveTimes::default(),
             debts: DebtPublisher::default(),
             gaps: None,
-            handed_back: LastOccurrence::default(),
+            last_hand_back: LastOccurrence::default(),
             accounting: Accounting::default(),
             pauses: PauseExchange::default(),
             progress: watch::Sender::default(),
-            drain_within: drain::WITHIN_DEFAULT,
+            drain_within: drain::TIME_LIMIT_DEFAULT,
         }
     }
 
@@ -183,7 +183,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     pub fn standing_in_for(mut self, node: u64, own_id: RegionId, on_offer: bool) -> Self {
         self.region.take_over(Takeover::new(node, own_id, on_offer, clock::now()));
         self.had_session = true;
-        self.publish();
+        self.publish_progress();
         self
     }
 
@@ -209,13 +209,13 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     /// Runs until `stop` is set, then renews or returns the region's leases, and reports the rest of its
     /// usage. A standby's loop also ends with its takeover.
     pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
-        let (mut feed, mut sessions) = (self.region.raft().changes(), self.region.store().session());
+        let (mut pool_changes, mut sessions) = (self.region.raft().changes(), self.region.store().session());
         self.on_applied(&PoolChanges { everything: true, policies: true, ..PoolChanges::default() });
         self.on_session(sessions.borrow_and_update().session());
-        let (mut stops, mut renewals) = (*stop.borrow(), None);
+        let (mut is_stopping, mut renewals) = (*stop.borrow(), None);
         loop {
-            if stops {
-                let last = renewals.get_or_insert_with(|| {
+            if is_stopping {
+                let last_renewals = renewals.get_or_insert_with(|| {
                     let joined = self.joining.joined();
                     LastRenewals::begin(
                         &self.region,
@@ -225,10 +225,11 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                         self.drain_within,
                     )
                 });
-                if last.are_over(&self.borrowed, &self.liveness) {
-                    let drain = Drain::new(&self.region, &mut self.borrowed, &self.resets, last.time_left());
-                    drain.run(last.kept(), &mut self.proposals).await;
-                    return self.accounting.finish(&self.region, || last.time_left()).await;
+                if last_renewals.are_over(&self.borrowed, &self.liveness) {
+                    let drain =
+                        Drain::new(&self.region, &mut self.borrowed, &self.resets, last_renewals.time_left());
+                    drain.run(last_renewals.kept(), &mut self.proposals).await;
+                    return self.accounting.finish(&self.region, || last_renewals.time_left()).await;
                 }
             }
             if self.region.session().is_some() {
@@ -237,16 +238,16 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                     self.read_policies();
                 }
             }
-            let pause = self.pause();
+            let pause = self.sleep_time();
             // Biased, so that simulations are reproducible. All parts run after every event anyway.
             tokio::select! {
                 biased;
-                _ = stop.changed(), if !stops => {
-                    stops = true;
+                _ = stop.changed(), if !is_stopping => {
+                    is_stopping = true;
                     continue;
                 }
                 Ok(()) = sessions.changed() => self.on_session(sessions.borrow_and_update().session()),
-                changes = feed.next() => self.on_applied(&changes),
+                changes = pool_changes.next() => self.on_applied(&changes),
                 () = self.region.core().demand().flagged() => {}
                 Some(done) = self.proposals.next() => self.on_proposed(&done),
                 Some(reading) = self.expiries.next() => reading.note(&mut self.borrowed),
@@ -265,10 +266,10 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                 quorate_logging::info!(why, "the standby is no longer in charge");
                 return;
             }
-            self.keep_up().await;
+            self.run_parts().await;
             self.watch_faults().await;
             if self.progress.borrow().is_filling {
-                self.publish();
+                self.publish_progress();
             }
             // Leases from earlier rounds go in first, so that this round plans with their tokens.
             install::write_queued(&self.region, &mut self.borrowed).await;
@@ -283,7 +284,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     }
 
     /// How long the loop may sleep if no event wakes it.
-    fn pause(&self) -> Duration {
+    fn sleep_time(&self) -> Duration {
         let now = clock::now();
         let pauses_at = self.region.core().pauses().next_batch().unwrap_or(Micros::MAX);
         let at = self
@@ -302,11 +303,11 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         let (region, now, mut round) =
             (&self.region, clock::now(), ProposalBatch::new(self.memory.is_short()));
         let mut due = self.borrowed.take_due(region.core().demand(), now);
-        self.expiries.divert(region, &mut self.borrowed, &mut due, now);
+        self.expiries.start_readings(region, &mut self.borrowed, &mut due, now);
         if due.is_empty() {
             return;
         }
-        for batch in due.chunks(BATCH) {
+        for batch in due.chunks(STORE_BATCH_MAX) {
             // A plan for a newer pool would return burst that the store's older shape still needs.
             if region.pool().version() != self.policies.version() {
                 self.policies.read(region);
@@ -331,9 +332,9 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
 
     /// Whether the lease loop should declare an outage.
     fn finds_outage(&self, now: Micros) -> bool {
-        let is_silent = self.proposals.contact().lost_at().is_some_and(|at| at <= now);
+        let is_silent = self.proposals.contact().cut_off_at().is_some_and(|at| at <= now);
         let is_partitioned =
-            self.region.core().link().is_pool_stale() && !self.unfounded.is_within(FOUNDED_WITHIN, now);
+            self.region.core().link().is_pool_stale() && !self.last_unfounded.is_within(FOUNDING_GRACE, now);
         self.policies.version() > 0 && (is_silent || is_partitioned)
     }
 
@@ -342,7 +343,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         let faults = self.region.core().faults();
         self.proposals.contact().follow_term(self.region.raft().term(), faults.link().is_cut_off(), now);
         if self.policies.version() == 0 {
-            self.unfounded.set(now);
+            self.last_unfounded.set(now);
             self.proposals.contact().forget_slowness();
         }
         let is_cut_off = self.finds_outage(now);
@@ -358,7 +359,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             if is_slow {
                 quorate_logging::info!("{LATE_LINE}");
             }
-            self.publish();
+            self.publish_progress();
         }
     }
 
@@ -372,35 +373,35 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         // The pool knows what a loss withholds only once the region has described its new data.
         let gaps = self.region.id().and_then(|me| self.region.pool().cluster().gaps(me));
         let is_stale = std::mem::replace(&mut self.gaps, gaps) != gaps || is_stale;
-        if is_stale || !self.losses.is_within(losses::interval(core), now) {
-            self.losses.set(now);
-            let withheld = losses::look(&self.region);
+        if is_stale || !self.last_losses_check.is_within(losses::interval(core), now) {
+            self.last_losses_check.set(now);
+            let withheld = losses::read_withheld(&self.region);
             losses::publish(&self.region, withheld.as_ref(), &mut self.moves, now);
-            if let Some(op) = self.giving_back.next(&self.region, withheld.as_ref(), now) {
+            if let Some(op) = self.give_back.next(&self.region, withheld.as_ref(), now) {
                 self.proposals.send(&self.region, ProposalBatch::of(vec![op]));
             }
         }
-        if self.handed_back.retry(now) {
+        if self.last_hand_back.retry(now) {
             alone::hand_back(core, self.region.store()).await;
         }
     }
 
     /// Follows the policies, proposes operations that have not taken effect, and updates the store.
-    async fn keep_up(&mut self) {
+    async fn run_parts(&mut self) {
         let now = clock::now();
         if self.region.has_other_node() || self.policies.await_replicas(self.region.core()) {
             self.read_policies();
         }
         self.policies.follow_settling(&self.region);
         self.memory.check(&self.region, &mut self.borrowed, now);
-        self.publish();
+        self.publish_progress();
         let (region, borrowed) = (&self.region, &mut self.borrowed);
         self.resumption.run(region, borrowed);
         if self.liveness.store(region, now).await {
             quorate_logging::info!(
                 "the region could not renew its liveness in time, so its buckets ask for new leases"
             );
-            borrowed.lapse(now);
+            borrowed.forget_leases(now);
         }
         self.sweep.run(region, borrowed, &self.memory, self.proposals.len(), now);
         self.overuse.run(region, borrowed, now);
@@ -409,8 +410,12 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         // The raise comes first, so that the rest of its entry applies at the new level.
         let mut ops = Vec::from_iter(self.leader.raise_level(region, now));
         ops.extend(self.joining.join(region, now));
-        ops.extend(self.joining.report_data(region, self.accounting.reports.stop_note.reported_epoch(), now));
-        ops.extend(self.joining.describe_data(region, now));
+        ops.extend(self.joining.name_dataset(
+            region,
+            self.accounting.reports.stop_note.reported_epoch(),
+            now,
+        ));
+        ops.extend(self.joining.describe_dataset(region, now));
         ops.extend(self.offer.next(region, now));
         ops.extend(self.liveness.next(region, now).await);
         ops.extend(self.clock_reports.sync(region, self.installer.rtt(), now));
@@ -423,7 +428,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         ops.extend(self.pauses.next(region));
         ops.extend(self.leader.make_due_changes(region, now));
         let probes = self.proposals.contact().needs_probe(now);
-        if self.leader.ticks(region, now) || probes || !ops.is_empty() {
+        if self.leader.needs_tick(region, now) || probes || !ops.is_empty() {
             self.proposals.send(region, ProposalBatch::of(ops));
         }
         self.joining.mark_full(region).await;
@@ -442,7 +447,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         }
         if changes.everything || has_joined {
             self.region.read_epoch();
-            self.publish();
+            self.publish_progress();
         }
         for bucket in &changes.breached {
             quorate_logging::error!(%bucket, "a bucket's ledger does not balance, so it is frozen and grants no leases");
@@ -472,7 +477,12 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self.region.core().metrics().store_sessions.inc();
         self.region.core().denials().invalidate_all();
         self.region.set_session(session);
-        losses::publish(&self.region, losses::look(&self.region).as_ref(), &mut self.moves, clock::now());
+        losses::publish(
+            &self.region,
+            losses::read_withheld(&self.region).as_ref(),
+            &mut self.moves,
+            clock::now(),
+        );
         self.joining = Joining::new(std::mem::replace(&mut self.had_session, true));
         self.liveness.restart();
         if before.is_some() || session.kept {
@@ -489,7 +499,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         if is_regained || self.region.core().active().awaits_store {
             self.read_policies();
         }
-        self.publish();
+        self.publish_progress();
     }
 
     /// Reads the region's membership and the policies from the local pool.
@@ -503,16 +513,16 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             }
         }
         self.policies.read(&self.region);
-        self.publish();
+        self.publish_progress();
     }
 
     /// Publishes the loop's progress. If the epoch is new, the buckets first forget their leases.
-    fn publish(&mut self) {
+    fn publish_progress(&mut self) {
         let (policies, epoch) = (self.policies.version(), self.region.epoch());
         if self.progress.borrow().epoch != epoch {
             self.borrowed.restart(clock::now());
         }
-        let vouched = self.liveness.renewed_at().map_or(Micros::ZERO, |at| at + UNATTENDED_MAX);
+        let spend_until = self.liveness.renewed_at().map_or(Micros::ZERO, |at| at + UNATTENDED_MAX);
         let is_slow = self.proposals.contact().is_slow(clock::now());
         let next = LoopProgress {
             policies,
@@ -521,7 +531,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             lacks_memory: self.memory.is_lacking(),
             is_slow,
             has_standby: self.offer.has_standby(&self.region),
-            vouches_until: Some(vouched)
+            replicas_may_spend_until: Some(spend_until)
                 .filter(|_| self.region.is_on_offer() && !planted(Bug::GateWithoutLiveness)),
         };
         self.progress.send_if_modified(|progress| std::mem::replace(progress, next.clone()) != next);

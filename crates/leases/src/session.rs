@@ -36,7 +36,7 @@ fn cluster_time(region: &Region<impl Log, impl RegionStore>, me: RegionId, now: 
 #[derive(Debug, Default)]
 pub(super) struct Joining {
     joined: LastOccurrence,
-    reported_data: LastOccurrence,
+    named_dataset: LastOccurrence,
     described: LastOccurrence,
     /// There is no need to mark the store's absent buckets as full: that is done, or an earlier session may
     /// have spent from them.
@@ -78,7 +78,7 @@ impl Joining {
     /// Reports the id of the store's dataset, with or after the join. Every lease needs it, so a region
     /// leases nothing from the log of an older release. `reported` is the epoch in which the last daemon
     /// stopped, if it had reported all usage.
-    pub(super) fn report_data(
+    pub(super) fn name_dataset(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
         reported: Option<u64>,
@@ -86,7 +86,7 @@ impl Joining {
     ) -> Option<Op> {
         let (me, session, pool) = (region.id()?, region.session()?, region.pool());
         let is_known = pool.epoch(me).1 == session.nonce && pool.cluster().knows_dataset(me);
-        let is_due = pool.cluster().can_lease() && !is_known && self.reported_data.retry(now);
+        let is_due = pool.cluster().can_lease() && !is_known && self.named_dataset.retry(now);
         let name = NameDataset { region: me, nonce: session.nonce, data: session.dataset_id };
         let after_stop = reported.map(|epoch| Op::NameDatasetAfterStop(name, epoch));
         is_due.then(|| after_stop.unwrap_or(Op::NameDataset(name)))
@@ -94,7 +94,7 @@ impl Joining {
 
     /// Tells the pool which windows the store and the accounts know nothing about, so that operators see what
     /// that withholds.
-    pub(super) fn describe_data(
+    pub(super) fn describe_dataset(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
         now: Micros,

@@ -18,7 +18,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, Slowdowns};
 use quorate_raft::Log;
 use quorate_region::Region;
-use quorate_region::pace::{BATCH, RETRY_INTERVAL};
+use quorate_region::pace::{RETRY_INTERVAL, STORE_BATCH_MAX};
 use quorate_store::{KeyCursor, RegionStore};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -28,15 +28,15 @@ const ROUND_TIME: Micros = Micros::millis(20);
 /// The most customers' buckets that wait to be read.
 const READS_MAX: usize = 65_536;
 /// How long a change is remembered, to be repeated after a recovery: no recovery uses a copy that lags by
-/// over a minute, and a search takes some time. Of the changes within one `SPAN`, the first stands for all.
+/// over a minute, and a search takes some time. Of the changes within one `MERGED_WITHIN`, the first stands for all.
 const REPEATED_FOR: Micros = Micros::seconds(120);
-const SPAN: Micros = Micros::seconds(5);
+const MERGED_WITHIN: Micros = Micros::seconds(5);
 
 #[derive(Debug, Default)]
 pub(super) struct SlowedBuckets {
     seen: Option<Arc<ActivePolicies>>,
     /// For each recent change that has slowed a bucket: when it came, and the policies before it.
-    past: VecDeque<(Micros, Arc<ActivePolicies>)>,
+    recent_changes: VecDeque<(Micros, Arc<ActivePolicies>)>,
     /// See [`RegionStore::generation`].
     generation: u64,
     search: Option<ProlongSearch>,
@@ -50,7 +50,7 @@ pub(super) struct SlowedBuckets {
 struct ProlongSearch {
     slowdowns: Slowdowns,
     due: Micros,
-    place: KeyCursor,
+    cursor: KeyCursor,
     /// When the search is due once more.
     again_at: Option<Micros>,
 }
@@ -67,9 +67,9 @@ impl SlowedBuckets {
         if let Some(before) =
             self.seen.replace(Arc::clone(&active)).filter(|seen| !Arc::ptr_eq(seen, &active))
             && self.follow(&before, &active, began)
-            && self.past.back().is_none_or(|(at, _)| began >= *at + SPAN)
+            && self.recent_changes.back().is_none_or(|(at, _)| began >= *at + MERGED_WITHIN)
         {
-            self.past.push_back((began, before));
+            self.recent_changes.push_back((began, before));
         }
         if region.is_attached() {
             self.repeat(region.store().generation(), &active, began);
@@ -83,16 +83,16 @@ impl SlowedBuckets {
 
     /// Repeats the work for the recent changes if the store has another `generation`, as after a recovery.
     fn repeat(&mut self, generation: u64, active: &ActivePolicies, now: Micros) {
-        let mut past = std::mem::take(&mut self.past);
+        let mut recent_changes = std::mem::take(&mut self.recent_changes);
         if std::mem::replace(&mut self.generation, generation) != generation {
-            self.search.iter_mut().for_each(|search| search.place = KeyCursor::default());
-            for (at, before) in &mut past {
+            self.search.iter_mut().for_each(|search| search.cursor = KeyCursor::default());
+            for (at, before) in &mut recent_changes {
                 self.follow(before, active, now);
                 *at = now;
             }
         }
-        past.retain(|(at, _)| now < *at + REPEATED_FOR);
-        self.past = past;
+        recent_changes.retain(|(at, _)| now < *at + REPEATED_FOR);
+        self.recent_changes = recent_changes;
     }
 
     /// Schedules the search and the reads for the change from `before` to `active`. Returns whether it has
@@ -115,8 +115,8 @@ impl SlowedBuckets {
         let Some(search) = self.search.as_mut().filter(|search| search.due <= clock::now()) else {
             return true;
         };
-        let Ok(next) = region.store().prolong(&search.slowdowns, search.place).await else { return false };
-        search.place = next.unwrap_or_default();
+        let Ok(next) = region.store().prolong(&search.slowdowns, search.cursor).await else { return false };
+        search.cursor = next.unwrap_or_default();
         if next.is_none() {
             match search.again_at.take() {
                 Some(at) => search.due = at,
@@ -128,7 +128,7 @@ impl SlowedBuckets {
 
     /// Reads the next buckets that are due. Returns false if the store has failed for all of them.
     async fn read(&mut self, region: &Region<impl Log, impl RegionStore>, active: &ActivePolicies) -> bool {
-        let due = self.reads.iter().take(BATCH).take_while(|(at, ..)| *at <= clock::now()).count();
+        let due = self.reads.iter().take(STORE_BATCH_MAX).take_while(|(at, ..)| *at <= clock::now()).count();
         let read = |&(_, id, bucket): &(Micros, u32, BucketId)| async move {
             let policy = active.policy_of(id, bucket, None).filter(|of| of.policy.is_token_bucket());
             let Some(take) = policy.map(|policy| policy.take(bucket, Tokens::ZERO)) else { return true };

@@ -37,11 +37,11 @@ const PROPOSALS_MAX: usize = 32;
 const GAP_IDLE: Micros = Micros::seconds(1);
 const GAP_SHORT_OF_MEMORY: Micros = Micros::millis(200);
 const GAP_FITTING: Micros = Micros::millis(10);
-/// Short of memory, a region returns the oldest one in this many leases, but none younger than [`YOUNG`].
-const ONE_IN: usize = 4;
-const YOUNG: Micros = Micros::seconds(30);
+/// Short of memory, a region returns the oldest one in this many leases, but none younger than [`RETURNED_AGE_MIN`].
+const RETURNED_ONE_IN: usize = 4;
+const RETURNED_AGE_MIN: Micros = Micros::seconds(30);
 /// How long an idle lease of a long sliding window stays after the window has passed.
-const AFTER_WINDOW: Micros = Micros::seconds(60);
+const IDLE_AFTER_WINDOW: Micros = Micros::seconds(60);
 
 #[derive(Debug, Default)]
 pub(super) struct Sweep {
@@ -58,7 +58,7 @@ pub(super) struct Sweep {
     /// [`Pool::customer_reductions`] when the last pass for overdrawn buckets began.
     reductions: u64,
     /// [`Cluster::returns`](quorate_pool::Cluster::returns) when the last pass for overdrawn buckets began.
-    returns: u64,
+    region_returns: u64,
 }
 
 #[derive(Debug)]
@@ -90,12 +90,12 @@ impl Sweep {
         }
         let is_lowered = self.reductions != pool.customer_reductions() && !planted(Bug::ReductionNotSearched);
         let returns = pool.cluster().returns();
-        if returns != self.returns && !pool.policies().any(|view| view.policy.spares_away_regions()) {
-            self.returns = returns;
+        if returns != self.region_returns && !pool.policies().any(|view| view.policy.spares_away_regions()) {
+            self.region_returns = returns;
         }
-        let is_back = self.returns != returns;
+        let is_back = self.region_returns != returns;
         if (is_lowered || is_back) && !self.seeks_overdrawn && self.fitting.is_none() {
-            (self.reductions, self.returns, self.seeks_overdrawn) =
+            (self.reductions, self.region_returns, self.seeks_overdrawn) =
                 (pool.customer_reductions(), returns, true);
             let may_exceed = |policy: &Policy| policy.is_sized() || policy.spares_away_regions();
             let leased = pool.policies().filter(|view| may_exceed(view.policy) && view.policy.leases_stay());
@@ -190,16 +190,16 @@ impl Sweep {
             // A customer's own lease goes only when it would anyway.
             leases.retain(|(bucket, lease)| {
                 pool.tenant(lease.policy, *bucket) != Tenant::Customer
-                    || routine(lease, pool.raft_time()) == Some(MaintenanceRequest::Return)
+                    || routine_maintenance(lease, pool.raft_time()) == Some(MaintenanceRequest::Return)
             });
             leases.sort_unstable_by_key(|(bucket, lease)| (lease.requested_at, *bucket));
-            leases.truncate(leases.len().div_ceil(ONE_IN));
-            leases.retain(|(_, lease)| lease.requested_at + YOUNG < pool.raft_time());
+            leases.truncate(leases.len().div_ceil(RETURNED_ONE_IN));
+            leases.retain(|(_, lease)| lease.requested_at + RETURNED_AGE_MIN < pool.raft_time());
             (MaintenanceRequest::Return, GAP_SHORT_OF_MEMORY)
         } else {
             self.next_at = now + GAP_IDLE;
             let due = |(bucket, lease): (_, RateLease)| {
-                Some((bucket, lease.policy, routine(&lease, pool.raft_time())?))
+                Some((bucket, lease.policy, routine_maintenance(&lease, pool.raft_time())?))
             };
             return leases.into_iter().filter_map(due).collect();
         };
@@ -209,9 +209,9 @@ impl Sweep {
 }
 
 /// What a lease needs while no policy changes.
-fn routine(lease: &RateLease, raft_time: Micros) -> Option<MaintenanceRequest> {
+fn routine_maintenance(lease: &RateLease, raft_time: Micros) -> Option<MaintenanceRequest> {
     let long_window = lease.unkept_window.filter(|window| *window > SHORT_WINDOW_MAX);
-    let lasts = long_window.map_or(IDLE_LEASE_MAX, |window| (window + AFTER_WINDOW).min(IDLE_LEASE_MAX));
+    let lasts = long_window.map_or(IDLE_LEASE_MAX, |window| (window + IDLE_AFTER_WINDOW).min(IDLE_LEASE_MAX));
     if lease.requested_at + lasts < raft_time {
         return Some(MaintenanceRequest::Return);
     }

@@ -9,7 +9,7 @@ pub const ROUND_GAP: Micros = Micros::millis(10);
 /// The most buckets that one round considers or installs. The rest wait for the next round.
 pub const ROUND_MAX: usize = 512;
 /// The most buckets per store call, because the store serves no requests during the call.
-pub const BATCH: usize = 64;
+pub const STORE_BATCH_MAX: usize = 64;
 /// The retry interval for an operation that has not taken effect.
 pub const RETRY_INTERVAL: Micros = LOOP_PAUSE_MAX;
 /// The retry interval for a failed prepare or install.

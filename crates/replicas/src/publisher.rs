@@ -278,8 +278,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let now = clock::now();
         let active = self.core.active();
         let shared = self.store.shared_clock().ok_or(StoreError::Unavailable)?;
-        let vouched = self.config.progress.borrow().vouches_until;
-        let lasts = vouched.map_or(UNATTENDED_MAX, |until| (until - now).min(UNATTENDED_MAX));
+        let spend_until = self.config.progress.borrow().replicas_may_spend_until;
+        let lasts = spend_until.map_or(UNATTENDED_MAX, |until| (until - now).min(UNATTENDED_MAX));
         if !self.may_publish(&active, published) || !lasts.is_positive() {
             return Err(StoreError::Unavailable);
         }

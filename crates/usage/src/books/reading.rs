@@ -6,7 +6,7 @@ use quorate_pool::{Gaps, Statement};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{AbsentBucket, Bucket, ClockInterval, ReserveShape, WindowStart};
 use quorate_quota::policy::OnStoreFailure;
-use quorate_region::pace::BATCH;
+use quorate_region::pace::STORE_BATCH_MAX;
 use quorate_store::{RegionStore, StoreError, Take, UsageCharge};
 
 /// A quota's bucket and its count of usage in a region's store, in whole tokens.
@@ -33,7 +33,7 @@ pub async fn read_buckets(
     statements: Vec<Statement>,
 ) -> Result<Vec<(Statement, StoreBalance)>, StoreError> {
     let mut all = Vec::with_capacity(statements.len());
-    for batch in statements.chunks(BATCH) {
+    for batch in statements.chunks(STORE_BATCH_MAX) {
         let (mut take, mut asked) = (Take::default(), Vec::new());
         for (found, read, lost) in batch.iter().filter_map(|found| read_of(core, store, *found)) {
             asked.extend(
