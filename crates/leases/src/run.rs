@@ -167,7 +167,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     /// Keeps usage that the log cannot take yet in this folder.
     #[must_use]
     pub fn with_data_dir(mut self, data_dir: &Path) -> Self {
-        self.accounting.reports.keep_in(data_dir);
+        self.accounting.reports.use_data_dir(data_dir);
         self
     }
 
@@ -251,7 +251,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                 () = self.region.core().demand().flagged() => {}
                 Some(done) = self.proposals.next() => self.on_proposed(&done),
                 Some(reading) = self.expiries.next() => reading.note(&mut self.borrowed),
-                Some(()) = self.accounting.reports.store_call() => {}
+                Some(()) = self.accounting.reports.await_store_call() => {}
                 () = sleep(pause) => {}
             }
             // Under a flood the earlier branches win every time, so collect these results here.

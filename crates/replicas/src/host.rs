@@ -49,7 +49,7 @@ impl<S: ReplicaLink, H: HistoryFile> Host<S, H> {
             let publish = async {
                 let mut asked_at = None;
                 while core.replicas().are_expected() {
-                    if publisher.config.usage.is_asked() {
+                    if publisher.config.usage.is_departure_asked() {
                         answer_stop(&mut publisher, *asked_at.get_or_insert_with(clock::now)).await;
                     }
                     if let Err(error) = publisher.step().await {
@@ -80,13 +80,13 @@ async fn answer_stop(publisher: &mut Publisher<impl ReplicaLink, impl HistoryFil
     if are_gone().await {
         // Check again, since a replica may have started meanwhile.
         let are_gone = publisher.withdraw().await && are_gone().await;
-        usage.answer(are_gone);
+        usage.answer_departure(are_gone);
         if are_gone {
             std::future::pending::<()>().await;
         }
     } else if clock::now() >= asked_at + STOPPING_WITHIN
         && roster.list().iter().all(|replica| replica.is_ready)
     {
-        usage.answer(false);
+        usage.answer_departure(false);
     }
 }

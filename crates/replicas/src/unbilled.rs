@@ -90,7 +90,7 @@ impl UnbilledReplicas {
         let Some(UsageStatus { entry, has_backlog, answers }) = status else { return };
         answers.into_iter().for_each(|answers| self.usage.add_answers(id, answers));
         if let Some(abandoned) = before.as_ref().filter(|before| before.entry != entry) {
-            self.usage.tell(abandoned.entry, ReplicaFate::Ended);
+            self.usage.report_fate(abandoned.entry, ReplicaFate::Ended);
         }
         // A status may have waited for the member.
         let at = clock::now() - (shared.now() - sent_at).or_zero();
@@ -116,19 +116,22 @@ impl UnbilledReplicas {
                 continue;
             };
             for (entry, fate) in self.judge(&call, asked - answers_since) {
-                let has_gap = self.usage.in_log().get(&entry).copied();
+                let has_gap = self.usage.gaps_in_log().get(&entry).copied();
                 let is_known = match fate {
                     ReplicaFate::Silent => has_gap == Some(true),
                     ReplicaFate::Ended => has_gap == Some(false),
                     ReplicaFate::Delivered => has_gap.is_none(),
                 };
-                if judged.insert(entry, fate) != Some(fate) && !(is_known && self.usage.is_told(entry)) {
+                if judged.insert(entry, fate) != Some(fate)
+                    && !(is_known && self.usage.is_fate_reported(entry))
+                {
                     log(fate);
-                    self.usage.tell(entry, fate);
+                    self.usage.report_fate(entry, fate);
                 }
             }
             // The unbilled list keeps an entry until the log knows its fate, in case the member stops too.
-            for entry in judged.keys().copied().filter(|entry| self.usage.is_told(*entry)).collect::<Vec<_>>()
+            for entry in
+                judged.keys().copied().filter(|entry| self.usage.is_fate_reported(*entry)).collect::<Vec<_>>()
             {
                 judged.remove(&entry);
                 if self.forget(entry) {
@@ -191,7 +194,7 @@ impl UnbilledReplicas {
 
     /// The fate of each entry that the log should hear of. The store has been `answering` for this long.
     fn judge(&self, call: &UnbilledReading, answering: Micros) -> BTreeMap<u64, ReplicaFate> {
-        let (all, in_log, mut fates) = (self.heard(), self.usage.in_log(), BTreeMap::new());
+        let (all, gaps_in_log, mut fates) = (self.heard(), self.usage.gaps_in_log(), BTreeMap::new());
         let running = || all.values().filter(|heard| heard.is_running());
         let has_ended = |entry: u64| {
             let is_watched = all.values().any(|heard| heard.entry == entry && heard.watcher.is_some());
@@ -205,12 +208,12 @@ impl UnbilledReplicas {
         }
         // The statuses that have waited for the member come first.
         if answering >= LATE_AFTER {
-            let open = in_log.iter().filter(|(_, is_open)| **is_open).map(|(entry, _)| entry);
+            let open = gaps_in_log.iter().filter(|(_, is_open)| **is_open).map(|(entry, _)| entry);
             let ended = call.late.iter().chain(open).filter(|entry| has_ended(**entry));
             fates.extend(ended.map(|entry| (*entry, ReplicaFate::Ended)));
         }
         for heard in all.values() {
-            let is_back = heard.is_running() && !heard.has_backlog && in_log.contains_key(&heard.entry);
+            let is_back = heard.is_running() && !heard.has_backlog && gaps_in_log.contains_key(&heard.entry);
             match heard.end {
                 Some(true) => fates.insert(heard.entry, ReplicaFate::Ended),
                 Some(false) => fates.insert(heard.entry, ReplicaFate::Delivered),

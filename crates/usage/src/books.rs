@@ -38,7 +38,7 @@ const STEP_GAP: Micros = Micros::millis(200);
 const PASS_GAP: Micros = Micros::seconds(5);
 /// The time between two readings of a suspect bucket. A request that spans shards charges its bucket before
 /// its count, and has done both within this time.
-const IDLE_FOR: Micros = Micros::seconds(2);
+const REREAD_AFTER: Micros = Micros::seconds(2);
 /// How long a corrected bucket is still checked, since a late refund or a resent call may yet change it.
 const WATCHED_FOR: Micros = Micros::seconds(70);
 const SUSPECTS_MAX: usize = 16_384;
@@ -79,7 +79,7 @@ struct BooksMismatch {
     /// The region's allotment as the pool counts it.
     on_record: Tokens,
     /// The store has more tokens than the record shows: a crash has kept the region from reporting a refund.
-    has_untold_refund: bool,
+    has_unreported_refund: bool,
     stated_drift: Tokens,
     /// The difference in the bucket's statement. Zero unless this region may have the pool correct it now.
     difference: Tokens,
@@ -104,31 +104,45 @@ impl Reconciler {
             return None;
         }
         self.next_at = now + STEP_GAP;
-        let ((me, _), data) = (region.joined()?, region.session()?.dataset_id);
+        let ((me, _), dataset_id) = (region.joined()?, region.session()?.dataset_id);
         let (gaps, due) = {
             let pool = region.pool();
             // Until the region has described its data, the pool does not know which reserves it has.
-            let gaps = pool.cluster().gaps_of(me, data)?;
+            let gaps = pool.cluster().gaps_of(me, dataset_id)?;
             (region.is_attached() && !region.core().link().is_cut_off()).then_some(())?;
             self.return_for_credit(region, (&pool, me), leases, now);
             (gaps, self.due(region, &pool, now))
         };
         let read = read_buckets(region.core(), &region.session_store(), gaps, due).await.ok()?;
         let (pool, mut buckets) = (region.pool(), Vec::new());
-        for (found, reading) in read {
-            let Some(finding) = self.confirm(region, (&pool, me), (found, reading), now) else { continue };
-            let is_on_record = finding.on_record == reading.allotted;
-            if !is_on_record || finding.has_untold_refund {
-                renew(region, (&pool, me), leases, (found.policy, found.bucket, found.window), now);
+        for (statement, reading) in read {
+            let Some(mismatch) = self.confirm(region, (&pool, me), (statement, reading), now) else {
+                continue;
+            };
+            let is_on_record = mismatch.on_record == reading.allotted;
+            if !is_on_record || mismatch.has_unreported_refund {
+                renew(
+                    region,
+                    (&pool, me),
+                    leases,
+                    (statement.policy, statement.bucket, statement.window),
+                    now,
+                );
             }
-            let is_off = finding.difference != Tokens::ZERO || finding.stated_drift != reading.drift;
+            let is_off = mismatch.difference != Tokens::ZERO || mismatch.stated_drift != reading.drift;
             if is_on_record && is_off && pool.cluster().feature_level() >= KEEPS_BOOKS {
-                log(region, &pool, found, finding);
-                let (drift, former_drift) = (reading.drift, finding.stated_drift);
-                buckets.push(Reconciled { policy: found.policy, bucket: found.bucket, drift, former_drift });
+                log_correction(region, &pool, statement, mismatch);
+                let (drift, former_drift) = (reading.drift, mismatch.stated_drift);
+                buckets.push(Reconciled {
+                    policy: statement.policy,
+                    bucket: statement.bucket,
+                    drift,
+                    former_drift,
+                });
             }
         }
-        (!buckets.is_empty()).then(|| Op::Reconcile(Box::new(Reconcile { region: me, data, buckets })))
+        (!buckets.is_empty())
+            .then(|| Op::Reconcile(Box::new(Reconcile { region: me, data: dataset_id, buckets })))
     }
 
     /// Schedules the return of quotas' tokens that the pool needs to repay credit. The log announces these
@@ -155,21 +169,21 @@ impl Reconciler {
         (Statement { policy, bucket, .. }, reading): (Statement, StoreBalance),
         now: Micros,
     ) -> Option<BooksMismatch> {
-        let found = pool.statement(policy, bucket)?;
-        let is_due = found.difference != Tokens::ZERO
-            && found.is_proven
+        let statement = pool.statement(policy, bucket)?;
+        let is_due = statement.difference != Tokens::ZERO
+            && statement.is_proven
             && region.raft().is_leader()
             && pool.may_reconcile(policy);
-        let finding = BooksMismatch {
+        let mismatch = BooksMismatch {
             reading,
             on_record: pool.allotment(bucket, me, region.epoch()?)?,
-            has_untold_refund: pool.record(bucket, me).is_some_and(|own| reading.level > own.unspent()),
+            has_unreported_refund: pool.record(bucket, me).is_some_and(|own| reading.level > own.unspent()),
             stated_drift: pool.stated_drift(bucket, me),
-            difference: if is_due { found.difference } else { Tokens::ZERO },
+            difference: if is_due { statement.difference } else { Tokens::ZERO },
         };
         if !is_due
-            && !finding.has_untold_refund
-            && (finding.on_record, finding.stated_drift) == (reading.allotted, reading.drift)
+            && !mismatch.has_unreported_refund
+            && (mismatch.on_record, mismatch.stated_drift) == (reading.allotted, reading.drift)
         {
             self.suspects.get_mut(&bucket)?.seen = None;
             return None;
@@ -177,12 +191,12 @@ impl Reconciler {
         self.suspect([(policy, bucket)], now);
         let suspect = self.suspects.get_mut(&bucket)?;
         if suspect.seen.is_none() {
-            suspect.due = now + IDLE_FOR;
+            suspect.due = now + REREAD_AFTER;
         }
-        let is_confirmed = suspect.seen.replace(finding) == Some(finding);
+        let is_confirmed = suspect.seen.replace(mismatch) == Some(mismatch);
         // Watch only these for longer: a busy bucket's allotment is often just in flight, and can wait for
         // the next pass.
-        if is_confirmed || finding.stated_drift != reading.drift || is_due {
+        if is_confirmed || mismatch.stated_drift != reading.drift || is_due {
             suspect.until = now + WATCHED_FOR;
         }
         is_confirmed.then(|| suspect.seen.take()).flatten()
@@ -197,15 +211,17 @@ impl Reconciler {
     ) -> Vec<Statement> {
         let mut all = self.next_rows(region, pool, now);
         // The pass must not read a suspect before its time.
-        all.retain(|found| !self.suspects.contains_key(&found.bucket));
+        all.retain(|statement| !self.suspects.contains_key(&statement.bucket));
         let due = self.suspects.iter().filter(|(_, suspect)| suspect.due <= now).take(PAGE);
         for (bucket, Suspect { policy, until, seen, due }) in Vec::from_iter(due.map(|(at, of)| (*at, *of))) {
-            let found = pool.statement(policy, bucket).filter(|_| due <= until || seen.is_some());
-            match found {
-                Some(_) => self.suspects.insert(bucket, Suspect { policy, until, seen, due: now + IDLE_FOR }),
+            let statement = pool.statement(policy, bucket).filter(|_| due <= until || seen.is_some());
+            match statement {
+                Some(_) => {
+                    self.suspects.insert(bucket, Suspect { policy, until, seen, due: now + REREAD_AFTER })
+                }
                 None => self.suspects.remove(&bucket),
             };
-            all.extend(found);
+            all.extend(statement);
         }
         all
     }
@@ -228,12 +244,12 @@ impl Reconciler {
             (pool.statements(), Vec::from_iter(pool.usage().rows(None, pass.after).take(PAGE)));
         pass.after = rows.get(PAGE - 1).map(|row| row.bucket);
         let all = Vec::from_iter(rows.iter().filter_map(|row| statements.of(row)));
-        for found in all.iter().filter(|found| found.difference != Tokens::ZERO) {
-            let (buckets, lacking) = pass.unbalanced.entry(found.policy).or_default();
-            (*buckets, *lacking) = (*buckets + 1, *lacking + found.difference.or_zero());
+        for statement in all.iter().filter(|statement| statement.difference != Tokens::ZERO) {
+            let (buckets, lacking) = pass.unbalanced.entry(statement.policy).or_default();
+            (*buckets, *lacking) = (*buckets + 1, *lacking + statement.difference.or_zero());
         }
         if pass.after.is_none() {
-            show(region, pool, &std::mem::take(&mut pass.unbalanced));
+            publish_metrics(region, pool, &std::mem::take(&mut pass.unbalanced));
         }
         all
     }
@@ -252,9 +268,14 @@ fn renew(
     }
 }
 
-fn log(region: &Region<impl Log, impl RegionStore>, pool: &Pool, found: Statement, finding: BooksMismatch) {
-    let Some(row) = pool.usage().row(found.bucket) else { return };
-    let tokens = (finding.difference + finding.reading.drift - finding.stated_drift).0;
+fn log_correction(
+    region: &Region<impl Log, impl RegionStore>,
+    pool: &Pool,
+    statement: Statement,
+    mismatch: BooksMismatch,
+) {
+    let Some(row) = pool.usage().row(statement.bucket) else { return };
+    let tokens = (mismatch.difference + mismatch.reading.drift - mismatch.stated_drift).0;
     let values = Vec::from_iter(row.values.entries().map(|(key, value)| format!("{key}={value}"))).join(", ");
     region.core().metrics().books_mended.inc();
     let policy = &*row.period.policy;
@@ -267,7 +288,11 @@ fn log(region: &Region<impl Log, impl RegionStore>, pool: &Pool, found: Statemen
     );
 }
 
-fn show(region: &Region<impl Log, impl RegionStore>, pool: &Pool, unbalanced: &BTreeMap<u32, (u64, Tokens)>) {
+fn publish_metrics(
+    region: &Region<impl Log, impl RegionStore>,
+    pool: &Pool,
+    unbalanced: &BTreeMap<u32, (u64, Tokens)>,
+) {
     let named = pool.policies().filter(|_| !unbalanced.is_empty()).filter_map(|view| {
         Some((PolicyLabel { policy: view.policy.name.to_string() }, *unbalanced.get(&view.id)?))
     });

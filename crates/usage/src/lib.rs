@@ -86,7 +86,7 @@ impl Accounting {
         region: &Region<impl Log, impl RegionStore>,
         now: Micros,
     ) -> bool {
-        self.gaps.has_told_all(region, &self.reports, now).await
+        self.gaps.has_reported_all(region, &self.reports, now).await
     }
 
     /// Sends the last reports of a daemon that serves no more callers. Those of gaps go first, and those of

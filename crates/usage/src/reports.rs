@@ -56,7 +56,7 @@ const COPY_BYTES_MIN: usize = 32 << 20;
 const PAGE_GAP: Micros = Micros::millis(100);
 /// How long after a window's end its usage may still come, given requests in flight and the error of cluster
 /// time.
-const LATE_MAX: Micros = Micros::seconds(10);
+const USAGE_DELAY_MAX: Micros = Micros::seconds(10);
 /// The longest that a request is in flight.
 const REQUEST_MAX: Micros = Micros::seconds(2);
 /// How long after an outage the region's daemons may still report what they have admitted during it.
@@ -78,13 +78,13 @@ pub struct UsageReports {
     pace: ReportPace,
     /// The call to the store that is under way, and its result until the next step.
     call: JoinSet<Result<StoreCallResult, StoreError>>,
-    called: Option<StoreCallResult>,
+    call_result: Option<StoreCallResult>,
     unsent: Option<UnsentReport>,
     /// When the store last answered, and when it first did after an outage.
-    answered: LastOccurrence,
-    resumed: LastOccurrence,
+    store_answered: LastOccurrence,
+    store_resumed: LastOccurrence,
     /// When requests may last have passed without the store, and the store's generation at the last look.
-    disturbed: LastOccurrence,
+    last_outage: LastOccurrence,
     generation: Option<u64>,
     sent: Option<SentUsage>,
     /// Since when reports have been sent without the pool confirming any.
@@ -101,18 +101,18 @@ pub struct UsageReports {
     /// Tells the next daemon whether this one has reported all usage.
     pub stop_note: Arc<StopNote>,
     /// Usage of past windows may still come, so none must become final.
-    is_held: bool,
+    holds_windows_open: bool,
     /// No replica can charge the store before the next daemon.
     are_replicas_gone: bool,
     settled_after_loss: Vec<(u32, BucketId)>,
     /// [`Usage::dropped`] at the last look.
-    dropped: Option<u64>,
+    dropped_seen: Option<u64>,
 }
 
 #[derive(Debug)]
 struct SentUsage {
     id: ReportId,
-    about: ReportedDataset,
+    dataset: ReportedDataset,
     counts: Vec<StoredCount>,
     read_at: Micros,
     sent_at: Micros,
@@ -130,9 +130,9 @@ struct UnsentReport {
 #[derive(Clone, Copy, Debug)]
 enum ReportedDataset {
     /// The store's current dataset. The report may also cover the gaps up to the number `gap`.
-    Store { data: u64, gap: Option<u64> },
+    Store { dataset_id: u64, gap: Option<u64> },
     /// A lost dataset with this id, whose counts come from the member's copy.
-    LostData(u64),
+    LostDataset(u64),
 }
 
 /// The result of a call to the store.
@@ -164,7 +164,7 @@ struct UsageReading {
 
 impl UsageReports {
     /// Keeps in this folder what the log cannot take yet.
-    pub fn keep_in(&mut self, data_dir: &Path) {
+    pub fn use_data_dir(&mut self, data_dir: &Path) {
         self.copies = UnreportedCopies::open(data_dir);
     }
 
@@ -186,13 +186,14 @@ impl UsageReports {
         let (me, epoch) = region.joined().filter(|_| is_counting(core) && !core.link().is_pool_stale())?;
         let mut is_last = false;
         loop {
-            self.store_call().await;
+            self.await_store_call().await;
             // The backlog may still reach the store, so it is looked at first.
             let is_alone = !core.has_backlog() && (self.are_replicas_gone || !core.replicas().are_expected());
             let found = region.session_store().unreported(1, Listing::Oldest).await.ok()?;
             let (is_alone, is_empty) = (is_alone && !found.is_partial, found.counts.is_empty());
-            let is_owed = core.gaps().unlogged().is_some() || self.copies.of_lost_data(1).is_some();
-            let is_complete = is_empty && !is_owed && !region.pool().awaits_recount(me);
+            let has_gap_or_lost_counts =
+                core.gaps().unlogged().is_some() || self.copies.of_lost_dataset(1).is_some();
+            let is_complete = is_empty && !has_gap_or_lost_counts && !region.pool().awaits_recount(me);
             if is_complete || is_last && !is_alone {
                 return (is_complete && is_alone).then_some(epoch);
             }
@@ -209,14 +210,14 @@ impl UsageReports {
     }
 
     /// Waits for the call to the store that is under way. `None` at once if there is none.
-    pub async fn store_call(&mut self) -> Option<()> {
-        let called = self.call.join_next().await?.ok()?;
-        self.keep_result(called);
+    pub async fn await_store_call(&mut self) -> Option<()> {
+        let call_result = self.call.join_next().await?.ok()?;
+        self.keep_result(call_result);
         Some(())
     }
 
-    fn keep_result(&mut self, called: Result<StoreCallResult, StoreError>) {
-        self.called = called
+    fn keep_result(&mut self, call_result: Result<StoreCallResult, StoreError>) {
+        self.call_result = call_result
             .inspect_err(
                 |error| quorate_logging::debug!(target: LOG_TARGET, %error, "a call for usage has failed"),
             )
@@ -244,11 +245,11 @@ impl UsageReports {
         now: Micros,
     ) -> Option<Vec<Op>> {
         let (core, me) = (region.core(), region.id()?);
-        let data = region.session().map(|session| session.dataset_id);
+        let dataset_id = region.session().map(|session| session.dataset_id);
         let (last, epoch, is_counted) = {
             let pool = region.pool();
-            core.pool().set_usage(pool.usage(), data.map(|data| (me, data)));
-            self.show(region, pool.usage());
+            core.pool().set_usage(pool.usage(), dataset_id.map(|dataset_id| (me, dataset_id)));
+            self.publish_metrics(region, pool.usage());
             core.estimates().set_held(pool.cluster().feature_level() >= HOLDS_ESTIMATES);
             self.bookings.follow(core, &pool, me, region.epoch().is_some());
             let is_counted = is_counting(core) || pool.usage().revision() > 0 || pool.awaits_recount(me);
@@ -262,16 +263,17 @@ impl UsageReports {
             return None;
         }
         let session = region.session()?;
-        self.note_disturbance(region, session, now);
-        if let Some((data, counts)) = region.store().salvaged() {
-            self.copies.add_lost(data, &counts);
+        self.note_outage(region, session, now);
+        if let Some((dataset_id, counts)) = region.store().salvaged() {
+            self.copies.add_lost(dataset_id, &counts);
         }
         self.erase(region, me, session, now);
         // A loop that leases keep busy never gets to wait for the call.
-        if let Some(Ok(called)) = self.call.try_join_next() {
-            self.keep_result(called);
+        if let Some(Ok(call_result)) = self.call.try_join_next() {
+            self.keep_result(call_result);
         }
-        let read = self.called.take().and_then(|called| self.note(region, called, now));
+        let read =
+            self.call_result.take().and_then(|call_result| self.handle_call_result(region, call_result, now));
         if epoch.is_some() {
             self.copies.review(last, session);
         }
@@ -288,8 +290,8 @@ impl UsageReports {
         if let Some(epoch) = epoch.filter(|_| self.call.is_empty() && !is_awaited && self.pace.due() <= now) {
             self.begin_report(region, (me, epoch), session, now).await;
         }
-        let is_unheard = self.unconfirmed_since.is_some_and(|since| now >= since + REPORT_GAP);
-        if self.call.is_empty() && (epoch.is_none() || is_unheard || self.pace.is_behind(now)) {
+        let is_unconfirmed = self.unconfirmed_since.is_some_and(|since| now >= since + REPORT_GAP);
+        if self.call.is_empty() && (epoch.is_none() || is_unconfirmed || self.pace.is_behind(now)) {
             // An earlier daemon's reports may still be on their way, until this one has joined.
             let last_read = epoch.map_or((region.pool().epoch(me).0, u64::MAX), |epoch| (epoch, self.seq));
             self.copy(region, session, last_read, now);
@@ -301,13 +303,13 @@ impl UsageReports {
     }
 
     /// Takes in what the store has done. Returns counts for a report, with their epoch and cluster time.
-    fn note(
+    fn handle_call_result(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
-        called: StoreCallResult,
+        call_result: StoreCallResult,
         now: Micros,
     ) -> Option<(UsageReading, u64, Micros)> {
-        match called {
+        match call_result {
             StoreCallResult::Read { read, epoch, cluster_time } => return Some((read, epoch, cluster_time)),
             StoreCallResult::Copied { read: UsageReading { session, at, found }, last_read, has_marked } => {
                 self.copies.add(session, last_read, &found.counts, has_marked || self.has_room(region));
@@ -335,17 +337,17 @@ impl UsageReports {
         if awaits_recount {
             self.seq += 1;
             if let Some((op, counts)) = self.recount.next(region, self.seq).await {
-                self.hold(region, (op, &counts), session, now);
+                self.hold_until_on_disk(region, (op, &counts), session, now);
             }
         } else if let Some(erased) = self.eraser.take_done(session) {
             self.confirm_erasures(region, (me, epoch), session, erased, now);
-        } else if let Some((data, mut counts)) = self.copies.of_lost_data(max) {
+        } else if let Some((dataset_id, mut counts)) = self.copies.of_lost_dataset(max) {
             self.pace.fit(&mut counts, REPORT_GAP, now);
             self.report(
                 region,
                 (me, epoch),
                 session,
-                (ReportedDataset::LostData(data), counts, now),
+                (ReportedDataset::LostDataset(dataset_id), counts, now),
                 Micros::ZERO,
                 now,
             );
@@ -372,26 +374,27 @@ impl UsageReports {
         cluster_time: Micros,
         now: Micros,
     ) {
-        let (core, data) = (region.core(), session.dataset_id);
+        let (core, dataset_id) = (region.core(), session.dataset_id);
         core.metrics().usage_backlog.set(backlog.ceil_seconds());
-        let is_whole = self.pace.fit(&mut counts, backlog, at) && !is_partial && !self.is_held;
+        let is_whole = self.pace.fit(&mut counts, backlog, at) && !is_partial && !self.holds_windows_open;
         if !is_partial {
             self.note_answer(now);
         }
         // The cluster time before which the report has all that was spent under these policies.
-        let spent_until = |is_meant: fn(&Policy) -> bool| {
-            (is_whole && !self.awaits_deferred(core, is_meant, now)).then_some(cluster_time - backlog)
+        let spent_until = |is_selected: fn(&Policy) -> bool| {
+            (is_whole && !self.awaits_deferred(core, is_selected, now)).then_some(cluster_time - backlog)
         };
         let complete_until = spent_until(|_| true)
-            .map_or(Micros::ZERO, |until| until - core.receipt_limits().lifetime - LATE_MAX)
+            .map_or(Micros::ZERO, |until| until - core.receipt_limits().lifetime - USAGE_DELAY_MAX)
             .min(core.first_window_in_debt().map_or(Micros::MAX, |end| end - Micros(1)));
         let counted = spent_until(Policy::is_prepaid).filter(|_| !self.awaits_excess(core, now));
         let counted = counted.filter(|until| region.pool().awaits_count(me, *until));
-        let heard = spent_until(|_| true).filter(|_| !self.resumed.is_within(estimates::HEARD_WITHIN, now));
+        let heard = spent_until(|_| true)
+            .filter(|_| !self.store_resumed.is_within(estimates::CALLERS_HEARD_WITHIN, now));
         let heard =
             heard.map(|until| until - REQUEST_MAX).filter(|until| region.pool().awaits_lapse(me, *until));
         if !self.pace.has_more() && !is_partial {
-            self.copies.keep_only(data, &counts);
+            self.copies.keep_only(dataset_id, &counts);
         }
         let gap = core.gaps().unlogged();
         self.heard_until = heard;
@@ -401,7 +404,7 @@ impl UsageReports {
                 region,
                 (me, epoch),
                 session,
-                (ReportedDataset::Store { data, gap }, counts, at),
+                (ReportedDataset::Store { dataset_id, gap }, counts, at),
                 complete_until,
                 now,
             );
@@ -418,7 +421,7 @@ impl UsageReports {
         region: &Region<impl Log, impl RegionStore>,
         (me, epoch): (RegionId, u64),
         session: Session,
-        (about, counts, read_at): (ReportedDataset, Vec<StoredCount>, Micros),
+        (dataset, counts, read_at): (ReportedDataset, Vec<StoredCount>, Micros),
         until: Micros,
         now: Micros,
     ) {
@@ -426,31 +429,35 @@ impl UsageReports {
         let (seq, periods) = (self.seq, by_period(&region.pool(), &counts));
         let report = Box::new(UsageReport { region: me, epoch, seq, periods, complete_until: until });
         self.unconfirmed_since.get_or_insert(now);
-        let report = match about {
+        let report = match dataset {
             ReportedDataset::Store { gap: None, .. } => Op::ReportUsage(report),
             ReportedDataset::Store { gap: Some(_), .. } => Op::ReportGap(report),
-            ReportedDataset::LostData(data) => Op::ReportFormerUsage(report, data),
+            ReportedDataset::LostDataset(dataset_id) => Op::ReportFormerUsage(report, dataset_id),
         };
-        self.hold(region, (report, &counts), session, now);
-        self.sent = Some(SentUsage { id: (epoch, seq), about, counts, read_at, sent_at: now });
+        self.hold_until_on_disk(region, (report, &counts), session, now);
+        self.sent = Some(SentUsage { id: (epoch, seq), dataset, counts, read_at, sent_at: now });
     }
 
     /// Records a `report` of these `counts` in the copies, and holds it back until the disk has that change.
-    fn hold(
+    fn hold_until_on_disk(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
         (report, counts): (Op, &[StoredCount]),
         session: Session,
         now: Micros,
     ) {
-        let former = if let Op::ReportFormerUsage(_, data) = report { Some(data) } else { None };
-        if let Some(told) = usage_in(&report) {
+        let former = if let Op::ReportFormerUsage(_, dataset_id) = report { Some(dataset_id) } else { None };
+        if let Some(usage_report) = usage_in(&report) {
             let of_store = counts.iter().filter(|count| former.is_none() && !count.label.is_empty());
             let totals = of_store.map(|count| (count.bucket, count.total));
-            self.copies.follow(session.dataset_id, (told.epoch, told.seq), totals);
+            self.copies.follow(session.dataset_id, (usage_report.epoch, usage_report.seq), totals);
         }
-        let report =
-            ops_of(region, report, (former.unwrap_or(session.dataset_id), counts), self.heard_until.take());
+        let report = ops_with_report(
+            region,
+            report,
+            (former.unwrap_or(session.dataset_id), counts),
+            self.heard_until.take(),
+        );
         self.unsent =
             Some(UnsentReport { report, change: self.copies.changes().0, until: now + DISK_WAIT_MAX });
     }
@@ -470,9 +477,10 @@ impl UsageReports {
     fn confirm(&mut self, region: &Region<impl Log, impl RegionStore>, sent: SentUsage, now: Micros) {
         self.unconfirmed_since = None;
         self.pace.confirm(now - sent.sent_at);
-        let (ReportedDataset::Store { data, .. } | ReportedDataset::LostData(data)) = sent.about;
-        self.copies.confirm(data, &sent.counts);
-        if let ReportedDataset::Store { gap, .. } = sent.about {
+        let (ReportedDataset::Store { dataset_id, .. } | ReportedDataset::LostDataset(dataset_id)) =
+            sent.dataset;
+        self.copies.confirm(dataset_id, &sent.counts);
+        if let ReportedDataset::Store { gap, .. } = sent.dataset {
             region.core().gaps().set_logged(gap.unwrap_or(0));
             self.settled_after_loss = used_before_loss(region, &sent.counts);
             let (store, age) = (region.session_store(), age_of(sent.read_at));
@@ -546,22 +554,17 @@ impl UsageReports {
     }
 
     fn note_answer(&mut self, now: Micros) {
-        if !self.answered.is_within(LATE_MAX, now) {
-            self.resumed.set(now);
+        if !self.store_answered.is_within(USAGE_DELAY_MAX, now) {
+            self.store_resumed.set(now);
         }
-        self.answered.set(now);
+        self.store_answered.set(now);
     }
 
-    fn note_disturbance(
-        &mut self,
-        region: &Region<impl Log, impl RegionStore>,
-        session: Session,
-        now: Micros,
-    ) {
+    fn note_outage(&mut self, region: &Region<impl Log, impl RegionStore>, session: Session, now: Micros) {
         let generation = region.store().generation();
         let is_back = self.generation.replace(generation).map_or(session.kept, |last| last != generation);
-        if is_back || !region.is_attached() || self.is_held || region.core().has_backlog() {
-            self.disturbed.set(now);
+        if is_back || !region.is_attached() || self.holds_windows_open || region.core().has_backlog() {
+            self.last_outage.set(now);
         }
     }
 
@@ -573,22 +576,22 @@ impl UsageReports {
             policy.on_store_failure == OnStoreFailure::AllowAndCount
                 && (policy.is_prepaid() || policy.then.is_some())
         };
-        self.disturbed.is_within(within, now) && core.active().policies().any(|of| may_pass(&of.policy))
+        self.last_outage.is_within(within, now) && core.active().policies().any(|of| may_pass(&of.policy))
     }
 
-    /// Whether past usage of the policies that `is_meant` selects may still be on its way to the store.
-    fn awaits_deferred(&self, core: &Core, is_meant: fn(&Policy) -> bool, now: Micros) -> bool {
+    /// Whether past usage of the policies that `is_selected` selects may still be on its way to the store.
+    fn awaits_deferred(&self, core: &Core, is_selected: fn(&Policy) -> bool, now: Micros) -> bool {
         let defers = |policy: &Policy| policy.on_store_failure == OnStoreFailure::AllowAndCount;
-        self.resumed.is_within(DEFERRED_WITHIN, now)
-            && core.active().policies().any(|of| defers(&of.policy) && is_meant(&of.policy))
+        self.store_resumed.is_within(DEFERRED_WITHIN, now)
+            && core.active().policies().any(|of| defers(&of.policy) && is_selected(&of.policy))
     }
 
-    fn show(&mut self, region: &Region<impl Log, impl RegionStore>, usage: &Usage) {
+    fn publish_metrics(&mut self, region: &Region<impl Log, impl RegionStore>, usage: &Usage) {
         let metrics = region.core().metrics();
         metrics.usage_rows.set(i64::try_from(usage.size()).unwrap_or(i64::MAX));
-        let dropped = usage.dropped().saturating_sub(self.dropped.unwrap_or(u64::MAX));
+        let dropped = usage.dropped().saturating_sub(self.dropped_seen.unwrap_or(u64::MAX));
         // A log that is replayed drops nothing anew.
-        self.dropped = region.epoch().map(|_| usage.dropped());
+        self.dropped_seen = region.epoch().map(|_| usage.dropped());
         if dropped > 0 {
             metrics.usage_dropped.inc_by(dropped);
             quorate_logging::error!(
@@ -615,22 +618,26 @@ fn is_counting(core: &Core) -> bool {
 
 fn usage_in(report: &Op) -> Option<&UsageReport> {
     match report {
-        Op::ReportUsage(told) | Op::ReportGap(told) | Op::ReportFormerUsage(told, _) => Some(told),
+        Op::ReportUsage(usage_report)
+        | Op::ReportGap(usage_report)
+        | Op::ReportFormerUsage(usage_report, _) => Some(usage_report),
         _ => None,
     }
 }
 
-/// The operations to propose for a `report` of these `counts` from the dataset `data`: those that it depends
+/// The operations to propose for a `report` of these `counts` from the dataset `dataset_id`: those that it depends
 /// on, and then the report.
-fn ops_of(
+fn ops_with_report(
     region: &Region<impl Log, impl RegionStore>,
     report: Op,
-    (data, counts): (u64, &[StoredCount]),
+    (dataset_id, counts): (u64, &[StoredCount]),
     heard_until: Option<Micros>,
 ) -> Vec<Op> {
-    let advances = usage_in(&report).and_then(|told| advances(region, told, data, counts));
+    let advances =
+        usage_in(&report).and_then(|usage_report| advances(region, usage_report, dataset_id, counts));
     let held = usage_in(&report).filter(|_| region.core().estimates().are_held());
-    let estimates = held.and_then(|told| estimates::report(told, data, counts, heard_until));
+    let estimates =
+        held.and_then(|usage_report| estimates::report(usage_report, dataset_id, counts, heard_until));
     let estimates = estimates.map(|estimates| Op::ReportEstimates(Box::new(estimates)));
     estimates.into_iter().chain(advances).chain(row_limit(region)).chain([report]).collect()
 }
@@ -638,20 +645,22 @@ fn ops_of(
 /// The operation that sets the region's limit on rows of usage, if that is not the default.
 fn row_limit(region: &Region<impl Log, impl RegionStore>) -> Option<Op> {
     let rows = region.core().usage_rows_max();
-    (usize::try_from(rows) != Ok(USAGE_ROWS_MAX) && keeps_room(region)).then_some(Op::LimitUsage(rows))
+    (usize::try_from(rows) != Ok(USAGE_ROWS_MAX) && can_limit_rows(region)).then_some(Op::LimitUsage(rows))
 }
 
-/// The advances among the `counts` that a `report` has read in the dataset `data`.
+/// The advances among the `counts` that a `report` has read in the dataset `dataset_id`.
 fn advances(
     region: &Region<impl Log, impl RegionStore>,
     &UsageReport { region: me, epoch, seq, .. }: &UsageReport,
-    data: u64,
+    dataset_id: u64,
     counts: &[StoredCount],
 ) -> Option<Op> {
     let counts =
         Vec::from_iter(counts.iter().filter_map(|of| Some((AdvanceLabel::decode(&of.label)?, of.total))));
     let is_due = !counts.is_empty() && region.pool().cluster().feature_level() >= KEEPS_BOOKS;
-    is_due.then(|| Op::ReportAdvances(Box::new(AdvanceReport { region: me, epoch, seq, data, counts })))
+    is_due.then(|| {
+        Op::ReportAdvances(Box::new(AdvanceReport { region: me, epoch, seq, data: dataset_id, counts }))
+    })
 }
 
 /// The buckets among `counts` that a lost dataset has counted too, each with its policy's id. Empty once that
@@ -660,18 +669,19 @@ fn used_before_loss(
     region: &Region<impl Log, impl RegionStore>,
     counts: &[StoredCount],
 ) -> Vec<(u32, BucketId)> {
-    let lifetime = region.core().receipt_limits().lifetime + LATE_MAX;
+    let lifetime = region.core().receipt_limits().lifetime + USAGE_DELAY_MAX;
     if region.store().emptied_at().is_none_or(|at| at + lifetime < clock::now()) {
         return Vec::new();
     }
-    let (pool, data) = (region.pool(), region.session().map(|session| session.dataset_id));
-    let is_former = |((of, id), _): &((RegionId, u64), i64)| Some(*of) == region.id() && Some(*id) != data;
+    let (pool, dataset_id) = (region.pool(), region.session().map(|session| session.dataset_id));
+    let is_former =
+        |((of, id), _): &((RegionId, u64), i64)| Some(*of) == region.id() && Some(*id) != dataset_id;
     let (statements, rows) = (pool.statements(), counts.iter().filter_map(|of| pool.usage().row(of.bucket)));
     let rows = rows.filter(|row| row.totals.iter().any(is_former));
     rows.filter_map(|row| statements.of(&row)).map(|found| (found.policy, found.bucket)).collect()
 }
 
-fn keeps_room(region: &Region<impl Log, impl RegionStore>) -> bool {
+fn can_limit_rows(region: &Region<impl Log, impl RegionStore>) -> bool {
     region.pool().cluster().feature_level() >= KEEPS_ROOM
 }
 

@@ -35,23 +35,25 @@ pub async fn read_buckets(
     let mut all = Vec::with_capacity(statements.len());
     for batch in statements.chunks(STORE_BATCH_MAX) {
         let (mut take, mut asked) = (Take::default(), Vec::new());
-        for (found, read, lost) in batch.iter().filter_map(|found| read_of(core, store, *found)) {
+        for (statement, read, lost) in
+            batch.iter().filter_map(|statement| reading_call(core, store, *statement))
+        {
             asked.extend(
-                read.charges.iter().filter_map(|charge| Some((found, charge.as_bucket()?.shape, lost))),
+                read.charges.iter().filter_map(|charge| Some((statement, charge.as_bucket()?.shape, lost))),
             );
             take.charges.extend(read.as_reading().charges);
-            take.usage.push(UsageCharge::local(found.bucket, 0, Micros::ZERO));
+            take.usage.push(UsageCharge::local(statement.bucket, 0, Micros::ZERO));
         }
         if asked.is_empty() {
             continue;
         }
         let taken = store.take(take).await?;
         let stored = taken.outcomes.iter().filter_map(|outcome| outcome.as_bucket()).zip(&taken.used);
-        all.extend(asked.into_iter().zip(stored).map(|((found, shape, is_lost), (stored, used))| {
-            let lost = written_off(shape, is_lost, gaps.store_lacks(found.window.start));
+        all.extend(asked.into_iter().zip(stored).map(|((statement, shape, is_lost), (stored, used))| {
+            let lost = written_off(shape, is_lost, gaps.store_lacks(statement.window.start));
             let (allotted, used) = (stored.cap - shape.cap, Tokens(*used));
             (
-                found,
+                statement,
                 StoreBalance {
                     allotted,
                     used,
@@ -75,9 +77,13 @@ fn written_off(shape: ReserveShape, by_store: bool, by_pool: bool) -> Tokens {
 }
 
 /// The call that reads a bucket, and whether the store has lost its reserve.
-fn read_of(core: &Core, store: &impl RegionStore, found: Statement) -> Option<(Statement, Take, bool)> {
-    let (active, Statement { bucket, window, .. }) = (core.active(), found);
-    let policy = active.policy_of(found.policy, bucket, Some(window.start))?;
+fn reading_call(
+    core: &Core,
+    store: &impl RegionStore,
+    statement: Statement,
+) -> Option<(Statement, Take, bool)> {
+    let (active, Statement { bucket, window, .. }) = (core.active(), statement);
+    let policy = active.policy_of(statement.policy, bucket, Some(window.start))?;
     let for_store = policy.store_window(window, core.time())?;
     // `local` takes from the bucket what it has admitted in an outage, and counts no usage for that.
     let is_in_step = policy.pooled && policy.policy.on_store_failure != OnStoreFailure::Local;
@@ -94,5 +100,5 @@ fn read_of(core: &Core, store: &impl RegionStore, found: Statement) -> Option<(S
         0,
         ClockInterval::at(now),
     );
-    Some((found, take, absent.is_reserve_lost()))
+    Some((statement, take, absent.is_reserve_lost()))
 }

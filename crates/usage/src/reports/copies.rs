@@ -18,8 +18,8 @@ use std::sync::Arc;
 
 /// The memory of a count without its label.
 const COUNT_BYTES: usize = 80;
-/// The `follows` of a lost dataset's copy, which no later report can overtake.
-const FINAL: ReportId = (u64::MAX, u64::MAX);
+/// The `current_through` of a lost dataset's copy, which no later report can overtake.
+const LOST_DATASET: ReportId = (u64::MAX, u64::MAX);
 
 /// A total with its encoded [`UsageLabel`](quorate_quota::usage::UsageLabel).
 type LabelledTotal = (i64, Arc<[u8]>);
@@ -27,8 +27,8 @@ type LabelledTotal = (i64, Arc<[u8]>);
 /// Unreported counts of one dataset. Clones are cheap.
 #[derive(Clone, Debug, Default)]
 struct DatasetCopy {
-    data: u64,
-    follows: ReportId,
+    dataset_id: u64,
+    current_through: ReportId,
     counts: SharedMap<BucketId, LabelledTotal>,
     bytes: usize,
     /// The nonce of the session that may add to this copy. A report of an earlier session may still be on its
@@ -40,7 +40,7 @@ struct DatasetCopy {
 #[derive(Debug, Serialize, Deserialize)]
 struct CopyChange {
     copy: usize,
-    follows: ReportId,
+    current_through: ReportId,
     counts: Vec<(BucketId, Option<LabelledTotal>)>,
 }
 
@@ -59,7 +59,7 @@ impl DatasetCopy {
     }
 
     fn apply(&mut self, change: &CopyChange) {
-        self.follows = change.follows;
+        self.current_through = change.current_through;
         change.counts.iter().for_each(|(bucket, count)| self.set(*bucket, count.clone()));
     }
 
@@ -96,15 +96,20 @@ impl UnreportedCopies {
     /// Without `room`, it only updates counts that are already copied.
     pub(super) fn add(&mut self, session: Session, last_read: ReportId, counts: &[StoredCount], room: bool) {
         let known = self.all.iter().position(|copy| copy.session == Some(session.nonce));
-        let new =
-            DatasetCopy { data: session.dataset_id, session: Some(session.nonce), ..Default::default() };
+        let new = DatasetCopy {
+            dataset_id: session.dataset_id,
+            session: Some(session.nonce),
+            ..Default::default()
+        };
         let copy = known.and_then(|at| self.all.get(at)).unwrap_or(&new);
         let is_news = |count: &&StoredCount| {
             !count.label.is_empty() && copy.total(&count.bucket).map_or(room, |total| total != count.total)
         };
         let copied = |count: &StoredCount| (count.bucket, Some((count.total, Arc::from(&*count.label))));
-        let (follows, counts) = (copy.follows.max(last_read), counts.iter().filter(is_news).map(copied));
-        let change = CopyChange { copy: known.unwrap_or(self.all.len()), follows, counts: counts.collect() };
+        let (current_through, counts) =
+            (copy.current_through.max(last_read), counts.iter().filter(is_news).map(copied));
+        let change =
+            CopyChange { copy: known.unwrap_or(self.all.len()), current_through, counts: counts.collect() };
         if known.is_some() {
             self.change(change);
         } else if !change.counts.is_empty() {
@@ -121,15 +126,18 @@ impl UnreportedCopies {
     pub(super) fn review(&mut self, applied: ReportId, session: Session) {
         let mut has_changed = false;
         for mut copy in std::mem::take(&mut self.all) {
-            let is_lost = copy.data != session.dataset_id;
-            if copy.follows < applied {
+            let is_lost = copy.dataset_id != session.dataset_id;
+            if copy.current_through < applied {
                 has_changed = true;
-            } else if let Some(earlier) = self.all.iter_mut().find(|earlier| earlier.data == copy.data) {
+            } else if let Some(earlier) =
+                self.all.iter_mut().find(|earlier| earlier.dataset_id == copy.dataset_id)
+            {
                 copy.counts.into_iter().for_each(|(bucket, count)| earlier.set(*bucket, Some(count.clone())));
-                (earlier.follows, has_changed) = (earlier.follows.max(copy.follows), true);
+                (earlier.current_through, has_changed) =
+                    (earlier.current_through.max(copy.current_through), true);
             } else {
-                has_changed |= is_lost && copy.follows != FINAL;
-                copy.follows = if is_lost { FINAL } else { copy.follows };
+                has_changed |= is_lost && copy.current_through != LOST_DATASET;
+                copy.current_through = if is_lost { LOST_DATASET } else { copy.current_through };
                 copy.session = (!is_lost).then_some(session.nonce);
                 self.all.push(copy);
             }
@@ -139,29 +147,38 @@ impl UnreportedCopies {
         }
     }
 
-    /// Renews the copy of the store's dataset `data` with the `totals` that the report `id` has of it. Call
+    /// Renews the copy of the store's dataset `dataset_id` with the `totals` that the report `id` has of it. Call
     /// this for every report, before it is sent.
-    pub(super) fn follow(&mut self, data: u64, id: ReportId, totals: impl Iterator<Item = (BucketId, i64)>) {
-        let Some((at, copy)) = self.of(data) else { return };
+    pub(super) fn follow(
+        &mut self,
+        dataset_id: u64,
+        id: ReportId,
+        totals: impl Iterator<Item = (BucketId, i64)>,
+    ) {
+        let Some((at, copy)) = self.copy_of(dataset_id) else { return };
         let renewed = totals.filter_map(|(bucket, total)| {
             let (_, label) = copy.counts.get(&bucket).filter(|(copied, _)| *copied != total)?;
             Some((bucket, Some((total, Arc::clone(label)))))
         });
-        self.change(CopyChange { copy: at, follows: copy.follows.max(id), counts: renewed.collect() });
+        self.change(CopyChange {
+            copy: at,
+            current_through: copy.current_through.max(id),
+            counts: renewed.collect(),
+        });
     }
 
-    /// Drops from the copy of the dataset `data` all but these `counts`, which are all that is unreported.
-    pub(super) fn keep_only(&mut self, data: u64, counts: &[StoredCount]) {
-        let Some((at, copy)) = self.of(data) else { return };
+    /// Drops from the copy of the dataset `dataset_id` all but these `counts`, which are all that is unreported.
+    pub(super) fn keep_only(&mut self, dataset_id: u64, counts: &[StoredCount]) {
+        let Some((at, copy)) = self.copy_of(dataset_id) else { return };
         let unreported = std::collections::BTreeSet::from_iter(counts.iter().map(|count| count.bucket));
         let reported = copy.counts.into_iter().filter(|(bucket, _)| !unreported.contains(bucket));
         let counts = reported.map(|(bucket, _)| (*bucket, None)).collect();
-        self.change(CopyChange { copy: at, follows: copy.follows, counts });
+        self.change(CopyChange { copy: at, current_through: copy.current_through, counts });
     }
 
-    /// Adds later `counts` of the lost dataset `data`. The next review joins them with its copy.
-    pub(super) fn add_lost(&mut self, data: u64, counts: &[StoredCount]) {
-        let mut copy = DatasetCopy { data, follows: FINAL, ..DatasetCopy::default() };
+    /// Adds later `counts` of the lost dataset `dataset_id`. The next review joins them with its copy.
+    pub(super) fn add_lost(&mut self, dataset_id: u64, counts: &[StoredCount]) {
+        let mut copy = DatasetCopy { dataset_id, current_through: LOST_DATASET, ..DatasetCopy::default() };
         for count in counts {
             copy.set(count.bucket, Some((count.total, Arc::from(&*count.label))));
         }
@@ -172,27 +189,28 @@ impl UnreportedCopies {
     }
 
     /// A lost dataset, and at most `max` counts for its next report.
-    pub(super) fn of_lost_data(&self, max: usize) -> Option<(u64, Vec<StoredCount>)> {
-        let copy = self.all.iter().find(|copy| copy.follows == FINAL)?;
+    pub(super) fn of_lost_dataset(&self, max: usize) -> Option<(u64, Vec<StoredCount>)> {
+        let copy = self.all.iter().find(|copy| copy.current_through == LOST_DATASET)?;
         let count = |(bucket, (total, label)): (&BucketId, &LabelledTotal)| StoredCount {
             bucket: *bucket,
             total: *total,
             label: Bytes::copy_from_slice(label),
         };
-        Some((copy.data, copy.counts.into_iter().take(max).map(count).collect()))
+        Some((copy.dataset_id, copy.counts.into_iter().take(max).map(count).collect()))
     }
 
-    /// Forgets the `counts` of the dataset `data`, which the pool has.
+    /// Forgets the `counts` of the dataset `dataset_id`, which the pool has.
     ///
     /// If the store still has the dataset, copies with later totals are dropped too. The store lists those
     /// counts again, unless a refund has undone the change.
-    pub(super) fn confirm(&mut self, data: u64, counts: &[StoredCount]) {
-        let Some((at, copy)) = self.of(data) else { return };
-        let goes = |count: &&StoredCount| {
-            copy.total(&count.bucket).is_some_and(|total| total == count.total || copy.follows != FINAL)
+    pub(super) fn confirm(&mut self, dataset_id: u64, counts: &[StoredCount]) {
+        let Some((at, copy)) = self.copy_of(dataset_id) else { return };
+        let is_confirmed = |count: &&StoredCount| {
+            copy.total(&count.bucket)
+                .is_some_and(|total| total == count.total || copy.current_through != LOST_DATASET)
         };
-        let counts = counts.iter().filter(goes).map(|count| (count.bucket, None)).collect();
-        self.change(CopyChange { copy: at, follows: copy.follows, counts });
+        let counts = counts.iter().filter(is_confirmed).map(|count| (count.bucket, None)).collect();
+        self.change(CopyChange { copy: at, current_through: copy.current_through, counts });
     }
 
     /// Drops the counts that `is_erased` selects by their buckets and labels.
@@ -206,13 +224,13 @@ impl UnreportedCopies {
         self.save_whole();
     }
 
-    fn of(&self, data: u64) -> Option<(usize, &DatasetCopy)> {
-        self.all.iter().enumerate().find(|(_, copy)| copy.data == data)
+    fn copy_of(&self, dataset_id: u64) -> Option<(usize, &DatasetCopy)> {
+        self.all.iter().enumerate().find(|(_, copy)| copy.dataset_id == dataset_id)
     }
 
     fn change(&mut self, change: CopyChange) {
         let Some(copy) = self.all.get_mut(change.copy) else { return };
-        if change.counts.is_empty() && change.follows == copy.follows {
+        if change.counts.is_empty() && change.current_through == copy.current_through {
             return;
         }
         copy.apply(&change);

@@ -85,7 +85,7 @@ impl UsageReports {
         let (number, known) = (pool.erasures().last(), pool.erasures().buckets_due_in(me).collect());
         drop(pool);
         // Backlogs that wait for the store have the name too. Replicas send theirs soon after an outage.
-        let has_just_resumed = !self.answered.is_within(super::LATE_MAX, now);
+        let has_just_resumed = !self.store_answered.is_within(super::USAGE_DELAY_MAX, now);
         let awaits_replicas =
             core.replicas().are_expected() && (has_just_resumed || self.awaits_deferred(core, |_| true, now));
         let search =
@@ -104,8 +104,8 @@ impl UsageReports {
         now: Micros,
     ) {
         self.copies.erase(|bucket, label| names.in_label(bucket, label));
-        let about = ReportedDataset::Store { data: session.dataset_id, gap: None };
-        self.report(region, (me, epoch), session, (about, Vec::new(), now), Micros::ZERO, now);
+        let dataset = ReportedDataset::Store { dataset_id: session.dataset_id, gap: None };
+        self.report(region, (me, epoch), session, (dataset, Vec::new(), now), Micros::ZERO, now);
         let confirm = ConfirmErasures { region: me, epoch, seq: self.seq, number };
         self.unsent.iter_mut().for_each(|unsent| unsent.report.push(Op::ConfirmErasures(confirm)));
     }

@@ -7,19 +7,19 @@ use quorate_quota::estimates::{EstimateLabel, ReportedCost};
 use quorate_store::StoredCount;
 
 /// After an outage of the store or the daemon, callers have this long to give a sign of life.
-pub(super) const HEARD_WITHIN: Micros = Micros::seconds(30);
+pub(super) const CALLERS_HEARD_WITHIN: Micros = Micros::seconds(30);
 /// The most ended estimates whose counts stay in the store. A restore books them again from those counts.
 const ENDED_KEPT: usize = 100_000;
 
-/// Builds the report on estimates from the `counts` that a usage report has read in the dataset `data`.
+/// Builds the report on estimates from the `counts` that a usage report has read in the dataset `dataset_id`.
 /// `None` if there is nothing to tell.
 pub(super) fn report(
     &UsageReport { region, epoch, seq, .. }: &UsageReport,
-    data: u64,
+    dataset_id: u64,
     counts: &[StoredCount],
     heard_until: Option<Micros>,
 ) -> Option<EstimateReport> {
-    let empty = EstimateReport { region, epoch, seq, data, ..EstimateReport::default() };
+    let empty = EstimateReport { region, epoch, seq, data: dataset_id, ..EstimateReport::default() };
     let mut report = EstimateReport { heard_until, ..empty.clone() };
     for StoredCount { bucket, total, label } in counts {
         match EstimateLabel::decode(label) {

@@ -3,7 +3,7 @@
 use super::last_totals::{LastTotals, RecoveredTotals};
 use super::of_replicas::ReplicaUsage;
 use super::pace::{COUNTS_MAX, keep_within_budget};
-use super::{ReportId, UsageReports, by_period, ops_of};
+use super::{ReportId, UsageReports, by_period, ops_with_report};
 use quorate_clock as clock;
 use quorate_pool::{GAP_BUCKETS_MAX, GapCause, GapReport, Op, ReplicaFate, UsageReport};
 use quorate_quota::amount::Micros;
@@ -36,7 +36,7 @@ pub(crate) struct GapReports {
     recovered: Option<(u64, Vec<BucketId>)>,
     seq: u64,
     sent: Option<SentGaps>,
-    shown: LastOccurrence,
+    last_published: LastOccurrence,
     /// Since when a region that leaves has had nothing to report.
     quiet_since: Option<Micros>,
 }
@@ -56,7 +56,7 @@ impl GapReports {
         usage: &mut UsageReports,
         now: Micros,
     ) -> Option<Op> {
-        if let Some(RecoveredTotals { data, counts, doubted }) =
+        if let Some(RecoveredTotals { dataset_id, counts, doubted }) =
             self.totals.step(region, &self.replicas, now).await
         {
             quorate_logging::info!(
@@ -64,27 +64,27 @@ impl GapReports {
                 counts = counts.len(),
                 "the daemons remember the usage that Redis has lost"
             );
-            usage.copies.add_lost(data, &counts);
-            self.recovered = (doubted.len() <= GAP_BUCKETS_MAX).then_some((data, doubted));
+            usage.copies.add_lost(dataset_id, &counts);
+            self.recovered = (doubted.len() <= GAP_BUCKETS_MAX).then_some((dataset_id, doubted));
         }
         self.confirm(region);
-        usage.is_held = self.totals.are_awaited() || self.replicas.is_in_doubt();
-        if self.shown.retry(now) {
-            self.show(region);
+        usage.holds_windows_open = self.totals.are_awaited() || self.replicas.is_in_doubt();
+        if self.last_published.retry(now) {
+            self.publish_gaps(region);
         }
         let is_awaited = |sent: &SentGaps| now < sent.at + Micros::from_duration(PROPOSE_WITHIN);
         let (me, epoch) = region.joined().filter(|_| !self.sent.as_ref().is_some_and(is_awaited))?;
-        let mut fates = self.replicas.untold();
+        let mut fates = self.replicas.unreported_fates();
         fates.truncate(FATES_MAX);
-        let recovered = self.recovered.clone().filter(|_| usage.copies.of_lost_data(1).is_none());
+        let recovered = self.recovered.clone().filter(|_| usage.copies.of_lost_dataset(1).is_none());
         // The log of an older release cannot take the report yet. The unbilled list keeps the fates until
         // then.
         if fates.is_empty() && recovered.is_none() || !region.pool().cluster().can_lease() {
             return None;
         }
         self.seq += 1;
-        let (id, data) = ((epoch, self.seq), recovered.as_ref().map(|(data, _)| *data));
-        self.sent = Some(SentGaps { id, at: now, fates: fates.clone(), recovered: data });
+        let (id, dataset_id) = ((epoch, self.seq), recovered.as_ref().map(|(dataset_id, _)| *dataset_id));
+        self.sent = Some(SentGaps { id, at: now, fates: fates.clone(), recovered: dataset_id });
         Some(Op::ReportGaps(Box::new(GapReport {
             region: me,
             epoch,
@@ -99,21 +99,21 @@ impl GapReports {
             region.id().is_some_and(|me| region.pool().usage_gaps().last_report(me) == sent.id)
         };
         if let Some(sent) = self.sent.take_if(is_applied) {
-            self.recovered.take_if(|(data, _)| Some(*data) == sent.recovered);
-            self.show(region);
+            self.recovered.take_if(|(dataset_id, _)| Some(*dataset_id) == sent.recovered);
+            self.publish_gaps(region);
             self.replicas.confirm(&sent.fates);
         }
     }
 
     /// Tells the host and the metrics which gaps the log has.
-    fn show(&self, region: &Region<impl Log, impl RegionStore>) {
+    fn publish_gaps(&self, region: &Region<impl Log, impl RegionStore>) {
         let (core, pool) = (region.core(), region.pool());
         let own = pool.usage_gaps().all().filter(|gap| gap.region == *region.name());
         let of_replicas = own.filter_map(|gap| match gap.cause {
             GapCause::Replica(entry) => Some((entry, gap.is_open())),
             _ => None,
         });
-        self.replicas.set_in_log(of_replicas.collect());
+        self.replicas.set_gaps_in_log(of_replicas.collect());
         let open = pool.usage_gaps().all().filter(|gap| gap.is_open()).count();
         core.metrics().usage_open_gaps.set(i64::try_from(open).unwrap_or(i64::MAX));
         // A gap that is about to be withdrawn raises no alert.
@@ -123,7 +123,7 @@ impl GapReports {
     }
 
     /// Whether the log has all usage of a region that leaves, or a gap for it, and no more can come.
-    pub(crate) async fn has_told_all(
+    pub(crate) async fn has_reported_all(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
         usage: &UsageReports,
@@ -134,9 +134,9 @@ impl GapReports {
             |(me, _)| region.pool().cluster().knows_dataset(me) && !region.pool().awaits_recount(me);
         let is_quiet = region.joined().is_some_and(is_known)
             && core.replicas().has_enforced_version(core.active().version, region.session())
-            && !(core.has_backlog() || core.first_window_in_debt().is_some() || usage.is_held)
+            && !(core.has_backlog() || core.first_window_in_debt().is_some() || usage.holds_windows_open)
             && core.gaps().unlogged().is_none()
-            && usage.copies.of_lost_data(1).is_none()
+            && usage.copies.of_lost_dataset(1).is_none()
             && store
                 .unreported(1, Listing::Oldest)
                 .await
@@ -175,7 +175,8 @@ impl GapReports {
         usage: &mut UsageReports,
     ) -> Option<Vec<Op>> {
         let (me, epoch) = region.joined()?;
-        let RecoveredTotals { data, mut counts, .. } = self.totals.of_present_data(region, &self.replicas)?;
+        let RecoveredTotals { dataset_id, mut counts, .. } =
+            self.totals.of_present_dataset(region, &self.replicas)?;
         if counts.is_empty() {
             return None;
         }
@@ -184,7 +185,12 @@ impl GapReports {
         usage.seq += 1;
         let (seq, periods) = (usage.seq, by_period(&region.pool(), &counts));
         let report = UsageReport { region: me, epoch, seq, periods, complete_until: Micros::ZERO };
-        usage.copies.follow(data, (epoch, seq), counts.iter().map(|count| (count.bucket, count.total)));
-        Some(ops_of(region, Op::ReportFormerUsage(Box::new(report), data), (data, &counts), None))
+        usage.copies.follow(dataset_id, (epoch, seq), counts.iter().map(|count| (count.bucket, count.total)));
+        Some(ops_with_report(
+            region,
+            Op::ReportFormerUsage(Box::new(report), dataset_id),
+            (dataset_id, &counts),
+            None,
+        ))
     }
 }

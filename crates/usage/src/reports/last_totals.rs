@@ -18,11 +18,11 @@ use quorate_store::{Listing, RegionStore, Session, StoredCount};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How often the member asks its store how far the reports have come.
-const LOOK_EVERY: Micros = Micros::seconds(1);
+const POLL_EVERY: Micros = Micros::seconds(1);
 /// The daemons' estimates of the store's clock agree this well.
 const CLOCK_ERROR: Micros = Micros::millis(50);
 /// A member that finds existing data has heard of all its replicas, running or not, after this time.
-const HEARD_WITHIN: Micros = Micros::seconds(4);
+const REPLICAS_HEARD_WITHIN: Micros = Micros::seconds(4);
 /// Answers from lost data reach their requests within this time.
 pub const ANSWERED_WITHIN: Micros = Micros::millis(500);
 /// How long the member waits for its replicas' answers.
@@ -49,7 +49,7 @@ struct WatchedDataset {
 /// The last totals of a dataset, as far as the log may lack them.
 #[derive(Debug, Default)]
 pub(super) struct RecoveredTotals {
-    pub data: u64,
+    pub dataset_id: u64,
     pub counts: Vec<StoredCount>,
     /// The buckets whose rows of usage may still be wrong.
     pub doubted: Vec<BucketId>,
@@ -58,7 +58,7 @@ pub(super) struct RecoveredTotals {
 #[derive(Default)]
 pub(super) struct LastTotals {
     watched: Option<WatchedDataset>,
-    looked: LastOccurrence,
+    last_poll: LastOccurrence,
     /// The dataset that was lost, and when the member noticed the loss.
     lost: Option<(WatchedDataset, Micros)>,
 }
@@ -93,7 +93,7 @@ impl LastTotals {
     }
 
     /// The totals of the present data, for a member that stops while its store is away.
-    pub(super) fn of_present_data(
+    pub(super) fn of_present_dataset(
         &self,
         region: &Region<impl Log, impl RegionStore>,
         replicas: &ReplicaUsage,
@@ -122,15 +122,15 @@ impl LastTotals {
             self.watched = None;
             return;
         }
-        if self.looked.is_within(LOOK_EVERY, now) {
+        if self.last_poll.is_within(POLL_EVERY, now) {
             return;
         }
-        self.looked.set(now);
+        self.last_poll.set(now);
         let asked_at = store.now();
         let Ok(unreported) = store.unreported(0, Listing::Oldest).await else { return };
         let since = if session.kept { asked_at } else { Micros::ZERO };
         let since = self.watched.map_or(since, |watched| watched.since);
-        let has_heard = !core.replicas().are_expected() || asked_at >= since + HEARD_WITHIN;
+        let has_heard = !core.replicas().are_expected() || asked_at >= since + REPLICAS_HEARD_WITHIN;
         let reported_until = asked_at - unreported.backlog - CLOCK_ERROR;
         let knew_replicas = has_heard && !replicas.is_in_doubt();
         self.watched =
@@ -194,7 +194,7 @@ fn merge(
     let count =
         |(bucket, last): (_, LastAnswer)| StoredCount { bucket, total: last.total, label: last.label };
     RecoveredTotals {
-        data: of.session.dataset_id,
+        dataset_id: of.session.dataset_id,
         counts: latest.into_iter().map(count).collect(),
         doubted: doubted.difference(&estimates).copied().collect(),
     }

@@ -20,9 +20,9 @@ pub struct ReplicaUsage {
 #[derive(Debug, Default)]
 struct ReplicaUsageState {
     /// The fates that the log has yet to hear, by entry on the unbilled list.
-    untold: BTreeMap<u64, ReplicaFate>,
+    unreported_fates: BTreeMap<u64, ReplicaFate>,
     /// The entries of the unbilled list that have a gap in the log, and whether that gap is open.
-    in_log: BTreeMap<u64, bool>,
+    gaps_in_log: BTreeMap<u64, bool>,
     is_in_doubt: bool,
     /// By dataset and replica: the store time until which it may have charged that dataset.
     charging: BTreeMap<(u64, u64), Micros>,
@@ -43,19 +43,19 @@ enum Departure {
 
 /// The host's side.
 impl ReplicaUsage {
-    pub fn tell(&self, entry: u64, fate: ReplicaFate) {
-        self.state().untold.insert(entry, fate);
+    pub fn report_fate(&self, entry: u64, fate: ReplicaFate) {
+        self.state().unreported_fates.insert(entry, fate);
     }
 
     #[must_use]
-    pub fn is_told(&self, entry: u64) -> bool {
-        !self.state().untold.contains_key(&entry)
+    pub fn is_fate_reported(&self, entry: u64) -> bool {
+        !self.state().unreported_fates.contains_key(&entry)
     }
 
     /// The entries of the unbilled list that have a gap in the log, and whether that gap is open.
     #[must_use]
-    pub fn in_log(&self) -> BTreeMap<u64, bool> {
-        self.state().in_log.clone()
+    pub fn gaps_in_log(&self) -> BTreeMap<u64, bool> {
+        self.state().gaps_in_log.clone()
     }
 
     /// While a replica's fate is in doubt, no window becomes final.
@@ -63,14 +63,14 @@ impl ReplicaUsage {
         self.state().is_in_doubt = is_in_doubt;
     }
 
-    /// Notes that a `replica` may charge the dataset `data` until this store time.
-    pub fn may_charge(&self, data: u64, replica: u64, until: Micros) {
+    /// Notes that a `replica` may charge the dataset `dataset_id` until this store time.
+    pub fn may_charge(&self, dataset_id: u64, replica: u64, until: Micros) {
         let charging = &mut self.state().charging;
         if charging.len() >= CHARGING_MAX {
             let oldest = charging.values().copied().min().unwrap_or_default();
             charging.retain(|_, until| *until > oldest);
         }
-        charging.insert((data, replica), until);
+        charging.insert((dataset_id, replica), until);
     }
 
     pub fn add_answers(&self, replica: u64, answers: Answers) {
@@ -82,13 +82,13 @@ impl ReplicaUsage {
 
     /// Whether the member stops, and waits to hear whether its replicas have gone.
     #[must_use]
-    pub fn is_asked(&self) -> bool {
+    pub fn is_departure_asked(&self) -> bool {
         *self.departure.borrow() == Departure::Asked
     }
 
     /// Tells the lease loop whether the replicas `are_gone`: none runs, and none can charge the store before
     /// the next member.
-    pub fn answer(&self, are_gone: bool) {
+    pub fn answer_departure(&self, are_gone: bool) {
         self.departure.send_replace(Departure::Answered { are_gone });
     }
 
@@ -99,37 +99,39 @@ impl ReplicaUsage {
 
 /// The lease loop's side.
 impl ReplicaUsage {
-    pub(super) fn untold(&self) -> Vec<(u64, ReplicaFate)> {
-        self.state().untold.iter().map(|(entry, fate)| (*entry, *fate)).collect()
+    pub(super) fn unreported_fates(&self) -> Vec<(u64, ReplicaFate)> {
+        self.state().unreported_fates.iter().map(|(entry, fate)| (*entry, *fate)).collect()
     }
 
     pub(super) fn confirm(&self, told: &[(u64, ReplicaFate)]) {
-        self.state().untold.retain(|entry, fate| !told.contains(&(*entry, *fate)));
+        self.state().unreported_fates.retain(|entry, fate| !told.contains(&(*entry, *fate)));
     }
 
-    pub(super) fn set_in_log(&self, entries: BTreeMap<u64, bool>) {
-        self.state().in_log = entries;
+    pub(super) fn set_gaps_in_log(&self, entries: BTreeMap<u64, bool>) {
+        self.state().gaps_in_log = entries;
     }
 
     pub(super) fn is_in_doubt(&self) -> bool {
         let state = self.state();
-        state.is_in_doubt || !state.untold.is_empty()
+        state.is_in_doubt || !state.unreported_fates.is_empty()
     }
 
-    /// The last answers of all replicas that may have charged `data` after this store time. `None` while any
+    /// The last answers of all replicas that may have charged `dataset_id` after this store time. `None` while any
     /// replica's are missing.
-    pub(super) fn answers(&self, data: u64, after: Micros) -> Option<Vec<Answers>> {
+    pub(super) fn answers(&self, dataset_id: u64, after: Micros) -> Option<Vec<Answers>> {
         let state = self.state();
-        let charging =
-            state.charging.range((data, 0)..=(data, u64::MAX)).filter(|(_, until)| **until > after);
-        let of = |replica| state.answers.get(replica).filter(|answers| answers.data == data).cloned();
+        let charging = state
+            .charging
+            .range((dataset_id, 0)..=(dataset_id, u64::MAX))
+            .filter(|(_, until)| **until > after);
+        let of = |replica| state.answers.get(replica).filter(|answers| answers.data == dataset_id).cloned();
         charging.map(|((_, replica), _)| of(replica)).collect()
     }
 
-    /// Forgets all answers, and all replicas but those that may have charged `data` after this store time.
-    pub(super) fn forget_before(&self, data: u64, time: Micros) {
+    /// Forgets all answers, and all replicas but those that may have charged `dataset_id` after this store time.
+    pub(super) fn forget_before(&self, dataset_id: u64, time: Micros) {
         let mut state = self.state();
-        state.charging.retain(|(of, _), until| *of == data && *until > time);
+        state.charging.retain(|(of, _), until| *of == dataset_id && *until > time);
         state.answers.clear();
     }
 

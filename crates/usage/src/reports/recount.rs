@@ -24,7 +24,7 @@ const SEARCH_MAX: Micros = Micros::millis(100);
 pub(super) struct Recount {
     epoch: u64,
     /// How far the search has come. The pool has every count before this cursor.
-    place: RecountCursor,
+    position: RecountCursor,
     /// The store has dropped counts of windows that are not final in the backup.
     lacks_counts: bool,
     sent: Option<SentRecount>,
@@ -46,7 +46,7 @@ impl Default for RecountCursor {
 struct SentRecount {
     seq: u64,
     at: Micros,
-    reaches: RecountCursor,
+    end_position: RecountCursor,
 }
 
 impl Recount {
@@ -62,17 +62,17 @@ impl Recount {
         }
         let applied = region.pool().usage().last_report(me);
         match self.sent {
-            Some(sent) if applied == (epoch, sent.seq) => self.place = sent.reaches,
+            Some(sent) if applied == (epoch, sent.seq) => self.position = sent.end_position,
             Some(sent) if now < sent.at + Micros::from_duration(PROPOSE_WITHIN) => return None,
             _ => {}
         }
-        if let RecountCursor::End { is_whole } = self.place {
+        if let RecountCursor::End { is_whole } = self.position {
             let recounted = Recounted { region: me, is_whole: is_whole && !self.lacks_counts };
             return Some((Op::Recounted(recounted), Vec::new()));
         }
-        let (mut counts, reached) = search(region, self.place, &mut self.lacks_counts).await?;
-        let reaches = if keep_within_budget(&mut counts) { reached } else { self.place };
-        self.sent = Some(SentRecount { seq, at: now, reaches });
+        let (mut counts, reached) = search(region, self.position, &mut self.lacks_counts).await?;
+        let end_position = if keep_within_budget(&mut counts) { reached } else { self.position };
+        self.sent = Some(SentRecount { seq, at: now, end_position });
         let periods = by_period(&region.pool(), &counts);
         let report = UsageReport { region: me, epoch, seq, periods, complete_until: Micros::ZERO };
         Some((Op::ReportUsage(Box::new(report)), counts))
@@ -82,12 +82,12 @@ impl Recount {
 /// The next counts that the pool lacks, and the cursor after them.
 async fn search(
     region: &Region<impl Log, impl RegionStore>,
-    mut place: RecountCursor,
+    mut position: RecountCursor,
     lacks_counts: &mut bool,
 ) -> Option<(Vec<StoredCount>, RecountCursor)> {
     let (store, source) = (region.session_store(), (region.id()?, region.session()?.dataset_id));
     let (mut lacking, until) = (Vec::new(), clock::now() + SEARCH_MAX);
-    while let RecountCursor::At(cursor) = place
+    while let RecountCursor::At(cursor) = position
         && lacking.len() < COUNTS_USUAL
         && clock::now() < until
     {
@@ -113,7 +113,7 @@ async fn search(
                 .is_some_and(|of| pool.lacks_advance(source, &of, count.total))
                 || EstimateLabel::marks(&count.label)
         }));
-        place = next.map_or(RecountCursor::End { is_whole: true }, RecountCursor::At);
+        position = next.map_or(RecountCursor::End { is_whole: true }, RecountCursor::At);
     }
-    Some((lacking, place))
+    Some((lacking, position))
 }

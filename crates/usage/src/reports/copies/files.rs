@@ -15,10 +15,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-const WHOLE: &str = "unreported";
-const CHANGES: &str = "unreported.changes";
+const SNAPSHOT_FILE: &str = "unreported";
+const CHANGES_FILE: &str = "unreported.changes";
 /// Copies below this size are written whole each time.
-const SMALL_BYTES: usize = 256 * 1_024;
+const WRITTEN_WHOLE_BELOW: usize = 256 * 1_024;
 /// The bytes in the file of changes for a count that is removed from a copy.
 const BUCKET_BYTES: usize = 17;
 /// After a failure, the next write waits for this long.
@@ -27,8 +27,8 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// One dataset's copied counts on disk. This is a stored format.
 #[derive(Serialize, Deserialize)]
 struct StoredCopy {
-    data: u64,
-    follows: ReportId,
+    dataset_id: u64,
+    current_through: ReportId,
     counts: Vec<LabelledTotal>,
 }
 
@@ -62,7 +62,7 @@ struct WriteQueue {
 impl CopyFiles {
     /// Opens the files in `data_dir`, and returns the copies that an earlier daemon has left there.
     pub(super) fn open(data_dir: &Path) -> (Self, Vec<DatasetCopy>) {
-        let whole = DataFile::new(data_dir, WHOLE);
+        let whole = DataFile::new(data_dir, SNAPSHOT_FILE);
         let writer = CopyWriter { data_dir: data_dir.to_owned(), whole, queue: Mutex::default() };
         let stored: Vec<StoredCopy> =
             if let Content::Value(all) = writer.whole.read() { all } else { Vec::new() };
@@ -93,7 +93,7 @@ impl CopyFiles {
         let bytes = change.counts.iter().map(|(_, count)| BUCKET_BYTES + bytes_of(count.as_ref()));
         self.changed_bytes += BUCKET_BYTES + bytes.sum::<usize>();
         let whole_bytes: usize = all.iter().map(|copy| copy.bytes).sum();
-        if whole_bytes < SMALL_BYTES
+        if whole_bytes < WRITTEN_WHOLE_BELOW
             || self.changed_bytes > 2 * whole_bytes
             || !self.writer.queue().may_append
         {
@@ -149,7 +149,7 @@ impl CopyWriter {
         if self.whole.write_now(&content) == Written::Not {
             return false;
         }
-        let removed = fs::remove_file(self.data_dir.join(CHANGES));
+        let removed = fs::remove_file(self.data_dir.join(CHANGES_FILE));
         removed.err().is_none_or(|error| error.kind() == io::ErrorKind::NotFound)
     }
 
@@ -158,7 +158,7 @@ impl CopyWriter {
             return Ok(());
         }
         let mut file =
-            File::options().append(true).create(true).mode(0o600).open(self.data_dir.join(CHANGES))?;
+            File::options().append(true).create(true).mode(0o600).open(self.data_dir.join(CHANGES_FILE))?;
         let is_new = file.metadata()?.len() == 0;
         let mut bytes = if is_new { self.checksum_of_whole()?.to_vec() } else { Vec::new() };
         for change in changes {
@@ -174,12 +174,12 @@ impl CopyWriter {
 
     fn checksum_of_whole(&self) -> io::Result<[u8; 4]> {
         let mut checksum = [0; 4];
-        File::open(self.data_dir.join(WHOLE))?.read_exact(&mut checksum).map(|()| checksum)
+        File::open(self.data_dir.join(SNAPSHOT_FILE))?.read_exact(&mut checksum).map(|()| checksum)
     }
 
     /// The saved changes, up to the first that is torn or damaged.
     fn read_changes(&self) -> Option<Vec<CopyChange>> {
-        let bytes = fs::read(self.data_dir.join(CHANGES)).ok()?;
+        let bytes = fs::read(self.data_dir.join(CHANGES_FILE)).ok()?;
         let mut rest = bytes.strip_prefix(&self.checksum_of_whole().ok()?)?;
         let next = || {
             let (length, after) = rest.split_first_chunk::<4>()?;
@@ -195,13 +195,13 @@ impl CopyWriter {
 impl From<&DatasetCopy> for StoredCopy {
     fn from(copy: &DatasetCopy) -> Self {
         let counts = copy.counts.into_iter().map(|(_, count)| count.clone()).collect();
-        Self { data: copy.data, follows: copy.follows, counts }
+        Self { dataset_id: copy.dataset_id, current_through: copy.current_through, counts }
     }
 }
 
 impl From<StoredCopy> for DatasetCopy {
-    fn from(StoredCopy { data, follows, counts }: StoredCopy) -> Self {
-        let mut copy = Self { data, follows, ..Self::default() };
+    fn from(StoredCopy { dataset_id, current_through, counts }: StoredCopy) -> Self {
+        let mut copy = Self { dataset_id, current_through, ..Self::default() };
         for count in counts {
             if let Some(label) = UsageLabel::decode(&count.1) {
                 copy.set(label.bucket, Some(count));

@@ -30,10 +30,10 @@ fn after_loss(mut copies: UnreportedCopies, applied: ReportId) -> BTreeMap<Bucke
     copies.files = None;
     copies.review(applied, AFTER_LOSS);
     let mut reported = BTreeMap::new();
-    while let Some((data, counts)) = copies.of_lost_data(1_000) {
-        assert_eq!(data, FIRST.dataset_id);
+    while let Some((dataset_id, counts)) = copies.of_lost_dataset(1_000) {
+        assert_eq!(dataset_id, FIRST.dataset_id);
         reported.extend(totals(&counts));
-        copies.confirm(data, &counts);
+        copies.confirm(dataset_id, &counts);
         copies.review((9, 9), AFTER_LOSS);
     }
     reported
@@ -49,7 +49,7 @@ fn a_copy_outlasts_the_reports_that_it_follows_and_keeps_their_refunds() {
     let mut copies = UnreportedCopies::default();
     copies.add(FIRST, (1, 5), &[count(1, 10), count(2, 20), count(3, 30)], true);
     copies.review((1, 5), FIRST);
-    assert_eq!(copies.of_lost_data(9), None, "the store still has it");
+    assert_eq!(copies.of_lost_dataset(9), None, "the store still has it");
     copies.follow(7, (1, 6), totals(&[count(1, 10)]));
     copies.confirm(7, &[count(1, 10)]);
     copies.follow(7, (1, 7), totals(&[count(2, 15)]));
