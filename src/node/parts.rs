@@ -252,7 +252,7 @@ fn open_store(
     let redis = redis_config(config, redis);
     Ok(AnyStore::Redis(match raft {
         Some(raft) => {
-            let company = HistoryOnDisk::new(&config.data_dir).read().company();
+            let company = HistoryOnDisk::new(&config.data_dir).read().other_daemons();
             RedisStore::connect_member(
                 &redis,
                 raft.node_id(),

@@ -3,7 +3,9 @@
 use super::customers::{CustomersReader, RecentChanges};
 use super::edition::{Edition, LaterChanges};
 use super::liveness_socket::LivenessSocket;
-use super::messages::{Bulletin, Debt, PERIOD, ReplicaReport, ReplicaStatus, SILENT_AFTER, decode, encode};
+use super::messages::{
+    Bulletin, Debt, PUBLISH_PERIOD, ReplicaReport, ReplicaStatus, SILENT_AFTER, decode, encode,
+};
 use super::reporter::Reporter;
 use super::roster::take_outcomes;
 use super::store::ReplicaStore;
@@ -198,7 +200,7 @@ impl<S: ReplicaLink> Follower<S> {
             let silence = self.member_silence().unwrap_or(UNATTENDED_MAX);
             let is_away = silence > AWAY_AFTER;
             // The member may have run for another period after its last publication.
-            self.pool.set_member_is_away(is_away, silence - PERIOD);
+            self.pool.set_member_is_away(is_away, silence - PUBLISH_PERIOD);
             if is_away {
                 self.core.faults().set_pool_stale(true);
             }
@@ -206,9 +208,13 @@ impl<S: ReplicaLink> Follower<S> {
             let pause = if read.is_ok() && self.problem().is_none() {
                 retry = RETRY_MIN;
                 // The next look comes when the member would count as silent.
-                if silence < SILENT_AFTER { PERIOD.min(SILENT_AFTER - silence + RETRY_MIN) } else { PERIOD }
+                if silence < SILENT_AFTER {
+                    PUBLISH_PERIOD.min(SILENT_AFTER - silence + RETRY_MIN)
+                } else {
+                    PUBLISH_PERIOD
+                }
             } else {
-                retry = (retry + retry).min(PERIOD.percent(50));
+                retry = (retry + retry).min(PUBLISH_PERIOD.percent(50));
                 retry
             };
             let _ = tokio::time::timeout(pause.to_duration(), self.published.notified()).await;
@@ -223,7 +229,7 @@ impl<S: ReplicaLink> Follower<S> {
     async fn hand_back(&self) -> Infallible {
         let store = self.store(self.store.clone());
         loop {
-            tokio::time::sleep(PERIOD.percent(50).to_duration()).await;
+            tokio::time::sleep(PUBLISH_PERIOD.percent(50).to_duration()).await;
             alone::hand_back(&self.core, &store).await;
         }
     }
@@ -232,13 +238,13 @@ impl<S: ReplicaLink> Follower<S> {
     /// from the editions.
     async fn read(&self, customers: &mut Option<CustomersReader>) -> Result<(), StoreError> {
         let dataset_id = self.store.dataset().ok_or(StoreError::Unavailable)?.id;
-        let board = self.store.read_publication().await?;
+        let publication = self.store.read_publication().await?;
         let shared = self.store.shared_clock().ok_or(StoreError::Unavailable)?;
-        let mut gate = board.gate;
+        let mut gate = publication.gate;
         let mut read = None;
         if let Some(gate) = &mut gate {
             let (mut later, mut recent) = (LaterChanges::default(), None);
-            if let Some(mut bulletin) = decode::<Bulletin>(&board.bulletin) {
+            if let Some(mut bulletin) = decode::<Bulletin>(&publication.bulletin) {
                 (later, recent) = (std::mem::take(&mut bulletin.customers), bulletin.recent_customers.take());
                 self.apply(bulletin, (shared.now() - gate.published_at).or_zero(), shared);
             }
@@ -401,7 +407,8 @@ impl<S: ReplicaLink> Follower<S> {
         let (core, now, mut state) = (&self.core, clock::now(), self.state());
         let is_ready = core.metrics().ready.get() == 1;
         let (since, was_ready, before) = state.status.unwrap_or((self.started_at, false, [0; 2]));
-        if state.has_sent && !has_stopped && is_ready == was_ready && now < since + PERIOD.percent(90) {
+        if state.has_sent && !has_stopped && is_ready == was_ready && now < since + PUBLISH_PERIOD.percent(90)
+        {
             return None;
         }
         let requests = core.metrics().requests();

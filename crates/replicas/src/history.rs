@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 
 /// The file's name in the data folder.
 const FILE: &str = "replicas";
-const PAST: &str = "past\n";
-const PRESENT: &str = "present\n";
-const STANDBY: &str = "present\nstandby\n";
+const PAST_TEXT: &str = "past\n";
+const PRESENT_TEXT: &str = "present\n";
+const STANDBY_TEXT: &str = "present\nstandby\n";
 
 /// Whether the member has ever admitted replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub enum ReplicaHistory {
 
 impl ReplicaHistory {
     #[must_use]
-    pub fn company(self) -> OtherDaemons {
+    pub fn other_daemons(self) -> OtherDaemons {
         match self {
             Self::Never | Self::Past => OtherDaemons::None,
             Self::Present => OtherDaemons::Replicas,
@@ -59,8 +59,8 @@ impl HistoryFile for HistoryOnDisk {
     fn read(&self) -> ReplicaHistory {
         match std::fs::read_to_string(self.0.join(FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => ReplicaHistory::Never,
-            Ok(text) if text == PAST => ReplicaHistory::Past,
-            Ok(text) if text == PRESENT => ReplicaHistory::Present,
+            Ok(text) if text == PAST_TEXT => ReplicaHistory::Past,
+            Ok(text) if text == PRESENT_TEXT => ReplicaHistory::Present,
             _ => ReplicaHistory::Standby,
         }
     }
@@ -70,9 +70,9 @@ impl HistoryFile for HistoryOnDisk {
         let write = move || {
             let mut file = File::create(folder.join(FILE))?;
             let text = match history {
-                ReplicaHistory::Never | ReplicaHistory::Past => PAST,
-                ReplicaHistory::Present => PRESENT,
-                ReplicaHistory::Standby => STANDBY,
+                ReplicaHistory::Never | ReplicaHistory::Past => PAST_TEXT,
+                ReplicaHistory::Present => PRESENT_TEXT,
+                ReplicaHistory::Standby => STANDBY_TEXT,
             };
             file.write_all(text.as_bytes())?;
             file.sync_all()?;

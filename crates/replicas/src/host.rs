@@ -2,7 +2,7 @@
 
 use super::history::HistoryFile;
 use super::inbox;
-use super::messages::PERIOD;
+use super::messages::PUBLISH_PERIOD;
 use super::publisher::{HostConfig, Publisher};
 use super::roster::{Roster, TICKS_PER_PERIOD};
 use quorate_clock as clock;
@@ -43,7 +43,7 @@ impl<S: ReplicaLink, H: HistoryFile> Host<S, H> {
         let (store, core) = (publisher.store.clone(), Arc::clone(&publisher.core));
         let (roster, accounts) = (Arc::clone(&publisher.roster), publisher.accounts.clone());
         let progress = publisher.config.progress.clone();
-        let tick = PERIOD.mul_div(1, TICKS_PER_PERIOD).to_duration();
+        let tick = PUBLISH_PERIOD.mul_div(1, TICKS_PER_PERIOD).to_duration();
         loop {
             publisher.wait_for_replicas().await;
             let publish = async {

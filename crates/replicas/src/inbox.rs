@@ -31,7 +31,7 @@ use tokio::time::{sleep, timeout};
 
 /// Older reports are dropped, and requests count as waiting for this long after a report.
 const REPORT_LIFETIME: Micros = Micros::seconds(1);
-const RETRY: Duration = Duration::from_millis(250);
+const RETRY_AFTER: Duration = Duration::from_millis(250);
 /// The most replies and opened accounts on their way to the store. Replicas ask again for any that are
 /// dropped.
 const WRITES_MAX: usize = 4_096;
@@ -64,7 +64,7 @@ pub(super) async fn receive(store: &impl ReplicaLink, mailbox: Mailbox) -> Vec<B
     let messages = store.receive(mailbox).await;
     if messages.is_err() {
         // Without a dataset nothing was sent to the store, and the first messages are the most urgent.
-        sleep(if store.dataset().is_none() { RETRY / 10 } else { RETRY }).await;
+        sleep(if store.dataset().is_none() { RETRY_AFTER / 10 } else { RETRY_AFTER }).await;
     }
     messages.unwrap_or_default()
 }
@@ -92,7 +92,7 @@ pub(super) async fn run<S: ReplicaLink>(
         writes,
     };
     let mut next = receive(store, Mailbox::Member).boxed();
-    let mut sweeps = tokio::time::interval(RETRY);
+    let mut sweeps = tokio::time::interval(RETRY_AFTER);
     sweeps.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {
@@ -140,7 +140,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         );
         roster::add_bucket_denials(self.core, report.bucket_denials);
         if let Some(status) = &report.status {
-            self.roster.unbilled.hear(
+            self.roster.unbilled.note_status(
                 self.store,
                 (report.from, report.sent_at),
                 report.usage,

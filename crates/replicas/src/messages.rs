@@ -32,7 +32,7 @@ use std::sync::Arc;
 /// The first byte of every message.
 const FORMAT: u8 = 1;
 /// How often the member publishes, and how often a replica reads that and sends its status.
-pub(super) const PERIOD: Micros = PUBLISH_EVERY;
+pub(super) const PUBLISH_PERIOD: Micros = PUBLISH_EVERY;
 /// Replicas count as cut off once their member has not published for this long.
 pub(super) const SILENT_AFTER: Micros = Micros::millis(1_500);
 

@@ -14,7 +14,7 @@ use super::customers::CustomersWriter;
 use super::edition::{Edition, LaterChanges};
 use super::history::{HistoryFile, ReplicaHistory};
 use super::messages::{
-    Bulletin, Debt, KnownFaults, NewBuckets, NewsBatch, PERIOD, SILENT_AFTER, decode, encode,
+    Bulletin, Debt, KnownFaults, NewBuckets, NewsBatch, PUBLISH_PERIOD, SILENT_AFTER, decode, encode,
 };
 use super::roster::Roster;
 use futures::future::join_all;
@@ -36,7 +36,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// How long a replaced edition stays valid. It exceeds [`PERIOD`].
+/// How long a replaced edition stays valid. It exceeds [`PUBLISH_PERIOD`].
 const ADOPT_WITHIN: Micros = Micros::millis(2_000);
 /// A region that has had no replica for this long is treated as a single daemon again.
 const RETIRE_AFTER: Micros = Micros::seconds(600);
@@ -68,7 +68,7 @@ pub(super) struct Publisher<S, H> {
     pub roster: Arc<Roster>,
     history: H,
     /// The value last read from `history`, or written to it.
-    known: ReplicaHistory,
+    known_history: ReplicaHistory,
     pub config: HostConfig,
     /// The state of the last publication. `None` before the first one of a session.
     published: Option<LastPublication>,
@@ -93,7 +93,7 @@ struct LastPublication {
     pause_changes: u64,
     at: Micros,
     /// Published editions, each with the time from which the gate excludes all older ones.
-    maturing: VecDeque<(Micros, u64, Enforced)>,
+    gate_moves: VecDeque<(Micros, u64, Enforced)>,
     /// Writes the customers to the store. `None` until the member may publish.
     customers: Option<CustomersWriter>,
 }
@@ -106,28 +106,28 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         history: H,
         config: HostConfig,
     ) -> Self {
-        let known = history.read();
+        let known_history = history.read();
         let mut publisher = Self {
             store,
             core,
             accounts,
             roster: Arc::new(Roster::new(Arc::clone(&config.usage))),
             history,
-            known,
+            known_history,
             config,
             published: None,
             had_policies: false,
             alone_since: None,
             new_buckets: (0, clock::now()),
         };
-        publisher.apply(known);
+        publisher.apply(known_history);
         publisher
     }
 
     fn apply(&mut self, history: ReplicaHistory) {
-        self.known = history;
-        self.store.expect(history.company());
-        self.core.expect_replicas(history.company() != OtherDaemons::None);
+        self.known_history = history;
+        self.store.expect(history.other_daemons());
+        self.core.expect_replicas(history.other_daemons() != OtherDaemons::None);
         if let Some(accounts) = self.accounts.as_ref().filter(|_| history != ReplicaHistory::Never) {
             accounts.grant_advances();
         }
@@ -138,7 +138,12 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let mut is_recorded = self.core.replicas().are_expected();
         let mut sessions = self.config.sessions.clone();
         while !is_recorded {
-            if self.store.read_publication().await.is_ok_and(|board| board.has_mail || board.gate.is_some()) {
+            if self
+                .store
+                .read_publication()
+                .await
+                .is_ok_and(|publication| publication.has_mail || publication.gate.is_some())
+            {
                 self.apply(ReplicaHistory::Present);
                 match self.history.write(ReplicaHistory::Present).await {
                     Ok(()) => {
@@ -156,7 +161,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             tokio::select! {
                 biased;
                 Ok(()) = sessions.changed() => {}
-                () = tokio::time::sleep(PERIOD.to_duration()) => {}
+                () = tokio::time::sleep(PUBLISH_PERIOD.to_duration()) => {}
             }
         }
     }
@@ -167,7 +172,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let has_standby = self.config.progress.borrow().has_standby;
         let history =
             has_standby.map(|has| if has { ReplicaHistory::Standby } else { ReplicaHistory::Present });
-        if let Some(history) = history.filter(|history| *history != self.known)
+        if let Some(history) = history.filter(|history| *history != self.known_history)
             && self.history.write(history).await.is_ok()
         {
             self.apply(history);
@@ -177,7 +182,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
     /// Publishes if something has changed or the last publication is a period old.
     pub async fn step(&mut self) -> Result<(), StoreError> {
         self.follow_standby().await;
-        let alone_since = self.alone_since.take().filter(|_| self.known != ReplicaHistory::Standby);
+        let alone_since = self.alone_since.take().filter(|_| self.known_history != ReplicaHistory::Standby);
         let session = self.config.sessions.borrow().session().ok_or(StoreError::Unavailable)?;
         let mut published = match self.published.take().filter(|published| published.session == session) {
             Some(published) => published,
@@ -211,7 +216,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
     /// it has.
     pub async fn withdraw(&mut self) -> bool {
         let session =
-            self.config.sessions.borrow().session().filter(|_| self.known != ReplicaHistory::Standby);
+            self.config.sessions.borrow().session().filter(|_| self.known_history != ReplicaHistory::Standby);
         let Some(session) = session.filter(|_| self.config.progress.borrow().has_standby == Some(false))
         else {
             return false;
@@ -223,26 +228,26 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
     async fn read(&self, session: Session) -> Result<LastPublication, StoreError> {
         // Replicas must not find tokens in the store that the member has spent during an outage.
         self.core.repay_fallback(&self.store).await?;
-        let board = self.store.read_publication().await?;
-        let bulletin: Bulletin = decode(&board.bulletin).unwrap_or_default();
+        let publication = self.store.read_publication().await?;
+        let bulletin: Bulletin = decode(&publication.bulletin).unwrap_or_default();
         let shared = self.store.shared_clock().ok_or(StoreError::Unavailable)?;
         self.core.time().set_published(bulletin.time.as_ref(), shared.ahead_of_daemon.0);
         self.core.replicas().set_found_version(session, bulletin.version);
         self.core.faults().merge_openings(bulletin.faults.openings.clone(), shared.ahead_of_daemon.0);
-        let absence = board.gate.map_or(Micros::ZERO, |gate| shared.now() - gate.published_at);
+        let absence = publication.gate.map_or(Micros::ZERO, |gate| shared.now() - gate.published_at);
         if absence > SILENT_AFTER {
             self.core.faults().note_absence(absence - SILENT_AFTER);
         }
         Ok(LastPublication {
             session,
-            oldest: board.gate.map(|ReplicaGate { oldest, .. }| oldest),
-            newest: board.gate.map_or(0, |ReplicaGate { newest, .. }| newest),
+            oldest: publication.gate.map(|ReplicaGate { oldest, .. }| oldest),
+            newest: publication.gate.map_or(0, |ReplicaGate { newest, .. }| newest),
             active: None,
             bulletin,
             debt_changes: 0,
             pause_changes: 0,
             at: Micros::ZERO,
-            maturing: VecDeque::new(),
+            gate_moves: VecDeque::new(),
             customers: None,
         })
     }
@@ -286,15 +291,15 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let is_new = !published.active.as_ref().is_some_and(|last| last.has_policies_of(&active));
         let recent =
             published.customers.as_ref().map(|customers| customers.recent(&active.customers.customer_map));
-        let told_recent = published.bulletin.recent_customers.as_ref();
-        let has_changes = recent.as_ref().is_some_and(|recent| recent.is_news(told_recent));
+        let last_recent = published.bulletin.recent_customers.as_ref();
+        let has_changes = recent.as_ref().is_some_and(|recent| recent.is_news(last_recent));
         let debt_changes = self.core.pool().debts().changes();
         let has_first_time = published.bulletin.time.is_none() && self.core.time().now().is_some();
-        let (faults, told) = (self.core.faults(), &published.bulletin.faults);
-        let has_faults = faults.link().is_cut_off() != told.is_cut_off
+        let (faults, last_faults) = (self.core.faults(), &published.bulletin.faults);
+        let has_faults = faults.link().is_cut_off() != last_faults.is_cut_off
             || self.config.progress.borrow().is_slow != published.bulletin.is_slow
-            || faults.openings(Micros::ZERO).revision != told.openings.revision
-            || !faults.losses().withheld.keys().eq(told.losses.withheld.keys());
+            || faults.openings(Micros::ZERO).revision != last_faults.openings.revision
+            || !faults.losses().withheld.keys().eq(last_faults.losses.withheld.keys());
         let pause_changes = self.core.pauses().revision();
         let has_pauses = pause_changes != published.pause_changes && now >= published.at + PAUSES_GAP;
         let is_news = is_new
@@ -303,9 +308,9 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             || has_changes
             || has_first_time
             || debt_changes != published.debt_changes;
-        let matured = published.maturing.iter().rfind(|(at, ..)| *at <= now).copied();
-        let moves_gate = matured.is_some_and(|(_, number, _)| Some(number) != published.oldest);
-        if !is_news && !moves_gate && now < published.at + PERIOD {
+        let due_move = published.gate_moves.iter().rfind(|(at, ..)| *at <= now).copied();
+        let moves_gate = due_move.is_some_and(|(_, number, _)| Some(number) != published.oldest);
+        if !is_news && !moves_gate && now < published.at + PUBLISH_PERIOD {
             return Ok(());
         }
         let session = published.session;
@@ -315,7 +320,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             published.newest = by_clock.max(published.newest + 1);
         }
         let newest = published.newest;
-        let oldest = matured.map(|(_, number, _)| number).or(published.oldest).unwrap_or(newest);
+        let oldest = due_move.map(|(_, number, _)| number).or(published.oldest).unwrap_or(newest);
         let edition = is_new.then(|| Edition::of(newest, &active, &self.core, shared).encode());
         self.core.time().set_published(published.bulletin.time.as_ref(), shared.ahead_of_daemon.0);
         let bulletin = Bulletin {
@@ -334,12 +339,12 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         // Until the dataset starts, replicas on a replaced server may use any edition. So may those on a
         // shard that is away.
         let has_started = self.store.dataset().is_some_and(|d| now + d.clock_offset >= d.origin.start);
-        if let Some((.., enforced)) = matured.filter(|_| has_started && is_everywhere) {
+        if let Some((.., enforced)) = due_move.filter(|_| has_started && is_everywhere) {
             self.core.replicas().set_enforced(enforced);
         }
-        published.maturing.retain(|(at, ..)| *at > now);
+        published.gate_moves.retain(|(at, ..)| *at > now);
         let enforced = Enforced { session, version: active.version };
-        published.maturing.push_back((clock::now() + ADOPT_WITHIN, newest, enforced));
+        published.gate_moves.push_back((clock::now() + ADOPT_WITHIN, newest, enforced));
         (published.active, published.bulletin) = (Some(active), bulletin);
         (published.debt_changes, published.pause_changes, published.at) = (debt_changes, pause_changes, now);
         if is_news && self.core.replicas().alive() <= NOTIFIED_MAX {
@@ -353,7 +358,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
     /// Builds the next bulletin. Also sets the member's own part of the rate of new buckets.
     fn bulletin(&mut self, version: u64, shared: SharedClock, before: &Bulletin) -> Bulletin {
         let (core, now) = (&self.core, clock::now());
-        if now >= self.new_buckets.1 + PERIOD {
+        if now >= self.new_buckets.1 + PUBLISH_PERIOD {
             self.new_buckets = (core.new_buckets().take_wanted(), now);
             core.new_buckets().add_brought(self.roster.new_buckets());
         }

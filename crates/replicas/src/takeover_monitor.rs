@@ -11,7 +11,7 @@ use quorate_store::link::FAILOVER_GRACE;
 use quorate_store::{SessionOwner, TAKEOVER_AFTER};
 
 /// After a longer gap between two looks, the store may have been down for the member too.
-const LOOK_GAP_MAX: Micros = Micros::seconds(2);
+const POLL_GAP_MAX: Micros = Micros::seconds(2);
 
 /// What a standby should do. `node` is the Raft node id of the region's member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub enum StandbyAction {
 /// A standby's view of its member.
 #[derive(Debug)]
 pub struct TakeoverMonitor {
-    looked_at: Micros,
+    polled_at: Micros,
     /// Since when the standby has watched the store without a gap.
     watched_since: Micros,
     /// The time of the member's last heartbeat, on the standby's clock.
@@ -42,7 +42,7 @@ pub struct TakeoverMonitor {
 impl TakeoverMonitor {
     #[must_use]
     pub fn new(now: Micros) -> Self {
-        Self { looked_at: now, watched_since: now, heard_at: now }
+        Self { polled_at: now, watched_since: now, heard_at: now }
     }
 
     /// Decides what to do after a successful reading of the store. `owner` is `None` if its data is not
@@ -54,7 +54,7 @@ impl TakeoverMonitor {
         region: &str,
         now: Micros,
     ) -> StandbyAction {
-        if now > std::mem::replace(&mut self.looked_at, now) + LOOK_GAP_MAX {
+        if now > std::mem::replace(&mut self.polled_at, now) + POLL_GAP_MAX {
             self.watched_since = now;
         }
         self.heard_at = owner.map_or(self.heard_at, |owner| now - owner.silent_for);

@@ -13,7 +13,7 @@
 //! | is heard again with an empty backlog | the withdrawal of that gap |
 
 use super::liveness_socket::{self, SocketWatcher};
-use super::messages::{PERIOD, UsageStatus};
+use super::messages::{PUBLISH_PERIOD, UsageStatus};
 use quorate_clock as clock;
 use quorate_pool::ReplicaFate;
 use quorate_quota::amount::Micros;
@@ -75,7 +75,7 @@ impl UnbilledReplicas {
     }
 
     /// Notes what the replica `id` has sent with a status, at this time on the store's clock.
-    pub(super) fn hear(
+    pub(super) fn note_status(
         &self,
         store: &impl ReplicaLink,
         (id, sent_at): (u64, Micros),
@@ -107,15 +107,17 @@ impl UnbilledReplicas {
     pub(super) async fn run(&self, store: &impl ReplicaLink) -> Infallible {
         let (mut answers_since, mut judged) = (clock::now(), BTreeMap::new());
         loop {
-            sleep(PERIOD.to_duration()).await;
+            sleep(PUBLISH_PERIOD.to_duration()).await;
             self.watch(store);
             let asked = clock::now();
             // A slow answer may come from a store that was frozen, and has yet to hear the replicas.
-            let Some(call) = self.call(store).await.ok().filter(|_| clock::now() < asked + PERIOD) else {
+            let Some(reading) =
+                self.read_list(store).await.ok().filter(|_| clock::now() < asked + PUBLISH_PERIOD)
+            else {
                 answers_since = clock::now();
                 continue;
             };
-            for (entry, fate) in self.judge(&call, asked - answers_since) {
+            for (entry, fate) in self.find_fates(&reading, asked - answers_since) {
                 let has_gap = self.usage.gaps_in_log().get(&entry).copied();
                 let is_known = match fate {
                     ReplicaFate::Silent => has_gap == Some(true),
@@ -138,7 +140,7 @@ impl UnbilledReplicas {
                     let _ = store.note_unbilled(entry, None).await;
                 }
             }
-            self.usage.set_in_doubt(!call.late.is_empty());
+            self.usage.set_in_doubt(!reading.late.is_empty());
         }
     }
 
@@ -165,7 +167,7 @@ impl UnbilledReplicas {
         }
     }
 
-    async fn call(&self, store: &impl ReplicaLink) -> Result<UnbilledReading, StoreError> {
+    async fn read_list(&self, store: &impl ReplicaLink) -> Result<UnbilledReading, StoreError> {
         let time = store.shared_clock().ok_or(StoreError::Unavailable)?.now();
         let listed = store.absent_since(time - LATE_AFTER).await?;
         let signed_off = self.note_signed_off(&listed);
@@ -192,24 +194,25 @@ impl UnbilledReplicas {
         entries
     }
 
-    /// The fate of each entry that the log should hear of. The store has been `answering` for this long.
-    fn judge(&self, call: &UnbilledReading, answering: Micros) -> BTreeMap<u64, ReplicaFate> {
+    /// The fate of each entry that the log should hear of. The store has been `answered_for` for this long.
+    fn find_fates(&self, reading: &UnbilledReading, answered_for: Micros) -> BTreeMap<u64, ReplicaFate> {
         let (all, gaps_in_log, mut fates) = (self.heard(), self.usage.gaps_in_log(), BTreeMap::new());
         let running = || all.values().filter(|heard| heard.is_running());
         let has_ended = |entry: u64| {
             let is_watched = all.values().any(|heard| heard.entry == entry && heard.watcher.is_some());
-            let has_successor = || running().any(|heard| liveness_socket::have_one_place(heard.entry, entry));
+            let has_successor =
+                || running().any(|heard| liveness_socket::have_same_place(heard.entry, entry));
             !is_watched
                 && !running().any(|heard| heard.entry == entry)
                 && (has_successor() || liveness_socket::is_gone(entry))
         };
-        if answering >= ABSENT_AFTER {
-            fates.extend(call.absent.iter().map(|entry| (*entry, ReplicaFate::Silent)));
+        if answered_for >= ABSENT_AFTER {
+            fates.extend(reading.absent.iter().map(|entry| (*entry, ReplicaFate::Silent)));
         }
         // The statuses that have waited for the member come first.
-        if answering >= LATE_AFTER {
+        if answered_for >= LATE_AFTER {
             let open = gaps_in_log.iter().filter(|(_, is_open)| **is_open).map(|(entry, _)| entry);
-            let ended = call.late.iter().chain(open).filter(|entry| has_ended(**entry));
+            let ended = reading.late.iter().chain(open).filter(|entry| has_ended(**entry));
             fates.extend(ended.map(|entry| (*entry, ReplicaFate::Ended)));
         }
         for heard in all.values() {
@@ -221,7 +224,7 @@ impl UnbilledReplicas {
                 None => None,
             };
         }
-        fates.extend(call.signed_off.iter().map(|entry| (*entry, ReplicaFate::Delivered)));
+        fates.extend(reading.signed_off.iter().map(|entry| (*entry, ReplicaFate::Delivered)));
         fates
     }
 

@@ -1,7 +1,7 @@
 //! A replica's side of the [unbilled list](super::unbilled): it says until when the store has all its usage.
 
 use super::liveness_socket::LivenessSocket;
-use super::messages::{PERIOD, UsageStatus};
+use super::messages::{PUBLISH_PERIOD, UsageStatus};
 use quorate_clock as clock;
 use quorate_limiter::Core;
 use quorate_quota::amount::Micros;
@@ -49,15 +49,17 @@ impl UsageWatermark {
 
     /// Writes the watermark once a period and serves the liveness socket, until the future is dropped.
     pub(super) async fn run(&self, store: &impl ReplicaLink, core: &Core) -> Infallible {
-        let Some(liveness_socket) = &self.liveness_socket else { return self.sign(store, core).await };
+        let Some(liveness_socket) = &self.liveness_socket else {
+            return self.write_watermarks(store, core).await;
+        };
         tokio::select! {
             biased;
-            never = self.sign(store, core) => never,
+            never = self.write_watermarks(store, core) => never,
             never = liveness_socket.run() => never,
         }
     }
 
-    async fn sign(&self, store: &impl ReplicaLink, core: &Core) -> Infallible {
+    async fn write_watermarks(&self, store: &impl ReplicaLink, core: &Core) -> Infallible {
         let mut empty_at = clock::now();
         loop {
             let (now, has_backlog) = (clock::now(), core.has_backlog());
@@ -65,16 +67,17 @@ impl UsageWatermark {
             self.liveness_socket
                 .iter()
                 .for_each(|liveness_socket| liveness_socket.update(|| core.has_backlog()));
-            let must_sign = has_backlog || core.active().keeps_usage;
-            if let Some(shared) = store.shared_clock().filter(|_| must_sign) {
+            let needs_watermark = has_backlog || core.active().keeps_usage;
+            if let Some(shared) = store.shared_clock().filter(|_| needs_watermark) {
                 self.may_be_listed.store(true, Ordering::Relaxed);
                 let _ = store.note_unbilled(self.entry(core), Some(shared.now() - (now - empty_at))).await;
-            } else if self.may_be_listed.load(Ordering::Relaxed) && !must_sign {
+            } else if self.may_be_listed.load(Ordering::Relaxed) && !needs_watermark {
                 let removed = store.note_unbilled(self.entry(core), None).await;
                 self.may_be_listed.store(removed.is_err(), Ordering::Relaxed);
             }
             // Poll faster until the first policies come, so that the first watermark follows them closely.
-            sleep(PERIOD.percent(if core.active().is_known() { 100 } else { 10 }).to_duration()).await;
+            sleep(PUBLISH_PERIOD.percent(if core.active().is_known() { 100 } else { 10 }).to_duration())
+                .await;
         }
     }
 
@@ -90,7 +93,7 @@ impl UsageWatermark {
             && store.note_unbilled(self.entry(core), Some(SIGNED_OFF)).await.is_err()
             && clock::now() < until
         {
-            sleep(PERIOD.percent(10).to_duration()).await;
+            sleep(PUBLISH_PERIOD.percent(10).to_duration()).await;
         }
     }
 

@@ -70,9 +70,9 @@ impl CustomersReader {
         let Some(new) = known.and_then(|known| recent.changes.get(usize::try_from(known).ok()?..)) else {
             return false;
         };
-        let cut = IdRanges::new(self.digests.len());
+        let ranges = IdRanges::new(self.digests.len());
         for change in new {
-            if let Some(digest) = cut.piece_of(change).and_then(|piece| self.digests.get_mut(piece)) {
+            if let Some(digest) = ranges.piece_of(change).and_then(|piece| self.digests.get_mut(piece)) {
                 *digest = None;
             }
             self.customer_map.change(change.clone());
@@ -86,7 +86,7 @@ impl CustomersReader {
         store: &impl ReplicaLink,
         index: &PieceIndex,
     ) -> Result<bool, StoreError> {
-        let (cut, until) = (IdRanges::new(index.digests.len()), clock::now() + STEP_MAX);
+        let (ranges, until) = (IdRanges::new(index.digests.len()), clock::now() + STEP_MAX);
         if self.digests.len() != index.digests.len() {
             self.digests = vec![None; index.digests.len()];
         }
@@ -104,7 +104,7 @@ impl CustomersReader {
             let Some(content) = (digest(&bytes) == *listed).then(|| decode(&bytes)).flatten() else {
                 return Ok(false);
             };
-            self.customer_map.set_piece(cut, piece, content);
+            self.customer_map.set_piece(ranges, piece, content);
             *known = Some(*listed);
         }
         (self.session, self.is_usable) = (Some(index.session), true);

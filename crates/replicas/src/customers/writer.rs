@@ -2,7 +2,7 @@
 //! index.
 
 use super::{Digest, PieceIndex, RecentChanges, digest};
-use crate::messages::{PERIOD, encode};
+use crate::messages::{PUBLISH_PERIOD, encode};
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::{Customers, IdRanges};
@@ -23,7 +23,7 @@ const RENEW_EVERY: Micros = Micros::seconds(86_400);
 /// Writes the customers to the store, during one session.
 pub(crate) struct CustomersWriter {
     session: Session,
-    cut: IdRanges,
+    ranges: IdRanges,
     /// Each piece's digest. `None` unless the store is known to hold the piece.
     digests: Vec<Option<Digest>>,
     /// The pieces that have changed since the last pass began, up to the revision `seen`.
@@ -43,12 +43,12 @@ pub(crate) struct CustomersWriter {
 
 impl CustomersWriter {
     pub fn new(session: Session, customer_map: &Customers) -> Self {
-        let (cut, now) = (IdRanges::of(customer_map), clock::now());
+        let (ranges, now) = (IdRanges::of(customer_map), clock::now());
         Self {
             session,
-            cut,
-            digests: vec![None; cut.pieces()],
-            is_stale: vec![true; cut.pieces()],
+            ranges,
+            digests: vec![None; ranges.pieces()],
+            is_stale: vec![true; ranges.pieces()],
             seen: customer_map.revision(),
             pass: None,
             pass_size: 0,
@@ -88,14 +88,14 @@ impl CustomersWriter {
         if let Err(error) = self.write(store, now + STEP_MAX).await {
             quorate_logging::debug!(%error, "the customers cannot be written for replicas yet");
             // By then the store refuses the failed call as late, so it cannot overwrite a later one.
-            self.pauses_until = clock::now() + PERIOD;
+            self.pauses_until = clock::now() + PUBLISH_PERIOD;
         }
     }
 
     /// Deletes the index and all pieces from the store. Whatever a failure leaves there expires.
     pub async fn remove(self, store: &impl ReplicaLink) -> Result<(), StoreError> {
-        for part in
-            std::iter::once(CustomersPart::PieceIndex).chain((0..self.cut.pieces()).map(CustomersPart::Piece))
+        for part in std::iter::once(CustomersPart::PieceIndex)
+            .chain((0..self.ranges.pieces()).map(CustomersPart::Piece))
         {
             store.write_customers_part(self.session, part, Bytes::new()).await?;
         }
@@ -105,7 +105,7 @@ impl CustomersWriter {
     fn note_changes(&mut self, customer_map: &Customers) {
         match customer_map.changes_since(std::mem::replace(&mut self.seen, customer_map.revision())) {
             Some(changes) => {
-                for piece in changes.iter().filter_map(|change| self.cut.piece_of(change)) {
+                for piece in changes.iter().filter_map(|change| self.ranges.piece_of(change)) {
                     self.is_stale[piece] = true;
                 }
             }
@@ -114,12 +114,12 @@ impl CustomersWriter {
     }
 
     fn begin_pass(&mut self, customer_map: &Customers, now: Micros) {
-        let cut = self.cut.max(IdRanges::of(customer_map));
-        if cut != self.cut || now >= self.renews_at {
-            (self.cut, self.renews_at) = (cut, now + RENEW_EVERY);
-            (self.digests, self.is_stale) = (vec![None; cut.pieces()], vec![true; cut.pieces()]);
+        let ranges = self.ranges.max(IdRanges::of(customer_map));
+        if ranges != self.ranges || now >= self.renews_at {
+            (self.ranges, self.renews_at) = (ranges, now + RENEW_EVERY);
+            (self.digests, self.is_stale) = (vec![None; ranges.pieces()], vec![true; ranges.pieces()]);
         }
-        let stale: Vec<usize> = (0..cut.pieces()).rev().filter(|piece| self.is_stale[*piece]).collect();
+        let stale: Vec<usize> = (0..ranges.pieces()).rev().filter(|piece| self.is_stale[*piece]).collect();
         self.is_stale.fill(false);
         self.pass_size = stale.len();
         self.pass = Some((customer_map.clone(), stale));
@@ -131,7 +131,7 @@ impl CustomersWriter {
             if clock::now() > until {
                 return Ok(());
             }
-            let bytes = encode(&customer_map.piece(self.cut, piece));
+            let bytes = encode(&customer_map.piece(self.ranges, piece));
             let new = Some(digest(&bytes));
             if self.digests[piece].take() == new {
                 tokio::task::yield_now().await;
