@@ -50,12 +50,14 @@ pub struct BorrowedBucket {
     pub read_permits_at: Micros,
     /// The bucket has taken room for a ledger beyond the cap: see [`super::memory`].
     pub has_room: bool,
-    /// The trace of the lease request in flight.
+    /// The trace span of the lease request in flight.
     cause: Option<Box<SpanLink>>,
     tracked_at: Micros,
+    /// The bucket's standing allotment has been queued for the store.
     has_standing: bool,
     /// Marked for eviction: see [`super::memory`].
     evicting: bool,
+    /// When the bucket is next considered.
     wake: Option<Micros>,
     /// The queued install and its due time. Boxed, because few buckets have one.
     install: Option<Box<(Micros, LeaseUpdate)>>,

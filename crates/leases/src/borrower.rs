@@ -55,19 +55,19 @@ pub use types::{
 
 /// A bucket without demand or lease request for this long may be forgotten. Its lease stays.
 const FORGET_AFTER: Micros = Micros::seconds(60);
-/// A tenant with at most this many requests counts as passing: it may never come back.
+/// A tenant with at most this many requests counts as transient: it may never come back.
 const TRANSIENT_REQUESTS_MAX: u8 = 8;
 /// How often a bucket is considered while requests wait for it.
 const WAITING_POLL_GAP: Micros = Micros::millis(20);
-/// How often a bucket is considered while its waiting requests may still outgrow the lease request in flight.
-/// It is short, because a full pool wastes its refill until a larger request arrives.
+/// How often a bucket is considered just after a lease request has left, while more waiting requests may
+/// still call for a larger one. It is short, because a full pool loses its refill until that arrives.
 const CROWD_POLL_GAP: Micros = Micros::millis(10);
 /// Callers keep waiting for a postponed lease request only if it leaves within this time.
 const POSTPONED_WAIT_MAX: Micros = Micros::millis(500);
 /// Requests that come after this much silence are a new spike, not the same flood.
 const NEW_SPIKE_AFTER: Micros = Micros::millis(500);
 
-/// A region's side of one bucket. Times are on the daemon's monotonic clock.
+/// Manages one region's lease of one bucket. Times are on the daemon's monotonic clock.
 #[derive(Clone, Debug)]
 pub struct Borrower {
     demand: DemandEstimate,
@@ -80,8 +80,8 @@ pub struct Borrower {
     maintenance: Option<MaintenanceRequest>,
     /// See [`Self::doubt_level`].
     doubts_level: bool,
-    /// About how many requests the bucket has had, up to `u8::MAX`. A bucket with an adopted lease starts
-    /// there.
+    /// About how many requests the bucket has had, up to `u8::MAX`. A bucket with an adopted lease starts at
+    /// that maximum.
     request_count: u8,
     /// The lease is due to be returned, perhaps only after [`FORGET_AFTER`], so the bucket is tracked for
     /// longer.
@@ -276,7 +276,8 @@ impl Borrower {
         }
     }
 
-    /// Holds the advised plan back if it comes too soon after the last lease request.
+    /// Turns the planner's advice into a decision. Postpones its plan if that comes too soon after the last
+    /// lease request.
     fn pace(&mut self, state: &BorrowerInput<'_>, advice: &Advice) -> Decision {
         let due = advice.plan.map(|plan| self.exchange.earliest_send_at(state, &plan));
         // If no caller waits for a postponed plan, the next caller must still be able to wake the lease loop.

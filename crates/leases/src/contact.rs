@@ -11,11 +11,12 @@ use quorate_quota::amount::Micros;
 use quorate_quota::lease_times::REJOIN_WITHIN;
 use quorate_region::pace::LastOccurrence;
 
-/// The least silence that cuts a region off. It ends within the default `wait`.
+/// A region counts as cut off only after the log has been silent for at least this long. That is shorter than
+/// a policy's default `wait`.
 const SILENCE_MIN: Micros = Micros::millis(750);
-/// The silence must also last this percentage of a round trip.
+/// A region counts as cut off only after a silence of this percentage of a round trip.
 const SILENCE_PERCENT: i64 = 300;
-/// The most that one slow answer adds to the round trip.
+/// The most that one slow answer adds to the estimated round trip.
 const ROUND_TRIP_STEP: Micros = Micros::millis(100);
 /// A proposal is late after this percentage of `rtt_max`, which leaves room for the two round trips of a
 /// healthy one. Measured times are not used, since they would make slowness the norm.
@@ -37,11 +38,12 @@ pub(super) struct LogContact {
     sent: LastOccurrence,
     /// The send times of the proposals in flight that no later one has overtaken, oldest first.
     in_flight: Vec<Micros>,
+    /// When a proposal was last found to be late.
     late: LastOccurrence,
     /// A lease request is lost, and [`Self::finds_late`] has yet to say so.
     has_lost_request: bool,
     term: Option<u64>,
-    /// No wait counts before this time, because the leader was changing.
+    /// After an orderly change of leader, waits for answers count only from this time.
     grace_until: Option<Micros>,
     /// A proposal was answered since `grace_until` was last set, so the next change of leader may set it
     /// again.
@@ -143,6 +145,7 @@ impl LogContact {
         Some(self.counted_from(*self.in_flight.first()?) + self.late_after())
     }
 
+    /// The time from which the wait for a proposal `sent` then counts.
     fn counted_from(&self, sent: Micros) -> Micros {
         self.grace_until.map_or(sent, |until| until.max(sent))
     }

@@ -21,7 +21,7 @@ use std::sync::Arc;
 /// How soon a bucket is considered again while the pool does not answer the region yet.
 const RETRY_JOINING: Micros = Micros::millis(50);
 
-/// What all buckets of a batch are planned with.
+/// Plans the lease requests of a batch of buckets, from one view of the pool and the clocks.
 pub(super) struct BatchPlanner<'a> {
     core: &'a Core,
     active: Arc<ActivePolicies>,
@@ -33,6 +33,7 @@ pub(super) struct BatchPlanner<'a> {
     /// make.
     me: Option<RegionId>,
     joined: Option<(RegionId, u64)>,
+    /// See [`Region::has_dataset_started`].
     has_started: bool,
     now: Micros,
     store_now: Micros,
@@ -41,7 +42,7 @@ pub(super) struct BatchPlanner<'a> {
     doubted_before: Micros,
 }
 
-/// What becomes of one bucket.
+/// The result of considering one bucket.
 struct DemandStep {
     plan: Option<LeasePlan>,
     again_at: Micros,
@@ -103,6 +104,7 @@ impl<'a> BatchPlanner<'a> {
         buckets.iter().filter_map(plan).collect()
     }
 
+    /// Feeds one bucket's demand to its borrower, and decides what the bucket does next.
     fn step(&self, tracked: &mut BorrowedBucket, spec: Option<BucketSpec>) -> DemandStep {
         let (&Self { core, pool, now, .. }, bucket) = (self, tracked.demand.bucket);
         let sample = tracked.demand.take_sample();
@@ -204,7 +206,7 @@ impl<'a> BatchPlanner<'a> {
         DemandStep { plan: None, again_at: self.now + pause, may_forget: false }
     }
 
-    /// Ends the waits for a bucket that gets no tokens.
+    /// Tells the bucket's waiting requests that no tokens will come, and plans nothing.
     fn end_waits(&self, tracked: &BorrowedBucket, may_forget: bool) -> DemandStep {
         tracked.demand.set_request_state(RequestState::Idle);
         DemandStep { plan: None, again_at: self.now + RETRY_INTERVAL, may_forget }

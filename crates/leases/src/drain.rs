@@ -48,12 +48,14 @@ fn loss_cost(division: &Division, leased: Tokens) -> LeaseLossCost {
     (refill, Tokens(1_000_000).mul_div(leased.0, division.burst.0).0)
 }
 
+/// Returns a stopping daemon's leases to the pool.
 pub(super) struct Drain<'a, L, S> {
     region: &'a Region<L, S>,
     borrowed: &'a mut Borrowed,
     resets: &'a Resets,
     began: Instant,
     until: Instant,
+    /// When the drain last made progress.
     progress: Instant,
     sent: JoinSet<usize>,
     returned: usize,

@@ -22,6 +22,7 @@ const RETRY_AFTER: Micros = Micros::seconds(2);
 /// How long a follower leaves the proposal to the leader, which may be waiting for its own store.
 const FOLLOWERS_AFTER: Micros = Micros::seconds(4);
 
+/// Proposes to give withheld tokens back to the policies that need no operator for that.
 #[derive(Debug, Default)]
 pub(super) struct AutomaticGiveBack {
     proposed: LastOccurrence,
@@ -51,6 +52,7 @@ impl AutomaticGiveBack {
     }
 }
 
+/// The operation that gives back what is due of the `withheld` tokens, if any is.
 fn proposal(region: &Region<impl Log, impl RegionStore>, withheld: &Withheld) -> Option<Op> {
     let (pool, at) = (region.pool(), withheld.at);
     let give = |due: &[&Withholding], why: &str| {
@@ -95,6 +97,7 @@ fn due<'a>(pool: &Pool, withheld: &'a Withheld) -> Vec<&'a Withholding> {
     withheld.parts.iter().filter(is_due).collect()
 }
 
+/// The regions whose data loss has caused this `part` to be withheld.
 fn lost_in(part: &Withholding) -> impl Iterator<Item = &str> {
     part.causes.iter().filter_map(|cause| match cause {
         WithheldBy::DataLoss(region) => Some(&**region),

@@ -16,12 +16,14 @@ use quorate_store::RegionStore;
 /// The renewals of one daemon. Times are on its monotonic clock.
 #[derive(Debug)]
 pub(super) struct LivenessRenewals {
+    /// How long one renewal keeps the region live.
     length: Micros,
     /// The store's time before the oldest renewal that the pool has not applied.
     unanswered: Option<Micros>,
     proposed_at: Option<Micros>,
     /// The liveness that this session has last written to the store.
     stored: Option<Liveness>,
+    /// After a failed write to the store, the time of the next attempt.
     write_at: Micros,
     doubted_before: Micros,
     /// When the last renewal that has committed was sent.

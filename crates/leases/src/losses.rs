@@ -41,6 +41,7 @@ pub(super) fn read_withheld(region: &Region<impl Log, impl RegionStore>) -> Opti
 pub(super) struct MoveTimes(BTreeMap<u32, Micros>);
 
 impl MoveTimes {
+    /// For each policy whose customers' shares have moved: its id, the tokens withheld, and the whole limit.
     /// See [`Pool::moved_of_customers`].
     fn lacking(&mut self, pool: &Pool, now: Micros) -> Vec<(u32, Tokens, Tokens)> {
         self.0.retain(|id, _| pool.division(*id).is_some());
@@ -49,6 +50,7 @@ impl MoveTimes {
     }
 }
 
+/// Tells the limiter which fraction of each policy's limit is withheld.
 pub(super) fn publish(
     region: &Region<impl Log, impl RegionStore>,
     withheld: Option<&Withheld>,

@@ -27,11 +27,12 @@ const FILL_PERCENT: usize = 75;
 /// Work that no caller waits for pauses while the demand table is this full. Eviction begins earlier, and
 /// makes room.
 const MAINTENANCE_PERCENT: usize = 80;
-/// Replicas are told that memory is lacking once the ledgers are this full, since they hear of it a second
-/// late.
+/// Replicas are told that memory is lacking once the ledgers take this percentage of theirs. It is below 100,
+/// since replicas hear of it a second late.
 const WARNING_PERCENT: usize = 98;
-/// Beyond the cap, customers' additional keys may open one ledger for every `BEYOND_CAP_ONE_IN` existing ones, while
-/// ledgers take less than twice their memory. A ledger without a window counts for [`LEDGER_LASTS`].
+/// Beyond the cap, customers' additional keys may open one ledger for every `BEYOND_CAP_ONE_IN` existing
+/// ones, while ledgers take less than twice their memory. A ledger without a window counts for
+/// [`LEDGER_LASTS`].
 const BEYOND_CAP_ONE_IN: usize = 4;
 const LEDGER_LASTS: Micros = Micros::seconds(3_600);
 
@@ -43,10 +44,12 @@ pub(super) struct LedgerMemory {
     percent: usize,
     last_lack: LastOccurrence,
     is_lacking: bool,
+    /// Shares out the extra ledgers that customers' additional keys may open once memory is full.
     beyond_cap: KeyRoom,
 }
 
 impl LedgerMemory {
+    /// Whether the ledgers take half of their memory or more.
     pub(super) fn is_short(&self) -> bool {
         self.percent >= 50
     }

@@ -10,6 +10,7 @@ use quorate_region::Region;
 use quorate_region::pace::LastOccurrence;
 use quorate_store::{ConsentTicket, RegionStore, Session};
 
+/// The member's offer that a standby may continue its dataset.
 #[derive(Debug, Default)]
 pub(super) struct StandbyOffer {
     /// Assumes a standby that the pool does not list, as in the simulation.
@@ -58,7 +59,7 @@ impl StandbyOffer {
             }
             return self.proposed.retry(now).then_some(Op::Join(Join { region: me, previous, nonce }));
         }
-        // The store looks at the requirement only when it attaches, so it must have been attached since.
+        // The store checks for required consent only when it attaches, so offer only while it is attached.
         let session = region.session().filter(|_| region.is_attached() && pool.cluster().can_lease())?;
         let is_offered = current == session.nonce && pool.cluster().offered_dataset(me).is_some();
         if is_offered || !self.proposed.retry(now) {

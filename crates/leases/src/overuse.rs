@@ -25,9 +25,10 @@ const SEARCHES_MAX: usize = 4_096;
 /// Usage from before a change may still be unreported, so each search is repeated after these times.
 const REPEAT_AFTER: [Micros; 3] = [Micros::ZERO, Micros::seconds(2), Micros::seconds(30)];
 
-/// The rows of one customer, or of all.
+/// Selects the rows of usage of one customer, or with `None` all rows.
 type RowFilter = Option<CustomerId>;
 
+/// Searches the rows of usage for buckets that have spent more than a lowered quota allows.
 #[derive(Debug, Default)]
 pub(super) struct OveruseSearch {
     /// The policy version, the customers' revision and the count of reductions at the last check.

@@ -23,13 +23,15 @@ use std::sync::Arc;
 /// The level of absent buckets until the store's clock is read: empty and not refilling.
 const EMPTY: InitialLevel = InitialLevel { level: Tokens::ZERO, at: Micros(i64::MAX / 4) };
 
+/// Keeps the limiter's policies in step with the pool's, and acknowledges each version.
 #[derive(Debug, Default)]
 pub(super) struct PolicyActivation {
     unmatched_allowed: bool,
     version: u64,
-    /// A policy change was settling at the last look.
+    /// A policy change was still settling at the last check.
     was_settling: bool,
-    /// The active shares are capped in all windows, until the pool knows which ones a change concerns.
+    /// Some shares are capped in every window, because the pool does not yet know which windows a change
+    /// affects.
     has_open_caps: bool,
     /// When reading the pool's policies last changed the active ones.
     activated: LastOccurrence,

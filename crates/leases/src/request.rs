@@ -38,6 +38,7 @@ pub(super) struct ProposalBatch {
     /// The bucket and sequence number of each lease request.
     requests: Vec<(BucketId, u64)>,
     span: Option<Span>,
+    /// Ledgers are scarce, so only customers get new standing allotments.
     saves_memory: bool,
 }
 
@@ -46,7 +47,9 @@ struct PreparingBucket {
     bucket: BucketId,
     plan: LeasePlan,
     spec: BucketSpec,
+    /// The parts of their leases that regions keep in a partition.
     keeping: LeaseRetention,
+    /// The incarnation that the region's recorded lease lasts for, if it is tied to one.
     held_in: Option<Incarnation>,
     /// The last known level before the call, and its time.
     level_before: (Tokens, Micros),
@@ -55,8 +58,9 @@ struct PreparingBucket {
 }
 
 impl PreparingBucket {
-    /// Tells the limiter what a token bucket is about to return. Callers may see the smaller lease before
-    /// the lease loop does, and would take the difference for a grant on its way.
+    /// Tells the limiter how many tokens a token bucket is about to return. Callers may see the smaller lease
+    /// before the lease loop does, and would otherwise expect the missing tokens to be on their way to the
+    /// store.
     fn announce_return(&self, borrowed: &Borrowed, store_now: Micros) {
         let (LeaseCeiling::Rate(ceiling), Some(tracked)) = (self.plan.ceiling, borrowed.get(&self.bucket))
         else {
@@ -187,7 +191,7 @@ impl ProposalBatch {
     }
 }
 
-/// What the store must do for each plan.
+/// The store's `prepare` call for each plan, and what the lease request will need afterwards.
 fn store_calls(
     region: &Region<impl Log, impl RegionStore>,
     borrowed: &Borrowed,

@@ -46,12 +46,13 @@ struct LoweredBucket {
     confirmed: LastOccurrence,
 }
 
-/// What a bucket lacked of its target when it was lowered.
+/// How far a bucket was below a correction's target when the region checked it for excess.
 #[derive(Clone, Copy, Debug, Default)]
 struct Shortfall {
     tokens: Tokens,
-    /// Where one region serves: the empty burst that the target leaves a token bucket. Leases bring their
-    /// tokens with burst, so less room means that refunds or refill have made up for some of the `tokens`.
+    /// Where one region serves: the empty burst that a token bucket has at the target. Leases bring their
+    /// tokens with burst, so less empty burst means that refunds or refill have made up for some of the
+    /// `tokens`.
     empty_burst: Option<Tokens>,
 }
 

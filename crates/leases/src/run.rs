@@ -44,10 +44,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// How long after the cluster's founding a partition is ignored, because the first election looks like one.
+/// For this long after the cluster's founding a partition is ignored, because the first election looks like
+/// one.
 const FOUNDING_GRACE: Micros = Micros::seconds(2);
 
-/// What a region logs when the log begins to be slow.
+/// The log message of a region whose lease requests begin to be answered late.
 pub const LATE_LINE: &str =
     "a lease request is late, so policies with `on_partition: local`, if any, are decided alone";
 
@@ -58,7 +59,7 @@ pub struct LoopProgress {
     pub policies: u64,
     /// The region's epoch, once it has joined under the current store session.
     pub epoch: Option<u64>,
-    /// A new region has joined, and has yet to mark its buckets as full.
+    /// The region has joined for the first time, and has yet to mark its buckets as full.
     pub is_filling: bool,
     /// The memory for leases is full, so further buckets get no lease.
     pub lacks_memory: bool,
@@ -66,8 +67,8 @@ pub struct LoopProgress {
     pub is_slow: bool,
     /// Whether a standby may continue the region's data. `None` until the member has caught up with the log.
     pub has_standby: Option<bool>,
-    /// On a standby: the latest time until which it may keep replicas spending, on its monotonic clock. The
-    /// member can start another dataset only after that.
+    /// On a standby: until when it may let replicas spend, on its monotonic clock. The member can start
+    /// another dataset only after that.
     pub replicas_may_spend_until: Option<Micros>,
 }
 
@@ -100,6 +101,7 @@ pub struct LeaseLoop<L, S> {
     debts: DebtPublisher,
     /// The pool's record of what the region's dataset lacks, as of the last check.
     gaps: Option<Gaps>,
+    /// When the loop last handed buckets that were decided alone back to the pool.
     last_hand_back: LastOccurrence,
     accounting: Accounting,
     pauses: PauseExchange,
@@ -187,7 +189,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self
     }
 
-    /// Says whether the region has a standby that the pool does not know.
+    /// Makes the loop assume a standby that the pool does not list, as in the simulation.
     #[must_use]
     pub fn presuming_standby(self, has_standby: bool) -> Self {
         Self { offer: StandbyOffer::presuming_standby(has_standby), ..self }
@@ -330,7 +332,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         region.core().metrics().buckets.set(i64::try_from(self.borrowed.len()).unwrap_or(i64::MAX));
     }
 
-    /// Whether the lease loop should declare an outage.
+    /// Whether the region is cut off: its proposals get no answer, or its copy of the pool is stale.
     fn finds_outage(&self, now: Micros) -> bool {
         let is_silent = self.proposals.contact().cut_off_at().is_some_and(|at| at <= now);
         let is_partitioned =
@@ -386,7 +388,8 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         }
     }
 
-    /// Follows the policies, proposes operations that have not taken effect, and updates the store.
+    /// Runs the loop's background parts: follows the policies, proposes the operations that are due, and
+    /// updates the store.
     async fn run_parts(&mut self) {
         let now = clock::now();
         if self.region.has_other_node() || self.policies.await_replicas(self.region.core()) {

@@ -38,7 +38,7 @@ pub(super) struct Joining {
     joined: LastOccurrence,
     named_dataset: LastOccurrence,
     described: LastOccurrence,
-    /// There is no need to mark the store's absent buckets as full: that is done, or an earlier session may
+    /// The store's absent buckets must not be marked as full: that is done already, or an earlier session may
     /// have spent from them.
     marked_full: bool,
 }

@@ -27,13 +27,16 @@ use std::sync::Arc;
 const ROUND_TIME: Micros = Micros::millis(20);
 /// The most customers' buckets that wait to be read.
 const READS_MAX: usize = 65_536;
-/// How long a change is remembered, to be repeated after a recovery: no recovery uses a copy that lags by
-/// over a minute, and a search takes some time. Of the changes within one `MERGED_WITHIN`, the first stands for all.
+/// How long a change is remembered, so that its work can be repeated after the store's recovery. No recovery
+/// uses a copy that lags by over a minute, and a search takes some time.
 const REPEATED_FOR: Micros = Micros::seconds(120);
+/// Of the changes within this time, only the first is remembered, which covers the others.
 const MERGED_WITHIN: Micros = Micros::seconds(5);
 
+/// Extends the store's keys of token buckets whose rate has been lowered.
 #[derive(Debug, Default)]
 pub(super) struct SlowedBuckets {
+    /// The active policies at the last check.
     seen: Option<Arc<ActivePolicies>>,
     /// For each recent change that has slowed a bucket: when it came, and the policies before it.
     recent_changes: VecDeque<(Micros, Arc<ActivePolicies>)>,
@@ -46,6 +49,7 @@ pub(super) struct SlowedBuckets {
     retry_at: Micros,
 }
 
+/// A scan of the store that extends the keys of slowed buckets.
 #[derive(Debug, Default)]
 struct ProlongSearch {
     slowdowns: Slowdowns,

@@ -34,10 +34,14 @@ use quorate_usage::Leases as _;
 const PAGE: usize = 512;
 /// The sweep pauses while more proposals than this are in flight.
 const PROPOSALS_MAX: usize = 32;
+/// The time between two steps while nothing presses.
 const GAP_IDLE: Micros = Micros::seconds(1);
+/// The time between two steps while memory is short.
 const GAP_SHORT_OF_MEMORY: Micros = Micros::millis(200);
+/// The time between two steps while leases must shrink to a lowered limit.
 const GAP_FITTING: Micros = Micros::millis(10);
-/// Short of memory, a region returns the oldest one in this many leases, but none younger than [`RETURNED_AGE_MIN`].
+/// Short of memory, a region returns the oldest one in this many leases, but none younger than
+/// [`RETURNED_AGE_MIN`].
 const RETURNED_ONE_IN: usize = 4;
 const RETURNED_AGE_MIN: Micros = Micros::seconds(30);
 /// How long an idle lease of a long sliding window stays after the window has passed.
@@ -51,7 +55,7 @@ pub(super) struct Sweep {
     next_at: Micros,
     /// The newest policy version that the region uses.
     version: u64,
-    /// Set until all leases fit that version.
+    /// The policies whose leases must shrink. `None` once all leases fit `version`.
     fitting: Option<ShrunkPolicies>,
     /// Set until a pass has looked for the windows and sliding limits that this version overdraws.
     seeks_overdrawn: bool,
@@ -61,6 +65,7 @@ pub(super) struct Sweep {
     region_returns: u64,
 }
 
+/// A change of policies that the region's leases must be fitted to.
 #[derive(Debug)]
 struct ShrunkPolicies {
     /// The sorted ids of the policies that have shrunk or gone.

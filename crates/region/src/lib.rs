@@ -20,7 +20,7 @@ use std::sync::Arc;
 /// The log target. Operators filter by it, so it differs from the module's name.
 const LOG_TARGET: &str = "quorate::leases::region";
 
-/// The region's log, store, limiter and identity. Only the loop itself changes this; its parts read it.
+/// The region's log, store, limiter and identity. Only the lease loop itself changes this; its parts read it.
 pub struct Region<L, S> {
     raft: L,
     pool: SharedPool,
@@ -117,6 +117,7 @@ impl<L: Log, S: RegionStore> Region<L, S> {
         self.store.dataset_origin().start <= self.store.now()
     }
 
+    /// What a failover of the region's store does to the parts of leases that are kept in a partition.
     pub fn failovers(&self) -> Failovers {
         if self.store.hides_failovers() {
             Failovers::Hidden
@@ -186,6 +187,7 @@ impl<L: Log, S: RegionStore> Region<L, S> {
         self.epoch = joined;
     }
 
+    /// Makes this the region of a standby that has taken over from its member.
     pub fn take_over(&mut self, takeover: Takeover) {
         self.takeover = Some(takeover);
     }

@@ -1,4 +1,4 @@
-//! How much the lease loop does at a time, and how soon it tries again.
+//! How much the lease loop and its parts do at a time, and how soon they try again.
 
 use quorate_quota::amount::Micros;
 use quorate_quota::lease_times::LOOP_PAUSE_MAX;

@@ -23,6 +23,7 @@ use std::sync::Arc;
 /// The first byte of an edition that is encoded without its customers.
 const WITHOUT_CUSTOMERS: u8 = 2;
 
+/// One numbered set of policies, as the member publishes it in the store.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Edition {
     /// The edition's number, by which the [`ReplicaGate`](quorate_store::link::ReplicaGate) admits it.

@@ -28,9 +28,9 @@ use tokio::sync::Notify;
 
 /// A member that has not published for this long counts as away.
 const AWAY_AFTER: Micros = Micros::seconds(3);
-/// The first pause of a replica that cannot serve. It doubles up to half a period.
+/// How soon a replica that cannot serve reads the publication again. The pause doubles up to half a period.
 const RETRY_MIN: Micros = Micros::millis(10);
-/// The most buckets in a status.
+/// How many of its busiest buckets a replica lists in a status.
 const HOT_BUCKETS_MAX: usize = 32;
 
 /// How long statuses must fail before Redis counts as refusing them. They fail briefly at each change of
@@ -71,6 +71,7 @@ pub struct Follower<S> {
 
 #[derive(Debug, Default)]
 struct FollowerState {
+    /// Which editions the store admits, as last read.
     gate: Option<ReplicaGate>,
     /// The dataset of `gate`.
     dataset_id: u64,
@@ -220,12 +221,13 @@ impl<S: ReplicaLink> Follower<S> {
             let _ = tokio::time::timeout(pause.to_duration(), self.published.notified()).await;
             let before = std::mem::replace(&mut dataset_id, self.store.dataset().map(|dataset| dataset.id));
             if dataset_id != before {
-                // The member is about to publish there.
+                // The store has a new dataset, in which the member is about to publish.
                 retry = RETRY_MIN;
             }
         }
     }
 
+    /// Keeps handing the buckets that the replica has decided alone back to the pool.
     async fn hand_back(&self) -> Infallible {
         let store = self.store(self.store.clone());
         loop {
@@ -316,6 +318,7 @@ impl<S: ReplicaLink> Follower<S> {
         Some((newest, Some(refusal)))
     }
 
+    /// Passes a `bulletin` of this `age` on to the replica's limiter.
     fn apply(&self, bulletin: Bulletin, age: Micros, shared: SharedClock) {
         let (core, mut state) = (&self.core, self.state());
         state.admin_url = Some(bulletin.admin_url);

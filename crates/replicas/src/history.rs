@@ -25,6 +25,7 @@ pub enum ReplicaHistory {
 }
 
 impl ReplicaHistory {
+    /// Which other daemons may be using the member's store.
     #[must_use]
     pub fn other_daemons(self) -> OtherDaemons {
         match self {

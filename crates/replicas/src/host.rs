@@ -13,7 +13,7 @@ use quorate_store::link::ReplicaLink;
 use std::convert::Infallible;
 use std::sync::Arc;
 
-/// A replica that is stopped together with its member says so within this time.
+/// A replica that is stopped together with its member reports that within this time.
 const STOPPING_WITHIN: Micros = Micros::millis(800);
 
 /// Publishes the member's edition, and passes its replicas' demand to the lease loop.

@@ -29,7 +29,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 
-/// Older reports are dropped, and requests count as waiting for this long after a report.
+/// A replica's report is dropped if it is older than this. Its requests count as waiting for as long.
 const REPORT_LIFETIME: Micros = Micros::seconds(1);
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 /// The most replies and opened accounts on their way to the store. Replicas ask again for any that are
@@ -41,6 +41,7 @@ const CORRECTED_MAX: usize = 64;
 /// A replica's id and a bucket.
 type Waiter = (u64, BucketId);
 
+/// The member's state while it reads and answers its replicas' reports.
 struct Inbox<'a, S> {
     store: &'a S,
     core: &'a Core,
@@ -315,6 +316,8 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         self.reply(waiter, policy, outcome);
     }
 
+    /// Queues news of a bucket for a replica: what the pool has, and the `outcome` of its waiting requests,
+    /// if any.
     fn reply(&mut self, (replica, bucket): Waiter, policy: u32, outcome: Option<LeaseOutcome>) {
         let demand = self.core.demand().get(policy, &bucket);
         let window =
@@ -356,6 +359,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         )
     }
 
+    /// Opens a `split` quota's account for the replicas, and writes the result to the store.
     fn open(&mut self, request: &OpenRequest) -> Option<()> {
         let time =
             (self.core.time().now()?, self.core.time().for_store(request.past.counted(request.window))?);

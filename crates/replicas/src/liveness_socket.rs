@@ -29,8 +29,9 @@ const HASH_MASK: u64 = (1 << HASH_BITS) - 1;
 const MESSAGE_BYTES: usize = 9;
 /// The most watchers of one socket: enough for a member, a standby and their successors.
 const WATCHERS_MAX: usize = 8;
+/// The most connections that wait to be accepted.
 const QUEUE_MAX: i32 = 16;
-/// A request whose call has failed is in the backlog within this time.
+/// After a failed store call, the request's charge is in the replica's backlog within this time.
 const DEFERRED_WITHIN: Micros = Micros::millis(500);
 
 fn hash(text: &str) -> u64 {

@@ -46,12 +46,13 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     postcard::from_bytes(bytes.strip_prefix(&[FORMAT])?).ok()
 }
 
-/// The member's state that changes too often for the edition.
+/// The member's state that changes often, published about once a second. The policies are in the edition.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Bulletin {
     /// The policy version of the newest edition.
     pub version: u64,
     pub admin_url: String,
+    /// The cluster time, once the member knows it.
     pub time: Option<Agreed>,
     pub is_partitioned: bool,
     pub lease_latency: Micros,
@@ -145,8 +146,9 @@ pub(super) struct ReplicaReport {
     pub from: u64,
     pub sent_at: Micros,
     pub demand: Vec<Demand>,
-    /// The policies and buckets whose pool levels the replica needs.
+    /// The buckets, each with its policy's id, whose level in the pool the replica asks for.
     pub inquiries: Vec<(u32, BucketId)>,
+    /// Requests that the member open the accounts of `split` quotas.
     pub open: Vec<OpenRequest>,
     pub status: Option<ReplicaStatus>,
     /// The [name](quorate_limiter::demand::BucketDemand::name) of each bucket in `demand`.
@@ -215,10 +217,10 @@ pub(super) struct ReplicaStatus {
 /// A message from the member to one replica.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct NewsBatch {
-    /// There is a publication that should not wait for the replica's next look.
+    /// The member has published a change, so the replica should read it now.
     pub has_published: bool,
     pub buckets: Vec<BucketNews>,
-    /// What waiting could bring each of `buckets`.
+    /// For each of `buckets`: the tokens that the region could get from the pool and other regions.
     pub reaches: Vec<Option<Reach>>,
     /// For each of `buckets`: the usage that the log has, apart from the count in the store.
     pub used_elsewhere: Vec<i64>,

@@ -36,7 +36,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// How long a replaced edition stays valid. It exceeds [`PUBLISH_PERIOD`].
+/// How long a replaced edition stays valid, so that replicas can read the new one. It exceeds
+/// [`PUBLISH_PERIOD`].
 const ADOPT_WITHIN: Micros = Micros::millis(2_000);
 /// A region that has had no replica for this long is treated as a single daemon again.
 const RETIRE_AFTER: Micros = Micros::seconds(600);
@@ -61,6 +62,7 @@ pub struct HostConfig {
     pub usage: Arc<ReplicaUsage>,
 }
 
+/// Writes the member's policies, customers and bulletin to the store, for its replicas.
 pub(super) struct Publisher<S, H> {
     pub store: S,
     pub core: Arc<Core>,
@@ -124,6 +126,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         publisher
     }
 
+    /// Tells the store, the limiter and the accounts whether the region has, or has had, replicas.
     fn apply(&mut self, history: ReplicaHistory) {
         self.known_history = history;
         self.store.expect(history.other_daemons());
@@ -225,6 +228,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         self.store.publish(session, None).await == Ok(true)
     }
 
+    /// Reads the publication that an earlier session has left in the store, and takes over its time and
+    /// faults.
     async fn read(&self, session: Session) -> Result<LastPublication, StoreError> {
         // Replicas must not find tokens in the store that the member has spent during an outage.
         self.core.repay_fallback(&self.store).await?;
@@ -278,6 +283,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         Ok(())
     }
 
+    /// Publishes the bulletin if it has news or is due, and a new edition if the policies have changed.
     async fn publish(&mut self, published: &mut LastPublication) -> Result<(), StoreError> {
         self.write_customers(published).await?;
         let now = clock::now();
@@ -315,7 +321,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         }
         let session = published.session;
         if is_new {
-            // The clock keeps numbers growing across sessions, and the id keeps those of two datasets apart.
+            // Edition numbers come from the clock, so they grow across sessions. The dataset's id keeps those
+            // of two datasets apart.
             let by_clock = session.dataset_id / 2 + shared.now().0.unsigned_abs();
             published.newest = by_clock.max(published.newest + 1);
         }

@@ -23,28 +23,31 @@ use tokio::time::sleep;
 
 /// The least time between two reports of unmet demand: one round of the lease loop.
 const GAP_MIN: Micros = Micros::millis(10);
-/// Divides the usual gap between reports while requests wait for the next one.
+/// While requests wait for the next report, the gap between reports is this many times shorter.
 const URGENT_DIVISOR: i64 = 5;
 /// The reporter asks again if the member's answer is this late.
 const ASK_AGAIN_AFTER: Micros = Micros::millis(200);
-/// The news of a failed lease request counts for this long. A busy bucket gets newer news meanwhile.
+/// After news of a failed lease request, the bucket counts as blocked for this long. A busy bucket gets newer
+/// news meanwhile.
 const FAILURE_COUNTS_FOR: Micros = Micros::seconds(1);
 /// A bucket without requests for this long is dropped.
 const FORGET_AFTER: Micros = Micros::seconds(10);
 /// The most buckets in one message.
 const MESSAGE_BUCKETS_MAX: usize = 1_024;
 
+/// A bucket whose demand the replica reports to its member.
 struct ReportedBucket {
     demand: Arc<BucketDemand>,
-    /// As of the last report: the cost of the waiting requests, and when the level was seen.
+    /// As of the last report: the cost of the waiting requests, and the time of the bucket's known level.
     reported: (Tokens, Micros),
     /// The largest cost among the waiting requests.
     largest: Tokens,
-    /// When the reporter asked for an outcome that is still to come.
+    /// When the reporter asked the member for a lease, while the answer is still to come.
     asked: Option<Micros>,
     used_at: Micros,
 }
 
+/// A replica's task that exchanges demand and news of leases with the member.
 pub(super) struct Reporter<'a, S> {
     pub id: u64,
     pub store: &'a S,
@@ -55,6 +58,7 @@ pub(super) struct Reporter<'a, S> {
     pub published: &'a Notify,
 }
 
+/// The buckets that a replica has used lately, and how soon their demand must be reported.
 #[derive(Default)]
 struct ReportedBuckets {
     tracked: BTreeMap<BucketId, ReportedBucket>,
@@ -249,7 +253,7 @@ impl ReportedBuckets {
             let Some(tracked) = self.tracked.get_mut(bucket) else { return false };
             let sampled = tracked.sample(now, shared);
             let demand = &tracked.demand;
-            // This keeps the level fresh.
+            // Reading the pool's level asks the member again if that level is old.
             pool.level(demand.policy, *bucket);
             let lacks = sampled.is_some_and(|d| (d.sample.denied + d.sample.queued).is_positive());
             self.is_short |=

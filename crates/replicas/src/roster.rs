@@ -17,8 +17,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 const SILENCE_MAX: Micros = Micros::seconds(5);
 /// The most listed replicas. Further ones still serve callers.
 const REPLICAS_MAX: usize = 10_000;
-/// A second's traffic enters the member's meter in this many parts, one per [`Roster::tick`]. All at once, it
-/// would count twice in some readings and not at all in others.
+/// A replica's traffic of one second enters the member's meter in this many parts, one per [`Roster::tick`].
+/// Added at once, it would count twice in some of the meter's readings and not at all in others.
 pub(super) const TICKS_PER_PERIOD: i64 = 10;
 
 /// A replica, as of its last status.
@@ -35,6 +35,7 @@ pub struct KnownReplica {
     heard_at: Micros,
 }
 
+/// The member's list of its live replicas.
 #[derive(Debug, Default)]
 pub struct Roster {
     state: Mutex<RosterState>,
@@ -69,6 +70,7 @@ impl Roster {
         self.state().replicas.values().map(|replica| replica.new_buckets).fold(0, u64::saturating_add)
     }
 
+    /// Takes in a status of the replica `id`: lists it, and adds its traffic to the member's metrics.
     pub(super) fn record(&self, core: &Core, id: u64, status: ReplicaStatus) {
         let ReplicaStatus { name, version, is_ready, policies_version, uptime, new_buckets, .. } = status;
         for (counter, count) in core.metrics().replicas.decisions.iter().zip(status.requests) {

@@ -16,7 +16,7 @@ pub struct ReplicaStore<S> {
     pub(super) store: S,
     pub(super) accounts: Arc<RemoteAccounts>,
     pub(super) pool: Arc<RemotePool>,
-    /// Hears of a failure before any request is admitted without the store.
+    /// Told of each failed store call, before any request is admitted without the store.
     pub(super) liveness_socket: Option<Arc<LivenessSocket>>,
 }
 

@@ -10,7 +10,8 @@ use quorate_quota::amount::Micros;
 use quorate_store::link::FAILOVER_GRACE;
 use quorate_store::{SessionOwner, TAKEOVER_AFTER};
 
-/// After a longer gap between two looks, the store may have been down for the member too.
+/// If the standby could not read the store for longer than this, the store may have been down for the member
+/// too.
 const POLL_GAP_MAX: Micros = Micros::seconds(2);
 
 /// What a standby should do. `node` is the Raft node id of the region's member.

@@ -167,6 +167,7 @@ impl UnbilledReplicas {
         }
     }
 
+    /// Reads the unbilled list, and combines it with the replicas' last statuses.
     async fn read_list(&self, store: &impl ReplicaLink) -> Result<UnbilledReading, StoreError> {
         let time = store.shared_clock().ok_or(StoreError::Unavailable)?.now();
         let listed = store.absent_since(time - LATE_AFTER).await?;
@@ -209,7 +210,7 @@ impl UnbilledReplicas {
         if answered_for >= ABSENT_AFTER {
             fates.extend(reading.absent.iter().map(|entry| (*entry, ReplicaFate::Silent)));
         }
-        // The statuses that have waited for the member come first.
+        // Wait until the statuses that queued up during an outage have been read.
         if answered_for >= LATE_AFTER {
             let open = gaps_in_log.iter().filter(|(_, is_open)| **is_open).map(|(entry, _)| entry);
             let ended = reading.late.iter().chain(open).filter(|entry| has_ended(**entry));

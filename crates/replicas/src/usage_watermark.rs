@@ -1,4 +1,5 @@
-//! A replica's side of the [unbilled list](super::unbilled): it says until when the store has all its usage.
+//! A replica's side of the [unbilled list](super::unbilled): it writes its *watermark*, the time up to which
+//! the store has all its usage.
 
 use super::liveness_socket::LivenessSocket;
 use super::messages::{PUBLISH_PERIOD, UsageStatus};
@@ -13,13 +14,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::time::sleep;
 
-/// For this long after a loss of data, each status has the last answers. They are repeated because a status
-/// may get lost.
+/// For this long after a loss of data, each status carries the last usage totals that the store answered.
+/// They are repeated because a status may get lost.
 const REPEATED_FOR: Micros = Micros::seconds(4);
 /// The most answers in a status, and how far they reach back.
 const ANSWERS_MAX: usize = 8_192;
 const ANSWERS_SPAN: Micros = Micros::seconds(8);
 
+/// Keeps the replica's entry on the unbilled list up to date.
 #[derive(Debug)]
 pub(super) struct UsageWatermark {
     id: u64,
@@ -107,6 +109,7 @@ impl UsageWatermark {
         })
     }
 
+    /// The last usage totals that a dataset answered, if the store has just lost it.
     fn lost_answers(&self, store: &impl ReplicaLink) -> Option<Answers> {
         let (data, now) = (store.dataset()?.id, clock::now());
         let mut datasets = self.datasets.lock().unwrap_or_else(PoisonError::into_inner);

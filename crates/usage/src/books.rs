@@ -1,5 +1,6 @@
-//! Checks in the background that the books of each bucket with usage balance, and has the pool correct those
-//! that do not.
+//! Checks in the background that the *books* of each bucket with usage balance: what it has left and what it
+//! has used must add up to its limit. Has the pool correct those that do not. A *drift* is what a store's
+//! bucket lacks beyond its counted usage.
 //!
 //! The pool's [`Statement`] relies on each store's bucket and count agreeing. So every member walks over the
 //! rows of usage, and reads both in its own store.
@@ -45,15 +46,17 @@ const SUSPECTS_MAX: usize = 16_384;
 /// The most policies that get series in the metrics of unbalanced books.
 const SERIES_MAX: usize = 100;
 
+/// Compares the store's buckets with the pool's statements, a page at a time.
 #[derive(Debug, Default)]
 pub(super) struct Reconciler {
     next_at: Micros,
     pass: BooksPass,
-    /// The next step looks at the advances after this bucket.
+    /// The bucket after which [`Self::return_for_credit`] continues.
     advances_after: Option<BucketId>,
     suspects: BTreeMap<BucketId, Suspect>,
 }
 
+/// One walk over all rows of usage.
 #[derive(Debug, Default)]
 struct BooksPass {
     began: Option<Micros>,
@@ -68,7 +71,9 @@ struct BooksPass {
 struct Suspect {
     policy: u32,
     due: Micros,
+    /// The bucket is read again until this time, even without a mismatch.
     until: Micros,
+    /// The mismatch that the last reading found.
     seen: Option<BooksMismatch>,
 }
 
@@ -80,6 +85,7 @@ struct BooksMismatch {
     on_record: Tokens,
     /// The store has more tokens than the record shows: a crash has kept the region from reporting a refund.
     has_unreported_refund: bool,
+    /// The drift that the region last reported to the pool.
     stated_drift: Tokens,
     /// The difference in the bucket's statement. Zero unless this region may have the pool correct it now.
     difference: Tokens,
@@ -255,6 +261,7 @@ impl Reconciler {
     }
 }
 
+/// Has the lease loop send a lease request for this bucket, which brings its record up to date.
 fn renew(
     region: &Region<impl Log, impl RegionStore>,
     (pool, me): (&Pool, RegionId),
@@ -288,6 +295,7 @@ fn log_correction(
     );
 }
 
+/// Sets the metrics of unbalanced books, by policy.
 fn publish_metrics(
     region: &Region<impl Log, impl RegionStore>,
     pool: &Pool,

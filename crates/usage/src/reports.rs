@@ -1,4 +1,5 @@
-//! Tells the log the region's counts of usage, one report at a time.
+//! Reports the region's usage to the log. The store keeps a *count* for each bucket, and a report carries the
+//! totals of those that have changed. One report is in flight at a time.
 //!
 //! The store is called in the background, so that no lease waits for it. There is one such call at a time,
 //! so each reads later totals than the one before.
@@ -47,19 +48,20 @@ use tokio::time::{Instant, sleep, timeout};
 /// The log target. Operators filter by it, so it differs from the module's name.
 const LOG_TARGET: &str = "quorate::leases::usage";
 
-/// The longest that a report waits until the disk has recorded it. After a crash, the copy of the counts is
-/// usable only with that record.
+/// The longest that a report waits for the copies on disk to record it. After a crash, the copies are usable
+/// only if they know of every report that was sent.
 const DISK_WAIT_MAX: Micros = Micros::millis(250);
 /// The copies of unreported counts may take half as much memory as the ledgers, and at least this.
 const COPY_BYTES_MIN: usize = 32 << 20;
-/// The time between two pages of a copy, if the store cannot mark what is copied.
+/// The time between reading two pages of counts for the copies, if the store cannot mark them as copied.
 const PAGE_GAP: Micros = Micros::millis(100);
 /// How long after a window's end its usage may still come, given requests in flight and the error of cluster
 /// time.
 const USAGE_DELAY_MAX: Micros = Micros::seconds(10);
-/// The longest that a request is in flight.
+/// The longest that a caller's request is in flight.
 const REQUEST_MAX: Micros = Micros::seconds(2);
-/// How long after an outage the region's daemons may still report what they have admitted during it.
+/// For this long after an outage of the store, the region's daemons may still charge what they admitted
+/// during it.
 const DEFERRED_WITHIN: Micros = Micros::seconds(60);
 /// After even the shortest outage, daemons take this long to charge their backlogs and move any excess to
 /// credit.
@@ -74,18 +76,23 @@ type ReportId = (u64, u64);
 /// Moves the counts of usage from the region's store to the log.
 #[derive(Debug, Default)]
 pub struct UsageReports {
+    /// The sequence number of the last report.
     seq: u64,
     pace: ReportPace,
-    /// The call to the store that is under way, and its result until the next step.
+    /// The call to the store that is under way.
     call: JoinSet<Result<StoreCallResult, StoreError>>,
+    /// The result of the last call to the store, until the next step handles it.
     call_result: Option<StoreCallResult>,
     unsent: Option<UnsentReport>,
-    /// When the store last answered, and when it first did after an outage.
+    /// When the store last answered a read of counts.
     store_answered: LastOccurrence,
+    /// When the store first answered after its last outage.
     store_resumed: LastOccurrence,
-    /// When requests may last have passed without the store, and the store's generation at the last look.
+    /// When requests may last have been admitted without the store.
     last_outage: LastOccurrence,
+    /// The store's [generation](RegionStore::generation) at the last check.
     generation: Option<u64>,
+    /// The last report, until the pool has applied it.
     sent: Option<SentUsage>,
     /// Since when reports have been sent without the pool confirming any.
     unconfirmed_since: Option<Micros>,
@@ -105,10 +112,11 @@ pub struct UsageReports {
     /// No replica can charge the store before the next daemon.
     are_replicas_gone: bool,
     settled_after_loss: Vec<(u32, BucketId)>,
-    /// [`Usage::dropped`] at the last look.
+    /// [`Usage::dropped`] at the last check.
     dropped_seen: Option<u64>,
 }
 
+/// A report that has been made, and that the pool has yet to apply.
 #[derive(Debug)]
 struct SentUsage {
     id: ReportId,
@@ -118,7 +126,8 @@ struct SentUsage {
     sent_at: Micros,
 }
 
-/// A report that waits until the disk has the copies' `change` with this number, but no longer than `until`.
+/// A report that waits until the copies on disk include the `change` with this number, but no longer than
+/// `until`.
 #[derive(Debug)]
 struct UnsentReport {
     report: Vec<Op>,
@@ -126,7 +135,7 @@ struct UnsentReport {
     until: Micros,
 }
 
-/// The data whose counts a report of usage carries.
+/// The dataset whose counts a report of usage carries.
 #[derive(Clone, Copy, Debug)]
 enum ReportedDataset {
     /// The store's current dataset. The report may also cover the gaps up to the number `gap`.
@@ -155,6 +164,7 @@ enum StoreCallResult {
     Dropped(EndedWindowsPass),
 }
 
+/// Unreported counts that were read from the store in this `session`, `at` this time.
 #[derive(Debug)]
 struct UsageReading {
     session: Session,
@@ -187,7 +197,7 @@ impl UsageReports {
         let mut is_last = false;
         loop {
             self.await_store_call().await;
-            // The backlog may still reach the store, so it is looked at first.
+            // Check the backlog before the store, since its charges may reach the store in between.
             let is_alone = !core.has_backlog() && (self.are_replicas_gone || !core.replicas().are_expected());
             let found = region.session_store().unreported(1, Listing::Oldest).await.ok()?;
             let (is_alone, is_empty) = (is_alone && !found.is_partial, found.counts.is_empty());
@@ -224,7 +234,7 @@ impl UsageReports {
             .ok();
     }
 
-    /// When a backlog needs the next step.
+    /// When the next step is due, if no event prompts it sooner.
     #[must_use]
     pub fn next_at(&self, now: Micros) -> Micros {
         // No event tells of the disk's progress, or that the local pool has a report.
@@ -302,7 +312,8 @@ impl UsageReports {
         self.ready_report(now)
     }
 
-    /// Takes in what the store has done. Returns counts for a report, with their epoch and cluster time.
+    /// Handles the result of a call to the store. If it read counts for a report, returns them with their
+    /// epoch and cluster time.
     fn handle_call_result(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -365,7 +376,8 @@ impl UsageReports {
         }
     }
 
-    /// Makes a report of what the store has `read` at this `cluster_time`, unless that would tell nothing.
+    /// Makes a report of the counts that the store returned at this `cluster_time`, unless it would have no
+    /// news.
     fn report_read(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -528,11 +540,12 @@ impl UsageReports {
         });
     }
 
+    /// Whether the copies may take more memory.
     fn has_room(&self, region: &Region<impl Log, impl RegionStore>) -> bool {
         self.copies.bytes() < (region.core().ledger_bytes_max() / 2).max(COPY_BYTES_MIN)
     }
 
-    /// Has the store drop the next keys of final windows.
+    /// Has the store delete the next keys of windows whose usage is final.
     fn drop_ended(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -586,11 +599,12 @@ impl UsageReports {
             && core.active().policies().any(|of| defers(&of.policy) && is_selected(&of.policy))
     }
 
+    /// Updates the metrics of the pool's table of usage, and logs usage that it has dropped.
     fn publish_metrics(&mut self, region: &Region<impl Log, impl RegionStore>, usage: &Usage) {
         let metrics = region.core().metrics();
         metrics.usage_rows.set(i64::try_from(usage.size()).unwrap_or(i64::MAX));
         let dropped = usage.dropped().saturating_sub(self.dropped_seen.unwrap_or(u64::MAX));
-        // A log that is replayed drops nothing anew.
+        // Before the join the log is only replayed, so what it drops has been counted already.
         self.dropped_seen = region.epoch().map(|_| usage.dropped());
         if dropped > 0 {
             metrics.usage_dropped.inc_by(dropped);
@@ -625,8 +639,8 @@ fn usage_in(report: &Op) -> Option<&UsageReport> {
     }
 }
 
-/// The operations to propose for a `report` of these `counts` from the dataset `dataset_id`: those that it depends
-/// on, and then the report.
+/// The operations to propose for a `report` of these `counts` from the dataset `dataset_id`: those that it
+/// depends on, and then the report.
 fn ops_with_report(
     region: &Region<impl Log, impl RegionStore>,
     report: Op,
@@ -648,7 +662,7 @@ fn row_limit(region: &Region<impl Log, impl RegionStore>) -> Option<Op> {
     (usize::try_from(rows) != Ok(USAGE_ROWS_MAX) && can_limit_rows(region)).then_some(Op::LimitUsage(rows))
 }
 
-/// The advances among the `counts` that a `report` has read in the dataset `dataset_id`.
+/// The operation that reports what credit has paid in a quota's place, from the `counts` of a usage report.
 fn advances(
     region: &Region<impl Log, impl RegionStore>,
     &UsageReport { region: me, epoch, seq, .. }: &UsageReport,
@@ -685,6 +699,7 @@ fn can_limit_rows(region: &Region<impl Log, impl RegionStore>) -> bool {
     region.pool().cluster().feature_level() >= KEEPS_ROOM
 }
 
+/// Groups the `counts` by policy and window, as a report carries them.
 fn by_period(pool: &Pool, counts: &[StoredCount]) -> Vec<(UsagePeriod, Vec<UsageCount>)> {
     let mut labelled: Vec<(UsageLabel, i64)> =
         counts.iter().filter_map(|count| Some((UsageLabel::decode(&count.label)?, count.total))).collect();

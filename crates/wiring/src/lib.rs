@@ -63,6 +63,7 @@ impl Wiring {
         }
     }
 
+    /// The settings of a region file.
     pub fn of(config: &Config) -> Self {
         Self {
             region: config.region.clone(),
@@ -160,6 +161,7 @@ fn admin_url(config: &Config) -> String {
     })
 }
 
+/// The machine's host name, or `localhost` if it is unknown.
 pub fn host_name() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").or_else(|_| std::env::var("HOSTNAME"));
     name.map_or_else(|_| "localhost".into(), |name| name.trim().into())

@@ -5,8 +5,8 @@ use super::types::BorrowerInput;
 /// Growth of a debt is reported once it exceeds this part of the limit.
 const REPORT_PERCENT: i64 = 5;
 
-/// Whether a debt has begun, grown or ended since the last report. False while the region `awaits_returns`
-/// for waiting requests, since a report would void their claim.
+/// Whether a debt has begun, grown or ended since the last report. False while waiting requests still expect
+/// tokens from other regions (`awaits_returns`), since a report would cancel their claim.
 pub(super) fn must_report(state: &BorrowerInput<'_>, awaits_returns: bool) -> bool {
     if awaits_returns && state.waiting() > state.level.or_zero() {
         return false;

@@ -8,7 +8,8 @@ const INSISTING_FOR: Micros = Micros::seconds(2);
 /// The most that [`INSISTING_FOR`] grows to. It doubles each time that callers leave before they use their
 /// turn.
 const INSISTING_FOR_MAX: Micros = Micros::seconds(16);
-/// A caller who could not wait for its lease is back within this time: `ExpectedRetry-After` has whole seconds.
+/// A caller who was denied for lack of a lease retries within this time, given that `Retry-After` has whole
+/// seconds.
 const RETRIES_WITHIN: Micros = Micros::millis(2_500);
 
 #[derive(Clone, Debug)]
@@ -28,6 +29,7 @@ pub(super) struct Denials {
     streak_required: Micros,
 }
 
+/// A denied request whose caller is expected to send it again.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ExpectedRetry {
     pub(super) cost: Tokens,
@@ -57,6 +59,7 @@ struct DenialStreak {
     retry_by: Micros,
     /// The cost of the last denied request.
     cost: Tokens,
+    /// The region has booked a turn for these callers.
     has_booked: bool,
 }
 

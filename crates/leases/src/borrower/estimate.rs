@@ -13,10 +13,11 @@ const SPAN_MAX: Micros = Micros::seconds(60);
 /// within `STEADY_PERCENT` of it.
 const STEADY_FACTOR: i64 = 5;
 const STEADY_PERCENT: (i64, i64) = (65, 135);
-/// The least number of requests that shows a rate. Demand counts as stopped once this many fail to come.
+/// It takes this many requests to estimate a rate. Demand counts as stopped after a silence in which this
+/// many were expected.
 const FEW_REQUESTS: i64 = 8;
-/// Each sample with a request decays the longest pause to this percentage. So does the largest cost, once it
-/// is older than [`LARGEST_COST_KEPT_FOR`].
+/// Each sample with a request shrinks the remembered longest pause to this percentage. The largest cost
+/// shrinks likewise once it is older than [`LARGEST_COST_KEPT_FOR`].
 const DECAY_PERCENT: i64 = 90;
 const LARGEST_COST_KEPT_FOR: Micros = Micros::seconds(2);
 /// How long a pause that was mistaken for the end of demand is kept from decaying. Each such mistake costs a

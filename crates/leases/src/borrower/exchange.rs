@@ -18,9 +18,9 @@ use quorate_quota::lease_times::LEASE_MAX;
 const REQUEST_GAP_MIN: Micros = Micros::millis(200);
 /// The longest backoff after lease requests that brought nothing.
 const BACKOFF_MAX: Micros = Micros::seconds(2);
-/// How many urgent lease requests in a row may skip the usual gap. The count restarts after [`EARLY_COUNT_LASTS`] without
-/// a lease request.
+/// How many urgent lease requests in a row may skip the usual gap.
 const EARLY_REQUESTS_MAX: u8 = 4;
+/// The count of urgent lease requests restarts after this long without a lease request.
 const EARLY_COUNT_LASTS: Micros = Micros::millis(500);
 /// An unanswered request counts as lost once the local pool has applied an entry that is later by this time,
 /// and by three round trips.
@@ -29,7 +29,8 @@ const LOST_AFTER_MIN: Micros = Micros::millis(500);
 const TIMEOUT_MIN: Micros = Micros::millis(1_500);
 const TIMEOUT_MAX: Micros = Micros::seconds(6);
 
-/// One bucket's exchange with the pool. Times are on the daemon's monotonic clock.
+/// One bucket's lease requests to the pool, and the answers read so far. Times are on the daemon's monotonic
+/// clock.
 #[derive(Clone, Debug)]
 pub(super) struct LeaseExchange {
     /// The newest request's sequence number. It starts from the clock, so it keeps growing when a borrower
@@ -37,8 +38,8 @@ pub(super) struct LeaseExchange {
     seq: u64,
     /// The newest request. `None` before the first.
     sent: Option<SentLeaseRequest>,
-    /// Whether `sent` is unanswered. Until it is answered, the region must ignore pushes of the previous
-    /// record: the pool may have granted to others what the request gave up.
+    /// Whether `sent` is unanswered. Until it is answered, the region must ignore later additions (*pushes*)
+    /// to the previous record: the pool may have granted to others what the request gave up.
     is_in_flight: bool,
     read: ReadRecord,
     held: HeldLease,
@@ -49,6 +50,7 @@ pub(super) struct LeaseExchange {
     answered_at: Micros,
     /// The wait before asking for more, which doubles while requests bring nothing.
     backoff: Micros,
+    /// How long the request in flight may go unanswered before another replaces it.
     timeout: Micros,
     /// How many recent requests have skipped the usual gap.
     early_requests: u8,
@@ -121,6 +123,7 @@ impl LeaseExchange {
         *self = Self { seq: new.seq.max(self.seq), read: self.read, ..new };
     }
 
+    /// See [`Borrower::adopt`](super::Borrower::adopt).
     pub(super) fn adopt(&mut self, record: &LeaseRecord, most: RateAndBurst, until: Micros) {
         if self.sent.is_none() {
             let timed = record.stays_in().is_none().then_some(until);
@@ -229,13 +232,14 @@ impl LeaseExchange {
         self.awaits_answer(state.now) && self.sent.is_some_and(serves)
     }
 
-    /// Whether the region has asked for more, and has got nothing since.
+    /// Whether the region has asked for more and got nothing since, so that it waits longer before it asks
+    /// again.
     pub(super) fn is_backing_off(&self) -> bool {
         self.backoff.is_positive()
     }
 
-    /// Whether the pool may still push tokens that other regions return for the last request. That takes one
-    /// more round trip, and a new request would void the push.
+    /// Whether the pool may still add to the last answer (*push*) the tokens that other regions return. That
+    /// takes one more round trip, and a new request would cancel it.
     pub(super) fn awaits_pushes(&self, state: &BorrowerInput<'_>) -> bool {
         let took = (self.answered_at - self.requested_at).max(state.rtt);
         self.sent.is_some_and(|sent| sent.asks_more)
@@ -277,6 +281,7 @@ impl LeaseExchange {
             }
     }
 
+    /// Marks the newest request as certainly without effect.
     pub(super) fn void(&mut self) {
         self.sent.iter_mut().for_each(|sent| sent.is_void = true);
     }

@@ -12,27 +12,30 @@ use super::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::PermitsView;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 
-/// A region holds spare permits for this much demand.
+/// A region holds enough spare permits to serve its demand for this long.
 const SPARES_FOR: Micros = Micros::seconds(1);
 /// Spares are capped at this part of the limit, or at one request if that is more.
 const SPARE_PERCENT: i64 = 10;
 /// How often the region checks a lease, since no event tells that permits are released or expire.
 const CHECK_EVERY: Micros = Micros::millis(250);
-/// The region asks its store this often while another region waits.
+/// While another region waits for permits, this one checks its store for unused ones this often.
 const POLL_EVERY: Micros = Micros::seconds(1);
 
-/// One evaluation of a bucket.
+/// What the rules need to know of one bucket of permits, at one moment.
 struct PermitPlanner<'a> {
     input: &'a PlannerInput<'a>,
     view: PermitsView,
+    /// The leased permits.
     held: Tokens,
     /// The permits that are not in use, reserve included.
     not_in_use: Tokens,
     /// The permits to have beyond those in use.
     spare: Tokens,
+    /// With fewer unused permits than this, callers may have to wait.
     low_water: Tokens,
 }
 
+/// Plans the next lease request for permits, and says when to consider the bucket again.
 pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
     let state = input.state;
     let Some(planner) = PermitPlanner::new(input) else { return Advice::default() };
@@ -133,8 +136,8 @@ impl<'a> PermitPlanner<'a> {
         )
     }
 
-    /// Keeps claiming the permits that a shadow has in use without a lease. Other regions would otherwise
-    /// take them for free.
+    /// Keeps claiming the permits that a shadow policy has in use without a lease. Other regions would
+    /// otherwise count them as free.
     fn claim_unleased(&self) -> Option<LeasePlan> {
         let state = self.input.state;
         let is_due = state.now >= self.input.exchange.requested_at() + REPORT_WITHIN && !state.is_cut_off;
@@ -155,6 +158,7 @@ impl<'a> PermitPlanner<'a> {
             .then(|| self.keep(self.held, Tokens::ZERO))
     }
 
+    /// Renews the lease when it is half over, when the pool has ended it, or for maintenance.
     fn renew(&self) -> Option<LeasePlan> {
         let now = self.input.state.now;
         // Under `on_partition: local`, the pool ends a lease with the liveness, and the store does not.

@@ -9,44 +9,47 @@ pub(super) use quorate_quota::lease_times::IDLE_AFTER;
 
 /// Plans assume that a lease request takes this percentage of the usual round trip.
 const ROUND_TRIP_PERCENT: i64 = 150;
-/// The factor by which the waiting requests may grow before the pool answers.
+/// Plans allow for the waiting requests to grow by this factor before the pool answers.
 const CROWD_GROWTH: i64 = 16;
-/// Each charge that leaves a debt queues the smallest amount, as a signal. So queued tokens beyond the
-/// largest request count as a second request only above this percentage of it.
+/// Queued tokens beyond the largest request show a second request only if they exceed this percentage of it.
+/// Less may be just the tiny amounts that charges queue to signal a debt.
 const DEBT_SIGNALS_PERCENT: i64 = 1;
 /// How soon a region reports a changed level. This bounds the lag of other regions' `remaining`, and of what
 /// is given back after a loss.
 pub(super) const REPORT_WITHIN: Micros = Micros::seconds(2);
 /// How often the region checks whether waiting requests have taken their tokens, since no event tells that.
 pub(super) const SERVED_WITHIN: Micros = Micros::millis(50);
-/// Data loss destroys a lease's tokens. So of a limit that takes long to refill, an idle region keeps only
-/// this part, or [`IDLE_REQUESTS`].
+/// Of a limit that takes long to refill, an idle region keeps only this percentage, or the cost of
+/// [`IDLE_REQUESTS`] requests. Leased tokens are lost if the store loses its data.
 const IDLE_PERCENT: i64 = 2;
 const IDLE_REQUESTS: i64 = 2;
 
-/// A planner's input.
+/// The state of one bucket, with what the borrower has learned of its callers.
 pub(super) struct PlannerInput<'a> {
     pub(super) state: &'a BorrowerInput<'a>,
     pub(super) exchange: &'a LeaseExchange,
+    /// The rate at which callers ask for tokens, admitted or not.
     pub(super) demand: Rate,
     /// The demand averaged over a longer time, which has less noise.
     pub(super) steady_demand: Rate,
     /// The demand's split by class and tenant, if the bucket has `yield` or `fair_by`.
     pub(super) mix: Option<&'a DemandMix>,
-    /// The tokens in the store that denied callers had to leave. The level in `state` excludes them.
+    /// The tokens in the store that `yield` or `fair_by` kept from denied callers. The level in `state`
+    /// excludes them.
     pub(super) kept_back: Tokens,
     /// The largest cost of one request, and at least one token.
     pub(super) largest_cost: Tokens,
     /// The largest recent cost, or sum of usage that callers have reported afterwards.
     pub(super) largest_charge: Tokens,
+    /// When the last caller came.
     pub(super) last_demand: Micros,
     /// A caller has come since the last lease request.
     pub(super) is_used_since_request: bool,
     /// How long the bucket has been denying requests, without a token to spare in between.
     pub(super) denying_for: Micros,
-    /// When the first and the last denial of `denying_for` were.
+    /// The times of the first and the last denial within `denying_for`.
     pub(super) denial_times: Option<(Micros, Micros)>,
-    /// The cost of callers that keep coming back after denials.
+    /// The cost of a request whose callers keep retrying after denials.
     pub(super) insisting_cost: Option<Tokens>,
     /// A denied caller who is expected back.
     pub(super) retry: Option<ExpectedRetry>,
@@ -54,6 +57,7 @@ pub(super) struct PlannerInput<'a> {
     pub(super) busy_for: Micros,
     /// When the demand counts as stopped, unless a request comes first.
     pub(super) stops_at: Micros,
+    /// The region has refunded tokens to deliver to the pool.
     pub(super) has_refund: bool,
     /// The level may be out of date, so it does not show that the region's record is right.
     pub(super) doubts_level: bool,
@@ -102,8 +106,8 @@ impl PlannerInput<'_> {
         rate.during(self.state.rtt.percent(ROUND_TRIP_PERCENT))
     }
 
-    /// The tokens that a crowd may need, if several requests wait. They wait for only one or two round trips,
-    /// so the region asks generously at once.
+    /// The tokens to ask for if several requests wait, and otherwise zero. They wait for only one or two
+    /// round trips, so the region asks at once for many more than are queued.
     pub(super) fn crowd_cost(&self) -> Tokens {
         let others = self.state.queued - self.state.queued_max;
         let is_crowd = others > self.state.queued_max.percent(DEBT_SIGNALS_PERCENT)
@@ -134,7 +138,7 @@ impl PlannerInput<'_> {
     }
 }
 
-/// What a region keeps of its `own` lease once a lowered limit has only this `whole`. Holders shrink in
+/// How much of its `own` lease a region keeps after the pool has been lowered to `whole`. Holders shrink in
 /// proportion, each by its own view of what the `others` hold. None keeps more than an equal part unless all
 /// fit, so one lease request from each region is enough.
 pub(super) fn kept_after_lowering(own: Tokens, others: Tokens, whole: Tokens, regions: usize) -> Tokens {

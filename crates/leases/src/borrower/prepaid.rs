@@ -19,26 +19,28 @@ use quorate_quota::amount::{Micros, Rate, Tokens};
 
 /// The largest percentage of a balance that one region holds, beyond the tokens for waiting requests.
 const CREDIT_HELD_PERCENT: i64 = 2;
-/// Of a small balance, a region may hold `FEW_REQUESTS` of its largest requests instead. With several regions
-/// that is at most `SHARED_PERCENT`, so a region that is away leaves the customer the rest.
+/// Of a small balance, a region may hold the cost of this many of its largest requests, even beyond
+/// [`CREDIT_HELD_PERCENT`].
 const FEW_REQUESTS: i64 = 5;
+/// With several regions, one holds at most this percentage of a balance, so the customer can spend the rest
+/// while it is away.
 const SHARED_PERCENT: i64 = 50;
-/// A region asks for more before it is down to this much demand, or this many of its largest requests. Its
-/// stock is twice that.
+/// A region asks for more once its tokens would last less than this long. Its stock is twice that.
 const LOW_WATER_FOR: Micros = Micros::seconds(10);
+/// A region also asks for more once it has tokens for fewer than this many of its largest requests.
 const LOW_WATER_REQUESTS: i64 = 12;
 /// The stock and its low-water mark are at most these percentages of the most that a region may hold.
 const STOCK_PERCENT: i64 = 90;
 const LOW_PERCENT: i64 = 70;
 
-/// One evaluation of a bucket.
+/// What the rules need to know of one credit's bucket, at one moment.
 struct PrepaidPlanner<'a> {
     input: &'a PlannerInput<'a>,
     view: QuotaView,
     is_active: bool,
     /// The level below which the region asks for more.
     low_water: Tokens,
-    /// The level that the region then asks for.
+    /// The level that the region asks for once it is below `low_water`.
     stock: Tokens,
     /// The level above which the region returns tokens.
     most_held: Tokens,
@@ -57,6 +59,7 @@ pub(crate) fn is_overstocked(view: &QuotaView) -> bool {
     view.is_prepaid && view.unspent_here > (view.left + view.unspent_here).percent(CREDIT_HELD_PERCENT)
 }
 
+/// Plans a credit's next lease request, and says when to consider the bucket again.
 pub(super) fn advise(input: &PlannerInput<'_>, view: QuotaView) -> Advice {
     let planner = PrepaidPlanner::new(input, view);
     let rules = [
@@ -101,7 +104,7 @@ impl<'a> PrepaidPlanner<'a> {
         self.input.plan(LeaseCeiling::Quota(level), demand)
     }
 
-    /// A plan that asks for this level.
+    /// A plan that asks for enough tokens to reach the level `want`.
     fn ask(&self, want: Tokens) -> LeasePlan {
         LeasePlan { want, asks_more: true, serves_waiting: true, ..self.keep(Tokens::MAX) }
     }
@@ -122,6 +125,7 @@ impl<'a> PrepaidPlanner<'a> {
             && self.view.elsewhere.min(self.view.unmet).is_positive()
     }
 
+    /// Asks for the tokens that queued requests or a debt lack, and for the stock.
     fn ask_for_queued(&self) -> Option<LeasePlan> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         let lacks = self.queued() - state.level;
@@ -133,7 +137,7 @@ impl<'a> PrepaidPlanner<'a> {
         let is_useful = view.left.is_positive() || view.elsewhere.is_positive() && !is_claimed;
         let is_urgent =
             view.left.is_positive() || state.waiting().is_positive() && !input.exchange.is_backing_off();
-        // The stock is a part of what the retries leave.
+        // Size the stock by the balance that remains after the queued requests.
         let most_held =
             held_max(input, (view.left + state.level - self.queued()).or_zero()).min(self.most_held);
         let want = self.queued()

@@ -17,9 +17,9 @@ use quorate_pool::{KnownCapacity, QuotaView};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::guarantee::ALLOTMENT_MAX_PERCENT;
 
-/// A region holds tokens for this much demand.
+/// A region holds enough tokens to serve its demand for this long.
 const STOCK_FOR: Micros = Micros::seconds(5);
-/// The part of the reserve that the region saves while the pool has tokens.
+/// The percentage of its reserve that a region saves for a partition, as long as the pool has tokens.
 const KEPT_PERCENT: i64 = 50;
 /// A quota is *scarce* when the pool has less than this part of it, or tokens for fewer than
 /// [`SCARCE_REQUESTS`]. The last tokens stay in the pool, where every region can get them: a region keeps
@@ -27,22 +27,25 @@ const KEPT_PERCENT: i64 = 50;
 const SCARCE_PERCENT: i64 = 10;
 const SCARCE_REQUESTS: i64 = 8;
 
-/// One evaluation of a bucket. Amounts include the reserve.
+/// What the rules need to know of one quota's bucket, at one moment. Amounts include the reserve.
 struct QuotaPlanner<'a> {
     input: &'a PlannerInput<'a>,
     view: QuotaView,
+    /// Requests are queued, or one has come within [`IDLE_AFTER`].
     is_active: bool,
     /// No other region uses this short window. The region takes half of the pool at a time, and keeps it.
     is_alone: bool,
+    /// The pool is nearly used up: see [`SCARCE_PERCENT`].
     is_scarce: bool,
     /// The level below which the region asks for more.
     low_water: Tokens,
-    /// The level that the region then asks for.
+    /// The level that the region asks for once it is below `low_water`.
     stock: Tokens,
     /// The most that the region holds beyond the tokens for waiting requests.
     most_held: Tokens,
 }
 
+/// Plans a quota's next lease request, and says when to consider the bucket again.
 pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
     let state = input.state;
     let Some(view) = state.pool.quota_in_reach(
@@ -102,7 +105,7 @@ impl<'a> QuotaPlanner<'a> {
         // Keep whole tokens, because a leftover fraction could never be spent.
         let round_trip_stock = state.scale().down(input.round_trip_cost(demand)).min(most_held);
         let is_spending = state.level >= input.largest_cost && state.now < input.last_demand + state.rtt;
-        // A stock that makes the quota scarce would go back at once.
+        // Take no stock that would make the quota scarce, since the region would have to return it at once.
         let most_stock = if is_alone {
             most_held
         } else {
@@ -152,6 +155,7 @@ impl<'a> QuotaPlanner<'a> {
         is_read && !is_reported && !planted(Bug::SpendingUntold)
     }
 
+    /// Asks for tokens if requests lack them, or the bucket is below its low-water mark.
     fn ask_for_more(&self) -> Option<LeasePlan> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         // Smaller requests may have spent some of what has come for a retry.
@@ -177,6 +181,7 @@ impl<'a> QuotaPlanner<'a> {
         (is_low && view.left.is_positive()).then_some(LeasePlan { want: self.stock, ..plan })
     }
 
+    /// Returns tokens that the region does not need, or that others need more.
     fn return_surplus(&self) -> Option<LeasePlan> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         if self.is_alone || state.waiting().is_positive() || state.queued > state.level && !view.others_wait {
@@ -187,7 +192,7 @@ impl<'a> QuotaPlanner<'a> {
             return None;
         }
         if state.is_cut_off {
-            // The return would not arrive, and the region lives on what it has.
+            // A return would not reach the pool, and the region needs its tokens during the partition.
             return None;
         }
         if self.is_scarce {

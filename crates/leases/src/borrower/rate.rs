@@ -1,4 +1,8 @@
-//! Plans the lease of a token bucket, which is one fraction of the pool.
+//! Plans the lease of a token bucket. A lease is one fraction of both the pool's rate and its burst.
+//!
+//! *Empty burst* is leased capacity that holds no tokens at present, and *full burst* is capacity that does.
+//! The *record* is the region's entry in the pool, from which other regions estimate its level. The *kept
+//! part* is what the region may go on using in a partition.
 //!
 //! | a region that | does |
 //! | --- | --- |
@@ -33,59 +37,65 @@ use quorate_quota::bucket::ShrinkTarget;
 use quorate_quota::lease_times::{TURNS_WITHIN, UNEVEN_FOR};
 use quorate_quota::policy::empty_burst_max;
 
-/// A bucket that takes longer than this to fill is slow.
+/// A bucket counts as slow if its rate takes longer than this to fill its burst.
 const SLOW_FILL_TIME: Micros = Micros::seconds(60);
 /// A maintenance request returns no lease that has had a caller within this time.
 const IN_USE_FOR: Micros = Micros::seconds(60);
-/// A slow bucket gives up its empty burst this soon. A refund in another region needs that room in the pool.
+/// A slow bucket's lease counts as idle after this time without a request. It then returns its empty burst,
+/// which the pool needs to take in refunds from other regions.
 const SLOW_IDLE_AFTER: Micros = UNEVEN_FOR;
 /// An idle region's lease of a slow bucket has at most this percentage of the pool as empty burst.
 const IDLE_EMPTY_PERCENT: i64 = 1;
-/// A record that is off by less than this, a tenth of a token, needs no report.
+/// The region need not report its level while the pool's record is off by less than this, a tenth of a token.
 const RECORD_ERROR_MAX: Tokens = Tokens(100_000);
-/// If less than this percentage of the pool would stay free, the region takes all of it.
+/// If a lease request would leave less than this percentage of the pool free, the region asks for all of it.
 const LEFTOVER_PERCENT: i64 = 10;
-/// A lease that holds this part of its burst is nearly full.
+/// A lease counts as nearly full if its tokens fill this percentage of its burst.
 const NEARLY_FULL_PERCENT: i64 = 75;
 /// A nearly full lease is taken to need at most this percentage of its burst, whatever its average demand.
 const NEEDED_IF_FULL_PERCENT: i64 = 75;
 /// A lease is too small to use unless, with the reserve, it holds this percentage of a request's cost.
 const USEFUL_LEASE_PERCENT: i64 = 150;
-/// A lease changes only by more than this part of its size.
+/// A lease is resized only if that changes it by more than this percentage.
 const SLACK_PERCENT: i64 = 10;
 /// Replaces `SLACK_PERCENT` on a bucket with `yield` or `fair_by`, whose tenants are compared across regions.
 const SLACK_OF_MIX_PERCENT: i64 = 5;
-/// A region that wants more than it has reports its demand this often, or the pool would forget it.
+/// A region that wants more rate than it has reports its demand this often, since the pool forgets old
+/// demand.
 const REPORT_EVERY: Micros = Micros::seconds(4);
-/// With `keep`, a region repeats its demand if that exceeds this percentage of its rate in a partition.
+/// With `on_partition: keep`, a region repeats its demand to the pool while that exceeds this percentage of
+/// the rate that it would have in a partition.
 const KEPT_BUSY_PERCENT: i64 = 50;
-/// The least age at which a lease swaps its empty burst for full burst. Before, other regions may be about to
-/// ask for the full pool.
+/// The least time after a lease request before the region swaps empty burst for full burst. Until then, other
+/// regions may be about to ask for the pool's tokens.
 const SWAP_AFTER: Micros = Micros::millis(500);
 /// A region without callers asks this often for tokens to pay its debt.
 const DEBT_EVERY: Micros = Micros::seconds(1);
-/// A bucket that has been denying for this long is overloaded: its requests no longer wait.
+/// A bucket that has been denying for this long may count as overloaded. Its requests then no longer wait for
+/// other regions.
 const OVERLOADED_AFTER: Micros = Micros::seconds(1);
-/// An overloaded bucket's demand must amount to this many of its largest requests in [`OVERLOADED_AFTER`].
-/// With fewer, each request is worth a claim.
+/// A bucket counts as overloaded only if its demand reaches this many of its largest requests per
+/// [`OVERLOADED_AFTER`]. Rarer requests are each worth a claim on other regions.
 const OVERLOAD_REQUESTS: i64 = 4;
-/// Demand is a flood if this much silence shows that it has stopped.
+/// Demand counts as a flood if requests come so fast that a silence of this length shows their end.
 const FLOOD_STOPS_WITHIN: Micros = Micros::millis(50);
 /// Requests wait for the region's own refill if it serves them within this time.
 const REFILL_WAIT_MAX: Micros = Micros::seconds(1);
-/// A claim takes a whole lease from its region's callers only once they have had this long to use it.
+/// Callers get this long to use a lease before the region gives all of it up for another region's claim.
 const CLAIM_GRACE: Micros = Micros::seconds(1);
 
-/// One evaluation of a bucket.
+/// What the rules need to know of one token bucket, at one moment.
 struct RatePlanner<'a> {
     input: &'a PlannerInput<'a>,
+    /// The bucket as the pool sees it, given this region's `demand`.
     view: RateView,
     /// The turns that regions take with the bucket. `None` unless other regions use it.
     turns: Option<TurnsView>,
-    /// The stock to aim for. `None` unless the region is the only one that serves.
+    /// The tokens that the region should hold. `None` unless it is the only region that serves callers.
     stock: Option<TargetStock>,
-    /// The lease's rate and burst.
+    /// The leased rate.
     rate: Rate,
+    /// The leased burst.
     burst: Tokens,
     /// The demand to report.
     demand: Rate,
@@ -93,20 +103,23 @@ struct RatePlanner<'a> {
     weight: u32,
     /// The tokens that callers spend before a lease request is answered.
     round_trip_cost: Tokens,
+    /// The bucket takes longer than [`SLOW_FILL_TIME`] to fill.
     fills_slowly: bool,
-    /// The region takes small leases, and returns the leased burst that holds no tokens.
+    /// The bucket refills so slowly that the region takes small leases, and returns their empty burst.
     is_slow: bool,
     /// The bucket takes seconds to refill the cost of one request.
     is_coarse: bool,
-    /// Several regions use a coarse bucket. Leased rate would gather parts of a request in each region, so
-    /// regions take only tokens.
+    /// The bucket `is_coarse`, and several regions use it. Leased rate would leave each with a useless part
+    /// of a request, so regions ask only for tokens.
     takes_tokens_only: bool,
-    /// Others flood the bucket, and the region's fair share covers its demand.
+    /// Other regions flood the bucket, and this region's fair share covers its own demand.
     is_light: bool,
-    /// The region wants more than its fair share, and other regions need their spare tokens for theirs.
+    /// The region wants more than its fair share, and other regions need their spare tokens for their own
+    /// shares.
     is_beyond_share: bool,
 }
 
+/// Plans a token bucket's next lease request, and says when to consider the bucket again.
 pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
     let Some(planner) = RatePlanner::new(input) else { return Advice::default() };
     let (wanted, turn) =
@@ -178,9 +191,9 @@ impl<'a> RatePlanner<'a> {
         let is_coarse = division.rate.during(TURNS_WITHIN) < input.largest_cost;
         let takes_tokens_only = is_coarse && view_of(Rate::ZERO, input.mix)?.is_shared;
         let fills_slowly = division.rate.during(SLOW_FILL_TIME).percent(101) < division.burst;
-        // A slow bucket's small leases would leave nothing to keep.
+        // With `on_partition: keep`, small leases would leave nothing to use in a partition.
         let is_slow = takes_tokens_only || fills_slowly && !state.pool.plans_to_keep(state.policy);
-        // Nearly any demand exceeds a slow rate, but it needs that rate only once the tokens are gone.
+        // Nearly any demand exceeds a slow bucket's rate, so report none while the pool still has tokens.
         let has_tokens =
             || state.pool.free(state.policy, state.bucket, state.raft_time()) >= input.largest_cost;
         let demand = if takes_tokens_only || is_slow && has_tokens() { Rate::ZERO } else { input.demand };
@@ -256,8 +269,8 @@ impl<'a> RatePlanner<'a> {
         rules.iter().find_map(|rule| rule(self))
     }
 
-    /// The burst of the smallest fraction of the lease that holds its kept part. That part is what other
-    /// regions have left, so its rate and burst need not be in proportion.
+    /// The least burst that the lease can shrink to without losing any of its kept part. The kept part's rate
+    /// and burst need not be in proportion, since it is what other regions have left.
     fn kept_burst(&self) -> Tokens {
         let state = self.input.state;
         let Some(kept) = state.pool.lease(state.bucket, state.region).map(|record| record.kept) else {
@@ -266,8 +279,8 @@ impl<'a> RatePlanner<'a> {
         kept.burst.max(self.burst.mul_div_up(kept.rate.0, self.rate.0)).min(self.burst)
     }
 
-    /// The burst that the region gives up only for a claim or a maintenance request, since a partition may
-    /// just have begun.
+    /// The burst that the region holds on to in case a partition has just begun. Only another region's claim
+    /// or a maintenance request makes it go lower.
     fn burst_floor(&self) -> Tokens {
         let state = self.input.state;
         if state.pool.plans_to_keep(state.policy) {
@@ -277,9 +290,9 @@ impl<'a> RatePlanner<'a> {
         }
     }
 
-    /// Removes the return from a plan while it may be lost, since that would cost the region the kept part
-    /// that it needs in a partition. The request then only tests whether the pool answers. What exceeds a
-    /// lowered limit is returned anyway, unless the region is cut off.
+    /// Makes a plan return nothing while the log may be unreachable: a lost return would cost the region the
+    /// kept part that it needs in a partition. The lease request then only tests whether the pool answers.
+    /// What exceeds a lowered limit is returned anyway, unless the region is cut off.
     fn without_risky_return(&self, plan: LeasePlan) -> Option<LeasePlan> {
         let (state, exchange) = (self.input.state, self.input.exchange);
         let is_unanswered = exchange.unanswered().is_some() && !exchange.awaits_answer(state.now);
@@ -300,7 +313,8 @@ impl<'a> RatePlanner<'a> {
         (self.input.state.share.burst + self.burst).percent(50)
     }
 
-    /// Below this level, callers may have to wait.
+    /// The level that serves callers for one lease round trip, plus one request. Below it they may have to
+    /// wait.
     fn safe_level(&self) -> Tokens {
         self.round_trip_cost + self.input.largest_cost
     }
@@ -311,13 +325,13 @@ impl<'a> RatePlanner<'a> {
         (state.level + self.input.kept_back - state.share.burst - state.waiting()).min(self.burst).or_zero()
     }
 
-    /// The tokens that waiting requests lack.
+    /// The tokens that the bucket lacks to serve all waiting requests.
     fn waiting_deficit(&self) -> Tokens {
         let state = self.input.state;
         if state.waiting().is_positive() { (state.waiting() - state.level).or_zero() } else { Tokens::ZERO }
     }
 
-    /// The tokens that would serve one more waiting request.
+    /// The tokens that the bucket lacks to serve one more waiting request.
     fn deficit_of_one_request(&self) -> Tokens {
         let cost = self.input.largest_cost;
         let toward_next = Tokens(self.input.state.level.or_zero().0.checked_rem(cost.0).unwrap_or(0));
@@ -336,13 +350,15 @@ impl<'a> RatePlanner<'a> {
         }
     }
 
+    /// Whether the bucket keeps denying frequent requests, while the regions' demand exceeds its rate.
     fn is_overloaded(&self) -> bool {
         let is_frequent =
             self.input.demand.during(OVERLOADED_AFTER) >= self.input.cost_of_requests(OVERLOAD_REQUESTS);
         self.input.denying_for > OVERLOADED_AFTER && self.view.is_contended && is_frequent
     }
 
-    /// A plan that keeps the fraction with this `burst`, and returns the tokens above `level`.
+    /// A plan that shrinks the lease to this `burst` and a proportional rate, and returns the tokens above
+    /// `level`.
     fn keep(&self, burst: Tokens, level: Tokens) -> LeasePlan {
         let burst = burst.clamp(Tokens::ZERO, self.burst);
         let rate = if burst < self.burst { self.rate.mul_div(burst.0, self.burst.0) } else { Rate::MAX };
@@ -354,8 +370,8 @@ impl<'a> RatePlanner<'a> {
         self.keep(self.burst, Tokens::MAX)
     }
 
-    /// Like [`Self::keep`], and leaves the bucket as full as it was. Lease and pool then fill together, and
-    /// neither loses refill.
+    /// A plan that shrinks the lease to this `burst`, and returns tokens in proportion. Lease and pool then
+    /// become full at the same time, so neither loses refill.
     fn shrink_to(&self, burst: Tokens) -> LeasePlan {
         let state = self.input.state;
         let kept = self.spare_tokens().mul_div(burst.0, self.burst.0);
@@ -383,8 +399,8 @@ impl<'a> RatePlanner<'a> {
         })
     }
 
-    /// Returns all but the kept part when a flood stops abruptly, since it has probably moved to another
-    /// region.
+    /// Returns the lease, except for its kept part, when a flood stops abruptly. The flood has probably moved
+    /// to another region.
     fn release_after_flood(&self) -> Option<LeasePlan> {
         let input = self.input;
         let was_flood =
@@ -397,7 +413,7 @@ impl<'a> RatePlanner<'a> {
             })
     }
 
-    /// Answers the claims of other regions.
+    /// Returns tokens or burst that other regions have claimed.
     fn answer_claims(&self) -> Option<LeasePlan> {
         if !self.view.is_claimed() || self.view.is_booked_elsewhere || !self.burst.is_positive() {
             return None;
@@ -415,7 +431,7 @@ impl<'a> RatePlanner<'a> {
         released.is_positive().then_some(LeasePlan { is_urgent: tokens.is_positive(), ..plan })
     }
 
-    /// Whether callers have stopped, or come too rarely to need a lease, and have left no debt for it to pay.
+    /// Whether the lease is not needed: callers have stopped or are very rare, and the bucket has no debt.
     fn is_unused(&self) -> bool {
         let input = self.input;
         let usual = input.largest_cost.max(input.largest_charge);
@@ -426,12 +442,13 @@ impl<'a> RatePlanner<'a> {
             && (is_rare || input.demand == Rate::ZERO)
     }
 
-    /// The smallest leased burst that is of use.
+    /// The smallest leased burst that, with the reserve, holds [`USEFUL_LEASE_PERCENT`] of a request's cost.
     fn useful_burst_min(&self) -> Tokens {
         self.input.largest_cost.percent(USEFUL_LEASE_PERCENT) - self.input.state.share.burst
     }
 
-    /// Whether the burst is too small to share, and a request elsewhere needs it.
+    /// Whether to return the whole lease: the region's fair share is too small to be useful, and a request in
+    /// another region needs more burst than the pool has free.
     fn must_make_room(&self) -> bool {
         let (input, view) = (self.input, &self.view);
         let is_too_small = view.room_lacked_elsewhere > view.free_burst && view.due < self.useful_burst_min();
@@ -440,7 +457,7 @@ impl<'a> RatePlanner<'a> {
                 || input.state.now >= input.exchange.requested_at() + CLAIM_GRACE)
     }
 
-    /// The spare tokens for callers in other regions, unless they are too few to help.
+    /// The spare tokens to return for callers in other regions. Zero if they are too few to help.
     fn tokens_to_give(&self) -> Tokens {
         let (input, lacked) = (self.input, self.view.lacked_elsewhere);
         let spare = (self.spare_tokens() - self.round_trip_cost).or_zero();
@@ -457,10 +474,11 @@ impl<'a> RatePlanner<'a> {
         let is_in_use = self.is_light || self.input.kept_back.is_positive();
         let is_nearly_full = !is_in_use && self.spare_tokens() >= self.burst.percent(NEARLY_FULL_PERCENT);
         let needed = if is_nearly_full { self.burst.percent(NEEDED_IF_FULL_PERCENT) } else { Tokens::MAX };
-        // Tokens that have just arrived for waiting requests would leave with their burst.
+        // Keep the burst that holds the tokens which have just arrived for waiting requests.
         let awaited = self.input.state.waiting().min(self.input.state.level);
         let above = self.burst - view.due_of_rest.min(needed).max(self.useful_burst_min()).max(awaited);
-        // Limit the slack: a small part of this lease may matter a lot to a light region.
+        // Limit the slack, since a small part of this lease may be a large part of a low-demand region's
+        // share.
         let noticed_elsewhere =
             if view.is_shortage_vague { Tokens::MAX } else { view.short_elsewhere.percent(50) };
         let slack = self.burst.percent(SLACK_PERCENT).min(view.due).min(noticed_elsewhere);
@@ -468,7 +486,7 @@ impl<'a> RatePlanner<'a> {
         if is_unfair { above } else { Tokens::ZERO }
     }
 
-    /// Asks for more when the bucket runs low.
+    /// Asks for a larger lease when the bucket runs low.
     fn ask_for_more(&self) -> Option<LeasePlan> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         let is_debt_due = self.debt_due_at().is_some_and(|at| at <= state.now);
@@ -496,7 +514,7 @@ impl<'a> RatePlanner<'a> {
         if !(from_pool || is_doubted || (from_others || is_short) && !is_claimed) {
             return None;
         }
-        // The empty burst of a slow bucket refills sooner in the pool.
+        // Return a slow bucket's empty burst, since it refills sooner in the pool.
         let kept = if self.is_slow { (state.level - state.share.burst).max(view.due) } else { self.burst };
         let plan = self.keep(kept.max(self.burst_floor()), Tokens::MAX);
         let obtainable = view.free_tokens + if from_others { view.spare_elsewhere } else { Tokens::ZERO };
@@ -516,7 +534,7 @@ impl<'a> RatePlanner<'a> {
         })
     }
 
-    /// Whether other regions have given something for a denied caller, who has yet to retry.
+    /// Whether a denied caller is expected to retry, and the pool has since added to this region's lease.
     fn is_pushed_for_retry(&self) -> bool {
         let state = self.input.state;
         self.input.retry_cost().is_some()
@@ -540,7 +558,8 @@ impl<'a> RatePlanner<'a> {
         Some(LeasePlan { want: self.burst + empty, asks_more: true, ..plan })
     }
 
-    /// The level below which [`Self::swap_empty_burst`] is worth a lease request, if it ever is.
+    /// The level below which [`Self::swap_empty_burst`] is worth a lease request. `None` if it is at no
+    /// level.
     fn swap_below(&self) -> Option<Tokens> {
         let empty = empty_burst_max(self.view.whole.1, self.input.largest_cost);
         let is_divided = self.burst.min(self.view.free_burst) > empty;
@@ -548,13 +567,14 @@ impl<'a> RatePlanner<'a> {
             .then(|| self.input.state.share.burst + self.burst - empty)
     }
 
-    /// The tokens to claim. A scattered bucket's claim is served whole or not at all, so a large request of
-    /// the past must not stand in the way of a small one that waits.
+    /// The tokens to claim from other regions. If regions take only tokens, a claim is served whole or not at
+    /// all. It then covers just the present requests, so that a large past one cannot block a small one.
     fn shortfall(&self) -> Tokens {
         let state = self.input.state;
         if self.is_coarse && state.debt().is_positive() {
-            // The pool counts a served claim as spent, so other regions would not see what is claimed ahead,
-            // even those whose first request is still on its way. Less than a token waits only for the debt.
+            // Claim only the debt and what waits. The pool counts a served claim as spent, so tokens claimed
+            // in advance would be hidden from other regions, even from those whose first lease request is on
+            // its way. A waiting cost below one token only signals the debt.
             return state.debt() + state.scale().down(state.waiting());
         }
         let usual = (state.queued.max(self.safe_level()) - state.level).or_zero();
@@ -569,7 +589,8 @@ impl<'a> RatePlanner<'a> {
         usual
     }
 
-    /// When a debt makes the region ask again, if no caller does.
+    /// When to ask the pool for tokens to pay the bucket's debt, if no caller prompts that. `None` without a
+    /// debt.
     fn debt_due_at(&self) -> Option<Micros> {
         let (exchange, now) = (self.input.exchange, self.input.state.now);
         let at = if exchange.has_asked() { exchange.requested_at() + DEBT_EVERY } else { now };
@@ -589,20 +610,20 @@ impl<'a> RatePlanner<'a> {
         if leaves_little { free } else { more.min(free) }.max(shortfall)
     }
 
-    /// Rounds a scattered bucket's `tokens` up to whole ones. A part of one would end in a reserve, which no
-    /// claim reaches and refill is slow to complete.
+    /// Rounds `tokens` up to whole ones if regions take only tokens. A fraction of a token would be stranded
+    /// in a reserve, where no other region can claim it and refill is slow to complete it.
     fn round_if_tokens_only(&self, tokens: Tokens) -> Tokens {
         if self.takes_tokens_only { self.input.state.scale().up(tokens) } else { tokens }
     }
 
-    /// Whether the pool has tokens or a fraction that is worth a lease request.
+    /// Whether the pool has enough free tokens or free burst to be worth a lease request.
     fn is_pool_useful(&self, shortfall: Tokens) -> bool {
         let (input, view) = (self.input, &self.view);
         let needs = self.deficit_of_next_request();
         let serves_next =
             needs.is_positive() && view.free_tokens >= (needs - self.input.unused_overdraft()).max(Tokens(1));
         if self.takes_tokens_only {
-            // A pool that fills beside a debt would lose its refill.
+            // Take even a part of a request to pay a debt, or the pool would fill up and lose its refill.
             let due = input.state.debt().min(view.free_burst.percent(50));
             return serves_next
                 || view.free_tokens
@@ -616,8 +637,8 @@ impl<'a> RatePlanner<'a> {
         is_fraction && (needs_rate || view.free_tokens >= input.largest_cost)
     }
 
-    /// The least spare tokens elsewhere that are worth a claim. An overloaded region claims only tokens that
-    /// would otherwise overflow, and none of another region's fair share.
+    /// How many spare tokens other regions must have before this one claims any. An overloaded region claims
+    /// only tokens that would otherwise overflow, and none of another region's fair share.
     fn least_claim(&self) -> Tokens {
         let overflowing = self.view.held_elsewhere.1.percent(50).max(self.input.largest_cost);
         let beyond_shares = self.view.needed_elsewhere + self.input.largest_cost;
@@ -634,7 +655,8 @@ impl<'a> RatePlanner<'a> {
             && self.deficit_of_next_request().is_positive()
             && !self.waiting_deficit().is_positive()
         {
-            // A denied caller was promised the refill that their full leases lose.
+            // The denied caller's retry time counts on all refill, including what other regions' full leases
+            // would lose.
             Tokens(1)
         } else if self.deficit_of_next_request().is_positive() {
             (self.deficit_of_next_request() - self.input.unused_overdraft() - view.free_tokens).max(Tokens(1))
@@ -644,7 +666,8 @@ impl<'a> RatePlanner<'a> {
         view.spare_elsewhere >= least
     }
 
-    /// Reports what other regions need to know, or carries out a maintenance request.
+    /// Sends a lease request only to report demand, level, a debt or a refund, or because maintenance asks
+    /// for one.
     fn report(&self) -> Option<LeasePlan> {
         let (input, state) = (self.input, self.input.state);
         let is_in_use = state.now < input.last_demand + IN_USE_FOR;
@@ -663,28 +686,28 @@ impl<'a> RatePlanner<'a> {
             || self.must_claim_kept_part()
             || input.has_refund
             || input.maintenance.is_some();
-        // Stale demand would get an idle lease back what it has given up.
+        // Report no demand for an idle lease, or the pool would grant again what it has given up.
         let is_idle = input.maintenance.is_some() && state.now >= input.last_demand + IDLE_AFTER;
         let keep = LeasePlan { demand: if is_idle { Rate::ZERO } else { self.demand }, ..self.keep_all() };
         let has_new_debt = debts::must_report(state, self.awaits_returns());
         (is_due || has_new_debt).then_some(keep)
     }
 
-    /// Whether the record counts tokens as spent that came for callers who have not taken them: they have yet
-    /// to retry, or another limit has denied them.
+    /// Whether the pool's record shows too few tokens here, because it counts as spent those that came for
+    /// callers who have not taken them. Such callers have yet to retry, or another limit has denied them.
     fn is_record_too_low(&self) -> bool {
         let (input, state) = (self.input, self.input.state);
         let has_waited =
             !state.waiting().is_positive() && !input.is_used_since_request && self.is_record_relied_on();
         let waited = Some(input.exchange.awaited_cost()).filter(|cost| has_waited && cost.is_positive());
         let cost = input.retry_cost().filter(|_| self.is_pushed_for_retry()).or(waited);
-        // Leave out refill, although the record presumes that demand has used it.
+        // Do not count refill as a difference, although the record presumes that demand has used it.
         let refill = self.demand.min(self.rate).during(state.now - input.exchange.requested_at());
         cost.is_some_and(|cost| self.spare_tokens() - refill - self.view.spare_on_record > cost.percent(50))
     }
 
-    /// Whether to repeat the demand by which regions divide their kept parts. A region that stays quiet may
-    /// be left with half of an even share.
+    /// Whether to report the demand again, because regions divide the kept parts by demand. A region that
+    /// does not report may be left with half of an equal share.
     fn must_claim_kept_part(&self) -> bool {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         let is_scarce = self.burst + view.held_elsewhere.1 > view.whole.1.percent(50);
@@ -699,12 +722,12 @@ impl<'a> RatePlanner<'a> {
             && self.demand > (state.share.rate + kept_rate()).percent(KEPT_BUSY_PERCENT)
     }
 
-    /// Leaves enough in the pool for a request that lands in another region.
+    /// Shrinks an idle lease, so that the pool has enough for a request in another region.
     fn shrink_when_idle(&self) -> Option<LeasePlan> {
         let (input, whole) = (self.input, self.view.whole.1);
         let most = if self.is_slow { self.slow_idle_lease() } else { whole };
         let most = most.min(self.idle_lease());
-        // A small lease is soon full, and would lose the refill that a denied caller was promised.
+        // A small lease is soon full, and then loses refill that a denied caller's retry time counts on.
         let is_promised =
             self.is_slow && input.denial_times.is_some() && input.state.level < input.largest_cost;
         let is_useless = is_promised || self.takes_tokens_only && self.spare_tokens() < input.largest_cost;
@@ -728,24 +751,24 @@ impl<'a> RatePlanner<'a> {
         state.pool.regions().len() > 1 && !state.is_cut_off && self.burst.is_positive()
     }
 
-    /// The error of a record that the lease's refill makes up for within this `time`.
+    /// How far the record may be off without a report: by what the lease refills in this `time`.
     fn error_max(&self, time: Micros) -> Tokens {
         self.rate.during(time).max(RECORD_ERROR_MAX)
     }
 
-    /// Whether the record makes other regions' `remaining` too high, or too low by more than this region's
-    /// reserve.
+    /// Whether the region's record makes the `remaining` that other regions answer too high, or too low by
+    /// more than this region's reserve.
     fn is_record_stale(&self) -> bool {
         let state = self.input.state;
-        // A record does not count on the reserve's refill, so reports of that would never end.
+        // Leave out the reserve's refill. The record never includes it, so reports would never end.
         let spare =
             self.spare_tokens() - state.share.rate.during(state.now - self.input.exchange.requested_at());
         let error = |promised: Tokens| (promised - state.level.or_zero()).max(spare - promised);
         let error_max = self.error_max(IDLE_AFTER);
         match self.assumed_level() {
             Some(promised) => self.input.doubts_level || error(promised) > error_max,
-            // Other regions presume that the last demand has gone on, and would deny for it. Demand above the
-            // rate makes them claim instead.
+            // Other regions presume that the last reported demand has gone on spending, and would deny
+            // requests that fit. If demand exceeds the rate they claim instead, so no report is needed.
             None => {
                 self.is_record_relied_on()
                     && !self.view.is_contended
@@ -761,22 +784,23 @@ impl<'a> RatePlanner<'a> {
         Some(LeasePlan { demand: Rate::ZERO, ..self.keep_all() })
     }
 
-    /// When [`Self::update_record`] has something to do.
+    /// When [`Self::update_record`] is due. `None` while the record is accurate enough.
     fn record_update_at(&self) -> Option<Micros> {
         let owes_more = self.input.is_used_since_request && debts::is_understated(self.input.state);
         let is_debt_stale = self.fills_slowly && (owes_more || debts::is_overstated(self.input.state));
         (is_debt_stale || self.is_record_stale()).then(|| self.quiet_at())
     }
 
-    /// What an idle region keeps of a slow bucket. After a minute no refund in another region can reach its
-    /// empty burst, so little of that stays.
+    /// The most burst that an idle region keeps of a slow bucket. Little of it may be empty, since after a
+    /// minute no refund in another region can use that room.
     fn slow_idle_lease(&self) -> Tokens {
         let whole = self.view.whole.1;
         self.input.idle_stock(whole).min(self.spare_tokens() + whole.percent(IDLE_EMPTY_PERCENT))
     }
 
-    /// The most burst that an idle region keeps: half of the pool, or one request. Empty burst would keep
-    /// refunds out of a slow bucket's pool, so there a lease goes back unless half holds a request.
+    /// The most burst that an idle region keeps: half of the pool, or enough for one request if that is more.
+    /// It keeps none if the request takes the whole pool, or over half of a slow bucket's: that much empty
+    /// burst would keep refunds out of the pool.
     fn idle_lease(&self) -> Tokens {
         let (whole, cost) = (self.view.whole.1, self.input.largest_cost);
         let (half, request) = (whole.percent(50), cost - self.input.state.share.burst);
@@ -790,7 +814,8 @@ impl<'a> RatePlanner<'a> {
         self.input.last_demand.max(self.input.exchange.requested_at()) + after
     }
 
-    /// Whether the lease is about to bring the request that a denied caller was promised.
+    /// Whether the bucket lacks tokens for one request, and its lease will soon refill them. A denied
+    /// caller's retry time counts on that.
     fn is_refilling(&self) -> bool {
         let lacks = self.input.largest_cost - self.input.state.level;
         let is_coming =

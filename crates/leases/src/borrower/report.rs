@@ -4,6 +4,7 @@ use super::debts;
 use super::planner_input::{PlannerInput, REPORT_WITHIN};
 use quorate_quota::amount::Micros;
 
+/// The schedule for reporting one bucket's level to the pool.
 pub(super) struct LevelReport<'a> {
     input: &'a PlannerInput<'a>,
     /// When the report is due. `None` while the pool knows the level.

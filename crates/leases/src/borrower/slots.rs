@@ -1,5 +1,9 @@
-//! Plans the lease of a sliding limit. Slots free without the daemon's knowledge, so a plan names the free
-//! slots to keep and to have, and the store works out the lease.
+//! Plans the lease of a sliding limit. Each admitted token occupies a *slot* for one window. Slots become
+//! free without the daemon noticing, so a plan only says how many free slots to keep and to have, and the
+//! store works out the lease.
+//!
+//! The *stock* is the number of free slots that the region aims for. The *record* is its entry in the pool. A
+//! region is *starved* once it has been denying for a while.
 //!
 //! | a region that | does |
 //! | --- | --- |
@@ -23,29 +27,34 @@ use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::ShrinkTarget;
 use quorate_quota::policy::SHORT_WINDOW_MAX;
 
-/// The stock of a long window is at most this part of the pool, unless requests are larger.
+/// With a long window, a region keeps at most this percentage of the pool as free slots, unless its requests
+/// are larger.
 const STOCK_PERCENT: i64 = 10;
-/// A record that no other region uses may be off by this part of a short window's pool.
+/// With a short window and no other region using the bucket, this percentage of the pool may go unreported.
 const UNREPORTED_PERCENT: i64 = 10;
-/// A region is starved after denying for this long. It is overloaded if it also gets `OVERLOAD_REQUESTS` in
-/// that time.
+/// A region counts as starved once it has been denying requests for this long.
 const STARVED_AFTER: Micros = Micros::seconds(1);
+/// A starved region counts as overloaded if it gets this many requests per [`STARVED_AFTER`].
 const OVERLOAD_REQUESTS: i64 = 4;
-/// A denied caller is back within this part of the window, which allows for drift and rounding, plus the
-/// slack: the pool may save slots for others, and `ExpectedRetry-After` counts whole seconds.
+/// A denied caller is expected to retry within this percentage of the window, plus [`RETRY_SLACK`]. The
+/// excess over 100 allows for clock drift and rounding.
 const RETRY_WINDOW_PERCENT: i64 = 105;
+/// Extra time for a denied caller's retry: the pool may save slots for others, and `Retry-After` counts whole
+/// seconds.
 const RETRY_SLACK: Micros = Micros::seconds(3);
-/// How long after its last request an idle lease is checked at the latest, before the bucket is forgotten.
+/// An idle lease is checked at most this long after its last request, which is before the bucket is
+/// forgotten.
 const IDLE_CHECK_WITHIN: Micros = Micros::seconds(55);
 
-/// One evaluation of a bucket.
+/// What the rules need to know of one sliding limit's bucket, at one moment.
 struct SlotPlanner<'a> {
     input: &'a PlannerInput<'a>,
     view: SlotView,
-    /// The free slots to have.
+    /// The free slots that the region aims for, its reserve included.
     stock: Tokens,
 }
 
+/// Plans a sliding limit's next lease request, and says when to consider the bucket again.
 pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
     let Some(planner) = SlotPlanner::new(input) else { return Advice::default() };
     let rules = [
@@ -62,15 +71,15 @@ pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
     } else {
         rules.iter().find_map(|rule| rule(&planner))
     };
-    // A return that never arrives would take from a region what it lives on in a partition. What exceeds a
-    // lowered limit is returned anyway, unless the region is cut off.
+    // Return nothing while the log may be unreachable: a lost return would cost the region the slots that it
+    // needs in a partition. What exceeds a lowered limit is returned anyway, unless the region is cut off.
     let may_be_lost = input.state.is_cut_off
         || input.exchange.is_overdue(input.state.now) && planner.fit_lowered_limit().is_none();
     let timers = [
         planner.awaits_retry().then_some(input.state.now + SERVED_WITHIN),
         planner.report_at(),
-        // A record frees slots later than the store, and may hide their new use until then. Those of a
-        // shorter window are free again by that time.
+        // The record frees slots later than the store, which can hide their reuse, so check again. With a
+        // window below `REPORT_WITHIN`, reused slots are free again by then.
         (planner.reuses_slots() && planner.view.window > REPORT_WITHIN)
             .then_some(input.state.now + REPORT_WITHIN),
         Some(planner.idle_at()),
@@ -100,7 +109,8 @@ impl<'a> SlotPlanner<'a> {
         let state = input.state;
         let view = state.pool.slots(state.policy, state.bucket, state.raft_time(), state.region)?;
         let half = view.whole.percent(50);
-        // Data loss and partitions strand a lease for a whole window.
+        // Stock little of a long window, since data loss or a partition blocks leased slots for a whole
+        // window.
         let stock = match view.window <= SHORT_WINDOW_MAX || state.pool.plans_to_keep(state.policy) {
             true => half,
             false => input
@@ -112,17 +122,19 @@ impl<'a> SlotPlanner<'a> {
         Some(Self { input, view, stock: (state.share.burst + stock.min(half)).max(input.largest_cost) })
     }
 
-    /// Below this level, callers may have to wait.
+    /// The free slots that serve callers for one lease round trip, plus one request. With fewer they may have
+    /// to wait.
     fn safe_level(&self) -> Tokens {
         self.input.round_trip_cost(self.input.demand) + self.input.largest_cost
     }
 
+    /// The number of free slots below which the region asks for more.
     fn restock_level(&self) -> Tokens {
         (self.input.state.share.burst + self.stock).percent(50).max(self.safe_level())
     }
 
-    /// Whether to hold slots that have just arrived for a denied caller's retry. Passed on at once, they
-    /// would circle unused among starved regions.
+    /// Whether to keep slots that have just arrived until the denied caller retries. If starved regions
+    /// passed them on at once, none would ever use them.
     fn awaits_retry(&self) -> bool {
         let input = self.input;
         self.view.has_turn
@@ -131,7 +143,7 @@ impl<'a> SlotPlanner<'a> {
             && input.maintenance.is_none()
     }
 
-    /// [`PlannerInput::denial_times`], for as long as the last denied caller may still retry.
+    /// The times of the first and last denial, for as long as the last denied caller may still retry.
     fn recent_denials(&self) -> Option<(Micros, Micros)> {
         let back_within = self.view.window.percent(RETRY_WINDOW_PERCENT) + RETRY_SLACK;
         self.input.denial_times.filter(|(_, last)| self.input.state.now <= *last + back_within)
@@ -143,13 +155,14 @@ impl<'a> SlotPlanner<'a> {
         self.recent_denials().is_some_and(|(first, last)| now.unwrap_or(last) - first > STARVED_AFTER)
     }
 
+    /// Whether the bucket keeps denying frequent requests.
     fn is_overloaded(&self) -> bool {
         let input = self.input;
         let is_frequent = input.demand.during(STARVED_AFTER) >= input.cost_of_requests(OVERLOAD_REQUESTS);
         input.busy_for > STARVED_AFTER && is_frequent && input.state.now < input.stops_at
     }
 
-    /// A plan that keeps at most this `lease` and these `free` slots.
+    /// A plan that keeps at most `lease` leased slots, and at most `free` free ones.
     fn keep(&self, lease: Tokens, free: Tokens) -> LeasePlan {
         let ceiling = LeaseCeiling::Slots(ShrinkTarget { burst: lease, tokens: free, ..ShrinkTarget::ALL });
         LeasePlan {
@@ -160,8 +173,9 @@ impl<'a> SlotPlanner<'a> {
         }
     }
 
-    /// The slots that a plan with this `lease` claims. Each lease request replaces the last one's claim, so
-    /// this repeats the claim of waiting requests, of an expected retry, and of a starved region's callers.
+    /// The slots to claim from other regions in a plan that keeps this `lease`. Each lease request replaces
+    /// the previous claim, so it must repeat what waiting requests, an expected retry or a starved region
+    /// need.
     fn claim(&self, lease: Tokens) -> Tokens {
         let (state, view) = (self.input.state, &self.view);
         if self.gives_up_occupied(lease) {
@@ -174,8 +188,9 @@ impl<'a> SlotPlanner<'a> {
         owed.max(retry).filter(|cost| state.level < *cost).unwrap_or_default().max(state.waiting())
     }
 
-    /// Whether this `lease` leaves occupied slots to a starved region. A claim would take those back first,
-    /// which is worth it only for a slot that is surely free.
+    /// Whether keeping only `lease` slots gives occupied ones to a starved region, and too few are surely
+    /// free for the next request. The region then claims nothing, since a claim would first take those slots
+    /// back.
     fn gives_up_occupied(&self, lease: Tokens) -> bool {
         let (state, view) = (self.input.state, &self.view);
         let gives_occupied = view.owes && state.level < (view.leased - lease).or_zero();
@@ -184,7 +199,8 @@ impl<'a> SlotPlanner<'a> {
         gives_occupied && state.queued_max.is_positive() && free < self.next_cost()
     }
 
-    /// The cost of the next request to serve. The pool answers no claim with fewer slots.
+    /// The cost of the next request to serve. The pool grants a claim only in amounts of at least this many
+    /// slots.
     fn next_cost(&self) -> Tokens {
         Some(self.input.state.queued_max).filter(|cost| cost.is_positive()).unwrap_or(self.input.largest_cost)
     }
@@ -197,11 +213,12 @@ impl<'a> SlotPlanner<'a> {
         (lease < leased).then(|| self.keep(lease, Tokens::MAX))
     }
 
-    /// Answers the claims of other regions.
+    /// Returns slots that other regions have claimed.
     fn answer_claims(&self) -> Option<LeasePlan> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         let level = state.level.max(view.level_on_record);
-        // Parts of a request in two regions would serve neither.
+        // Keep slots for waiting requests only if they serve one. Split over two regions, they would serve
+        // neither.
         let awaited =
             if level >= state.waiting().min(self.next_cost()) { state.waiting() } else { Tokens::ZERO };
         let needed = if self.is_overloaded() { awaited.max(self.safe_level()) } else { awaited };
@@ -222,7 +239,8 @@ impl<'a> SlotPlanner<'a> {
         Some(LeasePlan { is_urgent: true, asks_more, ..self.keep(lease, rest.max(needed)) })
     }
 
-    /// The slots that would serve one more request. One that is charged already waits only for its debt.
+    /// The slots that the bucket lacks to serve one more request. For a request that is already charged, that
+    /// is the debt.
     fn deficit_of_one_request(&self) -> Tokens {
         let state = self.input.state;
         if state.debt().is_positive() && state.waiting().is_positive() {
@@ -235,8 +253,8 @@ impl<'a> SlotPlanner<'a> {
         }
     }
 
-    /// What a lease request would bring at once. The store may have dropped a lease that the pool still
-    /// counts.
+    /// The slots that a lease request would bring without other regions' help. They include a lease that the
+    /// pool still counts, but the store may have dropped.
     fn available_at_once(&self) -> Tokens {
         let state = self.input.state;
         let is_doubted = state
@@ -247,19 +265,20 @@ impl<'a> SlotPlanner<'a> {
         self.view.room + (self.view.leased - held).or_zero()
     }
 
+    /// Whether the pool and the other regions together may have this many `slots` to spare.
     fn may_get(&self, slots: Tokens) -> bool {
         let (certain, possible) = self.view.spare_elsewhere;
         slots.is_positive() && self.available_at_once() + certain + possible >= slots
     }
 
-    /// Whether other regions may still return slots for the claim. Later requests may need more than it asks
-    /// for.
+    /// Whether other regions may still return slots for this region's claim. Requests that came after the
+    /// claim may need more than it asks for.
     fn awaits_returns(&self) -> bool {
         self.input.exchange.awaits_pushes(self.input.state)
             && self.may_get(self.deficit_of_one_request().min(self.view.lacked_here))
     }
 
-    /// Asks for more when the bucket runs low.
+    /// Asks for more slots when the bucket runs low.
     fn ask_for_more(&self) -> Option<LeasePlan> {
         let (input, state, room) = (self.input, self.input.state, self.available_at_once());
         let is_used = state.queued.is_positive() || input.is_used_since_request;
@@ -279,7 +298,7 @@ impl<'a> SlotPlanner<'a> {
         if !stocks_up && !claims {
             return None;
         }
-        // Nobody else needs the rest of a bucket that only this region uses, and that it is about to use up.
+        // Take half of what is left if other regions use the bucket, and otherwise up to all of it.
         let left = state.level + room - state.waiting();
         let most = if self.view.is_shared { (state.level + left).percent(50) } else { left };
         let crowd = if self.is_overloaded() { Tokens::ZERO } else { input.crowd_cost() };
@@ -297,7 +316,8 @@ impl<'a> SlotPlanner<'a> {
         })
     }
 
-    /// Claims occupied slots for a starved region. A busy holder reuses each slot before others see it free.
+    /// Claims slots for this starved region although none is free. A busy region reuses each of its slots
+    /// before others see it free, so waiting for a free one would never end.
     fn claim_occupied(&self) -> Option<LeasePlan> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         let is_due = !input.exchange.has_asked() || state.now >= input.exchange.requested_at() + view.window;
@@ -308,7 +328,7 @@ impl<'a> SlotPlanner<'a> {
             .then(|| LeasePlan { shortfall: state.queued_max, ..self.keep(Tokens::MAX, Tokens::MAX) })
     }
 
-    /// By how much the region's record may be off.
+    /// By how many slots the region's record may be off without a report.
     fn tolerance(&self) -> Tokens {
         let is_exact = self.view.is_shared
             || self.view.window > SHORT_WINDOW_MAX
@@ -316,11 +336,11 @@ impl<'a> SlotPlanner<'a> {
         if is_exact { Tokens::ZERO } else { self.view.whole.percent(UNREPORTED_PERCENT) }
     }
 
-    /// The level below which a request may make a report due.
+    /// The level below which a request should wake the lease loop, because a report may be due.
     fn report_below(&self) -> Tokens {
         match self.report_at() {
             Some(_) => Tokens::ZERO,
-            // The mark follows the record's level, or each request would wake the lease loop.
+            // Measure from the record's level, or each request would wake the lease loop.
             None if self.reuses_slots() && self.tolerance().is_positive() => {
                 self.view.level_on_record - self.tolerance()
             }
@@ -328,20 +348,20 @@ impl<'a> SlotPlanner<'a> {
         }
     }
 
-    /// The region's reserve and lease. Its record's level reaches this once all slots have freed.
+    /// The region's reserve plus its lease: the level once all its slots are free.
     fn capacity(&self) -> Tokens {
         self.input.state.share.burst + self.view.leased
     }
 
-    /// Whether callers keep occupying slots while earlier ones free.
+    /// Whether callers keep occupying slots while earlier ones become free.
     fn reuses_slots(&self) -> bool {
         let input = self.input;
         let is_busy = input.is_used_since_request && input.state.now < input.last_demand + REPORT_WITHIN;
         is_busy && self.view.level_on_record < self.capacity()
     }
 
-    /// Whether anybody goes by the region's record. Nobody counts on its reserve, and a sole region reads
-    /// its own forecast only to tell when a debt ends.
+    /// Whether any region's answers depend on this region's record. No other region counts on its reserve,
+    /// and a sole region reads its own record only to tell when a debt ends.
     fn is_record_relied_on(&self) -> bool {
         let (state, view) = (self.input.state, &self.view);
         let is_beyond_reserve =
@@ -355,7 +375,8 @@ impl<'a> SlotPlanner<'a> {
         if state.is_cut_off || !self.is_record_relied_on() {
             return None;
         }
-        // Slots free unseen, so an empty bucket soon seems to have spent more than its record shows.
+        // The known level misses slots that have become free since, so trust an empty one only shortly after
+        // a request.
         let is_fresh = state.level.is_positive() || state.now <= input.last_demand + IDLE_AFTER;
         let has_spent = is_fresh
             && (input.is_used_since_request || state.denied.is_positive())
@@ -366,12 +387,13 @@ impl<'a> SlotPlanner<'a> {
             && self.tolerance() == Tokens::ZERO
             && (state.level.or_zero() < view.spare_on_record || self.is_record_late());
         if !(has_spent || has_reused || input.has_refund || view.awaited.is_positive()) {
-            // A lowered limit makes a debt of what the region has used of its former reserve.
+            // After a limit is lowered, what the region has used of its former reserve becomes a debt.
             let owes_more = state.debt().is_positive() && state.level < view.level_on_record;
             let is_in_doubt = self.may_have_unreported_use() && self.tolerance() == Tokens::ZERO;
             return (owes_more || is_in_doubt).then(|| input.exchange.requested_at() + REPORT_WITHIN);
         }
-        // Other regions would wait in vain, or deny what a refund has freed.
+        // Report at once if other regions would otherwise wait for slots that are gone, or deny what a refund
+        // has freed.
         let is_scarce =
             view.room + view.level_on_record.min(state.level) < self.safe_level() + self.safe_level();
         let is_understated = view.awaited.is_positive() && state.level > view.level_on_record - view.awaited;
@@ -381,8 +403,9 @@ impl<'a> SlotPlanner<'a> {
         Some(if is_due_now { soonest } else { input.exchange.requested_at() + REPORT_WITHIN })
     }
 
-    /// Whether the record may lack a use although no caller has come since the last lease request. That is so
-    /// if the request was lost, if callers waited for it, or if the region has forgotten what it reported.
+    /// Whether the record may miss used slots although no caller has come since the last lease request. That
+    /// happens if the request was lost, if callers waited for it, or if the region has forgotten what it
+    /// reported.
     fn may_have_unreported_use(&self) -> bool {
         let input = self.input;
         let is_lost = input.exchange.is_overdue(input.state.now)
@@ -420,15 +443,15 @@ impl<'a> SlotPlanner<'a> {
         (is_due || input.maintenance.is_some()).then(|| self.keep(Tokens::MAX, most))
     }
 
-    /// Returns a passing tenant's lease. A lease keeps its key in the store for hours, so tenants that call
-    /// only once would fill the store.
+    /// Returns the lease of a tenant that made only a few requests. A lease keeps its key in the store for
+    /// hours, so tenants that call only once would fill the store.
     fn return_if_transient(&self) -> Option<LeasePlan> {
         let is_due = self.transient_return_at().is_some_and(|at| at <= self.input.state.now)
             && !self.input.state.is_cut_off;
         is_due.then(|| LeasePlan { demand: Rate::ZERO, ..self.keep(Tokens::ZERO, Tokens::MAX) })
     }
 
-    /// When a passing tenant's lease goes back. The sweep returns those of long windows.
+    /// When [`Self::return_if_transient`] is due. `None` for long windows, whose leases the sweep returns.
     fn transient_return_at(&self) -> Option<Micros> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         let is_leased = view.leased.is_positive() && view.window <= SHORT_WINDOW_MAX;
@@ -439,7 +462,8 @@ impl<'a> SlotPlanner<'a> {
         .then(|| input.last_demand + view.window + IDLE_AFTER)
     }
 
-    /// Leaves enough in the pool for a request that lands in another region.
+    /// Returns an idle lease's free slots beyond the stock, so that the pool has enough for a request in
+    /// another region.
     fn shrink_when_idle(&self) -> Option<LeasePlan> {
         let (input, idle_at) = (self.input, self.idle_at());
         let is_due =
@@ -449,6 +473,7 @@ impl<'a> SlotPlanner<'a> {
         (is_due && has_surplus).then(|| self.keep(Tokens::MAX, self.stock))
     }
 
+    /// When the bucket counts as idle, unless a request comes first.
     fn idle_at(&self) -> Micros {
         self.input.last_demand + (self.view.window + IDLE_AFTER).min(IDLE_CHECK_WITHIN)
     }

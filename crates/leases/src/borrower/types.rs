@@ -27,7 +27,8 @@ pub enum MaintenanceRequest {
     Return,
 }
 
-/// The input of [`Borrower::consider`](super::Borrower::consider).
+/// The state of one bucket in the store and the pool: the input of
+/// [`Borrower::consider`](super::Borrower::consider).
 #[derive(Clone, Copy, Debug)]
 pub struct BorrowerInput<'a> {
     /// The local pool.
@@ -124,7 +125,7 @@ pub enum LeaseCeiling {
 }
 
 impl LeaseCeiling {
-    /// Nothing beyond the `reserve`.
+    /// A ceiling that keeps nothing beyond the `reserve`.
     #[must_use]
     pub fn reserve(kind: LeaseKind, reserve: Tokens) -> Self {
         match kind {
@@ -135,7 +136,7 @@ impl LeaseCeiling {
         }
     }
 
-    /// Gives up nothing.
+    /// A ceiling of the same kind that gives up nothing.
     #[must_use]
     pub fn everything(self) -> Self {
         match self {
@@ -150,6 +151,7 @@ impl LeaseCeiling {
 /// The decision to send a lease request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeasePlan {
+    /// The most that the region keeps. The store stops using the rest before the request is sent.
     pub ceiling: LeaseCeiling,
     /// The demand to report.
     pub demand: Rate,
@@ -174,11 +176,12 @@ pub struct LeasePlan {
     pub is_urgent: bool,
     /// See [`SlotRequest::is_denying`](quorate_pool::SlotRequest::is_denying).
     pub is_denying: bool,
+    /// The turn to book or confirm, where regions take turns with a token bucket.
     pub booking: Option<TurnBooking>,
 }
 
 impl LeasePlan {
-    /// A plan that asks for nothing.
+    /// A plan that keeps at most `ceiling`, and asks for nothing.
     #[must_use]
     pub fn holding(ceiling: LeaseCeiling, largest_cost: Tokens) -> Self {
         let (demand, want, shortfall, waiting, asks_more, serves_waiting, is_urgent) = Default::default();
@@ -226,7 +229,8 @@ pub struct RequestContext {
     pub bucket: BucketId,
     /// The start of a quota's window.
     pub window_start: Micros,
-    /// The kept parts. The region's own was passed to `Store::prepare`.
+    /// The parts of their leases that regions keep in a partition. This region's own was passed to
+    /// `Store::prepare`.
     pub keeping: LeaseRetention,
     /// See [`RateTerms::held_in`](quorate_pool::RateTerms::held_in).
     pub held_in: Option<Incarnation>,
@@ -249,6 +253,6 @@ pub struct RequestContext {
 pub struct LeaseUpdate {
     /// The lease, with its rate discounted for drift.
     pub lease: Lease,
-    /// The request's round trip, for the region's average. `None` for a later push.
+    /// The request's round trip, for the region's average. `None` if the pool has added to an earlier answer.
     pub waited: Option<Micros>,
 }

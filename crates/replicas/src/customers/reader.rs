@@ -8,9 +8,10 @@ use quorate_quota::customers::{Customers, IdRanges};
 use quorate_store::StoreError;
 use quorate_store::link::{CustomersPart, ReplicaLink};
 
-/// How long reading pieces may hold up the replica's next look at the publication.
+/// The longest that reading pieces may delay the replica's next read of the member's publication.
 const STEP_MAX: Micros = Micros::millis(200);
 
+/// A replica's copy of the customers, and its progress in reading them from the store.
 #[derive(Debug)]
 pub(crate) struct CustomersReader {
     customer_map: Customers,

@@ -9,13 +9,14 @@ use quorate_quota::customers::{Customers, IdRanges};
 use quorate_store::link::{Bytes, CustomersPart, ReplicaLink};
 use quorate_store::{Session, StoreError};
 
-/// The number of changes that starts a pass. Fewer travel only in the bulletins.
+/// A pass begins once the customers have this many changes since the last one. Fewer travel only in the
+/// bulletins.
 const CHANGES_PER_PASS: u64 = 128;
 /// How long a pass may hold the next publication up.
 const STEP_MAX: Micros = Micros::millis(100);
 /// The pause after a pass, for each of its pieces. It keeps an import from filling the network with passes.
 const PAUSE_PER_PIECE: Micros = Micros::millis(4);
-/// How long bulletins repeat the changes that the index has too.
+/// After a new index, bulletins go on carrying the changes that it covers for this long.
 const REPEAT_FOR: Micros = Micros::seconds(5);
 /// All pieces are written again this often, so that none expires.
 const RENEW_EVERY: Micros = Micros::seconds(86_400);
@@ -23,6 +24,7 @@ const RENEW_EVERY: Micros = Micros::seconds(86_400);
 /// Writes the customers to the store, during one session.
 pub(crate) struct CustomersWriter {
     session: Session,
+    /// How the customers are divided into pieces, by their ids.
     ranges: IdRanges,
     /// Each piece's digest. `None` unless the store is known to hold the piece.
     digests: Vec<Option<Digest>>,

@@ -1,8 +1,8 @@
 //! Copies the store's unreported counts while reports do not keep up, so that they outlive its data.
 //!
-//! A copy is at least as new as every report up to the one that it *follows*, because each report renews it.
-//! If the pool has a later one, as from a standby, nobody knows which total is right. The copy is then
-//! dropped: a refund must not come back.
+//! Each report updates the copy, so its totals are at least as new as those of every report up to
+//! `current_through`. If the pool has a later report, as from a standby, nobody knows which total is right.
+//! The copy is then dropped, since reporting an older total could undo a refund.
 
 mod files;
 
@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 /// The memory of a count without its label.
 const COUNT_BYTES: usize = 80;
-/// The `current_through` of a lost dataset's copy, which no later report can overtake.
+/// The `current_through` of a lost dataset's copy. No later report can make that copy outdated.
 const LOST_DATASET: ReportId = (u64::MAX, u64::MAX);
 
 /// A total with its encoded [`UsageLabel`](quorate_quota::usage::UsageLabel).
@@ -28,6 +28,7 @@ type LabelledTotal = (i64, Arc<[u8]>);
 #[derive(Clone, Debug, Default)]
 struct DatasetCopy {
     dataset_id: u64,
+    /// The copy's totals are at least as new as those of every report up to this one.
     current_through: ReportId,
     counts: SharedMap<BucketId, LabelledTotal>,
     bytes: usize,
@@ -68,6 +69,7 @@ impl DatasetCopy {
     }
 }
 
+/// The member's copies of the counts that the log lacks, by dataset.
 #[derive(Debug, Default)]
 pub(super) struct UnreportedCopies {
     /// Where the copies are saved. With `None` they end with the daemon.
@@ -120,7 +122,7 @@ impl UnreportedCopies {
         }
     }
 
-    /// Drops the copies that the `applied` report has overtaken, and merges those of one dataset. Call this
+    /// Drops the copies that are older than the `applied` report, and merges those of one dataset. Call this
     /// once the region has joined in this `session` and named its dataset, so that no other session's report
     /// is on its way.
     pub(super) fn review(&mut self, applied: ReportId, session: Session) {
@@ -147,8 +149,8 @@ impl UnreportedCopies {
         }
     }
 
-    /// Renews the copy of the store's dataset `dataset_id` with the `totals` that the report `id` has of it. Call
-    /// this for every report, before it is sent.
+    /// Renews the copy of the store's dataset `dataset_id` with the `totals` that the report `id` has of it.
+    /// Call this for every report, before it is sent.
     pub(super) fn follow(
         &mut self,
         dataset_id: u64,
@@ -167,7 +169,8 @@ impl UnreportedCopies {
         });
     }
 
-    /// Drops from the copy of the dataset `dataset_id` all but these `counts`, which are all that is unreported.
+    /// Drops from the copy of the dataset `dataset_id` all but these `counts`, which are all that is
+    /// unreported.
     pub(super) fn keep_only(&mut self, dataset_id: u64, counts: &[StoredCount]) {
         let Some((at, copy)) = self.copy_of(dataset_id) else { return };
         let unreported = std::collections::BTreeSet::from_iter(counts.iter().map(|count| count.bucket));

@@ -14,10 +14,11 @@ use quorate_store::{CountStatus, StoredCount};
 const ROWS_PER_STEP: usize = 4_096;
 const STEP_GAP: Micros = Micros::millis(50);
 const RETRY_GAP: Micros = Micros::seconds(1);
-/// After a pass, the next waits for this many times the pass's gaps between steps. With anchors, windows end
-/// all the time.
+/// After a pass, the next waits this many times [`STEP_GAP`] for each step that it took. Without that pause
+/// passes would never stop, since windows with anchors end all the time.
 const REST_FACTOR: i64 = 10;
 
+/// The progress in deleting the store's keys of final windows.
 #[derive(Debug, Default)]
 pub(super) struct EndedKeys {
     /// The cluster times up to which ended windows have had their buckets deleted, and their counts.

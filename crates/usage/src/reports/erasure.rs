@@ -19,17 +19,18 @@ const SEARCH_AGAIN_AFTER: Micros = Micros::seconds(2);
 /// The time between two confirmations of one search, if the pool has not taken the first.
 const CONFIRM_AGAIN_AFTER: Micros = Micros::seconds(1);
 
-/// One search of the store, for all erasures up to a `number`.
+/// One search of the store for the counts of erased customers. It covers all erasures up to `number`.
 #[derive(Clone, Debug)]
 pub(super) struct ErasureSearch {
     names: ErasedNames,
     number: u64,
     session: Session,
-    /// When the search began, no charge from before the erasures could still reach the store. So none need
-    /// follow.
+    /// No charge from before the erasures could still reach the store when the search began, so no further
+    /// search is needed.
     is_last: bool,
 }
 
+/// The progress in deleting erased customers' counts.
 #[derive(Debug, Default)]
 pub(super) struct Eraser {
     running: JoinSet<Result<ErasureSearch, StoreError>>,

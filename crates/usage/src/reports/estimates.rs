@@ -6,7 +6,8 @@ use quorate_quota::amount::Micros;
 use quorate_quota::estimates::{EstimateLabel, ReportedCost};
 use quorate_store::StoredCount;
 
-/// After an outage of the store or the daemon, callers have this long to give a sign of life.
+/// After an outage of the store or the daemon, no open estimate lapses for this long, so that its caller can
+/// report.
 pub(super) const CALLERS_HEARD_WITHIN: Micros = Micros::seconds(30);
 /// The most ended estimates whose counts stay in the store. A restore books them again from those counts.
 const ENDED_KEPT: usize = 100_000;

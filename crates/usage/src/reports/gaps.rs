@@ -1,4 +1,5 @@
-//! Tells the log what the member learns about gaps: the fates of replicas, and totals that it has recovered.
+//! Reports to the log what the member learns about *gaps*, the times for which usage may be missing: what
+//! became of replicas that may have held usage (their *fates*), and totals recovered after a data loss.
 
 use super::last_totals::{LastTotals, RecoveredTotals};
 use super::of_replicas::ReplicaUsage;
@@ -27,6 +28,7 @@ const REPLICAS_GONE_WITHIN: Duration = Duration::from_secs(2);
 /// time until a silent replica is in doubt.
 const QUIET_FOR: Micros = Micros::seconds(5);
 
+/// Makes the reports on gaps, and tracks the one in flight.
 #[derive(Default)]
 pub(crate) struct GapReports {
     pub(crate) replicas: Arc<ReplicaUsage>,
@@ -105,7 +107,7 @@ impl GapReports {
         }
     }
 
-    /// Tells the host and the metrics which gaps the log has.
+    /// Tells the replicas' host and the metrics which gaps the log has.
     fn publish_gaps(&self, region: &Region<impl Log, impl RegionStore>) {
         let (core, pool) = (region.core(), region.pool());
         let own = pool.usage_gaps().all().filter(|gap| gap.region == *region.name());

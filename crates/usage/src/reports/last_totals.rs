@@ -17,13 +17,13 @@ use quorate_store::resend::{Answers, LastAnswer};
 use quorate_store::{Listing, RegionStore, Session, StoredCount};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How often the member asks its store how far the reports have come.
+/// How often the member asks its store for the age of the oldest unreported count.
 const POLL_EVERY: Micros = Micros::seconds(1);
 /// The daemons' estimates of the store's clock agree this well.
 const CLOCK_ERROR: Micros = Micros::millis(50);
 /// A member that finds existing data has heard of all its replicas, running or not, after this time.
 const REPLICAS_HEARD_WITHIN: Micros = Micros::seconds(4);
-/// Answers from lost data reach their requests within this time.
+/// After a store has lost its data, the answers that it had already sent arrive within this time.
 pub const ANSWERED_WITHIN: Micros = Micros::millis(500);
 /// How long the member waits for its replicas' answers.
 const COLLECTED_WITHIN: Micros = Micros::seconds(8);
@@ -46,7 +46,7 @@ struct WatchedDataset {
     knew_replicas: bool,
 }
 
-/// The last totals of a dataset, as far as the log may lack them.
+/// The last totals of a dataset that the log may lack.
 #[derive(Debug, Default)]
 pub(super) struct RecoveredTotals {
     pub dataset_id: u64,
@@ -55,6 +55,7 @@ pub(super) struct RecoveredTotals {
     pub doubted: Vec<BucketId>,
 }
 
+/// Watches the store's dataset, to recover its last totals if it is lost.
 #[derive(Default)]
 pub(super) struct LastTotals {
     watched: Option<WatchedDataset>,
@@ -102,6 +103,7 @@ impl LastTotals {
         recover(region, watched, replicas.answers(watched.session.dataset_id, watched.reported_until)?)
     }
 
+    /// Records how far the current dataset is reported, if its totals could be recovered after a loss.
     async fn watch(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,

@@ -11,6 +11,8 @@ use tokio::sync::watch;
 /// The most replicas whose charges are remembered.
 const CHARGING_MAX: usize = 16_384;
 
+/// What the member knows of usage that its replicas may hold. The replicas' host writes it, and the reports
+/// read it.
 #[derive(Debug, Default)]
 pub struct ReplicaUsage {
     state: Mutex<ReplicaUsageState>,
@@ -43,10 +45,12 @@ enum Departure {
 
 /// The host's side.
 impl ReplicaUsage {
+    /// Queues for the log what became of the replica with this `entry` on the unbilled list.
     pub fn report_fate(&self, entry: u64, fate: ReplicaFate) {
         self.state().unreported_fates.insert(entry, fate);
     }
 
+    /// Whether no fate of this `entry` is waiting for the log.
     #[must_use]
     pub fn is_fate_reported(&self, entry: u64) -> bool {
         !self.state().unreported_fates.contains_key(&entry)
@@ -73,6 +77,7 @@ impl ReplicaUsage {
         charging.insert((dataset_id, replica), until);
     }
 
+    /// Keeps a replica's last `answers` from a lost dataset, if it may have charged that dataset.
     pub fn add_answers(&self, replica: u64, answers: Answers) {
         let mut state = self.state();
         if state.charging.contains_key(&(answers.data, replica)) {
@@ -116,8 +121,8 @@ impl ReplicaUsage {
         state.is_in_doubt || !state.unreported_fates.is_empty()
     }
 
-    /// The last answers of all replicas that may have charged `dataset_id` after this store time. `None` while any
-    /// replica's are missing.
+    /// The last answers of all replicas that may have charged `dataset_id` after this store time. `None`
+    /// while any replica's are missing.
     pub(super) fn answers(&self, dataset_id: u64, after: Micros) -> Option<Vec<Answers>> {
         let state = self.state();
         let charging = state
@@ -128,7 +133,8 @@ impl ReplicaUsage {
         charging.map(|((_, replica), _)| of(replica)).collect()
     }
 
-    /// Forgets all answers, and all replicas but those that may have charged `dataset_id` after this store time.
+    /// Forgets all answers, and all replicas but those that may have charged `dataset_id` after this store
+    /// time.
     pub(super) fn forget_before(&self, dataset_id: u64, time: Micros) {
         let mut state = self.state();
         state.charging.retain(|(of, _), until| *of == dataset_id && *until > time);

@@ -8,7 +8,7 @@ use quorate_store::StoredCount;
 
 /// How long a count waits for its report.
 pub(super) const REPORT_GAP: Micros = Micros::seconds(1);
-/// The budget of a region's usage in the log.
+/// The most counts that a region reports in a second.
 const COUNTS_PER_SECOND: i64 = 30_000;
 /// The usual number of counts in a report. Applying one holds the pool up, so reports grow towards
 /// `COUNTS_MAX` only if the log is slow to answer.
@@ -21,9 +21,11 @@ const BEHIND_AFTER: Micros = Micros::millis(1_500);
 
 #[derive(Debug)]
 pub(super) struct ReportPace {
+    /// When the next report is due.
     due: Micros,
     /// Since when the oldest count that the last report had no room for has been waiting.
     waiting_since: Option<Micros>,
+    /// The most counts that the next report takes.
     counts: usize,
     /// How many counts fit into a report, if their labels are as long as in the last one.
     fitting: usize,

@@ -20,6 +20,7 @@ const LOG_TARGET: &str = "quorate::leases::usage::recount";
 /// How long one search may hold up the lease loop.
 const SEARCH_MAX: Micros = Micros::millis(100);
 
+/// The progress of the search for counts that a restored pool lacks.
 #[derive(Debug, Default)]
 pub(super) struct Recount {
     epoch: u64,

@@ -8,27 +8,30 @@ use crate::borrower::types::LeasePlan;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::lease_times::{UNEVEN_FOR, UNEVEN_PERCENT};
 
-/// A lease that its own refill would even out within this time stays as it is.
+/// A lease is left alone if its own refill makes up the difference within this time.
 const EVENS_ITSELF_WITHIN: Micros = Micros::seconds(1);
-/// A full lease keeps room for a request that takes at most this part of the pool.
+/// A full lease that shrinks keeps room for one request, if that takes at most this percentage of the pool.
 const SMALL_REQUEST_PERCENT: i64 = 25;
 
 impl RatePlanner<'_> {
+    /// Shrinks an idle lease that is emptier or fuller than the rest of the bucket.
     pub(super) fn even_out(&self) -> Option<LeasePlan> {
         let (burst, tokens) = self.even_lease().filter(|_| self.input.state.now >= self.quiet_at())?;
         Some(LeasePlan { demand: Rate::ZERO, ..self.keep(burst, tokens) })
     }
 
-    /// When [`Self::even_out`] has something to do.
+    /// When [`Self::even_out`] is due. `None` while the lease is even enough.
     pub(super) fn even_out_at(&self) -> Option<Micros> {
         self.even_lease().map(|_| self.quiet_at())
     }
 
+    /// When the bucket will have had no caller and no lease request for [`UNEVEN_FOR`].
     pub(super) fn quiet_at(&self) -> Micros {
         self.input.last_demand.max(self.input.exchange.requested_at()) + UNEVEN_FOR
     }
 
-    /// The burst and the level to keep, unless the lease is even enough.
+    /// The burst and level to keep, so that the lease is as full as the rest of the bucket. `None` if it
+    /// nearly is.
     fn even_lease(&self) -> Option<(Tokens, Tokens)> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         let is_promised =

@@ -9,11 +9,12 @@ use crate::borrower::planner_input::IDLE_AFTER;
 use crate::borrower::types::LeasePlan;
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
 
-/// The parts of its demand that the region reports with a full bucket, with half of one, and with none.
+/// The percentages of its real demand that a light region reports when its bucket is full, half full and
+/// empty.
 const IF_FULL_PERCENT: i64 = 98;
 const IF_HALF_PERCENT: i64 = 110;
 const IF_EMPTY_PERCENT: i64 = 160;
-/// A bucket that holds this part of its burst is about to lose refill.
+/// A bucket that is filled to this percentage is about to overflow, and so to lose refill.
 const FULL_PERCENT: i64 = 85;
 /// Requests come in clusters, so the bucket should hold `CLUSTER_REQUESTS`. That is limited to a rate of
 /// `CLUSTER_FACTOR` times the demand, and to `CLUSTER_PERCENT` of the pool.
@@ -30,7 +31,8 @@ const TRIM_PERCENT: i64 = 3;
 pub(super) const CHECK_EVERY: Micros = Micros::millis(200);
 
 impl RatePlanner<'_> {
-    /// The demand that gets the region the lease that it needs now, and the weight of its tenants.
+    /// The demand that a light region reports to get the lease that it needs now, and the
+    /// [`LeasePlan::weight`].
     pub(super) fn demand_if_light(&self) -> (Rate, u32) {
         let (input, state, (rate, burst)) = (self.input, self.input.state, self.view.whole);
         let to_hold = |tokens: Tokens| state.share.rate + rate.mul_div(tokens.or_zero().0, burst.0);
@@ -45,11 +47,13 @@ impl RatePlanner<'_> {
         let is_worth_it = input.mix.is_some() && is_expected && for_one <= rate.percent(ONE_REQUEST_PERCENT);
         let floor =
             floor.min(rate.percent(CLUSTER_PERCENT)).max(if is_worth_it { for_one } else { Rate::ZERO });
-        // Such a lease is empty after each request and full before the next, so its level tells nothing. A
-        // trim would take what the request must leave, and replicas would go by the size before it.
+        // A lease sized for one request is empty after each and full before the next, so ignore its level.
+        // Trimming it would remove the tokens that the request must leave, while replicas still assume the
+        // former size.
         if is_worth_it && for_one.percent(IF_HALF_PERCENT) >= input.steady_demand {
-            // A lease is one fraction of rate and burst, so room for a large request may take more than an
-            // equal part of the rate. Its tenant counts as several, none of whom asks for more than it does.
+            // Rate and burst are leased in proportion, so room for a large request may take more than an
+            // equal part of the rate. The tenant therefore counts as several tenants, none of whom asks for
+            // more than it really does.
             let asked = input
                 .steady_demand
                 .max(Rate(input.largest_cost.mul_div(MICROS_PER_SECOND, ONE_REQUEST_FOR.0).0));
@@ -73,7 +77,8 @@ impl RatePlanner<'_> {
         self.input.state.level >= (self.input.state.share.burst + self.burst).percent(FULL_PERCENT)
     }
 
-    /// Gives back what would overflow, and keeps the pool from forgetting the region's demand.
+    /// Returns what a light region's lease would lose to overflow, and repeats its demand before the pool
+    /// forgets it.
     pub(super) fn trim_light_lease(&self) -> Option<LeasePlan> {
         let (input, needed) = (self.input, self.view.due.max(self.burst_floor()));
         let is_surplus =

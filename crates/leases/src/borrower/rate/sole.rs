@@ -14,7 +14,7 @@ use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::ShrinkTarget;
 use quorate_quota::policy::unleased_lack_max;
 
-/// A busy region takes what its demand spends in this time.
+/// A busy region asks for enough tokens to serve its demand for this long.
 const STOCK_FOR: Micros = Micros::seconds(2);
 
 impl RatePlanner<'_> {
@@ -43,6 +43,7 @@ impl RatePlanner<'_> {
         if stock.is_incomplete { low.max(self.unleased_level()) } else { low }
     }
 
+    /// The level below which the region refills its stock from the pool.
     fn low_level(&self, stock: TargetStock) -> Tokens {
         (self.input.state.share.burst + stock.usual.min(self.burst)).percent(50).max(self.safe_level())
     }
@@ -57,10 +58,12 @@ impl RatePlanner<'_> {
         LeasePlan { want: self.burst, ..self.input.plan(LeaseCeiling::Rate(ShrinkTarget::ALL), Rate::ZERO) }
     }
 
+    /// Whether to do without a first lease, because ledgers are scarce and no request needs one.
     fn is_first_visit(&self) -> bool {
         self.input.state.saves_ledgers && !self.burst.is_positive() && !self.input.state.queued.is_positive()
     }
 
+    /// Asks the pool for tokens when the bucket runs low.
     fn restock(&self, stock: TargetStock) -> Option<LeasePlan> {
         let (input, state, free) = (self.input, self.input.state, self.view.free_tokens);
         // A caller that the pool cannot serve either must not draw its tokens into the store.
@@ -89,6 +92,7 @@ impl RatePlanner<'_> {
         })
     }
 
+    /// Asks for the rate and the empty burst that the pool still holds, once the bucket is in use.
     fn lease_unheld_part(&self, stock: TargetStock) -> Option<LeasePlan> {
         let has_empty_burst = self.view.free_burst > self.view.free_tokens;
         let is_in_use =

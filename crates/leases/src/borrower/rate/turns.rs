@@ -15,7 +15,7 @@ use quorate_quota::amount::{Micros, Rate, Tokens};
 
 /// A turn lasts about this long. Each handover loses a round trip's refill.
 const TURN_LENGTH: Micros = Micros::seconds(4);
-/// Callers who stay away for longer than any turn lasts have left.
+/// Callers count as gone after this long without a request, which is longer than any turn.
 const GONE_AFTER: Micros = Micros::seconds(9);
 /// How often a waiting region repeats its booking. A store installs no lease later than a minute after its
 /// request, and a long queue of turns takes longer.
@@ -26,18 +26,18 @@ const RETRY_AFTER_ROUNDING: Micros = Micros::seconds(1);
 const CALLER_DELAY: Micros = Micros::millis(150);
 
 impl RatePlanner<'_> {
-    /// The region's turn, unless it is over.
+    /// The turn that the region has booked or is in. `None` once it is over.
     pub(super) fn turn(&self) -> Option<Turn> {
         let turn = self.turns?.own?;
         let (input, ends) = (self.input, self.input.state.now + turn.ends);
-        // Otherwise a caller who comes late to a turn for one request would never be served.
+        // Extend the turn for a caller who is late, or a turn with room for one request would never serve it.
         let is_awaited =
             input.state.level >= input.largest_cost && input.last_demand + TURN_LENGTH.percent(50) < ends;
         let ends = if is_awaited { turn.ends + RETRY_AFTER_ROUNDING } else { turn.ends };
         ends.is_positive().then_some(Turn { ends, ..turn })
     }
 
-    /// The plan before and in the region's turn.
+    /// Holds no lease before the region's turn, and takes all that is free during it.
     pub(super) fn plan_for_turn(&self, turn: Turn) -> Option<LeasePlan> {
         let moves = match turn.begins.is_positive() {
             true => (self.burst.is_positive() || self.rebook_at() <= self.input.state.now)
@@ -50,7 +50,7 @@ impl RatePlanner<'_> {
         Some(LeasePlan { booking: Some(TurnBooking::Same), ..plan })
     }
 
-    /// When [`Self::plan_for_turn`] next has something to do.
+    /// When the turn begins, ends or must be booked again.
     pub(super) fn next_turn_event(&self, turn: Turn) -> Micros {
         let now = self.input.state.now;
         if !turn.begins.is_positive() {
@@ -66,6 +66,7 @@ impl RatePlanner<'_> {
         if exchange.has_asked() { exchange.requested_at() + REBOOK_AFTER } else { self.input.state.now }
     }
 
+    /// Books a turn if callers keep retrying, and an equal part of the bucket is too small for their request.
     pub(super) fn book_turn(&self) -> Option<LeasePlan> {
         let (state, turns, cost) = (self.input.state, self.turns?, self.input.insisting_cost?);
         let has_room = state.share.burst + self.burst + self.view.free_burst >= cost;
@@ -78,7 +79,8 @@ impl RatePlanner<'_> {
             return None;
         }
         let largest = turns.booked_elsewhere.unwrap_or_default().max(cost);
-        // Demand below the rate would leave much of each turn unused, so a tight part serves it better.
+        // Demand below the rate would leave much of each turn unused, so prefer an equal part that only just
+        // fits.
         let room = if self.view.is_contended { largest.percent(USEFUL_LEASE_PERCENT) } else { largest };
         if state.share.burst + turns.equal_burst >= room {
             return None;
@@ -96,7 +98,7 @@ impl RatePlanner<'_> {
         Some(refill.mul_div(requests, 1) + Turn::handover(self.input.state.rtt) + CALLER_DELAY)
     }
 
-    /// Leaves the pool to the regions that take turns.
+    /// Shrinks the lease while other regions take turns and this one does not.
     pub(super) fn yield_to_turns(&self) -> Option<LeasePlan> {
         let turns = self.turns.filter(|turns| turns.booked_elsewhere.is_some())?;
         let (most, demand) =

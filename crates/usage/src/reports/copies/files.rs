@@ -1,8 +1,8 @@
-//! Keeps the copies in the data folder: whole in one file, and the changes since in a second.
+//! Keeps the copies in the data folder: a snapshot in one file, and the changes since in a second.
 //!
-//! The file of changes begins with the checksum of the whole file. Each change follows with its length and
-//! its checksum. So a crash leaves the copies as they were after some change, with the report that they
-//! followed then.
+//! The file of changes begins with the snapshot's checksum. Each change follows with its length and its
+//! checksum. So a crash leaves the copies as they were after some change, with the `current_through` of that
+//! moment.
 
 use super::{CopyChange, DatasetCopy, LabelledTotal, ReportId, bytes_of};
 use quorate_quota::usage::UsageLabel;
@@ -32,6 +32,7 @@ struct StoredCopy {
     counts: Vec<LabelledTotal>,
 }
 
+/// Saves the copies to disk in the background.
 #[derive(Debug)]
 pub(super) struct CopyFiles {
     writer: Arc<CopyWriter>,
@@ -46,6 +47,7 @@ struct CopyWriter {
     queue: Mutex<WriteQueue>,
 }
 
+/// What the background thread has yet to write.
 #[derive(Debug, Default)]
 struct WriteQueue {
     whole: Option<Vec<DatasetCopy>>,
