@@ -492,9 +492,8 @@ impl<'a> RatePlanner<'a> {
         let is_debt_due = self.debt_due_at().is_some_and(|at| at <= state.now);
         let has_callers = input.is_used_since_request && state.now < input.last_demand + IDLE_AFTER;
         let is_used = state.queued.is_positive() || has_callers || is_debt_due || self.is_pushed_for_retry();
-        let is_first_visit = state.saves_ledgers && !self.burst.is_positive() && !state.queued.is_positive();
         if !is_used
-            || is_first_visit
+            || self.is_first_visit()
             || state.level >= self.half_capacity().max(self.safe_level()).max(state.queued)
         {
             return None;
@@ -505,10 +504,7 @@ impl<'a> RatePlanner<'a> {
         let slack = if input.mix.is_some() && !self.is_light { SLACK_OF_MIX_PERCENT } else { SLACK_PERCENT };
         let is_short = view.due > self.burst + self.burst.percent(slack) + Tokens(1)
             && (shortfall.is_positive() || self.is_light);
-        let is_doubted = state
-            .pool
-            .lease(state.bucket, state.region)
-            .is_some_and(|r| r.requested_at < state.doubted_before);
+        let is_doubted = state.is_lease_doubted();
         let is_claimed =
             input.exchange.awaits_pushes(state) && view.lacked_here >= self.deficit_of_one_request();
         if !(from_pool || is_doubted || (from_others || is_short) && !is_claimed) {
@@ -532,6 +528,11 @@ impl<'a> RatePlanner<'a> {
             is_urgent: self.waiting_deficit().is_positive() && serves_waiting && !self.is_overloaded(),
             ..plan
         })
+    }
+
+    /// Whether to do without a first lease, because ledgers are scarce and no request needs one.
+    fn is_first_visit(&self) -> bool {
+        self.input.state.saves_ledgers && !self.burst.is_positive() && !self.input.state.queued.is_positive()
     }
 
     /// Whether a denied caller is expected to retry, and the pool has since added to this region's lease.

@@ -257,10 +257,7 @@ impl<'a> SlotPlanner<'a> {
     /// pool still counts, but the store may have dropped.
     fn available_at_once(&self) -> Tokens {
         let state = self.input.state;
-        let is_doubted = state
-            .pool
-            .lease(state.bucket, state.region)
-            .is_some_and(|r| r.requested_at < state.doubted_before);
+        let is_doubted = state.is_lease_doubted();
         let held = if is_doubted { Tokens::ZERO } else { self.input.exchange.held(state.now).1 };
         self.view.room + (self.view.leased - held).or_zero()
     }

@@ -90,6 +90,13 @@ impl BorrowerInput<'_> {
         self.waiting() > if self.kind == LeaseKind::Slots { self.level.or_zero() } else { self.level }
     }
 
+    /// Whether the store may have dropped the lease that the pool counts: see [`Self::doubted_before`].
+    pub(super) fn is_lease_doubted(&self) -> bool {
+        self.pool
+            .lease(self.bucket, self.region)
+            .is_some_and(|lease| lease.requested_at < self.doubted_before)
+    }
+
     /// The region's debt on the bucket.
     pub(super) fn debt(&self) -> Tokens {
         (-self.level).or_zero()

@@ -58,11 +58,6 @@ impl RatePlanner<'_> {
         LeasePlan { want: self.burst, ..self.input.plan(LeaseCeiling::Rate(ShrinkTarget::ALL), Rate::ZERO) }
     }
 
-    /// Whether to do without a first lease, because ledgers are scarce and no request needs one.
-    fn is_first_visit(&self) -> bool {
-        self.input.state.saves_ledgers && !self.burst.is_positive() && !self.input.state.queued.is_positive()
-    }
-
     /// Asks the pool for tokens when the bucket runs low.
     fn restock(&self, stock: TargetStock) -> Option<LeasePlan> {
         let (input, state, free) = (self.input, self.input.state, self.view.free_tokens);
@@ -71,10 +66,7 @@ impl RatePlanner<'_> {
         let has_callers = input.is_used_since_request && state.now < input.last_demand + IDLE_AFTER;
         let is_used = wanted.is_positive() || has_callers || state.debt().is_positive();
         let is_low = state.level < self.low_level(stock).max(wanted);
-        let is_doubted = state
-            .pool
-            .lease(state.bucket, state.region)
-            .is_some_and(|r| r.requested_at < state.doubted_before);
+        let is_doubted = state.is_lease_doubted();
         if !is_used || !is_low || self.is_first_visit() || !(free.is_positive() || is_doubted) {
             return None;
         }
