@@ -289,12 +289,8 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     fn sleep_time(&self) -> Duration {
         let now = clock::now();
         let pauses_at = self.region.core().pauses().next_batch().unwrap_or(Micros::MAX);
-        let at = self
-            .sweep
-            .next_at()
-            .min(self.accounting.reports.next_at(now))
-            .min(self.slowed.next_at())
-            .min(pauses_at);
+        let report_at = self.accounting.reports.next_at(now);
+        let at = self.sweep.next_at().min(report_at).min(self.slowed.next_at()).min(pauses_at);
         let at = at.clamp(now + ROUND_GAP, now + RETRY_INTERVAL);
         let at = self.proposals.contact().next_deadline(now).map_or(at, |deadline| deadline.min(at));
         (self.borrowed.next_work().map_or(at, |work| work.min(at)) - now).or_zero().to_duration()
@@ -413,11 +409,8 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         // The raise comes first, so that the rest of its entry applies at the new level.
         let mut ops = Vec::from_iter(self.leader.raise_level(region, now));
         ops.extend(self.joining.join(region, now));
-        ops.extend(self.joining.name_dataset(
-            region,
-            self.accounting.reports.stop_note.reported_epoch(),
-            now,
-        ));
+        let reported_epoch = self.accounting.reports.stop_note.reported_epoch();
+        ops.extend(self.joining.name_dataset(region, reported_epoch, now));
         ops.extend(self.joining.describe_dataset(region, now));
         ops.extend(self.offer.next(region, now));
         ops.extend(self.liveness.next(region, now).await);
@@ -480,12 +473,8 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self.region.core().metrics().store_sessions.inc();
         self.region.core().denials().invalidate_all();
         self.region.set_session(session);
-        losses::publish(
-            &self.region,
-            losses::read_withheld(&self.region).as_ref(),
-            &mut self.moves,
-            clock::now(),
-        );
+        let withheld = losses::read_withheld(&self.region);
+        losses::publish(&self.region, withheld.as_ref(), &mut self.moves, clock::now());
         self.joining = Joining::new(std::mem::replace(&mut self.had_session, true));
         self.liveness.restart();
         if before.is_some() || session.kept {
