@@ -57,7 +57,7 @@ impl CustomersReader {
         if !recent.indexed.is_some_and(is_better) {
             return Ok(false);
         }
-        let index = decode::<PieceIndex>(&store.read_customers_part(CustomersPart::PieceIndex).await?);
+        let index = decode::<PieceIndex>(&store.read_customers_part(CustomersPart::Index).await?);
         let Some(index) = index.filter(|index| index.session == recent.session) else { return Ok(false) };
         let has_more = self.read_pieces(store, &index).await?;
         self.apply(recent);

@@ -96,8 +96,8 @@ impl CustomersWriter {
 
     /// Deletes the index and all pieces from the store. Whatever a failure leaves there expires.
     pub async fn remove(self, store: &impl ReplicaLink) -> Result<(), StoreError> {
-        for part in std::iter::once(CustomersPart::PieceIndex)
-            .chain((0..self.ranges.pieces()).map(CustomersPart::Piece))
+        for part in
+            std::iter::once(CustomersPart::Index).chain((0..self.ranges.pieces()).map(CustomersPart::Piece))
         {
             store.write_customers_part(self.session, part, Bytes::new()).await?;
         }
@@ -145,7 +145,7 @@ impl CustomersWriter {
         }
         let digests = self.digests.iter().map(|digest| digest.unwrap_or_default()).collect();
         let index = PieceIndex { session: self.session.nonce, outline: customer_map.outline(), digests };
-        store.write_customers_part(self.session, CustomersPart::PieceIndex, encode(&index)).await?;
+        store.write_customers_part(self.session, CustomersPart::Index, encode(&index)).await?;
         let now = clock::now();
         self.indexed = Some((customer_map.revision(), now));
         self.pauses_until = now + PAUSE_PER_PIECE.mul_div(i64::try_from(self.pass_size).unwrap_or(0), 1);

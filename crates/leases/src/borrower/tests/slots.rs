@@ -80,5 +80,8 @@ fn slots_shrink_to_a_lowered_limit_although_the_last_request_was_refused() {
 
     apply(&mut pool, 1, set(vec![sliding(5)]));
     let ceiling = plan(&mut borrower, &mut pool, 4, 0, 0).map(|plan| plan.ceiling);
-    assert!(matches!(ceiling, Some(LeaseCeiling::Slots(ceiling)) if ceiling.burst == Tokens(2)), "{hold:?}");
+    assert!(
+        matches!(ceiling, Some(LeaseCeiling::Slots(ceiling)) if ceiling.burst == Tokens(2)),
+        "{ceiling:?}"
+    );
 }
