@@ -160,13 +160,14 @@ impl<'a> PermitPlanner<'a> {
 
     /// Renews the lease when it is half over, when the pool has ended it, or for maintenance.
     fn renew(&self) -> Option<LeasePlan> {
-        let now = self.input.state.now;
+        let state = self.input.state;
+        let now = state.now;
         // Under `on_partition: local`, the pool ends a lease with the liveness, and the store does not.
         let is_ended = self.held.is_positive()
             && !self.view.offered.is_positive()
-            && !self.input.state.is_cut_off
+            && !state.is_cut_off
             && now >= self.input.exchange.requested_at() + POLL_EVERY
-            && self.input.state.pool.ends_permits_with_liveness(self.input.state.policy);
+            && state.pool.ends_permits_with_liveness(state.policy);
         if is_ended
             || self.input.maintenance == Some(MaintenanceRequest::Renew)
                 && (self.held.is_positive() || self.view.offered.is_positive())

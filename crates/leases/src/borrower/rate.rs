@@ -121,25 +121,25 @@ struct RatePlanner<'a> {
 
 /// Plans a token bucket's next lease request, and says when to consider the bucket again.
 pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
+    let state = input.state;
     let Some(planner) = RatePlanner::new(input) else { return Advice::default() };
     let (wanted, turn) =
         (planner.plan().map(|plan| LeasePlan { weight: planner.weight, ..plan }), planner.turn());
     let plan = wanted.and_then(|plan| planner.without_risky_return(plan));
     // Retry by timer: when the region reaches the log again, only buckets with new callers are woken.
-    let postponed_to = (wanted != plan).then_some(input.state.now + IDLE_AFTER);
+    let postponed_to = (wanted != plan).then_some(state.now + IDLE_AFTER);
     let refill = planner.awaited_refill();
     let idle_at = if planner.is_refilling() {
-        planner.idle_at().max(input.state.now + IDLE_AFTER)
+        planner.idle_at().max(state.now + IDLE_AFTER)
     } else {
         planner.idle_at()
     };
     let stops_at = planner.is_overloaded().then_some(input.stops_at);
     // No event tells of refill that pays a debt, so a timer checks whether the lease may shrink by now.
-    let debt_at =
-        planner.debt_due_at().map(|at| if at > input.state.now { at } else { input.state.now + IDLE_AFTER });
+    let debt_at = planner.debt_due_at().map(|at| if at > state.now { at } else { state.now + IDLE_AFTER });
     let turn_at = turn.map(|turn| planner.next_turn_event(turn));
-    let is_served = input.state.waiting().is_positive() && input.exchange.awaited_cost().is_positive();
-    let served_at = is_served.then_some(input.state.now + SERVED_WITHIN);
+    let is_served = state.waiting().is_positive() && input.exchange.awaited_cost().is_positive();
+    let served_at = is_served.then_some(state.now + SERVED_WITHIN);
     let timers = [
         refill,
         turn_at,
@@ -150,7 +150,7 @@ pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
         served_at,
         planner.even_out_at(),
         planner.record_update_at(),
-        planner.is_light.then_some(input.state.now + light::CHECK_EVERY),
+        planner.is_light.then_some(state.now + light::CHECK_EVERY),
     ];
     let promised = if planner.is_record_stale() { None } else { planner.assumed_level() };
     let shared_low_water = || {
@@ -164,14 +164,14 @@ pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
         plan,
         low_water: planner.stock.map_or_else(shared_low_water, |stock| planner.low_water_alone(stock)),
         least_claim: planner.least_claim(),
-        has_refilled: refill.is_some() && input.state.level >= input.largest_cost.min(input.state.waiting()),
+        has_refilled: refill.is_some() && state.level >= input.largest_cost.min(state.waiting()),
         ends_denials: false,
         drops_refunds: false,
         tokens_may_come: refill.is_some() || planner.awaits_returns(),
         retry_by: planner.retry_by(),
         awaits_turn: planner.awaited_turn().is_some(),
         awaits_return: false,
-        again_at: timers.into_iter().flatten().filter(|at| *at > input.state.now).min(),
+        again_at: timers.into_iter().flatten().filter(|at| *at > state.now).min(),
     }
 }
 
@@ -433,13 +433,12 @@ impl<'a> RatePlanner<'a> {
 
     /// Whether the lease is not needed: callers have stopped or are very rare, and the bucket has no debt.
     fn is_unused(&self) -> bool {
+        let state = self.input.state;
         let input = self.input;
         let usual = input.largest_cost.max(input.largest_charge);
         let is_rare = input.demand.during(CLAIM_GRACE) < usual.percent(25)
-            && input.state.now >= input.last_demand + CLAIM_GRACE;
-        input.state.queued == Tokens::ZERO
-            && !input.state.debt().is_positive()
-            && (is_rare || input.demand == Rate::ZERO)
+            && state.now >= input.last_demand + CLAIM_GRACE;
+        state.queued == Tokens::ZERO && !state.debt().is_positive() && (is_rare || input.demand == Rate::ZERO)
     }
 
     /// The smallest leased burst that, with the reserve, holds [`USEFUL_LEASE_PERCENT`] of a request's cost.
@@ -725,16 +724,15 @@ impl<'a> RatePlanner<'a> {
 
     /// Shrinks an idle lease, so that the pool has enough for a request in another region.
     fn shrink_when_idle(&self) -> Option<LeasePlan> {
+        let state = self.input.state;
         let (input, whole) = (self.input, self.view.whole.1);
         let most = if self.is_slow { self.slow_idle_lease() } else { whole };
         let most = most.min(self.idle_lease());
         // A small lease is soon full, and then loses refill that a denied caller's retry time counts on.
-        let is_promised =
-            self.is_slow && input.denial_times.is_some() && input.state.level < input.largest_cost;
+        let is_promised = self.is_slow && input.denial_times.is_some() && state.level < input.largest_cost;
         let is_useless = is_promised || self.takes_tokens_only && self.spare_tokens() < input.largest_cost;
         let most = if is_useless { Tokens::ZERO } else { most }.max(self.burst_floor());
-        let is_idle =
-            input.state.now >= self.idle_at() && !input.state.debt().is_positive() && !self.is_refilling();
+        let is_idle = state.now >= self.idle_at() && !state.debt().is_positive() && !self.is_refilling();
         let shrunk = || if self.is_slow { self.keep(most, Tokens::MAX) } else { self.shrink_to(most) };
         (is_idle && self.burst > most.percent(100 + SLACK_PERCENT))
             .then(|| LeasePlan { demand: Rate::ZERO, ..shrunk() })

@@ -56,6 +56,7 @@ struct SlotPlanner<'a> {
 
 /// Plans a sliding limit's next lease request, and says when to consider the bucket again.
 pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
+    let state = input.state;
     let Some(planner) = SlotPlanner::new(input) else { return Advice::default() };
     let rules = [
         SlotPlanner::fit_lowered_limit,
@@ -73,15 +74,14 @@ pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
     };
     // Return nothing while the log may be unreachable: a lost return would cost the region the slots that it
     // needs in a partition. What exceeds a lowered limit is returned anyway, unless the region is cut off.
-    let may_be_lost = input.state.is_cut_off
-        || input.exchange.is_overdue(input.state.now) && planner.fit_lowered_limit().is_none();
+    let may_be_lost =
+        state.is_cut_off || input.exchange.is_overdue(state.now) && planner.fit_lowered_limit().is_none();
     let timers = [
-        planner.awaits_retry().then_some(input.state.now + SERVED_WITHIN),
+        planner.awaits_retry().then_some(state.now + SERVED_WITHIN),
         planner.report_at(),
         // The record frees slots later than the store, which can hide their reuse, so check again. With a
         // window below `REPORT_WITHIN`, reused slots are free again by then.
-        (planner.reuses_slots() && planner.view.window > REPORT_WITHIN)
-            .then_some(input.state.now + REPORT_WITHIN),
+        (planner.reuses_slots() && planner.view.window > REPORT_WITHIN).then_some(state.now + REPORT_WITHIN),
         Some(planner.idle_at()),
         planner.transient_return_at(),
         planner.is_overloaded().then_some(input.stops_at),
@@ -99,7 +99,7 @@ pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
             && !planner.is_record_relied_on()
             && input.exchange.unanswered().is_none(),
         awaits_return: planner.transient_return_at().is_some(),
-        again_at: timers.into_iter().flatten().filter(|at| *at > input.state.now).min(),
+        again_at: timers.into_iter().flatten().filter(|at| *at > state.now).min(),
         ..Advice::default()
     }
 }
