@@ -2,8 +2,6 @@
 //! install.
 
 use super::borrower::{Borrower, LeasePlan, LeaseUpdate, MaintenanceRequest, is_overstocked};
-use super::pace::{ROUND_GAP, ROUND_MAX};
-use super::region::Region;
 use super::spec::BucketSpec;
 use quorate_clock as clock;
 use quorate_limiter::Core;
@@ -15,17 +13,20 @@ use quorate_pool::{
 use quorate_quota::amount::{DRIFT_PPM, Level, Micros, Tokens};
 use quorate_quota::bucket::{BucketId, Lease};
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::{ROUND_GAP, ROUND_MAX};
 use quorate_store::RegionStore;
 use quorate_telemetry::trace::SpanLink;
+use quorate_usage::Leases;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 /// A due time that sorts first, for buckets with waiting requests.
 pub const URGENT: Micros = Micros::ZERO;
 /// The loop is overloaded if a bucket is overdue by this much.
-const BEHIND: Micros = Micros::millis(20);
+const OVERLOADED_AFTER: Micros = Micros::millis(20);
 /// A bucket counts as in use for this long after a request, so that a denied caller's retry finds the lease.
-const IN_USE: Micros = Micros::millis(1_500);
+const IN_USE_FOR: Micros = Micros::millis(1_500);
 
 /// All buckets that the lease loop tracks.
 #[derive(Debug, Default)]
@@ -49,12 +50,14 @@ pub struct BorrowedBucket {
     pub read_permits_at: Micros,
     /// The bucket has taken room for a ledger beyond the cap: see [`super::memory`].
     pub has_room: bool,
-    /// The trace of the lease request in flight.
+    /// The trace span of the lease request in flight.
     cause: Option<Box<SpanLink>>,
     tracked_at: Micros,
+    /// The bucket's standing allotment has been queued for the store.
     has_standing: bool,
     /// Marked for eviction: see [`super::memory`].
     evicting: bool,
+    /// When the bucket is next considered.
     wake: Option<Micros>,
     /// The queued install and its due time. Boxed, because few buckets have one.
     install: Option<Box<(Micros, LeaseUpdate)>>,
@@ -86,7 +89,7 @@ impl BorrowedBucket {
     /// them.
     fn may_evict(&self, now: Micros) -> bool {
         let holds_permits = self.demand.is_permits() && self.borrower.has_timed_lease(now);
-        self.last_used() + IN_USE < now && !self.borrower.owes_request() && !holds_permits
+        self.last_used() + IN_USE_FOR < now && !self.borrower.owes_request() && !holds_permits
     }
 
     /// What to do next to evict the bucket. `None` if it is not marked, is in use again, or awaits the pool
@@ -243,7 +246,7 @@ impl Borrowed {
                 && let Some(tracked) = self.track_unflagged(region.core(), &pool, me, (policy, bucket), now)
                 && is_pushed
             {
-                tracked.borrower.assign(MaintenanceRequest::Renew);
+                tracked.borrower.schedule_maintenance(MaintenanceRequest::Renew);
             }
         }
     }
@@ -313,11 +316,6 @@ impl Borrowed {
         self.wakes.insert((at, bucket));
     }
 
-    /// Whether the loop is overloaded. Flagged buckets then go first.
-    pub fn is_behind(&self, now: Micros) -> bool {
-        self.wakes.first().is_some_and(|(due, _)| *due + BEHIND < now)
-    }
-
     /// When the next round or install is due.
     pub fn next_work(&self) -> Option<Micros> {
         let round = self.wakes.first().map(|(at, _)| self.next_round.max(*at));
@@ -326,6 +324,7 @@ impl Borrowed {
 
     /// Tracks the buckets that the limiter has flagged, and takes those due in this round, earliest first.
     pub fn take_due(&mut self, table: &DemandTable, now: Micros) -> Vec<BucketId> {
+        // In an overloaded loop, flagged buckets go first.
         let is_behind = self.is_behind(now);
         for demand in table.take_flagged() {
             let bucket = demand.bucket;
@@ -386,14 +385,14 @@ impl Borrowed {
     pub fn restart(&mut self, now: Micros) {
         self.installs.clear();
         self.buckets.values_mut().for_each(|tracked| tracked.install = None);
-        self.lapse(now);
+        self.forget_leases(now);
     }
 
     /// Forgets all leases, because the region's liveness had a gap, and makes every bucket due.
     ///
     /// Unlike [`Self::restart`] it leaves the queued installs. One may have been granted after the gap, and
     /// dropping it would lose its tokens. One from before the gap is harmless: the store finds it expired.
-    pub fn lapse(&mut self, now: Micros) {
+    pub fn forget_leases(&mut self, now: Micros) {
         self.wakes.clear();
         for (bucket, tracked) in &mut self.buckets {
             tracked.borrower.restart(now);
@@ -417,6 +416,20 @@ impl Borrowed {
             if let Some(install) = tracked.install {
                 self.installs.remove(&(install.0, *bucket));
             }
+        }
+    }
+}
+
+impl Leases for Borrowed {
+    fn is_behind(&self, now: Micros) -> bool {
+        self.wakes.first().is_some_and(|(due, _)| *due + OVERLOADED_AFTER < now)
+    }
+
+    fn renew(&mut self, demand: Arc<BucketDemand>, now: Micros) {
+        let bucket = demand.bucket;
+        self.track(demand, now);
+        if let Some(tracked) = self.get_mut(&bucket).filter(|tracked| !tracked.borrower.awaits_answer(now)) {
+            tracked.borrower.schedule_maintenance(MaintenanceRequest::Renew);
         }
     }
 }

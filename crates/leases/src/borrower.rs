@@ -37,10 +37,10 @@ mod slots;
 mod tests;
 mod types;
 
-use classes::Classes;
-use denials::{Denials, Retry};
+use classes::DemandByClass;
+use denials::{Denials, ExpectedRetry};
 use estimate::DemandEstimate;
-use exchange::Exchange;
+use exchange::LeaseExchange;
 use planner_input::{Advice, PlannerInput};
 use quorate_pool::{DemandMix, LastRequest, LeaseRecord, Op, ShareSample};
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -55,34 +55,34 @@ pub use types::{
 
 /// A bucket without demand or lease request for this long may be forgotten. Its lease stays.
 const FORGET_AFTER: Micros = Micros::seconds(60);
-/// A tenant with at most this many requests counts as passing: it may never come back.
-const PASSING_REQUESTS: u8 = 8;
+/// A tenant with at most this many requests counts as transient: it may never come back.
+const TRANSIENT_REQUESTS_MAX: u8 = 8;
 /// How often a bucket is considered while requests wait for it.
-const WAITING_GAP: Micros = Micros::millis(20);
-/// How often a bucket is considered while its waiting requests may still outgrow the lease request in flight.
-/// It is short, because a full pool wastes its refill until a larger request arrives.
-const CROWD_GAP: Micros = Micros::millis(10);
+const WAITING_POLL_GAP: Micros = Micros::millis(20);
+/// How often a bucket is considered just after a lease request has left, while more waiting requests may
+/// still call for a larger one. It is short, because a full pool loses its refill until that arrives.
+const CROWD_POLL_GAP: Micros = Micros::millis(10);
 /// Callers keep waiting for a postponed lease request only if it leaves within this time.
-const HELD_BACK_MAX: Micros = Micros::millis(500);
+const POSTPONED_WAIT_MAX: Micros = Micros::millis(500);
 /// Requests that come after this much silence are a new spike, not the same flood.
-const LULL: Micros = Micros::millis(500);
+const NEW_SPIKE_AFTER: Micros = Micros::millis(500);
 
-/// A region's side of one bucket. Times are on the daemon's monotonic clock.
+/// Manages one region's lease of one bucket. Times are on the daemon's monotonic clock.
 #[derive(Clone, Debug)]
 pub struct Borrower {
     demand: DemandEstimate,
-    exchange: Exchange,
+    exchange: LeaseExchange,
     /// The bucket's recent denials. Boxed, because most buckets have none.
     denials: Option<Box<Denials>>,
     /// The demand by class and tenant. Set only if the bucket has `yield` or `fair_by`.
-    classes: Option<Box<Classes>>,
+    classes: Option<Box<DemandByClass>>,
     refunds: Refunds,
-    chore: Option<MaintenanceRequest>,
+    maintenance: Option<MaintenanceRequest>,
     /// See [`Self::doubt_level`].
     doubts_level: bool,
-    /// About how many requests the bucket has had, up to `u8::MAX`. A bucket with an adopted lease starts
-    /// there.
-    requests: u8,
+    /// About how many requests the bucket has had, up to `u8::MAX`. A bucket with an adopted lease starts at
+    /// that maximum.
+    request_count: u8,
     /// The lease is due to be returned, perhaps only after [`FORGET_AFTER`], so the bucket is tracked for
     /// longer.
     awaits_return: bool,
@@ -92,16 +92,16 @@ impl Borrower {
     /// A borrower without demand. It finds an earlier lease in the pool's record.
     #[must_use]
     pub fn new(now: Micros) -> Self {
-        let (demand, exchange) = (DemandEstimate::new(now), Exchange::new(now));
+        let (demand, exchange) = (DemandEstimate::new(now), LeaseExchange::new(now));
         Self {
             demand,
             exchange,
             denials: None,
             classes: None,
             refunds: Refunds::default(),
-            chore: None,
+            maintenance: None,
             doubts_level: false,
-            requests: 0,
+            request_count: 0,
             awaits_return: false,
         }
     }
@@ -111,7 +111,7 @@ impl Borrower {
     pub fn restart(&mut self, now: Micros) {
         if self.exchange.may_be_granted(now) {
             // The pool would count a lease that the store never gets.
-            self.chore.get_or_insert(MaintenanceRequest::Renew);
+            self.maintenance.get_or_insert(MaintenanceRequest::Renew);
         }
         self.doubts_level = self.may_have_unreported();
         self.exchange.restart(now);
@@ -121,14 +121,14 @@ impl Borrower {
     /// request. The pool counts at `most` this much of it. A timed lease ends at about `until`.
     pub fn adopt(&mut self, record: &LeaseRecord, most: RateAndBurst, until: Micros) {
         if !self.exchange.has_asked() {
-            self.requests = u8::MAX;
+            self.request_count = u8::MAX;
         }
         self.exchange.adopt(record, most, until);
     }
 
     /// Makes the next plan a lease request, whatever the demand.
-    pub fn assign(&mut self, chore: MaintenanceRequest) {
-        self.chore = Some(chore);
+    pub fn schedule_maintenance(&mut self, maintenance: MaintenanceRequest) {
+        self.maintenance = Some(maintenance);
     }
 
     /// Notes that the known level may lack a charge or a refund, until a lease request reads the store again.
@@ -139,20 +139,23 @@ impl Borrower {
     /// Whether a maintenance request is still to be sent, or any lease request is unanswered.
     #[must_use]
     pub fn is_busy(&self) -> bool {
-        self.chore.is_some() || self.exchange.unanswered().is_some()
+        self.maintenance.is_some() || self.exchange.unanswered().is_some()
     }
 
     /// Records the tokens `offered` since the previous call, admitted or not, and the `largest` single cost.
     /// Replicas report theirs up to `lag` late. Call this before every [`Self::consider`].
     pub fn observe(&mut self, now: Micros, offered: Tokens, largest: Tokens, lag: Micros) {
-        if now - self.demand.last() > LULL {
+        if now - self.demand.last() > NEW_SPIKE_AFTER {
             self.denials.iter_mut().for_each(|denials| denials.resumed_at = now);
         }
         self.denials.iter_mut().for_each(|denials| denials.note_request(largest, now - lag));
         self.demand.add(now, offered, largest, lag);
-        let requests =
-            offered.0.checked_div(self.demand.grain().0).unwrap_or(0).max(offered.is_positive().into());
-        self.requests = self.requests.saturating_add(u8::try_from(requests).unwrap_or(u8::MAX));
+        let requests = offered
+            .0
+            .checked_div(self.demand.largest_charge().0)
+            .unwrap_or(0)
+            .max(offered.is_positive().into());
+        self.request_count = self.request_count.saturating_add(u8::try_from(requests).unwrap_or(u8::MAX));
     }
 
     /// Records the demand by class and tenant, for a bucket with `yield` or `fair_by`. Call this after
@@ -187,150 +190,157 @@ impl Borrower {
     }
 
     /// Decides whether to send a lease request, and what becomes of the requests that wait.
-    pub fn consider(&mut self, s: &BorrowerInput<'_>) -> Decision {
-        let kept_back =
-            self.classes.as_ref().map_or(Tokens::ZERO, |of| of.kept_back(s.now).min(s.level.or_zero()));
-        let decision = self.decide(&BorrowerInput { level: s.level - kept_back, ..*s }, kept_back);
+    pub fn consider(&mut self, state: &BorrowerInput<'_>) -> Decision {
+        let kept_back = self
+            .classes
+            .as_ref()
+            .map_or(Tokens::ZERO, |of| of.kept_back(state.now).min(state.level.or_zero()));
+        let decision = self.decide(&BorrowerInput { level: state.level - kept_back, ..*state }, kept_back);
         Decision { low_water: decision.low_water + kept_back, ..decision }
     }
 
-    /// Runs the planner for the bucket's kind of limit. The level in `s` excludes
+    /// Runs the planner for the bucket's kind of limit. The level in `state` excludes
     /// [`PlannerInput::kept_back`].
-    fn decide(&mut self, s: &BorrowerInput<'_>, kept_back: Tokens) -> Decision {
-        let largest_cost = self.demand.largest().max(s.queued_max).max(s.scale().one());
-        let with_retry = self.with_retry(s);
+    fn decide(&mut self, state: &BorrowerInput<'_>, kept_back: Tokens) -> Decision {
+        let largest_cost = self.demand.largest().max(state.queued_max).max(state.scale().one());
+        let with_retry = self.with_retry(state);
         let denying_since = self.denials.as_ref().and_then(|denials| denials.since);
         let denying_for = denying_since.map_or(Micros::ZERO, |since| self.demand.last() - since);
-        let (shared, mix) = self.shared_demand(s.now).unzip();
-        let demand = shared.unwrap_or_else(|| self.demand.rate(s.now));
-        self.exchange.expire(s.now);
-        self.refunds.confirm(s.pool.record(s.bucket, s.region), s.pool.raft_time());
-        let outlook = PlannerInput {
-            s: &with_retry,
+        let (shared, mix) = self.shared_demand(state.now).unzip();
+        let demand = shared.unwrap_or_else(|| self.demand.rate(state.now));
+        self.exchange.expire(state.now);
+        self.refunds.confirm(state.pool.record(state.bucket, state.region), state.pool.raft_time());
+        let input = PlannerInput {
+            state: &with_retry,
             exchange: &self.exchange,
             demand,
-            steady_demand: shared.unwrap_or_else(|| self.demand.steady_rate(s.now)),
+            steady_demand: shared.unwrap_or_else(|| self.demand.steady_rate(state.now)),
             mix: mix.as_ref(),
             kept_back,
             largest_cost,
-            largest_charge: self.demand.grain(),
+            largest_charge: self.demand.largest_charge(),
             last_demand: self.demand.last(),
             is_used_since_request: self.is_used_since_request(),
             denying_for,
             denial_times: self.denials.as_ref().and_then(|denials| Some((denials.since?, denials.last_at))),
-            insisting: self.denials.as_ref().and_then(|denials| denials.insisting(s.now)),
-            retry: self.retry(s.now),
+            insisting_cost: self.denials.as_ref().and_then(|denials| denials.insisting_cost(state.now)),
+            retry: self.retry(state.now),
             busy_for: self
                 .denials
                 .as_ref()
                 .map_or(Micros::ZERO, |denials| denying_for.min(self.demand.last() - denials.resumed_at)),
             stops_at: self.demand.stops_at(),
-            has_refund: !self.refunds.is_empty() && !s.is_cut_off,
+            has_refund: !self.refunds.is_empty() && !state.is_cut_off,
             doubts_level: self.doubts_level,
-            is_passing: self.requests <= PASSING_REQUESTS,
-            chore: self
-                .chore
-                .or_else(|| self.exchange.has_lost_return(s).then_some(MaintenanceRequest::Renew)),
+            is_transient: self.request_count <= TRANSIENT_REQUESTS_MAX,
+            maintenance: self
+                .maintenance
+                .or_else(|| self.exchange.has_lost_return(state).then_some(MaintenanceRequest::Renew)),
         };
-        let advice = match s.kind {
-            LeaseKind::Rate => rate::advise(&outlook),
-            LeaseKind::Slots => slots::advise(&outlook),
-            LeaseKind::Quota => quota::advise(&outlook),
-            LeaseKind::Permits => permits::advise(&outlook),
+        let advice = match state.kind {
+            LeaseKind::Rate => rate::advise(&input),
+            LeaseKind::Slots => slots::advise(&input),
+            LeaseKind::Quota => quota::advise(&input),
+            LeaseKind::Permits => permits::advise(&input),
         };
-        let has_spare = s.level >= s.queued + largest_cost + demand.during(WAITING_GAP);
-        if has_spare && !self.demand.is_pausing(s.now) && !advice.is_flooded || advice.ends_denials {
+        let has_spare = state.level >= state.queued + largest_cost + demand.during(WAITING_POLL_GAP);
+        if has_spare && !self.demand.is_pausing(state.now) && !advice.is_flooded || advice.ends_denials {
             self.denials.iter_mut().for_each(|denials| denials.since = None);
         }
         self.awaits_return = advice.awaits_return;
         if advice.plan.is_none() {
-            self.chore = None;
+            self.maintenance = None;
         }
         if advice.drops_refunds {
             self.drop_refunds();
         }
-        if self.exchange.has_unread_push(s) {
-            return self.pace(s, &Advice { plan: None, tokens_may_come: true, ..advice });
+        if self.exchange.has_unread_push(state) {
+            return self.pace(state, &Advice { plan: None, tokens_may_come: true, ..advice });
         }
-        self.pace(s, &advice)
+        self.pace(state, &advice)
     }
 
-    fn retry(&self, now: Micros) -> Option<Retry> {
+    fn retry(&self, now: Micros) -> Option<ExpectedRetry> {
         self.denials.as_ref()?.retry(now)
     }
 
     /// Adds a denied caller's expected retry to the input as a queued request, until a lease request has been
     /// sent for it.
-    fn with_retry<'a>(&self, s: &BorrowerInput<'a>) -> BorrowerInput<'a> {
+    fn with_retry<'a>(&self, state: &BorrowerInput<'a>) -> BorrowerInput<'a> {
         let is_unasked = self.denials.as_ref().is_some_and(|denials| !denials.has_asked);
-        match self.retry(s.now).filter(|_| s.queued == Tokens::ZERO && is_unasked) {
-            Some(Retry { cost, .. }) if cost > s.level => {
-                BorrowerInput { queued: cost, denied: cost, queued_max: cost, ..*s }
+        match self.retry(state.now).filter(|_| state.queued == Tokens::ZERO && is_unasked) {
+            Some(ExpectedRetry { cost, .. }) if cost > state.level => {
+                BorrowerInput { queued: cost, denied: cost, queued_max: cost, ..*state }
             }
-            _ => *s,
+            _ => *state,
         }
     }
 
-    /// Holds the advised plan back if it comes too soon after the last lease request.
-    fn pace(&mut self, s: &BorrowerInput<'_>, advice: &Advice) -> Decision {
-        let due = advice.plan.map(|plan| self.exchange.next_chance(s, &plan));
+    /// Turns the planner's advice into a decision. Postpones its plan if that comes too soon after the last
+    /// lease request.
+    fn pace(&mut self, state: &BorrowerInput<'_>, advice: &Advice) -> Decision {
+        let due = advice.plan.map(|plan| self.exchange.earliest_send_at(state, &plan));
         // If no caller waits for a postponed plan, the next caller must still be able to wake the lease loop.
-        let is_awaited = s.queued.is_positive() || s.falls_short();
-        let leaves_in_time = |due: Micros| due <= s.now || is_awaited && due <= s.now + HELD_BACK_MAX;
+        let is_awaited = state.queued.is_positive() || state.falls_short();
+        let leaves_in_time =
+            |due: Micros| due <= state.now || is_awaited && due <= state.now + POSTPONED_WAIT_MAX;
         let may_serve =
             advice.plan.is_some_and(|plan| plan.serves_waiting) && due.is_some_and(leaves_in_time);
-        let keeps_waiting = advice.tokens_may_come || may_serve || self.exchange.serves_waiting(s);
-        let is_denying = s.denied.is_positive() || !keeps_waiting && s.falls_short();
-        let begins_insisting = self.note_denials(s, advice, is_denying);
+        let keeps_waiting = advice.tokens_may_come || may_serve || self.exchange.serves_waiting(state);
+        let is_denying = state.denied.is_positive() || !keeps_waiting && state.falls_short();
+        let begins_insisting = self.note_denials(state, advice, is_denying);
         // Callers cannot wake the lease loop while it keeps requests waiting, so it must look by itself.
         let must_look =
-            begins_insisting || advice.tokens_may_come || keeps_waiting && s.waiting().is_positive();
-        let gap = if self.exchange.has_just_left(s) { CROWD_GAP } else { WAITING_GAP };
-        let poll = must_look.then_some(s.now + gap);
+            begins_insisting || advice.tokens_may_come || keeps_waiting && state.waiting().is_positive();
+        let gap = if self.exchange.was_just_sent(state) { CROWD_POLL_GAP } else { WAITING_POLL_GAP };
+        let poll = must_look.then_some(state.now + gap);
         let forget = self.last_use() + FORGET_AFTER + Micros(1);
         // No event tells that a refund was lost on its way, or what waiting requests have spent.
-        let is_open = !self.refunds.is_empty() || s.waiting().is_positive();
-        let later = is_open.then_some(s.now + planner_input::REPORT_WITHIN);
-        let retry = self.retry(s.now).filter(|_| s.kind == LeaseKind::Quota).map(denials::Retry::until);
+        let is_open = !self.refunds.is_empty() || state.waiting().is_positive();
+        let later = is_open.then_some(state.now + planner_input::REPORT_WITHIN);
+        let retry = self
+            .retry(state.now)
+            .filter(|_| state.kind == LeaseKind::Quota)
+            .map(denials::ExpectedRetry::until);
         let times =
             [due, poll, later, retry, advice.again_at, self.exchange.timeout_at()].into_iter().flatten();
         Decision {
-            plan: advice.plan.filter(|_| due.is_some_and(|due| due <= s.now)),
+            plan: advice.plan.filter(|_| due.is_some_and(|due| due <= state.now)),
             low_water: advice.low_water,
             least_claim: advice.least_claim,
             keeps_waiting,
             has_refilled: advice.has_refilled,
             again_at: times
-                .filter(|at| *at > s.now)
+                .filter(|at| *at > state.now)
                 .min()
-                .unwrap_or(forget.max(s.now + FORGET_AFTER.percent(10))),
+                .unwrap_or(forget.max(state.now + FORGET_AFTER.percent(10))),
         }
     }
 
     /// Records a denial, if `is_denying`. Returns whether callers have just begun to insist: to keep retrying
     /// after denials.
-    fn note_denials(&mut self, s: &BorrowerInput<'_>, advice: &Advice, is_denying: bool) -> bool {
+    fn note_denials(&mut self, state: &BorrowerInput<'_>, advice: &Advice, is_denying: bool) -> bool {
         if is_denying {
             let denials = self.denials.get_or_insert_default();
-            (denials.since, denials.last_at) = (denials.since.or(Some(s.now)), s.now);
-            if s.denied.is_positive() {
+            (denials.since, denials.last_at) = (denials.since.or(Some(state.now)), state.now);
+            if state.denied.is_positive() {
                 denials.expect_retry(
                     self.demand.last(),
-                    s.scale().down(s.queued_max),
-                    s.scale().down(s.denied),
+                    state.scale().down(state.queued_max),
+                    state.scale().down(state.denied),
                 );
             }
         }
         let (Some(denials), Some(retry_by)) = (&mut self.denials, advice.retry_by) else { return false };
-        let insisted = denials.insisting(s.now).is_some();
+        let insisted = denials.insisting_cost(state.now).is_some();
         // A denial of less than a token stands for a debt: see `DemandSample::denied`.
-        if is_denying && s.queued_max >= s.scale().one() {
-            denials.add(self.demand.last(), s.queued_max, retry_by);
+        if is_denying && state.queued_max >= state.scale().one() {
+            denials.add(self.demand.last(), state.queued_max, retry_by);
         }
         if advice.awaits_turn {
             denials.await_turn(retry_by);
         }
-        !insisted && denials.insisting(s.now).is_some()
+        !insisted && denials.insisting_cost(state.now).is_some()
     }
 
     /// The next request's sequence number. After `prepare`, the store must reject leases with a smaller one.
@@ -357,9 +367,9 @@ impl Borrower {
     /// Builds the lease request for a plan. The store must already have stopped using what the plan gives up.
     /// Unconfirmed earlier requests that carry tokens are repeated ahead of it.
     pub fn request(&mut self, plan: &LeasePlan, store: &PreparedBucket, context: &RequestContext) -> Vec<Op> {
-        (self.chore, self.doubts_level) = (None, false);
+        (self.maintenance, self.doubts_level) = (None, false);
         // Each request for a token bucket tells of the demand, by which the pool divides the rate.
-        let asks = plan.asks_more || matches!(plan.hold, LeaseCeiling::Rate(_));
+        let asks = plan.asks_more || matches!(plan.ceiling, LeaseCeiling::Rate(_));
         self.denials.iter_mut().for_each(|denials| denials.has_asked |= asks);
         let mix = self.shared_demand(context.now).map(|(_, mix)| mix.weighted(plan.weight));
         self.refunds.send(|refund| match (self.exchange.request(plan, store, refund, context), mix) {
@@ -432,8 +442,8 @@ impl Borrower {
     /// Whether callers may have spent or refunded what the pool has not heard of.
     #[must_use]
     pub fn may_have_unreported(&self) -> bool {
-        let is_untold = self.unanswered().is_some() || self.exchange.awaited().is_positive();
-        self.doubts_level || self.is_used_since_request() || is_untold
+        let is_unreported = self.unanswered().is_some() || self.exchange.awaited_cost().is_positive();
+        self.doubts_level || self.is_used_since_request() || is_unreported
     }
 
     /// Whether callers have come since the last lease request.
@@ -448,7 +458,7 @@ impl Borrower {
     /// Whether the borrower has a maintenance request to send, or a refund to deliver.
     #[must_use]
     pub fn owes_request(&self) -> bool {
-        self.chore.is_some() || !self.refunds.is_empty()
+        self.maintenance.is_some() || !self.refunds.is_empty()
     }
 
     /// Whether the bucket has long been unused, and may be forgotten.

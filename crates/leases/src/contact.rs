@@ -7,15 +7,16 @@
 //!
 //! Both states are judged by the region's own proposals alone, not by callers' deadlines or by pings.
 
-use super::pace::LastOccurrence;
 use quorate_quota::amount::Micros;
 use quorate_quota::lease_times::REJOIN_WITHIN;
+use quorate_region::pace::LastOccurrence;
 
-/// The least silence that cuts a region off. It ends within the default `wait`.
+/// A region counts as cut off only after the log has been silent for at least this long. That is shorter than
+/// a policy's default `wait`.
 const SILENCE_MIN: Micros = Micros::millis(750);
-/// The silence must also last this percentage of a round trip.
+/// A region counts as cut off only after a silence of this percentage of a round trip.
 const SILENCE_PERCENT: i64 = 300;
-/// The most that one slow answer adds to the round trip.
+/// The most that one slow answer adds to the estimated round trip.
 const ROUND_TRIP_STEP: Micros = Micros::millis(100);
 /// A proposal is late after this percentage of `rtt_max`, which leaves room for the two round trips of a
 /// healthy one. Measured times are not used, since they would make slowness the norm.
@@ -27,7 +28,7 @@ const SLOW_SILENCE_MAX: Micros = Micros::seconds(2);
 
 /// Tracks how promptly the log answers the region's proposals. Times are on the daemon's clock.
 #[derive(Debug)]
-pub(super) struct Contact {
+pub(super) struct LogContact {
     rtt_max: Micros,
     /// When the first proposal since the last answer was sent.
     unanswered_since: Option<Micros>,
@@ -36,54 +37,55 @@ pub(super) struct Contact {
     round_trip: Option<Micros>,
     sent: LastOccurrence,
     /// The send times of the proposals in flight that no later one has overtaken, oldest first.
-    awaited: Vec<Micros>,
+    in_flight: Vec<Micros>,
+    /// When a proposal was last found to be late.
     late: LastOccurrence,
     /// A lease request is lost, and [`Self::finds_late`] has yet to say so.
     has_lost_request: bool,
     term: Option<u64>,
-    /// No wait counts before this time, because the leader was changing.
-    excused_until: Option<Micros>,
-    /// A proposal was answered since `excused_until` was last set, so the next change of leader may set it
+    /// After an orderly change of leader, waits for answers count only from this time.
+    grace_until: Option<Micros>,
+    /// A proposal was answered since `grace_until` was last set, so the next change of leader may set it
     /// again.
-    may_excuse: bool,
+    may_grant_grace: bool,
 }
 
-impl Contact {
+impl LogContact {
     pub(super) fn new(rtt_max: Micros) -> Self {
-        let (unanswered_since, round_trip, sent, awaited, late, term, excused_until) = Default::default();
+        let (unanswered_since, round_trip, sent, in_flight, late, term, grace_until) = Default::default();
         Self {
             rtt_max,
             unanswered_since,
             round_trip,
             sent,
-            awaited,
+            in_flight,
             late,
             term,
-            excused_until,
+            grace_until,
             has_lost_request: false,
-            may_excuse: false,
+            may_grant_grace: false,
         }
     }
 
     pub(super) fn sent(&mut self, now: Micros) {
         self.unanswered_since.get_or_insert(now);
         self.sent.set(now);
-        self.awaited.push(now);
+        self.in_flight.push(now);
     }
 
     pub(super) fn answered(&mut self, sent: Micros, took: Micros) {
         let before = self.round_trip.unwrap_or(self.rtt_max);
         (self.unanswered_since, self.round_trip) = (None, Some(took.min(before + ROUND_TRIP_STEP)));
-        self.awaited.retain(|other| *other > sent);
-        self.may_excuse = true;
+        self.in_flight.retain(|other| *other > sent);
+        self.may_grant_grace = true;
     }
 
     /// Records that the proposal `sent` at this time has ended without an answer. If it `had_requests` for
     /// leases, their callers stop waiting now.
     pub(super) fn failed(&mut self, sent: Micros, had_requests: bool) {
         self.has_lost_request |=
-            had_requests && self.awaited.contains(&sent) && self.counted_from(sent) == sent;
-        self.awaited.retain(|other| *other != sent);
+            had_requests && self.in_flight.contains(&sent) && self.counted_from(sent) == sent;
+        self.in_flight.retain(|other| *other != sent);
     }
 
     /// Follows Raft's `term`. A term that begins before the region `is_cut_off` is an orderly change of
@@ -93,19 +95,19 @@ impl Contact {
             return;
         }
         self.forget_slowness();
-        if !is_cut_off && std::mem::take(&mut self.may_excuse) {
-            self.excused_until = Some(now + self.rtt_max);
+        if !is_cut_off && std::mem::take(&mut self.may_grant_grace) {
+            self.grace_until = Some(now + self.rtt_max);
         }
     }
 
     pub(super) fn forget_slowness(&mut self) {
-        self.awaited.clear();
+        self.in_flight.clear();
         (self.late, self.has_lost_request) = (LastOccurrence::default(), false);
     }
 
     /// Whether a proposal is late now. Call this regularly.
     pub(super) fn finds_late(&mut self, now: Micros) -> bool {
-        if self.lost_at().is_some_and(|at| at + SLOW_SILENCE_MAX <= now) {
+        if self.cut_off_at().is_some_and(|at| at + SLOW_SILENCE_MAX <= now) {
             self.forget_slowness();
         }
         let is_late =
@@ -122,29 +124,30 @@ impl Contact {
     }
 
     /// When the region is cut off, unless an answer comes first.
-    pub(super) fn lost_at(&self) -> Option<Micros> {
-        Some(self.counted_from(self.unanswered_since?) + self.silence())
+    pub(super) fn cut_off_at(&self) -> Option<Micros> {
+        Some(self.counted_from(self.unanswered_since?) + self.silence_limit())
     }
 
     /// The next time after `now` at which the log would be silent or slow.
     pub(super) fn next_deadline(&self, now: Micros) -> Option<Micros> {
-        self.lost_at().into_iter().chain(self.late_at()).filter(|at| *at > now).min()
+        self.cut_off_at().into_iter().chain(self.late_at()).filter(|at| *at > now).min()
     }
 
     /// Whether to propose an entry, even an empty one. Only an answer ends a silence, and a region that
     /// decides alone may have no lease request that would show whether the log is still slow.
     pub(super) fn needs_probe(&self, now: Micros) -> bool {
         let is_due = |within: Micros| !self.sent.is_within(within.percent(50), now);
-        self.unanswered_since.is_some() && is_due(self.silence())
+        self.unanswered_since.is_some() && is_due(self.silence_limit())
             || self.is_slow(now) && is_due(self.late_after())
     }
 
     fn late_at(&self) -> Option<Micros> {
-        Some(self.counted_from(*self.awaited.first()?) + self.late_after())
+        Some(self.counted_from(*self.in_flight.first()?) + self.late_after())
     }
 
+    /// The time from which the wait for a proposal `sent` then counts.
     fn counted_from(&self, sent: Micros) -> Micros {
-        self.excused_until.map_or(sent, |until| until.max(sent))
+        self.grace_until.map_or(sent, |until| until.max(sent))
     }
 
     fn late_after(&self) -> Micros {
@@ -153,7 +156,7 @@ impl Contact {
 
     /// How long a silence cuts the region off. Before the first answer, it is the time after which a proposal
     /// is late.
-    fn silence(&self) -> Micros {
+    fn silence_limit(&self) -> Micros {
         self.round_trip.map_or(self.late_after(), |trip| trip.percent(SILENCE_PERCENT).max(SILENCE_MIN))
     }
 }
@@ -164,10 +167,10 @@ mod tests {
 
     #[test]
     fn a_far_region_is_not_cut_off_while_its_first_proposals_are_in_time() {
-        let (mut contact, took) = (Contact::new(Micros::millis(450)), Micros::millis(900));
+        let (mut contact, took) = (LogContact::new(Micros::millis(450)), Micros::millis(900));
         for sent in (0..5).map(Micros::seconds) {
             contact.sent(sent);
-            assert!(contact.lost_at() > Some(sent + took), "sent at {sent:?}");
+            assert!(contact.cut_off_at() > Some(sent + took), "sent at {sent:?}");
             contact.answered(sent, took);
         }
     }

@@ -4,11 +4,8 @@ use super::borrowed::{Borrowed, BorrowedBucket, Eviction};
 use super::borrower::{BorrowerInput, Decision, LeaseKind, LeasePlan};
 use super::expiries::READ_AFTER;
 use super::memory::LedgerMemory;
-use super::pace::RETRY_INTERVAL;
-use super::region::Region;
-use super::request::PROPOSE_WITHIN;
 use super::resets::Resets;
-use super::spec::{BucketSpec, Specs};
+use super::spec::{BucketSpec, BucketSpecs};
 use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::demand::{DemandSample, RequestState};
 use quorate_limiter::{Core, Link};
@@ -16,24 +13,27 @@ use quorate_pool::{Pool, RegionDemand, RegionId};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::{PROPOSE_WITHIN, RETRY_INTERVAL};
 use quorate_store::RegionStore;
 use std::sync::Arc;
 
 /// How soon a bucket is considered again while the pool does not answer the region yet.
 const RETRY_JOINING: Micros = Micros::millis(50);
 
-/// What all buckets of a batch are planned with.
-pub(super) struct Planner<'a> {
+/// Plans the lease requests of a batch of buckets, from one view of the pool and the clocks.
+pub(super) struct BatchPlanner<'a> {
     core: &'a Core,
     active: Arc<ActivePolicies>,
     pool: &'a Pool,
     resets: &'a Resets,
     memory: &'a LedgerMemory,
-    specs: Specs<'a>,
+    specs: BucketSpecs<'a>,
     /// The region's id. It is known even before the join, which a member that restarts in a partition cannot
     /// make.
     me: Option<RegionId>,
     joined: Option<(RegionId, u64)>,
+    /// See [`Region::has_dataset_started`].
     has_started: bool,
     now: Micros,
     store_now: Micros,
@@ -42,15 +42,15 @@ pub(super) struct Planner<'a> {
     doubted_before: Micros,
 }
 
-/// What becomes of one bucket.
+/// The result of considering one bucket.
 struct DemandStep {
     plan: Option<LeasePlan>,
     again_at: Micros,
     /// The loop need not track the bucket any more.
-    is_over: bool,
+    may_forget: bool,
 }
 
-impl<'a> Planner<'a> {
+impl<'a> BatchPlanner<'a> {
     pub(super) fn new(
         region: &'a Region<impl Log, impl RegionStore>,
         pool: &'a Pool,
@@ -62,7 +62,7 @@ impl<'a> Planner<'a> {
     ) -> Self {
         let (core, joined, has_started) = (&**region.core(), region.joined(), region.has_dataset_started());
         let (specs, store_now, raft_time) =
-            (Specs::new(region), region.store().now(), region.raft_time(pool, now));
+            (BucketSpecs::new(region), region.store().now(), region.raft_time(pool, now));
         Self {
             core,
             active: core.active(),
@@ -94,9 +94,9 @@ impl<'a> Planner<'a> {
                 borrowed.reschedule(bucket, self.now + RETRY_INTERVAL, self.now);
                 return None;
             }
-            let DemandStep { plan, again_at, is_over } = self.step(tracked, spec);
+            let DemandStep { plan, again_at, may_forget } = self.step(tracked, spec);
             borrowed.reschedule(bucket, again_at, self.now);
-            if is_over {
+            if may_forget {
                 borrowed.forget(&bucket, self.core.demand());
             }
             Some((bucket, plan?))
@@ -104,6 +104,7 @@ impl<'a> Planner<'a> {
         buckets.iter().filter_map(plan).collect()
     }
 
+    /// Feeds one bucket's demand to its borrower, and decides what the bucket does next.
     fn step(&self, tracked: &mut BorrowedBucket, spec: Option<BucketSpec>) -> DemandStep {
         let (&Self { core, pool, now, .. }, bucket) = (self, tracked.demand.bucket);
         let sample = tracked.demand.take_sample();
@@ -122,8 +123,8 @@ impl<'a> Planner<'a> {
             return self.await_pool(tracked, &sample);
         }
         let (Some(spec), Some((me, epoch))) = (spec, self.joined) else {
-            let is_over = tracked.is_window_over(core.time()) || tracked.borrower.is_idle(now);
-            return self.rest(tracked, is_over || eviction.is_some());
+            let may_forget = tracked.is_window_over(core.time()) || tracked.borrower.is_idle(now);
+            return self.end_waits(tracked, may_forget || eviction.is_some());
         };
         if let Some(record) = pool.lease(bucket, me) {
             tracked.borrower.adopt(
@@ -140,20 +141,20 @@ impl<'a> Planner<'a> {
         if !spec.is_pooled {
             let stays = pool.lease(bucket, me).is_some_and(|record| record.stays_in().is_some());
             let may_return = stays && is_answered && !tracked.borrower.awaits_answer(now);
-            return DemandStep { plan: may_return.then_some(return_all), ..self.rest(tracked, !stays) };
+            return DemandStep { plan: may_return.then_some(return_all), ..self.end_waits(tracked, !stays) };
         }
         if !is_answered {
             return self.await_pool(tracked, &sample);
         }
         match eviction.filter(|_| !self.resets.holds_lease(pool, &bucket, me, epoch)) {
-            Some(Eviction::Forget) => self.rest(tracked, true),
+            Some(Eviction::Forget) => self.end_waits(tracked, true),
             // A partitioned region would lose what it returns.
             Some(Eviction::Return) if !core.link().is_pool_stale() => {
-                DemandStep { plan: Some(return_all), ..self.rest(tracked, false) }
+                DemandStep { plan: Some(return_all), ..self.end_waits(tracked, false) }
             }
             _ if !self.memory.has_room_for(tracked, pool, core.time().now()) => {
                 tracked.demand.set_blocked(true);
-                self.rest(tracked, tracked.borrower.is_idle(now))
+                self.end_waits(tracked, tracked.borrower.is_idle(now))
             }
             _ => self.consider(tracked, &spec, (me, epoch), &sample),
         }
@@ -199,16 +200,16 @@ impl<'a> Planner<'a> {
     /// Postpones a bucket while the region's join or renewal is in flight. Its requests keep waiting.
     fn await_pool(&self, tracked: &BorrowedBucket, sample: &DemandSample) -> DemandStep {
         if self.core.link().is_pool_stale() {
-            return self.rest(tracked, false);
+            return self.end_waits(tracked, false);
         }
         let pause = if sample.queued.is_positive() { RETRY_JOINING } else { RETRY_INTERVAL };
-        DemandStep { plan: None, again_at: self.now + pause, is_over: false }
+        DemandStep { plan: None, again_at: self.now + pause, may_forget: false }
     }
 
-    /// Ends the waits for a bucket that gets no tokens.
-    fn rest(&self, tracked: &BorrowedBucket, is_over: bool) -> DemandStep {
+    /// Tells the bucket's waiting requests that no tokens will come, and plans nothing.
+    fn end_waits(&self, tracked: &BorrowedBucket, may_forget: bool) -> DemandStep {
         tracked.demand.set_request_state(RequestState::Idle);
-        DemandStep { plan: None, again_at: self.now + RETRY_INTERVAL, is_over }
+        DemandStep { plan: None, again_at: self.now + RETRY_INTERVAL, may_forget }
     }
 
     /// Asks the bucket's borrower, and passes its decision on to the limiter.
@@ -224,7 +225,7 @@ impl<'a> Planner<'a> {
         let queued = sample.queued + sample.denied;
         // A request that waits for another bucket is queued here too, although it did fit.
         let largest_unfit = tracked.demand.take_largest_unfit().unwrap_or(queued);
-        let situation = BorrowerInput {
+        let state = BorrowerInput {
             pool,
             policy: tracked.demand.policy,
             bucket,
@@ -244,8 +245,8 @@ impl<'a> Planner<'a> {
             is_cut_off: self.core.link().is_cut_off(),
             saves_ledgers: self.memory.is_short(),
         };
-        let decision = tracked.borrower.consider(&situation);
-        quorate_logging::trace!(%bucket, region = me.0, level = ?situation.level, ?sample, ?decision, "considered");
+        let decision = tracked.borrower.consider(&state);
+        quorate_logging::trace!(%bucket, region = me.0, level = ?state.level, ?sample, ?decision, "considered");
         let Decision { plan, low_water, least_claim, keeps_waiting, has_refilled, again_at } = decision;
         tracked.demand.set_marks(low_water + spec.overdraft, least_claim);
         tracked.publish_pool_level(pool, raft_time, me);
@@ -255,14 +256,14 @@ impl<'a> Planner<'a> {
         let again_at =
             if self.is_still_blocked(tracked) { again_at.min(now + RETRY_INTERVAL) } else { again_at };
         // A region that is cut off has yet to tell what its callers have used or refunded.
-        let is_over = plan.is_none() && tracked.borrower.is_idle(now) && !situation.is_cut_off;
+        let may_forget = plan.is_none() && tracked.borrower.is_idle(now) && !state.is_cut_off;
         if self.resets.holds_lease(pool, &bucket, me, epoch) {
-            let plan = plan.map(|plan| LeasePlan { hold: plan.hold.everything(), ..plan });
-            return DemandStep { plan, again_at: again_at.min(now + RETRY_INTERVAL), is_over };
+            let plan = plan.map(|plan| LeasePlan { ceiling: plan.ceiling.everything(), ..plan });
+            return DemandStep { plan, again_at: again_at.min(now + RETRY_INTERVAL), may_forget };
         }
         if !keeps_waiting && !tracked.is_installing() {
             tracked.demand.set_request_state(RequestState::Idle);
         }
-        DemandStep { plan, again_at, is_over }
+        DemandStep { plan, again_at, may_forget }
     }
 }

@@ -5,21 +5,21 @@
 
 use super::borrowed::Borrowed;
 use super::borrower::MaintenanceRequest;
-use super::liveness::Renewals;
-use super::pace::LastOccurrence;
-use super::region::Region;
+use super::liveness::LivenessRenewals;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::LastOccurrence;
 use quorate_store::RegionStore;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Within this time after its join, a daemon has heard from all live replicas.
-const HEARD_WITHIN: Micros = Micros::seconds(2);
+const REPLICAS_HEARD_WITHIN: Micros = Micros::seconds(2);
 /// A bucket is in use for this long after a request.
-const IN_USE: Micros = Micros::seconds(10);
+const IN_USE_FOR: Micros = Micros::seconds(10);
 /// How long a stopping daemon waits for the next renewal to complete before it gives up.
 const STALL_TIMEOUT: Micros = Micros::seconds(2);
 
@@ -44,7 +44,7 @@ impl Resumption {
             if pool.leases_permits(policy) {
                 tracked.demand.mark_permits();
             }
-            tracked.borrower.assign(MaintenanceRequest::Renew);
+            tracked.borrower.schedule_maintenance(MaintenanceRequest::Renew);
             leases += 1;
         }
         if leases > 0 {
@@ -67,23 +67,23 @@ impl LastRenewals {
     pub(super) fn begin(
         region: &Region<impl Log, impl RegionStore>,
         borrowed: &mut Borrowed,
-        liveness: &mut Renewals,
+        liveness: &mut LivenessRenewals,
         joined: LastOccurrence,
         within: Duration,
     ) -> Self {
         let (now, replicas) = (clock::now(), region.core().replicas());
-        let may_be_unheard = replicas.are_expected() && joined.is_within(HEARD_WITHIN, now);
+        let may_be_unheard = replicas.are_expected() && joined.is_within(REPLICAS_HEARD_WITHIN, now);
         let has_replicas = (replicas.alive() > 0 || may_be_unheard) && region.epoch().is_some();
         let (mut kept, mut pending) = (BTreeSet::new(), Vec::new());
         for bucket in borrowed.buckets().filter(|_| has_replicas).collect::<BTreeSet<_>>() {
             let Some(tracked) = borrowed.get_mut(&bucket) else { continue };
-            let is_in_use = now < tracked.borrower.last_demand() + IN_USE;
+            let is_in_use = now < tracked.borrower.last_demand() + IN_USE_FOR;
             let is_timed = tracked.borrower.has_timed_lease(now);
             // An allotment does not expire, but it runs out.
             let is_allotted =
                 tracked.demand.window.is_some() && !tracked.is_window_over(region.core().time());
             if is_in_use && (is_timed || is_allotted) {
-                tracked.borrower.assign(MaintenanceRequest::Renew);
+                tracked.borrower.schedule_maintenance(MaintenanceRequest::Renew);
                 borrowed.wake(bucket, now);
                 pending.push(bucket);
             }
@@ -99,7 +99,7 @@ impl LastRenewals {
     }
 
     /// Whether all renewals are installed, they have stalled, or the time is up.
-    pub(super) fn are_over(&mut self, borrowed: &Borrowed, liveness: &Renewals) -> bool {
+    pub(super) fn are_over(&mut self, borrowed: &Borrowed, liveness: &LivenessRenewals) -> bool {
         let now = clock::now();
         let is_renewed = |bucket: &mut BucketId| {
             let tracked = borrowed.get(bucket);

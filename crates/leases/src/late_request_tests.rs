@@ -62,12 +62,12 @@ impl Cluster {
         }
     }
 
-    /// Makes the store `hold` no more, and returns the lease request, which asks for a burst of `want`.
-    async fn prepare(&mut self, id: RegionId, hold: ShrinkTarget, want: i64) -> Vec<Op> {
+    /// Makes the store `ceiling` no more, and returns the lease request, which asks for a burst of `want`.
+    async fn prepare(&mut self, id: RegionId, ceiling: ShrinkTarget, want: i64) -> Vec<Op> {
         let (region, (shape, initial)) = (self.region(id), no_reserve());
         region.seq += 1;
         let (seq, (read_seq, read_granted)) = (region.seq, region.read);
-        let prepare = Prepare { bucket: BUCKET, shape, initial, seq, keep: KeptLease::Lease(hold) };
+        let prepare = Prepare { bucket: BUCKET, shape, initial, seq, keep: KeptLease::Lease(ceiling) };
         let held = region.store.prepare(vec![prepare]).await.unwrap().1.remove(0);
         let request = LeaseRequest {
             read_seq,
@@ -97,9 +97,9 @@ impl Cluster {
     }
 
     /// Lease requests without delays. Beside a claim, each gets only half of what is free.
-    async fn lease(&mut self, id: RegionId, hold: ShrinkTarget, want: i64) {
+    async fn lease(&mut self, id: RegionId, ceiling: ShrinkTarget, want: i64) {
         for _ in 0..30 {
-            let ops = self.prepare(id, hold, want).await;
+            let ops = self.prepare(id, ceiling, want).await;
             apply(&mut self.pool, 0, ops);
             let lease = self.read(id);
             self.install(id, lease).await;
@@ -119,7 +119,7 @@ impl Cluster {
     }
 
     /// `A` is silent for longer than its liveness, and comes back.
-    fn lapse(&mut self) {
+    fn forget_leases(&mut self) {
         self.pass(14, &[B]);
         self.pass(1, &[A, B]);
     }
@@ -131,7 +131,7 @@ async fn late_return(feature_level: u32) -> u32 {
     cluster.lease(A, ShrinkTarget::ALL, 100).await;
     let wants = cluster.prepare(A, ShrinkTarget::ALL, 100).await;
     let returns = cluster.prepare(A, ShrinkTarget::RESERVE, 0).await;
-    cluster.lapse();
+    cluster.forget_leases();
     cluster.lease(B, ShrinkTarget::ALL, 100).await;
     let first = cluster.flood(B).await;
     cluster.lease(B, ShrinkTarget::RESERVE, 0).await;
@@ -147,7 +147,7 @@ async fn late_retry(feature_level: u32) -> u32 {
     cluster.lease(B, ShrinkTarget::ALL, 50).await;
     let late =
         [cluster.prepare(A, ShrinkTarget::ALL, 50).await, cluster.prepare(A, ShrinkTarget::ALL, 50).await];
-    cluster.lapse();
+    cluster.forget_leases();
     cluster.flood(B).await;
     cluster.lease(B, ShrinkTarget::ALL, 50).await;
     apply(&mut cluster.pool, 0, late.concat());

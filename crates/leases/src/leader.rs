@@ -1,15 +1,15 @@
 //! What the lease loop proposes for the whole cluster while its region is the Raft leader.
 
-use super::pace::{LastOccurrence, RETRY_INTERVAL};
-use super::region::Region;
 use quorate_pool::{FEATURE_LEVEL, Op};
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::CustomerId;
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::{LastOccurrence, RETRY_INTERVAL};
 use quorate_store::RegionStore;
 
 #[derive(Debug, Default)]
-pub(super) struct Leader {
+pub(super) struct LeaderDuties {
     ticked: LastOccurrence,
     raised_level: LastOccurrence,
     /// The earliest scheduled change that was due at the last `Op::MakeDueChanges`, sent at `made_changes`.
@@ -17,10 +17,10 @@ pub(super) struct Leader {
     made_changes: LastOccurrence,
 }
 
-impl Leader {
+impl LeaderDuties {
     /// Whether to propose an entry, even an empty one: see
     /// [`Pool::needs_ticks`](quorate_pool::Pool::needs_ticks).
-    pub(super) fn ticks(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) -> bool {
+    pub(super) fn needs_tick(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) -> bool {
         // An election loses the Raft time since the last entry. Regions notice that only from a new stamp.
         // Until they report their clocks again, the pool may refuse requests for the current window, and
         // scheduled changes are late.

@@ -3,32 +3,34 @@
 //! A renewal begins with a write to the store. A region that could return no lease, because its store is full
 //! or dead, therefore stops renewing, and its leases end. A shard that is away holds up only its own buckets.
 
-use super::pace::RETRY_INTERVAL;
-use super::region::Region;
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{Op, RenewLiveness};
 use quorate_quota::amount::{DRIFT_PPM, Micros};
 use quorate_quota::bucket::Liveness;
 use quorate_quota::lease_times::RENEWALS;
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::RETRY_INTERVAL;
 use quorate_store::RegionStore;
 
 /// The renewals of one daemon. Times are on its monotonic clock.
 #[derive(Debug)]
-pub(super) struct Renewals {
+pub(super) struct LivenessRenewals {
+    /// How long one renewal keeps the region live.
     length: Micros,
     /// The store's time before the oldest renewal that the pool has not applied.
     unanswered: Option<Micros>,
     proposed_at: Option<Micros>,
     /// The liveness that this session has last written to the store.
     stored: Option<Liveness>,
+    /// After a failed write to the store, the time of the next attempt.
     write_at: Micros,
     doubted_before: Micros,
     /// When the last renewal that has committed was sent.
     renewed_at: Option<Micros>,
 }
 
-impl Renewals {
+impl LivenessRenewals {
     pub(super) fn new(length: Micros) -> Self {
         let (unanswered, proposed_at, stored, write_at, doubted_before, renewed_at) = Default::default();
         Self { length, unanswered, proposed_at, stored, write_at, doubted_before, renewed_at }

@@ -1,7 +1,5 @@
 //! Tells the limiter what lost data has taken from the limits, so that its denials can say so.
 
-use super::pace::RETRY_INTERVAL;
-use super::region::Region;
 use quorate_limiter::Core;
 use quorate_limiter::faults::Losses;
 use quorate_pool::{Pool, RegionId, WithheldBy, Withholding};
@@ -9,6 +7,8 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::Fraction;
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::RETRY_INTERVAL;
 use quorate_store::RegionStore;
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ pub(super) struct Withheld {
 }
 
 /// Reads what the limits withhold now. `None` while the region does not know the cluster time.
-pub(super) fn look(region: &Region<impl Log, impl RegionStore>) -> Option<Withheld> {
+pub(super) fn read_withheld(region: &Region<impl Log, impl RegionStore>) -> Option<Withheld> {
     let at = region.core().time().now()?;
     Some(Withheld { at, parts: region.pool().withheld(at) })
 }
@@ -41,6 +41,7 @@ pub(super) fn look(region: &Region<impl Log, impl RegionStore>) -> Option<Withhe
 pub(super) struct MoveTimes(BTreeMap<u32, Micros>);
 
 impl MoveTimes {
+    /// For each policy whose customers' shares have moved: its id, the tokens withheld, and the whole limit.
     /// See [`Pool::moved_of_customers`].
     fn lacking(&mut self, pool: &Pool, now: Micros) -> Vec<(u32, Tokens, Tokens)> {
         self.0.retain(|id, _| pool.division(*id).is_some());
@@ -49,6 +50,7 @@ impl MoveTimes {
     }
 }
 
+/// Tells the limiter which fraction of each policy's limit is withheld.
 pub(super) fn publish(
     region: &Region<impl Log, impl RegionStore>,
     withheld: Option<&Withheld>,
@@ -57,18 +59,19 @@ pub(super) fn publish(
 ) {
     let (Some(me), Some(session)) = (region.id(), region.session()) else { return };
     let (core, pool) = (region.core(), region.pool());
-    let is_felt = |part: &&Withholding| {
+    let affects_region = |part: &&Withholding| {
         let is_elsewhere = |by: &WithheldBy| matches!(by, WithheldBy::DataLoss(of) if of != region.name());
         pool.division_of(part.id, BucketId::default()).is_some_and(|division| division.pooled)
             || !part.causes.iter().all(is_elsewhere)
     };
-    let listed = withheld.into_iter().flat_map(|withheld| &withheld.parts).filter(is_felt);
+    let listed = withheld.into_iter().flat_map(|withheld| &withheld.parts).filter(affects_region);
     let moved = withheld.map(|withheld| moves.lacking(&pool, withheld.at)).unwrap_or_default();
     // The limiter takes a token bucket's part of its burst, which is without the overshoot.
     let burst = |id| pool.division(id).filter(|of| of.rate.is_positive()).map(|of| of.burst);
     let all = listed.map(|of| (of.id, of.tokens, burst(of.id).unwrap_or(of.whole))).chain(moved);
-    let all = all.map(|(id, tokens, whole)| (id, part(tokens, whole)));
-    let withheld = all.chain(of_rates(&pool, me, region.raft_time(&pool, now))).take(POLICIES_MAX);
+    let all = all.map(|(id, tokens, whole)| (id, fraction_of(tokens, whole)));
+    let withheld =
+        all.chain(restored_rate_limits(&pool, me, region.raft_time(&pool, now))).take(POLICIES_MAX);
     // From here on, the usage of the lost data counts as being elsewhere.
     core.pool().set_usage(pool.usage(), Some((me, session.dataset_id)));
     let is_untold = pool.cluster().dataset_id(me) != Some(session.dataset_id);
@@ -77,16 +80,20 @@ pub(super) fn publish(
 }
 
 /// The token buckets whose pools start below their capacity after a restore.
-fn of_rates(pool: &Pool, me: RegionId, raft_time: Micros) -> impl Iterator<Item = (u32, Fraction)> {
+fn restored_rate_limits(
+    pool: &Pool,
+    me: RegionId,
+    raft_time: Micros,
+) -> impl Iterator<Item = (u32, Fraction)> {
     pool.policies().filter(|view| pool.is_restored() && view.policy.leases_rate()).filter_map(move |view| {
         let (division, unused) = (view.division?, pool.reach(view.id, BucketId::default(), raft_time, me));
         let lacking = division.pool().1 - unused.level();
-        lacking.is_positive().then(|| (view.id, part(lacking, division.burst)))
+        lacking.is_positive().then(|| (view.id, fraction_of(lacking, division.burst)))
     })
 }
 
 /// `tokens` as a fraction of `whole`, rounded up.
-fn part(tokens: Tokens, whole: Tokens) -> Fraction {
+fn fraction_of(tokens: Tokens, whole: Tokens) -> Fraction {
     let rest = (whole - tokens).or_zero().mul_div(Fraction::ALL.0.into(), whole.0);
     Fraction(Fraction::ALL.0.saturating_sub(u32::try_from(rest.0).unwrap_or(0)))
 }

@@ -8,8 +8,6 @@
 //! customers, whose additional keys share a [`KeyRoom`].
 
 use super::borrowed::{Borrowed, BorrowedBucket};
-use super::pace::LastOccurrence;
-use super::region::Region;
 use quorate_clock as clock;
 use quorate_limiter::demand::DemandTable;
 use quorate_limiter::faults::LACK_LASTS;
@@ -18,6 +16,8 @@ use quorate_pool::Pool;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::Tenant;
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::LastOccurrence;
 use quorate_store::RegionStore;
 
 /// The time between checks. Under pressure, each one reads all tracked buckets.
@@ -26,13 +26,14 @@ const CHECK_INTERVAL: Micros = Micros::millis(200);
 const FILL_PERCENT: usize = 75;
 /// Work that no caller waits for pauses while the demand table is this full. Eviction begins earlier, and
 /// makes room.
-const CHORES_PERCENT: usize = 80;
-/// Replicas are told that memory is lacking once the ledgers are this full, since they hear of it a second
-/// late.
+const MAINTENANCE_PERCENT: usize = 80;
+/// Replicas are told that memory is lacking once the ledgers take this percentage of theirs. It is below 100,
+/// since replicas hear of it a second late.
 const WARNING_PERCENT: usize = 98;
-/// Beyond the cap, customers' additional keys may open one ledger for every `ROOM_PART` existing ones, while
-/// ledgers take less than twice their memory. A ledger without a window counts for [`LEDGER_LASTS`].
-const ROOM_PART: usize = 4;
+/// Beyond the cap, customers' additional keys may open one ledger for every `BEYOND_CAP_ONE_IN` existing
+/// ones, while ledgers take less than twice their memory. A ledger without a window counts for
+/// [`LEDGER_LASTS`].
+const BEYOND_CAP_ONE_IN: usize = 4;
 const LEDGER_LASTS: Micros = Micros::seconds(3_600);
 
 /// The memory use of ledgers and tracked buckets, as of the last check.
@@ -41,12 +42,14 @@ pub(super) struct LedgerMemory {
     checked: LastOccurrence,
     /// The percentage of their allowed memory or number that the ledgers took.
     percent: usize,
-    lacked: LastOccurrence,
+    last_lack: LastOccurrence,
     is_lacking: bool,
+    /// Shares out the extra ledgers that customers' additional keys may open once memory is full.
     beyond_cap: KeyRoom,
 }
 
 impl LedgerMemory {
+    /// Whether the ledgers take half of their memory or more.
     pub(super) fn is_short(&self) -> bool {
         self.percent >= 50
     }
@@ -70,7 +73,7 @@ impl LedgerMemory {
             Tenant::Stranger => false,
             Tenant::Customer => true,
             Tenant::FurtherKey(customer) => {
-                let size = if self.percent < 200 { pool.ledgers().count() / ROOM_PART } else { 0 };
+                let size = if self.percent < 200 { pool.ledgers().count() / BEYOND_CAP_ONE_IN } else { 0 };
                 let lasts =
                     tracked.demand.window.zip(time).map_or(LEDGER_LASTS, |(window, now)| window.end - now);
                 tracked.has_room =
@@ -108,13 +111,13 @@ impl LedgerMemory {
         }
         let (len, capacity) = (region.core().demand().len(), region.core().demand().capacity());
         if region.core().demand().take_refusal() || len >= capacity || self.is_full() {
-            self.lacked.set(now);
+            self.last_lack.set(now);
             quorate_logging::warn!(
                 full = if self.is_full() { "ledgers" } else { "tracked buckets" },
                 "the memory for leases is full, so unregistered names get no more leases; raise caller_limits.lease_memory_mib"
             );
         }
-        self.is_lacking = self.lacked.is_within(LACK_LASTS, now);
+        self.is_lacking = self.last_lack.is_within(LACK_LASTS, now);
         if let excess @ 1.. = len.saturating_sub(capacity * FILL_PERCENT / 100) {
             borrowed.evict_oldest(excess, now);
         }
@@ -122,6 +125,6 @@ impl LedgerMemory {
 }
 
 /// Whether the demand table has room for a bucket that no caller has flagged.
-pub(super) fn has_room_for_chores(table: &DemandTable) -> bool {
-    table.len() * 100 < table.capacity() * CHORES_PERCENT
+pub(super) fn has_room_for_maintenance(table: &DemandTable) -> bool {
+    table.len() * 100 < table.capacity() * MAINTENANCE_PERCENT
 }

@@ -1,17 +1,18 @@
 //! A member's side of a takeover on a store that can fail over: it offers its data to the standby, and
 //! withdraws the offer before it starts other data.
 
-use super::pace::LastOccurrence;
-use super::region::Region;
 use quorate_clock as clock;
 use quorate_pool::{Join, MemberPhase, OfferDataset, Op};
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::STANDBY_SUFFIX;
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::LastOccurrence;
 use quorate_store::{ConsentTicket, RegionStore, Session};
 
+/// The member's offer that a standby may continue its dataset.
 #[derive(Debug, Default)]
-pub(super) struct Offer {
+pub(super) struct StandbyOffer {
     /// Assumes a standby that the pool does not list, as in the simulation.
     presumes_standby: bool,
     /// The last session whose data this daemon has proposed to offer.
@@ -22,7 +23,7 @@ pub(super) struct Offer {
     proposed: LastOccurrence,
 }
 
-impl Offer {
+impl StandbyOffer {
     pub(super) fn presuming_standby(presumes_standby: bool) -> Self {
         Self { presumes_standby, ..Self::default() }
     }
@@ -58,7 +59,7 @@ impl Offer {
             }
             return self.proposed.retry(now).then_some(Op::Join(Join { region: me, previous, nonce }));
         }
-        // The store looks at the requirement only when it attaches, so it must have been attached since.
+        // The store checks for required consent only when it attaches, so offer only while it is attached.
         let session = region.session().filter(|_| region.is_attached() && pool.cluster().can_lease())?;
         let is_offered = current == session.nonce && pool.cluster().offered_dataset(me).is_some();
         if is_offered || !self.proposed.retry(now) {

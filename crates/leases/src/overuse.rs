@@ -6,14 +6,15 @@
 use super::borrowed::Borrowed;
 use super::borrower::MaintenanceRequest;
 use super::memory;
-use super::region::Region;
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{Pool, UsageRow};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{CreditOwner, CustomerId, EntryChange};
 use quorate_raft::Log;
+use quorate_region::Region;
 use quorate_store::RegionStore;
+use quorate_usage::Leases as _;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The rows that one step reads, and the least time between two steps.
@@ -22,23 +23,24 @@ const GAP: Micros = Micros::millis(50);
 /// Beyond this many waiting searches, one for all rows replaces them.
 const SEARCHES_MAX: usize = 4_096;
 /// Usage from before a change may still be unreported, so each search is repeated after these times.
-const REPEATS: [Micros; 3] = [Micros::ZERO, Micros::seconds(2), Micros::seconds(30)];
+const REPEAT_AFTER: [Micros; 3] = [Micros::ZERO, Micros::seconds(2), Micros::seconds(30)];
 
-/// The rows of one customer, or of all.
-type Rows = Option<CustomerId>;
+/// Selects the rows of usage of one customer, or with `None` all rows.
+type RowFilter = Option<CustomerId>;
 
+/// Searches the rows of usage for buckets that have spent more than a lowered quota allows.
 #[derive(Debug, Default)]
-pub(super) struct Overuse {
+pub(super) struct OveruseSearch {
     /// The policy version, the customers' revision and the count of reductions at the last check.
     seen: (u64, u64, u64),
     /// The searches that have yet to begin, by the time at which they are due.
-    waiting: BTreeSet<(Micros, Rows)>,
+    waiting: BTreeSet<(Micros, RowFilter)>,
     /// The searches under way, each with the last bucket that it has read.
-    running: BTreeMap<Rows, Option<BucketId>>,
+    running: BTreeMap<RowFilter, Option<BucketId>>,
     next_at: Micros,
 }
 
-impl Overuse {
+impl OveruseSearch {
     /// Makes the next overused buckets send a lease request, unless the loop has enough to do.
     pub(super) fn run(
         &mut self,
@@ -52,7 +54,7 @@ impl Overuse {
         }
         let pool = region.pool();
         self.note_changes(&pool, now);
-        if borrowed.is_behind(now) || !memory::has_room_for_chores(core.demand()) {
+        if borrowed.is_behind(now) || !memory::has_room_for_maintenance(core.demand()) {
             return;
         }
         let page = self.next_page(&pool, now);
@@ -72,7 +74,7 @@ impl Overuse {
                 borrowed
                     .get_mut(&bucket)
                     .into_iter()
-                    .for_each(|tracked| tracked.borrower.assign(MaintenanceRequest::Renew));
+                    .for_each(|tracked| tracked.borrower.schedule_maintenance(MaintenanceRequest::Renew));
             }
         }
     }
@@ -83,7 +85,7 @@ impl Overuse {
         if (version, reductions) == (pool.version(), pool.customer_reductions()) {
             return;
         }
-        let changed: Vec<Rows> = match pool.customers().changes_since(revision) {
+        let changed: Vec<RowFilter> = match pool.customers().changes_since(revision) {
             Some(changes) if version == pool.version() && self.waiting.len() < SEARCHES_MAX => {
                 changes.iter().map(rows_of).collect()
             }
@@ -92,7 +94,8 @@ impl Overuse {
                 vec![None]
             }
         };
-        self.waiting.extend(changed.into_iter().flat_map(|rows| REPEATS.map(|after| (now + after, rows))));
+        self.waiting
+            .extend(changed.into_iter().flat_map(|rows| REPEAT_AFTER.map(|after| (now + after, rows))));
     }
 
     /// The next page of rows to check. Searches for single customers go before a search of all rows.
@@ -116,7 +119,7 @@ impl Overuse {
     }
 }
 
-fn rows_of(change: &EntryChange) -> Rows {
+fn rows_of(change: &EntryChange) -> RowFilter {
     match change {
         EntryChange::Customer(id, _) | EntryChange::Credit(_, CreditOwner::Customer(id), _) => Some(*id),
         EntryChange::Bucket(bucket, _) => Some(CustomerId::in_bucket(*bucket)),

@@ -1,8 +1,6 @@
 //! Compiles the pool's policies for the limiter, and acknowledges them.
 
 use super::absent::{AbsentLevels, IN_FLIGHT_MAX};
-use super::pace::LastOccurrence;
-use super::region::Region;
 use super::sweep::Sweep;
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
@@ -16,6 +14,8 @@ use quorate_quota::bucket::InitialLevel;
 use quorate_quota::counted::CountKind;
 use quorate_quota::policy::{Layouts, Share};
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::LastOccurrence;
 use quorate_store::{RegionStore, Session};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,13 +23,15 @@ use std::sync::Arc;
 /// The level of absent buckets until the store's clock is read: empty and not refilling.
 const EMPTY: InitialLevel = InitialLevel { level: Tokens::ZERO, at: Micros(i64::MAX / 4) };
 
+/// Keeps the limiter's policies in step with the pool's, and acknowledges each version.
 #[derive(Debug, Default)]
-pub(super) struct Policies {
+pub(super) struct PolicyActivation {
     unmatched_allowed: bool,
     version: u64,
-    /// A policy change was settling at the last look.
+    /// A policy change was still settling at the last check.
     was_settling: bool,
-    /// The active shares are capped in all windows, until the pool knows which ones a change concerns.
+    /// Some shares are capped in every window, because the pool does not yet know which windows a change
+    /// affects.
     has_open_caps: bool,
     /// When reading the pool's policies last changed the active ones.
     activated: LastOccurrence,
@@ -38,7 +40,7 @@ pub(super) struct Policies {
     absent: AbsentLevels,
 }
 
-impl Policies {
+impl PolicyActivation {
     pub(super) fn new(unmatched_allowed: bool) -> Self {
         Self { unmatched_allowed, ..Self::default() }
     }

@@ -7,11 +7,9 @@ use super::borrowed::Borrowed;
 use super::borrower::{
     LeaseCeiling, LeaseKind, LeasePlan, MaintenanceRequest, PreparedBucket, RequestContext,
 };
-use super::contact::Contact;
-use super::pace::{RETRY_INTERVAL, RETRY_STORE};
-use super::region::Region;
+use super::contact::LogContact;
 use super::resets::Resets;
-use super::spec::{BucketSpec, Specs};
+use super::spec::{BucketSpec, BucketSpecs};
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
 use quorate_limiter::Core;
@@ -21,19 +19,17 @@ use quorate_quota::amount::{DRIFT_PPM, Micros, Tokens};
 use quorate_quota::bucket::{BucketId, Incarnation, ShrinkTarget};
 use quorate_quota::customers::Tenant;
 use quorate_raft::{Log, ProposeError};
+use quorate_region::Region;
+use quorate_region::pace::{PROPOSE_WITHIN, RETRY_INTERVAL, RETRY_STORE};
 use quorate_store::{KeptLease, Prepare, Prepared, RegionStore, StoreError};
 use quorate_telemetry::trace;
 use quorate_telemetry::trace::CAUSES_MAX;
 use quorate_telemetry::trace_span;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::field::Empty;
 use tracing::{Instrument as _, Span};
-
-/// The timeout of a proposal.
-pub(super) const PROPOSE_WITHIN: Duration = Duration::from_secs(3);
 
 /// Operations that share a proposal.
 #[derive(Default)]
@@ -42,30 +38,35 @@ pub(super) struct ProposalBatch {
     /// The bucket and sequence number of each lease request.
     requests: Vec<(BucketId, u64)>,
     span: Option<Span>,
+    /// Ledgers are scarce, so only customers get new standing allotments.
     saves_memory: bool,
 }
 
 /// A bucket that the store is preparing.
-struct Preparing {
+struct PreparingBucket {
     bucket: BucketId,
     plan: LeasePlan,
     spec: BucketSpec,
+    /// The parts of their leases that regions keep in a partition.
     keeping: LeaseRetention,
+    /// The incarnation that the region's recorded lease lasts for, if it is tied to one.
     held_in: Option<Incarnation>,
     /// The last known level before the call, and its time.
-    known: (Tokens, Micros),
+    level_before: (Tokens, Micros),
     /// The lease request before this one.
     last: LastRequest,
 }
 
-impl Preparing {
-    /// Tells the limiter what a token bucket is about to return. Callers may see the smaller lease before
-    /// the lease loop does, and would take the difference for a grant on its way.
-    fn announce(&self, borrowed: &Borrowed, store_now: Micros) {
-        let (LeaseCeiling::Rate(hold), Some(tracked)) = (self.plan.hold, borrowed.get(&self.bucket)) else {
+impl PreparingBucket {
+    /// Tells the limiter how many tokens a token bucket is about to return. Callers may see the smaller lease
+    /// before the lease loop does, and would otherwise expect the missing tokens to be on their way to the
+    /// store.
+    fn announce_return(&self, borrowed: &Borrowed, store_now: Micros) {
+        let (LeaseCeiling::Rate(ceiling), Some(tracked)) = (self.plan.ceiling, borrowed.get(&self.bucket))
+        else {
             return;
         };
-        let kept = (self.spec.shape.cap + hold.burst).min(hold.tokens + self.spec.overdraft);
+        let kept = (self.spec.shape.cap + ceiling.burst).min(ceiling.tokens + self.spec.overdraft);
         let returned = (tracked.level(&self.spec, store_now, clock::now()) - kept).or_zero();
         tracked.demand.set_last_request(tracked.borrower.next_request(returned, self.last));
     }
@@ -105,7 +106,7 @@ impl ProposalBatch {
             borrowed.reschedule(bucket, clock::now() + RETRY_INTERVAL, clock::now());
         }
         let (prepares, preparing) = store_calls(region, borrowed, &plans);
-        preparing.iter().for_each(|one| one.announce(borrowed, region.store().now()));
+        preparing.iter().for_each(|one| one.announce_return(borrowed, region.store().now()));
         let error = match region.session_store().prepare(prepares).await {
             Ok((store_now, prepared)) => {
                 self.span.get_or_insert(proposal_span(borrowed, &preparing));
@@ -118,12 +119,12 @@ impl ProposalBatch {
         quorate_logging::debug!(%error, "buckets could not be prepared; trying again");
         let now = clock::now();
         let later = if error == StoreError::Fenced { now + RETRY_INTERVAL } else { now + RETRY_STORE };
-        for Preparing { bucket, last, .. } in preparing {
+        for PreparingBucket { bucket, last, .. } in preparing {
             let Some(tracked) = borrowed.get_mut(&bucket) else { continue };
             tracked.demand.set_last_request(last);
             if error == StoreError::Unknown {
                 // The lease may have shrunk, and the pool must learn that even if the plan is dropped.
-                tracked.borrower.assign(MaintenanceRequest::Renew);
+                tracked.borrower.schedule_maintenance(MaintenanceRequest::Renew);
             }
             borrowed.reschedule(bucket, later, now);
         }
@@ -136,14 +137,16 @@ impl ProposalBatch {
         region: &Region<impl Log, impl RegionStore>,
         borrowed: &mut Borrowed,
         resets: &Resets,
-        prepared: impl Iterator<Item = (Preparing, Prepared)>,
+        prepared: impl Iterator<Item = (PreparingBucket, Prepared)>,
         store_now: Micros,
     ) {
         let Some((me, epoch)) = region.joined() else { return };
         let (now, seen, has_started) =
             (clock::now(), region.raft().applied_at(), region.has_dataset_started());
         let pool = region.pool();
-        for (Preparing { bucket, plan, spec, keeping, held_in, known, last }, prepared) in prepared {
+        for (PreparingBucket { bucket, plan, spec, keeping, held_in, level_before, last }, prepared) in
+            prepared
+        {
             let Some(tracked) = borrowed.get_mut(&bucket) else { continue };
             // Requests that were served since the plan have left the level already.
             let plan = LeasePlan { waiting: plan.waiting.min(tracked.demand.waiting()), ..plan };
@@ -177,7 +180,7 @@ impl ProposalBatch {
             let saves_memory = self.saves_memory && pool.tenant(context.policy, bucket) != Tenant::Customer;
             self.ops.extend(tracked.open_window(&plan, me, saves_memory));
             self.ops.extend(tracked.borrower.request(&plan, &store, &context));
-            tracked.note_level((prepared.level, store_now), known);
+            tracked.note_level((prepared.level, store_now), level_before);
             if plan.serves_waiting {
                 tracked.demand.set_request_state(RequestState::InFlight);
             }
@@ -188,25 +191,30 @@ impl ProposalBatch {
     }
 }
 
-/// What the store must do for each plan.
+/// The store's `prepare` call for each plan, and what the lease request will need afterwards.
 fn store_calls(
     region: &Region<impl Log, impl RegionStore>,
     borrowed: &Borrowed,
     plans: &[(BucketId, LeasePlan)],
-) -> (Vec<Prepare>, Vec<Preparing>) {
-    let (specs, pool) = (Specs::new(region), region.pool());
+) -> (Vec<Prepare>, Vec<PreparingBucket>) {
+    let (specs, pool) = (BucketSpecs::new(region), region.pool());
     let call = |&(bucket, plan): &(BucketId, LeasePlan)| {
         let tracked = borrowed.get(&bucket)?;
         let spec = specs.of(&tracked.demand)?;
         let mut shape = spec.shape;
         let keeping = if region.core().link().is_cut_off() { Pool::keeping_most } else { Pool::keeping };
         let keeping = keeping(&pool, tracked.demand.policy, bucket, region.id()?, region.failovers());
-        let keep = match if planted(Bug::StopAfterSending) { plan.hold.everything() } else { plan.hold } {
-            LeaseCeiling::Rate(hold) | LeaseCeiling::Slots(hold) => KeptLease::Lease(ShrinkTarget {
-                rate: hold.rate.discount(DRIFT_PPM),
-                tokens: hold.tokens + spec.overdraft,
-                kept: if planted(Bug::KeptShrunkInPoolFirst) { hold.kept } else { keeping.own.discounted() },
-                ..hold
+        let keep = match if planted(Bug::StopAfterSending) { plan.ceiling.everything() } else { plan.ceiling }
+        {
+            LeaseCeiling::Rate(ceiling) | LeaseCeiling::Slots(ceiling) => KeptLease::Lease(ShrinkTarget {
+                rate: ceiling.rate.discount(DRIFT_PPM),
+                tokens: ceiling.tokens + spec.overdraft,
+                kept: if planted(Bug::KeptShrunkInPoolFirst) {
+                    ceiling.kept
+                } else {
+                    keeping.own.discounted()
+                },
+                ..ceiling
             }),
             // The store's total is never above this one: it installs only what this copy of the pool has
             // applied.
@@ -224,10 +232,10 @@ fn store_calls(
         };
         let (initial, seq) = (spec.initial, tracked.borrower.next_seq());
         let held_in = pool.record_incarnation(bucket, region.id()?);
-        let (known, last) = (tracked.demand.level(), tracked.demand.last_request());
+        let (level_before, last) = (tracked.demand.level(), tracked.demand.last_request());
         Some((
             Prepare { bucket, shape, initial, seq, keep },
-            Preparing { bucket, plan, spec, keeping, held_in, known, last },
+            PreparingBucket { bucket, plan, spec, keeping, held_in, level_before, last },
         ))
     };
     plans.iter().filter_map(call).unzip()
@@ -239,20 +247,20 @@ fn plant_bugs(store: &mut PreparedBucket, plan: &LeasePlan, kind: LeaseKind, is_
         (store.burst, store.rate) = Default::default();
     }
     if planted(Bug::StopAfterSending)
-        && let LeaseCeiling::Rate(hold) = plan.hold
+        && let LeaseCeiling::Rate(ceiling) = plan.ceiling
     {
-        (store.burst, store.rate) = (store.burst.min(hold.burst), store.rate.min(hold.rate));
+        (store.burst, store.rate) = (store.burst.min(ceiling.burst), store.rate.min(ceiling.rate));
     }
 }
 
 /// Opens the proposal's span within the traces of the waiting requests. The resulting installs join the
 /// same traces.
-fn proposal_span(borrowed: &mut Borrowed, preparing: &[Preparing]) -> Span {
+fn proposal_span(borrowed: &mut Borrowed, preparing: &[PreparingBucket]) -> Span {
     if !trace::is_enabled() {
         return Span::none();
     }
     let (mut causes, mut traced) = (Vec::new(), Vec::new());
-    for Preparing { bucket, .. } in preparing {
+    for PreparingBucket { bucket, .. } in preparing {
         let Some(tracked) = borrowed.get_mut(bucket) else { continue };
         tracked.replace_cause(None);
         if let Some(cause) = tracked.demand.take_cause().filter(|_| causes.len() < CAUSES_MAX) {
@@ -277,14 +285,14 @@ fn proposal_span(borrowed: &mut Borrowed, preparing: &[Preparing]) -> Span {
 
 /// The proposals in flight.
 pub(super) struct Proposals {
-    tasks: JoinSet<Proposed>,
+    tasks: JoinSet<FinishedProposal>,
     /// Each proposal's task records its own answer here, so that a busy loop does not look like a silent log.
-    contact: Arc<Mutex<Contact>>,
+    contact: Arc<Mutex<LogContact>>,
 }
 
 impl Proposals {
     pub(super) fn new(rtt_max: Micros) -> Self {
-        Self { tasks: JoinSet::new(), contact: Arc::new(Mutex::new(Contact::new(rtt_max))) }
+        Self { tasks: JoinSet::new(), contact: Arc::new(Mutex::new(LogContact::new(rtt_max))) }
     }
 
     /// Proposes in the background.
@@ -306,17 +314,17 @@ impl Proposals {
                 _ => contact.answered(sent, Micros::from_duration(began.elapsed())),
             }
             span.record("outcome", outcome(&result));
-            Proposed { requests: round.requests, result }
+            FinishedProposal { requests: round.requests, result }
         });
     }
 
     /// The next proposal to finish, or `None` at once if there is none.
-    pub(super) async fn next(&mut self) -> Option<Proposed> {
+    pub(super) async fn next(&mut self) -> Option<FinishedProposal> {
         self.tasks.join_next().await?.ok()
     }
 
     /// A proposal that has finished already.
-    pub(super) fn try_next(&mut self) -> Option<Proposed> {
+    pub(super) fn try_next(&mut self) -> Option<FinishedProposal> {
         self.tasks.try_join_next()?.ok()
     }
 
@@ -324,18 +332,18 @@ impl Proposals {
         self.tasks.len()
     }
 
-    pub(super) fn contact(&self) -> MutexGuard<'_, Contact> {
+    pub(super) fn contact(&self) -> MutexGuard<'_, LogContact> {
         self.contact.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// A finished proposal.
-pub(super) struct Proposed {
+pub(super) struct FinishedProposal {
     requests: Vec<(BucketId, u64)>,
     result: Result<Applied, ProposeError>,
 }
 
-impl Proposed {
+impl FinishedProposal {
     /// Counts the outcome and, if the proposal has failed, wakes its waiting requests. Success needs no
     /// action: leases come only from the local pool.
     pub(super) fn report(&self, core: &Core, borrowed: &mut Borrowed) {

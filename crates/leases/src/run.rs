@@ -1,32 +1,27 @@
 //! The lease loop's task: waits for an event, then runs its parts.
 
-use super::books::Reconciler;
 use super::borrowed::Borrowed;
 use super::clock_reports::ClockReports;
-use super::debts::Debts;
-use super::demand::Planner;
+use super::debts::DebtPublisher;
+use super::demand::BatchPlanner;
 use super::drain::{self, Drain};
 use super::expiries::ExpiryReadings;
 use super::give_back::AutomaticGiveBack;
 use super::handover::{LastRenewals, Resumption};
 use super::install::{self, Installer};
-use super::leader::Leader;
-use super::liveness::Renewals;
+use super::leader::LeaderDuties;
+use super::liveness::LivenessRenewals;
 use super::losses::{self, MoveTimes};
 use super::memory::LedgerMemory;
-use super::offer::Offer;
-use super::overuse::Overuse;
-use super::pace::{BATCH, LastOccurrence, RETRY_INTERVAL, ROUND_GAP};
+use super::offer::StandbyOffer;
+use super::overuse::OveruseSearch;
 use super::pauses::PauseExchange;
-use super::policies::Policies;
-use super::region::Region;
-use super::request::{ProposalBatch, Proposals, Proposed};
+use super::policies::PolicyActivation;
+use super::request::{FinishedProposal, ProposalBatch, Proposals};
 use super::resets::Resets;
 use super::session::{self, Joining};
-use super::slowed::Slowed;
-use super::standby::Takeover;
+use super::slowed::SlowedBuckets;
 use super::sweep::Sweep;
-use super::usage::{GapReports, ReplicaUsage, UsageReports};
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
 use quorate_limiter::{Core, alone};
@@ -36,9 +31,12 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::lease_times::LIVENESS_DEFAULT;
 use quorate_quota::policy::RegionName;
 use quorate_raft::{Log, PoolChanges};
+use quorate_region::pace::{LastOccurrence, RETRY_INTERVAL, ROUND_GAP, STORE_BATCH_MAX};
+use quorate_region::{Region, Takeover};
 use quorate_store::link::UNATTENDED_MAX;
 use quorate_store::{RegionStore, Session};
 use quorate_telemetry::metrics::InvariantCheck;
+use quorate_usage::{Accounting, ReplicaUsage};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
@@ -46,10 +44,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// How long after the cluster's founding a partition is ignored, because the first election looks like one.
-const FOUNDED_WITHIN: Micros = Micros::seconds(2);
+/// For this long after the cluster's founding a partition is ignored, because the first election looks like
+/// one.
+const FOUNDING_GRACE: Micros = Micros::seconds(2);
 
-/// What a region logs when the log begins to be slow.
+/// The log message of a region whose lease requests begin to be answered late.
 pub const LATE_LINE: &str =
     "a lease request is late, so policies with `on_partition: local`, if any, are decided alone";
 
@@ -60,7 +59,7 @@ pub struct LoopProgress {
     pub policies: u64,
     /// The region's epoch, once it has joined under the current store session.
     pub epoch: Option<u64>,
-    /// A new region has joined, and has yet to mark its buckets as full.
+    /// The region has joined for the first time, and has yet to mark its buckets as full.
     pub is_filling: bool,
     /// The memory for leases is full, so further buckets get no lease.
     pub lacks_memory: bool,
@@ -68,9 +67,9 @@ pub struct LoopProgress {
     pub is_slow: bool,
     /// Whether a standby may continue the region's data. `None` until the member has caught up with the log.
     pub has_standby: Option<bool>,
-    /// On a standby: the latest time until which it may keep replicas spending, on its monotonic clock. The
-    /// member can start another dataset only after that.
-    pub vouches_until: Option<Micros>,
+    /// On a standby: until when it may let replicas spend, on its monotonic clock. The member can start
+    /// another dataset only after that.
+    pub replicas_may_spend_until: Option<Micros>,
 }
 
 /// The lease loop of one region. It owns the parts, and hands each what it needs of the others.
@@ -81,31 +80,30 @@ pub struct LeaseLoop<L, S> {
     expiries: ExpiryReadings,
     installer: Installer,
     joining: Joining,
-    offer: Offer,
+    offer: StandbyOffer,
     /// This daemon or another of the region may have had a session with a store.
     had_session: bool,
-    liveness: Renewals,
-    policies: Policies,
+    liveness: LivenessRenewals,
+    policies: PolicyActivation,
     sweep: Sweep,
-    slowed: Slowed,
-    overuse: Overuse,
+    slowed: SlowedBuckets,
+    overuse: OveruseSearch,
     memory: LedgerMemory,
     resets: Resets,
     clock_reports: ClockReports,
     resumption: Resumption,
-    leader: Leader,
-    giving_back: AutomaticGiveBack,
+    leader: LeaderDuties,
+    give_back: AutomaticGiveBack,
     /// When the region last had no policies, because the cluster was not founded or had not added it.
-    unfounded: LastOccurrence,
-    losses: LastOccurrence,
+    last_unfounded: LastOccurrence,
+    last_losses_check: LastOccurrence,
     moves: MoveTimes,
-    debts: Debts,
+    debts: DebtPublisher,
     /// The pool's record of what the region's dataset lacks, as of the last check.
     gaps: Option<Gaps>,
-    handed_back: LastOccurrence,
-    usage: UsageReports,
-    gap_reports: GapReports,
-    reconciler: Reconciler,
+    /// When the loop last handed buckets that were decided alone back to the pool.
+    last_hand_back: LastOccurrence,
+    accounting: Accounting,
     pauses: PauseExchange,
     progress: watch::Sender<LoopProgress>,
     drain_within: Duration,
@@ -131,30 +129,28 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             expiries: ExpiryReadings::default(),
             installer: Installer::default(),
             joining: Joining::default(),
-            offer: Offer::default(),
-            liveness: Renewals::new(LIVENESS_DEFAULT),
-            policies: Policies::new(unmatched_allowed),
+            offer: StandbyOffer::default(),
+            liveness: LivenessRenewals::new(LIVENESS_DEFAULT),
+            policies: PolicyActivation::new(unmatched_allowed),
             sweep: Sweep::default(),
-            slowed: Slowed::default(),
-            overuse: Overuse::default(),
+            slowed: SlowedBuckets::default(),
+            overuse: OveruseSearch::default(),
             memory: LedgerMemory::default(),
             resets: Resets::default(),
             clock_reports: ClockReports::default(),
             resumption: Resumption::default(),
-            leader: Leader::default(),
-            giving_back: AutomaticGiveBack::default(),
-            unfounded: LastOccurrence::default(),
-            losses: LastOccurrence::default(),
+            leader: LeaderDuties::default(),
+            give_back: AutomaticGiveBack::default(),
+            last_unfounded: LastOccurrence::default(),
+            last_losses_check: LastOccurrence::default(),
             moves: MoveTimes::default(),
-            debts: Debts::default(),
+            debts: DebtPublisher::default(),
             gaps: None,
-            handed_back: LastOccurrence::default(),
-            usage: UsageReports::default(),
-            gap_reports: GapReports::default(),
-            reconciler: Reconciler::default(),
+            last_hand_back: LastOccurrence::default(),
+            accounting: Accounting::default(),
             pauses: PauseExchange::default(),
             progress: watch::Sender::default(),
-            drain_within: drain::WITHIN_DEFAULT,
+            drain_within: drain::TIME_LIMIT_DEFAULT,
         }
     }
 
@@ -167,20 +163,20 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     /// Sets how long one renewal keeps the region live.
     #[must_use]
     pub fn live_for(self, length: Duration) -> Self {
-        Self { liveness: Renewals::new(Micros::from_duration(length)), ..self }
+        Self { liveness: LivenessRenewals::new(Micros::from_duration(length)), ..self }
     }
 
     /// Keeps usage that the log cannot take yet in this folder.
     #[must_use]
     pub fn with_data_dir(mut self, data_dir: &Path) -> Self {
-        self.usage.keep_in(data_dir);
+        self.accounting.reports.use_data_dir(data_dir);
         self
     }
 
     /// The handle through which the replicas' host tells the loop of their usage.
     #[must_use]
     pub fn replica_usage(&self) -> Arc<ReplicaUsage> {
-        self.gap_reports.replicas()
+        self.accounting.replica_usage()
     }
 
     /// Makes this the loop of a standby for the member `node`. It reports its wall clock as `own_id`. A
@@ -189,20 +185,20 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     pub fn standing_in_for(mut self, node: u64, own_id: RegionId, on_offer: bool) -> Self {
         self.region.take_over(Takeover::new(node, own_id, on_offer, clock::now()));
         self.had_session = true;
-        self.publish();
+        self.publish_progress();
         self
     }
 
-    /// Says whether the region has a standby that the pool does not know.
+    /// Makes the loop assume a standby that the pool does not list, as in the simulation.
     #[must_use]
     pub fn presuming_standby(self, has_standby: bool) -> Self {
-        Self { offer: Offer::presuming_standby(has_standby), ..self }
+        Self { offer: StandbyOffer::presuming_standby(has_standby), ..self }
     }
 
     /// Sets the stop `note`, in which each daemon tells the next whether it has reported all usage.
     #[must_use]
     pub fn with_stop_note(mut self, note: Arc<quorate_store::StopNote>) -> Self {
-        self.usage.stop_note = note;
+        self.accounting.reports.stop_note = note;
         self
     }
 
@@ -215,13 +211,13 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     /// Runs until `stop` is set, then renews or returns the region's leases, and reports the rest of its
     /// usage. A standby's loop also ends with its takeover.
     pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
-        let (mut feed, mut sessions) = (self.region.raft().changes(), self.region.store().session());
+        let (mut pool_changes, mut sessions) = (self.region.raft().changes(), self.region.store().session());
         self.on_applied(&PoolChanges { everything: true, policies: true, ..PoolChanges::default() });
         self.on_session(sessions.borrow_and_update().session());
-        let (mut stops, mut renewals) = (*stop.borrow(), None);
+        let (mut is_stopping, mut renewals) = (*stop.borrow(), None);
         loop {
-            if stops {
-                let last = renewals.get_or_insert_with(|| {
+            if is_stopping {
+                let last_renewals = renewals.get_or_insert_with(|| {
                     let joined = self.joining.joined();
                     LastRenewals::begin(
                         &self.region,
@@ -231,11 +227,11 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                         self.drain_within,
                     )
                 });
-                if last.are_over(&self.borrowed, &self.liveness) {
-                    let drain = Drain::new(&self.region, &mut self.borrowed, &self.resets, last.time_left());
-                    drain.run(last.kept(), &mut self.proposals).await;
-                    self.gap_reports.finish(&self.region, &mut self.usage).await;
-                    return self.usage.finish(&self.region, last.time_left()).await;
+                if last_renewals.are_over(&self.borrowed, &self.liveness) {
+                    let drain =
+                        Drain::new(&self.region, &mut self.borrowed, &self.resets, last_renewals.time_left());
+                    drain.run(last_renewals.kept(), &mut self.proposals).await;
+                    return self.accounting.finish(&self.region, || last_renewals.time_left()).await;
                 }
             }
             if self.region.session().is_some() {
@@ -244,20 +240,20 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                     self.read_policies();
                 }
             }
-            let pause = self.pause();
+            let pause = self.sleep_time();
             // Biased, so that simulations are reproducible. All parts run after every event anyway.
             tokio::select! {
                 biased;
-                _ = stop.changed(), if !stops => {
-                    stops = true;
+                _ = stop.changed(), if !is_stopping => {
+                    is_stopping = true;
                     continue;
                 }
                 Ok(()) = sessions.changed() => self.on_session(sessions.borrow_and_update().session()),
-                changes = feed.next() => self.on_applied(&changes),
+                changes = pool_changes.next() => self.on_applied(&changes),
                 () = self.region.core().demand().flagged() => {}
                 Some(done) = self.proposals.next() => self.on_proposed(&done),
                 Some(reading) = self.expiries.next() => reading.note(&mut self.borrowed),
-                Some(()) = self.usage.store_call() => {}
+                Some(()) = self.accounting.reports.await_store_call() => {}
                 () = sleep(pause) => {}
             }
             // Under a flood the earlier branches win every time, so collect these results here.
@@ -272,10 +268,10 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                 quorate_logging::info!(why, "the standby is no longer in charge");
                 return;
             }
-            self.keep_up().await;
+            self.run_parts().await;
             self.watch_faults().await;
             if self.progress.borrow().is_filling {
-                self.publish();
+                self.publish_progress();
             }
             // Leases from earlier rounds go in first, so that this round plans with their tokens.
             install::write_queued(&self.region, &mut self.borrowed).await;
@@ -283,17 +279,18 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         }
     }
 
-    fn on_proposed(&mut self, done: &Proposed) {
+    fn on_proposed(&mut self, done: &FinishedProposal) {
         // First update the contact, so that requests which wake to a failure may decide alone.
         self.watch_contact(clock::now());
         done.report(self.region.core(), &mut self.borrowed);
     }
 
     /// How long the loop may sleep if no event wakes it.
-    fn pause(&self) -> Duration {
+    fn sleep_time(&self) -> Duration {
         let now = clock::now();
         let pauses_at = self.region.core().pauses().next_batch().unwrap_or(Micros::MAX);
-        let at = self.sweep.next_at().min(self.usage.next_at(now)).min(self.slowed.next_at()).min(pauses_at);
+        let report_at = self.accounting.reports.next_at(now);
+        let at = self.sweep.next_at().min(report_at).min(self.slowed.next_at()).min(pauses_at);
         let at = at.clamp(now + ROUND_GAP, now + RETRY_INTERVAL);
         let at = self.proposals.contact().next_deadline(now).map_or(at, |deadline| deadline.min(at));
         (self.borrowed.next_work().map_or(at, |work| work.min(at)) - now).or_zero().to_duration()
@@ -304,11 +301,11 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         let (region, now, mut round) =
             (&self.region, clock::now(), ProposalBatch::new(self.memory.is_short()));
         let mut due = self.borrowed.take_due(region.core().demand(), now);
-        self.expiries.divert(region, &mut self.borrowed, &mut due, now);
+        self.expiries.start_readings(region, &mut self.borrowed, &mut due, now);
         if due.is_empty() {
             return;
         }
-        for batch in due.chunks(BATCH) {
+        for batch in due.chunks(STORE_BATCH_MAX) {
             // A plan for a newer pool would return burst that the store's older shape still needs.
             if region.pool().version() != self.policies.version() {
                 self.policies.read(region);
@@ -317,7 +314,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                 let (pool, rtt, doubted_before) =
                     (region.pool(), self.installer.rtt(), self.liveness.doubted_before());
                 let planner =
-                    Planner::new(region, &pool, &self.resets, &self.memory, rtt, doubted_before, now);
+                    BatchPlanner::new(region, &pool, &self.resets, &self.memory, rtt, doubted_before, now);
                 planner.plan(&mut self.borrowed, batch)
             };
             if !plans.is_empty() {
@@ -331,11 +328,11 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         region.core().metrics().buckets.set(i64::try_from(self.borrowed.len()).unwrap_or(i64::MAX));
     }
 
-    /// Whether the lease loop should declare an outage.
+    /// Whether the region is cut off: its proposals get no answer, or its copy of the pool is stale.
     fn finds_outage(&self, now: Micros) -> bool {
-        let is_silent = self.proposals.contact().lost_at().is_some_and(|at| at <= now);
+        let is_silent = self.proposals.contact().cut_off_at().is_some_and(|at| at <= now);
         let is_partitioned =
-            self.region.core().link().is_pool_stale() && !self.unfounded.is_within(FOUNDED_WITHIN, now);
+            self.region.core().link().is_pool_stale() && !self.last_unfounded.is_within(FOUNDING_GRACE, now);
         self.policies.version() > 0 && (is_silent || is_partitioned)
     }
 
@@ -344,7 +341,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         let faults = self.region.core().faults();
         self.proposals.contact().follow_term(self.region.raft().term(), faults.link().is_cut_off(), now);
         if self.policies.version() == 0 {
-            self.unfounded.set(now);
+            self.last_unfounded.set(now);
             self.proposals.contact().forget_slowness();
         }
         let is_cut_off = self.finds_outage(now);
@@ -360,7 +357,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             if is_slow {
                 quorate_logging::info!("{LATE_LINE}");
             }
-            self.publish();
+            self.publish_progress();
         }
     }
 
@@ -374,35 +371,36 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         // The pool knows what a loss withholds only once the region has described its new data.
         let gaps = self.region.id().and_then(|me| self.region.pool().cluster().gaps(me));
         let is_stale = std::mem::replace(&mut self.gaps, gaps) != gaps || is_stale;
-        if is_stale || !self.losses.is_within(losses::interval(core), now) {
-            self.losses.set(now);
-            let withheld = losses::look(&self.region);
+        if is_stale || !self.last_losses_check.is_within(losses::interval(core), now) {
+            self.last_losses_check.set(now);
+            let withheld = losses::read_withheld(&self.region);
             losses::publish(&self.region, withheld.as_ref(), &mut self.moves, now);
-            if let Some(op) = self.giving_back.next(&self.region, withheld.as_ref(), now) {
+            if let Some(op) = self.give_back.next(&self.region, withheld.as_ref(), now) {
                 self.proposals.send(&self.region, ProposalBatch::of(vec![op]));
             }
         }
-        if self.handed_back.retry(now) {
+        if self.last_hand_back.retry(now) {
             alone::hand_back(core, self.region.store()).await;
         }
     }
 
-    /// Follows the policies, proposes operations that have not taken effect, and updates the store.
-    async fn keep_up(&mut self) {
+    /// Runs the loop's background parts: follows the policies, proposes the operations that are due, and
+    /// updates the store.
+    async fn run_parts(&mut self) {
         let now = clock::now();
         if self.region.has_other_node() || self.policies.await_replicas(self.region.core()) {
             self.read_policies();
         }
         self.policies.follow_settling(&self.region);
         self.memory.check(&self.region, &mut self.borrowed, now);
-        self.publish();
+        self.publish_progress();
         let (region, borrowed) = (&self.region, &mut self.borrowed);
         self.resumption.run(region, borrowed);
         if self.liveness.store(region, now).await {
             quorate_logging::info!(
                 "the region could not renew its liveness in time, so its buckets ask for new leases"
             );
-            borrowed.lapse(now);
+            borrowed.forget_leases(now);
         }
         self.sweep.run(region, borrowed, &self.memory, self.proposals.len(), now);
         self.overuse.run(region, borrowed, now);
@@ -411,13 +409,13 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         // The raise comes first, so that the rest of its entry applies at the new level.
         let mut ops = Vec::from_iter(self.leader.raise_level(region, now));
         ops.extend(self.joining.join(region, now));
-        ops.extend(self.joining.report_data(region, self.usage.stop_note.reported_epoch(), now));
-        ops.extend(self.joining.describe_data(region, now));
+        let reported_epoch = self.accounting.reports.stop_note.reported_epoch();
+        ops.extend(self.joining.name_dataset(region, reported_epoch, now));
+        ops.extend(self.joining.describe_dataset(region, now));
         ops.extend(self.offer.next(region, now));
         ops.extend(self.liveness.next(region, now).await);
         ops.extend(self.clock_reports.sync(region, self.installer.rtt(), now));
-        if !region.core().active().is_closed || self.gap_reports.has_told_all(region, &self.usage, now).await
-        {
+        if !region.core().active().is_closed || self.accounting.has_reported_all(region, now).await {
             ops.extend(self.policies.acknowledge(region, &self.sweep, now).await);
         }
         ops.extend(self.policies.acknowledge_kept(region, now));
@@ -426,23 +424,15 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         ops.extend(self.pauses.next(region));
         ops.extend(self.leader.make_due_changes(region, now));
         let probes = self.proposals.contact().needs_probe(now);
-        if self.leader.ticks(region, now) || probes || !ops.is_empty() {
+        if self.leader.needs_tick(region, now) || probes || !ops.is_empty() {
             self.proposals.send(region, ProposalBatch::of(ops));
         }
         self.joining.mark_full(region).await;
         self.resets.fill(region, borrowed).await;
         self.policies.write_note(region).await;
         self.slowed.run(region).await;
-        if let Some(report) = self.gap_reports.next(region, &mut self.usage, clock::now()).await {
-            self.proposals.send(region, ProposalBatch::of(vec![report]));
-        }
-        if let Some(report) = self.usage.next(region, clock::now()).await {
-            self.proposals.send(region, ProposalBatch::of(report));
-        }
-        self.reconciler.suspect(self.usage.take_settled_after_loss(), now);
-        if let Some(op) = self.reconciler.next(region, borrowed, clock::now()).await {
-            self.proposals.send(region, ProposalBatch::of(vec![op]));
-        }
+        let propose = |ops| self.proposals.send(region, ProposalBatch::of(ops));
+        self.accounting.step(region, borrowed, now, propose).await;
     }
 
     /// Handles entries that the local pool has applied.
@@ -453,7 +443,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         }
         if changes.everything || has_joined {
             self.region.read_epoch();
-            self.publish();
+            self.publish_progress();
         }
         for bucket in &changes.breached {
             quorate_logging::error!(%bucket, "a bucket's ledger does not balance, so it is frozen and grants no leases");
@@ -483,11 +473,12 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self.region.core().metrics().store_sessions.inc();
         self.region.core().denials().invalidate_all();
         self.region.set_session(session);
-        losses::publish(&self.region, losses::look(&self.region).as_ref(), &mut self.moves, clock::now());
+        let withheld = losses::read_withheld(&self.region);
+        losses::publish(&self.region, withheld.as_ref(), &mut self.moves, clock::now());
         self.joining = Joining::new(std::mem::replace(&mut self.had_session, true));
         self.liveness.restart();
         if before.is_some() || session.kept {
-            self.usage.stop_note.forget_reported_epoch();
+            self.accounting.reports.stop_note.forget_reported_epoch();
         }
         // Another daemon had the store in between, so this one knows no more of it than after a restart.
         let is_regained = before.is_some() && session.kept;
@@ -500,7 +491,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         if is_regained || self.region.core().active().awaits_store {
             self.read_policies();
         }
-        self.publish();
+        self.publish_progress();
     }
 
     /// Reads the region's membership and the policies from the local pool.
@@ -514,16 +505,16 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             }
         }
         self.policies.read(&self.region);
-        self.publish();
+        self.publish_progress();
     }
 
     /// Publishes the loop's progress. If the epoch is new, the buckets first forget their leases.
-    fn publish(&mut self) {
+    fn publish_progress(&mut self) {
         let (policies, epoch) = (self.policies.version(), self.region.epoch());
         if self.progress.borrow().epoch != epoch {
             self.borrowed.restart(clock::now());
         }
-        let vouched = self.liveness.renewed_at().map_or(Micros::ZERO, |at| at + UNATTENDED_MAX);
+        let spend_until = self.liveness.renewed_at().map_or(Micros::ZERO, |at| at + UNATTENDED_MAX);
         let is_slow = self.proposals.contact().is_slow(clock::now());
         let next = LoopProgress {
             policies,
@@ -532,7 +523,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             lacks_memory: self.memory.is_lacking(),
             is_slow,
             has_standby: self.offer.has_standby(&self.region),
-            vouches_until: Some(vouched)
+            replicas_may_spend_until: Some(spend_until)
                 .filter(|_| self.region.is_on_offer() && !planted(Bug::GateWithoutLiveness)),
         };
         self.progress.send_if_modified(|progress| std::mem::replace(progress, next.clone()) != next);

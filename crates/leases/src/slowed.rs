@@ -11,14 +11,14 @@
 //! A recovery does not send those steps again, so after one the member repeats them for its last changes.
 
 use super::absent::IN_FLIGHT_MAX;
-use super::pace::{BATCH, RETRY_INTERVAL};
-use super::region::Region;
 use futures::future::join_all;
 use quorate_clock as clock;
 use quorate_limiter::active::ActivePolicies;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, Slowdowns};
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::{RETRY_INTERVAL, STORE_BATCH_MAX};
 use quorate_store::{KeyCursor, RegionStore};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,35 +27,39 @@ use std::sync::Arc;
 const ROUND_TIME: Micros = Micros::millis(20);
 /// The most customers' buckets that wait to be read.
 const READS_MAX: usize = 65_536;
-/// How long a change is remembered, to be repeated after a recovery: no recovery uses a copy that lags by
-/// over a minute, and a search takes some time. Of the changes within one `SPAN`, the first stands for all.
+/// How long a change is remembered, so that its work can be repeated after the store's recovery. No recovery
+/// uses a copy that lags by over a minute, and a search takes some time.
 const REPEATED_FOR: Micros = Micros::seconds(120);
-const SPAN: Micros = Micros::seconds(5);
+/// Of the changes within this time, only the first is remembered, which covers the others.
+const MERGED_WITHIN: Micros = Micros::seconds(5);
 
+/// Extends the store's keys of token buckets whose rate has been lowered.
 #[derive(Debug, Default)]
-pub(super) struct Slowed {
+pub(super) struct SlowedBuckets {
+    /// The active policies at the last check.
     seen: Option<Arc<ActivePolicies>>,
     /// For each recent change that has slowed a bucket: when it came, and the policies before it.
-    past: VecDeque<(Micros, Arc<ActivePolicies>)>,
+    recent_changes: VecDeque<(Micros, Arc<ActivePolicies>)>,
     /// See [`RegionStore::generation`].
     generation: u64,
-    search: Option<Search>,
+    search: Option<ProlongSearch>,
     /// The customers' buckets to read, each as its due time, its policy's id and its own id.
     reads: VecDeque<(Micros, u32, BucketId)>,
     /// After a failure of the store, the time of the next attempt.
     retry_at: Micros,
 }
 
+/// A scan of the store that extends the keys of slowed buckets.
 #[derive(Debug, Default)]
-struct Search {
+struct ProlongSearch {
     slowdowns: Slowdowns,
     due: Micros,
-    place: KeyCursor,
+    cursor: KeyCursor,
     /// When the search is due once more.
     again_at: Option<Micros>,
 }
 
-impl Slowed {
+impl SlowedBuckets {
     /// When [`Self::run`] has work.
     pub(super) fn next_at(&self) -> Micros {
         let due = self.search.iter().map(|search| search.due).chain(self.reads.front().map(|read| read.0));
@@ -67,9 +71,9 @@ impl Slowed {
         if let Some(before) =
             self.seen.replace(Arc::clone(&active)).filter(|seen| !Arc::ptr_eq(seen, &active))
             && self.follow(&before, &active, began)
-            && self.past.back().is_none_or(|(at, _)| began >= *at + SPAN)
+            && self.recent_changes.back().is_none_or(|(at, _)| began >= *at + MERGED_WITHIN)
         {
-            self.past.push_back((began, before));
+            self.recent_changes.push_back((began, before));
         }
         if region.is_attached() {
             self.repeat(region.store().generation(), &active, began);
@@ -83,16 +87,16 @@ impl Slowed {
 
     /// Repeats the work for the recent changes if the store has another `generation`, as after a recovery.
     fn repeat(&mut self, generation: u64, active: &ActivePolicies, now: Micros) {
-        let mut past = std::mem::take(&mut self.past);
+        let mut recent_changes = std::mem::take(&mut self.recent_changes);
         if std::mem::replace(&mut self.generation, generation) != generation {
-            self.search.iter_mut().for_each(|search| search.place = KeyCursor::default());
-            for (at, before) in &mut past {
+            self.search.iter_mut().for_each(|search| search.cursor = KeyCursor::default());
+            for (at, before) in &mut recent_changes {
                 self.follow(before, active, now);
                 *at = now;
             }
         }
-        past.retain(|(at, _)| now < *at + REPEATED_FOR);
-        self.past = past;
+        recent_changes.retain(|(at, _)| now < *at + REPEATED_FOR);
+        self.recent_changes = recent_changes;
     }
 
     /// Schedules the search and the reads for the change from `before` to `active`. Returns whether it has
@@ -115,8 +119,8 @@ impl Slowed {
         let Some(search) = self.search.as_mut().filter(|search| search.due <= clock::now()) else {
             return true;
         };
-        let Ok(next) = region.store().prolong(&search.slowdowns, search.place).await else { return false };
-        search.place = next.unwrap_or_default();
+        let Ok(next) = region.store().prolong(&search.slowdowns, search.cursor).await else { return false };
+        search.cursor = next.unwrap_or_default();
         if next.is_none() {
             match search.again_at.take() {
                 Some(at) => search.due = at,
@@ -128,7 +132,7 @@ impl Slowed {
 
     /// Reads the next buckets that are due. Returns false if the store has failed for all of them.
     async fn read(&mut self, region: &Region<impl Log, impl RegionStore>, active: &ActivePolicies) -> bool {
-        let due = self.reads.iter().take(BATCH).take_while(|(at, ..)| *at <= clock::now()).count();
+        let due = self.reads.iter().take(STORE_BATCH_MAX).take_while(|(at, ..)| *at <= clock::now()).count();
         let read = |&(_, id, bucket): &(Micros, u32, BucketId)| async move {
             let policy = active.policy_of(id, bucket, None).filter(|of| of.policy.is_token_bucket());
             let Some(take) = policy.map(|policy| policy.take(bucket, Tokens::ZERO)) else { return true };

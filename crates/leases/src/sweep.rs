@@ -18,7 +18,6 @@
 use super::borrowed::Borrowed;
 use super::borrower::MaintenanceRequest;
 use super::memory::{self, LedgerMemory};
-use super::region::Region;
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{Failovers, MemberPhase, Pool, RateLease, RegionId};
 use quorate_quota::amount::Micros;
@@ -27,20 +26,26 @@ use quorate_quota::customers::Tenant;
 use quorate_quota::lease_times::IDLE_LEASE_MAX;
 use quorate_quota::policy::{Policy, SHORT_WINDOW_MAX};
 use quorate_raft::Log;
+use quorate_region::Region;
 use quorate_store::RegionStore;
+use quorate_usage::Leases as _;
 
 /// The ledgers that one step reads.
 const PAGE: usize = 512;
 /// The sweep pauses while more proposals than this are in flight.
 const PROPOSALS_MAX: usize = 32;
+/// The time between two steps while nothing presses.
 const GAP_IDLE: Micros = Micros::seconds(1);
+/// The time between two steps while memory is short.
 const GAP_SHORT_OF_MEMORY: Micros = Micros::millis(200);
+/// The time between two steps while leases must shrink to a lowered limit.
 const GAP_FITTING: Micros = Micros::millis(10);
-/// Short of memory, a region returns the oldest one in this many leases, but none younger than [`YOUNG`].
-const ONE_IN: usize = 4;
-const YOUNG: Micros = Micros::seconds(30);
+/// Short of memory, a region returns the oldest one in this many leases, but none younger than
+/// [`RETURNED_AGE_MIN`].
+const RETURNED_ONE_IN: usize = 4;
+const RETURNED_AGE_MIN: Micros = Micros::seconds(30);
 /// How long an idle lease of a long sliding window stays after the window has passed.
-const AFTER_WINDOW: Micros = Micros::seconds(60);
+const IDLE_AFTER_WINDOW: Micros = Micros::seconds(60);
 
 #[derive(Debug, Default)]
 pub(super) struct Sweep {
@@ -50,16 +55,17 @@ pub(super) struct Sweep {
     next_at: Micros,
     /// The newest policy version that the region uses.
     version: u64,
-    /// Set until all leases fit that version.
+    /// The policies whose leases must shrink. `None` once all leases fit `version`.
     fitting: Option<ShrunkPolicies>,
     /// Set until a pass has looked for the windows and sliding limits that this version overdraws.
     seeks_overdrawn: bool,
     /// [`Pool::customer_reductions`] when the last pass for overdrawn buckets began.
     reductions: u64,
     /// [`Cluster::returns`](quorate_pool::Cluster::returns) when the last pass for overdrawn buckets began.
-    returns: u64,
+    region_returns: u64,
 }
 
+/// A change of policies that the region's leases must be fitted to.
 #[derive(Debug)]
 struct ShrunkPolicies {
     /// The sorted ids of the policies that have shrunk or gone.
@@ -89,12 +95,12 @@ impl Sweep {
         }
         let is_lowered = self.reductions != pool.customer_reductions() && !planted(Bug::ReductionNotSearched);
         let returns = pool.cluster().returns();
-        if returns != self.returns && !pool.policies().any(|view| view.policy.spares_away_regions()) {
-            self.returns = returns;
+        if returns != self.region_returns && !pool.policies().any(|view| view.policy.spares_away_regions()) {
+            self.region_returns = returns;
         }
-        let is_back = self.returns != returns;
+        let is_back = self.region_returns != returns;
         if (is_lowered || is_back) && !self.seeks_overdrawn && self.fitting.is_none() {
-            (self.reductions, self.returns, self.seeks_overdrawn) =
+            (self.reductions, self.region_returns, self.seeks_overdrawn) =
                 (pool.customer_reductions(), returns, true);
             let may_exceed = |policy: &Policy| policy.is_sized() || policy.spares_away_regions();
             let leased = pool.policies().filter(|view| may_exceed(view.policy) && view.policy.leases_stay());
@@ -109,7 +115,7 @@ impl Sweep {
         }
         let is_busy = borrowed.is_behind(now)
             || proposals > PROPOSALS_MAX
-            || !memory::has_room_for_chores(core.demand());
+            || !memory::has_room_for_maintenance(core.demand());
         // Until the region has named its dataset, the pool does not know which of its records the store
         // holds.
         let Some((me, _)) = region.joined().filter(|(me, _)| pool.cluster().knows_dataset(*me) && !is_busy)
@@ -118,10 +124,10 @@ impl Sweep {
             return;
         };
         let is_short = memory.is_short() || core.new_buckets().is_nearly_full();
-        for (bucket, policy, chore) in self.step(&pool, (me, region.failovers()), is_short, now) {
+        for (bucket, policy, maintenance) in self.step(&pool, (me, region.failovers()), is_short, now) {
             let tracked = borrowed.track_unflagged(core, &pool, me, (policy, bucket), now);
             if let Some(tracked) = tracked.filter(|tracked| !tracked.borrower.awaits_answer(now)) {
-                tracked.borrower.assign(chore);
+                tracked.borrower.schedule_maintenance(maintenance);
             }
         }
     }
@@ -176,7 +182,7 @@ impl Sweep {
         self.after = page.get(PAGE - 1).map(|(bucket, _)| *bucket);
         let mut leases: Vec<(BucketId, RateLease)> =
             page.into_iter().filter_map(|(b, lease)| Some((b, lease?))).collect();
-        let (chore, gap) = if let Some(fitting) = &mut self.fitting {
+        let (maintenance, gap) = if let Some(fitting) = &mut self.fitting {
             leases.retain(|(_, lease)| fitting.is_outdated(lease) && !planted(Bug::AckBeforeShrinking));
             // No request can shrink the leases of an ended incarnation, so they must run out.
             fitting.has_found |= !leases.is_empty() || pool.cluster().has_former_leases(me);
@@ -189,28 +195,28 @@ impl Sweep {
             // A customer's own lease goes only when it would anyway.
             leases.retain(|(bucket, lease)| {
                 pool.tenant(lease.policy, *bucket) != Tenant::Customer
-                    || routine(lease, pool.raft_time()) == Some(MaintenanceRequest::Return)
+                    || routine_maintenance(lease, pool.raft_time()) == Some(MaintenanceRequest::Return)
             });
             leases.sort_unstable_by_key(|(bucket, lease)| (lease.requested_at, *bucket));
-            leases.truncate(leases.len().div_ceil(ONE_IN));
-            leases.retain(|(_, lease)| lease.requested_at + YOUNG < pool.raft_time());
+            leases.truncate(leases.len().div_ceil(RETURNED_ONE_IN));
+            leases.retain(|(_, lease)| lease.requested_at + RETURNED_AGE_MIN < pool.raft_time());
             (MaintenanceRequest::Return, GAP_SHORT_OF_MEMORY)
         } else {
             self.next_at = now + GAP_IDLE;
             let due = |(bucket, lease): (_, RateLease)| {
-                Some((bucket, lease.policy, routine(&lease, pool.raft_time())?))
+                Some((bucket, lease.policy, routine_maintenance(&lease, pool.raft_time())?))
             };
             return leases.into_iter().filter_map(due).collect();
         };
         self.next_at = now + gap;
-        leases.into_iter().map(|(bucket, lease)| (bucket, lease.policy, chore)).collect()
+        leases.into_iter().map(|(bucket, lease)| (bucket, lease.policy, maintenance)).collect()
     }
 }
 
 /// What a lease needs while no policy changes.
-fn routine(lease: &RateLease, raft_time: Micros) -> Option<MaintenanceRequest> {
+fn routine_maintenance(lease: &RateLease, raft_time: Micros) -> Option<MaintenanceRequest> {
     let long_window = lease.unkept_window.filter(|window| *window > SHORT_WINDOW_MAX);
-    let lasts = long_window.map_or(IDLE_LEASE_MAX, |window| (window + AFTER_WINDOW).min(IDLE_LEASE_MAX));
+    let lasts = long_window.map_or(IDLE_LEASE_MAX, |window| (window + IDLE_AFTER_WINDOW).min(IDLE_LEASE_MAX));
     if lease.requested_at + lasts < raft_time {
         return Some(MaintenanceRequest::Return);
     }

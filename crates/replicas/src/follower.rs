@@ -1,9 +1,11 @@
 //! A replica's task: adopts what the member publishes, and reports its own status.
 
-use super::customers::{Reader, RecentChanges};
+use super::customers::{CustomersReader, RecentChanges};
 use super::edition::{Edition, LaterChanges};
 use super::liveness_socket::LivenessSocket;
-use super::messages::{Bulletin, Debt, PERIOD, ReplicaReport, ReplicaStatus, SILENT_AFTER, decode, encode};
+use super::messages::{
+    Bulletin, Debt, PUBLISH_PERIOD, ReplicaReport, ReplicaStatus, SILENT_AFTER, decode, encode,
+};
 use super::reporter::Reporter;
 use super::roster::take_outcomes;
 use super::store::ReplicaStore;
@@ -27,9 +29,9 @@ use tokio::sync::Notify;
 
 /// A member that has not published for this long counts as away.
 const AWAY_AFTER: Micros = Micros::seconds(3);
-/// The first pause of a replica that cannot serve. It doubles up to half a period.
+/// How soon a replica that cannot serve reads the publication again. The pause doubles up to half a period.
 const RETRY_MIN: Micros = Micros::millis(10);
-/// The most buckets in a status.
+/// How many of its busiest buckets a replica lists in a status.
 const HOT_BUCKETS_MAX: usize = 32;
 
 /// How long statuses must fail before Redis counts as refusing them. They fail briefly at each change of
@@ -65,11 +67,12 @@ pub struct Follower<S> {
     accounts: Arc<RemoteAccounts>,
     published: Notify,
     started_at: Micros,
-    state: Mutex<State>,
+    state: Mutex<FollowerState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct FollowerState {
+    /// Which editions the store admits, as last read.
     gate: Option<ReplicaGate>,
     /// The dataset of `gate`.
     dataset_id: u64,
@@ -199,7 +202,7 @@ impl<S: ReplicaLink> Follower<S> {
             let silence = self.member_silence().unwrap_or(UNATTENDED_MAX);
             let is_away = silence > AWAY_AFTER;
             // The member may have run for another period after its last publication.
-            self.pool.set_member_is_away(is_away, silence - PERIOD);
+            self.pool.set_member_is_away(is_away, silence - PUBLISH_PERIOD);
             if is_away {
                 self.core.faults().set_pool_stale(true);
             }
@@ -207,39 +210,44 @@ impl<S: ReplicaLink> Follower<S> {
             let pause = if read.is_ok() && self.problem().is_none() {
                 retry = RETRY_MIN;
                 // The next look comes when the member would count as silent.
-                if silence < SILENT_AFTER { PERIOD.min(SILENT_AFTER - silence + RETRY_MIN) } else { PERIOD }
+                if silence < SILENT_AFTER {
+                    PUBLISH_PERIOD.min(SILENT_AFTER - silence + RETRY_MIN)
+                } else {
+                    PUBLISH_PERIOD
+                }
             } else {
-                retry = (retry + retry).min(PERIOD.percent(50));
+                retry = (retry + retry).min(PUBLISH_PERIOD.percent(50));
                 retry
             };
             let _ = tokio::time::timeout(pause.to_duration(), self.published.notified()).await;
             let before = std::mem::replace(&mut dataset_id, self.store.dataset().map(|dataset| dataset.id));
             if dataset_id != before {
-                // The member is about to publish there.
+                // The store has a new dataset, in which the member is about to publish.
                 retry = RETRY_MIN;
             }
         }
     }
 
+    /// Keeps handing the buckets that the replica has decided alone back to the pool.
     async fn hand_back(&self) -> Infallible {
         let store = self.store(self.store.clone());
         loop {
-            tokio::time::sleep(PERIOD.percent(50).to_duration()).await;
+            tokio::time::sleep(PUBLISH_PERIOD.percent(50).to_duration()).await;
             alone::hand_back(&self.core, &store).await;
         }
     }
 
     /// Reads the member's last publication, and applies it. `customers` is set while customers travel apart
     /// from the editions.
-    async fn read(&self, customers: &mut Option<Reader>) -> Result<(), StoreError> {
+    async fn read(&self, customers: &mut Option<CustomersReader>) -> Result<(), StoreError> {
         let dataset_id = self.store.dataset().ok_or(StoreError::Unavailable)?.id;
-        let board = self.store.read_publication().await?;
+        let publication = self.store.read_publication().await?;
         let shared = self.store.shared_clock().ok_or(StoreError::Unavailable)?;
-        let mut gate = board.gate;
+        let mut gate = publication.gate;
         let mut read = None;
         if let Some(gate) = &mut gate {
             let (mut later, mut recent) = (LaterChanges::default(), None);
-            if let Some(mut bulletin) = decode::<Bulletin>(&board.bulletin) {
+            if let Some(mut bulletin) = decode::<Bulletin>(&publication.bulletin) {
                 (later, recent) = (std::mem::take(&mut bulletin.customers), bulletin.recent_customers.take());
                 self.apply(bulletin, (shared.now() - gate.published_at).or_zero(), shared);
             }
@@ -266,14 +274,14 @@ impl<S: ReplicaLink> Follower<S> {
         Ok(())
     }
 
-    async fn read_customers(&self, customers: &mut Option<Reader>, recent: Option<RecentChanges>) {
+    async fn read_customers(&self, customers: &mut Option<CustomersReader>, recent: Option<RecentChanges>) {
         let Some(recent) = recent else {
             *customers = None;
             return;
         };
         let reader = customers.get_or_insert_with(|| {
             let active = self.core.active();
-            Reader::new(active.is_known().then(|| active.customers.customer_map.clone()))
+            CustomersReader::new(active.is_known().then(|| active.customers.customer_map.clone()))
         });
         match reader.step(&self.store, &recent).await {
             Ok(true) => self.wake(),
@@ -288,7 +296,7 @@ impl<S: ReplicaLink> Follower<S> {
     fn adopt(
         &self,
         edition: &[u8],
-        (later, customers): (&LaterChanges, &mut Option<Reader>),
+        (later, customers): (&LaterChanges, &mut Option<CustomersReader>),
         newest: u64,
         shared: SharedClock,
     ) -> Option<(u64, Option<&'static str>)> {
@@ -311,6 +319,7 @@ impl<S: ReplicaLink> Follower<S> {
         Some((newest, Some(refusal)))
     }
 
+    /// Passes a `bulletin` of this `age` on to the replica's limiter.
     fn apply(&self, bulletin: Bulletin, age: Micros, shared: SharedClock) {
         let (core, mut state) = (&self.core, self.state());
         state.admin_url = Some(bulletin.admin_url);
@@ -402,7 +411,8 @@ impl<S: ReplicaLink> Follower<S> {
         let (core, now, mut state) = (&self.core, clock::now(), self.state());
         let is_ready = core.metrics().ready.get() == 1;
         let (since, was_ready, before) = state.status.unwrap_or((self.started_at, false, [0; 2]));
-        if state.has_sent && !has_stopped && is_ready == was_ready && now < since + PERIOD.percent(90) {
+        if state.has_sent && !has_stopped && is_ready == was_ready && now < since + PUBLISH_PERIOD.percent(90)
+        {
             return None;
         }
         let requests = core.metrics().requests();
@@ -431,7 +441,7 @@ impl<S: ReplicaLink> Follower<S> {
         })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, FollowerState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

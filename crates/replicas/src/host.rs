@@ -2,7 +2,7 @@
 
 use super::history::HistoryFile;
 use super::inbox;
-use super::messages::PERIOD;
+use super::messages::PUBLISH_PERIOD;
 use super::publisher::{HostConfig, Publisher};
 use super::roster::{Roster, TICKS_PER_PERIOD};
 use quorate_clock as clock;
@@ -13,7 +13,7 @@ use quorate_store::link::ReplicaLink;
 use std::convert::Infallible;
 use std::sync::Arc;
 
-/// A replica that is stopped together with its member says so within this time.
+/// A replica that is stopped together with its member reports that within this time.
 const STOPPING_WITHIN: Micros = Micros::millis(800);
 
 /// Publishes the member's edition, and passes its replicas' demand to the lease loop.
@@ -43,13 +43,13 @@ impl<S: ReplicaLink, H: HistoryFile> Host<S, H> {
         let (store, core) = (publisher.store.clone(), Arc::clone(&publisher.core));
         let (roster, accounts) = (Arc::clone(&publisher.roster), publisher.accounts.clone());
         let progress = publisher.config.progress.clone();
-        let tick = PERIOD.mul_div(1, TICKS_PER_PERIOD).to_duration();
+        let tick = PUBLISH_PERIOD.mul_div(1, TICKS_PER_PERIOD).to_duration();
         loop {
             publisher.wait_for_replicas().await;
             let publish = async {
                 let mut asked_at = None;
                 while core.replicas().are_expected() {
-                    if publisher.config.usage.is_asked() {
+                    if publisher.config.usage.is_departure_asked() {
                         answer_stop(&mut publisher, *asked_at.get_or_insert_with(clock::now)).await;
                     }
                     if let Err(error) = publisher.step().await {
@@ -80,13 +80,13 @@ async fn answer_stop(publisher: &mut Publisher<impl ReplicaLink, impl HistoryFil
     if are_gone().await {
         // Check again, since a replica may have started meanwhile.
         let are_gone = publisher.withdraw().await && are_gone().await;
-        usage.answer(are_gone);
+        usage.answer_departure(are_gone);
         if are_gone {
             std::future::pending::<()>().await;
         }
     } else if clock::now() >= asked_at + STOPPING_WITHIN
         && roster.list().iter().all(|replica| replica.is_ready)
     {
-        usage.answer(false);
+        usage.answer_departure(false);
     }
 }

@@ -29,9 +29,9 @@ use std::time::Duration;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 
-/// Older reports are dropped, and requests count as waiting for this long after a report.
+/// A replica's report is dropped if it is older than this. Its requests count as waiting for as long.
 const REPORT_LIFETIME: Micros = Micros::seconds(1);
-const RETRY: Duration = Duration::from_millis(250);
+const RETRY_AFTER: Duration = Duration::from_millis(250);
 /// The most replies and opened accounts on their way to the store. Replicas ask again for any that are
 /// dropped.
 const WRITES_MAX: usize = 4_096;
@@ -41,6 +41,7 @@ const CORRECTED_MAX: usize = 64;
 /// A replica's id and a bucket.
 type Waiter = (u64, BucketId);
 
+/// The member's state while it reads and answers its replicas' reports.
 struct Inbox<'a, S> {
     store: &'a S,
     core: &'a Core,
@@ -64,7 +65,7 @@ pub(super) async fn receive(store: &impl ReplicaLink, mailbox: Mailbox) -> Vec<B
     let messages = store.receive(mailbox).await;
     if messages.is_err() {
         // Without a dataset nothing was sent to the store, and the first messages are the most urgent.
-        sleep(if store.dataset().is_none() { RETRY / 10 } else { RETRY }).await;
+        sleep(if store.dataset().is_none() { RETRY_AFTER / 10 } else { RETRY_AFTER }).await;
     }
     messages.unwrap_or_default()
 }
@@ -92,7 +93,7 @@ pub(super) async fn run<S: ReplicaLink>(
         writes,
     };
     let mut next = receive(store, Mailbox::Member).boxed();
-    let mut sweeps = tokio::time::interval(RETRY);
+    let mut sweeps = tokio::time::interval(RETRY_AFTER);
     sweeps.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {
@@ -140,7 +141,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         );
         roster::add_bucket_denials(self.core, report.bucket_denials);
         if let Some(status) = &report.status {
-            self.roster.unbilled.hear(
+            self.roster.unbilled.note_status(
                 self.store,
                 (report.from, report.sent_at),
                 report.usage,
@@ -315,6 +316,8 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         self.reply(waiter, policy, outcome);
     }
 
+    /// Queues news of a bucket for a replica: what the pool has, and the `outcome` of its waiting requests,
+    /// if any.
     fn reply(&mut self, (replica, bucket): Waiter, policy: u32, outcome: Option<LeaseOutcome>) {
         let demand = self.core.demand().get(policy, &bucket);
         let window =
@@ -356,6 +359,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         )
     }
 
+    /// Opens a `split` quota's account for the replicas, and writes the result to the store.
     fn open(&mut self, request: &OpenRequest) -> Option<()> {
         let time =
             (self.core.time().now()?, self.core.time().for_store(request.past.counted(request.window))?);

@@ -29,8 +29,9 @@ const HASH_MASK: u64 = (1 << HASH_BITS) - 1;
 const MESSAGE_BYTES: usize = 9;
 /// The most watchers of one socket: enough for a member, a standby and their successors.
 const WATCHERS_MAX: usize = 8;
+/// The most connections that wait to be accepted.
 const QUEUE_MAX: i32 = 16;
-/// A request whose call has failed is in the backlog within this time.
+/// After a failed store call, the request's charge is in the replica's backlog within this time.
 const DEFERRED_WITHIN: Micros = Micros::millis(500);
 
 fn hash(text: &str) -> u64 {
@@ -45,7 +46,7 @@ fn own_host() -> Option<u64> {
 }
 
 /// Whether two replicas have the same host name and address, so that they cannot both be running.
-pub(super) fn have_one_place(id: u64, other: u64) -> bool {
+pub(super) fn have_same_place(id: u64, other: u64) -> bool {
     ((id ^ other) >> RANDOM_BITS) & HASH_MASK == 0
 }
 
@@ -62,11 +63,11 @@ fn address(id: u64) -> io::Result<String> {
 pub struct LivenessSocket {
     id: u64,
     listener: Option<UnixListener>,
-    state: Mutex<State>,
+    state: Mutex<SocketState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct SocketState {
     watchers: Vec<UnixStream>,
     may_hold_usage: bool,
     failed_at: Micros,
@@ -115,7 +116,7 @@ impl LivenessSocket {
         self.tell(&mut self.state(), false);
     }
 
-    fn tell(&self, state: &mut State, may_hold_usage: bool) {
+    fn tell(&self, state: &mut SocketState, may_hold_usage: bool) {
         if std::mem::replace(&mut state.may_hold_usage, may_hold_usage) != may_hold_usage {
             state.watchers.retain(|watcher| self.write(watcher, may_hold_usage));
         }
@@ -152,7 +153,7 @@ impl LivenessSocket {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, SocketState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -182,14 +183,14 @@ fn listen(name: &str) -> io::Result<UnixListener> {
 
 /// A member's connection to one replica's liveness socket.
 #[derive(Debug)]
-pub(super) struct Watcher {
+pub(super) struct SocketWatcher {
     id: u64,
     stream: UnixStream,
     /// The last message, and the beginning of the next.
     read: Vec<u8>,
 }
 
-impl Watcher {
+impl SocketWatcher {
     /// Connects to the replica `id`. `None` unless it runs on this host.
     pub(super) fn of(id: u64) -> Option<Self> {
         Some(Self { id, stream: connect(&address(id).ok()?).ok()?, read: Vec::new() })
@@ -224,7 +225,7 @@ mod tests {
         for has_failed in [false, true] {
             let place = format!("test {}", rand::random::<u64>());
             let liveness_socket = LivenessSocket::new(&place);
-            let (id, mut watcher) = (liveness_socket.id(), Watcher::of(liveness_socket.id()).unwrap());
+            let (id, mut watcher) = (liveness_socket.id(), SocketWatcher::of(liveness_socket.id()).unwrap());
             let is_watched = async {
                 while liveness_socket.state().watchers.is_empty() {
                     tokio::task::yield_now().await;
@@ -239,13 +240,13 @@ mod tests {
                 liveness_socket.update(|| false);
             }
             assert!(watcher.end().is_none() && !is_gone(id));
-            assert!(!have_one_place(id, LivenessSocket::new(&place).id()), "two cannot run at one place");
+            assert!(!have_same_place(id, LivenessSocket::new(&place).id()), "two cannot run at one place");
             drop(liveness_socket);
             // A child that another test has forked may hold the socket until it executes its program.
             let has_ended = || std::future::ready(hold(watcher.end().is_some() && is_gone(id), String::new));
             eventually("the pulse to end", HANG, has_ended).await;
             assert_eq!(watcher.end(), Some(has_failed));
-            assert!(have_one_place(id, LivenessSocket::new(&place).id()));
+            assert!(have_same_place(id, LivenessSocket::new(&place).id()));
         }
     }
 }

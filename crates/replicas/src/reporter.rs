@@ -23,28 +23,31 @@ use tokio::time::sleep;
 
 /// The least time between two reports of unmet demand: one round of the lease loop.
 const GAP_MIN: Micros = Micros::millis(10);
-/// Divides the usual gap between reports while requests wait for the next one.
+/// While requests wait for the next report, the gap between reports is this many times shorter.
 const URGENT_DIVISOR: i64 = 5;
 /// The reporter asks again if the member's answer is this late.
 const ASK_AGAIN_AFTER: Micros = Micros::millis(200);
-/// The news of a failed lease request counts for this long. A busy bucket gets newer news meanwhile.
+/// After news of a failed lease request, the bucket counts as blocked for this long. A busy bucket gets newer
+/// news meanwhile.
 const FAILURE_COUNTS_FOR: Micros = Micros::seconds(1);
 /// A bucket without requests for this long is dropped.
 const FORGET_AFTER: Micros = Micros::seconds(10);
 /// The most buckets in one message.
 const MESSAGE_BUCKETS_MAX: usize = 1_024;
 
-struct Tracked {
+/// A bucket whose demand the replica reports to its member.
+struct ReportedBucket {
     demand: Arc<BucketDemand>,
-    /// As of the last report: the cost of the waiting requests, and when the level was seen.
+    /// As of the last report: the cost of the waiting requests, and the time of the bucket's known level.
     reported: (Tokens, Micros),
     /// The largest cost among the waiting requests.
     largest: Tokens,
-    /// When the reporter asked for an outcome that is still to come.
+    /// When the reporter asked the member for a lease, while the answer is still to come.
     asked: Option<Micros>,
     used_at: Micros,
 }
 
+/// A replica's task that exchanges demand and news of leases with the member.
 pub(super) struct Reporter<'a, S> {
     pub id: u64,
     pub store: &'a S,
@@ -55,9 +58,10 @@ pub(super) struct Reporter<'a, S> {
     pub published: &'a Notify,
 }
 
+/// The buckets that a replica has used lately, and how soon their demand must be reported.
 #[derive(Default)]
-struct Buckets {
-    tracked: BTreeMap<BucketId, Tracked>,
+struct ReportedBuckets {
+    tracked: BTreeMap<BucketId, ReportedBucket>,
     /// The buckets to sample for the next report.
     due: BTreeSet<BucketId>,
     /// Requests wait for the next report.
@@ -70,7 +74,7 @@ struct Buckets {
 
 impl<S: ReplicaLink> Reporter<'_, S> {
     pub async fn run(self) -> Infallible {
-        let mut buckets = Buckets::default();
+        let mut buckets = ReportedBuckets::default();
         let mut next = receive(self.store, Mailbox::Replica(self.id)).boxed();
         let (mut sent_at, mut swept_at) = (clock::now(), clock::now());
         loop {
@@ -121,7 +125,7 @@ impl<S: ReplicaLink> Reporter<'_, S> {
     }
 
     /// Sends the member whatever is due. Returns whether there was anything to report.
-    async fn report(&self, buckets: &mut Buckets) -> bool {
+    async fn report(&self, buckets: &mut ReportedBuckets) -> bool {
         let shared = self.store.shared_clock().unwrap_or_default();
         // Taken first, so that a request that begins to wait during the sample hurries the next report.
         let (mut inquiries, mut open) = (self.pool.take_inquiries(), self.accounts.take_requests());
@@ -153,7 +157,7 @@ impl<S: ReplicaLink> Reporter<'_, S> {
         has_reported
     }
 
-    fn on_news(&self, buckets: &mut Buckets, news: &NewsBatch) {
+    fn on_news(&self, buckets: &mut ReportedBuckets, news: &NewsBatch) {
         if news.has_published || self.pool.member_is_away() {
             self.published.notify_one();
         }
@@ -185,9 +189,9 @@ impl<S: ReplicaLink> Reporter<'_, S> {
                 }
                 tracked.on_news(news, one);
             }
-            let is_in_vain = news.outcome == Some(LeaseOutcome::Nothing) && news.pool_level < one;
+            let brought_nothing = news.outcome == Some(LeaseOutcome::Nothing) && news.pool_level < one;
             if fits {
-                levels.push((news.bucket, news.pool_level, reach, is_in_vain));
+                levels.push((news.bucket, news.pool_level, reach, brought_nothing));
             } else {
                 ignored.insert(news.bucket);
             }
@@ -206,10 +210,10 @@ fn one_token(core: &Core, policy: u32) -> Tokens {
     core.active().policy(policy).map(|active| active.policy.scale).unwrap_or_default().one()
 }
 
-impl Buckets {
+impl ReportedBuckets {
     fn track_flagged(&mut self, core: &Core, now: Micros) {
         for demand in core.demand().take_flagged() {
-            let new = || Tracked {
+            let new = || ReportedBucket {
                 demand: Arc::clone(&demand),
                 reported: Default::default(),
                 largest: Tokens::ZERO,
@@ -249,7 +253,7 @@ impl Buckets {
             let Some(tracked) = self.tracked.get_mut(bucket) else { return false };
             let sampled = tracked.sample(now, shared);
             let demand = &tracked.demand;
-            // This keeps the level fresh.
+            // Reading the pool's level asks the member again if that level is old.
             pool.level(demand.policy, *bucket);
             let lacks = sampled.is_some_and(|d| (d.sample.denied + d.sample.queued).is_positive());
             self.is_short |=
@@ -267,7 +271,7 @@ impl Buckets {
     }
 }
 
-impl Tracked {
+impl ReportedBucket {
     /// Takes the bucket's demand for the next report. `None` if the member knows all of it already.
     fn sample(&mut self, now: Micros, shared: SharedClock) -> Option<Demand> {
         let demand = &self.demand;

@@ -3,13 +3,13 @@
 use super::messages::ReplicaStatus;
 use super::unbilled::UnbilledReplicas;
 use quorate_clock as clock;
-use quorate_leases::ReplicaUsage;
 use quorate_limiter::Core;
 use quorate_limiter::bucket_denials::{BucketDenialCause, CauseCount};
 use quorate_limiter::meter::MeterReading;
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros};
 use quorate_quota::verdict::Reason;
 use quorate_telemetry::metrics::Outcomes;
+use quorate_usage::ReplicaUsage;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -17,8 +17,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 const SILENCE_MAX: Micros = Micros::seconds(5);
 /// The most listed replicas. Further ones still serve callers.
 const REPLICAS_MAX: usize = 10_000;
-/// A second's traffic enters the member's meter in this many parts, one per [`Roster::tick`]. All at once, it
-/// would count twice in some readings and not at all in others.
+/// A replica's traffic of one second enters the member's meter in this many parts, one per [`Roster::tick`].
+/// Added at once, it would count twice in some of the meter's readings and not at all in others.
 pub(super) const TICKS_PER_PERIOD: i64 = 10;
 
 /// A replica, as of its last status.
@@ -35,14 +35,15 @@ pub struct KnownReplica {
     heard_at: Micros,
 }
 
+/// The member's list of its live replicas.
 #[derive(Debug, Default)]
 pub struct Roster {
-    state: Mutex<State>,
+    state: Mutex<RosterState>,
     pub(super) unbilled: UnbilledReplicas,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct RosterState {
     replicas: BTreeMap<u64, KnownReplica>,
     /// The replicas' traffic readings, each with the number of its parts that the meter has had.
     traffic: Vec<(MeterReading, i64)>,
@@ -69,6 +70,7 @@ impl Roster {
         self.state().replicas.values().map(|replica| replica.new_buckets).fold(0, u64::saturating_add)
     }
 
+    /// Takes in a status of the replica `id`: lists it, and adds its traffic to the member's metrics.
     pub(super) fn record(&self, core: &Core, id: u64, status: ReplicaStatus) {
         let ReplicaStatus { name, version, is_ready, policies_version, uptime, new_buckets, .. } = status;
         for (counter, count) in core.metrics().replicas.decisions.iter().zip(status.requests) {
@@ -129,7 +131,7 @@ impl Roster {
         core.metrics().replicas.ready.set(i64::try_from(ready).unwrap_or(i64::MAX));
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, RosterState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

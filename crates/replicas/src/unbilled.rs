@@ -12,14 +12,14 @@
 //! | is only silent | a gap without an end |
 //! | is heard again with an empty backlog | the withdrawal of that gap |
 
-use super::liveness_socket::{self, Watcher};
-use super::messages::{PERIOD, UsageStatus};
+use super::liveness_socket::{self, SocketWatcher};
+use super::messages::{PUBLISH_PERIOD, UsageStatus};
 use quorate_clock as clock;
-use quorate_leases::ReplicaUsage;
 use quorate_pool::ReplicaFate;
 use quorate_quota::amount::Micros;
 use quorate_store::StoreError;
 use quorate_store::link::{ABSENT_MAX, ReplicaLink, SIGNED_OFF};
+use quorate_usage::ReplicaUsage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -57,7 +57,7 @@ struct LastStatus {
     has_backlog: bool,
     /// `None` while the replica may be running. Once it has ended: whether it may have held usage.
     end: Option<bool>,
-    watcher: Option<Watcher>,
+    watcher: Option<SocketWatcher>,
     /// The log has a gap for the replica's silence.
     is_in_log: bool,
 }
@@ -75,7 +75,7 @@ impl UnbilledReplicas {
     }
 
     /// Notes what the replica `id` has sent with a status, at this time on the store's clock.
-    pub(super) fn hear(
+    pub(super) fn note_status(
         &self,
         store: &impl ReplicaLink,
         (id, sent_at): (u64, Micros),
@@ -90,12 +90,12 @@ impl UnbilledReplicas {
         let Some(UsageStatus { entry, has_backlog, answers }) = status else { return };
         answers.into_iter().for_each(|answers| self.usage.add_answers(id, answers));
         if let Some(abandoned) = before.as_ref().filter(|before| before.entry != entry) {
-            self.usage.tell(abandoned.entry, ReplicaFate::Ended);
+            self.usage.report_fate(abandoned.entry, ReplicaFate::Ended);
         }
         // A status may have waited for the member.
         let at = clock::now() - (shared.now() - sent_at).or_zero();
         let empty_at = before.as_ref().filter(|_| has_backlog).map_or(at, |before| before.empty_at);
-        let watcher = before.map_or_else(|| Watcher::of(id), |before| before.watcher);
+        let watcher = before.map_or_else(|| SocketWatcher::of(id), |before| before.watcher);
         let end = has_stopped.then_some(has_backlog);
         if all.len() < HEARD_MAX {
             let (data, is_in_log) = (dataset.id, false);
@@ -107,35 +107,40 @@ impl UnbilledReplicas {
     pub(super) async fn run(&self, store: &impl ReplicaLink) -> Infallible {
         let (mut answers_since, mut judged) = (clock::now(), BTreeMap::new());
         loop {
-            sleep(PERIOD.to_duration()).await;
+            sleep(PUBLISH_PERIOD.to_duration()).await;
             self.watch(store);
             let asked = clock::now();
             // A slow answer may come from a store that was frozen, and has yet to hear the replicas.
-            let Some(call) = self.call(store).await.ok().filter(|_| clock::now() < asked + PERIOD) else {
+            let Some(reading) =
+                self.read_list(store).await.ok().filter(|_| clock::now() < asked + PUBLISH_PERIOD)
+            else {
                 answers_since = clock::now();
                 continue;
             };
-            for (entry, fate) in self.judge(&call, asked - answers_since) {
-                let has_gap = self.usage.in_log().get(&entry).copied();
+            for (entry, fate) in self.find_fates(&reading, asked - answers_since) {
+                let has_gap = self.usage.gaps_in_log().get(&entry).copied();
                 let is_known = match fate {
                     ReplicaFate::Silent => has_gap == Some(true),
                     ReplicaFate::Ended => has_gap == Some(false),
                     ReplicaFate::Delivered => has_gap.is_none(),
                 };
-                if judged.insert(entry, fate) != Some(fate) && !(is_known && self.usage.is_told(entry)) {
+                if judged.insert(entry, fate) != Some(fate)
+                    && !(is_known && self.usage.is_fate_reported(entry))
+                {
                     log(fate);
-                    self.usage.tell(entry, fate);
+                    self.usage.report_fate(entry, fate);
                 }
             }
             // The unbilled list keeps an entry until the log knows its fate, in case the member stops too.
-            for entry in judged.keys().copied().filter(|entry| self.usage.is_told(*entry)).collect::<Vec<_>>()
+            for entry in
+                judged.keys().copied().filter(|entry| self.usage.is_fate_reported(*entry)).collect::<Vec<_>>()
             {
                 judged.remove(&entry);
                 if self.forget(entry) {
                     let _ = store.note_unbilled(entry, None).await;
                 }
             }
-            self.usage.set_in_doubt(!call.late.is_empty());
+            self.usage.set_in_doubt(!reading.late.is_empty());
         }
     }
 
@@ -155,14 +160,15 @@ impl UnbilledReplicas {
     /// Notes which replicas on this host have ended.
     fn watch(&self, store: &impl ReplicaLink) {
         for (id, heard) in self.heard().iter_mut().filter(|(_, heard)| heard.end.is_none()) {
-            heard.end = heard.watcher.as_mut().and_then(Watcher::end);
+            heard.end = heard.watcher.as_mut().and_then(SocketWatcher::end);
             if let Some(shared) = store.shared_clock().filter(|_| heard.end.is_some()) {
                 self.usage.may_charge(heard.data, *id, shared.now());
             }
         }
     }
 
-    async fn call(&self, store: &impl ReplicaLink) -> Result<UnbilledReading, StoreError> {
+    /// Reads the unbilled list, and combines it with the replicas' last statuses.
+    async fn read_list(&self, store: &impl ReplicaLink) -> Result<UnbilledReading, StoreError> {
         let time = store.shared_clock().ok_or(StoreError::Unavailable)?.now();
         let listed = store.absent_since(time - LATE_AFTER).await?;
         let signed_off = self.note_signed_off(&listed);
@@ -189,28 +195,29 @@ impl UnbilledReplicas {
         entries
     }
 
-    /// The fate of each entry that the log should hear of. The store has been `answering` for this long.
-    fn judge(&self, call: &UnbilledReading, answering: Micros) -> BTreeMap<u64, ReplicaFate> {
-        let (all, in_log, mut fates) = (self.heard(), self.usage.in_log(), BTreeMap::new());
+    /// The fate of each entry that the log should hear of. The store has been `answered_for` for this long.
+    fn find_fates(&self, reading: &UnbilledReading, answered_for: Micros) -> BTreeMap<u64, ReplicaFate> {
+        let (all, gaps_in_log, mut fates) = (self.heard(), self.usage.gaps_in_log(), BTreeMap::new());
         let running = || all.values().filter(|heard| heard.is_running());
         let has_ended = |entry: u64| {
             let is_watched = all.values().any(|heard| heard.entry == entry && heard.watcher.is_some());
-            let has_successor = || running().any(|heard| liveness_socket::have_one_place(heard.entry, entry));
+            let has_successor =
+                || running().any(|heard| liveness_socket::have_same_place(heard.entry, entry));
             !is_watched
                 && !running().any(|heard| heard.entry == entry)
                 && (has_successor() || liveness_socket::is_gone(entry))
         };
-        if answering >= ABSENT_AFTER {
-            fates.extend(call.absent.iter().map(|entry| (*entry, ReplicaFate::Silent)));
+        if answered_for >= ABSENT_AFTER {
+            fates.extend(reading.absent.iter().map(|entry| (*entry, ReplicaFate::Silent)));
         }
-        // The statuses that have waited for the member come first.
-        if answering >= LATE_AFTER {
-            let open = in_log.iter().filter(|(_, is_open)| **is_open).map(|(entry, _)| entry);
-            let ended = call.late.iter().chain(open).filter(|entry| has_ended(**entry));
+        // Wait until the statuses that queued up during an outage have been read.
+        if answered_for >= LATE_AFTER {
+            let open = gaps_in_log.iter().filter(|(_, is_open)| **is_open).map(|(entry, _)| entry);
+            let ended = reading.late.iter().chain(open).filter(|entry| has_ended(**entry));
             fates.extend(ended.map(|entry| (*entry, ReplicaFate::Ended)));
         }
         for heard in all.values() {
-            let is_back = heard.is_running() && !heard.has_backlog && in_log.contains_key(&heard.entry);
+            let is_back = heard.is_running() && !heard.has_backlog && gaps_in_log.contains_key(&heard.entry);
             match heard.end {
                 Some(true) => fates.insert(heard.entry, ReplicaFate::Ended),
                 Some(false) => fates.insert(heard.entry, ReplicaFate::Delivered),
@@ -218,7 +225,7 @@ impl UnbilledReplicas {
                 None => None,
             };
         }
-        fates.extend(call.signed_off.iter().map(|entry| (*entry, ReplicaFate::Delivered)));
+        fates.extend(reading.signed_off.iter().map(|entry| (*entry, ReplicaFate::Delivered)));
         fates
     }
 

@@ -15,27 +15,31 @@ use quorate_quota::bucket::{Lease, LeaseEnd, Liveness, RateAndBurst};
 use quorate_quota::lease_times::LEASE_MAX;
 
 /// The least time between two lease requests, unless callers wait for the second.
-const GAP_MIN: Micros = Micros::millis(200);
+const REQUEST_GAP_MIN: Micros = Micros::millis(200);
 /// The longest backoff after lease requests that brought nothing.
-const GAP_MAX: Micros = Micros::seconds(2);
-/// How many urgent lease requests in a row may skip the usual gap. The count restarts after [`PAUSE`] without
-/// a lease request.
-const EARLY_MAX: u8 = 4;
-const PAUSE: Micros = Micros::millis(500);
+const BACKOFF_MAX: Micros = Micros::seconds(2);
+/// How many urgent lease requests in a row may skip the usual gap.
+const EARLY_REQUESTS_MAX: u8 = 4;
+/// The count of urgent lease requests restarts after this long without a lease request.
+const EARLY_COUNT_LASTS: Micros = Micros::millis(500);
+/// An unanswered request counts as lost once the local pool has applied an entry that is later by this time,
+/// and by three round trips.
+const LOST_AFTER_MIN: Micros = Micros::millis(500);
 /// A lease request without an answer is superseded after this time, which doubles up to [`TIMEOUT_MAX`].
 const TIMEOUT_MIN: Micros = Micros::millis(1_500);
 const TIMEOUT_MAX: Micros = Micros::seconds(6);
 
-/// One bucket's exchange with the pool. Times are on the daemon's monotonic clock.
+/// One bucket's lease requests to the pool, and the answers read so far. Times are on the daemon's monotonic
+/// clock.
 #[derive(Clone, Debug)]
-pub(super) struct Exchange {
+pub(super) struct LeaseExchange {
     /// The newest request's sequence number. It starts from the clock, so it keeps growing when a borrower
     /// is dropped and recreated.
     seq: u64,
     /// The newest request. `None` before the first.
     sent: Option<SentLeaseRequest>,
-    /// Whether `sent` is unanswered. Until it is answered, the region must ignore pushes of the previous
-    /// record: the pool may have granted to others what the request gave up.
+    /// Whether `sent` is unanswered. Until it is answered, the region must ignore later additions (*pushes*)
+    /// to the previous record: the pool may have granted to others what the request gave up.
     is_in_flight: bool,
     read: ReadRecord,
     held: HeldLease,
@@ -45,10 +49,11 @@ pub(super) struct Exchange {
     awaited_since: Micros,
     answered_at: Micros,
     /// The wait before asking for more, which doubles while requests bring nothing.
-    gap: Micros,
+    backoff: Micros,
+    /// How long the request in flight may go unanswered before another replaces it.
     timeout: Micros,
     /// How many recent requests have skipped the usual gap.
-    early: u8,
+    early_requests: u8,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -93,7 +98,7 @@ struct HeldLease {
     timed: Option<Micros>,
 }
 
-impl Exchange {
+impl LeaseExchange {
     pub(super) fn new(now: Micros) -> Self {
         let seq = u64::try_from(now.0).unwrap_or(0);
         Self {
@@ -105,9 +110,9 @@ impl Exchange {
             requested_at: now,
             awaited_since: now,
             answered_at: now,
-            gap: Micros::ZERO,
+            backoff: Micros::ZERO,
             timeout: TIMEOUT_MIN,
-            early: 0,
+            early_requests: 0,
         }
     }
 
@@ -118,6 +123,7 @@ impl Exchange {
         *self = Self { seq: new.seq.max(self.seq), read: self.read, ..new };
     }
 
+    /// See [`Borrower::adopt`](super::Borrower::adopt).
     pub(super) fn adopt(&mut self, record: &LeaseRecord, most: RateAndBurst, until: Micros) {
         if self.sent.is_none() {
             let timed = record.stays_in().is_none().then_some(until);
@@ -129,7 +135,7 @@ impl Exchange {
     /// Drops a timed lease that has ended, and with it the reason to back off.
     pub(super) fn expire(&mut self, now: Micros) {
         if self.held.timed.is_some_and(|until| until <= now) {
-            (self.held, self.gap) = Default::default();
+            (self.held, self.backoff) = Default::default();
         }
     }
 
@@ -164,8 +170,8 @@ impl Exchange {
     }
 
     /// Whether the region's reserve or overdraft has another size than at its last request.
-    pub(super) fn is_resized(&self, s: &BorrowerInput<'_>) -> bool {
-        self.sent.is_some_and(|sent| (sent.reserve, sent.overdraft) != (s.share.burst, s.overdraft))
+    pub(super) fn is_resized(&self, state: &BorrowerInput<'_>) -> bool {
+        self.sent.is_some_and(|sent| (sent.reserve, sent.overdraft) != (state.share.burst, state.overdraft))
     }
 
     pub(super) fn requested_at(&self) -> Micros {
@@ -182,7 +188,7 @@ impl Exchange {
     }
 
     /// The cost of the callers that waited for the newest request, once that is answered.
-    pub(super) fn awaited(&self) -> Tokens {
+    pub(super) fn awaited_cost(&self) -> Tokens {
         self.sent.filter(|_| !self.is_in_flight).map_or(Tokens::ZERO, |sent| sent.waiting)
     }
 
@@ -214,50 +220,55 @@ impl Exchange {
     }
 
     /// Whether the request in flight is under half a round trip old, so that a larger one may replace it.
-    pub(super) fn has_just_left(&self, s: &BorrowerInput<'_>) -> bool {
-        self.in_flight().is_some() && s.now - self.awaited_since <= s.rtt.percent(50)
+    pub(super) fn was_just_sent(&self, state: &BorrowerInput<'_>) -> bool {
+        self.in_flight().is_some() && state.now - self.awaited_since <= state.rtt.percent(50)
     }
 
     /// Whether the request in flight may bring tokens for waiting requests. One that returns tokens counts
     /// too, since waiting requests can get those back.
-    pub(super) fn serves_waiting(&self, s: &BorrowerInput<'_>) -> bool {
+    pub(super) fn serves_waiting(&self, state: &BorrowerInput<'_>) -> bool {
         let serves =
-            |sent: SentLeaseRequest| sent.serves_waiting || sent.returns && s.waiting().is_positive();
-        self.awaits_answer(s.now) && self.sent.is_some_and(serves)
+            |sent: SentLeaseRequest| sent.serves_waiting || sent.returns && state.waiting().is_positive();
+        self.awaits_answer(state.now) && self.sent.is_some_and(serves)
     }
 
-    /// Whether the region has asked for more, and has got nothing since.
-    pub(super) fn has_asked_in_vain(&self) -> bool {
-        self.gap.is_positive()
+    /// Whether the region has asked for more and got nothing since, so that it waits longer before it asks
+    /// again.
+    pub(super) fn is_backing_off(&self) -> bool {
+        self.backoff.is_positive()
     }
 
-    /// Whether the pool may still push tokens that other regions return for the last request. That takes one
-    /// more round trip, and a new request would void the push.
-    pub(super) fn awaits_pushes(&self, s: &BorrowerInput<'_>) -> bool {
-        let took = (self.answered_at - self.requested_at).max(s.rtt);
-        self.sent.is_some_and(|sent| sent.asks_more) && s.now < self.answered_at + took + took.max(GAP_MIN)
+    /// Whether the pool may still add to the last answer (*push*) the tokens that other regions return. That
+    /// takes one more round trip, and a new request would cancel it.
+    pub(super) fn awaits_pushes(&self, state: &BorrowerInput<'_>) -> bool {
+        let took = (self.answered_at - self.requested_at).max(state.rtt);
+        self.sent.is_some_and(|sent| sent.asks_more)
+            && state.now < self.answered_at + took + took.max(REQUEST_GAP_MIN)
     }
 
     /// Whether the pool has pushed tokens to the region's record since the lease loop last read it. Those
     /// tokens are then neither in other regions nor in the store.
-    pub(super) fn has_unread_push(&self, s: &BorrowerInput<'_>) -> bool {
+    pub(super) fn has_unread_push(&self, state: &BorrowerInput<'_>) -> bool {
         !self.is_in_flight
-            && self.awaits_pushes(s)
-            && s.pool.record(s.bucket, s.region).is_some_and(|record| self.accept(record).is_some())
+            && self.awaits_pushes(state)
+            && state
+                .pool
+                .record(state.bucket, state.region)
+                .is_some_and(|record| self.accept(record).is_some())
     }
 
     /// Whether a request that gave up part of a lease was lost, so that the pool still counts that part, and
     /// a new request could get through now. Until then nobody can use the part. Permits count until their
     /// lease ends.
-    pub(super) fn has_lost_return(&self, s: &BorrowerInput<'_>) -> bool {
-        let is_lost = self.is_overdue(s.now) && s.stamp_age < TIMEOUT_MAX;
-        let lease = || s.pool.lease(s.bucket, s.region);
+    pub(super) fn has_lost_return(&self, state: &BorrowerInput<'_>) -> bool {
+        let is_lost = self.is_overdue(state.now) && state.stamp_age < TIMEOUT_MAX;
+        let lease = || state.pool.lease(state.bucket, state.region);
         let counts_more = |record: &LeaseRecord| {
-            s.pool.cluster().held(record).burst > self.held.burst
+            state.pool.cluster().held(record).burst > self.held.burst
                 || self.sent.is_some_and(|sent| record.kept.less(sent.kept).is_any())
         };
         is_lost
-            && match s.kind {
+            && match state.kind {
                 LeaseKind::Rate | LeaseKind::Slots => {
                     lease().is_some_and(|record| record.stays_in().is_some() && counts_more(record))
                 }
@@ -265,43 +276,47 @@ impl Exchange {
                 // The record need not show the returned tokens: a refund may have brought them.
                 LeaseKind::Quota => {
                     self.sent.is_some_and(|sent| sent.has_returned)
-                        && s.pool.record(s.bucket, s.region).is_some()
+                        && state.pool.record(state.bucket, state.region).is_some()
                 }
             }
     }
 
+    /// Marks the newest request as certainly without effect.
     pub(super) fn void(&mut self) {
         self.sent.iter_mut().for_each(|sent| sent.is_void = true);
     }
 
     /// The earliest time at which `plan` may be sent.
-    pub(super) fn next_chance(&self, s: &BorrowerInput<'_>, plan: &LeasePlan) -> Micros {
-        let Some(sent) = self.sent else { return s.now };
-        let age = s.now - self.requested_at;
+    pub(super) fn earliest_send_at(&self, state: &BorrowerInput<'_>, plan: &LeasePlan) -> Micros {
+        let Some(sent) = self.sent else { return state.now };
+        let age = state.now - self.requested_at;
         if let Some(timeout_at) = self.timeout_at() {
             // The local pool has applied an entry that the request should have preceded.
-            let is_lost = age - s.stamp_age > PAUSE.max(s.rtt.percent(300));
-            return if self.supersedes(s, plan, sent) || is_lost { s.now } else { timeout_at };
+            let is_lost = age - state.stamp_age > LOST_AFTER_MIN.max(state.rtt.percent(300));
+            return if self.supersedes(state, plan, sent) || is_lost { state.now } else { timeout_at };
         }
-        if plan.is_urgent && !sent.is_void && (self.early < EARLY_MAX || age >= PAUSE) {
-            return s.now;
+        if plan.is_urgent
+            && !sent.is_void
+            && (self.early_requests < EARLY_REQUESTS_MAX || age >= EARLY_COUNT_LASTS)
+        {
+            return state.now;
         }
-        self.requested_at + if plan.asks_more { self.gap.max(GAP_MIN) } else { GAP_MIN }
+        self.requested_at + if plan.asks_more { self.backoff.max(REQUEST_GAP_MIN) } else { REQUEST_GAP_MIN }
     }
 
     /// Whether `plan` should replace the request in flight. This cannot go on forever: the new request must
     /// be the first to serve waiting callers, or be larger and follows within half a round trip of the first.
-    fn supersedes(&self, s: &BorrowerInput<'_>, plan: &LeasePlan, sent: SentLeaseRequest) -> bool {
-        let age = (s.now - self.requested_at).max(s.rtt.percent(10));
+    fn supersedes(&self, state: &BorrowerInput<'_>, plan: &LeasePlan, sent: SentLeaseRequest) -> bool {
+        let age = (state.now - self.requested_at).max(state.rtt.percent(10));
         let has_grown = if sent.serves_waiting {
-            let crowd = plan.waiting.mul_div(s.rtt.0, age.0);
+            let crowd = plan.waiting.mul_div(state.rtt.0, age.0);
             plan.is_urgent && plan.serves_waiting && plan.waiting > sent.waiting && crowd > sent.want
         } else {
             // The first of a flood's requests shows too little of its demand.
             plan.asks_more && plan.shortfall > sent.want + sent.want
         };
         let is_newly_awaited = plan.is_urgent && plan.serves_waiting && !sent.serves_waiting;
-        is_newly_awaited || has_grown && plan.want > sent.want.percent(110) && self.has_just_left(s)
+        is_newly_awaited || has_grown && plan.want > sent.want.percent(110) && self.was_just_sent(state)
     }
 
     /// Builds the lease request, under the next `seq`. It reports what the store has kept.
@@ -312,7 +327,7 @@ impl Exchange {
         refund: Tokens,
         context: &RequestContext,
     ) -> Op {
-        let returns = match plan.hold {
+        let returns = match plan.ceiling {
             LeaseCeiling::Rate(_) | LeaseCeiling::Slots(_) => store.returned.is_positive(),
             // The pool may count a standing allotment that the store never had.
             LeaseCeiling::Quota(kept) => kept < Tokens::MAX,
@@ -340,9 +355,9 @@ impl Exchange {
             age: context.age.or_zero(),
         };
         (self.held.rate, self.held.burst) = (store.rate, store.burst);
-        match plan.hold {
-            LeaseCeiling::Rate(hold) => {
-                let want = if hold.keeps_empty_burst { store.burst } else { plan.want };
+        match plan.ceiling {
+            LeaseCeiling::Rate(ceiling) => {
+                let want = if ceiling.keeps_empty_burst { store.burst } else { plan.want };
                 let request = LeaseRequest { level: request.level - plan.waiting, want, ..request };
                 let &RequestContext { held_in, keeping, .. } = context;
                 let terms = RateTerms { held_in, keeping, booking: plan.booking };
@@ -385,8 +400,10 @@ impl Exchange {
         if !self.in_flight().is_some_and(|sent| sent.asks_more && age < self.timeout) {
             self.awaited_since = context.now;
         }
-        let is_early = self.sent.is_some() && self.in_flight().is_none() && age < self.gap.max(GAP_MIN);
-        self.early = if age >= PAUSE { 0 } else { self.early }.saturating_add(is_early.into());
+        let is_early =
+            self.sent.is_some() && self.in_flight().is_none() && age < self.backoff.max(REQUEST_GAP_MIN);
+        self.early_requests =
+            if age >= EARLY_COUNT_LASTS { 0 } else { self.early_requests }.saturating_add(is_early.into());
         let &LeasePlan { want, waiting, asks_more, .. } = plan;
         // The plan has not seen the tokens that the replaced request returns, and will get them back.
         let follows_return = self.in_flight().is_some_and(|sent| sent.returns && age < self.timeout);
@@ -434,13 +451,13 @@ impl Exchange {
         let is_answer = self.is_in_flight && record.seq == self.seq;
         let before = self.held;
         self.read = read;
-        let lease = self.hold(record, tokens, liveness, now);
+        let lease = self.update_held(record, tokens, liveness, now);
         let has_gained =
             tokens.is_positive() || self.held.burst > before.burst || self.held.rate > before.rate;
         if has_gained {
-            self.gap = Micros::ZERO;
+            self.backoff = Micros::ZERO;
         } else if is_answer && self.sent.is_some_and(|sent| sent.asks_more) {
-            self.gap = (self.gap + self.gap).clamp(GAP_MIN, GAP_MAX);
+            self.backoff = (self.backoff + self.backoff).clamp(REQUEST_GAP_MIN, BACKOFF_MAX);
         }
         if is_answer {
             (self.is_in_flight, self.answered_at, self.timeout) = (false, now, TIMEOUT_MIN);
@@ -455,7 +472,7 @@ impl Exchange {
 
     /// Updates `held` from a record that adds these `tokens`. Returns the lease to install, unless it has
     /// ended.
-    fn hold(
+    fn update_held(
         &mut self,
         record: &LeaseRecord,
         tokens: Tokens,

@@ -1,7 +1,7 @@
 //! What a planner knows of a bucket, and what it answers.
 
-use super::denials::Retry;
-use super::exchange::Exchange;
+use super::denials::ExpectedRetry;
+use super::exchange::LeaseExchange;
 use super::types::{BorrowerInput, LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::{DemandMix, QuotaView};
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -9,57 +9,61 @@ pub(super) use quorate_quota::lease_times::IDLE_AFTER;
 
 /// Plans assume that a lease request takes this percentage of the usual round trip.
 const ROUND_TRIP_PERCENT: i64 = 150;
-/// The factor by which the waiting requests may grow before the pool answers.
+/// Plans allow for the waiting requests to grow by this factor before the pool answers.
 const CROWD_GROWTH: i64 = 16;
-/// Each charge that leaves a debt queues the smallest amount, as a signal. So queued tokens beyond the
-/// largest request count as a second request only above this percentage of it.
+/// Queued tokens beyond the largest request show a second request only if they exceed this percentage of it.
+/// Less may be just the tiny amounts that charges queue to signal a debt.
 const DEBT_SIGNALS_PERCENT: i64 = 1;
 /// How soon a region reports a changed level. This bounds the lag of other regions' `remaining`, and of what
 /// is given back after a loss.
 pub(super) const REPORT_WITHIN: Micros = Micros::seconds(2);
 /// How often the region checks whether waiting requests have taken their tokens, since no event tells that.
 pub(super) const SERVED_WITHIN: Micros = Micros::millis(50);
-/// Data loss destroys a lease's tokens. So of a limit that takes long to refill, an idle region keeps only
-/// this part, or [`IDLE_REQUESTS`].
+/// Of a limit that takes long to refill, an idle region keeps only this percentage, or the cost of
+/// [`IDLE_REQUESTS`] requests. Leased tokens are lost if the store loses its data.
 const IDLE_PERCENT: i64 = 2;
 const IDLE_REQUESTS: i64 = 2;
 
-/// A planner's input.
+/// The state of one bucket, with what the borrower has learned of its callers.
 pub(super) struct PlannerInput<'a> {
-    pub(super) s: &'a BorrowerInput<'a>,
-    pub(super) exchange: &'a Exchange,
+    pub(super) state: &'a BorrowerInput<'a>,
+    pub(super) exchange: &'a LeaseExchange,
+    /// The rate at which callers ask for tokens, admitted or not.
     pub(super) demand: Rate,
     /// The demand averaged over a longer time, which has less noise.
     pub(super) steady_demand: Rate,
     /// The demand's split by class and tenant, if the bucket has `yield` or `fair_by`.
     pub(super) mix: Option<&'a DemandMix>,
-    /// The tokens in the store that denied callers had to leave. The level in `s` excludes them.
+    /// The tokens in the store that `yield` or `fair_by` kept from denied callers. The level in `state`
+    /// excludes them.
     pub(super) kept_back: Tokens,
     /// The largest cost of one request, and at least one token.
     pub(super) largest_cost: Tokens,
     /// The largest recent cost, or sum of usage that callers have reported afterwards.
     pub(super) largest_charge: Tokens,
+    /// When the last caller came.
     pub(super) last_demand: Micros,
     /// A caller has come since the last lease request.
     pub(super) is_used_since_request: bool,
     /// How long the bucket has been denying requests, without a token to spare in between.
     pub(super) denying_for: Micros,
-    /// When the first and the last denial of `denying_for` were.
+    /// The times of the first and the last denial within `denying_for`.
     pub(super) denial_times: Option<(Micros, Micros)>,
-    /// The cost of callers that keep coming back after denials.
-    pub(super) insisting: Option<Tokens>,
+    /// The cost of a request whose callers keep retrying after denials.
+    pub(super) insisting_cost: Option<Tokens>,
     /// A denied caller who is expected back.
-    pub(super) retry: Option<Retry>,
+    pub(super) retry: Option<ExpectedRetry>,
     /// The part of `denying_for` since the last lull in the requests.
     pub(super) busy_for: Micros,
     /// When the demand counts as stopped, unless a request comes first.
     pub(super) stops_at: Micros,
+    /// The region has refunded tokens to deliver to the pool.
     pub(super) has_refund: bool,
     /// The level may be out of date, so it does not show that the region's record is right.
     pub(super) doubts_level: bool,
     /// The bucket is new to the region, and has had only a few requests.
-    pub(super) is_passing: bool,
-    pub(super) chore: Option<MaintenanceRequest>,
+    pub(super) is_transient: bool,
+    pub(super) maintenance: Option<MaintenanceRequest>,
 }
 
 /// A planner's output.
@@ -87,44 +91,44 @@ pub(super) struct Advice {
 }
 
 impl PlannerInput<'_> {
-    /// A plan that keeps `hold`, reports `demand`, and asks for nothing.
-    pub(super) fn plan(&self, hold: LeaseCeiling, demand: Rate) -> LeasePlan {
-        LeasePlan { demand, waiting: self.s.waiting(), ..LeasePlan::holding(hold, self.largest_cost) }
+    /// A plan that keeps `ceiling`, reports `demand`, and asks for nothing.
+    pub(super) fn plan(&self, ceiling: LeaseCeiling, demand: Rate) -> LeasePlan {
+        LeasePlan { demand, waiting: self.state.waiting(), ..LeasePlan::holding(ceiling, self.largest_cost) }
     }
 
     /// The cost of `count` requests.
-    pub(super) fn requests(&self, count: i64) -> Tokens {
+    pub(super) fn cost_of_requests(&self, count: i64) -> Tokens {
         self.largest_cost.mul_div(count, 1)
     }
 
     /// The tokens that `rate` spends before a lease request is answered.
-    pub(super) fn ahead(&self, rate: Rate) -> Tokens {
-        rate.during(self.s.rtt.percent(ROUND_TRIP_PERCENT))
+    pub(super) fn round_trip_cost(&self, rate: Rate) -> Tokens {
+        rate.during(self.state.rtt.percent(ROUND_TRIP_PERCENT))
     }
 
-    /// The tokens that a crowd may need, if several requests wait. They wait for only one or two round trips,
-    /// so the region asks generously at once.
-    pub(super) fn crowd(&self) -> Tokens {
-        let others = self.s.queued - self.s.queued_max;
-        let is_crowd =
-            others > self.s.queued_max.percent(DEBT_SIGNALS_PERCENT) && self.s.queued > self.s.level;
-        if is_crowd { self.s.queued.mul_div(CROWD_GROWTH, 1) } else { Tokens::ZERO }
+    /// The tokens to ask for if several requests wait, and otherwise zero. They wait for only one or two
+    /// round trips, so the region asks at once for many more than are queued.
+    pub(super) fn crowd_cost(&self) -> Tokens {
+        let others = self.state.queued - self.state.queued_max;
+        let is_crowd = others > self.state.queued_max.percent(DEBT_SIGNALS_PERCENT)
+            && self.state.queued > self.state.level;
+        if is_crowd { self.state.queued.mul_div(CROWD_GROWTH, 1) } else { Tokens::ZERO }
     }
 
     /// What an idle region keeps of a `limit` that takes long to refill.
     pub(super) fn idle_stock(&self, limit: Tokens) -> Tokens {
-        limit.percent(IDLE_PERCENT).max(self.requests(IDLE_REQUESTS))
+        limit.percent(IDLE_PERCENT).max(self.cost_of_requests(IDLE_REQUESTS))
     }
 
     /// The region's overdraft, unless it has begun to use that.
     pub(super) fn unused_overdraft(&self) -> Tokens {
-        if self.s.debt().is_positive() { Tokens::ZERO } else { self.s.overdraft }
+        if self.state.debt().is_positive() { Tokens::ZERO } else { self.state.overdraft }
     }
 
     /// Whether the region keeps a quota's tokens, and those that are still to come, for a caller's retry.
     pub(super) fn keeps_for_retry(&self, view: &QuotaView) -> bool {
         let obtainable =
-            self.s.level.max(view.unspent_here) + view.left + view.elsewhere + self.unused_overdraft();
+            self.state.level.max(view.unspent_here) + view.left + view.elsewhere + self.unused_overdraft();
         !view.others_wait && self.retry.is_some_and(|retry| retry.may_be_served_by(obtainable))
     }
 
@@ -134,10 +138,10 @@ impl PlannerInput<'_> {
     }
 }
 
-/// What a region keeps of its `own` lease once a lowered limit has only this `whole`. Holders shrink in
+/// How much of its `own` lease a region keeps after the pool has been lowered to `whole`. Holders shrink in
 /// proportion, each by its own view of what the `others` hold. None keeps more than an equal part unless all
 /// fit, so one lease request from each region is enough.
-pub(super) fn fitted(own: Tokens, others: Tokens, whole: Tokens, regions: usize) -> Tokens {
+pub(super) fn kept_after_lowering(own: Tokens, others: Tokens, whole: Tokens, regions: usize) -> Tokens {
     let (all, equal) = (own + others, whole.mul_div(1, i64::try_from(regions).unwrap_or(i64::MAX)));
     own.mul_div(whole.min(all).0, all.0).min(equal.max(whole - others))
 }
@@ -155,7 +159,8 @@ mod tests {
             for (me, earlier) in [(0, &[][..]), (1, &[(0, 1)]), (2, &[(0, 2), (1, 4)])] {
                 let mut seen = before;
                 earlier.iter().filter(|(_, bit)| sees & bit != 0).for_each(|(of, _)| seen[*of] = after[*of]);
-                after[me] = fitted(before[me], seen.into_iter().sum::<Tokens>() - before[me], whole, 3);
+                after[me] =
+                    kept_after_lowering(before[me], seen.into_iter().sum::<Tokens>() - before[me], whole, 3);
             }
             assert!(after.into_iter().sum::<Tokens>() <= whole, "{sees:03b}: {after:?}");
         }

@@ -1,4 +1,8 @@
-//! Plans the lease of a token bucket, which is one fraction of the pool.
+//! Plans the lease of a token bucket. A lease is one fraction of both the pool's rate and its burst.
+//!
+//! *Empty burst* is leased capacity that holds no tokens at present, and *full burst* is capacity that does.
+//! The *record* is the region's entry in the pool, from which other regions estimate its level. The *kept
+//! part* is what the region may go on using in a partition.
 //!
 //! | a region that | does |
 //! | --- | --- |
@@ -25,7 +29,7 @@ mod sole;
 mod turns;
 
 use super::debts;
-use super::planner_input::{Advice, IDLE_AFTER, PlannerInput, SERVED_WITHIN, fitted};
+use super::planner_input::{Advice, IDLE_AFTER, PlannerInput, SERVED_WITHIN, kept_after_lowering};
 use super::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::{DemandMix, RateView, RegionDemand, TargetStock, TurnsView, goes_by_rate};
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -33,92 +37,109 @@ use quorate_quota::bucket::ShrinkTarget;
 use quorate_quota::lease_times::{TURNS_WITHIN, UNEVEN_FOR};
 use quorate_quota::policy::empty_burst_max;
 
-/// A bucket that takes longer than this to fill is slow.
-const FILL_MAX: Micros = Micros::seconds(60);
-/// A slow bucket gives up its empty burst this soon. A refund in another region needs that room in the pool.
+/// A bucket counts as slow if its rate takes longer than this to fill its burst.
+const SLOW_FILL_TIME: Micros = Micros::seconds(60);
+/// A maintenance request returns no lease that has had a caller within this time.
+const IN_USE_FOR: Micros = Micros::seconds(60);
+/// A slow bucket's lease counts as idle after this time without a request. It then returns its empty burst,
+/// which the pool needs to take in refunds from other regions.
 const SLOW_IDLE_AFTER: Micros = UNEVEN_FOR;
 /// An idle region's lease of a slow bucket has at most this percentage of the pool as empty burst.
 const IDLE_EMPTY_PERCENT: i64 = 1;
-/// A record that is off by less than this, a tenth of a token, needs no report.
+/// The region need not report its level while the pool's record is off by less than this, a tenth of a token.
 const RECORD_ERROR_MAX: Tokens = Tokens(100_000);
-/// If less than this percentage of the pool would stay free, the region takes all of it.
-const REST_PERCENT: i64 = 10;
-/// A lease that holds this part of its burst is nearly full.
+/// If a lease request would leave less than this percentage of the pool free, the region asks for all of it.
+const LEFTOVER_PERCENT: i64 = 10;
+/// A lease counts as nearly full if its tokens fill this percentage of its burst.
 const NEARLY_FULL_PERCENT: i64 = 75;
 /// A nearly full lease is taken to need at most this percentage of its burst, whatever its average demand.
 const NEEDED_IF_FULL_PERCENT: i64 = 75;
 /// A lease is too small to use unless, with the reserve, it holds this percentage of a request's cost.
-const ROOM_PERCENT: i64 = 150;
-/// A lease changes only by more than this part of its size.
+const USEFUL_LEASE_PERCENT: i64 = 150;
+/// A lease is resized only if that changes it by more than this percentage.
 const SLACK_PERCENT: i64 = 10;
 /// Replaces `SLACK_PERCENT` on a bucket with `yield` or `fair_by`, whose tenants are compared across regions.
 const SLACK_OF_MIX_PERCENT: i64 = 5;
-/// A region that wants more than it has reports its demand this often, or the pool would forget it.
+/// A region that wants more rate than it has reports its demand this often, since the pool forgets old
+/// demand.
 const REPORT_EVERY: Micros = Micros::seconds(4);
-/// With `keep`, a region repeats its demand if that exceeds this percentage of its rate in a partition.
+/// With `on_partition: keep`, a region repeats its demand to the pool while that exceeds this percentage of
+/// the rate that it would have in a partition.
 const KEPT_BUSY_PERCENT: i64 = 50;
-/// The least age at which a lease swaps its empty burst for full burst. Before, other regions may be about to
-/// ask for the full pool.
+/// The least time after a lease request before the region swaps empty burst for full burst. Until then, other
+/// regions may be about to ask for the pool's tokens.
 const SWAP_AFTER: Micros = Micros::millis(500);
 /// A region without callers asks this often for tokens to pay its debt.
 const DEBT_EVERY: Micros = Micros::seconds(1);
-/// A bucket that has been denying for this long is overloaded: its requests no longer wait.
+/// A bucket that has been denying for this long may count as overloaded. Its requests then no longer wait for
+/// other regions.
 const OVERLOADED_AFTER: Micros = Micros::seconds(1);
-/// An overloaded bucket's demand must amount to this many of its largest requests in [`OVERLOADED_AFTER`].
-/// With fewer, each request is worth a claim.
+/// A bucket counts as overloaded only if its demand reaches this many of its largest requests per
+/// [`OVERLOADED_AFTER`]. Rarer requests are each worth a claim on other regions.
 const OVERLOAD_REQUESTS: i64 = 4;
-/// Demand is a flood if this much silence shows that it has stopped.
+/// Demand counts as a flood if requests come so fast that a silence of this length shows their end.
 const FLOOD_STOPS_WITHIN: Micros = Micros::millis(50);
 /// Requests wait for the region's own refill if it serves them within this time.
 const REFILL_WAIT_MAX: Micros = Micros::seconds(1);
-/// A claim takes a whole lease from its region's callers only once they have had this long to use it.
-const GRACE: Micros = Micros::seconds(1);
+/// Callers get this long to use a lease before the region gives all of it up for another region's claim.
+const CLAIM_GRACE: Micros = Micros::seconds(1);
 
-/// One evaluation of a bucket.
-struct Planner<'a> {
-    o: &'a PlannerInput<'a>,
+/// What the rules need to know of one token bucket, at one moment.
+struct RatePlanner<'a> {
+    input: &'a PlannerInput<'a>,
+    /// The bucket as the pool sees it, given this region's `demand`.
     view: RateView,
     /// The turns that regions take with the bucket. `None` unless other regions use it.
     turns: Option<TurnsView>,
-    /// The stock to aim for. `None` unless the region is the only one that serves.
+    /// The tokens that the region should hold. `None` unless it is the only region that serves callers.
     stock: Option<TargetStock>,
-    /// The lease's rate and burst.
+    /// The leased rate.
     rate: Rate,
+    /// The leased burst.
     burst: Tokens,
     /// The demand to report.
     demand: Rate,
     /// See [`LeasePlan::weight`].
     weight: u32,
     /// The tokens that callers spend before a lease request is answered.
-    ahead: Tokens,
+    round_trip_cost: Tokens,
+    /// The bucket takes longer than [`SLOW_FILL_TIME`] to fill.
     fills_slowly: bool,
-    /// The region takes small leases, and returns the leased burst that holds no tokens.
+    /// The bucket refills so slowly that the region takes small leases, and returns their empty burst.
     is_slow: bool,
     /// The bucket takes seconds to refill the cost of one request.
     is_coarse: bool,
-    /// Several regions use a coarse bucket. Leased rate would gather parts of a request in each region, so
-    /// regions take only tokens.
-    is_scattered: bool,
-    /// Others flood the bucket, and the region's fair share covers its demand.
+    /// The bucket `is_coarse`, and several regions use it. Leased rate would leave each with a useless part
+    /// of a request, so regions ask only for tokens.
+    takes_tokens_only: bool,
+    /// Other regions flood the bucket, and this region's fair share covers its own demand.
     is_light: bool,
-    /// The region wants more than its fair share, and other regions need their spare tokens for theirs.
+    /// The region wants more than its fair share, and other regions need their spare tokens for their own
+    /// shares.
     is_beyond_share: bool,
 }
 
-pub(super) fn advise(o: &PlannerInput<'_>) -> Advice {
-    let Some(p) = Planner::new(o) else { return Advice::default() };
-    let (wanted, turn) = (p.plan().map(|plan| LeasePlan { weight: p.weight, ..plan }), p.turn());
-    let plan = wanted.and_then(|plan| p.sparing_kept(plan));
+/// Plans a token bucket's next lease request, and says when to consider the bucket again.
+pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
+    let state = input.state;
+    let Some(planner) = RatePlanner::new(input) else { return Advice::default() };
+    let (wanted, turn) =
+        (planner.plan().map(|plan| LeasePlan { weight: planner.weight, ..plan }), planner.turn());
+    let plan = wanted.and_then(|plan| planner.without_risky_return(plan));
     // Retry by timer: when the region reaches the log again, only buckets with new callers are woken.
-    let postponed_to = (wanted != plan).then_some(o.s.now + IDLE_AFTER);
-    let refill = p.awaited_refill();
-    let idle_at = if p.is_refilling() { p.idle_at().max(o.s.now + IDLE_AFTER) } else { p.idle_at() };
-    let stops_at = p.is_overloaded().then_some(o.stops_at);
+    let postponed_to = (wanted != plan).then_some(state.now + IDLE_AFTER);
+    let refill = planner.awaited_refill();
+    let idle_at = if planner.is_refilling() {
+        planner.idle_at().max(state.now + IDLE_AFTER)
+    } else {
+        planner.idle_at()
+    };
+    let stops_at = planner.is_overloaded().then_some(input.stops_at);
     // No event tells of refill that pays a debt, so a timer checks whether the lease may shrink by now.
-    let debt_at = p.debt_due_at().map(|at| if at > o.s.now { at } else { o.s.now + IDLE_AFTER });
-    let turn_at = turn.map(|turn| p.follow_at(turn));
-    let is_served = o.s.waiting().is_positive() && o.exchange.awaited().is_positive();
-    let served_at = is_served.then_some(o.s.now + SERVED_WITHIN);
+    let debt_at = planner.debt_due_at().map(|at| if at > state.now { at } else { state.now + IDLE_AFTER });
+    let turn_at = turn.map(|turn| planner.next_turn_event(turn));
+    let is_served = state.waiting().is_positive() && input.exchange.awaited_cost().is_positive();
+    let served_at = is_served.then_some(state.now + SERVED_WITHIN);
     let timers = [
         refill,
         turn_at,
@@ -127,56 +148,78 @@ pub(super) fn advise(o: &PlannerInput<'_>) -> Advice {
         debt_at,
         postponed_to,
         served_at,
-        p.even_at(),
-        p.update_at(),
-        p.is_light.then_some(o.s.now + light::LOOK_EVERY),
+        planner.even_out_at(),
+        planner.record_update_at(),
+        planner.is_light.then_some(state.now + light::CHECK_EVERY),
     ];
-    let promised = if p.is_record_stale() { None } else { p.promised() };
-    let shared_low_water = || p.half().max(p.least()).max(promised.max(p.swap_below()).unwrap_or_default());
+    let promised = if planner.is_record_stale() { None } else { planner.assumed_level() };
+    let shared_low_water = || {
+        planner
+            .half_capacity()
+            .max(planner.safe_level())
+            .max(promised.max(planner.swap_below()).unwrap_or_default())
+    };
     Advice {
         is_flooded: false,
         plan,
-        low_water: p.stock.map_or_else(shared_low_water, |stock| p.low_water_alone(stock)),
-        least_claim: p.least_claim(),
-        has_refilled: refill.is_some() && o.s.level >= o.largest_cost.min(o.s.waiting()),
+        low_water: planner.stock.map_or_else(shared_low_water, |stock| planner.low_water_alone(stock)),
+        least_claim: planner.least_claim(),
+        has_refilled: refill.is_some() && state.level >= input.largest_cost.min(state.waiting()),
         ends_denials: false,
         drops_refunds: false,
-        tokens_may_come: refill.is_some() || p.awaits_returns(),
-        retry_by: p.retry_by(),
-        awaits_turn: p.awaited_turn().is_some(),
+        tokens_may_come: refill.is_some() || planner.awaits_returns(),
+        retry_by: planner.retry_by(),
+        awaits_turn: planner.awaited_turn().is_some(),
         awaits_return: false,
-        again_at: timers.into_iter().flatten().filter(|at| *at > o.s.now).min(),
+        again_at: timers.into_iter().flatten().filter(|at| *at > state.now).min(),
     }
 }
 
-impl<'a> Planner<'a> {
-    fn new(o: &'a PlannerInput<'a>) -> Option<Self> {
-        let s = o.s;
-        let division = s.pool.division_of(s.policy, s.bucket)?;
+impl<'a> RatePlanner<'a> {
+    fn new(input: &'a PlannerInput<'a>) -> Option<Self> {
+        let state = input.state;
+        let division = state.pool.division_of(state.policy, state.bucket)?;
         let view_of = |rate, mix: Option<&DemandMix>| {
-            s.pool.rate(s.policy, s.bucket, s.raft_time(), s.region, RegionDemand { rate, mix })
+            state.pool.rate(
+                state.policy,
+                state.bucket,
+                state.raft_time(),
+                state.region,
+                RegionDemand { rate, mix },
+            )
         };
-        let is_coarse = division.rate.during(TURNS_WITHIN) < o.largest_cost;
-        let is_scattered = is_coarse && view_of(Rate::ZERO, o.mix)?.is_shared;
-        let fills_slowly = division.rate.during(FILL_MAX).percent(101) < division.burst;
-        // A slow bucket's small leases would leave nothing to keep.
-        let is_slow = is_scattered || fills_slowly && !s.pool.plans_to_keep(s.policy);
-        // Nearly any demand exceeds a slow rate, but it needs that rate only once the tokens are gone.
-        let has_tokens = || s.pool.free(s.policy, s.bucket, s.raft_time()) >= o.largest_cost;
-        let demand = if is_scattered || is_slow && has_tokens() { Rate::ZERO } else { o.demand };
-        let (view, ahead) =
-            (view_of(demand, o.mix)?, Tokens::whole(o.ahead(o.demand.min(division.rate)).floor()));
-        let (rate, burst) = o.exchange.held(s.now);
-        let turns = || s.pool.turns(s.policy, s.bucket, s.raft_time(), (s.region, o.largest_cost));
+        let is_coarse = division.rate.during(TURNS_WITHIN) < input.largest_cost;
+        let takes_tokens_only = is_coarse && view_of(Rate::ZERO, input.mix)?.is_shared;
+        let fills_slowly = division.rate.during(SLOW_FILL_TIME).percent(101) < division.burst;
+        // With `on_partition: keep`, small leases would leave nothing to use in a partition.
+        let is_slow = takes_tokens_only || fills_slowly && !state.pool.plans_to_keep(state.policy);
+        // Nearly any demand exceeds a slow bucket's rate, so report none while the pool still has tokens.
+        let has_tokens =
+            || state.pool.free(state.policy, state.bucket, state.raft_time()) >= input.largest_cost;
+        let demand = if takes_tokens_only || is_slow && has_tokens() { Rate::ZERO } else { input.demand };
+        let (view, round_trip_cost) = (
+            view_of(demand, input.mix)?,
+            Tokens::whole(input.round_trip_cost(input.demand.min(division.rate)).floor()),
+        );
+        let (rate, burst) = input.exchange.held(state.now);
+        let turns = || {
+            state.pool.turns(
+                state.policy,
+                state.bucket,
+                state.raft_time(),
+                (state.region, input.largest_cost),
+            )
+        };
         let turns = view.is_shared.then(turns).flatten();
-        let stock = s.pool.stock(s.policy, s.bucket, s.raft_time(), o.largest_cost);
-        let is_steady = !fills_slowly && !is_scattered && goes_by_rate(division.rate, o.largest_cost, o.mix);
+        let stock = state.pool.stock(state.policy, state.bucket, state.raft_time(), input.largest_cost);
+        let is_steady =
+            !fills_slowly && !takes_tokens_only && goes_by_rate(division.rate, input.largest_cost, input.mix);
         let is_flooded = view.is_contended && view.is_shared && is_steady;
-        let is_denying = o.denying_for > OVERLOADED_AFTER || o.kept_back.is_positive();
+        let is_denying = input.denying_for > OVERLOADED_AFTER || input.kept_back.is_positive();
         let is_light = is_flooded && view.is_met && demand.is_positive();
         let is_beyond_share = is_flooded && !view.is_met && is_denying && view.needed_elsewhere.is_positive();
         let planner = Self {
-            o,
+            input,
             view,
             turns,
             stock,
@@ -184,11 +227,11 @@ impl<'a> Planner<'a> {
             burst,
             demand,
             weight: 1,
-            ahead,
+            round_trip_cost,
             fills_slowly,
             is_slow,
             is_coarse,
-            is_scattered,
+            takes_tokens_only,
             is_light,
             is_beyond_share,
         };
@@ -196,7 +239,7 @@ impl<'a> Planner<'a> {
             return Some(planner);
         }
         let (demand, weight) = planner.demand_if_light();
-        let mix = o.mix.map(|mix| mix.weighted(weight));
+        let mix = input.mix.map(|mix| mix.weighted(weight));
         let view = view_of(demand, mix.as_ref())?;
         Some(Self { demand, weight, view: RateView { is_contended: true, ..view }, ..planner })
     }
@@ -207,159 +250,171 @@ impl<'a> Planner<'a> {
             return self.plan_alone(stock);
         }
         if let Some(turn) = self.turn() {
-            return self.follow(turn);
+            return self.plan_for_turn(turn);
         }
         let rules = [
-            Self::fit,
+            Self::fit_lowered_limit,
             Self::book_turn,
-            Self::stand_aside,
-            Self::pass_on,
-            Self::give,
-            Self::take,
-            Self::trim,
-            Self::swap,
+            Self::yield_to_turns,
+            Self::release_after_flood,
+            Self::answer_claims,
+            Self::ask_for_more,
+            Self::trim_light_lease,
+            Self::swap_empty_burst,
             Self::report,
-            Self::rest,
+            Self::shrink_when_idle,
             Self::even_out,
             Self::update_record,
         ];
         rules.iter().find_map(|rule| rule(self))
     }
 
-    /// The burst of the smallest fraction of the lease that holds its kept part. That part is what other
-    /// regions have left, so its rate and burst need not be in proportion.
-    fn kept(&self) -> Tokens {
-        let s = self.o.s;
-        let Some(kept) = s.pool.lease(s.bucket, s.region).map(|record| record.kept) else {
+    /// The least burst that the lease can shrink to without losing any of its kept part. The kept part's rate
+    /// and burst need not be in proportion, since it is what other regions have left.
+    fn kept_burst(&self) -> Tokens {
+        let state = self.input.state;
+        let Some(kept) = state.pool.lease(state.bucket, state.region).map(|record| record.kept) else {
             return Tokens::ZERO;
         };
         kept.burst.max(self.burst.mul_div_up(kept.rate.0, self.rate.0)).min(self.burst)
     }
 
-    /// The burst that the region gives up only for a claim or a maintenance request, since a partition may
-    /// just have begun.
-    fn floor(&self) -> Tokens {
-        let s = self.o.s;
-        if s.pool.plans_to_keep(s.policy) {
-            self.kept().min(self.view.whole.1.percent(50))
+    /// The burst that the region holds on to in case a partition has just begun. Only another region's claim
+    /// or a maintenance request makes it go lower.
+    fn burst_floor(&self) -> Tokens {
+        let state = self.input.state;
+        if state.pool.plans_to_keep(state.policy) {
+            self.kept_burst().min(self.view.whole.1.percent(50))
         } else {
             Tokens::ZERO
         }
     }
 
-    /// Removes the return from a plan while it may be lost, since that would cost the region the kept part
-    /// that it needs in a partition. The request then only tests whether the pool answers. What exceeds a
-    /// lowered limit is returned anyway, unless the region is cut off.
-    fn sparing_kept(&self, plan: LeasePlan) -> Option<LeasePlan> {
-        let (s, exchange) = (self.o.s, self.o.exchange);
-        let is_unanswered = exchange.unanswered().is_some() && !exchange.awaits_answer(s.now);
-        let returns = matches!(plan.hold, LeaseCeiling::Rate(hold) if hold.burst < self.burst);
-        let is_fitting = || self.fit().is_some_and(|fit| fit.hold == plan.hold);
-        if !(s.is_cut_off || is_unanswered && !is_fitting()) || !returns || !self.kept().is_positive() {
+    /// Makes a plan return nothing while the log may be unreachable: a lost return would cost the region the
+    /// kept part that it needs in a partition. The lease request then only tests whether the pool answers.
+    /// What exceeds a lowered limit is returned anyway, unless the region is cut off.
+    fn without_risky_return(&self, plan: LeasePlan) -> Option<LeasePlan> {
+        let (state, exchange) = (self.input.state, self.input.exchange);
+        let is_unanswered = exchange.unanswered().is_some() && !exchange.awaits_answer(state.now);
+        let returns = matches!(plan.ceiling, LeaseCeiling::Rate(ceiling) if ceiling.burst < self.burst);
+        let is_fitting = || self.fit_lowered_limit().is_some_and(|fit| fit.ceiling == plan.ceiling);
+        if !(state.is_cut_off || is_unanswered && !is_fitting())
+            || !returns
+            || !self.kept_burst().is_positive()
+        {
             return Some(plan);
         }
-        (plan.asks_more || !s.is_cut_off).then(|| LeasePlan { hold: plan.hold.everything(), ..plan })
+        (plan.asks_more || !state.is_cut_off)
+            .then(|| LeasePlan { ceiling: plan.ceiling.everything(), ..plan })
     }
 
     /// Half of the bucket's capacity in this region: reserve plus lease.
-    fn half(&self) -> Tokens {
-        (self.o.s.share.burst + self.burst).percent(50)
+    fn half_capacity(&self) -> Tokens {
+        (self.input.state.share.burst + self.burst).percent(50)
     }
 
-    /// Below this level, callers may have to wait.
-    fn least(&self) -> Tokens {
-        self.ahead + self.o.largest_cost
+    /// The level that serves callers for one lease round trip, plus one request. Below it they may have to
+    /// wait.
+    fn safe_level(&self) -> Tokens {
+        self.round_trip_cost + self.input.largest_cost
     }
 
     /// The tokens beyond the reserve that no request waits for.
-    fn spare(&self) -> Tokens {
-        let s = self.o.s;
-        (s.level + self.o.kept_back - s.share.burst - s.waiting()).min(self.burst).or_zero()
+    fn spare_tokens(&self) -> Tokens {
+        let state = self.input.state;
+        (state.level + self.input.kept_back - state.share.burst - state.waiting()).min(self.burst).or_zero()
     }
 
-    /// The tokens that waiting requests lack.
-    fn lacks(&self) -> Tokens {
-        let s = self.o.s;
-        if s.waiting().is_positive() { (s.waiting() - s.level).or_zero() } else { Tokens::ZERO }
+    /// The tokens that the bucket lacks to serve all waiting requests.
+    fn waiting_deficit(&self) -> Tokens {
+        let state = self.input.state;
+        if state.waiting().is_positive() { (state.waiting() - state.level).or_zero() } else { Tokens::ZERO }
     }
 
-    /// The tokens that would serve one more waiting request.
-    fn needs(&self) -> Tokens {
-        let cost = self.o.largest_cost;
-        let begun = Tokens(self.o.s.level.or_zero().0.checked_rem(cost.0).unwrap_or(0));
-        self.lacks().min(cost - begun)
+    /// The tokens that the bucket lacks to serve one more waiting request.
+    fn deficit_of_one_request(&self) -> Tokens {
+        let cost = self.input.largest_cost;
+        let toward_next = Tokens(self.input.state.level.or_zero().0.checked_rem(cost.0).unwrap_or(0));
+        self.waiting_deficit().min(cost - toward_next)
     }
 
     /// The tokens that the next request lacks, whether it waits or is expected to retry.
-    fn needs_next(&self) -> Tokens {
-        let s = self.o.s;
-        match self.lacks().is_positive() {
-            true => self.needs(),
-            false if s.denied.is_positive() && s.queued_max >= s.scale().one() => {
-                (s.queued_max - s.level).or_zero()
+    fn deficit_of_next_request(&self) -> Tokens {
+        let state = self.input.state;
+        match self.waiting_deficit().is_positive() {
+            true => self.deficit_of_one_request(),
+            false if state.denied.is_positive() && state.queued_max >= state.scale().one() => {
+                (state.queued_max - state.level).or_zero()
             }
             false => Tokens::ZERO,
         }
     }
 
+    /// Whether the bucket keeps denying frequent requests, while the regions' demand exceeds its rate.
     fn is_overloaded(&self) -> bool {
-        let is_frequent = self.o.demand.during(OVERLOADED_AFTER) >= self.o.requests(OVERLOAD_REQUESTS);
-        self.o.denying_for > OVERLOADED_AFTER && self.view.is_contended && is_frequent
+        let is_frequent =
+            self.input.demand.during(OVERLOADED_AFTER) >= self.input.cost_of_requests(OVERLOAD_REQUESTS);
+        self.input.denying_for > OVERLOADED_AFTER && self.view.is_contended && is_frequent
     }
 
-    /// A plan that keeps the fraction with this `burst`, and returns the tokens above `level`.
+    /// A plan that shrinks the lease to this `burst` and a proportional rate, and returns the tokens above
+    /// `level`.
     fn keep(&self, burst: Tokens, level: Tokens) -> LeasePlan {
         let burst = burst.clamp(Tokens::ZERO, self.burst);
         let rate = if burst < self.burst { self.rate.mul_div(burst.0, self.burst.0) } else { Rate::MAX };
-        let hold = LeaseCeiling::Rate(ShrinkTarget { burst, rate, tokens: level, ..ShrinkTarget::ALL });
-        LeasePlan { want: burst, ..self.o.plan(hold, self.demand) }
+        let ceiling = LeaseCeiling::Rate(ShrinkTarget { burst, rate, tokens: level, ..ShrinkTarget::ALL });
+        LeasePlan { want: burst, ..self.input.plan(ceiling, self.demand) }
     }
 
     fn keep_all(&self) -> LeasePlan {
         self.keep(self.burst, Tokens::MAX)
     }
 
-    /// Like [`Self::keep`], and leaves the bucket as full as it was. Lease and pool then fill together, and
-    /// neither loses refill.
+    /// A plan that shrinks the lease to this `burst`, and returns tokens in proportion. Lease and pool then
+    /// become full at the same time, so neither loses refill.
     fn shrink_to(&self, burst: Tokens) -> LeasePlan {
-        let s = self.o.s;
-        let kept = self.spare().mul_div(burst.0, self.burst.0);
-        let request = Some(self.o.largest_cost).filter(|cost| *cost <= s.level).unwrap_or_default();
-        self.keep(burst, (s.share.burst + kept).max(request) + s.waiting())
+        let state = self.input.state;
+        let kept = self.spare_tokens().mul_div(burst.0, self.burst.0);
+        let request = Some(self.input.largest_cost).filter(|cost| *cost <= state.level).unwrap_or_default();
+        self.keep(burst, (state.share.burst + kept).max(request) + state.waiting())
     }
 
     /// Shrinks the lease after a limit is lowered.
-    fn fit(&self) -> Option<LeasePlan> {
+    fn fit_lowered_limit(&self) -> Option<LeasePlan> {
         let ((rate, burst), (other_rate, other_burst)) = (self.view.whole, self.view.held_elsewhere);
         let ([own, others, whole], regions) =
-            ([self.rate, other_rate, rate].map(|rate| Tokens(rate.0)), self.o.s.pool.regions().len());
-        let mut hold = ShrinkTarget {
-            burst: fitted(self.burst, other_burst, burst, regions),
-            rate: Rate(fitted(own, others, whole, regions).0),
+            ([self.rate, other_rate, rate].map(|rate| Tokens(rate.0)), self.input.state.pool.regions().len());
+        let mut ceiling = ShrinkTarget {
+            burst: kept_after_lowering(self.burst, other_burst, burst, regions),
+            rate: Rate(kept_after_lowering(own, others, whole, regions).0),
             ..ShrinkTarget::ALL
         };
         // A region that has served alone gives up the rate beyond its fraction.
-        if self.stock.is_none() && hold.rate == rate && hold.burst < burst {
-            hold.rate = rate.mul_div(hold.burst.0, burst.0);
+        if self.stock.is_none() && ceiling.rate == rate && ceiling.burst < burst {
+            ceiling.rate = rate.mul_div(ceiling.burst.0, burst.0);
         }
-        (hold.burst < self.burst || hold.rate < self.rate)
-            .then(|| LeasePlan { want: hold.burst, ..self.o.plan(LeaseCeiling::Rate(hold), self.demand) })
-    }
-
-    /// Returns all but the kept part when a flood stops abruptly, since it has probably moved to another
-    /// region.
-    fn pass_on(&self) -> Option<LeasePlan> {
-        let o = self.o;
-        let was_flood = o.denying_for > OVERLOADED_AFTER && o.stops_at < o.last_demand + FLOOD_STOPS_WITHIN;
-        (was_flood && o.s.now >= o.stops_at && self.burst > self.kept() && !self.is_slow).then(|| LeasePlan {
-            is_urgent: true,
-            demand: Rate::ZERO,
-            ..self.keep(self.kept(), Tokens::MAX)
+        (ceiling.burst < self.burst || ceiling.rate < self.rate).then(|| LeasePlan {
+            want: ceiling.burst,
+            ..self.input.plan(LeaseCeiling::Rate(ceiling), self.demand)
         })
     }
 
-    /// Answers the claims of other regions.
-    fn give(&self) -> Option<LeasePlan> {
+    /// Returns the lease, except for its kept part, when a flood stops abruptly. The flood has probably moved
+    /// to another region.
+    fn release_after_flood(&self) -> Option<LeasePlan> {
+        let input = self.input;
+        let was_flood =
+            input.denying_for > OVERLOADED_AFTER && input.stops_at < input.last_demand + FLOOD_STOPS_WITHIN;
+        (was_flood && input.state.now >= input.stops_at && self.burst > self.kept_burst() && !self.is_slow)
+            .then(|| LeasePlan {
+                is_urgent: true,
+                demand: Rate::ZERO,
+                ..self.keep(self.kept_burst(), Tokens::MAX)
+            })
+    }
+
+    /// Returns tokens or burst that other regions have claimed.
+    fn answer_claims(&self) -> Option<LeasePlan> {
         if !self.view.is_claimed() || self.view.is_booked_elsewhere || !self.burst.is_positive() {
             return None;
         }
@@ -367,206 +422,226 @@ impl<'a> Planner<'a> {
         if is_urgent && self.is_unused() && !self.is_light || self.must_make_room() {
             return Some(LeasePlan {
                 is_urgent,
-                ..self.o.plan(LeaseCeiling::Rate(ShrinkTarget::RESERVE), Rate::ZERO)
+                ..self.input.plan(LeaseCeiling::Rate(ShrinkTarget::RESERVE), Rate::ZERO)
             });
         }
         let tokens = self.tokens_to_give();
         let released = tokens.max(self.burst_above_share());
-        let plan = self.keep(self.burst - released, self.o.s.level + self.o.kept_back - tokens);
+        let plan = self.keep(self.burst - released, self.input.state.level + self.input.kept_back - tokens);
         released.is_positive().then_some(LeasePlan { is_urgent: tokens.is_positive(), ..plan })
     }
 
-    /// Whether callers have stopped, or come too rarely to need a lease, and have left no debt for it to pay.
+    /// Whether the lease is not needed: callers have stopped or are very rare, and the bucket has no debt.
     fn is_unused(&self) -> bool {
-        let o = self.o;
-        let usual = o.largest_cost.max(o.largest_charge);
-        let is_rare = o.demand.during(GRACE) < usual.percent(25) && o.s.now >= o.last_demand + GRACE;
-        o.s.queued == Tokens::ZERO && !o.s.debt().is_positive() && (is_rare || o.demand == Rate::ZERO)
+        let state = self.input.state;
+        let input = self.input;
+        let usual = input.largest_cost.max(input.largest_charge);
+        let is_rare = input.demand.during(CLAIM_GRACE) < usual.percent(25)
+            && state.now >= input.last_demand + CLAIM_GRACE;
+        state.queued == Tokens::ZERO && !state.debt().is_positive() && (is_rare || input.demand == Rate::ZERO)
     }
 
-    /// The smallest leased burst that is of use.
-    fn room(&self) -> Tokens {
-        self.o.largest_cost.percent(ROOM_PERCENT) - self.o.s.share.burst
+    /// The smallest leased burst that, with the reserve, holds [`USEFUL_LEASE_PERCENT`] of a request's cost.
+    fn useful_burst_min(&self) -> Tokens {
+        self.input.largest_cost.percent(USEFUL_LEASE_PERCENT) - self.input.state.share.burst
     }
 
-    /// Whether the burst is too small to share, and a request elsewhere needs it.
+    /// Whether to return the whole lease: the region's fair share is too small to be useful, and a request in
+    /// another region needs more burst than the pool has free.
     fn must_make_room(&self) -> bool {
-        let (o, view) = (self.o, &self.view);
-        let is_too_small = view.room_lacked_elsewhere > view.free_burst && view.due < self.room();
-        is_too_small && (o.s.queued == Tokens::ZERO || o.s.now >= o.exchange.requested_at() + GRACE)
+        let (input, view) = (self.input, &self.view);
+        let is_too_small = view.room_lacked_elsewhere > view.free_burst && view.due < self.useful_burst_min();
+        is_too_small
+            && (input.state.queued == Tokens::ZERO
+                || input.state.now >= input.exchange.requested_at() + CLAIM_GRACE)
     }
 
-    /// The spare tokens for callers in other regions, unless they are too few to help.
+    /// The spare tokens to return for callers in other regions. Zero if they are too few to help.
     fn tokens_to_give(&self) -> Tokens {
-        let (o, lacked) = (self.o, self.view.lacked_elsewhere);
-        let spare = (self.spare() - self.ahead).or_zero();
-        let kept = if o.s.now < o.stops_at { spare.percent(50) } else { Tokens::ZERO };
-        let tokens = self.whole_if_scattered(spare - kept).max(lacked).min(spare);
+        let (input, lacked) = (self.input, self.view.lacked_elsewhere);
+        let spare = (self.spare_tokens() - self.round_trip_cost).or_zero();
+        let kept = if input.state.now < input.stops_at { spare.percent(50) } else { Tokens::ZERO };
+        let tokens = self.round_if_tokens_only(spare - kept).max(lacked).min(spare);
         let tokens = if self.is_light { tokens.min((self.burst - self.view.due).or_zero()) } else { tokens };
-        let missing = lacked.min(o.largest_cost) - self.view.free_tokens;
+        let missing = lacked.min(input.largest_cost) - self.view.free_tokens;
         if lacked.is_positive() && tokens >= missing.percent(25) { tokens } else { Tokens::ZERO }
     }
 
     /// The burst beyond the region's fair share, if another region is short of its own.
     fn burst_above_share(&self) -> Tokens {
         let view = &self.view;
-        let is_in_use = self.is_light || self.o.kept_back.is_positive();
-        let is_nearly_full = !is_in_use && self.spare() >= self.burst.percent(NEARLY_FULL_PERCENT);
+        let is_in_use = self.is_light || self.input.kept_back.is_positive();
+        let is_nearly_full = !is_in_use && self.spare_tokens() >= self.burst.percent(NEARLY_FULL_PERCENT);
         let needed = if is_nearly_full { self.burst.percent(NEEDED_IF_FULL_PERCENT) } else { Tokens::MAX };
-        // Tokens that have just arrived for waiting requests would leave with their burst.
-        let awaited = self.o.s.waiting().min(self.o.s.level);
-        let above = self.burst - view.due_of_rest.min(needed).max(self.room()).max(awaited);
-        // Limit the slack: a small part of this lease may matter a lot to a light region.
-        let felt = if view.is_shortage_vague { Tokens::MAX } else { view.short_elsewhere.percent(50) };
-        let slack = self.burst.percent(SLACK_PERCENT).min(view.due).min(felt);
+        // Keep the burst that holds the tokens which have just arrived for waiting requests.
+        let awaited = self.input.state.waiting().min(self.input.state.level);
+        let above = self.burst - view.due_of_rest.min(needed).max(self.useful_burst_min()).max(awaited);
+        // Limit the slack, since a small part of this lease may be a large part of a low-demand region's
+        // share.
+        let noticed_elsewhere =
+            if view.is_shortage_vague { Tokens::MAX } else { view.short_elsewhere.percent(50) };
+        let slack = self.burst.percent(SLACK_PERCENT).min(view.due).min(noticed_elsewhere);
         let is_unfair = view.short_elsewhere.is_positive() && above > slack;
         if is_unfair { above } else { Tokens::ZERO }
     }
 
-    /// Asks for more when the bucket runs low.
-    fn take(&self) -> Option<LeasePlan> {
-        let (o, s, view) = (self.o, self.o.s, &self.view);
-        let is_debt_due = self.debt_due_at().is_some_and(|at| at <= s.now);
-        let has_callers = o.is_used_since_request && s.now < o.last_demand + IDLE_AFTER;
-        let is_used = s.queued.is_positive() || has_callers || is_debt_due || self.is_pushed_for_retry();
-        let is_first_visit = s.saves_ledgers && !self.burst.is_positive() && !s.queued.is_positive();
-        if !is_used || is_first_visit || s.level >= self.half().max(self.least()).max(s.queued) {
+    /// Asks for a larger lease when the bucket runs low.
+    fn ask_for_more(&self) -> Option<LeasePlan> {
+        let (input, state, view) = (self.input, self.input.state, &self.view);
+        let is_debt_due = self.debt_due_at().is_some_and(|at| at <= state.now);
+        let has_callers = input.is_used_since_request && state.now < input.last_demand + IDLE_AFTER;
+        let is_used = state.queued.is_positive() || has_callers || is_debt_due || self.is_pushed_for_retry();
+        if !is_used
+            || self.is_first_visit()
+            || state.level >= self.half_capacity().max(self.safe_level()).max(state.queued)
+        {
             return None;
         }
         let shortfall = self.shortfall();
         let from_pool = self.is_pool_useful(shortfall);
         let from_others = shortfall.is_positive() && self.are_others_useful();
-        let slack = if o.mix.is_some() && !self.is_light { SLACK_OF_MIX_PERCENT } else { SLACK_PERCENT };
+        let slack = if input.mix.is_some() && !self.is_light { SLACK_OF_MIX_PERCENT } else { SLACK_PERCENT };
         let is_short = view.due > self.burst + self.burst.percent(slack) + Tokens(1)
             && (shortfall.is_positive() || self.is_light);
-        let is_doubted = s.pool.lease(s.bucket, s.region).is_some_and(|r| r.requested_at < s.doubted_before);
-        let is_claimed = o.exchange.awaits_pushes(s) && view.lacked_here >= self.needs();
+        let is_doubted = state.is_lease_doubted();
+        let is_claimed =
+            input.exchange.awaits_pushes(state) && view.lacked_here >= self.deficit_of_one_request();
         if !(from_pool || is_doubted || (from_others || is_short) && !is_claimed) {
             return None;
         }
-        // The empty burst of a slow bucket refills sooner in the pool.
-        let kept = if self.is_slow { (s.level - s.share.burst).max(view.due) } else { self.burst };
-        let plan = self.keep(kept.max(self.floor()), Tokens::MAX);
+        // Return a slow bucket's empty burst, since it refills sooner in the pool.
+        let kept = if self.is_slow { (state.level - state.share.burst).max(view.due) } else { self.burst };
+        let plan = self.keep(kept.max(self.burst_floor()), Tokens::MAX);
         let obtainable = view.free_tokens + if from_others { view.spare_elsewhere } else { Tokens::ZERO };
-        let serves_waiting =
-            is_doubted || obtainable >= (self.needs() - self.o.unused_overdraft()).max(Tokens(1));
+        let serves_waiting = is_doubted
+            || obtainable >= (self.deficit_of_one_request() - self.input.unused_overdraft()).max(Tokens(1));
         Some(LeasePlan {
-            want: (plan.want + self.increase(shortfall)).min(view.whole.1),
-            shortfall: if from_others || s.queued.is_positive() && !self.is_beyond_share {
+            want: (plan.want + self.burst_increase(shortfall)).min(view.whole.1),
+            shortfall: if from_others || state.queued.is_positive() && !self.is_beyond_share {
                 shortfall
             } else {
                 Tokens::ZERO
             },
             asks_more: true,
             serves_waiting,
-            is_urgent: self.lacks().is_positive() && serves_waiting && !self.is_overloaded(),
+            is_urgent: self.waiting_deficit().is_positive() && serves_waiting && !self.is_overloaded(),
             ..plan
         })
     }
 
-    /// Whether other regions have given something for a denied caller, who has yet to retry.
+    /// Whether to do without a first lease, because ledgers are scarce and no request needs one.
+    fn is_first_visit(&self) -> bool {
+        self.input.state.saves_ledgers && !self.burst.is_positive() && !self.input.state.queued.is_positive()
+    }
+
+    /// Whether a denied caller is expected to retry, and the pool has since added to this region's lease.
     fn is_pushed_for_retry(&self) -> bool {
-        let s = self.o.s;
-        self.o.retry_cost().is_some()
-            && s.pool.lease(s.bucket, s.region).is_some_and(|record| record.push > 0)
+        let state = self.input.state;
+        self.input.retry_cost().is_some()
+            && state.pool.lease(state.bucket, state.region).is_some_and(|record| record.push > 0)
     }
 
     /// Swaps the lease's empty burst for twice as much full burst while the pool is nearly full. A full pool
     /// loses its refill, which a single global bucket would have used to replace what this region has spent.
     /// The lease grows until its own rate keeps it full.
-    fn swap(&self) -> Option<LeasePlan> {
-        let (o, s, view) = (self.o, self.o.s, &self.view);
-        let is_low = s.level < self.swap_below()? && o.is_used_since_request;
-        let is_heard = !s.is_cut_off && o.exchange.unanswered().is_none();
-        let is_soon_full = view.free_tokens + o.ahead(view.whole.0) >= view.free_burst;
-        let is_new = o.exchange.has_asked() && s.now < o.exchange.requested_at() + SWAP_AFTER;
-        if !is_low || !is_heard || !is_soon_full || is_new {
+    fn swap_empty_burst(&self) -> Option<LeasePlan> {
+        let (input, state, view) = (self.input, self.input.state, &self.view);
+        let is_low = state.level < self.swap_below()? && input.is_used_since_request;
+        let is_pool_answering = !state.is_cut_off && input.exchange.unanswered().is_none();
+        let is_soon_full = view.free_tokens + input.round_trip_cost(view.whole.0) >= view.free_burst;
+        let is_new = input.exchange.has_asked() && state.now < input.exchange.requested_at() + SWAP_AFTER;
+        if !is_low || !is_pool_answering || !is_soon_full || is_new {
             return None;
         }
-        let empty = (self.burst - self.spare()).min(view.free_burst);
-        let plan = self.keep((self.burst - empty).max(self.floor()), Tokens::MAX);
+        let empty = (self.burst - self.spare_tokens()).min(view.free_burst);
+        let plan = self.keep((self.burst - empty).max(self.burst_floor()), Tokens::MAX);
         Some(LeasePlan { want: self.burst + empty, asks_more: true, ..plan })
     }
 
-    /// The level below which [`Self::swap`] is worth a lease request, if it ever is.
+    /// The level below which [`Self::swap_empty_burst`] is worth a lease request. `None` if it is at no
+    /// level.
     fn swap_below(&self) -> Option<Tokens> {
-        let empty = empty_burst_max(self.view.whole.1, self.o.largest_cost);
+        let empty = empty_burst_max(self.view.whole.1, self.input.largest_cost);
         let is_divided = self.burst.min(self.view.free_burst) > empty;
-        (is_divided && !self.fills_slowly && !self.is_slow).then(|| self.o.s.share.burst + self.burst - empty)
+        (is_divided && !self.fills_slowly && !self.is_slow)
+            .then(|| self.input.state.share.burst + self.burst - empty)
     }
 
-    /// The tokens to claim. A scattered bucket's claim is served whole or not at all, so a large request of
-    /// the past must not stand in the way of a small one that waits.
+    /// The tokens to claim from other regions. If regions take only tokens, a claim is served whole or not at
+    /// all. It then covers just the present requests, so that a large past one cannot block a small one.
     fn shortfall(&self) -> Tokens {
-        let s = self.o.s;
-        if self.is_coarse && s.debt().is_positive() {
-            // The pool counts a served claim as spent, so other regions would not see what is claimed ahead,
-            // even those whose first request is still on its way. Less than a token waits only for the debt.
-            return s.debt() + s.scale().down(s.waiting());
+        let state = self.input.state;
+        if self.is_coarse && state.debt().is_positive() {
+            // Claim only the debt and what waits. The pool counts a served claim as spent, so tokens claimed
+            // in advance would be hidden from other regions, even from those whose first lease request is on
+            // its way. A waiting cost below one token only signals the debt.
+            return state.debt() + state.scale().down(state.waiting());
         }
-        let usual = (s.queued.max(self.least()) - s.level).or_zero();
-        if self.is_scattered && self.needs_next().is_positive() {
-            let (lacks, free) = (self.lacks().max(self.needs_next()), self.view.free_tokens);
+        let usual = (state.queued.max(self.safe_level()) - state.level).or_zero();
+        if self.takes_tokens_only && self.deficit_of_next_request().is_positive() {
+            let (lacks, free) =
+                (self.waiting_deficit().max(self.deficit_of_next_request()), self.view.free_tokens);
             let (beside_overdraft, obtainable) =
-                (lacks - self.o.unused_overdraft(), free + self.view.spare_elsewhere);
+                (lacks - self.input.unused_overdraft(), free + self.view.spare_elsewhere);
             let needs_overdraft = free >= beside_overdraft || (beside_overdraft..lacks).contains(&obtainable);
             return usual.min(free.max(if needs_overdraft { beside_overdraft } else { lacks }));
         }
         usual
     }
 
-    /// When a debt makes the region ask again, if no caller does.
+    /// When to ask the pool for tokens to pay the bucket's debt, if no caller prompts that. `None` without a
+    /// debt.
     fn debt_due_at(&self) -> Option<Micros> {
-        let (exchange, now) = (self.o.exchange, self.o.s.now);
+        let (exchange, now) = (self.input.exchange, self.input.state.now);
         let at = if exchange.has_asked() { exchange.requested_at() + DEBT_EVERY } else { now };
-        self.o.s.debt().is_positive().then_some(at)
+        self.input.state.debt().is_positive().then_some(at)
     }
 
     /// The burst to add to a lease that is `shortfall` tokens short.
-    fn increase(&self, shortfall: Tokens) -> Tokens {
-        let (o, whole) = (self.o, self.view.whole.1);
-        let free = if self.is_scattered { self.view.free_tokens } else { self.view.free_burst };
+    fn burst_increase(&self, shortfall: Tokens) -> Tokens {
+        let (input, whole) = (self.input, self.view.whole.1);
+        let free = if self.takes_tokens_only { self.view.free_tokens } else { self.view.free_burst };
         let half = free.percent(50);
-        let usual = if self.is_slow { half.min(o.idle_stock(whole).max(self.burst)) } else { half };
-        let crowd = if self.is_overloaded() { Tokens::ZERO } else { o.crowd() };
-        let debt = if o.s.debt() > self.view.free_tokens { whole } else { Tokens::ZERO };
-        let more = self.whole_if_scattered(usual).max(crowd).max(debt).max(shortfall + shortfall);
-        let leaves_little = free - more < whole.percent(REST_PERCENT) && !self.is_slow;
+        let usual = if self.is_slow { half.min(input.idle_stock(whole).max(self.burst)) } else { half };
+        let crowd = if self.is_overloaded() { Tokens::ZERO } else { input.crowd_cost() };
+        let debt = if input.state.debt() > self.view.free_tokens { whole } else { Tokens::ZERO };
+        let more = self.round_if_tokens_only(usual).max(crowd).max(debt).max(shortfall + shortfall);
+        let leaves_little = free - more < whole.percent(LEFTOVER_PERCENT) && !self.is_slow;
         if leaves_little { free } else { more.min(free) }.max(shortfall)
     }
 
-    /// Rounds a scattered bucket's `tokens` up to whole ones. A part of one would end in a reserve, which no
-    /// claim reaches and refill is slow to complete.
-    fn whole_if_scattered(&self, tokens: Tokens) -> Tokens {
-        if self.is_scattered { self.o.s.scale().up(tokens) } else { tokens }
+    /// Rounds `tokens` up to whole ones if regions take only tokens. A fraction of a token would be stranded
+    /// in a reserve, where no other region can claim it and refill is slow to complete it.
+    fn round_if_tokens_only(&self, tokens: Tokens) -> Tokens {
+        if self.takes_tokens_only { self.input.state.scale().up(tokens) } else { tokens }
     }
 
-    /// Whether the pool has tokens or a fraction that is worth a lease request.
+    /// Whether the pool has enough free tokens or free burst to be worth a lease request.
     fn is_pool_useful(&self, shortfall: Tokens) -> bool {
-        let (o, view) = (self.o, &self.view);
-        let needs = self.needs_next();
+        let (input, view) = (self.input, &self.view);
+        let needs = self.deficit_of_next_request();
         let serves_next =
-            needs.is_positive() && view.free_tokens >= (needs - self.o.unused_overdraft()).max(Tokens(1));
-        if self.is_scattered {
-            // A pool that fills beside a debt would lose its refill.
-            let due = o.s.debt().min(view.free_burst.percent(50));
+            needs.is_positive() && view.free_tokens >= (needs - self.input.unused_overdraft()).max(Tokens(1));
+        if self.takes_tokens_only {
+            // Take even a part of a request to pay a debt, or the pool would fill up and lose its refill.
+            let due = input.state.debt().min(view.free_burst.percent(50));
             return serves_next
                 || view.free_tokens
-                    >= if due.is_positive() { due.min(o.largest_cost) } else { o.largest_cost };
+                    >= if due.is_positive() { due.min(input.largest_cost) } else { input.largest_cost };
         }
         let is_fraction = view.free_burst > self.burst.percent(1).max(Tokens(1_000));
         if serves_next {
             return true;
         }
         let needs_rate = !self.is_slow || shortfall.is_positive() && view.due > self.burst;
-        is_fraction && (needs_rate || view.free_tokens >= o.largest_cost)
+        is_fraction && (needs_rate || view.free_tokens >= input.largest_cost)
     }
 
-    /// The least spare tokens elsewhere that are worth a claim. An overloaded region claims only tokens that
-    /// would otherwise overflow, and none of another region's fair share.
+    /// How many spare tokens other regions must have before this one claims any. An overloaded region claims
+    /// only tokens that would otherwise overflow, and none of another region's fair share.
     fn least_claim(&self) -> Tokens {
-        let overflowing = self.view.held_elsewhere.1.percent(50).max(self.o.largest_cost);
-        let beyond_shares = self.view.needed_elsewhere + self.o.largest_cost;
+        let overflowing = self.view.held_elsewhere.1.percent(50).max(self.input.largest_cost);
+        let beyond_shares = self.view.needed_elsewhere + self.input.largest_cost;
         let least = if self.is_overloaded() && !self.is_light { overflowing } else { Tokens::ZERO };
         if self.is_beyond_share { least.max(beyond_shares) } else { least }
     }
@@ -576,78 +651,88 @@ impl<'a> Planner<'a> {
         let view = &self.view;
         let least = if self.least_claim().is_positive() {
             self.least_claim()
-        } else if self.is_slow && self.needs_next().is_positive() && !self.lacks().is_positive() {
-            // A denied caller was promised the refill that their full leases lose.
+        } else if self.is_slow
+            && self.deficit_of_next_request().is_positive()
+            && !self.waiting_deficit().is_positive()
+        {
+            // The denied caller's retry time counts on all refill, including what other regions' full leases
+            // would lose.
             Tokens(1)
-        } else if self.needs_next().is_positive() {
-            (self.needs_next() - self.o.unused_overdraft() - view.free_tokens).max(Tokens(1))
+        } else if self.deficit_of_next_request().is_positive() {
+            (self.deficit_of_next_request() - self.input.unused_overdraft() - view.free_tokens).max(Tokens(1))
         } else {
-            self.least() + self.least()
+            self.safe_level() + self.safe_level()
         };
         view.spare_elsewhere >= least
     }
 
-    /// Reports what other regions need to know, or carries out a maintenance request.
+    /// Sends a lease request only to report demand, level, a debt or a refund, or because maintenance asks
+    /// for one.
     fn report(&self) -> Option<LeasePlan> {
-        let (o, s) = (self.o, self.o.s);
-        let is_in_use = s.now < o.last_demand + FILL_MAX;
-        if o.chore == Some(MaintenanceRequest::Return) && !is_in_use {
-            return Some(o.plan(LeaseCeiling::Rate(ShrinkTarget::RESERVE), Rate::ZERO));
+        let (input, state) = (self.input, self.input.state);
+        let is_in_use = state.now < input.last_demand + IN_USE_FOR;
+        if input.maintenance == Some(MaintenanceRequest::Return) && !is_in_use {
+            return Some(input.plan(LeaseCeiling::Rate(ShrinkTarget::RESERVE), Rate::ZERO));
         }
-        let is_low = s.level < self.least() && o.is_used_since_request && self.burst.is_positive();
-        let is_hungry = self.demand > self.rate && s.now >= o.exchange.requested_at() + REPORT_EVERY;
-        let error_max = self.burst.percent(50).max(o.requests(2)).min(self.error_max(REPORT_EVERY));
-        let is_overrated = self.view.spare_on_record - self.spare() > error_max;
-        let is_due = is_low && (is_hungry || is_overrated)
-            || self.is_underrated()
+        let is_low =
+            state.level < self.safe_level() && input.is_used_since_request && self.burst.is_positive();
+        let wants_more_rate =
+            self.demand > self.rate && state.now >= input.exchange.requested_at() + REPORT_EVERY;
+        let error_max =
+            self.burst.percent(50).max(input.cost_of_requests(2)).min(self.error_max(REPORT_EVERY));
+        let is_record_too_high = self.view.spare_on_record - self.spare_tokens() > error_max;
+        let is_due = is_low && (wants_more_rate || is_record_too_high)
+            || self.is_record_too_low()
             || self.must_claim_kept_part()
-            || o.has_refund
-            || o.chore.is_some();
-        // Stale demand would get an idle lease back what it has given up.
-        let is_idle = o.chore.is_some() && s.now >= o.last_demand + IDLE_AFTER;
+            || input.has_refund
+            || input.maintenance.is_some();
+        // Report no demand for an idle lease, or the pool would grant again what it has given up.
+        let is_idle = input.maintenance.is_some() && state.now >= input.last_demand + IDLE_AFTER;
         let keep = LeasePlan { demand: if is_idle { Rate::ZERO } else { self.demand }, ..self.keep_all() };
-        let has_new_debt = debts::must_report(s, self.awaits_returns());
+        let has_new_debt = debts::must_report(state, self.awaits_returns());
         (is_due || has_new_debt).then_some(keep)
     }
 
-    /// Whether the record counts tokens as spent that came for callers who have not taken them: they have yet
-    /// to retry, or another limit has denied them.
-    fn is_underrated(&self) -> bool {
-        let (o, s) = (self.o, self.o.s);
-        let has_waited = !s.waiting().is_positive() && !o.is_used_since_request && self.is_read();
-        let waited = Some(o.exchange.awaited()).filter(|cost| has_waited && cost.is_positive());
-        let cost = o.retry_cost().filter(|_| self.is_pushed_for_retry()).or(waited);
-        // Leave out refill, although the record presumes that demand has used it.
-        let refill = self.demand.min(self.rate).during(s.now - o.exchange.requested_at());
-        cost.is_some_and(|cost| self.spare() - refill - self.view.spare_on_record > cost.percent(50))
+    /// Whether the pool's record shows too few tokens here, because it counts as spent those that came for
+    /// callers who have not taken them. Such callers have yet to retry, or another limit has denied them.
+    fn is_record_too_low(&self) -> bool {
+        let (input, state) = (self.input, self.input.state);
+        let has_waited =
+            !state.waiting().is_positive() && !input.is_used_since_request && self.is_record_relied_on();
+        let waited = Some(input.exchange.awaited_cost()).filter(|cost| has_waited && cost.is_positive());
+        let cost = input.retry_cost().filter(|_| self.is_pushed_for_retry()).or(waited);
+        // Do not count refill as a difference, although the record presumes that demand has used it.
+        let refill = self.demand.min(self.rate).during(state.now - input.exchange.requested_at());
+        cost.is_some_and(|cost| self.spare_tokens() - refill - self.view.spare_on_record > cost.percent(50))
     }
 
-    /// Whether to repeat the demand by which regions divide their kept parts. A region that stays quiet may
-    /// be left with half of an even share.
+    /// Whether to report the demand again, because regions divide the kept parts by demand. A region that
+    /// does not report may be left with half of an equal share.
     fn must_claim_kept_part(&self) -> bool {
-        let (o, s, view) = (self.o, self.o.s, &self.view);
+        let (input, state, view) = (self.input, self.input.state, &self.view);
         let is_scarce = self.burst + view.held_elsewhere.1 > view.whole.1.percent(50);
-        let is_due = o.is_used_since_request && s.now >= o.exchange.requested_at() + REPORT_EVERY;
-        let kept_rate = || self.rate.mul_div(self.kept().0, self.burst.0);
+        let is_due = input.is_used_since_request && state.now >= input.exchange.requested_at() + REPORT_EVERY;
+        let kept_rate = || self.rate.mul_div(self.kept_burst().0, self.burst.0);
         is_due
             && is_scarce
             && view.held_elsewhere.1.is_positive()
             && self.burst.is_positive()
-            && !s.is_cut_off
-            && s.pool.plans_to_keep(s.policy)
-            && self.demand > (s.share.rate + kept_rate()).percent(KEPT_BUSY_PERCENT)
+            && !state.is_cut_off
+            && state.pool.plans_to_keep(state.policy)
+            && self.demand > (state.share.rate + kept_rate()).percent(KEPT_BUSY_PERCENT)
     }
 
-    /// Leaves enough in the pool for a request that lands in another region.
-    fn rest(&self) -> Option<LeasePlan> {
-        let (o, whole) = (self.o, self.view.whole.1);
+    /// Shrinks an idle lease, so that the pool has enough for a request in another region.
+    fn shrink_when_idle(&self) -> Option<LeasePlan> {
+        let state = self.input.state;
+        let (input, whole) = (self.input, self.view.whole.1);
         let most = if self.is_slow { self.slow_idle_lease() } else { whole };
         let most = most.min(self.idle_lease());
-        // A small lease is soon full, and would lose the refill that a denied caller was promised.
-        let is_promised = self.is_slow && o.denial_times.is_some() && o.s.level < o.largest_cost;
-        let is_useless = is_promised || self.is_scattered && self.spare() < o.largest_cost;
-        let most = if is_useless { Tokens::ZERO } else { most }.max(self.floor());
-        let is_idle = o.s.now >= self.idle_at() && !o.s.debt().is_positive() && !self.is_refilling();
+        // A small lease is soon full, and then loses refill that a denied caller's retry time counts on.
+        let is_promised = self.is_slow && input.denial_times.is_some() && state.level < input.largest_cost;
+        let is_useless = is_promised || self.takes_tokens_only && self.spare_tokens() < input.largest_cost;
+        let most = if is_useless { Tokens::ZERO } else { most }.max(self.burst_floor());
+        let is_idle = state.now >= self.idle_at() && !state.debt().is_positive() && !self.is_refilling();
         let shrunk = || if self.is_slow { self.keep(most, Tokens::MAX) } else { self.shrink_to(most) };
         (is_idle && self.burst > most.percent(100 + SLACK_PERCENT))
             .then(|| LeasePlan { demand: Rate::ZERO, ..shrunk() })
@@ -655,67 +740,69 @@ impl<'a> Planner<'a> {
 
     /// The tokens that other regions assume this region to have. `None` if no region reads its record, or
     /// refill soon makes up for any error.
-    fn promised(&self) -> Option<Tokens> {
-        (self.is_read() && self.fills_slowly).then_some(self.view.spare_on_record)
+    fn assumed_level(&self) -> Option<Tokens> {
+        (self.is_record_relied_on() && self.fills_slowly).then_some(self.view.spare_on_record)
     }
 
     /// Whether other regions rely on the record of this region's lease.
-    fn is_read(&self) -> bool {
-        let s = self.o.s;
-        s.pool.regions().len() > 1 && !s.is_cut_off && self.burst.is_positive()
+    fn is_record_relied_on(&self) -> bool {
+        let state = self.input.state;
+        state.pool.regions().len() > 1 && !state.is_cut_off && self.burst.is_positive()
     }
 
-    /// The error of a record that the lease's refill makes up for within this `time`.
+    /// How far the record may be off without a report: by what the lease refills in this `time`.
     fn error_max(&self, time: Micros) -> Tokens {
         self.rate.during(time).max(RECORD_ERROR_MAX)
     }
 
-    /// Whether the record makes other regions' `remaining` too high, or too low by more than this region's
-    /// reserve.
+    /// Whether the region's record makes the `remaining` that other regions answer too high, or too low by
+    /// more than this region's reserve.
     fn is_record_stale(&self) -> bool {
-        let s = self.o.s;
-        // A record does not count on the reserve's refill, so reports of that would never end.
-        let spare = self.spare() - s.share.rate.during(s.now - self.o.exchange.requested_at());
-        let error = |promised: Tokens| (promised - s.level.or_zero()).max(spare - promised);
+        let state = self.input.state;
+        // Leave out the reserve's refill. The record never includes it, so reports would never end.
+        let spare =
+            self.spare_tokens() - state.share.rate.during(state.now - self.input.exchange.requested_at());
+        let error = |promised: Tokens| (promised - state.level.or_zero()).max(spare - promised);
         let error_max = self.error_max(IDLE_AFTER);
-        match self.promised() {
-            Some(promised) => self.o.doubts_level || error(promised) > error_max,
-            // Other regions presume that the last demand has gone on, and would deny for it. Demand above the
-            // rate makes them claim instead.
+        match self.assumed_level() {
+            Some(promised) => self.input.doubts_level || error(promised) > error_max,
+            // Other regions presume that the last reported demand has gone on spending, and would deny
+            // requests that fit. If demand exceeds the rate they claim instead, so no report is needed.
             None => {
-                self.is_read()
+                self.is_record_relied_on()
                     && !self.view.is_contended
                     && spare - self.view.spare_on_record
-                        > self.error_max(UNEVEN_FOR).max(self.o.largest_charge.min(self.burst.percent(5)))
+                        > self.error_max(UNEVEN_FOR).max(self.input.largest_charge.min(self.burst.percent(5)))
             }
         }
     }
 
     /// Once callers have paused, reports the level that other regions base their answers on.
     fn update_record(&self) -> Option<LeasePlan> {
-        self.update_at().filter(|at| *at <= self.o.s.now)?;
+        self.record_update_at().filter(|at| *at <= self.input.state.now)?;
         Some(LeasePlan { demand: Rate::ZERO, ..self.keep_all() })
     }
 
-    /// When [`Self::update_record`] has something to do.
-    fn update_at(&self) -> Option<Micros> {
-        let owes_more = self.o.is_used_since_request && debts::is_understated(self.o.s);
-        let is_debt_stale = self.fills_slowly && (owes_more || debts::is_overstated(self.o.s));
-        (is_debt_stale || self.is_record_stale()).then(|| self.uneven_until())
+    /// When [`Self::update_record`] is due. `None` while the record is accurate enough.
+    fn record_update_at(&self) -> Option<Micros> {
+        let owes_more = self.input.is_used_since_request && debts::is_understated(self.input.state);
+        let is_debt_stale = self.fills_slowly && (owes_more || debts::is_overstated(self.input.state));
+        (is_debt_stale || self.is_record_stale()).then(|| self.quiet_at())
     }
 
-    /// What an idle region keeps of a slow bucket. After a minute no refund in another region can reach its
-    /// empty burst, so little of that stays.
+    /// The most burst that an idle region keeps of a slow bucket. Little of it may be empty, since after a
+    /// minute no refund in another region can use that room.
     fn slow_idle_lease(&self) -> Tokens {
         let whole = self.view.whole.1;
-        self.o.idle_stock(whole).min(self.spare() + whole.percent(IDLE_EMPTY_PERCENT))
+        self.input.idle_stock(whole).min(self.spare_tokens() + whole.percent(IDLE_EMPTY_PERCENT))
     }
 
-    /// The most burst that an idle region keeps: half of the pool, or one request. Empty burst would keep
-    /// refunds out of a slow bucket's pool, so there a lease goes back unless half holds a request.
+    /// The most burst that an idle region keeps: half of the pool, or enough for one request if that is more.
+    /// It keeps none if the request takes the whole pool, or over half of a slow bucket's: that much empty
+    /// burst would keep refunds out of the pool.
     fn idle_lease(&self) -> Tokens {
-        let (whole, cost) = (self.view.whole.1, self.o.largest_cost);
-        let (half, request) = (whole.percent(50), cost - self.o.s.share.burst);
+        let (whole, cost) = (self.view.whole.1, self.input.largest_cost);
+        let (half, request) = (whole.percent(50), cost - self.input.state.share.burst);
         let is_too_large = request > half && (self.is_slow || cost >= whole);
         if is_too_large { Tokens::ZERO } else { half.max(request) }
     }
@@ -723,13 +810,15 @@ impl<'a> Planner<'a> {
     /// When the bucket is idle, unless a request comes first.
     fn idle_at(&self) -> Micros {
         let after = if self.is_slow { SLOW_IDLE_AFTER } else { IDLE_AFTER };
-        self.o.last_demand.max(self.o.exchange.requested_at()) + after
+        self.input.last_demand.max(self.input.exchange.requested_at()) + after
     }
 
-    /// Whether the lease is about to bring the request that a denied caller was promised.
+    /// Whether the bucket lacks tokens for one request, and its lease will soon refill them. A denied
+    /// caller's retry time counts on that.
     fn is_refilling(&self) -> bool {
-        let lacks = self.o.largest_cost - self.o.s.level;
-        let is_coming = lacks.is_positive() && (self.o.s.share.rate + self.rate).during(FILL_MAX) >= lacks;
+        let lacks = self.input.largest_cost - self.input.state.level;
+        let is_coming =
+            lacks.is_positive() && (self.input.state.share.rate + self.rate).during(SLOW_FILL_TIME) >= lacks;
         self.idle_lease().is_positive()
             && !self.is_slow
             && !self.fills_slowly
@@ -739,7 +828,8 @@ impl<'a> Planner<'a> {
 
     /// Whether other regions may still return tokens for the requests that wait.
     fn awaits_returns(&self) -> bool {
-        let is_claimed = self.o.exchange.awaits_pushes(self.o.s) && self.view.lacked_here.is_positive();
+        let is_claimed =
+            self.input.exchange.awaits_pushes(self.input.state) && self.view.lacked_here.is_positive();
         is_claimed && !self.is_overloaded() && self.are_others_useful()
     }
 
@@ -748,14 +838,14 @@ impl<'a> Planner<'a> {
     /// Regions that share a bucket each hold a part of its burst. By chance one part runs empty while the
     /// whole is not. Its rate then brings a token sooner than another region could return one.
     fn awaited_refill(&self) -> Option<Micros> {
-        let (o, s) = (self.o, self.o.s);
+        let (input, state) = (self.input, self.input.state);
         let is_elsewhere =
-            self.view.spare_elsewhere + self.view.free_tokens >= s.waiting().min(o.largest_cost);
-        if !s.waiting().is_positive() || self.least_claim().is_positive() || !is_elsewhere {
+            self.view.spare_elsewhere + self.view.free_tokens >= state.waiting().min(input.largest_cost);
+        if !state.waiting().is_positive() || self.least_claim().is_positive() || !is_elsewhere {
             return None;
         }
-        let rate = s.share.rate + self.rate;
-        rate.time_for(self.lacks()).filter(|all| *all <= REFILL_WAIT_MAX)?;
-        Some(s.now + rate.time_for((o.largest_cost.min(s.waiting()) - s.level).or_zero())?)
+        let rate = state.share.rate + self.rate;
+        rate.time_for(self.waiting_deficit()).filter(|all| *all <= REFILL_WAIT_MAX)?;
+        Some(state.now + rate.time_for((input.largest_cost.min(state.waiting()) - state.level).or_zero())?)
     }
 }

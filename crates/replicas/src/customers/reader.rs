@@ -1,6 +1,6 @@
 //! Keeps a replica's copy of the customers. It changes in place, so the replica never holds two.
 
-use super::{Digest, Index, RecentChanges, digest};
+use super::{Digest, PieceIndex, RecentChanges, digest};
 use crate::messages::decode;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
@@ -8,11 +8,12 @@ use quorate_quota::customers::{Customers, IdRanges};
 use quorate_store::StoreError;
 use quorate_store::link::{CustomersPart, ReplicaLink};
 
-/// How long reading pieces may hold up the replica's next look at the publication.
+/// The longest that reading pieces may delay the replica's next read of the member's publication.
 const STEP_MAX: Micros = Micros::millis(200);
 
+/// A replica's copy of the customers, and its progress in reading them from the store.
 #[derive(Debug)]
-pub(crate) struct Reader {
+pub(crate) struct CustomersReader {
     customer_map: Customers,
     /// The member's session that `customer_map` and its revision come from. `None` while pieces are missing.
     session: Option<u64>,
@@ -23,7 +24,7 @@ pub(crate) struct Reader {
     has_changed: bool,
 }
 
-impl Reader {
+impl CustomersReader {
     /// Begins with the customers that the replica already has, if any.
     pub fn new(customer_map: Option<Customers>) -> Self {
         let (is_usable, customer_map) = (customer_map.is_some(), customer_map.unwrap_or_default());
@@ -56,7 +57,7 @@ impl Reader {
         if !recent.indexed.is_some_and(is_better) {
             return Ok(false);
         }
-        let index = decode::<Index>(&store.read_customers_part(CustomersPart::Index).await?);
+        let index = decode::<PieceIndex>(&store.read_customers_part(CustomersPart::Index).await?);
         let Some(index) = index.filter(|index| index.session == recent.session) else { return Ok(false) };
         let has_more = self.read_pieces(store, &index).await?;
         self.apply(recent);
@@ -70,9 +71,9 @@ impl Reader {
         let Some(new) = known.and_then(|known| recent.changes.get(usize::try_from(known).ok()?..)) else {
             return false;
         };
-        let cut = IdRanges::new(self.digests.len());
+        let ranges = IdRanges::new(self.digests.len());
         for change in new {
-            if let Some(digest) = cut.piece_of(change).and_then(|piece| self.digests.get_mut(piece)) {
+            if let Some(digest) = ranges.piece_of(change).and_then(|piece| self.digests.get_mut(piece)) {
                 *digest = None;
             }
             self.customer_map.change(change.clone());
@@ -81,8 +82,12 @@ impl Reader {
         true
     }
 
-    async fn read_pieces(&mut self, store: &impl ReplicaLink, index: &Index) -> Result<bool, StoreError> {
-        let (cut, until) = (IdRanges::new(index.digests.len()), clock::now() + STEP_MAX);
+    async fn read_pieces(
+        &mut self,
+        store: &impl ReplicaLink,
+        index: &PieceIndex,
+    ) -> Result<bool, StoreError> {
+        let (ranges, until) = (IdRanges::new(index.digests.len()), clock::now() + STEP_MAX);
         if self.digests.len() != index.digests.len() {
             self.digests = vec![None; index.digests.len()];
         }
@@ -100,7 +105,7 @@ impl Reader {
             let Some(content) = (digest(&bytes) == *listed).then(|| decode(&bytes)).flatten() else {
                 return Ok(false);
             };
-            self.customer_map.set_piece(cut, piece, content);
+            self.customer_map.set_piece(ranges, piece, content);
             *known = Some(*listed);
         }
         (self.session, self.is_usable) = (Some(index.session), true);

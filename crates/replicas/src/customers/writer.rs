@@ -1,29 +1,31 @@
 //! Keeps the member's customers in the store. A *pass* writes the stale pieces of one revision, and their
 //! index.
 
-use super::{Digest, Index, RecentChanges, digest};
-use crate::messages::{PERIOD, encode};
+use super::{Digest, PieceIndex, RecentChanges, digest};
+use crate::messages::{PUBLISH_PERIOD, encode};
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::{Customers, IdRanges};
 use quorate_store::link::{Bytes, CustomersPart, ReplicaLink};
 use quorate_store::{Session, StoreError};
 
-/// The number of changes that starts a pass. Fewer travel only in the bulletins.
+/// A pass begins once the customers have this many changes since the last one. Fewer travel only in the
+/// bulletins.
 const CHANGES_PER_PASS: u64 = 128;
 /// How long a pass may hold the next publication up.
 const STEP_MAX: Micros = Micros::millis(100);
 /// The pause after a pass, for each of its pieces. It keeps an import from filling the network with passes.
 const PAUSE_PER_PIECE: Micros = Micros::millis(4);
-/// How long bulletins repeat the changes that the index has too.
+/// After a new index, bulletins go on carrying the changes that it covers for this long.
 const REPEAT_FOR: Micros = Micros::seconds(5);
 /// All pieces are written again this often, so that none expires.
 const RENEW_EVERY: Micros = Micros::seconds(86_400);
 
 /// Writes the customers to the store, during one session.
-pub(crate) struct Writer {
+pub(crate) struct CustomersWriter {
     session: Session,
-    cut: IdRanges,
+    /// How the customers are divided into pieces, by their ids.
+    ranges: IdRanges,
     /// Each piece's digest. `None` unless the store is known to hold the piece.
     digests: Vec<Option<Digest>>,
     /// The pieces that have changed since the last pass began, up to the revision `seen`.
@@ -41,14 +43,14 @@ pub(crate) struct Writer {
     renews_at: Micros,
 }
 
-impl Writer {
+impl CustomersWriter {
     pub fn new(session: Session, customer_map: &Customers) -> Self {
-        let (cut, now) = (IdRanges::of(customer_map), clock::now());
+        let (ranges, now) = (IdRanges::of(customer_map), clock::now());
         Self {
             session,
-            cut,
-            digests: vec![None; cut.pieces()],
-            is_stale: vec![true; cut.pieces()],
+            ranges,
+            digests: vec![None; ranges.pieces()],
+            is_stale: vec![true; ranges.pieces()],
             seen: customer_map.revision(),
             pass: None,
             pass_size: 0,
@@ -88,14 +90,14 @@ impl Writer {
         if let Err(error) = self.write(store, now + STEP_MAX).await {
             quorate_logging::debug!(%error, "the customers cannot be written for replicas yet");
             // By then the store refuses the failed call as late, so it cannot overwrite a later one.
-            self.pauses_until = clock::now() + PERIOD;
+            self.pauses_until = clock::now() + PUBLISH_PERIOD;
         }
     }
 
     /// Deletes the index and all pieces from the store. Whatever a failure leaves there expires.
     pub async fn remove(self, store: &impl ReplicaLink) -> Result<(), StoreError> {
         for part in
-            std::iter::once(CustomersPart::Index).chain((0..self.cut.pieces()).map(CustomersPart::Piece))
+            std::iter::once(CustomersPart::Index).chain((0..self.ranges.pieces()).map(CustomersPart::Piece))
         {
             store.write_customers_part(self.session, part, Bytes::new()).await?;
         }
@@ -105,7 +107,7 @@ impl Writer {
     fn note_changes(&mut self, customer_map: &Customers) {
         match customer_map.changes_since(std::mem::replace(&mut self.seen, customer_map.revision())) {
             Some(changes) => {
-                for piece in changes.iter().filter_map(|change| self.cut.piece_of(change)) {
+                for piece in changes.iter().filter_map(|change| self.ranges.piece_of(change)) {
                     self.is_stale[piece] = true;
                 }
             }
@@ -114,12 +116,12 @@ impl Writer {
     }
 
     fn begin_pass(&mut self, customer_map: &Customers, now: Micros) {
-        let cut = self.cut.max(IdRanges::of(customer_map));
-        if cut != self.cut || now >= self.renews_at {
-            (self.cut, self.renews_at) = (cut, now + RENEW_EVERY);
-            (self.digests, self.is_stale) = (vec![None; cut.pieces()], vec![true; cut.pieces()]);
+        let ranges = self.ranges.max(IdRanges::of(customer_map));
+        if ranges != self.ranges || now >= self.renews_at {
+            (self.ranges, self.renews_at) = (ranges, now + RENEW_EVERY);
+            (self.digests, self.is_stale) = (vec![None; ranges.pieces()], vec![true; ranges.pieces()]);
         }
-        let stale: Vec<usize> = (0..cut.pieces()).rev().filter(|piece| self.is_stale[*piece]).collect();
+        let stale: Vec<usize> = (0..ranges.pieces()).rev().filter(|piece| self.is_stale[*piece]).collect();
         self.is_stale.fill(false);
         self.pass_size = stale.len();
         self.pass = Some((customer_map.clone(), stale));
@@ -131,7 +133,7 @@ impl Writer {
             if clock::now() > until {
                 return Ok(());
             }
-            let bytes = encode(&customer_map.piece(self.cut, piece));
+            let bytes = encode(&customer_map.piece(self.ranges, piece));
             let new = Some(digest(&bytes));
             if self.digests[piece].take() == new {
                 tokio::task::yield_now().await;
@@ -142,7 +144,7 @@ impl Writer {
             stale.pop();
         }
         let digests = self.digests.iter().map(|digest| digest.unwrap_or_default()).collect();
-        let index = Index { session: self.session.nonce, outline: customer_map.outline(), digests };
+        let index = PieceIndex { session: self.session.nonce, outline: customer_map.outline(), digests };
         store.write_customers_part(self.session, CustomersPart::Index, encode(&index)).await?;
         let now = clock::now();
         self.indexed = Some((customer_map.revision(), now));

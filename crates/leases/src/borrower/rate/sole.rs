@@ -6,7 +6,7 @@
 //! | its bucket lacks tokens, and the pool has rate or empty burst | asks, and gets all of both |
 //! | it is idle, and has far more than its stock | returns full burst, and no rate |
 
-use super::{FILL_MAX, Planner, REST_PERCENT};
+use super::{IN_USE_FOR, LEFTOVER_PERCENT, RatePlanner};
 use crate::borrower::planner_input::IDLE_AFTER;
 use crate::borrower::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::TargetStock;
@@ -14,24 +14,27 @@ use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::ShrinkTarget;
 use quorate_quota::policy::unleased_lack_max;
 
-/// A busy region takes what its demand spends in this time.
+/// A busy region asks for enough tokens to serve its demand for this long.
 const STOCK_FOR: Micros = Micros::seconds(2);
 
-impl Planner<'_> {
+impl RatePlanner<'_> {
     /// The plan of the first rule that applies.
     pub(super) fn plan_alone(&self, stock: TargetStock) -> Option<LeasePlan> {
-        let (o, s) = (self.o, self.o.s);
-        if o.chore == Some(MaintenanceRequest::Return) && s.now >= o.last_demand + FILL_MAX {
-            return Some(o.plan(LeaseCeiling::Rate(ShrinkTarget::RESERVE), Rate::ZERO));
+        let (input, state) = (self.input, self.input.state);
+        if input.maintenance == Some(MaintenanceRequest::Return)
+            && state.now >= input.last_demand + IN_USE_FOR
+        {
+            return Some(input.plan(LeaseCeiling::Rate(ShrinkTarget::RESERVE), Rate::ZERO));
         }
-        let confirm = || (o.has_refund || o.chore.is_some()).then(|| self.hold_all());
+        let confirm =
+            || (input.has_refund || input.maintenance.is_some()).then(|| self.keep_all_without_demand());
         // A change may have left the pool tokens, which come with the answer or the request after it.
-        let fit = self.fit().map(|plan| {
-            let is_awaited = self.lacks().is_positive();
+        let fit = self.fit_lowered_limit().map(|plan| {
+            let is_awaited = self.waiting_deficit().is_positive();
             LeasePlan { serves_waiting: is_awaited, is_urgent: is_awaited, ..plan }
         });
         let plan = fit.or_else(|| self.restock(stock)).or_else(|| self.return_surplus(stock));
-        plan.or_else(|| self.gather(stock)).or_else(confirm)
+        plan.or_else(|| self.lease_unheld_part(stock)).or_else(confirm)
     }
 
     /// Below this level the bucket needs a lease request.
@@ -40,72 +43,73 @@ impl Planner<'_> {
         if stock.is_incomplete { low.max(self.unleased_level()) } else { low }
     }
 
+    /// The level below which the region refills its stock from the pool.
     fn low_level(&self, stock: TargetStock) -> Tokens {
-        (self.o.s.share.burst + stock.usual.min(self.burst)).percent(50).max(self.least())
+        (self.input.state.share.burst + stock.usual.min(self.burst)).percent(50).max(self.safe_level())
     }
 
     /// The lowest level at which the reserve's own rate is good enough, without a leased rate.
     fn unleased_level(&self) -> Tokens {
-        let reserve = self.o.s.share.burst;
+        let reserve = self.input.state.share.burst;
         reserve - unleased_lack_max(reserve + self.view.whole.1)
     }
 
-    fn hold_all(&self) -> LeasePlan {
-        LeasePlan { want: self.burst, ..self.o.plan(LeaseCeiling::Rate(ShrinkTarget::ALL), Rate::ZERO) }
+    fn keep_all_without_demand(&self) -> LeasePlan {
+        LeasePlan { want: self.burst, ..self.input.plan(LeaseCeiling::Rate(ShrinkTarget::ALL), Rate::ZERO) }
     }
 
-    fn is_first_visit(&self) -> bool {
-        self.o.s.saves_ledgers && !self.burst.is_positive() && !self.o.s.queued.is_positive()
-    }
-
+    /// Asks the pool for tokens when the bucket runs low.
     fn restock(&self, stock: TargetStock) -> Option<LeasePlan> {
-        let (o, s, free) = (self.o, self.o.s, self.view.free_tokens);
+        let (input, state, free) = (self.input, self.input.state, self.view.free_tokens);
         // A caller that the pool cannot serve either must not draw its tokens into the store.
-        let wanted = if s.queued <= s.level + free { s.queued } else { s.waiting() };
-        let has_callers = o.is_used_since_request && s.now < o.last_demand + IDLE_AFTER;
-        let is_used = wanted.is_positive() || has_callers || s.debt().is_positive();
-        let is_low = s.level < self.low_level(stock).max(wanted);
-        let is_doubted = s.pool.lease(s.bucket, s.region).is_some_and(|r| r.requested_at < s.doubted_before);
+        let wanted = if state.queued <= state.level + free { state.queued } else { state.waiting() };
+        let has_callers = input.is_used_since_request && state.now < input.last_demand + IDLE_AFTER;
+        let is_used = wanted.is_positive() || has_callers || state.debt().is_positive();
+        let is_low = state.level < self.low_level(stock).max(wanted);
+        let is_doubted = state.is_lease_doubted();
         if !is_used || !is_low || self.is_first_visit() || !(free.is_positive() || is_doubted) {
             return None;
         }
-        let lacks = (wanted - s.level).or_zero();
-        let more = lacks + stock.usual.max(o.crowd()).max(o.demand.during(STOCK_FOR));
-        let leaves_little = !self.fills_slowly && free - more < self.view.whole.1.percent(REST_PERCENT);
-        let serves_waiting = is_doubted || free >= self.needs();
+        let lacks = (wanted - state.level).or_zero();
+        let more = lacks + stock.usual.max(input.crowd_cost()).max(input.demand.during(STOCK_FOR));
+        let leaves_little = !self.fills_slowly && free - more < self.view.whole.1.percent(LEFTOVER_PERCENT);
+        let serves_waiting = is_doubted || free >= self.deficit_of_one_request();
         Some(LeasePlan {
             want: self.burst + if leaves_little { free } else { more.min(free) },
             shortfall: lacks,
             asks_more: true,
             serves_waiting,
-            is_urgent: self.lacks().is_positive() && serves_waiting,
-            ..self.hold_all()
+            is_urgent: self.waiting_deficit().is_positive() && serves_waiting,
+            ..self.keep_all_without_demand()
         })
     }
 
-    fn gather(&self, stock: TargetStock) -> Option<LeasePlan> {
+    /// Asks for the rate and the empty burst that the pool still holds, once the bucket is in use.
+    fn lease_unheld_part(&self, stock: TargetStock) -> Option<LeasePlan> {
         let has_empty_burst = self.view.free_burst > self.view.free_tokens;
-        let is_in_use = self.burst.is_positive() || has_empty_burst || self.o.s.level < self.unleased_level();
+        let is_in_use =
+            self.burst.is_positive() || has_empty_burst || self.input.state.level < self.unleased_level();
         (stock.is_incomplete && is_in_use && !self.is_first_visit()).then(|| LeasePlan {
             want: self.burst.max(stock.usual).max(Tokens(1)),
             asks_more: true,
-            ..self.hold_all()
+            ..self.keep_all_without_demand()
         })
     }
 
     /// Returns the tokens that an idle region holds beyond its stock. If callers spend them meanwhile, the
     /// emptied burst stays with the region, because answers assume a full pool.
     fn return_surplus(&self, stock: TargetStock) -> Option<LeasePlan> {
-        let (o, s) = (self.o, self.o.s);
-        let is_idle = s.now >= self.idle_at() || o.chore.is_some() && s.now >= o.last_demand + IDLE_AFTER;
-        let burst = (self.burst - (self.spare() - stock.usual)).max(Tokens(1));
-        let hold = ShrinkTarget {
+        let (input, state) = (self.input, self.input.state);
+        let is_idle = state.now >= self.idle_at()
+            || input.maintenance.is_some() && state.now >= input.last_demand + IDLE_AFTER;
+        let burst = (self.burst - (self.spare_tokens() - stock.usual)).max(Tokens(1));
+        let ceiling = ShrinkTarget {
             burst,
-            tokens: s.share.burst + stock.usual,
+            tokens: state.share.burst + stock.usual,
             keeps_empty_burst: true,
             ..ShrinkTarget::ALL
         };
-        (is_idle && self.spare() > stock.most && !s.is_cut_off)
-            .then(|| LeasePlan { want: burst, ..o.plan(LeaseCeiling::Rate(hold), Rate::ZERO) })
+        (is_idle && self.spare_tokens() > stock.most && !state.is_cut_off)
+            .then(|| LeasePlan { want: burst, ..input.plan(LeaseCeiling::Rate(ceiling), Rate::ZERO) })
     }
 }

@@ -1,21 +1,24 @@
-//! Tells the log what the member learns about gaps: the fates of replicas, and totals that it has recovered.
+//! Reports to the log what the member learns about *gaps*, the times for which usage may be missing: what
+//! became of replicas that may have held usage (their *fates*), and totals recovered after a data loss.
 
 use super::last_totals::{LastTotals, RecoveredTotals};
 use super::of_replicas::ReplicaUsage;
 use super::pace::{COUNTS_MAX, keep_within_budget};
-use super::{ReportId, UsageReports, by_period, ops_of};
-use crate::pace::LastOccurrence;
-use crate::region::Region;
-use crate::request::PROPOSE_WITHIN;
+use super::{ReportId, UsageReports, by_period, ops_with_report};
 use quorate_clock as clock;
 use quorate_pool::{GAP_BUCKETS_MAX, GapCause, GapReport, Op, ReplicaFate, UsageReport};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::{LastOccurrence, PROPOSE_WITHIN};
 use quorate_store::{Listing, RegionStore};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
+
+/// The log target. Operators filter by it, so it differs from the module's name.
+const LOG_TARGET: &str = "quorate::leases::usage::gaps";
 
 /// The most replicas whose fates one report carries.
 const FATES_MAX: usize = 256;
@@ -25,16 +28,17 @@ const REPLICAS_GONE_WITHIN: Duration = Duration::from_secs(2);
 /// time until a silent replica is in doubt.
 const QUIET_FOR: Micros = Micros::seconds(5);
 
+/// Makes the reports on gaps, and tracks the one in flight.
 #[derive(Default)]
 pub(crate) struct GapReports {
-    replicas: Arc<ReplicaUsage>,
+    pub(crate) replicas: Arc<ReplicaUsage>,
     totals: LastTotals,
     /// The id of a lost dataset whose recovered totals are on their way to the log, and the buckets still in
     /// doubt.
     recovered: Option<(u64, Vec<BucketId>)>,
     seq: u64,
     sent: Option<SentGaps>,
-    shown: LastOccurrence,
+    last_published: LastOccurrence,
     /// Since when a region that leaves has had nothing to report.
     quiet_since: Option<Micros>,
 }
@@ -47,10 +51,6 @@ struct SentGaps {
 }
 
 impl GapReports {
-    pub(crate) fn replicas(&self) -> Arc<ReplicaUsage> {
-        Arc::clone(&self.replicas)
-    }
-
     /// The next report on gaps, if there is news. Call this before the next report of `usage`.
     pub(crate) async fn next(
         &mut self,
@@ -58,34 +58,35 @@ impl GapReports {
         usage: &mut UsageReports,
         now: Micros,
     ) -> Option<Op> {
-        if let Some(RecoveredTotals { data, counts, doubted }) =
+        if let Some(RecoveredTotals { dataset_id, counts, doubted }) =
             self.totals.step(region, &self.replicas, now).await
         {
             quorate_logging::info!(
+                target: LOG_TARGET,
                 counts = counts.len(),
                 "the daemons remember the usage that Redis has lost"
             );
-            usage.copies.add_lost(data, &counts);
-            self.recovered = (doubted.len() <= GAP_BUCKETS_MAX).then_some((data, doubted));
+            usage.copies.add_lost(dataset_id, &counts);
+            self.recovered = (doubted.len() <= GAP_BUCKETS_MAX).then_some((dataset_id, doubted));
         }
         self.confirm(region);
-        usage.is_held = self.totals.are_awaited() || self.replicas.is_in_doubt();
-        if self.shown.retry(now) {
-            self.show(region);
+        usage.holds_windows_open = self.totals.are_awaited() || self.replicas.is_in_doubt();
+        if self.last_published.retry(now) {
+            self.publish_gaps(region);
         }
         let is_awaited = |sent: &SentGaps| now < sent.at + Micros::from_duration(PROPOSE_WITHIN);
         let (me, epoch) = region.joined().filter(|_| !self.sent.as_ref().is_some_and(is_awaited))?;
-        let mut fates = self.replicas.untold();
+        let mut fates = self.replicas.unreported_fates();
         fates.truncate(FATES_MAX);
-        let recovered = self.recovered.clone().filter(|_| usage.copies.of_lost_data(1).is_none());
+        let recovered = self.recovered.clone().filter(|_| usage.copies.of_lost_dataset(1).is_none());
         // The log of an older release cannot take the report yet. The unbilled list keeps the fates until
         // then.
         if fates.is_empty() && recovered.is_none() || !region.pool().cluster().can_lease() {
             return None;
         }
         self.seq += 1;
-        let (id, data) = ((epoch, self.seq), recovered.as_ref().map(|(data, _)| *data));
-        self.sent = Some(SentGaps { id, at: now, fates: fates.clone(), recovered: data });
+        let (id, dataset_id) = ((epoch, self.seq), recovered.as_ref().map(|(dataset_id, _)| *dataset_id));
+        self.sent = Some(SentGaps { id, at: now, fates: fates.clone(), recovered: dataset_id });
         Some(Op::ReportGaps(Box::new(GapReport {
             region: me,
             epoch,
@@ -100,21 +101,21 @@ impl GapReports {
             region.id().is_some_and(|me| region.pool().usage_gaps().last_report(me) == sent.id)
         };
         if let Some(sent) = self.sent.take_if(is_applied) {
-            self.recovered.take_if(|(data, _)| Some(*data) == sent.recovered);
-            self.show(region);
+            self.recovered.take_if(|(dataset_id, _)| Some(*dataset_id) == sent.recovered);
+            self.publish_gaps(region);
             self.replicas.confirm(&sent.fates);
         }
     }
 
-    /// Tells the host and the metrics which gaps the log has.
-    fn show(&self, region: &Region<impl Log, impl RegionStore>) {
+    /// Tells the replicas' host and the metrics which gaps the log has.
+    fn publish_gaps(&self, region: &Region<impl Log, impl RegionStore>) {
         let (core, pool) = (region.core(), region.pool());
         let own = pool.usage_gaps().all().filter(|gap| gap.region == *region.name());
         let of_replicas = own.filter_map(|gap| match gap.cause {
             GapCause::Replica(entry) => Some((entry, gap.is_open())),
             _ => None,
         });
-        self.replicas.set_in_log(of_replicas.collect());
+        self.replicas.set_gaps_in_log(of_replicas.collect());
         let open = pool.usage_gaps().all().filter(|gap| gap.is_open()).count();
         core.metrics().usage_open_gaps.set(i64::try_from(open).unwrap_or(i64::MAX));
         // A gap that is about to be withdrawn raises no alert.
@@ -124,7 +125,7 @@ impl GapReports {
     }
 
     /// Whether the log has all usage of a region that leaves, or a gap for it, and no more can come.
-    pub(crate) async fn has_told_all(
+    pub(crate) async fn has_reported_all(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
         usage: &UsageReports,
@@ -135,9 +136,9 @@ impl GapReports {
             |(me, _)| region.pool().cluster().knows_dataset(me) && !region.pool().awaits_recount(me);
         let is_quiet = region.joined().is_some_and(is_known)
             && core.replicas().has_enforced_version(core.active().version, region.session())
-            && !(core.has_backlog() || core.first_window_in_debt().is_some() || usage.is_held)
+            && !(core.has_backlog() || core.first_window_in_debt().is_some() || usage.holds_windows_open)
             && core.gaps().unlogged().is_none()
-            && usage.copies.of_lost_data(1).is_none()
+            && usage.copies.of_lost_dataset(1).is_none()
             && store
                 .unreported(1, Listing::Oldest)
                 .await
@@ -176,7 +177,8 @@ impl GapReports {
         usage: &mut UsageReports,
     ) -> Option<Vec<Op>> {
         let (me, epoch) = region.joined()?;
-        let RecoveredTotals { data, mut counts, .. } = self.totals.of_present_data(region, &self.replicas)?;
+        let RecoveredTotals { dataset_id, mut counts, .. } =
+            self.totals.of_present_dataset(region, &self.replicas)?;
         if counts.is_empty() {
             return None;
         }
@@ -185,7 +187,12 @@ impl GapReports {
         usage.seq += 1;
         let (seq, periods) = (usage.seq, by_period(&region.pool(), &counts));
         let report = UsageReport { region: me, epoch, seq, periods, complete_until: Micros::ZERO };
-        usage.copies.follow(data, (epoch, seq), counts.iter().map(|count| (count.bucket, count.total)));
-        Some(ops_of(region, Op::ReportFormerUsage(Box::new(report), data), (data, &counts), None))
+        usage.copies.follow(dataset_id, (epoch, seq), counts.iter().map(|count| (count.bucket, count.total)));
+        Some(ops_with_report(
+            region,
+            Op::ReportFormerUsage(Box::new(report), dataset_id),
+            (dataset_id, &counts),
+            None,
+        ))
     }
 }

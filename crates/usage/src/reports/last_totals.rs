@@ -4,8 +4,6 @@
 //! answers. Otherwise the gap stays as it is.
 
 use super::of_replicas::ReplicaUsage;
-use crate::pace::LastOccurrence;
-use crate::region::Region;
 use bytes::Bytes;
 use quorate_pool::COUNTS_EXACTLY;
 use quorate_quota::amount::Micros;
@@ -13,17 +11,19 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::estimates::EstimateLabel;
 use quorate_quota::usage::{UsageLabel, Values};
 use quorate_raft::Log;
+use quorate_region::Region;
+use quorate_region::pace::LastOccurrence;
 use quorate_store::resend::{Answers, LastAnswer};
 use quorate_store::{Listing, RegionStore, Session, StoredCount};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How often the member asks its store how far the reports have come.
-const LOOK_EVERY: Micros = Micros::seconds(1);
+/// How often the member asks its store for the age of the oldest unreported count.
+const POLL_EVERY: Micros = Micros::seconds(1);
 /// The daemons' estimates of the store's clock agree this well.
 const CLOCK_ERROR: Micros = Micros::millis(50);
 /// A member that finds existing data has heard of all its replicas, running or not, after this time.
-const HEARD_WITHIN: Micros = Micros::seconds(4);
-/// Answers from lost data reach their requests within this time.
+const REPLICAS_HEARD_WITHIN: Micros = Micros::seconds(4);
+/// After a store has lost its data, the answers that it had already sent arrive within this time.
 pub const ANSWERED_WITHIN: Micros = Micros::millis(500);
 /// How long the member waits for its replicas' answers.
 const COLLECTED_WITHIN: Micros = Micros::seconds(8);
@@ -46,19 +46,20 @@ struct WatchedDataset {
     knew_replicas: bool,
 }
 
-/// The last totals of a dataset, as far as the log may lack them.
+/// The last totals of a dataset that the log may lack.
 #[derive(Debug, Default)]
 pub(super) struct RecoveredTotals {
-    pub data: u64,
+    pub dataset_id: u64,
     pub counts: Vec<StoredCount>,
     /// The buckets whose rows of usage may still be wrong.
     pub doubted: Vec<BucketId>,
 }
 
+/// Watches the store's dataset, to recover its last totals if it is lost.
 #[derive(Default)]
 pub(super) struct LastTotals {
     watched: Option<WatchedDataset>,
-    looked: LastOccurrence,
+    last_poll: LastOccurrence,
     /// The dataset that was lost, and when the member noticed the loss.
     lost: Option<(WatchedDataset, Micros)>,
 }
@@ -93,7 +94,7 @@ impl LastTotals {
     }
 
     /// The totals of the present data, for a member that stops while its store is away.
-    pub(super) fn of_present_data(
+    pub(super) fn of_present_dataset(
         &self,
         region: &Region<impl Log, impl RegionStore>,
         replicas: &ReplicaUsage,
@@ -102,6 +103,7 @@ impl LastTotals {
         recover(region, watched, replicas.answers(watched.session.dataset_id, watched.reported_until)?)
     }
 
+    /// Records how far the current dataset is reported, if its totals could be recovered after a loss.
     async fn watch(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -122,15 +124,15 @@ impl LastTotals {
             self.watched = None;
             return;
         }
-        if self.looked.is_within(LOOK_EVERY, now) {
+        if self.last_poll.is_within(POLL_EVERY, now) {
             return;
         }
-        self.looked.set(now);
+        self.last_poll.set(now);
         let asked_at = store.now();
         let Ok(unreported) = store.unreported(0, Listing::Oldest).await else { return };
         let since = if session.kept { asked_at } else { Micros::ZERO };
         let since = self.watched.map_or(since, |watched| watched.since);
-        let has_heard = !core.replicas().are_expected() || asked_at >= since + HEARD_WITHIN;
+        let has_heard = !core.replicas().are_expected() || asked_at >= since + REPLICAS_HEARD_WITHIN;
         let reported_until = asked_at - unreported.backlog - CLOCK_ERROR;
         let knew_replicas = has_heard && !replicas.is_in_doubt();
         self.watched =
@@ -194,7 +196,7 @@ fn merge(
     let count =
         |(bucket, last): (_, LastAnswer)| StoredCount { bucket, total: last.total, label: last.label };
     RecoveredTotals {
-        data: of.session.dataset_id,
+        dataset_id: of.session.dataset_id,
         counts: latest.into_iter().map(count).collect(),
         doubted: doubted.difference(&estimates).copied().collect(),
     }

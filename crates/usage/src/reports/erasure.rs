@@ -2,44 +2,48 @@
 //! name. `pool/apply/erase.rs` has all steps of an erasure.
 
 use super::{ReportedDataset, UsageReports};
-use crate::region::Region;
 use bytes::Bytes;
 use quorate_pool::{ConfirmErasures, ErasedNames, Op, RegionId};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_raft::Log;
+use quorate_region::Region;
 use quorate_store::{CountPage, CountStatus, KeyCursor, RegionStore, Session, StoreError, StoredCount};
 use tokio::task::JoinSet;
+
+/// The log target. Operators filter by it, so it differs from the module's name.
+const LOG_TARGET: &str = "quorate::leases::usage::erasure";
 
 /// The time before a search that has failed or come too early begins again.
 const SEARCH_AGAIN_AFTER: Micros = Micros::seconds(2);
 /// The time between two confirmations of one search, if the pool has not taken the first.
 const CONFIRM_AGAIN_AFTER: Micros = Micros::seconds(1);
 
-/// One search of the store, for all erasures up to a `number`.
+/// One search of the store for the counts of erased customers. It covers all erasures up to `number`.
 #[derive(Clone, Debug)]
-pub(super) struct Search {
+pub(super) struct ErasureSearch {
     names: ErasedNames,
     number: u64,
     session: Session,
-    /// When the search began, no charge from before the erasures could still reach the store. So none need
-    /// follow.
+    /// No charge from before the erasures could still reach the store when the search began, so no further
+    /// search is needed.
     is_last: bool,
 }
 
+/// The progress in deleting erased customers' counts.
 #[derive(Debug, Default)]
 pub(super) struct Eraser {
-    running: JoinSet<Result<Search, StoreError>>,
+    running: JoinSet<Result<ErasureSearch, StoreError>>,
     /// A finished search, kept until the pool has its confirmation. Searching again would delete what a
     /// customer who has come back has used since.
-    done: Option<Search>,
+    done: Option<ErasureSearch>,
     is_confirmation_due: bool,
     next_at: Micros,
 }
 
 impl Eraser {
     /// The search to confirm with the next report, if any.
-    pub(super) fn take_done(&mut self, session: Session) -> Option<Search> {
+    pub(super) fn take_done(&mut self, session: Session) -> Option<ErasureSearch> {
         let is_due = std::mem::take(&mut self.is_confirmation_due);
         self.done.clone().filter(|search| is_due && search.session == session)
     }
@@ -56,7 +60,11 @@ impl UsageReports {
     ) {
         if let Some(result) = self.eraser.running.try_join_next() {
             let search = result.ok().and_then(|searched| {
-                searched.inspect_err(|error| quorate_logging::debug!(%error, "an erasure must wait")).ok()
+                searched
+                    .inspect_err(
+                        |error| quorate_logging::debug!(target: LOG_TARGET, %error, "an erasure must wait"),
+                    )
+                    .ok()
             });
             self.eraser.done = search.filter(|search| search.is_last);
             self.eraser.next_at = if self.eraser.done.is_some() { now } else { now + SEARCH_AGAIN_AFTER };
@@ -78,10 +86,11 @@ impl UsageReports {
         let (number, known) = (pool.erasures().last(), pool.erasures().buckets_due_in(me).collect());
         drop(pool);
         // Backlogs that wait for the store have the name too. Replicas send theirs soon after an outage.
-        let has_just_resumed = !self.answered.is_within(super::LATE_MAX, now);
+        let has_just_resumed = !self.store_answered.is_within(super::USAGE_DELAY_MAX, now);
         let awaits_replicas =
             core.replicas().are_expected() && (has_just_resumed || self.awaits_deferred(core, |_| true, now));
-        let search = Search { names, number, session, is_last: !core.has_backlog() && !awaits_replicas };
+        let search =
+            ErasureSearch { names, number, session, is_last: !core.has_backlog() && !awaits_replicas };
         let store = region.session_store();
         self.eraser.running.spawn(async move { delete(&store, &search.names, known).await.map(|()| search) });
     }
@@ -92,12 +101,12 @@ impl UsageReports {
         region: &Region<impl Log, impl RegionStore>,
         (me, epoch): (RegionId, u64),
         session: Session,
-        Search { names, number, .. }: Search,
+        ErasureSearch { names, number, .. }: ErasureSearch,
         now: Micros,
     ) {
         self.copies.erase(|bucket, label| names.in_label(bucket, label));
-        let about = ReportedDataset::Store { data: session.dataset_id, gap: None };
-        self.report(region, (me, epoch), session, (about, Vec::new(), now), Micros::ZERO, now);
+        let dataset = ReportedDataset::Store { dataset_id: session.dataset_id, gap: None };
+        self.report(region, (me, epoch), session, (dataset, Vec::new(), now), Micros::ZERO, now);
         let confirm = ConfirmErasures { region: me, epoch, seq: self.seq, number };
         self.unsent.iter_mut().for_each(|unsent| unsent.report.push(Op::ConfirmErasures(confirm)));
     }
@@ -113,6 +122,7 @@ async fn delete(
     while let Some(from) = cursor {
         let CountPage::Found { mut counts, next, .. } = store.find_counts(from).await? else {
             quorate_logging::warn!(
+                target: LOG_TARGET,
                 "Redis refuses SCAN, so an erasure deletes only counts that had a row of usage; allow SCAN"
             );
             let count = |bucket| StoredCount { bucket, total: 0, label: Bytes::new() };

@@ -1,5 +1,6 @@
-//! Checks in the background that the books of each bucket with usage balance, and has the pool correct those
-//! that do not.
+//! Checks in the background that the *books* of each bucket with usage balance: what it has left and what it
+//! has used must add up to its limit. Has the pool correct those that do not. A *drift* is what a store's
+//! bucket lacks beyond its counted usage.
 //!
 //! The pool's [`Statement`] relies on each store's bucket and count agreeing. So every member walks over the
 //! rows of usage, and reads both in its own store.
@@ -16,18 +17,20 @@ mod reading;
 
 pub use self::reading::{StoreBalance, read_buckets};
 
-use super::borrowed::Borrowed;
-use super::borrower::MaintenanceRequest;
-use super::region::Region;
+use crate::Leases;
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{KEEPS_BOOKS, Op, Pool, Reconcile, Reconciled, RegionId, Statement};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_raft::Log;
+use quorate_region::Region;
 use quorate_store::RegionStore;
 use quorate_telemetry::metrics::PolicyLabel;
 use std::collections::BTreeMap;
+
+/// The log target. Operators filter by it, so it differs from the module's name.
+const LOG_TARGET: &str = "quorate::leases::books";
 
 /// The most rows of usage that one step reads, and the most suspect buckets.
 const PAGE: usize = 256;
@@ -36,22 +39,24 @@ const STEP_GAP: Micros = Micros::millis(200);
 const PASS_GAP: Micros = Micros::seconds(5);
 /// The time between two readings of a suspect bucket. A request that spans shards charges its bucket before
 /// its count, and has done both within this time.
-const IDLE_FOR: Micros = Micros::seconds(2);
+const REREAD_AFTER: Micros = Micros::seconds(2);
 /// How long a corrected bucket is still checked, since a late refund or a resent call may yet change it.
 const WATCHED_FOR: Micros = Micros::seconds(70);
 const SUSPECTS_MAX: usize = 16_384;
 /// The most policies that get series in the metrics of unbalanced books.
 const SERIES_MAX: usize = 100;
 
+/// Compares the store's buckets with the pool's statements, a page at a time.
 #[derive(Debug, Default)]
 pub(super) struct Reconciler {
     next_at: Micros,
     pass: BooksPass,
-    /// The next step looks at the advances after this bucket.
+    /// The bucket after which [`Self::return_for_credit`] continues.
     advances_after: Option<BucketId>,
     suspects: BTreeMap<BucketId, Suspect>,
 }
 
+/// One walk over all rows of usage.
 #[derive(Debug, Default)]
 struct BooksPass {
     began: Option<Micros>,
@@ -66,7 +71,9 @@ struct BooksPass {
 struct Suspect {
     policy: u32,
     due: Micros,
+    /// The bucket is read again until this time, even without a mismatch.
     until: Micros,
+    /// The mismatch that the last reading found.
     seen: Option<BooksMismatch>,
 }
 
@@ -77,7 +84,8 @@ struct BooksMismatch {
     /// The region's allotment as the pool counts it.
     on_record: Tokens,
     /// The store has more tokens than the record shows: a crash has kept the region from reporting a refund.
-    has_untold_refund: bool,
+    has_unreported_refund: bool,
+    /// The drift that the region last reported to the pool.
     stated_drift: Tokens,
     /// The difference in the bucket's statement. Zero unless this region may have the pool correct it now.
     difference: Tokens,
@@ -95,38 +103,52 @@ impl Reconciler {
     pub(super) async fn next(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
-        borrowed: &mut Borrowed,
+        leases: &mut impl Leases,
         now: Micros,
     ) -> Option<Op> {
-        if now < self.next_at || borrowed.is_behind(now) || planted(Bug::BooksNotChecked) {
+        if now < self.next_at || leases.is_behind(now) || planted(Bug::BooksNotChecked) {
             return None;
         }
         self.next_at = now + STEP_GAP;
-        let ((me, _), data) = (region.joined()?, region.session()?.dataset_id);
+        let ((me, _), dataset_id) = (region.joined()?, region.session()?.dataset_id);
         let (gaps, due) = {
             let pool = region.pool();
             // Until the region has described its data, the pool does not know which reserves it has.
-            let gaps = pool.cluster().gaps_of(me, data)?;
+            let gaps = pool.cluster().gaps_of(me, dataset_id)?;
             (region.is_attached() && !region.core().link().is_cut_off()).then_some(())?;
-            self.return_for_credit(region, (&pool, me), borrowed, now);
+            self.return_for_credit(region, (&pool, me), leases, now);
             (gaps, self.due(region, &pool, now))
         };
         let read = read_buckets(region.core(), &region.session_store(), gaps, due).await.ok()?;
         let (pool, mut buckets) = (region.pool(), Vec::new());
-        for (found, reading) in read {
-            let Some(finding) = self.confirm(region, (&pool, me), (found, reading), now) else { continue };
-            let is_on_record = finding.on_record == reading.allotted;
-            if !is_on_record || finding.has_untold_refund {
-                renew(region, (&pool, me), borrowed, (found.policy, found.bucket, found.window), now);
+        for (statement, reading) in read {
+            let Some(mismatch) = self.confirm(region, (&pool, me), (statement, reading), now) else {
+                continue;
+            };
+            let is_on_record = mismatch.on_record == reading.allotted;
+            if !is_on_record || mismatch.has_unreported_refund {
+                renew(
+                    region,
+                    (&pool, me),
+                    leases,
+                    (statement.policy, statement.bucket, statement.window),
+                    now,
+                );
             }
-            let is_off = finding.difference != Tokens::ZERO || finding.stated_drift != reading.drift;
+            let is_off = mismatch.difference != Tokens::ZERO || mismatch.stated_drift != reading.drift;
             if is_on_record && is_off && pool.cluster().feature_level() >= KEEPS_BOOKS {
-                log(region, &pool, found, finding);
-                let (drift, former_drift) = (reading.drift, finding.stated_drift);
-                buckets.push(Reconciled { policy: found.policy, bucket: found.bucket, drift, former_drift });
+                log_correction(region, &pool, statement, mismatch);
+                let (drift, former_drift) = (reading.drift, mismatch.stated_drift);
+                buckets.push(Reconciled {
+                    policy: statement.policy,
+                    bucket: statement.bucket,
+                    drift,
+                    former_drift,
+                });
             }
         }
-        (!buckets.is_empty()).then(|| Op::Reconcile(Box::new(Reconcile { region: me, data, buckets })))
+        (!buckets.is_empty())
+            .then(|| Op::Reconcile(Box::new(Reconcile { region: me, data: dataset_id, buckets })))
     }
 
     /// Schedules the return of quotas' tokens that the pool needs to repay credit. The log announces these
@@ -135,13 +157,13 @@ impl Reconciler {
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
         (pool, me): (&Pool, RegionId),
-        borrowed: &mut Borrowed,
+        leases: &mut impl Leases,
         now: Micros,
     ) {
         let page = Vec::from_iter(pool.advanced_after(self.advances_after).take(PAGE));
         self.advances_after = page.get(PAGE - 1).copied();
         for held in page.into_iter().filter_map(|id| pool.must_return_for_credit(id, me)) {
-            renew(region, (pool, me), borrowed, held, now);
+            renew(region, (pool, me), leases, held, now);
         }
     }
 
@@ -153,21 +175,21 @@ impl Reconciler {
         (Statement { policy, bucket, .. }, reading): (Statement, StoreBalance),
         now: Micros,
     ) -> Option<BooksMismatch> {
-        let found = pool.statement(policy, bucket)?;
-        let is_due = found.difference != Tokens::ZERO
-            && found.is_proven
+        let statement = pool.statement(policy, bucket)?;
+        let is_due = statement.difference != Tokens::ZERO
+            && statement.is_proven
             && region.raft().is_leader()
             && pool.may_reconcile(policy);
-        let finding = BooksMismatch {
+        let mismatch = BooksMismatch {
             reading,
             on_record: pool.allotment(bucket, me, region.epoch()?)?,
-            has_untold_refund: pool.record(bucket, me).is_some_and(|own| reading.level > own.unspent()),
+            has_unreported_refund: pool.record(bucket, me).is_some_and(|own| reading.level > own.unspent()),
             stated_drift: pool.stated_drift(bucket, me),
-            difference: if is_due { found.difference } else { Tokens::ZERO },
+            difference: if is_due { statement.difference } else { Tokens::ZERO },
         };
         if !is_due
-            && !finding.has_untold_refund
-            && (finding.on_record, finding.stated_drift) == (reading.allotted, reading.drift)
+            && !mismatch.has_unreported_refund
+            && (mismatch.on_record, mismatch.stated_drift) == (reading.allotted, reading.drift)
         {
             self.suspects.get_mut(&bucket)?.seen = None;
             return None;
@@ -175,12 +197,12 @@ impl Reconciler {
         self.suspect([(policy, bucket)], now);
         let suspect = self.suspects.get_mut(&bucket)?;
         if suspect.seen.is_none() {
-            suspect.due = now + IDLE_FOR;
+            suspect.due = now + REREAD_AFTER;
         }
-        let is_confirmed = suspect.seen.replace(finding) == Some(finding);
+        let is_confirmed = suspect.seen.replace(mismatch) == Some(mismatch);
         // Watch only these for longer: a busy bucket's allotment is often just in flight, and can wait for
         // the next pass.
-        if is_confirmed || finding.stated_drift != reading.drift || is_due {
+        if is_confirmed || mismatch.stated_drift != reading.drift || is_due {
             suspect.until = now + WATCHED_FOR;
         }
         is_confirmed.then(|| suspect.seen.take()).flatten()
@@ -195,15 +217,17 @@ impl Reconciler {
     ) -> Vec<Statement> {
         let mut all = self.next_rows(region, pool, now);
         // The pass must not read a suspect before its time.
-        all.retain(|found| !self.suspects.contains_key(&found.bucket));
+        all.retain(|statement| !self.suspects.contains_key(&statement.bucket));
         let due = self.suspects.iter().filter(|(_, suspect)| suspect.due <= now).take(PAGE);
         for (bucket, Suspect { policy, until, seen, due }) in Vec::from_iter(due.map(|(at, of)| (*at, *of))) {
-            let found = pool.statement(policy, bucket).filter(|_| due <= until || seen.is_some());
-            match found {
-                Some(_) => self.suspects.insert(bucket, Suspect { policy, until, seen, due: now + IDLE_FOR }),
+            let statement = pool.statement(policy, bucket).filter(|_| due <= until || seen.is_some());
+            match statement {
+                Some(_) => {
+                    self.suspects.insert(bucket, Suspect { policy, until, seen, due: now + REREAD_AFTER })
+                }
                 None => self.suspects.remove(&bucket),
             };
-            all.extend(found);
+            all.extend(statement);
         }
         all
     }
@@ -226,42 +250,44 @@ impl Reconciler {
             (pool.statements(), Vec::from_iter(pool.usage().rows(None, pass.after).take(PAGE)));
         pass.after = rows.get(PAGE - 1).map(|row| row.bucket);
         let all = Vec::from_iter(rows.iter().filter_map(|row| statements.of(row)));
-        for found in all.iter().filter(|found| found.difference != Tokens::ZERO) {
-            let (buckets, lacking) = pass.unbalanced.entry(found.policy).or_default();
-            (*buckets, *lacking) = (*buckets + 1, *lacking + found.difference.or_zero());
+        for statement in all.iter().filter(|statement| statement.difference != Tokens::ZERO) {
+            let (buckets, lacking) = pass.unbalanced.entry(statement.policy).or_default();
+            (*buckets, *lacking) = (*buckets + 1, *lacking + statement.difference.or_zero());
         }
         if pass.after.is_none() {
-            show(region, pool, &std::mem::take(&mut pass.unbalanced));
+            publish_metrics(region, pool, &std::mem::take(&mut pass.unbalanced));
         }
         all
     }
 }
 
+/// Has the lease loop send a lease request for this bucket, which brings its record up to date.
 fn renew(
     region: &Region<impl Log, impl RegionStore>,
     (pool, me): (&Pool, RegionId),
-    borrowed: &mut Borrowed,
+    leases: &mut impl Leases,
     (policy, bucket, window): (u32, BucketId, Window),
     now: Micros,
 ) {
     let level = pool.reach(policy, bucket, pool.raft_time(), me).level();
     if let Some(demand) = region.core().demand().get_or_insert(policy, bucket, Some(window), level) {
-        borrowed.track(demand, now);
-        if let Some(tracked) =
-            borrowed.get_mut(&bucket).filter(|tracked| !tracked.borrower.awaits_answer(now))
-        {
-            tracked.borrower.assign(MaintenanceRequest::Renew);
-        }
+        leases.renew(demand, now);
     }
 }
 
-fn log(region: &Region<impl Log, impl RegionStore>, pool: &Pool, found: Statement, finding: BooksMismatch) {
-    let Some(row) = pool.usage().row(found.bucket) else { return };
-    let tokens = (finding.difference + finding.reading.drift - finding.stated_drift).0;
+fn log_correction(
+    region: &Region<impl Log, impl RegionStore>,
+    pool: &Pool,
+    statement: Statement,
+    mismatch: BooksMismatch,
+) {
+    let Some(row) = pool.usage().row(statement.bucket) else { return };
+    let tokens = (mismatch.difference + mismatch.reading.drift - mismatch.stated_drift).0;
     let values = Vec::from_iter(row.values.entries().map(|(key, value)| format!("{key}={value}"))).join(", ");
     region.core().metrics().books_mended.inc();
     let policy = &*row.period.policy;
     quorate_logging::info!(
+        target: LOG_TARGET,
         policy,
         values,
         tokens,
@@ -269,7 +295,12 @@ fn log(region: &Region<impl Log, impl RegionStore>, pool: &Pool, found: Statemen
     );
 }
 
-fn show(region: &Region<impl Log, impl RegionStore>, pool: &Pool, unbalanced: &BTreeMap<u32, (u64, Tokens)>) {
+/// Sets the metrics of unbalanced books, by policy.
+fn publish_metrics(
+    region: &Region<impl Log, impl RegionStore>,
+    pool: &Pool,
+    unbalanced: &BTreeMap<u32, (u64, Tokens)>,
+) {
     let named = pool.policies().filter(|_| !unbalanced.is_empty()).filter_map(|view| {
         Some((PolicyLabel { policy: view.policy.name.to_string() }, *unbalanced.get(&view.id)?))
     });

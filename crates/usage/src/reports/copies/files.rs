@@ -1,8 +1,8 @@
-//! Keeps the copies in the data folder: whole in one file, and the changes since in a second.
+//! Keeps the copies in the data folder: a snapshot in one file, and the changes since in a second.
 //!
-//! The file of changes begins with the checksum of the whole file. Each change follows with its length and
-//! its checksum. So a crash leaves the copies as they were after some change, with the report that they
-//! followed then.
+//! The file of changes begins with the snapshot's checksum. Each change follows with its length and its
+//! checksum. So a crash leaves the copies as they were after some change, with the `current_through` of that
+//! moment.
 
 use super::{CopyChange, DatasetCopy, LabelledTotal, ReportId, bytes_of};
 use quorate_quota::usage::UsageLabel;
@@ -15,10 +15,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-const WHOLE: &str = "unreported";
-const CHANGES: &str = "unreported.changes";
+const SNAPSHOT_FILE: &str = "unreported";
+const CHANGES_FILE: &str = "unreported.changes";
 /// Copies below this size are written whole each time.
-const SMALL_BYTES: usize = 256 * 1_024;
+const WRITTEN_WHOLE_BELOW: usize = 256 * 1_024;
 /// The bytes in the file of changes for a count that is removed from a copy.
 const BUCKET_BYTES: usize = 17;
 /// After a failure, the next write waits for this long.
@@ -27,27 +27,29 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// One dataset's copied counts on disk. This is a stored format.
 #[derive(Serialize, Deserialize)]
 struct StoredCopy {
-    data: u64,
-    follows: ReportId,
+    dataset_id: u64,
+    current_through: ReportId,
     counts: Vec<LabelledTotal>,
 }
 
+/// Saves the copies to disk in the background.
 #[derive(Debug)]
-pub(super) struct Files {
-    writer: Arc<Writer>,
+pub(super) struct CopyFiles {
+    writer: Arc<CopyWriter>,
     /// The bytes of the changes since the copies were last saved whole.
     changed_bytes: usize,
 }
 
 #[derive(Debug)]
-struct Writer {
+struct CopyWriter {
     data_dir: PathBuf,
     whole: DataFile,
-    queue: Mutex<Queue>,
+    queue: Mutex<WriteQueue>,
 }
 
+/// What the background thread has yet to write.
 #[derive(Debug, Default)]
-struct Queue {
+struct WriteQueue {
     whole: Option<Vec<DatasetCopy>>,
     /// The changes to write after `whole`.
     changes: Vec<CopyChange>,
@@ -59,11 +61,11 @@ struct Queue {
     may_append: bool,
 }
 
-impl Files {
+impl CopyFiles {
     /// Opens the files in `data_dir`, and returns the copies that an earlier daemon has left there.
     pub(super) fn open(data_dir: &Path) -> (Self, Vec<DatasetCopy>) {
-        let whole = DataFile::new(data_dir, WHOLE);
-        let writer = Writer { data_dir: data_dir.to_owned(), whole, queue: Mutex::default() };
+        let whole = DataFile::new(data_dir, SNAPSHOT_FILE);
+        let writer = CopyWriter { data_dir: data_dir.to_owned(), whole, queue: Mutex::default() };
         let stored: Vec<StoredCopy> =
             if let Content::Value(all) = writer.whole.read() { all } else { Vec::new() };
         let mut all = Vec::from_iter(stored.into_iter().map(DatasetCopy::from));
@@ -74,7 +76,7 @@ impl Files {
         (Self { writer: Arc::new(writer), changed_bytes: 0 }, all)
     }
 
-    /// See [`Copies::changes`](super::Copies::changes).
+    /// See [`UnreportedCopies::changes`](super::UnreportedCopies::changes).
     pub(super) fn changes(&self) -> (u64, u64) {
         let queue = self.writer.queue();
         (queue.queued, queue.done)
@@ -93,7 +95,7 @@ impl Files {
         let bytes = change.counts.iter().map(|(_, count)| BUCKET_BYTES + bytes_of(count.as_ref()));
         self.changed_bytes += BUCKET_BYTES + bytes.sum::<usize>();
         let whole_bytes: usize = all.iter().map(|copy| copy.bytes).sum();
-        if whole_bytes < SMALL_BYTES
+        if whole_bytes < WRITTEN_WHOLE_BELOW
             || self.changed_bytes > 2 * whole_bytes
             || !self.writer.queue().may_append
         {
@@ -102,7 +104,7 @@ impl Files {
         self.enqueue(|queue| queue.changes.push(change));
     }
 
-    fn enqueue(&self, add: impl FnOnce(&mut Queue)) {
+    fn enqueue(&self, add: impl FnOnce(&mut WriteQueue)) {
         let mut queue = self.writer.queue();
         add(&mut queue);
         queue.queued += 1;
@@ -113,8 +115,8 @@ impl Files {
     }
 }
 
-impl Writer {
-    fn queue(&self) -> MutexGuard<'_, Queue> {
+impl CopyWriter {
+    fn queue(&self) -> MutexGuard<'_, WriteQueue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -149,7 +151,7 @@ impl Writer {
         if self.whole.write_now(&content) == Written::Not {
             return false;
         }
-        let removed = fs::remove_file(self.data_dir.join(CHANGES));
+        let removed = fs::remove_file(self.data_dir.join(CHANGES_FILE));
         removed.err().is_none_or(|error| error.kind() == io::ErrorKind::NotFound)
     }
 
@@ -158,7 +160,7 @@ impl Writer {
             return Ok(());
         }
         let mut file =
-            File::options().append(true).create(true).mode(0o600).open(self.data_dir.join(CHANGES))?;
+            File::options().append(true).create(true).mode(0o600).open(self.data_dir.join(CHANGES_FILE))?;
         let is_new = file.metadata()?.len() == 0;
         let mut bytes = if is_new { self.checksum_of_whole()?.to_vec() } else { Vec::new() };
         for change in changes {
@@ -174,12 +176,12 @@ impl Writer {
 
     fn checksum_of_whole(&self) -> io::Result<[u8; 4]> {
         let mut checksum = [0; 4];
-        File::open(self.data_dir.join(WHOLE))?.read_exact(&mut checksum).map(|()| checksum)
+        File::open(self.data_dir.join(SNAPSHOT_FILE))?.read_exact(&mut checksum).map(|()| checksum)
     }
 
     /// The saved changes, up to the first that is torn or damaged.
     fn read_changes(&self) -> Option<Vec<CopyChange>> {
-        let bytes = fs::read(self.data_dir.join(CHANGES)).ok()?;
+        let bytes = fs::read(self.data_dir.join(CHANGES_FILE)).ok()?;
         let mut rest = bytes.strip_prefix(&self.checksum_of_whole().ok()?)?;
         let next = || {
             let (length, after) = rest.split_first_chunk::<4>()?;
@@ -195,13 +197,13 @@ impl Writer {
 impl From<&DatasetCopy> for StoredCopy {
     fn from(copy: &DatasetCopy) -> Self {
         let counts = copy.counts.into_iter().map(|(_, count)| count.clone()).collect();
-        Self { data: copy.data, follows: copy.follows, counts }
+        Self { dataset_id: copy.dataset_id, current_through: copy.current_through, counts }
     }
 }
 
 impl From<StoredCopy> for DatasetCopy {
-    fn from(StoredCopy { data, follows, counts }: StoredCopy) -> Self {
-        let mut copy = Self { data, follows, ..Self::default() };
+    fn from(StoredCopy { dataset_id, current_through, counts }: StoredCopy) -> Self {
+        let mut copy = Self { dataset_id, current_through, ..Self::default() };
         for count in counts {
             if let Some(label) = UsageLabel::decode(&count.1) {
                 copy.set(label.bucket, Some(count));

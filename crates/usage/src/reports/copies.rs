@@ -1,12 +1,12 @@
 //! Copies the store's unreported counts while reports do not keep up, so that they outlive its data.
 //!
-//! A copy is at least as new as every report up to the one that it *follows*, because each report renews it.
-//! If the pool has a later one, as from a standby, nobody knows which total is right. The copy is then
-//! dropped: a refund must not come back.
+//! Each report updates the copy, so its totals are at least as new as those of every report up to
+//! `current_through`. If the pool has a later report, as from a standby, nobody knows which total is right.
+//! The copy is then dropped, since reporting an older total could undo a refund.
 
 mod files;
 
-use self::files::Files;
+use self::files::CopyFiles;
 use super::ReportId;
 use bytes::Bytes;
 use quorate_quota::bucket::BucketId;
@@ -18,8 +18,8 @@ use std::sync::Arc;
 
 /// The memory of a count without its label.
 const COUNT_BYTES: usize = 80;
-/// The `follows` of a lost dataset's copy, which no later report can overtake.
-const FINAL: ReportId = (u64::MAX, u64::MAX);
+/// The `current_through` of a lost dataset's copy. No later report can make that copy outdated.
+const LOST_DATASET: ReportId = (u64::MAX, u64::MAX);
 
 /// A total with its encoded [`UsageLabel`](quorate_quota::usage::UsageLabel).
 type LabelledTotal = (i64, Arc<[u8]>);
@@ -27,8 +27,9 @@ type LabelledTotal = (i64, Arc<[u8]>);
 /// Unreported counts of one dataset. Clones are cheap.
 #[derive(Clone, Debug, Default)]
 struct DatasetCopy {
-    data: u64,
-    follows: ReportId,
+    dataset_id: u64,
+    /// The copy's totals are at least as new as those of every report up to this one.
+    current_through: ReportId,
     counts: SharedMap<BucketId, LabelledTotal>,
     bytes: usize,
     /// The nonce of the session that may add to this copy. A report of an earlier session may still be on its
@@ -40,7 +41,7 @@ struct DatasetCopy {
 #[derive(Debug, Serialize, Deserialize)]
 struct CopyChange {
     copy: usize,
-    follows: ReportId,
+    current_through: ReportId,
     counts: Vec<(BucketId, Option<LabelledTotal>)>,
 }
 
@@ -59,7 +60,7 @@ impl DatasetCopy {
     }
 
     fn apply(&mut self, change: &CopyChange) {
-        self.follows = change.follows;
+        self.current_through = change.current_through;
         change.counts.iter().for_each(|(bucket, count)| self.set(*bucket, count.clone()));
     }
 
@@ -68,17 +69,18 @@ impl DatasetCopy {
     }
 }
 
+/// The member's copies of the counts that the log lacks, by dataset.
 #[derive(Debug, Default)]
-pub(super) struct Copies {
+pub(super) struct UnreportedCopies {
     /// Where the copies are saved. With `None` they end with the daemon.
-    files: Option<Files>,
+    files: Option<CopyFiles>,
     /// The copies, oldest first. A dataset has several only until the next [review](Self::review).
     all: Vec<DatasetCopy>,
 }
 
-impl Copies {
+impl UnreportedCopies {
     pub(super) fn open(data_dir: &Path) -> Self {
-        let (files, all) = Files::open(data_dir);
+        let (files, all) = CopyFiles::open(data_dir);
         Self { files: Some(files), all }
     }
 
@@ -89,22 +91,27 @@ impl Copies {
 
     /// The number of the last change, and that of the last one which the disk has taken or refused.
     pub(super) fn changes(&self) -> (u64, u64) {
-        self.files.as_ref().map_or((0, 0), Files::changes)
+        self.files.as_ref().map_or((0, 0), CopyFiles::changes)
     }
 
     /// Copies `counts` that were read in this `session`, after the report `last_read` and before any other.
     /// Without `room`, it only updates counts that are already copied.
     pub(super) fn add(&mut self, session: Session, last_read: ReportId, counts: &[StoredCount], room: bool) {
         let known = self.all.iter().position(|copy| copy.session == Some(session.nonce));
-        let new =
-            DatasetCopy { data: session.dataset_id, session: Some(session.nonce), ..Default::default() };
+        let new = DatasetCopy {
+            dataset_id: session.dataset_id,
+            session: Some(session.nonce),
+            ..Default::default()
+        };
         let copy = known.and_then(|at| self.all.get(at)).unwrap_or(&new);
         let is_news = |count: &&StoredCount| {
             !count.label.is_empty() && copy.total(&count.bucket).map_or(room, |total| total != count.total)
         };
         let copied = |count: &StoredCount| (count.bucket, Some((count.total, Arc::from(&*count.label))));
-        let (follows, counts) = (copy.follows.max(last_read), counts.iter().filter(is_news).map(copied));
-        let change = CopyChange { copy: known.unwrap_or(self.all.len()), follows, counts: counts.collect() };
+        let (current_through, counts) =
+            (copy.current_through.max(last_read), counts.iter().filter(is_news).map(copied));
+        let change =
+            CopyChange { copy: known.unwrap_or(self.all.len()), current_through, counts: counts.collect() };
         if known.is_some() {
             self.change(change);
         } else if !change.counts.is_empty() {
@@ -115,21 +122,24 @@ impl Copies {
         }
     }
 
-    /// Drops the copies that the `applied` report has overtaken, and merges those of one dataset. Call this
+    /// Drops the copies that are older than the `applied` report, and merges those of one dataset. Call this
     /// once the region has joined in this `session` and named its dataset, so that no other session's report
     /// is on its way.
     pub(super) fn review(&mut self, applied: ReportId, session: Session) {
         let mut has_changed = false;
         for mut copy in std::mem::take(&mut self.all) {
-            let is_lost = copy.data != session.dataset_id;
-            if copy.follows < applied {
+            let is_lost = copy.dataset_id != session.dataset_id;
+            if copy.current_through < applied {
                 has_changed = true;
-            } else if let Some(earlier) = self.all.iter_mut().find(|earlier| earlier.data == copy.data) {
+            } else if let Some(earlier) =
+                self.all.iter_mut().find(|earlier| earlier.dataset_id == copy.dataset_id)
+            {
                 copy.counts.into_iter().for_each(|(bucket, count)| earlier.set(*bucket, Some(count.clone())));
-                (earlier.follows, has_changed) = (earlier.follows.max(copy.follows), true);
+                (earlier.current_through, has_changed) =
+                    (earlier.current_through.max(copy.current_through), true);
             } else {
-                has_changed |= is_lost && copy.follows != FINAL;
-                copy.follows = if is_lost { FINAL } else { copy.follows };
+                has_changed |= is_lost && copy.current_through != LOST_DATASET;
+                copy.current_through = if is_lost { LOST_DATASET } else { copy.current_through };
                 copy.session = (!is_lost).then_some(session.nonce);
                 self.all.push(copy);
             }
@@ -139,29 +149,39 @@ impl Copies {
         }
     }
 
-    /// Renews the copy of the store's dataset `data` with the `totals` that the report `id` has of it. Call
-    /// this for every report, before it is sent.
-    pub(super) fn follow(&mut self, data: u64, id: ReportId, totals: impl Iterator<Item = (BucketId, i64)>) {
-        let Some((at, copy)) = self.of(data) else { return };
+    /// Renews the copy of the store's dataset `dataset_id` with the `totals` that the report `id` has of it.
+    /// Call this for every report, before it is sent.
+    pub(super) fn follow(
+        &mut self,
+        dataset_id: u64,
+        id: ReportId,
+        totals: impl Iterator<Item = (BucketId, i64)>,
+    ) {
+        let Some((at, copy)) = self.copy_of(dataset_id) else { return };
         let renewed = totals.filter_map(|(bucket, total)| {
             let (_, label) = copy.counts.get(&bucket).filter(|(copied, _)| *copied != total)?;
             Some((bucket, Some((total, Arc::clone(label)))))
         });
-        self.change(CopyChange { copy: at, follows: copy.follows.max(id), counts: renewed.collect() });
+        self.change(CopyChange {
+            copy: at,
+            current_through: copy.current_through.max(id),
+            counts: renewed.collect(),
+        });
     }
 
-    /// Drops from the copy of the dataset `data` all but these `counts`, which are all that is unreported.
-    pub(super) fn keep_only(&mut self, data: u64, counts: &[StoredCount]) {
-        let Some((at, copy)) = self.of(data) else { return };
+    /// Drops from the copy of the dataset `dataset_id` all but these `counts`, which are all that is
+    /// unreported.
+    pub(super) fn keep_only(&mut self, dataset_id: u64, counts: &[StoredCount]) {
+        let Some((at, copy)) = self.copy_of(dataset_id) else { return };
         let unreported = std::collections::BTreeSet::from_iter(counts.iter().map(|count| count.bucket));
         let reported = copy.counts.into_iter().filter(|(bucket, _)| !unreported.contains(bucket));
         let counts = reported.map(|(bucket, _)| (*bucket, None)).collect();
-        self.change(CopyChange { copy: at, follows: copy.follows, counts });
+        self.change(CopyChange { copy: at, current_through: copy.current_through, counts });
     }
 
-    /// Adds later `counts` of the lost dataset `data`. The next review joins them with its copy.
-    pub(super) fn add_lost(&mut self, data: u64, counts: &[StoredCount]) {
-        let mut copy = DatasetCopy { data, follows: FINAL, ..DatasetCopy::default() };
+    /// Adds later `counts` of the lost dataset `dataset_id`. The next review joins them with its copy.
+    pub(super) fn add_lost(&mut self, dataset_id: u64, counts: &[StoredCount]) {
+        let mut copy = DatasetCopy { dataset_id, current_through: LOST_DATASET, ..DatasetCopy::default() };
         for count in counts {
             copy.set(count.bucket, Some((count.total, Arc::from(&*count.label))));
         }
@@ -172,27 +192,28 @@ impl Copies {
     }
 
     /// A lost dataset, and at most `max` counts for its next report.
-    pub(super) fn of_lost_data(&self, max: usize) -> Option<(u64, Vec<StoredCount>)> {
-        let copy = self.all.iter().find(|copy| copy.follows == FINAL)?;
+    pub(super) fn of_lost_dataset(&self, max: usize) -> Option<(u64, Vec<StoredCount>)> {
+        let copy = self.all.iter().find(|copy| copy.current_through == LOST_DATASET)?;
         let count = |(bucket, (total, label)): (&BucketId, &LabelledTotal)| StoredCount {
             bucket: *bucket,
             total: *total,
             label: Bytes::copy_from_slice(label),
         };
-        Some((copy.data, copy.counts.into_iter().take(max).map(count).collect()))
+        Some((copy.dataset_id, copy.counts.into_iter().take(max).map(count).collect()))
     }
 
-    /// Forgets the `counts` of the dataset `data`, which the pool has.
+    /// Forgets the `counts` of the dataset `dataset_id`, which the pool has.
     ///
     /// If the store still has the dataset, copies with later totals are dropped too. The store lists those
     /// counts again, unless a refund has undone the change.
-    pub(super) fn confirm(&mut self, data: u64, counts: &[StoredCount]) {
-        let Some((at, copy)) = self.of(data) else { return };
-        let goes = |count: &&StoredCount| {
-            copy.total(&count.bucket).is_some_and(|total| total == count.total || copy.follows != FINAL)
+    pub(super) fn confirm(&mut self, dataset_id: u64, counts: &[StoredCount]) {
+        let Some((at, copy)) = self.copy_of(dataset_id) else { return };
+        let is_confirmed = |count: &&StoredCount| {
+            copy.total(&count.bucket)
+                .is_some_and(|total| total == count.total || copy.current_through != LOST_DATASET)
         };
-        let counts = counts.iter().filter(goes).map(|count| (count.bucket, None)).collect();
-        self.change(CopyChange { copy: at, follows: copy.follows, counts });
+        let counts = counts.iter().filter(is_confirmed).map(|count| (count.bucket, None)).collect();
+        self.change(CopyChange { copy: at, current_through: copy.current_through, counts });
     }
 
     /// Drops the counts that `is_erased` selects by their buckets and labels.
@@ -206,13 +227,13 @@ impl Copies {
         self.save_whole();
     }
 
-    fn of(&self, data: u64) -> Option<(usize, &DatasetCopy)> {
-        self.all.iter().enumerate().find(|(_, copy)| copy.data == data)
+    fn copy_of(&self, dataset_id: u64) -> Option<(usize, &DatasetCopy)> {
+        self.all.iter().enumerate().find(|(_, copy)| copy.dataset_id == dataset_id)
     }
 
     fn change(&mut self, change: CopyChange) {
         let Some(copy) = self.all.get_mut(change.copy) else { return };
-        if change.counts.is_empty() && change.follows == copy.follows {
+        if change.counts.is_empty() && change.current_through == copy.current_through {
             return;
         }
         copy.apply(&change);
