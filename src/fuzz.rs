@@ -133,7 +133,7 @@ fn regions() -> Vec<RegionName> {
 }
 
 /// Parses an example policy file.
-pub(crate) fn examples(text: &str) -> Vec<Policy> {
+fn examples(text: &str) -> Vec<Policy> {
     config::policies::parse(Path::new("policies.yaml"), text, Some(&regions())).unwrap_or_default()
 }
 

@@ -4,40 +4,34 @@
 //! between a member, a `replica` and a `standalone` daemon. A witness is a member without callers, and a
 //! `standby` is a witness that can lease for another region.
 //!
-//! The rest belongs to members: `admin` carries out operators' changes, `status` builds what the console
-//! shows from the reports cached in `overview`, `denials` keeps their history, and `gauges` feeds metrics.
+//! Most other modules are a member's background tasks, which `member` spawns. The logic of the admin API and
+//! the status are in [`quorate_admin`].
 
-mod admin;
 mod capacity;
-mod clocks;
 mod credentials;
 mod deferred;
-mod denials;
 mod error;
 mod eviction;
 mod expiries;
-mod fail_open;
 mod follow;
 mod gauges;
 mod health;
 mod horizon;
-mod hot;
 mod installation;
 mod member;
 mod membership;
 mod missing_regions;
 mod open_files;
-mod overview;
 mod parts;
 mod policy_file;
 mod readiness;
 mod redacted_names;
 mod replica;
 mod role;
+mod saved_clock;
 mod slow_leader;
 mod standalone;
 mod standby;
-mod status;
 mod tasks;
 mod upgrading;
 
@@ -119,7 +113,10 @@ impl Node {
         let backlog = parts.open_backlog(kind);
         let (mut leasing, mut tasks) = (Tasks::default(), Tasks::default());
         let role = match raft {
-            Some(raft) => Role::Member(MemberDaemon::start(&parts, raft, standby, &mut leasing, &mut tasks)),
+            Some(raft) => {
+                let (member, admin) = MemberDaemon::start(&parts, raft, standby, &mut leasing, &mut tasks);
+                Role::Member(member, admin)
+            }
             None if kind == DaemonKind::Replica => Role::Replica(Replica::start(&parts, &mut tasks)?),
             None => {
                 standalone::start(&parts, &mut tasks);

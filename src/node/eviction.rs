@@ -1,19 +1,9 @@
 //! Refuses a Redis that evicts keys. An evicted bucket counts as full, and an evicted count is never billed.
 
+use quorate_admin::eviction::{is_refused_by, refusal};
 use quorate_limiter::Core;
-use quorate_quota::policy::{Mode, Policy};
 use quorate_store::StoreHealth;
 use std::sync::atomic::{AtomicBool, Ordering};
-
-/// Whether the policy needs a Redis that never evicts.
-pub fn is_refused_by(policy: &Policy) -> bool {
-    policy.counts_money() || policy.written_mode() == Mode::Strict
-}
-
-/// The message that refuses a `policy` because Redis evicts keys. `why` describes the eviction.
-pub fn refusal(policy: &str, why: &str) -> String {
-    format!("{why}; `{policy}` is strict, or has usage or credit, and so needs a Redis that never evicts")
-}
 
 /// Why a daemon with this store is not ready.
 pub fn not_ready(core: &Core, store: &StoreHealth) -> Option<String> {

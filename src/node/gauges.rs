@@ -3,12 +3,11 @@
 //! A background task walks the buckets in batches, so its load does not depend on their number. A scrape only
 //! reads the result of the last complete walk.
 
-use super::admin::history::InForce;
 use super::member::MemberDaemon;
+use quorate_admin::{Admin, update_change_metrics, update_limit_metrics};
 use quorate_clock as clock;
 use quorate_limiter::active::{ActivePolicies, ActivePolicy};
-use quorate_limiter::meter::MeterReading;
-use quorate_pool::{LedgerBalance, Pool, REQUEST_AGE_MAX};
+use quorate_pool::{LedgerBalance, Pool};
 use quorate_quota::amount::{Level, Micros, Rate, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::{Division, RegionName};
@@ -30,12 +29,10 @@ const BUCKETS_PER_LOCK: usize = 256;
 const LOCKS_PER_TICK: usize = 8;
 /// A tick reads shards of the demand table until it has seen this many buckets.
 const DEMANDS_PER_TICK: usize = 4_096;
-/// How many of the latest policy changes get a time series, and for how long.
-const CHANGES_SHOWN: (usize, Micros) = (100, Micros::seconds(86_400));
 const TICKS_PER_HOUR: u32 = 4 * 3_600;
 
 /// Updates the gauges, and logs changes of the leader.
-pub async fn run(daemon: Arc<MemberDaemon>) {
+pub async fn run(daemon: Arc<MemberDaemon>, admin: Arc<Admin>) {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut number, mut leader, mut version) = (0_u32, None, 0);
@@ -48,13 +45,12 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
         if number.is_multiple_of(TICKS_PER_KEY_COUNT) {
             daemon.store().report_size(&daemon.core().metrics().store);
             daemon.core().metrics().upgrade_unfinished.set(daemon.raft().pool().read().is_upgrading().into());
-            super::status::withheld::update_metrics(&daemon);
-            super::status::sharing::update_metrics(&daemon);
+            update_limit_metrics(&admin);
         }
         if std::mem::replace(&mut version, active.version) != active.version
             || number.is_multiple_of(TICKS_PER_HOUR)
         {
-            update_changes(&daemon);
+            update_change_metrics(&admin);
         }
         number = number.wrapping_add(1);
         let now = daemon.raft().status().leader;
@@ -68,39 +64,6 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
             leader = now;
         }
     }
-}
-
-/// Updates the metrics of policy changes. Reading the history is slow with many policies, so it runs on a
-/// blocking thread.
-fn update_changes(daemon: &Arc<MemberDaemon>) {
-    let daemon = Arc::clone(daemon);
-    tokio::task::spawn_blocking(move || {
-        let (in_force, since) = (InForce::read(&daemon), clock::wall() - CHANGES_SHOWN.1);
-        let recent = in_force.last_changes().take_while(|(_, at)| *at > since).take(CHANGES_SHOWN.0);
-        let series = recent.map(|(label, at)| (label, at.to_duration().as_secs_f64())).collect();
-        if daemon.raft().pool().read().version() == in_force.version {
-            daemon.core().metrics().policy_changed.set(series);
-        }
-    });
-}
-
-/// Updates the hot bucket metrics from a meter reading.
-pub fn update_hot(daemon: &MemberDaemon, reading: &MeterReading) {
-    // Skip the check of the limit if there are replicas. They report late and only their busiest buckets,
-    // which would make it fail.
-    let reset = last_reset(&daemon.raft().pool().read()).filter(|_| !daemon.core().replicas().are_expected());
-    let active = daemon.core().active();
-    daemon.hot().update(reading, &active, reset, clock::now(), daemon.core().metrics());
-}
-
-/// The number of the last reset, correction or give-back. `None` while one of those or a policy change is
-/// under way.
-fn last_reset(pool: &Pool) -> Option<u64> {
-    let is_resetting = pool
-        .resets()
-        .any(|(_, reset)| pool.raft_time() - reset.at < REQUEST_AGE_MAX && reset.pending().next().is_some());
-    let last = pool.trail().resets().last().map_or(0, |(number, _)| number);
-    (pool.is_settled() && !is_resetting).then_some(last)
 }
 
 /// Copies Raft's status into its gauges.

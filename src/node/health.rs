@@ -3,8 +3,9 @@
 //!
 //! One list feeds the log, `/readyz`, `quorate status`, the console and the metrics, so they always agree.
 
-use super::clocks::{self, WallClocks};
 use super::member::MemberDaemon;
+use quorate_admin::{Admin, StandbyControl as _, own_clock};
+use quorate_logging::text::short_list;
 use quorate_pool::{MemberPhase, PEER_LEVEL_MIN, WithheldBy};
 use quorate_quota::policy::OnStoreFailure;
 use quorate_raft::{PeerStatus, RaftStatus, UPGRADE_ADVICE, add_command};
@@ -26,14 +27,21 @@ pub const ENFORCEMENT_AFTER: Duration = Duration::from_secs(3);
 pub const SLOW_AFTER: Duration = Duration::from_secs(5);
 /// A lasting cause is logged again this often, so that the tail of the log shows it.
 const REMIND_INTERVAL: Duration = Duration::from_secs(60);
-/// The most peers or policies that one message names.
-const NAMED_MAX: usize = 4;
 
 struct Check {
     cause: &'static str,
     /// The cause must last this long to count, so that ordinary elections and changes raise no alarm.
     after: Duration,
-    find: fn(&MemberDaemon, &RaftStatus) -> Option<String>,
+    /// Describes the problem, if there is one.
+    find: fn(Inputs<'_>) -> Option<String>,
+}
+
+/// What a check may read.
+#[derive(Clone, Copy)]
+struct Inputs<'a> {
+    daemon: &'a MemberDaemon,
+    admin: &'a Admin,
+    status: &'a RaftStatus,
 }
 
 /// One check for each cause of degradation, the gravest first.
@@ -42,12 +50,16 @@ const CHECKS: [Check; 13] = [
     Check { cause: "upgrade", after: Duration::from_secs(2), find: upgrade },
     Check { cause: Degradation::QUORUM, after: QUORUM_AFTER, find: quorum },
     Check { cause: "restore", after: Duration::ZERO, find: restore },
-    Check { cause: "clock", after: Duration::from_secs(2), find: clock },
+    Check { cause: "clock", after: Duration::from_secs(2), find: |inputs| inputs.admin.clock_problem() },
     Check { cause: "fail_open", after: Duration::ZERO, find: fail_open },
     Check { cause: ENFORCEMENT, after: ENFORCEMENT_AFTER, find: enforcement },
     Check { cause: "capacity", after: Duration::from_secs(3), find: capacity },
     Check { cause: "slow", after: SLOW_AFTER, find: slow },
-    Check { cause: "policy_file", after: Duration::ZERO, find: |daemon, _| daemon.policy_file().problem() },
+    Check {
+        cause: "policy_file",
+        after: Duration::ZERO,
+        find: |inputs| inputs.daemon.policy_file().problem(),
+    },
     Check { cause: "standby", after: Duration::ZERO, find: standby },
     Check { cause: "peer", after: Duration::from_secs(2), find: peers },
     Check { cause: "change", after: Duration::from_secs(15), find: change },
@@ -84,25 +96,30 @@ impl Episode {
 }
 
 /// Keeps the causes and their metrics up to date until the drain begins.
-pub async fn run(daemon: Arc<MemberDaemon>) {
+pub async fn run(daemon: Arc<MemberDaemon>, admin: Arc<Admin>) {
     tokio::select! {
-        () = run_checks(&daemon) => {}
+        () = run_checks(&daemon, &admin) => {}
         () = measure_free_space(&daemon) => {}
     }
 }
 
-async fn run_checks(daemon: &MemberDaemon) {
+async fn run_checks(daemon: &MemberDaemon, admin: &Admin) {
     let mut episodes = CHECKS.map(|check| (check, Episode::default()));
     while !daemon.parts().is_draining() {
         let status = daemon.raft().status();
+        let inputs = Inputs { daemon, admin, status: &status };
         let (mut degraded, mut gauges) = (Vec::new(), Vec::new());
         for (check, episode) in &mut episodes {
-            let found = episode.update(check.cause, check.after, (check.find)(daemon, &status));
+            let found = episode.update(check.cause, check.after, (check.find)(inputs));
             gauges.push((CauseLabel { cause: check.cause }, f64::from(u8::from(found.is_some()))));
             degraded.extend(found);
         }
         daemon.core().metrics().degraded.set(gauges);
-        daemon.core().metrics().clock_offset.set(clocks::own(daemon).map(|own| own.offset_ms as f64 / 1e3));
+        daemon
+            .core()
+            .metrics()
+            .clock_offset
+            .set(own_clock(daemon.core()).map(|own| own.offset_ms as f64 / 1e3));
         daemon.parts().set_degraded(degraded);
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
@@ -121,7 +138,7 @@ async fn measure_free_space(daemon: &MemberDaemon) {
     }
 }
 
-fn disk(daemon: &MemberDaemon, status: &RaftStatus) -> Option<String> {
+fn disk(Inputs { daemon, status, .. }: Inputs<'_>) -> Option<String> {
     let unsaved = "it cannot take the usage that waits for Redis, so do not stop this daemon";
     let unsaved = daemon.core().has_unsaved_backlog().then_some(unsaved);
     let problems: Vec<&str> = status.disk_problem.as_deref().into_iter().chain(unsaved).collect();
@@ -130,9 +147,9 @@ fn disk(daemon: &MemberDaemon, status: &RaftStatus) -> Option<String> {
         .then(|| format!("data_dir {dir}: {problem}; see docs/runbooks.md#quoratediskfails"))
 }
 
-fn upgrade(daemon: &MemberDaemon, status: &RaftStatus) -> Option<String> {
+fn upgrade(Inputs { daemon, status, .. }: Inputs<'_>) -> Option<String> {
     let named =
-        |has: fn(&PeerStatus) -> bool| list(status.peers.iter().filter(|p| has(p)).map(|p| &p.region));
+        |has: fn(&PeerStatus) -> bool| short_list(status.peers.iter().filter(|p| has(p)).map(|p| &p.region));
     if let Some(old) = named(|peer| peer.feature_level.is_some_and(|level| level < PEER_LEVEL_MIN)) {
         return Some(format!("0.6.0 or older runs in {old}: {UPGRADE_ADVICE}"));
     }
@@ -153,12 +170,7 @@ fn upgrade(daemon: &MemberDaemon, status: &RaftStatus) -> Option<String> {
     ))
 }
 
-/// How many peers the region reaches, and one more if it has a leader.
-pub fn contact(status: &RaftStatus) -> usize {
-    status.peers.iter().filter(|peer| peer.reachable).count() + usize::from(!status.is_partitioned())
-}
-
-fn quorum(_: &MemberDaemon, status: &RaftStatus) -> Option<String> {
+fn quorum(Inputs { status, .. }: Inputs<'_>) -> Option<String> {
     if !status.is_partitioned() || status.removed {
         return None;
     }
@@ -177,7 +189,7 @@ fn quorum(_: &MemberDaemon, status: &RaftStatus) -> Option<String> {
     ))
 }
 
-fn slow(daemon: &MemberDaemon, status: &RaftStatus) -> Option<String> {
+fn slow(Inputs { daemon, status, .. }: Inputs<'_>) -> Option<String> {
     let leader = status.leader.as_ref().filter(|_| daemon.progress().borrow().is_slow)?;
     let why = match *leader == status.region {
         true => "this region leads, and its lease requests commit too late".into(),
@@ -188,7 +200,7 @@ fn slow(daemon: &MemberDaemon, status: &RaftStatus) -> Option<String> {
     ))
 }
 
-fn restore(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
+fn restore(Inputs { daemon, .. }: Inputs<'_>) -> Option<String> {
     let pool = daemon.raft().pool();
     let pool = pool.read();
     if !pool.is_restored() {
@@ -197,7 +209,8 @@ fn restore(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
     let may_deny =
         || pool.policies().any(|view| view.division.is_some() && !view.policy.serves_through_faults());
     let why = if let Some(version) = pool.unsettled_restore().filter(|_| may_deny()) {
-        let late = list(pool.unacked(version).filter_map(|id| pool.member(id)).map(|member| member.name));
+        let late =
+            short_list(pool.unacked(version).filter_map(|id| pool.member(id)).map(|member| member.name));
         let awaited = late.map(|late| format!(", which waits for {late}")).unwrap_or_default();
         format!(
             "policies without `on_fault: serve` deny requests within the limit until the restore has settled{awaited}"
@@ -207,38 +220,33 @@ fn restore(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
         let closed = withheld.filter(|part| part.causes.contains(&WithheldBy::Restore));
         format!(
             "since the restore, the running windows of {} admit nothing; run `quorate withheld give-back --all --reason TEXT`",
-            list(closed.map(|part| part.policy))?
+            short_list(closed.map(|part| part.policy))?
         )
     };
     Some(format!("{why}; see docs/runbooks.md#quoraterestoredenies"))
 }
 
-fn clock(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
-    WallClocks::read(daemon).problem()
-}
-
-fn fail_open(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
-    let orders = list(daemon.orders().stored_orders().orders.iter())?;
+fn fail_open(Inputs { admin, .. }: Inputs<'_>) -> Option<String> {
+    let orders = short_list(admin.fail_open_orders().iter())?;
     Some(format!(
         "fail-open for {orders}: while this region is cut off, limits may be exceeded; `quorate fail-open --end` ends it"
     ))
 }
 
-fn standby(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
+fn standby(Inputs { daemon, .. }: Inputs<'_>) -> Option<String> {
     let region = daemon.standby().filter(|standby| standby.is_in_charge())?.region();
     Some(format!("this standby leases for `{region}`; policy changes do not settle until its member is back"))
 }
 
 pub fn shards_away(store: &StoreHealth) -> Option<String> {
-    list(store.away.iter()).map(|away| format!("`on_store_failure` decides for Redis' {away}"))
+    short_list(store.away.iter()).map(|away| format!("`on_store_failure` decides for Redis' {away}"))
 }
 
-fn enforcement(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
+fn enforcement(Inputs { daemon, admin, .. }: Inputs<'_>) -> Option<String> {
     let store = daemon.store().health();
     let is_store_down = store.down.is_some();
-    let (active, overview) = (daemon.core().active(), daemon.overview().data());
-    let traffic = &overview.own_report.policies;
-    if !is_store_down && traffic.values().all(|rate| rate.fallbacks == 0) {
+    let (active, falling_back) = (daemon.core().active(), admin.policies_falling_back());
+    if !is_store_down && falling_back.is_empty() {
         return shards_away(&store);
     }
     let actions = [
@@ -249,21 +257,20 @@ fn enforcement(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
     ];
     let effect = |(action, effect): (OnStoreFailure, &str)| {
         let policies = active.policies().map(|active| &active.policy).filter(|policy| {
-            let falls_back =
-                is_store_down || traffic.get(&*policy.name).is_some_and(|rate| rate.fallbacks > 0);
+            let falls_back = is_store_down || falling_back.contains(&*policy.name);
             // Shadow policies and those without a limit never deny, whatever their `on_store_failure`.
             let is_idle = policy.shadow || policy.limit.amount().is_none();
             falls_back && !is_idle && policy.on_store_failure == action
         });
-        Some(format!("{effect}: {}", list(policies.map(|policy| &policy.name))?))
+        Some(format!("{effect}: {}", short_list(policies.map(|policy| &policy.name))?))
     };
     let effects: Vec<String> = actions.into_iter().filter_map(effect).collect();
-    let away = list(store.away.iter()).map(|away| format!("; only for {away}")).unwrap_or_default();
+    let away = short_list(store.away.iter()).map(|away| format!("; only for {away}")).unwrap_or_default();
     (!effects.is_empty())
         .then(|| format!("calls to Redis fail, so `on_store_failure` decides ({}){away}", effects.join("; ")))
 }
 
-fn capacity(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
+fn capacity(Inputs { daemon, .. }: Inputs<'_>) -> Option<String> {
     let why = if daemon.core().new_buckets().is_full() {
         "unregistered names get no new buckets, because the store has reached caller_limits.buckets"
     } else if daemon.progress().borrow().lacks_memory {
@@ -274,14 +281,14 @@ fn capacity(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
     Some(format!("{why}; see docs/runbooks.md#quorateatcapacity"))
 }
 
-fn peers(_: &MemberDaemon, status: &RaftStatus) -> Option<String> {
+fn peers(Inputs { status, .. }: Inputs<'_>) -> Option<String> {
     let peers = status.peers.iter().filter(|_| !status.removed);
     let lost =
         peers.filter_map(|peer| Some(format!("{} at {} ({})", peer.region, peer.url, peer.why.as_ref()?)));
-    Some(format!("unreachable: {}", list(lost)?))
+    Some(format!("unreachable: {}", short_list(lost)?))
 }
 
-fn change(daemon: &MemberDaemon, status: &RaftStatus) -> Option<String> {
+fn change(Inputs { daemon, status, .. }: Inputs<'_>) -> Option<String> {
     if status.changing_voters {
         return Some("a change of voters waits for a majority of the new voters; bring them back".into());
     }
@@ -297,18 +304,8 @@ fn change(daemon: &MemberDaemon, status: &RaftStatus) -> Option<String> {
     // A region that answers is only slow. Its own status says so if it cannot acknowledge.
     let is_lost = |name: &_| status.peers.iter().any(|peer| peer.region == *name && !peer.reachable);
     let late = pool.unacked(pool.version()).filter_map(|id| pool.member(id)).map(|member| member.name);
-    let late = list(late.filter(is_lost))?;
+    let late = short_list(late.filter(is_lost))?;
     Some(format!(
         "a change of policies or regions waits for {late}; bring it back or, if its member, replicas and standby have stopped for good, run `quorate region remove NAME --presume-dead`"
     ))
-}
-
-/// Joins the first items and counts the rest. `None` if there are none.
-pub fn list(mut items: impl Iterator<Item = impl std::fmt::Display>) -> Option<String> {
-    let named: Vec<String> = items.by_ref().take(NAMED_MAX).map(|item| item.to_string()).collect();
-    let named = (!named.is_empty()).then(|| named.join(", "))?;
-    Some(match items.count() {
-        0 => named,
-        more => format!("{named} and {more} more"),
-    })
 }

@@ -1,22 +1,19 @@
 //! The shared state of a running member, its tasks and its readiness.
 
 use super::capacity::{self, Caps};
-use super::denials::{self, Denials};
-use super::fail_open::{self, FailOpenOrders};
-use super::hot::HotBuckets;
-use super::overview::Overview;
 use super::parts::{NodeParts, count_keys, watch_partition};
 use super::policy_file::{self, PolicyFile};
 use super::standby::Standby;
 use super::tasks::Tasks;
-use super::{follow, gauges, health, missing_regions, slow_leader, status, upgrading};
+use super::{follow, gauges, health, missing_regions, saved_clock, slow_leader, upgrading};
 use arc_swap::ArcSwap;
+use quorate_admin::{Admin, Daemon, DaemonHealth, Handles, StandbyControl};
 use quorate_config::Config;
 use quorate_leases::LoopProgress;
 use quorate_limiter::Core;
 use quorate_pool::MemberPhase;
 use quorate_raft::{Raft, RaftStatus, add_command};
-use quorate_replicas::{HistoryOnDisk, Host, KnownReplica, Roster};
+use quorate_replicas::{HistoryOnDisk, Host};
 use quorate_server::state::GatewayState;
 use quorate_store::AnyStore;
 use quorate_store::redis::OwnerWatch;
@@ -34,34 +31,29 @@ const JOIN_WITHIN_MS: u64 = 5_000;
 /// Without a quorum, a member relies on its own copy of the pool after this long.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
 
-/// Shared by a member's background tasks and its admin listener.
+/// Shared by a member's background tasks.
 pub struct MemberDaemon {
     parts: Arc<NodeParts>,
     raft: Raft,
     progress: watch::Receiver<LoopProgress>,
-    overview: Overview,
-    denials: Denials,
-    hot: HotBuckets,
-    orders: FailOpenOrders,
     policy_file: PolicyFile,
-    gateways: ArcSwap<Vec<GatewayState>>,
-    replicas: Arc<Roster>,
+    gateways: Arc<ArcSwap<Vec<GatewayState>>>,
     /// Set on a standby. The other fields are then those of its witness.
     standby: Option<Arc<Standby>>,
     /// Set by the first join, or once a restarted member finds no quorum. From then on the region stays ready
     /// without one, and serves from its reserve and leases.
     joined: AtomicBool,
-    caps: Caps,
 }
 
 impl MemberDaemon {
+    /// Spawns a member's tasks: its lease loops into `leasing`, and all others into `tasks`.
     pub fn start(
         parts: &Arc<NodeParts>,
         raft: Raft,
         standby: Option<(Arc<Standby>, OwnerWatch)>,
         leasing: &mut Tasks,
         tasks: &mut Tasks,
-    ) -> Arc<Self> {
+    ) -> (Arc<Self>, Arc<Admin>) {
         let (config, store, core) = (parts.config(), parts.store(), parts.core());
         let wiring = Wiring::of(config);
         raft.set_metrics(core.metrics().raft.clone());
@@ -80,18 +72,25 @@ impl MemberDaemon {
             parts: Arc::clone(parts),
             raft: raft.clone(),
             progress: lease_loop.progress(),
-            overview: Overview::open(&config.data_dir),
-            denials: Denials::open(&config.data_dir),
-            hot: HotBuckets::default(),
-            orders: FailOpenOrders::open(&config.data_dir),
             policy_file: PolicyFile::open(config),
-            gateways: ArcSwap::default(),
-            replicas,
+            gateways: Arc::default(),
             standby: standby.as_ref().map(|(standby, _)| Arc::clone(standby)),
             joined: AtomicBool::new(false),
-            caps: Caps::default(),
         });
-        tasks.spawn(super::clocks::file::keep(Arc::clone(core), store.clone(), &config.data_dir));
+        let caps = Caps::default();
+        let admin = Arc::new(Admin::open(Handles {
+            config: config.clone(),
+            raft: raft.clone(),
+            core: Arc::clone(core),
+            store: store.clone(),
+            progress: lease_loop.progress(),
+            replicas,
+            caps: Arc::clone(&caps),
+            gateways: Arc::clone(&daemon.gateways),
+            standby: daemon.standby.clone().map(|standby| standby as Arc<dyn StandbyControl>),
+            daemon: Arc::<Self>::clone(&daemon),
+        }));
+        tasks.spawn(saved_clock::keep(Arc::clone(core), store.clone(), &config.data_dir));
         tasks.spawn(super::horizon::keep(Arc::clone(core), store.clone(), &config.data_dir));
         leasing.spawn_graceful(|stop| lease_loop.run(stop));
         if let Some((standby, owner)) = standby {
@@ -101,20 +100,19 @@ impl MemberDaemon {
             quorate_logging::info!("this is a witness: it votes, and serves nobody");
         }
         tasks.spawn(count_keys(store.clone(), Arc::clone(core)));
-        let caps = Arc::clone(&daemon.caps);
         tasks.spawn(capacity::watch(Arc::clone(core), Some(raft.pool()), config.caller_limits, caps));
         tasks.spawn(watch_partition(raft, Arc::clone(core)));
-        tasks.spawn(fail_open::run(Arc::clone(&daemon)));
-        tasks.spawn(health::run(Arc::clone(&daemon)));
+        tasks.spawn(quorate_admin::enforce_fail_open(Arc::clone(&admin)));
+        tasks.spawn(health::run(Arc::clone(&daemon), Arc::clone(&admin)));
         tasks.spawn(slow_leader::run(Arc::clone(&daemon)));
         tasks.spawn(follow::run(Arc::clone(&daemon)));
-        tasks.spawn(gauges::run(Arc::clone(&daemon)));
-        tasks.spawn_graceful(|stopping| status::refresh::run(Arc::clone(&daemon), stopping));
-        tasks.spawn_graceful(|stopping| denials::keep(Arc::clone(&daemon), stopping));
-        tasks.spawn(policy_file::follow(Arc::clone(&daemon)));
+        tasks.spawn(gauges::run(Arc::clone(&daemon), Arc::clone(&admin)));
+        tasks.spawn_graceful(|stopping| quorate_admin::refresh_status(Arc::clone(&admin), stopping));
+        tasks.spawn_graceful(|stopping| quorate_admin::save_denials(Arc::clone(&admin), stopping));
+        tasks.spawn(policy_file::follow(Arc::clone(&daemon), Arc::clone(&admin)));
         tasks.spawn(missing_regions::warn(Arc::clone(&daemon)));
         tasks.spawn(upgrading::note_end(Arc::clone(&daemon)));
-        daemon
+        (daemon, admin)
     }
 
     pub fn parts(&self) -> &NodeParts {
@@ -131,10 +129,6 @@ impl MemberDaemon {
 
     pub fn store(&self) -> &AnyStore {
         self.parts.store()
-    }
-
-    pub fn caps(&self) -> &Caps {
-        &self.caps
     }
 
     pub fn raft(&self) -> &Raft {
@@ -161,42 +155,8 @@ impl MemberDaemon {
         &self.policy_file
     }
 
-    pub fn overview(&self) -> &Overview {
-        &self.overview
-    }
-
-    pub fn denials(&self) -> &Denials {
-        &self.denials
-    }
-
-    pub fn hot(&self) -> &HotBuckets {
-        &self.hot
-    }
-
-    pub fn orders(&self) -> &FailOpenOrders {
-        &self.orders
-    }
-
-    /// The core that decides for the region's callers or replicas. A witness has none, and a standby has one
-    /// only while it is in charge.
-    pub fn serving_core(&self) -> Option<Arc<Core>> {
-        match self.standby() {
-            Some(standby) => standby.core_in_charge(),
-            None => (!self.config().is_witness()).then(|| Arc::clone(self.parts.core())),
-        }
-    }
-
     pub fn standby(&self) -> Option<&Standby> {
         self.standby.as_deref()
-    }
-
-    /// The replicas that report to this daemon.
-    pub fn replicas(&self) -> Vec<KnownReplica> {
-        self.standby().map_or_else(|| self.replicas.list(), Standby::replicas)
-    }
-
-    pub fn gateways(&self) -> Vec<GatewayState> {
-        self.gateways.load().to_vec()
     }
 
     pub fn set_gateways(&self, states: Vec<GatewayState>) {
@@ -311,5 +271,16 @@ impl MemberDaemon {
         }
         let leaves = mine && member.is_some_and(|m| matches!(m.phase, MemberPhase::Leaving { .. }));
         leaves.then(|| format!("raft: region `{region}` is leaving the cluster"))
+    }
+}
+
+impl Daemon for MemberDaemon {
+    fn health(&self) -> DaemonHealth {
+        DaemonHealth {
+            uptime_ms: self.parts.uptime_ms(),
+            not_ready: self.not_ready(),
+            degraded: self.parts.degraded(),
+            warnings: self.parts.credentials().expiries().warnings(),
+        }
     }
 }

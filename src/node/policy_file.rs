@@ -13,6 +13,7 @@
 //! A member without a copy takes one, and applies nothing.
 
 use super::member::MemberDaemon;
+use quorate_admin::Admin;
 use quorate_config::{self as config, Config};
 use quorate_os::durable;
 use quorate_quota::policy::Policy;
@@ -83,17 +84,22 @@ impl Content {
 
 struct PolicyFileFollower<'a> {
     daemon: &'a MemberDaemon,
+    admin: &'a Admin,
     path: &'a Path,
     last_read: Option<Vec<Policy>>,
 }
 
 /// Keeps applying the policy file's changes until the daemon stops.
-pub async fn follow(daemon: Arc<MemberDaemon>) {
+pub async fn follow(daemon: Arc<MemberDaemon>, admin: Arc<Admin>) {
     // A pipe cannot be read again.
     let Some(path) = daemon.config().policies.as_deref().filter(|path| path.is_file()) else { return };
     let copy = Content::read(daemon.config().data_dir.join(COPY)).await;
-    let mut follower =
-        PolicyFileFollower { daemon: &daemon, path, last_read: copy.ok().map(|copy| copy.policies) };
+    let mut follower = PolicyFileFollower {
+        daemon: &daemon,
+        admin: &admin,
+        path,
+        last_read: copy.ok().map(|copy| copy.policies),
+    };
     if follower.last_read.is_none() {
         follower.begin().await;
     }
@@ -171,7 +177,7 @@ impl PolicyFileFollower<'_> {
                 expected: Some(version),
                 ..PolicyChange::default()
             };
-            for warning in self.daemon.apply(change).await?.warnings {
+            for warning in self.admin.apply(change).await?.warnings {
                 quorate_logging::warn!("{}: {warning}", self.path.display());
             }
         }

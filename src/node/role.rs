@@ -5,6 +5,7 @@ use super::parts::NodeParts;
 use super::replica::Replica;
 use super::{membership, standalone};
 use axum::Router;
+use quorate_admin::Admin;
 use quorate_limiter::{BacklogFile, Limiter};
 use quorate_raft::Raft;
 use quorate_server::admin::{self, HealthSource, MetricsFormat};
@@ -16,7 +17,7 @@ use tokio::sync::watch;
 
 #[derive(Clone)]
 pub enum Role {
-    Member(Arc<MemberDaemon>),
+    Member(Arc<MemberDaemon>, Arc<Admin>),
     Replica(Arc<Replica>),
     Standalone(Arc<NodeParts>),
 }
@@ -24,14 +25,14 @@ pub enum Role {
 impl Role {
     pub fn parts(&self) -> &NodeParts {
         match self {
-            Self::Member(member) => member.parts(),
+            Self::Member(member, _) => member.parts(),
             Self::Replica(replica) => replica.parts(),
             Self::Standalone(parts) => parts,
         }
     }
 
     pub fn member(&self) -> Option<&Arc<MemberDaemon>> {
-        if let Self::Member(member) = self { Some(member) } else { None }
+        if let Self::Member(member, _) = self { Some(member) } else { None }
     }
 
     pub fn raft(&self) -> Option<&Raft> {
@@ -41,7 +42,7 @@ impl Role {
     /// Whether the first callers would get proper answers.
     pub fn can_decide(&self) -> bool {
         match self {
-            Self::Member(member) => member.can_decide(),
+            Self::Member(member, _) => member.can_decide(),
             Self::Replica(_) => self.not_ready().is_empty(),
             Self::Standalone(parts) => standalone::can_decide(parts),
         }
@@ -50,9 +51,9 @@ impl Role {
     pub fn admin_routes(&self) -> Router {
         let access = self.parts().credentials().access();
         let own = match self.clone() {
-            Self::Member(member) => admin::member_routes(member.clone(), access.clone())
-                .merge(admin::fail_open_routes(member.clone(), access.clone()))
-                .merge(admin::customer_routes(member, access.clone())),
+            Self::Member(_, source) => admin::member_routes(source.clone(), access.clone())
+                .merge(admin::fail_open_routes(source.clone(), access.clone()))
+                .merge(admin::customer_routes(source, access.clone())),
             Self::Replica(replica) => admin::replica_routes(move || replica.referral()),
             Self::Standalone(_) => Router::new(),
         };
@@ -63,7 +64,7 @@ impl Role {
     pub async fn serve(&self, listeners: Listeners<Listener>) -> Result<Server, ServerError> {
         let (parts, store) = (self.parts(), self.parts().store().clone());
         match self.clone() {
-            Self::Member(_) | Self::Standalone(_) => parts.serve(listeners, move || store.worker()).await,
+            Self::Member(..) | Self::Standalone(_) => parts.serve(listeners, move || store.worker()).await,
             Self::Replica(replica) => parts.serve(listeners, move || replica.worker_store()).await,
         }
     }
@@ -72,7 +73,7 @@ impl Role {
     pub async fn catch_up(self, file: BacklogFile, mut stopping: watch::Receiver<bool>) {
         let (core, stop) = (Arc::clone(self.parts().core()), stopping.changed());
         match &self {
-            Self::Member(_) | Self::Standalone(_) => {
+            Self::Member(..) | Self::Standalone(_) => {
                 Limiter::new(self.parts().store().clone(), core).catch_up(file, stop).await
             }
             Self::Replica(replica) => Limiter::new(replica.shared_store(), core).catch_up(file, stop).await,
@@ -84,7 +85,7 @@ impl Role {
         let (core, store) = (self.parts().core(), self.parts().store().health());
         let is_store_down = store.down.is_some() || !store.away.is_empty();
         let why = match self {
-            Self::Member(_) => core.has_unsaved_backlog().then_some("data_dir cannot take them"),
+            Self::Member(..) => core.has_unsaved_backlog().then_some("data_dir cannot take them"),
             Self::Replica(_) | Self::Standalone(_) => {
                 (core.has_backlog() && is_store_down).then_some("this daemon has no data_dir")
             }
@@ -95,7 +96,7 @@ impl Role {
     /// Tells the other daemons that this one stops. Its tasks must have stopped.
     pub async fn leave(&self) {
         match self {
-            Self::Member(member) => membership::leave(member.raft()).await,
+            Self::Member(member, _) => membership::leave(member.raft()).await,
             Self::Replica(replica) => replica.follower().sign_off().await,
             Self::Standalone(_) => {}
         }
@@ -105,7 +106,7 @@ impl Role {
 impl HealthSource for Role {
     fn not_ready(&self) -> Vec<String> {
         match self {
-            Self::Member(member) => member.not_ready(),
+            Self::Member(member, _) => member.not_ready(),
             Self::Replica(replica) => replica.parts().not_ready(replica.problem()),
             Self::Standalone(parts) => parts.not_ready(standalone::problem(parts)),
         }
@@ -127,7 +128,7 @@ impl HealthSource for Role {
     fn metrics(&self, format: MetricsFormat) -> Result<String, std::fmt::Error> {
         self.parts().update_gauges();
         match self {
-            Self::Member(member) => super::gauges::update_raft(member),
+            Self::Member(member, _) => super::gauges::update_raft(member),
             Self::Replica(replica) => replica.update_gauges(),
             Self::Standalone(_) => {}
         }

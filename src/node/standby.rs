@@ -6,13 +6,14 @@
 use super::error::NodeError;
 use super::parts::{count_keys, redis_config, watch_partition};
 use arc_swap::{ArcSwap, ArcSwapOption};
+use quorate_admin::{StandbyControl, StandbyStore};
 use quorate_clock as clock;
 use quorate_clock::SteadyClock;
 use quorate_config::{Config, Role, StoreConfig};
 use quorate_limiter::Core;
 use quorate_quota::policy::RegionName;
 use quorate_raft::{LocalPool, Raft};
-use quorate_replicas::{Host, KnownReplica, Roster, StandbyAction, StandbyHistory, TakeoverMonitor};
+use quorate_replicas::{Host, StandbyAction, StandbyHistory, TakeoverMonitor};
 use quorate_store::link::ReplicaLink as _;
 use quorate_store::redis::{OwnerObservation, OwnerWatch, RedisConfig, RedisStore};
 use quorate_store::{AnyStore, SessionOwner};
@@ -38,14 +39,6 @@ enum State {
     Approved,
     Joining,
     InCharge,
-}
-
-/// A standby's connection to its region's Redis.
-#[derive(Clone)]
-pub enum StandbyStore {
-    /// Only watching: how long the last check of Redis took, or why it failed.
-    Watched(Result<Duration, String>),
-    TakenOver(AnyStore, Arc<Roster>),
 }
 
 /// A region's standby.
@@ -97,10 +90,6 @@ impl Standby {
         Ok(Some((standby, owner)))
     }
 
-    pub fn region(&self) -> &RegionName {
-        self.wiring.region()
-    }
-
     pub fn use_clock(&self, clock: Arc<SteadyClock>) {
         self.clock.store(clock);
     }
@@ -109,45 +98,11 @@ impl Standby {
         *self.state() == State::InCharge
     }
 
-    pub fn core_in_charge(&self) -> Option<Arc<Core>> {
-        self.core.load_full()
-    }
-
-    pub fn store(&self) -> StandbyStore {
-        self.store.borrow().clone()
-    }
-
-    /// The replicas that report to this standby. They report only to the daemon that is in charge.
-    pub fn replicas(&self) -> Vec<KnownReplica> {
-        match self.store() {
-            StandbyStore::Watched(_) => Vec::new(),
-            StandbyStore::TakenOver(_, roster) => roster.list(),
-        }
-    }
-
     /// Why the standby is not ready.
     pub fn problem(&self) -> Option<String> {
         match &*self.state() {
             State::Blocked(why) | State::AwaitsOperator(why) => Some(format!("standby: {why}")),
             State::Watching | State::Approved | State::Joining | State::InCharge => None,
-        }
-    }
-
-    /// Takes an operator's promise that the member has stopped. Returns whether the takeover is complete.
-    pub fn approve(&self) -> Result<bool, String> {
-        let mut state = self.state();
-        match &*state {
-            State::Watching => Err(format!(
-                "the standby has not found the member of `{}` silent; if it is, try again in 10 s",
-                self.region()
-            )),
-            State::Blocked(why) => Err(why.clone()),
-            State::AwaitsOperator(_) => {
-                *state = State::Approved;
-                Ok(false)
-            }
-            State::Approved | State::Joining => Ok(false),
-            State::InCharge => Ok(true),
         }
     }
 
@@ -322,6 +277,37 @@ impl Standby {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl StandbyControl for Standby {
+    fn region(&self) -> &RegionName {
+        self.wiring.region()
+    }
+
+    fn core_in_charge(&self) -> Option<Arc<Core>> {
+        self.core.load_full()
+    }
+
+    fn store(&self) -> StandbyStore {
+        self.store.borrow().clone()
+    }
+
+    fn approve(&self) -> Result<bool, String> {
+        let mut state = self.state();
+        match &*state {
+            State::Watching => Err(format!(
+                "the standby has not found the member of `{}` silent; if it is, try again in 10 s",
+                self.region()
+            )),
+            State::Blocked(why) => Err(why.clone()),
+            State::AwaitsOperator(_) => {
+                *state = State::Approved;
+                Ok(false)
+            }
+            State::Approved | State::Joining => Ok(false),
+            State::InCharge => Ok(true),
+        }
     }
 }
 

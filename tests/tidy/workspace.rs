@@ -67,7 +67,9 @@ fn each_library_has_its_own_source_and_begins_with_its_job() {
 fn the_simulation_builds_no_server_and_no_command() {
     let mut packages = built_from("quorate-sim");
     assert!(packages.iter().any(|name| name == "quorate-limiter"), "{packages:?}");
-    packages.retain(|name| ["quorate", "quorate-server", "quorate-gateway"].contains(&name.as_str()));
+    packages.retain(|name| {
+        ["quorate", "quorate-admin", "quorate-server", "quorate-gateway"].contains(&name.as_str())
+    });
     assert_none("quorate-sim depends on these", &packages);
 }
 

@@ -1,4 +1,5 @@
-//! Connects the admin listener to the daemon.
+//! Carries out the admin API's requests. `quorate_server::admin` parses them, and calls the traits that
+//! [`Admin`] implements here.
 
 mod activity;
 mod audit;
@@ -26,9 +27,9 @@ mod statements;
 mod subscriptions;
 mod usage;
 
-use super::member::MemberDaemon;
 use super::status::bucket::{bucket_view, checked_bucket_id, find_bucket, policy_id};
 use super::status::state::describe;
+use crate::Admin;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -48,7 +49,7 @@ use resets::commit_reset;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 
-impl AdminSource for MemberDaemon {
+impl AdminSource for Admin {
     fn state(&self) -> BoxFuture<'_, State> {
         async { describe(self) }.boxed()
     }
@@ -132,7 +133,7 @@ impl AdminSource for MemberDaemon {
     }
 
     fn feed(&self) -> Arc<Feed> {
-        Arc::clone(&self.overview().feed)
+        Arc::clone(&self.overview.feed)
     }
 
     fn save(&self, window: OwnedSemaphorePermit) -> BoxStream<'static, std::io::Result<Bytes>> {

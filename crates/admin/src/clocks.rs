@@ -3,12 +3,11 @@
 //! The log has only what their [steady clocks](quorate_clock::SteadyClock) show, so this uses the regions'
 //! reports to each other.
 
-pub mod file;
-
-use super::health::list;
-use super::member::MemberDaemon;
 use super::overview::STALE_AFTER;
+use crate::Admin;
 use quorate_clock as clock;
+use quorate_limiter::Core;
+use quorate_logging::text::short_list;
 use quorate_pool::MemberPhase;
 use quorate_quota::amount::Micros;
 use quorate_quota::calendar::FAR_OFF;
@@ -16,8 +15,9 @@ use quorate_server::state::{ClockState, offset_text, span_text};
 use std::collections::BTreeMap;
 
 /// This region's wall clock. `None` while it does not know cluster time.
-pub fn own(daemon: &MemberDaemon) -> Option<ClockState> {
-    let time = daemon.core().time();
+#[must_use]
+pub fn own_clock(core: &Core) -> Option<ClockState> {
+    let time = core.time();
     // Read first, so that an offset from before a set-back never counts after it.
     let set_backs = time.set_backs();
     Some(ClockState { offset_ms: (clock::wall() - time.now()?).0 / 1_000, set_backs })
@@ -39,19 +39,19 @@ pub struct WallClocks {
 }
 
 impl WallClocks {
-    pub fn read(daemon: &MemberDaemon) -> Self {
+    pub fn read(admin: &Admin) -> Self {
         let (names, set_backs): (Vec<_>, _) = {
-            let pool = daemon.raft().pool();
+            let pool = admin.raft().pool();
             let pool = pool.read();
             let active = pool.members().filter(|member| member.phase == MemberPhase::Active);
             (active.map(|member| member.name.to_string()).collect(), pool.set_backs().count())
         };
-        let (own, overview) = (own(daemon), daemon.overview().data());
+        let (own, overview) = (own_clock(admin.core()), admin.overview.data());
         let reported = |name: &str| {
             overview.peer_reports.get(name).filter(|(at, _)| at.elapsed() < STALE_AFTER)?.1.region.clock
         };
         let offset = |name: String| {
-            let clock = if *name == *daemon.config().region { own } else { reported(&name) };
+            let clock = if *name == *admin.config().region { own } else { reported(&name) };
             (name, clock.filter(|clock| clock.set_backs == set_backs).map(|clock| clock.offset_ms))
         };
         Self { offsets_ms: names.into_iter().map(offset).collect(), set_backs }
@@ -78,7 +78,7 @@ impl WallClocks {
 
     /// What is wrong and what to do, if cluster time is far ahead.
     pub fn problem(&self) -> Option<String> {
-        let (lead, behind) = (span_text(self.lead()?.ceil_millis()), list(self.behind())?);
+        let (lead, behind) = (span_text(self.lead()?.ceil_millis()), short_list(self.behind())?);
         let fix = match self.are_agreed() {
             true => "if the clocks are right, run `quorate clock set-back --reason TEXT`",
             false => "the other half of the regions disagrees, so correct the wrong clocks first",

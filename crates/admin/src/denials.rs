@@ -14,7 +14,7 @@ pub use erasure::was_just_erased;
 pub use history::{DenialHistory, KEPT_MINUTES, RANKED_MINUTES, Span, Spans, Total, split};
 pub use hour::MINUTES;
 
-use super::member::MemberDaemon;
+use crate::Admin;
 use buckets::{Archive, NewDenials, Peaks};
 use quorate_limiter::denial_log::{Minute, Tally};
 use quorate_limiter::meter::MeterReading;
@@ -59,32 +59,32 @@ impl Denials {
 }
 
 /// Looks for new peaks in the meter's `reading` of the last `span`.
-pub fn note_demand(daemon: &MemberDaemon, reading: &MeterReading, span: Micros) {
-    let (core, active) = (daemon.core(), daemon.core().active());
+pub fn note_demand(admin: &Admin, reading: &MeterReading, span: Micros) {
+    let (core, active) = (admin.core(), admin.core().active());
     let now = core.time().now().unwrap_or_else(|| core.time().steady_clock().read());
-    daemon.denials().peaks().add(reading, span, &active, now);
+    admin.denials.peaks().add(reading, span, &active, now);
 }
 
 /// Like [`read`], for the denials by bucket.
 pub async fn read_buckets<T: Send + 'static>(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     reader: impl FnOnce(&Archive) -> T + Send + 'static,
 ) -> Option<T> {
-    let archive = timeout(PATIENCE, lock_buckets(daemon)).await.ok()?;
-    update_buckets(daemon, archive, bucket_news(daemon), |archive| reader(archive)).await
+    let archive = timeout(PATIENCE, lock_buckets(admin)).await.ok()?;
+    update_buckets(admin, archive, bucket_news(admin), |archive| reader(archive)).await
 }
 
 /// Calls `reader` with the history of all denials until now. `None` if the history is busy for too long.
 pub async fn read<T: Send + 'static>(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     reader: impl FnOnce(&DenialHistory) -> T + Send + 'static,
 ) -> Option<T> {
-    let history = timeout(PATIENCE, lock(daemon)).await.ok()?;
-    update(daemon, history, new_counts(daemon), |history| reader(history)).await
+    let history = timeout(PATIENCE, lock(admin)).await.ok()?;
+    update(admin, history, new_counts(admin), |history| reader(history)).await
 }
 
 /// Saves new denials until `stopping`, and then once more.
-pub async fn keep(daemon: Arc<MemberDaemon>, mut stopping: watch::Receiver<bool>) {
+pub async fn save_denials(admin: Arc<Admin>, mut stopping: watch::Receiver<bool>) {
     let (mut is_failing, mut eraser) = (false, erasure::Eraser::default());
     loop {
         let pause = if is_failing { RETRY_INTERVAL } else { SAVE_INTERVAL };
@@ -98,7 +98,7 @@ pub async fn keep(daemon: Arc<MemberDaemon>, mut stopping: watch::Receiver<bool>
         };
         let failure = tokio::select! {
             failure = async {
-                save(&daemon).await.or(save_buckets(&daemon, is_last).await).or(eraser.step(&daemon).await)
+                save(&admin).await.or(save_buckets(&admin, is_last).await).or(eraser.step(&admin).await)
             } => failure,
             () = too_late => return,
         };
@@ -113,62 +113,62 @@ pub async fn keep(daemon: Arc<MemberDaemon>, mut stopping: watch::Receiver<bool>
 }
 
 /// Saves the new denials. Returns the first failure.
-async fn save(daemon: &MemberDaemon) -> Option<std::io::Error> {
-    let (history, new) = (lock(daemon).await, new_counts(daemon));
-    if new.is_empty() && history.is_saved(minute(daemon)) {
+async fn save(admin: &Admin) -> Option<std::io::Error> {
+    let (history, new) = (lock(admin).await, new_counts(admin));
+    if new.is_empty() && history.is_saved(minute(admin)) {
         return None;
     }
-    let changes = update(daemon, history, new, DenialHistory::take_changes).await?;
-    let folder = daemon.config().data_dir.join(FOLDER);
+    let changes = update(admin, history, new, DenialHistory::take_changes).await?;
+    let folder = admin.config().data_dir.join(FOLDER);
     let failures = spawn_blocking(move || files::save(&folder, changes)).await.ok()?;
-    let mut history = lock(daemon).await;
+    let mut history = lock(admin).await;
     failures.iter().for_each(|(hour, _)| history.save_again(*hour));
     failures.into_iter().next().map(|(_, error)| error)
 }
 
-async fn save_buckets(daemon: &MemberDaemon, is_stopping: bool) -> Option<std::io::Error> {
-    let (archive, news, now) = (lock_buckets(daemon).await, bucket_news(daemon), minute(daemon));
+async fn save_buckets(admin: &Admin, is_stopping: bool) -> Option<std::io::Error> {
+    let (archive, news, now) = (lock_buckets(admin).await, bucket_news(admin), minute(admin));
     if news.is_empty() && !archive.is_due(now, is_stopping) {
         return None;
     }
     let save =
         move |archive: &mut Archive| archive.is_due(now, is_stopping).then(|| archive.save(now))?.err();
-    update_buckets(daemon, archive, news, save).await?
+    update_buckets(admin, archive, news, save).await?
 }
 
 /// The current minute on the steady clock, because a step of the wall clock must not expire the history.
-pub fn minute(daemon: &MemberDaemon) -> Minute {
-    Minute::at(daemon.core().time().steady_clock().read())
+pub fn minute(admin: &Admin) -> Minute {
+    Minute::at(admin.core().time().steady_clock().read())
 }
 
-async fn lock(daemon: &MemberDaemon) -> OwnedMutexGuard<DenialHistory> {
-    Arc::clone(&daemon.denials().history).lock_owned().await
+async fn lock(admin: &Admin) -> OwnedMutexGuard<DenialHistory> {
+    Arc::clone(&admin.denials.history).lock_owned().await
 }
 
-async fn lock_buckets(daemon: &MemberDaemon) -> OwnedMutexGuard<Archive> {
-    Arc::clone(&daemon.denials().buckets).lock_owned().await
+async fn lock_buckets(admin: &Admin) -> OwnedMutexGuard<Archive> {
+    Arc::clone(&admin.denials.buckets).lock_owned().await
 }
 
 /// Takes the new denial counts of this daemon and its replicas. A standby has some only while it is in
 /// charge.
-fn new_counts(daemon: &MemberDaemon) -> Vec<Tally> {
-    daemon.serving_core().map(|core| core.denial_log().drain()).unwrap_or_default()
+fn new_counts(admin: &Admin) -> Vec<Tally> {
+    admin.serving_core().map(|core| core.denial_log().drain()).unwrap_or_default()
 }
 
-fn bucket_news(daemon: &MemberDaemon) -> NewDenials {
-    let denials = daemon.serving_core().map(|core| core.bucket_denials().take()).unwrap_or_default();
-    NewDenials { denials, peaks: daemon.denials().peaks().take() }
+fn bucket_news(admin: &Admin) -> NewDenials {
+    let denials = admin.serving_core().map(|core| core.bucket_denials().take()).unwrap_or_default();
+    NewDenials { denials, peaks: admin.denials.peaks().take() }
 }
 
 /// Like [`update`], for the denials by bucket.
 async fn update_buckets<T: Send + 'static>(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     mut archive: OwnedMutexGuard<Archive>,
     news: NewDenials,
     then: impl FnOnce(&mut Archive) -> T + Send + 'static,
 ) -> Option<T> {
-    let now = minute(daemon);
-    let erased = erasure::recent(daemon.raft().pool().read().erasures(), now).collect();
+    let now = minute(admin);
+    let erased = erasure::recent(admin.raft().pool().read().erasures(), now).collect();
     let work = move || {
         archive.add(news, &erased, now);
         then(&mut archive)
@@ -179,14 +179,14 @@ async fn update_buckets<T: Send + 'static>(
 /// Adds the `new` counts to the history, and then calls `then`. Both run on a blocking thread, because the
 /// async runtime also runs the lease loop.
 async fn update<T: Send + 'static>(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     mut history: OwnedMutexGuard<DenialHistory>,
     mut new: Vec<Tally>,
     then: impl FnOnce(&mut DenialHistory) -> T + Send + 'static,
 ) -> Option<T> {
-    let customer_map = daemon.raft().pool().read().customers().clone();
-    let now = minute(daemon);
-    let erasures = daemon.raft().pool().read().erasures().clone();
+    let customer_map = admin.raft().pool().read().customers().clone();
+    let now = minute(admin);
+    let erasures = admin.raft().pool().read().erasures().clone();
     let work = move || {
         erasure::drop_late(&mut new, &erasures, now);
         history.add(new, &customer_map, now);

@@ -1,7 +1,7 @@
 //! Keeps a region's `fail-open` orders in its data folder, until they have ended and are in the audit trail.
 
-use super::member::MemberDaemon;
 use super::overview::now_ms;
+use crate::Admin;
 use quorate_clock as clock;
 use quorate_limiter::faults::{FailOpen, FailOpens};
 use quorate_os::durable;
@@ -111,9 +111,9 @@ impl FailOpenOrders {
 
 /// Takes over what operators have ordered while another daemon was in charge of the region. Returns whether
 /// the stored orders have changed.
-pub fn inherit(daemon: &MemberDaemon) -> bool {
-    let mut stored_orders = daemon.orders().stored_orders();
-    let Some(core) = daemon.serving_core() else {
+pub fn inherit(admin: &Admin) -> bool {
+    let mut stored_orders = admin.orders.stored_orders();
+    let Some(core) = admin.serving_core() else {
         // A standby has handed the region back, and its orders with it.
         stored_orders.revision = 0;
         return !std::mem::take(&mut stored_orders.orders).is_empty();
@@ -127,36 +127,35 @@ pub fn inherit(daemon: &MemberDaemon) -> bool {
 }
 
 /// Passes the orders to the limiter, and so to the replicas.
-pub fn enforce(daemon: &MemberDaemon) {
-    if let Some(core) = daemon.serving_core() {
-        core.faults()
-            .merge_openings(daemon.orders().stored_orders().openings(), clock::wall() - clock::now());
+pub fn enforce(admin: &Admin) {
+    if let Some(core) = admin.serving_core() {
+        core.faults().merge_openings(admin.orders.stored_orders().openings(), clock::wall() - clock::now());
     }
 }
 
 /// Keeps the orders in force, and adds them to the audit trail once there is a quorum.
-pub async fn run(daemon: Arc<MemberDaemon>) {
+pub async fn enforce_fail_open(admin: Arc<Admin>) {
     loop {
-        if inherit(&daemon)
-            && let Err(error) = daemon.orders().save().await
+        if inherit(&admin)
+            && let Err(error) = admin.orders.save().await
         {
             quorate_logging::debug!(%error, "the next start finds the inherited orders only in Redis");
         }
-        enforce(&daemon);
-        tell_trail(&daemon).await;
+        enforce(&admin);
+        tell_trail(&admin).await;
         sleep(INTERVAL).await;
     }
 }
 
-async fn tell_trail(daemon: &MemberDaemon) {
-    let (raft, notes) = (daemon.raft(), daemon.orders().stored_orders().untold.clone());
+async fn tell_trail(admin: &Admin) {
+    let (raft, notes) = (admin.raft(), admin.orders.stored_orders().untold.clone());
     if notes.is_empty() || !raft.pool().read().cluster().can_lease() {
         return;
     }
     let ops = notes.iter().map(|note| Op::NoteOrder(Box::new(note.clone()))).collect();
     if raft.propose(ops, Instant::now() + TIMEOUT).await.is_ok() {
-        daemon.orders().stored_orders().untold.retain(|note| !notes.contains(note));
-        if let Err(error) = daemon.orders().save().await {
+        admin.orders.stored_orders().untold.retain(|note| !notes.contains(note));
+        if let Err(error) = admin.orders.save().await {
             quorate_logging::debug!(%error, "the next start tells the audit trail of the same orders again");
         }
     }

@@ -5,9 +5,12 @@
 
 mod bound;
 
+use crate::Admin;
 use bound::MinuteBound;
+use quorate_clock as clock;
 use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::meter::{BucketReading, MeterReading, rank_hottest};
+use quorate_pool::{Pool, REQUEST_AGE_MAX};
 use quorate_quota::amount::{Level, Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_server::state::DenialReport;
@@ -46,6 +49,25 @@ struct Ranked {
     bound: MinuteBound,
     /// The level that the bucket would have if this region had the whole limit; see [`HotBuckets::update`].
     left: Option<Level>,
+}
+
+/// Updates the hot bucket metrics from a meter reading.
+pub fn update_hot(admin: &Admin, reading: &MeterReading) {
+    // Skip the check of the limit if there are replicas. They report late and only their busiest buckets,
+    // which would make it fail.
+    let reset = last_reset(&admin.raft().pool().read()).filter(|_| !admin.core().replicas().are_expected());
+    let active = admin.core().active();
+    admin.hot.update(reading, &active, reset, clock::now(), admin.core().metrics());
+}
+
+/// The number of the last reset, correction or give-back. `None` while one of those or a policy change is
+/// under way.
+fn last_reset(pool: &Pool) -> Option<u64> {
+    let is_resetting = pool
+        .resets()
+        .any(|(_, reset)| pool.raft_time() - reset.at < REQUEST_AGE_MAX && reset.pending().next().is_some());
+    let last = pool.trail().resets().last().map_or(0, |(number, _)| number);
+    (pool.is_settled() && !is_resetting).then_some(last)
 }
 
 impl HotBuckets {

@@ -13,7 +13,7 @@ pub mod layouts;
 mod ledger;
 mod observe;
 pub mod refresh;
-mod region;
+pub mod region;
 pub mod sharing;
 pub mod state;
 pub mod text;

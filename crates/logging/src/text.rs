@@ -1,4 +1,4 @@
-//! Sanitizes text from callers before it appears in logs and terminals.
+//! Sanitizes and shortens text before it appears in logs and terminals.
 
 /// Sanitizes callers' text for a terminal, by replacing what [`misleads`].
 #[must_use]
@@ -27,6 +27,17 @@ pub fn excerpt(value: &str) -> String {
         short.push('…');
     }
     format!("`{short}`")
+}
+
+/// Joins the first four items with commas, and counts the rest. `None` if there are no items.
+pub fn short_list(mut items: impl Iterator<Item = impl std::fmt::Display>) -> Option<String> {
+    const NAMED_MAX: usize = 4;
+    let named: Vec<String> = items.by_ref().take(NAMED_MAX).map(|item| item.to_string()).collect();
+    let named = (!named.is_empty()).then(|| named.join(", "))?;
+    Some(match items.count() {
+        0 => named,
+        more => format!("{named} and {more} more"),
+    })
 }
 
 #[cfg(test)]

@@ -2,9 +2,9 @@
 
 use super::customers::time_text;
 use super::dated;
-use crate::node::member::MemberDaemon;
-use crate::node::status::bucket::{bucket_view, size};
-use crate::node::status::denials;
+use crate::Admin;
+use crate::status::bucket::{bucket_view, size};
+use crate::status::denials;
 use futures::future::join_all;
 use quorate_pool::{Pool, UsageRow};
 use quorate_quota::amount::{Micros, Tokens};
@@ -37,17 +37,12 @@ struct DraftBalance {
 }
 
 /// A customer's balances and denials. `given` is the name in the request, and `stored` its redacted form.
-pub(super) async fn of(
-    daemon: &MemberDaemon,
-    given: &str,
-    stored: &str,
-    range: TimeRange,
-) -> CustomerActivity {
+pub(super) async fn of(admin: &Admin, given: &str, stored: &str, range: TimeRange) -> CustomerActivity {
     let id = CustomerId::of(stored);
     let registered =
-        daemon.raft().pool().read().customers().get(id).is_some_and(|known| known.terms.is_some());
+        admin.raft().pool().read().customers().get(id).is_some_and(|known| known.terms.is_some());
     let drafts: Vec<DraftBalance> = {
-        let (core, pool) = (daemon.core(), daemon.raft().pool());
+        let (core, pool) = (admin.core(), admin.raft().pool());
         let pool = pool.read();
         let now = core.time().now().or_else(|| pool.cluster().time(pool.raft_time()));
         let account = Account { pool: &pool, redaction: core.redaction(), given, id, now };
@@ -55,10 +50,10 @@ pub(super) async fn of(
         sold.flat_map(|view| account.drafts(view.id, view.policy)).collect()
     };
     let balances = drafts.into_iter().enumerate().map(|(at, draft)| {
-        completed(daemon, DraftBalance { bucket: draft.bucket.filter(|_| at < READS_MAX), ..draft })
+        completed(admin, DraftBalance { bucket: draft.bucket.filter(|_| at < READS_MAX), ..draft })
     });
     let ((denials, incomplete), balances) =
-        tokio::join!(denials::everywhere(daemon, id, range), join_all(balances));
+        tokio::join!(denials::everywhere(admin, id, range), join_all(balances));
     let from = Some(denials::text(denials::minutes_of(range).start));
     let denied_requests = DenialCount::requests(&denials);
     CustomerActivity {
@@ -75,11 +70,11 @@ pub(super) async fn of(
 /// Completes a balance with what the regions' stores hold. If a region does not answer, the remainder is
 /// derived from the usage.
 async fn completed(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     DraftBalance { balance, bucket, cover, corrected }: DraftBalance,
 ) -> Balance {
     let left = match bucket.filter(|_| balance.limit <= VIEWED_MAX) {
-        Some((policy, bucket)) => bucket_view(daemon, &balance.policy, policy, bucket).await.left,
+        Some((policy, bucket)) => bucket_view(admin, &balance.policy, policy, bucket).await.left,
         None => None,
     };
     let used = balance.used.map(|used| used.max(0).unsigned_abs());

@@ -5,9 +5,9 @@ mod check;
 
 use super::dated;
 use super::usage::Selection;
-use crate::node::member::MemberDaemon;
-use crate::node::status::books::BUCKETS_MAX;
-use crate::node::status::bucket::parse_bucket_id;
+use crate::Admin;
+use crate::status::books::BUCKETS_MAX;
+use crate::status::bucket::parse_bucket_id;
 use blockers::BlockerCache;
 use check::{AuditVerdict, Check, Subject, check};
 use quorate_quota::amount::Tokens;
@@ -26,21 +26,21 @@ const ROWS_STEP: usize = 2_048;
 /// bucket before its usage, and a peer may lag behind the log.
 const SECOND_READING_AFTER: Duration = Duration::from_secs(1);
 
-pub(super) async fn page(daemon: &MemberDaemon, query: AuditQuery) -> Result<AuditPage, ApplyError> {
+pub(super) async fn page(admin: &Admin, query: AuditQuery) -> Result<AuditPage, ApplyError> {
     let AuditQuery { policy, customer, after, limit } = query;
     let no_cursor =
         || ApplyError::Invalid(vec!["after: is no cursor; send the `next` of the last page".into()]);
     let after = after.map(|after| parse_bucket_id(&after).ok_or_else(no_cursor)).transpose()?;
-    if daemon.core().time().now().is_none() {
+    if admin.core().time().now().is_none() {
         return Err(ApplyError::Unavailable("the cluster has no time yet; try again".into()));
     }
-    let selection = Selection::new(daemon, UsageQuery { policy, customer, ..UsageQuery::default() })?;
+    let selection = Selection::new(admin, UsageQuery { policy, customer, ..UsageQuery::default() })?;
     let mut walk = Walk { selection, after, is_done: false, until: Instant::now() + PAGE_TIME };
     let (mut checks, mut suspects, mut left) = (Vec::new(), Vec::new(), limit);
     while left > 0 && suspects.len() < BUCKETS_MAX {
         let buckets = walk.take(left.min(BUCKETS_MAX)).await;
         left -= buckets.len();
-        for found in check(daemon, &buckets).await {
+        for found in check(admin, &buckets).await {
             if found.needs_second_reading() { suspects.push(found) } else { checks.push(found) }
         }
         if walk.is_over() {
@@ -52,11 +52,11 @@ pub(super) async fn page(daemon: &MemberDaemon, query: AuditQuery) -> Result<Aud
     }
     for suspects in suspects.chunks(BUCKETS_MAX) {
         let first = BTreeMap::from_iter(suspects.iter().map(|found| (found.bucket, found)));
-        let second = check(daemon, &Vec::from_iter(first.keys().copied())).await;
+        let second = check(admin, &Vec::from_iter(first.keys().copied())).await;
         checks.extend(second.into_iter().filter_map(|found| Some(first.get(&found.bucket)?.then(found))));
     }
     let next = walk.after.filter(|_| !walk.is_done).map(|after| after.to_string());
-    Ok(AuditPage { next, ..report(daemon, &walk.selection, checks) })
+    Ok(AuditPage { next, ..report(admin, &walk.selection, checks) })
 }
 
 /// A scan over a copy of the usage, which therefore needs no lock.
@@ -97,14 +97,14 @@ impl Walk {
     }
 }
 
-fn report(daemon: &MemberDaemon, selection: &Selection, checks: Vec<Check>) -> AuditPage {
+fn report(admin: &Admin, selection: &Selection, checks: Vec<Check>) -> AuditPage {
     let (mut page, mut unchecked, mut outlooks) =
         (AuditPage::default(), BTreeMap::new(), BlockerCache::default());
     for Check { bucket, verdict, omissions, .. } in checks {
         let is_read = omissions.is_empty();
         omissions.into_iter().for_each(|omission| *unchecked.entry(omission).or_default() += 1);
         let Some(verdict @ AuditVerdict { statement, .. }) = verdict else { continue };
-        let expired = dated::expired(&daemon.raft().pool().read(), bucket);
+        let expired = dated::expired(&admin.raft().pool().read(), bucket);
         page.checked += 1;
         page.with_expired_credit += u64::from(expired > 0);
         let difference = verdict.difference();
@@ -112,7 +112,7 @@ fn report(daemon: &MemberDaemon, selection: &Selection, checks: Vec<Check>) -> A
         let Some((row, customer)) = is_unbalanced.then(|| selection.describe(bucket)).flatten() else {
             continue;
         };
-        let (goes_back_by_itself, why) = outlooks.of(daemon, &statement);
+        let (goes_back_by_itself, why) = outlooks.of(admin, &statement);
         let remaining = statement.limit + statement.corrected - statement.used - difference;
         page.unbalanced.push(UnbalancedBucket {
             policy: row.policy,

@@ -7,8 +7,8 @@ use super::proposal::{
 use super::search::Directory;
 use super::usage::Selection;
 use super::{activity, customer_history, erasure, known_names, scheduled, subscriptions};
-use crate::node::member::MemberDaemon;
-use crate::node::status::denials;
+use crate::Admin;
+use crate::status::denials;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use quorate_config::ValueError;
@@ -49,8 +49,8 @@ struct CustomerCatalog<'a> {
 }
 
 impl<'a> CustomerCatalog<'a> {
-    fn of(daemon: &'a MemberDaemon) -> Self {
-        let pool = daemon.raft().pool();
+    fn of(admin: &'a Admin) -> Self {
+        let pool = admin.raft().pool();
         let pool = pool.read();
         let policies =
             pool.policies().filter(|view| view.policy.plans.is_some()).map(|view| Arc::clone(view.policy));
@@ -61,7 +61,7 @@ impl<'a> CustomerCatalog<'a> {
             customer_map: pool.customers().clone(),
             scheduled: pool.scheduled().clone(),
             policies,
-            redaction: daemon.core().redaction(),
+            redaction: admin.core().redaction(),
         }
     }
 
@@ -108,9 +108,9 @@ impl<'a> CustomerCatalog<'a> {
     }
 
     /// Works out the changes that the `edits` ask for.
-    fn plan(&self, daemon: &MemberDaemon, edits: &[CustomerEdit]) -> Result<Planned, CustomerError> {
+    fn plan(&self, admin: &Admin, edits: &[CustomerEdit]) -> Result<Planned, CustomerError> {
         let catalogue = Catalogue::of(self.policies.iter().map(|policy| &**policy));
-        let (pool, now, mut planned) = (daemon.raft().pool(), daemon.core().time().now(), Planned::default());
+        let (pool, now, mut planned) = (admin.raft().pool(), admin.core().time().now(), Planned::default());
         let now = now.or_else(|| Some(pool.read()).and_then(|pool| pool.cluster().time(pool.raft_time())));
         planned.counts.room =
             u64::try_from(CUSTOMERS_MAX.saturating_sub(self.customer_map.size())).unwrap_or(0);
@@ -225,7 +225,7 @@ impl Planned {
     }
 }
 
-impl CustomerSource for MemberDaemon {
+impl CustomerSource for Admin {
     fn customer(&self, name: &str) -> Result<CustomerState, ApplyError> {
         let shop = CustomerCatalog::of(self);
         let name = shop.stored_name(name)?;
@@ -372,24 +372,24 @@ impl CustomerSource for MemberDaemon {
 /// Plans and commits the `edits`. Plans again if another change came between, since the edits may depend on
 /// what it changed.
 async fn edit(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     edits: Vec<CustomerEdit>,
     options: WriteOptions,
 ) -> Result<CustomersChanged, CustomerError> {
     let (WriteOptions { by, reason, dry_run }, deadline) = (options, Instant::now() + COMMIT_TIMEOUT);
     if let [CustomerEdit { expected: Expected::Revision(revision), .. }] = edits[..] {
-        reach(daemon, revision).await;
+        reach(admin, revision).await;
     }
     loop {
-        let Planned { changes, scheduled, counts } = CustomerCatalog::of(daemon).plan(daemon, &edits)?;
-        let set = Box::new(SetCustomers { changes, note: note(daemon, by.clone(), reason.clone()) });
+        let Planned { changes, scheduled, counts } = CustomerCatalog::of(admin).plan(admin, &edits)?;
+        let set = Box::new(SetCustomers { changes, note: note(admin, by.clone(), reason.clone()) });
         let op =
             if scheduled.is_empty() { Op::SetCustomers(set) } else { Op::ScheduleCustomers(set, scheduled) };
         if dry_run || edits.is_empty() {
-            check_level(daemon, &op).map_err(CustomerError::Apply)?;
+            check_level(admin, &op).map_err(CustomerError::Apply)?;
             return Ok(CustomersChanged { dry_run, ..counts });
         }
-        match commit(daemon, op, deadline).await.map_err(CustomerError::Apply)? {
+        match commit(admin, op, deadline).await.map_err(CustomerError::Apply)? {
             Ok(_) => {
                 quorate_logging::info!(
                     counts.added,
@@ -408,12 +408,12 @@ async fn edit(
     }
 }
 
-async fn remove(daemon: &MemberDaemon, request: RemovalRequest) -> Result<CustomersRemoved, ApplyError> {
-    let (RemovalRequest { names, max_at_stake, options }, shop) = (request, CustomerCatalog::of(daemon));
+async fn remove(admin: &Admin, request: RemovalRequest) -> Result<CustomersRemoved, ApplyError> {
+    let (RemovalRequest { names, max_at_stake, options }, shop) = (request, CustomerCatalog::of(admin));
     let mut names = names.iter().map(|name| shop.stored_name(name)).collect::<Result<BTreeSet<_>, _>>()?;
     names.retain(|name| shop.find(name).is_some());
     let (accounts, ids) =
-        (CustomerSnapshot::of(daemon), Vec::from_iter(names.iter().map(|name| CustomerId::of(name))));
+        (CustomerSnapshot::of(admin), Vec::from_iter(names.iter().map(|name| CustomerId::of(name))));
     let money = tokio::task::spawn_blocking(move || money::of_removal(&accounts, &shop.policies, &ids)).await;
     let money =
         money.map_err(|_| ApplyError::Unavailable("the daemon is stopping; ask another region".into()))?;
@@ -425,7 +425,7 @@ async fn remove(daemon: &MemberDaemon, request: RemovalRequest) -> Result<Custom
         )));
     }
     let removal = |name| CustomerEdit { name, action: EditAction::Remove, expected: Expected::Any };
-    match edit(daemon, names.into_iter().map(removal).collect(), options).await {
+    match edit(admin, names.into_iter().map(removal).collect(), options).await {
         Ok(CustomersChanged { changed, cancelled, dry_run, .. }) => {
             Ok(CustomersRemoved { removed: changed, cancelled, money, dry_run })
         }
@@ -437,13 +437,13 @@ async fn remove(daemon: &MemberDaemon, request: RemovalRequest) -> Result<Custom
 /// Commits `op`, and returns once this region's limiter applies it, so that the client's next request sees
 /// it. True means that it was a repeat, which has changed nothing.
 pub(super) async fn commit(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     op: Op,
     deadline: Instant,
 ) -> Result<Result<bool, CustomerRefusal>, ApplyError> {
-    match daemon.raft().propose(vec![op], deadline).await.map_err(apply_error)?.policies {
+    match admin.raft().propose(vec![op], deadline).await.map_err(apply_error)?.policies {
         Some(outcome @ (PolicyOutcome::Customers(Ok(revision)) | PolicyOutcome::Repeated(revision))) => {
-            reach(daemon, revision).await;
+            reach(admin, revision).await;
             Ok(Ok(matches!(outcome, PolicyOutcome::Repeated(_))))
         }
         Some(PolicyOutcome::Customers(Err(refusal))) => Ok(Err(refusal)),
@@ -451,10 +451,10 @@ pub(super) async fn commit(
     }
 }
 
-async fn reach(daemon: &MemberDaemon, revision: u64) {
-    let applied = || match daemon.core().active() {
+async fn reach(admin: &Admin, revision: u64) {
+    let applied = || match admin.core().active() {
         active if active.is_known() => active.customers.customer_map.revision(),
-        _ => daemon.raft().pool().read().customers().revision(),
+        _ => admin.raft().pool().read().customers().revision(),
     };
     catch_up(|| applied() >= revision).await;
 }

@@ -1,7 +1,7 @@
 //! Compares two lists of policies, and warns of effects that an operator may not expect.
 
-use crate::node::status::layouts;
-use crate::node::status::text::guarantee_text;
+use crate::status::layouts;
+use crate::status::text::guarantee_text;
 use quorate_config as config;
 use quorate_pool::{LayoutChange, Withholding};
 use quorate_quota::amount::{Scale, TOKENS_MAX};

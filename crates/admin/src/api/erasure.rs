@@ -7,10 +7,10 @@ use super::customers::{commit, refused, time_text};
 use super::known_names;
 use super::proposal::{COMMIT_TIMEOUT, catch_up, check_level, note};
 use super::resets::spent_by_region;
-use crate::node::denials::KEPT_MINUTES;
-use crate::node::member::MemberDaemon;
-use crate::node::overview::STALE_AFTER;
-use crate::node::status::bucket_denials;
+use crate::Admin;
+use crate::denials::KEPT_MINUTES;
+use crate::overview::STALE_AFTER;
+use crate::status::bucket_denials;
 use futures::future::join_all;
 use quorate_clock as clock;
 use quorate_config::error::excerpt;
@@ -43,24 +43,24 @@ const OUT_OF_REACH: [&str; 4] = [
 
 /// Erases a customer. `stored` is the redacted form of the request's name.
 pub(super) async fn erase(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     stored: &str,
     EraseRequest { name, max_at_stake, options }: EraseRequest,
 ) -> Result<CustomerErased, ApplyError> {
     let (WriteOptions { by, reason, dry_run }, id) = (options, CustomerId::of(stored));
-    let keys = customer_keys(&daemon.raft().pool().read());
+    let keys = customer_keys(&admin.raft().pool().read());
     let names = ErasedNames::of(id, &keys);
     let all_denials = TimeRange { from: Some(Minute::now().plus(-KEPT_MINUTES).start()), to: None };
     let (activity, other_rows, credits, is_recorded) = tokio::join!(
-        activity::of(daemon, &name, stored, all_denials),
-        other_rows(daemon, id, names.clone()),
-        emptied_credits(daemon, (&name, id)),
-        bucket_denials::has_name(daemon, id, keys.clone()),
+        activity::of(admin, &name, stored, all_denials),
+        other_rows(admin, id, names.clone()),
+        emptied_credits(admin, (&name, id)),
+        bucket_denials::has_name(admin, id, keys.clone()),
     );
     let other_rows = other_rows?;
 
     let (rows, money, size) = {
-        let pool = daemon.raft().pool();
+        let pool = admin.raft().pool();
         let pool = pool.read();
         let has_called = is_recorded || known_names::has_called(&activity);
         if other_rows.is_empty() && !known_names::has_trace(&pool, id, &names) && !has_called {
@@ -72,18 +72,18 @@ pub(super) async fn erase(
     };
     let nameless = |text: &str| text.replace(&name, "…").replace(stored, "…");
     let (by, reason) = (nameless(&by), nameless(&reason));
-    let note = note(daemon, by.clone(), reason.clone());
+    let note = note(admin, by.clone(), reason.clone());
     let op = Op::Erase(Box::new(Erase { customer: id, keys, other_rows, credits, note }));
-    check_level(daemon, &op)?;
+    check_level(admin, &op)?;
     if !dry_run {
         if MoneyState::exceed(&money, max_at_stake) {
             return Err(at_stake(&money));
         }
-        commit(daemon, op, Instant::now() + COMMIT_TIMEOUT).await?.map_err(refused)?;
+        commit(admin, op, Instant::now() + COMMIT_TIMEOUT).await?.map_err(refused)?;
         quorate_logging::info!(rows, by, reason, "a customer was erased through the admin listener");
         // Until a region has confirmed the erasure, it does not count the name's new usage.
         catch_up(|| {
-            let pool = daemon.raft().pool();
+            let pool = admin.raft().pool();
             let pool = pool.read();
             !pool.members().any(|member| pool.erasures().awaits(member.id))
         })
@@ -96,7 +96,7 @@ pub(super) async fn erase(
         rows,
         money,
         gone_by: time_text(clock::wall() + takes),
-        waits_for: away(daemon),
+        waits_for: away(admin),
         out_of_reach: OUT_OF_REACH.map(str::to_owned).into(),
     })
 }
@@ -107,12 +107,8 @@ fn customer_keys(pool: &Pool) -> Vec<Arc<str>> {
 }
 
 /// The rows of usage that contain the name but are not the customer's own. Scans a copy of the table.
-async fn other_rows(
-    daemon: &MemberDaemon,
-    id: CustomerId,
-    names: ErasedNames,
-) -> Result<Vec<BucketId>, ApplyError> {
-    let usage = daemon.raft().pool().read().usage().clone();
+async fn other_rows(admin: &Admin, id: CustomerId, names: ErasedNames) -> Result<Vec<BucketId>, ApplyError> {
+    let usage = admin.raft().pool().read().usage().clone();
     let walk = move || {
         let others = usage.rows(None, None).filter(|row| CustomerId::in_bucket(row.bucket) != id);
         let named = others.filter(|row| names.in_values(row.bucket, row.values));
@@ -129,14 +125,14 @@ async fn other_rows(
 }
 
 /// A correction to 0 for each of the customer's prepaid credits that was ever used.
-async fn emptied_credits(daemon: &MemberDaemon, (name, id): (&str, CustomerId)) -> Vec<SetBucket> {
+async fn emptied_credits(admin: &Admin, (name, id): (&str, CustomerId)) -> Vec<SetBucket> {
     let mut credits = Vec::new();
     {
-        let pool = daemon.raft().pool();
-        let (pool, now) = (pool.read(), daemon.core().time().now().unwrap_or_default());
+        let pool = admin.raft().pool();
+        let (pool, now) = (pool.read(), admin.core().time().now().unwrap_or_default());
         for view in pool.policies().filter(|view| view.policy.is_prepaid()) {
             let Some(start) = view.policy.window_at(now).map(|window| window.start) else { continue };
-            let only = only_bucket(daemon.core().redaction(), view.policy, (name, id));
+            let only = only_bucket(admin.core().redaction(), view.policy, (name, id));
             let only = only.and_then(|bucket| view.policy.window_bucket(bucket, start));
             let is_its = |bucket: &BucketId| pool.ledgers().policy_of(*bucket) == Some(view.id);
             let buckets =
@@ -145,8 +141,8 @@ async fn emptied_credits(daemon: &MemberDaemon, (name, id): (&str, CustomerId)) 
         }
     }
     let sets = credits.into_iter().take(CREDITS_MAX).map(|(policy, name, bucket, start)| async move {
-        let spent = spent_by_region(daemon, &name, bucket).await;
-        let has_ledger = daemon.raft().pool().read().ledgers().policy_of(bucket).is_some();
+        let spent = spent_by_region(admin, &name, bucket).await;
+        let has_ledger = admin.raft().pool().read().ledgers().policy_of(bucket).is_some();
         let is_used = has_ledger || spent.iter().any(|(.., spent)| spent.is_positive());
         let reset = ResetBucket { policy, bucket, by: String::new(), reason: String::new() };
         is_used.then_some(SetBucket { reset, start: Some(start), left: Some(Tokens::ZERO), spent })
@@ -155,15 +151,15 @@ async fn emptied_credits(daemon: &MemberDaemon, (name, id): (&str, CustomerId)) 
 }
 
 /// The members that cannot erase now.
-fn away(daemon: &MemberDaemon) -> Vec<String> {
-    let (peers, lacks_store) = (daemon.raft().status().peers, daemon.store().health().down.is_some());
-    let overview = daemon.overview().data();
+fn away(admin: &Admin) -> Vec<String> {
+    let (peers, lacks_store) = (admin.raft().status().peers, admin.store().health().down.is_some());
+    let overview = admin.overview.data();
     let has_no_store = |region: &str| {
         let report = overview.peer_reports.get(region).filter(|(at, _)| at.elapsed() < STALE_AFTER);
         report.is_some_and(|(_, report)| report.region.store.why.is_some())
     };
     let away = peers.iter().filter(|peer| !peer.reachable || has_no_store(&peer.region));
-    let own = lacks_store.then_some(&daemon.config().region);
+    let own = lacks_store.then_some(&admin.config().region);
     away.map(|peer| &peer.region).chain(own).map(ToString::to_string).collect()
 }
 

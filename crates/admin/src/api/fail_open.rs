@@ -1,14 +1,14 @@
 //! Begins and ends a region's `fail-open` orders.
 
 use super::proposal::note;
-use crate::node::fail_open::{StoredOrders, enforce, inherit};
-use crate::node::health::list;
-use crate::node::member::MemberDaemon;
-use crate::node::overview::now_ms;
+use crate::Admin;
+use crate::fail_open::{StoredOrders, enforce, inherit};
+use crate::overview::now_ms;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use quorate_config::error::excerpt;
 use quorate_limiter::Core;
+use quorate_logging::text::short_list;
 use quorate_pool::ResetNote;
 use quorate_quota::policy::{Mode, Policy};
 use quorate_server::admin::{ApplyError, FailOpenRequest, FailOpenSource};
@@ -19,10 +19,10 @@ const ORDERS_MAX: usize = 64;
 const PERMITS: &str =
     "a region that is cut off has only its reserve of `strict` permits; give them `mode: approximate`";
 
-impl FailOpenSource for MemberDaemon {
+impl FailOpenSource for Admin {
     fn fail_open_state(&self) -> FailOpenState {
         let region = self.standby().map_or(&self.config().region, |standby| standby.region()).to_string();
-        let (core, orders) = (self.serving_core(), self.orders().stored_orders().orders.clone());
+        let (core, orders) = (self.serving_core(), self.fail_open_orders());
         let cut_off = core.as_ref().is_some_and(|core| core.link().is_cut_off());
         let warnings = core.map(|core| warnings(&core, &orders)).unwrap_or_default();
         FailOpenState { region, orders, cut_off, warnings }
@@ -33,7 +33,7 @@ impl FailOpenSource for MemberDaemon {
             inherit(self);
             record(self, request)?;
             enforce(self);
-            let unsaved = self.orders().save().await.err();
+            let unsaved = self.orders.save().await.err();
             let mut state = self.fail_open_state();
             let warn = |error| format!("data_dir cannot be written ({error}); repeat this after a restart");
             state.warnings.extend(unsaved.map(warn));
@@ -43,13 +43,13 @@ impl FailOpenSource for MemberDaemon {
     }
 }
 
-fn record(daemon: &MemberDaemon, request: FailOpenRequest) -> Result<(), ApplyError> {
+fn record(admin: &Admin, request: FailOpenRequest) -> Result<(), ApplyError> {
     let FailOpenRequest { policy, length, by, reason } = request;
     let millis = u64::try_from(length.unwrap_or_default().as_millis()).unwrap_or(0);
     let order = FailOpenOrder { policy, until_ms: now_ms().saturating_add(millis), by, reason };
-    let mut stored_orders = daemon.orders().stored_orders();
+    let mut stored_orders = admin.orders.stored_orders();
     let what = if length.is_some() {
-        check(daemon, order.policy.as_deref())?;
+        check(admin, order.policy.as_deref())?;
         begin(&mut stored_orders, &order)?;
         format!("fail-open of {} until {} was ordered", order.subject(), rfc3339(order.until_ms))
     } else if end(&mut stored_orders, &order)? {
@@ -58,20 +58,20 @@ fn record(daemon: &MemberDaemon, request: FailOpenRequest) -> Result<(), ApplyEr
         return Ok(());
     };
     quorate_logging::warn!(by = order.by, reason = order.reason, "audit: {what}");
-    stored_orders.note(ResetNote::of_order(what, note(daemon, order.by, order.reason)));
+    stored_orders.note(ResetNote::of_order(what, note(admin, order.by, order.reason)));
     Ok(())
 }
 
 /// Refuses an order that could not change any decision.
-fn check(daemon: &MemberDaemon, policy: Option<&str>) -> Result<(), ApplyError> {
-    let Some(core) = daemon.serving_core() else {
+fn check(admin: &Admin, policy: Option<&str>) -> Result<(), ApplyError> {
+    let Some(core) = admin.serving_core() else {
         let why = "this daemon is in charge of no region's callers; ask that region's member";
         return Err(ApplyError::Refused(why.into()));
     };
     let (Some(name), active) = (policy, core.active()) else { return Ok(()) };
     let why = match active.policies().find(|active| &*active.policy.name == name) {
         None => return Err(ApplyError::NotFound(format!("there is no policy {}", excerpt(name)))),
-        Some(active) if !daemon.raft().pool().read().limits().may_be_pooled(active.id) => {
+        Some(active) if !admin.raft().pool().read().limits().may_be_pooled(active.id) => {
             "it has no pool, so a partition takes nothing from it"
         }
         Some(active) if active.count.is_some() && !is_approximate(&active.policy) => PERMITS,
@@ -111,10 +111,11 @@ fn warnings(core: &Core, orders: &[FailOpenOrder]) -> Vec<String> {
     let (active, losses) = (core.active(), core.faults().losses());
     let is_open = |name: &str| orders.iter().any(|order| order.policy.as_deref().is_none_or(|of| of == name));
     let open = || active.in_order().filter(|active| is_open(&active.policy.name));
-    let permits = list(
+    let permits = short_list(
         open().filter(|p| p.policy.leases_permits() && !is_approximate(&p.policy)).map(|p| &p.policy.name),
     );
-    let withholding = list(open().filter(|p| losses.withheld.contains_key(&p.id)).map(|p| &p.policy.name));
+    let withholding =
+        short_list(open().filter(|p| losses.withheld.contains_key(&p.id)).map(|p| &p.policy.name));
     let permits = permits.map(|names| format!("not opened: {names}, because {PERMITS}"));
     let withholding = withholding.map(|names| format!("what is withheld stays so: {names}"));
     permits.into_iter().chain(withholding).collect()

@@ -1,7 +1,7 @@
 //! Reads the policy history from this region's copy of the pool.
 
 use super::differences::Differences;
-use crate::node::member::MemberDaemon;
+use crate::Admin;
 use quorate_config as config;
 use quorate_pool::{AuditTrail, GatewayConfig};
 use quorate_quota::amount::Micros;
@@ -22,8 +22,8 @@ pub struct InForce {
 }
 
 impl InForce {
-    pub fn read(daemon: &MemberDaemon) -> Self {
-        let pool = daemon.raft().pool();
+    pub fn read(admin: &Admin) -> Self {
+        let pool = admin.raft().pool();
         let pool = pool.read();
         let policies = pool.policies().map(|view| Arc::clone(view.policy)).collect();
         let describe = |config: &GatewayConfig| format!("{}, which {} follows", config.origin, config.region);

@@ -1,17 +1,17 @@
 //! Estimates for a dry run whom a changed limit would deny.
 //!
-//! It knows the [recent demand](crate::node::overview::demand) of each region's busiest buckets, and the rows
+//! It knows the [recent demand](crate::overview::demand) of each region's busiest buckets, and the rows
 //! of usage. Both come from a policy in force that counts the same requests: the changed one, or another.
 
 mod replay;
 
 use super::differences::{Differences, counts_alike};
+use super::proposal::blocking;
 use super::usage::buckets_by_policy;
-use crate::node::member::MemberDaemon;
-use crate::node::overview::demand::{BucketDemand, KEPT_FOR, RegionDemand};
-use crate::node::status::bucket::ask_peers;
+use crate::Admin;
+use crate::overview::demand::{BucketDemand, KEPT_FOR, RegionDemand};
+use crate::status::bucket::ask_peers;
 use quorate_clock as clock;
-use quorate_gateway::blocking;
 use quorate_pool::{MemberPhase, Usage, UsageRow};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -49,7 +49,7 @@ struct TenantData {
 
 /// The impact of each of the `differences`, in their order.
 pub(super) async fn of_changes(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     in_force: &[Arc<Policy>],
     differences: &Differences<'_>,
 ) -> Result<Vec<Option<Impact>>, ApplyError> {
@@ -73,7 +73,7 @@ pub(super) async fn of_changes(
         return Ok(impacts);
     }
     let sources = questions.iter().map(|(_, question)| question.source.name.to_string());
-    let evidence = TenantData::gather(daemon, sources.collect()).await;
+    let evidence = TenantData::gather(admin, sources.collect()).await;
     let answer = move || {
         let reads_usage = questions.iter().any(|(_, question)| question.reads_usage());
         let counted = buckets_by_policy(evidence.usage.rows(None, None).take_while(|_| reads_usage));
@@ -83,7 +83,7 @@ pub(super) async fn of_changes(
         }
         Ok(impacts)
     };
-    blocking(answer).await.map_err(ApplyError::Refused)
+    blocking(answer).await
 }
 
 /// Whether the change can alter who is denied, in a healthy region.
@@ -136,16 +136,16 @@ impl ImpactQuery {
 }
 
 impl TenantData {
-    async fn gather(daemon: &MemberDaemon, policies: Vec<String>) -> Self {
-        let mine = daemon.overview().demand(&policies);
-        let mut answers = ask_peers::<RegionDemand>(daemon, &StatusQuery::Demand { policies }).await;
-        answers.insert(daemon.config().region.clone(), mine);
+    async fn gather(admin: &Admin, policies: Vec<String>) -> Self {
+        let mine = admin.overview.demand(&policies);
+        let mut answers = ask_peers::<RegionDemand>(admin, &StatusQuery::Demand { policies }).await;
+        answers.insert(admin.config().region.clone(), mine);
         let has_answered = |region: &str| {
             answers.keys().any(|node| node.strip_suffix(STANDBY_SUFFIX).unwrap_or(node) == region)
         };
-        let now = daemon.core().time().now().unwrap_or_else(clock::wall);
+        let now = admin.core().time().now().unwrap_or_else(clock::wall);
         let mut evidence = {
-            let pool = daemon.raft().pool();
+            let pool = admin.raft().pool();
             let pool = pool.read();
             let serving = pool.members().filter(|of| of.phase == MemberPhase::Active && !of.witness);
             let missing = serving.filter(|of| !has_answered(&of.name)).map(|of| of.name.to_string());

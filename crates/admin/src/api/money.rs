@@ -13,7 +13,7 @@ pub(super) use removal::of_removal;
 
 use super::activity::only_bucket;
 use super::differences::{cost_warning, counts_alike, is_billed};
-use crate::node::member::MemberDaemon;
+use crate::Admin;
 use cohorts::{Cohorts, Sample, TopUps};
 use quorate_pool::Usage;
 use quorate_quota::amount::Micros;
@@ -374,8 +374,8 @@ fn lost_quota(
 }
 
 impl CustomerSnapshot {
-    pub(super) fn of(daemon: &MemberDaemon) -> Self {
-        let (core, pool) = (daemon.core(), daemon.raft().pool());
+    pub(super) fn of(admin: &Admin) -> Self {
+        let (core, pool) = (admin.core(), admin.raft().pool());
         let (now, pool) = (core.time().now().unwrap_or_else(quorate_clock::wall), pool.read());
         let (customer_map, usage) = (pool.customers().clone(), pool.usage().clone());
         Self { customer_map, usage, redaction: core.redaction().clone(), now }

@@ -56,13 +56,13 @@ fn holds(policy: &Policy, amount: Amount) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fuzz::examples;
+    use crate::testing::parse_policies;
     use quorate_quota::customers::{Customer, CustomerTerms};
 
     fn sold(keys: &str) -> Vec<Arc<Policy>> {
         let yaml =
             format!("policies: [{{ name: p, domain: d, match: [{{ key: c }}], customer_key: c, {keys} }}]");
-        examples(&yaml).into_iter().map(Arc::new).collect()
+        parse_policies(&yaml).into_iter().map(Arc::new).collect()
     }
 
     #[test]

@@ -5,13 +5,12 @@ use super::history::InForce;
 use super::impact;
 use super::money::{self, CustomerSnapshot};
 use super::own_limits;
-use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, check_level, note};
-use crate::node::eviction;
-use crate::node::member::MemberDaemon;
-use crate::node::overview::STALE_AFTER;
+use super::proposal::{COMMIT_TIMEOUT, apply_error, blocking, catch_up, check_level, note};
+use crate::Admin;
+use crate::eviction;
+use crate::overview::STALE_AFTER;
 use quorate_clock as clock;
 use quorate_config as config;
-use quorate_gateway::blocking;
 use quorate_pool::{
     ChangeNote, ChangePreview, HOLDS_ESTIMATES, LayoutChange, MemberPhase, Op, POLICIES_MAX, PolicyOutcome,
     SetPolicies, Withholding, compress,
@@ -34,17 +33,14 @@ const STAKES_NAMED_MAX: usize = 5;
 const REFUSED: &str = "the cluster refused the policies: earlier changes wait for regions to acknowledge \
                        them, or it has not been founded; `quorate status` shows which regions are missing";
 
-pub async fn apply_policies(
-    daemon: &MemberDaemon,
-    change: PolicyChange,
-) -> Result<AppliedPolicies, ApplyError> {
-    reach(daemon, change.expected.unwrap_or(0)).await;
-    match attempt(daemon, &change).await {
+pub async fn apply_policies(admin: &Admin, change: PolicyChange) -> Result<AppliedPolicies, ApplyError> {
+    reach(admin, change.expected.unwrap_or(0)).await;
+    match attempt(admin, &change).await {
         // Another region's sync loop may just have applied the same file.
         Err(ApplyError::Conflict(version)) if change.expected.is_none() => {
-            reach(daemon, version).await;
-            let in_force = InForce::read(daemon);
-            let own = requested(&in_force, &change, &region_names(daemon))?;
+            reach(admin, version).await;
+            let in_force = InForce::read(admin);
+            let own = requested(&in_force, &change, &region_names(admin))?;
             let is_same = with_followed(&in_force, own)
                 .is_ok_and(|policies| Differences::between(&in_force.policies, &policies).0.is_empty());
             if !is_same || in_force.version < version {
@@ -56,29 +52,29 @@ pub async fn apply_policies(
     }
 }
 
-async fn attempt(daemon: &MemberDaemon, change: &PolicyChange) -> Result<AppliedPolicies, ApplyError> {
-    let in_force = InForce::read(daemon);
-    let own = requested(&in_force, change, &region_names(daemon))?;
+async fn attempt(admin: &Admin, change: &PolicyChange) -> Result<AppliedPolicies, ApplyError> {
+    let in_force = InForce::read(admin);
+    let own = requested(&in_force, change, &region_names(admin))?;
     if let Some(expected) = change.expected.filter(|expected| *expected != in_force.version) {
         quorate_logging::debug!(expected, version = in_force.version, "a change of policies came too late");
         return Err(ApplyError::Conflict(in_force.version));
     }
     let policies = with_followed(&in_force, own).map_err(ApplyError::Refused)?;
     if let Some(needed) =
-        daemon.raft().pool().read().needed_by_customers(policies.iter().map(|policy| &**policy))
+        admin.raft().pool().read().needed_by_customers(policies.iter().map(|policy| &**policy))
     {
         return Err(ApplyError::Refused(needed.to_string()));
     }
     let differences = Differences::between(&in_force.policies, &policies);
     if differences.0.is_empty() && in_force.version > 0 {
-        return leave_unchanged(daemon, &in_force, change.dry_run).await;
+        return leave_unchanged(admin, &in_force, change.dry_run).await;
     }
-    check_stores(daemon, &differences).map_err(ApplyError::Refused)?;
+    check_stores(admin, &differences).map_err(ApplyError::Refused)?;
     let total = in_force.policies.iter().filter(|policy| !in_force.is_followed(policy)).count();
     let written: Vec<Policy> = policies.iter().map(|policy| policy.as_written()).collect();
-    let (withheld, layouts) = preview(daemon, written.clone()).await?;
+    let (withheld, layouts) = preview(admin, written.clone()).await?;
     let (withheld, layout_changes) = (differences.withheld(withheld), differences.layout_changes(layouts));
-    let (money, lost_limits) = for_customers(daemon, in_force.policies.clone(), policies.clone()).await?;
+    let (money, lost_limits) = for_customers(admin, in_force.policies.clone(), policies.clone()).await?;
     let mut warnings = Vec::from_iter(money.iter().map(|stake| stake.text.clone()));
     warnings.extend(differences.warnings(&withheld, &layout_changes));
     warnings.extend(lost_limits);
@@ -88,7 +84,7 @@ async fn attempt(daemon: &MemberDaemon, change: &PolicyChange) -> Result<Applied
     }
     let mut changes = differences.states();
     if change.dry_run {
-        let impacts = impact::of_changes(daemon, &in_force.policies, &differences).await?;
+        let impacts = impact::of_changes(admin, &in_force.policies, &differences).await?;
         changes.iter_mut().zip(impacts).for_each(|(change, impact)| change.impact = impact);
     }
     let answer = AppliedPolicies {
@@ -105,18 +101,18 @@ async fn attempt(daemon: &MemberDaemon, change: &PolicyChange) -> Result<Applied
     // Always expect the version that was compared, so that concurrent changes cannot overwrite each other.
     let set = SetPolicies { expected: Some(in_force.version), policies: written };
     let PolicyChange { by, reason, restores, .. } = change;
-    let note = ChangeNote { restores: *restores, ..note(daemon, by.clone(), reason.clone()) };
+    let note = ChangeNote { restores: *restores, ..note(admin, by.clone(), reason.clone()) };
     let op = Op::ChangePolicies(set, Box::new(note));
     if answer.dry_run {
-        return check_level(daemon, &op).map(|()| answer);
+        return check_level(admin, &op).map(|()| answer);
     }
-    let op = blocking(|| compress(op, ENTRY_BYTES_MAX)).await.map_err(ApplyError::Refused)?;
-    match daemon.raft().propose(vec![op], Instant::now() + APPLY_TIMEOUT).await.map_err(apply_error)?.policies
+    let op = blocking(|| compress(op, ENTRY_BYTES_MAX)).await?;
+    match admin.raft().propose(vec![op], Instant::now() + APPLY_TIMEOUT).await.map_err(apply_error)?.policies
     {
         Some(PolicyOutcome::Set(version)) => {
             quorate_logging::info!(version, by, reason, "policies were changed through the admin listener");
             // The client's next request should see its own change.
-            reach(daemon, version).await;
+            reach(admin, version).await;
             Ok(answer)
         }
         Some(PolicyOutcome::Conflict(version)) => Err(ApplyError::Conflict(version)),
@@ -129,7 +125,7 @@ async fn attempt(daemon: &MemberDaemon, change: &PolicyChange) -> Result<Applied
 /// The member may be cut off and have missed a change, so the log must confirm its version. The member
 /// proposes a change that expects an impossible version, and the refusal names the true one.
 async fn leave_unchanged(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     in_force: &InForce,
     dry_run: bool,
 ) -> Result<AppliedPolicies, ApplyError> {
@@ -140,13 +136,13 @@ async fn leave_unchanged(
         return Ok(AppliedPolicies { version: version.saturating_add(1), ..answer });
     }
     // A leader of 0.7.0 refuses a change that lacks what customers need, before it compares versions.
-    let is_upgrading = daemon.raft().pool().read().cluster().feature_level() < HOLDS_ESTIMATES;
+    let is_upgrading = admin.raft().pool().read().cluster().feature_level() < HOLDS_ESTIMATES;
     let sold = in_force.policies.iter().filter(|policy| is_upgrading && policy.plans.is_some());
     let probe =
         SetPolicies { expected: Some(u64::MAX), policies: sold.map(|policy| policy.as_written()).collect() };
     let probe = Op::ChangePolicies(probe, Box::default());
-    let probe = blocking(|| compress(probe, ENTRY_BYTES_MAX)).await.map_err(ApplyError::Refused)?;
-    let applied = daemon.raft().propose(vec![probe], Instant::now() + COMMIT_TIMEOUT).await;
+    let probe = blocking(|| compress(probe, ENTRY_BYTES_MAX)).await?;
+    let applied = admin.raft().propose(vec![probe], Instant::now() + COMMIT_TIMEOUT).await;
     let applied = applied.map_err(|error| match apply_error(error) {
         ApplyError::Unknown(why) => ApplyError::Unavailable(why),
         other => other,
@@ -167,51 +163,51 @@ fn refusal_of(money: &[MoneyState]) -> String {
 }
 
 /// Refuses a policy that would keep a region from being ready, because its Redis evicts keys.
-fn check_stores(daemon: &MemberDaemon, differences: &Differences<'_>) -> Result<(), String> {
+fn check_stores(admin: &Admin, differences: &Differences<'_>) -> Result<(), String> {
     let newly = |&(old, new): &(Option<&Policy>, Option<&Policy>)| {
         new.filter(|new| eviction::is_refused_by(new) && !old.is_some_and(eviction::is_refused_by))
             .map(|new| Arc::clone(&new.name))
     };
     let Some(policy) = differences.0.iter().find_map(newly) else { return Ok(()) };
     let elsewhere = || {
-        let overview = daemon.overview().data();
+        let overview = admin.overview.data();
         let mut reports = overview.peer_reports.iter().filter(|(_, (at, _))| at.elapsed() < STALE_AFTER);
         let (region, _) = reports.find(|(_, (_, report))| report.region.store.evicts)?;
         Some(format!("the Redis of {region} evicts keys; set maxmemory-policy noeviction"))
     };
-    let why = daemon.store().health().evicts.or_else(elsewhere);
+    let why = admin.store().health().evicts.or_else(elsewhere);
     why.map_or(Ok(()), |why| Err(eviction::refusal(&policy, &why)))
 }
 
 /// What the pool would withhold of these policies' limits, and which changes of mode, reserve or weights
 /// would take effect in a later window.
 async fn preview(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     policies: Vec<Policy>,
 ) -> Result<(Vec<Withholding>, Vec<LayoutChange>), ApplyError> {
-    let preview = ChangePreview::of(&daemon.raft().pool().read());
-    let now = daemon.core().time().now().unwrap_or_else(clock::wall);
-    blocking(move || Ok(preview.effects(policies, now))).await.map_err(ApplyError::Refused)
+    let preview = ChangePreview::of(&admin.raft().pool().read());
+    let now = admin.core().time().now().unwrap_or_else(clock::wall);
+    blocking(move || Ok(preview.effects(policies, now))).await
 }
 
 /// The money that the change puts at stake, and warnings of the own limits that it drops.
 async fn for_customers(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     before: Vec<Arc<Policy>>,
     next: Vec<Arc<Policy>>,
 ) -> Result<(Vec<MoneyState>, Vec<String>), ApplyError> {
-    let accounts = CustomerSnapshot::of(daemon);
+    let accounts = CustomerSnapshot::of(admin);
     let effects = move || {
         Ok((
             money::at_stake(&accounts, &before, &next),
             own_limits::warnings(&accounts.customer_map, &before, &next),
         ))
     };
-    blocking(effects).await.map_err(ApplyError::Refused)
+    blocking(effects).await
 }
 
-async fn reach(daemon: &MemberDaemon, version: u64) {
-    catch_up(|| daemon.raft().pool().read().version() >= version).await;
+async fn reach(admin: &Admin, version: u64) {
+    catch_up(|| admin.raft().pool().read().version() >= version).await;
 }
 
 /// The policies of the request's file, or the operator's own in the version that it restores.
@@ -274,10 +270,10 @@ fn with_followed(in_force: &InForce, requested: Vec<Arc<Policy>>) -> Result<Vec<
 
 /// The regions that serve callers: the current members, or the configured ones before the cluster is
 /// founded.
-fn region_names(daemon: &MemberDaemon) -> Vec<RegionName> {
-    let pool = daemon.raft().pool();
+fn region_names(admin: &Admin) -> Vec<RegionName> {
+    let pool = admin.raft().pool();
     let pool = pool.read();
     let members = pool.members().filter(|member| member.phase == MemberPhase::Active && !member.witness);
     let names: Vec<RegionName> = members.map(|member| member.name).collect();
-    if names.is_empty() { daemon.config().cluster.serving() } else { names }
+    if names.is_empty() { admin.config().cluster.serving() } else { names }
 }

@@ -1,6 +1,6 @@
 //! Helpers for the admin operations that go through the log.
 
-use crate::node::member::MemberDaemon;
+use crate::Admin;
 use quorate_clock as clock;
 use quorate_pool::{ChangeNote, Op, PEER_LEVEL_MIN};
 use quorate_raft::ProposeError;
@@ -31,14 +31,22 @@ pub async fn catch_up(is_there: impl Fn() -> bool) -> bool {
 }
 
 /// The audit note (who, where, when and why) for a change that this region proposes now.
-pub fn note(daemon: &MemberDaemon, by: String, reason: String) -> ChangeNote {
-    ChangeNote { by, region: daemon.config().region.to_string(), at: clock::wall(), reason, restores: None }
+pub fn note(admin: &Admin, by: String, reason: String) -> ChangeNote {
+    ChangeNote { by, region: admin.config().region.to_string(), at: clock::wall(), reason, restores: None }
 }
 
 /// For a dry run: refuses what the leader would refuse until the upgrade is finished.
-pub fn check_level(daemon: &MemberDaemon, op: &Op) -> Result<(), ApplyError> {
-    let level = daemon.raft().pool().read().cluster().feature_level().max(PEER_LEVEL_MIN);
+pub fn check_level(admin: &Admin, op: &Op) -> Result<(), ApplyError> {
+    let level = admin.raft().pool().read().cluster().feature_level().max(PEER_LEVEL_MIN);
     if op.level_to_propose() > level { Err(ApplyError::Refused(TOO_OLD.into())) } else { Ok(()) }
+}
+
+/// Runs slow `work` off the async runtime, which also runs the lease loop. Its error refuses the request.
+pub async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, ApplyError> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.unwrap_or_else(|error| Err(error.to_string())).map_err(ApplyError::Refused)
 }
 
 /// Translates a failed proposal for the admin API.

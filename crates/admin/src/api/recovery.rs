@@ -1,10 +1,10 @@
 //! Lists and gives back what quotas withhold, and finishes an upgrade, at an operator's request.
 
 use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, note};
-use crate::node::member::MemberDaemon;
-use crate::node::status::bucket::policy_id;
-use crate::node::status::unbalanced::{self, Unbalanced};
-use crate::node::status::withheld::withheld_with_plans;
+use crate::Admin;
+use crate::status::bucket::policy_id;
+use crate::status::unbalanced::{self, Unbalanced};
+use crate::status::withheld::withheld_with_plans;
 use quorate_clock as clock;
 use quorate_pool::{FEATURE_LEVEL, GiveBack, Op, PEER_LEVEL_MIN, PolicyOutcome};
 use quorate_raft::ProposeError;
@@ -14,26 +14,26 @@ use tokio::time::Instant;
 
 /// What each quota withholds. Leaves out a difference in a bucket whose usage is complete, since that is
 /// given back automatically.
-pub async fn withheld(daemon: &MemberDaemon) -> Vec<WithholdingState> {
-    let (_, all) = withheld_with_plans(daemon);
+pub async fn withheld(admin: &Admin) -> Vec<WithholdingState> {
+    let (_, all) = withheld_with_plans(admin);
     let is_unlisted = |id| all.iter().all(|(listed, _)| *listed != id);
-    let Unbalanced { parts, .. } = unbalanced::find(daemon, is_unlisted, |found| !found.is_proven).await;
+    let Unbalanced { parts, .. } = unbalanced::find(admin, is_unlisted, |found| !found.is_proven).await;
     all.into_iter().chain(parts).map(|(_, part)| part).collect()
 }
 
-pub async fn give_back(daemon: &MemberDaemon, request: GiveBackRequest) -> Result<GivenBack, ApplyError> {
+pub async fn give_back(admin: &Admin, request: GiveBackRequest) -> Result<GivenBack, ApplyError> {
     let GiveBackRequest { policy, dry_run, by, reason } = request;
-    let named = policy.as_ref().map(|name| policy_id(daemon, name)).transpose();
+    let named = policy.as_ref().map(|name| policy_id(admin, name)).transpose();
     let named = named.map_err(|error| ApplyError::NotFound(error.to_string()))?;
-    if daemon.core().time().now().is_none() && daemon.raft().pool().read().unsettled_restore().is_some() {
+    if admin.core().time().now().is_none() && admin.raft().pool().read().unsettled_restore().is_some() {
         let why = "the restore has not settled yet; try again about 15 s after all regions are up";
         return Err(ApplyError::Unavailable(why.into()));
     }
-    let (version, mut all) = withheld_with_plans(daemon);
+    let (version, mut all) = withheld_with_plans(admin);
     let is_named = |id| named.is_none_or(|named| named == id);
     all.retain(|(id, _)| is_named(*id));
     let is_unlisted = |id| is_named(id) && all.iter().all(|(listed, _)| *listed != id);
-    let Unbalanced { parts, undecided } = unbalanced::find(daemon, is_unlisted, |_| true).await;
+    let Unbalanced { parts, undecided } = unbalanced::find(admin, is_unlisted, |_| true).await;
     all.extend(parts);
     let (due, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|(_, part)| part.can_be_given_back);
     let (mut policies, given_back): (Vec<_>, Vec<_>) = due.into_iter().unzip();
@@ -46,9 +46,9 @@ pub async fn give_back(daemon: &MemberDaemon, request: GiveBackRequest) -> Resul
     if dry_run || policies.is_empty() {
         return Ok(answer);
     }
-    let op = Op::GiveBack(Box::new(GiveBack { policies, version, note: note(daemon, by, reason) }));
+    let op = Op::GiveBack(Box::new(GiveBack { policies, version, note: note(admin, by, reason) }));
     let applied =
-        daemon.raft().propose(vec![op], Instant::now() + COMMIT_TIMEOUT).await.map_err(apply_error)?;
+        admin.raft().propose(vec![op], Instant::now() + COMMIT_TIMEOUT).await.map_err(apply_error)?;
     let number = match applied.policies {
         Some(PolicyOutcome::Reset(number)) => number,
         Some(PolicyOutcome::Refused) if unknown.is_some() => return Ok(answer),
@@ -61,12 +61,12 @@ pub async fn give_back(daemon: &MemberDaemon, request: GiveBackRequest) -> Resul
         ..Default::default()
     };
     answer.given_back.extend(unknown.map(part));
-    catch_up(|| daemon.raft().pool().read().trail().resets().any(|(known, _)| known >= number)).await;
+    catch_up(|| admin.raft().pool().read().trail().resets().any(|(known, _)| known >= number)).await;
     Ok(answer)
 }
 
-pub async fn finish_upgrade(daemon: &MemberDaemon, by: String) -> Result<UpgradeStep, ApplyError> {
-    let (raft, done) = (daemon.raft(), UpgradeStep { done: true, waits_for: None });
+pub async fn finish_upgrade(admin: &Admin, by: String) -> Result<UpgradeStep, ApplyError> {
+    let (raft, done) = (admin.raft(), UpgradeStep { done: true, waits_for: None });
     let waits_for = {
         let (pool, applied_at) = (raft.pool(), raft.applied_at());
         let pool = pool.read();
@@ -105,7 +105,7 @@ pub async fn finish_upgrade(daemon: &MemberDaemon, by: String) -> Result<Upgrade
                 by,
                 "audit: the upgrade is finished, and the cluster refuses earlier releases"
             );
-            catch_up(|| daemon.raft().pool().read().cluster().feature_level() >= level).await;
+            catch_up(|| admin.raft().pool().read().cluster().feature_level() >= level).await;
             Ok(done)
         }
         Err(ProposeError::TooNew { .. }) => {

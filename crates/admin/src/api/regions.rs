@@ -4,8 +4,8 @@
 //! its request until the change is complete.
 
 use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up};
-use crate::node::member::MemberDaemon;
-use crate::node::status::text::standing;
+use crate::Admin;
+use crate::status::text::standing;
 use quorate_config as config;
 use quorate_pool::{AddRegion, Member, MemberPhase, NAMES_MAX, Op, PolicyOutcome, REGIONS_MAX, RemoveRegion};
 use quorate_quota::amount::Micros;
@@ -16,9 +16,9 @@ use quorate_server::state::{RegionState, RegionStep, RegionsState};
 use tokio::time::Instant;
 
 /// The members, with the progress of any pending change.
-pub fn list_regions(daemon: &MemberDaemon) -> RegionsState {
-    let status = daemon.raft().status();
-    let regions = members(daemon).into_iter().filter_map(|member| {
+pub fn list_regions(admin: &Admin) -> RegionsState {
+    let status = admin.raft().status();
+    let regions = members(admin).into_iter().filter_map(|member| {
         let node = status.members.iter().find(|m| m.node == member.node);
         if member.phase == MemberPhase::Removed && node.is_none() {
             return None;
@@ -31,31 +31,27 @@ pub fn list_regions(daemon: &MemberDaemon) -> RegionsState {
             role: role(node).into(),
             witness: member.witness,
             leads: status.leader.as_ref() == Some(&member.name),
-            reachable: reaches(daemon, &status, &member.name),
-            waits_for: pending_reason(daemon, &member),
+            reachable: reaches(admin, &status, &member.name),
+            waits_for: pending_reason(admin, &member),
         })
     });
-    RegionsState { region: daemon.config().region.to_string(), regions: regions.collect() }
+    RegionsState { region: admin.config().region.to_string(), regions: regions.collect() }
 }
 
 /// Takes the next step of `action`.
-pub async fn step_region(
-    daemon: &MemberDaemon,
-    name: &str,
-    action: RegionAction,
-) -> Result<RegionStep, ApplyError> {
+pub async fn step_region(admin: &Admin, name: &str, action: RegionAction) -> Result<RegionStep, ApplyError> {
     let deadline = Instant::now() + COMMIT_TIMEOUT;
     match action {
-        RegionAction::Add { url, witness } => add_region(daemon, name, &url, witness, deadline).await,
-        RegionAction::Remove { presume_dead } => remove_region(daemon, name, presume_dead, deadline).await,
+        RegionAction::Add { url, witness } => add_region(admin, name, &url, witness, deadline).await,
+        RegionAction::Remove { presume_dead } => remove_region(admin, name, presume_dead, deadline).await,
         RegionAction::SetUrl { url } => {
-            let tls = daemon.config().peer_tls.is_some();
+            let tls = admin.config().peer_tls.is_some();
             let peer = config::peer(name, &url, tls).map_err(|error| ApplyError::Invalid(vec![error]))?;
-            let node = node_of(daemon, name)?;
-            step_result(name, node, daemon.raft().set_url(node, &peer.url.to_string(), deadline).await)
+            let node = node_of(admin, name)?;
+            step_result(name, node, admin.raft().set_url(node, &peer.url.to_string(), deadline).await)
         }
         RegionAction::TakeOver => {
-            let standby = daemon.standby().filter(|standby| &**standby.region() == name);
+            let standby = admin.standby().filter(|standby| &**standby.region() == name);
             let elsewhere =
                 || format!("this daemon is not the standby of `{name}`; give --admin that standby's address");
             let done = standby
@@ -63,45 +59,45 @@ pub async fn step_region(
                 .and_then(|standby| standby.approve())
                 .map_err(ApplyError::Refused)?;
             let waits_for = (!done).then(|| "the standby to join".into());
-            Ok(RegionStep { region: name.into(), node: daemon.raft().node_id(), done, waits_for })
+            Ok(RegionStep { region: name.into(), node: admin.raft().node_id(), done, waits_for })
         }
         RegionAction::Promote => {
-            let node = node_of(daemon, name)?;
-            step_result(name, node, daemon.raft().promote(node, deadline).await)
+            let node = node_of(admin, name)?;
+            step_result(name, node, admin.raft().promote(node, deadline).await)
         }
         RegionAction::Demote => {
-            let node = node_of(daemon, name)?;
-            step_result(name, node, daemon.raft().demote(node, deadline).await)
+            let node = node_of(admin, name)?;
+            step_result(name, node, admin.raft().demote(node, deadline).await)
         }
         RegionAction::Lead => {
-            let node = node_of(daemon, name)?;
-            step_result(name, node, daemon.raft().make_leader(node, deadline).await)
+            let node = node_of(admin, name)?;
+            step_result(name, node, admin.raft().make_leader(node, deadline).await)
         }
     }
 }
 
 async fn add_region(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     name: &str,
     url: &str,
     witness: bool,
     deadline: Instant,
 ) -> Result<RegionStep, ApplyError> {
-    let tls = daemon.config().peer_tls.is_some();
+    let tls = admin.config().peer_tls.is_some();
     let invalid = |error: String| {
         let needs_tls = !tls && error.contains("peer_tls");
         let how = "; then restart this region, as in docs/quickstart.md#5-add-regions";
         ApplyError::Invalid(vec![if needs_tls { error + how } else { error }])
     };
     let peer = config::peer(name, url, tls).map_err(invalid)?;
-    let known = find_member(daemon, name);
+    let known = find_member(admin, name);
     if let Some(member) = known.as_ref().filter(|m| m.phase == MemberPhase::Active && m.witness != witness) {
         let is = if member.witness { "as a witness" } else { "as a region that serves callers" };
         return Err(ApplyError::Refused(format!("`{name}` is already a member, {is}; remove it first")));
     }
     if known.as_ref().is_none_or(|member| member.phase != MemberPhase::Active) {
         // A region is at most one Raft member, so its previous incarnation must be removed first.
-        if let Some(node) = daemon.raft().status().members.iter().find(|m| m.region == peer.name) {
+        if let Some(node) = admin.raft().status().members.iter().find(|m| m.region == peer.name) {
             return Err(ApplyError::Refused(format!(
                 "`{name}` is still a member as node {}; run `quorate region remove {name}` and let it finish first",
                 node.node
@@ -109,51 +105,51 @@ async fn add_region(
         }
         let add = AddRegion { name: peer.name.clone(), previous: known.map_or(0, |member| member.node) };
         let op = if witness { Op::AddWitness(add) } else { Op::AddRegion(add) };
-        commit(daemon, op, deadline, || why_not_added(daemon, name)).await?;
+        commit(admin, op, deadline, || why_not_added(admin, name)).await?;
     }
-    let Some(member) = find_member(daemon, name).filter(|member| member.phase == MemberPhase::Active) else {
+    let Some(member) = find_member(admin, name).filter(|member| member.phase == MemberPhase::Active) else {
         return Err(ApplyError::Unavailable(format!("`{name}` is not seen here yet")));
     };
-    let added = daemon.raft().add_learner(member.node, &peer.name, &peer.url.to_string(), deadline).await;
+    let added = admin.raft().add_learner(member.node, &peer.name, &peer.url.to_string(), deadline).await;
     step_result(name, member.node, added)
 }
 
 async fn remove_region(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     name: &str,
     presume_dead: bool,
     deadline: Instant,
 ) -> Result<RegionStep, ApplyError> {
-    let member = find_member(daemon, name).ok_or_else(|| no_region(name))?;
+    let member = find_member(admin, name).ok_or_else(|| no_region(name))?;
     let stays = member.phase == MemberPhase::Active;
     if stays {
-        check_quorum_without(daemon, &member)?;
+        check_quorum_without(admin, &member)?;
     }
     if stays || presume_dead && member.phase != MemberPhase::Removed {
         let remove = RemoveRegion { region: member.id, node: member.node, presume_dead };
-        commit(daemon, Op::RemoveRegion(remove), deadline, why_not_removed).await?;
+        commit(admin, Op::RemoveRegion(remove), deadline, why_not_removed).await?;
     }
-    let Some(member) = find_member(daemon, name).filter(|now| now.node == member.node) else {
+    let Some(member) = find_member(admin, name).filter(|now| now.node == member.node) else {
         return Err(ApplyError::Refused(format!("`{name}` has come back meanwhile")));
     };
     if member.phase != MemberPhase::Removed {
-        let waits_for = pending_reason(daemon, &member).or_else(|| Some("the log".into()));
+        let waits_for = pending_reason(admin, &member).or_else(|| Some("the log".into()));
         return Ok(RegionStep { region: name.into(), node: member.node, done: false, waits_for });
     }
-    step_result(name, member.node, daemon.raft().remove_member(member.node, deadline).await)
+    step_result(name, member.node, admin.raft().remove_member(member.node, deadline).await)
 }
 
 /// Commits a pool operation and waits until this member has applied it.
 async fn commit(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     op: Op,
     deadline: Instant,
     why_refused: impl Fn() -> String,
 ) -> Result<(), ApplyError> {
-    let applied = daemon.raft().propose(vec![op], deadline).await.map_err(apply_error)?;
+    let applied = admin.raft().propose(vec![op], deadline).await.map_err(apply_error)?;
     match applied.policies {
         Some(PolicyOutcome::Set(version)) => {
-            if !catch_up(|| daemon.raft().pool().read().version() >= version).await {
+            if !catch_up(|| admin.raft().pool().read().version() >= version).await {
                 let reason = "the change is committed, but this region has not applied it yet".into();
                 return Err(ApplyError::Unavailable(reason));
             }
@@ -178,12 +174,12 @@ fn step_result(name: &str, node: u64, result: Result<(), MemberError>) -> Result
 
 /// Checks that a majority of the other voters is reachable, before the pool takes the member's share
 /// away.
-fn check_quorum_without(daemon: &MemberDaemon, member: &Member) -> Result<(), ApplyError> {
-    let status = daemon.raft().status();
+fn check_quorum_without(admin: &Admin, member: &Member) -> Result<(), ApplyError> {
+    let status = admin.raft().status();
     let rest: Vec<&MemberStatus> =
         status.members.iter().filter(|m| m.voter && m.node != member.node).collect();
     let unreachable: Vec<&str> =
-        rest.iter().filter(|m| !reaches(daemon, &status, &m.region)).map(|m| &*m.region).collect();
+        rest.iter().filter(|m| !reaches(admin, &status, &m.region)).map(|m| &*m.region).collect();
     let reachable = rest.len().saturating_sub(unreachable.len());
     if reachable > rest.len() / 2 {
         return Ok(());
@@ -192,15 +188,15 @@ fn check_quorum_without(daemon: &MemberDaemon, member: &Member) -> Result<(), Ap
         0 => format!("`{}` is the only voter", member.name),
         many => format!(
             "it would lose quorum: of the {many} other voters only {reachable} can be reached from `{}` (not: {})",
-            daemon.config().region,
+            admin.config().region,
             unreachable.join(", ")
         ),
     }))
 }
 
-fn why_not_added(daemon: &MemberDaemon, name: &str) -> String {
-    let known = find_member(daemon, name);
-    let pool = daemon.raft().pool();
+fn why_not_added(admin: &Admin, name: &str) -> String {
+    let known = find_member(admin, name);
+    let pool = admin.raft().pool();
     let pool = pool.read();
     let is_in = |member: &Member| member.phase == MemberPhase::Active;
     match known {
@@ -222,8 +218,8 @@ fn why_not_removed() -> String {
 }
 
 /// The reason why adding or removing `member` is not complete yet.
-fn pending_reason(daemon: &MemberDaemon, member: &Member) -> Option<String> {
-    let pool = daemon.raft().pool();
+fn pending_reason(admin: &Admin, member: &Member) -> Option<String> {
+    let pool = admin.raft().pool();
     let pool = pool.read();
     let version = match member.phase {
         MemberPhase::Leaving { version } => version,
@@ -242,23 +238,23 @@ fn pending_reason(daemon: &MemberDaemon, member: &Member) -> Option<String> {
     Some(format!("older leases to expire: {} s", left.ceil_millis().saturating_add(999) / 1_000))
 }
 
-fn members(daemon: &MemberDaemon) -> Vec<Member> {
-    daemon.raft().pool().read().members().collect()
+fn members(admin: &Admin) -> Vec<Member> {
+    admin.raft().pool().read().members().collect()
 }
 
-fn find_member(daemon: &MemberDaemon, name: &str) -> Option<Member> {
-    let pool = daemon.raft().pool();
+fn find_member(admin: &Admin, name: &str) -> Option<Member> {
+    let pool = admin.raft().pool();
     let pool = pool.read();
     pool.member(pool.region(name)?)
 }
 
-fn node_of(daemon: &MemberDaemon, name: &str) -> Result<u64, ApplyError> {
-    let member = find_member(daemon, name).filter(|member| member.phase != MemberPhase::Removed);
+fn node_of(admin: &Admin, name: &str) -> Result<u64, ApplyError> {
+    let member = find_member(admin, name).filter(|member| member.phase != MemberPhase::Removed);
     member.map(|member| member.node).ok_or_else(|| no_region(name))
 }
 
-fn reaches(daemon: &MemberDaemon, status: &RaftStatus, region: &RegionName) -> bool {
-    *region == daemon.config().region || status.peers.iter().any(|p| p.region == *region && p.reachable)
+fn reaches(admin: &Admin, status: &RaftStatus, region: &RegionName) -> bool {
+    *region == admin.config().region || status.peers.iter().any(|p| p.region == *region && p.reachable)
 }
 
 fn role(node: Option<&MemberStatus>) -> &'static str {

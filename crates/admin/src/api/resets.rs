@@ -2,9 +2,9 @@
 
 use super::known_names;
 use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, check_level, note};
-use crate::node::member::MemberDaemon;
-use crate::node::status::bucket::{find_bucket, policy_id, read_in_all_regions};
-use crate::node::status::sharing::pause_of;
+use crate::Admin;
+use crate::status::bucket::{find_bucket, policy_id, read_in_all_regions};
+use crate::status::sharing::pause_of;
 use quorate_pool::{MemberPhase, Op, OpenWindow, PolicyOutcome, RegionId, ResetBucket, ResetNote, SetBucket};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -21,32 +21,32 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 /// Commits the reset to the log. Each region updates its own store when it applies the entry.
-pub async fn commit_reset(daemon: &MemberDaemon, request: ResetRequest) -> Result<BucketReset, ResetError> {
+pub async fn commit_reset(admin: &Admin, request: ResetRequest) -> Result<BucketReset, ResetError> {
     let deadline = Instant::now() + COMMIT_TIMEOUT;
     let ResetRequest { policy, values, left, by, reason } = request;
-    let (id, (bucket, window)) = (policy_id(daemon, &policy)?, find_bucket(daemon, &policy, &values)?);
+    let (id, (bucket, window)) = (policy_id(admin, &policy)?, find_bucket(admin, &policy, &values)?);
     let start = window.map(|window| window.start);
-    let known = daemon.core().active().policy_of(id, bucket, start).map(|known| Arc::clone(&known.policy));
+    let known = admin.core().active().policy_of(id, bucket, start).map(|known| Arc::clone(&known.policy));
     let known = known.ok_or_else(|| ApplyError::Unavailable("the policies have just changed".into()))?;
     check_settable(&known, left).map_err(ApplyError::Refused)?;
     if known.period().is_some() && window.is_none() {
         let message = "a majority of the regions has not reported its clocks yet";
         return Err(ApplyError::Unavailable(message.into()).into());
     }
-    let open = window.and_then(|window| open_window(daemon, (id, &known), &values, window));
+    let open = window.and_then(|window| open_window(admin, (id, &known), &values, window));
     let reset = ResetBucket { policy: id, bucket, by: by.clone(), reason: reason.clone() };
-    let (epochs, held) = (epochs(daemon), read_in_all_regions(daemon, &policy, bucket).await);
+    let (epochs, held) = (epochs(admin), read_in_all_regions(admin, &policy, bucket).await);
     let is_counted = known.mode != Mode::Split || known.keeps_usage.is_some();
     let spent = if window.is_some() && is_counted { spending(&epochs, &held) } else { Vec::new() };
-    let is_unused = is_unused(daemon, (id, bucket, start), &held);
+    let is_unused = is_unused(admin, (id, bucket, start), &held);
     let is_stranger =
-        || !known_names::is_customer(&daemon.raft().pool().read(), CustomerId::in_bucket(bucket));
+        || !known_names::is_customer(&admin.raft().pool().read(), CustomerId::in_bucket(bucket));
     let unknown = is_unused && known.plans.is_some() && is_stranger();
     let row =
-        window.filter(|_| left.is_some()).and_then(|of| usage_row(daemon, &known, &values, (bucket, of)));
+        window.filter(|_| left.is_some()).and_then(|of| usage_row(admin, &known, &values, (bucket, of)));
     let tokens = left.map(|left| known.scale.tokens(i64::try_from(left).unwrap_or(i64::MAX)));
     let op = Op::SetBucket(SetBucket { reset, start, left: tokens, spent });
-    let (values, note) = (label(daemon, &known, &values), note(daemon, by.clone(), reason.clone()));
+    let (values, note) = (label(admin, &known, &values), note(admin, by.clone(), reason.clone()));
     let warning = match (unknown, left) {
         (true, None) => {
             Some(format!("nothing is known of {values}, so nothing has changed; check the spelling"))
@@ -59,7 +59,7 @@ pub async fn commit_reset(daemon: &MemberDaemon, request: ResetRequest) -> Resul
     };
     let note = ResetNote { policy: policy.clone(), bucket, values, left: left.map(whole), note };
     let ops = open.into_iter().chain([op, Op::NoteReset(Box::new(note))]).chain(row).collect();
-    let number = match daemon.raft().propose(ops, deadline).await.map_err(apply_error)?.policies {
+    let number = match admin.raft().propose(ops, deadline).await.map_err(apply_error)?.policies {
         Some(PolicyOutcome::Reset(number)) => number,
         Some(PolicyOutcome::NotReset(why)) => return Err(ApplyError::Refused(why.to_string()).into()),
         _ => {
@@ -69,8 +69,8 @@ pub async fn commit_reset(daemon: &MemberDaemon, request: ResetRequest) -> Resul
     };
     quorate_logging::info!(policy, %bucket, number, left, by, reason, "a bucket's reset was decided here");
     // Acknowledging takes a few round trips. The answer lists the regions that take longer.
-    catch_up(|| unacknowledged(daemon, bucket, number).is_empty()).await;
-    let waits_for = unacknowledged(daemon, bucket, number);
+    catch_up(|| unacknowledged(admin, bucket, number).is_empty()).await;
+    let waits_for = unacknowledged(admin, bucket, number);
     Ok(BucketReset {
         policy,
         bucket: bucket.to_string(),
@@ -85,12 +85,12 @@ pub async fn commit_reset(daemon: &MemberDaemon, request: ResetRequest) -> Resul
 
 /// Whether the bucket is untouched: every region still has its share, and none has needed more or paused it.
 fn is_unused(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     (id, bucket, start): (u32, BucketId, Option<Micros>),
     held: &BTreeMap<RegionName, PeerBucket>,
 ) -> bool {
-    let is_paused = pause_of(daemon, id, bucket, start).is_some();
-    let pool = daemon.raft().pool();
+    let is_paused = pause_of(admin, id, bucket, start).is_some();
+    let pool = admin.raft().pool();
     let pool = pool.read();
     let mut serving = pool.members().filter(|member| !member.witness && member.phase != MemberPhase::Removed);
     !is_paused
@@ -101,7 +101,7 @@ fn is_unused(
 /// The operation that creates a row of usage for a corrected bucket, if its policy keeps usage and the
 /// cluster supports that.
 fn usage_row(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     policy: &Policy,
     values: &[(String, String)],
     (bucket, window): (BucketId, Window),
@@ -109,49 +109,49 @@ fn usage_row(
     let (mut unused, mut entries) = (Vec::from_iter(values), Vec::new());
     for rule in &policy.matches {
         let (key, value) = unused.remove(unused.iter().position(|(key, _)| **key == *rule.key)?);
-        let shown = || daemon.core().redaction().display(key, &rule.value.bucket_value(value)).into_owned();
+        let shown = || admin.core().redaction().display(key, &rule.value.bucket_value(value)).into_owned();
         entries.push((&**key, rule.value.shared_as().map_or_else(shown, Into::into)));
     }
     let period = UsagePeriod { policy: Arc::clone(&policy.name), window, keep: policy.keeps_usage? };
     let op =
         Op::AddUsageRow(Box::new(UsageLabel { period, bucket, values: Values::of(entries.into_iter()) }));
-    check_level(daemon, &op).is_ok().then_some(op)
+    check_level(admin, &op).is_ok().then_some(op)
 }
 
 /// The operation that must precede a correction of a window with standing allotments.
 fn open_window(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     (id, policy): (u32, &Policy),
     values: &[(String, String)],
     window: Window,
 ) -> Option<Op> {
     let values: Vec<(&str, &str)> = values.iter().map(|(key, value)| (&**key, &**value)).collect();
-    let name = bucket_of(daemon.core().redaction(), policy, &values)?;
+    let name = bucket_of(admin.core().redaction(), policy, &values)?;
     let is_needed = policy.has_standing_allotments();
     is_needed.then_some(Op::OpenWindow(OpenWindow { policy: id, name, start: window.start, ask: None }))
 }
 
 /// The values that select a bucket, redacted and on one line.
-fn label(daemon: &MemberDaemon, policy: &Policy, values: &[(String, String)]) -> String {
+fn label(admin: &Admin, policy: &Policy, values: &[(String, String)]) -> String {
     let used = values.iter().filter(|(key, _)| policy.matches.iter().any(|m| *m.key == **key));
-    let pairs = used.map(|(key, value)| format!("{key}={}", daemon.core().redaction().display(key, value)));
+    let pairs = used.map(|(key, value)| format!("{key}={}", admin.core().redaction().display(key, value)));
     pairs.collect::<Vec<_>>().join(", ").replace(char::is_control, " ")
 }
 
 /// The tokens that each responding region has spent of a quota's bucket in its current epoch.
 pub(super) async fn spent_by_region(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     policy: &str,
     bucket: BucketId,
 ) -> Vec<(RegionId, u64, Tokens)> {
-    let epochs = epochs(daemon);
-    spending(&epochs, &read_in_all_regions(daemon, policy, bucket).await)
+    let epochs = epochs(admin);
+    spending(&epochs, &read_in_all_regions(admin, policy, bucket).await)
 }
 
 /// The regions' current epochs. Read them before the stores, so that no spending is attributed to a later
 /// epoch.
-fn epochs(daemon: &MemberDaemon) -> Vec<(RegionName, RegionId, u64)> {
-    let pool = daemon.raft().pool();
+fn epochs(admin: &Admin) -> Vec<(RegionName, RegionId, u64)> {
+    let pool = admin.raft().pool();
     let pool = pool.read();
     pool.members().map(|member| (member.name, member.id, pool.epoch(member.id).0)).collect()
 }
@@ -170,8 +170,8 @@ fn spending(
 
 /// The regions that have not acknowledged a reset; all serving regions if this member has not applied it
 /// yet.
-fn unacknowledged(daemon: &MemberDaemon, bucket: BucketId, number: u64) -> Vec<String> {
-    let pool = daemon.raft().pool();
+fn unacknowledged(admin: &Admin, bucket: BucketId, number: u64) -> Vec<String> {
+    let pool = admin.raft().pool();
     let pool = pool.read();
     let name = |region: RegionId| pool.regions().get(usize::from(region.0)).map(ToString::to_string);
     match pool.reset(&bucket).filter(|reset| reset.number >= number) {

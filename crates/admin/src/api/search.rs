@@ -1,6 +1,6 @@
 //! Finds customers by a part of their name, and ranks them. Free users are known by their usage or denials.
 
-use crate::node::denials::Total;
+use crate::denials::Total;
 use quorate_pool::{Usage, UsageRow};
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::{CustomerId, CustomerTerms, Customers, Plan};

@@ -2,8 +2,8 @@
 
 use super::customers::time_text;
 use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, check_level, note};
-use crate::node::clocks::WallClocks;
-use crate::node::member::MemberDaemon;
+use crate::Admin;
+use crate::clocks::WallClocks;
 use quorate_clock as clock;
 use quorate_pool::{Op, PolicyOutcome, Pool, SetBack, WrongTime};
 use quorate_quota::limit::Period;
@@ -12,21 +12,21 @@ use quorate_server::admin::{ApplyError, SetBackRequest};
 use quorate_server::state::TimeSetBack;
 use tokio::time::Instant;
 
-pub async fn set_back(daemon: &MemberDaemon, request: SetBackRequest) -> Result<TimeSetBack, ApplyError> {
+pub async fn set_back(admin: &Admin, request: SetBackRequest) -> Result<TimeSetBack, ApplyError> {
     let SetBackRequest { dry_run, by, reason } = request;
     let unknown = || ApplyError::Unavailable("cluster time is not known yet; is there a leader?".into());
-    let (now, clocks) = (daemon.core().time().now().ok_or_else(unknown)?, WallClocks::read(daemon));
+    let (now, clocks) = (admin.core().time().now().ok_or_else(unknown)?, WallClocks::read(admin));
     let (from, offsets_ms) = (time_text(now), clocks.offsets_ms.clone());
     let unchanged = TimeSetBack { dry_run, to: from.clone(), from, offsets_ms, ..TimeSetBack::default() };
     let Some(lead) = clocks.lead() else { return Ok(unchanged) };
     if !clocks.are_agreed() {
         return Err(ApplyError::Refused(clocks.problem().unwrap_or_default()));
     }
-    let set_back = SetBack { by: lead, set_backs: clocks.set_backs, note: note(daemon, by, reason) };
+    let set_back = SetBack { by: lead, set_backs: clocks.set_backs, note: note(admin, by, reason) };
     let op = Op::SetBack(Box::new(set_back));
-    check_level(daemon, &op)?;
+    check_level(admin, &op)?;
     let (wrong, spendable_twice, usage) = {
-        let (pool, applied_at) = (daemon.raft().pool(), daemon.raft().applied_at());
+        let (pool, applied_at) = (admin.raft().pool(), admin.raft().applied_at());
         let pool = pool.read();
         let wrong = pool.wrong_time(lead, applied_at.raft_time(&pool, clock::now())).ok_or_else(unknown)?;
         let spendable_twice = spendable_twice(&pool, &wrong);
@@ -47,11 +47,11 @@ pub async fn set_back(daemon: &MemberDaemon, request: SetBackRequest) -> Result<
     let marked = tokio::task::spawn_blocking(count);
     if !dry_run {
         let applied =
-            daemon.raft().propose(vec![op], Instant::now() + COMMIT_TIMEOUT).await.map_err(apply_error)?;
+            admin.raft().propose(vec![op], Instant::now() + COMMIT_TIMEOUT).await.map_err(apply_error)?;
         let Some(PolicyOutcome::Reset(_)) = applied.policies else {
             return Err(ApplyError::Unavailable("cluster time has just been set back; try again".into()));
         };
-        catch_up(|| daemon.core().time().set_backs() > clocks.set_backs).await;
+        catch_up(|| admin.core().time().set_backs() > clocks.set_backs).await;
     }
     Ok(TimeSetBack { rows_marked: marked.await.unwrap_or_default(), ..answer })
 }

@@ -1,8 +1,8 @@
 //! Selects the statements of prepaid credit from a copy of the pool's statements.
 
 use super::customers::{time_text, unknown};
-use crate::node::member::MemberDaemon;
-use crate::node::status::bucket::parse_bucket_id;
+use crate::Admin;
+use crate::status::bucket::parse_bucket_id;
 use quorate_config::error::excerpt;
 use quorate_pool::{CreditAccount, CreditMonth, CreditStatements, HOLDS_ESTIMATES, Movements, Usage};
 use quorate_quota::amount::Micros;
@@ -26,8 +26,8 @@ struct Selection {
 }
 
 /// Copies the statements that the `query` selects. The query must name its customer in the stored form.
-pub(super) fn scan(daemon: &MemberDaemon, query: StatementQuery) -> Result<StatementScan, ApplyError> {
-    let pool = daemon.raft().pool();
+pub(super) fn scan(admin: &Admin, query: StatementQuery) -> Result<StatementScan, ApplyError> {
+    let pool = admin.raft().pool();
     let pool = pool.read();
     if pool.cluster().feature_level() < HOLDS_ESTIMATES {
         return Err(ApplyError::Refused(

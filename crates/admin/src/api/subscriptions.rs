@@ -3,8 +3,8 @@
 use super::customers::{commit, refused, time_text, unknown};
 use super::proposal::{CATCH_UP_TIMEOUT, COMMIT_TIMEOUT, catch_up, note};
 use super::{dated, known_names};
-use crate::node::member::MemberDaemon;
-use crate::node::status::bucket::{find_bucket, policy_id};
+use crate::Admin;
+use crate::status::bucket::{find_bucket, policy_id};
 use quorate_config::error::excerpt;
 use quorate_pool::{CustomerRefusal, DatedTopUp, Op, Restart, TopUp};
 use quorate_quota::customers::{Customer, CustomerId};
@@ -23,12 +23,12 @@ const RESTART_RETRY: Duration = Duration::from_millis(250);
 const UNDATED: &str =
     "this was taken from the credit without a date; to take back credit that expires, give its date";
 
-pub(super) async fn top_up(daemon: &MemberDaemon, request: TopUpRequest) -> Result<ToppedUp, ResetError> {
+pub(super) async fn top_up(admin: &Admin, request: TopUpRequest) -> Result<ToppedUp, ResetError> {
     let TopUpRequest { policy: name, values, amount, id, expires, by, reason } = request;
-    let (policy_id, _) = (policy_id(daemon, &name)?, find_bucket(daemon, &name, &values)?);
+    let (policy_id, _) = (policy_id(admin, &name)?, find_bucket(admin, &name, &values)?);
     let (redaction, pairs) =
-        (daemon.core().redaction(), Vec::from_iter(values.iter().map(|(key, value)| (&**key, &**value))));
-    let policy = daemon.core().active().policy(policy_id).map(|known| Arc::clone(&known.policy));
+        (admin.core().redaction(), Vec::from_iter(values.iter().map(|(key, value)| (&**key, &**value))));
+    let policy = admin.core().active().policy(policy_id).map(|known| Arc::clone(&known.policy));
     let found = policy.as_ref().filter(|policy| policy.period().is_some()).and_then(|policy| {
         let (key, value) = pairs.iter().find(|(key, _)| Some(*key) == policy.customer_key())?;
         Some((policy, bucket_of(redaction, policy, &pairs)?, redaction.display(key, value).into_owned()))
@@ -42,7 +42,7 @@ pub(super) async fn top_up(daemon: &MemberDaemon, request: TopUpRequest) -> Resu
         customer: customer.clone(),
         amount: amount.unsigned_abs(),
         id: id.clone(),
-        note: note(daemon, by.clone(), reason.clone()),
+        note: note(admin, by.clone(), reason.clone()),
     });
     let op = match expires {
         Some(expires) => {
@@ -51,18 +51,18 @@ pub(super) async fn top_up(daemon: &MemberDaemon, request: TopUpRequest) -> Resu
         None if amount < 0 => Op::TakeBack(top_up),
         None => Op::TopUp(top_up),
     };
-    let outcome = commit(daemon, op, Instant::now() + COMMIT_TIMEOUT).await?;
+    let outcome = commit(admin, op, Instant::now() + COMMIT_TIMEOUT).await?;
     let repeated = outcome.map_err(|refusal| in_unit(policy, refusal))?;
-    let (bucket, window) = find_bucket(daemon, &name, &values)?;
+    let (bucket, window) = find_bucket(admin, &name, &values)?;
     quorate_logging::info!(policy = name, %bucket, amount, id, repeated, expires = expires.map(time_text), by, reason, "a bucket was topped up through the admin listener");
     let limit =
-        daemon.core().active().customers.customer_map.limit(policy, bucket).and_then(|limit| limit.amount());
+        admin.core().active().customers.customer_map.limit(policy, bucket).and_then(|limit| limit.amount());
     let limit = if let Some(Amount::Quota(quota)) = limit { quota } else { 0 };
     let end = window.filter(|_| !policy.is_prepaid()).map(|window| time_text(window.end));
-    let expiring = dated::expiring(&daemon.raft().pool().read(), bucket);
+    let expiring = dated::expiring(&admin.raft().pool().read(), bucket);
     let warning = match amount {
         _ if repeated => None,
-        1.. => stranger(daemon, &customer),
+        1.. => stranger(admin, &customer),
         _ => (expires.is_none() && !expiring.is_empty()).then(|| UNDATED.into()),
     };
     Ok(ToppedUp {
@@ -89,8 +89,8 @@ fn in_unit(policy: &Policy, refusal: CustomerRefusal) -> ApplyError {
 }
 
 /// A warning if nothing is known of this name, which may then be misspelt.
-fn stranger(daemon: &MemberDaemon, name: &str) -> Option<String> {
-    let is_known = known_names::is_customer(&daemon.raft().pool().read(), CustomerId::of(name));
+fn stranger(admin: &Admin, name: &str) -> Option<String> {
+    let is_known = known_names::is_customer(&admin.raft().pool().read(), CustomerId::of(name));
     let mend = "if the name is misspelt, take the top-up back with a negative amount and another id";
     (!is_known).then(|| format!("{} is not registered and has no usage; {mend}", excerpt(name)))
 }
@@ -98,7 +98,7 @@ fn stranger(daemon: &MemberDaemon, name: &str) -> Option<String> {
 /// Restarts a customer's windows, and returns once this region uses the new ones. True means that the id was
 /// used before.
 pub(super) async fn restart(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     customer: String,
     id: String,
     options: WriteOptions,
@@ -107,9 +107,9 @@ pub(super) async fn restart(
     if dry_run {
         return Ok(false);
     }
-    let restart = Restart { customer, id, note: note(daemon, by.clone(), reason.clone()) };
+    let restart = Restart { customer, id, note: note(admin, by.clone(), reason.clone()) };
     let repeated = loop {
-        match commit(daemon, Op::Restart(Box::new(restart.clone())), deadline).await? {
+        match commit(admin, Op::Restart(Box::new(restart.clone())), deadline).await? {
             Ok(repeated) => break repeated,
             Err(CustomerRefusal::TooSoon) if Instant::now() + CATCH_UP_TIMEOUT < deadline => {
                 tokio::time::sleep(RESTART_RETRY).await
@@ -125,13 +125,13 @@ pub(super) async fn restart(
         reason,
         "a customer was restarted through the admin listener"
     );
-    let anchor = daemon
+    let anchor = admin
         .core()
         .active()
         .customers
         .customer_map
         .get(CustomerId::of(&restart.customer))
         .and_then(Customer::anchor);
-    catch_up(|| daemon.core().time().now().zip(anchor).is_none_or(|(now, anchor)| now >= anchor)).await;
+    catch_up(|| admin.core().time().now().zip(anchor).is_none_or(|(now, anchor)| now >= anchor)).await;
     Ok(repeated)
 }

@@ -5,8 +5,8 @@ mod range;
 mod sums;
 
 use super::customers::time_text;
-use crate::node::member::MemberDaemon;
-use crate::node::status::bucket::parse_bucket_id;
+use crate::Admin;
+use crate::status::bucket::parse_bucket_id;
 pub(super) use gaps::end_gaps;
 use quorate_config::error::{did_you_mean, excerpt};
 use quorate_pool::{FormerTerms, NO_LIMIT, SetBacks, Usage, UsageGaps, UsageRow};
@@ -81,9 +81,9 @@ pub(super) struct Selection {
 }
 
 impl Selection {
-    pub(super) fn new(daemon: &MemberDaemon, query: UsageQuery) -> Result<Self, ApplyError> {
+    pub(super) fn new(admin: &Admin, query: UsageQuery) -> Result<Self, ApplyError> {
         let ((usage, gaps, set_backs), former_terms, customer_map, mut policies) = {
-            let pool = daemon.raft().pool();
+            let pool = admin.raft().pool();
             let pool = pool.read();
             let policies: BTreeMap<_, _> = pool
                 .policies()
@@ -96,7 +96,7 @@ impl Selection {
                 policies,
             )
         };
-        let corrected = daemon.raft().pool().read().all_corrected();
+        let corrected = admin.raft().pool().read().all_corrected();
         let counted = usage.policies();
         if let Some(name) = query.policy.as_deref().filter(|name| !counted.contains(name)) {
             match policies.get(name) {
@@ -109,7 +109,7 @@ impl Selection {
                 Some(_) => {}
             }
         }
-        let now = daemon.core().time().now().unwrap_or_default();
+        let now = admin.core().time().now().unwrap_or_default();
         let in_force = policies.values().filter(|policy| policy.keeps_usage.is_some());
         let names = in_force.map(|policy| &*policy.name).chain(counted.iter().copied());
         let names: BTreeSet<String> = names.map(str::to_owned).collect();
@@ -118,7 +118,7 @@ impl Selection {
             is_selected(name) && (policy.keeps_usage.is_some() || counted.contains(&**name))
         });
         let has_removed = counted.iter().any(|name| is_selected(name) && !policies.contains_key(*name));
-        let redaction = daemon.core().redaction().clone();
+        let redaction = admin.core().redaction().clone();
         let (above, left_below, grouping, owner) = (None, None, None, None);
         let usage = usage.clone();
         let mut selection = Self {
@@ -138,7 +138,7 @@ impl Selection {
             redaction,
             owner,
             now,
-            stale: super::staleness::reasons(daemon),
+            stale: super::staleness::reasons(admin),
         };
         selection.take_options(has_removed)?;
         selection.listed_gaps =

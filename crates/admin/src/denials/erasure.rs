@@ -1,7 +1,7 @@
 //! Drops the denials of erased customers, also of those that were erased while this member was down.
 
 use super::{FOLDER, bucket_news, lock, lock_buckets, minute, new_counts, save, update, update_buckets};
-use crate::node::member::MemberDaemon;
+use crate::Admin;
 use quorate_limiter::denial_log::{Minute, Tally};
 use quorate_os::durable;
 use quorate_pool::{ErasedNames, Erasure, Erasures};
@@ -28,29 +28,28 @@ pub(super) struct Eraser {
 
 impl Eraser {
     /// Applies the pool's new erasures to the denials. Returns the first failure of the disk.
-    pub(super) async fn step(&mut self, daemon: &MemberDaemon) -> Option<io::Error> {
-        let last = Some(daemon.raft().pool().read().erasures().last()).filter(|last| *last > 0)?;
-        let path = daemon.config().data_dir.join(FOLDER).with_extension(EXTENSION);
+    pub(super) async fn step(&mut self, admin: &Admin) -> Option<io::Error> {
+        let last = Some(admin.raft().pool().read().erasures().last()).filter(|last| *last > 0)?;
+        let path = admin.config().data_dir.join(FOLDER).with_extension(EXTENSION);
         if self.done.is_none() {
             let path = path.clone();
             let saved = spawn_blocking(move || std::fs::read_to_string(path)).await.ok()?;
             self.done = Some(saved.ok().and_then(|text| text.parse().ok()).unwrap_or(0));
         }
         let done = self.done.filter(|done| *done < last)?;
-        let names: ErasedNames = daemon.raft().pool().read().erasures().after(done).collect();
-        if !daemon.replicas().is_empty() {
+        let names: ErasedNames = admin.raft().pool().read().erasures().after(done).collect();
+        if !admin.replicas().is_empty() {
             tokio::time::sleep(HANDED_OVER_WITHIN).await;
         }
-        let (archive, erased) = (lock_buckets(daemon).await, names.clone());
-        let erase =
-            update_buckets(daemon, archive, bucket_news(daemon), move |archive| archive.erase(&erased));
+        let (archive, erased) = (lock_buckets(admin).await, names.clone());
+        let erase = update_buckets(admin, archive, bucket_news(admin), move |archive| archive.erase(&erased));
         if let Err(error) = erase.await? {
             return Some(error);
         }
-        let history = lock(daemon).await;
-        update(daemon, history, new_counts(daemon), move |history| history.erase(|id| names.contains(id)))
+        let history = lock(admin).await;
+        update(admin, history, new_counts(admin), move |history| history.erase(|id| names.contains(id)))
             .await?;
-        if let Some(error) = save(daemon).await {
+        if let Some(error) = save(admin).await {
             return Some(error);
         }
         let noted =
@@ -67,9 +66,9 @@ pub(super) fn recent(erasures: &Erasures, now: Minute) -> impl Iterator<Item = &
 
 /// Whether a recent erasure covers this name under all these keys. The files of denials may still have the
 /// name for a moment.
-pub fn was_just_erased(daemon: &MemberDaemon, customer: CustomerId, keys: &[Arc<str>]) -> bool {
-    let now = minute(daemon);
-    recent(daemon.raft().pool().read().erasures(), now)
+pub fn was_just_erased(admin: &Admin, customer: CustomerId, keys: &[Arc<str>]) -> bool {
+    let now = minute(admin);
+    recent(admin.raft().pool().read().erasures(), now)
         .any(|done| done.customer == customer && keys.iter().all(|key| done.keys.contains(key)))
 }
 

@@ -19,7 +19,7 @@ pub(super) struct RecentOutcomes {
     elapsed: Micros,
     /// Each reading's outcomes by policy id, with the value of `elapsed` at its end. Oldest first.
     readings: VecDeque<(Micros, Vec<(u32, Outcomes)>)>,
-    /// The region's [contact](crate::node::health::contact) at the last reading.
+    /// The region's [contact](crate::status::region::contact) at the last reading.
     pub contact: Option<usize>,
     /// The value of `elapsed` when `contact` last grew.
     healed_at: Option<Micros>,

@@ -95,7 +95,7 @@ pub fn report(
 
 impl SmoothedRates {
     /// Adds each policy's decisions of the `time` that the next report covers, with the region's
-    /// [contact](crate::node::health::contact).
+    /// [contact](crate::status::region::contact).
     pub fn add_outcomes(&mut self, counts: Vec<(u32, Outcomes)>, time: Micros, contact: usize) {
         self.outcomes.add(counts, time, contact);
     }

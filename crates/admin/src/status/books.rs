@@ -1,8 +1,7 @@
 //! Reads in the stores of all regions how far buckets have drifted from their counts of usage.
 
 use super::bucket::{PEER_QUERY_TIMEOUT, ask_peers, parse_bucket_id};
-use crate::node::member::MemberDaemon;
-use crate::node::standby::{Standby, StandbyStore};
+use crate::{Admin, StandbyControl, StandbyStore};
 use quorate_leases::read_buckets;
 use quorate_quota::bucket::BucketId;
 use quorate_server::state::StatusQuery;
@@ -27,34 +26,34 @@ pub struct Drifts {
 
 /// Asks all regions for the buckets' drifts, and returns the answers that come in time. Each bucket is given
 /// with its policy's id.
-pub async fn everywhere(daemon: &MemberDaemon, buckets: &[(u32, BucketId)]) -> Vec<Drifts> {
+pub async fn everywhere(admin: &Admin, buckets: &[(u32, BucketId)]) -> Vec<Drifts> {
     let query = StatusQuery::Books {
         buckets: buckets.iter().map(|(policy, bucket)| (*policy, bucket.to_string())).collect(),
     };
-    let mine = tokio::time::timeout(PEER_QUERY_TIMEOUT, here(daemon, buckets));
-    let (mine, others) = tokio::join!(mine, ask_peers(daemon, &query));
+    let mine = tokio::time::timeout(PEER_QUERY_TIMEOUT, here(admin, buckets));
+    let (mine, others) = tokio::join!(mine, ask_peers(admin, &query));
     others.into_values().chain(mine.ok().flatten()).collect()
 }
 
 /// Answers another region's query for the drifts of these buckets.
-pub async fn answer(daemon: &MemberDaemon, buckets: &[(u32, String)]) -> Option<Drifts> {
+pub async fn answer(admin: &Admin, buckets: &[(u32, String)]) -> Option<Drifts> {
     (buckets.len() <= BUCKETS_MAX).then_some(())?;
     let parsed = buckets.iter().map(|(policy, bucket)| Some((*policy, parse_bucket_id(bucket)?)));
-    here(daemon, &parsed.collect::<Option<Vec<_>>>()?).await
+    here(admin, &parsed.collect::<Option<Vec<_>>>()?).await
 }
 
 /// Reads the buckets' drifts from this region's store. `None` if this daemon serves no region.
-async fn here(daemon: &MemberDaemon, buckets: &[(u32, BucketId)]) -> Option<Drifts> {
-    let core = daemon.serving_core()?;
-    let store = match daemon.standby().map(Standby::store) {
-        None => daemon.store().clone(),
+async fn here(admin: &Admin, buckets: &[(u32, BucketId)]) -> Option<Drifts> {
+    let core = admin.serving_core()?;
+    let store = match admin.standby().map(StandbyControl::store) {
+        None => admin.store().clone(),
         Some(StandbyStore::TakenOver(store, _)) => store,
         Some(StandbyStore::Watched(_)) => return None,
     };
-    let region = daemon.standby().map_or(&daemon.config().region, Standby::region).to_string();
+    let region = admin.standby().map_or(&admin.config().region, StandbyControl::region).to_string();
     let session = store.session().borrow().session();
     let (gaps, statements) = {
-        let pool = daemon.raft().pool();
+        let pool = admin.raft().pool();
         let pool = pool.read();
         let gaps =
             session.zip(pool.region(&region)).and_then(|(of, me)| pool.cluster().gaps_of(me, of.dataset_id));

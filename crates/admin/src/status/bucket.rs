@@ -2,8 +2,8 @@
 
 use super::ledger::{PoolAtTime, ledger_state, window_state};
 use super::sharing;
-use crate::node::member::MemberDaemon;
-use crate::node::overview::report::BUCKETS_MAX;
+use crate::Admin;
+use crate::overview::report::BUCKETS_MAX;
 use quorate_clock as clock;
 use quorate_limiter::active::ActivePolicy;
 use quorate_limiter::meter::MeterReading;
@@ -27,8 +27,8 @@ const REVISION_TIMEOUT: Duration = Duration::from_millis(700);
 const REVISION_POLL: Duration = Duration::from_millis(5);
 
 /// The id of the policy with this name.
-pub fn policy_id(daemon: &MemberDaemon, policy: &str) -> Result<u32, BucketError> {
-    let active = daemon.core().active();
+pub fn policy_id(admin: &Admin, policy: &str) -> Result<u32, BucketError> {
+    let active = admin.core().active();
     let known = active.policies().find(|p| &*p.policy.name == policy);
     known.map(|known| known.id).ok_or_else(|| BucketError::NoPolicy(policy.to_owned()))
 }
@@ -36,29 +36,24 @@ pub fn policy_id(daemon: &MemberDaemon, policy: &str) -> Result<u32, BucketError
 /// The policy's bucket for these values. For a quota, this is the bucket of the current window, which is
 /// returned too if the cluster time is known.
 pub fn find_bucket(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     policy: &str,
     values: &[(String, String)],
 ) -> Result<(BucketId, Option<Window>), BucketError> {
-    let active = daemon.core().active();
+    let active = admin.core().active();
     let known = active.policies().find(|p| &*p.policy.name == policy);
     let known = known.ok_or_else(|| BucketError::NoPolicy(policy.to_owned()))?;
     let values: Vec<(&str, &str)> = values.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
-    let bucket = bucket_of(daemon.core().redaction(), &known.policy, &values);
-    bucket.map(|name| running_bucket(daemon, known, name)).ok_or_else(|| {
+    let bucket = bucket_of(admin.core().redaction(), &known.policy, &values);
+    bucket.map(|name| running_bucket(admin, known, name)).ok_or_else(|| {
         let keys: Vec<String> = known.policy.matches.iter().map(ToString::to_string).collect();
         BucketError::NoMatch(format!("`{policy}` does not match these values; it wants {}", keys.join(", ")))
     })
 }
 
 /// The bucket with this `name` in its running window, if it has windows and the cluster time is known.
-pub fn running_bucket(
-    daemon: &MemberDaemon,
-    known: &ActivePolicy,
-    name: BucketId,
-) -> (BucketId, Option<Window>) {
-    let window =
-        daemon.core().time().now().and_then(|now| daemon.core().active().window_at(known, name, now));
+pub fn running_bucket(admin: &Admin, known: &ActivePolicy, name: BucketId) -> (BucketId, Option<Window>) {
+    let window = admin.core().time().now().and_then(|now| admin.core().active().window_at(known, name, now));
     (window.and_then(|window| known.policy.window_bucket(name, window.start)).unwrap_or(name), window)
 }
 
@@ -82,16 +77,16 @@ pub fn parse_bucket_id(hex: &str) -> Option<BucketId> {
 }
 
 /// Combines a bucket's ledger with its state in each region's store.
-pub async fn bucket_view(daemon: &MemberDaemon, policy: &str, id: u32, bucket: BucketId) -> BucketView {
+pub async fn bucket_view(admin: &Admin, policy: &str, id: u32, bucket: BucketId) -> BucketView {
     let (mut held, tenants) =
-        tokio::join!(read_in_all_regions(daemon, policy, bucket), tenants_everywhere(daemon, id, bucket));
-    let (status, what) = (daemon.raft().status(), daemon.overview().description(&bucket.to_string()));
-    let pool = daemon.raft().pool();
+        tokio::join!(read_in_all_regions(admin, policy, bucket), tenants_everywhere(admin, id, bucket));
+    let (status, what) = (admin.raft().status(), admin.overview.description(&bucket.to_string()));
+    let pool = admin.raft().pool();
     let pool = pool.read();
-    let raft_time = daemon.raft().applied_at().raft_time(&pool, clock::now());
+    let raft_time = admin.raft().applied_at().raft_time(&pool, clock::now());
     let pool_at = PoolAtTime { pool: &pool, me: None, raft_time };
     let present = pool.members().filter(|member| member.phase != MemberPhase::Removed && !member.witness);
-    let window = bucket_window(daemon, &pool, id, bucket);
+    let window = bucket_window(admin, &pool, id, bucket);
     let key = pool.ledger_key(id, bucket);
     let balance = pool.balance(id, key, pool_at.raft_time);
     let counts_moving = window.is_some()
@@ -102,7 +97,7 @@ pub async fn bucket_view(daemon: &MemberDaemon, policy: &str, id: u32, bucket: B
     let regions = present.map(|Member { id: region, name, .. }| {
         let capped = pool
             .limits()
-            .capped_reserve(id, region, daemon.core().time().now())
+            .capped_reserve(id, region, admin.core().time().now())
             .filter(|(before, _)| window.is_some_and(|w| w.start < *before));
         let share = capped.map_or_else(|| pool.reserve(id, bucket, region), |(_, share)| share);
         let shown = |tokens| pool.scale(id).shown(tokens);
@@ -126,7 +121,7 @@ pub async fn bucket_view(daemon: &MemberDaemon, policy: &str, id: u32, bucket: B
             // A store marks a quota's bucket, which never refills, with a negative rate.
             rate: stored.map(|stored| stored.rate.max(0)),
             next_free_ms: stored.and_then(|stored| stored.next_free_ms),
-            reachable: name == daemon.config().region
+            reachable: name == admin.config().region
                 || status.peers.iter().any(|peer| peer.region == name && peer.reachable),
         }
     });
@@ -141,7 +136,7 @@ pub async fn bucket_view(daemon: &MemberDaemon, policy: &str, id: u32, bucket: B
     let limit = pool.policies().find(|view| view.id == id).and_then(|view| {
         pool.customers().limit(view.policy, bucket).as_ref().unwrap_or(&view.policy.limit).amount()
     });
-    let paused_for = sharing::pause_of(daemon, id, bucket, window.map(|window| window.start));
+    let paused_for = sharing::pause_of(admin, id, bucket, window.map(|window| window.start));
     BucketView {
         policy: policy.to_owned(),
         what,
@@ -161,13 +156,13 @@ pub async fn bucket_view(daemon: &MemberDaemon, policy: &str, id: u32, bucket: B
 }
 
 /// The busiest tenants of a bucket with `yield` or `fair_by`, in all regions that answer.
-async fn tenants_everywhere(daemon: &MemberDaemon, policy: u32, bucket: BucketId) -> Vec<TenantState> {
-    if daemon.core().active().policy(policy).is_none_or(|active| active.policy.floors().is_none()) {
+async fn tenants_everywhere(admin: &Admin, policy: u32, bucket: BucketId) -> Vec<TenantState> {
+    if admin.core().active().policy(policy).is_none_or(|active| active.policy.floors().is_none()) {
         return Vec::new();
     }
     let query = StatusQuery::Tenants { policy, bucket: bucket.to_string() };
-    let elsewhere = ask_peers::<Vec<TenantState>>(daemon, &query).await;
-    sharing::tenants_here(daemon, policy, bucket)
+    let elsewhere = ask_peers::<Vec<TenantState>>(admin, &query).await;
+    sharing::tenants_here(admin, policy, bucket)
         .into_iter()
         .chain(elsewhere.into_values())
         .flatten()
@@ -183,35 +178,32 @@ pub fn size(amount: Amount) -> u64 {
 }
 
 /// The window of a quota's bucket; the current window if the bucket has no ledger.
-fn bucket_window(daemon: &MemberDaemon, pool: &Pool, policy: u32, bucket: BucketId) -> Option<Window> {
+fn bucket_window(admin: &Admin, pool: &Pool, policy: u32, bucket: BucketId) -> Option<Window> {
     let quota = pool.policies().find(|view| view.id == policy && view.policy.period().is_some())?;
     let in_ledger = pool.bucket(bucket).and_then(|view| view.window);
-    in_ledger.or_else(|| pool.customers().window_at(quota.policy, bucket, daemon.core().time().now()?))
+    in_ledger.or_else(|| pool.customers().window_at(quota.policy, bucket, admin.core().time().now()?))
 }
 
 /// Reads a bucket in all reachable regions concurrently.
 pub async fn read_in_all_regions(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     policy: &str,
     bucket: BucketId,
 ) -> BTreeMap<RegionName, PeerBucket> {
-    let revision = Some(daemon.raft().pool().read().customers().revision());
+    let revision = Some(admin.raft().pool().read().customers().revision());
     let query = StatusQuery::Bucket { policy: policy.to_owned(), bucket: bucket.to_string(), revision };
     let (mine, mut all) =
-        tokio::join!(read_bucket(daemon, policy, bucket, revision), ask_peers(daemon, &query));
-    all.extend(mine.map(|mine| (daemon.config().region.clone(), mine)));
+        tokio::join!(read_bucket(admin, policy, bucket, revision), ask_peers(admin, &query));
+    all.extend(mine.map(|mine| (admin.config().region.clone(), mine)));
     all
 }
 
 /// The answers of all reachable peers that give one in time.
-pub async fn ask_peers<T: DeserializeOwned>(
-    daemon: &MemberDaemon,
-    query: &StatusQuery,
-) -> BTreeMap<RegionName, T> {
+pub async fn ask_peers<T: DeserializeOwned>(admin: &Admin, query: &StatusQuery) -> BTreeMap<RegionName, T> {
     let query = serde_json::to_vec(query).unwrap_or_default();
-    let reachable = daemon.raft().status().peers.into_iter().filter(|peer| peer.reachable);
+    let reachable = admin.raft().status().peers.into_iter().filter(|peer| peer.reachable);
     let answers = reachable.map(|peer| {
-        let (raft, query) = (daemon.raft().clone(), query.clone());
+        let (raft, query) = (admin.raft().clone(), query.clone());
         async move {
             let answer = raft.query_peer(&peer.region, query);
             let answer = tokio::time::timeout(PEER_QUERY_TIMEOUT, answer).await.ok().flatten()?;
@@ -227,13 +219,13 @@ pub async fn ask_peers<T: DeserializeOwned>(
 /// A region's share follows the customer's limit, so shares add up only if all regions use the asker's
 /// `revision` of the customers. A region that does not reach that revision soon gives no answer.
 pub async fn read_bucket(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     policy: &str,
     bucket: BucketId,
     revision: Option<u64>,
 ) -> Option<PeerBucket> {
     let is_behind = || {
-        let active = daemon.core().active();
+        let active = admin.core().active();
         Some(active.customers.customer_map.revision()) < revision
             && active.policies().any(|p| &*p.policy.name == policy && p.policy.is_sized())
     };
@@ -243,30 +235,30 @@ pub async fn read_bucket(
         }
     };
     tokio::time::timeout(REVISION_TIMEOUT, caught_up).await.ok()?;
-    let active = daemon.core().active();
+    let active = admin.core().active();
     let known = active.policies().find(|p| &*p.policy.name == policy)?;
-    let (mut reads, take) = (BucketReads::default(), zero_cost_take(daemon, known, bucket)?);
+    let (mut reads, take) = (BucketReads::default(), zero_cost_take(admin, known, bucket)?);
     let lost = take.charges.iter().find_map(Charge::as_bucket).map(|charge| {
-        daemon.core().faults().lost_overdraft(charge.shape, charge.initial, daemon.store().now()).0
+        admin.core().faults().lost_overdraft(charge.shape, charge.initial, admin.store().now()).0
     });
     reads.push(known.id, bucket, take);
-    let (_, held) = reads.run(daemon).await.next()?;
+    let (_, held) = reads.run(admin).await.next()?;
     Some(PeerBucket { lost_overdraft: lost.filter(|lost| *lost > 0), ..held })
 }
 
 /// Reads the busiest buckets from the store in one call.
-pub async fn read_busiest(daemon: &MemberDaemon, reading: &MeterReading) -> HashMap<BucketId, PeerBucket> {
-    let active = daemon.core().active();
+pub async fn read_busiest(admin: &Admin, reading: &MeterReading) -> HashMap<BucketId, PeerBucket> {
+    let active = admin.core().active();
     let busiest = reading.buckets.iter().take(BUCKETS_MAX.min(CHARGES_MAX));
     let mut reads = BucketReads::default();
     for bucket in busiest {
         let take =
-            active.policy(bucket.policy).and_then(|policy| zero_cost_take(daemon, policy, bucket.bucket));
+            active.policy(bucket.policy).and_then(|policy| zero_cost_take(admin, policy, bucket.bucket));
         if let Some(take) = take {
             reads.push(bucket.policy, bucket.bucket, take);
         }
     }
-    if reads.take.charges.is_empty() || daemon.store().session().borrow().session().is_none() {
+    if reads.take.charges.is_empty() || admin.store().session().borrow().session().is_none() {
         return HashMap::new();
     }
     let scale = |id| {
@@ -277,23 +269,23 @@ pub async fn read_busiest(daemon: &MemberDaemon, reading: &MeterReading) -> Hash
             .and_then(|of| active.policy(of.policy))
             .map(|p| p.policy.scale)
     };
-    reads.run(daemon).await.map(|(id, held)| (id, held.shown(scale(id).unwrap_or_default()))).collect()
+    reads.run(admin).await.map(|(id, held)| (id, held.shown(scale(id).unwrap_or_default()))).collect()
 }
 
 /// A take that reads a bucket without changing its level.
-fn zero_cost_take(daemon: &MemberDaemon, policy: &ActivePolicy, bucket: BucketId) -> Option<Take> {
+fn zero_cost_take(admin: &Admin, policy: &ActivePolicy, bucket: BucketId) -> Option<Take> {
     let take = if policy.period.is_some() {
-        let window = bucket_window(daemon, &daemon.raft().pool().read(), policy.id, bucket)?;
-        let active = daemon.core().active();
+        let window = bucket_window(admin, &admin.raft().pool().read(), policy.id, bucket)?;
+        let active = admin.core().active();
         let policy = active.policy_of(policy.id, bucket, Some(window.start))?;
         policy.take_in(
-            (window, daemon.core().time().now()?),
-            policy.store_window(window, daemon.core().time())?,
+            (window, admin.core().time().now()?),
+            policy.store_window(window, admin.core().time())?,
             bucket,
             Tokens::ZERO,
         )
     } else {
-        daemon.core().active().policy_of(policy.id, bucket, None)?.take(bucket, Tokens::ZERO)
+        admin.core().active().policy_of(policy.id, bucket, None)?.take(bucket, Tokens::ZERO)
     };
     policy.bound().is_some().then_some(take)
 }
@@ -321,12 +313,12 @@ impl BucketReads {
     }
 
     /// Sends the batch. Yields nothing if the store fails.
-    async fn run(self, daemon: &MemberDaemon) -> impl Iterator<Item = (BucketId, PeerBucket)> {
+    async fn run(self, admin: &Admin) -> impl Iterator<Item = (BucketId, PeerBucket)> {
         let taken =
-            if self.take.charges.is_empty() { None } else { daemon.store().take(self.take).await.ok() };
+            if self.take.charges.is_empty() { None } else { admin.store().take(self.take).await.ok() };
         let taken = taken.unwrap_or_default();
         for (&(policy, id, _), outcome) in self.buckets.iter().zip(&taken.outcomes) {
-            outcome.as_bucket().inspect(|found| daemon.core().note_reading(policy, id, found, taken.now));
+            outcome.as_bucket().inspect(|found| admin.core().note_reading(policy, id, found, taken.now));
         }
         self.buckets.into_iter().zip(taken.outcomes).map(|((_, id, limit), outcome)| {
             let (rate, cap) = outcome.as_bucket().map_or((0, limit), |bucket| (bucket.rate.0, bucket.cap.0));

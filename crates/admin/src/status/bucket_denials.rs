@@ -3,9 +3,9 @@
 use super::bucket::{ask_peers, checked_bucket_id, policy_id};
 use super::cluster::present;
 use super::denials::{policy_name, text};
-use crate::node::denials::buckets::{Denied, RegionMatches, Series, allowance};
-use crate::node::denials::{self, KEPT_MINUTES, MINUTES, split};
-use crate::node::member::MemberDaemon;
+use crate::Admin;
+use crate::denials::buckets::{Denied, RegionMatches, Series, allowance};
+use crate::denials::{self, KEPT_MINUTES, MINUTES, split};
 use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::bucket_denials::RedactedValues;
 use quorate_limiter::denial_log::Minute;
@@ -26,32 +26,32 @@ use std::sync::Arc;
 
 const BUSIEST_SHOWN: usize = 10;
 
-pub async fn here(daemon: &MemberDaemon, selection: DenialSelection) -> Option<RegionMatches> {
-    denials::read_buckets(daemon, move |archive| archive.search(&selection)).await
+pub async fn here(admin: &Admin, selection: DenialSelection) -> Option<RegionMatches> {
+    denials::read_buckets(admin, move |archive| archive.search(&selection)).await
 }
 
-pub async fn has_name_here(daemon: &MemberDaemon, customer: CustomerId, keys: Vec<Arc<str>>) -> Option<bool> {
-    if denials::was_just_erased(daemon, customer, &keys) {
+pub async fn has_name_here(admin: &Admin, customer: CustomerId, keys: Vec<Arc<str>>) -> Option<bool> {
+    if denials::was_just_erased(admin, customer, &keys) {
         return Some(false);
     }
     let names = ErasedNames::of(customer, &keys);
-    denials::read_buckets(daemon, move |archive| archive.has(&names)).await
+    denials::read_buckets(admin, move |archive| archive.has(&names)).await
 }
 
 /// Whether a region that answers has denials that name this customer under one of these `keys`.
-pub async fn has_name(daemon: &MemberDaemon, customer: CustomerId, keys: Vec<Arc<str>>) -> bool {
+pub async fn has_name(admin: &Admin, customer: CustomerId, keys: Vec<Arc<str>>) -> bool {
     let query = StatusQuery::RecordsName { customer: customer.0, keys: keys.clone() };
-    let (here, elsewhere) = tokio::join!(has_name_here(daemon, customer, keys), ask_peers(daemon, &query));
+    let (here, elsewhere) = tokio::join!(has_name_here(admin, customer, keys), ask_peers(admin, &query));
     elsewhere.into_values().chain(here).any(|has_it: bool| has_it)
 }
 
-pub async fn everywhere(daemon: &MemberDaemon, query: DenialQuery) -> Result<DenialReport, BucketError> {
-    let (active, selection) = (daemon.core().active(), selection(daemon, &query)?);
+pub async fn everywhere(admin: &Admin, query: DenialQuery) -> Result<DenialReport, BucketError> {
+    let (active, selection) = (admin.core().active(), selection(admin, &query)?);
     let asked = StatusQuery::BucketDenials(selection.clone());
     let (mine, mut answers) =
-        tokio::join!(here(daemon, selection.clone()), ask_peers::<RegionMatches>(daemon, &asked));
-    answers.extend(mine.map(|mine| (daemon.config().region.clone(), mine)));
-    let serving = Vec::from_iter(present(&daemon.raft().pool().read()).filter(|member| !member.witness));
+        tokio::join!(here(admin, selection.clone()), ask_peers::<RegionMatches>(admin, &asked));
+    answers.extend(mine.map(|mine| (admin.config().region.clone(), mine)));
+    let serving = Vec::from_iter(present(&admin.raft().pool().read()).filter(|member| !member.witness));
     let unsure = serving.iter().filter(|of| answers.get(&of.name).is_none_or(|found| found.is_incomplete));
     let incomplete = unsure.map(|member| member.name.to_string()).collect();
     let series = answers.values_mut().flat_map(|found| std::mem::take(&mut found.series)).collect();
@@ -70,12 +70,12 @@ pub async fn everywhere(daemon: &MemberDaemon, query: DenialQuery) -> Result<Den
     })
 }
 
-fn selection(daemon: &MemberDaemon, query: &DenialQuery) -> Result<DenialSelection, BucketError> {
-    let policy = query.policy.as_deref().map(|name| policy_id(daemon, name)).transpose()?;
+fn selection(admin: &Admin, query: &DenialQuery) -> Result<DenialSelection, BucketError> {
+    let policy = query.policy.as_deref().map(|name| policy_id(admin, name)).transpose()?;
     query.bucket.as_deref().map(checked_bucket_id).transpose()?;
-    let (active, now) = (daemon.core().active(), denials::minute(daemon));
+    let (active, now) = (admin.core().active(), denials::minute(admin));
     let values =
-        query.tenants.iter().map(|text| stored_forms(text, &active, daemon.core().redaction())).collect();
+        query.tenants.iter().map(|text| stored_forms(text, &active, admin.core().redaction())).collect();
     // Another region's clock may be a little ahead.
     let (oldest, newest) = (now.plus(-KEPT_MINUTES), now.plus(1));
     let from = query.range.from.map_or(oldest, Minute::at).max(oldest);

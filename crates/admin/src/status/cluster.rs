@@ -3,8 +3,8 @@
 use super::bucket::parse_bucket_id;
 use super::ledger::{PoolAtTime, ledger_state};
 use super::text::standing;
-use crate::node::member::MemberDaemon;
-use crate::node::overview::{OverviewData, STALE_AFTER};
+use crate::Admin;
+use crate::overview::{OverviewData, STALE_AFTER};
 use quorate_limiter::meter::rank_hottest;
 use quorate_pool::{Member, MemberPhase, PolicyView, Pool, RegionId};
 use quorate_quota::bucket::BucketId;
@@ -26,18 +26,18 @@ const LEDGERS_MAX: usize = 32;
 
 /// Fills in the regions, the traffic and the hottest buckets of `state`.
 pub fn describe_cluster(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     state: &mut State,
     own_report: RegionReport,
     status: &RaftStatus,
     pool_at: &PoolAtTime<'_>,
 ) {
-    let overview = daemon.overview().data();
-    state.regions = region_views(daemon, status, pool_at.pool, &overview);
-    if let Some(me) = state.regions.get_mut(&*daemon.config().region) {
+    let overview = admin.overview.data();
+    state.regions = region_views(admin, status, pool_at.pool, &overview);
+    if let Some(me) = state.regions.get_mut(&*admin.config().region) {
         (me.said, me.age_ms) = (own_report, Some(0));
     }
-    let reports = latest_reports(daemon, &overview);
+    let reports = latest_reports(admin, &overview);
     let mut hottest = hottest(&reports);
     let policies: HashMap<&str, PolicyView<'_>> =
         pool_at.pool.policies().map(|view| (&*view.policy.name, view)).collect();
@@ -98,7 +98,7 @@ pub fn shares(pool: &Pool, policy: u32, reserve: impl Fn(RegionId) -> Option<Sha
 }
 
 fn region_views(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     status: &RaftStatus,
     pool: &Pool,
     overview: &OverviewData,
@@ -107,9 +107,9 @@ fn region_views(
     let mut names: BTreeSet<String> = members.keys().cloned().collect();
     names.extend(status.members.iter().map(|member| member.region.to_string()));
     names.extend(status.peers.iter().map(|peer| peer.region.to_string()));
-    names.insert(daemon.config().region.to_string());
+    names.insert(admin.config().region.to_string());
     let view = |name: String| {
-        let me = *name == *daemon.config().region;
+        let me = *name == *admin.config().region;
         let member = members.get(&name);
         let node = status.members.iter().find(|node| *node.region == *name);
         let peer = status.peers.iter().find(|peer| *peer.region == *name);
@@ -144,14 +144,14 @@ fn region_views(
 }
 
 /// The latest report of every region, this region's first.
-fn latest_reports<'s>(daemon: &'s MemberDaemon, overview: &'s OverviewData) -> Vec<LatestReport<'s>> {
+fn latest_reports<'s>(admin: &'s Admin, overview: &'s OverviewData) -> Vec<LatestReport<'s>> {
     let others = overview.peer_reports.iter().map(|(region, (at, report))| LatestReport {
         region,
         report,
         fresh: at.elapsed() < STALE_AFTER,
     });
     let own_report =
-        LatestReport { region: &daemon.config().region, report: &overview.own_report, fresh: true };
+        LatestReport { region: &admin.config().region, report: &overview.own_report, fresh: true };
     std::iter::once(own_report).chain(others).collect()
 }
 

@@ -2,8 +2,8 @@
 
 use super::bucket::ask_peers;
 use super::cluster::present;
-use crate::node::denials::{self, KEPT_MINUTES, RANKED_MINUTES, Span, Spans, Total};
-use crate::node::member::MemberDaemon;
+use crate::Admin;
+use crate::denials::{self, KEPT_MINUTES, RANKED_MINUTES, Span, Spans, Total};
 use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::denial_log::{Detail, Minute};
 use quorate_quota::amount::Micros;
@@ -61,58 +61,54 @@ pub fn minutes_of(range: TimeRange) -> Range<Minute> {
     start..range.to.map_or(kept.end, |to| Minute::at(to - Micros(1)).plus(1)).max(start)
 }
 
-pub async fn last_hour_here(daemon: &MemberDaemon, customer: CustomerId) -> Option<RegionDenials<OfMinute>> {
-    let spans = read(daemon, customer, last(60)).await?.newest(COUNTS_MAX);
+pub async fn last_hour_here(admin: &Admin, customer: CustomerId) -> Option<RegionDenials<OfMinute>> {
+    let spans = read(admin, customer, last(60)).await?.newest(COUNTS_MAX);
     Some(RegionDenials::of(spans, |Span(minute, _, policy, reason, count, _)| {
         (minute, policy, reason, count)
     }))
 }
 
-pub async fn here(
-    daemon: &MemberDaemon,
-    customer: CustomerId,
-    within: Range<Minute>,
-) -> Option<RegionDenials<Span>> {
-    Some(RegionDenials::of(read(daemon, customer, within).await?.coarsened(COUNTS_MAX), |span| span))
+pub async fn here(admin: &Admin, customer: CustomerId, within: Range<Minute>) -> Option<RegionDenials<Span>> {
+    Some(RegionDenials::of(read(admin, customer, within).await?.coarsened(COUNTS_MAX), |span| span))
 }
 
-async fn read(daemon: &MemberDaemon, customer: CustomerId, within: Range<Minute>) -> Option<Spans> {
-    let revision = daemon.raft().pool().read().customers().get(customer).map(|known| known.revision);
-    denials::read(daemon, move |history| history.of(customer, revision, &within)).await
+async fn read(admin: &Admin, customer: CustomerId, within: Range<Minute>) -> Option<Spans> {
+    let revision = admin.raft().pool().read().customers().get(customer).map(|known| known.revision);
+    denials::read(admin, move |history| history.of(customer, revision, &within)).await
 }
 
 /// The answers of this region and of its peers to a `query`.
 async fn gather<T: DeserializeOwned>(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     mine: impl Future<Output = Option<RegionDenials<T>>>,
     query: StatusQuery,
     span: fn(T, Detail) -> Span,
 ) -> BTreeMap<RegionName, Spans> {
-    let (mine, others) = tokio::join!(mine, ask_peers::<RegionDenials<T>>(daemon, &query));
-    let all = others.into_iter().chain(mine.map(|mine| (daemon.config().region.clone(), mine)));
+    let (mine, others) = tokio::join!(mine, ask_peers::<RegionDenials<T>>(admin, &query));
+    let all = others.into_iter().chain(mine.map(|mine| (admin.config().region.clone(), mine)));
     all.map(|(node, told)| (node, told.spans(span))).collect()
 }
 
 /// A customer's denial counts in all regions, newest first, and the regions whose counts may be incomplete.
 pub async fn everywhere(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     customer: CustomerId,
     range: TimeRange,
 ) -> (Vec<DenialCount>, Vec<String>) {
     let answers = if range.is_open() {
         let query = StatusQuery::Denials { customer: customer.0, detailed: true };
         let span = |(minute, policy, reason, count), detail| Span(minute, 1, policy, reason, count, detail);
-        gather(daemon, last_hour_here(daemon, customer), query, span).await
+        gather(admin, last_hour_here(admin, customer), query, span).await
     } else {
         let within = minutes_of(range);
         let (from, to) = (within.start.0, within.end.0);
         let query = StatusQuery::DenialsWithin { customer: customer.0, from, to, detailed: true };
-        gather(daemon, here(daemon, customer, within), query, |span, detail| Span { 5: detail, ..span }).await
+        gather(admin, here(admin, customer, within), query, |span, detail| Span { 5: detail, ..span }).await
     };
-    let pool = daemon.raft().pool();
+    let pool = admin.raft().pool();
     let pool = pool.read();
     let policies: BTreeMap<u32, &Policy> = pool.policies().map(|view| (view.id, &**view.policy)).collect();
-    let active = daemon.core().active();
+    let active = admin.core().active();
     let mut sums = BTreeMap::<_, (u64, Detail, Option<&Policy>)>::new();
     for (node, denied) in &answers {
         let region = node.strip_suffix(STANDBY_SUFFIX).unwrap_or(node);
@@ -154,8 +150,8 @@ pub fn text(minute: Minute) -> String {
 }
 
 /// The customer ids with the most denied requests in this region.
-pub async fn most_requests_here(daemon: &MemberDaemon) -> Option<Vec<(u64, Total)>> {
-    let most = denials::read(daemon, move |history| {
+pub async fn most_requests_here(admin: &Admin) -> Option<Vec<(u64, Total)>> {
+    let most = denials::read(admin, move |history| {
         let mut totals = Vec::from_iter(history.totals(&last(RANKED_MINUTES)));
         totals.sort_unstable_by_key(|(_, total)| Reverse(total.requests));
         totals.truncate(COUNTS_MAX);
@@ -166,10 +162,10 @@ pub async fn most_requests_here(daemon: &MemberDaemon) -> Option<Vec<(u64, Total
 
 /// The denials of the last 24 hours by customer's id: all totals of this region, and the largest totals of
 /// the other regions.
-pub async fn last_day(daemon: &MemberDaemon) -> HashMap<u64, Total> {
+pub async fn last_day(admin: &Admin) -> HashMap<u64, Total> {
     let (mine, others) = tokio::join!(
-        denials::read(daemon, |history| history.totals(&last(RANKED_MINUTES))),
-        ask_peers::<Vec<(u64, Total)>>(daemon, &StatusQuery::MostDeniedRequests)
+        denials::read(admin, |history| history.totals(&last(RANKED_MINUTES))),
+        ask_peers::<Vec<(u64, Total)>>(admin, &StatusQuery::MostDeniedRequests)
     );
     let mut totals = mine.unwrap_or_default();
     for (id, Total { denials, requests, name }) in others.into_values().flatten() {

@@ -2,8 +2,8 @@
 
 use super::bucket::parse_bucket_id;
 use super::state::describe;
-use crate::node::member::MemberDaemon;
-use crate::node::overview::STALE_AFTER;
+use crate::Admin;
+use crate::overview::STALE_AFTER;
 use quorate_limiter::meter::MeterReading;
 use quorate_pool::ErasedNames;
 use quorate_quota::amount::Micros;
@@ -13,17 +13,17 @@ use quorate_quota::bucket::BucketId;
 const METERED_FOR: Micros = Micros::seconds(300);
 
 /// Drops the events of customers that were erased since the last call, or while this member was down.
-pub fn erase_events(daemon: &MemberDaemon) {
-    let seen = daemon.overview().data().journal.seen_erasure;
+pub fn erase_events(admin: &Admin) {
+    let seen = admin.overview.data().journal.seen_erasure;
     let (last, names) = {
-        let pool = daemon.raft().pool();
+        let pool = admin.raft().pool();
         let pool = pool.read();
         (pool.erasures().last(), pool.erasures().after(seen).collect::<ErasedNames>())
     };
     if last > seen {
-        daemon.overview().data().journal.erase(last, |id| names.contains(id), |text| is_about(text, &names));
-        let feed = &daemon.overview().feed;
-        feed.publish(quorate_server::admin::document(&describe(daemon)));
+        admin.overview.data().journal.erase(last, |id| names.contains(id), |text| is_about(text, &names));
+        let feed = &admin.overview.feed;
+        feed.publish(quorate_server::admin::document(&describe(admin)));
         feed.drop_messages();
     }
 }
@@ -36,11 +36,11 @@ fn is_about(event: &str, names: &ErasedNames) -> bool {
 
 /// Hides the buckets of erased customers that have not called again: in this region's `reading`, and in the
 /// last reports of regions that are unreachable.
-pub fn hide_erased(daemon: &MemberDaemon, reading: &mut MeterReading) {
-    let since = daemon.core().time().now().unwrap_or_default() - METERED_FOR;
-    let names: ErasedNames = daemon.raft().pool().read().erasures().since(since).collect();
+pub fn hide_erased(admin: &Admin, reading: &mut MeterReading) {
+    let since = admin.core().time().now().unwrap_or_default() - METERED_FOR;
+    let names: ErasedNames = admin.raft().pool().read().erasures().since(since).collect();
     reading.buckets.retain(|of| of.idle == 0 || !names.in_text(of.bucket, &of.label));
-    let mut overview = daemon.overview().data();
+    let mut overview = admin.overview.data();
     for (_, report) in overview.peer_reports.values_mut().filter(|(at, _)| at.elapsed() >= STALE_AFTER) {
         report.buckets.retain(|of| !names.in_text(parse_bucket_id(&of.bucket).unwrap_or_default(), &of.what));
     }

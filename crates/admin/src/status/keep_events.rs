@@ -1,7 +1,7 @@
 //! Saves new events in the background, so that a slow or full disk delays no status.
 
-use crate::node::member::MemberDaemon;
-use crate::node::overview::event_file;
+use crate::Admin;
+use crate::overview::event_file;
 use std::io;
 use tokio::task::JoinHandle;
 
@@ -16,28 +16,28 @@ pub struct EventSaver {
 
 impl EventSaver {
     /// Starts a write if there are unsaved events and none is running.
-    pub async fn step(&mut self, daemon: &MemberDaemon) {
+    pub async fn step(&mut self, admin: &Admin) {
         if self.running.as_ref().is_some_and(|write| !write.is_finished()) {
             return;
         }
         self.join().await;
-        let data = daemon.overview().data();
+        let data = admin.overview.data();
         let newest = (
             data.journal.events().next_back().map_or(0, |event| event.id),
             data.journal.seen_customers,
             data.journal.seen_erasure,
         );
         if newest != self.saved {
-            let (data_dir, journal) = (daemon.config().data_dir.clone(), data.journal.clone());
+            let (data_dir, journal) = (admin.config().data_dir.clone(), data.journal.clone());
             let write = move || event_file::save(&data_dir, &journal).map(|()| newest);
             self.running = Some(tokio::task::spawn_blocking(write));
         }
     }
 
     /// Saves the remaining events.
-    pub async fn finish(mut self, daemon: &MemberDaemon) {
+    pub async fn finish(mut self, admin: &Admin) {
         self.join().await;
-        self.step(daemon).await;
+        self.step(admin).await;
         self.join().await;
     }
 

@@ -1,6 +1,6 @@
 //! Describes the estimates that have lapsed, for the log and the event journal.
 
-use crate::node::overview::journal::Lapse;
+use crate::overview::journal::Lapse;
 use quorate_config::error::excerpt;
 use quorate_pool::{BookedChange, EstimateBooking, Pool};
 use quorate_quota::customers::CustomerId;

@@ -1,7 +1,7 @@
 //! Says where lawful requests, which are within their limit, are being denied, and what an operator can do
 //! about it.
 
-use crate::node::health::list;
+use quorate_logging::text::short_list;
 use quorate_quota::verdict::Reason;
 use quorate_server::state::{LawfulDenials, RegionView, State};
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ pub(super) fn denials(state: &State) -> Vec<LawfulDenials> {
         let region = state.regions.get(name).filter(|region| region.reachable)?;
         policies.sort_by_key(|(percent, _)| std::cmp::Reverse(*percent));
         let ((percent, worst), others) = policies.split_first()?;
-        let others = list(others.iter().map(|(percent, policy)| format!("{percent}% to `{policy}`")));
+        let others = short_list(others.iter().map(|(percent, policy)| format!("{percent}% to `{policy}`")));
         let others = others.map(|others| format!(" ({others})")).unwrap_or_default();
         let (who, (cause, mend)) = (if region.me { "This region" } else { name }, advice(reason, region));
         let detail = format!(

@@ -1,15 +1,15 @@
 //! Describes for operators the changes of a quota's mode, reserve or weights that wait for a later window.
 
-use crate::node::member::MemberDaemon;
+use crate::Admin;
 use quorate_pool::LayoutChange;
 use quorate_server::state::LayoutChangeState;
 
 /// The most such changes that `/v1/state` names.
 const SHOWN: usize = 20;
 
-pub fn layout_changes(daemon: &MemberDaemon) -> Vec<LayoutChangeState> {
-    let Some(now) = daemon.core().time().now() else { return Vec::new() };
-    let all = daemon.raft().pool().read().layout_changes(now);
+pub fn layout_changes(admin: &Admin) -> Vec<LayoutChangeState> {
+    let Some(now) = admin.core().time().now() else { return Vec::new() };
+    let all = admin.raft().pool().read().layout_changes(now);
     all.into_iter().take(SHOWN).map(describe).collect()
 }
 

@@ -4,25 +4,25 @@ use super::cluster::present;
 use super::region::report_region;
 use super::text::{on_store_failure, standing};
 use super::trail::{changes_after, customer_changes_after, resets_after};
-use crate::node::member::MemberDaemon;
-use crate::node::overview::STALE_AFTER;
-use crate::node::overview::journal::{Observed, ObservedRegion};
+use crate::Admin;
+use crate::overview::STALE_AFTER;
+use crate::overview::journal::{Observed, ObservedRegion};
 use quorate_pool::Member;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Takes the observation that the journal compares with the previous one.
-pub fn observe(daemon: &MemberDaemon) -> Observed {
-    let status = daemon.raft().status();
+pub fn observe(admin: &Admin) -> Observed {
+    let status = admin.raft().status();
     let (seen_version, seen_reset, seen_customers, seen_booking) = {
-        let journal = &daemon.overview().data().journal;
+        let journal = &admin.overview.data().journal;
         (journal.seen_version, journal.seen_reset, journal.seen_customers, journal.seen_booking)
     };
     let (policies, settled, changes, resets, mut regions) = {
-        let pool = daemon.raft().pool();
+        let pool = admin.raft().pool();
         let pool = pool.read();
         let region = |member: Member| {
             let peer = status.peers.iter().find(|peer| peer.region == member.name);
-            let me = member.name == daemon.config().region;
+            let me = member.name == admin.config().region;
             let observed = ObservedRegion {
                 me,
                 standing: standing(member.phase).into(),
@@ -36,10 +36,10 @@ pub fn observe(daemon: &MemberDaemon) -> Observed {
         let (changes, resets) = (changes_after(&pool, seen_version), resets_after(&pool, seen_reset));
         (pool.version(), pool.is_settled(), changes, resets, regions)
     };
-    let own_report = report_region(daemon);
-    let overview = daemon.overview().data();
+    let own_report = report_region(admin);
+    let overview = admin.overview.data();
     let mut fallbacks = BTreeSet::new();
-    let active = daemon.core().active();
+    let active = admin.core().active();
     let failure = |name: &str| {
         let policy = active.policies().find(|policy| &*policy.policy.name == name);
         policy.map_or("deny", |policy| on_store_failure(policy.policy.on_store_failure))
@@ -63,10 +63,10 @@ pub fn observe(daemon: &MemberDaemon) -> Observed {
         fallbacks.extend(falling_back.map(|(policy, _)| (name.clone(), policy.clone(), failure(policy))));
     }
     let (lapses, last_booking) = {
-        let pool = daemon.raft().pool();
+        let pool = admin.raft().pool();
         let pool = pool.read();
         (
-            super::lapses::lapses_after(&pool, &daemon.config().region, seen_booking),
+            super::lapses::lapses_after(&pool, &admin.config().region, seen_booking),
             pool.last_estimate_booking(),
         )
     };
@@ -79,9 +79,9 @@ pub fn observe(daemon: &MemberDaemon) -> Observed {
         settled,
         changes,
         resets,
-        customers: customer_changes_after(&daemon.raft().pool().read(), seen_customers),
-        redaction: daemon.core().redaction().fingerprint().unwrap_or(0),
-        breaches: daemon.core().metrics().breaches(),
+        customers: customer_changes_after(&admin.raft().pool().read(), seen_customers),
+        redaction: admin.core().redaction().fingerprint().unwrap_or(0),
+        breaches: admin.core().metrics().breaches(),
         regions,
         fallbacks,
     }

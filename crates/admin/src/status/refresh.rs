@@ -9,12 +9,12 @@ use super::keep_events::EventSaver;
 use super::observe::observe;
 use super::region::report_region;
 use super::state::describe;
-use crate::node::denials::note_demand;
-use crate::node::gauges;
-use crate::node::health::contact;
-use crate::node::member::MemberDaemon;
-use crate::node::overview::history::Sample;
-use crate::node::overview::{OverviewData, STALE_AFTER, now_ms, report};
+use crate::Admin;
+use crate::denials::note_demand;
+use crate::hot::update_hot;
+use crate::overview::history::Sample;
+use crate::overview::{OverviewData, STALE_AFTER, now_ms, report};
+use crate::status::region::contact;
 use quorate_clock as clock;
 use quorate_limiter::denial_log::Minute;
 use quorate_limiter::meter::MeterReading;
@@ -34,11 +34,11 @@ const JOURNAL_INTERVAL: Duration = Duration::from_millis(250);
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Keeps the overview up to date until `stopping`.
-pub async fn run(daemon: Arc<MemberDaemon>, mut stopping: watch::Receiver<bool>) {
-    let weak = Arc::downgrade(&daemon);
-    daemon.raft().set_query_handler(Box::new(move |query| {
-        let daemon = weak.upgrade();
-        Box::pin(async move { answer_query(&*daemon?, &query).await })
+pub async fn refresh_status(admin: Arc<Admin>, mut stopping: watch::Receiver<bool>) {
+    let weak = Arc::downgrade(&admin);
+    admin.raft().set_query_handler(Box::new(move |query| {
+        let admin = weak.upgrade();
+        Box::pin(async move { answer_query(&*admin?, &query).await })
     }));
     let mut ticks = tokio::time::interval(JOURNAL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -54,33 +54,33 @@ pub async fn run(daemon: Arc<MemberDaemon>, mut stopping: watch::Receiver<bool>)
                 let Ok((region, at, report)) = done else { continue };
                 in_flight.remove(&region);
                 if let Some(report) = report {
-                    daemon.overview().data().peer_reports.insert(region, (at, report));
+                    admin.overview.data().peer_reports.insert(region, (at, report));
                 }
             }
             _ = ticks.tick() => {
                 let now = clock::now();
                 let due = now - measured >= Micros::from_duration(MEASURE_INTERVAL);
                 if due {
-                    measure(&daemon, now - measured).await;
+                    measure(&admin, now - measured).await;
                     measured = now;
-                    for peer in daemon.raft().status().peers {
+                    for peer in admin.raft().status().peers {
                         let region = peer.region.to_string();
                         if in_flight.insert(region.clone()) {
-                            fetches.spawn(fetch_report(daemon.raft().clone(), region));
+                            fetches.spawn(fetch_report(admin.raft().clone(), region));
                         }
                     }
                 }
-                update_journal(&daemon);
-                saver.step(&daemon).await;
-                if due && daemon.overview().feed.has_readers() {
-                    daemon.overview().feed.publish(quorate_server::admin::document(&describe(&daemon)));
+                update_journal(&admin);
+                saver.step(&admin).await;
+                if due && admin.overview.feed.has_readers() {
+                    admin.overview.feed.publish(quorate_server::admin::document(&describe(&admin)));
                 }
             }
         }
     }
-    daemon.overview().feed.close();
+    admin.overview.feed.close();
     // A disk that hangs must not hold up the shutdown.
-    let _ = tokio::time::timeout(MEASURE_INTERVAL, saver.finish(&daemon)).await;
+    let _ = tokio::time::timeout(MEASURE_INTERVAL, saver.finish(&admin)).await;
 }
 
 async fn stopped(stopping: &mut watch::Receiver<bool>) {
@@ -98,59 +98,59 @@ async fn fetch_report(raft: quorate_raft::Raft, region: String) -> (String, Inst
 }
 
 /// Answers another region's [`StatusQuery`].
-async fn answer_query(daemon: &MemberDaemon, query: &[u8]) -> Option<Vec<u8>> {
+async fn answer_query(admin: &Admin, query: &[u8]) -> Option<Vec<u8>> {
     match serde_json::from_slice(query).ok()? {
         StatusQuery::Report => {
-            let mine = daemon.overview().data().own_report.clone();
+            let mine = admin.overview.data().own_report.clone();
             // Before the first refresh the report is blank, which would read as ready. So send none.
             serde_json::to_vec(&mine).ok().filter(|_| !mine.region.version.is_empty())
         }
         StatusQuery::Bucket { policy, bucket, revision } => {
-            let held = read_bucket(daemon, &policy, parse_bucket_id(&bucket)?, revision).await?;
+            let held = read_bucket(admin, &policy, parse_bucket_id(&bucket)?, revision).await?;
             serde_json::to_vec(&held).ok()
         }
         StatusQuery::Tenants { policy, bucket } => {
-            serde_json::to_vec(&super::sharing::tenants_here(daemon, policy, parse_bucket_id(&bucket)?)?).ok()
+            serde_json::to_vec(&super::sharing::tenants_here(admin, policy, parse_bucket_id(&bucket)?)?).ok()
         }
         StatusQuery::Denials { customer, .. } => {
-            serde_json::to_vec(&denials::last_hour_here(daemon, CustomerId(customer)).await?).ok()
+            serde_json::to_vec(&denials::last_hour_here(admin, CustomerId(customer)).await?).ok()
         }
         StatusQuery::DenialsWithin { customer, from, to, .. } => {
-            let found = denials::here(daemon, CustomerId(customer), Minute(from)..Minute(to)).await?;
+            let found = denials::here(admin, CustomerId(customer), Minute(from)..Minute(to)).await?;
             serde_json::to_vec(&found).ok()
         }
         StatusQuery::MostDeniedRequests => {
-            serde_json::to_vec(&denials::most_requests_here(daemon).await?).ok()
+            serde_json::to_vec(&denials::most_requests_here(admin).await?).ok()
         }
         StatusQuery::BucketDenials(selection) => {
-            serde_json::to_vec(&bucket_denials::here(daemon, selection).await?).ok()
+            serde_json::to_vec(&bucket_denials::here(admin, selection).await?).ok()
         }
         StatusQuery::RecordsName { customer, keys } => {
-            serde_json::to_vec(&bucket_denials::has_name_here(daemon, CustomerId(customer), keys).await?).ok()
+            serde_json::to_vec(&bucket_denials::has_name_here(admin, CustomerId(customer), keys).await?).ok()
         }
-        StatusQuery::Demand { policies } => serde_json::to_vec(&daemon.overview().demand(&policies)).ok(),
-        StatusQuery::Books { buckets } => serde_json::to_vec(&books::answer(daemon, &buckets).await?).ok(),
+        StatusQuery::Demand { policies } => serde_json::to_vec(&admin.overview.demand(&policies)).ok(),
+        StatusQuery::Books { buckets } => serde_json::to_vec(&books::answer(admin, &buckets).await?).ok(),
     }
 }
 
 /// Reads the meter, rebuilds this region's report and adds a sample to the history.
-async fn measure(daemon: &MemberDaemon, time: Micros) {
-    let mut reading: MeterReading = daemon.core().meter().read();
-    gauges::update_hot(daemon, &reading);
-    hide_erased(daemon, &mut reading);
-    note_demand(daemon, &reading, time);
-    let held = read_busiest(daemon, &reading).await;
-    let region = report_region(daemon);
-    let replicas: Vec<_> = daemon.replicas().iter().map(|replica| replica.per_second).collect();
-    let outcomes = daemon.serving_core().map(|core| take_outcomes(&core)).unwrap_or_default();
-    let status = daemon.raft().status();
-    let mut data = daemon.overview().data();
+async fn measure(admin: &Admin, time: Micros) {
+    let mut reading: MeterReading = admin.core().meter().read();
+    update_hot(admin, &reading);
+    hide_erased(admin, &mut reading);
+    note_demand(admin, &reading, time);
+    let held = read_busiest(admin, &reading).await;
+    let region = report_region(admin);
+    let replicas: Vec<_> = admin.replicas().iter().map(|replica| replica.per_second).collect();
+    let outcomes = admin.serving_core().map(|core| take_outcomes(&core)).unwrap_or_default();
+    let status = admin.raft().status();
+    let mut data = admin.overview.data();
     data.rates.add_outcomes(outcomes, time, contact(&status));
-    let active = daemon.core().active();
+    let active = admin.core().active();
     data.demand.add(&reading, time, &active);
     let name = |id: u32| active.policy(id).map(|policy| policy.policy.name.to_string());
     data.own_report = report::report(&mut data.rates, &reading, &held, region, time, name);
-    data.own_report.requests = Some(data.rates.requests(daemon.core().metrics().requests(), time, &replicas));
+    data.own_report.requests = Some(data.rates.requests(admin.core().metrics().requests(), time, &replicas));
     let busy = reading.buckets.iter();
     data.descriptions = busy.map(|bucket| (bucket.bucket.to_string(), bucket.label.to_string())).collect();
     let present: Vec<String> = status.peers.iter().map(|p| p.region.to_string()).collect();
@@ -163,7 +163,7 @@ async fn measure(daemon: &MemberDaemon, time: Micros) {
         (region.as_str(), report)
     });
     let all: Vec<(&str, Option<&PeerReport>)> =
-        others.chain([(&*daemon.config().region, Some(&*own_report))]).collect();
+        others.chain([(&*admin.config().region, Some(&*own_report))]).collect();
     let policies: BTreeSet<&str> =
         all.iter().filter_map(|(_, r)| *r).flat_map(|r| r.policies.keys().map(String::as_str)).collect();
     for policy in policies {
@@ -178,9 +178,9 @@ async fn measure(daemon: &MemberDaemon, time: Micros) {
 }
 
 /// Records new events and publishes them to the feed.
-fn update_journal(daemon: &MemberDaemon) {
-    erase_events(daemon);
-    let observed = observe(daemon);
+fn update_journal(admin: &Admin) {
+    erase_events(admin);
+    let observed = observe(admin);
     for (version, what) in &observed.changes {
         quorate_logging::info!(version, what, "audit: policy change");
     }
@@ -193,8 +193,8 @@ fn update_journal(daemon: &MemberDaemon) {
     for what in observed.lapses.values().map(|lapse| &lapse.text) {
         quorate_logging::warn!(what, "an estimate has lapsed");
     }
-    let new = daemon.overview().data().journal.record(observed, now_ms());
+    let new = admin.overview.data().journal.record(observed, now_ms());
     if !new.is_empty() {
-        daemon.overview().feed.publish_events(&new);
+        admin.overview.feed.publish_events(&new);
     }
 }

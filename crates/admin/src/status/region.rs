@@ -1,8 +1,7 @@
 //! This region's own status, as its peers and operators see it.
 
-use crate::node::clocks;
-use crate::node::member::MemberDaemon;
-use crate::node::standby::StandbyStore;
+use crate::{Admin, DaemonHealth, StandbyStore, clocks};
+use quorate_raft::RaftStatus;
 use quorate_replicas::KnownReplica;
 use quorate_server::state::{RegionReport, ReplicaView, StoreState};
 use quorate_store::{AnyStore, RegionStore as _};
@@ -11,37 +10,39 @@ use quorate_store::{AnyStore, RegionStore as _};
 const REPLICAS_LISTED: usize = 64;
 
 /// This region's current status.
-pub fn report_region(daemon: &MemberDaemon) -> RegionReport {
-    let status = daemon.raft().status();
-    let replicas = daemon.replicas();
+pub fn report_region(admin: &Admin) -> RegionReport {
+    let status = admin.raft().status();
+    let replicas = admin.replicas();
     let voters: Vec<_> = status.members.iter().filter(|member| member.voter).collect();
     let reached = voters.iter().filter(|voter| {
-        voter.region == daemon.config().region
+        voter.region == admin.config().region
             || status.peers.iter().any(|peer| peer.region == voter.region && peer.reachable)
     });
-    let clock = clocks::own(daemon);
+    let clock = clocks::own_clock(admin.core());
+    let DaemonHealth { uptime_ms, not_ready, degraded, warnings } = admin.handles.daemon.health();
     RegionReport {
         version: env!("CARGO_PKG_VERSION").into(),
-        uptime_ms: daemon.parts().uptime_ms(),
-        not_ready: daemon.not_ready(),
-        degraded: daemon.parts().degraded(),
-        warnings: [
-            daemon.parts().credentials().expiries().warnings(),
-            super::unmatched::warnings(daemon),
-            Vec::from_iter(clocks::warning(clock)),
-        ]
-        .concat(),
+        uptime_ms,
+        not_ready,
+        degraded,
+        warnings: [warnings, super::unmatched::warnings(admin), Vec::from_iter(clocks::warning(clock))]
+            .concat(),
         clock,
         quorum: !status.suspended && reached.count() > voters.len() / 2,
         leader: status.leader.as_deref().map(str::to_owned),
         term: status.term,
         applied: status.applied.unwrap_or(0),
-        policies_version: daemon.core().active().version,
-        store: store_state(daemon),
+        policies_version: admin.core().active().version,
+        store: store_state(admin),
         replica_count: replicas.len(),
         replicas_ready: replicas.iter().filter(|replica| replica.is_ready).count(),
         replicas: replicas.into_iter().take(REPLICAS_LISTED).map(replica_view).collect(),
     }
+}
+
+/// How many peers the region reaches, and one more if it has a leader.
+pub fn contact(status: &RaftStatus) -> usize {
+    status.peers.iter().filter(|peer| peer.reachable).count() + usize::from(!status.is_partitioned())
 }
 
 fn replica_view(replica: KnownReplica) -> ReplicaView {
@@ -50,9 +51,9 @@ fn replica_view(replica: KnownReplica) -> ReplicaView {
     ReplicaView { name, version, ready, policies_version, uptime_s, allowed_per_s, denied_per_s }
 }
 
-pub fn store_state(daemon: &MemberDaemon) -> StoreState {
-    match daemon.standby().map(|standby| standby.store()) {
-        None => describe_store(daemon.store(), daemon.config().is_witness()),
+pub fn store_state(admin: &Admin) -> StoreState {
+    match admin.standby().map(|standby| standby.store()) {
+        None => describe_store(admin.store(), admin.config().is_witness()),
         Some(StandbyStore::TakenOver(store, _)) => describe_store(&store, false),
         Some(StandbyStore::Watched(look)) => StoreState {
             kind: "redis".into(),

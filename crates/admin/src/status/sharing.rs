@@ -1,7 +1,7 @@
 //! Shows which tenants use the limits with `yield` or `fair_by`, and which buckets are paused.
 
 use super::bucket::running_bucket;
-use crate::node::member::MemberDaemon;
+use crate::Admin;
 use quorate_limiter::shares::TenantRates;
 use quorate_quota::amount::{MICROS_PER_TOKEN, Micros};
 use quorate_quota::bucket::BucketId;
@@ -20,18 +20,13 @@ const POLICIES_MAX: usize = 100;
 const OTHERS: &str = "(others)";
 
 /// This region's tenants of one bucket.
-pub fn tenants_here(daemon: &MemberDaemon, policy: u32, bucket: BucketId) -> Option<Vec<TenantState>> {
-    let (active, shared) = (daemon.core().active(), daemon.core().shares().get(policy, &bucket)?);
-    Some(busiest(daemon, active.policy(policy)?.policy.floors()?, shared.rates(), NAMED_MAX))
+pub fn tenants_here(admin: &Admin, policy: u32, bucket: BucketId) -> Option<Vec<TenantState>> {
+    let (active, shared) = (admin.core().active(), admin.core().shares().get(policy, &bucket)?);
+    Some(busiest(admin, active.policy(policy)?.policy.floors()?, shared.rates(), NAMED_MAX))
 }
 
 /// Adds up the `rates` of each tenant across buckets, and names the `named_max` busiest tenants.
-fn busiest(
-    daemon: &MemberDaemon,
-    sharing: &Sharing,
-    rates: Vec<TenantRates>,
-    named_max: usize,
-) -> Vec<TenantState> {
+fn busiest(admin: &Admin, sharing: &Sharing, rates: Vec<TenantRates>, named_max: usize) -> Vec<TenantState> {
     let add =
         |sum: &mut [i64; 3], more: [i64; 3]| *sum = [0, 1, 2].map(|at| sum[at].saturating_add(more[at]));
     let mut sums = BTreeMap::<(Class, Arc<str>), [i64; 3]>::new();
@@ -45,7 +40,7 @@ fn busiest(
         add(others.entry(class).or_default(), rates);
     }
     let state = |class, tenant, [asked, admitted, yielded]: [i64; 3]| {
-        let (region, class) = (daemon.config().region.to_string(), sharing.name_of(class));
+        let (region, class) = (admin.config().region.to_string(), sharing.name_of(class));
         TenantState { region, class, tenant, asked, admitted, yielded }
     };
     let named = ranked.into_iter().map(|((class, name), rates)| state(class, Some(name.to_string()), rates));
@@ -53,8 +48,8 @@ fn busiest(
 }
 
 /// The time left of a `bucket`'s pause. For a quota, `start` is the start of the bucket's window.
-pub fn pause_of(daemon: &MemberDaemon, id: u32, bucket: BucketId, start: Option<Micros>) -> Option<Micros> {
-    let (core, active) = (daemon.core(), daemon.core().active());
+pub fn pause_of(admin: &Admin, id: u32, bucket: BucketId, start: Option<Micros>) -> Option<Micros> {
+    let (core, active) = (admin.core(), admin.core().active());
     let policy = &active.policy(id)?.policy;
     let (now, _) = core.time().now().zip(policy.pause_max())?;
     let in_window = |name| start.and_then(|start| policy.window_bucket(name, start)).unwrap_or(name);
@@ -63,15 +58,15 @@ pub fn pause_of(daemon: &MemberDaemon, id: u32, bucket: BucketId, start: Option<
     Some(pause.until - now)
 }
 
-pub fn pauses(daemon: &MemberDaemon) -> PauseList {
-    let (core, active) = (daemon.core(), daemon.core().active());
+pub fn pauses(admin: &Admin) -> PauseList {
+    let (core, active) = (admin.core(), admin.core().active());
     let now = core.time().now().unwrap_or(Micros::MAX);
     let running = core.pauses().running(now);
     let states = running.iter().filter_map(|(name, pause)| {
         let known = active.policy(pause.policy)?;
         Some(PauseState {
             policy: known.policy.name.to_string(),
-            bucket: running_bucket(daemon, known, name).0.to_string(),
+            bucket: running_bucket(admin, known, name).0.to_string(),
             what: pause.values.to_string(),
             left_ms: (pause.until - now).ceil_millis(),
         })
@@ -81,19 +76,18 @@ pub fn pauses(daemon: &MemberDaemon) -> PauseList {
     PauseList { pauses }
 }
 
-pub fn update_metrics(daemon: &MemberDaemon) {
-    let (core, active) = (daemon.core(), daemon.core().active());
+pub fn update_metrics(admin: &Admin) {
+    let (core, active) = (admin.core(), admin.core().active());
     let mut rates = BTreeMap::<u32, Vec<TenantRates>>::new();
     for shared in core.shares().all() {
         rates.entry(shared.policy).or_default().extend(shared.rates());
     }
     // If there is an admin token but metrics can be read without it, they must name no tenant.
-    let are_open = daemon.config().admin_token.is_some() && !daemon.config().admin_reads_need_token;
+    let are_open = admin.config().admin_token.is_some() && !admin.config().admin_reads_need_token;
     let (mut series, named_max) = (Vec::new(), if are_open { 0 } else { NAMED_MAX });
     for (id, rates) in rates.into_iter().take(POLICIES_MAX) {
         let Some(policy) = active.policy(id).map(|active| &active.policy) else { continue };
-        for of in
-            policy.floors().map(|sharing| busiest(daemon, sharing, rates, named_max)).unwrap_or_default()
+        for of in policy.floors().map(|sharing| busiest(admin, sharing, rates, named_max)).unwrap_or_default()
         {
             for (result, rate) in [("asked", of.asked), ("admitted", of.admitted), ("yielded", of.yielded)] {
                 let tenant = of.tenant.clone().unwrap_or_else(|| OTHERS.into());
@@ -107,7 +101,7 @@ pub fn update_metrics(daemon: &MemberDaemon) {
 
     let pausable = active.policies().filter(|of| of.policy.pause_max().is_some()).take(POLICIES_MAX);
     let mut paused = BTreeMap::from_iter(pausable.map(|of| (of.policy.name.to_string(), 0.0)));
-    for PauseState { policy, .. } in pauses(daemon).pauses {
+    for PauseState { policy, .. } in pauses(admin).pauses {
         paused.entry(policy).and_modify(|count| *count += 1.0);
     }
     core.metrics()

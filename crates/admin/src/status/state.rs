@@ -5,9 +5,9 @@ use super::ledger::{PoolAtTime, window_state};
 use super::region::{report_region, store_state};
 use super::text::{guarantee_text, on_store_failure};
 use super::withheld::withheld;
-use crate::node::health::contact;
-use crate::node::member::MemberDaemon;
-use crate::node::overview::now_ms;
+use crate::Admin;
+use crate::overview::now_ms;
+use crate::status::region::contact;
 use quorate_clock as clock;
 use quorate_pool::{MemberPhase, Pool};
 use quorate_quota::amount::Tokens;
@@ -26,25 +26,25 @@ const EVENTS_SHOWN: usize = 100;
 /// The most quotas that `/v1/state` names as withholding.
 const WITHHELD_SHOWN: usize = 20;
 
-pub fn describe(daemon: &MemberDaemon) -> State {
+pub fn describe(admin: &Admin) -> State {
     // These lock the pool too, so they must run before the lock below is taken.
-    let (mine, (_, withheld)) = (report_region(daemon), withheld(daemon));
-    let layout_changes = super::layouts::layout_changes(daemon);
-    let status = daemon.raft().status();
+    let (mine, (_, withheld)) = (report_region(admin), withheld(admin));
+    let layout_changes = super::layouts::layout_changes(admin);
+    let status = admin.raft().status();
     let not_ready = mine.not_ready.clone();
-    let (events, history) = daemon.overview().recent(EVENTS_SHOWN);
-    let pool = daemon.raft().pool();
+    let (events, history) = admin.overview.recent(EVENTS_SHOWN);
+    let pool = admin.raft().pool();
     let pool = pool.read();
-    let (applied_at, now) = (daemon.raft().applied_at(), clock::now());
+    let (applied_at, now) = (admin.raft().applied_at(), clock::now());
     let age = (now - applied_at.at).or_zero();
-    let me = pool.region(&daemon.config().region);
+    let me = pool.region(&admin.config().region);
     let pool_at = PoolAtTime { pool: &pool, me, raft_time: applied_at.raft_time(&pool, now) };
-    let (buckets, buckets_more) = busiest_buckets(daemon, &pool_at);
+    let (buckets, buckets_more) = busiest_buckets(admin, &pool_at);
     let mut state = State {
         version: env!("CARGO_PKG_VERSION").into(),
-        cluster: daemon.config().cluster.name.to_string(),
-        region: daemon.config().region.to_string(),
-        uptime_ms: daemon.parts().uptime_ms(),
+        cluster: admin.config().cluster.name.to_string(),
+        region: admin.config().region.to_string(),
+        uptime_ms: mine.uptime_ms,
         not_ready,
         degraded: mine.degraded.clone(),
         warnings: unfinished_upgrade(&pool).into_iter().chain(mine.warnings.clone()).collect(),
@@ -66,7 +66,7 @@ pub fn describe(daemon: &MemberDaemon) -> State {
                 .filter(|member| matches!(member.phase, MemberPhase::Leaving { .. }))
                 .map(|member| member.name.to_string())
                 .collect(),
-            epoch: daemon.progress().borrow().epoch.unwrap_or(0),
+            epoch: admin.handles.progress.borrow().epoch.unwrap_or(0),
         },
         peers: status
             .peers
@@ -80,25 +80,25 @@ pub fn describe(daemon: &MemberDaemon) -> State {
                 matched: peer.matched,
             })
             .collect(),
-        store: store_state(daemon),
-        caps: daemon.caps().load().to_vec(),
+        store: store_state(admin),
+        caps: admin.handles.caps.load().to_vec(),
         policies_version: pool.version(),
         policies_settled: pool.is_settled(),
-        policies: policy_states(daemon, &pool),
+        policies: policy_states(admin, &pool),
         buckets,
         buckets_more,
-        gateways: daemon.gateways(),
+        gateways: admin.handles.gateways.load().to_vec(),
         now_ms: now_ms(),
-        changes: if daemon.config().admin_token.is_some() { "token" } else { "loopback" }.into(),
+        changes: if admin.config().admin_token.is_some() { "token" } else { "loopback" }.into(),
         events,
         history,
-        time_of_day_ms: daemon.core().time().now().and_then(|now| u64::try_from(now.ceil_millis()).ok()),
+        time_of_day_ms: admin.core().time().now().and_then(|now| u64::try_from(now.ceil_millis()).ok()),
         ..State::default()
     };
-    describe_cluster(daemon, &mut state, mine, &status, &pool_at);
+    describe_cluster(admin, &mut state, mine, &status, &pool_at);
     state.lawful_denials = super::lawful_denials::denials(&state);
     // Just after a partition the reports are still from during it, so hide their `no_lease` denials.
-    if daemon.overview().data().rates.has_just_healed(contact(&status)) {
+    if admin.overview.data().rates.has_just_healed(contact(&status)) {
         state.lawful_denials.retain(|denials| denials.reason != Reason::NoLease.name());
     }
     state
@@ -117,8 +117,8 @@ fn voters(status: &quorate_raft::RaftStatus, voting: bool) -> Vec<String> {
     names
 }
 
-fn policy_states(daemon: &MemberDaemon, pool: &Pool) -> Vec<PolicyState> {
-    let (active, now) = (daemon.core().active(), daemon.core().time().now());
+fn policy_states(admin: &Admin, pool: &Pool) -> Vec<PolicyState> {
+    let (active, now) = (admin.core().active(), admin.core().time().now());
     pool.policies()
         .map(|view| {
             let policy = view.policy;
@@ -190,9 +190,9 @@ fn plan_limits(policy: &Policy) -> BTreeMap<String, String> {
 }
 
 /// This region's busiest buckets, and whether there are more.
-fn busiest_buckets(daemon: &MemberDaemon, pool_at: &PoolAtTime<'_>) -> (Vec<BucketState>, bool) {
-    let active = daemon.core().active();
-    let (demands, more) = daemon.core().demand().busiest(BUCKETS_SHOWN);
+fn busiest_buckets(admin: &Admin, pool_at: &PoolAtTime<'_>) -> (Vec<BucketState>, bool) {
+    let active = admin.core().active();
+    let (demands, more) = admin.core().demand().busiest(BUCKETS_SHOWN);
     let states = demands.into_iter().filter_map(|demand| {
         let policy =
             active.policy_of(demand.policy, demand.bucket, demand.window.map(|window| window.start))?;
@@ -203,7 +203,7 @@ fn busiest_buckets(daemon: &MemberDaemon, pool_at: &PoolAtTime<'_>) -> (Vec<Buck
         Some(BucketState {
             policy: policy.policy.name.to_string(),
             bucket: demand.bucket.to_string(),
-            what: daemon.overview().description(&demand.bucket.to_string()).unwrap_or_default(),
+            what: admin.overview.description(&demand.bucket.to_string()).unwrap_or_default(),
             demand: pool_at.demand(demand.bucket),
             admitted: whole(admitted),
             denied: whole(refused),

@@ -1,6 +1,6 @@
 //! Describes the pool's recent changes of policies and customers, and its resets, for the event journal.
 
-use crate::node::overview::now_ms;
+use crate::overview::now_ms;
 use quorate_config::error::excerpt;
 use quorate_pool::{ChangeNote, CustomerEvent, CustomerEventKind, Pool, ResetNote};
 use quorate_server::state::{UnitState, amount_text, rfc3339};

@@ -1,7 +1,7 @@
 //! Finds the policies in which only individual buckets lack tokens, by scanning all rows of usage.
 
 use super::withheld::describe;
-use crate::node::member::MemberDaemon;
+use crate::Admin;
 use quorate_pool::{KEEPS_BOOKS, Pool, Statement, Withholding};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_server::state::WithholdingState;
@@ -24,11 +24,11 @@ pub struct Unbalanced {
 
 /// Scans the buckets of the `wanted` policies for differences, in the statements that `counts` accepts.
 pub async fn find(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     wanted: impl Fn(u32) -> bool,
     counts: impl Fn(&Statement) -> bool,
 ) -> Unbalanced {
-    let (pool, until) = (daemon.raft().pool(), Instant::now() + WALK_TIME);
+    let (pool, until) = (admin.raft().pool(), Instant::now() + WALK_TIME);
     let mut policies = BTreeSet::from_iter(pool.read().statements().policies().filter(|id| wanted(*id)));
     if pool.read().cluster().feature_level() < KEEPS_BOOKS {
         policies.clear();
@@ -53,7 +53,7 @@ pub async fn find(
         tokio::task::yield_now().await;
     }
     policies.retain(|id| !is_done && !parts.contains_key(id));
-    let now = daemon.core().time().now().unwrap_or_default();
+    let now = admin.core().time().now().unwrap_or_default();
     let lasting = parts.into_iter().filter(|(_, part)| part.lasts(now));
     let parts = lasting.map(|(id, part)| (id, describe(&pool.read(), part, Vec::new(), now))).collect();
     Unbalanced { parts, undecided: policies }

@@ -1,9 +1,9 @@
 //! Warns of the requests that have matched no policy in this region, and guesses why.
 
-use crate::node::health::list;
-use crate::node::member::MemberDaemon;
+use crate::Admin;
 use quorate_config::Unmatched;
 use quorate_config::error::{excerpt, nearest};
+use quorate_logging::text::short_list;
 use quorate_quota::policy::Policy;
 use quorate_telemetry::metrics::UnmatchedKind;
 use std::collections::BTreeSet;
@@ -11,11 +11,11 @@ use std::collections::BTreeSet;
 /// The most kinds that get a line.
 const KINDS_SHOWN: usize = 3;
 
-pub(super) fn warnings(daemon: &MemberDaemon) -> Vec<String> {
-    let Some(core) = daemon.serving_core() else { return Vec::new() };
+pub(super) fn warnings(admin: &Admin) -> Vec<String> {
+    let Some(core) = admin.serving_core() else { return Vec::new() };
     let active = core.active();
     let kinds = core.metrics().unmatched_requests.recent(active.version);
-    let effect = if daemon.config().unmatched == Unmatched::Allow { "pass unlimited" } else { "are denied" };
+    let effect = if admin.config().unmatched == Unmatched::Allow { "pass unlimited" } else { "are denied" };
     let line = |kind: &UnmatchedKind| {
         let (UnmatchedKind { keys, count, .. }, domain) = (kind, excerpt(&kind.domain));
         let why = guess(&kind.domain, active.policies().map(|active| &*active.policy));
@@ -39,7 +39,7 @@ fn guess<'p>(domain: &str, policies: impl Iterator<Item = &'p Policy>) -> String
             matches.insert(if policy.scope().only.is_empty() { keys } else { keys + " with `only`" });
         }
     }
-    if let Some(matches) = list(matches.iter().map(|text| excerpt(text))) {
+    if let Some(matches) = short_list(matches.iter().map(|text| excerpt(text))) {
         return format!("its policies match {matches}; if no limit is meant, add one with `unlimited: true`");
     }
     let hint =

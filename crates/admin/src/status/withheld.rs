@@ -1,6 +1,6 @@
 //! What the quotas withhold, as operators read it.
 
-use crate::node::member::MemberDaemon;
+use crate::Admin;
 use quorate_pool::{PlanWithholding, Pool, WithheldBy, Withholding};
 use quorate_quota::amount::Micros;
 use quorate_server::state::{UnitState, WithheldInDoubt, WithheldOfPlan, WithholdingCause, WithholdingState};
@@ -15,20 +15,20 @@ const NEVER: Micros = Micros::seconds(100 * 365 * 86_400);
 const BUSY: &str = "the cluster is noting a loss or giving back, which takes minutes for a million buckets";
 
 /// The version of the policies, and what each quota withholds, the largest part first.
-pub fn withheld(daemon: &MemberDaemon) -> (u64, Vec<(u32, WithholdingState)>) {
-    list(daemon, |_, _, _| BTreeMap::new())
+pub fn withheld(admin: &Admin) -> (u64, Vec<(u32, WithholdingState)>) {
+    list(admin, |_, _, _| BTreeMap::new())
 }
 
 /// Like `withheld`, with what each plan lacks. That is too slow for anything but an operator's request.
-pub fn withheld_with_plans(daemon: &MemberDaemon) -> (u64, Vec<(u32, WithholdingState)>) {
-    list(daemon, Pool::withheld_of_plans)
+pub fn withheld_with_plans(admin: &Admin) -> (u64, Vec<(u32, WithholdingState)>) {
+    list(admin, Pool::withheld_of_plans)
 }
 
 fn list(
-    daemon: &MemberDaemon,
+    admin: &Admin,
     find_plans: impl FnOnce(&Pool, &[Withholding], Micros) -> BTreeMap<u32, Vec<PlanWithholding>>,
 ) -> (u64, Vec<(u32, WithholdingState)>) {
-    let (pool, applied_at) = (daemon.raft().pool(), daemon.raft().applied_at());
+    let (pool, applied_at) = (admin.raft().pool(), admin.raft().applied_at());
     let pool = pool.read();
     let Some(now) = pool.cluster().time(applied_at.raft_time(&pool, quorate_clock::now())) else {
         return (pool.version(), Vec::new());
@@ -59,8 +59,8 @@ fn list(
     (pool.version(), all)
 }
 
-pub fn update_metrics(daemon: &MemberDaemon) {
-    let ((_, mut all), metrics) = (withheld(daemon), daemon.core().metrics());
+pub fn update_metrics(admin: &Admin) {
+    let ((_, mut all), metrics) = (withheld(admin), admin.core().metrics());
     // These metrics cover only what is withheld from every caller. The lease loop exports those of single
     // buckets.
     all.retain(|(_, part)| part.in_doubt.is_none());

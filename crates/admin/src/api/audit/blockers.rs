@@ -1,6 +1,6 @@
 //! Says whether a difference in a bucket's books will be mended automatically, and why or why not.
 
-use crate::node::member::MemberDaemon;
+use crate::Admin;
 use quorate_pool::{KEEPS_BOOKS, Pool, Statement, WithheldBy};
 use quorate_quota::amount::Tokens;
 use std::collections::BTreeMap;
@@ -18,9 +18,9 @@ enum AuditBlocker {
 pub(super) struct BlockerCache(BTreeMap<u32, Option<AuditBlocker>>);
 
 impl BlockerCache {
-    pub(super) fn of(&mut self, daemon: &MemberDaemon, found: &Statement) -> (bool, &'static str) {
+    pub(super) fn of(&mut self, admin: &Admin, found: &Statement) -> (bool, &'static str) {
         let known = self.0.entry(found.policy);
-        match *known.or_insert_with(|| blocker_of(&daemon.raft().pool().read(), found.policy)) {
+        match *known.or_insert_with(|| blocker_of(&admin.raft().pool().read(), found.policy)) {
             Some(AuditBlocker::Upgrade) => (false, "no books are mended before `quorate upgrade finish`"),
             _ if found.difference == Tokens::ZERO => (true, "a store's own count of usage proves it"),
             Some(AuditBlocker::Restore) => (false, "what a restore withholds is the operator's choice"),

@@ -1,7 +1,7 @@
 //! Compares the pool's statements of some buckets with what the regions' stores hold.
 
-use crate::node::member::MemberDaemon;
-use crate::node::status::books::{self, Drifts};
+use crate::Admin;
+use crate::status::books::{self, Drifts};
 use quorate_pool::{Member, MemberPhase, Pool, Statement};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::BucketId;
@@ -70,14 +70,14 @@ impl Check {
 }
 
 /// Checks the `buckets` once. Leaves out those whose window or policy has ended meanwhile.
-pub(super) async fn check(daemon: &MemberDaemon, buckets: &[BucketId]) -> Vec<Check> {
-    let (asked, mut checks) = sort_out(&daemon.raft().pool().read(), buckets);
+pub(super) async fn check(admin: &Admin, buckets: &[BucketId]) -> Vec<Check> {
+    let (asked, mut checks) = sort_out(&admin.raft().pool().read(), buckets);
     if asked.is_empty() {
         return checks;
     }
     let ids = Vec::from_iter(asked.iter().map(|(id, _, bucket)| (*id, *bucket)));
-    let (answers, peers) = (books::everywhere(daemon, &ids).await, daemon.raft().status().peers);
-    let pool = daemon.raft().pool();
+    let (answers, peers) = (books::everywhere(admin, &ids).await, admin.raft().status().peers);
+    let pool = admin.raft().pool();
     let pool = pool.read();
     let has_store = |member: &Member| {
         member.phase != MemberPhase::Removed

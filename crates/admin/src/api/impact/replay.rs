@@ -3,7 +3,7 @@
 //! A sample does not say when in its span the requests came. Each uncertainty is resolved in the tenant's
 //! favour, so a limit may deny more than this finds.
 
-use crate::node::overview::demand::Sample;
+use crate::overview::demand::Sample;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::calendar::Window;
 use quorate_quota::limit::{Algorithm, Limit, TokenBucket};

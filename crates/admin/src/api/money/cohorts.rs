@@ -5,7 +5,7 @@
 //! reads each customer and each row once, and not once for each policy.
 
 use super::{CustomerSnapshot, size};
-use crate::node::admin::usage::buckets_by_policy;
+use crate::api::usage::buckets_by_policy;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{Customer, CustomerId};
 use quorate_quota::limit::Amount;

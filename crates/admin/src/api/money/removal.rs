@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 /// The money at stake if the registered `customers` are removed, under the `policies` that have a
 /// `customer_key`.
-pub(in crate::node::admin) fn of_removal(
+pub(in crate::api) fn of_removal(
     accounts: &CustomerSnapshot,
     policies: &[Arc<Policy>],
     customers: &[CustomerId],

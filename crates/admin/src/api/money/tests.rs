@@ -1,5 +1,5 @@
 use super::*;
-use crate::fuzz::examples;
+use crate::testing::parse_policies;
 use quorate_fixtures::cluster::{A, apply, live_cluster_of};
 use quorate_pool::probes::take_work;
 use quorate_pool::{FEATURE_LEVEL, Op, UsageCount, UsageReport};
@@ -20,7 +20,7 @@ fn quotas(count: usize, edit: (&str, &str)) -> Vec<Arc<Policy>> {
         )
     };
     let yaml = format!("policies:\n{}", String::from_iter((0..count).map(quota)));
-    let all = Vec::from_iter(examples(&yaml.replace(edit.0, edit.1)).into_iter().map(Arc::new));
+    let all = Vec::from_iter(parse_policies(&yaml.replace(edit.0, edit.1)).into_iter().map(Arc::new));
     assert_eq!(all.len(), count, "{edit:?}");
     all
 }

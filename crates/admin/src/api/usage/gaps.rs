@@ -1,8 +1,8 @@
 //! Lists the gaps in usage, and closes those that only an operator can close.
 
-use crate::node::admin::customers::time_text;
-use crate::node::admin::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, note};
-use crate::node::member::MemberDaemon;
+use crate::Admin;
+use crate::api::customers::time_text;
+use crate::api::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, note};
 use quorate_config::error::excerpt;
 use quorate_pool::{GapPolicies, Op, ResetNote, Usage, UsageGaps};
 use quorate_quota::amount::Micros;
@@ -70,23 +70,22 @@ pub(super) fn list(
     all.into_iter().map(state).collect()
 }
 
-pub async fn end_gaps(daemon: &MemberDaemon, request: EndGapsRequest) -> Result<GapsEnded, ApplyError> {
+pub async fn end_gaps(admin: &Admin, request: EndGapsRequest) -> Result<GapsEnded, ApplyError> {
     let EndGapsRequest { region, by, reason } = request;
     let count_open = || {
-        let pool = daemon.raft().pool();
+        let pool = admin.raft().pool();
         let pool = pool.read();
         pool.usage_gaps().all().filter(|gap| gap.is_open() && *gap.region == *region).count()
     };
     let ended = count_open();
     if ended == 0 {
-        let is_known = daemon.raft().pool().read().region(&region).is_some();
+        let is_known = admin.raft().pool().read().region(&region).is_some();
         let unknown = || ApplyError::NotFound(format!("there is no region {}", excerpt(&region)));
         return is_known.then(GapsEnded::default).ok_or_else(unknown);
     }
-    let order =
-        ResetNote::of_order(format!("the open gaps of {region} were ended"), note(daemon, by, reason));
+    let order = ResetNote::of_order(format!("the open gaps of {region} were ended"), note(admin, by, reason));
     let ops = vec![Op::EndGaps(region.as_str().into()), Op::NoteOrder(Box::new(order))];
-    daemon.raft().propose(ops, Instant::now() + COMMIT_TIMEOUT).await.map_err(apply_error)?;
+    admin.raft().propose(ops, Instant::now() + COMMIT_TIMEOUT).await.map_err(apply_error)?;
     catch_up(|| count_open() == 0).await;
     Ok(GapsEnded { ended })
 }

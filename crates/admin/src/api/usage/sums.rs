@@ -1,6 +1,6 @@
 //! Adds rows of usage up, by policy and by chosen keys.
 
-use crate::node::status::bucket::parse_bucket_id;
+use crate::status::bucket::parse_bucket_id;
 use quorate_pool::UsageRow;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;

@@ -1,7 +1,7 @@
 //! Tracks the peak demand of the busiest buckets: the most tokens requested in one period of their limit,
 //! such as a second or a month.
 
-use crate::node::overview::demand::tenant_of;
+use crate::overview::demand::tenant_of;
 use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::bucket_denials::RedactedValues;
 use quorate_limiter::meter::{BucketReading, MeterReading};

@@ -2,9 +2,9 @@
 
 use super::hour::Hour;
 use super::peaks::{Peak, PeakKey};
-use crate::node::denials::history::HourNumber;
-use crate::node::denials::hour::MINUTES;
-use crate::node::status::bucket::parse_bucket_id;
+use crate::denials::history::HourNumber;
+use crate::denials::hour::MINUTES;
+use crate::status::bucket::parse_bucket_id;
 use quorate_limiter::bucket_denials::{BucketDenialCause, CauseCount};
 use quorate_limiter::denial_log::Minute;
 use quorate_quota::amount::{Micros, Tokens};

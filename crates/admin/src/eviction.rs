@@ -1,0 +1,15 @@
+//! Which policies cannot run on a Redis that evicts keys. Both a change of policies and readiness check this.
+
+use quorate_quota::policy::{Mode, Policy};
+
+/// Whether the policy needs a Redis that never evicts.
+#[must_use]
+pub fn is_refused_by(policy: &Policy) -> bool {
+    policy.counts_money() || policy.written_mode() == Mode::Strict
+}
+
+/// The message that refuses a `policy` because Redis evicts keys. `why` describes the eviction.
+#[must_use]
+pub fn refusal(policy: &str, why: &str) -> String {
+    format!("{why}; `{policy}` is strict, or has usage or credit, and so needs a Redis that never evicts")
+}
