@@ -25,15 +25,15 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
 /// The copy's name in the data folder.
-const COPY: &str = "policies-last-read.yaml";
+const COPY_FILE: &str = "policies-last-read.yaml";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a file that is not in force is read again.
-const MEND_INTERVAL: Duration = Duration::from_secs(5);
+const REREAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What the rest of the member knows of its policy file.
 #[derive(Debug, Default)]
 pub struct PolicyFile {
-    hung_up: Notify,
+    reload_requested: Notify,
     /// The file has changed while the daemon was stopped, and the first attempt to apply it is under way.
     is_pending: AtomicBool,
     problem: watch::Sender<Option<String>>,
@@ -41,7 +41,7 @@ pub struct PolicyFile {
 
 impl PolicyFile {
     pub fn open(config: &Config) -> Self {
-        let [file, copy] = [config.policies.clone(), Some(config.data_dir.join(COPY))]
+        let [file, copy] = [config.policies.clone(), Some(config.data_dir.join(COPY_FILE))]
             .map(|path| std::fs::read(path.filter(|path| path.is_file())?).ok());
         let is_changed = file.zip(copy).is_some_and(|(file, copy)| file != copy);
         Self { is_pending: is_changed.into(), ..Self::default() }
@@ -49,7 +49,7 @@ impl PolicyFile {
 
     /// Asks the background task to read the file again.
     pub fn reload(&self) {
-        self.hung_up.notify_one();
+        self.reload_requested.notify_one();
     }
 
     /// Whether a changed file is about to be applied, for which readiness waits.
@@ -64,13 +64,13 @@ impl PolicyFile {
 }
 
 /// A policy file's content.
-struct Content {
+struct ParsedFile {
     text: String,
     /// Sorted by name, since their order in a file changes no limit.
     policies: Vec<Policy>,
 }
 
-impl Content {
+impl ParsedFile {
     async fn read(path: PathBuf) -> Result<Self, String> {
         quorate_gateway::blocking(move || {
             let text = config::read(&path).map_err(|error| error.to_string())?;
@@ -93,7 +93,7 @@ struct PolicyFileFollower<'a> {
 pub async fn follow(daemon: Arc<MemberDaemon>, admin: Arc<Admin>) {
     // A pipe cannot be read again.
     let Some(path) = daemon.config().policies.as_deref().filter(|path| path.is_file()) else { return };
-    let copy = Content::read(daemon.config().data_dir.join(COPY)).await;
+    let copy = ParsedFile::read(daemon.config().data_dir.join(COPY_FILE)).await;
     let mut follower = PolicyFileFollower {
         daemon: &daemon,
         admin: &admin,
@@ -101,13 +101,13 @@ pub async fn follow(daemon: Arc<MemberDaemon>, admin: Arc<Admin>) {
         last_read: copy.ok().map(|copy| copy.policies),
     };
     if follower.last_read.is_none() {
-        follower.begin().await;
+        follower.take_first_copy().await;
     }
     daemon.catch_up().await;
     loop {
         tokio::select! {
-            never = follower.pursue() => match never {},
-            () = daemon.policy_file().hung_up.notified() => {}
+            never = follower.apply_and_watch() => match never {},
+            () = daemon.policy_file().reload_requested.notified() => {}
         }
     }
 }
@@ -115,9 +115,9 @@ pub async fn follow(daemon: Arc<MemberDaemon>, admin: Arc<Admin>) {
 impl PolicyFileFollower<'_> {
     /// Saves the first copy of the file and applies nothing, since the file may be older than the policies in
     /// force.
-    async fn begin(&mut self) {
-        let Ok(file) = Content::read(self.path.to_owned()).await else { return };
-        self.remember(&file).await;
+    async fn take_first_copy(&mut self) {
+        let Ok(file) = ParsedFile::read(self.path.to_owned()).await else { return };
+        self.save_copy(&file).await;
         self.daemon.catch_up().await;
         if file.policies != self.in_force().1 {
             let file = self.path.display();
@@ -128,9 +128,9 @@ impl PolicyFileFollower<'_> {
     }
 
     /// Applies the file if it has changed, and then watches for it to come into force in another way.
-    async fn pursue(&mut self) -> std::convert::Infallible {
+    async fn apply_and_watch(&mut self) -> std::convert::Infallible {
         let (state, mut progress) = (self.daemon.policy_file(), self.daemon.progress().clone());
-        let file = Content::read(self.path.to_owned()).await;
+        let file = ParsedFile::read(self.path.to_owned()).await;
         loop {
             let outcome = match &file {
                 Ok(file) => self.apply(file).await,
@@ -148,22 +148,22 @@ impl PolicyFileFollower<'_> {
         }
         loop {
             let (version, in_force) = self.in_force();
-            if let Ok(file) = Content::read(self.path.to_owned()).await
+            if let Ok(file) = ParsedFile::read(self.path.to_owned()).await
                 && (file.policies == in_force || self.last_read.as_ref() == Some(&file.policies))
             {
-                self.remember(&file).await;
+                self.save_copy(&file).await;
                 state.problem.send_replace(None);
             }
             // An operator may also correct the file.
             tokio::select! {
                 Ok(()) = async { progress.wait_for(|now| now.policies > version).await.map(drop) } => {}
-                () = tokio::time::sleep(MEND_INTERVAL), if state.problem().is_some() => {}
+                () = tokio::time::sleep(REREAD_INTERVAL), if state.problem().is_some() => {}
                 else => return std::future::pending().await,
             }
         }
     }
 
-    async fn apply(&mut self, file: &Content) -> Result<(), ApplyError> {
+    async fn apply(&mut self, file: &ParsedFile) -> Result<(), ApplyError> {
         let (version, in_force) = self.in_force();
         if file.policies != in_force && self.last_read.as_ref() != Some(&file.policies) {
             if self.last_read.as_ref() != Some(&in_force) {
@@ -181,7 +181,7 @@ impl PolicyFileFollower<'_> {
                 quorate_logging::warn!("{}: {warning}", self.path.display());
             }
         }
-        self.remember(file).await;
+        self.save_copy(file).await;
         Ok(())
     }
 
@@ -193,9 +193,9 @@ impl PolicyFileFollower<'_> {
         (pool.version(), by_name(own.map(|view| view.policy.as_written()).collect()))
     }
 
-    async fn remember(&mut self, file: &Content) {
+    async fn save_copy(&mut self, file: &ParsedFile) {
         self.last_read = Some(file.policies.clone());
-        let (path, text) = (self.daemon.config().data_dir.join(COPY), file.text.clone());
+        let (path, text) = (self.daemon.config().data_dir.join(COPY_FILE), file.text.clone());
         let save = move || match std::fs::read(&path).is_ok_and(|saved| saved == text.as_bytes()) {
             true => Ok(()),
             false => durable::replace(&path, text.as_bytes()).map_err(|error| error.to_string()),
