@@ -20,7 +20,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// How long a write to the disk or a commit to the log may take.
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// The most notes that wait for the audit trail, which itself keeps no more than this.
-const UNTOLD_MAX: usize = 256;
+const PENDING_NOTES_MAX: usize = 256;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct StoredOrders {
@@ -28,19 +28,20 @@ pub struct StoredOrders {
     /// See [`FailOpens::revision`]. It follows the wall clock, so that it grows across lost data too.
     revision: u64,
     /// The notes that are not in the audit trail yet, oldest first.
-    untold: Vec<ResetNote>,
+    #[serde(rename = "untold")]
+    pending_notes: Vec<ResetNote>,
 }
 
 impl StoredOrders {
     /// Records that an operator has changed the orders.
-    pub fn note(&mut self, note: ResetNote) {
+    pub fn record_change(&mut self, note: ResetNote) {
         self.revision = now_ms().max(self.revision + 1);
-        self.untold.drain(..self.untold.len().saturating_sub(UNTOLD_MAX - 1));
-        self.untold.push(note);
+        self.pending_notes.drain(..self.pending_notes.len().saturating_sub(PENDING_NOTES_MAX - 1));
+        self.pending_notes.push(note);
     }
 
     /// The orders in the limiter's form, with their ends on the wall clock.
-    fn openings(&self) -> FailOpens {
+    fn for_limiter(&self) -> FailOpens {
         let opening = |order: &FailOpenOrder| FailOpen {
             policy: order.policy.as_deref().map(Arc::from),
             until: Micros::from_duration(Duration::from_millis(order.until_ms)),
@@ -50,8 +51,8 @@ impl StoredOrders {
         FailOpens { revision: self.revision, list: self.orders.iter().map(opening).collect() }
     }
 
-    /// The inverse of [`Self::openings`].
-    fn adopt(&mut self, openings: &FailOpens) {
+    /// The inverse of [`Self::for_limiter`].
+    fn replace_with(&mut self, openings: &FailOpens) {
         let order = |opening: &FailOpen| FailOpenOrder {
             policy: opening.policy.as_deref().map(str::to_owned),
             until_ms: u64::try_from(opening.until.0 / 1_000).unwrap_or(0),
@@ -96,10 +97,10 @@ impl FailOpenOrders {
     /// Saves the orders, and returns once they would survive a power failure.
     pub async fn save(&self) -> io::Result<()> {
         let saved = async {
-            let turn = Arc::clone(&self.writing).lock_owned().await;
+            let write_lock = Arc::clone(&self.writing).lock_owned().await;
             let (path, bytes) = (self.folder.join(FILE), serde_json::to_vec(&*self.stored_orders())?);
             let write = move || {
-                let _turn = turn;
+                let _write_lock = write_lock;
                 durable::replace(&path, &bytes)?;
                 durable::sync_folder_of(&path)
             };
@@ -111,7 +112,7 @@ impl FailOpenOrders {
 
 /// Takes over what operators have ordered while another daemon was in charge of the region. Returns whether
 /// the stored orders have changed.
-pub fn inherit(admin: &Admin) -> bool {
+pub fn adopt_newer_orders(admin: &Admin) -> bool {
     let mut stored_orders = admin.orders.stored_orders();
     let Some(core) = admin.serving_core() else {
         // A standby has handed the region back, and its orders with it.
@@ -121,40 +122,41 @@ pub fn inherit(admin: &Admin) -> bool {
     let found = core.faults().openings(clock::wall() - clock::now());
     let is_newer = found.revision > stored_orders.revision;
     if is_newer {
-        stored_orders.adopt(&found);
+        stored_orders.replace_with(&found);
     }
     is_newer
 }
 
 /// Passes the orders to the limiter, and so to the replicas.
-pub fn enforce(admin: &Admin) {
+pub fn pass_to_limiter(admin: &Admin) {
     if let Some(core) = admin.serving_core() {
-        core.faults().merge_openings(admin.orders.stored_orders().openings(), clock::wall() - clock::now());
+        core.faults()
+            .merge_openings(admin.orders.stored_orders().for_limiter(), clock::wall() - clock::now());
     }
 }
 
 /// Keeps the orders in force, and adds them to the audit trail once there is a quorum.
 pub async fn enforce_fail_open(admin: Arc<Admin>) {
     loop {
-        if inherit(&admin)
+        if adopt_newer_orders(&admin)
             && let Err(error) = admin.orders.save().await
         {
             quorate_logging::debug!(%error, "the next start finds the inherited orders only in Redis");
         }
-        enforce(&admin);
-        tell_trail(&admin).await;
+        pass_to_limiter(&admin);
+        commit_pending_notes(&admin).await;
         sleep(INTERVAL).await;
     }
 }
 
-async fn tell_trail(admin: &Admin) {
-    let (raft, notes) = (admin.raft(), admin.orders.stored_orders().untold.clone());
+async fn commit_pending_notes(admin: &Admin) {
+    let (raft, notes) = (admin.raft(), admin.orders.stored_orders().pending_notes.clone());
     if notes.is_empty() || !raft.pool().read().cluster().can_lease() {
         return;
     }
     let ops = notes.iter().map(|note| Op::NoteOrder(Box::new(note.clone()))).collect();
     if raft.propose(ops, Instant::now() + TIMEOUT).await.is_ok() {
-        admin.orders.stored_orders().untold.retain(|note| !notes.contains(note));
+        admin.orders.stored_orders().pending_notes.retain(|note| !notes.contains(note));
         if let Err(error) = admin.orders.save().await {
             quorate_logging::debug!(%error, "the next start tells the audit trail of the same orders again");
         }

@@ -2,7 +2,7 @@
 
 use super::proposal::note;
 use crate::Admin;
-use crate::fail_open::{StoredOrders, enforce, inherit};
+use crate::fail_open::{StoredOrders, adopt_newer_orders, pass_to_limiter};
 use crate::overview::now_ms;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -16,7 +16,7 @@ use quorate_server::state::{FailOpenOrder, FailOpenState, rfc3339};
 
 /// The most orders at a time. Replicas read them every second.
 const ORDERS_MAX: usize = 64;
-const PERMITS: &str =
+const WHY_NOT_PERMITS: &str =
     "a region that is cut off has only its reserve of `strict` permits; give them `mode: approximate`";
 
 impl FailOpenSource for Admin {
@@ -30,9 +30,9 @@ impl FailOpenSource for Admin {
 
     fn order(&self, request: FailOpenRequest) -> BoxFuture<'_, Result<FailOpenState, ApplyError>> {
         async move {
-            inherit(self);
+            adopt_newer_orders(self);
             record(self, request)?;
-            enforce(self);
+            pass_to_limiter(self);
             let unsaved = self.orders.save().await.err();
             let mut state = self.fail_open_state();
             let warn = |error| format!("data_dir cannot be written ({error}); repeat this after a restart");
@@ -58,7 +58,7 @@ fn record(admin: &Admin, request: FailOpenRequest) -> Result<(), ApplyError> {
         return Ok(());
     };
     quorate_logging::warn!(by = order.by, reason = order.reason, "audit: {what}");
-    stored_orders.note(ResetNote::of_order(what, note(admin, order.by, order.reason)));
+    stored_orders.record_change(ResetNote::of_order(what, note(admin, order.by, order.reason)));
     Ok(())
 }
 
@@ -74,7 +74,7 @@ fn check(admin: &Admin, policy: Option<&str>) -> Result<(), ApplyError> {
         Some(active) if !admin.raft().pool().read().limits().may_be_pooled(active.id) => {
             "it has no pool, so a partition takes nothing from it"
         }
-        Some(active) if active.count.is_some() && !is_approximate(&active.policy) => PERMITS,
+        Some(active) if active.count.is_some() && !is_approximate(&active.policy) => WHY_NOT_PERMITS,
         Some(_) => return Ok(()),
     };
     Err(ApplyError::Refused(format!("`{name}` cannot fail open: {why}")))
@@ -116,7 +116,7 @@ fn warnings(core: &Core, orders: &[FailOpenOrder]) -> Vec<String> {
     );
     let withholding =
         short_list(open().filter(|p| losses.withheld.contains_key(&p.id)).map(|p| &p.policy.name));
-    let permits = permits.map(|names| format!("not opened: {names}, because {PERMITS}"));
+    let permits = permits.map(|names| format!("not opened: {names}, because {WHY_NOT_PERMITS}"));
     let withholding = withholding.map(|names| format!("what is withheld stays so: {names}"));
     permits.into_iter().chain(withholding).collect()
 }
