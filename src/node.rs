@@ -213,7 +213,7 @@ async fn await_confirmation(role: &Role, tasks: &mut Tasks) -> Result<(), NodeEr
     let (running, member) = (Arc::clone(guard), role.clone());
     tasks.spawn(async move { running.run(member.parts()).await });
     tokio::select! {
-        () = guard.admission() => Ok(()),
+        () = guard.await_verdict() => Ok(()),
         why = role.parts().failed() => Err(NodeError::Installation(why)),
     }
 }

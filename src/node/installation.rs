@@ -4,11 +4,11 @@
 //! Every folder is checked again before each session.
 
 mod ban;
-mod memo;
+mod folder_record;
 mod refusal;
 
 use self::ban::Ban;
-use self::memo::{InstallationRecord, Unconfirmed};
+use self::folder_record::{FolderRecord, Unconfirmed};
 use super::error::NodeError;
 use super::parts::{NodeParts, redis_config};
 use quorate_clock as clock;
@@ -100,11 +100,11 @@ pub struct InstallationGuard {
     raft: Raft,
     key_space: String,
     /// The data folder's record of the check, as it was at the start.
-    memo: InstallationRecord,
-    start: Unconfirmed,
+    folder_record: FolderRecord,
+    folder_at_start: Unconfirmed,
     /// Whether Redis may be told of new commits. It may only once the folder's record no longer holds the
     /// next daemon to an earlier commit.
-    tells_commits: AtomicBool,
+    may_publish_commits: AtomicBool,
 }
 
 impl InstallationGuard {
@@ -119,20 +119,17 @@ impl InstallationGuard {
     ) -> Result<Option<Arc<Self>>, NodeError> {
         let StoreConfig::Redis(redis) = &config.store else { return Ok(None) };
         let (key_space, (log, session)) =
-            (redis_config(config, redis).key_space()?, logged(raft, &config.region));
+            (redis_config(config, redis).key_space()?, logged_data(raft, &config.region));
         Ban::lift_from_empty_folder(&config.data_dir);
-        let mut memo = if empty.is_some() {
-            InstallationRecord::default()
-        } else {
-            InstallationRecord::read(&config.data_dir)
-        };
-        if memo.session.is_some_and(|then| then != session) && !has_peers(raft) {
+        let mut folder_record =
+            if empty.is_some() { FolderRecord::default() } else { FolderRecord::read(&config.data_dir) };
+        if folder_record.session.is_some_and(|then| then != session) && !has_peers(raft) {
             // The log is a newer one, or a release that ignores the folder's record has served from it.
-            memo.clear();
+            folder_record.clear();
         }
-        let ban = memo.ban.as_ref().filter(|ban| ban.applies(&key_space, may_replace(config)));
+        let ban = folder_record.ban.as_ref().filter(|ban| ban.applies(&key_space, may_replace(config)));
         // An old copy of the folder could vote twice in Raft, whichever Redis it uses.
-        if memo.is_old_copy && (ban.is_some() || memo.ban.is_none() || has_peers(raft)) {
+        if folder_record.is_old_copy && (ban.is_some() || folder_record.ban.is_none() || has_peers(raft)) {
             return Err(NodeError::Installation(refusal::of_old_copy(config, has_other_regions(raft))));
         }
         if let Some(ban) = ban {
@@ -145,14 +142,15 @@ impl InstallationGuard {
             None if is_restored && raft.acknowledged_version() == 0 => Origin::Restored,
             None => Origin::Established,
         };
-        let start = memo.unconfirmed.unwrap_or(Unconfirmed { origin, commit: raft.commit_at_open() });
+        let start =
+            folder_record.unconfirmed.unwrap_or(Unconfirmed { origin, commit: raft.commit_at_open() });
         let folder = Folder {
             installation: describe(config, raft),
             origin: start.origin,
             commit: start.commit,
             session,
             log,
-            replaced: memo.replaced.clone(),
+            replaced: folder_record.replaced.clone(),
             may_replace: may_replace(config),
             silent: empty.and_then(|empty| empty.silent),
             last_written_at: None,
@@ -161,8 +159,15 @@ impl InstallationGuard {
             folder,
             Condition { commit: start.commit, ..Condition::default() },
         ));
-        let tells_commits = AtomicBool::new(false);
-        let guard = Self { check, raft: raft.clone(), key_space, memo, start, tells_commits };
+        let may_publish_commits = AtomicBool::new(false);
+        let guard = Self {
+            check,
+            raft: raft.clone(),
+            key_space,
+            folder_record,
+            folder_at_start: start,
+            may_publish_commits,
+        };
         guard.update(config, false, false);
         Ok(Some(Arc::new(guard)))
     }
@@ -175,12 +180,12 @@ impl InstallationGuard {
     pub fn problem(&self) -> Option<String> {
         let is_open =
             matches!(*self.check.findings().borrow(), CheckProgress::Pending | CheckProgress::Watching);
-        (is_open && self.start.origin == Origin::Founded).then(|| UNCONFIRMED.to_owned())
+        (is_open && self.folder_at_start.origin == Origin::Founded).then(|| UNCONFIRMED.to_owned())
     }
 
     /// Returns once the member may serve callers: Redis has confirmed it, or is unreachable. A refusal makes
     /// [`Self::run`] fail the daemon.
-    pub async fn admission(&self) {
+    pub async fn await_verdict(&self) {
         let mut findings = self.check.findings();
         let _ = timeout(ANSWER_WITHIN, findings.wait_for(|finding| *finding != CheckProgress::Pending)).await;
         let _ = findings
@@ -190,53 +195,56 @@ impl InstallationGuard {
 
     /// Runs until it is dropped, or the member is refused.
     pub async fn run(&self, parts: &NodeParts) {
-        let (config, core, mut memo) = (parts.config(), parts.core(), self.memo.clone());
-        let (mut saved, mut is_confirmed, began) = (memo.clone(), false, Instant::now());
-        let (mut findings, mut commits, mut told_at) =
+        let (config, core, mut folder_record) = (parts.config(), parts.core(), self.folder_record.clone());
+        let (mut saved, mut is_confirmed, began) = (folder_record.clone(), false, Instant::now());
+        let (mut findings, mut commits, mut published_at) =
             (self.check.findings(), self.raft.synced_commits(), began);
         let mut finding = CheckProgress::Pending;
         loop {
-            let has_news = std::mem::replace(&mut finding, findings.borrow_and_update().clone()) != finding;
+            let has_changed =
+                std::mem::replace(&mut finding, findings.borrow_and_update().clone()) != finding;
             match &finding {
-                CheckProgress::Confirmed(grounds, former) if has_news => {
-                    self.take_over(parts, *grounds, former.as_ref());
-                    (is_confirmed, memo.home) = (true, Some(self.key_space.clone()));
-                    memo.clear();
-                    memo.add_replaced(former.as_ref().filter(|_| *grounds != InstallationBasis::Own));
+                CheckProgress::Confirmed(basis, former) if has_changed => {
+                    self.take_over(parts, *basis, former.as_ref());
+                    (is_confirmed, folder_record.confirmed_by) = (true, Some(self.key_space.clone()));
+                    folder_record.clear();
+                    folder_record.add_replaced(former.as_ref().filter(|_| *basis != InstallationBasis::Own));
                 }
                 CheckProgress::Refused(refusal) => {
-                    memo.unconfirmed = (!is_confirmed).then_some(self.start);
-                    memo.is_old_copy = refusal.objection == InstallationConflict::OldCopy;
+                    folder_record.unconfirmed = (!is_confirmed).then_some(self.folder_at_start);
+                    folder_record.is_old_copy = refusal.objection == InstallationConflict::OldCopy;
                     // Another installation that merely found Redis empty must not lock out the owner.
-                    let is_owner = memo.home.as_ref() == Some(&self.key_space)
+                    let is_owner = folder_record.confirmed_by.as_ref() == Some(&self.key_space)
                         && !refusal.has_superseded(&describe(config, &self.raft));
                     let ban = Ban { key_space: self.key_space.clone(), refusal: refusal.clone() };
-                    memo.ban = (!is_owner).then_some(ban);
+                    folder_record.ban = (!is_owner).then_some(ban);
                 }
                 CheckProgress::Pending | CheckProgress::Watching if began.elapsed() >= ANSWER_WITHIN => {
-                    memo.unconfirmed = Some(self.start);
+                    folder_record.unconfirmed = Some(self.folder_at_start);
                 }
                 _ => {}
             }
-            memo.session = memo.has_doubts().then(|| logged(&self.raft, &config.region).1);
+            folder_record.session =
+                folder_record.is_unconfirmed_or_banned().then(|| logged_data(&self.raft, &config.region).1);
             core.metrics().installation_unconfirmed.set(self.problem().is_some().into());
             core.faults().set_unconfirmed(self.problem().is_some());
-            if memo != saved && memo.write(&config.data_dir).await {
-                saved = memo.clone();
+            if folder_record != saved && folder_record.write(&config.data_dir).await {
+                saved = folder_record.clone();
             }
             if let CheckProgress::Refused(refusal) = &finding {
                 return parts.fail(self.explain(config, refusal));
             }
-            self.tells_commits.store(is_confirmed && saved.unconfirmed.is_none(), Ordering::SeqCst);
+            self.may_publish_commits.store(is_confirmed && saved.unconfirmed.is_none(), Ordering::SeqCst);
             // Nobody will count what a wrong folder has admitted. An old copy's own backlog is counted
             // already.
-            let has_admitted = || self.memo.unconfirmed.is_some() || core.metrics().requests() != [0, 0];
+            let has_admitted =
+                || self.folder_record.unconfirmed.is_some() || core.metrics().requests() != [0, 0];
             let has_gap = match is_confirmed {
                 true => core.gaps().unlogged().is_some(),
                 false => core.has_backlog() && has_admitted(),
             };
-            let is_due = told_at.elapsed() >= UPDATE_INTERVAL;
-            told_at = if is_due { Instant::now() } else { told_at };
+            let is_due = published_at.elapsed() >= UPDATE_INTERVAL;
+            published_at = if is_due { Instant::now() } else { published_at };
             let has_customers_or_usage = self.update(config, has_gap, is_due);
             tokio::select! {
                 Ok(()) = findings.changed() => {}
@@ -249,10 +257,10 @@ impl InstallationGuard {
 
     /// Logs which installation the member replaces, and carries over that one's gaps in usage which this log
     /// lacks.
-    fn take_over(&self, parts: &NodeParts, grounds: InstallationBasis, former: Option<&Record>) {
+    fn take_over(&self, parts: &NodeParts, basis: InstallationBasis, former: Option<&Record>) {
         let owner =
             former.map_or("one of 0.5.0 or older".into(), |record| refusal::name(&record.installation));
-        match grounds {
+        match basis {
             InstallationBasis::Own | InstallationBasis::Unrecorded => {}
             InstallationBasis::Successor => {
                 quorate_logging::info!(owner, "this installation continues its predecessor's data in Redis")
@@ -271,15 +279,15 @@ impl InstallationGuard {
             }
         }
         let former = former.map(|record| record.condition).unwrap_or_default();
-        let is_forgotten =
-            self.start.origin == Origin::Restored && former.last_gap > self.raft.pool().read().last_gap_at();
-        let is_successor = grounds == InstallationBasis::Successor;
+        let is_forgotten = self.folder_at_start.origin == Origin::Restored
+            && former.last_gap > self.raft.pool().read().last_gap_at();
+        let is_successor = basis == InstallationBasis::Successor;
         if is_successor && former.phase != Phase::Stopped {
             quorate_logging::warn!(
                 "the last daemon did not stop in order, so charges that waited for Redis in its data_dir may be missing"
             );
         } else if is_successor && is_forgotten
-            || former.has_unlogged_gap && (is_successor || grounds == InstallationBasis::Own)
+            || former.has_unlogged_gap && (is_successor || basis == InstallationBasis::Own)
         {
             quorate_logging::warn!("Redis knows of missing usage, which the rows will now name");
         } else {
@@ -295,9 +303,9 @@ impl InstallationGuard {
             let pool = pool.read();
             (pool.customers().size() > 0 || pool.usage().size() > 0, pool.last_gap_at())
         };
-        let tells = with_commit && self.tells_commits.load(Ordering::SeqCst);
-        let synced = if tells { *self.raft.synced_commits().borrow() } else { 0 };
-        let log = Some(logged(&self.raft, &config.region).0);
+        let publishes = with_commit && self.may_publish_commits.load(Ordering::SeqCst);
+        let synced = if publishes { *self.raft.synced_commits().borrow() } else { 0 };
+        let log = Some(logged_data(&self.raft, &config.region).0);
         self.check.update(|condition| {
             let commit = condition.commit.max(synced);
             *condition =
@@ -309,7 +317,7 @@ impl InstallationGuard {
     fn explain(&self, config: &Config, refusal: &InstallationRefusal) -> String {
         match refusal.objection {
             InstallationConflict::OldCopy => refusal::of_old_copy(config, has_other_regions(&self.raft)),
-            _ => refusal::of_folder(config, refusal, self.raft.instance(), self.start.origin),
+            _ => refusal::of_folder(config, refusal, self.raft.instance(), self.folder_at_start.origin),
         }
     }
 
@@ -345,7 +353,7 @@ fn describe(config: &Config, raft: &Raft) -> Installation {
 }
 
 /// What the log says of the region's data, and its last session.
-fn logged(raft: &Raft, region: &str) -> (LoggedData, u64) {
+fn logged_data(raft: &Raft, region: &str) -> (LoggedData, u64) {
     let pool = raft.pool();
     let pool = pool.read();
     let Some(me) = pool.region(region) else { return Default::default() };

@@ -6,6 +6,7 @@ const PREFIXES: &[(&str, &str)] = &[
     ("quorate_admin::api", "quorate::node::admin"),
     ("quorate_admin", "quorate::node"),
     ("quorate::node::saved_clock", "quorate::node::clocks::file"),
+    ("quorate::node::installation::folder_record", "quorate::node::installation::memo"),
     ("quorate_", "quorate::"),
 ];
 

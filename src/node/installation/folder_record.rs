@@ -17,7 +17,7 @@ const REPLACED_MAX: usize = 16;
 /// The data folder's record of the installation check. This is a stored format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct InstallationRecord {
+pub(super) struct FolderRecord {
     /// Set while daemons have run on the folder without an answer from Redis.
     pub(super) unconfirmed: Option<Unconfirmed>,
     /// The folder is an outdated copy. It stays refused even after Redis has lost the record that proved
@@ -27,7 +27,8 @@ pub(super) struct InstallationRecord {
     /// The log's last session when the fields above were written.
     pub(super) session: Option<u64>,
     /// The key space of the last Redis that has confirmed the folder.
-    pub(super) home: Option<String>,
+    #[serde(rename = "home")]
+    pub(super) confirmed_by: Option<String>,
     pub(super) replaced: Vec<Replaced>,
 }
 
@@ -39,7 +40,7 @@ pub(super) struct Unconfirmed {
     pub(super) commit: u64,
 }
 
-impl InstallationRecord {
+impl FolderRecord {
     pub(super) fn read(data_dir: &Path) -> Self {
         let path = data_dir.join(FILE);
         let read = std::fs::read(&path).and_then(|content| Ok(serde_json::from_slice(&content)?));
@@ -56,7 +57,7 @@ impl InstallationRecord {
         (self.unconfirmed, self.is_old_copy, self.ban, self.session) = (None, false, None, None);
     }
 
-    pub(super) fn has_doubts(&self) -> bool {
+    pub(super) fn is_unconfirmed_or_banned(&self) -> bool {
         self.unconfirmed.is_some() || self.ban.is_some()
     }
 
