@@ -5,7 +5,7 @@ use super::parts::{NodeParts, count_keys, watch_partition};
 use super::policy_file::{self, PolicyFile};
 use super::standby::Standby;
 use super::tasks::Tasks;
-use super::{follow, gauges, health, missing_regions, saved_clock, slow_leader, upgrading};
+use super::{follow, gauges, health, missing_regions, saved_clock, saved_time, slow_leader, upgrading};
 use arc_swap::ArcSwap;
 use quorate_admin::{Admin, Daemon, DaemonHealth, Handles, StandbyControl};
 use quorate_config::Config;
@@ -90,8 +90,8 @@ impl MemberDaemon {
             standby: daemon.standby.clone().map(|standby| standby as Arc<dyn StandbyControl>),
             daemon: Arc::<Self>::clone(&daemon),
         }));
-        tasks.spawn(saved_clock::keep(Arc::clone(core), store.clone(), &config.data_dir));
-        tasks.spawn(super::horizon::keep(Arc::clone(core), store.clone(), &config.data_dir));
+        tasks.spawn(saved_clock::restore_and_keep_saving(Arc::clone(core), store.clone(), &config.data_dir));
+        tasks.spawn(saved_time::restore_and_keep_saving(Arc::clone(core), store.clone(), &config.data_dir));
         leasing.spawn_graceful(|stop| lease_loop.run(stop));
         if let Some((standby, owner)) = standby {
             standby.use_clock(core.time().steady_clock());

@@ -23,7 +23,11 @@ struct SavedClocks {
 
 /// Resumes the steady clock that an earlier daemon has saved since this boot, and returns the task that keeps
 /// saving it. That task also passes a set-back of cluster time on to the store's accounts.
-pub fn keep(core: Arc<Core>, store: AnyStore, data_dir: &Path) -> impl Future<Output = ()> + use<> {
+pub fn restore_and_keep_saving(
+    core: Arc<Core>,
+    store: AnyStore,
+    data_dir: &Path,
+) -> impl Future<Output = ()> + use<> {
     let (path, boot, steady) = (data_dir.join(FILE), clock::boot_id(), core.time().steady_clock());
     let found =
         std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice::<SavedClocks>(&bytes).ok());

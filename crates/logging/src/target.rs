@@ -7,6 +7,7 @@ const PREFIXES: &[(&str, &str)] = &[
     ("quorate_admin", "quorate::node"),
     ("quorate::node::saved_clock", "quorate::node::clocks::file"),
     ("quorate::node::installation::folder_record", "quorate::node::installation::memo"),
+    ("quorate::node::saved_time", "quorate::node::horizon"),
     ("quorate_", "quorate::"),
 ];
 

@@ -14,7 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The file with the horizon and then the [`SavedAnchors`], each followed by a checksum of all before it. It
+/// The file with the horizon and then the [`SavedTime`], each followed by a checksum of all before it. It
 /// is overwritten in place, which also works on a full disk.
 const FILE: &str = "time";
 const HEAD_BYTES: usize = 12;
@@ -26,8 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Anchors on the monotonic clock of the daemon that saved them.
 #[derive(Debug, Serialize, Deserialize)]
-struct SavedAnchors {
-    horizon: Micros,
+struct SavedTime {
+    time_reached: Micros,
     agreed: Agreed,
     at: Clocks,
 }
@@ -60,13 +60,17 @@ impl Clocks {
 }
 
 /// Tells `core` what an earlier daemon has saved, and returns the task that goes on saving.
-pub fn keep(core: Arc<Core>, store: AnyStore, data_dir: &Path) -> impl Future<Output = ()> + use<> {
+pub fn restore_and_keep_saving(
+    core: Arc<Core>,
+    store: AnyStore,
+    data_dir: &Path,
+) -> impl Future<Output = ()> + use<> {
     let path = data_dir.join(FILE);
     let bytes = std::fs::read(&path).ok();
-    let saved = bytes.as_deref().and_then(decode_anchors);
-    match bytes.as_deref().map(decode_horizon) {
-        Some(Some(horizon)) => {
-            core.time().inherit(horizon);
+    let saved = bytes.as_deref().and_then(decode_saved_time);
+    match bytes.as_deref().map(decode_time_reached) {
+        Some(Some(time_reached)) => {
+            core.time().inherit(time_reached);
             saved.iter().for_each(|saved| core.time().inherit_set_backs(&saved.agreed));
         }
         Some(None) => {
@@ -80,9 +84,10 @@ pub fn keep(core: Arc<Core>, store: AnyStore, data_dir: &Path) -> impl Future<Ou
         }
         loop {
             if core.active().has_windows
-                && let Some((horizon, agreed)) = core.time().horizon().zip(core.time().export(Micros::ZERO))
+                && let Some((time_reached, agreed)) =
+                    core.time().horizon().zip(core.time().export(Micros::ZERO))
             {
-                let (path, saved) = (path.clone(), SavedAnchors { horizon, agreed, at: Clocks::read() });
+                let (path, saved) = (path.clone(), SavedTime { time_reached, agreed, at: Clocks::read() });
                 let write = move || save(&path, &saved);
                 if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
                     quorate_logging::debug!(%error, "the cluster time cannot be saved");
@@ -94,7 +99,7 @@ pub fn keep(core: Arc<Core>, store: AnyStore, data_dir: &Path) -> impl Future<Ou
 }
 
 /// Returns once `core` knows the time, from `saved` or from the cluster.
-async fn resume(core: &Core, store: &AnyStore, saved: &SavedAnchors) {
+async fn resume(core: &Core, store: &AnyStore, saved: &SavedTime) {
     while core.time().horizon().is_none() {
         let redis = match store {
             AnyStore::Redis(store) => store.shared_clock().map(|shared| shared.now()),
@@ -108,38 +113,38 @@ async fn resume(core: &Core, store: &AnyStore, saved: &SavedAnchors) {
     }
 }
 
-fn save(path: &Path, saved: &SavedAnchors) -> io::Result<()> {
-    let head = sealed(saved.horizon.0.to_le_bytes().to_vec());
-    let bytes = sealed(postcard::to_extend(saved, head).map_err(io::Error::other)?);
+fn save(path: &Path, saved: &SavedTime) -> io::Result<()> {
+    let head = with_checksum(saved.time_reached.0.to_le_bytes().to_vec());
+    let bytes = with_checksum(postcard::to_extend(saved, head).map_err(io::Error::other)?);
     let mut file = OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
     file.write_all(&bytes)?;
     file.sync_data()
 }
 
-fn sealed(mut bytes: Vec<u8>) -> Vec<u8> {
+fn with_checksum(mut bytes: Vec<u8>) -> Vec<u8> {
     let sum = crc32fast::hash(&bytes);
     bytes.extend(sum.to_le_bytes());
     bytes
 }
 
 /// Whether a checksum of the first `length` bytes follows them.
-fn is_sealed(bytes: &[u8], length: usize) -> bool {
+fn has_valid_checksum(bytes: &[u8], length: usize) -> bool {
     let parts = bytes.split_at_checked(length);
     parts.is_some_and(|(body, rest)| rest.starts_with(&crc32fast::hash(body).to_le_bytes()))
 }
 
 /// Decodes the horizon if its checksum holds. A wrong one would make the region presume windows spent until
 /// then.
-fn decode_horizon(bytes: &[u8]) -> Option<Micros> {
+fn decode_time_reached(bytes: &[u8]) -> Option<Micros> {
     let time = bytes.first_chunk()?;
-    is_sealed(bytes, time.len()).then(|| Micros(i64::from_le_bytes(*time)))
+    has_valid_checksum(bytes, time.len()).then(|| Micros(i64::from_le_bytes(*time)))
 }
 
-fn decode_anchors(bytes: &[u8]) -> Option<SavedAnchors> {
-    let (saved, rest) = postcard::take_from_bytes::<SavedAnchors>(bytes.get(HEAD_BYTES..)?).ok()?;
+fn decode_saved_time(bytes: &[u8]) -> Option<SavedTime> {
+    let (saved, rest) = postcard::take_from_bytes::<SavedTime>(bytes.get(HEAD_BYTES..)?).ok()?;
     // Release 0.3.0 overwrites only the horizon, so the anchors may be older than it.
-    let is_newest = decode_horizon(bytes) == Some(saved.horizon);
-    (is_newest && is_sealed(bytes, bytes.len() - rest.len())).then_some(saved)
+    let is_newest = decode_time_reached(bytes) == Some(saved.time_reached);
+    (is_newest && has_valid_checksum(bytes, bytes.len() - rest.len())).then_some(saved)
 }
 
 #[cfg(test)]
@@ -149,11 +154,11 @@ mod tests {
 
     const NOON: Micros = Micros::seconds(1_800_014_400);
 
-    fn at_noon() -> SavedAnchors {
+    fn at_noon() -> SavedTime {
         quorate_testing::clock::follow_tokio();
         let time = ClusterTime::default();
         time.set_anchor(Some(Anchor { wall: NOON, unpaused: NOON, mono: clock::now() }));
-        SavedAnchors { horizon: NOON, agreed: time.export(Micros::ZERO).unwrap(), at: Clocks::read() }
+        SavedTime { time_reached: NOON, agreed: time.export(Micros::ZERO).unwrap(), at: Clocks::read() }
     }
 
     #[test]
@@ -162,17 +167,17 @@ mod tests {
         let path = folder.path().join(FILE);
         save(&path, &at_noon()).unwrap();
         let saved = std::fs::read(&path).unwrap();
-        assert!(decode_anchors(&[&saved[..], &[7; 40]].concat()).is_some());
+        assert!(decode_saved_time(&[&saved[..], &[7; 40]].concat()).is_some());
         for at in 0..saved.len() {
             let mut flipped = saved.clone();
             flipped[at] ^= 16;
             for bytes in [&flipped[..], &saved[..at]] {
-                assert_eq!(decode_horizon(bytes), (at >= HEAD_BYTES).then_some(NOON), "byte {at}");
-                assert!(decode_anchors(bytes).is_none(), "byte {at}");
+                assert_eq!(decode_time_reached(bytes), (at >= HEAD_BYTES).then_some(NOON), "byte {at}");
+                assert!(decode_saved_time(bytes).is_none(), "byte {at}");
             }
         }
-        let rolled_back = [&sealed(9_i64.to_le_bytes().to_vec())[..], &saved[HEAD_BYTES..]].concat();
-        assert!(decode_horizon(&rolled_back).is_some() && decode_anchors(&rolled_back).is_none());
+        let rolled_back = [&with_checksum(9_i64.to_le_bytes().to_vec())[..], &saved[HEAD_BYTES..]].concat();
+        assert!(decode_time_reached(&rolled_back).is_some() && decode_saved_time(&rolled_back).is_none());
     }
 
     #[test]
