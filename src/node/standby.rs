@@ -24,13 +24,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The time between checks of Redis while a takeover is blocked. With the member silent, every check opens
 /// new connections.
-const BLOCKED_LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, PartialEq, Eq)]
-enum State {
+enum StandbyPhase {
     Watching,
     /// The standby cannot take over, for this reason.
     Blocked(String),
@@ -46,7 +46,7 @@ pub struct Standby {
     /// The settings of the region, rather than of its witness.
     wiring: Wiring,
     redis: RedisConfig,
-    state: Mutex<State>,
+    phase: Mutex<StandbyPhase>,
     store: watch::Sender<StandbyStore>,
     /// The core that leases for the region. Set only during a takeover.
     core: ArcSwapOption<Core>,
@@ -74,14 +74,14 @@ impl Standby {
         let redis = redis_config(config, redis);
         let owner = RedisStore::watch_owner(&redis, Some(&config.data_dir))?;
         let why = "it has not read Redis yet";
-        let state = Mutex::new(State::Blocked(why.into()));
+        let phase = Mutex::new(StandbyPhase::Blocked(why.into()));
         let store = watch::Sender::new(StandbyStore::Watched(Err(why.into())));
         // `admin_url` in a shared file names the member.
         let wiring = Wiring::of(&Config { admin_url: None, ..config.clone() });
         let standby = Arc::new(Self {
             wiring,
             redis,
-            state,
+            phase,
             store,
             core: ArcSwapOption::empty(),
             clock: ArcSwap::default(),
@@ -95,14 +95,17 @@ impl Standby {
     }
 
     pub fn is_in_charge(&self) -> bool {
-        *self.state() == State::InCharge
+        *self.phase() == StandbyPhase::InCharge
     }
 
     /// Why the standby is not ready.
     pub fn problem(&self) -> Option<String> {
-        match &*self.state() {
-            State::Blocked(why) | State::AwaitsOperator(why) => Some(format!("standby: {why}")),
-            State::Watching | State::Approved | State::Joining | State::InCharge => None,
+        match &*self.phase() {
+            StandbyPhase::Blocked(why) | StandbyPhase::AwaitsOperator(why) => Some(format!("standby: {why}")),
+            StandbyPhase::Watching
+            | StandbyPhase::Approved
+            | StandbyPhase::Joining
+            | StandbyPhase::InCharge => None,
         }
     }
 
@@ -121,7 +124,8 @@ impl Standby {
                 due = self.watch(&mut owner, &raft) => due,
             };
             if !owner.contest(&seen).await {
-                *self.state() = State::Blocked("the member is silent, but data_dir cannot be written".into());
+                *self.phase() =
+                    StandbyPhase::Blocked("the member is silent, but data_dir cannot be written".into());
                 continue;
             }
             quorate_logging::warn!(region = %self.region(), "the member is silent: the standby takes over");
@@ -136,7 +140,7 @@ impl Standby {
                 }
                 Err(error) => quorate_logging::error!(%error, "the standby cannot take over"),
             }
-            *self.state() = State::Watching;
+            *self.phase() = StandbyPhase::Watching;
         }
     }
 
@@ -146,13 +150,13 @@ impl Standby {
         loop {
             let (began, seen) = (Instant::now(), owner.look().await);
             self.store.send_replace(StandbyStore::Watched(seen.clone().map(|_| began.elapsed())));
-            let duty = seen.clone().and_then(|seen| self.judge(&mut takeover_monitor, seen.owner, raft));
-            let pause = if matches!(duty, Ok(StandbyAction::AskOperator { .. }) | Err(_)) {
-                BLOCKED_LOOK_INTERVAL
+            let action = seen.clone().and_then(|seen| self.judge(&mut takeover_monitor, seen.owner, raft));
+            let pause = if matches!(action, Ok(StandbyAction::AskOperator { .. }) | Err(_)) {
+                BLOCKED_CHECK_INTERVAL
             } else {
-                LOOK_INTERVAL
+                CHECK_INTERVAL
             };
-            if let Some(due) = self.advance(duty.as_ref().copied()).zip(seen.ok()) {
+            if let Some(due) = self.advance(action.as_ref().copied()).zip(seen.ok()) {
                 return due;
             }
             sleep(pause).await;
@@ -168,7 +172,7 @@ impl Standby {
         raft: &Raft,
     ) -> Result<StandbyAction, String> {
         let (region, status) = (self.region(), raft.status());
-        let (duty, named) = {
+        let (action, dataset_in_log) = {
             let pool = raft.pool();
             let pool = pool.read();
             (
@@ -177,50 +181,52 @@ impl Standby {
             )
         };
         let is_running = status.peers.iter().any(|peer| peer.region == *region && peer.reachable);
-        let has_data = owner.is_some_and(|owner| Some(owner.dataset_id) == named);
-        match duty {
+        let has_data = owner.is_some_and(|owner| Some(owner.dataset_id) == dataset_in_log);
+        match action {
             _ if is_running && !has_data => Err(format!(
                 "the member of `{region}` runs, but this Redis lacks its data; if that lasts, give both the same `store.redis`"
             )),
             StandbyAction::Wait if !has_data => {
                 Err(format!("it has not found the data of `{region}` in this Redis"))
             }
-            StandbyAction::Wait => Ok(duty),
+            StandbyAction::Wait => Ok(action),
             _ if status.is_partitioned() => {
                 Ok(StandbyAction::Unable("no majority of the regions is reachable"))
             }
-            _ => Ok(duty),
+            _ => Ok(action),
         }
     }
 
     /// Records the result of a check of Redis. Returns the takeover, if one begins.
-    fn advance(&self, duty: Result<StandbyAction, &String>) -> Option<DueTakeover> {
-        let (region, mut state) = (self.region(), self.state());
-        let next = match duty {
-            Ok(StandbyAction::Wait) => State::Watching,
-            Ok(StandbyAction::AskOperator { why, .. }) if *state != State::Approved => {
-                State::AwaitsOperator(format!(
+    fn advance(&self, action: Result<StandbyAction, &String>) -> Option<DueTakeover> {
+        let (region, mut phase) = (self.region(), self.phase());
+        let next = match action {
+            Ok(StandbyAction::Wait) => StandbyPhase::Watching,
+            Ok(StandbyAction::AskOperator { why, .. }) if *phase != StandbyPhase::Approved => {
+                StandbyPhase::AwaitsOperator(format!(
                     "the member is silent, but {why}; make sure that it has stopped, then run \
                  `quorate region take-over {region} --presume-stopped --admin {}`",
                     self.wiring.admin_url()
                 ))
             }
-            Ok(duty @ (StandbyAction::TakeOver { node, .. } | StandbyAction::AskOperator { node, .. })) => {
-                *state = State::Joining;
+            Ok(action @ (StandbyAction::TakeOver { node, .. } | StandbyAction::AskOperator { node, .. })) => {
+                *phase = StandbyPhase::Joining;
                 return Some(DueTakeover {
                     node,
-                    on_offer: matches!(duty, StandbyAction::TakeOver { on_offer: true, .. }),
+                    on_offer: matches!(action, StandbyAction::TakeOver { on_offer: true, .. }),
                 });
             }
-            Ok(StandbyAction::Unable(why)) => State::Blocked(format!("the member is silent, but {why}")),
-            Err(why) => State::Blocked(why.clone()),
+            Ok(StandbyAction::Unable(why)) => {
+                StandbyPhase::Blocked(format!("the member is silent, but {why}"))
+            }
+            Err(why) => StandbyPhase::Blocked(why.clone()),
         };
-        if let State::AwaitsOperator(why) = &next
-            && *state != next
+        if let StandbyPhase::AwaitsOperator(why) = &next
+            && *phase != next
         {
             quorate_logging::error!(%region, why, "the standby needs an operator");
         }
-        *state = next;
+        *phase = next;
         None
     }
 
@@ -248,7 +254,7 @@ impl Standby {
             if progress.wait_for(|progress| progress.policies > 0).await.is_ok() {
                 self.store.send_replace(taken);
                 self.core.store(Some(Arc::clone(&core)));
-                *self.state() = State::InCharge;
+                *self.phase() = StandbyPhase::InCharge;
             }
             count_keys(any, Arc::clone(&core)).await
         };
@@ -275,8 +281,8 @@ impl Standby {
         core
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn phase(&self) -> MutexGuard<'_, StandbyPhase> {
+        self.phase.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -294,19 +300,19 @@ impl StandbyControl for Standby {
     }
 
     fn approve(&self) -> Result<bool, String> {
-        let mut state = self.state();
-        match &*state {
-            State::Watching => Err(format!(
+        let mut phase = self.phase();
+        match &*phase {
+            StandbyPhase::Watching => Err(format!(
                 "the standby has not found the member of `{}` silent; if it is, try again in 10 s",
                 self.region()
             )),
-            State::Blocked(why) => Err(why.clone()),
-            State::AwaitsOperator(_) => {
-                *state = State::Approved;
+            StandbyPhase::Blocked(why) => Err(why.clone()),
+            StandbyPhase::AwaitsOperator(_) => {
+                *phase = StandbyPhase::Approved;
                 Ok(false)
             }
-            State::Approved | State::Joining => Ok(false),
-            State::InCharge => Ok(true),
+            StandbyPhase::Approved | StandbyPhase::Joining => Ok(false),
+            StandbyPhase::InCharge => Ok(true),
         }
     }
 }

@@ -55,11 +55,11 @@ pub fn store_state(admin: &Admin) -> StoreState {
     match admin.standby().map(|standby| standby.store()) {
         None => describe_store(admin.store(), admin.config().is_witness()),
         Some(StandbyStore::TakenOver(store, _)) => describe_store(&store, false),
-        Some(StandbyStore::Watched(look)) => StoreState {
+        Some(StandbyStore::Watched(check)) => StoreState {
             kind: "redis".into(),
-            attached: look.is_ok(),
-            rtt_us: look.as_ref().ok().and_then(|time| u64::try_from(time.as_micros()).ok()),
-            why: look.err(),
+            attached: check.is_ok(),
+            rtt_us: check.as_ref().ok().and_then(|time| u64::try_from(time.as_micros()).ok()),
+            why: check.err(),
             ..StoreState::default()
         },
     }
