@@ -29,12 +29,12 @@ pub async fn watch(
     limits: CallerLimits,
     shown: Caps,
 ) -> Infallible {
-    let mut brought = VecDeque::new();
+    let mut created_totals = VecDeque::new();
     loop {
         let (now, total) = (Instant::now(), core.new_buckets().brought());
-        let (since, before) = brought.front().copied().unwrap_or((now, total));
-        brought.push_back((now, total));
-        brought.drain(..brought.len().saturating_sub(RATE_INTERVALS));
+        let (since, before) = created_totals.front().copied().unwrap_or((now, total));
+        created_totals.push_back((now, total));
+        created_totals.drain(..created_totals.len().saturating_sub(RATE_INTERVALS));
         let mut all = vec![
             ("buckets", core.new_buckets().stored(), limits.buckets),
             (
@@ -43,7 +43,7 @@ pub async fn watch(
                 limits.new_buckets_per_second.into(),
             ),
         ];
-        all.extend(pool.iter().flat_map(|pool| of_member(&core, &pool.read())));
+        all.extend(pool.iter().flat_map(|pool| member_caps(&core, &pool.read())));
         let ratio =
             |&(cap, used, limit): &(_, u64, u64)| (CapLabel { cap }, used as f64 / limit.max(1) as f64);
         core.metrics().capacity.set(all.iter().map(ratio).collect());
@@ -54,7 +54,7 @@ pub async fn watch(
 }
 
 /// Each cap's name, what is used of it, and its limit.
-fn of_member(core: &Core, pool: &Pool) -> [(&'static str, u64, u64); 4] {
+fn member_caps(core: &Core, pool: &Pool) -> [(&'static str, u64, u64); 4] {
     let (ledgers, bytes) = (pool.ledgers().count(), pool.ledgers().bytes());
     // The number of ledgers that fit, at the average size of the existing ones.
     let fitting = core.ledger_bytes_max() / bytes.checked_div(ledgers).unwrap_or(LEDGER_BYTES_USUAL).max(1);

@@ -1,6 +1,6 @@
 //! Refuses a Redis that evicts keys. An evicted bucket counts as full, and an evicted count is never billed.
 
-use quorate_admin::eviction::{is_refused_by, refusal};
+use quorate_admin::eviction::{forbids_eviction, refusal};
 use quorate_limiter::Core;
 use quorate_store::StoreHealth;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,18 +8,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// Why a daemon with this store is not ready.
 pub fn not_ready(core: &Core, store: &StoreHealth) -> Option<String> {
     let (why, active) = (store.evicts.as_ref()?, core.active());
-    let policy = active.in_order().find(|active| is_refused_by(&active.policy))?;
+    let policy = active.in_order().find(|active| forbids_eviction(&active.policy))?;
     Some(format!("store: {}", refusal(&policy.policy.name, why)))
 }
 
 /// Keeps the limiter from using a Redis that has been set to evict ever since the daemon started. A Redis
 /// that is set to evict later goes on serving: it may never fill up, and an eviction counts as data loss.
 #[derive(Debug, Default)]
-pub struct Guard {
+pub struct EvictionGuard {
     has_been_safe: AtomicBool,
 }
 
-impl Guard {
+impl EvictionGuard {
     /// Refuses or accepts the store by its eviction setting. Call this while the store is attached.
     pub fn update(&self, core: &Core, store: impl FnOnce() -> StoreHealth) {
         if !self.has_been_safe.load(Ordering::Relaxed) {

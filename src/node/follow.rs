@@ -21,7 +21,7 @@ const PROPOSE_PAUSE: Duration = Duration::from_secs(1);
 const NAMES_SHOWN: usize = 20;
 /// The bytes of a log entry that the size check of an xDS version keeps free for the defaults and the audit
 /// note.
-const SPARE_BYTES: usize = 64 * 1_024;
+const RESERVED_ENTRY_BYTES: usize = 64 * 1_024;
 
 /// Follows the gateway. Runs on every member: one without a gateway withdraws what its region followed
 /// before.
@@ -104,7 +104,7 @@ fn check_size(daemon: &MemberDaemon, source: SourceState) -> Result<(), String> 
     );
     let Some(proposal) = merge::propose(&recorded, &daemon.config().region, &sources) else { return Ok(()) };
     let note = ChangeNote { region: daemon.config().region.to_string(), ..ChangeNote::default() };
-    compress(operation(proposal, 0, note)?, ENTRY_BYTES_MAX - SPARE_BYTES).map(drop)
+    compress(operation(proposal, 0, note)?, ENTRY_BYTES_MAX - RESERVED_ENTRY_BYTES).map(drop)
 }
 
 fn operation(proposal: Proposal, version: u64, note: ChangeNote) -> Result<Op, String> {

@@ -101,14 +101,14 @@ struct PoolWalk {
     /// The start of the last complete walk.
     previous_began: Micros,
     after: Option<BucketId>,
-    sums: BTreeMap<u32, Sums>,
+    sums: BTreeMap<u32, PolicySums>,
     /// The time since which no policy change has been in progress.
     settled: Option<Micros>,
 }
 
 /// Sums over the buckets of one policy. Pairs are (rate, burst).
 #[derive(Clone, Debug, Default)]
-struct Sums {
+struct PolicySums {
     buckets: u32,
     frozen: u32,
     level: f64,
@@ -171,7 +171,7 @@ impl PoolWalk {
     }
 }
 
-impl Sums {
+impl PolicySums {
     /// Adds a ledger. Returns true if its reserves and leases exceed the limit.
     fn add(&mut self, balance: &LedgerBalance) -> bool {
         self.buckets = self.buckets.saturating_add(1);
@@ -195,8 +195,8 @@ impl Sums {
     }
 }
 
-fn publish(sums: &BTreeMap<u32, Sums>, pool: &Pool, active: &ActivePolicies, metrics: &Metrics) {
-    let none = Sums::default();
+fn publish(sums: &BTreeMap<u32, PolicySums>, pool: &Pool, active: &ActivePolicies, metrics: &Metrics) {
+    let none = PolicySums::default();
     let (mut bound, mut bound_rate) = (Vec::new(), Vec::new());
     let (mut committed, mut frozen, mut buckets, mut level) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
@@ -240,7 +240,7 @@ fn publish(sums: &BTreeMap<u32, Sums>, pool: &Pool, active: &ActivePolicies, met
 
 /// Breaks a policy's rate and burst down by kind (free, reserve, leased) and region.
 fn parts(
-    sums: &Sums,
+    sums: &PolicySums,
     policy: &ActivePolicy,
     division: &Division,
     regions: &[RegionName],
@@ -350,7 +350,7 @@ mod tests {
 
     #[test]
     fn sums_detect_an_overcommitted_ledger() {
-        let mut sums = Sums::default();
+        let mut sums = PolicySums::default();
         assert!(!sums.add(&balance(0)));
         assert!(!sums.add(&balance(70)), "exactly the limit is not overcommitted");
         assert_eq!(sums.committed, (1.0, 1.0));

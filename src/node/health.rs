@@ -67,12 +67,12 @@ const CHECKS: [Check; 13] = [
 
 /// How long a cause has lasted.
 #[derive(Default)]
-pub struct Episode {
+pub struct CauseTracker {
     since: Option<Instant>,
     logged: Option<(Instant, String)>,
 }
 
-impl Episode {
+impl CauseTracker {
     /// Logs the start, changes and end of a cause, and returns it once it has lasted for `after`.
     pub fn update(&mut self, cause: &str, after: Duration, found: Option<String>) -> Option<Degradation> {
         let Some(detail) = found else {
@@ -104,13 +104,13 @@ pub async fn run(daemon: Arc<MemberDaemon>, admin: Arc<Admin>) {
 }
 
 async fn run_checks(daemon: &MemberDaemon, admin: &Admin) {
-    let mut episodes = CHECKS.map(|check| (check, Episode::default()));
+    let mut trackers = CHECKS.map(|check| (check, CauseTracker::default()));
     while !daemon.parts().is_draining() {
         let status = daemon.raft().status();
         let inputs = Inputs { daemon, admin, status: &status };
         let (mut degraded, mut gauges) = (Vec::new(), Vec::new());
-        for (check, episode) in &mut episodes {
-            let found = episode.update(check.cause, check.after, (check.find)(inputs));
+        for (check, tracker) in &mut trackers {
+            let found = tracker.update(check.cause, check.after, (check.find)(inputs));
             gauges.push((CauseLabel { cause: check.cause }, f64::from(u8::from(found.is_some()))));
             degraded.extend(found);
         }
@@ -238,7 +238,7 @@ fn standby(Inputs { daemon, .. }: Inputs<'_>) -> Option<String> {
     Some(format!("this standby leases for `{region}`; policy changes do not settle until its member is back"))
 }
 
-pub fn shards_away(store: &StoreHealth) -> Option<String> {
+pub fn unreachable_shards(store: &StoreHealth) -> Option<String> {
     short_list(store.away.iter()).map(|away| format!("`on_store_failure` decides for Redis' {away}"))
 }
 
@@ -247,7 +247,7 @@ fn enforcement(Inputs { daemon, admin, .. }: Inputs<'_>) -> Option<String> {
     let is_store_down = store.down.is_some();
     let (active, falling_back) = (daemon.core().active(), admin.policies_falling_back());
     if !is_store_down && falling_back.is_empty() {
-        return shards_away(&store);
+        return unreachable_shards(&store);
     }
     let actions = [
         (OnStoreFailure::Allow, "not limited"),

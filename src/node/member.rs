@@ -111,7 +111,7 @@ impl MemberDaemon {
         tasks.spawn_graceful(|stopping| quorate_admin::save_denials(Arc::clone(&admin), stopping));
         tasks.spawn(policy_file::follow(Arc::clone(&daemon), Arc::clone(&admin)));
         tasks.spawn(missing_regions::warn(Arc::clone(&daemon)));
-        tasks.spawn(upgrading::note_end(Arc::clone(&daemon)));
+        tasks.spawn(upgrading::mark_folder_when_upgraded(Arc::clone(&daemon)));
         (daemon, admin)
     }
 
@@ -188,13 +188,13 @@ impl MemberDaemon {
         }
         match self.membership_problem(&status) {
             Some(gone) => why.push(gone),
-            None => why.extend(self.awaited(&status)),
+            None => why.extend(self.awaited_from_cluster(&status)),
         }
         self.parts.not_ready(why)
     }
 
     /// What the region still waits for from the cluster before it is ready.
-    fn awaited(&self, status: &RaftStatus) -> Vec<String> {
+    fn awaited_from_cluster(&self, status: &RaftStatus) -> Vec<String> {
         let (core, progress, mut why) = (self.core(), self.progress.borrow().clone(), Vec::new());
         if progress.policies == 0 {
             why.push(

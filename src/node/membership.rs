@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 /// How long a start waits for its peers before it opens a temporary admin server. Running peers answer within
 /// this time.
-const QUIET_WAIT: Duration = Duration::from_millis(300);
+const WAIT_WITHOUT_ADMIN_SERVER: Duration = Duration::from_millis(300);
 /// The time that a handover of leadership gets for the successor's disk, on top of its two round trips.
 const HANDOVER_SLACK: Duration = Duration::from_secs(1);
 /// How long a stopping member waits for a snapshot that shortens its next start.
@@ -91,7 +91,7 @@ async fn wait_for_node_id(
 ) -> Result<Option<u64>, NodeError> {
     let waits_for = watch::Sender::new(None);
     let mut node_id = pin!(raft::find_node_id(config, &waits_for));
-    if let Ok(found) = tokio::time::timeout(QUIET_WAIT, node_id.as_mut()).await {
+    if let Ok(found) = tokio::time::timeout(WAIT_WITHOUT_ADMIN_SERVER, node_id.as_mut()).await {
         return Ok(found?);
     }
     let (stop, stopping) = watch::channel(false);

@@ -61,7 +61,7 @@ pub struct NodeParts {
     core: Arc<Core>,
     started_at: Instant,
     readiness: Readiness,
-    eviction: eviction::Guard,
+    eviction: eviction::EvictionGuard,
     is_draining: AtomicBool,
     degraded: watch::Sender<Vec<Degradation>>,
     failure: SetOnce<String>,
@@ -98,7 +98,7 @@ impl NodeParts {
             installation,
             started_at: Instant::now(),
             readiness: Readiness::default(),
-            eviction: eviction::Guard::default(),
+            eviction: eviction::EvictionGuard::default(),
             is_draining: AtomicBool::new(false),
             degraded: watch::Sender::default(),
             failure: SetOnce::new(),
@@ -197,7 +197,7 @@ impl NodeParts {
         self.failure.wait().await.clone()
     }
 
-    /// See [`eviction::Guard`].
+    /// See [`eviction::EvictionGuard`].
     pub fn check_eviction(&self) {
         if self.is_attached() {
             self.eviction.update(&self.core, || self.store.health());

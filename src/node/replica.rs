@@ -1,7 +1,7 @@
 //! A replica follows its member through their Redis. It has no Raft, no lease loop and no disk.
 
 use super::error::NodeError;
-use super::health::{ENFORCEMENT, ENFORCEMENT_AFTER, Episode, QUORUM_AFTER, shards_away};
+use super::health::{CauseTracker, ENFORCEMENT, ENFORCEMENT_AFTER, QUORUM_AFTER, unreachable_shards};
 use super::parts::NodeParts;
 use super::tasks::Tasks;
 use quorate_quota::amount::Micros;
@@ -69,7 +69,7 @@ impl Replica {
 
     /// Tells operators where to ask about the cluster, which a replica cannot show, or why no member can be
     /// asked.
-    pub fn referral(&self) -> String {
+    pub fn where_to_ask(&self) -> String {
         let place = self.follower.admin_url().map(|url| format!(" at {url}")).unwrap_or_default();
         let silence = self.follower.member_silence().filter(|silence| *silence > MEMBER_SILENT_AFTER);
         // Without Redis a replica hears nothing, although its member may be healthy.
@@ -94,13 +94,13 @@ impl Replica {
     async fn watch(&self) {
         let mut is_ready = self.parts.readiness().is_ready();
         let mut sessions = self.store.session();
-        let (mut no_leases, mut away) = (Episode::default(), Episode::default());
+        let (mut no_leases, mut away) = (CauseTracker::default(), CauseTracker::default());
         loop {
             let lacks_leases = *is_ready.borrow() && self.parts.core().link().is_pool_stale();
             let found = lacks_leases.then(|| NO_LEASES.to_owned());
             let degraded = [
                 no_leases.update(Degradation::QUORUM, QUORUM_AFTER, found),
-                away.update(ENFORCEMENT, ENFORCEMENT_AFTER, shards_away(&self.store.health())),
+                away.update(ENFORCEMENT, ENFORCEMENT_AFTER, unreachable_shards(&self.store.health())),
             ];
             self.parts.set_degraded(degraded.into_iter().flatten().collect());
             tokio::select! {

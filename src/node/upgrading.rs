@@ -19,7 +19,7 @@ pub fn is_upgrading(data_dir: &Path) -> bool {
 }
 
 /// Marks the folder once its log has this release's level.
-pub async fn note_end(daemon: Arc<MemberDaemon>) {
+pub async fn mark_folder_when_upgraded(daemon: Arc<MemberDaemon>) {
     let data_dir = &daemon.config().data_dir;
     while is_upgrading(data_dir) {
         let level = daemon.raft().pool().read().cluster().feature_level();

@@ -4,7 +4,7 @@ use quorate_quota::policy::{Mode, Policy};
 
 /// Whether the policy needs a Redis that never evicts.
 #[must_use]
-pub fn is_refused_by(policy: &Policy) -> bool {
+pub fn forbids_eviction(policy: &Policy) -> bool {
     policy.counts_money() || policy.written_mode() == Mode::Strict
 }
 

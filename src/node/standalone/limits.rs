@@ -28,14 +28,14 @@ type SavedConfigs = Vec<((Arc<str>, Arc<str>), Arc<[Policy]>)>;
 
 /// The data that is saved in the store after [`SavedConfigs`]. Earlier releases neither read nor write it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Counts {
+struct CountAssignments {
     /// See [`upgraded_at`].
     upgraded_at: Micros,
     /// The [`Policy::counted_as`] of each policy. `None` if an earlier release has counted them all by name.
     counted_as: Option<BTreeMap<Arc<str>, Option<Arc<str>>>>,
 }
 
-impl Counts {
+impl CountAssignments {
     /// Lets the policies that are new to this store continue the counts of wider ones.
     fn assign(&mut self, policies: &mut [Policy]) {
         share_counts(policies, |name| {
@@ -52,7 +52,7 @@ pub(super) async fn follow(config: Config, core: Arc<Core>, store: AnyStore) {
         GatewayFollower::start(&gateway, config.ratelimit.as_ref().is_some_and(|o| o.quota_mode), None);
     // Save only xDS configurations. A folder is available when a pod starts, and its path does not identify a
     // gateway.
-    let saves = gateway.sources.iter().all(|source| matches!(source, GatewaySource::Xds(_)));
+    let saves_configs = gateway.sources.iter().all(|source| matches!(source, GatewaySource::Xds(_)));
     let (mut followed, mut save_at) = (Followed::default(), Instant::now());
     let (mut note, mut in_use, mut time) = (None, None, None);
     loop {
@@ -70,7 +70,7 @@ pub(super) async fn follow(config: Config, core: Arc<Core>, store: AnyStore) {
                 .follow(&core, store.now());
             if save_at <= Instant::now() {
                 save_at = Instant::now() + SAVE_RETRY;
-                if let Ok(current) = save(&store, &followed, saves).await {
+                if let Ok(current) = save(&store, &followed, saves_configs).await {
                     (note, has_changed, save_at) = (Some(current), true, Instant::now() + SAVE_INTERVAL);
                 }
             }
@@ -87,20 +87,20 @@ pub(super) async fn follow(config: Config, core: Arc<Core>, store: AnyStore) {
     }
 }
 
-/// Saves in the store which counts the policies use and, if it `saves`, the configurations of the sources
+/// Saves in the store which counts the policies use and, if it `saves_configs`, the configurations of the sources
 /// that are up to date. Returns everything that the store has saved.
 async fn save(
     store: &AnyStore,
     followed: &Followed,
-    saves: bool,
-) -> Result<(SavedConfigs, Counts), StoreError> {
+    saves_configs: bool,
+) -> Result<(SavedConfigs, CountAssignments), StoreError> {
     let before = store.read_note().await?;
     let (mut saved, rest): (SavedConfigs, _) = postcard::take_from_bytes(&before).unwrap_or_default();
     let mut counts = postcard::from_bytes(rest).unwrap_or_else(|_| {
         let upgraded_at = upgraded_at(store);
-        Counts { upgraded_at, counted_as: (upgraded_at == Micros::ZERO).then(BTreeMap::new) }
+        CountAssignments { upgraded_at, counted_as: (upgraded_at == Micros::ZERO).then(BTreeMap::new) }
     });
-    for source in followed.sources.iter().filter(|source| saves && source.problem.is_none()) {
+    for source in followed.sources.iter().filter(|source| saves_configs && source.problem.is_none()) {
         let Some(policies) = &source.policies else { continue };
         let key = (source.name.clone(), source.origin.clone());
         saved.retain(|(other, _)| *other != key);
@@ -124,14 +124,14 @@ fn policies(followed: &Followed, saved: &SavedConfigs) -> Option<Vec<Policy>> {
     for source in &followed.sources {
         let last = saved.iter().find(|((name, origin), _)| *name == source.name && *origin == source.origin);
         let policies = source.policies.as_ref().or(last.map(|(_, policies)| policies))?;
-        all.extend(policies.iter().map(|policy| (policy.name.clone(), whole(policy.clone()))));
+        all.extend(policies.iter().map(|policy| (policy.name.clone(), with_whole_limit(policy.clone()))));
     }
     Some(all.into_values().collect())
 }
 
 /// Makes the policy give this Redis the whole limit, and the whole of each override. It gets no local
 /// buckets, since one in each daemon would multiply the limit.
-fn whole(policy: Policy) -> Policy {
+fn with_whole_limit(policy: Policy) -> Policy {
     let on_store_failure = match policy.on_store_failure {
         OnStoreFailure::Local => OnStoreFailure::Deny,
         other => other,

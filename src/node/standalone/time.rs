@@ -11,21 +11,21 @@ use std::time::Duration;
 
 /// After a backward step up to this size, windows wait for the clock to catch up, since Redis still has their
 /// counts.
-const AWAITED_MAX: Micros = Micros::seconds(5);
+const WAITED_OUT_STEP_MAX: Micros = Micros::seconds(5);
 
 pub(super) struct RedisTime(SteadyClock);
 
 impl RedisTime {
-    pub(super) fn new(hold: Duration, shown: Micros) -> Self {
-        Self(SteadyClock::new(hold, shown))
+    pub(super) fn new(hold: Duration, redis_now: Micros) -> Self {
+        Self(SteadyClock::new(hold, redis_now))
     }
 
-    /// Sets the limiter's time, while Redis' clock shows `shown`.
-    pub(super) fn follow(&self, core: &Core, shown: Micros) {
+    /// Sets the limiter's time, while Redis' clock shows `redis_now`.
+    pub(super) fn follow(&self, core: &Core, redis_now: Micros) {
         let (time, mono) = (core.time(), clock::now());
         time.steady_clock().watch(mono, clock::wall(), None);
-        let wall = self.0.watch(mono, shown, None);
-        let goes_back = time.now().is_some_and(|now| wall + AWAITED_MAX < now);
+        let wall = self.0.watch(mono, redis_now, None);
+        let goes_back = time.now().is_some_and(|now| wall + WAITED_OUT_STEP_MAX < now);
         time.set_anchor_after(time.set_backs() + u64::from(goes_back), Anchor { wall, unpaused: wall, mono });
     }
 }

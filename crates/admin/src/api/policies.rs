@@ -165,7 +165,7 @@ fn refusal_of(money: &[MoneyState]) -> String {
 /// Refuses a policy that would keep a region from being ready, because its Redis evicts keys.
 fn check_stores(admin: &Admin, differences: &Differences<'_>) -> Result<(), String> {
     let newly = |&(old, new): &(Option<&Policy>, Option<&Policy>)| {
-        new.filter(|new| eviction::is_refused_by(new) && !old.is_some_and(eviction::is_refused_by))
+        new.filter(|new| eviction::forbids_eviction(new) && !old.is_some_and(eviction::forbids_eviction))
             .map(|new| Arc::clone(&new.name))
     };
     let Some(policy) = differences.0.iter().find_map(newly) else { return Ok(()) };
