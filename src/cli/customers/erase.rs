@@ -48,7 +48,7 @@ pub(super) async fn run(admin: &Admin, args: &Erase) -> anyhow::Result<ExitCode>
 }
 
 fn losses(erased: &CustomerErased) -> String {
-    erased.money.iter().map(|stake| format!("  money at stake: {}\n", escaped(&stake.text))).collect()
+    erased.money.iter().map(|item| format!("  money at stake: {}\n", escaped(&item.text))).collect()
 }
 
 fn describe(name: &str, erased: &CustomerErased) -> String {

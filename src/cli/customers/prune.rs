@@ -72,7 +72,7 @@ impl Pruning {
         let more = self.names.len().saturating_sub(most);
         let more = (more > 0).then(|| format!("and {more} more, which --dry-run lists\n"));
         let money =
-            self.expected.money.iter().map(|stake| format!("money at stake: {}\n", escaped(&stake.text)));
+            self.expected.money.iter().map(|item| format!("money at stake: {}\n", escaped(&item.text)));
         names.take(most).chain(more).chain(money.take(most)).collect()
     }
 
@@ -127,7 +127,7 @@ impl Pruning {
     ) -> anyhow::Result<CustomersRemoved> {
         let mut total = CustomersRemoved::default();
         for names in self.names.chunks(BATCH_MAX) {
-            let left = total.money.iter().fold(most, |left, stake| left.saturating_sub(stake.amount));
+            let left = total.money.iter().fold(most, |left, item| left.saturating_sub(item.amount));
             let left = if most == u64::MAX { "any".to_owned() } else { left.to_string() };
             let request =
                 admin.request(Method::POST, "customer-removals", &[parameter, ("max_at_stake", &left)]);

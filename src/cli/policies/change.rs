@@ -68,7 +68,7 @@ pub async fn run(
             return Ok(ExitCode::from(EXIT_NO));
         }
         if let Some(most) = args.max_at_stake.filter(|most| MoneyState::exceed(&plan.money, *most)) {
-            plan.money.iter().for_each(|stake| errln!("quorate: --max-at-stake {most}: {}", stake.text));
+            plan.money.iter().for_each(|item| errln!("quorate: --max-at-stake {most}: {}", item.text));
             return Ok(ExitCode::from(EXIT_NO));
         }
         if asks && (plan.large_removal.is_some() || !plan.money.is_empty()) && !confirm(&plan)? {

@@ -412,15 +412,15 @@ async fn remove(admin: &Admin, request: RemovalRequest) -> Result<CustomersRemov
     let (RemovalRequest { names, max_at_stake, options }, shop) = (request, CustomerCatalog::of(admin));
     let mut names = names.iter().map(|name| shop.stored_name(name)).collect::<Result<BTreeSet<_>, _>>()?;
     names.retain(|name| shop.find(name).is_some());
-    let (accounts, ids) =
+    let (snapshot, ids) =
         (CustomerSnapshot::of(admin), Vec::from_iter(names.iter().map(|name| CustomerId::of(name))));
-    let money = tokio::task::spawn_blocking(move || money::of_removal(&accounts, &shop.policies, &ids)).await;
+    let money = tokio::task::spawn_blocking(move || money::of_removal(&snapshot, &shop.policies, &ids)).await;
     let money =
         money.map_err(|_| ApplyError::Unavailable("the daemon is stopping; ask another region".into()))?;
     if !options.dry_run && MoneyState::exceed(&money, max_at_stake) {
-        let stakes = Vec::from_iter(money.iter().map(|stake| &*stake.text)).join("; ");
+        let money_at_stake = Vec::from_iter(money.iter().map(|item| &*item.text)).join("; ");
         return Err(ApplyError::Refused(format!(
-            "these customers were not removed, because money is at stake: {stakes}. Accept that with --yes or \
+            "these customers were not removed, because money is at stake: {money_at_stake}. Accept that with --yes or \
              --max-at-stake, or with `max_at_stake` in the API"
         )));
     }

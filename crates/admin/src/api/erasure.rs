@@ -1,6 +1,6 @@
 //! Erases a customer at an operator's request. `pool/apply/erase.rs` has the steps that follow.
 
-mod stakes;
+mod money_at_stake;
 
 use super::activity::{self, only_bucket};
 use super::customers::{commit, refused, time_text};
@@ -68,7 +68,7 @@ pub(super) async fn erase(
         }
         let others = other_rows.iter().filter_map(|bucket| pool.usage().row(*bucket));
         let rows = Vec::from_iter(pool.usage().rows(Some(id), None).chain(others));
-        (rows.len() as u64, stakes::of(&pool, &rows, &activity), pool.size())
+        (rows.len() as u64, money_at_stake::find(&pool, &rows, &activity), pool.size())
     };
     let nameless = |text: &str| text.replace(&name, "…").replace(stored, "…");
     let (by, reason) = (nameless(&by), nameless(&reason));
@@ -77,7 +77,7 @@ pub(super) async fn erase(
     check_level(admin, &op)?;
     if !dry_run {
         if MoneyState::exceed(&money, max_at_stake) {
-            return Err(at_stake(&money));
+            return Err(refusal_for_money(&money));
         }
         commit(admin, op, Instant::now() + COMMIT_TIMEOUT).await?.map_err(refused)?;
         quorate_logging::info!(rows, by, reason, "a customer was erased through the admin listener");
@@ -174,10 +174,10 @@ fn nothing_known(name: &str, unheard: &[String]) -> ApplyError {
     ))
 }
 
-fn at_stake(money: &[MoneyState]) -> ApplyError {
-    let stakes = Vec::from_iter(money.iter().map(|stake| &*stake.text)).join("; ");
+fn refusal_for_money(money: &[MoneyState]) -> ApplyError {
+    let money_at_stake = Vec::from_iter(money.iter().map(|item| &*item.text)).join("; ");
     ApplyError::Refused(format!(
-        "nothing was erased, because money is at stake: {stakes}. Bill and refund that first, and then \
+        "nothing was erased, because money is at stake: {money_at_stake}. Bill and refund that first, and then \
          accept it with --yes, or with `max_at_stake=any` in the API"
     ))
 }

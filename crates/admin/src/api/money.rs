@@ -14,7 +14,7 @@ pub(super) use removal::of_removal;
 use super::activity::only_bucket;
 use super::differences::{cost_warning, counts_alike, is_billed};
 use crate::Admin;
-use cohorts::{Cohorts, Sample, TopUps};
+use cohorts::{CohortSample, Cohorts, TopUps};
 use quorate_pool::Usage;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -37,7 +37,7 @@ pub(super) struct CustomerSnapshot {
 
 /// A customer's buckets of one policy, in their running windows.
 #[derive(Clone, Copy, Default)]
-struct Balance {
+struct CustomerBalance {
     left: u64,
     used: u64,
     /// The part of `left` that top-ups have brought.
@@ -54,13 +54,13 @@ struct RunningBuckets {
 }
 
 struct Balances {
-    of: BTreeMap<CustomerId, Balance>,
+    of: BTreeMap<CustomerId, CustomerBalance>,
     are_exact: bool,
 }
 
 /// The amounts that a change from the policies `before` to `next` puts at stake.
 pub(super) fn at_stake(
-    accounts: &CustomerSnapshot,
+    snapshot: &CustomerSnapshot,
     before: &[Arc<Policy>],
     next: &[Arc<Policy>],
 ) -> Vec<MoneyState> {
@@ -68,42 +68,42 @@ pub(super) fn at_stake(
     let by_name: BTreeMap<&str, &Policy> = next.iter().map(|new| (&*new.name, &**new)).collect();
     let added_any = Vec::from_iter(next.iter().filter(|new| !known.contains(&*new.name)).map(|new| &**new));
     let added = Vec::from_iter(added_any.iter().copied().filter(|new| is_sold(new)));
-    let cohorts = &Cohorts::new(accounts, None, before.iter().chain(next));
-    let with_rows = LazyCell::new(|| accounts.usage.policies());
-    let mut stakes = Vec::new();
+    let cohorts = &Cohorts::new(snapshot, None, before.iter().chain(next));
+    let with_rows = LazyCell::new(|| snapshot.usage.policies());
+    let mut money_at_stake = Vec::new();
     for old in before.iter().filter(|old| is_billed(old)) {
         let kept = by_name.get(&*old.name).copied();
-        stakes.extend(kept.and_then(|new| other_cost(old, new)));
-        stakes.extend(kept.and_then(|new| other_unit(old, new)));
-        stakes.extend(kept.and_then(|new| other_requests((old, new), (before, next))));
-        stakes.extend(kept.and_then(|new| lowered_limit(cohorts, old, new)));
-        let has_customers = old.plans.is_some() && accounts.customer_map.size() > 0;
+        money_at_stake.extend(kept.and_then(|new| changed_cost(old, new)));
+        money_at_stake.extend(kept.and_then(|new| changed_unit(old, new)));
+        money_at_stake.extend(kept.and_then(|new| changed_conditions((old, new), (before, next))));
+        money_at_stake.extend(kept.and_then(|new| lowered_limit(cohorts, old, new)));
+        let has_customers = old.plans.is_some() && snapshot.customer_map.size() > 0;
         let has_rows = || with_rows.contains(&*old.name);
         let unenforced = kept.and_then(|new| unenforced(old, new)).filter(|_| has_customers || has_rows());
-        stakes.extend(unenforced.or_else(|| unbilled(old, kept, &added_any).filter(|_| has_rows())));
+        money_at_stake.extend(unenforced.or_else(|| unbilled(old, kept, &added_any).filter(|_| has_rows())));
         if !is_sold(old) {
             continue;
         }
-        let renamed = || added.iter().copied().find(|new| takes_the_place(old, new));
+        let renamed = || added.iter().copied().find(|new| is_replaced_by(old, new));
         match kept.or_else(renamed) {
             Some(new) if new.name == old.name && counts_alike(old, new) => {
-                stakes.extend(raised_start(cohorts, old, new));
-                stakes.extend(lost_quota(cohorts, old, (before, next)));
+                money_at_stake.extend(raised_starting_credit(cohorts, old, new));
+                money_at_stake.extend(credit_without_quota(cohorts, old, (before, next)));
             }
             new if old.is_prepaid() => {
-                stakes.extend(new_credit(cohorts, old, new.filter(|new| is_sold(new))))
+                money_at_stake.extend(replaced_credit(cohorts, old, new.filter(|new| is_sold(new))))
             }
-            Some(new) if is_sold(new) => stakes.extend(new_quota(cohorts, old, new)),
+            Some(new) if is_sold(new) => money_at_stake.extend(replaced_quota(cohorts, old, new)),
             _ => {
                 let sample = cohorts.sample(&[old], TopUps::Count);
-                stakes.extend(lost_top_ups(&sample, &cohorts.balances(&sample, old), old, None));
+                money_at_stake.extend(lost_top_ups(&sample, &cohorts.balances(&sample, old), old, None));
             }
         }
     }
-    stakes.extend(added.iter().filter_map(|new| credit_beside_quota(accounts, new, next)));
+    money_at_stake.extend(added.iter().filter_map(|new| credit_beside_quota(snapshot, new, next)));
     // Put stakes with a known amount first, because a refusal names only the first few.
-    stakes.sort_by_key(|stake| stake.amount == 0);
-    stakes
+    money_at_stake.sort_by_key(|item| item.amount == 0);
+    money_at_stake
 }
 
 /// The stake if a policy stops enforcing what was bought on some requests. That matters only if it has
@@ -118,16 +118,16 @@ fn unenforced(old: &Policy, new: &Policy) -> Option<MoneyState> {
     } else {
         return None;
     };
-    Some(without_sum(old, MoneyState::GIVEN_AWAY, 0, format!("`{}` {effect}", old.name)))
+    Some(without_amount(old, MoneyState::GIVEN_AWAY, 0, format!("`{}` {effect}", old.name)))
 }
 
 /// The stake if a policy stops billing or drops rows, which matters only if it has rows. `kept` is its next
 /// version, and an `added` policy may take its place.
 fn unbilled(old: &Policy, kept: Option<&Policy>, added: &[&Policy]) -> Option<MoneyState> {
     let keep = old.keeps_usage?;
-    let counts_the_same = |new: &&Policy| new.keeps_usage.is_some() && takes_the_place(old, new);
+    let counts_the_same = |new: &&Policy| new.keeps_usage.is_some() && is_replaced_by(old, new);
     let effect = match kept {
-        // `new_credit` reports removed credit, and `new_quota` a renamed quota.
+        // `replaced_credit` reports removed credit, and `replaced_quota` a renamed quota.
         None if old.is_prepaid() || added.iter().any(counts_the_same) => return None,
         None => "is removed, so its requests are no longer billed",
         Some(new) if new.keeps_usage.is_none() => {
@@ -136,7 +136,7 @@ fn unbilled(old: &Policy, kept: Option<&Policy>, added: &[&Policy]) -> Option<Mo
         Some(new) if new.keeps_usage < Some(keep) => "keeps usage for less time; export older rows first",
         Some(_) => return None,
     };
-    Some(without_sum(old, MoneyState::GIVEN_AWAY, 0, format!("`{}` {effect}", old.name)))
+    Some(without_amount(old, MoneyState::GIVEN_AWAY, 0, format!("`{}` {effect}", old.name)))
 }
 
 /// Whether the `new` version matches fewer requests than the `old`: it needs a further key, or other values.
@@ -157,12 +157,12 @@ fn narrows(old: &Policy, new: &Policy) -> bool {
 /// The stake if new credit is named in no quota's `then`, and so is charged on top of a quota for the same
 /// requests.
 fn credit_beside_quota(
-    accounts: &CustomerSnapshot,
+    snapshot: &CustomerSnapshot,
     credit: &Policy,
     next: &[Arc<Policy>],
 ) -> Option<MoneyState> {
     let is_followed = next.iter().any(|quota| quota.then.as_ref() == Some(&credit.name));
-    (credit.is_prepaid() && !is_followed && accounts.customer_map.size() > 0).then_some(())?;
+    (credit.is_prepaid() && !is_followed && snapshot.customer_map.size() > 0).then_some(())?;
     let charges_alike = |quota: &&Arc<Policy>| {
         (&quota.domain, &quota.matches, &quota.cost) == (&credit.domain, &credit.matches, &credit.cost)
     };
@@ -172,20 +172,20 @@ fn credit_beside_quota(
         "`{credit_name}` is charged for every request, also for those within `{quota}`, and denies all who have \
          no credit; add `then: {credit_name}` to `{quota}`"
     );
-    Some(without_sum(credit, MoneyState::DOUBLED, 0, text))
+    Some(without_amount(credit, MoneyState::DOUBLED, 0, text))
 }
 
 fn is_sold(policy: &Policy) -> bool {
     policy.plans.is_some() && policy.period().is_some() && !policy.shadow
 }
 
-fn takes_the_place(old: &Policy, new: &Policy) -> bool {
+fn is_replaced_by(old: &Policy, new: &Policy) -> bool {
     let sells = |policy: &Policy| (policy.is_prepaid(), policy.domain.clone(), policy.cost.clone());
     sells(old) == sells(new) && old.customer_key() == new.customer_key()
 }
 
 /// The stakes if credit loses its buckets: it is replaced by the fresh buckets of `new`, or removed.
-fn new_credit(cohorts: &Cohorts<'_>, old: &Policy, new: Option<&Policy>) -> Vec<MoneyState> {
+fn replaced_credit(cohorts: &Cohorts<'_>, old: &Policy, new: Option<&Policy>) -> Vec<MoneyState> {
     let sample = &cohorts.sample(&[old, new.unwrap_or(old)], TopUps::Count);
     let (before, after) = (cohorts.balances(sample, old), new.map(|new| cohorts.balances(sample, new)));
     let after = |id| after.as_ref().and_then(|after| after.of.get(&id)).copied().unwrap_or_default();
@@ -193,26 +193,26 @@ fn new_credit(cohorts: &Cohorts<'_>, old: &Policy, new: Option<&Policy>) -> Vec<
     // Cap at the base amount: what a customer has bought under `new` is not given away.
     let again = before.amounts(sample, |id, was| after(id).left.saturating_sub(was.left).min(after(id).base));
     let fix = "keep its name, `match` keys and `customer_key` to keep the balances";
-    let voided = before.stake(old, MoneyState::VOIDED, voided, |sum, customers| {
+    let voided = before.sum_if_any(old, MoneyState::VOIDED, voided, |sum, customers| {
         format!("loses its balances: this voids {sum} of credit of {customers}; {fix}")
     });
-    let again = before.stake(old, MoneyState::GIVEN_AWAY, again, |sum, customers| {
+    let again = before.sum_if_any(old, MoneyState::GIVEN_AWAY, again, |sum, customers| {
         format!("hands out its starting credit again: this gives away {sum} to {customers}; {fix}")
     });
     voided.into_iter().chain(again).collect()
 }
 
 /// The stakes if a quota's buckets are replaced by the fresh buckets of `new`.
-fn new_quota(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Vec<MoneyState> {
+fn replaced_quota(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Vec<MoneyState> {
     let sample = &cohorts.sample(&[old, new], TopUps::Count);
     let (before, after) = (cohorts.balances(sample, old), cohorts.balances(sample, new));
     let left = |id: CustomerId| match after.of.get(&id) {
         Some(balance) => balance.left,
-        None => size(&cohorts.accounts.customer_map.base_limit(new, id)),
+        None => quota_of(&cohorts.snapshot.customer_map.base_limit(new, id)),
     };
     let again = before.amounts(sample, |id, was| was.used.min(left(id)));
     let voided = lost_top_ups(sample, &before, old, Some(&after));
-    let again = before.stake(old, MoneyState::GIVEN_AWAY, again, |sum, customers| {
+    let again = before.sum_if_any(old, MoneyState::GIVEN_AWAY, again, |sum, customers| {
         format!("forgets what was used: this gives away {sum} to {customers}, who can spend it again")
     });
     voided.into_iter().chain(again).collect()
@@ -220,27 +220,27 @@ fn new_quota(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Vec<MoneyStat
 
 /// The stake of the top-ups that the balances have `before` the change and lack `after` it.
 fn lost_top_ups(
-    sample: &Sample,
+    sample: &CohortSample,
     before: &Balances,
     old: &Policy,
     after: Option<&Balances>,
 ) -> Option<MoneyState> {
     let kept = |id| after.and_then(|after| after.of.get(&id)).map_or(0, |balance| balance.bought);
     let voided = before.amounts(sample, |id, was| was.bought.saturating_sub(kept(id)));
-    before.stake(old, MoneyState::VOIDED, voided, |sum, customers| {
+    before.sum_if_any(old, MoneyState::VOIDED, voided, |sum, customers| {
         format!("loses its top-ups: this voids {sum} of {customers}; add them again afterwards")
     })
 }
 
 /// The stake if the policy's `unit` changes: the buckets stay, but each token is worth a different sum.
-fn other_unit(old: &Policy, new: &Policy) -> Option<MoneyState> {
+fn changed_unit(old: &Policy, new: &Policy) -> Option<MoneyState> {
     let (was, is) = old.unit().zip(new.unit()).filter(|(was, is)| was != is)?;
     let [before, after] = [old, new].map(|policy| policy.amount_text(was.per));
     let text = format!(
         "`{}` has another unit: every {before} of its limits, balances and usage becomes {after}",
         old.name
     );
-    Some(without_sum(
+    Some(without_amount(
         old,
         if is.per > was.per { MoneyState::VOIDED } else { MoneyState::GIVEN_AWAY },
         0,
@@ -250,13 +250,13 @@ fn other_unit(old: &Policy, new: &Policy) -> Option<MoneyState> {
 
 /// The stake if the policy's `cost` changes. It has no amount, since the future costs of requests are
 /// unknown.
-fn other_cost(old: &Policy, new: &Policy) -> Option<MoneyState> {
-    Some(without_sum(old, MoneyState::GIVEN_AWAY, 0, cost_warning(old, new)?))
+fn changed_cost(old: &Policy, new: &Policy) -> Option<MoneyState> {
+    Some(without_amount(old, MoneyState::GIVEN_AWAY, 0, cost_warning(old, new)?))
 }
 
 /// The stake if a condition or a price changes. It has no amount, since the number of affected requests is
 /// unknown.
-fn other_requests(
+fn changed_conditions(
     (old, new): (&Policy, &Policy),
     (before, next): (&[Arc<Policy>], &[Arc<Policy>]),
 ) -> Option<MoneyState> {
@@ -276,14 +276,14 @@ fn other_requests(
     } else {
         return None;
     };
-    Some(without_sum(old, MoneyState::GIVEN_AWAY, 0, format!("`{}` {effect}", old.name)))
+    Some(without_amount(old, MoneyState::GIVEN_AWAY, 0, format!("`{}` {effect}", old.name)))
 }
 
 /// The stake if a limit is lowered, which applies at once. Only registered customers count, since only they
 /// can have paid.
 fn lowered_limit(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Option<MoneyState> {
     let (customer_map, offered, kept) =
-        (&cohorts.accounts.customer_map, &old.plans.as_ref()?.amounts, &new.plans.as_ref()?.amounts);
+        (&cohorts.snapshot.customer_map, &old.plans.as_ref()?.amounts, &new.plans.as_ref()?.amounts);
     let is_resized = (&old.limit, offered) != (&new.limit, kept) && counts_alike(old, new);
     (is_resized && !new.shadow && !new.is_prepaid()).then_some(())?;
     let is_lower = |id: CustomerId| {
@@ -306,7 +306,7 @@ fn lowered_limit(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Option<Mo
             old.name,
             customers_text(count)
         );
-        Some(without_sum(old, MoneyState::LOWERED, count, text))
+        Some(without_amount(old, MoneyState::LOWERED, count, text))
     })
 }
 
@@ -314,19 +314,19 @@ fn lowered_limit(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Option<Mo
 fn voided_quota(
     cohorts: &Cohorts<'_>,
     (old, new): (&Policy, &Policy),
-    lowered: &Sample,
+    lowered: &CohortSample,
     cause: &str,
 ) -> Option<MoneyState> {
     let buckets = is_sold(old).then(|| cohorts.buckets(lowered, old))?;
-    let [before, after] = [old, new].map(|policy| cohorts.accounts.balances_in(&buckets, policy));
+    let [before, after] = [old, new].map(|policy| cohorts.snapshot.balances_in(&buckets, policy));
     let voided = lowered.amounts(|id| before.left(id).saturating_sub(after.left(id)));
     let instead = if new.then.is_some() { ", whose credit pays instead and is not returned" } else { "" };
-    before.stake(old, MoneyState::VOIDED, voided, |sum, customers| {
+    before.sum_if_any(old, MoneyState::VOIDED, voided, |sum, customers| {
         format!("{cause}: this voids {sum} in the running windows of {customers}{instead}")
     })
 }
 
-fn without_sum(policy: &Policy, effect: &str, customers: u64, text: String) -> MoneyState {
+fn without_amount(policy: &Policy, effect: &str, customers: u64, text: String) -> MoneyState {
     let (policy, effect) = (policy.name.to_string(), effect.to_owned());
     MoneyState { policy, effect, amount: 0, customers, exact: false, text }
 }
@@ -336,18 +336,20 @@ fn customers_text(count: u64) -> String {
 }
 
 /// The stake if the starting credit is raised: existing customers get the difference too.
-fn raised_start(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Option<MoneyState> {
+fn raised_starting_credit(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Option<MoneyState> {
     let plans =
         [old, new].into_iter().flat_map(|policy| &policy.plans).flat_map(|plans| plans.amounts.keys());
     let mut plans = plans.map(|plan| Some(Arc::clone(plan))).chain([Plan::None]);
     plans.find(|plan| starting_credit(old, plan) < starting_credit(new, plan))?;
     // A customer gets the difference once for each of its buckets.
     let (before, customer_map) =
-        (Balances { of: BTreeMap::new(), are_exact: old.matches.len() == 1 }, &cohorts.accounts.customer_map);
+        (Balances { of: BTreeMap::new(), are_exact: old.matches.len() == 1 }, &cohorts.snapshot.customer_map);
     let sample = cohorts.sample(&[old, new], TopUps::CancelOut);
-    let raises =
-        |id| size(&customer_map.base_limit(new, id)).saturating_sub(size(&customer_map.base_limit(old, id)));
-    before.stake(old, MoneyState::GIVEN_AWAY, sample.amounts(raises), |sum, customers| {
+    let raises = |id| {
+        quota_of(&customer_map.base_limit(new, id))
+            .saturating_sub(quota_of(&customer_map.base_limit(old, id)))
+    };
+    before.sum_if_any(old, MoneyState::GIVEN_AWAY, sample.amounts(raises), |sum, customers| {
         format!(
             "has a higher starting credit: this gives away {sum} to {customers} who are registered already"
         )
@@ -355,7 +357,7 @@ fn raised_start(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Option<Mon
 }
 
 /// The stake if no quota names this credit in `then` any more, so that it is charged for every request.
-fn lost_quota(
+fn credit_without_quota(
     cohorts: &Cohorts<'_>,
     credit: &Policy,
     (before, next): (&[Arc<Policy>], &[Arc<Policy>]),
@@ -365,7 +367,7 @@ fn lost_quota(
     let sample = cohorts.sample(&[credit], TopUps::Count);
     let (balances, quota) = (cohorts.balances(&sample, credit), &quota.name);
     let left = balances.amounts(&sample, |_, balance| balance.left);
-    Some(balances.state(credit, MoneyState::DOUBLED, left, |sum, customers| {
+    Some(balances.sum(credit, MoneyState::DOUBLED, left, |sum, customers| {
         format!(
             "no longer follows `{quota}`, so it is charged for every request, also for those within the plan: \
              that spends {sum} of credit of {customers}, and denies all who have none; keep `then`"
@@ -383,16 +385,17 @@ impl CustomerSnapshot {
 
     /// The balances that these `buckets` have under the limits of a `policy`.
     fn balances_in(&self, buckets: &RunningBuckets, policy: &Policy) -> Balances {
-        let mut of = BTreeMap::<_, Balance>::new();
+        let mut of = BTreeMap::<_, CustomerBalance>::new();
         for (&bucket, &used) in &buckets.used {
             let id = CustomerId::in_bucket(bucket);
-            let left = self.customer_map.limit(policy, bucket).as_ref().map_or(0, size).saturating_sub(used);
+            let left =
+                self.customer_map.limit(policy, bucket).as_ref().map_or(0, quota_of).saturating_sub(used);
             let sum = of.entry(id).or_default();
-            *sum = Balance {
+            *sum = CustomerBalance {
                 left: sum.left.saturating_add(left),
                 used: sum.used.saturating_add(used),
                 bought: sum.bought.saturating_add(self.customer_map.adjustment(bucket).added.min(left)),
-                base: sum.base.saturating_add(size(&self.customer_map.base_limit(policy, id))),
+                base: sum.base.saturating_add(quota_of(&self.customer_map.base_limit(policy, id))),
             };
         }
         Balances { of, are_exact: buckets.are_exact }
@@ -400,13 +403,13 @@ impl CustomerSnapshot {
 }
 
 impl Cohorts<'_> {
-    fn balances(&self, sample: &Sample, policy: &Policy) -> Balances {
-        self.accounts.balances_in(&self.buckets(sample, policy), policy)
+    fn balances(&self, sample: &CohortSample, policy: &Policy) -> Balances {
+        self.snapshot.balances_in(&self.buckets(sample, policy), policy)
     }
 
     /// The policy's buckets of the customers in the `sample`, and all its buckets that have a row of usage.
-    fn buckets(&self, sample: &Sample, policy: &Policy) -> RunningBuckets {
-        let CustomerSnapshot { customer_map, usage, redaction, now } = self.accounts;
+    fn buckets(&self, sample: &CohortSample, policy: &Policy) -> RunningBuckets {
+        let CustomerSnapshot { customer_map, usage, redaction, now } = self.snapshot;
         let running = |id: CustomerId| customer_map.window_at(policy, id.mark(BucketId::default()), *now);
         let bucket_of = |id: CustomerId| {
             let name = only_bucket(redaction, policy, (&customer_map.get(id)?.name, id))?;
@@ -428,7 +431,7 @@ impl Cohorts<'_> {
     }
 }
 
-fn size(limit: &Limit) -> u64 {
+fn quota_of(limit: &Limit) -> u64 {
     if let Some(Amount::Quota(quota)) = limit.amount() { quota } else { 0 }
 }
 
@@ -440,26 +443,26 @@ impl Balances {
     /// The `amount` of each balance, and the number of customers that it stands for in the `sample`.
     fn amounts(
         &self,
-        sample: &Sample,
-        amount: impl Fn(CustomerId, &Balance) -> u64,
+        sample: &CohortSample,
+        amount: impl Fn(CustomerId, &CustomerBalance) -> u64,
     ) -> impl Iterator<Item = (u64, u64)> {
         self.of.iter().map(move |(id, balance)| (amount(*id, balance), sample.count(*id)))
     }
 
-    /// Like [`Self::state`], if anything is at stake.
-    fn stake(
+    /// Like [`Self::sum`], if anything is at stake.
+    fn sum_if_any(
         &self,
         policy: &Policy,
         effect: &str,
         amounts: impl Iterator<Item = (u64, u64)>,
         describe: impl FnOnce(&str, &str) -> String,
     ) -> Option<MoneyState> {
-        Some(self.state(policy, effect, amounts, describe)).filter(|state| state.amount > 0)
+        Some(self.sum(policy, effect, amounts, describe)).filter(|state| state.amount > 0)
     }
 
     /// Adds up the `amounts`, each with the number of customers that have it. `describe` gets their sum and
     /// their number in words.
-    fn state(
+    fn sum(
         &self,
         policy: &Policy,
         effect: &str,

@@ -29,7 +29,7 @@ use tokio::time::Instant;
 /// How long a change of policies may take to be committed.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most stakes that a refusal names. A dry run has all.
-const STAKES_NAMED_MAX: usize = 5;
+const MONEY_NAMED_MAX: usize = 5;
 const REFUSED: &str = "the cluster refused the policies: earlier changes wait for regions to acknowledge \
                        them, or it has not been founded; `quorate status` shows which regions are missing";
 
@@ -74,13 +74,14 @@ async fn attempt(admin: &Admin, change: &PolicyChange) -> Result<AppliedPolicies
     let written: Vec<Policy> = policies.iter().map(|policy| policy.as_written()).collect();
     let (withheld, layouts) = preview(admin, written.clone()).await?;
     let (withheld, layout_changes) = (differences.withheld(withheld), differences.layout_changes(layouts));
-    let (money, lost_limits) = for_customers(admin, in_force.policies.clone(), policies.clone()).await?;
-    let mut warnings = Vec::from_iter(money.iter().map(|stake| stake.text.clone()));
+    let (money, lost_limits) =
+        effects_on_customers(admin, in_force.policies.clone(), policies.clone()).await?;
+    let mut warnings = Vec::from_iter(money.iter().map(|item| item.text.clone()));
     warnings.extend(differences.warnings(&withheld, &layout_changes));
     warnings.extend(lost_limits);
     warnings.extend(quorate_config::warnings::of_plans(&written));
     if !change.dry_run && MoneyState::exceed(&money, change.max_at_stake) {
-        return Err(ApplyError::Refused(refusal_of(&money)));
+        return Err(ApplyError::Refused(refusal_for_money(&money)));
     }
     let mut changes = differences.states();
     if change.dry_run {
@@ -154,10 +155,11 @@ async fn leave_unchanged(
     }
 }
 
-fn refusal_of(money: &[MoneyState]) -> String {
-    let stakes = Vec::from_iter(money.iter().take(STAKES_NAMED_MAX).map(|stake| &*stake.text)).join(". ");
+fn refusal_for_money(money: &[MoneyState]) -> String {
+    let money_at_stake =
+        Vec::from_iter(money.iter().take(MONEY_NAMED_MAX).map(|item| &*item.text)).join(". ");
     format!(
-        "this changes what customers pay for. {stakes}. To accept that, add --yes to the command, or \
+        "this changes what customers pay for. {money_at_stake}. To accept that, add --yes to the command, or \
          --max-at-stake if each of these has a sum, or `max_at_stake=any` to the request"
     )
 }
@@ -191,16 +193,16 @@ async fn preview(
 }
 
 /// The money that the change puts at stake, and warnings of the own limits that it drops.
-async fn for_customers(
+async fn effects_on_customers(
     admin: &Admin,
     before: Vec<Arc<Policy>>,
     next: Vec<Arc<Policy>>,
 ) -> Result<(Vec<MoneyState>, Vec<String>), ApplyError> {
-    let accounts = CustomerSnapshot::of(admin);
+    let snapshot = CustomerSnapshot::of(admin);
     let effects = move || {
         Ok((
-            money::at_stake(&accounts, &before, &next),
-            own_limits::warnings(&accounts.customer_map, &before, &next),
+            money::at_stake(&snapshot, &before, &next),
+            own_limits::warnings(&snapshot.customer_map, &before, &next),
         ))
     };
     blocking(effects).await

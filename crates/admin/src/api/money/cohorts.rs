@@ -4,7 +4,7 @@
 //! all, except those with a row of usage, a limit or a top-up of their own. So a change of many policies
 //! reads each customer and each row once, and not once for each policy.
 
-use super::{CustomerSnapshot, size};
+use super::{CustomerSnapshot, quota_of};
 use crate::api::usage::buckets_by_policy;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{Customer, CustomerId};
@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 /// The cohorts of a set of customers. They are computed on first use.
 pub(super) struct Cohorts<'a> {
-    pub(super) accounts: &'a CustomerSnapshot,
+    pub(super) snapshot: &'a CustomerSnapshot,
     /// The customers to group. `None` means all customers, and also the rows of free users.
     only: Option<&'a [CustomerId]>,
     /// The patterns that the policies match a customer's name against.
@@ -51,7 +51,7 @@ pub(super) enum TopUps {
 }
 
 /// Customers that together represent all customers, under some policies.
-pub(super) struct Sample {
+pub(super) struct CohortSample {
     /// Each customer with the number of customers that it represents, itself included.
     pub(super) customers: BTreeMap<CustomerId, u64>,
 }
@@ -59,7 +59,7 @@ pub(super) struct Sample {
 impl<'a> Cohorts<'a> {
     /// Groups the customers for calculations about these `policies`.
     pub(super) fn new(
-        accounts: &'a CustomerSnapshot,
+        snapshot: &'a CustomerSnapshot,
         only: Option<&'a [CustomerId]>,
         policies: impl IntoIterator<Item = &'a Arc<Policy>>,
     ) -> Self {
@@ -67,7 +67,7 @@ impl<'a> Cohorts<'a> {
             Some(&policy.matches.iter().find(|rule| Some(&*rule.key) == policy.customer_key())?.value)
         };
         Self {
-            accounts,
+            snapshot,
             only,
             rules: policies.into_iter().filter_map(rule).collect(),
             index: OnceCell::new(),
@@ -86,11 +86,11 @@ impl<'a> Cohorts<'a> {
 
     /// The customers that represent all others under these `policies`. A representative has a lower id than
     /// those that it represents.
-    pub(super) fn sample(&self, policies: &[&Policy], top_ups: TopUps) -> Sample {
+    pub(super) fn sample(&self, policies: &[&Policy], top_ups: TopUps) -> CohortSample {
         let index = self.index();
         if policies.iter().any(|policy| policy.is_prepaid()) {
             // No customer can represent another, since each may have kept a different starting credit.
-            return Sample { customers: index.cohort_of.keys().map(|id| (*id, 1)).collect() };
+            return CohortSample { customers: index.cohort_of.keys().map(|id| (*id, 1)).collect() };
         }
         let mut customers = BTreeMap::new();
         let mut others = Vec::from_iter(index.members.iter().map(|members| members.len() as u64));
@@ -105,17 +105,17 @@ impl<'a> Cohorts<'a> {
             let first = members.iter().find(|id| !customers.contains_key(*id));
             customers.extend(first.map(|id| (*id, count)));
         }
-        Sample { customers }
+        CohortSample { customers }
     }
 
     /// The customers that may differ from their cohort under a policy.
     fn exceptions(&self, policy: &Policy, top_ups: TopUps) -> impl Iterator<Item = CustomerId> {
         let index = self.index();
-        let harmless = match top_ups {
+        let harmless_sum = match top_ups {
             TopUps::Count => 0,
             TopUps::CancelOut => room_for_top_ups(policy),
         };
-        let topped_up = index.top_ups.iter().take_while(move |(added, _)| *added > harmless);
+        let topped_up = index.top_ups.iter().take_while(move |(added, _)| *added > harmless_sum);
         let overridden = index.overridden.iter().take_while(|_| policy.takes_overrides());
         let own_limits = index.own_limits.get(&*policy.name).into_iter().flatten();
         let with_rows = self.rows(policy).iter().map(|bucket| CustomerId::in_bucket(*bucket));
@@ -124,7 +124,7 @@ impl<'a> Cohorts<'a> {
 
     fn index(&self) -> &Index<'a> {
         self.index.get_or_init(|| {
-            let (CustomerSnapshot { customer_map, usage, .. }, mut index) = (self.accounts, Index::default());
+            let (CustomerSnapshot { customer_map, usage, .. }, mut index) = (self.snapshot, Index::default());
             if let Some(only) = self.only {
                 let ids = BTreeSet::from_iter(only.iter().copied());
                 index.rows = buckets_by_policy(ids.iter().flat_map(|id| usage.rows(Some(*id), None)));
@@ -139,7 +139,7 @@ impl<'a> Cohorts<'a> {
 
     /// Adds the `customers`, which must be sorted, to the index.
     fn add(&self, index: &mut Index<'a>, customers: impl Iterator<Item = (CustomerId, &'a Customer)>) {
-        let (customer_map, mut positions) = (&self.accounts.customer_map, HashMap::new());
+        let (customer_map, mut positions) = (&self.snapshot.customer_map, HashMap::new());
         for (id, customer) in customers {
             let plan = customer.terms.as_ref().map(|terms| &terms.plan);
             let matched = Vec::from_iter(self.rules.iter().map(|rule| rule.accepts(&customer.name)));
@@ -162,7 +162,7 @@ impl<'a> Cohorts<'a> {
     }
 }
 
-impl Sample {
+impl CohortSample {
     /// How many customers the one with this `id` represents. A free user represents only itself.
     pub(super) fn count(&self, id: CustomerId) -> u64 {
         self.customers.get(&id).copied().unwrap_or(1)
@@ -189,5 +189,5 @@ impl Sample {
 fn room_for_top_ups(policy: &Policy) -> u64 {
     let of_plans = policy.plans.iter().flat_map(|plans| plans.amounts.values());
     let quotas = of_plans.map(|amount| if let Amount::Quota(quota) = amount { *quota } else { 0 });
-    policy.limit.size_max(policy.mode).saturating_sub(quotas.fold(size(&policy.limit), u64::max))
+    policy.limit.size_max(policy.mode).saturating_sub(quotas.fold(quota_of(&policy.limit), u64::max))
 }

@@ -38,7 +38,7 @@ fn customer(n: u64) -> Customer {
 }
 
 /// The customers with these `numbers`. Under one of the first three `policies`, some have usage or a top-up.
-fn accounts(numbers: Range<u64>, policies: &[Arc<Policy>]) -> CustomerSnapshot {
+fn snapshot(numbers: Range<u64>, policies: &[Arc<Policy>]) -> CustomerSnapshot {
     let (mut customer_map, redaction, mut periods) = (Customers::default(), Redaction::default(), Vec::new());
     for n in numbers {
         let (customer, policy) = (customer(n), &policies[n as usize % 3]);
@@ -65,11 +65,11 @@ fn accounts(numbers: Range<u64>, policies: &[Arc<Policy>]) -> CustomerSnapshot {
 }
 
 /// The amount and the number of customers, by policy and effect.
-fn sums(stakes: impl IntoIterator<Item = MoneyState>) -> BTreeMap<(String, String), (u64, u64)> {
+fn sums(money_at_stake: impl IntoIterator<Item = MoneyState>) -> BTreeMap<(String, String), (u64, u64)> {
     let mut all = BTreeMap::<_, (u64, u64)>::new();
-    for stake in stakes.into_iter().filter(|stake| stake.amount > 0) {
-        let sum = all.entry((stake.policy, stake.effect)).or_default();
-        *sum = (sum.0 + stake.amount, sum.1 + stake.customers);
+    for item in money_at_stake.into_iter().filter(|item| item.amount > 0) {
+        let sum = all.entry((item.policy, item.effect)).or_default();
+        *sum = (sum.0 + item.amount, sum.1 + item.customers);
     }
     all
 }
@@ -78,7 +78,7 @@ fn sums(stakes: impl IntoIterator<Item = MoneyState>) -> BTreeMap<(String, Strin
 fn what_is_at_stake_for_all_is_the_sum_for_each_alone() {
     let before = quotas(4, ("", ""));
     let (all, alone) =
-        (accounts(0..200, &before), Vec::from_iter((0..200).map(|n| accounts(n..n + 1, &before))));
+        (snapshot(0..200, &before), Vec::from_iter((0..200).map(|n| snapshot(n..n + 1, &before))));
     let edits = [
         ("quota: 100", "quota: 50"),
         ("quota: 900", "quota: 300"),
@@ -99,22 +99,22 @@ fn what_is_at_stake_for_all_is_the_sum_for_each_alone() {
 #[test]
 fn lowering_more_policies_reads_no_more_rows_and_few_more_customers() {
     let (before, next) = (quotas(100, ("", "")), quotas(100, ("quota: 900", "quota: 300")));
-    let accounts = accounts(0..2_000, &before);
+    let snapshot = snapshot(0..2_000, &before);
     let rows_read = |count: usize| {
         _ = take_work();
-        assert_eq!(at_stake(&accounts, &before[..count], &next[..count]).len(), count);
+        assert_eq!(at_stake(&snapshot, &before[..count], &next[..count]).len(), count);
         take_work()
     };
     assert_eq!(rows_read(100), rows_read(3));
 
-    let cohorts = Cohorts::new(&accounts, None, &before);
+    let cohorts = Cohorts::new(&snapshot, None, &before);
     let sample = cohorts.sample(&[&before[50], &next[50]], TopUps::CancelOut);
     // Each of six cohorts has an example. Only a top-up that fills its bucket makes an exception.
     let has_filled = |id: &&CustomerId| {
-        accounts
+        snapshot
             .customer_map
             .adjusted_buckets(**id)
-            .any(|bucket| accounts.customer_map.adjustment(bucket).added > 2_000)
+            .any(|bucket| snapshot.customer_map.adjustment(bucket).added > 2_000)
     };
     assert_eq!(sample.customers.keys().filter(|id| !has_filled(id)).count(), 6);
     assert_eq!(sample.total(), 2_000);

@@ -6,7 +6,7 @@ use quorate_server::state::{Balance, CustomerActivity, MoneyState, UnitState, am
 use std::collections::BTreeMap;
 
 /// What erasing a customer with these `rows` of usage and this `activity` puts at stake.
-pub(super) fn of(pool: &Pool, rows: &[UsageRow<'_>], activity: &CustomerActivity) -> Vec<MoneyState> {
+pub(super) fn find(pool: &Pool, rows: &[UsageRow<'_>], activity: &CustomerActivity) -> Vec<MoneyState> {
     let is_prepaid =
         |name: &str| pool.policies().any(|of| *of.policy.name == *name && of.policy.is_prepaid());
     let balances = activity.balances.iter().flat_map(|of| {
@@ -33,7 +33,7 @@ fn unbilled(pool: &Pool, rows: &[UsageRow<'_>]) -> impl Iterator<Item = MoneySta
             true => format!("{used} of usage of `{policy}` in final rows is lost, unless it was billed"),
             false => format!("{used} of unbilled usage of `{policy}` in open rows is lost"),
         };
-        stake(policy, (MoneyState::GIVEN_AWAY, amount, !is_final), text)
+        money_state(policy, (MoneyState::GIVEN_AWAY, amount, !is_final), text)
     })
 }
 
@@ -47,15 +47,15 @@ fn unspent(of: &Balance, is_prepaid: bool, is_registered: bool) -> Option<MoneyS
     };
     let what = if is_prepaid { "unspent credit" } else { "unspent top-ups" };
     let text = format!("{} of {what} of `{}` is voided", amount_text(of.unit.as_ref(), amount), of.policy);
-    (amount > 0).then(|| stake(&of.policy, (MoneyState::VOIDED, amount, exact), text))
+    (amount > 0).then(|| money_state(&of.policy, (MoneyState::VOIDED, amount, exact), text))
 }
 
 fn owed(of: &Balance) -> Option<MoneyState> {
     let debt = of.debt.filter(|debt| *debt > 0)?;
     let text = format!("a debt of {} on `{}` is forgiven", amount_text(of.unit.as_ref(), debt), of.policy);
-    Some(stake(&of.policy, (MoneyState::GIVEN_AWAY, debt, true), text))
+    Some(money_state(&of.policy, (MoneyState::GIVEN_AWAY, debt, true), text))
 }
 
-fn stake(policy: &str, (effect, amount, exact): (&str, u64, bool), text: String) -> MoneyState {
+fn money_state(policy: &str, (effect, amount, exact): (&str, u64, bool), text: String) -> MoneyState {
     MoneyState { policy: policy.into(), effect: effect.into(), amount, customers: 1, exact, text }
 }
