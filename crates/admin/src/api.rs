@@ -5,9 +5,9 @@ mod activity;
 mod audit;
 mod customer_history;
 mod customers;
-mod dated;
 mod differences;
 mod erasure;
+mod expiring_credit;
 mod fail_open;
 pub(super) mod history;
 mod impact;
@@ -34,7 +34,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use history::InForce;
+use history::PoliciesInForce;
 use policies::apply_policies;
 use quorate_server::admin::{
     AdminSource, ApplyError, BucketError, DenialQuery, EndGapsRequest, Feed, GiveBackRequest, PolicyChange,
@@ -55,16 +55,16 @@ impl AdminSource for Admin {
     }
 
     fn policies(&self) -> (u64, String) {
-        let in_force = InForce::read(self);
+        let in_force = PoliciesInForce::read(self);
         (in_force.version, in_force.yaml(&in_force.policies))
     }
 
     fn history(&self) -> PolicyHistory {
-        InForce::read(self).history()
+        PoliciesInForce::read(self).history()
     }
 
     fn policy_version(&self, version: u64) -> Result<PolicyVersion, ApplyError> {
-        InForce::read(self).describe(version)
+        PoliciesInForce::read(self).describe(version)
     }
 
     fn apply(&self, change: PolicyChange) -> BoxFuture<'_, Result<AppliedPolicies, ApplyError>> {

@@ -1,7 +1,7 @@
 //! The metrics that come from the same views as the admin API's answers. The daemon says when to update them.
 
 use crate::Admin;
-use crate::api::history::InForce;
+use crate::api::history::PoliciesInForce;
 use crate::status::{sharing, withheld};
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
@@ -23,7 +23,7 @@ pub fn update_limit_metrics(admin: &Admin) {
 pub fn update_change_metrics(admin: &Arc<Admin>) {
     let admin = Arc::clone(admin);
     tokio::task::spawn_blocking(move || {
-        let (in_force, since) = (InForce::read(&admin), clock::wall() - CHANGES_SHOWN_FOR);
+        let (in_force, since) = (PoliciesInForce::read(&admin), clock::wall() - CHANGES_SHOWN_FOR);
         let recent = in_force.last_changes().take_while(|(_, at)| *at > since).take(CHANGES_SHOWN_MAX);
         let series = recent.map(|(label, at)| (label, at.to_duration().as_secs_f64())).collect();
         if admin.raft().pool().read().version() == in_force.version {

@@ -1,7 +1,7 @@
 //! Gathers a customer's activity for support staff: the balance of each limit, and its denials.
 
 use super::customers::time_text;
-use super::dated;
+use super::expiring_credit;
 use crate::Admin;
 use crate::status::bucket::{bucket_view, size};
 use crate::status::denials;
@@ -23,7 +23,7 @@ const BUCKETS_MAX: usize = 16;
 const READS_MAX: usize = 64;
 /// The largest limit that is read through a [`bucket_view`], which counts millionths of a token and would
 /// overflow.
-const VIEWED_MAX: u64 = 1_000_000_000_000;
+const VIEWABLE_LIMIT_MAX: u64 = 1_000_000_000_000;
 
 /// A balance as far as the pool knows it.
 struct DraftBalance {
@@ -31,13 +31,13 @@ struct DraftBalance {
     /// The policy's id and the bucket, if the balance is that of a single bucket.
     bucket: Option<(u32, BucketId)>,
     /// The most debt that will be paid from credit that has just expired.
-    cover: u64,
+    excused_debt: u64,
     /// What resets and corrections have added to the limit. It may be negative.
     corrected: i64,
 }
 
 /// A customer's balances and denials. `given` is the name in the request, and `stored` its redacted form.
-pub(super) async fn of(admin: &Admin, given: &str, stored: &str, range: TimeRange) -> CustomerActivity {
+pub(super) async fn gather(admin: &Admin, given: &str, stored: &str, range: TimeRange) -> CustomerActivity {
     let id = CustomerId::of(stored);
     let registered =
         admin.raft().pool().read().customers().get(id).is_some_and(|known| known.terms.is_some());
@@ -45,9 +45,9 @@ pub(super) async fn of(admin: &Admin, given: &str, stored: &str, range: TimeRang
         let (core, pool) = (admin.core(), admin.raft().pool());
         let pool = pool.read();
         let now = core.time().now().or_else(|| pool.cluster().time(pool.raft_time()));
-        let account = Account { pool: &pool, redaction: core.redaction(), given, id, now };
+        let customer = CustomerView { pool: &pool, redaction: core.redaction(), given, id, now };
         let sold = pool.policies().filter(|view| view.policy.plans.is_some() && view.policy.meter.is_none());
-        sold.flat_map(|view| account.drafts(view.id, view.policy)).collect()
+        sold.flat_map(|view| customer.drafts(view.id, view.policy)).collect()
     };
     let balances = drafts.into_iter().enumerate().map(|(at, draft)| {
         completed(admin, DraftBalance { bucket: draft.bucket.filter(|_| at < READS_MAX), ..draft })
@@ -71,9 +71,9 @@ pub(super) async fn of(admin: &Admin, given: &str, stored: &str, range: TimeRang
 /// derived from the usage.
 async fn completed(
     admin: &Admin,
-    DraftBalance { balance, bucket, cover, corrected }: DraftBalance,
+    DraftBalance { balance, bucket, excused_debt, corrected }: DraftBalance,
 ) -> Balance {
-    let left = match bucket.filter(|_| balance.limit <= VIEWED_MAX) {
+    let left = match bucket.filter(|_| balance.limit <= VIEWABLE_LIMIT_MAX) {
         Some((policy, bucket)) => bucket_view(admin, &balance.policy, policy, bucket).await.left,
         None => None,
     };
@@ -82,13 +82,14 @@ async fn completed(
     let size = balance.limit.saturating_add_signed(corrected);
     let remaining = held.or(used.map(|used| size.saturating_sub(used).min(balance.limit)));
     // A reset forgives a debt, and leaves the usage as it is.
-    let debt = used
-        .map(|used| if remaining == Some(0) { used.saturating_sub(size.saturating_add(cover)) } else { 0 });
-    let expiring = dated::within(balance.expiring, remaining.unwrap_or(u64::MAX));
+    let debt = used.map(|used| {
+        if remaining == Some(0) { used.saturating_sub(size.saturating_add(excused_debt)) } else { 0 }
+    });
+    let expiring = expiring_credit::capped_at(balance.expiring, remaining.unwrap_or(u64::MAX));
     Balance { remaining, debt, expiring, ..balance }
 }
 
-struct Account<'a> {
+struct CustomerView<'a> {
     pool: &'a Pool,
     redaction: &'a Redaction,
     given: &'a str,
@@ -96,7 +97,7 @@ struct Account<'a> {
     now: Option<Micros>,
 }
 
-impl Account<'_> {
+impl CustomerView<'_> {
     /// The customer's balances under one policy, as far as the pool knows them. If the policy has keys beside
     /// the customer's, only the rows of usage show which buckets the customer has.
     fn drafts(&self, id: u32, policy: &Policy) -> Vec<DraftBalance> {
@@ -125,8 +126,11 @@ impl Account<'_> {
                     .amount()
                     .map_or(0, size),
                 top_ups: bucket.map_or(0, |bucket| customer_map.adjustment(bucket).added),
-                expiring: bucket.map(|bucket| dated::expiring(self.pool, bucket)).unwrap_or_default(),
-                expired: bucket.map_or(0, |bucket| dated::expired(self.pool, bucket).unsigned_abs()),
+                expiring: bucket
+                    .map(|bucket| expiring_credit::expiring(self.pool, bucket))
+                    .unwrap_or_default(),
+                expired: bucket
+                    .map_or(0, |bucket| expiring_credit::expired(self.pool, bucket).unsigned_abs()),
                 used: of_row(|row| row.used),
                 held: of_row(|row| row.held),
                 abandoned: of_row(|row| row.abandoned),
@@ -135,13 +139,14 @@ impl Account<'_> {
                 end: window.map(|window| time_text(window.end)),
                 ..Balance::default()
             };
-            let cover = bucket.and_then(|bucket| self.pool.dated_credit(bucket)).map_or(0, |of| of.cover());
+            let excused_debt =
+                bucket.and_then(|bucket| self.pool.dated_credit(bucket)).map_or(0, |of| of.cover());
             // A removed customer's credit is set aside, so its usage is no debt.
             let is_set_aside =
                 is_unpaid(customer_map.get(self.id).and_then(|known| known.terms.as_ref()), policy);
-            let cover = if is_set_aside { u64::MAX } else { cover.unsigned_abs() };
+            let excused_debt = if is_set_aside { u64::MAX } else { excused_debt.unsigned_abs() };
             let corrected = bucket.map_or(0, |bucket| self.pool.corrected(bucket));
-            DraftBalance { balance, bucket: bucket.map(|bucket| (id, bucket)), cover, corrected }
+            DraftBalance { balance, bucket: bucket.map(|bucket| (id, bucket)), excused_debt, corrected }
         };
         let only = only_bucket(self.redaction, policy, (self.given, self.id)).and_then(|name| {
             match policy.period() {

@@ -3,7 +3,7 @@
 mod blockers;
 mod check;
 
-use super::dated;
+use super::expiring_credit;
 use super::usage::Selection;
 use crate::Admin;
 use crate::status::books::BUCKETS_MAX;
@@ -104,7 +104,7 @@ fn report(admin: &Admin, selection: &Selection, checks: Vec<Check>) -> AuditPage
         let is_read = omissions.is_empty();
         omissions.into_iter().for_each(|omission| *unchecked.entry(omission).or_default() += 1);
         let Some(verdict @ AuditVerdict { statement, .. }) = verdict else { continue };
-        let expired = dated::expired(&admin.raft().pool().read(), bucket);
+        let expired = expiring_credit::expired(&admin.raft().pool().read(), bucket);
         page.checked += 1;
         page.with_expired_credit += u64::from(expired > 0);
         let difference = verdict.difference();

@@ -1,14 +1,14 @@
 //! A customer's history, in words.
 
 use super::customers::time_text;
-use super::{dated, scheduled};
+use super::{expiring_credit, scheduled};
 use quorate_pool::{ChangeNote, Corrected, CustomerEventKind, HISTORY_MAX, HistoryChange, Pool};
 use quorate_quota::customers::{CustomerId, CustomerTerms, Setting};
 use quorate_server::state::{CustomerHistoryEntry, UnitState, amount_text, rfc3339};
 
 /// The customer's history, newest first.
-pub(super) fn of(pool: &Pool, customer: CustomerId) -> Vec<CustomerHistoryEntry> {
-    let mut expiries = dated::history(pool, customer);
+pub(super) fn entries(pool: &Pool, customer: CustomerId) -> Vec<CustomerHistoryEntry> {
+    let mut expiries = expiring_credit::history(pool, customer);
     expiries.sort_by_key(|(at, _)| *at);
     // Regions' clocks may differ, so the changes keep the order of the log.
     let mut history = Vec::new();
@@ -37,7 +37,7 @@ fn shown(pool: &Pool, policy: &str, tokens: u64) -> String {
 
 fn describe(pool: &Pool, change: &HistoryChange) -> Option<String> {
     match change {
-        HistoryChange::Made(change) => made(pool, change),
+        HistoryChange::Made(change) => describe_event(pool, change),
         HistoryChange::Repeated(change) => match &**change {
             CustomerEventKind::Restarted { id } => {
                 Some(format!("the restart with the id {id} was repeated, and changed nothing"))
@@ -58,8 +58,8 @@ fn describe(pool: &Pool, change: &HistoryChange) -> Option<String> {
     }
 }
 
-/// Describes a change in words. `None` for an expiry, which [`dated::history`] describes with its amount.
-fn made(pool: &Pool, change: &CustomerEventKind) -> Option<String> {
+/// Describes a change in words. `None` for an expiry, which [`expiring_credit::history`] describes with its amount.
+fn describe_event(pool: &Pool, change: &CustomerEventKind) -> Option<String> {
     let shown = |policy: &str, tokens: u64| shown(pool, policy, tokens);
     let units = &|policy: &str| unit(pool, policy);
     Some(match change {

@@ -2,7 +2,8 @@
 
 use super::money::{self, CustomerSnapshot};
 use super::proposal::{
-    CATCH_UP_TIMEOUT, COMMIT_TIMEOUT, POLL_INTERVAL, apply_error, catch_up, check_level, note,
+    APPLIED_TIMEOUT, COMMIT_TIMEOUT, POLL_INTERVAL, apply_error, audit_note, await_applied,
+    check_feature_level,
 };
 use super::search::Directory;
 use super::usage::Selection;
@@ -98,7 +99,7 @@ impl<'a> CustomerCatalog<'a> {
         Some((known, known.terms.as_ref()?))
     }
 
-    fn outlook(&self, name: &str) -> Option<(u64, TermsAndSchedule)> {
+    fn terms_and_schedule(&self, name: &str) -> Option<(u64, TermsAndSchedule)> {
         let (known, terms) = self.find(name)?;
         let scheduled = self.scheduled.of(CustomerId::of(name)).map(|noted| noted.scheduled.clone());
         Some((
@@ -108,17 +109,18 @@ impl<'a> CustomerCatalog<'a> {
     }
 
     /// Works out the changes that the `edits` ask for.
-    fn plan(&self, admin: &Admin, edits: &[CustomerEdit]) -> Result<Planned, CustomerError> {
+    fn plan(&self, admin: &Admin, edits: &[CustomerEdit]) -> Result<PlannedEdits, CustomerError> {
         let catalogue = Catalogue::of(self.policies.iter().map(|policy| &**policy));
-        let (pool, now, mut planned) = (admin.raft().pool(), admin.core().time().now(), Planned::default());
+        let (pool, now, mut planned) =
+            (admin.raft().pool(), admin.core().time().now(), PlannedEdits::default());
         let now = now.or_else(|| Some(pool.read()).and_then(|pool| pool.cluster().time(pool.raft_time())));
         planned.counts.room =
             u64::try_from(CUSTOMERS_MAX.saturating_sub(self.customer_map.size())).unwrap_or(0);
         let (mut faults, mut names) = (Vec::new(), HashSet::new());
         for (index, edit) in edits.iter().enumerate() {
             let name = self.stored_name(&edit.name).map_err(CustomerError::Apply)?;
-            let (revision, before) = self.outlook(&name).unzip();
-            let (revision, mut is_blind) = (revision.unwrap_or(0), false);
+            let (revision, before) = self.terms_and_schedule(&name).unzip();
+            let (revision, mut is_unconditional) = (revision.unwrap_or(0), false);
             match edit.expected {
                 Expected::Revision(expected) if expected != revision => {
                     return Err(CustomerError::Changed(revision));
@@ -143,7 +145,7 @@ impl<'a> CustomerCatalog<'a> {
                         // so keep it.
                         base.anchor = pool.read().anchor_of_restart(CustomerId::of(&name));
                     } else {
-                        is_blind = *intent == Intent::Replace && edit.expected == Expected::Any;
+                        is_unconditional = *intent == Intent::Replace && edit.expected == Expected::Any;
                     }
                     if *intent == Intent::Import && name != edit.name {
                         planned.counts.redacted.push(name.clone());
@@ -161,7 +163,7 @@ impl<'a> CustomerCatalog<'a> {
                     let error = ValueError::new("is there twice", "give each customer once");
                     faults.push((index, FieldError { path: vec!["name".into()], error }));
                 }
-                Ok(next) => planned.add(name, (revision, is_blind), before, next),
+                Ok(next) => planned.add(name, (revision, is_unconditional), before, next),
             }
         }
         faults.truncate(FAULTS_MAX);
@@ -187,19 +189,19 @@ impl<'a> CustomerCatalog<'a> {
 
 /// The contents of the operation to propose, and the number of its changes of each kind.
 #[derive(Default)]
-struct Planned {
+struct PlannedEdits {
     changes: Vec<CustomerChange>,
     scheduled: BTreeMap<CustomerId, Scheduled>,
     counts: CustomersChanged,
 }
 
-impl Planned {
+impl PlannedEdits {
     /// Adds the change of one customer from `before` to `next`. It requires the customer to still have this
-    /// `revision`, unless it `is_blind`: independent of the earlier state.
+    /// `revision`, unless it `is_unconditional`: independent of the earlier state.
     fn add(
         &mut self,
         name: String,
-        (revision, is_blind): (u64, bool),
+        (revision, is_unconditional): (u64, bool),
         before: Option<TermsAndSchedule>,
         next: Option<TermsAndSchedule>,
     ) {
@@ -208,7 +210,8 @@ impl Planned {
             _ if before == next => &mut self.counts.unchanged,
             Some(_) => &mut self.counts.changed,
         } += 1;
-        let (mut before, mut expected) = (before.unwrap_or_default(), (!is_blind).then_some(revision));
+        let (mut before, mut expected) =
+            (before.unwrap_or_default(), (!is_unconditional).then_some(revision));
         let (terms, scheduled) = next.map(|next| (next.terms, next.scheduled)).unzip();
         let scheduled = scheduled.unwrap_or_default();
         self.counts.cancelled += before.scheduled.lost_in(&scheduled).count() as u64;
@@ -227,20 +230,20 @@ impl Planned {
 
 impl CustomerSource for Admin {
     fn customer(&self, name: &str) -> Result<CustomerState, ApplyError> {
-        let shop = CustomerCatalog::of(self);
-        let name = shop.stored_name(name)?;
-        let (known, terms) = shop.find(&name).ok_or_else(|| unknown(&name))?;
+        let catalog = CustomerCatalog::of(self);
+        let name = catalog.stored_name(name)?;
+        let (known, terms) = catalog.find(&name).ok_or_else(|| unknown(&name))?;
         let in_force = |policy: &Arc<Policy>| {
             Some((
                 policy.name.to_string(),
-                to_json(shop.customer_map.base_limit(policy, CustomerId::of(&name)).amount()?),
+                to_json(catalog.customer_map.base_limit(policy, CustomerId::of(&name)).amount()?),
             ))
         };
-        let history = customer_history::of(&self.raft().pool().read(), CustomerId::of(&name));
+        let history = customer_history::entries(&self.raft().pool().read(), CustomerId::of(&name));
         Ok(CustomerState {
-            in_force: shop.policies.iter().filter_map(in_force).collect(),
+            in_force: catalog.policies.iter().filter_map(in_force).collect(),
             history,
-            ..shop.state(known, terms)
+            ..catalog.state(known, terms)
         })
     }
 
@@ -254,30 +257,32 @@ impl CustomerSource for Admin {
             |_| ApplyError::Invalid(vec!["after: is no cursor; send the `next` of the last page".into()]);
         let after =
             after.map(|after| u64::from_str_radix(after, 16).map(CustomerId)).transpose().map_err(invalid)?;
-        let shop = CustomerCatalog::of(self);
-        let wanted = plan.map(|name| shop.plan_named(name)).transpose()?;
-        let present =
-            shop.customer_map.after(after).filter_map(|(id, known)| Some((id, known, known.terms.as_ref()?)));
+        let catalog = CustomerCatalog::of(self);
+        let wanted = plan.map(|name| catalog.plan_named(name)).transpose()?;
+        let present = catalog
+            .customer_map
+            .after(after)
+            .filter_map(|(id, known)| Some((id, known, known.terms.as_ref()?)));
         let mut selected =
             present.filter(|(.., terms)| wanted.as_ref().is_none_or(|plan| terms.plan == *plan));
         let page: Vec<_> = selected.by_ref().take(limit).collect();
         let next = selected.next().and(page.last()).map(|(id, ..)| format!("{:016x}", id.0));
         let mut customers: Vec<_> =
-            page.into_iter().map(|(_, known, terms)| shop.state(known, terms)).collect();
+            page.into_iter().map(|(_, known, terms)| catalog.state(known, terms)).collect();
         customers.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(CustomerPage { customers, next, units: shop.units() })
+        Ok(CustomerPage { customers, next, units: catalog.units() })
     }
 
     fn search(&self, search: CustomerSearch) -> BoxFuture<'_, SearchWalk> {
         async move {
             let denied = denials::last_day(self).await;
-            let shop = CustomerCatalog::of(self);
-            let plan = search.plan.as_deref().map(|name| shop.plan_named(name)).transpose();
-            let stored = shop.stored_name(&search.name).unwrap_or_default();
+            let catalog = CustomerCatalog::of(self);
+            let plan = search.plan.as_deref().map(|name| catalog.plan_named(name)).transpose();
+            let stored = catalog.stored_name(&search.name).unwrap_or_default();
             let directory = Directory {
-                customer_map: shop.customer_map,
+                customer_map: catalog.customer_map,
                 usage: self.raft().pool().read().usage().clone(),
-                policies: shop
+                policies: catalog
                     .policies
                     .into_iter()
                     .map(|policy| (Arc::clone(&policy.name), policy))
@@ -313,8 +318,11 @@ impl CustomerSource for Admin {
         options: WriteOptions,
     ) -> BoxFuture<'a, Result<bool, ApplyError>> {
         async move {
-            let shop = CustomerCatalog::of(self);
-            if !shop.policies.iter().any(|policy| policy.window_period().is_some_and(Period::follows_anchors))
+            let catalog = CustomerCatalog::of(self);
+            if !catalog
+                .policies
+                .iter()
+                .any(|policy| policy.window_period().is_some_and(Period::follows_anchors))
             {
                 let problem =
                     "no policy with a `customer_key` has a quota per day, week, month, quarter or year";
@@ -322,7 +330,7 @@ impl CustomerSource for Admin {
                     "{problem}; `quorate bucket reset` refills other limits"
                 )));
             }
-            subscriptions::restart(self, shop.stored_name(name)?, id, options).await
+            subscriptions::restart(self, catalog.stored_name(name)?, id, options).await
         }
         .boxed()
     }
@@ -342,10 +350,11 @@ impl CustomerSource for Admin {
     ) -> BoxFuture<'a, Result<CustomerActivity, ApplyError>> {
         async move {
             let stored = CustomerCatalog::of(self).stored_name(name)?;
-            let (activity, id) = (activity::of(self, name, &stored, range).await, CustomerId::of(&stored));
+            let (activity, id) =
+                (activity::gather(self, name, &stored, range).await, CustomerId::of(&stored));
             let pool = self.raft().pool();
             let pool = pool.read();
-            let history = customer_history::of(&pool, id);
+            let history = customer_history::entries(&pool, id);
             let unknown = history.is_empty()
                 && !known_names::is_customer(&pool, id)
                 && !known_names::has_called(&activity);
@@ -378,15 +387,15 @@ async fn edit(
 ) -> Result<CustomersChanged, CustomerError> {
     let (WriteOptions { by, reason, dry_run }, deadline) = (options, Instant::now() + COMMIT_TIMEOUT);
     if let [CustomerEdit { expected: Expected::Revision(revision), .. }] = edits[..] {
-        reach(admin, revision).await;
+        await_revision(admin, revision).await;
     }
     loop {
-        let Planned { changes, scheduled, counts } = CustomerCatalog::of(admin).plan(admin, &edits)?;
-        let set = Box::new(SetCustomers { changes, note: note(admin, by.clone(), reason.clone()) });
+        let PlannedEdits { changes, scheduled, counts } = CustomerCatalog::of(admin).plan(admin, &edits)?;
+        let set = Box::new(SetCustomers { changes, note: audit_note(admin, by.clone(), reason.clone()) });
         let op =
             if scheduled.is_empty() { Op::SetCustomers(set) } else { Op::ScheduleCustomers(set, scheduled) };
         if dry_run || edits.is_empty() {
-            check_level(admin, &op).map_err(CustomerError::Apply)?;
+            check_feature_level(admin, &op).map_err(CustomerError::Apply)?;
             return Ok(CustomersChanged { dry_run, ..counts });
         }
         match commit(admin, op, deadline).await.map_err(CustomerError::Apply)? {
@@ -400,7 +409,7 @@ async fn edit(
                 );
                 return Ok(CustomersChanged { redacted: Vec::new(), ..counts });
             }
-            Err(CustomerRefusal::Conflict) if Instant::now() + CATCH_UP_TIMEOUT < deadline => {
+            Err(CustomerRefusal::Conflict) if Instant::now() + APPLIED_TIMEOUT < deadline => {
                 tokio::time::sleep(POLL_INTERVAL).await
             }
             Err(refusal) => return Err(CustomerError::Apply(refused(refusal))),
@@ -409,12 +418,13 @@ async fn edit(
 }
 
 async fn remove(admin: &Admin, request: RemovalRequest) -> Result<CustomersRemoved, ApplyError> {
-    let (RemovalRequest { names, max_at_stake, options }, shop) = (request, CustomerCatalog::of(admin));
-    let mut names = names.iter().map(|name| shop.stored_name(name)).collect::<Result<BTreeSet<_>, _>>()?;
-    names.retain(|name| shop.find(name).is_some());
+    let (RemovalRequest { names, max_at_stake, options }, catalog) = (request, CustomerCatalog::of(admin));
+    let mut names = names.iter().map(|name| catalog.stored_name(name)).collect::<Result<BTreeSet<_>, _>>()?;
+    names.retain(|name| catalog.find(name).is_some());
     let (snapshot, ids) =
         (CustomerSnapshot::of(admin), Vec::from_iter(names.iter().map(|name| CustomerId::of(name))));
-    let money = tokio::task::spawn_blocking(move || money::of_removal(&snapshot, &shop.policies, &ids)).await;
+    let money =
+        tokio::task::spawn_blocking(move || money::of_removal(&snapshot, &catalog.policies, &ids)).await;
     let money =
         money.map_err(|_| ApplyError::Unavailable("the daemon is stopping; ask another region".into()))?;
     if !options.dry_run && MoneyState::exceed(&money, max_at_stake) {
@@ -443,7 +453,7 @@ pub(super) async fn commit(
 ) -> Result<Result<bool, CustomerRefusal>, ApplyError> {
     match admin.raft().propose(vec![op], deadline).await.map_err(apply_error)?.policies {
         Some(outcome @ (PolicyOutcome::Customers(Ok(revision)) | PolicyOutcome::Repeated(revision))) => {
-            reach(admin, revision).await;
+            await_revision(admin, revision).await;
             Ok(Ok(matches!(outcome, PolicyOutcome::Repeated(_))))
         }
         Some(PolicyOutcome::Customers(Err(refusal))) => Ok(Err(refusal)),
@@ -451,12 +461,12 @@ pub(super) async fn commit(
     }
 }
 
-async fn reach(admin: &Admin, revision: u64) {
+async fn await_revision(admin: &Admin, revision: u64) {
     let applied = || match admin.core().active() {
         active if active.is_known() => active.customers.customer_map.revision(),
         _ => admin.raft().pool().read().customers().revision(),
     };
-    catch_up(|| applied() >= revision).await;
+    await_applied(|| applied() >= revision).await;
 }
 
 pub(super) fn refused(refusal: CustomerRefusal) -> ApplyError {

@@ -5,7 +5,7 @@ mod money_at_stake;
 use super::activity::{self, only_bucket};
 use super::customers::{commit, refused, time_text};
 use super::known_names;
-use super::proposal::{COMMIT_TIMEOUT, catch_up, check_level, note};
+use super::proposal::{COMMIT_TIMEOUT, audit_note, await_applied, check_feature_level};
 use super::resets::spent_by_region;
 use crate::Admin;
 use crate::denials::KEPT_MINUTES;
@@ -33,8 +33,8 @@ const ITEMS_PER_SECOND: i64 = 10_000;
 /// The most balances of credit whose spending the regions are asked about.
 const CREDITS_MAX: usize = 64;
 /// The key that `quorate usage --customer` matches in a policy without a `customer_key`.
-const USUAL_KEY: &str = "customer";
-const OUT_OF_REACH: [&str; 4] = [
+const DEFAULT_CUSTOMER_KEY: &str = "customer";
+const NOT_ERASED: [&str; 4] = [
     "backups from `quorate snapshot save`, copies of a `data_dir`, and exports",
     "logs, traces and metrics that were collected",
     "Redis' append-only file until its next rewrite, and its earlier dumps",
@@ -52,7 +52,7 @@ pub(super) async fn erase(
     let names = ErasedNames::of(id, &keys);
     let all_denials = TimeRange { from: Some(Minute::now().plus(-KEPT_MINUTES).start()), to: None };
     let (activity, other_rows, credits, is_recorded) = tokio::join!(
-        activity::of(admin, &name, stored, all_denials),
+        activity::gather(admin, &name, stored, all_denials),
         other_rows(admin, id, names.clone()),
         emptied_credits(admin, (&name, id)),
         bucket_denials::has_name(admin, id, keys.clone()),
@@ -72,9 +72,9 @@ pub(super) async fn erase(
     };
     let nameless = |text: &str| text.replace(&name, "…").replace(stored, "…");
     let (by, reason) = (nameless(&by), nameless(&reason));
-    let note = note(admin, by.clone(), reason.clone());
+    let note = audit_note(admin, by.clone(), reason.clone());
     let op = Op::Erase(Box::new(Erase { customer: id, keys, other_rows, credits, note }));
-    check_level(admin, &op)?;
+    check_feature_level(admin, &op)?;
     if !dry_run {
         if MoneyState::exceed(&money, max_at_stake) {
             return Err(refusal_for_money(&money));
@@ -82,7 +82,7 @@ pub(super) async fn erase(
         commit(admin, op, Instant::now() + COMMIT_TIMEOUT).await?.map_err(refused)?;
         quorate_logging::info!(rows, by, reason, "a customer was erased through the admin listener");
         // Until a region has confirmed the erasure, it does not count the name's new usage.
-        catch_up(|| {
+        await_applied(|| {
             let pool = admin.raft().pool();
             let pool = pool.read();
             !pool.members().any(|member| pool.erasures().awaits(member.id))
@@ -96,14 +96,14 @@ pub(super) async fn erase(
         rows,
         money,
         gone_by: time_text(clock::wall() + takes),
-        waits_for: away(admin),
-        out_of_reach: OUT_OF_REACH.map(str::to_owned).into(),
+        waits_for: unavailable_regions(admin),
+        out_of_reach: NOT_ERASED.map(str::to_owned).into(),
     })
 }
 
 fn customer_keys(pool: &Pool) -> Vec<Arc<str>> {
     let keys = pool.policies().filter_map(|view| view.policy.customer_key().map(Arc::from));
-    Vec::from_iter(BTreeSet::from_iter(keys.chain([USUAL_KEY.into()])))
+    Vec::from_iter(BTreeSet::from_iter(keys.chain([DEFAULT_CUSTOMER_KEY.into()])))
 }
 
 /// The rows of usage that contain the name but are not the customer's own. Scans a copy of the table.
@@ -151,22 +151,22 @@ async fn emptied_credits(admin: &Admin, (name, id): (&str, CustomerId)) -> Vec<S
 }
 
 /// The members that cannot erase now.
-fn away(admin: &Admin) -> Vec<String> {
+fn unavailable_regions(admin: &Admin) -> Vec<String> {
     let (peers, lacks_store) = (admin.raft().status().peers, admin.store().health().down.is_some());
     let overview = admin.overview.data();
     let has_no_store = |region: &str| {
         let report = overview.peer_reports.get(region).filter(|(at, _)| at.elapsed() < STALE_AFTER);
         report.is_some_and(|(_, report)| report.region.store.why.is_some())
     };
-    let away = peers.iter().filter(|peer| !peer.reachable || has_no_store(&peer.region));
+    let unavailable_regions = peers.iter().filter(|peer| !peer.reachable || has_no_store(&peer.region));
     let own = lacks_store.then_some(&admin.config().region);
-    away.map(|peer| &peer.region).chain(own).map(ToString::to_string).collect()
+    unavailable_regions.map(|peer| &peer.region).chain(own).map(ToString::to_string).collect()
 }
 
-fn nothing_known(name: &str, unheard: &[String]) -> ApplyError {
-    let doubt = match unheard {
+fn nothing_known(name: &str, silent_regions: &[String]) -> ApplyError {
+    let doubt = match silent_regions {
         [] => String::new(),
-        _ => format!(", or try again once {} can tell of its denials", unheard.join(", ")),
+        _ => format!(", or try again once {} can tell of its denials", silent_regions.join(", ")),
     };
     ApplyError::NotFound(format!(
         "nothing is known of {}, so nothing was erased; check the spelling{doubt}",

@@ -1,6 +1,6 @@
 //! Begins and ends a region's `fail-open` orders.
 
-use super::proposal::note;
+use super::proposal::audit_note;
 use crate::Admin;
 use crate::fail_open::{StoredOrders, adopt_newer_orders, pass_to_limiter};
 use crate::overview::now_ms;
@@ -58,7 +58,7 @@ fn record(admin: &Admin, request: FailOpenRequest) -> Result<(), ApplyError> {
         return Ok(());
     };
     quorate_logging::warn!(by = order.by, reason = order.reason, "audit: {what}");
-    stored_orders.record_change(ResetNote::of_order(what, note(admin, order.by, order.reason)));
+    stored_orders.record_change(ResetNote::of_order(what, audit_note(admin, order.by, order.reason)));
     Ok(())
 }
 

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The policies in force and their past, copied so that nothing slow happens under the pool's lock.
-pub struct InForce {
+pub struct PoliciesInForce {
     pub version: u64,
     pub policies: Vec<Arc<Policy>>,
     /// Names a gateway that some region follows.
@@ -21,7 +21,7 @@ pub struct InForce {
     trail: AuditTrail,
 }
 
-impl InForce {
+impl PoliciesInForce {
     pub fn read(admin: &Admin) -> Self {
         let pool = admin.raft().pool();
         let pool = pool.read();
@@ -32,14 +32,14 @@ impl InForce {
     }
 
     /// Whether a gateway owns this policy, so that operators cannot change it.
-    pub fn is_followed(&self, policy: &Policy) -> bool {
+    pub fn is_from_gateway(&self, policy: &Policy) -> bool {
         self.gateway.is_some() && policy.gateway.is_some()
     }
 
     /// `policies` as a file, with those of gateways last.
     pub fn yaml(&self, policies: &[Arc<Policy>]) -> String {
         let policies = policies.iter().map(|policy| Policy::clone(policy));
-        let (followed, own): (Vec<_>, Vec<_>) = policies.partition(|policy| self.is_followed(policy));
+        let (followed, own): (Vec<_>, Vec<_>) = policies.partition(|policy| self.is_from_gateway(policy));
         config::print::policies_and_followed(&own, &followed)
     }
 

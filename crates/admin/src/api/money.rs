@@ -161,8 +161,8 @@ fn credit_beside_quota(
     credit: &Policy,
     next: &[Arc<Policy>],
 ) -> Option<MoneyState> {
-    let is_followed = next.iter().any(|quota| quota.then.as_ref() == Some(&credit.name));
-    (credit.is_prepaid() && !is_followed && snapshot.customer_map.size() > 0).then_some(())?;
+    let is_from_gateway = next.iter().any(|quota| quota.then.as_ref() == Some(&credit.name));
+    (credit.is_prepaid() && !is_from_gateway && snapshot.customer_map.size() > 0).then_some(())?;
     let charges_alike = |quota: &&Arc<Policy>| {
         (&quota.domain, &quota.matches, &quota.cost) == (&credit.domain, &credit.matches, &credit.cost)
     };

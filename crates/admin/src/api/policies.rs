@@ -1,11 +1,13 @@
 //! Replaces the policies through the log.
 
 use super::differences::Differences;
-use super::history::InForce;
+use super::history::PoliciesInForce;
 use super::impact;
 use super::money::{self, CustomerSnapshot};
 use super::own_limits;
-use super::proposal::{COMMIT_TIMEOUT, apply_error, blocking, catch_up, check_level, note};
+use super::proposal::{
+    COMMIT_TIMEOUT, apply_error, audit_note, await_applied, blocking, check_feature_level,
+};
 use crate::Admin;
 use crate::eviction;
 use crate::overview::STALE_AFTER;
@@ -34,14 +36,14 @@ const REFUSED: &str = "the cluster refused the policies: earlier changes wait fo
                        them, or it has not been founded; `quorate status` shows which regions are missing";
 
 pub async fn apply_policies(admin: &Admin, change: PolicyChange) -> Result<AppliedPolicies, ApplyError> {
-    reach(admin, change.expected.unwrap_or(0)).await;
-    match attempt(admin, &change).await {
+    await_version(admin, change.expected.unwrap_or(0)).await;
+    match try_apply(admin, &change).await {
         // Another region's sync loop may just have applied the same file.
         Err(ApplyError::Conflict(version)) if change.expected.is_none() => {
-            reach(admin, version).await;
-            let in_force = InForce::read(admin);
+            await_version(admin, version).await;
+            let in_force = PoliciesInForce::read(admin);
             let own = requested(&in_force, &change, &region_names(admin))?;
-            let is_same = with_followed(&in_force, own)
+            let is_same = with_gateway_policies(&in_force, own)
                 .is_ok_and(|policies| Differences::between(&in_force.policies, &policies).0.is_empty());
             if !is_same || in_force.version < version {
                 return Err(ApplyError::Conflict(version));
@@ -52,14 +54,14 @@ pub async fn apply_policies(admin: &Admin, change: PolicyChange) -> Result<Appli
     }
 }
 
-async fn attempt(admin: &Admin, change: &PolicyChange) -> Result<AppliedPolicies, ApplyError> {
-    let in_force = InForce::read(admin);
+async fn try_apply(admin: &Admin, change: &PolicyChange) -> Result<AppliedPolicies, ApplyError> {
+    let in_force = PoliciesInForce::read(admin);
     let own = requested(&in_force, change, &region_names(admin))?;
     if let Some(expected) = change.expected.filter(|expected| *expected != in_force.version) {
         quorate_logging::debug!(expected, version = in_force.version, "a change of policies came too late");
         return Err(ApplyError::Conflict(in_force.version));
     }
-    let policies = with_followed(&in_force, own).map_err(ApplyError::Refused)?;
+    let policies = with_gateway_policies(&in_force, own).map_err(ApplyError::Refused)?;
     if let Some(needed) =
         admin.raft().pool().read().needed_by_customers(policies.iter().map(|policy| &**policy))
     {
@@ -70,7 +72,7 @@ async fn attempt(admin: &Admin, change: &PolicyChange) -> Result<AppliedPolicies
         return leave_unchanged(admin, &in_force, change.dry_run).await;
     }
     check_stores(admin, &differences).map_err(ApplyError::Refused)?;
-    let total = in_force.policies.iter().filter(|policy| !in_force.is_followed(policy)).count();
+    let total = in_force.policies.iter().filter(|policy| !in_force.is_from_gateway(policy)).count();
     let written: Vec<Policy> = policies.iter().map(|policy| policy.as_written()).collect();
     let (withheld, layouts) = preview(admin, written.clone()).await?;
     let (withheld, layout_changes) = (differences.withheld(withheld), differences.layout_changes(layouts));
@@ -102,10 +104,10 @@ async fn attempt(admin: &Admin, change: &PolicyChange) -> Result<AppliedPolicies
     // Always expect the version that was compared, so that concurrent changes cannot overwrite each other.
     let set = SetPolicies { expected: Some(in_force.version), policies: written };
     let PolicyChange { by, reason, restores, .. } = change;
-    let note = ChangeNote { restores: *restores, ..note(admin, by.clone(), reason.clone()) };
+    let note = ChangeNote { restores: *restores, ..audit_note(admin, by.clone(), reason.clone()) };
     let op = Op::ChangePolicies(set, Box::new(note));
     if answer.dry_run {
-        return check_level(admin, &op).map(|()| answer);
+        return check_feature_level(admin, &op).map(|()| answer);
     }
     let op = blocking(|| compress(op, ENTRY_BYTES_MAX)).await?;
     match admin.raft().propose(vec![op], Instant::now() + APPLY_TIMEOUT).await.map_err(apply_error)?.policies
@@ -113,7 +115,7 @@ async fn attempt(admin: &Admin, change: &PolicyChange) -> Result<AppliedPolicies
         Some(PolicyOutcome::Set(version)) => {
             quorate_logging::info!(version, by, reason, "policies were changed through the admin listener");
             // The client's next request should see its own change.
-            reach(admin, version).await;
+            await_version(admin, version).await;
             Ok(answer)
         }
         Some(PolicyOutcome::Conflict(version)) => Err(ApplyError::Conflict(version)),
@@ -127,7 +129,7 @@ async fn attempt(admin: &Admin, change: &PolicyChange) -> Result<AppliedPolicies
 /// proposes a change that expects an impossible version, and the refusal names the true one.
 async fn leave_unchanged(
     admin: &Admin,
-    in_force: &InForce,
+    in_force: &PoliciesInForce,
     dry_run: bool,
 ) -> Result<AppliedPolicies, ApplyError> {
     let version = in_force.version;
@@ -208,13 +210,13 @@ async fn effects_on_customers(
     blocking(effects).await
 }
 
-async fn reach(admin: &Admin, version: u64) {
-    catch_up(|| admin.raft().pool().read().version() >= version).await;
+async fn await_version(admin: &Admin, version: u64) {
+    await_applied(|| admin.raft().pool().read().version() >= version).await;
 }
 
 /// The policies of the request's file, or the operator's own in the version that it restores.
 fn requested(
-    in_force: &InForce,
+    in_force: &PoliciesInForce,
     change: &PolicyChange,
     regions: &[RegionName],
 ) -> Result<Vec<Arc<Policy>>, ApplyError> {
@@ -224,7 +226,7 @@ fn requested(
         return Ok(policies.into_iter().map(Arc::new).collect());
     };
     let mut policies = in_force.policies_at(version)?;
-    policies.retain(|policy| !in_force.is_followed(policy));
+    policies.retain(|policy| !in_force.is_from_gateway(policy));
     for policy in &policies {
         if let Some(gone) = policy.weights.keys().find(|region| !regions.contains(region)) {
             return Err(ApplyError::Refused(format!(
@@ -238,15 +240,18 @@ fn requested(
 }
 
 /// Adds the policies of gateways. `requested` may repeat them, but neither change nor compete with them.
-fn with_followed(in_force: &InForce, requested: Vec<Arc<Policy>>) -> Result<Vec<Arc<Policy>>, String> {
+fn with_gateway_policies(
+    in_force: &PoliciesInForce,
+    requested: Vec<Arc<Policy>>,
+) -> Result<Vec<Arc<Policy>>, String> {
     let Some(gateway) = &in_force.gateway else { return Ok(requested) };
-    let followed = || in_force.policies.iter().filter(|policy| in_force.is_followed(policy));
+    let followed = || in_force.policies.iter().filter(|policy| in_force.is_from_gateway(policy));
     let by_name: HashMap<_, _> = in_force.policies.iter().map(|policy| (&policy.name, policy)).collect();
     let by_match: HashMap<_, _> = followed().map(|p| ((&p.domain, &p.matches), p)).collect();
     let mut own = Vec::new();
     for policy in &requested {
         let contested = match by_name.get(&policy.name) {
-            Some(known) if !in_force.is_followed(known) => None,
+            Some(known) if !in_force.is_from_gateway(known) => None,
             Some(known) if config::print::policy(known) == config::print::policy(policy) => continue,
             Some(known) => Some(known),
             None if matches!(policy.limit, Limit::Unlimited | Limit::Exempt) => None,

@@ -8,10 +8,10 @@ use quorate_server::admin::ApplyError;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a change may take to be committed. With [`CATCH_UP_TIMEOUT`], this stays below the command line
+/// How long a change may take to be committed. With [`APPLIED_TIMEOUT`], this stays below the command line
 /// client's timeout of 10 s.
 pub const COMMIT_TIMEOUT: Duration = Duration::from_secs(7);
-pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+pub const APPLIED_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time between two checks of this member while waiting for a change.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const TOO_OLD: &str =
@@ -19,9 +19,9 @@ const TOO_OLD: &str =
 
 /// Waits briefly for what is committed to take effect here, so that the client's next request sees it.
 /// Returns whether it has.
-pub async fn catch_up(is_there: impl Fn() -> bool) -> bool {
-    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-    while !is_there() {
+pub async fn await_applied(is_applied: impl Fn() -> bool) -> bool {
+    let deadline = Instant::now() + APPLIED_TIMEOUT;
+    while !is_applied() {
         if Instant::now() >= deadline {
             return false;
         }
@@ -31,12 +31,12 @@ pub async fn catch_up(is_there: impl Fn() -> bool) -> bool {
 }
 
 /// The audit note (who, where, when and why) for a change that this region proposes now.
-pub fn note(admin: &Admin, by: String, reason: String) -> ChangeNote {
+pub fn audit_note(admin: &Admin, by: String, reason: String) -> ChangeNote {
     ChangeNote { by, region: admin.config().region.to_string(), at: clock::wall(), reason, restores: None }
 }
 
 /// For a dry run: refuses what the leader would refuse until the upgrade is finished.
-pub fn check_level(admin: &Admin, op: &Op) -> Result<(), ApplyError> {
+pub fn check_feature_level(admin: &Admin, op: &Op) -> Result<(), ApplyError> {
     let level = admin.raft().pool().read().cluster().feature_level().max(PEER_LEVEL_MIN);
     if op.level_to_propose() > level { Err(ApplyError::Refused(TOO_OLD.into())) } else { Ok(()) }
 }

@@ -1,6 +1,6 @@
 //! Lists and gives back what quotas withhold, and finishes an upgrade, at an operator's request.
 
-use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, note};
+use super::proposal::{COMMIT_TIMEOUT, apply_error, audit_note, await_applied};
 use crate::Admin;
 use crate::status::bucket::policy_id;
 use crate::status::unbalanced::{self, Unbalanced};
@@ -46,7 +46,7 @@ pub async fn give_back(admin: &Admin, request: GiveBackRequest) -> Result<GivenB
     if dry_run || policies.is_empty() {
         return Ok(answer);
     }
-    let op = Op::GiveBack(Box::new(GiveBack { policies, version, note: note(admin, by, reason) }));
+    let op = Op::GiveBack(Box::new(GiveBack { policies, version, note: audit_note(admin, by, reason) }));
     let applied =
         admin.raft().propose(vec![op], Instant::now() + COMMIT_TIMEOUT).await.map_err(apply_error)?;
     let number = match applied.policies {
@@ -61,7 +61,7 @@ pub async fn give_back(admin: &Admin, request: GiveBackRequest) -> Result<GivenB
         ..Default::default()
     };
     answer.given_back.extend(unknown.map(part));
-    catch_up(|| admin.raft().pool().read().trail().resets().any(|(known, _)| known >= number)).await;
+    await_applied(|| admin.raft().pool().read().trail().resets().any(|(known, _)| known >= number)).await;
     Ok(answer)
 }
 
@@ -105,7 +105,7 @@ pub async fn finish_upgrade(admin: &Admin, by: String) -> Result<UpgradeStep, Ap
                 by,
                 "audit: the upgrade is finished, and the cluster refuses earlier releases"
             );
-            catch_up(|| admin.raft().pool().read().cluster().feature_level() >= level).await;
+            await_applied(|| admin.raft().pool().read().cluster().feature_level() >= level).await;
             Ok(done)
         }
         Err(ProposeError::TooNew { .. }) => {

@@ -3,7 +3,7 @@
 //! Each step is one pool operation or one change of Raft's members. Steps are idempotent, so a client repeats
 //! its request until the change is complete.
 
-use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up};
+use super::proposal::{COMMIT_TIMEOUT, apply_error, await_applied};
 use crate::Admin;
 use crate::status::text::standing;
 use quorate_config as config;
@@ -149,7 +149,7 @@ async fn commit(
     let applied = admin.raft().propose(vec![op], deadline).await.map_err(apply_error)?;
     match applied.policies {
         Some(PolicyOutcome::Set(version)) => {
-            if !catch_up(|| admin.raft().pool().read().version() >= version).await {
+            if !await_applied(|| admin.raft().pool().read().version() >= version).await {
                 let reason = "the change is committed, but this region has not applied it yet".into();
                 return Err(ApplyError::Unavailable(reason));
             }

@@ -1,7 +1,7 @@
 //! Resets a bucket or sets its remaining tokens, at an operator's request.
 
 use super::known_names;
-use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, check_level, note};
+use super::proposal::{COMMIT_TIMEOUT, apply_error, audit_note, await_applied, check_feature_level};
 use crate::Admin;
 use crate::status::bucket::{find_bucket, policy_id, read_in_all_regions};
 use crate::status::sharing::pause_of;
@@ -46,7 +46,7 @@ pub async fn commit_reset(admin: &Admin, request: ResetRequest) -> Result<Bucket
         window.filter(|_| left.is_some()).and_then(|of| usage_row(admin, &known, &values, (bucket, of)));
     let tokens = left.map(|left| known.scale.tokens(i64::try_from(left).unwrap_or(i64::MAX)));
     let op = Op::SetBucket(SetBucket { reset, start, left: tokens, spent });
-    let (values, note) = (label(admin, &known, &values), note(admin, by.clone(), reason.clone()));
+    let (values, note) = (label(admin, &known, &values), audit_note(admin, by.clone(), reason.clone()));
     let warning = match (unknown, left) {
         (true, None) => {
             Some(format!("nothing is known of {values}, so nothing has changed; check the spelling"))
@@ -69,7 +69,7 @@ pub async fn commit_reset(admin: &Admin, request: ResetRequest) -> Result<Bucket
     };
     quorate_logging::info!(policy, %bucket, number, left, by, reason, "a bucket's reset was decided here");
     // Acknowledging takes a few round trips. The answer lists the regions that take longer.
-    catch_up(|| unacknowledged(admin, bucket, number).is_empty()).await;
+    await_applied(|| unacknowledged(admin, bucket, number).is_empty()).await;
     let waits_for = unacknowledged(admin, bucket, number);
     Ok(BucketReset {
         policy,
@@ -115,7 +115,7 @@ fn usage_row(
     let period = UsagePeriod { policy: Arc::clone(&policy.name), window, keep: policy.keeps_usage? };
     let op =
         Op::AddUsageRow(Box::new(UsageLabel { period, bucket, values: Values::of(entries.into_iter()) }));
-    check_level(admin, &op).is_ok().then_some(op)
+    check_feature_level(admin, &op).is_ok().then_some(op)
 }
 
 /// The operation that must precede a correction of a window with standing allotments.

@@ -1,7 +1,7 @@
 //! Sets cluster time back to the wall clocks, at an operator's request.
 
 use super::customers::time_text;
-use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, check_level, note};
+use super::proposal::{COMMIT_TIMEOUT, apply_error, audit_note, await_applied, check_feature_level};
 use crate::Admin;
 use crate::clocks::WallClocks;
 use quorate_clock as clock;
@@ -22,9 +22,9 @@ pub async fn set_back(admin: &Admin, request: SetBackRequest) -> Result<TimeSetB
     if !clocks.are_agreed() {
         return Err(ApplyError::Refused(clocks.problem().unwrap_or_default()));
     }
-    let set_back = SetBack { by: lead, set_backs: clocks.set_backs, note: note(admin, by, reason) };
+    let set_back = SetBack { by: lead, set_backs: clocks.set_backs, note: audit_note(admin, by, reason) };
     let op = Op::SetBack(Box::new(set_back));
-    check_level(admin, &op)?;
+    check_feature_level(admin, &op)?;
     let (wrong, spendable_twice, usage) = {
         let (pool, applied_at) = (admin.raft().pool(), admin.raft().applied_at());
         let pool = pool.read();
@@ -51,7 +51,7 @@ pub async fn set_back(admin: &Admin, request: SetBackRequest) -> Result<TimeSetB
         let Some(PolicyOutcome::Reset(_)) = applied.policies else {
             return Err(ApplyError::Unavailable("cluster time has just been set back; try again".into()));
         };
-        catch_up(|| admin.core().time().set_backs() > clocks.set_backs).await;
+        await_applied(|| admin.core().time().set_backs() > clocks.set_backs).await;
     }
     Ok(TimeSetBack { rows_marked: marked.await.unwrap_or_default(), ..answer })
 }

@@ -1,8 +1,8 @@
 //! A customer's top-ups and restarts. Each carries an id, and takes effect once for that id.
 
 use super::customers::{commit, refused, time_text, unknown};
-use super::proposal::{CATCH_UP_TIMEOUT, COMMIT_TIMEOUT, catch_up, note};
-use super::{dated, known_names};
+use super::proposal::{APPLIED_TIMEOUT, COMMIT_TIMEOUT, audit_note, await_applied};
+use super::{expiring_credit, known_names};
 use crate::Admin;
 use crate::status::bucket::{find_bucket, policy_id};
 use quorate_config::error::excerpt;
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 /// The pause between two tries of a restart that must wait for the next second.
 const RESTART_RETRY: Duration = Duration::from_millis(250);
 /// The warning for a negative top-up that may have been meant for a promotion.
-const UNDATED: &str =
+const UNDATED_WARNING: &str =
     "this was taken from the credit without a date; to take back credit that expires, give its date";
 
 pub(super) async fn top_up(admin: &Admin, request: TopUpRequest) -> Result<ToppedUp, ResetError> {
@@ -42,7 +42,7 @@ pub(super) async fn top_up(admin: &Admin, request: TopUpRequest) -> Result<Toppe
         customer: customer.clone(),
         amount: amount.unsigned_abs(),
         id: id.clone(),
-        note: note(admin, by.clone(), reason.clone()),
+        note: audit_note(admin, by.clone(), reason.clone()),
     });
     let op = match expires {
         Some(expires) => {
@@ -59,11 +59,11 @@ pub(super) async fn top_up(admin: &Admin, request: TopUpRequest) -> Result<Toppe
         admin.core().active().customers.customer_map.limit(policy, bucket).and_then(|limit| limit.amount());
     let limit = if let Some(Amount::Quota(quota)) = limit { quota } else { 0 };
     let end = window.filter(|_| !policy.is_prepaid()).map(|window| time_text(window.end));
-    let expiring = dated::expiring(&admin.raft().pool().read(), bucket);
+    let expiring = expiring_credit::expiring(&admin.raft().pool().read(), bucket);
     let warning = match amount {
         _ if repeated => None,
         1.. => stranger(admin, &customer),
-        _ => (expires.is_none() && !expiring.is_empty()).then(|| UNDATED.into()),
+        _ => (expires.is_none() && !expiring.is_empty()).then(|| UNDATED_WARNING.into()),
     };
     Ok(ToppedUp {
         policy: name,
@@ -91,8 +91,8 @@ fn in_unit(policy: &Policy, refusal: CustomerRefusal) -> ApplyError {
 /// A warning if nothing is known of this name, which may then be misspelt.
 fn stranger(admin: &Admin, name: &str) -> Option<String> {
     let is_known = known_names::is_customer(&admin.raft().pool().read(), CustomerId::of(name));
-    let mend = "if the name is misspelt, take the top-up back with a negative amount and another id";
-    (!is_known).then(|| format!("{} is not registered and has no usage; {mend}", excerpt(name)))
+    let fix = "if the name is misspelt, take the top-up back with a negative amount and another id";
+    (!is_known).then(|| format!("{} is not registered and has no usage; {fix}", excerpt(name)))
 }
 
 /// Restarts a customer's windows, and returns once this region uses the new ones. True means that the id was
@@ -107,11 +107,11 @@ pub(super) async fn restart(
     if dry_run {
         return Ok(false);
     }
-    let restart = Restart { customer, id, note: note(admin, by.clone(), reason.clone()) };
+    let restart = Restart { customer, id, note: audit_note(admin, by.clone(), reason.clone()) };
     let repeated = loop {
         match commit(admin, Op::Restart(Box::new(restart.clone())), deadline).await? {
             Ok(repeated) => break repeated,
-            Err(CustomerRefusal::TooSoon) if Instant::now() + CATCH_UP_TIMEOUT < deadline => {
+            Err(CustomerRefusal::TooSoon) if Instant::now() + APPLIED_TIMEOUT < deadline => {
                 tokio::time::sleep(RESTART_RETRY).await
             }
             Err(CustomerRefusal::Unknown) => return Err(unknown(&restart.customer)),
@@ -132,6 +132,6 @@ pub(super) async fn restart(
         .customer_map
         .get(CustomerId::of(&restart.customer))
         .and_then(Customer::anchor);
-    catch_up(|| admin.core().time().now().zip(anchor).is_none_or(|(now, anchor)| now >= anchor)).await;
+    await_applied(|| admin.core().time().now().zip(anchor).is_none_or(|(now, anchor)| now >= anchor)).await;
     Ok(repeated)
 }

@@ -2,7 +2,7 @@
 
 use crate::Admin;
 use crate::api::customers::time_text;
-use crate::api::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, note};
+use crate::api::proposal::{COMMIT_TIMEOUT, apply_error, audit_note, await_applied};
 use quorate_config::error::excerpt;
 use quorate_pool::{GapPolicies, Op, ResetNote, Usage, UsageGaps};
 use quorate_quota::amount::Micros;
@@ -83,9 +83,10 @@ pub async fn end_gaps(admin: &Admin, request: EndGapsRequest) -> Result<GapsEnde
         let unknown = || ApplyError::NotFound(format!("there is no region {}", excerpt(&region)));
         return is_known.then(GapsEnded::default).ok_or_else(unknown);
     }
-    let order = ResetNote::of_order(format!("the open gaps of {region} were ended"), note(admin, by, reason));
+    let order =
+        ResetNote::of_order(format!("the open gaps of {region} were ended"), audit_note(admin, by, reason));
     let ops = vec![Op::EndGaps(region.as_str().into()), Op::NoteOrder(Box::new(order))];
     admin.raft().propose(ops, Instant::now() + COMMIT_TIMEOUT).await.map_err(apply_error)?;
-    catch_up(|| count_open() == 0).await;
+    await_applied(|| count_open() == 0).await;
     Ok(GapsEnded { ended })
 }

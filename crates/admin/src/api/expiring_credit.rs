@@ -21,7 +21,7 @@ pub(super) fn expired(pool: &Pool, bucket: BucketId) -> i64 {
 }
 
 /// Caps the `expiring` parts at what the regions say is `remaining`, which is more recent than their usage.
-pub(super) fn within(mut expiring: Vec<Expiring>, mut remaining: u64) -> Vec<Expiring> {
+pub(super) fn capped_at(mut expiring: Vec<Expiring>, mut remaining: u64) -> Vec<Expiring> {
     for part in expiring.iter_mut().rev() {
         part.amount = part.amount.min(remaining);
         remaining -= part.amount;
