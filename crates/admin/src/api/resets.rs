@@ -39,9 +39,9 @@ pub async fn commit_reset(admin: &Admin, request: ResetRequest) -> Result<Bucket
     let is_counted = known.mode != Mode::Split || known.keeps_usage.is_some();
     let spent = if window.is_some() && is_counted { spending(&epochs, &held) } else { Vec::new() };
     let is_unused = is_unused(admin, (id, bucket, start), &held);
-    let is_stranger =
+    let is_unknown_name =
         || !known_names::is_customer(&admin.raft().pool().read(), CustomerId::in_bucket(bucket));
-    let unknown = is_unused && known.plans.is_some() && is_stranger();
+    let unknown = is_unused && known.plans.is_some() && is_unknown_name();
     let row =
         window.filter(|_| left.is_some()).and_then(|of| usage_row(admin, &known, &values, (bucket, of)));
     let tokens = left.map(|left| known.scale.tokens(i64::try_from(left).unwrap_or(i64::MAX)));

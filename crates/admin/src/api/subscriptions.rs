@@ -62,7 +62,7 @@ pub(super) async fn top_up(admin: &Admin, request: TopUpRequest) -> Result<Toppe
     let expiring = expiring_credit::expiring(&admin.raft().pool().read(), bucket);
     let warning = match amount {
         _ if repeated => None,
-        1.. => stranger(admin, &customer),
+        1.. => unknown_name_warning(admin, &customer),
         _ => (expires.is_none() && !expiring.is_empty()).then(|| UNDATED_WARNING.into()),
     };
     Ok(ToppedUp {
@@ -89,7 +89,7 @@ fn in_unit(policy: &Policy, refusal: CustomerRefusal) -> ApplyError {
 }
 
 /// A warning if nothing is known of this name, which may then be misspelt.
-fn stranger(admin: &Admin, name: &str) -> Option<String> {
+fn unknown_name_warning(admin: &Admin, name: &str) -> Option<String> {
     let is_known = known_names::is_customer(&admin.raft().pool().read(), CustomerId::of(name));
     let fix = "if the name is misspelt, take the top-up back with a negative amount and another id";
     (!is_known).then(|| format!("{} is not registered and has no usage; {fix}", excerpt(name)))

@@ -211,8 +211,8 @@ impl DenialHistory {
                 },
             ));
             let was_customer = revision.is_some_and(|revision| Some(revision) <= hour.revision);
-            let [customers, strangers] = hour.parts.each_ref().map(|part| part.has_lost(wanted));
-            found.is_incomplete |= customers || strangers && !was_customer;
+            let [customers, free_users] = hour.parts.each_ref().map(|part| part.has_lost(wanted));
+            found.is_incomplete |= customers || free_users && !was_customer;
         }
         found.counts.sort_unstable_by(|a, b| b.cmp(a));
         found

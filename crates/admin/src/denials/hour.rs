@@ -197,9 +197,9 @@ impl Hour {
     /// Keeps only the names of the most denied free users. A dropped name keeps its counts, and returns with
     /// its next denial.
     fn keep_most_denied_names(&mut self) {
-        let [_, strangers] = &self.parts;
+        let [_, free_users] = &self.parts;
         let mut ids = Vec::from_iter(self.names.keys().copied());
-        ids.sort_by_cached_key(|id| Reverse(strangers.of(*id).map(HourCount::distinct).sum::<u64>()));
+        ids.sort_by_cached_key(|id| Reverse(free_users.of(*id).map(HourCount::distinct).sum::<u64>()));
         let kept = BTreeSet::from_iter(ids.into_iter().take(NAMES_MAX / 2));
         self.names.retain(|id, _| kept.contains(id));
     }

@@ -79,10 +79,10 @@ fn a_flood_of_strangers_takes_nothing_from_customers_or_from_other_hours() {
         member.deny((0..5_000).map(|n| CustomerId(n + minute.unsigned_abs() * 5_000)), 1, minute);
         member.deny([acme], 1, minute);
     }
-    let strangers = |member: &Member| member.history.hours[&1].hour.parts[1].size();
-    assert_eq!(strangers(&member), 3 * MINUTE_COUNTS_MAX[1]);
+    let free_users = |member: &Member| member.history.hours[&1].hour.parts[1].size();
+    assert_eq!(free_users(&member), 3 * MINUTE_COUNTS_MAX[1]);
     member.history.tidy(Minute(600), [4, 100]);
-    assert!((50..100).contains(&strangers(&member)));
+    assert!((50..100).contains(&free_users(&member)));
     assert_eq!(member.of(acme, ALWAYS), (vec![(62, 1, 1), (61, 1, 1), (60, 1, 1), (0, 1, 1)], false));
     assert_eq!(member.of(early, Minute(0)..Minute(60)), (vec![(0, 1, 1)], false));
     assert!(member.of(early, ALWAYS).1);
