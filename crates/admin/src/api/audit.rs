@@ -4,12 +4,12 @@ mod blockers;
 mod check;
 
 use super::expiring_credit;
-use super::usage::Selection;
+use super::usage::UsageSelection;
 use crate::Admin;
 use crate::status::books::BUCKETS_MAX;
 use crate::status::bucket::parse_bucket_id;
 use blockers::BlockerCache;
-use check::{AuditVerdict, Check, Subject, check};
+use check::{AuditVerdict, BucketCheck, Omitted, check};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::BucketId;
 use quorate_server::admin::{ApplyError, AuditQuery, UsageQuery};
@@ -34,16 +34,16 @@ pub(super) async fn page(admin: &Admin, query: AuditQuery) -> Result<AuditPage, 
     if admin.core().time().now().is_none() {
         return Err(ApplyError::Unavailable("the cluster has no time yet; try again".into()));
     }
-    let selection = Selection::new(admin, UsageQuery { policy, customer, ..UsageQuery::default() })?;
-    let mut walk = Walk { selection, after, is_done: false, until: Instant::now() + PAGE_TIME };
+    let selection = UsageSelection::new(admin, UsageQuery { policy, customer, ..UsageQuery::default() })?;
+    let mut scan = BucketScan { selection, after, is_done: false, until: Instant::now() + PAGE_TIME };
     let (mut checks, mut suspects, mut left) = (Vec::new(), Vec::new(), limit);
     while left > 0 && suspects.len() < BUCKETS_MAX {
-        let buckets = walk.take(left.min(BUCKETS_MAX)).await;
+        let buckets = scan.take(left.min(BUCKETS_MAX)).await;
         left -= buckets.len();
         for found in check(admin, &buckets).await {
             if found.needs_second_reading() { suspects.push(found) } else { checks.push(found) }
         }
-        if walk.is_over() {
+        if scan.is_over() {
             break;
         }
     }
@@ -53,21 +53,23 @@ pub(super) async fn page(admin: &Admin, query: AuditQuery) -> Result<AuditPage, 
     for suspects in suspects.chunks(BUCKETS_MAX) {
         let first = BTreeMap::from_iter(suspects.iter().map(|found| (found.bucket, found)));
         let second = check(admin, &Vec::from_iter(first.keys().copied())).await;
-        checks.extend(second.into_iter().filter_map(|found| Some(first.get(&found.bucket)?.then(found))));
+        checks.extend(
+            second.into_iter().filter_map(|found| Some(first.get(&found.bucket)?.confirmed_by(found))),
+        );
     }
-    let next = walk.after.filter(|_| !walk.is_done).map(|after| after.to_string());
-    Ok(AuditPage { next, ..report(admin, &walk.selection, checks) })
+    let next = scan.after.filter(|_| !scan.is_done).map(|after| after.to_string());
+    Ok(AuditPage { next, ..report(admin, &scan.selection, checks) })
 }
 
 /// A scan over a copy of the usage, which therefore needs no lock.
-struct Walk {
-    selection: Selection,
+struct BucketScan {
+    selection: UsageSelection,
     after: Option<BucketId>,
     is_done: bool,
     until: Instant,
 }
 
-impl Walk {
+impl BucketScan {
     fn is_over(&self) -> bool {
         self.is_done || Instant::now() >= self.until
     }
@@ -97,10 +99,10 @@ impl Walk {
     }
 }
 
-fn report(admin: &Admin, selection: &Selection, checks: Vec<Check>) -> AuditPage {
-    let (mut page, mut unchecked, mut outlooks) =
+fn report(admin: &Admin, selection: &UsageSelection, checks: Vec<BucketCheck>) -> AuditPage {
+    let (mut page, mut unchecked, mut blockers) =
         (AuditPage::default(), BTreeMap::new(), BlockerCache::default());
-    for Check { bucket, verdict, omissions, .. } in checks {
+    for BucketCheck { bucket, verdict, omissions, .. } in checks {
         let is_read = omissions.is_empty();
         omissions.into_iter().for_each(|omission| *unchecked.entry(omission).or_default() += 1);
         let Some(verdict @ AuditVerdict { statement, .. }) = verdict else { continue };
@@ -112,7 +114,7 @@ fn report(admin: &Admin, selection: &Selection, checks: Vec<Check>) -> AuditPage
         let Some((row, customer)) = is_unbalanced.then(|| selection.describe(bucket)).flatten() else {
             continue;
         };
-        let (goes_back_by_itself, why) = outlooks.of(admin, &statement);
+        let (goes_back_by_itself, why) = blockers.of(admin, &statement);
         let remaining = statement.limit + statement.corrected - statement.used - difference;
         page.unbalanced.push(UnbalancedBucket {
             policy: row.policy,
@@ -135,8 +137,8 @@ fn report(admin: &Admin, selection: &Selection, checks: Vec<Check>) -> AuditPage
     page.unbalanced.sort_by(|a, b| (&a.values, &a.policy).cmp(&(&b.values, &b.policy)));
     for ((subject, why), buckets) in unchecked {
         let (region, policy) = match subject {
-            Subject::Region(name) => (Some(name.to_string()), None),
-            Subject::Policy(name) => (None, Some(name.to_string())),
+            Omitted::Region(name) => (Some(name.to_string()), None),
+            Omitted::Policy(name) => (None, Some(name.to_string())),
         };
         page.unchecked.push(Unchecked { region, policy, buckets, why: why.into() });
     }

@@ -5,8 +5,8 @@ use super::proposal::{
     APPLIED_TIMEOUT, COMMIT_TIMEOUT, POLL_INTERVAL, apply_error, audit_note, await_applied,
     check_feature_level,
 };
-use super::search::Directory;
-use super::usage::Selection;
+use super::search::CustomerDirectory;
+use super::usage::UsageSelection;
 use super::{activity, customer_history, erasure, known_names, scheduled, subscriptions};
 use crate::Admin;
 use crate::status::denials;
@@ -279,7 +279,7 @@ impl CustomerSource for Admin {
             let catalog = CustomerCatalog::of(self);
             let plan = search.plan.as_deref().map(|name| catalog.plan_named(name)).transpose();
             let stored = catalog.stored_name(&search.name).unwrap_or_default();
-            let directory = Directory {
+            let directory = CustomerDirectory {
                 customer_map: catalog.customer_map,
                 usage: self.raft().pool().read().usage().clone(),
                 policies: catalog
@@ -374,7 +374,7 @@ impl CustomerSource for Admin {
     }
 
     fn usage(&self, query: UsageQuery) -> Result<Box<dyn UsageScan>, ApplyError> {
-        Ok(Box::new(Selection::new(self, query)?))
+        Ok(Box::new(UsageSelection::new(self, query)?))
     }
 }
 

@@ -53,33 +53,34 @@ pub(super) async fn of_changes(
     in_force: &[Arc<Policy>],
     differences: &Differences<'_>,
 ) -> Result<Vec<Option<Impact>>, ApplyError> {
-    let (mut impacts, mut questions) = (Vec::new(), Vec::new());
+    let (mut impacts, mut queries) = (Vec::new(), Vec::new());
     for (at, &(old, new)) in differences.0.iter().enumerate() {
-        let new = new.filter(|new| new.limit.amount().is_some() && old.is_none_or(|old| matters(old, new)));
-        let question = new.map(|new| match questions.len() < ESTIMATES_MAX {
+        let new = new
+            .filter(|new| new.limit.amount().is_some() && old.is_none_or(|old| may_change_denials(old, new)));
+        let query = new.map(|new| match queries.len() < ESTIMATES_MAX {
             true => ImpactQuery::of(old, new, in_force),
             false => Err("a dry run estimates that for only so many policies"),
         });
-        impacts.push(match question {
-            Some(Ok(question)) => {
-                questions.push((at, question));
+        impacts.push(match query {
+            Some(Ok(query)) => {
+                queries.push((at, query));
                 None
             }
             Some(Err(why)) => Some(unknown(why)),
             None => None,
         });
     }
-    if questions.is_empty() {
+    if queries.is_empty() {
         return Ok(impacts);
     }
-    let sources = questions.iter().map(|(_, question)| question.source.name.to_string());
-    let evidence = TenantData::gather(admin, sources.collect()).await;
+    let sources = queries.iter().map(|(_, query)| query.source.name.to_string());
+    let tenant_data = TenantData::gather(admin, sources.collect()).await;
     let answer = move || {
-        let reads_usage = questions.iter().any(|(_, question)| question.reads_usage());
-        let counted = buckets_by_policy(evidence.usage.rows(None, None).take_while(|_| reads_usage));
-        for (at, question) in questions {
-            let counted = counted.get(&*question.source.name).filter(|_| question.reads_usage());
-            impacts[at] = Some(evidence.impact(&question, counted.map_or(&[], Vec::as_slice)));
+        let reads_usage = queries.iter().any(|(_, query)| query.reads_usage());
+        let counted = buckets_by_policy(tenant_data.usage.rows(None, None).take_while(|_| reads_usage));
+        for (at, query) in queries {
+            let counted = counted.get(&*query.source.name).filter(|_| query.reads_usage());
+            impacts[at] = Some(tenant_data.impact(&query, counted.map_or(&[], Vec::as_slice)));
         }
         Ok(impacts)
     };
@@ -87,7 +88,7 @@ pub(super) async fn of_changes(
 }
 
 /// Whether the change can alter who is denied, in a healthy region.
-fn matters(old: &Policy, new: &Policy) -> bool {
+fn may_change_denials(old: &Policy, new: &Policy) -> bool {
     (&old.limit, &old.plans, old.shadow) != (&new.limit, &new.plans, new.shadow) || !charges_alike(old, new)
 }
 
@@ -111,14 +112,14 @@ impl ImpactQuery {
         if new.is_prepaid() {
             return Err("that depends on each customer's credit");
         }
-        let tells = |source: &&Policy| {
+        let shows_demand = |source: &&Policy| {
             // Credit will not do, since it sees only what its quotas leave. The `customer_key` must be the
             // same, since only then does a bucket's id identify the customer.
             let is_metered = source.limit.amount().is_some() && !source.is_prepaid();
             let has_customers = new.customer_key().is_none_or(|key| source.customer_key() == Some(key));
             is_metered && has_customers && charges_alike(source, new)
         };
-        let source = old.into_iter().chain(in_force.iter().map(|policy| &**policy)).find(tells);
+        let source = old.into_iter().chain(in_force.iter().map(|policy| &**policy)).find(shows_demand);
         let source =
             source.ok_or("no limit in force counts these requests; `shadow: true` would find out")?;
         Ok(Self { old: old.cloned(), new: new.clone(), source: source.clone() })
@@ -144,7 +145,7 @@ impl TenantData {
             answers.keys().any(|node| node.strip_suffix(STANDBY_SUFFIX).unwrap_or(node) == region)
         };
         let now = admin.core().time().now().unwrap_or_else(clock::wall);
-        let mut evidence = {
+        let mut tenant_data = {
             let pool = admin.raft().pool();
             let pool = pool.read();
             let serving = pool.members().filter(|of| of.phase == MemberPhase::Active && !of.witness);
@@ -152,31 +153,31 @@ impl TenantData {
             let (customer_map, usage) = (pool.customers().clone(), pool.usage().clone());
             Self { missing_regions: missing.collect(), customer_map, usage, now, ..Self::default() }
         };
-        answers.into_values().for_each(|answer| evidence.add(answer));
-        evidence
+        answers.into_values().for_each(|answer| tenant_data.add(answer));
+        tenant_data
     }
 
     fn add(&mut self, region: RegionDemand) {
         self.observed = self.observed.max(region.observed);
-        for told in region.buckets {
-            let all = self.demand.entry(told.tenant).or_default();
+        for reported in region.buckets {
+            let all = self.demand.entry(reported.tenant).or_default();
             let age = |of: &BucketDemand| of.samples.last().map_or(Micros::MAX, |last| last.age);
-            if age(&told) < age(all) {
-                (all.bucket, all.remaining) = (told.bucket, told.remaining);
+            if age(&reported) < age(all) {
+                (all.bucket, all.remaining) = (reported.bucket, reported.remaining);
             }
             if all.label.is_empty() {
-                all.label = told.label;
+                all.label = reported.label;
             }
-            all.policy = told.policy;
-            all.samples.extend(told.samples);
+            all.policy = reported.policy;
+            all.samples.extend(reported.samples);
             all.samples.sort_by_key(|sample| std::cmp::Reverse(sample.age));
         }
     }
 
     /// Estimates whom one change would deny. `counted` has the buckets whose rows of usage are relevant to
     /// it.
-    fn impact(&self, question: &ImpactQuery, counted: &[BucketId]) -> Impact {
-        let ImpactQuery { old, new, source } = question;
+    fn impact(&self, query: &ImpactQuery, counted: &[BucketId]) -> Impact {
+        let ImpactQuery { old, new, source } = query;
         let mut impact = Impact { missing_regions: self.missing_regions.clone(), ..Impact::default() };
         let enforced = old.as_ref().filter(|old| !old.shadow && charges_alike(old, source));
         let mut count = |bucket: BucketId, samples: &[_], used: Option<u64>, label: &dyn Fn() -> String| {
@@ -208,10 +209,10 @@ impl TenantData {
             });
         }
         for (bucket, of) in busy {
-            let used = self.used(source, bucket, of).filter(|_| question.keeps_counts());
+            let used = self.used(source, bucket, of).filter(|_| query.keeps_counts());
             count(bucket, &of.samples, used, &|| of.label.clone());
         }
-        Impact { text: self.describe(question, &impact), ..impact }
+        Impact { text: self.describe(query, &impact), ..impact }
     }
 
     /// The limit of one bucket, with its customer's plan and top-ups.
@@ -234,9 +235,9 @@ impl TenantData {
         Some(quota.quota.saturating_sub(remaining))
     }
 
-    fn describe(&self, question: &ImpactQuery, impact: &Impact) -> String {
+    fn describe(&self, query: &ImpactQuery, impact: &Impact) -> String {
         let Impact { tenants, denied, denied_before, denied_later, examples, missing_regions, .. } = impact;
-        let ImpactQuery { new, source, .. } = question;
+        let ImpactQuery { new, source, .. } = query;
         let time = match self.observed < KEPT_FOR {
             true => format!("{} s", self.observed.ceil_seconds()),
             false => format!("{} minutes", KEPT_FOR.ceil_seconds() / 60),
@@ -260,7 +261,7 @@ impl TenantData {
             (*denied_later > 0).then(|| format!(", and {denied_later} more if they keep their pace")),
         );
         text.extend((!examples.is_empty()).then(|| format!(", such as {}", examples.join(" and "))));
-        let usage = if question.reads_usage() { "the usage of the running windows, and " } else { "" };
+        let usage = if query.reads_usage() { "the usage of the running windows, and " } else { "" };
         format!(
             "{text}; based on {usage}the requests of the busiest tenants of `{}` in the last {time}{without}",
             source.name

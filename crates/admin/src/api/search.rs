@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 /// A copy of all that a search reads.
-pub(super) struct Directory {
+pub(super) struct CustomerDirectory {
     pub customer_map: Customers,
     pub usage: Usage,
     /// The policies with a `customer_key`, by name.
@@ -40,7 +40,7 @@ struct QuotaFill<'a> {
     limit: u64,
 }
 
-impl Directory {
+impl CustomerDirectory {
     /// Scans all customers and all usage. `stored` is the search text, hashed as a redacted name would be.
     pub(super) fn search(
         &self,

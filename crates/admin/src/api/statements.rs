@@ -14,7 +14,7 @@ use quorate_server::state::{CreditStatement, StatementPage, UnitState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-struct Selection {
+struct StatementSelection {
     query: StatementQuery,
     statements: CreditStatements,
     customer_map: Customers,
@@ -35,7 +35,7 @@ pub(super) fn scan(admin: &Admin, query: StatementQuery) -> Result<StatementScan
         ));
     }
     let prepaid = pool.policies().filter(|view| view.policy.is_prepaid());
-    let selection = Selection {
+    let selection = StatementSelection {
         query,
         statements: pool.credit_statements().clone(),
         customer_map: pool.customers().clone(),
@@ -48,7 +48,7 @@ pub(super) fn scan(admin: &Admin, query: StatementQuery) -> Result<StatementScan
     Ok(Arc::new(move |after, limit| selection.page(after, limit)))
 }
 
-impl Selection {
+impl StatementSelection {
     fn owner(&self) -> Option<CustomerId> {
         self.query.customer.as_deref().map(CustomerId::of)
     }

@@ -19,7 +19,7 @@ use quorate_quota::redaction::Redaction;
 use quorate_quota::usage::{UsagePeriod, Values};
 use quorate_server::admin::{ApplyError, TimeRange, UsageQuery, UsageScan};
 use quorate_server::state::{UnitState, UsageGap, UsagePage, UsageState};
-use range::Rule;
+use range::WindowRule;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use sums::{BY_WINDOW, Grouping};
@@ -56,7 +56,7 @@ pub(super) fn buckets_by_policy<'a>(
     all
 }
 
-pub(super) struct Selection {
+pub(super) struct UsageSelection {
     usage: Usage,
     gaps: UsageGaps,
     /// The gaps in usage within the query's time range, or within the windows that it selects.
@@ -72,7 +72,7 @@ pub(super) struct Selection {
     above: Option<Threshold>,
     left_below: Option<i64>,
     grouping: Option<Grouping>,
-    rule: Rule,
+    rule: WindowRule,
     redaction: Redaction,
     /// The customer that all rows belong to, if that is known.
     owner: Option<CustomerId>,
@@ -80,7 +80,7 @@ pub(super) struct Selection {
     stale: Vec<String>,
 }
 
-impl Selection {
+impl UsageSelection {
     pub(super) fn new(admin: &Admin, query: UsageQuery) -> Result<Self, ApplyError> {
         let ((usage, gaps, set_backs), former_terms, customer_map, mut policies) = {
             let pool = admin.raft().pool();
@@ -134,13 +134,13 @@ impl Selection {
             above,
             left_below,
             grouping,
-            rule: Rule::default(),
+            rule: WindowRule::default(),
             redaction,
             owner,
             now,
             stale: super::staleness::reasons(admin),
         };
-        selection.take_options(has_removed)?;
+        selection.extract_options(has_removed)?;
         selection.listed_gaps =
             gaps::list((&selection.usage, &selection.gaps), &names, selection.span(), now);
         if !has_removed {
@@ -150,23 +150,23 @@ impl Selection {
         Ok(selection)
     }
 
-    fn take_options(&mut self, has_removed: bool) -> Result<(), ApplyError> {
+    fn extract_options(&mut self, has_removed: bool) -> Result<(), ApplyError> {
         let invalid = |problem| ApplyError::Invalid(vec![problem]);
-        if let Some(text) = self.take(UsageQuery::ABOVE, has_removed) {
+        if let Some(text) = self.extract_option(UsageQuery::ABOVE, has_removed) {
             let problem = || format!("above: is no percentage: {}; write one such as 80%", excerpt(&text));
             self.above = Some(Threshold::parse(&text).ok_or_else(|| invalid(problem()))?);
         }
-        if let Some(text) = self.take(UsageQuery::LEFT_BELOW, has_removed) {
+        if let Some(text) = self.extract_option(UsageQuery::LEFT_BELOW, has_removed) {
             let problem =
                 || format!("left_below: is no whole amount: {}; write one such as 50000", excerpt(&text));
             let amount = text.parse().ok().filter(|amount| *amount >= 0);
             self.left_below = Some(amount.ok_or_else(|| invalid(problem()))?);
         }
-        if let Some(text) = self.take(UsageQuery::SELECT_BY, has_removed) {
+        if let Some(text) = self.extract_option(UsageQuery::SELECT_BY, has_removed) {
             let problem = || format!("select_by: is {}; write `end`, `start` or `overlap`", excerpt(&text));
-            self.rule = Rule::named(&text).ok_or_else(|| invalid(problem()))?;
+            self.rule = WindowRule::named(&text).ok_or_else(|| invalid(problem()))?;
         }
-        self.grouping = self.take(UsageQuery::SUM_BY, has_removed).as_deref().map(Grouping::parse);
+        self.grouping = self.extract_option(UsageQuery::SUM_BY, has_removed).as_deref().map(Grouping::parse);
         let mut keys = self.grouping.iter().flat_map(Grouping::keys);
         // An old row may have a key that its policy has lost.
         let Some(unknown) = keys.find(|key| !self.is_key(key, true)) else { return Ok(()) };
@@ -177,7 +177,7 @@ impl Selection {
 
     /// Removes a parameter from the query's values and returns it. Tries each of its `names`, except one that
     /// is also a policy's key.
-    fn take(&mut self, names: [&str; 2], has_removed: bool) -> Option<String> {
+    fn extract_option(&mut self, names: [&str; 2], has_removed: bool) -> Option<String> {
         let mut taken = None;
         for name in names {
             let Some(at) = self.query.values.iter().position(|(key, _)| key == name) else { continue };
@@ -320,7 +320,7 @@ impl Selection {
             row.values.entries().any(|entry| entry == (key, Values::shortened(&value)))
         };
         // For a removed policy, the customer is the value whose id is encoded in the bucket's id.
-        let is_marked = |customer: &str| {
+        let is_in_bucket_id = |customer: &str| {
             let marks = |key| {
                 CustomerId::of(&self.redaction.display_once(key, customer))
                     == CustomerId::in_bucket(row.bucket)
@@ -332,13 +332,13 @@ impl Selection {
             && self.is_in_range(row.period)
             && customer
                 .as_ref()
-                .is_none_or(|customer| has(self.customer_key(name), customer) || is_marked(customer))
+                .is_none_or(|customer| has(self.customer_key(name), customer) || is_in_bucket_id(customer))
             && values.iter().all(|(key, value)| has(key, value))
             && self.is_near_limit(row)
     }
 
     /// The regions that have a gap in usage which affects the row.
-    fn lost(&self, row: &UsageRow<'_>) -> Vec<String> {
+    fn regions_with_gaps(&self, row: &UsageRow<'_>) -> Vec<String> {
         let marking = self.gaps.marking(row, (self.query.from, self.query.to), self.now);
         let regions = marking.map(|gap| Arc::clone(&gap.region)).chain(self.usage.lost_in(row.period.window));
         let misdated =
@@ -361,7 +361,7 @@ impl Selection {
             limit: self.limit(row),
             unit: self.policies.get(name).and_then(|policy| UnitState::of(policy)),
             is_final: row.is_final,
-            lost: self.lost(row),
+            lost: self.regions_with_gaps(row),
             wrong_clock: self.set_backs.concerning(window).next().is_some(),
             incomplete: row.is_incomplete,
             plan: self.former_terms.plan_of(row, &self.customer_map, self.now).as_deref().map(str::to_owned),
@@ -369,7 +369,7 @@ impl Selection {
     }
 }
 
-impl UsageScan for Selection {
+impl UsageScan for UsageSelection {
     fn page(&self, after: Option<&str>, limit: usize) -> Option<UsagePage> {
         let (mut usage, next) = if let Some(grouping) = &self.grouping {
             let customer_key = |policy: &str| self.customer_key(policy);

@@ -17,12 +17,12 @@ pub const KEPT_FOR: Micros = Micros::seconds(300);
 /// sample each second.
 const BUCKETS_MAX: usize = 1_024;
 /// The most samples in one answer. As JSON they fit a call between peers.
-const SAMPLES_TOLD_MAX: usize = 16_000;
+const ANSWER_SAMPLES_MAX: usize = 16_000;
 
 #[derive(Debug, Default)]
 pub struct RecentDemand {
     /// The samples of each tenant, keyed by [`tenant_of`].
-    buckets: HashMap<BucketId, Series>,
+    buckets: HashMap<BucketId, DemandSeries>,
     /// The time for which the meter has been read, up to [`KEPT_FOR`].
     observed: Micros,
     /// The version of the policies at the last reading.
@@ -30,18 +30,18 @@ pub struct RecentDemand {
 }
 
 #[derive(Debug)]
-struct Series {
+struct DemandSeries {
     policy: Arc<str>,
     bucket: BucketId,
     /// Oldest first.
-    samples: VecDeque<Sample>,
+    samples: VecDeque<DemandSample>,
     remaining: Option<u64>,
 }
 
 /// The tokens that one reading has admitted or denied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "(i64, i64, i64)", into = "(i64, i64, i64)")]
-pub struct Sample {
+pub struct DemandSample {
     /// The time since the reading.
     pub age: Micros,
     /// The length of time that the reading covers.
@@ -49,14 +49,14 @@ pub struct Sample {
     pub tokens: Tokens,
 }
 
-impl From<(i64, i64, i64)> for Sample {
+impl From<(i64, i64, i64)> for DemandSample {
     fn from((age, span, tokens): (i64, i64, i64)) -> Self {
         Self { age: Micros(age), span: Micros(span), tokens: Tokens(tokens) }
     }
 }
 
-impl From<Sample> for (i64, i64, i64) {
-    fn from(Sample { age, span, tokens }: Sample) -> Self {
+impl From<DemandSample> for (i64, i64, i64) {
+    fn from(DemandSample { age, span, tokens }: DemandSample) -> Self {
         (age.0, span.0, tokens.0)
     }
 }
@@ -78,7 +78,7 @@ pub struct BucketDemand {
     /// The bucket's values, such as `tenant=42`. Empty once the meter has forgotten the bucket.
     pub label: String,
     /// Oldest first.
-    pub samples: Vec<Sample>,
+    pub samples: Vec<DemandSample>,
     /// The whole tokens remaining according to the last response, unless the policies have changed since.
     pub remaining: Option<u64>,
 }
@@ -94,13 +94,18 @@ impl RecentDemand {
         });
         for read in reading.buckets.iter().filter(|read| (read.admitted + read.denied).is_positive()) {
             let Some(policy) = active.policy(read.policy) else { continue };
-            let series = self.buckets.entry(tenant_of(&policy.policy, read)).or_insert_with(|| Series {
-                bucket: read.bucket,
-                policy: Arc::clone(&policy.policy.name),
-                samples: VecDeque::new(),
-                remaining: None,
+            let series =
+                self.buckets.entry(tenant_of(&policy.policy, read)).or_insert_with(|| DemandSeries {
+                    bucket: read.bucket,
+                    policy: Arc::clone(&policy.policy.name),
+                    samples: VecDeque::new(),
+                    remaining: None,
+                });
+            series.samples.push_back(DemandSample {
+                age: Micros::ZERO,
+                span,
+                tokens: read.admitted + read.denied,
             });
-            series.samples.push_back(Sample { age: Micros::ZERO, span, tokens: read.admitted + read.denied });
             (series.bucket, series.remaining) = (read.bucket, Some(read.remaining));
         }
         if std::mem::replace(&mut self.version, active.version) != active.version {
@@ -114,7 +119,7 @@ impl RecentDemand {
 
     /// The busiest buckets of these `policies`. `labels` are by the buckets' ids in hex.
     pub fn of(&self, policies: &[String], labels: &BTreeMap<String, String>) -> RegionDemand {
-        let mut room = SAMPLES_TOLD_MAX;
+        let mut room = ANSWER_SAMPLES_MAX;
         let asked = self.busiest_first().filter(|(_, of)| policies.iter().any(|name| **name == *of.policy));
         let buckets = asked.filter_map(|(tenant, series)| {
             room = room.checked_sub(series.samples.len())?;
@@ -132,7 +137,7 @@ impl RecentDemand {
 
     /// The buckets, the busiest first. They rank by their number of readings with requests before their
     /// tokens, since two policies may count in different units.
-    fn busiest_first(&self) -> impl Iterator<Item = (&BucketId, &Series)> {
+    fn busiest_first(&self) -> impl Iterator<Item = (&BucketId, &DemandSeries)> {
         let mut all = Vec::from_iter(&self.buckets);
         all.sort_by_cached_key(|(bucket, series)| {
             let tokens: Tokens = series.samples.iter().map(|sample| sample.tokens).sum();
@@ -194,7 +199,7 @@ mod tests {
         demand.add(&reading(0..1), second, &active(1));
         assert_eq!(told(&demand)[0].remaining, Some(7));
         demand.add(&reading(0..0), Micros::seconds(299), &active(2));
-        let sample = Sample { age: Micros::seconds(299), span: second, tokens: Tokens::whole(5) };
+        let sample = DemandSample { age: Micros::seconds(299), span: second, tokens: Tokens::whole(5) };
         assert_eq!((&told(&demand)[0].samples[..], told(&demand)[0].remaining), (&[sample][..], None));
         demand.add(&reading(0..0), second, &active(2));
         assert!(demand.buckets.is_empty());
@@ -220,6 +225,6 @@ mod tests {
         }
         assert_eq!(demand.buckets.len(), BUCKETS_MAX);
         let answer = told(&demand);
-        assert!(answer.len() == SAMPLES_TOLD_MAX / 200 && answer.iter().all(|of| of.samples.len() == 200));
+        assert!(answer.len() == ANSWER_SAMPLES_MAX / 200 && answer.iter().all(|of| of.samples.len() == 200));
     }
 }

@@ -13,26 +13,26 @@ const POLICIES_MAX: usize = 64;
 const POLICIES_SHOWN: usize = 16;
 
 /// Traffic by policy and region; `None` for a region without a fresh report.
-pub type Sample<'s> = BTreeMap<&'s str, BTreeMap<&'s str, Option<RateState>>>;
+pub type TrafficSample<'s> = BTreeMap<&'s str, BTreeMap<&'s str, Option<RateState>>>;
 
 /// Traffic, averaged per step.
 #[derive(Debug, Default)]
 pub struct TrafficHistory {
-    policies: BTreeMap<String, PolicyHistory>,
+    policies: BTreeMap<String, PolicyTraffic>,
     samples: u32,
     end_ms: u64,
 }
 
 #[derive(Debug, Default)]
-struct PolicyHistory {
+struct PolicyTraffic {
     /// The policy's traffic, by region.
-    series: BTreeMap<String, Series>,
+    series: BTreeMap<String, TrafficSeries>,
     /// The sum of all series, which ranks the policy.
     total: u64,
 }
 
 #[derive(Debug, Default)]
-struct Series {
+struct TrafficSeries {
     steps: VecDeque<Option<(u64, u64)>>,
     sum: (u64, u64),
     samples: u32,
@@ -41,7 +41,7 @@ struct Series {
 impl TrafficHistory {
     /// Adds a sample that covers every policy with traffic. `regions` says whether each region has a fresh
     /// report.
-    pub fn add(&mut self, sample: &Sample<'_>, regions: &[(&str, bool)], now_ms: u64) {
+    pub fn add(&mut self, sample: &TrafficSample<'_>, regions: &[(&str, bool)], now_ms: u64) {
         for (policy, by_region) in sample {
             let rates = by_region.values().flatten().map(|r| r.admitted.saturating_add(r.denied));
             let busy = rates.fold(0, u64::saturating_add);
@@ -56,7 +56,7 @@ impl TrafficHistory {
                 self.policies.remove(&least);
             }
             self.policies
-                .insert((*policy).to_owned(), PolicyHistory { total: busy, ..PolicyHistory::default() });
+                .insert((*policy).to_owned(), PolicyTraffic { total: busy, ..PolicyTraffic::default() });
         }
         self.samples = self.samples.saturating_add(1);
         let step_ends = self.samples >= STEP_SAMPLES;
@@ -69,9 +69,10 @@ impl TrafficHistory {
                 history.series.entry((*region).to_owned()).or_default().add(rate);
             }
             if step_ends {
-                history.series.values_mut().for_each(Series::end_step);
+                history.series.values_mut().for_each(TrafficSeries::end_step);
                 history.series.retain(|_, series| series.steps.iter().any(Option::is_some));
-                history.total = history.series.values().map(Series::total).fold(0, u64::saturating_add);
+                history.total =
+                    history.series.values().map(TrafficSeries::total).fold(0, u64::saturating_add);
             }
         }
         if step_ends {
@@ -96,7 +97,7 @@ impl TrafficHistory {
     }
 }
 
-impl Series {
+impl TrafficSeries {
     fn add(&mut self, rate: Option<RateState>) {
         if let Some(rate) = rate {
             self.samples = self.samples.saturating_add(1);
@@ -134,7 +135,8 @@ mod tests {
         let mut history = TrafficHistory::default();
         for second in 0..9_u64 {
             let b = if second < 3 { rate(50) } else { None };
-            let sample: Sample<'_> = [("p", [("a", rate(100 * (second + 1))), ("b", b)].into())].into();
+            let sample: TrafficSample<'_> =
+                [("p", [("a", rate(100 * (second + 1))), ("b", b)].into())].into();
             history.add(&sample, &[("a", true), ("b", second < 3)], second * 1_000);
         }
         let state = history.state();
@@ -144,7 +146,7 @@ mod tests {
         assert_eq!(p.regions["a"].denied, [Some(1), Some(1), Some(1)]);
         assert_eq!(p.regions["b"].admitted, [Some(50), None, None]);
         for _ in 0..3 {
-            history.add(&Sample::new(), &[("a", true), ("b", false)], 1);
+            history.add(&TrafficSample::new(), &[("a", true), ("b", false)], 1);
         }
         let p = &history.state().policies["p"];
         assert_eq!(
@@ -160,7 +162,7 @@ mod tests {
         // The busiest policy comes last, when the history is already full.
         let names: Vec<String> = (0..200).map(|n| format!("p{n:03}")).collect();
         for _ in 0..STEPS_MAX * 4 {
-            let sample: Sample<'_> = names
+            let sample: TrafficSample<'_> = names
                 .iter()
                 .zip(1_u64..)
                 .map(|(name, n)| (name.as_str(), [("a", rate(n * n * n))].into()))
@@ -179,7 +181,7 @@ mod tests {
         let mut history = TrafficHistory::default();
         history.add(&[("p", [("a", rate(5))].into())].into(), &[("a", true)], 1);
         for _ in 0..(STEPS_MAX + 1) * 3 {
-            history.add(&Sample::new(), &[("a", true)], 1);
+            history.add(&TrafficSample::new(), &[("a", true)], 1);
         }
         assert!(history.policies.is_empty());
     }

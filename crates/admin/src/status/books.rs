@@ -15,7 +15,7 @@ pub const BUCKETS_MAX: usize = 256;
 
 /// The answer to [`StatusQuery::Books`].
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Drifts {
+pub struct RegionDrifts {
     /// The region's name. A standby in charge answers under the name of the region that it stands in for.
     pub region: String,
     /// The dataset that was read. `None` if the store has failed.
@@ -26,7 +26,7 @@ pub struct Drifts {
 
 /// Asks all regions for the buckets' drifts, and returns the answers that come in time. Each bucket is given
 /// with its policy's id.
-pub async fn everywhere(admin: &Admin, buckets: &[(u32, BucketId)]) -> Vec<Drifts> {
+pub async fn everywhere(admin: &Admin, buckets: &[(u32, BucketId)]) -> Vec<RegionDrifts> {
     let query = StatusQuery::Books {
         buckets: buckets.iter().map(|(policy, bucket)| (*policy, bucket.to_string())).collect(),
     };
@@ -36,14 +36,14 @@ pub async fn everywhere(admin: &Admin, buckets: &[(u32, BucketId)]) -> Vec<Drift
 }
 
 /// Answers another region's query for the drifts of these buckets.
-pub async fn answer(admin: &Admin, buckets: &[(u32, String)]) -> Option<Drifts> {
+pub async fn answer(admin: &Admin, buckets: &[(u32, String)]) -> Option<RegionDrifts> {
     (buckets.len() <= BUCKETS_MAX).then_some(())?;
     let parsed = buckets.iter().map(|(policy, bucket)| Some((*policy, parse_bucket_id(bucket)?)));
     here(admin, &parsed.collect::<Option<Vec<_>>>()?).await
 }
 
 /// Reads the buckets' drifts from this region's store. `None` if this daemon serves no region.
-async fn here(admin: &Admin, buckets: &[(u32, BucketId)]) -> Option<Drifts> {
+async fn here(admin: &Admin, buckets: &[(u32, BucketId)]) -> Option<RegionDrifts> {
     let core = admin.serving_core()?;
     let store = match admin.standby().map(StandbyControl::store) {
         None => admin.store().clone(),
@@ -73,5 +73,5 @@ async fn here(admin: &Admin, buckets: &[(u32, BucketId)]) -> Option<Drifts> {
     let drifts =
         BTreeMap::from_iter(read.into_iter().flatten().map(|(found, read)| (found.bucket, read.drift.0)));
     let tokens = buckets.iter().map(|(_, bucket)| drifts.get(bucket).copied()).collect();
-    Some(Drifts { region, data, tokens })
+    Some(RegionDrifts { region, data, tokens })
 }

@@ -12,7 +12,7 @@ use super::state::describe;
 use crate::Admin;
 use crate::denials::note_demand;
 use crate::hot::update_hot;
-use crate::overview::history::Sample;
+use crate::overview::history::TrafficSample;
 use crate::overview::{OverviewData, STALE_AFTER, now_ms, report};
 use crate::status::region::contact;
 use quorate_clock as clock;
@@ -156,7 +156,7 @@ async fn measure(admin: &Admin, time: Micros) {
     let present: Vec<String> = status.peers.iter().map(|p| p.region.to_string()).collect();
     let OverviewData { own_report, peer_reports, history, .. } = &mut *data;
     peer_reports.retain(|region, _| present.contains(region));
-    let mut sample = Sample::new();
+    let mut sample = TrafficSample::new();
     let fresh = |at: &Instant| at.elapsed() < STALE_AFTER;
     let others = present.iter().map(|region| {
         let report = peer_reports.get(region).filter(|(at, _)| fresh(at)).map(|(_, report)| report);

@@ -1,7 +1,7 @@
 //! Compares the pool's statements of some buckets with what the regions' stores hold.
 
 use crate::Admin;
-use crate::status::books::{self, Drifts};
+use crate::status::books::{self, RegionDrifts};
 use quorate_pool::{Member, MemberPhase, Pool, Statement};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::BucketId;
@@ -14,20 +14,20 @@ const UNREADABLE: &str = "its store cannot tell of them now";
 const LATE: &str = "it gave no answer in time";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Subject {
+pub(super) enum Omitted {
     Region(RegionName),
     Policy(Arc<str>),
 }
 
 /// What one reading of a bucket has found.
 #[derive(Debug)]
-pub(super) struct Check {
+pub(super) struct BucketCheck {
     policy: Arc<str>,
     pub bucket: BucketId,
     /// `None` if the bucket has no books to check.
     pub verdict: Option<AuditVerdict>,
     /// What was left out, and why.
-    pub omissions: Vec<(Subject, &'static str)>,
+    pub omissions: Vec<(Omitted, &'static str)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -43,7 +43,7 @@ impl AuditVerdict {
     }
 }
 
-impl Check {
+impl BucketCheck {
     /// Whether to read the bucket again. The pool's statement is exact at any moment, but a store may be in
     /// the middle of a change, and a region may be too busy to answer.
     pub(super) fn needs_second_reading(&self) -> bool {
@@ -56,22 +56,22 @@ impl Check {
     }
 
     /// Combines this reading with the `second`. A drift counts only if both have found it.
-    pub(super) fn then(&self, mut second: Self) -> Self {
+    pub(super) fn confirmed_by(&self, mut second: Self) -> Self {
         let is_new =
             |verdict: &&mut AuditVerdict| ![Some(Tokens::ZERO), self.drift()].contains(&Some(verdict.drift));
         if let Some(verdict) = second.verdict.as_mut().filter(is_new) {
             verdict.drift = Tokens::ZERO;
             second
                 .omissions
-                .push((Subject::Policy(Arc::clone(&self.policy)), "they changed between two readings"));
+                .push((Omitted::Policy(Arc::clone(&self.policy)), "they changed between two readings"));
         }
         second
     }
 }
 
 /// Checks the `buckets` once. Leaves out those whose window or policy has ended meanwhile.
-pub(super) async fn check(admin: &Admin, buckets: &[BucketId]) -> Vec<Check> {
-    let (asked, mut checks) = sort_out(&admin.raft().pool().read(), buckets);
+pub(super) async fn check(admin: &Admin, buckets: &[BucketId]) -> Vec<BucketCheck> {
+    let (asked, mut checks) = split_by_statement(&admin.raft().pool().read(), buckets);
     if asked.is_empty() {
         return checks;
     }
@@ -94,17 +94,17 @@ pub(super) async fn check(admin: &Admin, buckets: &[BucketId]) -> Vec<Check> {
         let (mut drift, mut omissions) = (Tokens::ZERO, Vec::new());
         if policy.on_store_failure == OnStoreFailure::Local {
             let why = "with `on_store_failure: local`, only the pool is checked and not the stores";
-            omissions.push((Subject::Policy(Arc::clone(&policy.name)), why));
+            omissions.push((Omitted::Policy(Arc::clone(&policy.name)), why));
         } else {
             for (member, drifts) in &stores {
                 match drifts.and_then(|drifts| drifts.get(at).copied().flatten().ok_or(UNREADABLE)) {
                     Ok(found) => drift += Tokens(found) - pool.stated_drift(bucket, member.id),
-                    Err(why) => omissions.push((Subject::Region(Arc::clone(&member.name)), why)),
+                    Err(why) => omissions.push((Omitted::Region(Arc::clone(&member.name)), why)),
                 }
             }
         }
         let (policy, verdict) = (Arc::clone(&policy.name), Some(AuditVerdict { statement, drift }));
-        checks.push(Check { policy, bucket, verdict, omissions });
+        checks.push(BucketCheck { policy, bucket, verdict, omissions });
     }
     checks
 }
@@ -113,7 +113,7 @@ pub(super) async fn check(admin: &Admin, buckets: &[BucketId]) -> Vec<Check> {
 type AuditedBucket = (u32, Arc<Policy>, BucketId);
 
 /// The buckets that have a statement, and the checks of those that have none.
-fn sort_out(pool: &Pool, buckets: &[BucketId]) -> (Vec<AuditedBucket>, Vec<Check>) {
+fn split_by_statement(pool: &Pool, buckets: &[BucketId]) -> (Vec<AuditedBucket>, Vec<BucketCheck>) {
     let policies =
         BTreeMap::from_iter(pool.policies().map(|view| (&*view.policy.name, (view.id, view.policy))));
     let (mut asked, mut without, now) = (Vec::new(), Vec::new(), pool.cluster().time(pool.raft_time()));
@@ -122,8 +122,8 @@ fn sort_out(pool: &Pool, buckets: &[BucketId]) -> (Vec<AuditedBucket>, Vec<Check
         if pool.statement(id, row.bucket).is_some() {
             asked.push((id, Arc::clone(policy), row.bucket));
         } else if now < Some(row.period.window.end) {
-            let omissions = vec![(Subject::Policy(Arc::clone(&policy.name)), why_no_books(policy))];
-            without.push(Check {
+            let omissions = vec![(Omitted::Policy(Arc::clone(&policy.name)), why_no_books(policy))];
+            without.push(BucketCheck {
                 policy: Arc::clone(&policy.name),
                 bucket: row.bucket,
                 verdict: None,
@@ -146,7 +146,7 @@ fn why_no_books(policy: &Policy) -> &'static str {
 fn drifts_of<'a>(
     pool: &Pool,
     member: &Member,
-    answers: &'a [Drifts],
+    answers: &'a [RegionDrifts],
     peers: &[PeerStatus],
 ) -> Result<&'a [Option<i64>], &'static str> {
     // A member that its standby has replaced may answer too.

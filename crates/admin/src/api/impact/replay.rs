@@ -3,7 +3,7 @@
 //! A sample does not say when in its span the requests came. Each uncertainty is resolved in the tenant's
 //! favour, so a limit may deny more than this finds.
 
-use crate::overview::demand::Sample;
+use crate::overview::demand::DemandSample;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::calendar::Window;
 use quorate_quota::limit::{Algorithm, Limit, TokenBucket};
@@ -24,12 +24,12 @@ pub enum ReplayOutcome {
 /// running window, and `window` gives the fixed window at a given age.
 pub fn outcome(
     limit: &Limit,
-    samples: &[Sample],
+    samples: &[DemandSample],
     used: Option<u64>,
     window: impl Fn(Micros) -> Option<Window>,
 ) -> ReplayOutcome {
     let (is_denied, amount, seconds) = match limit {
-        Limit::TokenBucket(bucket) => (empties(bucket, samples), bucket.amount, bucket.per.seconds()),
+        Limit::TokenBucket(bucket) => (empties_bucket(bucket, samples), bucket.amount, bucket.per.seconds()),
         Limit::Quota(quota) => {
             let most = match quota.algorithm {
                 Algorithm::FixedWindow => most_in_a_window(samples, window),
@@ -48,7 +48,7 @@ pub fn outcome(
 }
 
 /// Whether the samples would empty a bucket that starts full.
-fn empties(bucket: &TokenBucket, samples: &[Sample]) -> bool {
+fn empties_bucket(bucket: &TokenBucket, samples: &[DemandSample]) -> bool {
     let (mut lacking, mut age) = (Tokens::ZERO, Micros::ZERO);
     samples.iter().any(|sample| {
         let refilled = bucket.rate().during((age - sample.age).or_zero());
@@ -57,7 +57,7 @@ fn empties(bucket: &TokenBucket, samples: &[Sample]) -> bool {
     })
 }
 
-fn most_in_a_window(samples: &[Sample], window: impl Fn(Micros) -> Option<Window>) -> Tokens {
+fn most_in_a_window(samples: &[DemandSample], window: impl Fn(Micros) -> Option<Window>) -> Tokens {
     let placed = samples.iter().filter_map(|sample| {
         let of_end = window(sample.age)?;
         (window(sample.age + sample.span)? == of_end).then_some((of_end, sample.tokens))
@@ -68,7 +68,7 @@ fn most_in_a_window(samples: &[Sample], window: impl Fn(Micros) -> Option<Window
 }
 
 /// The most tokens requested within any interval of this `length`.
-fn most_within(samples: &[Sample], length: Micros) -> Tokens {
+fn most_within(samples: &[DemandSample], length: Micros) -> Tokens {
     let (mut first, mut sum, mut most) = (0, Tokens::ZERO, Tokens::ZERO);
     for (at, last) in samples.iter().enumerate() {
         sum += last.tokens;
@@ -82,7 +82,7 @@ fn most_within(samples: &[Sample], length: Micros) -> Tokens {
 }
 
 /// Whether the average demand since the first sample exceeds `amount` per this many `seconds`.
-fn outpaces(samples: &[Sample], amount: u64, seconds: i64) -> bool {
+fn outpaces(samples: &[DemandSample], amount: u64, seconds: i64) -> bool {
     let Some((first, later)) = samples.split_first() else { return false };
     let tokens: Tokens = later.iter().map(|sample| sample.tokens).sum();
     // Tokens and times are both in millionths.
@@ -100,7 +100,7 @@ mod tests {
 
     /// The outcome of these tokens in each of the last seconds. A minute began 30.5 s ago.
     fn of(limit: &Limit, each_second: &[i64], used: Option<u64>) -> ReplayOutcome {
-        let sample = |(tokens, age): (&i64, i64)| Sample {
+        let sample = |(tokens, age): (&i64, i64)| DemandSample {
             age: Micros::seconds(age),
             span: Micros::seconds(1),
             tokens: Tokens::whole(*tokens),

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 const GAPS_WITHIN: Micros = Micros::seconds(90 * 86_400);
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Listed {
+struct ListedGap {
     region: String,
     policies: Vec<String>,
     is_open: bool,
@@ -35,14 +35,14 @@ pub(super) fn list(
         GapPolicies::Only(only) => only.iter().map(ToString::to_string).collect(),
         all_but => names.iter().filter(|name| all_but.contains(name)).cloned().collect(),
     };
-    let mut all = Vec::from_iter(gaps.all().map(|gap| Listed {
+    let mut all = Vec::from_iter(gaps.all().map(|gap| ListedGap {
         region: gap.region.to_string(),
         policies: named(&gap.policies),
         is_open: gap.is_open(),
         start: gap.start,
         end: gap.end().unwrap_or(now.max(gap.start)),
     }));
-    all.extend(usage.gaps().into_iter().map(|loss| Listed {
+    all.extend(usage.gaps().into_iter().map(|loss| ListedGap {
         region: loss.region.to_string(),
         policies: named(&GapPolicies::AllBut(BTreeSet::new())),
         is_open: false,
@@ -60,7 +60,7 @@ pub(super) fn list(
     let from = span.from.unwrap_or(now - GAPS_WITHIN);
     all.retain(|gap| (gap.is_open || from <= gap.end) && span.to.is_none_or(|to| gap.start < to));
     all.sort_by_key(|gap| gap.start);
-    let state = |Listed { region, policies, is_open, start, end }| UsageGap {
+    let state = |ListedGap { region, policies, is_open, start, end }| UsageGap {
         region,
         from: start.is_positive().then(|| time_text(start)),
         to: time_text(end),

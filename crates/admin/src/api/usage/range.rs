@@ -7,7 +7,7 @@ use quorate_server::admin::UsageQuery;
 
 /// The rule by which a time range selects windows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Rule {
+pub enum WindowRule {
     /// Selects the windows that end in the range. Adjacent ranges then share no window, and a past range has
     /// only ended windows.
     #[default]
@@ -16,7 +16,7 @@ pub enum Rule {
     Overlap,
 }
 
-impl Rule {
+impl WindowRule {
     pub fn named(name: &str) -> Option<Self> {
         match name {
             "end" => Some(Self::End),
@@ -51,7 +51,7 @@ mod tests {
     const MONTHS: [&str; 5] = ["2026-10-01", "2026-11-01", "2026-12-01", "2027-01-01", "2027-02-01"];
 
     /// The first days of the months whose export has this `window`.
-    fn exports(rule: Rule, window: Window, zone: Option<&Zone>) -> Vec<&'static str> {
+    fn exports(rule: WindowRule, window: Window, zone: Option<&Zone>) -> Vec<&'static str> {
         let has = |month: &&[&str]| {
             let (from, to) = (time(month[0]).ok(), time(month[1]).ok());
             rule.selects(
@@ -66,9 +66,9 @@ mod tests {
     #[test]
     fn an_anchored_month_is_in_one_export_unless_overlap_is_asked_for() {
         let window = Window { start: time("2026-11-17").unwrap(), end: time("2026-12-17").unwrap() };
-        assert_eq!(exports(Rule::default(), window, None), ["2026-12-01"]);
-        assert_eq!(exports(Rule::Start, window, None), ["2026-11-01"]);
-        assert_eq!(exports(Rule::Overlap, window, None), ["2026-11-01", "2026-12-01"]);
+        assert_eq!(exports(WindowRule::default(), window, None), ["2026-12-01"]);
+        assert_eq!(exports(WindowRule::Start, window, None), ["2026-11-01"]);
+        assert_eq!(exports(WindowRule::Overlap, window, None), ["2026-11-01", "2026-12-01"]);
     }
 
     #[test]
@@ -76,7 +76,7 @@ mod tests {
         for hours in [-11, -5, 0, 1, 14] {
             let zone = Zone::new("fixed", hours * 3_600, Vec::new());
             let window = zone.window_at(Period::Calendar(Unit::Month), time("2026-12-15").unwrap());
-            for rule in [Rule::End, Rule::Start, Rule::Overlap] {
+            for rule in [WindowRule::End, WindowRule::Start, WindowRule::Overlap] {
                 assert_eq!(exports(rule, window, Some(&zone)), ["2026-12-01"], "{hours}: {rule:?}");
             }
         }
@@ -84,6 +84,6 @@ mod tests {
 
     #[test]
     fn the_total_of_credit_is_in_no_month() {
-        assert_eq!(exports(Rule::default(), Period::Never.window_at(Micros::ZERO), None), [""; 0]);
+        assert_eq!(exports(WindowRule::default(), Period::Never.window_at(Micros::ZERO), None), [""; 0]);
     }
 }
