@@ -11,11 +11,14 @@ mod history;
 mod hour;
 
 pub use erasure::was_just_erased;
-pub use history::{DenialHistory, KEPT_MINUTES, RANKED_MINUTES, Span, Spans, Total, split};
+pub use history::{
+    CustomerDenialTotal, DenialHistory, DenialSpan, DenialSpans, KEPT_MINUTES, RANKED_MINUTES,
+    hour_and_minute,
+};
 pub use hour::MINUTES;
 
 use crate::Admin;
-use buckets::{Archive, NewDenials, Peaks};
+use buckets::{BucketArchive, NewDenials, Peaks};
 use quorate_limiter::denial_log::{Minute, Tally};
 use quorate_limiter::meter::MeterReading;
 use quorate_quota::amount::Micros;
@@ -33,12 +36,12 @@ const SAVE_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after a write that failed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a reader waits for the history, and a stopping member for its disk.
-const PATIENCE: Duration = Duration::from_secs(2);
+const WAIT_MAX: Duration = Duration::from_secs(2);
 
 pub struct Denials {
     /// Stays locked until it has been read from the disk.
     history: Arc<Mutex<DenialHistory>>,
-    buckets: Arc<Mutex<Archive>>,
+    buckets: Arc<Mutex<BucketArchive>>,
     peaks: std::sync::Mutex<Peaks>,
 }
 
@@ -49,7 +52,7 @@ impl Denials {
         if let Ok(mut unread) = Arc::clone(&history).try_lock_owned() {
             spawn_blocking(move || *unread = files::load(&folder));
         }
-        let buckets = Arc::new(Mutex::new(Archive::new(data_dir.join(BUCKETS_FOLDER))));
+        let buckets = Arc::new(Mutex::new(BucketArchive::new(data_dir.join(BUCKETS_FOLDER))));
         Self { history, buckets, peaks: Default::default() }
     }
 
@@ -68,10 +71,10 @@ pub fn note_demand(admin: &Admin, reading: &MeterReading, span: Micros) {
 /// Like [`read`], for the denials by bucket.
 pub async fn read_buckets<T: Send + 'static>(
     admin: &Admin,
-    reader: impl FnOnce(&Archive) -> T + Send + 'static,
+    reader: impl FnOnce(&BucketArchive) -> T + Send + 'static,
 ) -> Option<T> {
-    let archive = timeout(PATIENCE, lock_buckets(admin)).await.ok()?;
-    update_buckets(admin, archive, bucket_news(admin), |archive| reader(archive)).await
+    let archive = timeout(WAIT_MAX, lock_buckets(admin)).await.ok()?;
+    update_buckets(admin, archive, new_bucket_denials(admin), |archive| reader(archive)).await
 }
 
 /// Calls `reader` with the history of all denials until now. `None` if the history is busy for too long.
@@ -79,7 +82,7 @@ pub async fn read<T: Send + 'static>(
     admin: &Admin,
     reader: impl FnOnce(&DenialHistory) -> T + Send + 'static,
 ) -> Option<T> {
-    let history = timeout(PATIENCE, lock(admin)).await.ok()?;
+    let history = timeout(WAIT_MAX, lock(admin)).await.ok()?;
     update(admin, history, new_counts(admin), |history| reader(history)).await
 }
 
@@ -94,7 +97,7 @@ pub async fn save_denials(admin: Arc<Admin>, mut stopping: watch::Receiver<bool>
         };
         let too_late = async {
             drop(stopping.wait_for(|stop| *stop).await);
-            sleep(PATIENCE).await;
+            sleep(WAIT_MAX).await;
         };
         let failure = tokio::select! {
             failure = async {
@@ -127,13 +130,13 @@ async fn save(admin: &Admin) -> Option<std::io::Error> {
 }
 
 async fn save_buckets(admin: &Admin, is_stopping: bool) -> Option<std::io::Error> {
-    let (archive, news, now) = (lock_buckets(admin).await, bucket_news(admin), minute(admin));
-    if news.is_empty() && !archive.is_due(now, is_stopping) {
+    let (archive, new_denials, now) = (lock_buckets(admin).await, new_bucket_denials(admin), minute(admin));
+    if new_denials.is_empty() && !archive.is_due(now, is_stopping) {
         return None;
     }
     let save =
-        move |archive: &mut Archive| archive.is_due(now, is_stopping).then(|| archive.save(now))?.err();
-    update_buckets(admin, archive, news, save).await?
+        move |archive: &mut BucketArchive| archive.is_due(now, is_stopping).then(|| archive.save(now))?.err();
+    update_buckets(admin, archive, new_denials, save).await?
 }
 
 /// The current minute on the steady clock, because a step of the wall clock must not expire the history.
@@ -145,7 +148,7 @@ async fn lock(admin: &Admin) -> OwnedMutexGuard<DenialHistory> {
     Arc::clone(&admin.denials.history).lock_owned().await
 }
 
-async fn lock_buckets(admin: &Admin) -> OwnedMutexGuard<Archive> {
+async fn lock_buckets(admin: &Admin) -> OwnedMutexGuard<BucketArchive> {
     Arc::clone(&admin.denials.buckets).lock_owned().await
 }
 
@@ -155,7 +158,7 @@ fn new_counts(admin: &Admin) -> Vec<Tally> {
     admin.serving_core().map(|core| core.denial_log().drain()).unwrap_or_default()
 }
 
-fn bucket_news(admin: &Admin) -> NewDenials {
+fn new_bucket_denials(admin: &Admin) -> NewDenials {
     let denials = admin.serving_core().map(|core| core.bucket_denials().take()).unwrap_or_default();
     NewDenials { denials, peaks: admin.denials.peaks().take() }
 }
@@ -163,14 +166,14 @@ fn bucket_news(admin: &Admin) -> NewDenials {
 /// Like [`update`], for the denials by bucket.
 async fn update_buckets<T: Send + 'static>(
     admin: &Admin,
-    mut archive: OwnedMutexGuard<Archive>,
-    news: NewDenials,
-    then: impl FnOnce(&mut Archive) -> T + Send + 'static,
+    mut archive: OwnedMutexGuard<BucketArchive>,
+    new_denials: NewDenials,
+    then: impl FnOnce(&mut BucketArchive) -> T + Send + 'static,
 ) -> Option<T> {
     let now = minute(admin);
     let erased = erasure::recent(admin.raft().pool().read().erasures(), now).collect();
     let work = move || {
-        archive.add(news, &erased, now);
+        archive.add(new_denials, &erased, now);
         then(&mut archive)
     };
     spawn_blocking(work).await.ok()

@@ -54,7 +54,7 @@ pub(super) async fn gather(admin: &Admin, given: &str, stored: &str, range: Time
     });
     let ((denials, incomplete), balances) =
         tokio::join!(denials::everywhere(admin, id, range), join_all(balances));
-    let from = Some(denials::text(denials::minutes_of(range).start));
+    let from = Some(denials::minute_text(denials::minutes_of(range).start));
     let denied_requests = DenialCount::requests(&denials);
     CustomerActivity {
         registered,

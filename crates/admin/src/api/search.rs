@@ -1,6 +1,6 @@
 //! Finds customers by a part of their name, and ranks them. Free users are known by their usage or denials.
 
-use crate::denials::Total;
+use crate::denials::CustomerDenialTotal;
 use quorate_pool::{Usage, UsageRow};
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::{CustomerId, CustomerTerms, Customers, Plan};
@@ -19,7 +19,7 @@ pub(super) struct CustomerDirectory {
     /// The policies with a `customer_key`, by name.
     pub policies: BTreeMap<Arc<str>, Arc<Policy>>,
     /// The denials of the last 24 hours, by customer's id.
-    pub denied: HashMap<u64, Total>,
+    pub denied: HashMap<u64, CustomerDenialTotal>,
     pub now: Micros,
 }
 

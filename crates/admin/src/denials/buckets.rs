@@ -9,11 +9,11 @@ mod peaks;
 mod search;
 
 pub use peaks::{Peaks, allowance};
-pub use search::{Denied, RegionMatches, Series};
+pub use search::{DeniedBucket, PeakSeries, RegionBucketDenials};
 
 use super::files;
-use super::history::{HourNumber, KEPT_MINUTES, split};
-use hour::Hour;
+use super::history::{HourNumber, KEPT_MINUTES, hour_and_minute};
+use hour::BucketHour;
 use peaks::{Peak, PeakKey};
 use quorate_limiter::bucket_denials::{BucketDenialCause, CauseCount};
 use quorate_limiter::denial_log::Minute;
@@ -31,7 +31,7 @@ use tokio::time::Instant;
 const SAVED_BYTES_PER_SECOND: u64 = 16 << 10;
 const PEAKS_SAVED_AFTER: Duration = Duration::from_secs(60);
 
-/// The denials and peaks since the last [`Archive::add`].
+/// The denials and peaks since the last [`BucketArchive::add`].
 #[derive(Debug, Default)]
 pub struct NewDenials {
     pub denials: Vec<(BucketDenialCause, CauseCount)>,
@@ -39,16 +39,16 @@ pub struct NewDenials {
 }
 
 #[derive(Debug)]
-pub struct Archive {
+pub struct BucketArchive {
     folder: PathBuf,
-    hours: BTreeMap<HourNumber, Hour>,
+    hours: BTreeMap<HourNumber, BucketHour>,
     /// The hours with unsaved changes. `save_at` says when they are due to be saved.
     unsaved: BTreeSet<HourNumber>,
     save_at: Option<Instant>,
     /// The earliest time for the next save of new denials.
     next_save_at: Instant,
     /// The hour in which old files were last removed.
-    tidied_in: Option<HourNumber>,
+    pruned_in: Option<HourNumber>,
 }
 
 impl NewDenials {
@@ -57,22 +57,25 @@ impl NewDenials {
     }
 }
 
-impl Archive {
+impl BucketArchive {
     pub fn new(folder: PathBuf) -> Self {
-        let (hours, unsaved, save_at, tidied_in) = Default::default();
-        Self { folder, hours, unsaved, save_at, next_save_at: Instant::now(), tidied_in }
+        let (hours, unsaved, save_at, pruned_in) = Default::default();
+        Self { folder, hours, unsaved, save_at, next_save_at: Instant::now(), pruned_in }
     }
 
-    /// Adds the `news`, without the names that were lately `erased`: replicas may report their denials late.
-    pub fn add(&mut self, news: NewDenials, erased: &ErasedNames, now: Minute) {
-        if news.is_empty() {
+    /// Adds the `new_denials`, without the names that were lately `erased`: replicas may report their denials late.
+    pub fn add(&mut self, new_denials: NewDenials, erased: &ErasedNames, now: Minute) {
+        if new_denials.is_empty() {
             return;
         }
-        let due =
-            if news.denials.is_empty() { Instant::now() + PEAKS_SAVED_AFTER } else { self.next_save_at };
+        let due = if new_denials.denials.is_empty() {
+            Instant::now() + PEAKS_SAVED_AFTER
+        } else {
+            self.next_save_at
+        };
         self.save_at = Some(self.save_at.map_or(due, |at| at.min(due)));
-        let (number, minute) = split(now);
-        let mut more = Hour::of(news, minute);
+        let (number, minute) = hour_and_minute(now);
+        let mut more = BucketHour::of(new_denials, minute);
         more.erase(erased);
         if !self.hours.contains_key(&number) {
             self.hours.insert(number, self.read(number).into_owned());
@@ -84,15 +87,15 @@ impl Archive {
     /// Whether [`Self::save`] is due. While the daemon stops, any unsaved change makes it due.
     pub fn is_due(&self, now: Minute, is_stopping: bool) -> bool {
         self.save_at.is_some_and(|at| is_stopping || at <= Instant::now())
-            || self.tidied_in != Some(split(now).0)
+            || self.pruned_in != Some(hour_and_minute(now).0)
     }
 
     /// Writes the hours that have changed, and removes those that are too old.
     pub fn save(&mut self, now: Minute) -> io::Result<()> {
-        let (running, oldest) = (split(now).0, split(now.plus(-KEPT_MINUTES)).0);
+        let (running, oldest) = (hour_and_minute(now).0, hour_and_minute(now.plus(-KEPT_MINUTES)).0);
         self.hours.retain(|number, _| *number >= oldest);
         self.hours.iter_mut().filter(|(number, _)| **number != running).for_each(|(_, hour)| hour.fit_file());
-        if self.tidied_in.replace(running) != Some(running) {
+        if self.pruned_in.replace(running) != Some(running) {
             let old = files::numbers(&self.folder).filter(|number| *number < oldest);
             Vec::from_iter(old).into_iter().try_for_each(|number| files::remove(&self.folder, number))?;
         }
@@ -129,24 +132,25 @@ impl Archive {
         numbers.any(|number| self.read(number).has(names))
     }
 
-    pub fn search(&self, selection: &DenialSelection) -> RegionMatches {
+    pub fn search(&self, selection: &DenialSelection) -> RegionBucketDenials {
         let (first, last) = selection.hours;
-        let numbers = (first..=last).take(split(Minute(KEPT_MINUTES)).0 as usize + 3);
+        let numbers = (first..=last).take(hour_and_minute(Minute(KEPT_MINUTES)).0 as usize + 3);
         search::search(numbers.map(|number| (number, self.read(number))), selection)
     }
 
-    fn read(&self, number: HourNumber) -> Cow<'_, Hour> {
+    fn read(&self, number: HourNumber) -> Cow<'_, BucketHour> {
         if let Some(hour) = self.hours.get(&number) {
             return Cow::Borrowed(hour);
         }
         let read = files::read_whole(&self.folder, number);
-        let hour =
-            read.ok().and_then(|bytes| bytes.map_or(Some(Hour::default()), |bytes| Hour::decode(&bytes)));
-        Cow::Owned(hour.unwrap_or_else(Hour::damaged))
+        let hour = read
+            .ok()
+            .and_then(|bytes| bytes.map_or(Some(BucketHour::default()), |bytes| BucketHour::decode(&bytes)));
+        Cow::Owned(hour.unwrap_or_else(BucketHour::damaged))
     }
 
     /// Writes an hour's file, and returns its size.
-    fn write(&self, number: HourNumber, mut hour: Hour) -> io::Result<usize> {
+    fn write(&self, number: HourNumber, mut hour: BucketHour) -> io::Result<usize> {
         hour.hide_values();
         hour.fit_file();
         let bytes = hour.encode();

@@ -1,6 +1,8 @@
 //! Drops the denials of erased customers, also of those that were erased while this member was down.
 
-use super::{FOLDER, bucket_news, lock, lock_buckets, minute, new_counts, save, update, update_buckets};
+use super::{
+    FOLDER, lock, lock_buckets, minute, new_bucket_denials, new_counts, save, update, update_buckets,
+};
 use crate::Admin;
 use quorate_limiter::denial_log::{Minute, Tally};
 use quorate_os::durable;
@@ -42,7 +44,8 @@ impl Eraser {
             tokio::time::sleep(HANDED_OVER_WITHIN).await;
         }
         let (archive, erased) = (lock_buckets(admin).await, names.clone());
-        let erase = update_buckets(admin, archive, bucket_news(admin), move |archive| archive.erase(&erased));
+        let erase =
+            update_buckets(admin, archive, new_bucket_denials(admin), move |archive| archive.erase(&erased));
         if let Err(error) = erase.await? {
             return Some(error);
         }

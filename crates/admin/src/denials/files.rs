@@ -1,11 +1,11 @@
 //! The history of denials on disk: a file for each hour, named by the hour's number.
 //!
 //! A file is a series of frames, which add up to the hour. A frame is a length, a CRC-32 and an encoded
-//! [`Hour`]. Damage costs the rest of one file. Appends are not synced, because the log needs the disk more.
+//! [`CustomerHour`]. Damage costs the rest of one file. Appends are not synced, because the log needs the disk more.
 //! The files of the denials by bucket have one frame each.
 
 use super::history::{DenialHistory, HourFileChange, HourNumber};
-use super::hour::Hour;
+use super::hour::CustomerHour;
 use quorate_os::durable;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -60,12 +60,12 @@ fn read_into(path: &Path, bytes: &mut Vec<u8>) -> io::Result<usize> {
 }
 
 /// Reads an hour's file. Also returns whether the file is exactly one undamaged frame.
-fn read(path: &Path) -> (Hour, bool) {
+fn read(path: &Path) -> (CustomerHour, bool) {
     let mut bytes = Vec::new();
     let is_read = read_into(path, &mut bytes).is_ok();
-    let (mut hour, mut rest, mut frames) = (Hour::default(), &bytes[..], 0);
+    let (mut hour, mut rest, mut frames) = (CustomerHour::default(), &bytes[..], 0);
     while let Some((frame, after)) = unframed(rest)
-        && let Some(more) = Hour::decode(frame)
+        && let Some(more) = CustomerHour::decode(frame)
     {
         hour.append(&more);
         (rest, frames) = (after, frames + 1);
@@ -74,7 +74,7 @@ fn read(path: &Path) -> (Hour, bool) {
     let is_sound = is_read && rest.is_empty() && frames > 0;
     if !is_sound {
         quorate_logging::warn!(file = %path.display(), "a file of denials is damaged; that hour is marked as incomplete");
-        hour.parts.iter_mut().for_each(|part| part.lose(u64::MAX));
+        hour.parts.iter_mut().for_each(|part| part.mark_lost(u64::MAX));
     }
     (hour, is_sound && frames == 1)
 }

@@ -4,7 +4,7 @@
 //! closed hours share one. When that is full, the oldest hours first merge their minutes, and only then do
 //! the largest hours lose counts. So a flood costs only the hours in which it lasts.
 
-use super::hour::{Group, Hour, HourCount, MINUTE_COUNTS_MAX, MINUTES, NAMES_MAX, minutes};
+use super::hour::{CountGroup, CustomerHour, HourCount, MINUTE_COUNTS_MAX, MINUTES, NAMES_MAX, minutes};
 use quorate_limiter::denial_log::{Detail, Minute, Refused, Tally};
 use quorate_quota::customers::{CustomerId, Customers, NAME_BYTES_MAX};
 use quorate_quota::verdict::Reason;
@@ -40,11 +40,11 @@ pub type HourNumber = i64;
 /// minutes up to and with the last, the policy's id, the reason, the number of requests and their detail.
 /// Peers send the detail separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Span(pub Minute, pub u32, pub u32, pub Reason, pub u64, #[serde(skip)] pub Detail);
+pub struct DenialSpan(pub Minute, pub u32, pub u32, pub Reason, pub u64, #[serde(skip)] pub Detail);
 
 /// One name's denials in the ranking.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Total {
+pub struct CustomerDenialTotal {
     /// The denials by the name's own limits. One request may have several.
     pub denials: u64,
     /// The name's requests that any limit has denied.
@@ -55,14 +55,14 @@ pub struct Total {
 
 /// One name's denials in one region.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Spans {
+pub struct DenialSpans {
     /// Newest first.
-    pub counts: Vec<Span>,
+    pub counts: Vec<DenialSpan>,
     /// True if counts may be missing, because they found no room or were in a damaged file.
     pub is_incomplete: bool,
 }
 
-/// What to do with an hour's file. The bytes are an encoded [`Hour`].
+/// What to do with an hour's file. The bytes are an encoded [`CustomerHour`].
 #[derive(Debug)]
 pub enum HourFileChange {
     Append(Vec<u8>),
@@ -75,31 +75,31 @@ pub struct DenialHistory {
     hours: BTreeMap<HourNumber, KeptHour>,
     /// The hours whose files are out of date.
     changed: BTreeSet<HourNumber>,
-    tidied_at: Option<Minute>,
+    pruned_at: Option<Minute>,
 }
 
 #[derive(Debug, Default)]
 struct KeptHour {
-    hour: Hour,
+    hour: CustomerHour,
     /// What was added since the file was last written.
-    unsaved: Hour,
+    unsaved: CustomerHour,
     /// How many more bytes may be appended to the file. With 0, the next change replaces it.
     room: usize,
-    has_appendix: bool,
+    has_appended_frames: bool,
 }
 
 impl DenialHistory {
     /// Adds an hour that was read from its file. The file will be rewritten unless it `is_compact`.
-    pub fn restore(&mut self, number: HourNumber, hour: Hour, is_compact: bool) {
+    pub fn restore(&mut self, number: HourNumber, hour: CustomerHour, is_compact: bool) {
         self.hours.insert(number, KeptHour { hour, ..KeptHour::default() });
         self.changed.extend((!is_compact).then_some(number));
     }
 
     /// Adds new counts, and drops or merges old ones once a minute.
     pub fn add(&mut self, tallies: Vec<Tally>, customer_map: &Customers, now: Minute) {
-        let mut additions = BTreeMap::<HourNumber, Hour>::new();
+        let mut additions = BTreeMap::<HourNumber, CustomerHour>::new();
         for Tally { minute, by_cause, names, refused } in tallies {
-            let (number, at) = split(minute);
+            let (number, at) = hour_and_minute(minute);
             let more = additions.entry(number).or_default();
             more.revision = Some(customer_map.revision());
             more.names.extend(names);
@@ -109,15 +109,15 @@ impl DenialHistory {
                 more.parts[usize::from(customer_map.get(customer).is_none())].push(count);
             }
             for (part, from) in more.parts.iter_mut().zip([Refused::Anybody, Refused::Strangers]) {
-                part.lose(if refused >= from { minutes(at, at) } else { 0 });
+                part.mark_lost(if refused >= from { minutes(at, at) } else { 0 });
             }
         }
         for (number, mut more) in additions {
             let kept = self.hours.entry(number).or_default();
             // The names stay until it is known how often each was denied in the whole hour.
-            more.parts.iter_mut().for_each(Group::sort);
+            more.parts.iter_mut().for_each(CountGroup::sort);
             for ((part, more), room) in kept.hour.parts.iter().zip(&mut more.parts).zip(MINUTE_COUNTS_MAX) {
-                part.make_fit(more, room);
+                part.drop_excess_of(more, room);
             }
             kept.hour.append(&more);
             kept.hour.sort();
@@ -126,41 +126,41 @@ impl DenialHistory {
             kept.unsaved.sort();
             self.changed.insert(number);
         }
-        if self.tidied_at.replace(now) != Some(now) {
-            self.tidy(now, CLOSED_COUNTS_MAX);
+        if self.pruned_at.replace(now) != Some(now) {
+            self.prune(now, CLOSED_COUNTS_MAX);
         }
     }
 
     /// Drops the hours that are too old, and shrinks the closed hours to at most `rooms` counts.
-    fn tidy(&mut self, now: Minute, rooms: [usize; 2]) {
-        let kept = self.hours.split_off(&split(now.plus(-KEPT_MINUTES)).0);
+    fn prune(&mut self, now: Minute, rooms: [usize; 2]) {
+        let kept = self.hours.split_off(&hour_and_minute(now.plus(-KEPT_MINUTES)).0);
         self.changed.extend(std::mem::replace(&mut self.hours, kept).into_keys());
         // A replica's clock may be a little ahead.
-        let open = split(now.plus(-HOUR)).0..=split(now.plus(1)).0;
+        let open = hour_and_minute(now.plus(-HOUR)).0..=hour_and_minute(now.plus(1)).0;
         let mut closed: Vec<_> = self.hours.iter_mut().filter(|(number, _)| !open.contains(number)).collect();
-        let ranked_from = split(now.plus(-RANKED_MINUTES)).0;
+        let ranked_from = hour_and_minute(now.plus(-RANKED_MINUTES)).0;
         for (number, kept) in &mut closed {
             if **number < ranked_from && !std::mem::take(&mut kept.hour.names).is_empty() {
                 self.changed.insert(**number);
             }
-            kept.hour.parts.iter_mut().for_each(Group::shrink);
+            kept.hour.parts.iter_mut().for_each(CountGroup::shrink);
             kept.room = 0;
-            self.changed.extend(kept.has_appendix.then_some(**number));
+            self.changed.extend(kept.has_appended_frames.then_some(**number));
         }
         for (index, room) in rooms.into_iter().enumerate() {
             let mut size: usize = closed.iter().map(|(_, kept)| kept.hour.parts[index].size()).sum();
-            let mut unfolded = 0..closed.len();
+            let mut unmerged = 0..closed.len();
             while size > room {
                 let (oldest, size_of) =
-                    (unfolded.next(), |at: &usize| closed[*at].1.hour.parts[index].size());
+                    (unmerged.next(), |at: &usize| closed[*at].1.hour.parts[index].size());
                 let Some(at) = oldest.or_else(|| (0..closed.len()).max_by_key(size_of)) else { break };
                 let (number, kept) = &mut closed[at];
                 let part = &mut kept.hour.parts[index];
                 let before = part.size();
                 if oldest.is_some() {
-                    part.fold()
+                    part.merge_minutes()
                 } else {
-                    part.cut()
+                    part.drop_smallest()
                 }
                 size -= before - part.size();
                 self.changed.extend((part.size() < before).then_some(**number));
@@ -173,7 +173,7 @@ impl DenialHistory {
         for (number, kept) in &mut self.hours {
             kept.unsaved.erase(&is_erased);
             // What was appended to a file may have a name that the hour has dropped since.
-            if kept.hour.erase(&is_erased) || kept.has_appendix {
+            if kept.hour.erase(&is_erased) || kept.has_appended_frames {
                 kept.room = 0;
                 self.changed.insert(*number);
             }
@@ -182,7 +182,7 @@ impl DenialHistory {
 
     /// Whether the disk has everything, and nothing is due to be tidied.
     pub fn is_saved(&self, now: Minute) -> bool {
-        self.changed.is_empty() && self.tidied_at == Some(now)
+        self.changed.is_empty() && self.pruned_at == Some(now)
     }
 
     /// Takes the changes that bring the files up to date.
@@ -200,14 +200,14 @@ impl DenialHistory {
     }
 
     /// A name's denials in these minutes. `revision` is that of its entry among the customers, if it has one.
-    pub fn of(&self, customer: CustomerId, revision: Option<u64>, within: &Range<Minute>) -> Spans {
-        let mut found = Spans::default();
+    pub fn of(&self, customer: CustomerId, revision: Option<u64>, within: &Range<Minute>) -> DenialSpans {
+        let mut found = DenialSpans::default();
         for (start, wanted, hour) in self.hours_in(within) {
             let counts = hour.parts.iter().flat_map(|part| part.of(customer));
             found.counts.extend(counts.filter(|count| minutes(count.first, count.last) & wanted != 0).map(
                 |&HourCount { policy, reason, first, last, requests, detail, .. }| {
                     let length = u32::from(last.saturating_sub(first)) + 1;
-                    Span(start.plus(first.into()), length, policy, reason, requests.into(), detail)
+                    DenialSpan(start.plus(first.into()), length, policy, reason, requests.into(), detail)
                 },
             ));
             let was_customer = revision.is_some_and(|revision| Some(revision) <= hour.revision);
@@ -219,8 +219,8 @@ impl DenialHistory {
     }
 
     /// The number of denials of each name in these minutes.
-    pub fn totals(&self, within: &Range<Minute>) -> HashMap<u64, Total> {
-        let mut totals = HashMap::<u64, Total>::new();
+    pub fn totals(&self, within: &Range<Minute>) -> HashMap<u64, CustomerDenialTotal> {
+        let mut totals = HashMap::<u64, CustomerDenialTotal>::new();
         for (_, wanted, hour) in self.hours_in(within) {
             let counts = hour.parts.iter().flat_map(|part| part.counts());
             for count in counts.filter(|count| minutes(count.first, count.last) & wanted != 0) {
@@ -236,7 +236,7 @@ impl DenialHistory {
     }
 
     /// Each hour with its first minute, and a bit mask of its minutes that are `within` the range.
-    fn hours_in(&self, within: &Range<Minute>) -> impl Iterator<Item = (Minute, u64, &Hour)> {
+    fn hours_in(&self, within: &Range<Minute>) -> impl Iterator<Item = (Minute, u64, &CustomerHour)> {
         self.hours.iter().filter_map(move |(number, kept)| {
             let start = Minute(number.saturating_mul(HOUR));
             let wanted = (0..MINUTES).filter(|at| within.contains(&start.plus((*at).into())));
@@ -250,7 +250,7 @@ impl KeptHour {
     fn take_change(&mut self) -> HourFileChange {
         let more = std::mem::take(&mut self.unsaved).encode();
         let left = self.room.checked_sub(more.len() + super::files::HEAD_BYTES);
-        self.has_appendix = left.is_some();
+        self.has_appended_frames = left.is_some();
         if let Some(left) = left {
             self.room = left;
             return HourFileChange::Append(more);
@@ -261,17 +261,18 @@ impl KeptHour {
     }
 }
 
-impl Spans {
+impl DenialSpans {
     /// Joins the counts of each hour, or else of each day, until there are at most `most`.
     pub fn coarsened(mut self, most: usize) -> Self {
         for width in [HOUR, DAY] {
             if self.counts.len() <= most {
                 break;
             }
-            let mut joined = BTreeMap::<_, Span>::new();
-            for span @ Span(first, length, policy, reason, requests, detail) in self.counts.into_iter().rev()
+            let mut joined = BTreeMap::<_, DenialSpan>::new();
+            for span @ DenialSpan(first, length, policy, reason, requests, detail) in
+                self.counts.into_iter().rev()
             {
-                let extend = |sum: &mut Span| {
+                let extend = |sum: &mut DenialSpan| {
                     let reach = u32::try_from(first.0 - sum.0.0).unwrap_or(0) + length;
                     (sum.1, sum.4) = (sum.1.max(reach), sum.4.saturating_add(requests));
                     sum.5.absorb(&detail);
@@ -292,7 +293,7 @@ impl Spans {
 }
 
 /// The hour, and the minute within it.
-pub fn split(minute: Minute) -> (HourNumber, u8) {
+pub fn hour_and_minute(minute: Minute) -> (HourNumber, u8) {
     (minute.0.div_euclid(HOUR), minute.0.rem_euclid(HOUR).try_into().unwrap_or(0))
 }
 

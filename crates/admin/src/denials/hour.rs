@@ -21,7 +21,7 @@ pub struct HourCount {
     pub customer: CustomerId,
     pub policy: u32,
     pub reason: Reason,
-    /// The first and the last minute of the hour with such a denial. They differ only after [`Group::fold`].
+    /// The first and the last minute of the hour with such a denial. They differ only after [`CountGroup::merge_minutes`].
     pub first: u8,
     pub last: u8,
     pub requests: u32,
@@ -32,7 +32,7 @@ pub struct HourCount {
 
 /// The denials of the customers, or those of the free users. This is a stored format, so it must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Group {
+pub struct CountGroup {
     /// Sorted by [`HourCount::key`], which is unique.
     counts: Vec<HourCount>,
     /// A bit for each minute of which counts are missing.
@@ -41,9 +41,9 @@ pub struct Group {
 
 /// An hour's denials, or an addition to them. This is a stored format, so it must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hour {
+pub struct CustomerHour {
     /// The denials of customers, and those of free users.
-    pub parts: [Group; 2],
+    pub parts: [CountGroup; 2],
     /// The lowest revision of the customers by which names were sorted into the `parts`. A customer that has
     /// not changed since then was not a free user in this hour.
     pub revision: Option<u64>,
@@ -78,7 +78,7 @@ pub fn minutes(first: u8, last: u8) -> u64 {
     (first..=last.min(MINUTES - 1)).fold(0, |bits, minute| bits | 1 << minute)
 }
 
-impl Group {
+impl CountGroup {
     pub fn size(&self) -> usize {
         self.counts.len()
     }
@@ -96,7 +96,7 @@ impl Group {
         self.lost & minutes != 0
     }
 
-    pub fn lose(&mut self, minutes: u64) {
+    pub fn mark_lost(&mut self, minutes: u64) {
         self.lost |= minutes;
     }
 
@@ -113,7 +113,7 @@ impl Group {
 
     /// Drops from `more` the new counts whose minute already has `room` counts, and marks those minutes as
     /// lost.
-    pub fn make_fit(&self, more: &mut Self, room: usize) {
+    pub fn drop_excess_of(&self, more: &mut Self, room: usize) {
         let mut taken = [0_usize; 1 << u8::BITS];
         self.counts.iter().for_each(|count| taken[usize::from(count.first)] += 1);
         more.counts.retain(|count| {
@@ -126,16 +126,16 @@ impl Group {
     }
 
     /// Merges the per-minute counts of each cause into one, which keeps every total.
-    pub fn fold(&mut self) {
+    pub fn merge_minutes(&mut self) {
         self.join(|count, later| count.cause() == later.cause());
         self.shrink();
     }
 
     /// Drops a quarter of the counts, the smallest first: a made-up name is seldom denied twice.
-    pub fn cut(&mut self) {
+    pub fn drop_smallest(&mut self) {
         self.counts.sort_by_key(|count| Reverse(count.requests));
         let dropped = self.counts.split_off(self.counts.len() * 3 / 4);
-        self.lose(dropped.iter().fold(0, |lost, count| lost | minutes(count.first, count.last)));
+        self.mark_lost(dropped.iter().fold(0, |lost, count| lost | minutes(count.first, count.last)));
         self.sort();
         self.shrink();
     }
@@ -149,7 +149,7 @@ impl Group {
     }
 }
 
-impl Hour {
+impl CustomerHour {
     /// Encodes the hour, followed by the details and names. The files of 0.6.0 lack those two.
     pub fn encode(&self) -> Vec<u8> {
         let details = self.parts.iter().flat_map(|part| &part.counts).map(|count| &count.detail);
@@ -172,14 +172,14 @@ impl Hour {
     pub fn append(&mut self, more: &Self) {
         for (part, more) in self.parts.iter_mut().zip(&more.parts) {
             part.counts.extend(&more.counts);
-            part.lose(more.lost);
+            part.mark_lost(more.lost);
         }
         self.revision = self.revision.into_iter().chain(more.revision).min();
         self.names.extend(more.names.clone());
     }
 
     pub fn sort(&mut self) {
-        self.parts.iter_mut().for_each(Group::sort);
+        self.parts.iter_mut().for_each(CountGroup::sort);
         if self.names.len() > NAMES_MAX {
             self.keep_most_denied_names();
         }
@@ -187,7 +187,7 @@ impl Hour {
 
     /// Drops the counts and names of the customers that `is_erased` selects. Returns whether it had any.
     pub fn erase(&mut self, is_erased: impl Fn(CustomerId) -> bool) -> bool {
-        let size = |hour: &Self| hour.names.len() + hour.parts.iter().map(Group::size).sum::<usize>();
+        let size = |hour: &Self| hour.names.len() + hour.parts.iter().map(CountGroup::size).sum::<usize>();
         let before = size(self);
         self.parts.iter_mut().for_each(|part| part.counts.retain(|count| !is_erased(count.customer)));
         self.names.retain(|id, _| !is_erased(*id));

@@ -2,10 +2,10 @@
 
 use super::bucket::{ask_peers, checked_bucket_id, policy_id};
 use super::cluster::present;
-use super::denials::{policy_name, text};
+use super::denials::{minute_text, policy_name};
 use crate::Admin;
-use crate::denials::buckets::{Denied, RegionMatches, Series, allowance};
-use crate::denials::{self, KEPT_MINUTES, MINUTES, split};
+use crate::denials::buckets::{DeniedBucket, PeakSeries, RegionBucketDenials, allowance};
+use crate::denials::{self, KEPT_MINUTES, MINUTES, hour_and_minute};
 use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::bucket_denials::RedactedValues;
 use quorate_limiter::denial_log::Minute;
@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 const BUSIEST_SHOWN: usize = 10;
 
-pub async fn here(admin: &Admin, selection: DenialSelection) -> Option<RegionMatches> {
+pub async fn here(admin: &Admin, selection: DenialSelection) -> Option<RegionBucketDenials> {
     denials::read_buckets(admin, move |archive| archive.search(&selection)).await
 }
 
@@ -49,7 +49,7 @@ pub async fn everywhere(admin: &Admin, query: DenialQuery) -> Result<DenialRepor
     let (active, selection) = (admin.core().active(), selection(admin, &query)?);
     let asked = StatusQuery::BucketDenials(selection.clone());
     let (mine, mut answers) =
-        tokio::join!(here(admin, selection.clone()), ask_peers::<RegionMatches>(admin, &asked));
+        tokio::join!(here(admin, selection.clone()), ask_peers::<RegionBucketDenials>(admin, &asked));
     answers.extend(mine.map(|mine| (admin.config().region.clone(), mine)));
     let serving = Vec::from_iter(present(&admin.raft().pool().read()).filter(|member| !member.witness));
     let unsure = serving.iter().filter(|of| answers.get(&of.name).is_none_or(|found| found.is_incomplete));
@@ -61,7 +61,7 @@ pub async fn everywhere(admin: &Admin, query: DenialQuery) -> Result<DenialRepor
     denials.truncate(query.limit);
     let busiest = selection.policy.map(|policy| busiest(series, policy, &active)).unwrap_or_default();
     Ok(DenialReport {
-        from: text(Minute(selection.hours.0 * i64::from(MINUTES))),
+        from: minute_text(Minute(selection.hours.0 * i64::from(MINUTES))),
         denials,
         more,
         totals,
@@ -80,7 +80,12 @@ fn selection(admin: &Admin, query: &DenialQuery) -> Result<DenialSelection, Buck
     let (oldest, newest) = (now.plus(-KEPT_MINUTES), now.plus(1));
     let from = query.range.from.map_or(oldest, Minute::at).max(oldest);
     let to = query.range.to.map_or(newest, |to| Minute::at(to - Micros(1))).min(newest);
-    Ok(DenialSelection { policy, bucket: query.bucket.clone(), values, hours: (split(from).0, split(to).0) })
+    Ok(DenialSelection {
+        policy,
+        bucket: query.bucket.clone(),
+        values,
+        hours: (hour_and_minute(from).0, hour_and_minute(to).0),
+    })
 }
 
 /// The hashes of every form in which a bucket may store an operator's `text`. The text is a value or a
@@ -118,7 +123,7 @@ fn reason_name(reason: Reason) -> String {
     if reason == Reason::Shadow { DenialReport::WOULD_DENY } else { reason.name() }.into()
 }
 
-fn totals(answers: &BTreeMap<RegionName, RegionMatches>, active: &ActivePolicies) -> Vec<DenialTotal> {
+fn totals(answers: &BTreeMap<RegionName, RegionBucketDenials>, active: &ActivePolicies) -> Vec<DenialTotal> {
     let mut sums = BTreeMap::<_, [u64; 2]>::new();
     for ((policy, reason), more) in answers.values().flat_map(|found| &found.totals) {
         let sum = sums.entry((policy_name(active, *policy), *reason)).or_default();
@@ -134,8 +139,11 @@ fn totals(answers: &BTreeMap<RegionName, RegionMatches>, active: &ActivePolicies
 }
 
 /// Merges the regions' denials by bucket, those with the most requests first.
-fn buckets(answers: BTreeMap<RegionName, RegionMatches>, active: &ActivePolicies) -> Vec<BucketDenials> {
-    let mut sums = HashMap::<_, (Denied, BTreeSet<String>)>::new();
+fn buckets(
+    answers: BTreeMap<RegionName, RegionBucketDenials>,
+    active: &ActivePolicies,
+) -> Vec<BucketDenials> {
+    let mut sums = HashMap::<_, (DeniedBucket, BTreeSet<String>)>::new();
     for (node, found) in answers {
         let region = node.strip_suffix(STANDBY_SUFFIX).unwrap_or(&node);
         for more in found.denials {
@@ -145,7 +153,7 @@ fn buckets(answers: BTreeMap<RegionName, RegionMatches>, active: &ActivePolicies
     }
     let mut sums = Vec::from_iter(sums.into_values());
     sums.sort_unstable_by_key(|(of, _)| (Reverse(of.count.requests), of.cause));
-    let row = |(Denied { cause, count, first, last }, regions): (_, BTreeSet<_>)| {
+    let row = |(DeniedBucket { cause, count, first, last }, regions): (_, BTreeSet<_>)| {
         let values = shown(&count.label, cause.policy, active);
         BucketDenials {
             policy: policy_name(active, cause.policy).into(),
@@ -154,8 +162,8 @@ fn buckets(answers: BTreeMap<RegionName, RegionMatches>, active: &ActivePolicies
             values: values.entries().map(|(key, value)| (key.into(), value.into())).collect(),
             what: values.to_string(),
             requests: count.requests,
-            first: text(first),
-            last: text(last),
+            first: minute_text(first),
+            last: minute_text(last),
             regions: regions.into_iter().collect(),
         }
     };
@@ -164,9 +172,9 @@ fn buckets(answers: BTreeMap<RegionName, RegionMatches>, active: &ActivePolicies
 
 /// Compares the tenants' peaks with the current limits. Ignores peaks that were measured over a different
 /// period than the limit has now.
-fn busiest(series: Vec<Series>, id: u32, active: &ActivePolicies) -> Vec<BucketPeak> {
+fn busiest(series: Vec<PeakSeries>, id: u32, active: &ActivePolicies) -> Vec<BucketPeak> {
     let Some(policy) = active.policy(id).map(|active| &*active.policy) else { return Vec::new() };
-    let mut sums = BTreeMap::<_, (Series, u64)>::new();
+    let mut sums = BTreeMap::<_, (PeakSeries, u64)>::new();
     for more in series {
         let today = allowance(policy, &active.customers.customer_map, more.latest.bucket);
         let Some((_, limit)) = today.filter(|(per, _)| *per == more.latest.per) else { continue };
@@ -183,7 +191,7 @@ fn busiest(series: Vec<Series>, id: u32, active: &ActivePolicies) -> Vec<BucketP
             asked: asked.ceil_to_whole().floor().unsigned_abs(),
             limit,
             per: series.latest.per.to_string(),
-            at: text(Minute::at(start)),
+            at: minute_text(Minute::at(start)),
             unit: UnitState::of(policy),
         }
     }));

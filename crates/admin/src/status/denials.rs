@@ -3,7 +3,7 @@
 use super::bucket::ask_peers;
 use super::cluster::present;
 use crate::Admin;
-use crate::denials::{self, KEPT_MINUTES, RANKED_MINUTES, Span, Spans, Total};
+use crate::denials::{self, CustomerDenialTotal, DenialSpan, DenialSpans, KEPT_MINUTES, RANKED_MINUTES};
 use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::denial_log::{Detail, Minute};
 use quorate_quota::amount::Micros;
@@ -32,47 +32,51 @@ pub struct RegionDenials<T> {
 }
 
 /// A count of [`StatusQuery::Denials`]: the minute, the policy's id, the reason and the number of requests.
-type OfMinute = (Minute, u32, Reason, u64);
+type MinuteCount = (Minute, u32, Reason, u64);
 
 impl<T> RegionDenials<T> {
-    fn of(Spans { counts, is_incomplete }: Spans, count: impl Fn(Span) -> T) -> Self {
+    fn of(DenialSpans { counts, is_incomplete }: DenialSpans, count: impl Fn(DenialSpan) -> T) -> Self {
         let details = counts.iter().map(|span| span.5).collect();
         Self { counts: counts.into_iter().map(count).collect(), is_incomplete, details }
     }
 
-    fn spans(self, span: impl Fn(T, Detail) -> Span) -> Spans {
+    fn spans(self, span: impl Fn(T, Detail) -> DenialSpan) -> DenialSpans {
         let counts = self.counts.into_iter().zip(self.details).map(|(count, detail)| span(count, detail));
-        Spans { counts: counts.collect(), is_incomplete: self.is_incomplete }
+        DenialSpans { counts: counts.collect(), is_incomplete: self.is_incomplete }
     }
 }
 
 /// The last `minutes`, the running minute, and the next one, which a replica's clock may have reached.
-fn last(minutes: i64) -> Range<Minute> {
+fn last_minutes(minutes: i64) -> Range<Minute> {
     Minute::now().plus(-minutes)..Minute::now().plus(2)
 }
 
 /// The minutes that the `range` touches and the history still keeps. Without a range, the last hour.
 pub fn minutes_of(range: TimeRange) -> Range<Minute> {
     if range.is_open() {
-        return last(60);
+        return last_minutes(60);
     }
-    let kept = last(KEPT_MINUTES);
+    let kept = last_minutes(KEPT_MINUTES);
     let start = range.from.map_or(kept.start, Minute::at).max(kept.start);
     start..range.to.map_or(kept.end, |to| Minute::at(to - Micros(1)).plus(1)).max(start)
 }
 
-pub async fn last_hour_here(admin: &Admin, customer: CustomerId) -> Option<RegionDenials<OfMinute>> {
-    let spans = read(admin, customer, last(60)).await?.newest(COUNTS_MAX);
-    Some(RegionDenials::of(spans, |Span(minute, _, policy, reason, count, _)| {
+pub async fn last_hour_here(admin: &Admin, customer: CustomerId) -> Option<RegionDenials<MinuteCount>> {
+    let spans = read(admin, customer, last_minutes(60)).await?.newest(COUNTS_MAX);
+    Some(RegionDenials::of(spans, |DenialSpan(minute, _, policy, reason, count, _)| {
         (minute, policy, reason, count)
     }))
 }
 
-pub async fn here(admin: &Admin, customer: CustomerId, within: Range<Minute>) -> Option<RegionDenials<Span>> {
+pub async fn here(
+    admin: &Admin,
+    customer: CustomerId,
+    within: Range<Minute>,
+) -> Option<RegionDenials<DenialSpan>> {
     Some(RegionDenials::of(read(admin, customer, within).await?.coarsened(COUNTS_MAX), |span| span))
 }
 
-async fn read(admin: &Admin, customer: CustomerId, within: Range<Minute>) -> Option<Spans> {
+async fn read(admin: &Admin, customer: CustomerId, within: Range<Minute>) -> Option<DenialSpans> {
     let revision = admin.raft().pool().read().customers().get(customer).map(|known| known.revision);
     denials::read(admin, move |history| history.of(customer, revision, &within)).await
 }
@@ -82,11 +86,11 @@ async fn gather<T: DeserializeOwned>(
     admin: &Admin,
     mine: impl Future<Output = Option<RegionDenials<T>>>,
     query: StatusQuery,
-    span: fn(T, Detail) -> Span,
-) -> BTreeMap<RegionName, Spans> {
+    span: fn(T, Detail) -> DenialSpan,
+) -> BTreeMap<RegionName, DenialSpans> {
     let (mine, others) = tokio::join!(mine, ask_peers::<RegionDenials<T>>(admin, &query));
     let all = others.into_iter().chain(mine.map(|mine| (admin.config().region.clone(), mine)));
-    all.map(|(node, told)| (node, told.spans(span))).collect()
+    all.map(|(node, answer)| (node, answer.spans(span))).collect()
 }
 
 /// A customer's denial counts in all regions, newest first, and the regions whose counts may be incomplete.
@@ -97,13 +101,15 @@ pub async fn everywhere(
 ) -> (Vec<DenialCount>, Vec<String>) {
     let answers = if range.is_open() {
         let query = StatusQuery::Denials { customer: customer.0, detailed: true };
-        let span = |(minute, policy, reason, count), detail| Span(minute, 1, policy, reason, count, detail);
+        let span =
+            |(minute, policy, reason, count), detail| DenialSpan(minute, 1, policy, reason, count, detail);
         gather(admin, last_hour_here(admin, customer), query, span).await
     } else {
         let within = minutes_of(range);
         let (from, to) = (within.start.0, within.end.0);
         let query = StatusQuery::DenialsWithin { customer: customer.0, from, to, detailed: true };
-        gather(admin, here(admin, customer, within), query, |span, detail| Span { 5: detail, ..span }).await
+        gather(admin, here(admin, customer, within), query, |span, detail| DenialSpan { 5: detail, ..span })
+            .await
     };
     let pool = admin.raft().pool();
     let pool = pool.read();
@@ -112,7 +118,7 @@ pub async fn everywhere(
     let mut sums = BTreeMap::<_, (u64, Detail, Option<&Policy>)>::new();
     for (node, denied) in &answers {
         let region = node.strip_suffix(STANDBY_SUFFIX).unwrap_or(node);
-        for &Span(minute, minutes, id, reason, count, detail) in &denied.counts {
+        for &DenialSpan(minute, minutes, id, reason, count, detail) in &denied.counts {
             let (policy, name) = (policies.get(&id).copied(), policy_name(&active, id));
             let sum = sums.entry((Reverse(minute), name, reason, region, minutes)).or_default();
             (sum.0, sum.2) = (sum.0.saturating_add(count), policy);
@@ -121,7 +127,7 @@ pub async fn everywhere(
     }
     let counts = sums.into_iter().map(
         |((Reverse(minute), name, reason, region, minutes), (count, detail, policy))| DenialCount {
-            minute: text(minute),
+            minute: minute_text(minute),
             minutes,
             policy: name.into(),
             reason: reason.name().into(),
@@ -145,14 +151,14 @@ pub fn policy_name(active: &ActivePolicies, id: u32) -> &str {
     active.policy(id).map_or(nameless, |active| &active.policy.name)
 }
 
-pub fn text(minute: Minute) -> String {
+pub fn minute_text(minute: Minute) -> String {
     rfc3339(u64::try_from(minute.start().ceil_millis()).unwrap_or(0))
 }
 
 /// The customer ids with the most denied requests in this region.
-pub async fn most_requests_here(admin: &Admin) -> Option<Vec<(u64, Total)>> {
+pub async fn most_requests_here(admin: &Admin) -> Option<Vec<(u64, CustomerDenialTotal)>> {
     let most = denials::read(admin, move |history| {
-        let mut totals = Vec::from_iter(history.totals(&last(RANKED_MINUTES)));
+        let mut totals = Vec::from_iter(history.totals(&last_minutes(RANKED_MINUTES)));
         totals.sort_unstable_by_key(|(_, total)| Reverse(total.requests));
         totals.truncate(COUNTS_MAX);
         totals
@@ -162,13 +168,13 @@ pub async fn most_requests_here(admin: &Admin) -> Option<Vec<(u64, Total)>> {
 
 /// The denials of the last 24 hours by customer's id: all totals of this region, and the largest totals of
 /// the other regions.
-pub async fn last_day(admin: &Admin) -> HashMap<u64, Total> {
+pub async fn last_day(admin: &Admin) -> HashMap<u64, CustomerDenialTotal> {
     let (mine, others) = tokio::join!(
-        denials::read(admin, |history| history.totals(&last(RANKED_MINUTES))),
-        ask_peers::<Vec<(u64, Total)>>(admin, &StatusQuery::MostDeniedRequests)
+        denials::read(admin, |history| history.totals(&last_minutes(RANKED_MINUTES))),
+        ask_peers::<Vec<(u64, CustomerDenialTotal)>>(admin, &StatusQuery::MostDeniedRequests)
     );
     let mut totals = mine.unwrap_or_default();
-    for (id, Total { denials, requests, name }) in others.into_values().flatten() {
+    for (id, CustomerDenialTotal { denials, requests, name }) in others.into_values().flatten() {
         let sum = totals.entry(id).or_default();
         (sum.denials, sum.requests) =
             (sum.denials.saturating_add(denials), sum.requests.saturating_add(requests));

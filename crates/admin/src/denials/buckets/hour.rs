@@ -10,19 +10,19 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The capacity of a file: about 1,400 addresses, and the peaks. The files of 14 days take at most 64 MiB.
-const FILE: HourRoom = HourRoom { denial_bytes: 96 << 10, peaks: 256 };
+const FILE_CAPACITY: HourCapacity = HourCapacity { denial_bytes: 96 << 10, peaks: 256 };
 /// The capacity of the running hour in memory. It is larger, since small counts may yet grow.
-const MEMORY: HourRoom = HourRoom { denial_bytes: 1 << 20, peaks: 4_096 };
+const MEMORY_CAPACITY: HourCapacity = HourCapacity { denial_bytes: 1 << 20, peaks: 4_096 };
 
 #[derive(Clone, Copy)]
-struct HourRoom {
+struct HourCapacity {
     denial_bytes: usize,
     peaks: usize,
 }
 
 /// One hour's denials by bucket, and its peaks. This is a stored format, so it must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hour {
+pub struct BucketHour {
     /// Each count with the first and the last minute of the hour that added to it.
     pub denials: BTreeMap<BucketDenialCause, (CauseCount, [u8; 2])>,
     pub peaks: BTreeMap<PeakKey, Peak>,
@@ -30,12 +30,12 @@ pub struct Hour {
     pub is_damaged: bool,
 }
 
-impl Hour {
+impl BucketHour {
     pub fn damaged() -> Self {
         Self { is_damaged: true, ..Self::default() }
     }
 
-    /// The `news` of one `minute`.
+    /// The `new_denials` of one `minute`.
     pub fn of(NewDenials { denials, peaks }: NewDenials, minute: u8) -> Self {
         let mut hour = Self { peaks, ..Self::default() };
         denials.into_iter().for_each(|(cause, count)| hour.count(cause, count, [minute; 2]));
@@ -46,14 +46,17 @@ impl Hour {
         later.denials.into_iter().for_each(|(cause, (count, minutes))| self.count(cause, count, minutes));
         later.peaks.into_iter().for_each(|(key, peak)| peak.add_to(&mut self.peaks, key));
         let bytes: usize = self.denials.values().map(|(count, _)| count.size()).sum();
-        if bytes > MEMORY.denial_bytes || self.peaks.len() > MEMORY.peaks {
+        if bytes > MEMORY_CAPACITY.denial_bytes || self.peaks.len() > MEMORY_CAPACITY.peaks {
             // Shrink to half the capacity, so that the next additions need no sorting.
-            self.fit(HourRoom { denial_bytes: MEMORY.denial_bytes / 2, peaks: MEMORY.peaks / 2 });
+            self.fit(HourCapacity {
+                denial_bytes: MEMORY_CAPACITY.denial_bytes / 2,
+                peaks: MEMORY_CAPACITY.peaks / 2,
+            });
         }
     }
 
     pub fn fit_file(&mut self) {
-        self.fit(FILE);
+        self.fit(FILE_CAPACITY);
     }
 
     pub fn hide_values(&mut self) {
@@ -102,7 +105,7 @@ impl Hour {
     }
 
     /// Shrinks the hour to `room`, keeping the largest counts and peaks of each policy in turn.
-    fn fit(&mut self, room: HourRoom) {
+    fn fit(&mut self, room: HourCapacity) {
         let mut counts =
             Vec::from_iter(self.named().map(|(cause, count)| (cause, count.requests, count.size())));
         rank_hottest(&mut counts, |(cause, requests, _)| (cause.policy, [0, *requests]));

@@ -1,6 +1,6 @@
 //! Searches the denials by bucket: adds up the hours of one region, and then the answers of all regions.
 
-use super::hour::Hour;
+use super::hour::BucketHour;
 use super::peaks::{Peak, PeakKey};
 use crate::denials::history::HourNumber;
 use crate::denials::hour::MINUTES;
@@ -23,19 +23,19 @@ const SERIES_MAX: usize = 20;
 
 /// One region's answer.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct RegionMatches {
+pub struct RegionBucketDenials {
     /// The denials, those with the most requests first.
-    pub denials: Vec<Denied>,
+    pub denials: Vec<DeniedBucket>,
     /// True if some denials were left out.
     pub more: bool,
     /// By policy and reason: all requests, and those that count under no bucket.
     pub totals: Vec<((u32, Reason), [u64; 2])>,
-    pub series: Vec<Series>,
+    pub series: Vec<PeakSeries>,
     pub is_incomplete: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Denied {
+pub struct DeniedBucket {
     pub cause: BucketDenialCause,
     pub count: CauseCount,
     pub first: Minute,
@@ -44,7 +44,7 @@ pub struct Denied {
 
 /// The peaks of one tenant.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Series {
+pub struct PeakSeries {
     pub tenant: BucketId,
     /// The newest peak. Only peaks with the same length of period count.
     pub latest: Peak,
@@ -52,7 +52,7 @@ pub struct Series {
     asked: BTreeMap<i64, Tokens>,
 }
 
-impl Denied {
+impl DeniedBucket {
     /// Adds the denials of the same cause in another hour or region.
     pub fn absorb(&mut self, other: Self) {
         let requests = self.count.requests.saturating_add(other.count.requests);
@@ -64,7 +64,7 @@ impl Denied {
     }
 }
 
-impl Series {
+impl PeakSeries {
     /// Adds the same tenant's peaks in a later hour, or in another region.
     pub fn absorb(&mut self, other: Self) {
         if other.latest.per != self.latest.per {
@@ -87,16 +87,16 @@ impl Series {
 
 /// Adds up the denials and peaks that the selection matches. The `hours` must come oldest first.
 pub(super) fn search<'a>(
-    hours: impl Iterator<Item = (HourNumber, Cow<'a, Hour>)>,
+    hours: impl Iterator<Item = (HourNumber, Cow<'a, BucketHour>)>,
     DenialSelection { policy, bucket, values, .. }: &DenialSelection,
-) -> RegionMatches {
+) -> RegionBucketDenials {
     let bucket = bucket.as_deref().and_then(parse_bucket_id);
     let is_bucket = |ids: [BucketId; 2]| bucket.is_none_or(|bucket| ids.contains(&bucket));
     let has_values = |count: &CauseCount| {
         values.iter().all(|any| count.label.hashes().any(|(_, hash)| any.contains(&hash.0)))
     };
     let (mut denials, mut series) =
-        (HashMap::<BucketDenialCause, Denied>::new(), HashMap::<BucketId, Series>::new());
+        (HashMap::<BucketDenialCause, DeniedBucket>::new(), HashMap::<BucketId, PeakSeries>::new());
     let (mut totals, mut is_incomplete) = (BTreeMap::<_, [u64; 2]>::new(), false);
     for (number, hour) in hours {
         is_incomplete |= hour.is_damaged;
@@ -108,7 +108,7 @@ pub(super) fn search<'a>(
                 None => *unnamed = unnamed.saturating_add(count.requests),
                 Some(name) if is_bucket([name, count.bucket]) && has_values(count) => {
                     let [first, last] = minutes.map(|at| Minute(number * i64::from(MINUTES)).plus(at.into()));
-                    let more = Denied { cause, count: count.clone(), first, last };
+                    let more = DeniedBucket { cause, count: count.clone(), first, last };
                     match denials.get_mut(&cause) {
                         Some(sum) => sum.absorb(more),
                         None => drop(denials.insert(cause, more)),
@@ -122,8 +122,8 @@ pub(super) fn search<'a>(
         };
         for (key, peak) in hour.peaks.iter().filter(is_wanted) {
             match series.get_mut(&key.tenant) {
-                Some(sum) => sum.absorb(Series::of(*key, peak)),
-                None => drop(series.insert(key.tenant, Series::of(*key, peak))),
+                Some(sum) => sum.absorb(PeakSeries::of(*key, peak)),
+                None => drop(series.insert(key.tenant, PeakSeries::of(*key, peak))),
             }
         }
     }
@@ -141,5 +141,5 @@ pub(super) fn search<'a>(
     series.truncate(SERIES_MAX);
     is_incomplete |= totals.len() > TOTALS_MAX;
     let totals = totals.into_iter().take(TOTALS_MAX).collect();
-    RegionMatches { more: denials.len() < found, denials, totals, series, is_incomplete }
+    RegionBucketDenials { more: denials.len() < found, denials, totals, series, is_incomplete }
 }

@@ -31,26 +31,26 @@ fn denial(policy: u32, name: &str, requests: u64) -> (BucketDenialCause, CauseCo
 }
 
 fn deny(
-    archive: &mut Archive,
+    archive: &mut BucketArchive,
     denials: impl IntoIterator<Item = (BucketDenialCause, CauseCount)>,
     now: Minute,
 ) {
-    let news = NewDenials { denials: denials.into_iter().collect(), ..NewDenials::default() };
-    archive.add(news, &ErasedNames::default(), now);
+    let new_denials = NewDenials { denials: denials.into_iter().collect(), ..NewDenials::default() };
+    archive.add(new_denials, &ErasedNames::default(), now);
     archive.save(now).unwrap();
 }
 
-fn search(archive: &Archive, policy: u32, now: Minute) -> RegionMatches {
-    let hours = (split(now.plus(-KEPT_MINUTES)).0, split(now).0);
+fn search(archive: &BucketArchive, policy: u32, now: Minute) -> RegionBucketDenials {
+    let hours = (hour_and_minute(now.plus(-KEPT_MINUTES)).0, hour_and_minute(now).0);
     archive.search(&DenialSelection { policy: Some(policy), hours, ..DenialSelection::default() })
 }
 
-fn names(found: &RegionMatches) -> Vec<(String, u64)> {
+fn names(found: &RegionBucketDenials) -> Vec<(String, u64)> {
     found.denials.iter().map(|of| (of.count.label.values.to_string(), of.count.requests)).collect()
 }
 
-fn open(folder: &TempDir) -> Archive {
-    Archive::new(folder.path().join("buckets"))
+fn open(folder: &TempDir) -> BucketArchive {
+    BucketArchive::new(folder.path().join("buckets"))
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn a_flood_fits_the_file_keeps_its_total_and_displaces_no_other_policy() {
     let flood = (0..30_000).map(|number| denial(1, &format!("10.0.{number}"), 2));
     deny(&mut open(&folder), flood.chain([denial(1, "heavy", 900), denial(2, "light", 1)]), START);
     let archive = open(&folder);
-    assert!(files::read_whole(&archive.folder, split(START).0).unwrap().unwrap().len() < 128 << 10);
+    assert!(files::read_whole(&archive.folder, hour_and_minute(START).0).unwrap().unwrap().len() < 128 << 10);
     let found = search(&archive, 1, START);
     let named: u64 = found.denials.iter().map(|of| of.count.requests).sum();
     assert_eq!(found.totals, [((1, Reason::Shadow), [60_900, 60_900 - named])]);

@@ -81,7 +81,7 @@ fn a_flood_of_strangers_takes_nothing_from_customers_or_from_other_hours() {
     }
     let free_users = |member: &Member| member.history.hours[&1].hour.parts[1].size();
     assert_eq!(free_users(&member), 3 * MINUTE_COUNTS_MAX[1]);
-    member.history.tidy(Minute(600), [4, 100]);
+    member.history.prune(Minute(600), [4, 100]);
     assert!((50..100).contains(&free_users(&member)));
     assert_eq!(member.of(acme, ALWAYS), (vec![(62, 1, 1), (61, 1, 1), (60, 1, 1), (0, 1, 1)], false));
     assert_eq!(member.of(early, Minute(0)..Minute(60)), (vec![(0, 1, 1)], false));
@@ -99,12 +99,12 @@ fn a_full_history_gives_up_the_minutes_of_its_oldest_hours_before_any_count() {
         member.deny([acme], 5, minute);
         member.save(folder.path());
     }
-    member.history.tidy(Minute(600), [3, 0]);
+    member.history.prune(Minute(600), [3, 0]);
     member.save(folder.path());
     member.history = files::load(folder.path());
     let counts = vec![(591, 1, 5), (590, 1, 5), (71, 1, 5), (70, 1, 5), (3, 38, 15)];
     assert_eq!(member.of(acme, ALWAYS), (counts, false));
-    member.history.tidy(Minute(600), [1, 0]);
+    member.history.prune(Minute(600), [1, 0]);
     assert_eq!(member.of(acme, ALWAYS), (vec![(591, 1, 5), (590, 1, 5), (3, 38, 15)], true));
 }
 
@@ -118,7 +118,7 @@ fn an_answer_that_is_too_long_keeps_its_sum() {
         assert_eq!(found.counts.iter().map(|span| span.4).sum::<u64>(), 2_850);
         assert_eq!(
             found.counts.last(),
-            Some(&Span(Minute(30), oldest, 7, Reason::OverLimit, oldest.into(), Detail::default()))
+            Some(&DenialSpan(Minute(30), oldest, 7, Reason::OverLimit, oldest.into(), Detail::default()))
         );
     }
 }
@@ -187,15 +187,16 @@ fn the_last_cost_and_the_number_of_requests_outlive_a_restart_and_a_fold() {
         member.save(folder.path());
     }
     member.history = files::load(folder.path());
-    let costs =
-        |spans: Spans| Vec::from_iter(spans.counts.iter().map(|span| (span.4, span.5.cost.get().unwrap())));
+    let costs = |spans: DenialSpans| {
+        Vec::from_iter(spans.counts.iter().map(|span| (span.4, span.5.cost.get().unwrap())))
+    };
     assert_eq!(costs(member.history.of(zoe, None, &ALWAYS)), [(2, 40), (2, 40), (1, 30), (1, 30)]);
     assert_eq!(costs(member.history.of(zoe, None, &ALWAYS).coarsened(2)), [(3, 40); 2]);
-    member.history.tidy(Minute(600), [0, 2]);
+    member.history.prune(Minute(600), [0, 2]);
     assert_eq!(costs(member.history.of(zoe, None, &ALWAYS)), [(3, 40); 2]);
     assert_eq!(
         member.history.totals(&ALWAYS)[&zoe.0],
-        Total { denials: 3, requests: 3, name: Some("zoe".into()) }
+        CustomerDenialTotal { denials: 3, requests: 3, name: Some("zoe".into()) }
     );
 }
 
@@ -229,7 +230,10 @@ fn a_file_of_0_6_0_opens_and_one_of_today_begins_like_it() {
     fs::write(&path, frame(&released)).unwrap();
     member.history = files::load(folder.path());
     assert_eq!(member.of(id, ALWAYS), (vec![(125, 1, 300)], false));
-    assert_eq!(member.history.totals(&ALWAYS)[&id.0], Total { denials: 300, requests: 300, name: None });
+    assert_eq!(
+        member.history.totals(&ALWAYS)[&id.0],
+        CustomerDenialTotal { denials: 300, requests: 300, name: None }
+    );
 
     let detail = Detail { repeats: 2, is_shared: true, cost: Some(8).into(), left: Some(0).into() };
     let (by_cause, names) = ([((id, 7, Reason::OverLimit), (300, detail))].into(), [(id, "z".into())].into());
