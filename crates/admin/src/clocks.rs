@@ -59,7 +59,7 @@ impl WallClocks {
 
     /// How far cluster time is ahead of the latest time that a majority of wall clocks has reached. `None`
     /// unless it is far ahead. An unknown clock counts as right.
-    pub fn lead(&self) -> Option<Micros> {
+    pub fn time_ahead(&self) -> Option<Micros> {
         let mut leads: Vec<Micros> =
             self.offsets_ms.values().map(|ms| Micros::ZERO - Micros::millis(ms.unwrap_or(0))).collect();
         leads.sort_unstable();
@@ -72,14 +72,14 @@ impl WallClocks {
     }
 
     /// Whether more than half of the clocks are far behind. With exactly half, nobody knows which are right.
-    pub fn are_agreed(&self) -> bool {
+    pub fn is_majority_behind(&self) -> bool {
         self.behind().count() > self.offsets_ms.len() / 2
     }
 
     /// What is wrong and what to do, if cluster time is far ahead.
     pub fn problem(&self) -> Option<String> {
-        let (lead, behind) = (span_text(self.lead()?.ceil_millis()), short_list(self.behind())?);
-        let fix = match self.are_agreed() {
+        let (lead, behind) = (span_text(self.time_ahead()?.ceil_millis()), short_list(self.behind())?);
+        let fix = match self.is_majority_behind() {
             true => "if the clocks are right, run `quorate clock set-back --reason TEXT`",
             false => "the other half of the regions disagrees, so correct the wrong clocks first",
         };
@@ -98,7 +98,7 @@ mod tests {
         let verdict = |seconds: &[Option<i64>]| {
             let offsets = (0..).zip(seconds).map(|(at, s)| (format!("r{at}"), s.map(|s| s * 1_000)));
             let clocks = WallClocks { offsets_ms: offsets.collect(), set_backs: 0 };
-            clocks.lead().map(|lead| (lead.ceil_seconds(), clocks.are_agreed()))
+            clocks.time_ahead().map(|lead| (lead.ceil_seconds(), clocks.is_majority_behind()))
         };
         assert_eq!(verdict(&[Some(-59)]), None);
         assert_eq!(verdict(&[Some(-900)]), Some((900, true)));

@@ -62,7 +62,7 @@ impl Denials {
 }
 
 /// Looks for new peaks in the meter's `reading` of the last `span`.
-pub fn note_demand(admin: &Admin, reading: &MeterReading, span: Micros) {
+pub fn record_peaks(admin: &Admin, reading: &MeterReading, span: Micros) {
     let (core, active) = (admin.core(), admin.core().active());
     let now = core.time().now().unwrap_or_else(|| core.time().steady_clock().read());
     admin.denials.peaks().add(reading, span, &active, now);

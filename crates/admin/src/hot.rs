@@ -32,14 +32,14 @@ pub struct HotBuckets(Mutex<Ranking>);
 #[derive(Debug, Default)]
 struct Ranking {
     /// The tracked buckets, by policy id and bucket.
-    known: HashMap<(u32, BucketId), Ranked>,
+    known: HashMap<(u32, BucketId), TrackedBucket>,
     /// The policy version and the last reset, at the previous reading.
     limits: (u64, Option<u64>),
     at: Micros,
 }
 
 #[derive(Debug, Default)]
-struct Ranked {
+struct TrackedBucket {
     /// Requested micro-tokens, decaying with each reading.
     weight: u64,
     shown: bool,
@@ -52,7 +52,7 @@ struct Ranked {
 }
 
 /// Updates the hot bucket metrics from a meter reading.
-pub fn update_hot(admin: &Admin, reading: &MeterReading) {
+pub fn update_hot_metrics(admin: &Admin, reading: &MeterReading) {
     // Skip the check of the limit if there are replicas. They report late and only their busiest buckets,
     // which would make it fail.
     let reset = last_reset(&admin.raft().pool().read()).filter(|_| !admin.core().replicas().are_expected());
@@ -132,7 +132,7 @@ impl Ranking {
     /// decays to zero, because a flapping series is useless.
     fn choose(&mut self) {
         self.known.retain(|_, ranked| ranked.weight > 0);
-        let rank = |r: &Ranked| if r.shown { r.weight.saturating_mul(2) } else { r.weight };
+        let rank = |r: &TrackedBucket| if r.shown { r.weight.saturating_mul(2) } else { r.weight };
         let mut order: Vec<_> = self.known.iter().map(|(key, ranked)| (rank(ranked), *key)).collect();
         order.sort_unstable_by(|a, b| b.cmp(a));
         rank_hottest(&mut order, |(weight, (policy, _))| (*policy, [*weight, 0]));
@@ -175,7 +175,7 @@ impl Ranking {
     }
 }
 
-impl Ranked {
+impl TrackedBucket {
     /// True if the admissions so far fit a token bucket with the whole limit.
     fn is_within_limit(
         &mut self,

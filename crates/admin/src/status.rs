@@ -1,5 +1,6 @@
 //! Builds the views of the cluster that the console, `quorate status` and `quorate top` show.
 
+mod audit_events;
 pub mod books;
 pub mod bucket;
 pub mod bucket_denials;
@@ -7,8 +8,7 @@ mod cluster;
 pub mod denials;
 mod erasure;
 mod keep_events;
-mod lapses;
-mod lawful_denials;
+mod lapsed_estimates;
 pub mod layouts;
 mod ledger;
 mod observe;
@@ -17,7 +17,7 @@ pub mod region;
 pub mod sharing;
 pub mod state;
 pub mod text;
-mod trail;
 pub mod unbalanced;
 mod unmatched;
 pub mod withheld;
+mod within_limit_denials;

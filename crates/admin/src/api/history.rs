@@ -18,7 +18,7 @@ pub struct PoliciesInForce {
     pub policies: Vec<Arc<Policy>>,
     /// Names a gateway that some region follows.
     pub gateway: Option<String>,
-    trail: AuditTrail,
+    audit_trail: AuditTrail,
 }
 
 impl PoliciesInForce {
@@ -28,7 +28,7 @@ impl PoliciesInForce {
         let policies = pool.policies().map(|view| Arc::clone(view.policy)).collect();
         let describe = |config: &GatewayConfig| format!("{}, which {} follows", config.origin, config.region);
         let gateway = pool.gateway_configs().next().map(describe);
-        Self { version: pool.version(), policies, gateway, trail: pool.trail().clone() }
+        Self { version: pool.version(), policies, gateway, audit_trail: pool.trail().clone() }
     }
 
     /// Whether a gateway owns this policy, so that operators cannot change it.
@@ -46,7 +46,7 @@ impl PoliciesInForce {
     pub fn history(&self) -> PolicyHistory {
         let mut after = self.policies.clone();
         let name = |policy: &Policy| policy.name.to_string();
-        let entries = self.trail.changes().map(|change| {
+        let entries = self.audit_trail.changes().map(|change| {
             let (before, note) = (change.undo(&after), change.note.clone());
             let differences = Differences::between(&before, &after);
             let entry = HistoryEntry {
@@ -64,14 +64,14 @@ impl PoliciesInForce {
             entry
         });
         let history = entries.collect();
-        PolicyHistory { version: self.version, oldest_version: self.trail.oldest_version(), history }
+        PolicyHistory { version: self.version, oldest_version: self.audit_trail.oldest_version(), history }
     }
 
     /// When each policy in force was last added or changed, with the version that did it. Newest first.
     pub fn last_changes(&self) -> impl Iterator<Item = (metrics::PolicyVersion, Micros)> {
         let mut unseen = BTreeSet::from_iter(self.policies.iter().map(|policy| Arc::clone(&policy.name)));
         let mut after = self.policies.clone();
-        self.trail.changes().flat_map(move |change| {
+        self.audit_trail.changes().flat_map(move |change| {
             let before = change.undo(&after);
             let differences = Differences::between(&before, &after);
             let new =
@@ -88,16 +88,17 @@ impl PoliciesInForce {
 
     pub fn describe(&self, version: u64) -> Result<PolicyVersion, ApplyError> {
         let after = self.policies_at(version)?;
-        let change = self.trail.changes().find(|change| change.version == version);
+        let change = self.audit_trail.changes().find(|change| change.version == version);
         let changes = change.map(|change| Differences::between(&change.undo(&after), &after).states());
         Ok(PolicyVersion { version, changes: changes.unwrap_or_default(), yaml: self.yaml(&after) })
     }
 
     pub fn policies_at(&self, version: u64) -> Result<Vec<Arc<Policy>>, ApplyError> {
         let newest = self.version;
-        let policies = self.trail.policies_at(version, self.policies.clone()).filter(|_| version <= newest);
+        let policies =
+            self.audit_trail.policies_at(version, self.policies.clone()).filter(|_| version <= newest);
         policies.ok_or_else(|| {
-            ApplyError::NotFound(match self.trail.oldest_version() {
+            ApplyError::NotFound(match self.audit_trail.oldest_version() {
                 Some(oldest) => {
                     format!("the history has no version {version}; choose from {oldest} to {newest}")
                 }

@@ -18,8 +18,8 @@ pub async fn set_back(admin: &Admin, request: SetBackRequest) -> Result<TimeSetB
     let (now, clocks) = (admin.core().time().now().ok_or_else(unknown)?, WallClocks::read(admin));
     let (from, offsets_ms) = (time_text(now), clocks.offsets_ms.clone());
     let unchanged = TimeSetBack { dry_run, to: from.clone(), from, offsets_ms, ..TimeSetBack::default() };
-    let Some(lead) = clocks.lead() else { return Ok(unchanged) };
-    if !clocks.are_agreed() {
+    let Some(lead) = clocks.time_ahead() else { return Ok(unchanged) };
+    if !clocks.is_majority_behind() {
         return Err(ApplyError::Refused(clocks.problem().unwrap_or_default()));
     }
     let set_back = SetBack { by: lead, set_backs: clocks.set_backs, note: audit_note(admin, by, reason) };

@@ -27,7 +27,7 @@ pub(super) fn reasons(admin: &Admin) -> Vec<String> {
     why.extend(
         store.away.iter().map(|away| format!("`{region}` counts a part of its usage later: Redis' {away}")),
     );
-    if WallClocks::read(admin).lead().is_some() {
+    if WallClocks::read(admin).time_ahead().is_some() {
         why.push("cluster time is ahead of the wall clocks, so rows may have become final early".into());
     }
     why

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 pub const EVENTS_MAX: usize = 256;
 /// The most events about lapsed estimates at a time, so that one crash leaves room for other events.
-const LAPSES_MAX: usize = 16;
+const LAPSED_ESTIMATES_MAX: usize = 16;
 
 /// The most recent events.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -15,7 +15,7 @@ const LAPSES_MAX: usize = 16;
 pub struct EventLog {
     events: VecDeque<Event>,
     last_id: u64,
-    /// The [`Lapse::names`] of the events about lapsed estimates, by event id.
+    /// The [`LapsedEstimate::names`] of the events about lapsed estimates, by event id.
     names: BTreeMap<u64, BTreeSet<CustomerId>>,
     /// The newest policy version and reset with an event. Replaying the log after a restart repeats neither.
     pub seen_version: u64,
@@ -51,7 +51,7 @@ pub struct Observed {
     /// A message for each change of customers after [`EventLog::seen_customers`], by revision.
     pub customers: BTreeMap<u64, String>,
     /// This region's estimates that have lapsed after [`EventLog::seen_booking`], by booking number.
-    pub lapses: BTreeMap<u64, Lapse>,
+    pub lapsed_estimates: BTreeMap<u64, LapsedEstimate>,
     /// The number of the last booking of an estimate.
     pub last_booking: u64,
     /// A digest of the settings for redacted values.
@@ -63,7 +63,7 @@ pub struct Observed {
 
 /// An estimate that has lapsed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Lapse {
+pub struct LapsedEstimate {
     pub text: String,
     /// The ids among which the estimate's customer is, since the text may have shortened the name. Empty if
     /// the customer is unknown.
@@ -111,13 +111,20 @@ impl EventLog {
         }
         drafts.extend(now.changes.values().map(|text| draft("policies", "info", None, text.clone())));
         drafts.extend(now.resets.values().map(|text| draft("reset", "warn", None, text.clone())));
-        let further = now.lapses.len().checked_sub(LAPSES_MAX).filter(|further| *further > 0);
+        let further =
+            now.lapsed_estimates.len().checked_sub(LAPSED_ESTIMATES_MAX).filter(|further| *further > 0);
         let further =
             further.map(|count| format!("{count} more estimates were never settled; the log names them"));
-        let lapses = now.lapses.values().take(LAPSES_MAX).cloned().map(|of| (of.text, Some(of.names)));
-        let lapses = lapses.chain(further.map(|text| (text, None)));
+        let lapsed_estimates = now
+            .lapsed_estimates
+            .values()
+            .take(LAPSED_ESTIMATES_MAX)
+            .cloned()
+            .map(|of| (of.text, Some(of.names)));
+        let lapsed_estimates = lapsed_estimates.chain(further.map(|text| (text, None)));
         drafts.extend(
-            lapses.map(|(text, names)| DraftEvent { names, ..draft("estimate", "warn", None, text) }),
+            lapsed_estimates
+                .map(|(text, names)| DraftEvent { names, ..draft("estimate", "warn", None, text) }),
         );
         self.seen_booking = self.seen_booking.max(now.last_booking);
 

@@ -20,16 +20,16 @@ pub(super) struct RecentOutcomes {
     /// Each reading's outcomes by policy id, with the value of `elapsed` at its end. Oldest first.
     readings: VecDeque<(Micros, Vec<(u32, Outcomes)>)>,
     /// The region's [contact](crate::status::region::contact) at the last reading.
-    pub contact: Option<usize>,
-    /// The value of `elapsed` when `contact` last grew.
+    pub contact_count: Option<usize>,
+    /// The value of `elapsed` when `contact_count` last grew.
     healed_at: Option<Micros>,
 }
 
 impl RecentOutcomes {
     /// Adds the outcomes, by policy id, of the `time` since the last call.
-    pub(super) fn add(&mut self, counts: Vec<(u32, Outcomes)>, time: Micros, contact: usize) {
+    pub(super) fn add(&mut self, counts: Vec<(u32, Outcomes)>, time: Micros, contact_count: usize) {
         self.elapsed += time;
-        if self.contact.replace(contact).is_some_and(|before| before < contact) {
+        if self.contact_count.replace(contact_count).is_some_and(|before| before < contact_count) {
             self.healed_at = Some(self.elapsed);
         }
         self.readings.retain(|(end, _)| *end + COUNTED_FOR > self.elapsed);
@@ -84,9 +84,9 @@ mod tests {
     #[test]
     fn the_denials_of_a_partition_have_no_share_once_it_has_healed() {
         let mut outcomes = RecentOutcomes::default();
-        let mut after = |seconds, contact| {
+        let mut after = |seconds, contact_count| {
             let counts = Outcomes { no_lease: 5, ..Outcomes::default() };
-            outcomes.add(vec![(1, counts)], Micros::seconds(seconds), contact);
+            outcomes.add(vec![(1, counts)], Micros::seconds(seconds), contact_count);
             let mut policies = BTreeMap::new();
             outcomes.fill(&mut policies, |_| Some("p".into()));
             (policies["p"].lawful_denied, policies["p"].recent.map(|recent| recent.no_lease))

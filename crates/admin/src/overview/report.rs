@@ -96,13 +96,13 @@ pub fn report(
 impl SmoothedRates {
     /// Adds each policy's decisions of the `time` that the next report covers, with the region's
     /// [contact](crate::status::region::contact).
-    pub fn add_outcomes(&mut self, counts: Vec<(u32, Outcomes)>, time: Micros, contact: usize) {
-        self.outcomes.add(counts, time, contact);
+    pub fn add_outcomes(&mut self, counts: Vec<(u32, Outcomes)>, time: Micros, contact_count: usize) {
+        self.outcomes.add(counts, time, contact_count);
     }
 
-    /// Whether the region has more `contact` than at its last report.
-    pub fn has_just_healed(&self, contact: usize) -> bool {
-        self.outcomes.contact.is_some_and(|before| before < contact)
+    /// Whether the region has more `contact_count` than at its last report.
+    pub fn has_just_healed(&self, contact_count: usize) -> bool {
+        self.outcomes.contact_count.is_some_and(|before| before < contact_count)
     }
 
     /// The region's rates of allowed and denied requests. `totals` are the member's counts, `time` has passed

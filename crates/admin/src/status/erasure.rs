@@ -28,7 +28,7 @@ pub fn erase_events(admin: &Admin) {
     }
 }
 
-/// Whether this is the [event of a reset](super::trail::resets_after) of one of the `names`.
+/// Whether this is the [event of a reset](super::audit_events::resets_after) of one of the `names`.
 fn is_about(event: &str, names: &ErasedNames) -> bool {
     let Some((_, rest)) = event.split_once(": the bucket ") else { return false };
     rest.match_indices(" was ").any(|(end, _)| names.in_text(BucketId::default(), &rest[..end]))

@@ -1,9 +1,9 @@
 //! Observes the cluster for the event journal.
 
+use super::audit_events::{changes_after, customer_changes_after, resets_after};
 use super::cluster::present;
 use super::region::report_region;
 use super::text::{on_store_failure, standing};
-use super::trail::{changes_after, customer_changes_after, resets_after};
 use crate::Admin;
 use crate::overview::STALE_AFTER;
 use crate::overview::journal::{Observed, ObservedRegion};
@@ -62,16 +62,16 @@ pub fn observe(admin: &Admin) -> Observed {
         let falling_back = traffic.iter().filter(|(_, rate)| rate.fallbacks > 0);
         fallbacks.extend(falling_back.map(|(policy, _)| (name.clone(), policy.clone(), failure(policy))));
     }
-    let (lapses, last_booking) = {
+    let (lapsed_estimates, last_booking) = {
         let pool = admin.raft().pool();
         let pool = pool.read();
         (
-            super::lapses::lapses_after(&pool, &admin.config().region, seen_booking),
+            super::lapsed_estimates::lapsed_after(&pool, &admin.config().region, seen_booking),
             pool.last_estimate_booking(),
         )
     };
     Observed {
-        lapses,
+        lapsed_estimates,
         last_booking,
         leader: status.leader.as_deref().map(str::to_owned),
         term: status.term,

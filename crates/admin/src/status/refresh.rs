@@ -10,11 +10,11 @@ use super::observe::observe;
 use super::region::report_region;
 use super::state::describe;
 use crate::Admin;
-use crate::denials::note_demand;
-use crate::hot::update_hot;
+use crate::denials::record_peaks;
+use crate::hot::update_hot_metrics;
 use crate::overview::history::TrafficSample;
 use crate::overview::{OverviewData, STALE_AFTER, now_ms, report};
-use crate::status::region::contact;
+use crate::status::region::contact_count;
 use quorate_clock as clock;
 use quorate_limiter::denial_log::Minute;
 use quorate_limiter::meter::MeterReading;
@@ -136,16 +136,16 @@ async fn answer_query(admin: &Admin, query: &[u8]) -> Option<Vec<u8>> {
 /// Reads the meter, rebuilds this region's report and adds a sample to the history.
 async fn measure(admin: &Admin, time: Micros) {
     let mut reading: MeterReading = admin.core().meter().read();
-    update_hot(admin, &reading);
+    update_hot_metrics(admin, &reading);
     hide_erased(admin, &mut reading);
-    note_demand(admin, &reading, time);
+    record_peaks(admin, &reading, time);
     let held = read_busiest(admin, &reading).await;
     let region = report_region(admin);
     let replicas: Vec<_> = admin.replicas().iter().map(|replica| replica.per_second).collect();
     let outcomes = admin.serving_core().map(|core| take_outcomes(&core)).unwrap_or_default();
     let status = admin.raft().status();
     let mut data = admin.overview.data();
-    data.rates.add_outcomes(outcomes, time, contact(&status));
+    data.rates.add_outcomes(outcomes, time, contact_count(&status));
     let active = admin.core().active();
     data.demand.add(&reading, time, &active);
     let name = |id: u32| active.policy(id).map(|policy| policy.policy.name.to_string());
@@ -190,7 +190,7 @@ fn update_journal(admin: &Admin) {
     for (revision, what) in &observed.customers {
         quorate_logging::info!(revision, what, "audit: customer change");
     }
-    for what in observed.lapses.values().map(|lapse| &lapse.text) {
+    for what in observed.lapsed_estimates.values().map(|lapse| &lapse.text) {
         quorate_logging::warn!(what, "an estimate has lapsed");
     }
     let new = admin.overview.data().journal.record(observed, now_ms());

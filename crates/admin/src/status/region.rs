@@ -41,7 +41,7 @@ pub fn report_region(admin: &Admin) -> RegionReport {
 }
 
 /// How many peers the region reaches, and one more if it has a leader.
-pub fn contact(status: &RaftStatus) -> usize {
+pub fn contact_count(status: &RaftStatus) -> usize {
     status.peers.iter().filter(|peer| peer.reachable).count() + usize::from(!status.is_partitioned())
 }
 

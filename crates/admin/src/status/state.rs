@@ -7,7 +7,7 @@ use super::text::{guarantee_text, on_store_failure};
 use super::withheld::withheld;
 use crate::Admin;
 use crate::overview::now_ms;
-use crate::status::region::contact;
+use crate::status::region::contact_count;
 use quorate_clock as clock;
 use quorate_pool::{MemberPhase, Pool};
 use quorate_quota::amount::Tokens;
@@ -96,9 +96,9 @@ pub fn describe(admin: &Admin) -> State {
         ..State::default()
     };
     describe_cluster(admin, &mut state, mine, &status, &pool_at);
-    state.lawful_denials = super::lawful_denials::denials(&state);
+    state.lawful_denials = super::within_limit_denials::find(&state);
     // Just after a partition the reports are still from during it, so hide their `no_lease` denials.
-    if admin.overview.data().rates.has_just_healed(contact(&status)) {
+    if admin.overview.data().rates.has_just_healed(contact_count(&status)) {
         state.lawful_denials.retain(|denials| denials.reason != Reason::NoLease.name());
     }
     state

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 /// The rows that are read under one lock.
 const ROWS_STEP: usize = 512;
 /// The longest scan. It leaves a request the time to commit a give-back.
-const WALK_TIME: Duration = Duration::from_secs(4);
+const SCAN_TIME_MAX: Duration = Duration::from_secs(4);
 
 /// What a scan has found, with each policy's id.
 pub struct Unbalanced {
@@ -28,7 +28,7 @@ pub async fn find(
     wanted: impl Fn(u32) -> bool,
     counts: impl Fn(&Statement) -> bool,
 ) -> Unbalanced {
-    let (pool, until) = (admin.raft().pool(), Instant::now() + WALK_TIME);
+    let (pool, until) = (admin.raft().pool(), Instant::now() + SCAN_TIME_MAX);
     let mut policies = BTreeSet::from_iter(pool.read().statements().policies().filter(|id| wanted(*id)));
     if pool.read().cluster().feature_level() < KEEPS_BOOKS {
         policies.clear();

@@ -12,19 +12,20 @@ const SERIES_MAX: usize = 100;
 /// A window that ends later than this is that of prepaid credit.
 const NEVER: Micros = Micros::seconds(100 * 365 * 86_400);
 
-const BUSY: &str = "the cluster is noting a loss or giving back, which takes minutes for a million buckets";
+const BUSY_OBSTACLE: &str =
+    "the cluster is noting a loss or giving back, which takes minutes for a million buckets";
 
 /// The version of the policies, and what each quota withholds, the largest part first.
 pub fn withheld(admin: &Admin) -> (u64, Vec<(u32, WithholdingState)>) {
-    list(admin, |_, _, _| BTreeMap::new())
+    describe_all(admin, |_, _, _| BTreeMap::new())
 }
 
 /// Like `withheld`, with what each plan lacks. That is too slow for anything but an operator's request.
 pub fn withheld_with_plans(admin: &Admin) -> (u64, Vec<(u32, WithholdingState)>) {
-    list(admin, Pool::withheld_of_plans)
+    describe_all(admin, Pool::withheld_of_plans)
 }
 
-fn list(
+fn describe_all(
     admin: &Admin,
     find_plans: impl FnOnce(&Pool, &[Withholding], Micros) -> BTreeMap<u32, Vec<PlanWithholding>>,
 ) -> (u64, Vec<(u32, WithholdingState)>) {
@@ -43,7 +44,7 @@ fn list(
     let mut plans = find_plans(&pool, &of_all, now);
     let described = lasting.into_iter().map(|part| {
         let (id, plans) = (part.id, plans.remove(&part.id).unwrap_or_default());
-        let busy = (pool.is_walking() && part.can_ever_be_given_back).then(|| BUSY.to_owned());
+        let busy = (pool.is_walking() && part.can_ever_be_given_back).then(|| BUSY_OBSTACLE.to_owned());
         let state = describe(&pool, part, plans, now);
         (
             id,

@@ -1,18 +1,20 @@
 //! Describes the estimates that have lapsed, for the log and the event journal.
 
-use crate::overview::journal::Lapse;
+use crate::overview::journal::LapsedEstimate;
 use quorate_config::error::excerpt;
 use quorate_pool::{BookedChange, EstimateBooking, Pool};
 use quorate_quota::customers::CustomerId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The estimates of this `region` that have lapsed after the booking with the number `seen`.
-pub fn lapses_after(pool: &Pool, region: &str, seen: u64) -> BTreeMap<u64, Lapse> {
+pub fn lapsed_after(pool: &Pool, region: &str, seen: u64) -> BTreeMap<u64, LapsedEstimate> {
     let is_own = |of: &EstimateBooking| {
         pool.regions().get(usize::from(of.region.0)).is_some_and(|name| **name == *region)
     };
-    let lapses = pool.estimate_bookings(seen).filter(|(_, of)| of.is_lapse && is_own(of));
-    lapses.map(|(number, of)| (number, Lapse { text: describe(pool, of), names: names(pool, of) })).collect()
+    let lapsed_estimates = pool.estimate_bookings(seen).filter(|(_, of)| of.is_lapse && is_own(of));
+    lapsed_estimates
+        .map(|(number, of)| (number, LapsedEstimate { text: describe(pool, of), names: names(pool, of) }))
+        .collect()
 }
 
 /// The hashes of every value that may be the name of a booking's customer. A policy without a `customer_key`

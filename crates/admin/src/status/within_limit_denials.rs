@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 const PERCENT_MIN: u64 = 1;
 
 /// One entry for each reason in each region that answers.
-pub(super) fn denials(state: &State) -> Vec<LawfulDenials> {
+pub(super) fn find(state: &State) -> Vec<LawfulDenials> {
     let mut found = BTreeMap::<_, Vec<(u64, &str)>>::new();
     for (policy, traffic) in &state.traffic {
         for (region, recent) in traffic.regions.iter().filter_map(|(region, of)| Some((region, of.recent?))) {
@@ -28,9 +28,9 @@ pub(super) fn denials(state: &State) -> Vec<LawfulDenials> {
         let ((percent, worst), others) = policies.split_first()?;
         let others = short_list(others.iter().map(|(percent, policy)| format!("{percent}% to `{policy}`")));
         let others = others.map(|others| format!(" ({others})")).unwrap_or_default();
-        let (who, (cause, mend)) = (if region.me { "This region" } else { name }, advice(reason, region));
+        let (who, (cause, fix)) = (if region.me { "This region" } else { name }, advice(reason, region));
         let detail = format!(
-            "{who} {cause}. It is denying {percent}% of the requests to `{worst}`{others} that are within the limit. To serve them: {mend}."
+            "{who} {cause}. It is denying {percent}% of the requests to `{worst}`{others} that are within the limit. To serve them: {fix}."
         );
         Some(LawfulDenials { region: name.clone(), reason: reason.name().into(), detail })
     };
@@ -83,7 +83,7 @@ mod tests {
                 "also": { "regions": { "a": of(serde_json::json!({ "admitted": 1, "no_lease": 1 })) } },
             },
         });
-        let found = denials(&serde_json::from_value(state).unwrap());
+        let found = find(&serde_json::from_value(state).unwrap());
         let [here, there] = &found[..] else { panic!("{found:?}") };
         let cut_off = "This region cannot reach a majority of the regions. It is denying 97% of the requests \
                        to `api` (50% to `also`) that are within the limit. To serve them: send its callers";
