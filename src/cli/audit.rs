@@ -1,6 +1,6 @@
 //! `quorate audit`: lists the buckets whose books do not balance.
 
-use super::client::{self, Admin};
+use super::client::{self, AdminClient};
 use super::out::{EXIT_ERROR, EXIT_NO};
 use super::table::{escaped, table};
 use quorate_server::state::{AuditPage, UnbalancedBucket, Unchecked, amount_text};
@@ -41,9 +41,9 @@ struct Totals {
     checked: u64,
     with_expired_credit: u64,
     unbalanced: u64,
-    /// How many of the unbalanced buckets wait for an operator. `waiting_in` has their policies.
+    /// How many of the unbalanced buckets wait for an operator. `waiting_policies` has their policies.
     waiting: u64,
-    waiting_in: BTreeSet<String>,
+    waiting_policies: BTreeSet<String>,
     /// The number of buckets that were not checked, by region, policy and reason.
     unchecked: BTreeMap<(Option<String>, Option<String>, String), u64>,
 }
@@ -75,7 +75,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     }))
 }
 
-async fn print_pages(admin: &Admin, args: &Args) -> anyhow::Result<Totals> {
+async fn print_pages(admin: &AdminClient, args: &Args) -> anyhow::Result<Totals> {
     let (mut totals, mut after) = (Totals::default(), None);
     loop {
         let named = [("policy", &args.policy), ("customer", &args.customer), ("after", &after)];
@@ -102,7 +102,7 @@ impl Totals {
         self.unbalanced += page.unbalanced.len() as u64;
         for bucket in page.unbalanced.iter().filter(|bucket| !bucket.goes_back_by_itself) {
             self.waiting += 1;
-            self.waiting_in.insert(bucket.policy.clone());
+            self.waiting_policies.insert(bucket.policy.clone());
         }
         for Unchecked { region, policy, buckets, why } in page.unchecked.iter().cloned() {
             *self.unchecked.entry((region, policy, why)).or_default() += buckets;
@@ -121,7 +121,7 @@ impl Totals {
     fn conclusion(&self) -> String {
         let Self { unbalanced, waiting, .. } = self;
         let checked = format!("checked {}", buckets(self.checked));
-        let scope = match Vec::from_iter(&self.waiting_in)[..] {
+        let scope = match Vec::from_iter(&self.waiting_policies)[..] {
             [policy] => format!("--policy {policy}"),
             _ => "--all".into(),
         };

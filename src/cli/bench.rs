@@ -15,14 +15,14 @@ use super::client;
 use anyhow::{Context as _, bail, ensure};
 use clap::builder::RangedU64ValueParser;
 use keys::{Distribution, KEYS_MAX, Keys};
-use load::{Plan, SharedResults, lane};
+use load::{Schedule, SharedResults, lane};
 use report::Report;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
-use target::{Connection, Protocol, Setup, Target};
+use target::{Connection, Protocol, RequestSettings, Target};
 use tokio::time::Instant;
 
 /// The most requests in flight, all targets together.
@@ -121,7 +121,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 struct Bench<'a> {
     args: &'a Args,
     targets: Vec<Arc<Target>>,
-    setup: Arc<Setup>,
+    setup: Arc<RequestSettings>,
     processes: Vec<Process>,
 }
 
@@ -147,7 +147,7 @@ impl<'a> Bench<'a> {
         if targets.iter().any(|t| t.is_encrypted()) && args.ca.is_none() {
             bail!("--ca: name the file with the authority (PEM) that the targets' certificates come from");
         }
-        let setup = Setup {
+        let setup = RequestSettings {
             domain: args.domain.clone(),
             entries: entries(&args.entries)?,
             cost: args.cost,
@@ -172,7 +172,7 @@ impl<'a> Bench<'a> {
     async fn run(self) -> anyhow::Result<Report> {
         let all_results: Vec<SharedResults> = self.targets.iter().map(|_| SharedResults::default()).collect();
         let targets = self.targets.len();
-        let plan = Arc::new(Plan::new(self.args.rate, self.args.warm_up, self.args.duration, targets));
+        let plan = Arc::new(Schedule::new(self.args.rate, self.args.warm_up, self.args.duration, targets));
         let threads = self.start(&plan, &all_results)?;
         let mut stop = std::pin::pin!(tokio::signal::ctrl_c());
         let mut interrupted = tokio::select! {
@@ -203,7 +203,7 @@ impl<'a> Bench<'a> {
     /// Starts the threads. All lanes of a connection run on the same thread.
     fn start(
         &self,
-        plan: &Arc<Plan>,
+        plan: &Arc<Schedule>,
         all_results: &[SharedResults],
     ) -> anyhow::Result<Vec<std::thread::JoinHandle<()>>> {
         let count = usize::try_from(self.args.threads).unwrap_or(1).max(1);

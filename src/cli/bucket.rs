@@ -1,6 +1,6 @@
 //! `quorate bucket`: shows, resets, tops up or sets one bucket in every region, and lists the paused ones.
 
-use super::client::{self, Admin};
+use super::client::{self, AdminClient};
 use super::denials;
 use super::table::{escaped, table};
 use quorate_quota::amount::Tokens;
@@ -139,7 +139,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     })
 }
 
-async fn show(admin: &Admin, bucket: BucketSelector, json: bool) -> anyhow::Result<ExitCode> {
+async fn show(admin: &AdminClient, bucket: BucketSelector, json: bool) -> anyhow::Result<ExitCode> {
     let id = match &bucket.values[..] {
         [id] if !id.contains('=') && id.len() >= 16 && id.bytes().all(|digit| digit.is_ascii_hexdigit()) => {
             Some(id)
@@ -172,14 +172,14 @@ async fn show(admin: &Admin, bucket: BucketSelector, json: bool) -> anyhow::Resu
     };
     let denials = report.map_or_else(
         |error| format!("its denials are not known: {error}\n"),
-        |(_, report)| denials::of_some(&report),
+        |(_, report)| denials::describe_selected(&report),
     );
     out!("bucket {} of {}\n{whose}{}\n{denials}", view.bucket, view.policy, view_text(&view));
     Ok(ExitCode::SUCCESS)
 }
 
 async fn print<T: DeserializeOwned>(
-    admin: &Admin,
+    admin: &AdminClient,
     request: RequestBuilder,
     json: bool,
     describe: fn(&T) -> String,
@@ -195,7 +195,7 @@ async fn print<T: DeserializeOwned>(
 
 /// Sends a reset or a correction, and prints the result. A reset of an unknown name changes nothing, and
 /// fails. A correction succeeds, and applies from the name's first request on.
-async fn correct(admin: &Admin, request: RequestBuilder, json: bool) -> anyhow::Result<ExitCode> {
+async fn correct(admin: &AdminClient, request: RequestBuilder, json: bool) -> anyhow::Result<ExitCode> {
     let (text, reset): (_, BucketReset) = admin.send(request).await?;
     reset.warnings.iter().for_each(|warning| errln!("warning: {}", escaped(warning)));
     let has_failed = reset.unknown && reset.left.is_none();
@@ -209,7 +209,12 @@ async fn correct(admin: &Admin, request: RequestBuilder, json: bool) -> anyhow::
 
 impl BucketSelector {
     /// Reads the bucket, or posts a `body` to its `action`.
-    fn request(&self, admin: &Admin, action: &str, body: Option<Value>) -> anyhow::Result<RequestBuilder> {
+    fn request(
+        &self,
+        admin: &AdminClient,
+        action: &str,
+        body: Option<Value>,
+    ) -> anyhow::Result<RequestBuilder> {
         let (path, values) =
             (format!("buckets/{}{action}", client::segment(&self.policy)), client::pairs(&self.values)?);
         Ok(match body {

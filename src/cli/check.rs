@@ -53,12 +53,12 @@ struct Answer {
 }
 
 #[derive(Debug, Deserialize)]
-struct Reasons {
-    policies: Vec<Reason>,
+struct PolicyReasons {
+    policies: Vec<PolicyReason>,
 }
 
 #[derive(Debug, Deserialize, serde::Serialize)]
-struct Reason {
+struct PolicyReason {
     policy: String,
     applies: bool,
     why: String,
@@ -101,7 +101,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
         client::block_on(send(&base, client::with_token(request, args.token_file.as_deref())?, &body))
     };
     // Ask for the explanation first, so that nothing is charged if that fails.
-    let reasons: Option<Reasons> = match args.explain {
+    let reasons: Option<PolicyReasons> = match args.explain {
         true => {
             serde_json::from_str(&ask("/v1/explain")?).with_context(|| format!("{base} gave no reasons"))?
         }
@@ -166,12 +166,12 @@ fn headline(reported: bool, allowed: bool) -> &'static str {
     }
 }
 
-fn print_reasons(domain: &str, Reasons { policies }: &Reasons) {
+fn print_reasons(domain: &str, PolicyReasons { policies }: &PolicyReasons) {
     match policies.is_empty() {
         true => outln!("no policy has the domain {domain:?}"),
         false => outln!("the policies of the domain {domain:?}:"),
     }
-    for Reason { policy, why, .. } in policies {
+    for PolicyReason { policy, why, .. } in policies {
         outln!("  {policy} {why}");
     }
 }

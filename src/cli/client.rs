@@ -143,20 +143,20 @@ impl AdminArgs {
     ///
     /// # Errors
     /// The flags are invalid.
-    pub fn connect(&self) -> anyhow::Result<Admin> {
+    pub fn connect(&self) -> anyhow::Result<AdminClient> {
         let token = self.token_file.as_deref().map(quorate_config::read).transpose()?;
-        Ok(Admin { base: self.endpoint.base()?, http: self.endpoint.http()?, token })
+        Ok(AdminClient { base: self.endpoint.base()?, http: self.endpoint.http()?, token })
     }
 }
 
 /// A client of one admin listener.
-pub struct Admin {
+pub struct AdminClient {
     base: String,
     http: reqwest::Client,
     token: Option<String>,
 }
 
-impl Admin {
+impl AdminClient {
     /// A request for `path`, with the operator's name and the admin token.
     pub fn request(
         &self,

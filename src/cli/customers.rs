@@ -9,7 +9,7 @@ mod prune;
 mod scheduled;
 mod statement;
 
-use super::client::{self, Admin};
+use super::client::{self, AdminClient};
 use super::denials;
 use super::table::{escaped, table};
 use encoding_rs::Encoding;
@@ -107,7 +107,7 @@ pub enum Action {
         encoding: &'static Encoding,
         /// The columns to read.
         #[command(flatten)]
-        columns: file::Choice,
+        columns: file::ColumnChoice,
         /// What to do about customers that the file lacks.
         #[command(flatten)]
         prune: prune::Args,
@@ -187,7 +187,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
                         out!(
                             "{} is no customer, but other limits know it:\n{}",
                             escaped(name),
-                            denials::of_some(&report)
+                            denials::describe_selected(&report)
                         );
                         return Ok(ExitCode::SUCCESS);
                     }
@@ -207,7 +207,10 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
                 let request = client::with_json(request, &json!({ "id": id, "reason": reason }));
                 let (_, CustomerState { repeated, .. }) = admin.send(request).await?;
                 if repeated == Some(true) {
-                    tell(*json, &format!("nothing was restarted: the id {} was used before", escaped(id)));
+                    print_note(
+                        *json,
+                        &format!("nothing was restarted: the id {} was used before", escaped(id)),
+                    );
                 }
                 show(&admin, name, *json, repeated).await?;
             }
@@ -218,7 +221,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
                 let request = admin.request(Method::DELETE, &path(name), &query);
                 let (_, CustomersChanged { cancelled, .. }) = admin.send(request).await?;
                 outln!("{} is removed", escaped(name));
-                scheduled::warn_of(cancelled, false);
+                scheduled::warn_of_cancelled(cancelled, false);
             }
             Action::Erase(args) => return erase::run(&admin, args).await,
             Action::Import { file, encoding, columns, prune, dry_run, reason } => {
@@ -245,7 +248,7 @@ fn path(name: &str) -> String {
     format!("customers/{}", client::segment(name))
 }
 
-async fn change(admin: &Admin, set: &Set) -> anyhow::Result<()> {
+async fn change(admin: &AdminClient, set: &Set) -> anyhow::Result<()> {
     let value = |text: &str| if text.is_empty() { Value::Null } else { text.into() };
     let limits: Map<_, _> = client::pairs(&set.limit)?
         .into_iter()
@@ -274,19 +277,22 @@ async fn change(admin: &Admin, set: &Set) -> anyhow::Result<()> {
             escaped(&set.name)
         );
     } else if changed.unchanged > 0 {
-        tell(set.json, &format!("nothing was changed: {} has these settings already", escaped(&set.name)));
+        print_note(
+            set.json,
+            &format!("nothing was changed: {} has these settings already", escaped(&set.name)),
+        );
     }
-    scheduled::warn_of(changed.cancelled, false);
+    scheduled::warn_of_cancelled(changed.cancelled, false);
     show(admin, &set.name, set.json, None).await
 }
 
 /// Prints a `line` for people, where it does not mix with the JSON output.
-fn tell(json: bool, line: &str) {
+fn print_note(json: bool, line: &str) {
     if json { errln!("{line}") } else { outln!("{line}") }
 }
 
 /// Whether nothing is known of a name.
-pub(super) async fn is_unknown(admin: &Admin, name: &str) -> anyhow::Result<bool> {
+pub(super) async fn is_unknown(admin: &AdminClient, name: &str) -> anyhow::Result<bool> {
     let request = admin.request(Method::GET, &(path(name) + "/activity"), &[]);
     Ok(admin.send::<CustomerActivity>(request).await?.1.unknown)
 }
@@ -305,7 +311,7 @@ fn attributed(change: &str, by: &str, reason: &str) -> String {
 }
 
 /// Prints a customer. After a restart, the JSON also says whether the restart was `repeated`.
-async fn show(admin: &Admin, name: &str, json: bool, repeated: Option<bool>) -> anyhow::Result<()> {
+async fn show(admin: &AdminClient, name: &str, json: bool, repeated: Option<bool>) -> anyhow::Result<()> {
     let (text, customer): (_, CustomerState) =
         admin.send(admin.request(Method::GET, &path(name), &[])).await?;
     if json {
@@ -338,7 +344,11 @@ async fn show(admin: &Admin, name: &str, json: bool, repeated: Option<bool>) -> 
 }
 
 /// Reads the registered customers page by page.
-async fn pages(admin: &Admin, plan: Option<&str>, mut read: impl FnMut(CustomerPage)) -> anyhow::Result<()> {
+async fn pages(
+    admin: &AdminClient,
+    plan: Option<&str>,
+    mut read: impl FnMut(CustomerPage),
+) -> anyhow::Result<()> {
     let mut after: Option<String> = None;
     loop {
         let query = [("limit", Some("10000")), ("plan", plan), ("after", after.as_deref())];
@@ -353,7 +363,7 @@ async fn pages(admin: &Admin, plan: Option<&str>, mut read: impl FnMut(CustomerP
     }
 }
 
-async fn list(admin: &Admin, plan: Option<&str>, json: bool) -> anyhow::Result<()> {
+async fn list(admin: &AdminClient, plan: Option<&str>, json: bool) -> anyhow::Result<()> {
     let print = |CustomerPage { customers, units, .. }| {
         if json {
             out!(
@@ -405,7 +415,7 @@ fn limit_text(amount: &Value, unit: Option<&UnitState>) -> String {
 /// The JSON that an import would send for each row of this file.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn read_any(bytes: &[u8]) -> Vec<Box<str>> {
-    file::parse(&String::from_utf8_lossy(bytes), &["tokens-month"], &file::Choice::default())
+    file::parse(&String::from_utf8_lossy(bytes), &["tokens-month"], &file::ColumnChoice::default())
         .0
         .into_iter()
         .map(|row| row.json)

@@ -1,6 +1,6 @@
 //! `quorate denials`: who was limited and why, and whom a shadow policy would have denied.
 
-use super::client::{self, Admin};
+use super::client::{self, AdminClient};
 use super::table::{escaped, table};
 use quorate_server::state::{BucketDenials, BucketPeak, DenialReport, DenialTotal, amount_text};
 use reqwest::Method;
@@ -44,17 +44,20 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let (text, report) = client::block_on(fetch(&admin, &query))?;
     match args.json {
         true => outln!("{text}"),
-        false if args.values.is_empty() => out!("{}", of_all(&report)),
-        false => out!("{}", of_some(&report)),
+        false if args.values.is_empty() => out!("{}", describe_all(&report)),
+        false => out!("{}", describe_selected(&report)),
     }
     Ok(ExitCode::SUCCESS)
 }
 
-pub(super) async fn fetch(admin: &Admin, query: &[(&str, &str)]) -> anyhow::Result<(String, DenialReport)> {
+pub(super) async fn fetch(
+    admin: &AdminClient,
+    query: &[(&str, &str)],
+) -> anyhow::Result<(String, DenialReport)> {
     admin.send(admin.request(Method::GET, "denials", query)).await
 }
 
-fn of_all(report: &DenialReport) -> String {
+fn describe_all(report: &DenialReport) -> String {
     let total = |DenialTotal { policy, reason, requests, unnamed }: &DenialTotal| {
         let requests = format!("{requests} request{}", if *requests == 1 { "" } else { "s" });
         let done = match reason.as_str() {
@@ -76,7 +79,7 @@ fn of_all(report: &DenialReport) -> String {
 }
 
 /// Formats the denials of the buckets that were asked for, or says why there may be none to show.
-pub(super) fn of_some(report: &DenialReport) -> String {
+pub(super) fn describe_selected(report: &DenialReport) -> String {
     let mut text =
         buckets(report).unwrap_or_else(|| format!("no denials are recorded since {}\n", report.from));
     let crowded =

@@ -129,7 +129,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
         let mut stopped = std::pin::pin!(stopped()?);
         let began = Instant::now();
         let start = async {
-            let cluster = Dev::start(args, &policies).await?;
+            let cluster = DevCluster::start(args, &policies).await?;
             cluster.ready(began).await?;
             anyhow::Ok(cluster)
         };
@@ -173,7 +173,7 @@ fn stopped() -> anyhow::Result<impl Future<Output = ()>> {
     })
 }
 
-struct Dev {
+struct DevCluster {
     nodes: Vec<Node>,
     configs: Vec<Config>,
     /// The nodes use this field and the following ones, so these fields are declared and dropped last.
@@ -182,7 +182,7 @@ struct Dev {
     _temporary: Option<TempDir>,
 }
 
-impl Dev {
+impl DevCluster {
     async fn start(args: &Args, policies: &[Policy]) -> anyhow::Result<Self> {
         let last = u32::from(args.base_port) + u32::from((args.members() - 1) * PORTS_PER_REGION) + 4;
         if last > u32::from(u16::MAX) {

@@ -68,11 +68,11 @@ pub enum As {
 
 /// The result of an import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum ImportOutcome {
     /// Everything was converted.
     Done,
     /// Some settings could not be converted, or the input is invalid.
-    Lost,
+    Incomplete,
     /// A file could not be read.
     Unreadable,
 }
@@ -90,14 +90,14 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     };
     warnings.iter().for_each(|warning| errln!("{warning}"));
     Ok(ExitCode::from(match outcome {
-        Outcome::Done => 0,
-        Outcome::Lost => EXIT_NO,
-        Outcome::Unreadable => EXIT_ERROR,
+        ImportOutcome::Done => 0,
+        ImportOutcome::Incomplete => EXIT_NO,
+        ImportOutcome::Unreadable => EXIT_ERROR,
     }))
 }
 
 /// Prints `problems`, `warnings` and `policies`, which is null with `--output` or invalid input.
-fn import_as_json(args: &EnvoyRatelimit, warnings: &mut Vec<String>) -> anyhow::Result<Outcome> {
+fn import_as_json(args: &EnvoyRatelimit, warnings: &mut Vec<String>) -> anyhow::Result<ImportOutcome> {
     let (mut yaml, mut problems) = (Vec::new(), Vec::new());
     let outcome = import(args, &mut yaml, &mut problems, warnings)?;
     let (yaml, problems) = (String::from_utf8(yaml)?, String::from_utf8(problems)?);
@@ -118,26 +118,26 @@ pub fn import(
     out: &mut impl Write,
     err: &mut impl Write,
     warnings: &mut Vec<String>,
-) -> anyhow::Result<Outcome> {
+) -> anyhow::Result<ImportOutcome> {
     let mut files = Vec::new();
-    let mut outcome = Outcome::Done;
+    let mut outcome = ImportOutcome::Done;
     for file in &args.files {
         match config::read(file) {
             Ok(text) => files.push((file.clone(), text)),
             Err(error @ (ConfigError::Unreadable { .. } | ConfigError::Invalid(_))) => {
                 writeln!(err, "{error}")?;
-                outcome = Outcome::Unreadable;
+                outcome = ImportOutcome::Unreadable;
             }
         }
     }
-    if outcome == Outcome::Unreadable {
+    if outcome == ImportOutcome::Unreadable {
         return Ok(outcome);
     }
     let imported = match envoy_ratelimit::import(&files, style(args)) {
         Ok(imported) => imported,
         Err(errors) => {
             errors.iter().try_for_each(|errors| writeln!(err, "{errors}"))?;
-            return Ok(Outcome::Lost);
+            return Ok(ImportOutcome::Incomplete);
         }
     };
     match &args.output {
@@ -147,7 +147,7 @@ pub fn import(
     }
     imported.unsupported.iter().try_for_each(|lost| writeln!(err, "{lost}"))?;
     *warnings = imported.warnings;
-    Ok(if imported.unsupported.is_empty() { Outcome::Done } else { Outcome::Lost })
+    Ok(if imported.unsupported.is_empty() { ImportOutcome::Done } else { ImportOutcome::Incomplete })
 }
 
 fn style(args: &EnvoyRatelimit) -> Style {

@@ -6,7 +6,7 @@ mod history;
 use super::client;
 use super::out::EXIT_NO;
 use anyhow::{Context as _, bail};
-use change::{ChangeArgs, Target};
+use change::{ChangeArgs, PolicySource};
 use quorate_config as config;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -96,10 +96,10 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
             Action::Apply { file, change } => {
                 let text = config::read(file)?;
                 config::warnings::of_text(file, &text).to_string().lines().for_each(|line| errln!("{line}"));
-                change::run(&args.admin, &Target::File(file, text), change).await
+                change::run(&args.admin, &PolicySource::File(file, text), change).await
             }
             Action::Rollback { version, change } => {
-                change::run(&args.admin, &Target::Version(*version), change).await
+                change::run(&args.admin, &PolicySource::Version(*version), change).await
             }
             Action::History { version, json } => {
                 history::print(&args.admin, *version, *json).await.map(|()| ExitCode::SUCCESS)
@@ -139,7 +139,7 @@ async fn diff(
     json: bool,
 ) -> anyhow::Result<ExitCode> {
     let text = config::read(file)?;
-    let meaning = |name: &Path, text: &str| -> anyhow::Result<Vec<String>> {
+    let normalized = |name: &Path, text: &str| -> anyhow::Result<Vec<String>> {
         let policies = config::policies::parse(name, text, None)?;
         Ok(policies.iter().map(config::print::policy).collect())
     };
@@ -149,7 +149,7 @@ async fn diff(
         [before, after].map(|all| all.iter().map(config::print::policy).collect::<Vec<_>>());
     // `apply` keeps a gateway's policies, whether or not the file repeats them.
     if let Some((_, followed)) = in_force.split_once(config::print::FOLLOWED_HEADING) {
-        let followed = meaning(Path::new("policies in force"), &format!("policies:\n{followed}"))?;
+        let followed = normalized(Path::new("policies in force"), &format!("policies:\n{followed}"))?;
         old.retain(|policy| !followed.contains(policy));
         new.retain(|policy| !followed.contains(policy));
     }

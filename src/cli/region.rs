@@ -116,24 +116,24 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
             Action::List => list(&admin, args.json).await,
             Action::Add { name, url, standby: true, .. } => add_standby(&admin, name, url).await,
             Action::TakeOver { name, .. } => admin
-                .act(name, "take-over")
+                .run_action(name, "take-over")
                 .await
-                .map(|_| admin.say(format_args!("the standby leases for {name}"))),
+                .map(|_| admin.print_note(format_args!("the standby leases for {name}"))),
             Action::Add { name, url, learner, witness, .. } => {
                 add(&admin, name, url, *learner, *witness).await
             }
             Action::Remove { name, presume_dead } => remove(&admin, name, *presume_dead).await,
             Action::SetUrl { name, url } => set_url(&admin, name, url).await,
             Action::Promote { name } => admin
-                .act(name, "promote")
+                .run_action(name, "promote")
                 .await
-                .map(|step| admin.say(format_args!("{name} votes (node {})", step.node))),
+                .map(|step| admin.print_note(format_args!("{name} votes (node {})", step.node))),
             Action::Demote { name } => admin
-                .act(name, "demote")
+                .run_action(name, "demote")
                 .await
-                .map(|step| admin.say(format_args!("{name} has no vote (node {})", step.node))),
+                .map(|step| admin.print_note(format_args!("{name} has no vote (node {})", step.node))),
             Action::TransferLeader { name } => {
-                admin.act(name, "lead").await.map(|_| admin.say(format_args!("{name} leads")))
+                admin.run_action(name, "lead").await.map(|_| admin.print_note(format_args!("{name} leads")))
             }
         };
         match done {
@@ -180,8 +180,8 @@ async fn add(
     if witness && let Some(body) = body.as_object_mut() {
         body.insert("witness".into(), true.into());
     }
-    let step = admin.finish(name, |a| a.http.post(&a.url).json_body(&body)).await?;
-    admin.say(format_args!(
+    let step = admin.repeat_until_done(name, |a| a.http.post(&a.url).json_body(&body)).await?;
+    admin.print_note(format_args!(
         "{name} follows the log as node {}; start its daemon, if it does not run yet",
         step.node
     ));
@@ -190,30 +190,30 @@ async fn add(
     if learner || voters >= VOTERS_MAX {
         let why =
             if learner { "as you asked".to_owned() } else { format!("as {voters} regions vote already") };
-        admin.say(format_args!("it has no vote, {why}; its part of every limit is the same"));
+        admin.print_note(format_args!("it has no vote, {why}; its part of every limit is the same"));
     } else {
-        admin.act(name, "promote").await?;
-        admin.say(format_args!("{name} votes"));
+        admin.run_action(name, "promote").await?;
+        admin.print_note(format_args!("{name} votes"));
     }
     if witness {
-        admin.say(format_args!("{name} is in: a witness, which has no part of any limit"));
+        admin.print_note(format_args!("{name} is in: a witness, which has no part of any limit"));
         return Ok(());
     }
-    admin.settled(name).await?;
-    admin.say(format_args!("{name} is in: it has its part of every limit"));
-    admin.say(format_args!("its share of a `split` quota begins with that quota's next window"));
+    admin.await_share(name).await?;
+    admin.print_note(format_args!("{name} is in: it has its part of every limit"));
+    admin.print_note(format_args!("its share of a `split` quota begins with that quota's next window"));
     Ok(())
 }
 
 async fn remove(admin: &RegionsClient, name: &str, presume_dead: bool) -> anyhow::Result<()> {
     let promise = if presume_dead { "?presume_dead=1" } else { "" };
     let url = format!("{}/{}{promise}", admin.url, client::segment(name));
-    admin.finish(name, |a| a.http.delete(&url)).await?;
+    admin.repeat_until_done(name, |a| a.http.delete(&url)).await?;
     let next = match presume_dead {
         true => "delete its keys in Redis before any of its daemons starts again",
         false => "stop its member, replicas and standby, if they still run",
     };
-    admin.say(format_args!("{name} is removed; {next}, and take it out of `cluster.regions`"));
+    admin.print_note(format_args!("{name} is removed; {next}, and take it out of `cluster.regions`"));
     Ok(())
 }
 
@@ -225,7 +225,7 @@ async fn add_standby(admin: &RegionsClient, name: &str, url: &str) -> anyhow::Re
         return Err(Refused(why).into());
     }
     let body = json!({ "region": name, "url": url, "witness": true });
-    let step = admin.finish(name, |a| a.http.post(&a.url).json_body(&body)).await?;
+    let step = admin.repeat_until_done(name, |a| a.http.post(&a.url).json_body(&body)).await?;
     let mut progress = ProgressPrinter::default();
     let state = loop {
         let state = admin.state().await?;
@@ -233,12 +233,13 @@ async fn add_standby(admin: &RegionsClient, name: &str, url: &str) -> anyhow::Re
         progress.print(name, &why);
         admin.pause(&why).await?;
     };
-    admin.say(format_args!(
+    admin.print_note(format_args!(
         "{name} follows the log as node {}, without a vote, and sees the Redis of {region}",
         step.node
     ));
     if state.regions.get(region).is_some_and(|region| region.said.replica_count == 0) {
-        admin.say(format_args!("{region} has no replicas yet, and a standby serves no callers itself"));
+        admin
+            .print_note(format_args!("{region} has no replicas yet, and a standby serves no callers itself"));
     }
     Ok(())
 }
@@ -257,8 +258,8 @@ fn standby_problem(state: &State, name: &str) -> Option<String> {
 
 async fn set_url(admin: &RegionsClient, name: &str, url: &str) -> anyhow::Result<()> {
     let endpoint = format!("{}/{}/set-url", admin.url, client::segment(name));
-    admin.finish(name, |a| a.http.post(&endpoint).json_body(&json!({ "url": url }))).await?;
-    admin.say(format_args!("{name} is at {url}; no other daemon needs a restart"));
+    admin.repeat_until_done(name, |a| a.http.post(&endpoint).json_body(&json!({ "url": url }))).await?;
+    admin.print_note(format_args!("{name} is at {url}; no other daemon needs a restart"));
     Ok(())
 }
 
@@ -301,7 +302,7 @@ impl JsonBody for reqwest::RequestBuilder {
 
 impl RegionsClient {
     /// Prints a line for people, where it does not mix with JSON.
-    fn say(&self, line: std::fmt::Arguments<'_>) {
+    fn print_note(&self, line: std::fmt::Arguments<'_>) {
         if self.json { errln!("{line}") } else { outln!("{line}") }
     }
 
@@ -321,13 +322,13 @@ impl RegionsClient {
         Ok(admin.send(admin.request(reqwest::Method::GET, "state", &[])).await?.1)
     }
 
-    async fn act(&self, name: &str, action: &str) -> anyhow::Result<RegionStep> {
+    async fn run_action(&self, name: &str, action: &str) -> anyhow::Result<RegionStep> {
         let url = format!("{}/{}/{action}", self.url, client::segment(name));
-        self.finish(name, |a| a.http.post(&url)).await
+        self.repeat_until_done(name, |a| a.http.post(&url)).await
     }
 
     /// Repeats a request until the change is done, and prints its progress.
-    async fn finish(
+    async fn repeat_until_done(
         &self,
         name: &str,
         request: impl Fn(&Self) -> reqwest::RequestBuilder,
@@ -348,7 +349,7 @@ impl RegionsClient {
     }
 
     /// Waits until the region may use its share.
-    async fn settled(&self, name: &str) -> anyhow::Result<()> {
+    async fn await_share(&self, name: &str) -> anyhow::Result<()> {
         let mut progress = ProgressPrinter::default();
         loop {
             let (state, _) = self.list().await?;

@@ -7,7 +7,7 @@ use super::client;
 use super::out::EXIT_NO;
 use crate::node;
 use anyhow::{Context as _, bail};
-use files::Target;
+use files::Destination;
 use quorate_config::{self as config, ConfigError};
 use quorate_pool::AssumeSpent;
 use quorate_quota::policy::STANDBY_SUFFIX;
@@ -84,7 +84,7 @@ pub enum Action {
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     match &args.action {
         Action::Save { file, keep, admin } => {
-            let target = Target::new(file, *keep)?;
+            let target = Destination::new(file, *keep)?;
             // Verifying the snapshot may compete for CPU with a daemon on this machine, so lower the
             // priority.
             let _ = rustix::process::nice(10);
@@ -99,7 +99,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
             Err(why) => Ok(refuse(&why)),
         },
         Action::Copy { from, to } => {
-            let target = Target::new(to, None)?;
+            let target = Destination::new(to, None)?;
             match read(from, SavedPool::verify)? {
                 Ok(found) => deliver(&target, &found.content, &found.parsed, args.json),
                 Err(why) => Ok(refuse(&why)),
@@ -112,7 +112,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     }
 }
 
-async fn save(target: &Target<'_>, admin: &client::AdminArgs, json: bool) -> anyhow::Result<ExitCode> {
+async fn save(target: &Destination<'_>, admin: &client::AdminArgs, json: bool) -> anyhow::Result<ExitCode> {
     let url = format!("{}/v1/snapshot", admin.endpoint.base()?);
     let answer = admin.authorize(admin.endpoint.downloader()?.get(&url))?.send().await;
     let answer = answer.map_err(|e| client::no_answer(&url, &e))?;
@@ -123,7 +123,7 @@ async fn save(target: &Target<'_>, admin: &client::AdminArgs, json: bool) -> any
         return if status.is_client_error() { Ok(refuse(&why)) } else { Err(anyhow::anyhow!(why)) };
     }
     let header = SavedPool::verify(&content).context("the answer is not a snapshot")?;
-    if let Target::File(file) = target
+    if let Destination::File(file) = target
         && folder::predates_refounding(file, &header)
     {
         return Ok(refuse(&format!(
@@ -135,17 +135,22 @@ async fn save(target: &Target<'_>, admin: &client::AdminArgs, json: bool) -> any
 }
 
 /// Writes a verified snapshot, and prints its summary to a stream that the snapshot does not go to.
-fn deliver(target: &Target, content: &[u8], header: &SavedHeader, json: bool) -> anyhow::Result<ExitCode> {
+fn deliver(
+    target: &Destination,
+    content: &[u8],
+    header: &SavedHeader,
+    json: bool,
+) -> anyhow::Result<ExitCode> {
     match *target {
-        Target::Stdout => {
+        Destination::Stdout => {
             files::write_to_stdout(content).context("standard output: what was written is not all")?;
             errln!("{}", describe(Path::new("-"), header, json));
         }
-        Target::File(file) => {
+        Destination::File(file) => {
             files::write(file, content)?;
             outln!("{}", describe(file, header, json));
         }
-        Target::Folder(path, keep) => {
+        Destination::Folder(path, keep) => {
             let file = path.join(folder::name(header));
             files::write(&file, content)?;
             outln!("{}", describe(&file, header, json));

@@ -60,7 +60,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 }
 
 async fn run_all<'f>(files: impl Iterator<Item = (&'f Path, &'f TestFile)> + Clone) -> Report {
-    let (mut report, mut met) = (Report::default(), BTreeSet::new());
+    let (mut report, mut tested_policies) = (Report::default(), BTreeSet::new());
     for (path, file) in files.clone() {
         for test in &file.tests {
             let mut names = BTreeSet::new();
@@ -68,11 +68,13 @@ async fn run_all<'f>(files: impl Iterator<Item = (&'f Path, &'f TestFile)> + Clo
             *if failure.is_some() { &mut report.failed } else { &mut report.passed } += 1;
             report.tests.push(Outcome { file: path.to_owned(), name: test.name.clone(), failure });
             let policies = file.policies.iter().filter(|policy| names.contains(&policy.name));
-            met.extend(policies.map(|policy| (&policy.domain, &policy.name)));
+            tested_policies.extend(policies.map(|policy| (&policy.domain, &policy.name)));
         }
     }
     // Several files may test one policy file.
-    let untested = files.flat_map(|(_, file)| &file.policies).filter(|of| met.insert((&of.domain, &of.name)));
+    let untested = files
+        .flat_map(|(_, file)| &file.policies)
+        .filter(|of| tested_policies.insert((&of.domain, &of.name)));
     report.untested = untested.map(|policy| policy.name.to_string()).collect();
     report
 }

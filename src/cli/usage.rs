@@ -1,6 +1,6 @@
 //! `quorate usage`: lists or exports what buckets have used.
 
-use super::client::{self, Admin};
+use super::client::{self, AdminClient};
 use super::out::Stdout;
 use super::table::{escaped, table};
 use anyhow::Context as _;
@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 /// How long an export, a sum or a selection may take when the table is full.
-pub(super) const WALK_TIMEOUT: Duration = Duration::from_secs(1_800);
+pub(super) const SCAN_TIMEOUT: Duration = Duration::from_secs(1_800);
 
 /// List or export what customers have used.
 #[derive(Debug, clap::Args)]
@@ -90,9 +90,9 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 }
 
 /// Prints the usage as CSV. Returns whether there was a row.
-async fn export(admin: &Admin, query: &[(&str, &str)]) -> anyhow::Result<bool> {
+async fn export(admin: &AdminClient, query: &[(&str, &str)]) -> anyhow::Result<bool> {
     let request =
-        |more| admin.request(Method::GET, "usage", &[query, &[more]].concat()).timeout(WALK_TIMEOUT);
+        |more| admin.request(Method::GET, "usage", &[query, &[more]].concat()).timeout(SCAN_TIMEOUT);
     let whole = request(("format", "csv"));
     let answer = admin.accepted(admin.answer(whole).await?).await?;
     let has_gaps = answer.headers().get(GAPS_HEADER).is_some_and(|gaps| gaps != "0");
@@ -132,13 +132,13 @@ fn warn_of(gaps: &[UsageGap], stale: &[String]) {
 }
 
 /// Prints the usage as a table or as JSON. Returns whether there was a row.
-async fn list(admin: &Admin, query: &[(&str, &str)], json: bool) -> anyhow::Result<bool> {
+async fn list(admin: &AdminClient, query: &[(&str, &str)], json: bool) -> anyhow::Result<bool> {
     let (mut after, mut has_rows) = (None::<String>, false);
     loop {
         let paging = [("limit", "10000")].into_iter().chain(after.as_deref().map(|after| ("after", after)));
         let query: Vec<_> = query.iter().copied().chain(paging).collect();
         let (_, UsagePage { usage, next, gaps, stale }) =
-            admin.send(admin.request(Method::GET, "usage", &query).timeout(WALK_TIMEOUT)).await?;
+            admin.send(admin.request(Method::GET, "usage", &query).timeout(SCAN_TIMEOUT)).await?;
         has_rows |= !usage.is_empty();
         if json {
             out!(

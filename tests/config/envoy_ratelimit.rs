@@ -2,7 +2,7 @@
 //! unsupported settings.
 
 use proptest::prelude::*;
-use quorate::cli::import::{As, EnvoyRatelimit, Mode, Outcome, import};
+use quorate::cli::import::{As, EnvoyRatelimit, ImportOutcome, Mode, import};
 use quorate_config::policies;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::limit::{Limit, TokenBucket};
@@ -53,7 +53,7 @@ fn the_policy_limit_covers_all_domains_together() {
     };
     let files: Vec<PathBuf> = (0..policies::POLICIES_MAX / 100 + 2).map(write).collect();
     let (outcome, _, err) = run(&files, Mode::Strict, As::Auto);
-    assert_eq!((outcome, err.lines().count()), (Outcome::Lost, 1), "{err}");
+    assert_eq!((outcome, err.lines().count()), (ImportOutcome::Incomplete, 1), "{err}");
     assert!(err.contains("`d100` needs 100 policies, and earlier domains 10000"), "{err}");
 }
 
@@ -66,7 +66,7 @@ fn output_is_a_valid_policy_file() {
                 if let Err(errors) = policies::parse(Path::new(&name), &out, None) {
                     panic!("{mode:?} {limits:?}: {errors}\n{out}");
                 }
-                assert_eq!(outcome == Outcome::Done, err.is_empty(), "{name}: {err}");
+                assert_eq!(outcome == ImportOutcome::Done, err.is_empty(), "{name}: {err}");
             }
         }
     }
@@ -84,7 +84,7 @@ fn invalid_files_yield_the_expected_errors() {
         let text = std::fs::read_to_string(&path).unwrap();
         let expected: Vec<&str> = text.lines().filter_map(|l| l.strip_prefix("# expect: ")).collect();
         let (outcome, out, err) = run(std::slice::from_ref(&path), Mode::Strict, As::Auto);
-        assert_eq!((outcome, out.as_str()), (Outcome::Lost, ""), "{}", path.display());
+        assert_eq!((outcome, out.as_str()), (ImportOutcome::Incomplete, ""), "{}", path.display());
         let prefix = format!("{}:", path.display());
         let found: Vec<String> = err.replace(&prefix, "").lines().map(str::to_owned).collect();
         if found != expected {
@@ -99,14 +99,14 @@ fn invalid_files_yield_the_expected_errors() {
 fn duplicate_descriptors_and_missing_files_are_rejected() {
     let file = folder().join("merged-1.yaml");
     let (outcome, out, err) = run(&[file.clone(), file.clone()], Mode::Strict, As::Auto);
-    assert_eq!((outcome, out.as_str()), (Outcome::Lost, ""));
+    assert_eq!((outcome, out.as_str()), (ImportOutcome::Incomplete, ""));
     let file = file.display();
     let expected = format!(
         "{file}:3:5: the descriptor `key1` with the value `value1` is there twice; remove this one or the one at {file}:3:5\n"
     );
     assert_eq!(err, expected);
     let (outcome, _, err) = run(&["no/such.yaml".into()], Mode::Strict, As::Auto);
-    assert_eq!(outcome, Outcome::Unreadable);
+    assert_eq!(outcome, ImportOutcome::Unreadable);
     assert!(err.starts_with("no/such.yaml: cannot read it"), "{err}");
 }
 
@@ -122,7 +122,7 @@ fn output_file_equals_stdout() {
         limits: As::Auto,
     };
     let mut out = Vec::new();
-    assert_eq!(import(&args, &mut out, &mut Vec::new(), &mut Vec::new()).unwrap(), Outcome::Done);
+    assert_eq!(import(&args, &mut out, &mut Vec::new(), &mut Vec::new()).unwrap(), ImportOutcome::Done);
     assert!(out.is_empty());
     assert_eq!(std::fs::read_to_string(output).unwrap(), run(&files, Mode::Split, As::Auto).1);
 }
@@ -199,7 +199,7 @@ fn imported(yaml: &str) -> Vec<Policy> {
     let file = folder.path().join("theirs.yaml");
     std::fs::write(&file, yaml).unwrap();
     let (outcome, out, err) = run(&[file], Mode::Strict, As::TokenBucket);
-    assert_eq!((outcome, err.as_str()), (Outcome::Done, ""), "{yaml}");
+    assert_eq!((outcome, err.as_str()), (ImportOutcome::Done, ""), "{yaml}");
     policies::parse(Path::new("out"), &out, None).unwrap_or_else(|errors| panic!("{errors}\n{out}\n{yaml}"))
 }
 
@@ -261,7 +261,7 @@ fn to_yaml(level: &[Upstream], depth: usize) -> String {
     text
 }
 
-fn run(files: &[PathBuf], mode: Mode, limits: As) -> (Outcome, String, String) {
+fn run(files: &[PathBuf], mode: Mode, limits: As) -> (ImportOutcome, String, String) {
     let args = EnvoyRatelimit { files: files.to_vec(), output: None, mode, limits };
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let outcome = import(&args, &mut out, &mut err, &mut Vec::new()).unwrap();

@@ -82,7 +82,7 @@ pub fn lock(results: &SharedResults) -> MutexGuard<'_, Results> {
 
 /// The schedule of a run.
 #[derive(Debug)]
-pub struct Plan {
+pub struct Schedule {
     start: Instant,
     /// The end of the warm-up and start of the measurement.
     pub counted_from: Instant,
@@ -102,7 +102,7 @@ struct TargetQueue {
     sent: AtomicU64,
 }
 
-impl Plan {
+impl Schedule {
     /// A plan that starts immediately.
     #[must_use]
     pub fn new(rate: Option<u32>, warm_up: Duration, duration: Duration, targets: usize) -> Self {
@@ -188,7 +188,7 @@ impl Plan {
 
 /// Sends one request at a time to the target with index `target`, until the run is over.
 pub async fn lane(
-    plan: Arc<Plan>,
+    plan: Arc<Schedule>,
     target: usize,
     connection: Arc<Connection>,
     mut keys: Keys,
@@ -213,7 +213,7 @@ mod tests {
 
     #[test]
     fn requests_are_due_evenly() {
-        let plan = Plan::new(Some(3), Duration::ZERO, Duration::from_secs(10), 1);
+        let plan = Schedule::new(Some(3), Duration::ZERO, Duration::from_secs(10), 1);
         let after = |ms| plan.start + Duration::from_millis(ms);
         assert_eq!(plan.due_at(0, 3), plan.start);
         assert_eq!(plan.due_at(6, 3), after(2_000));
@@ -223,7 +223,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn requests_without_a_lane_count_as_not_sent() {
-        let plan = Plan::new(Some(1_000), Duration::ZERO, Duration::from_millis(100), 1);
+        let plan = Schedule::new(Some(1_000), Duration::ZERO, Duration::from_millis(100), 1);
         tokio::time::sleep_until(plan.end).await;
         plan.pace();
         assert_eq!(plan.not_sent(), 100);
@@ -232,7 +232,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn targets_share_requests_evenly() {
-        let plan = Plan::new(Some(1_000), Duration::ZERO, Duration::from_millis(100), 3);
+        let plan = Schedule::new(Some(1_000), Duration::ZERO, Duration::from_millis(100), 3);
         for queue in &plan.queues {
             queue.due.add_permits(2);
         }

@@ -25,9 +25,9 @@ use tokio::task::JoinHandle;
 use tonic::Code as GrpcCode;
 
 /// The largest response, in bytes.
-const ANSWER_MAX: usize = 256 * 1024;
+const ANSWER_BYTES_MAX: usize = 256 * 1024;
 /// The HTTP/2 flow control window, in bytes: more than 1,024 concurrent responses need.
-const WINDOW: u32 = 4 * 1024 * 1024;
+const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 /// The placeholder for the key in a descriptor's value.
 const KEY: &str = "{key}";
 
@@ -80,7 +80,7 @@ impl FromStr for Target {
 }
 
 /// The settings that all requests share.
-pub struct Setup {
+pub struct RequestSettings {
     /// The domain of the policies.
     pub domain: String,
     /// Keys and values; `{key}` in a value becomes the request's key.
@@ -129,7 +129,7 @@ impl Failure {
 /// A connection that opens on first use and reopens after it breaks.
 pub struct Connection {
     target: Arc<Target>,
-    setup: Arc<Setup>,
+    setup: Arc<RequestSettings>,
     /// The request head, built once.
     head: Request<()>,
     /// Over HTTP/1.1 this stays locked for the whole exchange, since only one request can be in flight.
@@ -151,7 +151,7 @@ impl Connection {
     ///
     /// # Errors
     /// The target's host is not valid in a request.
-    pub fn new(target: Arc<Target>, setup: Arc<Setup>) -> anyhow::Result<Self> {
+    pub fn new(target: Arc<Target>, setup: Arc<RequestSettings>) -> anyhow::Result<Self> {
         let head = setup.head(&target).with_context(|| target.url.clone())?;
         Ok(Self { target, setup, head, sender: Mutex::new(None) })
     }
@@ -217,7 +217,10 @@ impl Connection {
         Ok(match protocol {
             Protocol::Grpc => {
                 let mut speaks = h2::client::Builder::new();
-                speaks.initial_window_size(WINDOW).initial_connection_window_size(WINDOW).enable_push(false);
+                speaks
+                    .initial_window_size(WINDOW_BYTES)
+                    .initial_connection_window_size(WINDOW_BYTES)
+                    .enable_push(false);
                 let (sender, connection) = speaks.handshake(transport).await?;
                 Sender::Http2(sender, tokio::spawn(async { connection.await.unwrap_or_default() }))
             }
@@ -239,7 +242,7 @@ impl Sender {
     }
 }
 
-impl Setup {
+impl RequestSettings {
     fn head(&self, target: &Target) -> http::Result<Request<()>> {
         let Target { host, port, protocol, encrypted, .. } = target;
         let host = if host.contains(':') { format!("[{host}]") } else { host.clone() };
@@ -326,7 +329,7 @@ async fn grpc_answer(response: Response<RecvStream>) -> Result<Decision, Failure
         body.flow_control().release_capacity(part.len()).map_err(broken)?;
         // The whole message nearly always arrives in one frame.
         bytes = if bytes.is_empty() { part } else { BytesMut::from_iter(bytes.iter().chain(&part)).freeze() };
-        if bytes.len() > ANSWER_MAX {
+        if bytes.len() > ANSWER_BYTES_MAX {
             return Err(Failure::Broken);
         }
     }
@@ -357,7 +360,8 @@ fn reason(answer: &RateLimitResponse) -> String {
 
 async fn http_answer(response: Response<Incoming>) -> Result<Decision, Failure> {
     let status = response.status();
-    let body = Limited::new(response.into_body(), ANSWER_MAX).collect().await.map_err(broken)?.to_bytes();
+    let body =
+        Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await.map_err(broken)?.to_bytes();
     let refused = || Failure::Refused(format!("HTTP {}", status.as_u16()));
     match status {
         StatusCode::OK => Ok(Decision::Allowed),
@@ -403,7 +407,7 @@ mod tests {
     fn the_key_replaces_its_placeholder() {
         let entries = vec![("tenant".to_owned(), "t-{key}".to_owned()), ("m".to_owned(), "GET".to_owned())];
         let (domain, timeout) = ("api".to_owned(), Duration::from_secs(1));
-        let setup = Setup { domain, entries, cost: 3, timeout, token: None, tls: None };
+        let setup = RequestSettings { domain, entries, cost: 3, timeout, token: None, tls: None };
         let json: serde_json::Value = serde_json::from_slice(&setup.json(42)).unwrap();
         let wanted =
             serde_json::json!({"domain": "api", "attributes": {"tenant": "t-42", "m": "GET"}, "cost": 3});

@@ -1,6 +1,6 @@
 //! `quorate customers erase`.
 
-use crate::cli::client::{self, Admin};
+use crate::cli::client::{self, AdminClient};
 use crate::cli::table::escaped;
 use quorate_server::state::CustomerErased;
 use reqwest::Method;
@@ -26,7 +26,7 @@ pub struct Erase {
     pub json: bool,
 }
 
-pub(super) async fn run(admin: &Admin, args: &Erase) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(admin: &AdminClient, args: &Erase) -> anyhow::Result<ExitCode> {
     let (path, name) = (super::path(&args.name) + "/erase", escaped(&args.name));
     let send = |dry_run: bool, accepts: bool| {
         let (dry_run, most) = (if dry_run { "1" } else { "0" }, if accepts { "any" } else { "0" });

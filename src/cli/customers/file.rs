@@ -8,7 +8,7 @@ mod dates;
 mod header;
 mod size;
 
-pub use columns::Choice;
+pub use columns::ColumnChoice;
 pub(super) use size::check_size;
 
 use columns::Column;
@@ -22,7 +22,7 @@ use std::collections::HashMap;
 const FAULTS_MAX: usize = 100;
 /// A sentinel record that is appended to the text. If it ends up inside a cell, that cell's quote was not
 /// closed.
-const END: &str = "\0";
+const END_SENTINEL: &str = "\0";
 /// The most cells of a row: twice as many as a spreadsheet has. Each takes memory, even if it is empty.
 const CELLS_MAX: usize = 32_768;
 /// The longest line of JSON. Its values take up to thirty times as much memory.
@@ -56,7 +56,7 @@ pub(super) fn decode(bytes: &[u8], encoding: &'static Encoding) -> Result<String
 }
 
 /// Parses the text into rows and errors. CSV columns may be named after these `policies`.
-pub(super) fn parse(text: &str, policies: &[&str], choice: &Choice) -> (Vec<Row>, Vec<Fault>) {
+pub(super) fn parse(text: &str, policies: &[&str], choice: &ColumnChoice) -> (Vec<Row>, Vec<Fault>) {
     let (mut rows, mut faults, mut lines) = (Vec::new(), Vec::new(), HashMap::new());
     let mut add = |line: u64, fields: Result<Fields, String>| {
         let row = fields.and_then(|fields| {
@@ -91,7 +91,7 @@ pub(super) fn parse(text: &str, policies: &[&str], choice: &Choice) -> (Vec<Row>
             add(
                 number,
                 serde_json::from_str(line)
-                    .map(|row| as_saved(row, policies))
+                    .map(|row| as_whole_customer(row, policies))
                     .map_err(|error| format!("this is no JSON object (column {}); {hint}", error.column())),
             );
         }
@@ -104,13 +104,13 @@ pub(super) fn parse(text: &str, policies: &[&str], choice: &Choice) -> (Vec<Row>
 fn read_csv(
     text: &str,
     policies: &[&str],
-    choice: &Choice,
+    choice: &ColumnChoice,
     add: &mut impl FnMut(u64, Result<Fields, String>),
 ) {
     // Old spreadsheets for the Mac end lines with a carriage return alone.
     let is_ended = text.ends_with(['\r', '\n']);
-    let text = text.replace("\r\n", "\n").replace('\r', "\n") + "\n" + END;
-    let (text, delimiter) = header::from_here(&text, |title| choice.column_of(title, policies));
+    let text = text.replace("\r\n", "\n").replace('\r', "\n") + "\n" + END_SENTINEL;
+    let (text, delimiter) = header::skip_to_header(&text, |title| choice.column_of(title, policies));
     let text = match without_spaces_before_quotes(&text, delimiter) {
         Ok(text) => text,
         Err(Fault { line, text }) => return add(line, Err(text)),
@@ -134,14 +134,14 @@ fn read_csv(
     // Text that is pasted from a chat ends with a Markdown fence.
     let is_row = |record: &csv::StringRecord| record.iter().any(|cell| !cell.is_empty() && cell != "```");
     let mut records = records.filter(is_row).peekable();
-    let is_end = |record: &csv::StringRecord| record.get(0) == Some(END);
+    let is_end = |record: &csv::StringRecord| record.get(0) == Some(END_SENTINEL);
     let Some(head) = records.next().filter(|head| !is_end(head)) else {
         return add(
             1,
             Err("the file is empty; begin it with the names of its columns, such as `name,plan`".into()),
         );
     };
-    let (titles, mut faults) = (Vec::from_iter(head.iter().map(cells::bare)), Vec::new());
+    let (titles, mut faults) = (Vec::from_iter(head.iter().map(cells::unwrapped)), Vec::new());
     let columns = choice.columns(&titles, policies, &mut faults);
     faults.into_iter().for_each(|text| add(line(&head), Err(text)));
     let Some(columns) = columns else { return };
@@ -200,7 +200,7 @@ fn without_spaces_before_quotes(text: &str, delimiter: u8) -> Result<Vec<u8>, Fa
 
 /// Treats a row with all fields as a whole customer, as `list` prints it: it keeps no limits but those that
 /// the row names.
-fn as_saved(mut row: Fields, policies: &[&str]) -> Fields {
+fn as_whole_customer(mut row: Fields, policies: &[&str]) -> Fields {
     if ["plan", "anchor", "suspended"].iter().all(|field| row.contains_key(*field))
         && let Some(Value::Object(limits)) = row.get_mut("limits")
     {
@@ -237,7 +237,7 @@ fn fields(columns: &[Column], record: &csv::StringRecord, delimiter: u8) -> Resu
         };
         Ok::<(), String>(())
     };
-    let cells = columns.iter().zip(record.iter().map(cells::bare).chain(std::iter::repeat("")));
+    let cells = columns.iter().zip(record.iter().map(cells::unwrapped).chain(std::iter::repeat("")));
     let faults: Vec<String> = cells.filter_map(|(column, cell)| read(column, cell).err()).collect();
     fields.insert("limits".into(), limits.into());
     if faults.is_empty() { Ok(fields) } else { Err(faults.join("; also ")) }

@@ -5,7 +5,7 @@ use super::file::{self, Fault, Row};
 use super::prune::{self, Pruning};
 use super::scheduled;
 use crate::cli::EXIT_NO;
-use crate::cli::client::{self, Admin};
+use crate::cli::client::{self, AdminClient};
 use crate::cli::table::escaped;
 use anyhow::{Context as _, bail, ensure};
 use encoding_rs::Encoding;
@@ -29,8 +29,8 @@ const IN_FLIGHT: usize = 2;
 pub(super) const FAULTS_MAX: usize = 20;
 
 pub(super) async fn run(
-    admin: &Admin,
-    (path, encoding, choice): (&Path, &'static Encoding, &file::Choice),
+    admin: &AdminClient,
+    (path, encoding, choice): (&Path, &'static Encoding, &file::ColumnChoice),
     prune: &prune::Args,
     dry_run: bool,
     reason: &str,
@@ -71,7 +71,7 @@ pub(super) async fn run(
     };
     let removed = if dry_run {
         out!("{}", pruning.describe(usize::MAX));
-        pruning.objection(prune).inspect(|objection| errln!("warning: {objection}"));
+        pruning.reason_to_refuse(prune).inspect(|reason_to_refuse| errln!("warning: {reason_to_refuse}"));
         pruning.expected
     } else if let Some(most) = pruning.accepted(prune)? {
         total = apply(admin, &batches, reason).await?;
@@ -85,7 +85,7 @@ pub(super) async fn run(
         if prune.prune { format!(", {} removed", removed.removed) } else { String::new() },
         if dry_run { " (a dry run)" } else { "" }
     );
-    scheduled::warn_of(cancelled + removed.cancelled, dry_run);
+    scheduled::warn_of_cancelled(cancelled + removed.cancelled, dry_run);
     Ok(ExitCode::SUCCESS)
 }
 
@@ -99,7 +99,7 @@ fn refuse(path: &Path, mut faults: Vec<Fault>) -> ExitCode {
     ExitCode::from(EXIT_NO)
 }
 
-async fn apply(admin: &Admin, batches: &[&[Row]], reason: &str) -> anyhow::Result<CustomersChanged> {
+async fn apply(admin: &AdminClient, batches: &[&[Row]], reason: &str) -> anyhow::Result<CustomersChanged> {
     let mut total = CustomersChanged::default();
     let mut sent =
         stream::iter(batches).map(|batch| send(admin, batch, ("reason", reason))).buffered(IN_FLIGHT);
@@ -159,7 +159,7 @@ fn batches(mut rows: &[Row]) -> Vec<&[Row]> {
 
 /// Sends one batch. The inner error has the errors in its rows.
 async fn send(
-    admin: &Admin,
+    admin: &AdminClient,
     batch: &[Row],
     parameter: (&str, &str),
 ) -> anyhow::Result<Result<CustomersChanged, Vec<Fault>>> {

@@ -24,7 +24,7 @@ pub fn read(path: &Path, policies: &[Policy]) -> anyhow::Result<BTreeMap<String,
     let (rows, mut faults) = file::parse(
         &text,
         &Vec::from_iter(catalogue.limits.keys().map(|name| &**name)),
-        &file::Choice::default(),
+        &file::ColumnChoice::default(),
     );
     let mut customers = BTreeMap::new();
     for row in rows {

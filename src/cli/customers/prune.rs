@@ -1,7 +1,7 @@
 //! `quorate customers import --prune`: removes the customers that a file lacks.
 
 use super::file::Row;
-use crate::cli::client::{self, Admin};
+use crate::cli::client::{self, AdminClient};
 use crate::cli::table::escaped;
 use anyhow::Context as _;
 use quorate_server::admin::BATCH_MAX;
@@ -52,7 +52,11 @@ struct Named {
 impl Pruning {
     /// Finds the registered customers that the `rows` lack. `redacted` has the hashes under which redacted
     /// names of the rows are stored.
-    pub(super) async fn find(admin: &Admin, rows: &[Row], redacted: Vec<String>) -> anyhow::Result<Self> {
+    pub(super) async fn find(
+        admin: &AdminClient,
+        rows: &[Row],
+        redacted: Vec<String>,
+    ) -> anyhow::Result<Self> {
         let (mut kept, mut names) = (HashSet::<String>::from_iter(redacted), Vec::new());
         for row in rows {
             kept.insert(serde_json::from_str::<Named>(&row.json)?.name);
@@ -77,7 +81,7 @@ impl Pruning {
     }
 
     /// Why a non-interactive run with these flags must not remove the customers, if there is a reason.
-    pub(super) fn objection(&self, args: &Args) -> Option<String> {
+    pub(super) fn reason_to_refuse(&self, args: &Args) -> Option<String> {
         let (count, money) = (self.names.len(), &self.expected.money);
         Some(match (args.max_removals, args.max_at_stake) {
             (Some(most), _) if count > most => format!("--max-removals {most}: this removes {count}"),
@@ -95,12 +99,12 @@ impl Pruning {
 
     /// The most tokens that may be at stake, by the flags or by a terminal's answer. `None` is a refusal.
     pub(super) fn accepted(&self, args: &Args) -> anyhow::Result<Option<u64>> {
-        let Some(objection) = self.objection(args) else {
+        let Some(reason_to_refuse) = self.reason_to_refuse(args) else {
             return Ok(Some(args.max_at_stake.unwrap_or(if args.yes { u64::MAX } else { 0 })));
         };
         let has_bounds = args.max_removals.is_some() || args.max_at_stake.is_some();
         if has_bounds || !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
-            errln!("{}quorate: {objection}", self.describe(LINES_MAX));
+            errln!("{}quorate: {reason_to_refuse}", self.describe(LINES_MAX));
             return Ok(None);
         }
         errln!("{}Remove these customers in every region? [y/N]", self.describe(LINES_MAX));
@@ -109,7 +113,7 @@ impl Pruning {
 
     pub(super) async fn apply(
         &self,
-        admin: &Admin,
+        admin: &AdminClient,
         reason: &str,
         most: u64,
     ) -> anyhow::Result<CustomersRemoved> {
@@ -121,7 +125,7 @@ impl Pruning {
     /// at stake what the earlier ones have left of `most`.
     async fn send(
         &self,
-        admin: &Admin,
+        admin: &AdminClient,
         parameter: (&str, &str),
         most: u64,
     ) -> anyhow::Result<CustomersRemoved> {

@@ -1,7 +1,7 @@
 //! `quorate customers cancel`, and scheduled changes for a terminal.
 
 use crate::cli::EXIT_NO;
-use crate::cli::client::Admin;
+use crate::cli::client::AdminClient;
 use crate::cli::table::escaped;
 use quorate_server::state::{CustomerState, CustomersChanged, ScheduledState};
 use reqwest::Method;
@@ -26,7 +26,7 @@ pub struct Cancel {
     pub json: bool,
 }
 
-pub(super) async fn cancel(admin: &Admin, args: &Cancel) -> anyhow::Result<ExitCode> {
+pub(super) async fn cancel(admin: &AdminClient, args: &Cancel) -> anyhow::Result<ExitCode> {
     let path = super::path(&args.name);
     let (_, CustomerState { scheduled, .. }) = admin.send(admin.request(Method::GET, &path, &[])).await?;
     let ids = args.id.map_or_else(|| scheduled.iter().map(|change| change.id).collect(), |id| vec![id]);
@@ -38,7 +38,7 @@ pub(super) async fn cancel(admin: &Admin, args: &Cancel) -> anyhow::Result<ExitC
         cancelled += answer.cancelled;
         if let Some(change) = scheduled.iter().find(|change| change.id == id && answer.cancelled > 0) {
             let done = if change.at.is_some() { "is cancelled" } else { "has begun, and now stays for good" };
-            super::tell(args.json, &format!("change {id} {done}"));
+            super::print_note(args.json, &format!("change {id} {done}"));
         }
     }
     if cancelled == 0 {
@@ -60,7 +60,7 @@ pub(super) fn describe(scheduled: &[ScheduledState]) -> String {
 }
 
 /// Warns that a change has `cancelled` this many scheduled changes.
-pub(super) fn warn_of(cancelled: u64, dry_run: bool) {
+pub(super) fn warn_of_cancelled(cancelled: u64, dry_run: bool) {
     let (does, plural) =
         (if dry_run { "would cancel" } else { "has cancelled" }, if cancelled > 1 { "s" } else { "" });
     if cancelled > 0 {

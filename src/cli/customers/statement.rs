@@ -1,6 +1,6 @@
 //! `quorate customers statement`: prepaid credit by month.
 
-use crate::cli::client::Admin;
+use crate::cli::client::AdminClient;
 use crate::cli::table::table;
 use crate::cli::usage;
 use quorate_server::state::{CreditStatement, StatementPage, amount_text};
@@ -31,14 +31,14 @@ pub struct Args {
     pub json: bool,
 }
 
-pub(super) async fn run(admin: &Admin, args: &Args) -> anyhow::Result<()> {
+pub(super) async fn run(admin: &AdminClient, args: &Args) -> anyhow::Result<()> {
     let path = args.name.as_deref().map_or("statements".into(), |name| super::path(name) + "/statement");
     let [from, to] = [&args.from, &args.to].map(|month| month.as_ref().or(args.month.as_ref()));
     let named = [("policy", args.policy.as_ref()), ("from", from), ("to", to)];
     let query = Vec::from_iter(named.into_iter().filter_map(|(name, value)| Some((name, value?.as_str()))));
     let request = |more: &[(&str, &str)]| admin.request(Method::GET, &path, &[&query, more].concat());
     if args.csv {
-        let whole = request(&[("format", "csv")]).timeout(usage::WALK_TIMEOUT);
+        let whole = request(&[("format", "csv")]).timeout(usage::SCAN_TIMEOUT);
         return usage::print_export(admin.accepted(admin.answer(whole).await?).await?).await.map(drop);
     }
     let (mut after, mut has_any) = (None::<String>, false);

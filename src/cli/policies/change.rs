@@ -44,7 +44,7 @@ pub struct ChangeArgs {
 }
 
 /// Where the new policies come from.
-pub enum Target<'a> {
+pub enum PolicySource<'a> {
     /// A file's name and text.
     File(&'a Path, String),
     Version(u64),
@@ -52,7 +52,7 @@ pub enum Target<'a> {
 
 pub async fn run(
     admin: &client::AdminArgs,
-    target: &Target<'_>,
+    target: &PolicySource<'_>,
     args: &ChangeArgs,
 ) -> anyhow::Result<ExitCode> {
     let (mut args, mut accepted) = (args.clone(), None);
@@ -127,20 +127,20 @@ fn warn(change: &AppliedPolicies) {
         true => "this changes what customers pay for, so a script needs --yes or --max-at-stake",
         false => "this changes what customers pay for",
     });
-    for grave in change.large_removal.as_deref().into_iter().chain(money) {
-        errln!("warning: {grave}{}", if change.dry_run { "" } else { &undo });
+    for warning in change.large_removal.as_deref().into_iter().chain(money) {
+        errln!("warning: {warning}{}", if change.dry_run { "" } else { &undo });
     }
     // The command has already warned of similar plan names, with their line numbers.
-    let untold =
+    let not_yet_printed =
         change.warnings.iter().filter(|warning| !warning.ends_with(quorate_config::warnings::PLANS_HINT));
-    untold.for_each(|warning| errln!("warning: {warning}"));
+    not_yet_printed.for_each(|warning| errln!("warning: {warning}"));
 }
 
 /// Sends the change, with the money at stake that is `accepted`. If the daemon refuses it, prints why and
 /// returns the exit code.
 async fn send(
     admin: &client::AdminArgs,
-    target: &Target<'_>,
+    target: &PolicySource<'_>,
     args: &ChangeArgs,
     accepted: Option<&str>,
 ) -> anyhow::Result<Result<AppliedPolicies, ExitCode>> {
@@ -149,11 +149,11 @@ async fn send(
     query.extend(args.reason.iter().map(|reason| format!("&reason={}", client::segment(reason))));
     query.extend(accepted.map(|most| format!("&max_at_stake={most}")));
     let (name, mut request) = match target {
-        Target::File(name, text) => {
+        PolicySource::File(name, text) => {
             let request = http.put(format!("{url}?{query}")).header("content-type", "application/yaml");
             (*name, request.body(text.clone()))
         }
-        Target::Version(version) => {
+        PolicySource::Version(version) => {
             (Path::new("quorate"), http.post(format!("{url}/rollback/{version}?{query}")))
         }
     };

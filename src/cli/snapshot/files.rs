@@ -14,14 +14,14 @@ pub const TEMPORARY: &str = ".tmp";
 const STDIN_GIB_MAX: u64 = 4;
 
 /// Where a snapshot goes.
-pub enum Target<'a> {
+pub enum Destination<'a> {
     Stdout,
     File(&'a Path),
     /// A folder, with the number of snapshots to keep there.
     Folder(&'a Path, Option<NonZeroUsize>),
 }
 
-impl<'a> Target<'a> {
+impl<'a> Destination<'a> {
     pub fn new(path: &'a Path, keep: Option<NonZeroUsize>) -> anyhow::Result<Self> {
         if is_folder(path) {
             Ok(Self::Folder(path, keep))

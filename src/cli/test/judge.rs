@@ -12,7 +12,7 @@ type Names = BTreeSet<Arc<str>>;
 
 /// The first difference between the verdict and the expectation, as the rest of a sentence that begins with
 /// the request. `is_last` is true for the step's last repetition of the request.
-pub(super) fn fault(
+pub(super) fn first_mismatch(
     policies: &[Policy],
     expected: &Expected,
     verdict: &Verdict,

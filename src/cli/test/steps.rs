@@ -31,12 +31,17 @@ struct Run<'a> {
     region: Region<'a>,
     /// The handles of acquisitions, the oldest first.
     permits: VecDeque<String>,
-    met: &'a mut BTreeSet<Arc<str>>,
+    tested_policies: &'a mut BTreeSet<Arc<str>>,
 }
 
-/// Runs one test. Adds each policy that applies to one of its requests to `met`.
-pub(super) async fn run(file: &TestFile, test: &Test, met: &mut BTreeSet<Arc<str>>) -> Result<(), Failure> {
-    let mut run = Run { file, region: Region::new(file, test.start), permits: VecDeque::new(), met };
+/// Runs one test. Adds each policy that applies to one of its requests to `tested_policies`.
+pub(super) async fn run(
+    file: &TestFile,
+    test: &Test,
+    tested_policies: &mut BTreeSet<Arc<str>>,
+) -> Result<(), Failure> {
+    let mut run =
+        Run { file, region: Region::new(file, test.start), permits: VecDeque::new(), tested_policies };
     let setup = test.setup.iter().map(|step| (step, false));
     for (Step { position, action }, has_begun) in setup.chain(test.steps.iter().map(|step| (step, true))) {
         let line = if let Position::At { line, .. } = position { *line } else { 0 };
@@ -79,9 +84,11 @@ impl Run<'_> {
             let answer = asked.decide(&self.region.limiter).await;
             let answer = answer.map_err(|problem| format!("the request is refused: {}", problem.detail()))?;
             let verdict = &answer.verdict;
-            self.met.extend(verdict.limits.iter().map(|limit| Arc::clone(&limit.policy)));
+            self.tested_policies.extend(verdict.limits.iter().map(|limit| Arc::clone(&limit.policy)));
             self.permits.extend(answer.permits.as_ref().map(|handle| handle.token.clone()));
-            if let Some(problem) = judge::fault(&self.file.policies, expected, verdict, number == *times) {
+            if let Some(problem) =
+                judge::first_mismatch(&self.file.policies, expected, verdict, number == *times)
+            {
                 let which =
                     if *times > 1 { format!("request {number} of {times}") } else { "the request".into() };
                 let reasons = asked.explain(&self.region.limiter).unwrap_or_default();

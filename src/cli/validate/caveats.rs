@@ -40,7 +40,7 @@ pub fn describe_failure(text: &mut String, policy: &Policy, local: &str) -> std:
                 "  while a region's Redis does not answer its requests pass, and are charged afterwards: the bound does not hold then"
             )?;
             if Withholding::ends_by_itself(policy) && policy.permits().is_none() {
-                let twice = passes_twice(policy);
+                let twice = tokens_spent_twice(policy);
                 writeln!(
                     text,
                     "  after data loss it gives back what it withholds by itself: {twice} can pass twice"
@@ -51,7 +51,7 @@ pub fn describe_failure(text: &mut String, policy: &Policy, local: &str) -> std:
             writeln!(text, "{local}\n  in a region with replicas, `local` means `deny`")?
         }
     }
-    usage(text, policy)?;
+    describe_charge_always(text, policy)?;
     if policy.shadow {
         writeln!(text, "  shadow: it is counted and reported, and nothing is denied")?;
     }
@@ -59,7 +59,7 @@ pub fn describe_failure(text: &mut String, policy: &Policy, local: &str) -> std:
 }
 
 /// Says in words which tokens may be spent twice if what the policy withholds is given back.
-fn passes_twice(policy: &Policy) -> &'static str {
+fn tokens_spent_twice(policy: &Policy) -> &'static str {
     if policy.slides_over().is_some() {
         "what was in use of that region's lease"
     } else if policy.mode == Mode::Split {
@@ -74,7 +74,7 @@ fn passes_twice(policy: &Policy) -> &'static str {
 }
 
 /// Describes how `charge: always` weakens the bound.
-fn usage(text: &mut String, policy: &Policy) -> std::fmt::Result {
+fn describe_charge_always(text: &mut String, policy: &Policy) -> std::fmt::Result {
     if policy.charge == Charging::Always {
         writeln!(
             text,

@@ -54,12 +54,12 @@ impl<'a> Partition<'a> {
     }
 
     /// The smallest share that any region has.
-    fn least(&self) -> Share {
+    fn smallest_share(&self) -> Share {
         self.division.shares.iter().copied().min_by_key(|share| (share.cap(), share.rate)).unwrap_or_default()
     }
 
     fn reserve(&self) -> String {
-        let share = self.least();
+        let share = self.smallest_share();
         if self.policy.leases_rate() {
             let rate = share.rate.discount(drift_ppm(self.division.shares.len()));
             return format!("{}, burst {}", per_second(rate), tokens(share.cap()));
@@ -98,7 +98,7 @@ impl<'a> Partition<'a> {
             let lease = self.division.lease.ceil_seconds();
             return format!("within {lease} s a cut-off region is down to {reserve} at a time");
         }
-        if self.policy.leases_stay() && !self.least().cap().is_positive() {
+        if self.policy.leases_stay() && !self.smallest_share().cap().is_positive() {
             return format!("after {liveness} s a cut-off region denies everything");
         }
         if self.policy.leases_stay() {

@@ -8,7 +8,7 @@ use serde_json::{Value as Json, json};
 
 /// Requests arrive in clumps, so the tokens kept for others protect a request only if they cover this many
 /// like it.
-const CLUSTER: i64 = 5;
+const REQUESTS_PER_CLUMP: i64 = 5;
 
 /// What one class can take of a full bucket.
 struct ClassRoom {
@@ -19,14 +19,14 @@ struct ClassRoom {
 }
 
 /// The figures of a token bucket with `yield` or `fair_by`, in whole tokens.
-struct Figures {
+struct SharingFigures {
     classes: Vec<ClassRoom>,
     /// The fewest tokens that a flood leaves to those with priority over it, if one region has the whole
     /// bucket.
     kept: i64,
 }
 
-impl Figures {
+impl SharingFigures {
     fn of(policy: &Policy) -> Option<Self> {
         let (Some(sharing), Limit::TokenBucket(limit)) = (policy.floors(), &policy.limit) else {
             return None;
@@ -57,7 +57,7 @@ impl Figures {
     }
 
     fn largest_protected(&self) -> i64 {
-        self.kept / CLUSTER
+        self.kept / REQUESTS_PER_CLUMP
     }
 }
 
@@ -66,7 +66,7 @@ pub(super) fn lines(policy: &Policy) -> Vec<(&'static str, Option<String>)> {
     let pause = policy.pause_max().map(|most| {
         format!("a caller can stop a bucket in all regions for up to {}", format_duration(most.to_duration()))
     });
-    let Some((figures, sharing)) = Figures::of(policy).zip(policy.floors()) else {
+    let Some((figures, sharing)) = SharingFigures::of(policy).zip(policy.floors()) else {
         return vec![("pause:", pause)];
     };
     let yields = figures.classes.iter().skip(1).map(|ClassRoom { name, leaves, .. }| {
@@ -81,7 +81,7 @@ pub(super) fn lines(policy: &Policy) -> Vec<(&'static str, Option<String>)> {
     ]
 }
 
-fn fair(sharing: &Sharing, figures: &Figures) -> Option<String> {
+fn fair(sharing: &Sharing, figures: &SharingFigures) -> Option<String> {
     let (key, live) = sharing.fair_by.as_ref().zip(figures.classes.first())?;
     Some(format!(
         "equal parts by {}; one alone gets the whole rate, and {} at once",
@@ -90,7 +90,7 @@ fn fair(sharing: &Sharing, figures: &Figures) -> Option<String> {
     ))
 }
 
-fn flood(figures: &Figures) -> String {
+fn flood(figures: &SharingFigures) -> String {
     match figures.largest_protected() {
         0 => "the burst is too small to protect anyone from a flood; raise it".into(),
         cost => format!(
@@ -103,7 +103,7 @@ fn flood(figures: &Figures) -> String {
 pub(super) fn to_json(policy: &Policy) -> Option<Json> {
     let mut json =
         json!({ "pause_max_ms": policy.sharing.as_ref()?.pause_max.map(|most| most.ceil_millis()) });
-    if let Some(figures) = Figures::of(policy) {
+    if let Some(figures) = SharingFigures::of(policy) {
         let class =
             |room: &ClassRoom| json!({ "class": room.name, "leaves": room.leaves, "at_once": room.at_once });
         json["classes"] = figures.classes.iter().map(class).collect();

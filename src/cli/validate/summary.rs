@@ -43,9 +43,9 @@ pub(super) fn describe(policy: &Policy, topology: &Topology) -> String {
                 )
             }),
         ),
-        ("bound:", Some(bound(policy, &division, &regions) + &beyond(policy, &division))),
+        ("bound:", Some(bound(policy, &division, &regions) + &extra_terms(policy, &division))),
         ("then:", policy.then.as_ref().map(|name| format!("`{name}` pays what this quota cannot"))),
-        ("waits:", Some(waits(policy, &division, topology) + &too_large(policy, &division))),
+        ("waits:", Some(waits(policy, &division, topology) + &single_region_note(policy, &division))),
         ("partition:", Partition::of(policy, topology).map(|partition| partition.line())),
         ("no Redis:", without_store(policy).map(Into::into)),
         ("no share:", without_share(policy, &division, &regions)),
@@ -95,7 +95,7 @@ fn bound(policy: &Policy, division: &Division, regions: &[RegionName]) -> String
 }
 
 /// The terms that settings other than `max_overshoot` add to the bound.
-fn beyond(policy: &Policy, division: &Division) -> String {
+fn extra_terms(policy: &Policy, division: &Division) -> String {
     let mut text = String::new();
     if policy.on_partition == Some(OnPartition::Local) {
         let limit = match policy.period() {
@@ -135,7 +135,7 @@ fn waits(policy: &Policy, division: &Division, topology: &Topology) -> String {
 
 /// Names the most of a burst, a sliding limit or permits that one region can get, if that is less than the
 /// whole because other regions keep their reserves.
-fn too_large(policy: &Policy, division: &Division) -> String {
+fn single_region_note(policy: &Policy, division: &Division) -> String {
     let reach = division.shares.iter().map(Share::cap).min().unwrap_or_default() + division.pool().1;
     let (largest, whole) = (policy.scale.count(reach), policy.scale.count(division.burst));
     match policy.slides_over() {

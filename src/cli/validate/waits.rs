@@ -25,7 +25,7 @@ impl<'a> Waits<'a> {
     pub(super) fn to_json(&self) -> Json {
         let may_wait =
             self.policy.wait.is_positive() && !self.policy.shadow && !self.overshoot_covers_limit();
-        json!({ "within_limit": may_wait, "at_once_micro": self.policy.scale.shown(self.at_once()).0, "max_us": self.policy.wait.0 })
+        json!({ "within_limit": may_wait, "at_once_micro": self.policy.scale.shown(self.tokens_without_lease()).0, "max_us": self.policy.wait.0 })
     }
 
     /// Which requests wait, in one line.
@@ -33,11 +33,11 @@ impl<'a> Waits<'a> {
         if self.overshoot_covers_limit() {
             return "none within the limit, since each region's overshoot covers all of it".into();
         }
-        let (at_first, most) = (self.at_first(), self.policy.wait.ceil_millis());
+        let (first_wait, most) = (self.first_wait(), self.policy.wait.ceil_millis());
         if !self.policy.wait.is_positive() {
-            return format!("none (`wait: 0`); {at_first} is denied until a lease has come");
+            return format!("none (`wait: 0`); {first_wait} is denied until a lease has come");
         }
-        format!("{at_first} may wait a round trip, at most {most} ms")
+        format!("{first_wait} may wait a round trip, at most {most} ms")
     }
 
     /// Describes the rarer waits, and which settings would prevent all waits.
@@ -48,12 +48,16 @@ impl<'a> Waits<'a> {
         if !self.policy.wait.is_positive() {
             return writeln!(text, "  {} is denied for lack of a lease", self.prevention());
         }
-        writeln!(text, "  {}; it takes two round trips if another region must return tokens", self.later())?;
+        writeln!(
+            text,
+            "  {}; it takes two round trips if another region must return tokens",
+            self.later_waits()
+        )?;
         writeln!(text, "  {} waits", self.prevention())
     }
 
     /// The tokens that the region with the smallest share admits without a lease.
-    fn at_once(&self) -> Tokens {
+    fn tokens_without_lease(&self) -> Tokens {
         self.division.shares.iter().map(Share::cap).min().unwrap_or_default()
     }
 
@@ -62,13 +66,13 @@ impl<'a> Waits<'a> {
     }
 
     /// The first request that needs a lease.
-    fn at_first(&self) -> String {
+    fn first_wait(&self) -> String {
         let (place, unit) = match self.policy.period() {
             _ if self.policy.leases_permits() => ("in a region without a lease", "permit"),
             Some(_) if !self.policy.has_standing_allotments() => ("in each window and region", "token"),
             _ => ("where a bucket is new to a region", "token"),
         };
-        match self.policy.scale.count(self.at_once()) {
+        match self.policy.scale.count(self.tokens_without_lease()) {
             0 => format!("{place}, the first request"),
             1 => format!("{place}, a request beyond the first {unit}"),
             many => format!("{place}, a request beyond the first {many} {unit}s"),
@@ -76,7 +80,7 @@ impl<'a> Waits<'a> {
     }
 
     /// Which requests wait once the region has a lease.
-    fn later(&self) -> &'static str {
+    fn later_waits(&self) -> &'static str {
         match self.policy.period() {
             _ if self.policy.leases_permits() => {
                 "later a request waits while all permits of its region are in use"

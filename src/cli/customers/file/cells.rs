@@ -7,7 +7,7 @@ use quorate_config::spreadsheet::from_cell;
 const ROUNDED_FROM_POWER: u8 = 11;
 
 /// Drops invisible characters at the ends, and the `="…"` with which exports protect leading zeros.
-pub(super) fn bare(cell: &str) -> &str {
+pub(super) fn unwrapped(cell: &str) -> &str {
     let is_padding = |c: char| c.is_whitespace() || is_invisible(c) || matches!(c, '\u{200c}' | '\u{200d}');
     let cell = cell.trim_matches(is_padding);
     let protected = cell.strip_prefix("=\"").and_then(|rest| rest.strip_suffix('"'));

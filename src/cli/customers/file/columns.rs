@@ -6,7 +6,7 @@ const FIELDS: [&str; 4] = ["name", "plan", "anchor", "suspended"];
 
 /// The flags that choose columns. Titles are compared without their case.
 #[derive(Debug, Default, clap::Args)]
-pub struct Choice {
+pub struct ColumnChoice {
     /// Read a field or a policy's limit from the CSV column with this title, such as name=id
     #[arg(long, value_name = "FIELD=TITLE", value_parser = field_and_title)]
     pub column: Vec<(String, String)>,
@@ -54,7 +54,7 @@ impl Column {
     }
 }
 
-impl Choice {
+impl ColumnChoice {
     pub(super) fn is_empty(&self) -> bool {
         self.column.is_empty() && self.skip.is_empty() && !self.skip_unknown
     }

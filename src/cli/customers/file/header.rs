@@ -11,7 +11,7 @@ const LINE_CHARS_MAX: usize = 64 << 10;
 
 /// The text from its header on, and its delimiter. The lines above the header become empty, so that line
 /// numbers stay the same. `column_of` says what a title means.
-pub(super) fn from_here(text: &str, column_of: impl Fn(&str) -> Option<Column>) -> (String, u8) {
+pub(super) fn skip_to_header(text: &str, column_of: impl Fn(&str) -> Option<Column>) -> (String, u8) {
     let is_blank = |line: &str| line.chars().all(|c| c.is_whitespace() || ",;".contains(c));
     let beginnings = text
         .lines()
@@ -20,7 +20,7 @@ pub(super) fn from_here(text: &str, column_of: impl Fn(&str) -> Option<Column>) 
     let declared =
         lines.next_if(|(_, line)| declaration(line).is_some()).and_then(|(_, line)| declaration(line));
     let lines: Vec<(usize, &str)> = lines.take(LINES_ABOVE_MAX).collect();
-    let delimiter_of = |line: &str| declared.unwrap_or_else(|| most_used(line));
+    let delimiter_of = |line: &str| declared.unwrap_or_else(|| most_used_delimiter(line));
     let known_titles = |at: usize| {
         let delimiter = delimiter_of(lines[at].1);
         let titles = filled_cells(lines[at].1, delimiter);
@@ -40,7 +40,7 @@ fn declaration(line: &str) -> Option<u8> {
     line.trim_matches('"').strip_prefix("sep=")?.bytes().next()
 }
 
-fn most_used(line: &str) -> u8 {
+fn most_used_delimiter(line: &str) -> u8 {
     let count = |mark: &u8| line.bytes().filter(|byte| byte == mark).count();
     [b'\t', b';', b','].into_iter().max_by_key(count).unwrap_or(b',')
 }
@@ -49,6 +49,6 @@ fn filled_cells(line: &str, delimiter: u8) -> Vec<String> {
     let mut reader =
         csv::ReaderBuilder::new().has_headers(false).delimiter(delimiter).from_reader(line.as_bytes());
     let record = reader.records().next().and_then(Result::ok).unwrap_or_default();
-    let bare = record.iter().map(|cell| cells::bare(cell).trim_matches('"'));
-    bare.filter(|cell| !cell.is_empty()).map(str::to_owned).collect()
+    let unwrapped = record.iter().map(|cell| cells::unwrapped(cell).trim_matches('"'));
+    unwrapped.filter(|cell| !cell.is_empty()).map(str::to_owned).collect()
 }

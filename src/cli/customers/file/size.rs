@@ -6,7 +6,7 @@ use quorate_pool::CUSTOMERS_MAX;
 /// The most lines that are not customers: a header, and a line that names the delimiter.
 const HEADERS_MAX: usize = 2;
 /// Parsing holds this many copies of the text, and this many bytes for each line.
-const COPIES: usize = 4;
+const TEXT_COPIES: usize = 4;
 const LINE_BYTES: usize = 300;
 
 pub(in crate::cli::customers) fn check_size(bytes: &[u8]) -> anyhow::Result<()> {
@@ -27,7 +27,7 @@ pub(in crate::cli::customers) fn check_size(bytes: &[u8]) -> anyhow::Result<()> 
         }
     }
     // A failed allocation later on would abort the process.
-    let (needed, mut trial) = (bytes.len() * COPIES + lines * LINE_BYTES, Vec::<u8>::new());
+    let (needed, mut trial) = (bytes.len() * TEXT_COPIES + lines * LINE_BYTES, Vec::<u8>::new());
     let is_granted = trial.try_reserve_exact(needed).is_ok();
     std::hint::black_box(trial);
     ensure!(

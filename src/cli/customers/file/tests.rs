@@ -4,10 +4,10 @@ use super::*;
 use serde_json::json;
 
 fn read(bytes: impl Into<Vec<u8>>) -> Result<Vec<Value>, Vec<(u64, String)>> {
-    read_with(bytes, &Choice::default())
+    read_with(bytes, &ColumnChoice::default())
 }
 
-fn read_with(bytes: impl Into<Vec<u8>>, choice: &Choice) -> Result<Vec<Value>, Vec<(u64, String)>> {
+fn read_with(bytes: impl Into<Vec<u8>>, choice: &ColumnChoice) -> Result<Vec<Value>, Vec<(u64, String)>> {
     let text = decode(&bytes.into(), encoding_rs::UTF_8).map_err(|fault| vec![(fault.line, fault.text)])?;
     let (rows, faults) = parse(&text, &["tokens"], choice);
     if !faults.is_empty() {
@@ -151,7 +151,8 @@ fn a_billing_system_s_times_are_read() {
 fn flags_choose_the_columns_of_an_export_and_never_its_display_names() {
     let read = |column: &[(&str, &str)], skip: &[&str], skip_unknown| {
         let column = column.iter().map(|&(field, title)| (field.into(), title.into())).collect();
-        let choice = Choice { column, skip: skip.iter().map(ToString::to_string).collect(), skip_unknown };
+        let choice =
+            ColumnChoice { column, skip: skip.iter().map(ToString::to_string).collect(), skip_unknown };
         read_with("id,Name,Email,Tier\ncus_1,Acme,a@b,pro\n", &choice).map_err(|faults| format!("{faults:?}"))
     };
     let chosen = [("name", "ID"), ("plan", "Tier")];
