@@ -140,7 +140,7 @@ fn attributes(pairs: &[String]) -> anyhow::Result<Map<String, Value>> {
 
 /// Sends the request and returns the body of a verdict (200, 429 or 503).
 async fn send(base: &str, request: reqwest::RequestBuilder, body: &Value) -> anyhow::Result<String> {
-    let request = request.header("content-type", "application/json").body(body.to_string());
+    let request = client::with_json(request, body);
     let answer = match request.send().await {
         Ok(answer) => answer,
         Err(error) => {

@@ -6,6 +6,7 @@ use quorate_server::admin::OPERATOR_HEADER;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::fmt::Write as _;
+use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -221,6 +222,12 @@ impl AdminClient {
 /// Adds a JSON body to a request.
 pub fn with_json(request: reqwest::RequestBuilder, body: &Value) -> reqwest::RequestBuilder {
     request.header("content-type", "application/json").body(body.to_string())
+}
+
+/// Whether a person can be asked. Questions go to standard error, so standard output may be a pipe.
+#[must_use]
+pub fn is_interactive() -> bool {
+    std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
 }
 
 /// Reads a terminal's answer to a question that ends in `[y/N]`.

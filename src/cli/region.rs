@@ -180,7 +180,7 @@ async fn add(
     if witness && let Some(body) = body.as_object_mut() {
         body.insert("witness".into(), true.into());
     }
-    let step = admin.repeat_until_done(name, |a| a.http.post(&a.url).json_body(&body)).await?;
+    let step = admin.repeat_until_done(name, |a| client::with_json(a.http.post(&a.url), &body)).await?;
     admin.print_note(format_args!(
         "{name} follows the log as node {}; start its daemon, if it does not run yet",
         step.node
@@ -225,7 +225,7 @@ async fn add_standby(admin: &RegionsClient, name: &str, url: &str) -> anyhow::Re
         return Err(Refused(why).into());
     }
     let body = json!({ "region": name, "url": url, "witness": true });
-    let step = admin.repeat_until_done(name, |a| a.http.post(&a.url).json_body(&body)).await?;
+    let step = admin.repeat_until_done(name, |a| client::with_json(a.http.post(&a.url), &body)).await?;
     let mut progress = ProgressPrinter::default();
     let state = loop {
         let state = admin.state().await?;
@@ -258,7 +258,9 @@ fn standby_problem(state: &State, name: &str) -> Option<String> {
 
 async fn set_url(admin: &RegionsClient, name: &str, url: &str) -> anyhow::Result<()> {
     let endpoint = format!("{}/{}/set-url", admin.url, client::segment(name));
-    admin.repeat_until_done(name, |a| a.http.post(&endpoint).json_body(&json!({ "url": url }))).await?;
+    admin
+        .repeat_until_done(name, |a| client::with_json(a.http.post(&endpoint), &json!({ "url": url })))
+        .await?;
     admin.print_note(format_args!("{name} is at {url}; no other daemon needs a restart"));
     Ok(())
 }
@@ -287,17 +289,6 @@ struct RegionsClient {
     json: bool,
     /// The last step that completed.
     last_step: Cell<Option<RegionStep>>,
-}
-
-/// Stands in for reqwest's `json`, which needs an extra feature.
-trait JsonBody {
-    fn json_body(self, body: &Value) -> Self;
-}
-
-impl JsonBody for reqwest::RequestBuilder {
-    fn json_body(self, body: &Value) -> Self {
-        self.header("content-type", "application/json").body(body.to_string())
-    }
 }
 
 impl RegionsClient {

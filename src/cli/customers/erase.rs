@@ -4,7 +4,6 @@ use crate::cli::client::{self, AdminClient};
 use crate::cli::table::escaped;
 use quorate_server::state::CustomerErased;
 use reqwest::Method;
-use std::io::{self, IsTerminal as _};
 use std::process::ExitCode;
 
 /// The arguments of `erase`.
@@ -33,7 +32,7 @@ pub(super) async fn run(admin: &AdminClient, args: &Erase) -> anyhow::Result<Exi
         let query = [("reason", &*args.reason), ("dry_run", dry_run), ("max_at_stake", most)];
         admin.send::<CustomerErased>(admin.request(Method::POST, &path, &query))
     };
-    let asks = !(args.yes || args.dry_run) && io::stdin().is_terminal() && io::stderr().is_terminal();
+    let asks = !(args.yes || args.dry_run) && client::is_interactive();
     if asks {
         let (_, plan) = send(true, false).await?;
         errln!("{}Erase {name} for good, in every region? [y/N]", losses(&plan));

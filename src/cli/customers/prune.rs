@@ -10,7 +10,6 @@ use reqwest::Method;
 use serde::Deserialize;
 use serde_json::json;
 use std::collections::HashSet;
-use std::io::{self, IsTerminal as _};
 
 /// The most names and sums that a question or a refusal prints. A dry run prints all.
 const LINES_MAX: usize = 20;
@@ -103,7 +102,7 @@ impl Pruning {
             return Ok(Some(args.max_at_stake.unwrap_or(if args.yes { u64::MAX } else { 0 })));
         };
         let has_bounds = args.max_removals.is_some() || args.max_at_stake.is_some();
-        if has_bounds || !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
+        if has_bounds || !client::is_interactive() {
             errln!("{}quorate: {reason_to_refuse}", self.describe(LINES_MAX));
             return Ok(None);
         }

@@ -6,7 +6,6 @@ use anyhow::{Context as _, bail};
 use quorate_server::state::{AppliedPolicies, MoneyState};
 use reqwest::StatusCode;
 use serde_json::Value;
-use std::io::{self, IsTerminal as _};
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -56,7 +55,7 @@ pub async fn run(
     args: &ChangeArgs,
 ) -> anyhow::Result<ExitCode> {
     let (mut args, mut accepted) = (args.clone(), None);
-    let asks = !(args.yes || args.dry_run) && is_interactive();
+    let asks = !(args.yes || args.dry_run) && client::is_interactive();
     if asks || args.yes || args.max_removals.is_some() || args.max_at_stake.is_some() {
         let plan = match send(admin, target, &ChangeArgs { dry_run: true, ..args.clone() }, None).await? {
             Ok(plan) => plan,
@@ -106,11 +105,6 @@ pub async fn preview(admin: &client::AdminArgs, text: String) -> anyhow::Result<
         bail!("a dry run was refused: {}", client::detail(&body));
     }
     serde_json::from_str(&body).context("the answer is not JSON")
-}
-
-/// The question goes to stderr, so it is also asked when the output is piped.
-fn is_interactive() -> bool {
-    io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
 fn confirm(plan: &AppliedPolicies) -> anyhow::Result<bool> {

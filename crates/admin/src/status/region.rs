@@ -72,8 +72,7 @@ fn describe_store(store: &AnyStore, is_witness: bool) -> StoreState {
         kind: match store {
             AnyStore::Memory(_) if is_witness => "none".into(),
             AnyStore::Memory(_) => "embedded".into(),
-            #[allow(unreachable_patterns)]
-            _ => "redis".into(),
+            AnyStore::Redis(_) => "redis".into(),
         },
         attached: session.is_some(),
         why: health.down,
