@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// The timeout for one page. It is longer than the daemon takes for any request.
+/// The timeout for one page. It exceeds the time that the daemon allows any request.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(20);
 const HEAD: [&str; 9] =
     ["POLICY", "BUCKET", "UNTIL", "LIMIT", "CORRECTED", "USED", "REMAINING", "DIFFERENCE", "GOES BACK"];

@@ -25,7 +25,7 @@ use std::time::Duration;
 use target::{Connection, Protocol, RequestSettings, Target};
 use tokio::time::Instant;
 
-/// The most requests in flight, all targets together.
+/// The most lanes of all targets together. A lane sends one request at a time.
 const LANES_MAX: usize = 65_536;
 const TARGETS_MAX: usize = 64;
 const PIDS_MAX: usize = 64;

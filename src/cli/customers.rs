@@ -286,7 +286,7 @@ async fn change(admin: &AdminClient, set: &Set) -> anyhow::Result<()> {
     show(admin, &set.name, set.json, None).await
 }
 
-/// Prints a `line` for people, where it does not mix with the JSON output.
+/// Prints a `line` for people: to standard error if standard output has JSON.
 fn print_note(json: bool, line: &str) {
     if json { errln!("{line}") } else { outln!("{line}") }
 }

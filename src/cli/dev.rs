@@ -176,7 +176,8 @@ fn stopped() -> anyhow::Result<impl Future<Output = ()>> {
 struct DevCluster {
     nodes: Vec<Node>,
     configs: Vec<Config>,
-    /// The nodes use this field and the following ones, so these fields are declared and dropped last.
+    /// The nodes use the network, the Redis servers and the folder, so these three are declared last, to be
+    /// dropped last.
     network: Arc<DevNetwork>,
     _redis: Vec<redis::Server>,
     _temporary: Option<TempDir>,

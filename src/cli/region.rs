@@ -292,7 +292,7 @@ struct RegionsClient {
 }
 
 impl RegionsClient {
-    /// Prints a line for people, where it does not mix with JSON.
+    /// Prints a line for people: to standard error if standard output has JSON.
     fn print_note(&self, line: std::fmt::Arguments<'_>) {
         if self.json { errln!("{line}") } else { outln!("{line}") }
     }

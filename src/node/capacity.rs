@@ -19,7 +19,7 @@ const RATE_INTERVALS: usize = 10;
 /// The assumed size of a quota's ledger, while there is no ledger to measure.
 const LEDGER_BYTES_USUAL: usize = 273;
 
-/// The caps as they were last measured.
+/// How full each capacity limit was when it was last measured.
 pub type Caps = Arc<ArcSwap<Vec<CapState>>>;
 
 /// Keeps `shown` and the metrics up to date. A daemon without a cluster has no `pool`.

@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// A certificate that ends soon is logged about once an hour.
+/// The polls between two warnings of a certificate that expires soon: about an hour.
 const POLLS_PER_WARNING: u32 = 720;
+/// The polls between two readings of the expiry of the certificates for Redis.
 const POLLS_PER_READ: u32 = 12;
 
 /// The credentials in use, and the files that they come from.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The time that a store which is up gets for the deferred charges, and for credit to be charged its part.
+/// How long a working store gets to take the deferred charges, including the part of them that credit pays.
 pub const SENT_WITHIN: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
 

@@ -23,8 +23,8 @@ const NAMES_SHOWN: usize = 20;
 /// note.
 const RESERVED_ENTRY_BYTES: usize = 64 * 1_024;
 
-/// Follows the gateway. Runs on every member: one without a gateway withdraws what its region followed
-/// before.
+/// Follows the gateway's configuration. This runs on every member: one without a gateway withdraws the
+/// policies that its region followed before.
 pub async fn run(daemon: Arc<MemberDaemon>) {
     let config = daemon.config();
     let gateway = config.gateway.clone().filter(|_| !config.is_witness()).unwrap_or_default();
@@ -96,7 +96,7 @@ fn has_value_stats(followed: &Followed) -> bool {
 /// Checks that a source's policies fit beside those of the operator and of all other gateways.
 fn check_size(daemon: &MemberDaemon, source: SourceState) -> Result<(), String> {
     let recorded = recorded_in(&daemon.raft().pool().read());
-    // The region's other sources count as silent, so that they keep their policies.
+    // Treat the region's other sources as having sent nothing, so that their policies stay as they are.
     let mut sources = vec![source];
     sources.resize(
         daemon.config().gateway.as_ref().map_or(1, |gateway| gateway.sources.len()),

@@ -21,11 +21,11 @@ use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 
 const TICK: Duration = Duration::from_millis(250);
-/// How often an embedded store reports its size.
+/// The ticks between two updates of the slower gauges, such as the store's size.
 const TICKS_PER_KEY_COUNT: u32 = 4;
 /// The buckets in one batch, which holds the pool's lock for a few hundred microseconds.
 const BUCKETS_PER_LOCK: usize = 256;
-/// The batches per tick. This makes about 8,000 buckets per second.
+/// The batches of buckets per tick, which makes about 8,000 buckets per second.
 const LOCKS_PER_TICK: usize = 8;
 /// A tick reads shards of the demand table until it has seen this many buckets.
 const DEMANDS_PER_TICK: usize = 4_096;
@@ -281,7 +281,8 @@ impl OverdraftWalk {
                 let Some(policy) = active.policy_of(demand.policy, demand.bucket, start) else { continue };
                 let (level, at) = demand.level();
                 let used = overdraft(&policy, level, if at == Micros::ZERO { at } else { now - at });
-                // Scale to the policy's own overdraft, which the gauge is compared with.
+                // A customer's bucket may have another overdraft than its policy. Scale to the policy's,
+                // since the gauge is compared with that.
                 let usual =
                     active.policy(demand.policy).map_or(Tokens::ZERO, |shared| shared.share.overdraft);
                 let used = used.mul_div(usual.0, policy.share.overdraft.0);

@@ -18,12 +18,14 @@ use tokio::time::Instant;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a missing quorum must last to count. An ordinary election takes less than this.
+/// How long the quorum must be missing before the region counts as degraded. An ordinary election takes less.
 pub const QUORUM_AFTER: Duration = Duration::from_secs(3);
 pub const ENFORCEMENT: &str = "enforcement";
-/// How long a lapse in enforcement must last to count. A planned failover of Redis takes less than this.
+/// How long calls to Redis must fail before the region counts as degraded. A planned failover of Redis takes
+/// less.
 pub const ENFORCEMENT_AFTER: Duration = Duration::from_secs(3);
-/// How long a slow log must last to count. One stall keeps a region slow for less than this.
+/// How long lease requests must commit late before the region counts as degraded. A single stall has its
+/// effect for less.
 pub const SLOW_AFTER: Duration = Duration::from_secs(5);
 /// A lasting cause is logged again this often, so that the tail of the log shows it.
 const REMIND_INTERVAL: Duration = Duration::from_secs(60);
@@ -65,7 +67,7 @@ const CHECKS: [Check; 13] = [
     Check { cause: "change", after: Duration::from_secs(15), find: change },
 ];
 
-/// How long a cause has lasted.
+/// Tracks one cause of degradation: since when it has been found, and when it was last logged.
 #[derive(Default)]
 pub struct CauseTracker {
     since: Option<Instant>,
@@ -301,7 +303,8 @@ fn change(Inputs { daemon, status, .. }: Inputs<'_>) -> Option<String> {
         let command = add_command(&member.name, "URL", member.witness);
         return Some(format!("`{}` is only half added; run `{command}` again", member.name));
     }
-    // A region that answers is only slow. Its own status says so if it cannot acknowledge.
+    // Name only the unreachable regions. One that answers is merely slow, and its own status says so if it
+    // cannot acknowledge.
     let is_lost = |name: &_| status.peers.iter().any(|peer| peer.region == *name && !peer.reachable);
     let late = pool.unacked(pool.version()).filter_map(|id| pool.member(id)).map(|member| member.name);
     let late = short_list(late.filter(is_lost))?;

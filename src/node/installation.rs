@@ -38,13 +38,14 @@ const LAST_WRITE_WITHIN: Duration = Duration::from_secs(1);
 
 const UNCONFIRMED: &str = "store: this installation is new and unconfirmed: its data_dir was empty, and only Redis can tell whether another one has the region's customers and usage";
 
-/// What a member knows of a data folder that was empty.
+/// What the check at the start has found out about a data folder that was empty.
 pub struct EmptyFolder {
     origin: Origin,
     silent: Option<Traces>,
 }
 
-/// Returns `None` unless the member has a Redis and an empty data folder.
+/// Checks an empty data folder against Redis, before Raft fills it. Returns `None` unless the member has a
+/// Redis and an empty data folder.
 ///
 /// # Errors
 /// The member would found a cluster on another installation's Redis, or in the place of a log that it has
@@ -61,7 +62,7 @@ pub async fn check_empty_folder(
         return Ok(None);
     }
     if raft.node_id.is_some() {
-        // The peers know better what this region has had.
+        // The member joins a running cluster, whose log knows better than Redis what this region has had.
         return Ok(Some(EmptyFolder { origin: Origin::Joined, silent: None }));
     }
     let folder = Folder { origin: Origin::Founded, may_replace: may_replace(config), ..Folder::default() };
@@ -101,9 +102,10 @@ pub struct InstallationGuard {
     key_space: String,
     /// The data folder's record of the check, as it was at the start.
     folder_record: FolderRecord,
+    /// The folder's origin and commit index, as they are presented to Redis.
     folder_at_start: Unconfirmed,
-    /// Whether Redis may be told of new commits. It may only once the folder's record no longer holds the
-    /// next daemon to an earlier commit.
+    /// Whether the log's commit index may be written to Redis. That must wait until the folder's record has
+    /// no `unconfirmed` commit, which the next daemon would present and Redis would refuse as an old copy.
     may_publish_commits: AtomicBool,
 }
 
@@ -193,7 +195,8 @@ impl InstallationGuard {
             .await;
     }
 
-    /// Runs until it is dropped, or the member is refused.
+    /// Keeps the folder's record and the record in Redis up to date. Returns only if Redis refuses the
+    /// member, which fails the daemon.
     pub async fn run(&self, parts: &NodeParts) {
         let (config, core, mut folder_record) = (parts.config(), parts.core(), self.folder_record.clone());
         let (mut saved, mut is_confirmed, began) = (folder_record.clone(), false, Instant::now());
@@ -235,8 +238,8 @@ impl InstallationGuard {
                 return parts.fail(self.explain(config, refusal));
             }
             self.may_publish_commits.store(is_confirmed && saved.unconfirmed.is_none(), Ordering::SeqCst);
-            // Nobody will count what a wrong folder has admitted. An old copy's own backlog is counted
-            // already.
+            // If this turns out to be the wrong folder, nobody will bill the requests that it has admitted,
+            // so tell Redis of a gap. A backlog that an old copy brought along has been counted already.
             let has_admitted =
                 || self.folder_record.unconfirmed.is_some() || core.metrics().requests() != [0, 0];
             let has_gap = match is_confirmed {
@@ -352,7 +355,7 @@ fn describe(config: &Config, raft: &Raft) -> Installation {
     }
 }
 
-/// What the log says of the region's data, and its last session.
+/// The dataset and the number of sessions that the log records for the region, and the region's last session.
 fn logged_data(raft: &Raft, region: &str) -> (LoggedData, u64) {
     let pool = raft.pool();
     let pool = pool.read();

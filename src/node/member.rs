@@ -168,7 +168,8 @@ impl MemberDaemon {
     pub fn can_decide(&self) -> bool {
         let (core, has_policies) = (self.core(), self.progress.borrow().policies > 0);
         let active = core.active();
-        // A proxy may not have noticed the restart, and would pass on the errors.
+        // Accept no callers while quotas lack the time: a proxy that has not noticed the restart would pass
+        // the errors on.
         let lacks_time = active.has_windows && core.time().now().is_none();
         has_policies && self.parts.is_attached() && !active.awaits_store && !lacks_time
     }
@@ -223,7 +224,8 @@ impl MemberDaemon {
         why
     }
 
-    /// Whether a member that had joined before its restart finds no quorum, and decides without one.
+    /// Whether the member should decide without a quorum: it had joined before its restart, and has found no
+    /// quorum since.
     fn resumes_alone(&self, status: &RaftStatus) -> bool {
         if self.parts.uptime_ms() < JOIN_WITHIN_MS || !status.is_partitioned() || !self.can_decide() {
             return false;

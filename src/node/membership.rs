@@ -83,7 +83,8 @@ pub fn raft_config(config: &Config) -> RaftConfig {
     }
 }
 
-/// Meanwhile `/readyz` reports the reason for the wait.
+/// Waits until the peers have told this member its Raft node id, or it may found the cluster. Meanwhile a
+/// temporary admin server reports the reason for the wait at `/readyz`.
 async fn wait_for_node_id(
     config: &RaftConfig,
     listener: &TcpListener,

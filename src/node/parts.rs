@@ -172,7 +172,7 @@ impl NodeParts {
         self.is_draining.load(Ordering::Relaxed)
     }
 
-    /// Adds the reasons that keep any daemon from being ready to those of its role.
+    /// All reasons why the daemon is not ready: those of its role, and those that any daemon can have.
     pub fn not_ready(&self, of_role: impl IntoIterator<Item = String>) -> Vec<String> {
         let drains = self.is_draining().then(|| "the daemon is shutting down".to_owned());
         let evicts = eviction::not_ready(&self.core, &self.store.health());
@@ -197,7 +197,7 @@ impl NodeParts {
         self.failure.wait().await.clone()
     }
 
-    /// See [`eviction::EvictionGuard`].
+    /// Has the limiter refuse a Redis that has been set to evict keys ever since the daemon started.
     pub fn check_eviction(&self) {
         if self.is_attached() {
             self.eviction.update(&self.core, || self.store.health());

@@ -1,7 +1,7 @@
 //! Applies the region's policy file if it has changed, at a start and at SIGHUP.
 //!
 //! Policies also change through the admin API and in other regions. So the member keeps a copy of the file as
-//! it last read it, and a changed file replaces only what that copy says:
+//! it last read it, and applies a changed file only while the policies in force still equal that copy:
 //!
 //! | the file is | and the policies in force are | so the member |
 //! | --- | --- | --- |
@@ -10,7 +10,7 @@
 //! | changed | like the copy | applies it, unless money is at stake |
 //! | changed | others | is degraded until both agree |
 //!
-//! A member without a copy takes one, and applies nothing.
+//! A member that has no copy yet saves one, and applies nothing.
 
 use super::member::MemberDaemon;
 use quorate_admin::Admin;
@@ -91,7 +91,7 @@ struct PolicyFileFollower<'a> {
 
 /// Keeps applying the policy file's changes until the daemon stops.
 pub async fn follow(daemon: Arc<MemberDaemon>, admin: Arc<Admin>) {
-    // A pipe cannot be read again.
+    // Follow only a regular file, since a pipe cannot be read again.
     let Some(path) = daemon.config().policies.as_deref().filter(|path| path.is_file()) else { return };
     let copy = ParsedFile::read(daemon.config().data_dir.join(COPY_FILE)).await;
     let mut follower = PolicyFileFollower {
@@ -185,7 +185,7 @@ impl PolicyFileFollower<'_> {
         Ok(())
     }
 
-    /// The version in force, and the operators' own policies in it.
+    /// The version in force, and those of its policies that do not come from a gateway.
     fn in_force(&self) -> (u64, Vec<Policy>) {
         let pool = self.daemon.raft().pool();
         let pool = pool.read();

@@ -14,7 +14,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const STARTING_INTERVAL: Duration = Duration::from_millis(5);
 /// A daemon that is not ready by then logs a warning.
 const USUAL_START: Duration = Duration::from_secs(3);
-/// Like `USUAL_START`, for a member, whose start may include an election.
+/// A member that is not ready by then logs a warning. It gets longer, since its start may include an
+/// election.
 const USUAL_MEMBER_START: Duration = Duration::from_secs(10);
 
 #[derive(Default)]

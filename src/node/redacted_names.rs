@@ -1,4 +1,5 @@
-//! Refuses a change of `redact` or its key that would part customers from their plans and credit.
+//! Refuses to start after a change of `redact` or its key that would cut customers off from their plans and
+//! credit.
 //!
 //! A customer is stored under the hash of a redacted name. With another hash, or none, its requests would be
 //! those of a free user.
@@ -9,7 +10,8 @@ use quorate_os::durable;
 use quorate_raft::Raft;
 use std::collections::BTreeMap;
 
-/// The file in the data folder that records how each redacted key showed the empty value at the last start.
+/// The file in the data folder with a fingerprint of the last start's settings: for each redacted key, its
+/// hash of the empty value.
 const FILE: &str = "redaction.json";
 
 /// Compares the settings with those of the last start, and notes them for the next.

@@ -14,21 +14,26 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The file with the horizon and then the [`SavedTime`], each followed by a checksum of all before it. It
-/// is overwritten in place, which also works on a full disk.
+/// The file has [`SavedTime::time_bound`] alone and then the whole [`SavedTime`], each followed by a checksum
+/// of all before it. It is overwritten in place, which also works on a full disk.
 const FILE: &str = "time";
+/// The size of the time bound and its checksum at the start of the file.
 const HEAD_BYTES: usize = 12;
-/// The greatest age of saved anchors that are still used. Older ones may have drifted too far.
+/// The greatest age of a [`SavedTime`] from which cluster time is resumed. The clocks may have drifted too
+/// far in a longer time.
 const AGE_MAX: Micros = Micros::seconds(86_400);
 /// Redis' clock confirms the wall clock if they differ by no more than this.
 const SKEW_MAX: Micros = Micros::seconds(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Anchors on the monotonic clock of the daemon that saved them.
+/// What a daemon knew of cluster time when it last saved it.
 #[derive(Debug, Serialize, Deserialize)]
 struct SavedTime {
+    /// An upper bound on the cluster time that the daemon could reach before its next save.
     time_reached: Micros,
+    /// The relation between cluster time and the monotonic clock of the daemon that saved it.
     agreed: Agreed,
+    /// The machine's clocks at the time of saving.
     at: Clocks,
 }
 
@@ -133,8 +138,8 @@ fn has_valid_checksum(bytes: &[u8], length: usize) -> bool {
     parts.is_some_and(|(body, rest)| rest.starts_with(&crc32fast::hash(body).to_le_bytes()))
 }
 
-/// Decodes the horizon if its checksum holds. A wrong one would make the region presume windows spent until
-/// then.
+/// Decodes the time bound if its checksum holds. A wrong one would make the region treat all windows up to it
+/// as spent.
 fn decode_time_reached(bytes: &[u8]) -> Option<Micros> {
     let time = bytes.first_chunk()?;
     has_valid_checksum(bytes, time.len()).then(|| Micros(i64::from_le_bytes(*time)))
@@ -142,7 +147,7 @@ fn decode_time_reached(bytes: &[u8]) -> Option<Micros> {
 
 fn decode_saved_time(bytes: &[u8]) -> Option<SavedTime> {
     let (saved, rest) = postcard::take_from_bytes::<SavedTime>(bytes.get(HEAD_BYTES..)?).ok()?;
-    // Release 0.3.0 overwrites only the horizon, so the anchors may be older than it.
+    // Release 0.3.0 overwrites only the time bound, so the rest of the file may be older than that.
     let is_newest = decode_time_reached(bytes) == Some(saved.time_reached);
     (is_newest && has_valid_checksum(bytes, bytes.len() - rest.len())).then_some(saved)
 }

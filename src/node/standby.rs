@@ -61,12 +61,14 @@ pub struct Standby {
 struct DueTakeover {
     /// The Raft node id of the silent member.
     node: u64,
-    /// The takeover lasts only as long as the member's offer of the region to its standby.
+    /// True if the takeover rests on the member's offer of the region to its standby, and so ends when that
+    /// offer does.
     on_offer: bool,
 }
 
 impl Standby {
-    /// For a standby, turns `config` into that of its witness.
+    /// If `config` is that of a standby, creates the standby and turns `config` into that of the witness
+    /// which it is to the cluster. Otherwise returns `None`.
     pub fn split_off(config: &mut Config) -> Result<Option<(Arc<Self>, OwnerWatch)>, NodeError> {
         let (Role::Standby, StoreConfig::Redis(redis)) = (config.role, &config.store) else {
             return Ok(None);
@@ -274,7 +276,7 @@ impl Standby {
         }
     }
 
-    /// The core of one takeover.
+    /// Builds the limiter's state for one takeover.
     fn core(&self, metrics: &Arc<Metrics>, pool: Arc<LocalPool>) -> Arc<Core> {
         let core = self.wiring.core(Arc::clone(metrics), PoolAccess::Local(pool));
         core.time().use_clock(self.clock.load_full());

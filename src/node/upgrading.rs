@@ -1,5 +1,5 @@
-//! Tells whether a data folder is still that of an earlier release or has this release's defaults, without
-//! reading its log.
+//! Tells, without reading the log, whether a data folder's upgrade from an earlier release is unfinished.
+//! Until it is finished, that release's defaults apply.
 
 use super::member::MemberDaemon;
 use quorate_os::durable;
@@ -18,7 +18,7 @@ pub fn is_upgrading(data_dir: &Path) -> bool {
     quorate_raft::is_data_dir(data_dir) && !data_dir.join(FILE).exists()
 }
 
-/// Marks the folder once its log has this release's level.
+/// Writes the marker file once the log has the feature level of this release's defaults.
 pub async fn mark_folder_when_upgraded(daemon: Arc<MemberDaemon>) {
     let data_dir = &daemon.config().data_dir;
     while is_upgrading(data_dir) {

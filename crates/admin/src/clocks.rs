@@ -1,7 +1,7 @@
 //! Compares the regions' wall clocks with cluster time.
 //!
-//! The log has only what their [steady clocks](quorate_clock::SteadyClock) show, so this uses the regions'
-//! reports to each other.
+//! The log has only the regions' [steady clocks](quorate_clock::SteadyClock), which hide a step of the wall
+//! clock. So this uses the status reports that regions send each other.
 
 use super::overview::STALE_AFTER;
 use crate::Admin;
@@ -14,15 +14,17 @@ use quorate_quota::calendar::FAR_OFF;
 use quorate_server::state::{ClockState, offset_text, span_text};
 use std::collections::BTreeMap;
 
-/// This region's wall clock. `None` while it does not know cluster time.
+/// The offset of this region's wall clock from cluster time. `None` while the region does not know cluster
+/// time.
 #[must_use]
 pub fn own_clock(core: &Core) -> Option<ClockState> {
     let time = core.time();
-    // Read first, so that an offset from before a set-back never counts after it.
+    // Read the count of set-backs before the time, so that an old offset is never paired with a newer count.
     let set_backs = time.set_backs();
     Some(ClockState { offset_ms: (clock::wall() - time.now()?).0 / 1_000, set_backs })
 }
 
+/// A warning if this region's wall clock is far from cluster time.
 pub fn warning(own: Option<ClockState>) -> Option<String> {
     let offset = own.map(|own| own.offset_ms).filter(|ms| ms.saturating_abs() > FAR_OFF.ceil_millis())?;
     Some(format!(
@@ -33,8 +35,10 @@ pub fn warning(own: Option<ClockState>) -> Option<String> {
 
 /// The wall clocks of all members.
 pub struct WallClocks {
-    /// See [`ClockState::offset_ms`]. `None` if a member has not answered lately.
+    /// How far each member's wall clock is ahead of cluster time, by region. `None` if the member has not
+    /// answered lately.
     pub offsets_ms: BTreeMap<String, Option<i64>>,
+    /// How often an operator has set cluster time back.
     pub set_backs: u64,
 }
 

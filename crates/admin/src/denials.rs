@@ -31,15 +31,15 @@ use tokio::time::{sleep, timeout};
 
 const FOLDER: &str = "denials";
 const BUCKETS_FOLDER: &str = "bucket-denials";
-/// How often new denials are saved. A member that is killed loses the counts of this long.
+/// How often new denials are saved. A member that is killed loses at most this interval's counts.
 const SAVE_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after a write that failed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a reader waits for the history, and a stopping member for its disk.
+/// The longest wait of a reader for the history's lock, and of a stopping member for its disk.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
 pub struct Denials {
-    /// Stays locked until it has been read from the disk.
+    /// The denials by customer. The lock is held from the start until they have been read from the disk.
     history: Arc<Mutex<DenialHistory>>,
     buckets: Arc<Mutex<BucketArchive>>,
     peaks: std::sync::Mutex<Peaks>,
@@ -61,14 +61,14 @@ impl Denials {
     }
 }
 
-/// Looks for new peaks in the meter's `reading` of the last `span`.
+/// Updates the buckets' peak demand from the meter's `reading`, which covers the last `span`.
 pub fn record_peaks(admin: &Admin, reading: &MeterReading, span: Micros) {
     let (core, active) = (admin.core(), admin.core().active());
     let now = core.time().now().unwrap_or_else(|| core.time().steady_clock().read());
     admin.denials.peaks().add(reading, span, &active, now);
 }
 
-/// Like [`read`], for the denials by bucket.
+/// Calls `reader` with the denials by bucket until now. `None` if they are locked for too long.
 pub async fn read_buckets<T: Send + 'static>(
     admin: &Admin,
     reader: impl FnOnce(&BucketArchive) -> T + Send + 'static,
@@ -163,7 +163,7 @@ fn new_bucket_denials(admin: &Admin) -> NewDenials {
     NewDenials { denials, peaks: admin.denials.peaks().take() }
 }
 
-/// Like [`update`], for the denials by bucket.
+/// Adds the `new_denials` to the denials by bucket, and then calls `then`. Both run on a blocking thread.
 async fn update_buckets<T: Send + 'static>(
     admin: &Admin,
     mut archive: OwnedMutexGuard<BucketArchive>,

@@ -19,13 +19,14 @@ const FILE: &str = "fail-open.json";
 const INTERVAL: Duration = Duration::from_millis(500);
 /// How long a write to the disk or a commit to the log may take.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// The most notes that wait for the audit trail, which itself keeps no more than this.
+/// The most audit notes that wait to be committed. The audit trail itself keeps no more than this.
 const PENDING_NOTES_MAX: usize = 256;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct StoredOrders {
     pub orders: Vec<FailOpenOrder>,
-    /// See [`FailOpens::revision`]. It follows the wall clock, so that it grows across lost data too.
+    /// Grows with each change, so that daemons can tell whose orders are newer. It follows the wall clock, so
+    /// it also grows after this file was lost.
     revision: u64,
     /// The notes that are not in the audit trail yet, oldest first.
     #[serde(rename = "untold")]
@@ -66,7 +67,7 @@ impl StoredOrders {
 pub struct FailOpenOrders {
     folder: PathBuf,
     stored_orders: Mutex<StoredOrders>,
-    /// Held until a write has ended, so that none overtakes another.
+    /// Held during each write of the file, so that an older write never replaces a newer one.
     writing: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -110,8 +111,8 @@ impl FailOpenOrders {
     }
 }
 
-/// Takes over what operators have ordered while another daemon was in charge of the region. Returns whether
-/// the stored orders have changed.
+/// Adopts the orders that operators gave to another daemon while it was in charge of the region. Returns
+/// whether the stored orders have changed.
 pub fn adopt_newer_orders(admin: &Admin) -> bool {
     let mut stored_orders = admin.orders.stored_orders();
     let Some(core) = admin.serving_core() else {
@@ -149,6 +150,7 @@ pub async fn enforce_fail_open(admin: Arc<Admin>) {
     }
 }
 
+/// Proposes the pending notes to the audit trail, and forgets those that are committed.
 async fn commit_pending_notes(admin: &Admin) {
     let (raft, notes) = (admin.raft(), admin.orders.stored_orders().pending_notes.clone());
     if notes.is_empty() || !raft.pool().read().cluster().can_lease() {

@@ -23,7 +23,7 @@ use std::sync::{Mutex, PoisonError};
 const SHOWN_MAX: usize = 20;
 /// The most candidates that are tracked.
 const TRACKED_MAX: usize = 256;
-/// The meter may count an admission this long after the store decided it.
+/// The longest delay between the store's admission of a request and the meter's count of it.
 const COUNTING_DELAY_MAX: Micros = Micros::seconds(2);
 
 #[derive(Debug, Default)]
@@ -33,7 +33,8 @@ pub struct HotBuckets(Mutex<Ranking>);
 struct Ranking {
     /// The tracked buckets, by policy id and bucket.
     known: HashMap<(u32, BucketId), TrackedBucket>,
-    /// The policy version and the last reset, at the previous reading.
+    /// The policy version and the number of the last reset, at the previous reading. A change of either
+    /// restarts the check of the limit.
     limits: (u64, Option<u64>),
     at: Micros,
 }
@@ -53,8 +54,8 @@ struct TrackedBucket {
 
 /// Updates the hot bucket metrics from a meter reading.
 pub fn update_hot_metrics(admin: &Admin, reading: &MeterReading) {
-    // Skip the check of the limit if there are replicas. They report late and only their busiest buckets,
-    // which would make it fail.
+    // With replicas, skip the check that admissions stay within the limit. Replicas report late, and only
+    // their busiest buckets, which would raise false alarms.
     let reset = last_reset(&admin.raft().pool().read()).filter(|_| !admin.core().replicas().are_expected());
     let active = admin.core().active();
     admin.hot.update(reading, &active, reset, clock::now(), admin.core().metrics());
@@ -158,7 +159,8 @@ impl Ranking {
             }
             refunds.push((label.clone(), ranked.refunded.0 as f64 / 1e6));
             let bound = ranked.bound.update(policy, &active.customers.customer_map, *bucket, now);
-            // Credit can spend again what its quotas have repaid.
+            // A credit's bound includes that of the quotas which name it in `then`, since tokens that they
+            // repay can be spent again.
             let quotas =
                 active.policies().filter(|quota| quota.policy.then.as_ref() == Some(&policy.policy.name));
             let repaid = quotas

@@ -1,7 +1,8 @@
 //! What a member does for its operators: it carries out the admin API's requests, and reports its status.
 //!
-//! `quorate_server::admin` has the HTTP side, and calls the traits that [`Admin`] implements. The daemon opens
-//! an `Admin` from its [`Handles`], and spawns [`refresh_status`], [`save_denials`] and [`enforce_fail_open`].
+//! `quorate_server::admin` has the HTTP side, and calls the traits that [`Admin`] implements. The daemon
+//! opens an `Admin` from its [`Handles`], and spawns [`refresh_status`], [`save_denials`] and
+//! [`enforce_fail_open`].
 //!
 //! | module | job |
 //! | --- | --- |

@@ -198,8 +198,8 @@ fn without_spaces_before_quotes(text: &str, delimiter: u8) -> Result<Vec<u8>, Fa
     Ok(out)
 }
 
-/// Treats a row with all fields as a whole customer, as `list` prints it: it keeps no limits but those that
-/// the row names.
+/// If a JSON row has all fields, as `customers list --json` prints it, makes it remove the customer's own
+/// limits that it does not name.
 fn as_whole_customer(mut row: Fields, policies: &[&str]) -> Fields {
     if ["plan", "anchor", "suspended"].iter().all(|field| row.contains_key(*field))
         && let Some(Value::Object(limits)) = row.get_mut("limits")

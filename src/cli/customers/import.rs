@@ -21,7 +21,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 const FILE_BYTES_MAX: u64 = 1 << 30;
-/// A batch of this much JSON fits an entry of the log.
+/// The most JSON in one batch, so that the batch fits an entry of the log.
 const BATCH_BYTES_MAX: usize = 512 * 1_024;
 /// The most batches in flight at once. Overlapping them hides a round trip.
 const IN_FLIGHT: usize = 2;
@@ -157,7 +157,7 @@ fn batches(mut rows: &[Row]) -> Vec<&[Row]> {
     all
 }
 
-/// Sends one batch. The inner error has the errors in its rows.
+/// Sends one batch. The inner error lists the rows that the daemon found invalid.
 async fn send(
     admin: &AdminClient,
     batch: &[Row],

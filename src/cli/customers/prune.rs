@@ -120,8 +120,8 @@ impl Pruning {
         removed.context("the file is imported, but not all others are removed; this is safe to repeat")
     }
 
-    /// Removes the customers in batches. The daemon works out the money again for each batch, which may put
-    /// at stake what the earlier ones have left of `most`.
+    /// Removes the customers in batches. `most` limits the tokens at stake in all batches together: each
+    /// batch is sent with what the earlier ones have left of it.
     async fn send(
         &self,
         admin: &AdminClient,

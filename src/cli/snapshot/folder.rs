@@ -55,8 +55,8 @@ pub struct Refounding {
     pub first_after: PathBuf,
 }
 
-/// Finds the first place at which a region's log gets shorter, unless a restore has followed. It reads all
-/// the region's snapshots, and skips those that are damaged.
+/// Finds the first two successive snapshots of `owner` between which the log got shorter, unless the cluster
+/// has since been restored. Reads all of that region's snapshots, and skips damaged ones.
 fn refounding_of(folder: &Path, owner: &str) -> anyhow::Result<Option<Refounding>> {
     let is_own = |file: &PathBuf| owner_of(file) == Some(owner);
     let mut saved = Vec::new();

@@ -1,5 +1,5 @@
-//! The region that a test runs in: the daemon's limiter on the embedded store, with a clock that only steps
-//! move.
+//! The region that a test runs in: the daemon's limiter on the embedded store, with a clock that advances
+//! only when a step of the test says so.
 //!
 //! It holds all of each limit itself, so it needs no pool and no lease loop, and nothing runs while time
 //! passes.
@@ -25,7 +25,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 thread_local! {
-    /// When the running test began, by Tokio's paused clock and by its own.
+    /// When the running test began: on Tokio's paused clock, and as the test's time of day.
     static START: Cell<Option<(Instant, Micros)>> = const { Cell::new(None) };
 }
 

@@ -18,7 +18,7 @@ pub fn holds_without_store(policy: &Policy) -> bool {
     policy.on_store_failure == OnStoreFailure::Deny && !policy.shadow
 }
 
-/// [`describe_failure`] for token buckets and fixed-window quotas.
+/// Calls [`describe_failure`] with the text for token buckets and fixed-window quotas.
 pub fn without_store(text: &mut String, policy: &Policy) -> std::fmt::Result {
     let local = "  while a region's Redis does not answer a bucket in memory, empty at first, takes over; what it admits is \
                  taken out of Redis' bucket afterwards (unless the daemon ends before)";

@@ -1,4 +1,5 @@
-//! What a policy's burst allows of `yield` and `fair_by`, and what `pause_max` does.
+//! Describes how well `yield` and `fair_by` can protect tenants, given a policy's burst, and what `pause_max`
+//! does.
 
 use quorate_config::decode::format_duration;
 use quorate_quota::amount::Tokens;
@@ -6,13 +7,14 @@ use quorate_quota::limit::Limit;
 use quorate_quota::policy::{Class, Floor, Fraction, Policy, Sharing};
 use serde_json::{Value as Json, json};
 
-/// Requests arrive in clumps, so the tokens kept for others protect a request only if they cover this many
-/// like it.
+/// How many requests are assumed to arrive together. The tokens that are kept for others protect a request
+/// only if they cover this many of its cost.
 const REQUESTS_PER_CLUMP: i64 = 5;
 
-/// What one class can take of a full bucket.
+/// How much of a full bucket one class of `yield` can take.
 struct ClassRoom {
     name: String,
+    /// The tokens that the class must leave in the bucket for classes with priority over it.
     leaves: i64,
     /// The most tokens that one tenant can take at once, in small requests.
     at_once: i64,
@@ -21,7 +23,7 @@ struct ClassRoom {
 /// The figures of a token bucket with `yield` or `fair_by`, in whole tokens.
 struct SharingFigures {
     classes: Vec<ClassRoom>,
-    /// The fewest tokens that a flood leaves to those with priority over it, if one region has the whole
+    /// The fewest tokens that one tenant's flood of requests leaves to others, if one region has the whole
     /// bucket.
     kept: i64,
 }

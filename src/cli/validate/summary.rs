@@ -133,8 +133,8 @@ fn waits(policy: &Policy, division: &Division, topology: &Topology) -> String {
     }
 }
 
-/// Names the most of a burst, a sliding limit or permits that one region can get, if that is less than the
-/// whole because other regions keep their reserves.
+/// A note on how much of a burst, a sliding limit or permits one region can get. Empty unless the other
+/// regions' reserves keep it below the whole.
 fn single_region_note(policy: &Policy, division: &Division) -> String {
     let reach = division.shares.iter().map(Share::cap).min().unwrap_or_default() + division.pool().1;
     let (largest, whole) = (policy.scale.count(reach), policy.scale.count(division.burst));

@@ -65,7 +65,7 @@ impl<'a> Waits<'a> {
         self.division.shares.iter().all(|share| share.overdraft >= self.division.burst)
     }
 
-    /// The first request that needs a lease.
+    /// Says in words which request is the first to need a lease.
     fn first_wait(&self) -> String {
         let (place, unit) = match self.policy.period() {
             _ if self.policy.leases_permits() => ("in a region without a lease", "permit"),

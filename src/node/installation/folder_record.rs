@@ -11,7 +11,7 @@ use std::io;
 use std::path::Path;
 
 const FILE: &str = "installation.json";
-/// The most replaced records that are remembered.
+/// The most former installations, whose place in Redis this folder has taken, that are remembered.
 const REPLACED_MAX: usize = 16;
 
 /// The data folder's record of the installation check. This is a stored format.
@@ -32,8 +32,8 @@ pub(super) struct FolderRecord {
     pub(super) replaced: Vec<Replaced>,
 }
 
-/// The folder as it was before the first daemon ran on it without an answer from Redis. Log entries that were
-/// added since must not make up for those that it lacked.
+/// The folder as it was before the first daemon ran on it without an answer from Redis. The check uses this
+/// state, so that log entries which were added since cannot make an old copy look current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Unconfirmed {
     pub(super) origin: Origin,

@@ -9,7 +9,8 @@ const MANUAL_LINK: &str = "see docs/operating/recover.md#a-daemon-refuses-its-re
 /// The advice on how to keep an empty folder apart from another installation.
 const SEPARATE_EMPTY_FOLDER: &str =
     "another database or server in `store.redis.url`, or another `cluster.name` or `region`";
-/// The advice for a folder with a log, whose cluster and region names cannot change.
+/// The advice on how to keep a folder with a log apart from another installation. Its cluster and region
+/// names cannot change.
 const SEPARATE_FOLDER: &str = "another database or server in `store.redis.url`, or an empty data_dir and another `cluster.name` or `region`";
 const COPY_ADVICE: &str = "copy the current data_dir over this one, as `rsync -a --delete` does";
 /// The most characters of a host or a path from Redis.
@@ -46,8 +47,8 @@ pub(super) fn of_banned_folder(config: &Config, refusal: &InstallationRefusal, o
     explain_ban(config, refusal, SEPARATE_FOLDER, Some(own))
 }
 
-/// The message for a refusal. `state` describes the folder, and `separation` says how to keep two installations
-/// apart.
+/// The message for a refusal. `state` describes the folder, and `separation` says how to keep two
+/// installations apart.
 fn explain(
     config: &Config,
     refusal: &InstallationRefusal,

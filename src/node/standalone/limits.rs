@@ -29,14 +29,15 @@ type SavedConfigs = Vec<((Arc<str>, Arc<str>), Arc<[Policy]>)>;
 /// The data that is saved in the store after [`SavedConfigs`]. Earlier releases neither read nor write it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct CountAssignments {
-    /// See [`upgraded_at`].
+    /// The result of [`upgraded_at`] when this record was first written.
     upgraded_at: Micros,
     /// The [`Policy::counted_as`] of each policy. `None` if an earlier release has counted them all by name.
     counted_as: Option<BTreeMap<Arc<str>, Option<Arc<str>>>>,
 }
 
 impl CountAssignments {
-    /// Lets the policies that are new to this store continue the counts of wider ones.
+    /// Sets which counts each policy uses. One that is new to this store continues the counts of a policy
+    /// that matched its requests and more.
     fn assign(&mut self, policies: &mut [Policy]) {
         share_counts(policies, |name| {
             self.counted_as.as_ref().map_or(Some(None), |known| known.get(name).cloned())
@@ -87,8 +88,8 @@ pub(super) async fn follow(config: Config, core: Arc<Core>, store: AnyStore) {
     }
 }
 
-/// Saves in the store which counts the policies use and, if it `saves_configs`, the configurations of the sources
-/// that are up to date. Returns everything that the store has saved.
+/// Saves in the store which counts the policies use and, if it `saves_configs`, the configurations of the
+/// sources that are up to date. Returns everything that the store has saved.
 async fn save(
     store: &AnyStore,
     followed: &Followed,

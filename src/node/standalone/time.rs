@@ -9,8 +9,8 @@ use quorate_limiter::cluster_time::Anchor;
 use quorate_quota::amount::Micros;
 use std::time::Duration;
 
-/// After a backward step up to this size, windows wait for the clock to catch up, since Redis still has their
-/// counts.
+/// The largest backward step of Redis' clock that is waited out instead of followed. Time then stands still,
+/// since Redis still has the counts of the later windows.
 const WAITED_OUT_STEP_MAX: Micros = Micros::seconds(5);
 
 pub(super) struct RedisTime(SteadyClock);

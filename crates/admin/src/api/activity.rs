@@ -19,18 +19,19 @@ use std::collections::BTreeMap;
 
 /// The most buckets of one policy in an answer.
 const BUCKETS_MAX: usize = 16;
-/// The most buckets that the regions are asked about.
+/// The most buckets whose stores are read for one answer. Further balances are derived from usage alone.
 const READS_MAX: usize = 64;
 /// The largest limit that is read through a [`bucket_view`], which counts millionths of a token and would
 /// overflow.
 const VIEWABLE_LIMIT_MAX: u64 = 1_000_000_000_000;
 
-/// A balance as far as the pool knows it.
+/// A balance with what the pool knows, before the regions' stores have been read.
 struct DraftBalance {
     balance: Balance,
     /// The policy's id and the bucket, if the balance is that of a single bucket.
     bucket: Option<(u32, BucketId)>,
-    /// The most debt that will be paid from credit that has just expired.
+    /// The usage beyond the limit that is not shown as debt: as much as just-expired credit will pay, or all
+    /// of it for a removed customer.
     excused_debt: u64,
     /// What resets and corrections have added to the limit. It may be negative.
     corrected: i64,
@@ -89,6 +90,7 @@ async fn completed(
     Balance { remaining, debt, expiring, ..balance }
 }
 
+/// One customer, with what is needed to find its buckets. `given` is its name as the request has it.
 struct CustomerView<'a> {
     pool: &'a Pool,
     redaction: &'a Redaction,
@@ -165,7 +167,8 @@ impl CustomerView<'_> {
     }
 }
 
-/// The id, without a window, of the customer's bucket, if the policy gives each customer exactly one.
+/// The id of the customer's bucket before a window is mixed in. `None` unless the policy gives each customer
+/// exactly one bucket.
 pub(super) fn only_bucket(
     redaction: &Redaction,
     policy: &Policy,

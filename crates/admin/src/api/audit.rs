@@ -1,4 +1,5 @@
-//! Audits one page of buckets: checks the pool's statement of each, and adds what only the stores know.
+//! Carries out `quorate audit` for one page of buckets: checks that each bucket's balance is its limit less
+//! its usage, first in the pool and then in the regions' stores.
 
 mod blockers;
 mod check;
@@ -20,7 +21,7 @@ use tokio::time::Instant;
 
 /// After this time a page takes no more buckets, and leaves the rest to the next.
 const PAGE_TIME: Duration = Duration::from_secs(3);
-/// The rows that are looked at before other tasks get a turn.
+/// How many rows of usage the scan reads before it yields to other tasks.
 const ROWS_STEP: usize = 2_048;
 /// The pause before a difference is read again. It may be transient: a request that spans shards charges its
 /// bucket before its usage, and a peer may lag behind the log.
@@ -61,7 +62,7 @@ pub(super) async fn page(admin: &Admin, query: AuditQuery) -> Result<AuditPage, 
     Ok(AuditPage { next, ..report(admin, &scan.selection, checks) })
 }
 
-/// A scan over a copy of the usage, which therefore needs no lock.
+/// A scan for the buckets to audit. It reads a copy of the usage table, so it needs no lock on the pool.
 struct BucketScan {
     selection: UsageSelection,
     after: Option<BucketId>,

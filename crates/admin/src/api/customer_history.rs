@@ -1,4 +1,4 @@
-//! A customer's history, in words.
+//! Describes the changes, top-ups and expiries of one customer for an operator.
 
 use super::customers::time_text;
 use super::{expiring_credit, scheduled};
@@ -58,7 +58,8 @@ fn describe(pool: &Pool, change: &HistoryChange) -> Option<String> {
     }
 }
 
-/// Describes a change in words. `None` for an expiry, which [`expiring_credit::history`] describes with its amount.
+/// Describes a change in words. `None` for an expiry, which [`expiring_credit::history`] describes with its
+/// amount.
 fn describe_event(pool: &Pool, change: &CustomerEventKind) -> Option<String> {
     let shown = |policy: &str, tokens: u64| shown(pool, policy, tokens);
     let units = &|policy: &str| unit(pool, policy);

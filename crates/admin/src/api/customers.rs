@@ -36,7 +36,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// The most faults in an answer.
+/// The most invalid edits that one answer reports.
 const FAULTS_MAX: usize = 100;
 
 /// The customers and the policies with a `customer_key`, at one log index.
@@ -99,6 +99,7 @@ impl<'a> CustomerCatalog<'a> {
         Some((known, known.terms.as_ref()?))
     }
 
+    /// A registered customer's revision, with its terms and scheduled changes.
     fn terms_and_schedule(&self, name: &str) -> Option<(u64, TermsAndSchedule)> {
         let (known, terms) = self.find(name)?;
         let scheduled = self.scheduled.of(CustomerId::of(name)).map(|noted| noted.scheduled.clone());
@@ -196,8 +197,9 @@ struct PlannedEdits {
 }
 
 impl PlannedEdits {
-    /// Adds the change of one customer from `before` to `next`. It requires the customer to still have this
-    /// `revision`, unless it `is_unconditional`: independent of the earlier state.
+    /// Adds the change of one customer from `before` to `next`. The pool applies it only if the customer
+    /// still has this `revision`, unless the change `is_unconditional`: it replaces the customer, whatever it
+    /// was.
     fn add(
         &mut self,
         name: String,
@@ -216,7 +218,8 @@ impl PlannedEdits {
         let scheduled = scheduled.unwrap_or_default();
         self.counts.cancelled += before.scheduled.lost_in(&scheduled).count() as u64;
         if let Some(terms) = &terms {
-            // The pool cancels these overruled changes by itself.
+            // The pool itself cancels the scheduled changes that the new terms overrule, so they need not be
+            // sent.
             before.scheduled.overrule(&terms.settings(&before.terms, &[]));
             if before.scheduled != scheduled {
                 self.scheduled.insert(CustomerId::of(&name), scheduled);
@@ -445,7 +448,7 @@ async fn remove(admin: &Admin, request: RemovalRequest) -> Result<CustomersRemov
 }
 
 /// Commits `op`, and returns once this region's limiter applies it, so that the client's next request sees
-/// it. True means that it was a repeat, which has changed nothing.
+/// it. The inner result is true if the operation's id was used before, so that nothing has changed.
 pub(super) async fn commit(
     admin: &Admin,
     op: Op,
@@ -461,6 +464,7 @@ pub(super) async fn commit(
     }
 }
 
+/// Waits briefly until this member decides with this `revision` of the customers, or a later one.
 async fn await_revision(admin: &Admin, revision: u64) {
     let applied = || match admin.core().active() {
         active if active.is_known() => active.customers.customer_map.revision(),

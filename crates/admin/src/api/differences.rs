@@ -58,14 +58,14 @@ impl<'a> Differences<'a> {
         states.collect()
     }
 
-    /// Describes the removal if it takes many policies, or at least half of `total`.
+    /// A warning if the change removes many policies, or at least half of the `total` in force.
     pub fn large_removal(&self, total: usize) -> Option<String> {
         let removed = self.removed().count();
         let is_large = removed >= LARGE_REMOVAL || removed > 0 && removed * 2 >= total;
         is_large.then(|| format!("this removes {removed} of {total} policies"))
     }
 
-    /// The withholdings among `all` that belong to the changed policies.
+    /// The entries of `all` that belong to added or changed policies, in the admin API's form.
     pub fn withheld(&self, all: Vec<Withholding>) -> Vec<WithheldState> {
         let names: HashSet<_> = self.added().chain(self.changed()).map(|policy| &policy.name).collect();
         let state = |withheld: Withholding| WithheldState {
@@ -169,7 +169,8 @@ pub(super) fn cost_warning(old: &Policy, new: &Policy) -> Option<String> {
     Some(format!("`{}` {effect}", new.name))
 }
 
-/// What a new bucket of the policy holds, or `None` if it has no limit.
+/// The word for what a new bucket of the policy holds, for use in warnings. `None` if the policy has no
+/// limit.
 fn allowance(policy: &Policy) -> Option<&'static str> {
     match policy.limit {
         Limit::TokenBucket(_) => Some("burst"),

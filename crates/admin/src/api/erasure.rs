@@ -25,15 +25,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// The usual time until an erased name is gone. Replicas may send charges for a minute after an outage. Then
-/// the store is searched, and the log replaced.
+/// The usual time until no copy of an erased name is left. Replicas may send charges for a minute after an
+/// outage. Then each region searches its store for the name, and each member replaces its log with a
+/// snapshot.
 const GONE_WITHIN: Micros = Micros::seconds(120);
-/// An erasure's searches and snapshots take a second longer per this many ledgers, customers and rows.
+/// How many ledgers, customers and rows of usage add one second to the estimated duration of an erasure.
 const ITEMS_PER_SECOND: i64 = 10_000;
-/// The most balances of credit whose spending the regions are asked about.
+/// The most prepaid balances that one erasure empties. Each needs a query to every region.
 const CREDITS_MAX: usize = 64;
 /// The key that `quorate usage --customer` matches in a policy without a `customer_key`.
 const DEFAULT_CUSTOMER_KEY: &str = "customer";
+/// The places from which Quorate cannot erase a name, as the answer lists them.
 const NOT_ERASED: [&str; 4] = [
     "backups from `quorate snapshot save`, copies of a `data_dir`, and exports",
     "logs, traces and metrics that were collected",
@@ -124,7 +126,8 @@ async fn other_rows(admin: &Admin, id: CustomerId, names: ErasedNames) -> Result
     }
 }
 
-/// A correction to 0 for each of the customer's prepaid credits that was ever used.
+/// The operations that set each of the customer's prepaid balances to 0. Balances that were never used need
+/// none.
 async fn emptied_credits(admin: &Admin, (name, id): (&str, CustomerId)) -> Vec<SetBucket> {
     let mut credits = Vec::new();
     {
@@ -150,7 +153,7 @@ async fn emptied_credits(admin: &Admin, (name, id): (&str, CustomerId)) -> Vec<S
     join_all(sets).await.into_iter().flatten().collect()
 }
 
-/// The members that cannot erase now.
+/// The regions that cannot carry out an erasure now, because they or their stores are unreachable.
 fn unavailable_regions(admin: &Admin) -> Vec<String> {
     let (peers, lacks_store) = (admin.raft().status().peers, admin.store().health().down.is_some());
     let overview = admin.overview.data();

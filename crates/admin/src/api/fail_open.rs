@@ -14,7 +14,7 @@ use quorate_quota::policy::{Mode, Policy};
 use quorate_server::admin::{ApplyError, FailOpenRequest, FailOpenSource};
 use quorate_server::state::{FailOpenOrder, FailOpenState, rfc3339};
 
-/// The most orders at a time. Replicas read them every second.
+/// The most orders in force at a time. The list stays short because replicas read it every second.
 const ORDERS_MAX: usize = 64;
 const WHY_NOT_PERMITS: &str =
     "a region that is cut off has only its reserve of `strict` permits; give them `mode: approximate`";
@@ -96,7 +96,7 @@ fn begin(stored_orders: &mut StoredOrders, order: &FailOpenOrder) -> Result<(), 
     Ok(())
 }
 
-/// Ends the orders that `order` covers. Returns whether any was in force.
+/// Ends the order for `order`'s policy, or all orders if it names none. Returns whether any was in force.
 fn end(stored_orders: &mut StoredOrders, order: &FailOpenOrder) -> Result<bool, ApplyError> {
     if order.policy.is_some() && stored_orders.orders.iter().any(|earlier| earlier.policy.is_none()) {
         let why = "all policies are open; end that order, and open those that need it one by one";

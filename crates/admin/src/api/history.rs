@@ -12,11 +12,12 @@ use quorate_telemetry::metrics;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// The policies in force and their past, copied so that nothing slow happens under the pool's lock.
+/// A copy of the policies in force and of their history, so that nothing slow happens under the pool's lock.
 pub struct PoliciesInForce {
     pub version: u64,
     pub policies: Vec<Arc<Policy>>,
-    /// Names a gateway that some region follows.
+    /// A description of one gateway whose configuration some region follows, for messages. `None` if there is
+    /// none.
     pub gateway: Option<String>,
     audit_trail: AuditTrail,
 }
@@ -36,7 +37,7 @@ impl PoliciesInForce {
         self.gateway.is_some() && policy.gateway.is_some()
     }
 
-    /// `policies` as a file, with those of gateways last.
+    /// Prints `policies` as a policy file, with those from gateways last.
     pub fn yaml(&self, policies: &[Arc<Policy>]) -> String {
         let policies = policies.iter().map(|policy| Policy::clone(policy));
         let (followed, own): (Vec<_>, Vec<_>) = policies.partition(|policy| self.is_from_gateway(policy));

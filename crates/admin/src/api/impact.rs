@@ -1,7 +1,8 @@
-//! Estimates for a dry run whom a changed limit would deny.
+//! Estimates, for a dry run, which tenants a changed limit would deny.
 //!
-//! It knows the [recent demand](crate::overview::demand) of each region's busiest buckets, and the rows
-//! of usage. Both come from a policy in force that counts the same requests: the changed one, or another.
+//! The estimate uses the [recent demand](crate::overview::demand) of each region's busiest buckets, and the
+//! rows of usage. Both come from a policy in force that counts the same requests: the changed one, or
+//! another.
 
 mod replay;
 
@@ -28,7 +29,8 @@ use std::sync::Arc;
 const ESTIMATES_MAX: usize = 32;
 const EXAMPLES_MAX: usize = 3;
 
-/// One policy's change, and the policy in force whose buckets show the demand that it would meet.
+/// One policy's change from `old` to `new`. The `source` is the policy in force whose recorded demand is
+/// replayed against `new`.
 struct ImpactQuery {
     old: Option<Policy>,
     new: Policy,
@@ -113,8 +115,8 @@ impl ImpactQuery {
             return Err("that depends on each customer's credit");
         }
         let shows_demand = |source: &&Policy| {
-            // Credit will not do, since it sees only what its quotas leave. The `customer_key` must be the
-            // same, since only then does a bucket's id identify the customer.
+            // Prepaid credit is no source, since it sees only the requests that its quotas do not pay for.
+            // The `customer_key` must be the same, since only then does a bucket's id identify the customer.
             let is_metered = source.limit.amount().is_some() && !source.is_prepaid();
             let has_customers = new.customer_key().is_none_or(|key| source.customer_key() == Some(key));
             is_metered && has_customers && charges_alike(source, new)
@@ -225,8 +227,8 @@ impl TenantData {
             && self.customer_map.window_at(policy, row.bucket, self.now) == Some(row.period.window)
     }
 
-    /// What a tenant has used of a quota's running window, judging by the remainder in its last response.
-    /// That is of no use under `split`, where it is only one region's remainder.
+    /// What a tenant has used of a quota's running window, judging by `remaining` in its last response.
+    /// `None` in `split` mode, where `remaining` covers only one region.
     fn used(&self, policy: &Policy, bucket: BucketId, demand: &BucketDemand) -> Option<u64> {
         let (last, window) = (demand.samples.last()?, self.customer_map.window_at(policy, bucket, self.now)?);
         let Limit::Quota(quota) = self.limit(policy, bucket) else { return None };

@@ -1,4 +1,4 @@
-//! Whether anything is known of a name. If not, it may be misspelt.
+//! Finds out whether the cluster knows a customer's name, so that an answer can warn of a misspelt one.
 
 use quorate_pool::{ErasedNames, Pool};
 use quorate_quota::customers::CustomerId;
@@ -9,7 +9,8 @@ pub(super) fn is_customer(pool: &Pool, id: CustomerId) -> bool {
     pool.customers().get(id).is_some() || pool.usage().rows(Some(id), None).next().is_some()
 }
 
-/// Whether the pool has the name anywhere, not counting the rows of policies without a `customer_key`.
+/// Whether the name appears among the pool's customers, their history, the resets or the pauses. The rows of
+/// usage of policies without a `customer_key` are not searched.
 pub(super) fn has_trace(pool: &Pool, id: CustomerId, names: &ErasedNames) -> bool {
     is_customer(pool, id)
         || pool.customers().knows(id)

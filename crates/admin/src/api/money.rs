@@ -1,8 +1,8 @@
-//! Works out what a change of policies does to the customers' money: prepaid credit, and limits that are
-//! sold.
+//! Works out the *money at stake* in a change of policies: what it does to prepaid credit, and to the limits
+//! that customers pay for. Each effect is one `MoneyState`, which an operator must accept.
 //!
-//! It reads all customers and rows once, but only if the change gives a policy other buckets, other amounts,
-//! or no quota to follow.
+//! This reads all customers and rows of usage once, and only if the change gives a policy other buckets or
+//! other amounts, or removes the `then` that ties credit to a quota.
 
 mod cohorts;
 mod removal;
@@ -35,7 +35,7 @@ pub(super) struct CustomerSnapshot {
     pub(super) now: Micros,
 }
 
-/// A customer's buckets of one policy, in their running windows.
+/// The sums over one customer's buckets of one policy, in their running windows.
 #[derive(Clone, Copy, Default)]
 struct CustomerBalance {
     left: u64,
@@ -46,7 +46,7 @@ struct CustomerBalance {
     base: u64,
 }
 
-/// A policy's buckets in their running windows.
+/// The tokens used of each of a policy's buckets in their running windows.
 struct RunningBuckets {
     used: BTreeMap<BucketId, u64>,
     /// True if the usage is known, and no bucket can be missing.
@@ -58,7 +58,7 @@ struct Balances {
     are_exact: bool,
 }
 
-/// The amounts that a change from the policies `before` to `next` puts at stake.
+/// The money at stake in a change from the policies `before` to `next`.
 pub(super) fn at_stake(
     snapshot: &CustomerSnapshot,
     before: &[Arc<Policy>],
@@ -101,13 +101,13 @@ pub(super) fn at_stake(
         }
     }
     money_at_stake.extend(added.iter().filter_map(|new| credit_beside_quota(snapshot, new, next)));
-    // Put stakes with a known amount first, because a refusal names only the first few.
+    // Put items with a known amount first, because a refusal names only the first few.
     money_at_stake.sort_by_key(|item| item.amount == 0);
     money_at_stake
 }
 
-/// The stake if a policy stops enforcing what was bought on some requests. That matters only if it has
-/// customers or rows of usage.
+/// The money at stake if a policy stops enforcing its limit on some requests. The caller reports it only if
+/// the policy has customers or rows of usage.
 fn unenforced(old: &Policy, new: &Policy) -> Option<MoneyState> {
     let effect = if new.domain != old.domain {
         "has another domain, so today's requests are no longer limited or billed"
@@ -121,8 +121,9 @@ fn unenforced(old: &Policy, new: &Policy) -> Option<MoneyState> {
     Some(without_amount(old, MoneyState::GIVEN_AWAY, 0, format!("`{}` {effect}", old.name)))
 }
 
-/// The stake if a policy stops billing or drops rows, which matters only if it has rows. `kept` is its next
-/// version, and an `added` policy may take its place.
+/// The money at stake if a policy stops counting usage, or keeps it for less time. `kept` is the policy's
+/// next version, if any, and one of the `added` policies may replace it. The caller reports it only if the
+/// policy has rows of usage.
 fn unbilled(old: &Policy, kept: Option<&Policy>, added: &[&Policy]) -> Option<MoneyState> {
     let keep = old.keeps_usage?;
     let counts_the_same = |new: &&Policy| new.keeps_usage.is_some() && is_replaced_by(old, new);
@@ -154,8 +155,8 @@ fn narrows(old: &Policy, new: &Policy) -> bool {
     new.matches.iter().any(|new| !old.matches.iter().any(|old| covers(new, old)))
 }
 
-/// The stake if new credit is named in no quota's `then`, and so is charged on top of a quota for the same
-/// requests.
+/// The money at stake if new credit is named in no quota's `then`, and so is charged on top of a quota for
+/// the same requests.
 fn credit_beside_quota(
     snapshot: &CustomerSnapshot,
     credit: &Policy,
@@ -175,16 +176,19 @@ fn credit_beside_quota(
     Some(without_amount(credit, MoneyState::DOUBLED, 0, text))
 }
 
+/// Whether customers pay for the policy's limit: it is an enforced quota or credit with a `customer_key`.
 fn is_sold(policy: &Policy) -> bool {
     policy.plans.is_some() && policy.period().is_some() && !policy.shadow
 }
 
+/// Whether `new` may be `old` under another name: both are credit or neither is, and they have the same
+/// domain, cost and `customer_key`.
 fn is_replaced_by(old: &Policy, new: &Policy) -> bool {
     let sells = |policy: &Policy| (policy.is_prepaid(), policy.domain.clone(), policy.cost.clone());
     sells(old) == sells(new) && old.customer_key() == new.customer_key()
 }
 
-/// The stakes if credit loses its buckets: it is replaced by the fresh buckets of `new`, or removed.
+/// The money at stake if credit loses its balances: it gets the fresh buckets of `new`, or is removed.
 fn replaced_credit(cohorts: &Cohorts<'_>, old: &Policy, new: Option<&Policy>) -> Vec<MoneyState> {
     let sample = &cohorts.sample(&[old, new.unwrap_or(old)], TopUps::Count);
     let (before, after) = (cohorts.balances(sample, old), new.map(|new| cohorts.balances(sample, new)));
@@ -202,7 +206,7 @@ fn replaced_credit(cohorts: &Cohorts<'_>, old: &Policy, new: Option<&Policy>) ->
     voided.into_iter().chain(again).collect()
 }
 
-/// The stakes if a quota's buckets are replaced by the fresh buckets of `new`.
+/// The money at stake if a quota's buckets are replaced by the fresh buckets of `new`.
 fn replaced_quota(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Vec<MoneyState> {
     let sample = &cohorts.sample(&[old, new], TopUps::Count);
     let (before, after) = (cohorts.balances(sample, old), cohorts.balances(sample, new));
@@ -218,7 +222,7 @@ fn replaced_quota(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Vec<Mone
     voided.into_iter().chain(again).collect()
 }
 
-/// The stake of the top-ups that the balances have `before` the change and lack `after` it.
+/// The top-ups that the balances have `before` the change and lack `after` it.
 fn lost_top_ups(
     sample: &CohortSample,
     before: &Balances,
@@ -232,7 +236,8 @@ fn lost_top_ups(
     })
 }
 
-/// The stake if the policy's `unit` changes: the buckets stay, but each token is worth a different sum.
+/// The money at stake if the policy's `unit` changes: the buckets stay, but each token is worth a different
+/// sum.
 fn changed_unit(old: &Policy, new: &Policy) -> Option<MoneyState> {
     let (was, is) = old.unit().zip(new.unit()).filter(|(was, is)| was != is)?;
     let [before, after] = [old, new].map(|policy| policy.amount_text(was.per));
@@ -248,14 +253,14 @@ fn changed_unit(old: &Policy, new: &Policy) -> Option<MoneyState> {
     ))
 }
 
-/// The stake if the policy's `cost` changes. It has no amount, since the future costs of requests are
-/// unknown.
+/// The money at stake if the policy's `cost` changes. It has no amount, since the future costs of requests
+/// are unknown.
 fn changed_cost(old: &Policy, new: &Policy) -> Option<MoneyState> {
     Some(without_amount(old, MoneyState::GIVEN_AWAY, 0, cost_warning(old, new)?))
 }
 
-/// The stake if a condition or a price changes. It has no amount, since the number of affected requests is
-/// unknown.
+/// The money at stake if a condition or a price changes. It has no amount, since the number of affected
+/// requests is unknown.
 fn changed_conditions(
     (old, new): (&Policy, &Policy),
     (before, next): (&[Arc<Policy>], &[Arc<Policy>]),
@@ -279,8 +284,8 @@ fn changed_conditions(
     Some(without_amount(old, MoneyState::GIVEN_AWAY, 0, format!("`{}` {effect}", old.name)))
 }
 
-/// The stake if a limit is lowered, which applies at once. Only registered customers count, since only they
-/// can have paid.
+/// The money at stake if a limit is lowered, which applies at once. Only registered customers count, since
+/// only they can have paid.
 fn lowered_limit(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Option<MoneyState> {
     let (customer_map, offered, kept) =
         (&cohorts.snapshot.customer_map, &old.plans.as_ref()?.amounts, &new.plans.as_ref()?.amounts);
@@ -335,7 +340,7 @@ fn customers_text(count: u64) -> String {
     format!("{count} customer{}", if count == 1 { "" } else { "s" })
 }
 
-/// The stake if the starting credit is raised: existing customers get the difference too.
+/// The money at stake if the starting credit is raised: existing customers get the difference too.
 fn raised_starting_credit(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Option<MoneyState> {
     let plans =
         [old, new].into_iter().flat_map(|policy| &policy.plans).flat_map(|plans| plans.amounts.keys());
@@ -356,7 +361,8 @@ fn raised_starting_credit(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> 
     })
 }
 
-/// The stake if no quota names this credit in `then` any more, so that it is charged for every request.
+/// The money at stake if no quota names this credit in `then` any more, so that the credit is charged for
+/// every request.
 fn credit_without_quota(
     cohorts: &Cohorts<'_>,
     credit: &Policy,
@@ -449,7 +455,7 @@ impl Balances {
         self.of.iter().map(move |(id, balance)| (amount(*id, balance), sample.count(*id)))
     }
 
-    /// Like [`Self::sum`], if anything is at stake.
+    /// Like [`Self::sum`], but `None` if the sum is 0.
     fn sum_if_any(
         &self,
         policy: &Policy,
@@ -460,8 +466,8 @@ impl Balances {
         Some(self.sum(policy, effect, amounts, describe)).filter(|state| state.amount > 0)
     }
 
-    /// Adds up the `amounts`, each with the number of customers that have it. `describe` gets their sum and
-    /// their number in words.
+    /// Builds one item of the money at stake from the `amounts`, each paired with the number of customers
+    /// that have it. `describe` gets the total and the number of customers, both as text.
     fn sum(
         &self,
         policy: &Policy,

@@ -1,4 +1,4 @@
-//! Warns of the customers' own limits that a changed policy cannot hold.
+//! Warns when a changed policy can no longer apply the limits that some customers have of their own.
 
 use quorate_quota::customers::Customers;
 use quorate_quota::limit::Amount;
@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::mem::discriminant;
 use std::sync::Arc;
 
-/// One warning for each such policy. Reads all customers only if a policy accepts other amounts than it did
-/// `before`.
+/// One warning for each policy in `next` that cannot apply some customer's own limit. Reads all customers
+/// only if a policy accepts other amounts than it did `before`.
 pub(super) fn warnings(
     customer_map: &Customers,
     before: &[Arc<Policy>],

@@ -30,7 +30,7 @@ use tokio::time::Instant;
 
 /// How long a change of policies may take to be committed.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The most stakes that a refusal names. A dry run has all.
+/// The most items of the money at stake that a refusal names. A dry run lists all.
 const MONEY_NAMED_MAX: usize = 5;
 const REFUSED: &str = "the cluster refused the policies: earlier changes wait for regions to acknowledge \
                        them, or it has not been founded; `quorate status` shows which regions are missing";
@@ -135,10 +135,12 @@ async fn leave_unchanged(
     let version = in_force.version;
     let answer = AppliedPolicies { version, dry_run, unchanged: true, ..AppliedPolicies::default() };
     if dry_run {
-        // Clients take the version before this one for their `If-Match`.
+        // A dry run answers with the next version even so, because clients subtract one from it for their
+        // `If-Match`.
         return Ok(AppliedPolicies { version: version.saturating_add(1), ..answer });
     }
-    // A leader of 0.7.0 refuses a change that lacks what customers need, before it compares versions.
+    // During an upgrade the probe must include the policies with plans: a leader of 0.7.0 refuses a change
+    // that drops them before it compares versions.
     let is_upgrading = admin.raft().pool().read().cluster().feature_level() < HOLDS_ESTIMATES;
     let sold = in_force.policies.iter().filter(|policy| is_upgrading && policy.plans.is_some());
     let probe =
@@ -194,7 +196,8 @@ async fn preview(
     blocking(move || Ok(preview.effects(policies, now))).await
 }
 
-/// The money that the change puts at stake, and warnings of the own limits that it drops.
+/// The money that the change puts at stake, and warnings of the customers' own limits that would stop
+/// applying.
 async fn effects_on_customers(
     admin: &Admin,
     before: Vec<Arc<Policy>>,
@@ -214,7 +217,8 @@ async fn await_version(admin: &Admin, version: u64) {
     await_applied(|| admin.raft().pool().read().version() >= version).await;
 }
 
-/// The policies of the request's file, or the operator's own in the version that it restores.
+/// The policies that the request asks for: those of its file, or for a rollback those of the earlier version
+/// that did not come from a gateway.
 fn requested(
     in_force: &PoliciesInForce,
     change: &PolicyChange,
@@ -239,7 +243,8 @@ fn requested(
     Ok(policies)
 }
 
-/// Adds the policies of gateways. `requested` may repeat them, but neither change nor compete with them.
+/// Adds the gateways' policies to the `requested` ones. Fails if a requested policy changes a gateway's
+/// policy, or limits the same requests.
 fn with_gateway_policies(
     in_force: &PoliciesInForce,
     requested: Vec<Arc<Policy>>,

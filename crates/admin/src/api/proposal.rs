@@ -17,8 +17,8 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const TOO_OLD: &str =
     "the cluster is too old for this: upgrade all regions, run `quorate upgrade finish`, and try again";
 
-/// Waits briefly for what is committed to take effect here, so that the client's next request sees it.
-/// Returns whether it has.
+/// Waits briefly until `is_applied` says that a committed change has taken effect in this member, so that the
+/// client's next request sees it. Returns false on a timeout.
 pub async fn await_applied(is_applied: impl Fn() -> bool) -> bool {
     let deadline = Instant::now() + APPLIED_TIMEOUT;
     while !is_applied() {
@@ -35,7 +35,8 @@ pub fn audit_note(admin: &Admin, by: String, reason: String) -> ChangeNote {
     ChangeNote { by, region: admin.config().region.to_string(), at: clock::wall(), reason, restores: None }
 }
 
-/// For a dry run: refuses what the leader would refuse until the upgrade is finished.
+/// Refuses an operation that needs a higher feature level than the cluster has, as the leader would. A dry
+/// run needs this, since it proposes nothing.
 pub fn check_feature_level(admin: &Admin, op: &Op) -> Result<(), ApplyError> {
     let level = admin.raft().pool().read().cluster().feature_level().max(PEER_LEVEL_MIN);
     if op.level_to_propose() > level { Err(ApplyError::Refused(TOO_OLD.into())) } else { Ok(()) }

@@ -39,8 +39,8 @@ pub async fn give_back(admin: &Admin, request: GiveBackRequest) -> Result<GivenB
     let (mut policies, given_back): (Vec<_>, Vec<_>) = due.into_iter().unzip();
     let mut answer =
         GivenBack { dry_run, given_back, still_withheld: others.into_iter().map(|(_, part)| part).collect() };
-    // The scan of a very large table ends early. If the request names a policy, the pool then checks it
-    // itself.
+    // The scan may have run out of time before it reached the policy that the request names. Propose that
+    // policy anyway: the pool then checks it itself.
     let unknown = policy.filter(|_| !undecided.is_empty());
     policies.extend(undecided.into_iter().filter(|_| unknown.is_some()));
     if dry_run || policies.is_empty() {

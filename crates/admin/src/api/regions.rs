@@ -1,4 +1,4 @@
-//! Membership changes.
+//! Lists, adds and removes the cluster's regions, and changes their votes.
 //!
 //! Each step is one pool operation or one change of Raft's members. Steps are idempotent, so a client repeats
 //! its request until the change is complete.

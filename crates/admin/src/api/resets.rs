@@ -118,7 +118,8 @@ fn usage_row(
     check_feature_level(admin, &op).is_ok().then_some(op)
 }
 
-/// The operation that must precede a correction of a window with standing allotments.
+/// The operation that opens the bucket's window in the pool, which must precede its correction. Only a quota
+/// whose allotments carry over from window to window needs it.
 fn open_window(
     admin: &Admin,
     (id, policy): (u32, &Policy),
@@ -156,6 +157,7 @@ fn epochs(admin: &Admin) -> Vec<(RegionName, RegionId, u64)> {
     pool.members().map(|member| (member.name, member.id, pool.epoch(member.id).0)).collect()
 }
 
+/// The tokens that each region in `held` has spent, with the region's id and epoch.
 fn spending(
     epochs: &[(RegionName, RegionId, u64)],
     held: &BTreeMap<RegionName, PeerBucket>,

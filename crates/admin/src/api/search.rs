@@ -12,7 +12,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-/// A copy of all that a search reads.
+/// A copy of the customers, usage and denials, so that a search needs no lock on the pool.
 pub(super) struct CustomerDirectory {
     pub customer_map: Customers,
     pub usage: Usage,

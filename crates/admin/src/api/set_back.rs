@@ -56,8 +56,8 @@ pub async fn set_back(admin: &Admin, request: SetBackRequest) -> Result<TimeSetB
     Ok(TimeSetBack { rows_marked: marked.await.unwrap_or_default(), ..answer })
 }
 
-/// The quotas whose running window the wrong time had ended, so that it may be spent twice. With customers'
-/// anchors, any window may have ended.
+/// The quotas that may be spent twice after the set-back, because the wrong time had already ended their
+/// running window. Where customers have anchors, any window may have ended.
 fn spendable_twice(pool: &Pool, wrong: &WrongTime) -> Vec<String> {
     let had_ended = |policy: &&Policy| {
         let has_anchors = policy.plans.is_some()

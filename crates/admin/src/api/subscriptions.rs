@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 /// The pause between two tries of a restart that must wait for the next second.
 const RESTART_RETRY: Duration = Duration::from_millis(250);
-/// The warning for a negative top-up that may have been meant for a promotion.
+/// The warning for a negative top-up without a date, while the bucket also has credit that expires.
 const UNDATED_WARNING: &str =
     "this was taken from the credit without a date; to take back credit that expires, give its date";
 
@@ -77,7 +77,7 @@ pub(super) async fn top_up(admin: &Admin, request: TopUpRequest) -> Result<Toppe
     })
 }
 
-/// The refusal of a top-up, with the tokens in it as money if the policy has a unit.
+/// Converts the refusal of a top-up. If the policy has a unit, the message shows the amount in that unit.
 fn in_unit(policy: &Policy, refusal: CustomerRefusal) -> ApplyError {
     use CustomerRefusal::{NotAdded, NotDated, NotUndated};
     match (refusal, refused(refusal)) {

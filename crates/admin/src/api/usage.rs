@@ -56,6 +56,7 @@ pub(super) fn buckets_by_policy<'a>(
     all
 }
 
+/// A query for usage, with copies of all that it reads from the pool.
 pub(super) struct UsageSelection {
     usage: Usage,
     gaps: UsageGaps,
@@ -74,7 +75,7 @@ pub(super) struct UsageSelection {
     grouping: Option<Grouping>,
     rule: WindowRule,
     redaction: Redaction,
-    /// The customer that all rows belong to, if that is known.
+    /// The one customer that the query selects, if any. Only that customer's rows are then scanned.
     owner: Option<CustomerId>,
     now: Micros,
     stale: Vec<String>,
@@ -175,8 +176,8 @@ impl UsageSelection {
         Err(invalid(format!("sum_by: {} is no key of these policies; {hint}", excerpt(unknown))))
     }
 
-    /// Removes a parameter from the query's values and returns it. Tries each of its `names`, except one that
-    /// is also a policy's key.
+    /// Removes an option such as `above` from the query's values, and returns it. `names` are its two
+    /// spellings. A spelling that is also a policy's key stays among the values.
     fn extract_option(&mut self, names: [&str; 2], has_removed: bool) -> Option<String> {
         let mut taken = None;
         for name in names {
@@ -222,8 +223,8 @@ impl UsageSelection {
         TimeRange { from, to }
     }
 
-    /// Whether the row passes the query's filters on nearness to the limit. An ended window passes only if
-    /// the query has a time range.
+    /// Whether the row passes the query's `above` and `left_below`. With either, an ended window passes only
+    /// if the query has a time range.
     fn is_near_limit(&self, row: &UsageRow<'_>) -> bool {
         if self.above.is_none() && self.left_below.is_none() {
             return true;
@@ -294,7 +295,7 @@ impl UsageSelection {
     }
 
     /// Every row's bucket, with true if the row is selected, has a limit and is in its running window. Unlike
-    /// with [`Self::rows`], each step of the iterator is quick.
+    /// [`Self::rows`] this skips no row, so each step of the iterator takes bounded time.
     pub(super) fn running_buckets(&self, after: Option<BucketId>) -> impl Iterator<Item = (BucketId, bool)> {
         self.usage.rows(self.owner, after).map(|row| {
             let has_limit = self.running_policy(&row).is_some_and(|policy| policy.meter.is_none());

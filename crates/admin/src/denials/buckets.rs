@@ -1,8 +1,8 @@
 //! 14 days of denials by bucket, whatever its keys, with the peaks of the busiest buckets.
 //!
 //! Each hour has a file, which is replaced whole. Memory holds only the last two hours, and those that are
-//! not saved yet. A search reads the other hours from disk. Values may be secrets, so only memory has them
-//! whole.
+//! not saved yet. A search reads the other hours from disk. A bucket's values may be secrets, so the files
+//! have them only masked.
 
 mod hour;
 mod peaks;
@@ -38,6 +38,7 @@ pub struct NewDenials {
     pub peaks: BTreeMap<PeakKey, Peak>,
 }
 
+/// A member's denials by bucket and its peaks, hour by hour, in memory and on disk.
 #[derive(Debug)]
 pub struct BucketArchive {
     folder: PathBuf,
@@ -63,7 +64,8 @@ impl BucketArchive {
         Self { folder, hours, unsaved, save_at, next_save_at: Instant::now(), pruned_in }
     }
 
-    /// Adds the `new_denials`, without the names that were lately `erased`: replicas may report their denials late.
+    /// Adds the `new_denials`, without the names that were lately `erased`: replicas may report their denials
+    /// late.
     pub fn add(&mut self, new_denials: NewDenials, erased: &ErasedNames, now: Minute) {
         if new_denials.is_empty() {
             return;

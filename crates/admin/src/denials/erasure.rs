@@ -17,9 +17,9 @@ use tokio::task::spawn_blocking;
 /// The extension of the file, beside the denials' folder, that holds the number of the last erasure applied
 /// to them.
 const EXTENSION: &str = "erased";
-/// A replica normally hands its denials over within this time.
+/// A replica normally sends its counts of denials to its member within this time.
 const HANDED_OVER_WITHIN: Duration = Duration::from_secs(2);
-/// A replica that cannot reach its member keeps its denials for less than this.
+/// The longest time for which a replica keeps counts of denials that it cannot send to its member.
 const KEPT_BY_REPLICAS: Micros = Micros::seconds(2 * 3_600);
 
 #[derive(Default)]
@@ -75,7 +75,8 @@ pub fn was_just_erased(admin: &Admin, customer: CustomerId, keys: &[Arc<str>]) -
         .any(|done| done.customer == customer && keys.iter().all(|key| done.keys.contains(key)))
 }
 
-/// Drops from `tallies` what replicas have counted before an erasure, and hand over only now.
+/// Drops from `tallies` the denials of erased customers that replicas counted before the erasure but have
+/// sent only now.
 pub(super) fn drop_late(tallies: &mut [Tally], erasures: &Erasures, now: Minute) {
     for erasure in recent(erasures, now) {
         for tally in tallies.iter_mut().filter(|tally| tally.minute < Minute::at(erasure.at)) {

@@ -1,8 +1,8 @@
 //! The history of denials on disk: a file for each hour, named by the hour's number.
 //!
 //! A file is a series of frames, which add up to the hour. A frame is a length, a CRC-32 and an encoded
-//! [`CustomerHour`]. Damage costs the rest of one file. Appends are not synced, because the log needs the disk more.
-//! The files of the denials by bucket have one frame each.
+//! [`CustomerHour`]. Damage costs the rest of one file. Appends are not synced, because the log needs the
+//! disk more. The files of the denials by bucket have one frame each.
 
 use super::history::{DenialHistory, HourFileChange, HourNumber};
 use super::hour::CustomerHour;
@@ -46,7 +46,8 @@ pub fn numbers(folder: &Path) -> impl Iterator<Item = HourNumber> + use<> {
     })
 }
 
-/// The only frame of an hour's file, if there is such a file.
+/// Reads an hour's file that has a single frame, and returns that frame's body. `None` if there is no such
+/// file.
 pub fn read_whole(folder: &Path, number: HourNumber) -> io::Result<Option<Vec<u8>>> {
     let mut bytes = Vec::new();
     match read_into(&folder.join(name(number)), &mut bytes) {

@@ -1,8 +1,9 @@
 //! 14 days of denials by customer, in bounded memory, and which of them are not saved yet.
 //!
-//! The hours that the last 60 minutes touch are *open*: each of their minutes has its own capacity. The
-//! closed hours share one. When that is full, the oldest hours first merge their minutes, and only then do
-//! the largest hours lose counts. So a flood costs only the hours in which it lasts.
+//! The hours that the last 60 minutes touch are *open*: each of their minutes has its own limit on counts.
+//! The older, *closed* hours share one limit. When they exceed it, the oldest hours first merge their
+//! minutes, and only then do the largest hours drop counts. So a flood of denials damages only the hours in
+//! which it lasts.
 
 use super::hour::{CountGroup, CustomerHour, HourCount, MINUTE_COUNTS_MAX, MINUTES, NAMES_MAX, minutes};
 use quorate_limiter::denial_log::{Detail, Minute, Refused, Tally};
@@ -25,9 +26,11 @@ const APPEND_BYTES: usize = 256 << 10;
 const DISK_BYTES_MAX: usize = 128 << 20;
 const _: () = {
     let (count_bytes, open) = (43, (MINUTE_COUNTS_MAX[0] + MINUTE_COUNTS_MAX[1]) * MINUTES as usize);
-    // Two open hours with what was appended, the first minute of a third, and a file that replaces another.
+    // The most counts on disk: those of the closed hours, two open hours with their appended frames, the
+    // first minute of a third, and a temporary file that replaces another.
     let counts = CLOSED_COUNTS_MAX[0] + CLOSED_COUNTS_MAX[1] + 2 * (open + open / 4) + open / 60 + open;
-    // The hours of the ranking, the next one, and their shares of what is appended or replaces a file.
+    // Names are kept for the 24 hours of the ranking and the next one. Three more allow for appended frames
+    // and a temporary file.
     let names_bytes = 28 * NAMES_MAX * (NAME_BYTES_MAX + 10);
     // Each file also fills its last block.
     assert!(counts * count_bytes + names_bytes + 3 * APPEND_BYTES + 340 * 4_096 < DISK_BYTES_MAX);
@@ -36,13 +39,13 @@ const _: () = {
 /// Hours since the Unix epoch.
 pub type HourNumber = i64;
 
-/// The requests that one policy denied for one reason: the first minute with such a denial, the number of
-/// minutes up to and with the last, the policy's id, the reason, the number of requests and their detail.
-/// Peers send the detail separately.
+/// The requests that one policy denied for one reason during some minutes. The fields are the first minute
+/// with such a denial, the number of minutes through the last one, the policy's id, the reason, the number of
+/// requests, and their detail. Peers send the detail separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct DenialSpan(pub Minute, pub u32, pub u32, pub Reason, pub u64, #[serde(skip)] pub Detail);
 
-/// One name's denials in the ranking.
+/// One customer's totals, by which the most denied customers are ranked.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CustomerDenialTotal {
     /// The denials by the name's own limits. One request may have several.
@@ -53,7 +56,7 @@ pub struct CustomerDenialTotal {
     pub name: Option<Box<str>>,
 }
 
-/// One name's denials in one region.
+/// One customer's denials in one region.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DenialSpans {
     /// Newest first.
@@ -114,7 +117,8 @@ impl DenialHistory {
         }
         for (number, mut more) in additions {
             let kept = self.hours.entry(number).or_default();
-            // The names stay until it is known how often each was denied in the whole hour.
+            // Sort only the counts. Sorting the whole hour would drop names before it is known how often each
+            // was denied.
             more.parts.iter_mut().for_each(CountGroup::sort);
             for ((part, more), room) in kept.hour.parts.iter().zip(&mut more.parts).zip(MINUTE_COUNTS_MAX) {
                 part.drop_excess_of(more, room);
@@ -180,7 +184,7 @@ impl DenialHistory {
         }
     }
 
-    /// Whether the disk has everything, and nothing is due to be tidied.
+    /// Whether all changes are saved, and old hours have already been pruned in this minute.
     pub fn is_saved(&self, now: Minute) -> bool {
         self.changed.is_empty() && self.pruned_at == Some(now)
     }
@@ -193,13 +197,14 @@ impl DenialHistory {
         std::mem::take(&mut self.changed).into_iter().map(change).collect()
     }
 
-    /// Notes that a change of this hour's file has failed.
+    /// Marks an hour whose file could not be written, so that the next save replaces the file whole.
     pub fn save_again(&mut self, number: HourNumber) {
         self.hours.entry(number).and_modify(|kept| kept.room = 0);
         self.changed.insert(number);
     }
 
-    /// A name's denials in these minutes. `revision` is that of its entry among the customers, if it has one.
+    /// A customer's denials in these minutes. `revision` is the customer's revision, or `None` for a free
+    /// user.
     pub fn of(&self, customer: CustomerId, revision: Option<u64>, within: &Range<Minute>) -> DenialSpans {
         let mut found = DenialSpans::default();
         for (start, wanted, hour) in self.hours_in(within) {
@@ -262,7 +267,8 @@ impl KeptHour {
 }
 
 impl DenialSpans {
-    /// Joins the counts of each hour, or else of each day, until there are at most `most`.
+    /// Merges the counts by hour, and if need be by day, until there are at most `most`. Drops the oldest of
+    /// any excess.
     pub fn coarsened(mut self, most: usize) -> Self {
         for width in [HOUR, DAY] {
             if self.counts.len() <= most {

@@ -14,18 +14,19 @@ pub const MINUTE_COUNTS_MAX: [usize; 2] = [4_096, 2_048];
 /// The most names of free users in one hour. Beyond that, the half with the most denials stays.
 pub const NAMES_MAX: usize = 1_024;
 
-/// The requests of one name that one policy denied for one reason. This is a stored format, so it must not
-/// change.
+/// The requests of one customer or free user that one policy denied for one reason. This is a stored format,
+/// so it must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HourCount {
     pub customer: CustomerId,
     pub policy: u32,
     pub reason: Reason,
-    /// The first and the last minute of the hour with such a denial. They differ only after [`CountGroup::merge_minutes`].
+    /// The first and the last minute of the hour with such a denial. They differ only after
+    /// [`CountGroup::merge_minutes`].
     pub first: u8,
     pub last: u8,
     pub requests: u32,
-    /// Encoded separately, after the hour.
+    /// Further facts about the denials, such as the last cost. They are encoded separately, after the hour.
     #[serde(skip)]
     pub detail: Detail,
 }
@@ -44,8 +45,8 @@ pub struct CountGroup {
 pub struct CustomerHour {
     /// The denials of customers, and those of free users.
     pub parts: [CountGroup; 2],
-    /// The lowest revision of the customers by which names were sorted into the `parts`. A customer that has
-    /// not changed since then was not a free user in this hour.
+    /// The lowest revision of the customers that was used to tell registered customers from free users in
+    /// this hour. A customer that has not changed since that revision has all its counts in the first group.
     pub revision: Option<u64>,
     /// The names of free users. They are encoded separately, after the hour.
     #[serde(skip)]
@@ -67,7 +68,7 @@ impl HourCount {
         self.detail.absorb(&later.detail);
     }
 
-    /// The number of requests, without those that another count has too.
+    /// The number of denied requests, less those that are also counted under another policy.
     pub fn distinct(&self) -> u64 {
         self.requests.saturating_sub(self.detail.repeats).into()
     }
@@ -131,7 +132,8 @@ impl CountGroup {
         self.shrink();
     }
 
-    /// Drops a quarter of the counts, the smallest first: a made-up name is seldom denied twice.
+    /// Drops the smallest quarter of the counts. These are mostly names that a caller has made up, which are
+    /// seldom denied twice.
     pub fn drop_smallest(&mut self) {
         self.counts.sort_by_key(|count| Reverse(count.requests));
         let dropped = self.counts.split_off(self.counts.len() * 3 / 4);

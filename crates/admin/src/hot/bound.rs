@@ -13,7 +13,8 @@ const MINUTE_S: i64 = 60;
 pub struct MinuteBound {
     /// A token bucket's burst at the last update.
     burst: f64,
-    /// The burst before a change. A raised burst may be full at once, although the former one was spent.
+    /// The bursts from before the raises of the last minute. They add to the bound, since a raised bucket may
+    /// be full at once although its former burst was spent.
     former_burst: f64,
     raised_at: Micros,
 }

@@ -1,6 +1,6 @@
 //! The demand on this region's busiest buckets in the last five minutes. A dry run replays it.
 //!
-//! It keeps no labels, so an erasure has nothing to remove here.
+//! Only ids are kept here, and no values, so an erasure has nothing to remove.
 
 use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::meter::{BucketReading, MeterReading};
@@ -38,7 +38,8 @@ struct DemandSeries {
     remaining: Option<u64>,
 }
 
-/// The tokens that one reading has admitted or denied.
+/// The tokens that were requested from one bucket during one reading of the meter, whether admitted or
+/// denied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "(i64, i64, i64)", into = "(i64, i64, i64)")]
 pub struct DemandSample {
@@ -61,7 +62,7 @@ impl From<DemandSample> for (i64, i64, i64) {
     }
 }
 
-/// One region's answer.
+/// One region's answer to a dry run's query for recent demand.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct RegionDemand {
     pub observed: Micros,

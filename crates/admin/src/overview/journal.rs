@@ -15,19 +15,23 @@ const LAPSED_ESTIMATES_MAX: usize = 16;
 pub struct EventLog {
     events: VecDeque<Event>,
     last_id: u64,
-    /// The [`LapsedEstimate::names`] of the events about lapsed estimates, by event id.
+    /// The customers that each event about a lapsed estimate may concern, by event id. An erasure uses them
+    /// to drop the event.
     names: BTreeMap<u64, BTreeSet<CustomerId>>,
-    /// The newest policy version and reset with an event. Replaying the log after a restart repeats neither.
+    /// The newest policy version that has an event, so that replaying the log after a restart does not repeat
+    /// it.
     pub seen_version: u64,
+    /// The number of the newest reset that has an event.
     pub seen_reset: u64,
     /// The newest revision of the customers that was logged. Their changes are only logged, and have no
     /// events.
     pub seen_customers: u64,
-    /// The number of the last erasure whose events are gone.
+    /// The number of the last erasure that has been applied to the events.
     pub seen_erasure: u64,
-    /// The number of the newest booking of an estimate that was seen.
+    /// The number of the newest estimate that the pool had booked (settled or lapsed) at the last
+    /// observation.
     pub seen_booking: u64,
-    /// The last [`Observed::redaction`].
+    /// The digest of the redaction settings at the last observation. A different one causes a warning.
     redaction: Option<u64>,
     #[serde(skip)]
     previous: Option<Observed>,
@@ -61,12 +65,12 @@ pub struct Observed {
     pub fallbacks: BTreeSet<(String, String, &'static str)>,
 }
 
-/// An estimate that has lapsed.
+/// An estimated cost that its caller never settled.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LapsedEstimate {
     pub text: String,
-    /// The ids among which the estimate's customer is, since the text may have shortened the name. Empty if
-    /// the customer is unknown.
+    /// The ids of all customers that the estimate may belong to, for an erasure, which cannot rely on the
+    /// shortened name in `text`. Empty if the customer is unknown.
     pub names: BTreeSet<CustomerId>,
 }
 
@@ -75,7 +79,7 @@ pub struct LapsedEstimate {
 pub struct ObservedRegion {
     /// True for the observing region.
     pub me: bool,
-    /// See [`quorate_server::state::RegionView::standing`].
+    /// The region's membership: `in`, `leaving` or `out`.
     pub standing: String,
     pub epoch: u64,
     /// True if the region answers pings.
@@ -142,8 +146,8 @@ impl EventLog {
         drafts.into_iter().map(|draft| self.add(draft, at_ms)).collect()
     }
 
-    /// Applies the erasures up to this `number`: drops the lapses whose customer `is_erased` or is unknown,
-    /// and the resets whose text `has_name`.
+    /// Applies the erasures up to this `number`. Drops the events about lapsed estimates whose customer
+    /// `is_erased` or is unknown, and those about resets whose text `has_name`.
     pub fn erase(
         &mut self,
         number: u64,

@@ -1,11 +1,13 @@
-//! Counts each policy's recent denials of *lawful* requests: those that were within their limit.
+//! Counts each policy's recent denials of requests that were within their limit, such as for lack of a lease.
+//! JSON and metrics call these denials *lawful*.
 
 use quorate_quota::amount::Micros;
 use quorate_server::state::RateState;
 use quorate_telemetry::metrics::Outcomes;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Denials are counted for as long as [decisions](super::decisions).
+/// How far back denials are counted. It equals the span of the [decisions](super::decisions), beside which
+/// they are shown.
 const COUNTED_FOR: Micros = Micros::seconds(60);
 /// The share of denied requests is measured over this span, so that it soon follows the start and the end of
 /// a fault.
@@ -19,7 +21,8 @@ pub(super) struct RecentOutcomes {
     elapsed: Micros,
     /// Each reading's outcomes by policy id, with the value of `elapsed` at its end. Oldest first.
     readings: VecDeque<(Micros, Vec<(u32, Outcomes)>)>,
-    /// The region's [contact](crate::status::region::contact) at the last reading.
+    /// The region's [count of contacts](crate::status::region::contact_count) at the last reading. It grows
+    /// when a partition heals.
     pub contact_count: Option<usize>,
     /// The value of `elapsed` when `contact_count` last grew.
     healed_at: Option<Micros>,
@@ -36,7 +39,8 @@ impl RecentOutcomes {
         self.readings.push_back((self.elapsed, counts));
     }
 
-    /// Adds these figures to the entry in `policies` of each policy that has denied lawful requests.
+    /// Writes the recent denials within the limit into `policies`, for each policy that has any. `name` finds
+    /// a policy's name by its id.
     pub(super) fn fill(
         &self,
         policies: &mut BTreeMap<String, RateState>,

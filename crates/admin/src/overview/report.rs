@@ -15,7 +15,8 @@ use std::collections::{BTreeMap, HashMap};
 pub const BUCKETS_MAX: usize = 32;
 /// The most policies in a report.
 const POLICIES_MAX: usize = 256;
-/// A policy with traffic outside the listed buckets stays incomplete for this many reports.
+/// For how many reports a policy is left out of [`PeerReport::complete`] after it had traffic in a bucket
+/// that the report does not list.
 const INCOMPLETE_FOR: u32 = 60;
 
 /// Moving averages, in thousandths of a token per second.
@@ -31,8 +32,8 @@ pub struct SmoothedRates {
     requests: ([u64; 2], RateState),
 }
 
-/// Builds a report. `held` has the busiest buckets as the store holds them. `time` is the span that `reading`
-/// covers.
+/// Builds this region's report from a `reading` of the meter, which covers the last `time`. `held` has the
+/// store's state of the busiest buckets, and `name` finds a policy's name by its id.
 pub fn report(
     averages: &mut SmoothedRates,
     reading: &MeterReading,
@@ -94,13 +95,13 @@ pub fn report(
 }
 
 impl SmoothedRates {
-    /// Adds each policy's decisions of the `time` that the next report covers, with the region's
-    /// [contact](crate::status::region::contact).
+    /// Adds each policy's outcomes during the `time` that the next report covers, with the region's [count of
+    /// contacts](crate::status::region::contact_count).
     pub fn add_outcomes(&mut self, counts: Vec<(u32, Outcomes)>, time: Micros, contact_count: usize) {
         self.outcomes.add(counts, time, contact_count);
     }
 
-    /// Whether the region has more `contact_count` than at its last report.
+    /// Whether the region reaches more peers, or a leader, that it did not reach at its last report.
     pub fn has_just_healed(&self, contact_count: usize) -> bool {
         self.outcomes.contact_count.is_some_and(|before| before < contact_count)
     }

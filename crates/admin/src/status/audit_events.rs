@@ -6,7 +6,7 @@ use quorate_pool::{ChangeNote, CustomerEvent, CustomerEventKind, Pool, ResetNote
 use quorate_server::state::{UnitState, amount_text, rfc3339};
 use std::collections::BTreeMap;
 
-/// An event says when it happened if the region notices it later than this.
+/// A message includes the time of the change only if the region notices it more than this late.
 const LATE_MS: u64 = 10_000;
 
 /// A message for each recorded change after this policy version.

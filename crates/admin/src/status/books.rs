@@ -1,4 +1,5 @@
-//! Reads in the stores of all regions how far buckets have drifted from their counts of usage.
+//! Reads each region's *drift* of some buckets, for an audit: the tokens by which a bucket in the store
+//! disagrees with the store's own count of usage.
 
 use super::bucket::{PEER_QUERY_TIMEOUT, ask_peers, parse_bucket_id};
 use crate::{Admin, StandbyControl, StandbyStore};
@@ -67,7 +68,8 @@ async fn here(admin: &Admin, buckets: &[(u32, BucketId)]) -> Option<RegionDrifts
         (Some(_), None) => Some(Vec::new()),
         (None, _) => None,
     };
-    // A resent call may have been answered from a new dataset.
+    // If the session has changed meanwhile, the call may have been sent again and answered from a new
+    // dataset.
     let is_same = store.session().borrow().session() == session;
     let data = session.filter(|_| read.is_some() && is_same).map(|session| session.dataset_id);
     let drifts =

@@ -22,7 +22,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 pub const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a read waits for a change of customers. A peer's whole answer may take a second.
+/// How long a read waits for this region to reach the asker's revision of the customers. It must leave time
+/// for the answer, which a peer gives up after a second.
 const REVISION_TIMEOUT: Duration = Duration::from_millis(700);
 const REVISION_POLL: Duration = Duration::from_millis(5);
 
@@ -57,7 +58,7 @@ pub fn running_bucket(admin: &Admin, known: &ActivePolicy, name: BucketId) -> (B
     (window.and_then(|window| known.policy.window_bucket(name, window.start)).unwrap_or(name), window)
 }
 
-/// Like [`parse_bucket_id`], for an operator's text.
+/// Parses a bucket id that an operator has typed, with an error that says what is expected.
 pub fn checked_bucket_id(hex: &str) -> Result<BucketId, BucketError> {
     let error = || BucketError::NoMatch(format!("`{hex}` is not a bucket id; give 32 hexadecimal digits"));
     parse_bucket_id(hex).ok_or_else(error)
@@ -128,7 +129,8 @@ pub async fn bucket_view(admin: &Admin, policy: &str, id: u32, bucket: BucketId)
     let regions: Vec<BucketRegion> = regions.collect();
     let slides_over = pool.policies().find(|view| view.id == id).and_then(|view| view.policy.slides_over());
     if let Some(usable) = pool.usable_slots(id, bucket, raft_time) {
-        // The stores know better than the forecasts which slots are occupied.
+        // For a sliding limit, count the occupied tokens in the stores, which are more current than the
+        // pool's forecasts.
         let occupied: Option<Tokens> =
             regions.iter().map(|of| Some(Tokens(of.cap?) - Tokens(of.level?))).sum();
         left = occupied.map(|occupied| pool.scale(id).shown(usable) - occupied);
@@ -169,7 +171,7 @@ async fn tenants_everywhere(admin: &Admin, policy: u32, bucket: BucketId) -> Vec
         .collect()
 }
 
-/// The quota, the permits or the burst.
+/// The size of a limit in whole tokens: its quota, its permits or its burst.
 pub fn size(amount: Amount) -> u64 {
     match amount {
         Amount::Quota(size) | Amount::Permits(size) => size,
@@ -198,7 +200,7 @@ pub async fn read_in_all_regions(
     all
 }
 
-/// The answers of all reachable peers that give one in time.
+/// Sends the `query` to all reachable peers, and returns the answers that come in time, by region.
 pub async fn ask_peers<T: DeserializeOwned>(admin: &Admin, query: &StatusQuery) -> BTreeMap<RegionName, T> {
     let query = serde_json::to_vec(query).unwrap_or_default();
     let reachable = admin.raft().status().peers.into_iter().filter(|peer| peer.reachable);

@@ -26,6 +26,7 @@ use std::sync::Arc;
 
 const BUSIEST_SHOWN: usize = 10;
 
+/// Searches this member's denials by bucket. `None` if they are locked for too long.
 pub async fn here(admin: &Admin, selection: DenialSelection) -> Option<RegionBucketDenials> {
     denials::read_buckets(admin, move |archive| archive.search(&selection)).await
 }
@@ -45,6 +46,7 @@ pub async fn has_name(admin: &Admin, customer: CustomerId, keys: Vec<Arc<str>>) 
     elsewhere.into_values().chain(here).any(|has_it: bool| has_it)
 }
 
+/// Searches the denials by bucket of all regions, and merges their answers.
 pub async fn everywhere(admin: &Admin, query: DenialQuery) -> Result<DenialReport, BucketError> {
     let (active, selection) = (admin.core().active(), selection(admin, &query)?);
     let asked = StatusQuery::BucketDenials(selection.clone());

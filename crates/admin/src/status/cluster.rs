@@ -18,7 +18,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 /// The most buckets that are listed.
 const HOTTEST_MAX: usize = 64;
-/// Beyond this many, each policy lists only its three hottest.
+/// This many of the hottest buckets are always listed. A further one is listed only if it is among the
+/// `HOTTEST_PER_POLICY` hottest of its policy.
 const HOTTEST_SHOWN: usize = 24;
 const HOTTEST_PER_POLICY: usize = 3;
 /// The most ledgers that are summed per policy.
@@ -158,7 +159,7 @@ fn latest_reports<'s>(admin: &'s Admin, overview: &'s OverviewData) -> Vec<Lates
 struct LatestReport<'s> {
     region: &'s str,
     report: &'s PeerReport,
-    /// Younger than [`STALE_AFTER`].
+    /// Whether the report is younger than [`STALE_AFTER`].
     fresh: bool,
 }
 

@@ -155,7 +155,7 @@ pub fn minute_text(minute: Minute) -> String {
     rfc3339(u64::try_from(minute.start().ceil_millis()).unwrap_or(0))
 }
 
-/// The customer ids with the most denied requests in this region.
+/// The ids and totals of the customers with the most denied requests in this region in the last 24 hours.
 pub async fn most_requests_here(admin: &Admin) -> Option<Vec<(u64, CustomerDenialTotal)>> {
     let most = denials::read(admin, move |history| {
         let mut totals = Vec::from_iter(history.totals(&last_minutes(RANKED_MINUTES)));

@@ -1,4 +1,4 @@
-//! Describes the estimates that have lapsed, for the log and the event journal.
+//! Describes the estimated costs that callers never settled, for the log and the event journal.
 
 use crate::overview::journal::LapsedEstimate;
 use quorate_config::error::excerpt;

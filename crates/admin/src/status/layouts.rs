@@ -4,7 +4,7 @@ use crate::Admin;
 use quorate_pool::LayoutChange;
 use quorate_server::state::LayoutChangeState;
 
-/// The most such changes that `/v1/state` names.
+/// The most waiting changes that `/v1/state` lists.
 const SHOWN: usize = 20;
 
 pub fn layout_changes(admin: &Admin) -> Vec<LayoutChangeState> {

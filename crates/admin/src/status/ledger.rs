@@ -7,7 +7,7 @@ use quorate_quota::calendar::Window;
 use quorate_quota::policy::RegionName;
 use quorate_server::state::{LeaseState, LeasedState, LedgerState, WindowState};
 
-/// The pool at an estimated Raft time.
+/// The pool, with an estimate of the current Raft time, by which leases count as running or ended.
 pub struct PoolAtTime<'a> {
     pub pool: &'a Pool,
     pub me: Option<RegionId>,
@@ -42,7 +42,7 @@ impl PoolAtTime<'_> {
         })
     }
 
-    /// What a region that is cut off still has of its lease.
+    /// The part of an ended lease that a cut-off region keeps under `on_partition: keep`.
     fn kept_part(&self, bucket: BucketId, region: RegionId) -> Option<LeaseState> {
         let record = self.pool.record(bucket, region)?;
         let left_ms =

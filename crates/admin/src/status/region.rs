@@ -40,7 +40,8 @@ pub fn report_region(admin: &Admin) -> RegionReport {
     }
 }
 
-/// How many peers the region reaches, and one more if it has a leader.
+/// The number of peers that the region reaches, plus one if it has a leader. A rise means that a partition
+/// has healed.
 pub fn contact_count(status: &RaftStatus) -> usize {
     status.peers.iter().filter(|peer| peer.reachable).count() + usize::from(!status.is_partitioned())
 }

@@ -97,7 +97,8 @@ pub fn describe(admin: &Admin) -> State {
     };
     describe_cluster(admin, &mut state, mine, &status, &pool_at);
     state.lawful_denials = super::within_limit_denials::find(&state);
-    // Just after a partition the reports are still from during it, so hide their `no_lease` denials.
+    // Just after a partition has healed, the reports still date from the partition, so hide their `no_lease`
+    // denials.
     if admin.overview.data().rates.has_just_healed(contact_count(&status)) {
         state.lawful_denials.retain(|denials| denials.reason != Reason::NoLease.name());
     }

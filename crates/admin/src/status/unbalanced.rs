@@ -1,4 +1,5 @@
-//! Finds the policies in which only individual buckets lack tokens, by scanning all rows of usage.
+//! Scans all rows of usage for buckets whose balance is not their limit less their usage, and sums them up by
+//! policy.
 
 use super::withheld::describe;
 use crate::Admin;
@@ -18,7 +19,8 @@ const SCAN_TIME_MAX: Duration = Duration::from_secs(4);
 /// What a scan has found, with each policy's id.
 pub struct Unbalanced {
     pub parts: Vec<(u32, WithholdingState)>,
-    /// The policies that keep books and had shown no difference when the time ran out.
+    /// The policies for which the scan has no result: it ran out of time before it found a difference in
+    /// them.
     pub undecided: BTreeSet<u32>,
 }
 

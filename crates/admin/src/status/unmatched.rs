@@ -8,7 +8,7 @@ use quorate_quota::policy::Policy;
 use quorate_telemetry::metrics::UnmatchedKind;
 use std::collections::BTreeSet;
 
-/// The most kinds that get a line.
+/// The most kinds of unmatched request (a domain with a set of keys) that get a warning of their own.
 const KINDS_SHOWN: usize = 3;
 
 pub(super) fn warnings(admin: &Admin) -> Vec<String> {

@@ -1,4 +1,4 @@
-//! What the quotas withhold, as operators read it.
+//! Describes the tokens that quotas withhold after a loss or a change, for the admin API and the metrics.
 
 use crate::Admin;
 use quorate_pool::{PlanWithholding, Pool, WithheldBy, Withholding};
@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The most policies that get the metrics of withheld tokens.
 const SERIES_MAX: usize = 100;
-/// A window that ends later than this is that of prepaid credit.
+/// A window that ends further in the future than this is the endless window of prepaid credit.
 const NEVER: Micros = Micros::seconds(100 * 365 * 86_400);
 
 const BUSY_OBSTACLE: &str =

@@ -1,12 +1,13 @@
-//! Says where lawful requests, which are within their limit, are being denied, and what an operator can do
-//! about it.
+//! Says where requests are being denied although they are within their limit, and what an operator can do
+//! about it. The admin API calls these `lawful_denials`.
 
 use quorate_logging::text::short_list;
 use quorate_quota::verdict::Reason;
 use quorate_server::state::{LawfulDenials, RegionView, State};
 use std::collections::BTreeMap;
 
-/// Denials of a smaller share of a policy's lawful requests are counted, but not reported.
+/// A reason is reported only if it denies at least this percentage of a policy's requests that are within the
+/// limit.
 const PERCENT_MIN: u64 = 1;
 
 /// One entry for each reason in each region that answers.
@@ -37,7 +38,7 @@ pub(super) fn find(state: &State) -> Vec<LawfulDenials> {
     found.into_iter().filter_map(entry).collect()
 }
 
-/// The cause of such denials, and how to fix it.
+/// The cause of denials for this `reason` in this `region`, and how to fix it.
 fn advice(reason: Reason, region: &RegionView) -> (&'static str, &'static str) {
     match reason {
         Reason::Withheld => (

@@ -3,7 +3,7 @@
 use quorate_config::error::excerpt;
 use quorate_config::spreadsheet::from_cell;
 
-/// From this power of ten on, spreadsheets round a number without being asked.
+/// Spreadsheets show numbers from this power of ten upwards in scientific notation, which drops digits.
 const ROUNDED_FROM_POWER: u8 = 11;
 
 /// Drops invisible characters at the ends, and the `="…"` with which exports protect leading zeros.

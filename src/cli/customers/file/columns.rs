@@ -96,7 +96,8 @@ impl ColumnChoice {
             }
             columns.push(column);
         }
-        // In a billing system's export, `Name` is for people to read.
+        // In a billing system's export, `Name` is a display name and an id column may be the real key, so ask
+        // which is meant.
         let id = unknown.iter().position(|title| is_id(title)).filter(|_| !is_chosen(&Column::Name));
         let id = id.map(|at| unknown.remove(at));
         let has_names = columns.contains(&Column::Name);

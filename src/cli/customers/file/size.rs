@@ -5,8 +5,9 @@ use quorate_pool::CUSTOMERS_MAX;
 
 /// The most lines that are not customers: a header, and a line that names the delimiter.
 const HEADERS_MAX: usize = 2;
-/// Parsing holds this many copies of the text, and this many bytes for each line.
+/// The copies of the file's text that parsing holds in memory.
 const TEXT_COPIES: usize = 4;
+/// The memory that parsing needs for each line, beside the text.
 const LINE_BYTES: usize = 300;
 
 pub(in crate::cli::customers) fn check_size(bytes: &[u8]) -> anyhow::Result<()> {

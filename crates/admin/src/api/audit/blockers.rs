@@ -1,11 +1,11 @@
-//! Says whether a difference in a bucket's books will be mended automatically, and why or why not.
+//! Says whether the cluster will correct an unbalanced bucket by itself, and why or why not.
 
 use crate::Admin;
 use quorate_pool::{KEEPS_BOOKS, Pool, Statement, WithheldBy};
 use quorate_quota::amount::Tokens;
 use std::collections::BTreeMap;
 
-/// What keeps the differences in a policy's books from being mended.
+/// Why the cluster cannot correct a policy's unbalanced buckets now.
 #[derive(Clone, Copy, Debug)]
 enum AuditBlocker {
     Upgrade,
@@ -18,6 +18,8 @@ enum AuditBlocker {
 pub(super) struct BlockerCache(BTreeMap<u32, Option<AuditBlocker>>);
 
 impl BlockerCache {
+    /// Whether the difference in this statement will be corrected without an operator, and the reason in
+    /// words.
     pub(super) fn of(&mut self, admin: &Admin, found: &Statement) -> (bool, &'static str) {
         let known = self.0.entry(found.policy);
         match *known.or_insert_with(|| blocker_of(&admin.raft().pool().read(), found.policy)) {

@@ -1,4 +1,5 @@
-//! Compares the pool's statements of some buckets with what the regions' stores hold.
+//! Compares the pool's statements of some buckets (limit, usage and balance) with what the regions' stores
+//! hold.
 
 use crate::Admin;
 use crate::status::books::{self, RegionDrifts};
@@ -13,6 +14,7 @@ use std::sync::Arc;
 const UNREADABLE: &str = "its store cannot tell of them now";
 const LATE: &str = "it gave no answer in time";
 
+/// The region or policy that an audit could not check.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Omitted {
     Region(RegionName),
@@ -24,16 +26,17 @@ pub(super) enum Omitted {
 pub(super) struct BucketCheck {
     policy: Arc<str>,
     pub bucket: BucketId,
-    /// `None` if the bucket has no books to check.
+    /// `None` if the pool has no statement for the bucket, as for a shadow or `split` policy.
     pub verdict: Option<AuditVerdict>,
-    /// What was left out, and why.
+    /// The regions and policies that could not be checked, each with the reason.
     pub omissions: Vec<(Omitted, &'static str)>,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AuditVerdict {
     pub statement: Statement,
-    /// How far the stores have drifted from their counts of usage, beyond what their regions have reported.
+    /// The tokens by which the stores' buckets disagree with the stores' own counts of usage, less the drift
+    /// that their regions have already reported to the pool.
     drift: Tokens,
 }
 
@@ -112,7 +115,8 @@ pub(super) async fn check(admin: &Admin, buckets: &[BucketId]) -> Vec<BucketChec
 /// A bucket that has a statement, with its policy and that policy's id.
 type AuditedBucket = (u32, Arc<Policy>, BucketId);
 
-/// The buckets that have a statement, and the checks of those that have none.
+/// Splits the `buckets` into those that the pool has a statement for, and finished checks that say why the
+/// others cannot be audited.
 fn split_by_statement(pool: &Pool, buckets: &[BucketId]) -> (Vec<AuditedBucket>, Vec<BucketCheck>) {
     let policies =
         BTreeMap::from_iter(pool.policies().map(|view| (&*view.policy.name, (view.id, view.policy))));

@@ -1,4 +1,4 @@
-//! The money that an erasure puts at stake.
+//! Works out what erasing a customer loses: unbilled usage, unspent credit and debts.
 
 use quorate_pool::{Pool, UsageRow};
 use quorate_quota::limit::Period;
@@ -37,7 +37,7 @@ fn unbilled(pool: &Pool, rows: &[UsageRow<'_>]) -> impl Iterator<Item = MoneySta
     })
 }
 
-/// What is left of a credit, or of a quota's top-ups.
+/// The unspent credit, or the unspent top-ups of a quota, that the erasure voids.
 fn unspent(of: &Balance, is_prepaid: bool, is_registered: bool) -> Option<MoneyState> {
     let (amount, exact) = match (is_prepaid, is_registered) {
         (true, true) => (of.remaining.unwrap_or(of.limit), of.remaining.is_some()),

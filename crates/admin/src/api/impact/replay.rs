@@ -8,7 +8,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::calendar::Window;
 use quorate_quota::limit::{Algorithm, Limit, TokenBucket};
 
-/// The fewest samples from which a rate of demand is inferred. A shorter time gives no rate either.
+/// A rate of demand is inferred only from at least this many samples, which span at least `PACE_TIME_MIN`.
 const PACE_SAMPLES_MIN: usize = 3;
 const PACE_TIME_MIN: Micros = Micros::seconds(2);
 
@@ -57,6 +57,7 @@ fn empties_bucket(bucket: &TokenBucket, samples: &[DemandSample]) -> bool {
     })
 }
 
+/// The most tokens requested in any one fixed window. Samples that straddle two windows do not count.
 fn most_in_a_window(samples: &[DemandSample], window: impl Fn(Micros) -> Option<Window>) -> Tokens {
     let placed = samples.iter().filter_map(|sample| {
         let of_end = window(sample.age)?;

@@ -50,7 +50,7 @@ pub(super) enum TopUps {
     CancelOut,
 }
 
-/// Customers that together represent all customers, under some policies.
+/// A set of customers that stands for all customers in a calculation about some policies.
 pub(super) struct CohortSample {
     /// Each customer with the number of customers that it represents, itself included.
     pub(super) customers: BTreeMap<CustomerId, u64>,
@@ -108,7 +108,8 @@ impl<'a> Cohorts<'a> {
         CohortSample { customers }
     }
 
-    /// The customers that may differ from their cohort under a policy.
+    /// The customers that a representative of their cohort cannot stand for under this policy: those with
+    /// usage, top-ups, an override or a limit of their own.
     fn exceptions(&self, policy: &Policy, top_ups: TopUps) -> impl Iterator<Item = CustomerId> {
         let index = self.index();
         let harmless_sum = match top_ups {
@@ -185,7 +186,8 @@ impl CohortSample {
     }
 }
 
-/// The largest sum of top-ups that can be added in full to every plan of the policy.
+/// The largest sum of top-ups that fits on top of every plan of the policy without exceeding the largest
+/// possible limit.
 fn room_for_top_ups(policy: &Policy) -> u64 {
     let of_plans = policy.plans.iter().flat_map(|plans| plans.amounts.values());
     let quotas = of_plans.map(|amount| if let Amount::Quota(quota) = amount { *quota } else { 0 });

@@ -42,7 +42,8 @@ struct Removal<'a> {
 }
 
 impl Removal<'_> {
-    /// The credit that stops working, or what a quota's running windows lose.
+    /// The credit that the removed customers can no longer spend, or the tokens that they lose of a quota's
+    /// running windows.
     fn voided(&self, policy: &Policy) -> Option<MoneyState> {
         let Self { snapshot, after, cohorts, .. } = self;
         let sample = is_sold(policy).then(|| cohorts.sample(&[policy], TopUps::CancelOut))?;
@@ -84,8 +85,8 @@ impl Removal<'_> {
         })
     }
 
-    /// The stake if suspended customers are removed, which ends their suspension under every policy. It is
-    /// reported under this `policy`.
+    /// The money at stake if suspended customers are removed, which ends their suspension under every policy.
+    /// It is reported under this `policy`.
     fn resumed(&self, policy: &Policy) -> Option<MoneyState> {
         let terms =
             self.customers.iter().filter_map(|id| self.snapshot.customer_map.get(*id)?.terms.as_ref());

@@ -23,8 +23,8 @@ struct ListedGap {
     end: Micros,
 }
 
-/// The gaps in this `span` of time, by their start. Those that overlap and say the same are joined.
-/// `names` are those of all policies with usage.
+/// The gaps in this `span` of time, sorted by their start. Overlapping gaps of the same region and policies
+/// are merged. `names` are those of all policies with usage.
 pub(super) fn list(
     (usage, gaps): (&Usage, &UsageGaps),
     names: &BTreeSet<String>,

@@ -1,4 +1,4 @@
-//! The windows that the times of a query select.
+//! Decides which windows a query's `from` and `to` select.
 
 use quorate_quota::amount::Micros;
 use quorate_quota::calendar::Window;

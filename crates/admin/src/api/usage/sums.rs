@@ -89,7 +89,8 @@ impl Grouping {
             if after.is_some_and(|after| id <= after) {
                 continue;
             }
-            // The last id of a full page only falls, so a sum that was left out never returns.
+            // Once the page is full its highest id can only fall, so a sum that was skipped never enters it
+            // half counted.
             if let Some((last, _)) =
                 sums.last_key_value().filter(|(last, _)| sums.len() >= limit && **last < id)
             {
@@ -135,7 +136,7 @@ impl Grouping {
 }
 
 fn add(sum: &mut UsageState, row: UsageState) {
-    // These times sort as text. A missing one, as prepaid credit has, is the widest.
+    // These times sort as text. A missing time, as prepaid credit has, means no bound.
     sum.start = sum.start.take().min(row.start);
     sum.end = sum.end.take().zip(row.end).map(|(end, other)| end.max(other));
     sum.used = sum.used.saturating_add(row.used);

@@ -98,6 +98,7 @@ impl BucketHour {
             .map(|(cause, (count, _))| (*cause, count))
     }
 
+    /// Moves a bucket's count into the anonymous count of the same policy and reason.
     fn drop_name(&mut self, cause: BucketDenialCause) {
         if let Some((CauseCount { requests, .. }, minutes)) = self.denials.remove(&cause) {
             self.count(cause.unnamed(), CauseCount { requests, ..CauseCount::default() }, minutes);

@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 
 const HOUR: Period = Period::Calendar(Unit::Hour);
-/// The most running periods, and the most new peaks. Callers control the number of buckets.
+/// The most entries in each map of [`Peaks`]. The limit is needed because callers control the number of
+/// buckets.
 const ENTRIES_MAX: usize = 8_192;
 
 /// Identifies one tenant's peak in one period. This is a stored format, so it must not change.
@@ -56,6 +57,7 @@ impl Peak {
     }
 }
 
+/// Finds peaks in the meter's readings, and holds them until they are moved to the archive.
 #[derive(Debug, Default)]
 pub struct Peaks {
     /// For periods shorter than an hour: the tokens requested from each bucket in its running period, and

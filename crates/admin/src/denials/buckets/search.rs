@@ -21,19 +21,21 @@ const DENIAL_BYTES_MAX: usize = 128 << 10;
 const TOTALS_MAX: usize = 2_000;
 const SERIES_MAX: usize = 20;
 
-/// One region's answer.
+/// One region's answer to a search of the denials by bucket.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct RegionBucketDenials {
     /// The denials, those with the most requests first.
     pub denials: Vec<DeniedBucket>,
     /// True if some denials were left out.
     pub more: bool,
-    /// By policy and reason: all requests, and those that count under no bucket.
+    /// By policy id and reason: the number of all denied requests, and of those whose bucket was not
+    /// recorded.
     pub totals: Vec<((u32, Reason), [u64; 2])>,
     pub series: Vec<PeakSeries>,
     pub is_incomplete: bool,
 }
 
+/// The denials of one bucket by one policy for one reason, with the first and the last minute that had any.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DeniedBucket {
     pub cause: BucketDenialCause,
