@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Debug, Serialize, Deserialize)]
 struct SavedTime {
     /// An upper bound on the cluster time that the daemon could reach before its next save.
-    time_reached: Micros,
+    time_bound: Micros,
     /// The relation between cluster time and the monotonic clock of the daemon that saved it.
     agreed: Agreed,
     /// The machine's clocks at the time of saving.
@@ -73,9 +73,9 @@ pub fn restore_and_keep_saving(
     let path = data_dir.join(FILE);
     let bytes = std::fs::read(&path).ok();
     let saved = bytes.as_deref().and_then(decode_saved_time);
-    match bytes.as_deref().map(decode_time_reached) {
-        Some(Some(time_reached)) => {
-            core.time().inherit(time_reached);
+    match bytes.as_deref().map(decode_time_bound) {
+        Some(Some(time_bound)) => {
+            core.time().inherit(time_bound);
             saved.iter().for_each(|saved| core.time().inherit_set_backs(&saved.agreed));
         }
         Some(None) => {
@@ -89,10 +89,10 @@ pub fn restore_and_keep_saving(
         }
         loop {
             if core.active().has_windows
-                && let Some((time_reached, agreed)) =
+                && let Some((time_bound, agreed)) =
                     core.time().horizon().zip(core.time().export(Micros::ZERO))
             {
-                let (path, saved) = (path.clone(), SavedTime { time_reached, agreed, at: Clocks::read() });
+                let (path, saved) = (path.clone(), SavedTime { time_bound, agreed, at: Clocks::read() });
                 let write = move || save(&path, &saved);
                 if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
                     quorate_logging::debug!(%error, "the cluster time cannot be saved");
@@ -119,7 +119,7 @@ async fn resume(core: &Core, store: &AnyStore, saved: &SavedTime) {
 }
 
 fn save(path: &Path, saved: &SavedTime) -> io::Result<()> {
-    let head = with_checksum(saved.time_reached.0.to_le_bytes().to_vec());
+    let head = with_checksum(saved.time_bound.0.to_le_bytes().to_vec());
     let bytes = with_checksum(postcard::to_extend(saved, head).map_err(io::Error::other)?);
     let mut file = OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
     file.write_all(&bytes)?;
@@ -140,7 +140,7 @@ fn has_valid_checksum(bytes: &[u8], length: usize) -> bool {
 
 /// Decodes the time bound if its checksum holds. A wrong one would make the region treat all windows up to it
 /// as spent.
-fn decode_time_reached(bytes: &[u8]) -> Option<Micros> {
+fn decode_time_bound(bytes: &[u8]) -> Option<Micros> {
     let time = bytes.first_chunk()?;
     has_valid_checksum(bytes, time.len()).then(|| Micros(i64::from_le_bytes(*time)))
 }
@@ -148,7 +148,7 @@ fn decode_time_reached(bytes: &[u8]) -> Option<Micros> {
 fn decode_saved_time(bytes: &[u8]) -> Option<SavedTime> {
     let (saved, rest) = postcard::take_from_bytes::<SavedTime>(bytes.get(HEAD_BYTES..)?).ok()?;
     // Release 0.3.0 overwrites only the time bound, so the rest of the file may be older than that.
-    let is_newest = decode_time_reached(bytes) == Some(saved.time_reached);
+    let is_newest = decode_time_bound(bytes) == Some(saved.time_bound);
     (is_newest && has_valid_checksum(bytes, bytes.len() - rest.len())).then_some(saved)
 }
 
@@ -163,7 +163,7 @@ mod tests {
         quorate_testing::clock::follow_tokio();
         let time = ClusterTime::default();
         time.set_anchor(Some(Anchor { wall: NOON, unpaused: NOON, mono: clock::now() }));
-        SavedTime { time_reached: NOON, agreed: time.export(Micros::ZERO).unwrap(), at: Clocks::read() }
+        SavedTime { time_bound: NOON, agreed: time.export(Micros::ZERO).unwrap(), at: Clocks::read() }
     }
 
     #[test]
@@ -177,12 +177,12 @@ mod tests {
             let mut flipped = saved.clone();
             flipped[at] ^= 16;
             for bytes in [&flipped[..], &saved[..at]] {
-                assert_eq!(decode_time_reached(bytes), (at >= HEAD_BYTES).then_some(NOON), "byte {at}");
+                assert_eq!(decode_time_bound(bytes), (at >= HEAD_BYTES).then_some(NOON), "byte {at}");
                 assert!(decode_saved_time(bytes).is_none(), "byte {at}");
             }
         }
         let rolled_back = [&with_checksum(9_i64.to_le_bytes().to_vec())[..], &saved[HEAD_BYTES..]].concat();
-        assert!(decode_time_reached(&rolled_back).is_some() && decode_saved_time(&rolled_back).is_none());
+        assert!(decode_time_bound(&rolled_back).is_some() && decode_saved_time(&rolled_back).is_none());
     }
 
     #[test]
