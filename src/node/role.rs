@@ -69,8 +69,8 @@ impl Role {
         }
     }
 
-    /// Runs [`Limiter::catch_up`] until `stopping`, which sends the store the charges that were deferred
-    /// while it was down.
+    /// Sends the store the charges that were deferred while it was down, until `stopping`. See
+    /// [`Limiter::catch_up`].
     pub async fn catch_up(self, file: BacklogFile, mut stopping: watch::Receiver<bool>) {
         let (core, stop) = (Arc::clone(self.parts().core()), stopping.changed());
         match &self {

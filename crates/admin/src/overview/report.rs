@@ -101,7 +101,7 @@ impl SmoothedRates {
         self.outcomes.add(counts, time, contact_count);
     }
 
-    /// Whether the region reaches more peers, or a leader, that it did not reach at its last report.
+    /// Whether the region's count of contacts has grown since its last report, as when a partition heals.
     pub fn has_just_healed(&self, contact_count: usize) -> bool {
         self.outcomes.contact_count.is_some_and(|before| before < contact_count)
     }
