@@ -3,12 +3,11 @@
 //! A background task walks the buckets in batches, so its load does not depend on their number. A scrape only
 //! reads the result of the last complete walk.
 
-use super::admin::history::InForce;
 use super::member::MemberDaemon;
+use quorate_admin::{Admin, update_change_metrics, update_limit_metrics};
 use quorate_clock as clock;
 use quorate_limiter::active::{ActivePolicies, ActivePolicy};
-use quorate_limiter::meter::MeterReading;
-use quorate_pool::{LedgerBalance, Pool, REQUEST_AGE_MAX};
+use quorate_pool::{LedgerBalance, Pool};
 use quorate_quota::amount::{Level, Micros, Rate, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::{Division, RegionName};
@@ -22,20 +21,18 @@ use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 
 const TICK: Duration = Duration::from_millis(250);
-/// How often an embedded store reports its size.
+/// The ticks between two updates of the slower gauges, such as the store's size.
 const TICKS_PER_KEY_COUNT: u32 = 4;
 /// The buckets in one batch, which holds the pool's lock for a few hundred microseconds.
 const BUCKETS_PER_LOCK: usize = 256;
-/// The batches per tick. This makes about 8,000 buckets per second.
+/// The batches of buckets per tick, which makes about 8,000 buckets per second.
 const LOCKS_PER_TICK: usize = 8;
 /// A tick reads shards of the demand table until it has seen this many buckets.
 const DEMANDS_PER_TICK: usize = 4_096;
-/// How many of the latest policy changes get a time series, and for how long.
-const CHANGES_SHOWN: (usize, Micros) = (100, Micros::seconds(86_400));
 const TICKS_PER_HOUR: u32 = 4 * 3_600;
 
 /// Updates the gauges, and logs changes of the leader.
-pub async fn run(daemon: Arc<MemberDaemon>) {
+pub async fn run(daemon: Arc<MemberDaemon>, admin: Arc<Admin>) {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut number, mut leader, mut version) = (0_u32, None, 0);
@@ -48,13 +45,12 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
         if number.is_multiple_of(TICKS_PER_KEY_COUNT) {
             daemon.store().report_size(&daemon.core().metrics().store);
             daemon.core().metrics().upgrade_unfinished.set(daemon.raft().pool().read().is_upgrading().into());
-            super::status::withheld::update_metrics(&daemon);
-            super::status::sharing::update_metrics(&daemon);
+            update_limit_metrics(&admin);
         }
         if std::mem::replace(&mut version, active.version) != active.version
             || number.is_multiple_of(TICKS_PER_HOUR)
         {
-            update_changes(&daemon);
+            update_change_metrics(&admin);
         }
         number = number.wrapping_add(1);
         let now = daemon.raft().status().leader;
@@ -68,39 +64,6 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
             leader = now;
         }
     }
-}
-
-/// Updates the metrics of policy changes. Reading the history is slow with many policies, so it runs on a
-/// blocking thread.
-fn update_changes(daemon: &Arc<MemberDaemon>) {
-    let daemon = Arc::clone(daemon);
-    tokio::task::spawn_blocking(move || {
-        let (in_force, since) = (InForce::read(&daemon), clock::wall() - CHANGES_SHOWN.1);
-        let recent = in_force.last_changes().take_while(|(_, at)| *at > since).take(CHANGES_SHOWN.0);
-        let series = recent.map(|(label, at)| (label, at.to_duration().as_secs_f64())).collect();
-        if daemon.raft().pool().read().version() == in_force.version {
-            daemon.core().metrics().policy_changed.set(series);
-        }
-    });
-}
-
-/// Updates the hot bucket metrics from a meter reading.
-pub fn update_hot(daemon: &MemberDaemon, reading: &MeterReading) {
-    // Skip the check of the limit if there are replicas. They report late and only their busiest buckets,
-    // which would make it fail.
-    let reset = last_reset(&daemon.raft().pool().read()).filter(|_| !daemon.core().replicas().are_expected());
-    let active = daemon.core().active();
-    daemon.hot().update(reading, &active, reset, clock::now(), daemon.core().metrics());
-}
-
-/// The number of the last reset, correction or give-back. `None` while one of those or a policy change is
-/// under way.
-fn last_reset(pool: &Pool) -> Option<u64> {
-    let is_resetting = pool
-        .resets()
-        .any(|(_, reset)| pool.raft_time() - reset.at < REQUEST_AGE_MAX && reset.pending().next().is_some());
-    let last = pool.trail().resets().last().map_or(0, |(number, _)| number);
-    (pool.is_settled() && !is_resetting).then_some(last)
 }
 
 /// Copies Raft's status into its gauges.
@@ -138,14 +101,14 @@ struct PoolWalk {
     /// The start of the last complete walk.
     previous_began: Micros,
     after: Option<BucketId>,
-    sums: BTreeMap<u32, Sums>,
+    sums: BTreeMap<u32, PolicySums>,
     /// The time since which no policy change has been in progress.
     settled: Option<Micros>,
 }
 
 /// Sums over the buckets of one policy. Pairs are (rate, burst).
 #[derive(Clone, Debug, Default)]
-struct Sums {
+struct PolicySums {
     buckets: u32,
     frozen: u32,
     level: f64,
@@ -208,7 +171,7 @@ impl PoolWalk {
     }
 }
 
-impl Sums {
+impl PolicySums {
     /// Adds a ledger. Returns true if its reserves and leases exceed the limit.
     fn add(&mut self, balance: &LedgerBalance) -> bool {
         self.buckets = self.buckets.saturating_add(1);
@@ -232,8 +195,8 @@ impl Sums {
     }
 }
 
-fn publish(sums: &BTreeMap<u32, Sums>, pool: &Pool, active: &ActivePolicies, metrics: &Metrics) {
-    let none = Sums::default();
+fn publish(sums: &BTreeMap<u32, PolicySums>, pool: &Pool, active: &ActivePolicies, metrics: &Metrics) {
+    let none = PolicySums::default();
     let (mut bound, mut bound_rate) = (Vec::new(), Vec::new());
     let (mut committed, mut frozen, mut buckets, mut level) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
@@ -277,7 +240,7 @@ fn publish(sums: &BTreeMap<u32, Sums>, pool: &Pool, active: &ActivePolicies, met
 
 /// Breaks a policy's rate and burst down by kind (free, reserve, leased) and region.
 fn parts(
-    sums: &Sums,
+    sums: &PolicySums,
     policy: &ActivePolicy,
     division: &Division,
     regions: &[RegionName],
@@ -318,7 +281,8 @@ impl OverdraftWalk {
                 let Some(policy) = active.policy_of(demand.policy, demand.bucket, start) else { continue };
                 let (level, at) = demand.level();
                 let used = overdraft(&policy, level, if at == Micros::ZERO { at } else { now - at });
-                // Scale to the policy's own overdraft, which the gauge is compared with.
+                // A customer's bucket may have another overdraft than its policy. Scale to the policy's,
+                // since the gauge is compared with that.
                 let usual =
                     active.policy(demand.policy).map_or(Tokens::ZERO, |shared| shared.share.overdraft);
                 let used = used.mul_div(usual.0, policy.share.overdraft.0);
@@ -387,7 +351,7 @@ mod tests {
 
     #[test]
     fn sums_detect_an_overcommitted_ledger() {
-        let mut sums = Sums::default();
+        let mut sums = PolicySums::default();
         assert!(!sums.add(&balance(0)));
         assert!(!sums.add(&balance(70)), "exactly the limit is not overcommitted");
         assert_eq!(sums.committed, (1.0, 1.0));

@@ -1,22 +1,19 @@
 //! The shared state of a running member, its tasks and its readiness.
 
 use super::capacity::{self, Caps};
-use super::denials::{self, Denials};
-use super::fail_open::{self, FailOpenOrders};
-use super::hot::HotBuckets;
-use super::overview::Overview;
 use super::parts::{NodeParts, count_keys, watch_partition};
 use super::policy_file::{self, PolicyFile};
 use super::standby::Standby;
 use super::tasks::Tasks;
-use super::{follow, gauges, health, missing_regions, slow_leader, status, upgrading};
+use super::{follow, gauges, health, missing_regions, saved_clock, saved_time, slow_leader, upgrading};
 use arc_swap::ArcSwap;
+use quorate_admin::{Admin, Daemon, DaemonHealth, Handles, StandbyControl};
 use quorate_config::Config;
 use quorate_leases::LoopProgress;
 use quorate_limiter::Core;
 use quorate_pool::MemberPhase;
 use quorate_raft::{Raft, RaftStatus, add_command};
-use quorate_replicas::{HistoryOnDisk, Host, KnownReplica, Roster};
+use quorate_replicas::{HistoryOnDisk, Host};
 use quorate_server::state::GatewayState;
 use quorate_store::AnyStore;
 use quorate_store::redis::OwnerWatch;
@@ -34,34 +31,29 @@ const JOIN_WITHIN_MS: u64 = 5_000;
 /// Without a quorum, a member relies on its own copy of the pool after this long.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
 
-/// Shared by a member's background tasks and its admin listener.
+/// Shared by a member's background tasks.
 pub struct MemberDaemon {
     parts: Arc<NodeParts>,
     raft: Raft,
     progress: watch::Receiver<LoopProgress>,
-    overview: Overview,
-    denials: Denials,
-    hot: HotBuckets,
-    orders: FailOpenOrders,
     policy_file: PolicyFile,
-    gateways: ArcSwap<Vec<GatewayState>>,
-    replicas: Arc<Roster>,
+    gateways: Arc<ArcSwap<Vec<GatewayState>>>,
     /// Set on a standby. The other fields are then those of its witness.
     standby: Option<Arc<Standby>>,
     /// Set by the first join, or once a restarted member finds no quorum. From then on the region stays ready
     /// without one, and serves from its reserve and leases.
     joined: AtomicBool,
-    caps: Caps,
 }
 
 impl MemberDaemon {
+    /// Spawns a member's tasks: its lease loops into `leasing`, and all others into `tasks`.
     pub fn start(
         parts: &Arc<NodeParts>,
         raft: Raft,
         standby: Option<(Arc<Standby>, OwnerWatch)>,
         leasing: &mut Tasks,
         tasks: &mut Tasks,
-    ) -> Arc<Self> {
+    ) -> (Arc<Self>, Arc<Admin>) {
         let (config, store, core) = (parts.config(), parts.store(), parts.core());
         let wiring = Wiring::of(config);
         raft.set_metrics(core.metrics().raft.clone());
@@ -80,19 +72,26 @@ impl MemberDaemon {
             parts: Arc::clone(parts),
             raft: raft.clone(),
             progress: lease_loop.progress(),
-            overview: Overview::open(&config.data_dir),
-            denials: Denials::open(&config.data_dir),
-            hot: HotBuckets::default(),
-            orders: FailOpenOrders::open(&config.data_dir),
             policy_file: PolicyFile::open(config),
-            gateways: ArcSwap::default(),
-            replicas,
+            gateways: Arc::default(),
             standby: standby.as_ref().map(|(standby, _)| Arc::clone(standby)),
             joined: AtomicBool::new(false),
-            caps: Caps::default(),
         });
-        tasks.spawn(super::clocks::file::keep(Arc::clone(core), store.clone(), &config.data_dir));
-        tasks.spawn(super::horizon::keep(Arc::clone(core), store.clone(), &config.data_dir));
+        let caps = Caps::default();
+        let admin = Arc::new(Admin::open(Handles {
+            config: config.clone(),
+            raft: raft.clone(),
+            core: Arc::clone(core),
+            store: store.clone(),
+            progress: lease_loop.progress(),
+            replicas,
+            caps: Arc::clone(&caps),
+            gateways: Arc::clone(&daemon.gateways),
+            standby: daemon.standby.clone().map(|standby| standby as Arc<dyn StandbyControl>),
+            daemon: Arc::<Self>::clone(&daemon),
+        }));
+        tasks.spawn(saved_clock::restore_and_keep_saving(Arc::clone(core), store.clone(), &config.data_dir));
+        tasks.spawn(saved_time::restore_and_keep_saving(Arc::clone(core), store.clone(), &config.data_dir));
         leasing.spawn_graceful(|stop| lease_loop.run(stop));
         if let Some((standby, owner)) = standby {
             standby.use_clock(core.time().steady_clock());
@@ -101,20 +100,19 @@ impl MemberDaemon {
             quorate_logging::info!("this is a witness: it votes, and serves nobody");
         }
         tasks.spawn(count_keys(store.clone(), Arc::clone(core)));
-        let caps = Arc::clone(&daemon.caps);
         tasks.spawn(capacity::watch(Arc::clone(core), Some(raft.pool()), config.caller_limits, caps));
         tasks.spawn(watch_partition(raft, Arc::clone(core)));
-        tasks.spawn(fail_open::run(Arc::clone(&daemon)));
-        tasks.spawn(health::run(Arc::clone(&daemon)));
+        tasks.spawn(quorate_admin::enforce_fail_open(Arc::clone(&admin)));
+        tasks.spawn(health::run(Arc::clone(&daemon), Arc::clone(&admin)));
         tasks.spawn(slow_leader::run(Arc::clone(&daemon)));
         tasks.spawn(follow::run(Arc::clone(&daemon)));
-        tasks.spawn(gauges::run(Arc::clone(&daemon)));
-        tasks.spawn_graceful(|stopping| status::refresh::run(Arc::clone(&daemon), stopping));
-        tasks.spawn_graceful(|stopping| denials::keep(Arc::clone(&daemon), stopping));
-        tasks.spawn(policy_file::follow(Arc::clone(&daemon)));
+        tasks.spawn(gauges::run(Arc::clone(&daemon), Arc::clone(&admin)));
+        tasks.spawn_graceful(|stopping| quorate_admin::refresh_status(Arc::clone(&admin), stopping));
+        tasks.spawn_graceful(|stopping| quorate_admin::save_denials(Arc::clone(&admin), stopping));
+        tasks.spawn(policy_file::follow(Arc::clone(&daemon), Arc::clone(&admin)));
         tasks.spawn(missing_regions::warn(Arc::clone(&daemon)));
-        tasks.spawn(upgrading::note_end(Arc::clone(&daemon)));
-        daemon
+        tasks.spawn(upgrading::mark_folder_when_upgraded(Arc::clone(&daemon)));
+        (daemon, admin)
     }
 
     pub fn parts(&self) -> &NodeParts {
@@ -131,10 +129,6 @@ impl MemberDaemon {
 
     pub fn store(&self) -> &AnyStore {
         self.parts.store()
-    }
-
-    pub fn caps(&self) -> &Caps {
-        &self.caps
     }
 
     pub fn raft(&self) -> &Raft {
@@ -161,42 +155,8 @@ impl MemberDaemon {
         &self.policy_file
     }
 
-    pub fn overview(&self) -> &Overview {
-        &self.overview
-    }
-
-    pub fn denials(&self) -> &Denials {
-        &self.denials
-    }
-
-    pub fn hot(&self) -> &HotBuckets {
-        &self.hot
-    }
-
-    pub fn orders(&self) -> &FailOpenOrders {
-        &self.orders
-    }
-
-    /// The core that decides for the region's callers or replicas. A witness has none, and a standby has one
-    /// only while it is in charge.
-    pub fn serving_core(&self) -> Option<Arc<Core>> {
-        match self.standby() {
-            Some(standby) => standby.core_in_charge(),
-            None => (!self.config().is_witness()).then(|| Arc::clone(self.parts.core())),
-        }
-    }
-
     pub fn standby(&self) -> Option<&Standby> {
         self.standby.as_deref()
-    }
-
-    /// The replicas that report to this daemon.
-    pub fn replicas(&self) -> Vec<KnownReplica> {
-        self.standby().map_or_else(|| self.replicas.list(), Standby::replicas)
-    }
-
-    pub fn gateways(&self) -> Vec<GatewayState> {
-        self.gateways.load().to_vec()
     }
 
     pub fn set_gateways(&self, states: Vec<GatewayState>) {
@@ -208,7 +168,8 @@ impl MemberDaemon {
     pub fn can_decide(&self) -> bool {
         let (core, has_policies) = (self.core(), self.progress.borrow().policies > 0);
         let active = core.active();
-        // A proxy may not have noticed the restart, and would pass on the errors.
+        // Accept no callers while quotas lack the time: a proxy that has not noticed the restart would pass
+        // the errors on.
         let lacks_time = active.has_windows && core.time().now().is_none();
         has_policies && self.parts.is_attached() && !active.awaits_store && !lacks_time
     }
@@ -228,13 +189,13 @@ impl MemberDaemon {
         }
         match self.membership_problem(&status) {
             Some(gone) => why.push(gone),
-            None => why.extend(self.awaited(&status)),
+            None => why.extend(self.awaited_from_cluster(&status)),
         }
         self.parts.not_ready(why)
     }
 
     /// What the region still waits for from the cluster before it is ready.
-    fn awaited(&self, status: &RaftStatus) -> Vec<String> {
+    fn awaited_from_cluster(&self, status: &RaftStatus) -> Vec<String> {
         let (core, progress, mut why) = (self.core(), self.progress.borrow().clone(), Vec::new());
         if progress.policies == 0 {
             why.push(
@@ -263,7 +224,8 @@ impl MemberDaemon {
         why
     }
 
-    /// Whether a member that had joined before its restart finds no quorum, and decides without one.
+    /// Whether the member should decide without a quorum: it had joined before its restart, and has found no
+    /// quorum since.
     fn resumes_alone(&self, status: &RaftStatus) -> bool {
         if self.parts.uptime_ms() < JOIN_WITHIN_MS || !status.is_partitioned() || !self.can_decide() {
             return false;
@@ -311,5 +273,16 @@ impl MemberDaemon {
         }
         let leaves = mine && member.is_some_and(|m| matches!(m.phase, MemberPhase::Leaving { .. }));
         leaves.then(|| format!("raft: region `{region}` is leaving the cluster"))
+    }
+}
+
+impl Daemon for MemberDaemon {
+    fn health(&self) -> DaemonHealth {
+        DaemonHealth {
+            uptime_ms: self.parts.uptime_ms(),
+            not_ready: self.not_ready(),
+            degraded: self.parts.degraded(),
+            warnings: self.parts.credentials().expiries().warnings(),
+        }
     }
 }

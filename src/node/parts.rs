@@ -61,7 +61,7 @@ pub struct NodeParts {
     core: Arc<Core>,
     started_at: Instant,
     readiness: Readiness,
-    eviction: eviction::Guard,
+    eviction: eviction::EvictionGuard,
     is_draining: AtomicBool,
     degraded: watch::Sender<Vec<Degradation>>,
     failure: SetOnce<String>,
@@ -98,7 +98,7 @@ impl NodeParts {
             installation,
             started_at: Instant::now(),
             readiness: Readiness::default(),
-            eviction: eviction::Guard::default(),
+            eviction: eviction::EvictionGuard::default(),
             is_draining: AtomicBool::new(false),
             degraded: watch::Sender::default(),
             failure: SetOnce::new(),
@@ -166,7 +166,7 @@ impl NodeParts {
         self.is_draining.load(Ordering::Relaxed)
     }
 
-    /// Adds the reasons that keep any daemon from being ready to those of its role.
+    /// All reasons why the daemon is not ready: those of its role, and those that any daemon can have.
     pub fn not_ready(&self, of_role: impl IntoIterator<Item = String>) -> Vec<String> {
         let drains = self.is_draining().then(|| "the daemon is shutting down".to_owned());
         let evicts = eviction::not_ready(&self.core, &self.store.health());
@@ -191,7 +191,7 @@ impl NodeParts {
         self.failure.wait().await.clone()
     }
 
-    /// See [`eviction::Guard`].
+    /// Has the limiter refuse a Redis that has been set to evict keys ever since the daemon started.
     pub fn check_eviction(&self) {
         if self.is_attached() {
             self.eviction.update(&self.core, || self.store.health());

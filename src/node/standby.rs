@@ -6,13 +6,14 @@
 use super::error::NodeError;
 use super::parts::{count_keys, redis_config, watch_partition};
 use arc_swap::{ArcSwap, ArcSwapOption};
+use quorate_admin::{StandbyControl, StandbyStore};
 use quorate_clock as clock;
 use quorate_clock::SteadyClock;
 use quorate_config::{Config, Role, StoreConfig};
 use quorate_limiter::Core;
 use quorate_quota::policy::RegionName;
 use quorate_raft::{LocalPool, Raft};
-use quorate_replicas::{Host, KnownReplica, Roster, StandbyAction, StandbyHistory, TakeoverMonitor};
+use quorate_replicas::{Host, StandbyAction, StandbyHistory, TakeoverMonitor};
 use quorate_store::link::ReplicaLink as _;
 use quorate_store::redis::{OwnerObservation, OwnerWatch, RedisConfig, RedisStore};
 use quorate_store::{AnyStore, SessionOwner};
@@ -23,13 +24,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The time between checks of Redis while a takeover is blocked. With the member silent, every check opens
 /// new connections.
-const BLOCKED_LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, PartialEq, Eq)]
-enum State {
+enum StandbyPhase {
     Watching,
     /// The standby cannot take over, for this reason.
     Blocked(String),
@@ -40,20 +41,12 @@ enum State {
     InCharge,
 }
 
-/// A standby's connection to its region's Redis.
-#[derive(Clone)]
-pub enum StandbyStore {
-    /// Only watching: how long the last check of Redis took, or why it failed.
-    Watched(Result<Duration, String>),
-    TakenOver(AnyStore, Arc<Roster>),
-}
-
 /// A region's standby.
 pub struct Standby {
     /// The settings of the region, rather than of its witness.
     wiring: Wiring,
     redis: RedisConfig,
-    state: Mutex<State>,
+    phase: Mutex<StandbyPhase>,
     store: watch::Sender<StandbyStore>,
     /// The core that leases for the region. Set only during a takeover.
     core: ArcSwapOption<Core>,
@@ -68,12 +61,14 @@ pub struct Standby {
 struct DueTakeover {
     /// The Raft node id of the silent member.
     node: u64,
-    /// The takeover lasts only as long as the member's offer of the region to its standby.
+    /// True if the takeover rests on the member's offer of the region to its standby, and so ends when that
+    /// offer does.
     on_offer: bool,
 }
 
 impl Standby {
-    /// For a standby, turns `config` into that of its witness.
+    /// If `config` is that of a standby, creates the standby and turns `config` into that of the witness
+    /// which it is to the cluster. Otherwise returns `None`.
     pub fn split_off(config: &mut Config) -> Result<Option<(Arc<Self>, OwnerWatch)>, NodeError> {
         let (Role::Standby, StoreConfig::Redis(redis)) = (config.role, &config.store) else {
             return Ok(None);
@@ -81,14 +76,14 @@ impl Standby {
         let redis = redis_config(config, redis);
         let owner = RedisStore::watch_owner(&redis, Some(&config.data_dir))?;
         let why = "it has not read Redis yet";
-        let state = Mutex::new(State::Blocked(why.into()));
+        let phase = Mutex::new(StandbyPhase::Blocked(why.into()));
         let store = watch::Sender::new(StandbyStore::Watched(Err(why.into())));
         // `admin_url` in a shared file names the member.
         let wiring = Wiring::of(&Config { admin_url: None, ..config.clone() });
         let standby = Arc::new(Self {
             wiring,
             redis,
-            state,
+            phase,
             store,
             core: ArcSwapOption::empty(),
             clock: ArcSwap::default(),
@@ -97,57 +92,22 @@ impl Standby {
         Ok(Some((standby, owner)))
     }
 
-    pub fn region(&self) -> &RegionName {
-        self.wiring.region()
-    }
-
     pub fn use_clock(&self, clock: Arc<SteadyClock>) {
         self.clock.store(clock);
     }
 
     pub fn is_in_charge(&self) -> bool {
-        *self.state() == State::InCharge
-    }
-
-    pub fn core_in_charge(&self) -> Option<Arc<Core>> {
-        self.core.load_full()
-    }
-
-    pub fn store(&self) -> StandbyStore {
-        self.store.borrow().clone()
-    }
-
-    /// The replicas that report to this standby. They report only to the daemon that is in charge.
-    pub fn replicas(&self) -> Vec<KnownReplica> {
-        match self.store() {
-            StandbyStore::Watched(_) => Vec::new(),
-            StandbyStore::TakenOver(_, roster) => roster.list(),
-        }
+        *self.phase() == StandbyPhase::InCharge
     }
 
     /// Why the standby is not ready.
     pub fn problem(&self) -> Option<String> {
-        match &*self.state() {
-            State::Blocked(why) | State::AwaitsOperator(why) => Some(format!("standby: {why}")),
-            State::Watching | State::Approved | State::Joining | State::InCharge => None,
-        }
-    }
-
-    /// Takes an operator's promise that the member has stopped. Returns whether the takeover is complete.
-    pub fn approve(&self) -> Result<bool, String> {
-        let mut state = self.state();
-        match &*state {
-            State::Watching => Err(format!(
-                "the standby has not found the member of `{}` silent; if it is, try again in 10 s",
-                self.region()
-            )),
-            State::Blocked(why) => Err(why.clone()),
-            State::AwaitsOperator(_) => {
-                *state = State::Approved;
-                Ok(false)
-            }
-            State::Approved | State::Joining => Ok(false),
-            State::InCharge => Ok(true),
+        match &*self.phase() {
+            StandbyPhase::Blocked(why) | StandbyPhase::AwaitsOperator(why) => Some(format!("standby: {why}")),
+            StandbyPhase::Watching
+            | StandbyPhase::Approved
+            | StandbyPhase::Joining
+            | StandbyPhase::InCharge => None,
         }
     }
 
@@ -166,7 +126,8 @@ impl Standby {
                 due = self.watch(&mut owner, &raft) => due,
             };
             if !owner.record_takeover(&seen).await {
-                *self.state() = State::Blocked("the member is silent, but data_dir cannot be written".into());
+                *self.phase() =
+                    StandbyPhase::Blocked("the member is silent, but data_dir cannot be written".into());
                 continue;
             }
             quorate_logging::warn!(region = %self.region(), "the member is silent: the standby takes over");
@@ -181,7 +142,7 @@ impl Standby {
                 }
                 Err(error) => quorate_logging::error!(%error, "the standby cannot take over"),
             }
-            *self.state() = State::Watching;
+            *self.phase() = StandbyPhase::Watching;
         }
     }
 
@@ -191,13 +152,13 @@ impl Standby {
         loop {
             let (began, seen) = (Instant::now(), owner.look().await);
             self.store.send_replace(StandbyStore::Watched(seen.clone().map(|_| began.elapsed())));
-            let duty = seen.clone().and_then(|seen| self.judge(&mut takeover_monitor, seen.owner, raft));
-            let pause = if matches!(duty, Ok(StandbyAction::AskOperator { .. }) | Err(_)) {
-                BLOCKED_LOOK_INTERVAL
+            let action = seen.clone().and_then(|seen| self.judge(&mut takeover_monitor, seen.owner, raft));
+            let pause = if matches!(action, Ok(StandbyAction::AskOperator { .. }) | Err(_)) {
+                BLOCKED_CHECK_INTERVAL
             } else {
-                LOOK_INTERVAL
+                CHECK_INTERVAL
             };
-            if let Some(due) = self.advance(duty.as_ref().copied()).zip(seen.ok()) {
+            if let Some(due) = self.advance(action.as_ref().copied()).zip(seen.ok()) {
                 return due;
             }
             sleep(pause).await;
@@ -213,7 +174,7 @@ impl Standby {
         raft: &Raft,
     ) -> Result<StandbyAction, String> {
         let (region, status) = (self.region(), raft.status());
-        let (duty, named) = {
+        let (action, dataset_in_log) = {
             let pool = raft.pool();
             let pool = pool.read();
             (
@@ -222,50 +183,52 @@ impl Standby {
             )
         };
         let is_running = status.peers.iter().any(|peer| peer.region == *region && peer.reachable);
-        let has_data = owner.is_some_and(|owner| Some(owner.dataset_id) == named);
-        match duty {
+        let has_data = owner.is_some_and(|owner| Some(owner.dataset_id) == dataset_in_log);
+        match action {
             _ if is_running && !has_data => Err(format!(
                 "the member of `{region}` runs, but this Redis lacks its data; if that lasts, give both the same `store.redis`"
             )),
             StandbyAction::Wait if !has_data => {
                 Err(format!("it has not found the data of `{region}` in this Redis"))
             }
-            StandbyAction::Wait => Ok(duty),
+            StandbyAction::Wait => Ok(action),
             _ if status.is_partitioned() => {
                 Ok(StandbyAction::Unable("no majority of the regions is reachable"))
             }
-            _ => Ok(duty),
+            _ => Ok(action),
         }
     }
 
     /// Records the result of a check of Redis. Returns the takeover, if one begins.
-    fn advance(&self, duty: Result<StandbyAction, &String>) -> Option<DueTakeover> {
-        let (region, mut state) = (self.region(), self.state());
-        let next = match duty {
-            Ok(StandbyAction::Wait) => State::Watching,
-            Ok(StandbyAction::AskOperator { why, .. }) if *state != State::Approved => {
-                State::AwaitsOperator(format!(
+    fn advance(&self, action: Result<StandbyAction, &String>) -> Option<DueTakeover> {
+        let (region, mut phase) = (self.region(), self.phase());
+        let next = match action {
+            Ok(StandbyAction::Wait) => StandbyPhase::Watching,
+            Ok(StandbyAction::AskOperator { why, .. }) if *phase != StandbyPhase::Approved => {
+                StandbyPhase::AwaitsOperator(format!(
                     "the member is silent, but {why}; make sure that it has stopped, then run \
                  `quorate region take-over {region} --presume-stopped --admin {}`",
                     self.wiring.admin_url()
                 ))
             }
-            Ok(duty @ (StandbyAction::TakeOver { node, .. } | StandbyAction::AskOperator { node, .. })) => {
-                *state = State::Joining;
+            Ok(action @ (StandbyAction::TakeOver { node, .. } | StandbyAction::AskOperator { node, .. })) => {
+                *phase = StandbyPhase::Joining;
                 return Some(DueTakeover {
                     node,
-                    on_offer: matches!(duty, StandbyAction::TakeOver { on_offer: true, .. }),
+                    on_offer: matches!(action, StandbyAction::TakeOver { on_offer: true, .. }),
                 });
             }
-            Ok(StandbyAction::Unable(why)) => State::Blocked(format!("the member is silent, but {why}")),
-            Err(why) => State::Blocked(why.clone()),
+            Ok(StandbyAction::Unable(why)) => {
+                StandbyPhase::Blocked(format!("the member is silent, but {why}"))
+            }
+            Err(why) => StandbyPhase::Blocked(why.clone()),
         };
-        if let State::AwaitsOperator(why) = &next
-            && *state != next
+        if let StandbyPhase::AwaitsOperator(why) = &next
+            && *phase != next
         {
             quorate_logging::error!(%region, why, "the standby needs an operator");
         }
-        *state = next;
+        *phase = next;
         None
     }
 
@@ -293,7 +256,7 @@ impl Standby {
             if progress.wait_for(|progress| progress.policies > 0).await.is_ok() {
                 self.store.send_replace(taken);
                 self.core.store(Some(Arc::clone(&core)));
-                *self.state() = State::InCharge;
+                *self.phase() = StandbyPhase::InCharge;
             }
             count_keys(any, Arc::clone(&core)).await
         };
@@ -313,15 +276,46 @@ impl Standby {
         }
     }
 
-    /// The core of one takeover.
+    /// Builds the limiter's state for one takeover.
     fn core(&self, metrics: &Arc<Metrics>, pool: Arc<LocalPool>) -> Arc<Core> {
         let core = self.wiring.core(Arc::clone(metrics), PoolAccess::Local(pool));
         core.time().use_clock(self.clock.load_full());
         core
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn phase(&self) -> MutexGuard<'_, StandbyPhase> {
+        self.phase.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl StandbyControl for Standby {
+    fn region(&self) -> &RegionName {
+        self.wiring.region()
+    }
+
+    fn core_in_charge(&self) -> Option<Arc<Core>> {
+        self.core.load_full()
+    }
+
+    fn store(&self) -> StandbyStore {
+        self.store.borrow().clone()
+    }
+
+    fn approve(&self) -> Result<bool, String> {
+        let mut phase = self.phase();
+        match &*phase {
+            StandbyPhase::Watching => Err(format!(
+                "the standby has not found the member of `{}` silent; if it is, try again in 10 s",
+                self.region()
+            )),
+            StandbyPhase::Blocked(why) => Err(why.clone()),
+            StandbyPhase::AwaitsOperator(_) => {
+                *phase = StandbyPhase::Approved;
+                Ok(false)
+            }
+            StandbyPhase::Approved | StandbyPhase::Joining => Ok(false),
+            StandbyPhase::InCharge => Ok(true),
+        }
     }
 }
 

@@ -1,10 +1,9 @@
 //! `quorate customers erase`.
 
-use crate::cli::client::{self, Admin};
+use crate::cli::client::{self, AdminClient};
 use crate::cli::table::escaped;
 use quorate_server::state::CustomerErased;
 use reqwest::Method;
-use std::io::{self, IsTerminal as _};
 use std::process::ExitCode;
 
 /// The arguments of `erase`.
@@ -26,14 +25,14 @@ pub struct Erase {
     pub json: bool,
 }
 
-pub(super) async fn run(admin: &Admin, args: &Erase) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(admin: &AdminClient, args: &Erase) -> anyhow::Result<ExitCode> {
     let (path, name) = (super::path(&args.name) + "/erase", escaped(&args.name));
     let send = |dry_run: bool, accepts: bool| {
         let (dry_run, most) = (if dry_run { "1" } else { "0" }, if accepts { "any" } else { "0" });
         let query = [("reason", &*args.reason), ("dry_run", dry_run), ("max_at_stake", most)];
         admin.send::<CustomerErased>(admin.request(Method::POST, &path, &query))
     };
-    let asks = !(args.yes || args.dry_run) && io::stdin().is_terminal() && io::stderr().is_terminal();
+    let asks = !(args.yes || args.dry_run) && client::is_interactive();
     if asks {
         let (_, plan) = send(true, false).await?;
         errln!("{}Erase {name} for good, in every region? [y/N]", losses(&plan));
@@ -48,7 +47,7 @@ pub(super) async fn run(admin: &Admin, args: &Erase) -> anyhow::Result<ExitCode>
 }
 
 fn losses(erased: &CustomerErased) -> String {
-    erased.money.iter().map(|stake| format!("  money at stake: {}\n", escaped(&stake.text))).collect()
+    erased.money.iter().map(|item| format!("  money at stake: {}\n", escaped(&item.text))).collect()
 }
 
 fn describe(name: &str, erased: &CustomerErased) -> String {

@@ -1,7 +1,7 @@
 //! `quorate customers import --prune`: removes the customers that a file lacks.
 
 use super::file::Row;
-use crate::cli::client::{self, Admin};
+use crate::cli::client::{self, AdminClient};
 use crate::cli::table::escaped;
 use anyhow::Context as _;
 use quorate_server::admin::BATCH_MAX;
@@ -10,7 +10,6 @@ use reqwest::Method;
 use serde::Deserialize;
 use serde_json::json;
 use std::collections::HashSet;
-use std::io::{self, IsTerminal as _};
 
 /// The most names and sums that a question or a refusal prints. A dry run prints all.
 const LINES_MAX: usize = 20;
@@ -52,7 +51,11 @@ struct Named {
 impl Pruning {
     /// Finds the registered customers that the `rows` lack. `redacted` has the hashes under which redacted
     /// names of the rows are stored.
-    pub(super) async fn find(admin: &Admin, rows: &[Row], redacted: Vec<String>) -> anyhow::Result<Self> {
+    pub(super) async fn find(
+        admin: &AdminClient,
+        rows: &[Row],
+        redacted: Vec<String>,
+    ) -> anyhow::Result<Self> {
         let (mut kept, mut names) = (HashSet::<String>::from_iter(redacted), Vec::new());
         for row in rows {
             kept.insert(serde_json::from_str::<Named>(&row.json)?.name);
@@ -72,12 +75,12 @@ impl Pruning {
         let more = self.names.len().saturating_sub(most);
         let more = (more > 0).then(|| format!("and {more} more, which --dry-run lists\n"));
         let money =
-            self.expected.money.iter().map(|stake| format!("money at stake: {}\n", escaped(&stake.text)));
+            self.expected.money.iter().map(|item| format!("money at stake: {}\n", escaped(&item.text)));
         names.take(most).chain(more).chain(money.take(most)).collect()
     }
 
     /// Why a non-interactive run with these flags must not remove the customers, if there is a reason.
-    pub(super) fn objection(&self, args: &Args) -> Option<String> {
+    pub(super) fn reason_to_refuse(&self, args: &Args) -> Option<String> {
         let (count, money) = (self.names.len(), &self.expected.money);
         Some(match (args.max_removals, args.max_at_stake) {
             (Some(most), _) if count > most => format!("--max-removals {most}: this removes {count}"),
@@ -95,12 +98,12 @@ impl Pruning {
 
     /// The most tokens that may be at stake, by the flags or by a terminal's answer. `None` is a refusal.
     pub(super) fn accepted(&self, args: &Args) -> anyhow::Result<Option<u64>> {
-        let Some(objection) = self.objection(args) else {
+        let Some(reason_to_refuse) = self.reason_to_refuse(args) else {
             return Ok(Some(args.max_at_stake.unwrap_or(if args.yes { u64::MAX } else { 0 })));
         };
         let has_bounds = args.max_removals.is_some() || args.max_at_stake.is_some();
-        if has_bounds || !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
-            errln!("{}quorate: {objection}", self.describe(LINES_MAX));
+        if has_bounds || !client::is_interactive() {
+            errln!("{}quorate: {reason_to_refuse}", self.describe(LINES_MAX));
             return Ok(None);
         }
         errln!("{}Remove these customers in every region? [y/N]", self.describe(LINES_MAX));
@@ -109,7 +112,7 @@ impl Pruning {
 
     pub(super) async fn apply(
         &self,
-        admin: &Admin,
+        admin: &AdminClient,
         reason: &str,
         most: u64,
     ) -> anyhow::Result<CustomersRemoved> {
@@ -117,17 +120,17 @@ impl Pruning {
         removed.context("the file is imported, but not all others are removed; this is safe to repeat")
     }
 
-    /// Removes the customers in batches. The daemon works out the money again for each batch, which may put
-    /// at stake what the earlier ones have left of `most`.
+    /// Removes the customers in batches. `most` limits the tokens at stake in all batches together: each
+    /// batch is sent with what the earlier ones have left of it.
     async fn send(
         &self,
-        admin: &Admin,
+        admin: &AdminClient,
         parameter: (&str, &str),
         most: u64,
     ) -> anyhow::Result<CustomersRemoved> {
         let mut total = CustomersRemoved::default();
         for names in self.names.chunks(BATCH_MAX) {
-            let left = total.money.iter().fold(most, |left, stake| left.saturating_sub(stake.amount));
+            let left = total.money.iter().fold(most, |left, item| left.saturating_sub(item.amount));
             let left = if most == u64::MAX { "any".to_owned() } else { left.to_string() };
             let request =
                 admin.request(Method::POST, "customer-removals", &[parameter, ("max_at_stake", &left)]);

@@ -6,7 +6,6 @@ use anyhow::{Context as _, bail};
 use quorate_server::state::{AppliedPolicies, MoneyState};
 use reqwest::StatusCode;
 use serde_json::Value;
-use std::io::{self, IsTerminal as _};
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -44,7 +43,7 @@ pub struct ChangeArgs {
 }
 
 /// Where the new policies come from.
-pub enum Target<'a> {
+pub enum PolicySource<'a> {
     /// A file's name and text.
     File(&'a Path, String),
     Version(u64),
@@ -52,11 +51,11 @@ pub enum Target<'a> {
 
 pub async fn run(
     admin: &client::AdminArgs,
-    target: &Target<'_>,
+    target: &PolicySource<'_>,
     args: &ChangeArgs,
 ) -> anyhow::Result<ExitCode> {
     let (mut args, mut accepted) = (args.clone(), None);
-    let asks = !(args.yes || args.dry_run) && is_interactive();
+    let asks = !(args.yes || args.dry_run) && client::is_interactive();
     if asks || args.yes || args.max_removals.is_some() || args.max_at_stake.is_some() {
         let plan = match send(admin, target, &ChangeArgs { dry_run: true, ..args.clone() }, None).await? {
             Ok(plan) => plan,
@@ -68,7 +67,7 @@ pub async fn run(
             return Ok(ExitCode::from(EXIT_NO));
         }
         if let Some(most) = args.max_at_stake.filter(|most| MoneyState::exceed(&plan.money, *most)) {
-            plan.money.iter().for_each(|stake| errln!("quorate: --max-at-stake {most}: {}", stake.text));
+            plan.money.iter().for_each(|item| errln!("quorate: --max-at-stake {most}: {}", item.text));
             return Ok(ExitCode::from(EXIT_NO));
         }
         if asks && (plan.large_removal.is_some() || !plan.money.is_empty()) && !confirm(&plan)? {
@@ -108,11 +107,6 @@ pub async fn preview(admin: &client::AdminArgs, text: String) -> anyhow::Result<
     serde_json::from_str(&body).context("the answer is not JSON")
 }
 
-/// The question goes to stderr, so it is also asked when the output is piped.
-fn is_interactive() -> bool {
-    io::stdin().is_terminal() && io::stderr().is_terminal()
-}
-
 fn confirm(plan: &AppliedPolicies) -> anyhow::Result<bool> {
     errln!("{}", summary(plan));
     effects(plan).iter().for_each(|line| errln!("{line}"));
@@ -127,20 +121,20 @@ fn warn(change: &AppliedPolicies) {
         true => "this changes what customers pay for, so a script needs --yes or --max-at-stake",
         false => "this changes what customers pay for",
     });
-    for grave in change.large_removal.as_deref().into_iter().chain(money) {
-        errln!("warning: {grave}{}", if change.dry_run { "" } else { &undo });
+    for warning in change.large_removal.as_deref().into_iter().chain(money) {
+        errln!("warning: {warning}{}", if change.dry_run { "" } else { &undo });
     }
     // The command has already warned of similar plan names, with their line numbers.
-    let untold =
+    let not_yet_printed =
         change.warnings.iter().filter(|warning| !warning.ends_with(quorate_config::warnings::PLANS_HINT));
-    untold.for_each(|warning| errln!("warning: {warning}"));
+    not_yet_printed.for_each(|warning| errln!("warning: {warning}"));
 }
 
 /// Sends the change, with the money at stake that is `accepted`. If the daemon refuses it, prints why and
 /// returns the exit code.
 async fn send(
     admin: &client::AdminArgs,
-    target: &Target<'_>,
+    target: &PolicySource<'_>,
     args: &ChangeArgs,
     accepted: Option<&str>,
 ) -> anyhow::Result<Result<AppliedPolicies, ExitCode>> {
@@ -149,11 +143,11 @@ async fn send(
     query.extend(args.reason.iter().map(|reason| format!("&reason={}", client::segment(reason))));
     query.extend(accepted.map(|most| format!("&max_at_stake={most}")));
     let (name, mut request) = match target {
-        Target::File(name, text) => {
+        PolicySource::File(name, text) => {
             let request = http.put(format!("{url}?{query}")).header("content-type", "application/yaml");
             (*name, request.body(text.clone()))
         }
-        Target::Version(version) => {
+        PolicySource::Version(version) => {
             (Path::new("quorate"), http.post(format!("{url}/rollback/{version}?{query}")))
         }
     };

@@ -1,0 +1,87 @@
+//! Drops the denials of erased customers, also of those that were erased while this member was down.
+
+use super::{
+    FOLDER, lock, lock_buckets, minute, new_bucket_denials, new_counts, save, update, update_buckets,
+};
+use crate::Admin;
+use quorate_limiter::denial_log::{Minute, Tally};
+use quorate_os::durable;
+use quorate_pool::{ErasedNames, Erasure, Erasures};
+use quorate_quota::amount::Micros;
+use quorate_quota::customers::CustomerId;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+
+/// The extension of the file, beside the denials' folder, that holds the number of the last erasure applied
+/// to them.
+const EXTENSION: &str = "erased";
+/// A replica normally sends its counts of denials to its member within this time.
+const HANDED_OVER_WITHIN: Duration = Duration::from_secs(2);
+/// The longest time for which a replica keeps counts of denials that it cannot send to its member.
+const KEPT_BY_REPLICAS: Micros = Micros::seconds(2 * 3_600);
+
+#[derive(Default)]
+pub(super) struct Eraser {
+    /// The number of the last erasure that is done. `None` until it is read from the disk.
+    done: Option<u64>,
+}
+
+impl Eraser {
+    /// Applies the pool's new erasures to the denials. Returns the first failure of the disk.
+    pub(super) async fn step(&mut self, admin: &Admin) -> Option<io::Error> {
+        let last = Some(admin.raft().pool().read().erasures().last()).filter(|last| *last > 0)?;
+        let path = admin.config().data_dir.join(FOLDER).with_extension(EXTENSION);
+        if self.done.is_none() {
+            let path = path.clone();
+            let saved = spawn_blocking(move || std::fs::read_to_string(path)).await.ok()?;
+            self.done = Some(saved.ok().and_then(|text| text.parse().ok()).unwrap_or(0));
+        }
+        let done = self.done.filter(|done| *done < last)?;
+        let names: ErasedNames = admin.raft().pool().read().erasures().after(done).collect();
+        if !admin.replicas().is_empty() {
+            tokio::time::sleep(HANDED_OVER_WITHIN).await;
+        }
+        let (archive, erased) = (lock_buckets(admin).await, names.clone());
+        let erase =
+            update_buckets(admin, archive, new_bucket_denials(admin), move |archive| archive.erase(&erased));
+        if let Err(error) = erase.await? {
+            return Some(error);
+        }
+        let history = lock(admin).await;
+        update(admin, history, new_counts(admin), move |history| history.erase(|id| names.contains(id)))
+            .await?;
+        if let Some(error) = save(admin).await {
+            return Some(error);
+        }
+        let noted =
+            spawn_blocking(move || durable::replace(&path, last.to_string().as_bytes())).await.ok()?;
+        self.done = Some(last);
+        noted.err()
+    }
+}
+
+/// The erasures that are so recent that replicas may still have counts for their names.
+pub(super) fn recent(erasures: &Erasures, now: Minute) -> impl Iterator<Item = &Erasure> {
+    erasures.since(now.start() - KEPT_BY_REPLICAS)
+}
+
+/// Whether a recent erasure covers this name under all these keys. The files of denials may still have the
+/// name for a moment.
+pub fn was_just_erased(admin: &Admin, customer: CustomerId, keys: &[Arc<str>]) -> bool {
+    let now = minute(admin);
+    recent(admin.raft().pool().read().erasures(), now)
+        .any(|done| done.customer == customer && keys.iter().all(|key| done.keys.contains(key)))
+}
+
+/// Drops from `tallies` the denials of erased customers that replicas counted before the erasure but have
+/// sent only now.
+pub(super) fn drop_late(tallies: &mut [Tally], erasures: &Erasures, now: Minute) {
+    for erasure in recent(erasures, now) {
+        for tally in tallies.iter_mut().filter(|tally| tally.minute < Minute::at(erasure.at)) {
+            tally.by_cause.retain(|(customer, ..), _| *customer != erasure.customer);
+            tally.names.remove(&erasure.customer);
+        }
+    }
+}
