@@ -8,6 +8,7 @@ use crate::testing::{self, Region};
 use crate::{Core, Decide as _};
 use futures::FutureExt as _;
 use quorate_fixtures::cluster::{A, B, apply, limit, live_cluster_of, rate_ops, request, set};
+use quorate_fixtures::staying;
 use quorate_pool::*;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{AbsentBucket, BucketId, DatasetOrigin, Lease, LeaseEnd, ReserveShape};
@@ -273,6 +274,36 @@ async fn a_cut_off_region_goes_by_the_permits_in_use_and_not_by_the_pool() {
             assert_eq!(acquire().await, Reason::Ok);
         }
         assert_eq!(acquire().await, expected, "with {held} in use");
+    }
+}
+
+/// The region notices the cut late, so time has run on in its copy of the pool.
+#[tokio::test(start_paused = true)]
+async fn a_region_that_finds_itself_away_counts_the_use_of_its_lease_once() {
+    let mode = Mode::Approximate { max_overshoot: Fraction::percent(10) };
+    let policy =
+        Policy { on_partition: Some(OnPartition::Local), ..testing::policy("tenant", mode, Micros::ZERO) };
+    let bucket = bucket_id("tenant", [("tenant", "7")]);
+    for (silent_seconds, away) in [(1, vec![]), (5, vec![A])] {
+        let mut pool = live_cluster_of(vec![limit(1, 1, 0), policy.clone()], FEATURE_LEVEL, testing::wall());
+        let want = Tokens::whole(200);
+        staying::ask(&mut pool, LeaseRequest { policy: POLICY, bucket, want, ..request(A, 1) });
+        let record = pool.lease(bucket, A).expect("a lease").clone();
+        assert!(record.granted >= want, "{record:?}");
+        staying::live(&mut pool, silent_seconds, &[B]);
+        assert_eq!(Vec::from_iter(pool.cluster().away(pool.raft_time())), away);
+
+        let region = member(Some(pool), policy.clone());
+        let lease = record.lease(LeaseEnd::At(region.store.memory.now() + Micros::seconds(60)));
+        let shape = region.core.active().policy(POLICY).expect("the policy").shape;
+        let install = Install { bucket, shape, initial: AbsentBucket::Full, lease, permits: None };
+        region.store.install(vec![install]).await.unwrap();
+        assert!(region.check("tenant", 150).await.allowed);
+
+        region.core.faults().set_cut_off(true);
+        let rest = region.check("tenant", 245).await;
+        assert!(rest.allowed, "250 of 400 are left after {silent_seconds} s: {rest:?}");
+        assert_eq!(region.check("tenant", 10).await.limits[0].reason, Reason::OverLimit);
     }
 }
 

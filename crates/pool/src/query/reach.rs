@@ -202,7 +202,10 @@ impl Viewpoint<'_> {
         let on_its_way =
             |own: &LeaseRecord| if is_of_lost_data(pool, own) { Tokens::ZERO } else { own.granted };
         let (_, free_burst) = ledger.free(capacity);
-        let mut room = (free_burst - ledger.level.tokens).or_zero();
+        // The pool takes the lease of a region that is away for free, empty burst. A region that is cut off
+        // may find itself away in its own copy, while its store shows what is really spent of that lease.
+        let overlooked = own.map(|own| own.liability().1 - ledger.liability(capacity, own).1);
+        let mut room = (free_burst - overlooked.unwrap_or_default() - ledger.level.tokens).or_zero();
         if refunds::reaches_leases(pool.cluster.feature_level()) {
             room += self.others().map(|record| refunds::room(capacity, ledger, record)).sum();
         }
