@@ -18,7 +18,7 @@ pub const REPEAT_WITHIN: Micros = ReceiptStep::BRIEF_LIFETIME;
 pub type Costs<'a> = &'a [(&'a str, i64)];
 
 /// The buckets that a call may read or charge, by their ids without a window.
-pub type AllowedBuckets = SmallVec<[BucketId; 4]>;
+pub type CallBuckets = SmallVec<[BucketId; 4]>;
 
 /// What a caller wants done with a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

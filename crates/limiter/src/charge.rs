@@ -51,7 +51,7 @@ pub struct Portion {
     pub is_credit: bool,
     /// The cost before it is divided: what each quota and the credit pay together.
     pub whole: Tokens,
-    pub duty: PayerState,
+    pub payer_state: PayerState,
     /// Whether the cost is a refund that could not be divided because the store failed. No `on_store_failure`
     /// serves such a refund.
     pub is_undivided: bool,
@@ -128,13 +128,13 @@ impl<'a> LineCharge<'a> {
     }
 
     /// Whether this line pays for the request. A limit without `then` always does.
-    pub fn duty(&self) -> PayerState {
-        self.portion.as_ref().map_or(PayerState::Pays, |portion| portion.duty)
+    pub fn payer_state(&self) -> PayerState {
+        self.portion.as_ref().map_or(PayerState::Pays, |portion| portion.payer_state)
     }
 
     /// Whether the line pays nothing, and is only read.
     pub fn is_idle(&self) -> bool {
-        self.duty() != PayerState::Pays
+        self.payer_state() != PayerState::Pays
     }
 
     /// See [`Portion::is_undivided`].

@@ -165,8 +165,8 @@ async fn skip_used_up_plan(core: &Core, order: &mut Order<'_>, payers: Payers) {
     }
 }
 
-fn set_payer_state(line: &mut Line<'_>, duty: PayerState) {
-    sources::change_portion(line, |portion| portion.duty = duty);
+fn set_payer_state(line: &mut Line<'_>, payer_state: PayerState) {
+    sources::change_portion(line, |portion| portion.payer_state = payer_state);
 }
 
 /// Whether the store charges the quota only if the whole request fits, so that it can be tried again.
@@ -182,7 +182,7 @@ async fn spent_if_used_up(core: &Core, quota: &Line<'_>) -> Option<Tokens> {
     let UsedUp { level, cap, at, unreachable_until } = quota.resolved.as_ref()?.used_up()?;
     // The store sees only this region's refunds. A replica learns of the others' by asking.
     core.pool().refresh(quota.policy.id, quota.bucket(), look::BUDGET_AGE_MAX).await;
-    let presumed = quota.presuming(StoreAnswer { fits: true, level, cap, ..StoreAnswer::default() });
+    let presumed = quota.with_answer(StoreAnswer { fits: true, level, cap, ..StoreAnswer::default() });
     (!can_pay(&presumed, &look::at(core, &presumed, at), unreachable_until)).then_some(cap - level)
 }
 
@@ -302,8 +302,11 @@ fn as_reading<'a>(line: &Line<'a>) -> LineCharge<'a> {
     let mut charge = LineCharge { rule: ChargeRule::Fitting, ..LineCharge::clone(line) };
     charge.matched.cost = Tokens::ZERO;
     charge.counter.iter_mut().for_each(|counter| counter.label.clear());
-    let duty = if line.is_idle() { line.duty() } else { PayerState::Idle };
-    charge.portion.iter_mut().for_each(|portion| (portion.whole, portion.duty) = (Tokens::ZERO, duty));
+    let payer_state = if line.is_idle() { line.payer_state() } else { PayerState::Idle };
+    charge
+        .portion
+        .iter_mut()
+        .for_each(|portion| (portion.whole, portion.payer_state) = (Tokens::ZERO, payer_state));
     charge
 }
 
@@ -383,7 +386,11 @@ fn reason((order, views): Denied<'_, '_>, at: usize) -> Option<Reason> {
 /// What a denial tells of a plan. `None` if the denial stands.
 fn find(denied @ (order, views): Denied<'_, '_>, payers: Payers, findings: &Findings) -> Option<PlanFinding> {
     let is_refilled = |quota: &Line<'_>| {
-        quota.duty().spent_min().zip(quota.stored()).is_some_and(|(least, got)| got.cap - got.level < least)
+        quota
+            .payer_state()
+            .spent_min()
+            .zip(quota.stored())
+            .is_some_and(|(least, got)| got.cap - got.level < least)
     };
     if order.lines[payers.quotas()].iter().any(is_refilled) {
         return Some(PlanFinding::Refilled);

@@ -1,7 +1,7 @@
 //! The entry point of the decision path.
 
 use super::calls::{
-    AllowedBuckets, Answer, Call, CallError, IdConflict, MatchError, Operation, PausedLimit, PermitError,
+    Answer, Call, CallBuckets, CallError, IdConflict, MatchError, Operation, PausedLimit, PermitError,
     PermitHandle,
 };
 use super::catch_up::{self, BacklogFile};
@@ -109,15 +109,15 @@ pub trait Decide: Clone + Send + Sync + 'static {
     }
 
     /// The buckets that the `request` matches. Calls that share none can be decided in any order.
-    fn buckets(&self, request: &Request<'_>) -> AllowedBuckets {
+    fn buckets(&self, request: &Request<'_>) -> CallBuckets {
         let _ = request;
-        AllowedBuckets::new()
+        CallBuckets::new()
     }
 
     /// Like [`Self::buckets`], for the settlement of a `receipt`.
-    fn buckets_of_receipt(&self, receipt: &str) -> AllowedBuckets {
+    fn buckets_of_receipt(&self, receipt: &str) -> CallBuckets {
         let _ = receipt;
-        AllowedBuckets::new()
+        CallBuckets::new()
     }
 
     /// A clone that attributes new buckets to `caller`. The default implementation ignores the caller.
@@ -365,7 +365,7 @@ fn conclude(
     if !idempotency.as_ref().is_some_and(|idempotency| idempotency.is_repeat()) {
         record::verdict(core, request, order, &verdict, waited);
         if !verdict.allowed {
-            if order.is_from_memory {
+            if order.is_from_cache {
                 core.metrics().denials_from_memory.inc();
             }
             if active.holds_estimates {
@@ -433,12 +433,12 @@ impl<S: Store> Decide for Limiter<S> {
         pause::pause(&self.core, request, length)
     }
 
-    fn buckets(&self, request: &Request<'_>) -> AllowedBuckets {
+    fn buckets(&self, request: &Request<'_>) -> CallBuckets {
         let matched = self.core.active().matcher.charges(request).unwrap_or_default();
         matched.charges.iter().map(|charge| charge.bucket).collect()
     }
 
-    fn buckets_of_receipt(&self, receipt: &str) -> AllowedBuckets {
+    fn buckets_of_receipt(&self, receipt: &str) -> CallBuckets {
         let estimates = Receipt::read(&self.core, receipt).map(|receipt| receipt.estimates);
         estimates.iter().flatten().map(|estimate| estimate.name).collect()
     }

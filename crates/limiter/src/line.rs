@@ -28,7 +28,7 @@ pub struct Line<'a> {
     pub demand: Option<Arc<BucketDemand>>,
     pub waited: Waited,
     /// The line's sharing state, if its bucket is paused, or has `yield` or `fair_by`.
-    pub place: Option<Box<SharingState>>,
+    pub sharing_state: Option<Box<SharingState>>,
     stored: Option<StoreAnswer>,
     /// The store has taken an unconditional cost, so a further attempt takes nothing.
     is_paid: bool,
@@ -142,7 +142,7 @@ impl<'a> Deref for Line<'a> {
 
 impl<'a> Line<'a> {
     pub fn new(charge: LineCharge<'a>) -> Self {
-        let (terms, owed, in_pool, demand, waited, place, stored, is_paid) = Default::default();
+        let (terms, owed, in_pool, demand, waited, sharing_state, stored, is_paid) = Default::default();
         let (lost_usage, excess_refund) = Default::default();
         Self {
             charge,
@@ -153,7 +153,7 @@ impl<'a> Line<'a> {
             excess_refund,
             demand,
             waited,
-            place,
+            sharing_state,
             stored,
             is_paid,
         }
@@ -161,7 +161,7 @@ impl<'a> Line<'a> {
 
     /// A copy of this line with another `charge`.
     pub fn with(&self, charge: LineCharge<'a>) -> Self {
-        Self { charge, demand: self.demand.clone(), place: self.place.clone(), ..*self }
+        Self { charge, demand: self.demand.clone(), sharing_state: self.sharing_state.clone(), ..*self }
     }
 
     /// A copy of this line without its cost, which only reads the bucket.
@@ -188,7 +188,7 @@ impl<'a> Line<'a> {
     }
 
     /// A copy of this line, as if the store had given this answer.
-    pub fn presuming(&self, stored: StoreAnswer) -> Self {
+    pub fn with_answer(&self, stored: StoreAnswer) -> Self {
         Self { stored: Some(stored), ..self.clone() }
     }
 
@@ -301,11 +301,15 @@ impl<'a> Line<'a> {
     }
 
     pub fn fair_share(&self) -> Option<&FairShare> {
-        if let SharingState::Active(fair_share) = self.place.as_deref()? { Some(fair_share) } else { None }
+        if let SharingState::Active(fair_share) = self.sharing_state.as_deref()? {
+            Some(fair_share)
+        } else {
+            None
+        }
     }
 
     pub fn fair_share_mut(&mut self) -> Option<&mut FairShare> {
-        if let SharingState::Active(fair_share) = self.place.as_deref_mut()? {
+        if let SharingState::Active(fair_share) = self.sharing_state.as_deref_mut()? {
             Some(fair_share)
         } else {
             None
@@ -313,7 +317,7 @@ impl<'a> Line<'a> {
     }
 
     pub fn paused(&self) -> Option<Paused> {
-        if let SharingState::Paused(pause) = self.place.as_deref()? { Some(*pause) } else { None }
+        if let SharingState::Paused(pause) = self.sharing_state.as_deref()? { Some(*pause) } else { None }
     }
 
     /// On a paused sliding limit: the cost that the line has dropped. Only the store knows when that fits, so

@@ -24,11 +24,11 @@ pub struct Order<'a> {
     pub used: ThinVec<i64>,
     /// Keeps the local buckets from deciding the order's sliding limits, until the store has failed or the
     /// order ends.
-    pub asking: Option<Box<InFlightGuard>>,
+    pub in_flight: Option<Box<InFlightGuard>>,
     /// Whether any line has a [fair share](Line::fair_share).
-    pub is_shared: bool,
+    pub has_fair_shares: bool,
     /// The cache of denials has answered, and the store has not been asked since.
-    pub is_from_memory: bool,
+    pub is_from_cache: bool,
     /// Each descriptor has matched a policy, although another may have replaced that.
     pub is_all_matched: bool,
 }
@@ -106,9 +106,9 @@ impl<'a> Order<'a> {
             receipt: None,
             now: Micros::ZERO,
             used,
-            asking: None,
-            is_shared: false,
-            is_from_memory: false,
+            in_flight: None,
+            has_fair_shares: false,
+            is_from_cache: false,
             is_all_matched: false,
         }
     }
@@ -148,18 +148,18 @@ impl<'a> Order<'a> {
 
     /// The store's count of the usage of the line with this index.
     pub fn used_of(&self, index: usize) -> Option<i64> {
-        self.used.get(self.place_of_used(index)?).copied()
+        self.used.get(self.index_in_used(index)?).copied()
     }
 
     /// Replaces the store's count of the usage of the line with this index by a `later` one.
     pub fn note_used(&mut self, index: usize, later: Option<i64>) {
-        let used = self.place_of_used(index).and_then(|at| self.used.get_mut(at));
+        let used = self.index_in_used(index).and_then(|at| self.used.get_mut(at));
         if let Some((used, later)) = used.zip(later) {
             *used = later;
         }
     }
 
-    fn place_of_used(&self, index: usize) -> Option<usize> {
+    fn index_in_used(&self, index: usize) -> Option<usize> {
         self.lines[index].counter.as_ref()?;
         Some(self.lines[..index].iter().filter(|line| line.counter.is_some()).count())
     }
@@ -179,7 +179,7 @@ impl<'a> Order<'a> {
             self.lines.iter_mut().filter(|line| !line.is_limited()).for_each(Line::note_paid);
         }
         self.outcome = if taken.allowed { OrderOutcome::Admitted } else { OrderOutcome::Denied };
-        self.asking.iter_mut().for_each(|asking| asking.is_admitted |= taken.allowed);
+        self.in_flight.iter_mut().for_each(|in_flight| in_flight.is_admitted |= taken.allowed);
         (self.receipt, self.now, self.used) = (taken.receipt.or(self.receipt), taken.now, taken.used);
     }
 

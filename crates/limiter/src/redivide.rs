@@ -104,7 +104,7 @@ fn note_passed(order: &mut Order<'_>, payers: Payers, passed: &Order<'_>) {
 
 fn change_stored(line: &mut Line<'_>, change: impl FnOnce(StoreAnswer) -> StoreAnswer) {
     if let Some(&stored) = line.stored() {
-        *line = line.presuming(change(stored));
+        *line = line.with_answer(change(stored));
     }
 }
 

@@ -16,7 +16,7 @@ use quorate_store::StoreError;
 /// unless another policy denies.
 pub async fn decide(core: &Core, order: &mut Order<'_>, error: StoreError) {
     forget_answer(order, error);
-    if !order.is_shared {
+    if !order.has_fair_shares {
         return without_store(core, order, error).await;
     }
     sharing::before_take(core, order, None);
@@ -62,7 +62,7 @@ async fn without_store(core: &Core, order: &mut Order<'_>, error: StoreError) {
 
 /// Leaves the order without an answer, and on terms that need no store.
 pub fn forget_answer(order: &mut Order<'_>, error: StoreError) {
-    (order.outcome, order.receipt, order.asking) = (OrderOutcome::StoreDown(error), None, None);
+    (order.outcome, order.receipt, order.in_flight) = (OrderOutcome::StoreDown(error), None, None);
     order.used.clear();
     for line in &mut order.lines {
         // The store may hold the standing allotment already.

@@ -120,7 +120,7 @@ pub fn verdict_of(
     if !verdict.allowed && view.may_lack_customer {
         verdict = LimitVerdict::unavailable(reported, descriptor, Tokens::ZERO, false);
     }
-    if line.duty() == PayerState::TooLittle {
+    if line.payer_state() == PayerState::TooLittle {
         (verdict.allowed, verdict.reason, verdict.retry_after) = (false, Reason::OverLimit, None);
     }
     // The customer may have bought more, or have got a refund elsewhere.

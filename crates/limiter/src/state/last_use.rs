@@ -35,7 +35,7 @@ struct Table {
 #[derive(Clone, Copy)]
 struct Cell {
     /// The number of requests in flight to the store.
-    asking: u32,
+    in_flight: u32,
     by_store: Micros,
     /// The last use by the local buckets, and the start of that outage.
     by_fallback: (Micros, Micros),
@@ -84,7 +84,7 @@ impl LastUse {
 
     pub fn ask(self: &Arc<Self>, buckets: impl Iterator<Item = BucketId>) -> InFlightGuard {
         let (cells, mut table) = (Vec::from_iter(buckets.map(cell_of)), lock(&self.table));
-        cells.iter().for_each(|cell| table.cell(*cell).asking += 1);
+        cells.iter().for_each(|cell| table.cell(*cell).in_flight += 1);
         InFlightGuard { last_use: Arc::clone(self), cells, is_admitted: false }
     }
 
@@ -93,7 +93,7 @@ impl LastUse {
         let table = lock(&self.table);
         let last = match table.cells.get(&cell_of(bucket)) {
             None => NEVER,
-            Some(cell) if cell.asking > 0 => began,
+            Some(cell) if cell.in_flight > 0 => began,
             Some(Cell { by_store, by_fallback: (_, outage), .. }) if *outage == began => *by_store,
             Some(Cell { by_store, by_fallback: (at, _), .. }) => *by_store.max(at),
         };
@@ -113,7 +113,7 @@ impl LastUse {
 
 impl Table {
     fn cell(&mut self, cell: u32) -> &mut Cell {
-        self.cells.entry(cell).or_insert(Cell { asking: 0, by_store: NEVER, by_fallback: (NEVER, NEVER) })
+        self.cells.entry(cell).or_insert(Cell { in_flight: 0, by_store: NEVER, by_fallback: (NEVER, NEVER) })
     }
 }
 
@@ -122,7 +122,7 @@ impl Drop for InFlightGuard {
         let (now, mut table) = (self.last_use.clock.now(), lock(&self.last_use.table));
         for cell in &self.cells {
             let cell = table.cell(*cell);
-            cell.asking -= 1;
+            cell.in_flight -= 1;
             if self.is_admitted {
                 cell.by_store = now;
             }

@@ -103,7 +103,7 @@ fn cost(line: &Line<'_>, order: &Order<'_>, verdict: &Verdict) -> Option<u64> {
 /// What is left of the credit behind a quota, if both together are too little for the whole cost.
 fn credit_behind(quota: &Line<'_>, order: &Order<'_>, verdict: &Verdict) -> Option<u64> {
     let is_behind = |line: &Line<'_>| {
-        line.duty() == PayerState::TooLittle
+        line.payer_state() == PayerState::TooLittle
             && quota.policy.policy.then.as_ref() == Some(&line.policy.policy.name)
             && customer_of(line) == customer_of(quota)
     };

@@ -122,7 +122,7 @@ pub fn order<'a>(
     }
     let mut order = Order { step, is_all_matched: matched.unmatched.is_empty(), ..Order::of(charges) };
     if let Some(paused) = paused {
-        sharing::place(core, request, &mut order, (&paused, is_void));
+        sharing::set_states(core, request, &mut order, (&paused, is_void));
     }
     Ok(Some(order))
 }

@@ -29,7 +29,7 @@ pub fn verdict(
         } else {
             line.policy.metrics.count(limit, asked, verdict.allowed, has_waited);
         }
-        if order.is_shared {
+        if order.has_fair_shares {
             sharing::record(core, line, limit, verdict.allowed);
         }
         let (fits, admitted) = (limit.allowed && limit.reason != Reason::Shadow, verdict.allowed);

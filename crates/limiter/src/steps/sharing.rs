@@ -29,22 +29,22 @@ pub fn paused(core: &Core, charges: &[LineCharge<'_>]) -> Vec<(BucketId, Paused)
 }
 
 /// Sets each line's sharing state: paused, or its fair share. A request that `is_void` takes no fair share.
-pub fn place(
+pub fn set_states(
     core: &Core,
     request: &Request<'_>,
     order: &mut Order<'_>,
     (paused, is_void): (&[(BucketId, Paused)], bool),
 ) {
     for line in &mut order.lines {
-        let place = match paused.iter().find(|(name, _)| *name == line.name) {
+        let sharing_state = match paused.iter().find(|(name, _)| *name == line.name) {
             Some((_, pause)) => {
                 Some(SharingState::Paused(Paused { floor: floor(core, request, line), ..*pause }))
             }
             None if is_void => None,
             None => fair_share(core, request, line).map(SharingState::Active),
         };
-        order.is_shared |= matches!(place, Some(SharingState::Active(_)));
-        line.place = place.map(Box::new);
+        order.has_fair_shares |= matches!(sharing_state, Some(SharingState::Active(_)));
+        line.sharing_state = sharing_state.map(Box::new);
     }
 }
 

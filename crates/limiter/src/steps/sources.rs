@@ -92,17 +92,17 @@ pub fn join(quotas: &mut [LineCharge<'_>], credit: &mut LineCharge<'_>, retried:
         let repeats_within = if is_report { step.limits.lifetime } else { ReceiptStep::BRIEF_LIFETIME };
         (count_id(plan, &step.id.0), repeats_within + COUNT_MARGIN)
     });
-    let duty = PayerState::idle_if(credit_pays && first.cost() == Tokens::ZERO);
+    let payer_state = PayerState::idle_if(credit_pays && first.cost() == Tokens::ZERO);
     credit.portion = Some(Box::new(Portion {
         is_credit: true,
         whole,
-        duty: PayerState::idle_if(!credit_pays),
+        payer_state: PayerState::idle_if(!credit_pays),
         paid_in_window,
         paid_for_id,
         ..Portion::default()
     }));
     for quota in quotas {
-        quota.portion = Some(Box::new(Portion { whole, duty, ..Portion::default() }));
+        quota.portion = Some(Box::new(Portion { whole, payer_state, ..Portion::default() }));
     }
 }
 
@@ -185,10 +185,10 @@ pub fn is_plan_empty(order: &Order<'_>, payers: Payers) -> bool {
     order.lines[payers.quotas()].iter().any(|quota| quota.is_limited() && quota.size() == Tokens::ZERO)
 }
 
-pub fn assign(line: &mut Line<'_>, cost: Tokens, duty: PayerState) {
+pub fn assign(line: &mut Line<'_>, cost: Tokens, payer_state: PayerState) {
     let mut charge = LineCharge::clone(line);
     charge.matched.cost = cost;
-    charge.portion.iter_mut().for_each(|portion| portion.duty = duty);
+    charge.portion.iter_mut().for_each(|portion| portion.payer_state = payer_state);
     *line = line.with(charge);
 }
 

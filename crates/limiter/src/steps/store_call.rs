@@ -114,7 +114,7 @@ pub fn bucket_charge(line: &Line<'_>) -> TakeCharge {
         _ => (bucket, policy.shape, policy.initial_for_store()),
     };
     let must_find = if cost == Tokens::ZERO { line.least_to_pass() } else { Tokens::ZERO };
-    let spent_min = line.duty().spent_min();
+    let spent_min = line.payer_state().spent_min();
     // A refund fits a bucket in debt, even if nothing is left of it.
     let fits_any_level = spent_min.is_some() || line.excess_refund.is_positive();
     let mut debt = DebtRule {

@@ -33,15 +33,16 @@ pub enum Retake<'c> {
 pub async fn first<S: Store>(core: &Core, store: &S, order: &mut Order<'_>) -> Result<(), StoreError> {
     let watched = || order.lines.iter().filter(|line| last_use::is_watched(&line.policy.policy));
     if watched().next().is_some() {
-        order.asking = Some(Box::new(core.local_buckets().last_use.ask(watched().map(|line| line.bucket()))));
+        order.in_flight =
+            Some(Box::new(core.local_buckets().last_use.ask(watched().map(|line| line.bucket()))));
     }
     core.local_buckets().repay(store, || store_call::build(order.lines.iter(), None)).await?;
-    if order.is_shared {
+    if order.has_fair_shares {
         sharing::before_take(core, order, None);
     }
     let taken = from_cache_or_store(core, store, order).await?;
     order.note(taken);
-    if order.is_shared {
+    if order.has_fair_shares {
         sharing::after_take(core, order);
     }
     Ok(())
@@ -58,7 +59,7 @@ async fn from_cache_or_store<S: Store>(
         [only] if order.step.is_none() && is_cacheable(only) => {
             match denials.lookup(&store_call::bucket_charge(only), clock::now()) {
                 Lookup::Denied(taken) => {
-                    order.is_from_memory = true;
+                    order.is_from_cache = true;
                     return Ok(taken);
                 }
                 Lookup::Miss(ticket) => Some((only, ticket)),
@@ -136,8 +137,8 @@ pub async fn quietly<S: Store>(
         Retake::On(terms) => (terms, false, Vec::new()),
         Retake::IfAdmitted(terms, set_aside) => (terms, true, set_aside),
     };
-    order.is_from_memory = false;
-    if order.is_shared {
+    order.is_from_cache = false;
+    if order.has_fair_shares {
         sharing::before_take(core, order, Some(&terms));
     }
     let active = core.active();
@@ -173,7 +174,7 @@ pub async fn quietly<S: Store>(
         }
         Ok(None) | Err(_) => {}
     }
-    if order.is_shared {
+    if order.has_fair_shares {
         sharing::after_take(core, order);
     }
     Ok(is_answered)

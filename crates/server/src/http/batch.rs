@@ -18,7 +18,7 @@ use http::{Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use quorate_limiter::Decide;
-use quorate_limiter::calls::{AllowedBuckets, Operation, ReceiptWanted};
+use quorate_limiter::calls::{CallBuckets, Operation, ReceiptWanted};
 use quorate_quota::verdict::Header;
 use quorate_telemetry::trace;
 use schedule::CallOutcome;
@@ -96,12 +96,12 @@ impl<'b> BatchCall<'b> {
         parsed.unwrap_or_else(Self::Invalid)
     }
 
-    fn buckets(&self, decide: &impl Decide) -> AllowedBuckets {
+    fn buckets(&self, decide: &impl Decide) -> CallBuckets {
         match self {
             Self::Decision(body, ..) => body.buckets(decide),
             Self::Settlement(body) => body.buckets(decide),
             // Releases have the same effect in any order.
-            Self::Release(_) | Self::Invalid(_) => AllowedBuckets::new(),
+            Self::Release(_) | Self::Invalid(_) => CallBuckets::new(),
         }
     }
 }
@@ -130,7 +130,7 @@ impl<D: Decide> Endpoints<D> {
             Vec::from_iter(list(kind, &bytes)?.into_iter().map(|text| BatchCall::parse(kind, receipt, text)));
         // A caller that sets `stall_ms` has merged unrelated calls, so their order need not be kept.
         let buckets_of = |call: &BatchCall<'_>| {
-            if stall.is_none() { call.buckets(&self.decide) } else { AllowedBuckets::new() }
+            if stall.is_none() { call.buckets(&self.decide) } else { CallBuckets::new() }
         };
         let buckets = Vec::from_iter(calls.iter().map(buckets_of));
         let start = |index: usize| {

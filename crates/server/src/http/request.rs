@@ -6,7 +6,7 @@ use crate::problem::{Problem, child, push_escaped};
 use http::StatusCode;
 use quorate_limiter::Decide;
 use quorate_limiter::calls::{
-    AllowedBuckets, Answer, Call, CallError, MatchError, Operation, PausedLimit, ReceiptWanted,
+    Answer, Call, CallBuckets, CallError, MatchError, Operation, PausedLimit, ReceiptWanted,
 };
 use quorate_limiter::receipt::{ActualCosts, SettleError, Settlement};
 use quorate_quota::amount::{Micros, QUOTA_MAX};
@@ -138,7 +138,7 @@ impl DecisionBody<'_> {
     }
 
     /// The buckets that the request would charge. Empty if the request is invalid.
-    pub fn buckets(&self, decide: &impl Decide) -> AllowedBuckets {
+    pub fn buckets(&self, decide: &impl Decide) -> CallBuckets {
         self.without_cost(|request| decide.buckets(request)).unwrap_or_default()
     }
 
@@ -345,7 +345,7 @@ impl SettleBody<'_> {
             .map_err(not_settled)
     }
 
-    pub fn buckets(&self, decide: &impl Decide) -> AllowedBuckets {
+    pub fn buckets(&self, decide: &impl Decide) -> CallBuckets {
         decide.buckets_of_receipt(self.receipt.as_str())
     }
 

@@ -6,7 +6,7 @@
 
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use quorate_limiter::calls::AllowedBuckets;
+use quorate_limiter::calls::CallBuckets;
 use quorate_limiter::uncharged::UnchargedWaits;
 use smallvec::SmallVec;
 use std::collections::{HashMap, VecDeque};
@@ -31,7 +31,7 @@ pub enum CallOutcome<T> {
 /// With `stall`, the batch ends early if some calls have finished, no further one has finished for that long,
 /// and the rest only wait for leases.
 pub async fn run<F: Future>(
-    buckets: &[AllowedBuckets],
+    buckets: &[CallBuckets],
     stall: Option<Duration>,
     deadline: Instant,
     start: impl Fn(usize) -> F,
@@ -70,9 +70,9 @@ struct Queue {
 }
 
 impl Queue {
-    fn new(calls: &[AllowedBuckets]) -> Self {
+    fn new(calls: &[CallBuckets]) -> Self {
         let (mut blockers, mut successors) = (vec![0; calls.len()], vec![SmallVec::new(); calls.len()]);
-        let mut last_calls = HashMap::with_capacity(calls.iter().map(AllowedBuckets::len).sum());
+        let mut last_calls = HashMap::with_capacity(calls.iter().map(CallBuckets::len).sum());
         for (index, buckets) in calls.iter().enumerate() {
             for bucket in buckets {
                 // A call may charge one bucket twice.
@@ -111,7 +111,7 @@ mod tests {
         let named = |text: &str| {
             text.bytes().filter(u8::is_ascii_alphabetic).map(|name| BucketId([name; 16])).collect()
         };
-        let buckets: Vec<AllowedBuckets> = calls.iter().map(|(text, _)| named(text)).collect();
+        let buckets: Vec<CallBuckets> = calls.iter().map(|(text, _)| named(text)).collect();
         let began = Instant::now();
         let start = |index: usize| async move {
             let _counted = calls[index].0.contains('?').then(UnchargedWait::begin);
