@@ -40,7 +40,7 @@ impl StoredOrders {
     }
 
     /// The orders in the limiter's form, with their ends on the wall clock.
-    fn openings(&self) -> FailOpens {
+    fn fail_opens(&self) -> FailOpens {
         let opening = |order: &FailOpenOrder| FailOpen {
             policy: order.policy.as_deref().map(Arc::from),
             until: Micros::from_duration(Duration::from_millis(order.until_ms)),
@@ -118,7 +118,7 @@ pub fn inherit(daemon: &MemberDaemon) -> bool {
         stored_orders.revision = 0;
         return !std::mem::take(&mut stored_orders.orders).is_empty();
     };
-    let found = core.faults().openings(clock::wall() - clock::now());
+    let found = core.faults().fail_opens(clock::wall() - clock::now());
     let is_newer = found.revision > stored_orders.revision;
     if is_newer {
         stored_orders.adopt(&found);
@@ -130,7 +130,7 @@ pub fn inherit(daemon: &MemberDaemon) -> bool {
 pub fn enforce(daemon: &MemberDaemon) {
     if let Some(core) = daemon.serving_core() {
         core.faults()
-            .merge_openings(daemon.orders().stored_orders().openings(), clock::wall() - clock::now());
+            .merge_fail_opens(daemon.orders().stored_orders().fail_opens(), clock::wall() - clock::now());
     }
 }
 

@@ -71,8 +71,8 @@ pub(super) fn publish(
     let withheld = all.chain(of_rates(&pool, me, region.raft_time(&pool, now))).take(POLICIES_MAX);
     // From here on, the usage of the lost data counts as being elsewhere.
     core.pool().set_usage(pool.usage(), Some((me, session.dataset_id)));
-    let is_untold = pool.cluster().dataset_id(me) != Some(session.dataset_id);
-    let losses = Losses { is_untold, withheld: withheld.collect() };
+    let is_unreported = pool.cluster().dataset_id(me) != Some(session.dataset_id);
+    let losses = Losses { is_unreported, withheld: withheld.collect() };
     core.faults().set_losses(losses, region.store().dataset_origin());
 }
 

@@ -12,7 +12,7 @@ use super::pace::LastOccurrence;
 use super::region::Region;
 use quorate_clock as clock;
 use quorate_limiter::demand::DemandTable;
-use quorate_limiter::faults::LACK_LASTS;
+use quorate_limiter::faults::MEMORY_LACK_LASTS;
 use quorate_limiter::room::KeyRoom;
 use quorate_pool::Pool;
 use quorate_quota::amount::Micros;
@@ -114,7 +114,7 @@ impl LedgerMemory {
                 "the memory for leases is full, so unregistered names get no more leases; raise caller_limits.lease_memory_mib"
             );
         }
-        self.is_lacking = self.lacked.is_within(LACK_LASTS, now);
+        self.is_lacking = self.lacked.is_within(MEMORY_LACK_LASTS, now);
         if let excess @ 1.. = len.saturating_sub(capacity * FILL_PERCENT / 100) {
             borrowed.evict_oldest(excess, now);
         }

@@ -325,7 +325,7 @@ impl<S: ReplicaLink> Follower<S> {
         if bulletin.lacks_memory {
             core.faults().note_lack_of_memory();
         }
-        core.faults().set_openings(bulletin.faults.openings, shared.ahead_of_daemon.0);
+        core.faults().set_fail_opens(bulletin.faults.openings, shared.ahead_of_daemon.0);
         if let Some(dataset) = self.store.dataset() {
             core.faults().set_losses(bulletin.faults.losses, dataset.origin);
         }

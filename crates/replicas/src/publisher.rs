@@ -227,7 +227,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let shared = self.store.shared_clock().ok_or(StoreError::Unavailable)?;
         self.core.time().set_published(bulletin.time.as_ref(), shared.ahead_of_daemon.0);
         self.core.replicas().set_found_version(session, bulletin.version);
-        self.core.faults().merge_openings(bulletin.faults.openings.clone(), shared.ahead_of_daemon.0);
+        self.core.faults().merge_fail_opens(bulletin.faults.openings.clone(), shared.ahead_of_daemon.0);
         let absence = board.gate.map_or(Micros::ZERO, |gate| shared.now() - gate.published_at);
         if absence > SILENT_AFTER {
             self.core.faults().note_absence(absence - SILENT_AFTER);
@@ -292,7 +292,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let (faults, told) = (self.core.faults(), &published.bulletin.faults);
         let has_faults = faults.link().is_cut_off() != told.is_cut_off
             || self.config.progress.borrow().is_slow != published.bulletin.is_slow
-            || faults.openings(Micros::ZERO).revision != told.openings.revision
+            || faults.fail_opens(Micros::ZERO).revision != told.openings.revision
             || !faults.losses().withheld.keys().eq(told.losses.withheld.keys());
         let pause_changes = self.core.pauses().revision();
         let has_pauses = pause_changes != published.pause_changes && now >= published.at + PAUSES_GAP;
@@ -395,7 +395,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             faults: KnownFaults {
                 is_cut_off: core.link().is_cut_off(),
                 losses: Arc::unwrap_or_clone(core.faults().losses()),
-                openings: core.faults().openings(shared.ahead_of_daemon.0),
+                openings: core.faults().fail_opens(shared.ahead_of_daemon.0),
             },
         }
     }

@@ -33,7 +33,7 @@ use quorate_store::{Store, StoreError};
 
 /// Whether any request may have to be decided without the pool, or was recently. Almost always false.
 pub(crate) fn may_apply(core: &Core) -> bool {
-    core.served().has_any() || core.faults().was_unheard(CATCH_UP_MAX)
+    core.served().has_any() || core.faults().was_cut_off_or_slow(CATCH_UP_MAX)
 }
 
 /// For each line, whether it denies only because the memory for leases is full, and may be decided alone.
@@ -86,8 +86,8 @@ async fn source_of<S: Store>(
     is_crowded_out: bool,
 ) -> Result<Option<TokenSource>, StoreError> {
     let (policy, id) = (&*line.policy, line.bucket());
-    let is_unheard = core.faults().decides_alone(policy);
-    match (line.kind, is_unheard || is_crowded_out) {
+    let is_cut_off_or_slow = core.faults().decides_alone(policy);
+    match (line.kind, is_cut_off_or_slow || is_crowded_out) {
         (ChargeKind::Quota(_) | ChargeKind::Slots, true) => {
             core.pool()
                 .refresh(policy.id, id, if line.slides() { LEVEL_AGE_MAX } else { BUDGET_AGE_MAX })
@@ -96,7 +96,8 @@ async fn source_of<S: Store>(
         }
         (ChargeKind::Count(..), true) => Ok(Some(permits::source(core, line))),
         (ChargeKind::TokenBucket, true)
-            if core.served().contains(&id) || bucket::take_over(core, store, line, is_unheard).await? =>
+            if core.served().contains(&id)
+                || bucket::take_over(core, store, line, is_cut_off_or_slow).await? =>
         {
             remember(core, line);
             Ok(Some(TokenSource::LocalBucket))
@@ -158,10 +159,11 @@ fn may_have_lost_debt(core: &Core, line: &Line<'_>, now: Micros) -> bool {
     if current.for_store.start == WindowStart::LongAgo {
         return true;
     }
-    if !core.faults().losses().is_untold || planted(Bug::LocalQuotaAfterLoss) {
+    if !core.faults().losses().is_unreported || planted(Bug::LocalQuotaAfterLoss) {
         return false;
     }
-    let unused = core.faults().unused(line.shape(), AbsentBucket::Window(current.for_store), now);
+    let unused_bucket =
+        core.faults().unused_bucket(line.shape(), AbsentBucket::Window(current.for_store), now);
     core.faults().has_lost_data()
-        && (unused.is_reserve_lost() || current.for_store.start == WindowStart::Endless)
+        && (unused_bucket.is_reserve_lost() || current.for_store.start == WindowStart::Endless)
 }

@@ -18,7 +18,7 @@ const PAGE: usize = 256;
 /// The pause between two checks of whether the store has lost its data.
 const PAUSE: Duration = Duration::from_millis(200);
 /// The other daemons have found the new data and sent their stand-ins within this time.
-const TOLD_WITHIN: Micros = Micros::seconds(3);
+const REPORTED_WITHIN: Micros = Micros::seconds(3);
 
 /// The step that issues a stand-in for the lost receipt of a settlement.
 pub fn stand_in(step: ReceiptStep) -> ReceiptStep {
@@ -37,7 +37,8 @@ pub async fn find(
     if let Some(found) = core.settled().find(&step) {
         return Ok(Some(found));
     }
-    let is_recent = core.settled().loss_of(store).is_some_and(|loss| clock::now() < loss.since + TOLD_WITHIN);
+    let is_recent =
+        core.settled().loss_of(store).is_some_and(|loss| clock::now() < loss.since + REPORTED_WITHIN);
     match send(core, store, ReceiptStep { action: ReceiptAction::Read, ..stand_in(step) }).await? {
         Some(ReceiptOutcome::Found(found)) => Ok(Some(found)),
         _ if is_recent && core.replicas().are_expected() => Err(StoreError::Unavailable),

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 
 /// Eviction frees a little at a time, so memory counts as lacking until it has sufficed for this long.
-pub const LACK_LASTS: Micros = Micros::seconds(5);
+pub const MEMORY_LACK_LASTS: Micros = Micros::seconds(5);
 
 /// A time in which the region got no answer from the pool, on the daemon's clock.
 #[derive(Clone, Copy, Debug)]
@@ -30,7 +30,7 @@ struct Outage {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Losses {
     /// The store has lost its data, and the pool has not heard of that.
-    pub is_untold: bool,
+    pub is_unreported: bool,
     /// By policy id: the part of the limit that even an unused bucket lacks.
     pub withheld: BTreeMap<u32, Fraction>,
 }
@@ -58,7 +58,7 @@ pub struct FailOpens {
 
 impl FailOpens {
     fn shifted(mut self, by: Micros) -> Self {
-        self.list.iter_mut().for_each(|opening| opening.until += by);
+        self.list.iter_mut().for_each(|fail_open| fail_open.until += by);
         self
     }
 }
@@ -78,7 +78,7 @@ pub struct Faults {
     losses: ArcSwap<Losses>,
     /// Set if the store's dataset began with a loss.
     origin: ArcSwapOption<DatasetOrigin>,
-    openings: Mutex<FailOpens>,
+    fail_opens: Mutex<FailOpens>,
 }
 
 impl Faults {
@@ -121,20 +121,21 @@ impl Faults {
 
     /// The time since the last outage began, or since the log last answered too late, whichever is later.
     /// Zero if neither has happened.
-    pub(crate) fn unheard_for(&self) -> Micros {
+    pub(crate) fn since_cut_off_or_slow(&self) -> Micros {
         let since = self.outage().map(|outage| outage.since).max(self.slow_at());
         since.map_or(Micros::ZERO, |since| clock::now() - since)
     }
 
     /// Whether the region is cut off, or has been cut off or slow `within` this time.
-    pub(crate) fn was_unheard(&self, within: Micros) -> bool {
+    pub(crate) fn was_cut_off_or_slow(&self, within: Micros) -> bool {
         let until = self.outage().map(|outage| outage.ended.unwrap_or(Micros::MAX)).max(self.slow_at());
         until.is_some_and(|until| clock::now() < until + within)
     }
 
     /// Whether the region now decides this policy alone, without the pool.
     pub(crate) fn decides_alone(&self, policy: &ActivePolicy) -> bool {
-        (self.was_unheard(REJOIN_WITHIN) || self.pool_lacks_refill(policy)) && self.may_decide_alone(policy)
+        (self.was_cut_off_or_slow(REJOIN_WITHIN) || self.pool_lacks_refill(policy))
+            && self.may_decide_alone(policy)
     }
 
     /// Whether the region would decide this policy alone if it got no leases.
@@ -147,7 +148,7 @@ impl Faults {
 
     /// Notes that the memory for leases is full, on this daemon or its member.
     pub fn note_lack_of_memory(&self) {
-        self.lacks_memory_until.store((clock::now() + LACK_LASTS).0, Ordering::Relaxed);
+        self.lacks_memory_until.store((clock::now() + MEMORY_LACK_LASTS).0, Ordering::Relaxed);
     }
 
     /// Notes whether this is a new installation that Redis has yet to confirm.
@@ -219,7 +220,7 @@ impl Faults {
     }
 
     /// An unused bucket at store time `now`.
-    pub(crate) fn unused(&self, shape: ReserveShape, initial: AbsentBucket, now: Micros) -> Bucket {
+    pub(crate) fn unused_bucket(&self, shape: ReserveShape, initial: AbsentBucket, now: Micros) -> Bucket {
         let intact = DatasetOrigin { full: true, ..DatasetOrigin::default() };
         let origin = self.origin.load().as_deref().copied().unwrap_or(intact);
         Bucket::load(
@@ -237,36 +238,39 @@ impl Faults {
         if !shape.is_windowed() || !shape.overdraft.is_positive() || self.lost_at().is_none() {
             return Tokens::ZERO;
         }
-        (shape.cap - self.unused(shape, initial, now).level()).clamp(Tokens::ZERO, shape.overdraft)
+        (shape.cap - self.unused_bucket(shape, initial, now).level()).clamp(Tokens::ZERO, shape.overdraft)
     }
 
     /// What an unused bucket lacks at store time `now`, because data was lost or its policy has changed.
     pub(crate) fn lack_of(&self, shape: ReserveShape, initial: AbsentBucket, now: Micros) -> Tokens {
-        let unused = self.unused(shape, initial, now);
-        unused.cap() - unused.level()
+        let unused_bucket = self.unused_bucket(shape, initial, now);
+        unused_bucket.cap() - unused_bucket.level()
     }
 
     /// Whether an operator's fail-open order is in force for this policy.
     pub(crate) fn is_failed_open(&self, policy: &str) -> bool {
-        let covers = |opening: &FailOpen| opening.policy.as_deref().is_none_or(|named| named == policy);
-        lock(&self.openings).list.iter().any(|opening| covers(opening) && clock::now() < opening.until)
+        let covers = |fail_open: &FailOpen| fail_open.policy.as_deref().is_none_or(|named| named == policy);
+        lock(&self.fail_opens)
+            .list
+            .iter()
+            .any(|fail_open| covers(fail_open) && clock::now() < fail_open.until)
     }
 
     /// The fail-open orders, with their times on a clock that is `ahead` of the daemon's.
-    pub fn openings(&self, ahead: Micros) -> FailOpens {
-        lock(&self.openings).clone().shifted(ahead)
+    pub fn fail_opens(&self, ahead: Micros) -> FailOpens {
+        lock(&self.fail_opens).clone().shifted(ahead)
     }
 
-    /// The inverse of [`Self::openings`].
-    pub fn set_openings(&self, openings: FailOpens, ahead: Micros) {
-        *lock(&self.openings) = openings.shifted(Micros::ZERO - ahead);
+    /// The inverse of [`Self::fail_opens`].
+    pub fn set_fail_opens(&self, fail_opens: FailOpens, ahead: Micros) {
+        *lock(&self.fail_opens) = fail_opens.shifted(Micros::ZERO - ahead);
     }
 
     /// Sets the fail-open orders, unless a later revision is known.
-    pub fn merge_openings(&self, openings: FailOpens, ahead: Micros) {
-        let mut known = lock(&self.openings);
-        if openings.revision >= known.revision {
-            *known = openings.shifted(Micros::ZERO - ahead);
+    pub fn merge_fail_opens(&self, fail_opens: FailOpens, ahead: Micros) {
+        let mut known = lock(&self.fail_opens);
+        if fail_opens.revision >= known.revision {
+            *known = fail_opens.shifted(Micros::ZERO - ahead);
         }
     }
 }

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 /// refill of usual limits.
 const AFTER_LOSS: Micros = Micros::seconds(60);
 /// Within this time of a data loss, a region has told the pool of its new dataset and can lease again.
-const TOLD_WITHIN: Micros = Micros::seconds(5);
+const REPORTED_WITHIN: Micros = Micros::seconds(5);
 /// How long recovery lasts after the backlog was last sent. This covers the leases that pay for it.
 const AFTER_BACKLOG: Micros = Micros::seconds(5);
 /// The most buckets in each of two generations.
@@ -75,7 +75,8 @@ impl AfterOutage {
     }
 
     pub fn has_just_lost(&self) -> bool {
-        self.follows_loss() && clock::now() < Micros(self.loss_until.load(Relaxed)) - AFTER_LOSS + TOLD_WITHIN
+        self.follows_loss()
+            && clock::now() < Micros(self.loss_until.load(Relaxed)) - AFTER_LOSS + REPORTED_WITHIN
     }
 
     pub fn count(&self, policy: &ActivePolicy, bucket: BucketId, cost: Tokens) {

@@ -241,7 +241,7 @@ impl RemotePool {
     }
 
     /// The time since the member's last answer about any bucket.
-    pub(crate) fn unheard_for(&self) -> Option<Micros> {
+    pub(crate) fn since_last_answer(&self) -> Option<Micros> {
         lock(&self.state).heard_at.map(|at| clock::now() - at)
     }
 

@@ -250,8 +250,11 @@ impl<'c> Wait<'c> {
 /// for other regions, and any answer will do.
 fn is_member_silent(core: &Core, line: &Line<'_>) -> bool {
     let Some(pool) = core.pool().remote() else { return false };
-    let age =
-        if line.policy.is_sole { pool.news(&line.bucket()).map(|news| news.age) } else { pool.unheard_for() };
+    let age = if line.policy.is_sole {
+        pool.news(&line.bucket()).map(|news| news.age)
+    } else {
+        pool.since_last_answer()
+    };
     age.is_none_or(|age| age >= LATE_AFTER)
 }
 

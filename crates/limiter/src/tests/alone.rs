@@ -70,7 +70,7 @@ async fn after_a_loss_in_the_partition_only_a_quota_that_counts_through_outages_
         let region =
             cut_off(&both(Some(OnPartition::Local)).map(|policy| Policy { on_store_failure, ..policy }));
         let origin = DatasetOrigin { start: clock::wall(), full: false };
-        region.core.faults().set_losses(Losses { is_untold: true, ..Losses::default() }, origin);
+        region.core.faults().set_losses(Losses { is_unreported: true, ..Losses::default() }, origin);
         assert_eq!(region.check("quota", 300).await.allowed, passes, "{on_store_failure:?}");
         assert!(!region.check("quota", 300).await.allowed, "{on_store_failure:?}");
     }
@@ -94,11 +94,11 @@ async fn a_retry_is_told_the_same_remaining() {
 async fn the_regions_own_bucket_never_gets_the_whole_limit() {
     let region = cut_off(&both(None));
     let until = clock::now() + Micros::seconds(3_600);
-    let opening = FailOpen { policy: Some("rate".into()), until, by: "".into(), reason: "".into() };
-    region.core.faults().set_openings(FailOpens { revision: 1, list: vec![opening] }, Micros::ZERO);
+    let fail_open = FailOpen { policy: Some("rate".into()), until, by: "".into(), reason: "".into() };
+    region.core.faults().set_fail_opens(FailOpens { revision: 1, list: vec![fail_open] }, Micros::ZERO);
     assert_eq!(reason(&region, "rate", 100).await, Reason::Ok);
     assert_eq!(reason(&region, "quota", 100).await, Reason::NoLease, "only one policy is open");
-    region.core.faults().set_openings(FailOpens::default(), Micros::ZERO);
+    region.core.faults().set_fail_opens(FailOpens::default(), Micros::ZERO);
     assert_eq!(reason(&region, "rate", 31).await, Reason::NoLease);
     assert_eq!(reason(&region, "rate", 30).await, Reason::Ok, "its reserve and overdraft");
 }

@@ -75,7 +75,7 @@ pub(super) async fn take_over<S: Store>(
     core: &Core,
     store: &S,
     line: &Line<'_>,
-    is_unheard: bool,
+    is_cut_off_or_slow: bool,
 ) -> Result<bool, StoreError> {
     let (policy, bucket, whole) = (&*line.policy, line.bucket(), line.policy.whole_shape());
     let (local, pooled) =
@@ -87,7 +87,7 @@ pub(super) async fn take_over<S: Store>(
         return Ok(false);
     }
     if !planted(Bug::LocalStartsFull) {
-        local.lower(read, whole.cap - known_use(core, &pooled, line, is_unheard).await?).await?;
+        local.lower(read, whole.cap - known_use(core, &pooled, line, is_cut_off_or_slow).await?).await?;
     }
     Ok(true)
 }
@@ -97,9 +97,9 @@ async fn known_use<S: Store>(
     core: &Core,
     pooled: &BucketSide<'_, S>,
     line: &Line<'_>,
-    is_unheard: bool,
+    is_cut_off_or_slow: bool,
 ) -> Result<Tokens, StoreError> {
-    let lasted = if is_unheard { core.faults().unheard_for() } else { Micros::ZERO };
+    let lasted = if is_cut_off_or_slow { core.faults().since_cut_off_or_slow() } else { Micros::ZERO };
     let whole = line.policy.whole_shape();
     if whole.rate().during(lasted) >= whole.cap {
         return Ok(Tokens::ZERO);
