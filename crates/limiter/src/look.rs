@@ -78,7 +78,7 @@ pub fn at_all(core: &Core, order: &Order<'_>) -> Vec<View> {
             let sliding = last_use::is_watched(&line.policy.policy).then(|| line.bucket());
             let may_lack_customer = line.policy.policy.plans.is_some() && core.faults().is_unconfirmed();
             View {
-                fallback_for: Some(core.local_buckets().served_for(sliding)),
+                store_down_for: Some(core.local_buckets().served_for(sliding)),
                 may_lack_customer,
                 ..View::default()
             }

@@ -311,7 +311,7 @@ impl Core {
     ///
     /// # Errors
     /// Some of it remains.
-    pub async fn repay_fallback(&self, store: &impl Store) -> Result<(), StoreError> {
+    pub async fn repay_local_buckets(&self, store: &impl Store) -> Result<(), StoreError> {
         self.local_buckets.repay_all(store).await
     }
 

@@ -221,7 +221,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
 
     async fn read(&self, session: Session) -> Result<Published, StoreError> {
         // Replicas must not find tokens in the store that the member has spent during an outage.
-        self.core.repay_fallback(&self.store).await?;
+        self.core.repay_local_buckets(&self.store).await?;
         let board = self.store.read_publication().await?;
         let bulletin: Bulletin = decode(&board.bulletin).unwrap_or_default();
         let shared = self.store.shared_clock().ok_or(StoreError::Unavailable)?;

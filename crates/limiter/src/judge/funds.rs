@@ -45,7 +45,7 @@ pub struct Funds {
     /// `None` if no lease can come.
     pub lease: Option<ExpectedLease>,
     /// Whether the store is down and the local buckets decide. They hold the stranded tokens back.
-    pub is_fallback: bool,
+    pub is_store_down: bool,
     /// Whether callers read `remaining` as a prepaid balance, so that it must include tokens that a fault
     /// puts out of reach.
     pub is_balance: bool,
@@ -153,7 +153,7 @@ impl Funds {
             self.lease.is_some() || (self.unseen, self.overdraft) == Default::default(),
             "{self:?}"
         );
-        debug_assert!(self.lease.is_none() || !self.is_fallback, "{self:?}");
+        debug_assert!(self.lease.is_none() || !self.is_store_down, "{self:?}");
         let mut verdict = LimitVerdict::unlimited(reported, descriptor);
         let mut left = self.here + self.sure + if self.is_balance { self.stranded } else { Tokens::ZERO };
         (verdict.reset, verdict.until_full) = (self.reset, self.until_full);
@@ -210,7 +210,7 @@ impl Funds {
         let in_fault = Some(retry_in_fault(in_fault));
         let is_lacking = self.lease.is_none() || ask.now > self.in_reach();
         if is_lacking && self.stranded.is_positive() && ask.now <= self.unspent() {
-            return (if self.is_fallback { Reason::StoreUnavailable } else { Reason::NoLease }, in_fault);
+            return (if self.is_store_down { Reason::StoreUnavailable } else { Reason::NoLease }, in_fault);
         }
         if is_lacking && self.withheld.is_positive() && ask.now <= self.unspent() + self.withheld {
             return (Reason::Withheld, in_fault);

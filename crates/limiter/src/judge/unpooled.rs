@@ -80,7 +80,7 @@ pub fn of_local_buckets(line: &Line<'_>, stored: &StoreAnswer, lasted: Micros) -
         stranded,
         withheld: Tokens::ZERO,
         most: line.max_level().max(line.policy.settled_cap()),
-        is_fallback: true,
+        is_store_down: true,
         growth,
         ..funds
     }

@@ -42,7 +42,7 @@ fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, used: Option<i64>) 
 
 /// The funds of a line, including the tokens that it must leave to other classes and tenants.
 fn whole_funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, used: Option<i64>) -> Funds {
-    if let Some(lasted) = view.fallback_for {
+    if let Some(lasted) = view.store_down_for {
         return unpooled::of_local_buckets(line, stored, lasted);
     }
     let funds = match (&line.kind, line.is_pooled()) {

@@ -67,7 +67,7 @@ pub struct View {
     pub split_share: Option<Tokens>,
     pub losses: BucketLosses,
     /// Set if the local buckets have answered in place of the store: for how long they have served.
-    pub fallback_for: Option<Micros>,
+    pub store_down_for: Option<Micros>,
     /// The store is down, and the daemon may have started on an empty folder by mistake. So the limit may not
     /// be the customer's.
     pub may_lack_customer: bool,

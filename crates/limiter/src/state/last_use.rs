@@ -38,7 +38,7 @@ struct Cell {
     in_flight: u32,
     by_store: Micros,
     /// The last use by the local buckets, and the start of that outage.
-    by_fallback: (Micros, Micros),
+    by_local_buckets: (Micros, Micros),
 }
 
 /// Counts a request as in flight to the store, until this guard is dropped.
@@ -67,7 +67,7 @@ impl LastUse {
     }
 
     /// Records that other daemons may have used any bucket until now.
-    pub fn doubt(&self) {
+    pub fn presume_all_used(&self) {
         lock(&self.table).unwatched_until = self.clock.now();
     }
 
@@ -82,20 +82,20 @@ impl LastUse {
         (table.watched, table.first_new) = (watched, table.first_new.max(Some(newest.saturating_add(1))));
     }
 
-    pub fn ask(self: &Arc<Self>, buckets: impl Iterator<Item = BucketId>) -> InFlightGuard {
+    pub fn begin_request(self: &Arc<Self>, buckets: impl Iterator<Item = BucketId>) -> InFlightGuard {
         let (cells, mut table) = (Vec::from_iter(buckets.map(cell_of)), lock(&self.table));
         cells.iter().for_each(|cell| table.cell(*cell).in_flight += 1);
         InFlightGuard { last_use: Arc::clone(self), cells, is_admitted: false }
     }
 
     /// The last use of a bucket, apart from local use in the outage that started at `began`.
-    pub fn before(&self, bucket: BucketId, began: Micros) -> Micros {
+    pub fn last_use_before(&self, bucket: BucketId, began: Micros) -> Micros {
         let table = lock(&self.table);
         let last = match table.cells.get(&cell_of(bucket)) {
             None => NEVER,
             Some(cell) if cell.in_flight > 0 => began,
-            Some(Cell { by_store, by_fallback: (_, outage), .. }) if *outage == began => *by_store,
-            Some(Cell { by_store, by_fallback: (at, _), .. }) => *by_store.max(at),
+            Some(Cell { by_store, by_local_buckets: (_, outage), .. }) if *outage == began => *by_store,
+            Some(Cell { by_store, by_local_buckets: (at, _), .. }) => *by_store.max(at),
         };
         last.max(table.unwatched_until).min(began)
     }
@@ -104,16 +104,20 @@ impl LastUse {
     pub fn use_locally(&self, bucket: BucketId, began: Micros) {
         let mut table = lock(&self.table);
         let cell = table.cell(cell_of(bucket));
-        if cell.by_fallback.1 != began {
-            cell.by_store = cell.by_store.max(cell.by_fallback.0);
+        if cell.by_local_buckets.1 != began {
+            cell.by_store = cell.by_store.max(cell.by_local_buckets.0);
         }
-        cell.by_fallback = (self.clock.now(), began);
+        cell.by_local_buckets = (self.clock.now(), began);
     }
 }
 
 impl Table {
     fn cell(&mut self, cell: u32) -> &mut Cell {
-        self.cells.entry(cell).or_insert(Cell { in_flight: 0, by_store: NEVER, by_fallback: (NEVER, NEVER) })
+        self.cells.entry(cell).or_insert(Cell {
+            in_flight: 0,
+            by_store: NEVER,
+            by_local_buckets: (NEVER, NEVER),
+        })
     }
 }
 

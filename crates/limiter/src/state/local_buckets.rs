@@ -134,7 +134,7 @@ impl LocalBuckets {
     /// the region's share.
     pub fn disable(&self, is_disabled: bool) {
         if self.is_disabled.load(Ordering::SeqCst) {
-            self.last_use.doubt();
+            self.last_use.presume_all_used();
         }
         self.is_disabled.store(is_disabled && !planted(Bug::LocalShareOnReplicas), Ordering::SeqCst);
     }
@@ -151,7 +151,10 @@ impl LocalBuckets {
     pub fn served_for(&self, sliding: Option<BucketId>) -> Micros {
         match Micros(self.outage_began.load(Ordering::Relaxed)) {
             Micros::ZERO => Micros::ZERO,
-            began => self.local.now() - sliding.map_or(began, |bucket| self.last_use.before(bucket, began)),
+            began => {
+                self.local.now()
+                    - sliding.map_or(began, |bucket| self.last_use.last_use_before(bucket, began))
+            }
         }
     }
 
@@ -169,7 +172,7 @@ impl LocalBuckets {
         }
         let last_use = |bucket| {
             self.last_use.use_locally(bucket, began);
-            self.last_use.before(bucket, began)
+            self.last_use.last_use_before(bucket, began)
         };
         let charges = take.charges.iter().map(|charge| match charge {
             Charge::Bucket(charge) => {

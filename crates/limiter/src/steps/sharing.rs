@@ -78,7 +78,7 @@ fn fair_share(core: &Core, request: &Request<'_>, line: &Line<'_>) -> Option<Fai
 /// Counts each shared line's cost as taken, and sets the floor that it must leave. Call this before each
 /// attempt, with its `terms` if they are new.
 pub fn before_take(core: &Core, order: &mut Order<'_>, terms: Option<&[TakeTerms]>) {
-    let is_fallback = order.is_store_down();
+    let is_store_down = order.is_store_down();
     for (index, line) in order.lines.iter_mut().enumerate() {
         let Some((fair_share, sharing)) = line.fair_share().zip(line.policy.policy.floors()) else {
             continue;
@@ -86,7 +86,7 @@ pub fn before_take(core: &Core, order: &mut Order<'_>, terms: Option<&[TakeTerms
         let (cost, source) = (line.cost_to_take(), terms.map_or(line.terms, |terms| terms[index]).source);
         let floor = fair_share.take(sharing, cost);
         let kept_back = (line.rule != ChargeRule::Reported && cost >= Tokens::ZERO).then(|| {
-            let (size, in_pool, whole_size) = surroundings(core, line, fair_share, (source, is_fallback));
+            let (size, in_pool, whole_size) = surroundings(core, line, fair_share, (source, is_store_down));
             KeptBack { floor, cost, size, in_pool, whole_size }
         });
         line.fair_share_mut()
@@ -100,7 +100,7 @@ fn surroundings(
     core: &Core,
     line: &Line<'_>,
     fair_share: &FairShare,
-    (source, is_fallback): (TokenSource, bool),
+    (source, is_store_down): (TokenSource, bool),
 ) -> (Tokens, Overdraw, Tokens) {
     let (policy, pool) = (&*line.policy, core.pool());
     let only =
@@ -109,7 +109,7 @@ fn surroundings(
     if source == TokenSource::LocalBucket {
         return only(line.size(), line.size());
     }
-    if is_fallback || !policy.pooled {
+    if is_store_down || !policy.pooled {
         return only(policy.share.burst, whole_size);
     }
     if pool.is_blocked(line.demand.as_deref()) {

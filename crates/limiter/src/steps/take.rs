@@ -34,7 +34,7 @@ pub async fn first<S: Store>(core: &Core, store: &S, order: &mut Order<'_>) -> R
     let watched = || order.lines.iter().filter(|line| last_use::is_watched(&line.policy.policy));
     if watched().next().is_some() {
         order.in_flight =
-            Some(Box::new(core.local_buckets().last_use.ask(watched().map(|line| line.bucket()))));
+            Some(Box::new(core.local_buckets().last_use.begin_request(watched().map(|line| line.bucket()))));
     }
     core.local_buckets().repay(store, || store_call::build(order.lines.iter(), None)).await?;
     if order.has_fair_shares {
