@@ -282,7 +282,7 @@ fn report_demand(core: &Core, updates: &[PermitUpdate], taken: &Taken) {
     for (update, result) in updates.iter().zip(counts(taken)).filter(|(update, _)| update.is_pooled) {
         let (bucket, cost) = (update.charge.bucket, update.charge.cost);
         if !update.has_lease() {
-            alone::permits::remember(core, update.policy, bucket);
+            alone::permits::note_decided_alone(core, update.policy, bucket);
             continue;
         }
         let Some(policy) = active.policy_of(update.policy, bucket, None) else { continue };

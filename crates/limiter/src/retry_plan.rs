@@ -29,7 +29,7 @@ enum Remedy {
     /// Decides without the pool, if the region was found to be cut off during the wait.
     GoAlone,
     /// Decides without the pool, if the memory for leases has had no room for the bucket.
-    CrowdedOut,
+    GoAloneWithoutMemory,
     RecoverLate,
     /// Waives exhausted `quota_mode` limits. It is repeated, with a wait after it, as long as it waives one.
     Waive,
@@ -48,7 +48,7 @@ const REMEDIES: [Remedy; 12] = {
         Wait,
         Restart,
         GoAlone,
-        CrowdedOut,
+        GoAloneWithoutMemory,
         RecoverLate,
         Waive,
         Shadow,
@@ -188,10 +188,10 @@ impl<'c> RetryPlan<'c> {
                 self.remedies.push(Remedy::DebtAlone);
                 Retake::On(terms)
             }
-            Remedy::CrowdedOut if is_denied && core.faults().lacks_memory() => {
-                let crowded_out = alone::crowded_out(core, order, self.look(order));
-                crowded_out.contains(&true).then_some(())?;
-                let terms = alone::terms(core, store, order, &crowded_out).await.ok()?;
+            Remedy::GoAloneWithoutMemory if is_denied && core.faults().lacks_memory() => {
+                let without_lease_memory = alone::without_lease_memory(core, order, self.look(order));
+                without_lease_memory.contains(&true).then_some(())?;
+                let terms = alone::terms(core, store, order, &without_lease_memory).await.ok()?;
                 self.remedies.push(Remedy::DebtAlone);
                 Retake::On(terms)
             }

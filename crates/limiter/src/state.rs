@@ -13,7 +13,7 @@
 //! | [`resolved`] | the limits and windows of recent buckets | limiter |
 //! | [`new_buckets`] | each caller's budget for new buckets | limiter |
 //! | [`room`] | what customers have taken beyond a cap | both |
-//! | [`served`] | the buckets that the region has decided alone | limiter |
+//! | [`alone_buckets`] | the buckets that the region has decided alone | limiter |
 //! | [`local_buckets`], [`last_use`] | local buckets for store outages, and which are free | limiter |
 //! | [`backlog`], [`recovery`] | costs that wait for the store, and what it may lack afterwards | limiter |
 //! | [`settled`] | the receipts that were lately settled, in case the store loses them | limiter |
@@ -26,6 +26,7 @@
 //! | [`replica_state`] | on a member: its replicas' gate | their host |
 //! | [`remote_pool`] | on a replica: the pool's levels | its follower |
 
+pub mod alone_buckets;
 pub mod backlog;
 pub mod bucket_denials;
 pub mod counter;
@@ -52,11 +53,11 @@ pub mod replica_state;
 pub mod resizes;
 pub mod resolved;
 pub mod room;
-pub mod served;
 pub mod settled;
 pub mod shares;
 pub mod unsent_permits;
 
+use self::alone_buckets::AloneBuckets;
 use self::backlog::SharedBacklog;
 use self::bucket_denials::BucketDenials;
 use self::demand::{BUCKETS_MAX, BucketDemand, DemandTable};
@@ -76,7 +77,6 @@ use self::recovery::AfterOutage;
 use self::replica_state::ReplicaState;
 use self::resizes::Resizes;
 use self::resolved::ResolvedCache;
-use self::served::Served;
 use self::settled::SettledReceipts;
 use self::shares::SharedBuckets;
 use self::unsent_permits::UnsentPermits;
@@ -108,7 +108,7 @@ pub struct Core {
     region: RegionName,
     time: ClusterTime,
     pool: PoolView,
-    served: Served,
+    alone_buckets: AloneBuckets,
     demand: DemandTable,
     shares: SharedBuckets,
     pauses: KnownPauses,
@@ -152,7 +152,7 @@ impl Core {
             region: RegionName::default(),
             time: ClusterTime::default(),
             pool: PoolView::absent(),
-            served: Served::default(),
+            alone_buckets: AloneBuckets::default(),
             demand: DemandTable::new(BUCKETS_MAX),
             shares: SharedBuckets::default(),
             pauses: KnownPauses::default(),
@@ -257,7 +257,7 @@ impl Core {
     /// Whether the daemon may have admitted something that the pool, or the store, has yet to hear of.
     #[must_use]
     pub fn has_decided_alone(&self) -> bool {
-        self.served.has_any() || self.unsent_permits.has_any()
+        self.alone_buckets.has_any() || self.unsent_permits.has_any()
     }
 
     #[must_use]
@@ -376,8 +376,8 @@ impl Core {
         self.faults().link()
     }
 
-    pub(super) fn served(&self) -> &Served {
-        &self.served
+    pub(super) fn alone_buckets(&self) -> &AloneBuckets {
+        &self.alone_buckets
     }
 
     pub fn demand(&self) -> &DemandTable {

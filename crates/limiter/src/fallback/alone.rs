@@ -24,7 +24,7 @@ use crate::line::{Fallback, Line, TakeTerms, TokenSource};
 use crate::look::{BUDGET_AGE_MAX, LEVEL_AGE_MAX};
 use crate::order::Order;
 use crate::state::Core;
-use crate::state::served::Entry;
+use crate::state::alone_buckets::AloneBucket;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{AbsentBucket, WindowStart};
@@ -33,11 +33,11 @@ use quorate_store::{Store, StoreError};
 
 /// Whether any request may have to be decided without the pool, or was recently. Almost always false.
 pub(crate) fn may_apply(core: &Core) -> bool {
-    core.served().has_any() || core.faults().was_cut_off_or_slow(CATCH_UP_MAX)
+    core.alone_buckets().has_any() || core.faults().was_cut_off_or_slow(CATCH_UP_MAX)
 }
 
 /// For each line, whether it denies only because the memory for leases is full, and may be decided alone.
-pub(crate) fn crowded_out(core: &Core, order: &Order<'_>, views: &[View]) -> Vec<bool> {
+pub(crate) fn without_lease_memory(core: &Core, order: &Order<'_>, views: &[View]) -> Vec<bool> {
     let one = |(line, view): (&Line<'_>, &View)| {
         // A replica hears only that nothing came if its member could not track the bucket.
         let gets_no_lease = line.demand.as_ref().is_none_or(|demand| demand.is_blocked())
@@ -52,7 +52,8 @@ pub(crate) fn crowded_out(core: &Core, order: &Order<'_>, views: &[View]) -> Vec
 }
 
 /// The terms of each line: its current ones, unless the region must now decide it without the pool.
-/// `crowded_out` marks the lines that have just been found [`crowded_out`], and may be empty.
+/// `without_lease_memory` marks the lines that have just been found [`without_lease_memory`], and may be
+/// empty.
 ///
 /// # Errors
 /// The store has failed. The request has not been charged.
@@ -60,18 +61,18 @@ pub(crate) async fn terms<S: Store>(
     core: &Core,
     store: &S,
     order: &Order<'_>,
-    crowded_out: &[bool],
+    without_lease_memory: &[bool],
 ) -> Result<Vec<TakeTerms>, StoreError> {
     let mut all = Vec::new();
     for (index, line) in order.lines.iter().enumerate() {
-        let is_crowded_out = crowded_out.get(index) == Some(&true)
+        let lacks_lease_memory = without_lease_memory.get(index) == Some(&true)
             || core.faults().lacks_memory()
-                && core.served().is_crowded_out(&line.bucket())
+                && core.alone_buckets().lacks_lease_memory(&line.bucket())
                 && core.faults().may_decide_alone(&line.policy);
         let source = match line.terms.is_alone() {
             true => None,
             false => {
-                source_of(core, store, line, is_crowded_out).await.map_err(|_| StoreError::Unavailable)?
+                source_of(core, store, line, lacks_lease_memory).await.map_err(|_| StoreError::Unavailable)?
             }
         };
         all.push(source.map_or(line.terms, |source| TakeTerms { source, ..line.terms }));
@@ -83,11 +84,11 @@ async fn source_of<S: Store>(
     core: &Core,
     store: &S,
     line: &Line<'_>,
-    is_crowded_out: bool,
+    lacks_lease_memory: bool,
 ) -> Result<Option<TokenSource>, StoreError> {
     let (policy, id) = (&*line.policy, line.bucket());
     let is_cut_off_or_slow = core.faults().decides_alone(policy);
-    match (line.kind, is_cut_off_or_slow || is_crowded_out) {
+    match (line.kind, is_cut_off_or_slow || lacks_lease_memory) {
         (ChargeKind::Quota(_) | ChargeKind::Slots, true) => {
             core.pool()
                 .refresh(policy.id, id, if line.slides() { LEVEL_AGE_MAX } else { BUDGET_AGE_MAX })
@@ -96,15 +97,17 @@ async fn source_of<S: Store>(
         }
         (ChargeKind::Count(..), true) => Ok(Some(permits::source(core, line))),
         (ChargeKind::TokenBucket, true)
-            if core.served().contains(&id)
+            if core.alone_buckets().contains(&id)
                 || bucket::take_over(core, store, line, is_cut_off_or_slow).await? =>
         {
-            remember(core, line);
+            note_decided_alone(core, line);
             Ok(Some(TokenSource::LocalBucket))
         }
-        (ChargeKind::TokenBucket, false) if !core.link().is_cut_off() && core.served().contains(&id) => {
+        (ChargeKind::TokenBucket, false)
+            if !core.link().is_cut_off() && core.alone_buckets().contains(&id) =>
+        {
             if bucket::hand_back(core, store, policy, id).await.is_ok() {
-                core.served().remove(&id);
+                core.alone_buckets().remove(&id);
             }
             Ok(None)
         }
@@ -112,10 +115,12 @@ async fn source_of<S: Store>(
     }
 }
 
-fn remember(core: &Core, line: &Line<'_>) {
-    let is_crowded_out = core.faults().lacks_memory() && !core.faults().decides_alone(&line.policy);
-    core.served()
-        .insert(line.bucket(), Entry { policy: line.policy.id, window: line.window(), is_crowded_out });
+fn note_decided_alone(core: &Core, line: &Line<'_>) {
+    let lacks_lease_memory = core.faults().lacks_memory() && !core.faults().decides_alone(&line.policy);
+    core.alone_buckets().insert(
+        line.bucket(),
+        AloneBucket { policy: line.policy.id, window: line.window(), lacks_lease_memory },
+    );
 }
 
 /// Whether [`allow_debts`] has anything to do.
@@ -140,7 +145,7 @@ pub(crate) fn allow_debts(core: &Core, order: &mut Order<'_>, views: &[View]) ->
         line.terms.source = TokenSource::Owing { up_to, why: Fallback::Alone };
         may_pass |= line.denies() && line.cost_to_take() <= level + up_to;
         if line.short_window().is_none() {
-            remember(core, line);
+            note_decided_alone(core, line);
         }
     }
     may_pass

@@ -76,7 +76,7 @@ async fn send(
             CountCharge { bucket, kind, allowance, cost: note.cost, action, enforce: false, debt_max: None };
         store_call::for_policy(store, policy, Take::of([Charge::Count(charge)])).await?;
         if note.is_held && policy.pooled {
-            alone::permits::remember(core, policy.id, bucket);
+            alone::permits::note_decided_alone(core, policy.id, bucket);
         }
     }
     core.unsent_permits().sent(key, note, clock::now());

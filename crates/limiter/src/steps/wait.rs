@@ -65,7 +65,7 @@ impl<'c> Wait<'c> {
         let is_hasty = time.is_some_and(|time| !order.denying().all(|line| may_fit_within(core, line, time)));
         let mut is_early = false;
         let wait = time.filter(|_| !is_hasty).and_then(|time| Self::queue(core, order, time, &mut is_early));
-        let is_crowded_out = time.is_some() && !is_hasty && wait.is_none();
+        let is_not_queued = time.is_some() && !is_hasty && wait.is_none();
         for line in order.lines.iter_mut().filter(|line| line.denies()) {
             // Flag the bucket only now, or the lease request could leave without the cost that waits for it.
             line.demand.iter().for_each(|demand| core.demand().flag(demand));
@@ -73,7 +73,7 @@ impl<'c> Wait<'c> {
                 // The pool's tokens would count twice once they arrive.
                 Some(_) => line.terms = TakeTerms::default(),
                 None if is_hasty => line.waited = Waited::TooBriefly,
-                None if is_crowded_out && is_queue_full(line) => line.waited = Waited::Outbid,
+                None if is_not_queued && is_queue_full(line) => line.waited = Waited::Outbid,
                 None => {}
             }
         }

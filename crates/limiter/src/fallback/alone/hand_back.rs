@@ -3,7 +3,7 @@
 use super::{bucket, permits};
 use crate::policy::active::ActivePolicy;
 use crate::state::Core;
-use crate::state::served::Entry;
+use crate::state::alone_buckets::AloneBucket;
 use crate::steps::store_call;
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::BucketId;
@@ -12,15 +12,15 @@ use quorate_store::{Store, StoreError};
 
 /// Hands one page of the buckets that were decided alone back to the pool. Call this regularly.
 pub async fn hand_back<S: Store>(core: &Core, store: &S) {
-    if core.link().is_cut_off() || !core.served().has_any() {
+    if core.link().is_cut_off() || !core.alone_buckets().has_any() {
         return;
     }
     let active = &core.active();
-    let one = |(bucket, Entry { policy, window, is_crowded_out })| async move {
+    let one = |(bucket, AloneBucket { policy, window, lacks_lease_memory })| async move {
         // No lease would pay its debt yet.
         let has_ended =
             window.zip(core.time().now()).is_some_and(|(window, now): (Window, _)| window.end <= now);
-        if is_crowded_out && core.faults().lacks_memory() && !has_ended {
+        if lacks_lease_memory && core.faults().lacks_memory() && !has_ended {
             return;
         }
         let policy = active.policy_of(policy, bucket, window.map(|window: Window| window.start));
@@ -34,10 +34,10 @@ pub async fn hand_back<S: Store>(core: &Core, store: &S) {
             None => Ok(()),
         };
         if done.is_ok() {
-            core.served().remove(&bucket);
+            core.alone_buckets().remove(&bucket);
         }
     };
-    futures::future::join_all(core.served().next_page().into_iter().map(one)).await;
+    futures::future::join_all(core.alone_buckets().next_page().into_iter().map(one)).await;
 }
 
 /// Reads a bucket's level, and makes the lease loop ask for any debt. A member that was away has missed the

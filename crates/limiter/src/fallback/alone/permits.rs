@@ -7,7 +7,7 @@
 use crate::line::{Line, TokenSource};
 use crate::policy::active::ActivePolicy;
 use crate::state::Core;
-use crate::state::served::Entry;
+use crate::state::alone_buckets::AloneBucket;
 use crate::steps::{demand, store_call};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::BucketId;
@@ -16,13 +16,13 @@ use quorate_store::{Charge, ChargeOutcome, CountCharge, Store, StoreError, Take}
 
 /// Gives a line the whole limit.
 pub fn source(core: &Core, line: &Line<'_>) -> TokenSource {
-    remember(core, line.policy.id, line.bucket());
+    note_decided_alone(core, line.policy.id, line.bucket());
     TokenSource::LocalBucket
 }
 
 /// Notes that the bucket may have permits in use that no lease covers.
-pub fn remember(core: &Core, policy: u32, bucket: BucketId) {
-    core.served().insert(bucket, Entry { policy, window: None, is_crowded_out: false });
+pub fn note_decided_alone(core: &Core, policy: u32, bucket: BucketId) {
+    core.alone_buckets().insert(bucket, AloneBucket { policy, window: None, lacks_lease_memory: false });
 }
 
 /// Asks for a lease if permits are in use and none is free.

@@ -9,28 +9,28 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The most buckets that a daemon remembers. It serves further ones too, but does not hand them back.
-const SERVED_MAX: usize = 200_000;
+const BUCKETS_MAX: usize = 200_000;
 /// The most buckets that are handed back in one pass.
 const PAGE: usize = 256;
 
 #[derive(Debug, Default)]
-pub struct Served {
+pub struct AloneBuckets {
     /// Whether `buckets` has any entry. It lets requests skip the lock.
     has_any: AtomicBool,
-    buckets: Mutex<BTreeMap<BucketId, Entry>>,
+    buckets: Mutex<BTreeMap<BucketId, AloneBucket>>,
     /// The next page begins after this bucket.
     after: Mutex<Option<BucketId>>,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct Entry {
+pub struct AloneBucket {
     pub policy: u32,
     pub window: Option<Window>,
     /// Whether the region reaches the pool, but has had no memory for the bucket's lease.
-    pub is_crowded_out: bool,
+    pub lacks_lease_memory: bool,
 }
 
-impl Served {
+impl AloneBuckets {
     pub fn has_any(&self) -> bool {
         self.has_any.load(Ordering::Relaxed)
     }
@@ -39,13 +39,13 @@ impl Served {
         self.has_any() && lock(&self.buckets).contains_key(bucket)
     }
 
-    pub fn is_crowded_out(&self, bucket: &BucketId) -> bool {
-        self.has_any() && lock(&self.buckets).get(bucket).is_some_and(|entry| entry.is_crowded_out)
+    pub fn lacks_lease_memory(&self, bucket: &BucketId) -> bool {
+        self.has_any() && lock(&self.buckets).get(bucket).is_some_and(|entry| entry.lacks_lease_memory)
     }
 
-    pub fn insert(&self, bucket: BucketId, entry: Entry) {
+    pub fn insert(&self, bucket: BucketId, entry: AloneBucket) {
         let mut buckets = lock(&self.buckets);
-        if buckets.len() < SERVED_MAX {
+        if buckets.len() < BUCKETS_MAX {
             buckets.insert(bucket, entry);
             self.has_any.store(true, Ordering::Relaxed);
         }
@@ -57,7 +57,7 @@ impl Served {
         self.has_any.store(!buckets.is_empty(), Ordering::Relaxed);
     }
 
-    pub fn next_page(&self) -> Vec<(BucketId, Entry)> {
+    pub fn next_page(&self) -> Vec<(BucketId, AloneBucket)> {
         let (buckets, mut after) = (lock(&self.buckets), lock(&self.after));
         let rest = buckets.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
         let page: Vec<_> = rest.take(PAGE).map(|(bucket, entry)| (*bucket, *entry)).collect();
