@@ -103,8 +103,8 @@ async fn overdraw<S: Store>(
     order: &mut Order<'_>,
     deadline: Option<Instant>,
 ) -> Result<(), StoreError> {
-    let mut views = look::at_all(core, order);
-    look::again_if_stale(core, order, &mut views, deadline).await;
+    let mut views = look::views_of(core, order);
+    look::refresh_stale_views(core, order, &mut views, deadline).await;
     let Some(terms) = overshoot::terms(order, &views) else { return Ok(()) };
     take::quietly(core, store, order, Retake::On(terms)).await.map(drop)
 }
@@ -153,7 +153,7 @@ pub async fn report<'a, S: Store>(
     let mut order = Order { step: Some(OrderStep::of(step)), ..Order::of(charges) };
     of_any(core, store, &mut order).await?;
     if alone::has_debts(&order) {
-        let views = look::at_all(core, &order);
+        let views = look::views_of(core, &order);
         alone::allow_debts(core, &mut order, &views);
     }
     Ok(order)

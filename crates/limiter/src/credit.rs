@@ -183,7 +183,7 @@ async fn spent_if_used_up(core: &Core, quota: &Line<'_>) -> Option<Tokens> {
     // The store sees only this region's refunds. A replica learns of the others' by asking.
     core.pool().refresh(quota.policy.id, quota.bucket(), look::BUDGET_AGE_MAX).await;
     let presumed = quota.with_answer(StoreAnswer { fits: true, level, cap, ..StoreAnswer::default() });
-    (!can_pay(&presumed, &look::at(core, &presumed, at), unreachable_until)).then_some(cap - level)
+    (!can_pay(&presumed, &look::view_of(core, &presumed, at), unreachable_until)).then_some(cap - level)
 }
 
 /// Whether the quota has any tokens that are worth a wait.
@@ -215,7 +215,7 @@ pub async fn divide_by_reading(
         sources::divide(order, payers, whole + returned);
         return Ok(());
     }
-    let views = look_at(core, &mut reading).await;
+    let views = read_fresh_views(core, &mut reading).await;
     // The estimate that a settlement raises may have taken the last of the credit.
     let has_paid = !order.lines[payers.credit].is_idle();
     let has_credit = has_paid || left(&reading, &views, read.credit).is_positive();
@@ -255,7 +255,7 @@ pub async fn read_balances<'a>(
     payers: Payers,
 ) -> Result<(Order<'a>, Payers, Vec<View>), StoreError> {
     let (mut reading, read) = read_all(core, store, order, payers).await?;
-    let views = look_at(core, &mut reading).await;
+    let views = read_fresh_views(core, &mut reading).await;
     Ok((reading, read, views))
 }
 
@@ -289,9 +289,9 @@ async fn read_all<'a>(
     Ok((reading, Payers { first: 0, credit: payers.quotas().len() }))
 }
 
-async fn look_at(core: &Core, reading: &mut Order<'_>) -> Vec<View> {
-    let mut views = look::at_all(core, reading);
-    look::again_if_stale(core, reading, &mut views, None).await;
+async fn read_fresh_views(core: &Core, reading: &mut Order<'_>) -> Vec<View> {
+    let mut views = look::views_of(core, reading);
+    look::refresh_stale_views(core, reading, &mut views, None).await;
     if alone::has_debts(reading) {
         alone::allow_debts(core, reading, &views);
     }
@@ -328,7 +328,7 @@ pub async fn review(
     findings: &mut Findings,
     deadline: &mut Option<Instant>,
 ) -> bool {
-    let (mut has_news, mut has_rivals) = (false, false);
+    let (mut has_new_finding, mut has_rivals) = (false, false);
     for payers in order.with_credit() {
         if order.is_skipped() {
             repeat_division(order, payers);
@@ -346,31 +346,31 @@ pub async fn review(
                 }
                 Some(finding) if findings.of(order, payers) != Some(finding) => {
                     findings.of_plans.push((SizedPlan::of(order, payers), finding));
-                    has_news = true;
+                    has_new_finding = true;
                 }
                 // The same finding would lead to the same attempt, without end.
                 Some(_) | None => {}
             }
         }
     }
-    if !has_news && !has_rivals {
+    if !has_new_finding && !has_rivals {
         return false;
     }
     let has_waited = order.lines.iter().any(|line| line.waited != Waited::Not);
     if findings.until.is_none() {
         findings.spare_wait = (!has_waited).then_some(*deadline);
-    } else if let Some(deadline) = findings.spare_wait.take_if(|_| has_waited && has_news) {
+    } else if let Some(deadline) = findings.spare_wait.take_if(|_| has_waited && has_new_finding) {
         // The plan has used up the time, and credit may need a lease too.
         findings.until = Some(after_wait(order, deadline));
     }
     let until = findings.end_of_waits(order, *deadline);
-    if !has_news {
+    if !has_new_finding {
         if until <= Instant::now() + RIVALS_PAUSE {
             return false;
         }
         tokio::time::sleep(RIVALS_PAUSE).await;
     }
-    (findings.attempts, *deadline) = (findings.attempts + u32::from(has_news), Some(until));
+    (findings.attempts, *deadline) = (findings.attempts + u32::from(has_new_finding), Some(until));
     true
 }
 

@@ -337,7 +337,7 @@ impl<S: Store> Limiter<S> {
 
 /// Whether the store's first answer is final, and a cached view of the pool is enough for the verdict.
 fn is_plainly_admitted(core: &Core, order: &Order<'_>) -> bool {
-    order.outcome != OrderOutcome::Denied && !order.lines.iter().any(|line| look::needs_more(core, line))
+    order.outcome != OrderOutcome::Denied && !order.lines.iter().any(|line| look::needs_full_view(core, line))
 }
 
 /// Builds the verdict, and records it: for retries, in the backlog, in metrics and in the denial log.

@@ -27,7 +27,7 @@ const BUSY_WAIT_MAX: Micros = Micros::millis(20);
 
 /// The cheap view for a plainly admitted request, which uses a recent copy of the pool's level.
 pub fn cached_view(core: &Core, line: &Line<'_>, now: Micros) -> View {
-    let mut view = outline(core, line, now);
+    let mut view = base_view(core, line, now);
     if line.is_pooled() && line.stored().is_some() && !view.is_blocked {
         let copy = recent_copy(core, line, line.demand.as_deref());
         (view.level, view.with_lease) = (copy.map(|copy| copy.level), copy.and_then(|copy| copy.with_lease));
@@ -36,7 +36,7 @@ pub fn cached_view(core: &Core, line: &Line<'_>, now: Micros) -> View {
 }
 
 /// The part of a view that needs no lock.
-fn outline(core: &Core, line: &Line<'_>, now: Micros) -> View {
+fn base_view(core: &Core, line: &Line<'_>, now: Micros) -> View {
     let (pool, demand) = (core.pool(), line.demand.as_deref());
     View {
         is_blocked: line.is_pooled() && pool.is_blocked(demand),
@@ -62,7 +62,7 @@ fn with_usage(core: &Core, line: &Line<'_>, mut view: View) -> View {
 }
 
 /// Whether a [`cached_view`] will not do for a line that the store has admitted.
-pub fn needs_more(core: &Core, line: &Line<'_>) -> bool {
+pub fn needs_full_view(core: &Core, line: &Line<'_>) -> bool {
     // Callers read a balance with a check without a cost, and a prepaid one with any.
     let reads_balance = || {
         !line.whole_cost().is_positive()
@@ -72,7 +72,7 @@ pub fn needs_more(core: &Core, line: &Line<'_>) -> bool {
 }
 
 /// The full view of each line of the `order`.
-pub fn at_all(core: &Core, order: &Order<'_>) -> Vec<View> {
+pub fn views_of(core: &Core, order: &Order<'_>) -> Vec<View> {
     let one = |line: &Line<'_>| match order.is_store_down() {
         true => {
             let sliding = last_use::is_watched(&line.policy.policy).then(|| line.bucket());
@@ -83,20 +83,20 @@ pub fn at_all(core: &Core, order: &Order<'_>) -> Vec<View> {
                 ..View::default()
             }
         }
-        false => in_order(core, line, order),
+        false => view_in_order(core, line, order),
     };
     order.lines.iter().map(one).collect()
 }
 
-fn in_order(core: &Core, line: &Line<'_>, order: &Order<'_>) -> View {
-    View { is_stacked: order.lines.len() > 1, ..at(core, line, order.now) }
+fn view_in_order(core: &Core, line: &Line<'_>, order: &Order<'_>) -> View {
+    View { has_other_limits: order.lines.len() > 1, ..view_of(core, line, order.now) }
 }
 
 /// The full view of a line that the store has answered at time `now` of its clock.
-pub fn at(core: &Core, line: &Line<'_>, now: Micros) -> View {
+pub fn view_of(core: &Core, line: &Line<'_>, now: Micros) -> View {
     let (pool, faults, policy) = (core.pool(), core.faults(), &*line.policy);
     let time = line.window().and_then(|_| core.time().now());
-    let mut view = View { losses: losses(core, line, now), time, ..outline(core, line, now) };
+    let mut view = View { losses: losses(core, line, now), time, ..base_view(core, line, now) };
     if !line.is_pooled() {
         return with_usage(core, line, view);
     }
@@ -104,7 +104,7 @@ pub fn at(core: &Core, line: &Line<'_>, now: Micros) -> View {
     let demand = line.demand.clone().or_else(|| core.demand().get(id, &bucket));
     view.last_request = demand.as_ref().map(|demand| demand.last_request()).unwrap_or_default();
     if !is_behind_move(core, line) {
-        add_news(core, line, &mut view);
+        add_reach_reading(core, line, &mut view);
     }
     if let Some(demand) = demand {
         view.level.inspect(|level| demand.set_pool_copy(PoolCopy::of(*level, view.reach())));
@@ -114,15 +114,15 @@ pub fn at(core: &Core, line: &Line<'_>, now: Micros) -> View {
         (view.incoming, view.least_claim) = (demand.incoming(), demand.least_claim());
     }
     (view.lease_time, view.debt) = (pool.lease_latency(), pool.debts().get(&bucket, clock::now()));
-    (view.cut_off_for, view.lacks_refill) = (faults.cut_off_for(), faults.pool_lacks_refill(policy));
+    (view.cut_off_for, view.pool_lacks_refill) = (faults.cut_off_for(), faults.pool_lacks_refill(policy));
     (view.passes_refunds, view.split_share) = (!core.link().is_pool_stale(), split_share(core, line));
     with_usage(core, line, view)
 }
 
-fn add_news(core: &Core, line: &Line<'_>, view: &mut View) {
+fn add_reach_reading(core: &Core, line: &Line<'_>, view: &mut View) {
     let (pool, id, bucket) = (core.pool(), line.policy.id, line.bucket());
     // The pool may be ahead of the policies in force, and a denial must go by the pool.
-    view.news = pool.news(id, bucket, KnownCapacity::only(line.window()));
+    view.reach_reading = pool.reach_reading(id, bucket, KnownCapacity::only(line.window()));
     if let Some(remote) = pool.remote() {
         (view.level, view.prospect) = (remote.level(id, bucket), remote.prospect(&bucket));
     } else if let Some(reach) = view.reach() {
@@ -182,7 +182,12 @@ fn losses(core: &Core, line: &Line<'_>, now: Micros) -> BucketLosses {
 
 /// Looks again where waiting briefly brings what a view lacks: a member's pool that was busy, or a replica's
 /// news from its member.
-pub async fn again_if_stale(core: &Core, order: &Order<'_>, views: &mut [View], deadline: Option<Instant>) {
+pub async fn refresh_stale_views(
+    core: &Core,
+    order: &Order<'_>,
+    views: &mut [View],
+    deadline: Option<Instant>,
+) {
     let until = |most: Micros| Instant::now() + time_to_spare(most, deadline).to_duration();
     let plans = stale_plans(core, order, views);
     let is_in_stale_plan = |at: usize| plans.iter().any(|payers| payers.all().contains(&at));
@@ -194,14 +199,15 @@ pub async fn again_if_stale(core: &Core, order: &Order<'_>, views: &mut [View], 
     if order.is_answered() && !all.is_empty() {
         // If the member does not answer in time, the last reading serves.
         let _ = tokio::time::timeout_at(until(LEVEL_AGE_MAX), futures::future::join_all(all)).await;
-        views.clone_from_slice(&at_all(core, order));
+        views.clone_from_slice(&views_of(core, order));
     }
     let until = until(BUSY_WAIT_MAX);
     for (line, view) in order.lines.iter().zip(views).filter(|(line, _)| line.is_pooled()) {
-        let is_whole = |view: &View| view.news.is_some() && (view.prospect.is_some() || !line.slides());
+        let is_whole =
+            |view: &View| view.reach_reading.is_some() && (view.prospect.is_some() || !line.slides());
         while order.is_answered() && core.pool().is_local() && !is_whole(view) && Instant::now() < until {
             tokio::time::sleep(Micros::millis(1).to_duration()).await;
-            *view = in_order(core, line, order);
+            *view = view_in_order(core, line, order);
         }
     }
 }
@@ -226,10 +232,10 @@ fn is_stale(line: &Line<'_>, view: &View) -> bool {
         ChargeKind::Count(..) => got.level.is_positive().then(|| got.level + got.in_use - line.share().burst),
         _ => None,
     });
-    let is_current = |news: ReachReading| {
-        news.age <= LEVEL_AGE_MAX && leased.is_none_or(|leased| leased == news.reach.counted())
+    let is_current = |reading: ReachReading| {
+        reading.age <= LEVEL_AGE_MAX && leased.is_none_or(|leased| leased == reading.reach.counted())
     };
-    line.is_pooled() && view.is_replica && !view.news.is_some_and(is_current)
+    line.is_pooled() && view.is_replica && !view.reach_reading.is_some_and(is_current)
 }
 
 /// Reads the bucket's reach from the pool afresh. `None` if no fresh reading can be had soon.
@@ -237,12 +243,12 @@ pub async fn current_reach(core: &Core, policy: u32, bucket: BucketId) -> Option
     core.pool().refresh(policy, bucket, Micros::ZERO).await;
     let until = Instant::now() + BUSY_WAIT_MAX.to_duration();
     loop {
-        let news = core
+        let reading = core
             .pool()
-            .news(policy, bucket, KnownCapacity::default())
-            .filter(|news| news.age <= LEVEL_AGE_MAX);
-        if news.is_some() || !core.pool().is_local() || Instant::now() >= until {
-            return news.map(|news| news.reach);
+            .reach_reading(policy, bucket, KnownCapacity::default())
+            .filter(|reading| reading.age <= LEVEL_AGE_MAX);
+        if reading.is_some() || !core.pool().is_local() || Instant::now() >= until {
+            return reading.map(|reading| reading.reach);
         }
         tokio::time::sleep(Micros::millis(1).to_duration()).await;
     }
@@ -308,7 +314,7 @@ pub fn obtainable(core: &Core, line: &Line<'_>) -> Tokens {
 /// Where one region serves: how much of a token bucket's refund the pool has room for. `now` is the time of
 /// the store's answer, on its clock.
 pub fn room_in_sole_pool(core: &Core, line: &Line<'_>, now: Micros) -> Option<Tokens> {
-    let with_lease = line.policy.is_sole.then(|| at(core, line, now).with_lease)?;
+    let with_lease = line.policy.is_sole.then(|| view_of(core, line, now).with_lease)?;
     Some(with_lease.map_or(Tokens::ZERO, |tokens| (line.policy.pool_capacity - tokens).or_zero()))
 }
 

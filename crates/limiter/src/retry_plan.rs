@@ -124,7 +124,7 @@ impl<'c> RetryPlan<'c> {
     ) -> NextAttempt<'c> {
         self.views.clear();
         if !std::mem::take(&mut self.has_overdrawn) && overshoot::applies(order) {
-            self.look_patiently(order).await;
+            self.read_fresh_views(order).await;
             if let Some(terms) = overshoot::terms(order, &self.views) {
                 self.has_overdrawn = true;
                 return NextAttempt::Take(Retake::On(terms));
@@ -162,22 +162,22 @@ impl<'c> RetryPlan<'c> {
                 Retake::On(terms)
             }
             Remedy::DebtAlone if alone::has_debts(order) => {
-                self.look_patiently(order).await;
+                self.read_fresh_views(order).await;
                 alone::allow_debts(core, order, &self.views).then_some(Retake::Same)?
             }
             Remedy::Recover | Remedy::RecoverLate if is_denied && recovery::applies(core, store, order) => {
                 let is_late = remedy == Remedy::RecoverLate;
                 if is_late {
                     // Wait for a reading of the pool, which would seem full without one.
-                    self.look_patiently(order).await;
+                    self.read_fresh_views(order).await;
                 }
-                self.look(order);
+                self.read_views(order);
                 let retake = recovery::terms(core, order, &self.views, is_late, &mut self.set_aside)?;
                 self.remedies.extend(matches!(retake, Retake::On(_)).then_some(remedy));
                 retake
             }
             Remedy::Wait if order.outcome != OrderOutcome::Admitted => {
-                self.look(order);
+                self.read_views(order);
                 self.wait = Wait::begin(core, order, &self.views, deadline);
                 self.has_waited |= self.wait.is_some();
                 return None;
@@ -189,7 +189,7 @@ impl<'c> RetryPlan<'c> {
                 Retake::On(terms)
             }
             Remedy::GoAloneWithoutMemory if is_denied && core.faults().lacks_memory() => {
-                let without_lease_memory = alone::without_lease_memory(core, order, self.look(order));
+                let without_lease_memory = alone::without_lease_memory(core, order, self.read_views(order));
                 without_lease_memory.contains(&true).then_some(())?;
                 let terms = alone::terms(core, store, order, &without_lease_memory).await.ok()?;
                 self.remedies.push(Remedy::DebtAlone);
@@ -197,18 +197,18 @@ impl<'c> RetryPlan<'c> {
             }
             Remedy::Restart if is_denied => return self.restart_until.map(NextAttempt::Restart),
             Remedy::Waive if is_denied && gateway::applies(order) && !has_refusal(order) => {
-                let terms = gateway::terms(order, self.look(order))?;
+                let terms = gateway::terms(order, self.read_views(order))?;
                 let has_time = order.lines.iter().all(|line| line.waited != Waited::TooBriefly);
                 self.remedies.extend([Remedy::Waive].into_iter().chain(has_time.then_some(Remedy::Wait)));
                 Retake::On(terms)
             }
             Remedy::Shadow if shadow::applies(order) => {
-                self.look_patiently(order).await;
+                self.read_fresh_views(order).await;
                 let terms = shadow::terms(core, order, &self.views, deadline);
                 apart(order, terms)?
             }
             Remedy::Bill if shadow::applies(order) => {
-                let terms = shadow::billing(order, self.look(order));
+                let terms = shadow::billing(order, self.read_views(order));
                 apart(order, terms)?
             }
             _ => return None,
@@ -219,7 +219,7 @@ impl<'c> RetryPlan<'c> {
     /// Answers the order, or restarts it if a limit has changed. Call this once no remedy is left.
     async fn conclude(&mut self, order: &Order<'_>) -> NextAttempt<'c> {
         let (core, deadline) = (self.core, self.deadline);
-        self.look_patiently(order).await;
+        self.read_fresh_views(order).await;
         if restart::is_due_after_change((core, self.active), (order, &self.views), deadline).await {
             return NextAttempt::Restart(restart::time_after_change(order, self.has_waited, deadline));
         }
@@ -227,16 +227,16 @@ impl<'c> RetryPlan<'c> {
         NextAttempt::Answer(std::mem::take(&mut self.views))
     }
 
-    fn look(&mut self, order: &Order<'_>) -> &[View] {
+    fn read_views(&mut self, order: &Order<'_>) -> &[View] {
         if self.views.is_empty() {
-            self.views = look::at_all(self.core, order);
+            self.views = look::views_of(self.core, order);
         }
         &self.views
     }
 
-    async fn look_patiently(&mut self, order: &Order<'_>) {
-        self.look(order);
-        look::again_if_stale(self.core, order, &mut self.views, self.deadline).await;
+    async fn read_fresh_views(&mut self, order: &Order<'_>) {
+        self.read_views(order);
+        look::refresh_stale_views(self.core, order, &mut self.views, self.deadline).await;
     }
 }
 

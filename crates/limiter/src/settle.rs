@@ -89,9 +89,9 @@ pub async fn settle<S: Store>(
         core.estimates().add(receipt.estimates.iter().map(|of| (of.name, -of.cost)), age);
     }
     let mut views = Vec::new();
-    if order.lines.iter().any(|line| look::needs_more(core, line)) {
-        views = look::at_all(core, &order);
-        look::again_if_stale(core, &order, &mut views, None).await;
+    if order.lines.iter().any(|line| look::needs_full_view(core, line)) {
+        views = look::views_of(core, &order);
+        look::refresh_stale_views(core, &order, &mut views, None).await;
         if alone::has_debts(&order) {
             alone::allow_debts(core, &mut order, &views);
         }

@@ -46,12 +46,12 @@ fn connected(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: IdleBucket
     let outside = || reach.map_or_else(|| view.level_or_guess(line), in_pool);
     let sure = view.outside_sole_store(line).unwrap_or_else(outside) + stored.overflow;
     let funds = Funds { here, sure, ..with_level(line, here + sure) };
-    if line.passes() && view.news.is_none() {
+    if line.passes() && view.reach_reading.is_none() {
         return funds;
     }
     let claimed = reach.map(|reach| reach.claiming(view.least_claim));
     let maybe = claimed.map_or(view.incoming, |reach| reach.beyond(leased, view.last_request) - sure);
-    let stranded = match view.lacks_refill {
+    let stranded = match view.pool_lacks_refill {
         true => line.size() - (stored.cap - stored.level) - (here + sure + maybe),
         false => Tokens::ZERO,
     };
@@ -95,7 +95,7 @@ fn growth(line: &Line<'_>, view: &View, own: IdleBucket, level: Tokens) -> Growt
     let uneven = Some(until_even(line, view, own, level)).filter(|time| time.is_positive());
     let after = rate_of(refill).and(kept_refill(line, own).map(rate_of)).and(uneven.map(Growth::After));
     let turn = |ReachReading { reach, age, .. }| Some(reach.turn()?.after(age));
-    let Some(turn) = view.news.and_then(turn) else { return after };
+    let Some(turn) = view.reach_reading.and_then(turn) else { return after };
     let overdraft = policy.share.overdraft;
     Growth::Turns(Box::new(Turns {
         turn,
@@ -172,7 +172,7 @@ fn in_remote_debt(line: &Line<'_>, view: &View, own: IdleBucket, debt: Uncovered
 pub fn known_use(line: &Line<'_>, own: &StoreAnswer, view: &View, lasted: Micros) -> Tokens {
     let (policy, whole) = (&*line.policy, line.policy.whole_shape());
     let after = |used: Tokens, time: Micros| (used - whole.rate().during(time)).or_zero();
-    let ReachReading { reach, age, .. } = view.news.unwrap_or_default();
+    let ReachReading { reach, age, .. } = view.reach_reading.unwrap_or_default();
     let (mut outside, mut here, mut most) = (reach.used(), Tokens::ZERO, whole.cap);
     let has_lease = lasted < LIVENESS_MIN;
     if has_lease || policy.is_slow() {

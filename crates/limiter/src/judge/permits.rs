@@ -17,7 +17,7 @@ pub fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -
     let by_release = if is_held_up { reach.out_of_reach_for().max(RETRY_HINT) } else { RETRY_HINT };
     // The store knows only when its own permits expire.
     let is_held_elsewhere =
-        view.news.is_some() && !view.is_blocked && in_pool + reach.counted() < policy.pool_capacity;
+        view.reach_reading.is_some() && !view.is_blocked && in_pool + reach.counted() < policy.pool_capacity;
     let funds = Funds {
         here: stored.level,
         withheld: lost_here + unsettled + reach.out_of_reach(),
@@ -34,14 +34,14 @@ pub fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -
     }
     let held = reach.counted() + policy.share.burst - lost_here - line.owed;
     // A shadow has permits in use that no lease covers, of which the store's level tells nothing.
-    let is_owing = policy.policy.shadow && view.news.is_some() && stored.in_use > held;
+    let is_owing = policy.policy.shadow && view.reach_reading.is_some() && stored.in_use > held;
     let here = if is_owing { held - stored.in_use } else { stored.level };
     if let Some(outside) = view.outside_sole_store(line) {
         return Funds { here, sure: outside + stored.level - here, lease: Some(view.lease(line)), ..funds };
     }
     // The pool counts a lease before the store has it, and the store's answer may be older than a return.
     let moving = (held - here - stored.in_use).max(-here.or_zero());
-    let sure = if view.news.is_some() { (in_pool + moving).or_zero() } else { in_pool };
+    let sure = if view.reach_reading.is_some() { (in_pool + moving).or_zero() } else { in_pool };
     let maybe = (view.incoming - moving.or_zero()).or_zero() + (reach.level_at_most() - in_pool).or_zero();
     let is_spoken_for = line.was_refused() && !reach.spare().is_positive();
     let lease = ExpectedLease { is_spoken_for, ..view.lease(line) };

@@ -82,7 +82,7 @@ fn pooled(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: Funds) -> Fun
         _ => {
             let sure = sure(line, view, allotted);
             let outside = known_outside(line, view, allotted).unwrap_or_else(|| unused(line, view, allotted));
-            let is_guessed = view.news.is_none() && view.allottable.is_none();
+            let is_guessed = view.reach_reading.is_none() && view.allottable.is_none();
             let lease =
                 Some(ExpectedLease { is_spoken_for: line.was_refused() && is_guessed, ..view.lease(line) });
             let maybe = (outside - sure).or_zero();

@@ -10,7 +10,7 @@ use quorate_quota::policy::Fraction;
 
 /// The oldest reading of the pool that may deny a request without a wait. Resets and refunds elsewhere go
 /// unseen meanwhile.
-const NEWS_AGE_MAX: Micros = Micros::millis(250);
+const READING_AGE_MAX: Micros = Micros::millis(250);
 /// The time that a region takes to report what its callers have left unspent, on top of two lease requests.
 const REPORT_DELAY: Micros = Micros::millis(200);
 
@@ -37,9 +37,9 @@ pub struct View {
 
     /// The last reading of the tokens that the region could get, with its age. `None` while a member's pool
     /// is busy or lacks the limit, or if a replica has not heard of the bucket.
-    pub news: Option<ReachReading>,
+    pub reach_reading: Option<ReachReading>,
     /// The request meets other limits too, as the tenant's requests in other regions then probably do.
-    pub is_stacked: bool,
+    pub has_other_limits: bool,
     /// For a pooled sliding limit: the pool's forecast of when slots free, and the age of that forecast.
     pub prospect: Option<(SlotProspect, Micros)>,
     /// The largest allotment of a quota that the region could have, as the lease loop last read it.
@@ -60,7 +60,7 @@ pub struct View {
     /// For how long the region has been cut off.
     pub cut_off_for: Micros,
     /// An outage is over, but a token bucket's pool has yet to make up for it.
-    pub lacks_refill: bool,
+    pub pool_lacks_refill: bool,
     /// A refund that overflows a token bucket would reach the pool.
     pub passes_refunds: bool,
     /// For a pooled quota that has changed to `split`: the region's share of the next window.
@@ -113,8 +113,9 @@ impl View {
         let level = self.level.or(self.old_level).unwrap_or(line.policy.pool_capacity);
         // A copy may be older than the region's lease. A quota's allotments can exceed its pool, by
         // corrections.
-        let leased =
-            line.stored().filter(|_| line.has_bucket() && line.window().is_none() && self.news.is_none());
+        let leased = line
+            .stored()
+            .filter(|_| line.has_bucket() && line.window().is_none() && self.reach_reading.is_none());
         leased.map_or(level, |stored| {
             level.min((line.policy.pool_capacity + line.shape().cap - stored.cap).or_zero())
         })
@@ -128,7 +129,7 @@ impl View {
         let (pool, reserve) = (line.policy.pool_capacity, line.share().cap());
         // A token bucket's lease takes all empty burst along, and a replica's copy may be older than that.
         let is_outdated = self.is_replica
-            && self.news.is_none()
+            && self.reach_reading.is_none()
             && line.kind == ChargeKind::TokenBucket
             && stored.cap > reserve;
         let with_lease = self.with_lease.filter(|_| !is_outdated).unwrap_or(pool);
@@ -151,7 +152,7 @@ impl View {
 
     /// The last reach that is known.
     pub fn reach(&self) -> Option<Reach> {
-        self.news.map(|news| news.reach)
+        self.reach_reading.map(|reading| reading.reach)
     }
 
     /// The last reach, unless it is so old that a guess is better.
@@ -173,7 +174,7 @@ impl View {
             time: self.lease_time,
             from_others: self.reach().map_or(Tokens::ZERO, |reach| reach.spare()),
             contested: self.contested(line),
-            is_spoken_for: line.was_refused() && (is_contested || self.news.is_none()),
+            is_spoken_for: line.was_refused() && (is_contested || self.reach_reading.is_none()),
         }
     }
 
@@ -181,18 +182,18 @@ impl View {
     /// a claim, so what is in doubt after a wait is still being waited for there. A request that has got its
     /// tokens spends them, unless another limit denies it or it could not wait.
     fn contested(&self, line: &Line<'_>) -> Tokens {
-        let ReachReading { reach, age, .. } = self.news.unwrap_or_default();
+        let ReachReading { reach, age, .. } = self.reach_reading.unwrap_or_default();
         let Details { contested, contested_since, .. } = reach.details();
         let waits = line.policy.wait() > self.lease_time;
         let has_waited = line.slides() && line.waited != Waited::Not && waits;
-        let may_be_left = line.slides() || self.is_stacked || !waits;
+        let may_be_left = line.slides() || self.has_other_limits || !waits;
         let is_recent = contested_since + age <= self.lease_time + self.lease_time + REPORT_DELAY;
         if has_waited || is_recent && may_be_left { contested } else { Tokens::ZERO }
     }
 
     /// The most that waiting may bring a store that has `leased` this much capacity. In doubt, anything.
-    pub fn at_best(&self, leased: Tokens) -> Tokens {
-        match self.news.filter(|news| news.age < NEWS_AGE_MAX) {
+    pub fn most_from_waiting(&self, leased: Tokens) -> Tokens {
+        match self.reach_reading.filter(|reading| reading.age < READING_AGE_MAX) {
             Some(ReachReading { is_in_vain: true, reach, .. }) => {
                 reach.moving(leased, self.last_request).or_zero()
             }

@@ -107,14 +107,14 @@ impl PoolView {
     }
 
     /// The last known reach of a bucket, with its age: from the local pool, or on a replica from its member.
-    pub(crate) fn news(
+    pub(crate) fn reach_reading(
         &self,
         policy: u32,
         bucket: BucketId,
         known: KnownCapacity<'_>,
     ) -> Option<ReachReading> {
         match self.remote() {
-            Some(pool) => pool.news(&bucket),
+            Some(pool) => pool.reach_reading(&bucket),
             None => {
                 Some(ReachReading { reach: self.reach(policy, bucket, known)?, ..ReachReading::default() })
             }
@@ -186,9 +186,10 @@ impl PoolView {
                 })??;
                 PoolCopy::of(reach.level(), Some(reach))
             }
-            PoolSource::Member(pool) => {
-                PoolCopy::of(pool.level(policy.id, bucket)?, pool.news(&bucket).map(|news| news.reach))
-            }
+            PoolSource::Member(pool) => PoolCopy::of(
+                pool.level(policy.id, bucket)?,
+                pool.reach_reading(&bucket).map(|reading| reading.reach),
+            ),
             PoolSource::Absent => return None,
         };
         if let Some(demand) = demand {

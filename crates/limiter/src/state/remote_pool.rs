@@ -155,7 +155,7 @@ impl RemotePool {
     }
 
     /// The last reach that the member has sent.
-    pub(crate) fn news(&self, bucket: &BucketId) -> Option<ReachReading> {
+    pub(crate) fn reach_reading(&self, bucket: &BucketId) -> Option<ReachReading> {
         let cached = *lock(&self.state).levels.get(bucket)?;
         Some(ReachReading {
             reach: cached.reach?,

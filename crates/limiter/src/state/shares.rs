@@ -85,7 +85,7 @@ impl SharedBuckets {
         if unranked.len() < ENTRIES_MAX {
             unranked.push_back((clock::now() + bucket::SUMMARY_FOR, Arc::downgrade(shared)));
         } else {
-            shared.forget_news();
+            shared.clear_unranked();
         }
     }
 

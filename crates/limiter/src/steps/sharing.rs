@@ -118,8 +118,9 @@ fn surroundings(
     }
     // Asking for the level keeps a replica's reading of the pool fresh.
     let is_known = pool.remote().is_none_or(|remote| remote.level(policy.id, line.bucket()).is_some());
-    let news = is_known.then(|| pool.news(policy.id, line.bucket(), KnownCapacity::default())).flatten();
-    let read = news.map(|news| (news.reach.counted(), news.reach.details().unleased));
+    let reading =
+        is_known.then(|| pool.reach_reading(policy.id, line.bucket(), KnownCapacity::default())).flatten();
+    let read = reading.map(|reading| (reading.reach.counted(), reading.reach.details().unleased));
     let untouched = (Tokens::ZERO, Unleased { burst: policy.pool_capacity, tokens: policy.pool_capacity });
     let (leased, unleased) = fair_share.bucket.surroundings(read).pool.unwrap_or(untouched);
     let in_pool = Overdraw { tokens: unleased.tokens, beside_cap: policy.shape.cap + leased };

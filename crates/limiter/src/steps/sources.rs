@@ -236,12 +236,13 @@ pub fn note_debts(core: &Core, order: &Order<'_>) {
 /// debt.
 pub fn charged_plan(core: &Core, order: &Order<'_>, payers: Payers) -> Option<ChargedPlan> {
     let found = |line: &Line<'_>| {
-        let news = || core.pool().news(line.policy.id, line.bucket(), KnownCapacity::only(line.window()));
-        let news = (line.is_limited() && !line.is_credit()).then(news).flatten();
+        let reading =
+            || core.pool().reach_reading(line.policy.id, line.bucket(), KnownCapacity::only(line.window()));
+        let reading = (line.is_limited() && !line.is_credit()).then(reading).flatten();
         Some(DebtPayer {
             matched: MatchedCharge { bucket: line.name, cost: Tokens::ZERO, ..line.matched },
             found: paid_for(line)?,
-            corrected: news.map_or(Tokens::ZERO, |news| news.reach.details().corrected),
+            corrected: reading.map_or(Tokens::ZERO, |reading| reading.reach.details().corrected),
             scale: line.scale(),
             label: line.counter.as_ref().map(|counter| counter.label.to_vec()).unwrap_or_default(),
         })

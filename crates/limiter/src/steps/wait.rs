@@ -251,7 +251,7 @@ impl<'c> Wait<'c> {
 fn is_member_silent(core: &Core, line: &Line<'_>) -> bool {
     let Some(pool) = core.pool().remote() else { return false };
     let age = if line.policy.is_sole {
-        pool.news(&line.bucket()).map(|news| news.age)
+        pool.reach_reading(&line.bucket()).map(|reading| reading.age)
     } else {
         pool.since_last_answer()
     };
@@ -286,7 +286,7 @@ fn is_worth_a_wait(line: &Line<'_>, view: &View) -> bool {
     // Holders may release permits at any time. A sole region's funds hold wherever its tokens are.
     line.is_permits()
         || view.outside_sole_store(line).is_some() && funds.lease_covers(line.cost_to_take())
-        || lacks <= view.at_best(stored.cap - line.shape().cap)
+        || lacks <= view.most_from_waiting(stored.cap - line.shape().cap)
 }
 
 /// How long the policy lets a line wait.

@@ -107,7 +107,7 @@ async fn known_use<S: Store>(
     look::current_reach(core, line.policy.id, line.bucket()).await;
     let (own, now) = pooled.read().await?;
     let own = StoreAnswer { level: own.level, cap: own.cap, ..StoreAnswer::default() };
-    Ok(judge::bucket::known_use(line, &own, &look::at(core, line, now), lasted))
+    Ok(judge::bucket::known_use(line, &own, &look::view_of(core, line, now), lasted))
 }
 
 /// Charges the region's bucket until it has, with the pool, no more than the local bucket.

@@ -42,7 +42,7 @@ struct State {
     /// On a replica: the counts for its next report.
     unreported: BTreeMap<Sharer, Counts>,
     /// A request has come since the tenants were last ranked.
-    has_news: bool,
+    is_unranked: bool,
     /// On a member: its last summary, and when it was made.
     summary: Option<(Arc<[DemandMixPart]>, Arc<Totals>, Micros)>,
 }
@@ -67,7 +67,7 @@ pub struct ShareReport {
 
 impl SharedBucket {
     pub(super) fn new((policy, bucket): (u32, BucketId), limit: TokenBucket, room: Arc<SharingRoom>) -> Self {
-        let (surroundings, usual_cost, classes, kept_back, unreported, has_news, summary) =
+        let (surroundings, usual_cost, classes, kept_back, unreported, is_unranked, summary) =
             Default::default();
         let (tenants, used_at) = (TenantTable::new(Sharing::half_life(limit)), clock::now());
         let state = State {
@@ -78,7 +78,7 @@ impl SharedBucket {
             classes,
             kept_back,
             unreported,
-            has_news,
+            is_unranked,
             summary,
         };
         room.replace(0, 1);
@@ -136,20 +136,20 @@ impl SharedBucket {
             {
                 state.unreported.entry(sharer).or_default().add(counts);
             }
-            !std::mem::replace(&mut state.has_news, true)
+            !std::mem::replace(&mut state.is_unranked, true)
         })
     }
 
     /// On a member: ranks the tenants anew, so that its own requests go by what their tenants ask for
     /// everywhere. `daemons` is the number of daemons in the region.
     pub(super) fn rank(&self, daemons: usize) {
-        self.forget_news();
+        self.clear_unranked();
         self.totals(daemons);
     }
 
-    /// Clears `has_news`, so that the next request counts as the first since a ranking.
-    pub(super) fn forget_news(&self) {
-        lock(&self.state).has_news = false;
+    /// Clears `is_unranked`, so that the next request counts as the first since a ranking.
+    pub(super) fn clear_unranked(&self) {
+        lock(&self.state).is_unranked = false;
     }
 
     /// The last cost above zero, as a guess of what a request without a cost will later report.
