@@ -400,10 +400,10 @@ fn find(denied @ (order, views): Denied<'_, '_>, payers: Payers, findings: &Find
         return order.lines[payers.credit].whole_cost().is_positive().then_some(PlanFinding::NoCredit);
     }
     // A quota that a lease would have served has not waited for it, if another limit denies.
-    let excuses = judge::excuses(order, views);
+    let excused_lines = judge::excused_lines(order, views);
     let each = payers
         .quotas()
-        .filter(|at| excuses.get(*at) != Some(&true))
+        .filter(|at| excused_lines.get(*at) != Some(&true))
         .filter_map(|at| find_of_quota(denied, (payers, at), findings));
     each.reduce(|a, b| match (a, b) {
         (PlanFinding::Left(a), PlanFinding::Left(b)) => PlanFinding::Left(a.min(b)),

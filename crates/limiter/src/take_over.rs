@@ -99,9 +99,11 @@ async fn move_debt(core: &Core, store: &impl Store, debt: &PlanDebt) -> Tokens {
         return debt.tokens();
     };
     let lacks = payers.quotas().map(|at| lack_of(core, (&reading, &views), at, (debt, has_ended)));
-    let QuotaDebt { sure, most } = lacks
-        .fold(QuotaDebt::default(), |a, b| QuotaDebt { sure: a.sure.max(b.sure), most: a.most.max(b.most) });
-    let moved = sure.min(credit::left(&reading, &views, payers.credit));
+    let QuotaDebt { at_least, at_most } = lacks.fold(QuotaDebt::default(), |a, b| QuotaDebt {
+        at_least: a.at_least.max(b.at_least),
+        at_most: a.at_most.max(b.at_most),
+    });
+    let moved = at_least.min(credit::left(&reading, &views, payers.credit));
     if moved.is_positive() {
         let step = own_step(core, &order.lines[payers.credit]);
         order.step = Some(OrderStep::of(step));
@@ -110,7 +112,7 @@ async fn move_debt(core: &Core, store: &impl Store, debt: &PlanDebt) -> Tokens {
         charges.iter_mut().for_each(usage::label_anew);
         report_or_defer(core, store, charges, step).await;
     }
-    most - sure
+    at_most - at_least
 }
 
 /// Whether a row of the `debt` may be final before it hears of a move at cluster time `now`. Credit would
@@ -124,10 +126,10 @@ fn may_be_final(core: &Core, debt: &PlanDebt, now: Micros) -> bool {
 /// A quota's part of a debt.
 #[derive(Clone, Copy, Default)]
 struct QuotaDebt {
-    sure: Tokens,
+    at_least: Tokens,
     /// The most that the debt can be, including what depends on a lease, a settlement, or usage that the log
     /// lacks.
-    most: Tokens,
+    at_most: Tokens,
 }
 
 /// What the quota `at` lacks of a `debt`, by a `reading` of its plan. One of the plan's windows `has_ended`.
@@ -157,8 +159,8 @@ fn lack_of(
     let unsettled = logged
         .filter(|_| has_ended || debt.is_deferred)
         .map_or(0, |logged| used.map_or(0, |used| used.saturating_sub(logged.settled)).max(logged.held));
-    let sure = (lacking - scale.tokens(unsettled)).min(tokens).or_zero();
-    QuotaDebt { sure, most: (lacking.or_zero() + open).min(tokens) }
+    let at_least = (lacking - scale.tokens(unsettled)).min(tokens).or_zero();
+    QuotaDebt { at_least, at_most: (lacking.or_zero() + open).min(tokens) }
 }
 
 /// The plan and its credit without a cost, in the `debt`'s windows. `None` if they are no longer one plan.

@@ -19,9 +19,10 @@ pub fn applies(order: &Order<'_>) -> bool {
 
 /// Waives the limits that do not fit. If none fits, those that may get a lease stay enforced.
 pub fn terms(order: &Order<'_>, views: &[View]) -> Option<Vec<TakeTerms>> {
-    let excuses = judge::excuses(order, views);
+    let excused_lines = judge::excused_lines(order, views);
     let waivable = || order.lines.iter().enumerate().filter(|(_, line)| is_waivable(line));
-    let lacks = |&(index, line): &(usize, &Line<'_>)| line.denies() && excuses.get(index) != Some(&true);
+    let lacks =
+        |&(index, line): &(usize, &Line<'_>)| line.denies() && excused_lines.get(index) != Some(&true);
     let has_other = !waivable().all(|line| lacks(&line));
     let waived: Vec<_> = waivable().filter(lacks).filter(|(_, line)| has_other || !line.may_wait()).collect();
     if waived.is_empty() || waived.len() == waivable().count() {

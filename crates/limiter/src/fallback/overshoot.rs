@@ -34,7 +34,7 @@ pub fn source(line: &Line<'_>, view: &View) -> Option<TokenSource> {
     let stored = line.stored().filter(|_| is_within_overdraft(line))?;
     let funds = judge::funds_of(line, view);
     // Tokens that a flooded region leaves to others would not come to repay it.
-    let is_leaving = line.kind == ChargeKind::TokenBucket && funds.maybe < Tokens::ZERO;
+    let is_leaving = line.kind == ChargeKind::TokenBucket && funds.maybe_leasable < Tokens::ZERO;
     let most = if is_leaving { funds.in_reach() } else { Tokens::MAX };
     let left = funds.known_left().min(most);
     let tokens = left - (stored.level - line.overdraft() - line.kept_in_store());

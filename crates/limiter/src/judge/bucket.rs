@@ -17,7 +17,7 @@ pub(super) fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Funds
         None if view.is_blocked => blocked(line, stored, view, own),
         None => connected(line, stored, view, own),
     };
-    let most = policy.settled_cap().max(line.max_level()).max(stored.cap);
+    let largest_cost = policy.settled_cap().max(line.max_level()).max(stored.cap);
     // A lost lease may have held everything, unless the pool knows of none. That of a slow bucket is small.
     let knows_none = |reach: Reach| {
         reach.out_of_reach() == Tokens::ZERO && reach.counted() <= stored.cap - policy.shape.cap
@@ -27,8 +27,9 @@ pub(super) fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Funds
         if is_small { view.losses.of_reserve } else { view.losses.of_whole.max(view.losses.of_reserve) };
     let withheld = lost.max(BucketLosses::with_missed_refill(line, view.losses.of_every_bucket(line)));
     // Only the end of a change makes room for a larger cost.
-    let unsettled = if line.cost_to_judge() > line.max_level().max(stored.cap) { most } else { Tokens::ZERO };
-    Funds { most, withheld: withheld.max(unsettled), ..funds }
+    let unsettled =
+        if line.cost_to_judge() > line.max_level().max(stored.cap) { largest_cost } else { Tokens::ZERO };
+    Funds { largest_cost, withheld: withheld.max(unsettled), ..funds }
 }
 
 /// Funds with only the reset time and the time until full, for a tenant whose whole limit is at this `level`.
@@ -44,15 +45,16 @@ fn connected(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: IdleBucket
     let in_pool = |reach: Reach| reach.balance() + reach.moving(leased, view.last_request);
     // The overflow of a refund is on its way to the pool.
     let outside = || reach.map_or_else(|| view.level_or_guess(line), in_pool);
-    let sure = view.outside_sole_store(line).unwrap_or_else(outside) + stored.overflow;
-    let funds = Funds { here, sure, ..with_level(line, here + sure) };
+    let leasable = view.outside_sole_store(line).unwrap_or_else(outside) + stored.overflow;
+    let funds = Funds { here, leasable, ..with_level(line, here + leasable) };
     if line.passes() && view.reach_reading.is_none() {
         return funds;
     }
     let claimed = reach.map(|reach| reach.claiming(view.least_claim));
-    let maybe = claimed.map_or(view.incoming, |reach| reach.beyond(leased, view.last_request) - sure);
+    let maybe_leasable =
+        claimed.map_or(view.incoming, |reach| reach.beyond(leased, view.last_request) - leasable);
     let stranded = match view.pool_lacks_refill {
-        true => line.size() - (stored.cap - stored.level) - (here + sure + maybe),
+        true => line.size() - (stored.cap - stored.level) - (here + leasable + maybe_leasable),
         false => Tokens::ZERO,
     };
     // An idle lease goes back, and then only the reserve refills the store.
@@ -60,15 +62,16 @@ fn connected(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: IdleBucket
         leased.is_positive() && own.time_for(line.cost_to_judge() + line.kept_in_store()) > Some(UNEVEN_FOR);
     let reserve = IdleBucket { rate: line.policy.shape.rate(), cap: line.policy.shape.cap, ..own };
     // A flooded region that leaves other regions their tokens does not overdraw in place of their reserves.
-    let unseen = if maybe < Tokens::ZERO { Tokens::ZERO } else { view.unseen_reserves(line) };
+    let unseen_reserves =
+        if maybe_leasable < Tokens::ZERO { Tokens::ZERO } else { view.unseen_elsewhere(line) };
     Funds {
-        maybe,
+        maybe_leasable,
         stranded: stranded.max(reach.map_or(Tokens::ZERO, |reach| reach.out_of_reach())),
-        unseen,
-        overdraft: unseen.min(line.overdraft()),
+        unseen_reserves,
+        overdraft: unseen_reserves.min(line.overdraft()),
         lease: Some(view.lease(line)),
         own_growth: Growth::Rate(if may_shrink { reserve } else { own }, Micros::ZERO),
-        growth: growth(line, view, own, here + sure + maybe.or_zero()),
+        growth: growth(line, view, own, here + leasable + maybe_leasable.or_zero()),
         ..funds
     }
 }
@@ -163,8 +166,9 @@ fn in_remote_debt(line: &Line<'_>, view: &View, own: IdleBucket, debt: Uncovered
     let pool_rate = line.policy.pool_rate();
     let rate = if needs_pool && pool_rate.is_positive() { pool_rate } else { pool_rate.max(debt.rate) };
     let refill = IdleBucket { level: own.level - owed, rate, cap: Tokens::MAX };
-    let (growth, sure) = (Growth::Rate(refill, view.lease_time.mul_div(4, 1)), -debt.tokens.max(all_debts));
-    Funds { here: own.level, sure, growth, ..with_level(line, own.level + sure) }
+    let (growth, leasable) =
+        (Growth::Rate(refill, view.lease_time.mul_div(4, 1)), -debt.tokens.max(all_debts));
+    Funds { here: own.level, leasable, growth, ..with_level(line, own.level + leasable) }
 }
 
 /// How many tokens of the whole limit are used up, as far as a region knows that has been cut off for the

@@ -19,29 +19,30 @@ pub(super) fn retry_in_fault(by_itself: Option<Micros>) -> Micros {
 /// The tokens of one bucket, divided by how surely a request can get them. The amounts from `here` to
 /// `withheld` add up. Some depend on the cost.
 ///
-/// `sure` and `maybe` are apart because `remaining` must not overstate, and a guess must not deny.
+/// `leasable` and `maybe_leasable` are apart because `remaining` must not overstate, and a guess must not
+/// deny.
 #[derive(Clone, Debug, Default)]
 pub struct Funds {
     /// Tokens in the region's store, without its overdraft. Negative in debt.
     pub here: Tokens,
     /// Tokens that a lease certainly brings. Negative if other regions owe more than the pool has.
-    pub sure: Tokens,
-    /// Tokens that are on their way, or that others may return. Negative if the region leaves some of `sure`
-    /// to them.
-    pub maybe: Tokens,
+    pub leasable: Tokens,
+    /// Tokens that are on their way, or that others may return. Negative if the region leaves some of
+    /// `leasable` to them.
+    pub maybe_leasable: Tokens,
     /// Tokens that are the tenant's, but out of the region's reach. Never negative.
     pub stranded: Tokens,
     /// Tokens that count as spent, although the tenant may not have spent them. Never negative.
     pub withheld: Tokens,
-    /// Tokens in reach that the request must leave to others. They are not included in `here`, `sure` or the
-    /// other amounts.
+    /// Tokens in reach that the request must leave to others. They are not included in `here`, `leasable` or
+    /// the other amounts.
     pub kept_back: Tokens,
-    /// Other regions' reserves that nothing shows to be spent. Those of a quota are also in `maybe`.
-    pub unseen: Tokens,
-    /// The overdraft that can be spent in place of the `unseen` reserves, on top of a lease.
+    /// Other regions' reserves that nothing shows to be spent. Those of a quota are also in `maybe_leasable`.
+    pub unseen_reserves: Tokens,
+    /// The overdraft that can be spent in place of the `unseen_reserves` reserves, on top of a lease.
     pub overdraft: Tokens,
     /// The largest cost that can ever pass.
-    pub most: Tokens,
+    pub largest_cost: Tokens,
     /// `None` if no lease can come.
     pub lease: Option<ExpectedLease>,
     /// Whether the store is down and the local buckets decide. They hold the stranded tokens back.
@@ -52,7 +53,7 @@ pub struct Funds {
     /// How the region's store grows by itself, and how the tenant's limit does.
     pub own_growth: Growth,
     pub growth: Growth,
-    /// The time until `here + sure` grows, or zero.
+    /// The time until `here + leasable` grows, or zero.
     pub reset: Micros,
     pub until_full: Option<Micros>,
 }
@@ -62,21 +63,21 @@ pub struct Funds {
 pub struct ExpectedLease {
     /// The usual time until a lease request is answered.
     pub time: Micros,
-    /// The part of `sure + maybe` that other regions must first return.
+    /// The part of `leasable + maybe_leasable` that other regions must first return.
     pub from_others: Tokens,
     /// Tokens that the tenant's requests in other regions are waiting for, and may yet leave unspent.
     pub contested: Tokens,
     /// The pool has refused what seems to be in reach, so the tenant's other requests have it.
-    pub is_spoken_for: bool,
+    pub is_taken_by_others: bool,
 }
 
 /// What a charge that did not fit asks for.
 #[derive(Clone, Copy, Debug)]
 pub struct UnmetCharge {
     /// The tokens that the charge needs now. An unconditional cost is in the level already.
-    pub now: Tokens,
+    pub needed_now: Tokens,
     /// What the caller's retry will cost.
-    pub again: Tokens,
+    pub retry_cost: Tokens,
 }
 
 impl Funds {
@@ -86,7 +87,7 @@ impl Funds {
         let refill = IdleBucket { level, rate, cap };
         Self {
             here: level,
-            most: cap,
+            largest_cost: cap,
             own_growth: Growth::Rate(refill, Micros::ZERO),
             reset: refill.until_next_token(),
             until_full: refill.time_for(cap),
@@ -97,7 +98,7 @@ impl Funds {
     /// What the region has or can lease.
     #[must_use]
     pub fn in_reach(&self) -> Tokens {
-        self.here + self.sure + self.maybe
+        self.here + self.leasable + self.maybe_leasable
     }
 
     /// What the tenant has not spent, as far as the region knows.
@@ -110,8 +111,12 @@ impl Funds {
     /// plus the unseen reserves. A region that can get no lease goes by what it last knew.
     #[must_use]
     pub fn known_left(&self) -> Tokens {
-        let left = if self.lease.is_some() { self.here + self.sure + self.unseen } else { self.unspent() };
-        left.min(self.most)
+        let left = if self.lease.is_some() {
+            self.here + self.leasable + self.unseen_reserves
+        } else {
+            self.unspent()
+        };
+        left.min(self.largest_cost)
     }
 
     /// Whether a lease would make this `cost` fit.
@@ -137,42 +142,42 @@ impl Funds {
         cost: Tokens,
         fits: bool,
     ) -> LimitVerdict {
-        let ask = UnmetCharge { now: cost, again: cost };
-        self.verdict_on(reported, descriptor, (!fits).then_some(ask))
+        let unmet = UnmetCharge { needed_now: cost, retry_cost: cost };
+        self.verdict_on(reported, descriptor, (!fits).then_some(unmet))
     }
 
-    /// The verdict on a charge. `ask` is `None` if the charge fits, and otherwise what it needs.
+    /// The verdict on a charge. `unmet` is `None` if the charge fits, and otherwise what it needs.
     pub(super) fn verdict_on(
         &self,
         reported: ReportedLimit<'_>,
         descriptor: usize,
-        ask: Option<UnmetCharge>,
+        unmet: Option<UnmetCharge>,
     ) -> LimitVerdict {
         debug_assert!(self.stranded >= Tokens::ZERO && self.withheld >= Tokens::ZERO, "{self:?}");
         debug_assert!(
-            self.lease.is_some() || (self.unseen, self.overdraft) == Default::default(),
+            self.lease.is_some() || (self.unseen_reserves, self.overdraft) == Default::default(),
             "{self:?}"
         );
         debug_assert!(self.lease.is_none() || !self.is_store_down, "{self:?}");
         let mut verdict = LimitVerdict::unlimited(reported, descriptor);
-        let mut left = self.here + self.sure + if self.is_balance { self.stranded } else { Tokens::ZERO };
+        let mut left = self.here + self.leasable + if self.is_balance { self.stranded } else { Tokens::ZERO };
         (verdict.reset, verdict.until_full) = (self.reset, self.until_full);
-        match ask.map(|ask| (ask, self.ladder(ask))) {
+        match unmet.map(|unmet| (unmet, self.reason_and_retry(unmet))) {
             None => {}
             Some(_) if reported.shadow => verdict.reason = Reason::Shadow,
-            Some((ask, (reason, retry))) => {
+            Some((unmet, (reason, retry))) => {
                 debug_assert!(retry.is_some() || reason == Reason::OverLimit, "a fault ends: {self:?}");
                 (verdict.allowed, verdict.reason, verdict.retry_after) = (false, reason, retry);
                 if reason != Reason::OverLimit && self.is_balance {
                     left = self.unspent();
                 } else if reason == Reason::NoLease {
                     left = left.min(self.here);
-                } else if ask.again.is_positive() && !self.is_balance {
+                } else if unmet.retry_cost.is_positive() && !self.is_balance {
                     // The tenant's other requests are about to take the rest.
-                    left = left.min(ask.again - Tokens(1));
+                    left = left.min(unmet.retry_cost - Tokens(1));
                 }
                 // Where `remaining` lacks what the retry finds, it grows by then.
-                let grows = reason == Reason::NoLease || left < self.here + self.sure;
+                let grows = reason == Reason::NoLease || left < self.here + self.leasable;
                 if let Some(retry) = retry.filter(|_| self.kept_back.is_positive()) {
                     verdict.reset = retry;
                 } else if let Some(retry) = retry.filter(|_| grows || reason == Reason::StoreUnavailable) {
@@ -186,36 +191,37 @@ impl Funds {
 
     /// Why a charge does not fit, and when to retry. Tries the tokens in reach, then the stranded, the
     /// withheld and those kept back. The first kind that covers the cost gives the reason.
-    fn ladder(&self, ask: UnmetCharge) -> (Reason, Option<Micros>) {
-        if ask.again > self.most {
+    fn reason_and_retry(&self, unmet: UnmetCharge) -> (Reason, Option<Micros>) {
+        if unmet.retry_cost > self.largest_cost {
             return (Reason::OverLimit, None);
         }
-        let by_itself = self.own_growth.time_for(ask.again);
+        let by_itself = self.own_growth.time_for(unmet.retry_cost);
         let sooner =
             |time: Option<Micros>| time.into_iter().chain(by_itself).min().map(|time| time.max(Micros(1)));
-        let lease = self.lease.filter(|lease| !lease.is_spoken_for);
-        if let Some(lease) = lease.filter(|_| ask.now <= self.in_reach() + self.overdraft) {
+        let lease = self.lease.filter(|lease| !lease.is_taken_by_others);
+        if let Some(lease) = lease.filter(|_| unmet.needed_now <= self.in_reach() + self.overdraft) {
             // A lease often takes longer than usual, and a return from another region takes two more.
-            let trips = if ask.now <= self.in_reach() + self.overdraft - lease.from_others { 2 } else { 4 };
+            let trips =
+                if unmet.needed_now <= self.in_reach() + self.overdraft - lease.from_others { 2 } else { 4 };
             return (Reason::NoLease, sooner(Some(lease.time.mul_div(trips, 1).min(FAULT_RETRY_MAX))));
         }
         let contested = self.lease.map_or(Tokens::ZERO, |lease| lease.contested);
         let in_time = match self.growth.is_by_turns() {
             // The region's own refill ends with its turn.
-            true => self.growth.time_for(ask.again),
-            false => sooner(self.growth.time_for(ask.again - contested)),
+            true => self.growth.time_for(unmet.retry_cost),
+            false => sooner(self.growth.time_for(unmet.retry_cost - contested)),
         };
         // A fault may end at any time.
         let in_fault = if self.lease.is_some() { in_time } else { sooner(None) };
         let in_fault = Some(retry_in_fault(in_fault));
-        let is_lacking = self.lease.is_none() || ask.now > self.in_reach();
-        if is_lacking && self.stranded.is_positive() && ask.now <= self.unspent() {
+        let is_lacking = self.lease.is_none() || unmet.needed_now > self.in_reach();
+        if is_lacking && self.stranded.is_positive() && unmet.needed_now <= self.unspent() {
             return (if self.is_store_down { Reason::StoreUnavailable } else { Reason::NoLease }, in_fault);
         }
-        if is_lacking && self.withheld.is_positive() && ask.now <= self.unspent() + self.withheld {
+        if is_lacking && self.withheld.is_positive() && unmet.needed_now <= self.unspent() + self.withheld {
             return (Reason::Withheld, in_fault);
         }
-        let yields = self.kept_back.is_positive() && ask.now <= self.in_reach() + self.kept_back;
+        let yields = self.kept_back.is_positive() && unmet.needed_now <= self.in_reach() + self.kept_back;
         (if yields && in_time.is_some() { Reason::Yielded } else { Reason::OverLimit }, in_time)
     }
 }

@@ -26,7 +26,7 @@ pub enum Growth {
     /// The cost fits once enough slots of a sliding limit have freed.
     Forecast(Box<FreeingSlots>),
     /// The cost fits once the bucket holds it above the request's floor.
-    Above(Box<AboveFloor>),
+    AboveFloor(Box<AboveFloor>),
 }
 
 #[derive(Clone, Debug)]
@@ -69,13 +69,13 @@ pub struct FreeingSlots {
     pub everywhere: Forecast,
     pub age: Micros,
     /// The region's own slots that have freed ahead of their forecast, and must not count twice.
-    pub early: Tokens,
+    pub freed_early: Tokens,
     /// The shortest wait: the usual time to get a lease.
-    pub soonest: Micros,
+    pub wait_min: Micros,
     /// The longest that the region goes on deducting a debt whose slots have freed.
-    pub delay: Micros,
+    pub debt_delay: Micros,
     /// The wait to report if the forecasts have too few slots. `None` if nothing is occupied.
-    pub otherwise: Option<Micros>,
+    pub default_wait: Option<Micros>,
 }
 
 impl IdleBucket {
@@ -109,16 +109,17 @@ impl Growth {
             Self::Turns(turns) => {
                 turns.time_for(cost).or_else(|| turns.after.iter().filter_map(|by| by.time_for(cost)).min())
             }
-            Self::Forecast(freeing) => {
-                Some(freeing.time_for(cost).or(freeing.otherwise)?.max(freeing.soonest) + freeing.delay)
-            }
-            Self::Above(above) if planted(Bug::MarkIgnoredInRetry) => above.growth.time_for(cost),
-            Self::Above(above) => above.time_for(cost),
+            Self::Forecast(freeing) => Some(
+                freeing.time_for(cost).or(freeing.default_wait)?.max(freeing.wait_min) + freeing.debt_delay,
+            ),
+            Self::AboveFloor(above) if planted(Bug::MarkIgnoredInRetry) => above.growth.time_for(cost),
+            Self::AboveFloor(above) => above.time_for(cost),
         }
     }
 
     pub fn is_by_turns(&self) -> bool {
-        matches!(self, Self::Turns(_)) || matches!(self, Self::Above(above) if above.growth.is_by_turns())
+        matches!(self, Self::Turns(_))
+            || matches!(self, Self::AboveFloor(above) if above.growth.is_by_turns())
     }
 }
 
@@ -170,7 +171,7 @@ impl FreeingSlots {
         if !lacking.is_positive() {
             return Some(Micros::ZERO);
         }
-        let with_own = self.everywhere.when_freed(lacking + self.early, self.age);
+        let with_own = self.everywhere.when_freed(lacking + self.freed_early, self.age);
         Some(with_own.into_iter().chain(self.elsewhere.when_freed(lacking, self.age)).min()? - self.age)
     }
 }

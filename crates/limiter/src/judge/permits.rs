@@ -10,8 +10,9 @@ use quorate_quota::verdict::RETRY_HINT;
 pub fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -> Funds {
     let (policy, reach) = (&*line.policy, view.reach().unwrap_or_default());
     let lost_here = if view.losses.is_within(span) { policy.share.burst } else { view.losses.of_reserve };
-    let (most, in_pool) = (policy.settled_cap().max(line.max_level()), view.level_or_guess(line).or_zero());
-    let unsettled = (most - line.max_level()).max(view.losses.of_every_bucket(line));
+    let (largest_cost, in_pool) =
+        (policy.settled_cap().max(line.max_level()), view.level_or_guess(line).or_zero());
+    let unsettled = (largest_cost - line.max_level()).max(view.losses.of_every_bucket(line));
     // Nobody can release the permits that a store has lost.
     let is_held_up = reach.out_of_reach() > line.size() - line.cost_to_judge();
     let by_release = if is_held_up { reach.out_of_reach_for().max(RETRY_HINT) } else { RETRY_HINT };
@@ -21,7 +22,7 @@ pub fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -
     let funds = Funds {
         here: stored.level,
         withheld: lost_here + unsettled + reach.out_of_reach(),
-        most,
+        largest_cost,
         own_growth: stored.until_fits.into(),
         growth: (is_held_elsewhere || stored.until_fits.is_none()).then_some(by_release).into(),
         reset: if is_held_elsewhere { stored.next_free.min(RETRY_HINT) } else { stored.next_free },
@@ -37,15 +38,21 @@ pub fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -
     let is_owing = policy.policy.shadow && view.reach_reading.is_some() && stored.in_use > held;
     let here = if is_owing { held - stored.in_use } else { stored.level };
     if let Some(outside) = view.outside_sole_store(line) {
-        return Funds { here, sure: outside + stored.level - here, lease: Some(view.lease(line)), ..funds };
+        return Funds {
+            here,
+            leasable: outside + stored.level - here,
+            lease: Some(view.lease(line)),
+            ..funds
+        };
     }
     // The pool counts a lease before the store has it, and the store's answer may be older than a return.
     let moving = (held - here - stored.in_use).max(-here.or_zero());
-    let sure = if view.reach_reading.is_some() { (in_pool + moving).or_zero() } else { in_pool };
-    let maybe = (view.incoming - moving.or_zero()).or_zero() + (reach.level_at_most() - in_pool).or_zero();
-    let is_spoken_for = line.was_refused() && !reach.spare().is_positive();
-    let lease = ExpectedLease { is_spoken_for, ..view.lease(line) };
-    Funds { here, sure, maybe, stranded: reach.details().stranded, lease: Some(lease), ..funds }
+    let leasable = if view.reach_reading.is_some() { (in_pool + moving).or_zero() } else { in_pool };
+    let maybe_leasable =
+        (view.incoming - moving.or_zero()).or_zero() + (reach.level_at_most() - in_pool).or_zero();
+    let is_taken_by_others = line.was_refused() && !reach.spare().is_positive();
+    let lease = ExpectedLease { is_taken_by_others, ..view.lease(line) };
+    Funds { here, leasable, maybe_leasable, stranded: reach.details().stranded, lease: Some(lease), ..funds }
 }
 
 /// The funds of a region that decides alone. Its store has answered by the whole limit.
@@ -54,7 +61,7 @@ pub fn alone(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -
     Funds {
         here: stored.level,
         withheld: if is_lost { (line.size() - stored.in_use).or_zero() } else { Tokens::ZERO },
-        most: line.size(),
+        largest_cost: line.size(),
         own_growth: stored.until_fits.into(),
         reset: stored.next_free,
         ..Funds::default()

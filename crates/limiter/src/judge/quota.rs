@@ -35,7 +35,7 @@ pub fn funds(
     }
     // The next window may have a pool, or a larger share.
     let whole = if policy.pooled || line.policy.shared.pooled { line.size() } else { Tokens::ZERO };
-    funds.most = whole.max(policy.settled_cap()).max(line.max_level());
+    funds.largest_cost = whole.max(policy.settled_cap()).max(line.max_level());
     if !fits_next_window(line, view) {
         funds.own_growth = Growth::Never;
     }
@@ -76,17 +76,27 @@ fn pooled(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: Funds) -> Fun
         }
         _ if line.has_remote_debt() => in_remote_debt(line, view, allotted, funds),
         _ if view.is_blocked || line.terms.is_alone() => {
-            let outside = known_outside(line, view, allotted).unwrap_or_else(|| guess(line, view, allotted));
-            Funds { sure: outside.min(Tokens::ZERO), stranded: outside.or_zero(), ..funds }
+            let outside =
+                known_outside(line, view, allotted).unwrap_or_else(|| guessed_outside(line, view, allotted));
+            Funds { leasable: outside.min(Tokens::ZERO), stranded: outside.or_zero(), ..funds }
         }
         _ => {
-            let sure = sure(line, view, allotted);
-            let outside = known_outside(line, view, allotted).unwrap_or_else(|| unused(line, view, allotted));
+            let leasable = certainly_outside(line, view, allotted);
+            let outside =
+                known_outside(line, view, allotted).unwrap_or_else(|| outside_by_usage(line, view, allotted));
             let is_guessed = view.reach_reading.is_none() && view.allottable.is_none();
-            let lease =
-                Some(ExpectedLease { is_spoken_for: line.was_refused() && is_guessed, ..view.lease(line) });
-            let maybe = (outside - sure).or_zero();
-            Funds { sure, maybe, unseen: view.unseen_reserves(line).min(maybe), lease, ..funds }
+            let lease = Some(ExpectedLease {
+                is_taken_by_others: line.was_refused() && is_guessed,
+                ..view.lease(line)
+            });
+            let maybe_leasable = (outside - leasable).or_zero();
+            Funds {
+                leasable,
+                maybe_leasable,
+                unseen_reserves: view.unseen_elsewhere(line).min(maybe_leasable),
+                lease,
+                ..funds
+            }
         }
     }
 }
@@ -96,15 +106,15 @@ fn pooled(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: Funds) -> Fun
 fn in_remote_debt(line: &Line<'_>, view: &View, allotted: Tokens, own: Funds) -> Funds {
     let beyond_debt = |reach: Reach| reach.balance_beside(allotted) + line.owed;
     match view.recent_reach().map(beyond_debt).filter(|tokens| tokens.is_positive()) {
-        None => Funds { sure: -line.owed, ..own },
-        Some(stranded) if view.is_blocked => Funds { sure: -line.owed, stranded, ..own },
-        Some(returned) => Funds { sure: returned - line.owed, lease: Some(view.lease(line)), ..own },
+        None => Funds { leasable: -line.owed, ..own },
+        Some(stranded) if view.is_blocked => Funds { leasable: -line.owed, stranded, ..own },
+        Some(returned) => Funds { leasable: returned - line.owed, lease: Some(view.lease(line)), ..own },
     }
 }
 
 /// The tokens that the pool and the other regions certainly have, if this region's store holds the allotment
 /// `allotted`.
-fn sure(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
+fn certainly_outside(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
     let is_budget = line.window().is_some_and(|window| window.is_budget());
     let level = match (view.with_lease, view.level) {
         (Some(with_lease), _) => with_lease - allotted,
@@ -112,14 +122,16 @@ fn sure(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
             level.min(line.policy.pool_capacity - allotted)
         }
         (_, Some(level)) => level - line.standing,
-        (_, None) if line.policy.is_sole => view.level_or_guess(line).min(unused(line, view, allotted)),
-        (_, None) => (view.level_or_guess(line) - line.standing).min(unused(line, view, allotted)),
+        (_, None) if line.policy.is_sole => {
+            view.level_or_guess(line).min(outside_by_usage(line, view, allotted))
+        }
+        (_, None) => (view.level_or_guess(line) - line.standing).min(outside_by_usage(line, view, allotted)),
     };
     if is_budget || line.policy.is_sole { level } else { level.or_zero() }
 }
 
 /// The most that the pool and the other regions can have, going by usage alone.
-fn unused(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
+fn outside_by_usage(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
     let used = line.scale().tokens(view.used_elsewhere.unwrap_or(0));
     (line.size() - used - line.policy.share.burst - allotted).or_zero()
 }
@@ -134,7 +146,7 @@ fn known_outside(line: &Line<'_>, view: &View, allotted: Tokens) -> Option<Token
 }
 
 /// What a region that is cut off, and has read no ledger, takes the pool and the other regions to have.
-fn guess(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
+fn guessed_outside(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
     match view.is_replica {
         false => view.level.or(view.old_level).unwrap_or_default(),
         true => line.size() - line.share().burst - allotted,

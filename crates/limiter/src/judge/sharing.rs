@@ -17,17 +17,21 @@ pub(super) fn above_floor(mut funds: Funds, kept: &KeptBack, stored: &StoreAnswe
     let (before, here) = (funds.in_reach(), kept.in_store(stored.cap));
     let mut rest = (kept.everywhere() - here).or_zero();
     funds.here -= here;
-    for part in
-        [&mut funds.sure, &mut funds.maybe, &mut funds.unseen, &mut funds.stranded, &mut funds.withheld]
-    {
+    for part in [
+        &mut funds.leasable,
+        &mut funds.maybe_leasable,
+        &mut funds.unseen_reserves,
+        &mut funds.stranded,
+        &mut funds.withheld,
+    ] {
         let taken = rest.min(*part).or_zero();
         (*part, rest) = (*part - taken, rest - taken);
     }
     if here.is_positive() {
-        funds.unseen = Tokens::ZERO;
+        funds.unseen_reserves = Tokens::ZERO;
     }
     let above = |growth, size, outside| {
-        Growth::Above(Box::new(AboveFloor { growth, floor: kept.floor, size, outside }))
+        Growth::AboveFloor(Box::new(AboveFloor { growth, floor: kept.floor, size, outside }))
     };
     // A region that has its share of a flooded bucket gets no more of the refill.
     let has_share = view.reach().is_some_and(|reach| reach.claiming(view.least_claim).is_left_to_others());
@@ -36,15 +40,16 @@ pub(super) fn above_floor(mut funds: Funds, kept: &KeptBack, stored: &StoreAnswe
         Some(_) => Growth::Never,
         None => above(funds.growth.clone(), kept.whole_size, Tokens::ZERO),
     };
-    let (kept_back, overdraft) = (before - funds.in_reach(), funds.overdraft.min(funds.unseen));
+    let (kept_back, overdraft) = (before - funds.in_reach(), funds.overdraft.min(funds.unseen_reserves));
     Funds { kept_back, overdraft, own_growth, growth, ..funds }
 }
 
 /// When a request can pass a paused bucket that has these `funds`, if ever. The store was asked without a
 /// cost.
 pub(super) fn wait_after(line: &Line<'_>, pause: Paused, funds: Option<Funds>) -> Option<Micros> {
-    let most = funds.as_ref().map_or(line.size(), |funds| funds.most);
-    let kept = pause.floor.map_or(Tokens::ZERO, |floor| floor.after(pause.left).tokens(most, pause.cost));
+    let largest_cost = funds.as_ref().map_or(line.size(), |funds| funds.largest_cost);
+    let kept =
+        pause.floor.map_or(Tokens::ZERO, |floor| floor.after(pause.left).tokens(largest_cost, pause.cost));
     let by_limit = match (funds.filter(|funds| pause.cost + kept > funds.in_reach()), line.kind) {
         (Some(funds), ChargeKind::Quota(_)) if pause.cost > funds.unspent() && line.portion.is_none() => {
             // No wait brings more credit.
@@ -64,5 +69,5 @@ pub(super) fn wait_after(line: &Line<'_>, pause: Paused, funds: Option<Funds>) -
         }
         (funds, _) => funds.map(|funds| funds.reset),
     };
-    (pause.cost <= most).then(|| pause.left.max(by_limit.unwrap_or_default()))
+    (pause.cost <= largest_cost).then(|| pause.left.max(by_limit.unwrap_or_default()))
 }

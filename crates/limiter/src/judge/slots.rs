@@ -19,17 +19,17 @@ pub fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Funds {
     let own = Funds { here, reset: stored.next_free, ..Funds::default() };
     let Some((prospect, age)) = &view.prospect else {
         if line.passes() && !line.terms.is_alone() {
-            let sure = if view.is_blocked { Tokens::ZERO } else { view.level_or_guess(line) };
-            return Funds { sure, ..own };
+            let leasable = if view.is_blocked { Tokens::ZERO } else { view.level_or_guess(line) };
+            return Funds { leasable, ..own };
         }
         let full = SlotProspect { leasable: line.policy.pool_capacity, ..SlotProspect::default() };
-        return Slots { line, stored, view, prospect: &full, age: Micros::ZERO }.funds(own);
+        return SlidingBucket { line, stored, view, prospect: &full, age: Micros::ZERO }.funds(own);
     };
-    Slots { line, stored, view, prospect, age: *age }.funds(own)
+    SlidingBucket { line, stored, view, prospect, age: *age }.funds(own)
 }
 
 /// The store's answer beside the pool's forecasts, which are `age` old.
-struct Slots<'a> {
+struct SlidingBucket<'a> {
     line: &'a Line<'a>,
     stored: &'a StoreAnswer,
     view: &'a View,
@@ -37,7 +37,7 @@ struct Slots<'a> {
     age: Micros,
 }
 
-impl Slots<'_> {
+impl SlidingBucket<'_> {
     fn funds(&self, own: Funds) -> Funds {
         let Self { line, stored, view, prospect, .. } = *self;
         let (policy, is_alone, freeing) = (&*line.policy, line.terms.is_alone(), self.freeing());
@@ -50,7 +50,7 @@ impl Slots<'_> {
         let funds = Funds {
             stranded: prospect.stranded,
             withheld: (prospect.lost + self.lost_here().burst + unsettled).or_zero(),
-            most: if is_alone { line.size() } else { self.largest_cost() },
+            largest_cost: if is_alone { line.size() } else { self.largest_cost() },
             own_growth: stored.until_fits.into(),
             reset: next.into_iter().chain(own_next).min().unwrap_or(stored.next_free),
             growth: self.growth(freeing),
@@ -63,13 +63,13 @@ impl Slots<'_> {
                 Funds { here, stranded: Tokens::ZERO, withheld: Tokens::ZERO, ..funds }
             }
             _ if line.has_remote_debt() => {
-                let sure = outside.min(-line.owed);
-                Funds { sure, stranded: Tokens::ZERO, withheld: Tokens::ZERO, ..funds }
+                let leasable = outside.min(-line.owed);
+                Funds { leasable, stranded: Tokens::ZERO, withheld: Tokens::ZERO, ..funds }
             }
             _ if view.is_blocked || is_alone => {
                 let stranded = outside.or_zero() + prospect.stranded;
                 Funds {
-                    sure: (self.unused() - funds.here).min(Tokens::ZERO),
+                    leasable: (self.unused() - funds.here).min(Tokens::ZERO),
                     stranded,
                     reset: if own.here < Tokens::ZERO { funds.reset } else { stored.next_free },
                     ..funds
@@ -77,8 +77,9 @@ impl Slots<'_> {
             }
             _ => {
                 // A claim of slots is for a whole request, so no overdraft comes on top of a lease.
-                let unseen = (self.unused() - own.here - outside - funds.stranded - funds.withheld).or_zero();
-                Funds { sure: outside, unseen, lease: Some(view.lease(line)), ..funds }
+                let unseen_reserves =
+                    (self.unused() - own.here - outside - funds.stranded - funds.withheld).or_zero();
+                Funds { leasable: outside, unseen_reserves, lease: Some(view.lease(line)), ..funds }
             }
         };
         funds.at_most(self.unused())
@@ -147,10 +148,10 @@ impl Slots<'_> {
             elsewhere: elsewhere.clone(),
             everywhere: Forecast::joined([elsewhere, &here]),
             age,
-            early: (prospect.here.occupied_at(age) - self.occupied_here()).or_zero(),
-            soonest: view.lease_time,
-            delay: debt.map_or(Micros::ZERO, |_| DEBT_SEEN_WITHIN),
-            otherwise: (!is_intact || self.unused() < line.size())
+            freed_early: (prospect.here.occupied_at(age) - self.occupied_here()).or_zero(),
+            wait_min: view.lease_time,
+            debt_delay: debt.map_or(Micros::ZERO, |_| DEBT_SEEN_WITHIN),
+            default_wait: (!is_intact || self.unused() < line.size())
                 .then(|| stored.until_fits.filter(|_| debt.is_none()).or(until_empty).unwrap_or(self.span())),
         }
     }

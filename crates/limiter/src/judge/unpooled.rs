@@ -15,15 +15,17 @@ pub fn of_bucket(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Funds {
         return Funds { withheld: view.losses.of_whole, ..funds };
     }
     // A larger share comes once the other regions have given up theirs.
-    let most = line.policy.settled_cap().max(stored.cap);
-    let moved = view.losses.part.map_or(Tokens::ZERO, |part| part.of_tokens(most));
+    let largest_cost = line.policy.settled_cap().max(stored.cap);
+    let moved = view.losses.part.map_or(Tokens::ZERO, |part| part.of_tokens(largest_cost));
     let lost = view.losses.of_reserve;
-    let coming = IdleBucket { level: funds.here, rate: line.policy.settled_share.shape().rate(), cap: most };
+    let coming =
+        IdleBucket { level: funds.here, rate: line.policy.settled_share.shape().rate(), cap: largest_cost };
     Funds {
-        most,
-        withheld: (most - stored.cap + lost).max(BucketLosses::with_missed_refill(line, moved.max(lost))),
-        growth: if most > stored.cap { Growth::Rate(coming, LEASE_MAX) } else { Growth::Never },
-        until_full: funds.until_full.filter(|_| most == stored.cap),
+        largest_cost,
+        withheld: (largest_cost - stored.cap + lost)
+            .max(BucketLosses::with_missed_refill(line, moved.max(lost))),
+        growth: if largest_cost > stored.cap { Growth::Rate(coming, LEASE_MAX) } else { Growth::Never },
+        until_full: funds.until_full.filter(|_| largest_cost == stored.cap),
         ..funds
     }
 }
@@ -36,7 +38,7 @@ pub fn of_count(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros
     Funds {
         here: stored.level,
         withheld: (lost + (settled - share).or_zero()).max(view.losses.of_every_bucket(line)),
-        most: share.max(settled),
+        largest_cost: share.max(settled),
         own_growth: stored.until_fits.into(),
         growth: Growth::After(span + span),
         reset: stored.next_free,
@@ -79,7 +81,7 @@ pub fn of_local_buckets(line: &Line<'_>, stored: &StoreAnswer, lasted: Micros) -
     Funds {
         stranded,
         withheld: Tokens::ZERO,
-        most: line.max_level().max(line.policy.settled_cap()),
+        largest_cost: line.max_level().max(line.policy.settled_cap()),
         is_store_down: true,
         growth,
         ..funds

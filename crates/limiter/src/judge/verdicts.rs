@@ -58,14 +58,14 @@ fn whole_funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, used: Option<
         (ChargeKind::Unlimited | ChargeKind::Refused(_), _) => Funds::default(),
     };
     // The overshoot may admit a cost above the limit, but no retry can count on it.
-    Funds { most: funds.most.min(line.ceiling()), ..funds }
+    Funds { largest_cost: funds.largest_cost.min(line.ceiling()), ..funds }
 }
 
 /// For each line, whether it counts as fitting although it did not.
 ///
 /// If one limit denies a request for certain, the others do not wait for their leases. Those that a lease
 /// would have served are excused, so that the answer names the right limit.
-pub fn excuses(order: &Order<'_>, views: &[View]) -> Vec<bool> {
+pub fn excused_lines(order: &Order<'_>, views: &[View]) -> Vec<bool> {
     let is_leasable = |(line, view): (&Line<'_>, &View)| {
         // A sole region's pool refuses nothing that it has, so another line has ended that wait.
         let was_refused = line.was_refused() && (line.waited == Waited::Outbid || !line.policy.is_sole);
@@ -100,7 +100,8 @@ pub fn verdict_of(
             let funds = funds(line, stored, view, used);
             let fits =
                 is_excused || line.is_idle() || is_solvent(order, line, &funds).unwrap_or(line.passes());
-            let mut verdict = funds.verdict_on(reported, descriptor, (!fits).then(|| ask(order, index)));
+            let mut verdict =
+                funds.verdict_on(reported, descriptor, (!fits).then(|| unmet_charge(order, index)));
             (verdict.not_refunded, verdict.by_fallback) =
                 (not_refunded(order, line, stored, view), order.is_store_down());
             verdict
@@ -146,7 +147,7 @@ pub fn verdict_of(
 fn is_solvent(order: &Order<'_>, line: &Line<'_>, funds: &Funds) -> Option<bool> {
     (line.terms.has(Fallback::Pool) && funds.lease.is_some()).then_some(())?;
     let is_report = line.rule == ChargeRule::Reported;
-    match funds.here + funds.sure >= line.least_to_pass() {
+    match funds.here + funds.leasable >= line.least_to_pass() {
         true => is_report.then_some(true),
         false => {
             (line.policy.is_sole && (is_report || order.outcome != OrderOutcome::Admitted)).then_some(false)
@@ -156,13 +157,16 @@ fn is_solvent(order: &Order<'_>, line: &Line<'_>, funds: &Funds) -> Option<bool>
 
 /// What the line at `index` needs in order to fit. Two descriptors may share a bucket, so a cost must fit on
 /// top of the earlier ones.
-fn ask(order: &Order<'_>, index: usize) -> UnmetCharge {
+fn unmet_charge(order: &Order<'_>, index: usize) -> UnmetCharge {
     let line = &order.lines[index];
     let same =
         || order.lines[..=index].iter().filter(|other| other.is_limited() && other.bucket() == line.bucket());
     UnmetCharge {
-        now: same().map(|other| other.cost_to_take().or_zero()).sum::<Tokens>().max(line.least_to_pass()),
-        again: same().map(|other| other.cost_to_judge().or_zero()).sum(),
+        needed_now: same()
+            .map(|other| other.cost_to_take().or_zero())
+            .sum::<Tokens>()
+            .max(line.least_to_pass()),
+        retry_cost: same().map(|other| other.cost_to_judge().or_zero()).sum(),
     }
 }
 

@@ -161,7 +161,7 @@ impl View {
     }
 
     /// See [`Details::unseen_reserves`]. Without news they are presumed unspent, like the pool.
-    pub fn unseen_reserves(&self, line: &Line<'_>) -> Tokens {
+    pub fn unseen_elsewhere(&self, line: &Line<'_>) -> Tokens {
         let all = || (line.size() - line.share().burst - line.policy.pool_capacity).or_zero();
         self.reach().map_or_else(all, |reach| reach.details().unseen_reserves)
     }
@@ -174,7 +174,7 @@ impl View {
             time: self.lease_time,
             from_others: self.reach().map_or(Tokens::ZERO, |reach| reach.spare()),
             contested: self.contested(line),
-            is_spoken_for: line.was_refused() && (is_contested || self.reach_reading.is_none()),
+            is_taken_by_others: line.was_refused() && (is_contested || self.reach_reading.is_none()),
         }
     }
 

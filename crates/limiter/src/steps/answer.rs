@@ -12,11 +12,12 @@ use quorate_store::StoreError;
 
 /// One verdict for each line. An order that is plainly admitted comes without `views`.
 pub fn limits(core: &Core, order: &Order<'_>, views: &[View]) -> Vec<LimitVerdict> {
-    let (excuses, mut used) = (judge::excuses(order, views), order.used.iter().copied());
+    let (excused_lines, mut used) = (judge::excused_lines(order, views), order.used.iter().copied());
     let mut limits = Vec::with_capacity(order.lines.len());
     for (index, line) in order.lines.iter().enumerate() {
         let used = line.counter.as_ref().and_then(|_| used.next());
-        let rule = |view| judge::verdict_of((order, index), view, used, excuses.get(index) == Some(&true));
+        let rule =
+            |view| judge::verdict_of((order, index), view, used, excused_lines.get(index) == Some(&true));
         limits.push(match views.get(index) {
             Some(view) => {
                 let (bucket, stored, waited) = (line.bucket(), line.stored(), line.waited);
