@@ -3,7 +3,7 @@
 
 use quorate_clock as clock;
 use quorate_limiter::Core;
-use quorate_limiter::cluster_time::{Agreed, SAVE_INTERVAL};
+use quorate_limiter::cluster_time::{Anchors, SAVE_INTERVAL};
 use quorate_quota::amount::Micros;
 use quorate_store::AnyStore;
 use quorate_store::link::ReplicaLink as _;
@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Debug, Serialize, Deserialize)]
 struct SavedAnchors {
     horizon: Micros,
-    agreed: Agreed,
+    agreed: Anchors,
     at: Clocks,
 }
 

@@ -8,7 +8,7 @@ use super::customers::RecentChanges;
 use super::edition::LaterChanges;
 use bytes::Bytes;
 use quorate_limiter::bucket_denials::{BucketDenialCause, CauseCount};
-use quorate_limiter::cluster_time::Agreed;
+use quorate_limiter::cluster_time::Anchors;
 use quorate_limiter::demand::DemandSample;
 use quorate_limiter::denial_log::{DenialHandover, HandoverDetails};
 use quorate_limiter::faults::{FailOpens, Losses};
@@ -52,7 +52,7 @@ pub(super) struct Bulletin {
     /// The policy version of the newest edition.
     pub version: u64,
     pub admin_url: String,
-    pub time: Option<Agreed>,
+    pub time: Option<Anchors>,
     pub is_partitioned: bool,
     pub lease_latency: Micros,
     pub replicas: u32,

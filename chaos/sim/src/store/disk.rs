@@ -4,7 +4,7 @@ use super::numbering::Numbering;
 use crate::lock::lock;
 use crate::machine::sleep;
 use quorate_limiter::Core;
-use quorate_limiter::cluster_time::{Agreed, SAVE_INTERVAL};
+use quorate_limiter::cluster_time::{Anchors, SAVE_INTERVAL};
 use quorate_quota::amount::Micros;
 use quorate_replicas::{HistoryFile, ReplicaHistory};
 use quorate_store::accounts::{Accounts, SavedAccounts};
@@ -27,7 +27,7 @@ struct Inner {
     has_backlog_file: bool,
     history: ReplicaHistory,
     horizon: Micros,
-    anchors: Option<Agreed>,
+    anchors: Option<Anchors>,
     /// The term of the member's last session or recovery.
     ended_term: u64,
     /// The calls of a member that has stopped in order.

@@ -36,16 +36,16 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// How far the region's time may differ from cluster time.
-const SLACK: Micros = Micros::millis(500);
+const CLOCK_SLACK: Micros = Micros::millis(500);
 /// A store presumes a window to start this much earlier. Two clocks may each be off by the slack: the
 /// region's and the store's.
-const START_MARGIN: Micros = Micros(2 * SLACK.0);
+const START_MARGIN: Micros = Micros(2 * CLOCK_SLACK.0);
 /// The least time that the store keeps a bucket after its window ends. Older daemons write this much; the
 /// current one writes more.
 const KEPT_FOR: Micros = Micros::seconds(5);
 /// The anchor moves only when it is off by this much. Concurrent requests thus compute the same window start
 /// and can share a store call.
-const STEP: Micros = Micros::millis(50);
+const ANCHOR_TOLERANCE: Micros = Micros::millis(50);
 
 /// A starting daemon trusts its wall clock to reveal lost time if that clock lags cluster time by at most
 /// this.
@@ -66,10 +66,10 @@ const FORMER_MAX: usize = 8;
 pub struct ClusterTime {
     /// The latest anchor and its history. It outlives `is_known`, because expiry times in the store derive
     /// from it.
-    agreed: ArcSwapOption<Agreed>,
+    anchors: ArcSwapOption<Anchors>,
     /// The time that this member last published to its replicas.
-    published: ArcSwapOption<Agreed>,
-    /// Whether `agreed` is current.
+    published: ArcSwapOption<Anchors>,
+    /// Whether `anchors` is current.
     is_known: AtomicBool,
     /// The latest result of [`Self::now`]. Set-backs alternate between the two, so that a request in flight
     /// cannot bring the former time back.
@@ -111,11 +111,11 @@ impl Anchor {
         own + TRUSTED_LAG < self.unpaused
     }
 
-    /// Whether `new` agrees with this anchor to within [`STEP`].
+    /// Whether `new` agrees with this anchor to within [`ANCHOR_TOLERANCE`].
     fn is_near(&self, new: &Self) -> bool {
         let off = self.at(new.mono) - new.wall;
         let unpaused = (self.unpaused - self.wall) - (new.unpaused - new.wall);
-        off.0.saturating_abs() < STEP.0 && unpaused.0.saturating_abs() < STEP.0
+        off.0.saturating_abs() < ANCHOR_TOLERANCE.0 && unpaused.0.saturating_abs() < ANCHOR_TOLERANCE.0
     }
 }
 
@@ -132,7 +132,7 @@ pub struct CurrentWindow {
 /// The current anchor, and the earlier ones that still matter.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(from = "stored::StoredAnchors", into = "stored::StoredAnchors")]
-pub struct Agreed {
+pub struct Anchors {
     anchor: Anchor,
     /// The anchors that were further ahead than `anchor`, oldest first.
     former: Vec<FormerAnchor>,
@@ -149,7 +149,7 @@ struct FormerAnchor {
     reached: Micros,
 }
 
-impl Agreed {
+impl Anchors {
     /// The daemon's first anchor, taken when its wall clock reads `own`.
     ///
     /// The previous daemon may have used time that the cluster has since lost. The wall clock is then ahead
@@ -172,23 +172,26 @@ impl Agreed {
         Self { anchor, former: former.collect(), set_backs: self.set_backs }
     }
 
-    fn advance(&self, anchor: Anchor) -> Self {
-        let reached = self.anchor.at(anchor.mono) + SLACK + STEP;
+    fn replaced_by(&self, anchor: Anchor) -> Self {
+        let reached = self.anchor.at(anchor.mono) + CLOCK_SLACK + ANCHOR_TOLERANCE;
         let replaced = FormerAnchor { ahead: self.anchor.ahead(), reached };
         let mut former = self.former.clone();
         former.retain(|old| old.ahead > replaced.ahead || old.reached > replaced.reached);
         former.push(replaced);
         former.retain(|old| old.ahead > anchor.ahead());
-        self.bounded(anchor, former)
+        self.with_history(anchor, former)
     }
 
     /// Adds the anchors of `other` to the history. `other` was in use until monotonic time `now`.
-    fn remembering(&self, other: &Self, now: Micros) -> Self {
-        let last = FormerAnchor { ahead: other.anchor.ahead(), reached: other.anchor.at(now) + SLACK + STEP };
+    fn merged_with(&self, other: &Self, now: Micros) -> Self {
+        let last = FormerAnchor {
+            ahead: other.anchor.ahead(),
+            reached: other.anchor.at(now) + CLOCK_SLACK + ANCHOR_TOLERANCE,
+        };
         let mut former = self.former.clone();
         for new in other.former.iter().copied().chain([last]) {
             // Anchors pass through the store's clock, which adds noise.
-            let ahead = new.ahead - STEP - STEP;
+            let ahead = new.ahead - ANCHOR_TOLERANCE - ANCHOR_TOLERANCE;
             let is_known = former.iter().any(|old| old.ahead >= ahead && old.reached >= new.reached);
             if ahead > self.anchor.ahead() && !is_known {
                 former.retain(|old| old.ahead > new.ahead || old.reached > new.reached);
@@ -196,10 +199,10 @@ impl Agreed {
             }
         }
         former.sort_by_key(|old| old.reached);
-        self.bounded(self.anchor, former)
+        self.with_history(self.anchor, former)
     }
 
-    fn bounded(&self, anchor: Anchor, mut former: Vec<FormerAnchor>) -> Self {
+    fn with_history(&self, anchor: Anchor, mut former: Vec<FormerAnchor>) -> Self {
         while former.len() > FORMER_MAX {
             // The oldest two affect only long windows.
             let oldest = former.remove(0);
@@ -217,7 +220,7 @@ impl Agreed {
         let entered = self.former.iter().filter(|former| former.reached >= window.start);
         let furthest = entered.map(|former| former.ahead).fold(ahead, Micros::max);
         // The margin exceeds the clock drift over one window.
-        let end = window.end - ahead + SLACK + window.length().mul_div(1, 32);
+        let end = window.end - ahead + CLOCK_SLACK + window.length().mul_div(1, 32);
         if window.length() >= Period::Never.shortest() {
             return StoreWindow { start: WindowStart::Endless, end };
         }
@@ -242,14 +245,14 @@ impl ClusterTime {
         if set_backs == self.set_backs() {
             return self.set_anchor(Some(anchor));
         }
-        let own = if self.agreed.load().is_some() { anchor.unpaused } else { self.steady.load().read_own() };
-        self.set_back(Agreed { set_backs, ..Agreed::first(anchor, own, Micros::ZERO) });
+        let own = if self.anchors.load().is_some() { anchor.unpaused } else { self.steady.load().read_own() };
+        self.set_back(Anchors { set_backs, ..Anchors::first(anchor, own, Micros::ZERO) });
     }
 
-    fn set_back(&self, agreed: Agreed) {
-        let (_lock, set_backs) = (self.lock_set_backs(), agreed.set_backs);
+    fn set_back(&self, anchors: Anchors) {
+        let (_lock, set_backs) = (self.lock_set_backs(), anchors.set_backs);
         self.published.store(None);
-        self.agreed.store(Some(Arc::new(agreed)));
+        self.anchors.store(Some(Arc::new(anchors)));
         for time in [self.last(set_backs), &self.reached, &self.inherited] {
             time.store(0, Ordering::Relaxed);
         }
@@ -283,32 +286,32 @@ impl ClusterTime {
 
     /// The anchors for a replica, tied to a clock that is `ahead` of this daemon's.
     #[must_use]
-    pub fn export(&self, ahead: Micros) -> Option<Agreed> {
-        self.agreed(|agreed| agreed.on_clock(ahead))
+    pub fn export(&self, ahead: Micros) -> Option<Anchors> {
+        self.read_anchors(|anchors| anchors.on_clock(ahead))
     }
 
     /// Adopts the result of the member's [`Self::export`].
-    pub fn import(&self, agreed: &Agreed, ahead: Micros) {
-        let (new, steady) = (agreed.on_clock(Micros::ZERO - ahead), self.steady_clock());
+    pub fn import(&self, anchors: &Anchors, ahead: Micros) {
+        let (new, steady) = (anchors.on_clock(Micros::ZERO - ahead), self.steady_clock());
         steady.note_set_backs(new.set_backs);
         let mono = clock::now();
         steady.watch(mono, clock::wall(), Some(new.anchor.at(mono)));
         if new.set_backs != self.set_backs() {
             return self.set_back(new);
         }
-        let merged = self.agreed.load().as_deref().map(|old| new.remembering(old, clock::now()));
-        self.agreed.store(Some(Arc::new(merged.unwrap_or(new))));
+        let merged = self.anchors.load().as_deref().map(|old| new.merged_with(old, clock::now()));
+        self.anchors.store(Some(Arc::new(merged.unwrap_or(new))));
         self.is_known.store(true, Ordering::Release);
     }
 
     /// Tells a member which export its replicas use, whichever daemon published it.
-    pub fn set_published(&self, agreed: Option<&Agreed>, ahead: Micros) {
+    pub fn set_published(&self, anchors: Option<&Anchors>, ahead: Micros) {
         let _lock = self.lock_set_backs();
-        let agreed = agreed.filter(|agreed| agreed.set_backs == self.set_backs());
-        let new = agreed.map(|agreed| Arc::new(agreed.on_clock(Micros::ZERO - ahead)));
+        let anchors = anchors.filter(|anchors| anchors.set_backs == self.set_backs());
+        let new = anchors.map(|anchors| Arc::new(anchors.on_clock(Micros::ZERO - ahead)));
         for used in [self.published.swap(new.clone()), new].into_iter().flatten() {
             self.note_reached(used.anchor.at(clock::now()));
-            self.agreed.rcu(|own| own.as_ref().map(|own| Arc::new(own.remembering(&used, clock::now()))));
+            self.anchors.rcu(|own| own.as_ref().map(|own| Arc::new(own.merged_with(&used, clock::now()))));
         }
     }
 
@@ -320,9 +323,9 @@ impl ClusterTime {
     /// without a leader, that may be later than the pool's.
     #[must_use]
     pub fn reached(&self) -> Micros {
-        let at = |agreed: &ArcSwapOption<Agreed>| Some(agreed.load().as_deref()?.anchor.at(clock::now()));
+        let at = |anchors: &ArcSwapOption<Anchors>| Some(anchors.load().as_deref()?.anchor.at(clock::now()));
         let before = Micros(self.reached.load(Ordering::Relaxed));
-        [&self.agreed, &self.published].into_iter().filter_map(at).fold(before, Micros::max)
+        [&self.anchors, &self.published].into_iter().filter_map(at).fold(before, Micros::max)
     }
 
     /// An upper bound on the cluster time that this daemon reaches before it next saves this value. `None`
@@ -330,7 +333,9 @@ impl ClusterTime {
     #[must_use]
     pub fn horizon(&self) -> Option<Micros> {
         let inherited = Micros(self.inherited.load(Ordering::Relaxed));
-        self.agreed(|agreed| inherited.max(agreed.anchor.at(clock::now()) + SLACK + SAVE_INTERVAL + SLACK))
+        self.read_anchors(|anchors| {
+            inherited.max(anchors.anchor.at(clock::now()) + CLOCK_SLACK + SAVE_INTERVAL + CLOCK_SLACK)
+        })
     }
 
     /// Adopts the last [`Self::horizon`] of the region's previous daemon. Call this before the first anchor.
@@ -341,60 +346,64 @@ impl ClusterTime {
 
     /// Adopts the previous daemon's count of set-backs. Call this with [`Self::inherit`], if that daemon has
     /// saved its anchors too.
-    pub fn inherit_set_backs(&self, saved: &Agreed) {
+    pub fn inherit_set_backs(&self, saved: &Anchors) {
         self.set_backs.store(saved.set_backs, Ordering::Release);
     }
 
     /// Goes on from the last [`Self::export`] of the region's previous daemon, as that daemon would have gone
     /// on in a partition. Does nothing once this daemon has had an anchor.
-    pub fn resume(&self, saved: &Agreed, ahead: Micros) {
+    pub fn resume(&self, saved: &Anchors, ahead: Micros) {
         let (saved, mono) = (saved.on_clock(Micros::ZERO - ahead), clock::now());
         let anchor = Anchor { wall: saved.anchor.at(mono), unpaused: saved.anchor.ahead() + mono, mono };
-        let mut resumed = self.first(anchor, self.steady.load().read_own()).remembering(&saved, mono);
+        let mut resumed = self.first(anchor, self.steady.load().read_own()).merged_with(&saved, mono);
         if let Some(used) = self.published.load().as_deref() {
-            resumed = resumed.remembering(used, mono);
+            resumed = resumed.merged_with(used, mono);
         }
         let resumed = Arc::new(resumed);
-        if self.agreed.rcu(|old| old.clone().or_else(|| Some(Arc::clone(&resumed)))).is_none() {
+        if self.anchors.rcu(|old| old.clone().or_else(|| Some(Arc::clone(&resumed)))).is_none() {
             self.is_known.store(true, Ordering::Release);
         }
     }
 
-    fn first(&self, anchor: Anchor, own: Micros) -> Agreed {
+    fn first(&self, anchor: Anchor, own: Micros) -> Anchors {
         let saved = Micros(self.inherited.load(Ordering::Relaxed));
-        Agreed { set_backs: self.set_backs(), ..Agreed::first(anchor, own, saved) }
+        Anchors { set_backs: self.set_backs(), ..Anchors::first(anchor, own, saved) }
     }
 
     fn update(&self, new: Anchor) {
         let own = self.steady.load().read_own() - (clock::now() - new.mono);
-        match self.agreed.load().as_deref() {
+        match self.anchors.load().as_deref() {
             Some(old) => self.note_reached(old.anchor.at(new.mono)),
             None if new.is_ahead_of(own) => self.note_reached(new.wall + PRESUMED_LOSS),
             None => {}
         }
-        self.agreed.rcu(|old| {
-            let agreed = match old {
+        self.anchors.rcu(|old| {
+            let anchors = match old {
                 Some(old) if old.anchor.is_near(&new) => return Some(Arc::clone(old)),
-                Some(old) => old.advance(new),
+                Some(old) => old.replaced_by(new),
                 None => self.first(new, own),
             };
-            let merged = self.published.load().as_deref().map(|used| agreed.remembering(used, new.mono));
-            Some(Arc::new(merged.unwrap_or(agreed)))
+            let merged = self.published.load().as_deref().map(|used| anchors.merged_with(used, new.mono));
+            Some(Arc::new(merged.unwrap_or(anchors)))
         });
     }
 
-    fn agreed<T>(&self, read: impl FnOnce(&Agreed) -> T) -> Option<T> {
+    fn read_anchors<T>(&self, read: impl FnOnce(&Anchors) -> T) -> Option<T> {
         let known = self.is_known.load(Ordering::Acquire);
-        if known { self.agreed.load().as_deref().map(read) } else { None }
+        if known { self.anchors.load().as_deref().map(read) } else { None }
     }
 
     /// Microseconds since the Unix epoch, or `None` while cluster time is unknown.
     #[must_use]
     pub fn now(&self) -> Option<Micros> {
         let (last, mono) = (self.last(self.set_backs()), clock::now());
-        let extrapolated = self.agreed(|agreed| agreed.anchor.at(mono))?;
-        let now =
-            self.steady.load().at(mono, clock::wall()).max(extrapolated - SLACK).min(extrapolated + SLACK);
+        let extrapolated = self.read_anchors(|anchors| anchors.anchor.at(mono))?;
+        let now = self
+            .steady
+            .load()
+            .at(mono, clock::wall())
+            .max(extrapolated - CLOCK_SLACK)
+            .min(extrapolated + CLOCK_SLACK);
         Some(Micros(last.fetch_max(now.0, Ordering::Relaxed)).max(now))
     }
 
@@ -408,13 +417,13 @@ impl ClusterTime {
     /// The window as a store must know it.
     #[must_use]
     pub fn for_store(&self, window: Window) -> Option<StoreWindow> {
-        self.agreed(|agreed| agreed.for_store(window, clock::now()))
+        self.read_anchors(|anchors| anchors.for_store(window, clock::now()))
     }
 
     /// The latest start of a window that a store takes for lost, if it was `emptied_at` this monotonic time.
     #[must_use]
     pub fn last_start_lost(&self, emptied_at: Micros) -> Option<Micros> {
-        self.agreed(|agreed| emptied_at + agreed.anchor.ahead() + START_MARGIN)
+        self.read_anchors(|anchors| emptied_at + anchors.anchor.ahead() + START_MARGIN)
     }
 }
 
@@ -437,8 +446,8 @@ mod tests {
         Anchor { wall, unpaused: wall, mono: Micros::seconds(seconds) }
     }
 
-    fn started(anchor: Anchor) -> Agreed {
-        Agreed::first(anchor, anchor.unpaused, Micros::ZERO)
+    fn started(anchor: Anchor) -> Anchors {
+        Anchors::first(anchor, anchor.unpaused, Micros::ZERO)
     }
 
     fn start_of(window: StoreWindow) -> Micros {
@@ -447,8 +456,8 @@ mod tests {
     }
 
     /// Whether a store that has kept its data treats the window's absent buckets as full.
-    fn is_full(agreed: &Agreed, window: Window, seconds: i64) -> bool {
-        agreed.for_store(window, Micros::seconds(seconds)).start != WindowStart::LongAgo
+    fn is_full(anchors: &Anchors, window: Window, seconds: i64) -> bool {
+        anchors.for_store(window, Micros::seconds(seconds)).start != WindowStart::LongAgo
     }
 
     fn current_window(time: &ClusterTime, period: Period) -> Option<CurrentWindow> {
@@ -483,7 +492,7 @@ mod tests {
         assert!(time.now().is_some_and(|now| now - own < Micros::millis(300)), "the wall clock is used");
         time.set_anchor(at(own + Micros::seconds(7_200)));
         let now = time.now().unwrap();
-        let expected = own + Micros::seconds(7_200) - SLACK;
+        let expected = own + Micros::seconds(7_200) - CLOCK_SLACK;
         assert!(now >= expected && now < expected + Micros::seconds(5), "a late clock is clamped");
         time.set_anchor(at(own));
         assert!(time.now().unwrap() >= now, "time never goes back");
@@ -503,8 +512,10 @@ mod tests {
         follow_tokio();
         let (own, hour) = (clock::wall(), Micros::seconds(3_600));
         let sent = |time: &ClusterTime| {
-            postcard::from_bytes::<Agreed>(&postcard::to_stdvec(&time.export(Micros::ZERO).unwrap()).unwrap())
-                .unwrap()
+            postcard::from_bytes::<Anchors>(
+                &postcard::to_stdvec(&time.export(Micros::ZERO).unwrap()).unwrap(),
+            )
+            .unwrap()
         };
         let [member, replica] = [(); 2].map(|()| ClusterTime::default());
         member.set_anchor(at(own + hour));
@@ -545,7 +556,7 @@ mod tests {
     #[test]
     fn a_window_prolonged_by_paused_time_does_not_refill() {
         let stands_still = |seconds| Anchor { wall: NOON, ..noon(seconds, 0) };
-        let time = started(noon(-1_000, 0)).advance(stands_still(20));
+        let time = started(noon(-1_000, 0)).replaced_by(stands_still(20));
         let began = start_of(time.for_store(MINUTE, Micros::seconds(20)));
         assert!(began <= Micros::ZERO, "a pause does not move the window's start");
         assert!(is_full(&time, MINUTE, 64), "the store still holds used buckets");
@@ -556,34 +567,34 @@ mod tests {
     fn absent_buckets_stay_full_until_used_ones_may_expire() {
         // The leader changes two seconds after noon. Ten seconds are lost until the regions report their
         // clocks.
-        let time = started(noon(-1_000, 0)).advance(noon(2, 10));
+        let time = started(noon(-1_000, 0)).replaced_by(noon(2, 10));
         assert!((2..65).all(|seconds| is_full(&time, MINUTE, seconds)));
         assert!(!is_full(&time, MINUTE, 65), "used buckets may have expired");
         // Repeated losses do not accumulate.
-        let mut time = time.advance(noon(4, 0));
+        let mut time = time.replaced_by(noon(4, 0));
         for minute in 1..1_000 {
-            time = time.advance(noon(minute * 60 + 2, 10));
+            time = time.replaced_by(noon(minute * 60 + 2, 10));
             let window = Window {
                 start: NOON + Micros::seconds(minute * 60),
                 end: NOON + Micros::seconds(minute * 60 + 60),
             };
             assert!((2..65).all(|seconds| is_full(&time, window, minute * 60 + seconds)));
             assert!(!is_full(&time, window, minute * 60 + 65));
-            time = time.advance(noon(minute * 60 + 4, 0));
+            time = time.replaced_by(noon(minute * 60 + 4, 0));
             assert!(time.former.len() <= FORMER_MAX);
         }
     }
 
     #[test]
     fn lost_time_does_not_affect_later_windows() {
-        let time = started(noon(-1_000, 0)).advance(noon(2, 600));
+        let time = started(noon(-1_000, 0)).replaced_by(noon(2, 600));
         let later = Window { start: MINUTE.end, end: MINUTE.end + MINUTE.length() };
         // The window lasts from 660 to 720 s after noon.
         assert!((660..724).all(|seconds| is_full(&time, later, seconds)));
         assert!(!is_full(&time, MINUTE, 65));
         // Its start does not move earlier either.
         let began = start_of(time.for_store(later, Micros::seconds(700)));
-        assert_eq!(began, Micros::seconds(660) - SLACK - SLACK);
+        assert_eq!(began, Micros::seconds(660) - CLOCK_SLACK - CLOCK_SLACK);
     }
 
     #[test]
@@ -592,7 +603,7 @@ mod tests {
         let mut time = started(noon(0, 0));
         // Each step loses one second for good.
         for lost in 1..30 {
-            time = time.advance(noon(lost, lost));
+            time = time.replaced_by(noon(lost, lost));
         }
         assert_eq!(time.former.len(), FORMER_MAX);
         assert!(is_full(&time, year, 63));
@@ -603,14 +614,14 @@ mod tests {
     fn a_restart_costs_nothing_if_no_time_was_lost() {
         let anchor = noon(50, 0);
         for off in [-900, 0, 900].map(Micros::millis) {
-            let time = Agreed::first(anchor, anchor.unpaused + off, Micros::ZERO);
+            let time = Anchors::first(anchor, anchor.unpaused + off, Micros::ZERO);
             assert!((50..60).all(|seconds| is_full(&time, MINUTE, seconds)), "{off:?}");
         }
         // All regions were down for an hour. Cluster time is an hour behind until they report their clocks.
-        let time = Agreed::first(noon(3_600, 3_600), NOON + Micros::seconds(3_600), Micros::ZERO);
+        let time = Anchors::first(noon(3_600, 3_600), NOON + Micros::seconds(3_600), Micros::ZERO);
         assert!(!is_full(&time, MINUTE, 3_600));
         // A wall clock that is wrong cannot show whether time was lost.
-        let time = Agreed::first(anchor, anchor.unpaused - Micros::seconds(30), Micros::ZERO);
+        let time = Anchors::first(anchor, anchor.unpaused - Micros::seconds(30), Micros::ZERO);
         assert!(!is_full(&time, MINUTE, 50));
         let later = Window { start: MINUTE.end + STARTUP_SETTLING, end: MINUTE.end + MINUTE.length() };
         assert!(is_full(&time, later, 100), "later windows are unaffected");
@@ -625,7 +636,7 @@ mod tests {
         let first = current_window(&time, period).unwrap();
         let (start, end) = (start_of(first.for_store), first.for_store.end);
         let kept = first.window.length().mul_div(1, 32);
-        assert!(end - start >= first.window.length() + kept + SLACK + SLACK + SLACK);
+        assert!(end - start >= first.window.length() + kept + CLOCK_SLACK + CLOCK_SLACK + CLOCK_SLACK);
         for drift in 0..20 {
             let wall = clock::wall() + Micros::millis(drift);
             let drifted = Anchor { wall, unpaused: wall, mono: clock::now() };
