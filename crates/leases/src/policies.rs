@@ -300,6 +300,6 @@ impl RegionShares<'_> {
         active.was_never_pooled = pool.limits().was_never_pooled(id);
         active.past = self.past(view);
         active.permit_lifetime = pool.limits().permit_lifetime(id, raft_time);
-        active.where_sole(pool.cluster().has_one_holder())
+        active.with_sole_region(pool.cluster().has_one_holder())
     }
 }

@@ -153,7 +153,12 @@ fn split_share(core: &Core, line: &Line<'_>) -> Option<Tokens> {
     let shared = line.policy.shared;
     let start = line.window().filter(|_| !shared.pooled)?.end;
     let bucket = shared.policy.window_bucket(line.name, start)?;
-    Some(core.active().sized(shared, bucket, Some(start), line.matched.quota()).settled_share.cap())
+    Some(
+        core.active()
+            .policy_for_bucket(shared, bucket, Some(start), line.matched.quota())
+            .settled_share
+            .cap(),
+    )
 }
 
 fn losses(core: &Core, line: &Line<'_>, now: Micros) -> BucketLosses {

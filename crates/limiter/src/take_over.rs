@@ -197,7 +197,8 @@ fn resolve<'a>(
     if charge.bucket() != bucket {
         (past::window_at(active, &charge, window.start)? == (window, bucket)).then_some(())?;
         // The plan may have grown after the charge, and have been used up to that size.
-        let size = active.sized(charge.policy.shared, bucket, Some(window.start), matched.quota());
+        let size =
+            active.policy_for_bucket(charge.policy.shared, bucket, Some(window.start), matched.quota());
         let size = LineCharge { policy: size, ..charge.clone() }.size();
         ended = Some(PaidFor { size: found.size.max(scale.count(size)), ..found.clone() });
         past::move_to(&mut charge, (window, bucket), now);

@@ -133,7 +133,7 @@ impl Region {
         let (active, metrics) = (self.core.active(), self.core.metrics());
         let renewed = active.policies().map(|p| {
             ActivePolicy::new(p.id, Arc::clone(&p.policy), p.division.as_ref(), p.share, None, metrics)
-                .where_sole(is_sole)
+                .with_sole_region(is_sole)
         });
         self.core.activate(ActivePolicies::new(1, renewed.collect(), true, metrics));
     }

@@ -179,7 +179,7 @@ impl Edition {
             active.was_never_pooled = p.was_never_pooled;
             active.past = self.pasts.get(&p.id).copied().unwrap_or_default();
             active.permit_lifetime = p.permit_lifetime;
-            let mut active = active.where_sole(self.is_sole);
+            let mut active = active.with_sole_region(self.is_sole);
             self.histories.hand_to(&mut active, clock.ahead_of_daemon.0);
             active
         };

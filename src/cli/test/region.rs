@@ -54,7 +54,7 @@ impl<'f> Region<'f> {
             let share = division.as_ref().map(|division| division.share(0)).unwrap_or_default();
             let active =
                 ActivePolicy::new(id, Arc::new(policy), division.as_ref(), share, None, core.metrics());
-            compiled.push(active.where_sole(true));
+            compiled.push(active.with_sole_region(true));
         }
         let mut active = ActivePolicies::new(1, compiled, file.unmatched == Unmatched::Allow, core.metrics());
         active.customers.layouts = Arc::new(layouts);

@@ -246,12 +246,12 @@ impl ActivePolicies {
     /// The policy `id` as it applies to `bucket`. A quota's bucket is that of the window from `start`.
     #[must_use]
     pub fn policy_of(&self, id: u32, bucket: BucketId, start: Option<Micros>) -> Option<PolicyRef<'_>> {
-        Some(self.sized(self.policy(id)?, bucket, start, None))
+        Some(self.policy_for_bucket(self.policy(id)?, bucket, start, None))
     }
 
     /// Like [`Self::policy_of`], for a request that may bring a `quota` of its own.
     #[inline]
-    pub(crate) fn sized<'a>(
+    pub(crate) fn policy_for_bucket<'a>(
         &self,
         shared: &'a ActivePolicy,
         bucket: BucketId,
@@ -259,7 +259,7 @@ impl ActivePolicies {
         quota: Option<u64>,
     ) -> PolicyRef<'a> {
         let own = if shared.policy.is_sized() || !self.customers.schedules.is_empty() {
-            self.customers.own(shared, bucket, start, quota)
+            self.customers.with_own_limit(shared, bucket, start, quota)
         } else {
             None
         };

@@ -3,7 +3,7 @@
 //! A policy keeps its former versions, and a customer its former terms. Together they give a bucket's
 //! [`LimitChanges`], by which the store refills it at its next use.
 
-use super::former::{FormerValues, LimitChanges, Version};
+use super::former::{FormerPolicy, FormerValues, LimitChanges};
 use super::one::{ActivePolicy, pool_rate_of};
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
@@ -23,14 +23,15 @@ pub(super) fn versions(
     (former, layouts): (&ActivePolicy, Option<&Layouts>),
     policy: &ActivePolicy,
     now: Micros,
-) -> FormerValues<Version> {
+) -> FormerValues<FormerPolicy> {
     let (old, new) = (&former.policy, &policy.policy);
-    if !is_timed(former) || !is_timed(policy) {
+    if !tracks_limit_changes(former) || !tracks_limit_changes(policy) {
         FormerValues::default()
     } else if (&old.limit, &old.plans, layout(old)) == (&new.limit, &new.plans, layout(new)) {
         former.versions.clone()
     } else {
-        let version = Version { policy: Arc::clone(old), shape: former.shape, layouts: layouts.cloned() };
+        let version =
+            FormerPolicy { policy: Arc::clone(old), shape: former.shape, layouts: layouts.cloned() };
         former.versions.with(now, version)
     }
 }
@@ -78,7 +79,7 @@ impl PlanChanges {
             return None;
         }
         let past = BucketPast::new(shared, terms_in(customer_map, id), former_terms);
-        (!past.is_that_of(&BucketPast::new(shared, None, None))).then_some(past)
+        (!past.has_same_limits(&BucketPast::new(shared, None, None))).then_some(past)
     }
 }
 
@@ -89,16 +90,16 @@ fn terms_in(customer_map: &Customers, id: CustomerId) -> Option<&CustomerTerms> 
 /// The limits that one bucket has had.
 pub(super) struct BucketPast<'a> {
     /// The periods with an earlier limit, oldest first. Each differs from the next.
-    periods: Vec<Period<'a>>,
+    periods: Vec<LimitPeriod<'a>>,
     present: Limit,
 }
 
-struct Period<'a> {
+struct LimitPeriod<'a> {
     until: Micros,
     limit: Limit,
     policy: &'a Policy,
     /// The policy's version in this period. `None` if it is the version in force.
-    version: Option<&'a Version>,
+    version: Option<&'a FormerPolicy>,
 }
 
 impl<'a> BucketPast<'a> {
@@ -121,22 +122,22 @@ impl<'a> BucketPast<'a> {
         );
         times.sort_unstable();
         times.dedup();
-        let (present, mut periods) = (limit_of(terms, &shared.policy), Vec::<Period<'a>>::new());
+        let (present, mut periods) = (limit_of(terms, &shared.policy), Vec::<LimitPeriod<'a>>::new());
         for until in times.into_iter().rev() {
             let version = shared.versions.before(until);
             let policy = version.map_or(&*shared.policy, |version| &*version.policy);
             let limit = limit_of(former_terms.and_then(|former| former.before(until)).or(terms), policy);
-            let next = periods.last().map_or((&present, layout(&shared.policy)), Period::key);
+            let next = periods.last().map_or((&present, layout(&shared.policy)), LimitPeriod::key);
             if (&limit, layout(policy)) != next {
-                periods.push(Period { until, limit, policy, version });
+                periods.push(LimitPeriod { until, limit, policy, version });
             }
         }
         periods.reverse();
         Self { periods, present }
     }
 
-    fn is_that_of(&self, other: &Self) -> bool {
-        let is_same = |(a, b): (&Period<'_>, &Period<'_>)| (a.until, a.key()) == (b.until, b.key());
+    fn has_same_limits(&self, other: &Self) -> bool {
+        let is_same = |(a, b): (&LimitPeriod<'_>, &LimitPeriod<'_>)| (a.until, a.key()) == (b.until, b.key());
         (&self.present, self.periods.len()) == (&other.present, other.periods.len())
             && self.periods.iter().zip(&other.periods).all(is_same)
     }
@@ -150,7 +151,7 @@ impl<'a> BucketPast<'a> {
         region: usize,
     ) -> LimitChanges {
         let last = self.periods.last().map(|period| period.until);
-        let history = self.needed().and_then(|(periods, needed_until)| {
+        let history = self.relevant_periods().and_then(|(periods, needed_until)| {
             let shapes = periods.iter().skip(1).map(|period| period.shape(layouts, region));
             let changes = periods.iter().zip(shapes.chain([Some(shape)]));
             let changes: Option<Vec<_>> = changes.map(|(ended, next)| Some((ended.until, next?))).collect();
@@ -170,7 +171,7 @@ impl<'a> BucketPast<'a> {
 
     /// The past periods that still affect a stored bucket's level, and the time until which they do. `None`
     /// if the time of the last change is enough.
-    fn needed(&self) -> Option<(&[Period<'a>], Micros)> {
+    fn relevant_periods(&self) -> Option<(&[LimitPeriod<'a>], Micros)> {
         let [earlier @ .., last] = &self.periods[..] else { return None };
         let (now, mut first, mut kept_until) = (clock::now(), 0, Micros::ZERO);
         for (index, (period, next)) in earlier.iter().zip(&self.periods[1..]).enumerate() {
@@ -199,7 +200,7 @@ impl<'a> BucketPast<'a> {
     }
 }
 
-impl Period<'_> {
+impl LimitPeriod<'_> {
     fn key(&self) -> (&Limit, (Mode, u32)) {
         (&self.limit, layout(self.policy))
     }
@@ -232,9 +233,9 @@ fn layout(policy: &Policy) -> (Mode, u32) {
 
 /// Whether the store is told when the limits of its customers have changed.
 pub(super) fn follows_customers(policy: &ActivePolicy) -> bool {
-    is_timed(policy) && policy.policy.plans.is_some()
+    tracks_limit_changes(policy) && policy.policy.plans.is_some()
 }
 
-pub(super) fn is_timed(policy: &ActivePolicy) -> bool {
+pub(super) fn tracks_limit_changes(policy: &ActivePolicy) -> bool {
     policy.is_sole && policy.policy.is_token_bucket()
 }

@@ -51,7 +51,7 @@ impl Deref for PolicyRef<'_> {
 impl ActiveCustomers {
     /// A copy of the `shared` policy with the bucket's own limit and layout. `None` if the policy applies to
     /// the bucket as it is.
-    pub(super) fn own(
+    pub(super) fn with_own_limit(
         &self,
         shared: &ActivePolicy,
         bucket: BucketId,
@@ -100,7 +100,7 @@ impl ActiveCustomers {
             own.was_never_pooled = schedule.is_some() || !holdings.has_had_pool;
             own.may_be_pooled = schedule.is_some() && holdings.has_had_pool;
         }
-        let mut own = own.where_sole(shared.is_sole);
+        let mut own = own.with_sole_region(shared.is_sole);
         own.changes = match past {
             Some(past) => past.changes(own.shape, layouts(), self.region),
             None => shared.changes.clone(),

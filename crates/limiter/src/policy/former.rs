@@ -41,7 +41,7 @@ impl<T> FormerValues<T> {
 
 /// A former version of a policy.
 #[derive(Debug)]
-pub(super) struct Version {
+pub(super) struct FormerPolicy {
     pub(super) policy: Arc<Policy>,
     pub(super) shape: ReserveShape,
     pub(super) layouts: Option<Layouts>,

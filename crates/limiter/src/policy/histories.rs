@@ -4,8 +4,8 @@
 //! Policies with customers are left out. Their buckets' histories would lack the customers' own changes.
 
 use super::active::ActivePolicies;
-use super::changes::{is_timed, settling_time};
-use super::former::{FormerValues, Version};
+use super::changes::{settling_time, tracks_limit_changes};
+use super::former::{FormerPolicy, FormerValues};
 use super::one::ActivePolicy;
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -48,16 +48,20 @@ impl ReserveSizing {
 }
 
 impl FormerVersion {
-    fn of(until: Micros, Version { policy, shape, .. }: &Version) -> Self {
+    fn of(until: Micros, FormerPolicy { policy, shape, .. }: &FormerPolicy) -> Self {
         let (reserve, pool) = ((shape.rate(), shape.cap), (shape.moves.rate, shape.moves.pool));
         Self { until, sizing: ReserveSizing::of(policy), reserve, overdraft: shape.overdraft, pool }
     }
 
-    fn as_version_of(&self, present: &Policy) -> Version {
+    fn as_version_of(&self, present: &Policy) -> FormerPolicy {
         let (ReserveSizing { limit, mode, moves }, (rate, cap)) = (self.sizing.clone(), self.reserve);
         let shape = ReserveShape::refilling(rate, cap).with_overdraft(self.overdraft);
         let shape = shape.after(CapacityMoves { count: moves, rate: self.pool.0, pool: self.pool.1 });
-        Version { policy: Arc::new(Policy { limit, mode, moves, ..present.clone() }), shape, layouts: None }
+        FormerPolicy {
+            policy: Arc::new(Policy { limit, mode, moves, ..present.clone() }),
+            shape,
+            layouts: None,
+        }
     }
 }
 
@@ -83,7 +87,9 @@ impl Histories {
     /// of the daemon's.
     pub fn hand_to(&self, policy: &mut ActivePolicy, ahead: Micros) {
         let Some((former, present)) = self.0.get(&policy.id) else { return };
-        if is_timed(policy) && policy.policy.plans.is_none() && *present == ReserveSizing::of(&policy.policy)
+        if tracks_limit_changes(policy)
+            && policy.policy.plans.is_none()
+            && *present == ReserveSizing::of(&policy.policy)
         {
             let version = |of: &FormerVersion| (of.until - ahead, Arc::new(of.as_version_of(&policy.policy)));
             policy.versions = FormerValues(former.iter().map(version).collect());

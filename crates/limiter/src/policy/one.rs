@@ -2,7 +2,7 @@
 
 use super::checked_first::CheckedFirst;
 use super::cluster_time::ClusterTime;
-use super::former::{FormerValues, LimitChanges, Version};
+use super::former::{FormerPolicy, FormerValues, LimitChanges};
 use quorate_pool::{KnownCapacity, WindowsUntil};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{
@@ -43,7 +43,7 @@ pub struct ActivePolicy {
     /// after its time. Quotas use a [`StoreWindow`] instead.
     pub initial: Option<InitialLevel>,
     /// The policy's former versions. Empty in a copy that was made for one bucket.
-    pub(super) versions: FormerValues<Version>,
+    pub(super) versions: FormerValues<FormerPolicy>,
     pub(super) changes: LimitChanges,
     /// The period of a fixed-window quota.
     pub period: Option<Period>,
@@ -131,12 +131,12 @@ impl ActivePolicy {
         metrics: &Metrics,
     ) -> Self {
         let metrics = Arc::new(metrics.policy(&policy.name, policy.mode_name()));
-        Self::counting_in(id, policy, division, share, initial, metrics)
+        Self::with_metrics(id, policy, division, share, initial, metrics)
     }
 
     /// This policy with another limit.
     pub(super) fn resized(&self, policy: Policy, division: &Division, share: Share) -> Self {
-        let resized = Self::counting_in(
+        let resized = Self::with_metrics(
             self.id,
             Arc::new(policy),
             Some(division),
@@ -167,7 +167,7 @@ impl ActivePolicy {
     /// This policy, adjusted for whether one region serves (`is_sole`) or several do. Call this once
     /// [`Self::pool_capacity`] is set.
     #[must_use]
-    pub fn where_sole(self, is_sole: bool) -> Self {
+    pub fn with_sole_region(self, is_sole: bool) -> Self {
         let moves =
             CapacityMoves { count: self.policy.moves, pool: self.pool_capacity, rate: self.pool_rate() };
         let moves = if is_sole || moves.count > 0 { moves } else { CapacityMoves::default() };
@@ -185,7 +185,7 @@ impl ActivePolicy {
         Self { shape: self.share.sole_shape(division).with_overdraft(self.share.overdraft), ..self }
     }
 
-    fn counting_in(
+    fn with_metrics(
         id: u32,
         policy: Arc<Policy>,
         division: Option<&Division>,
@@ -300,13 +300,13 @@ impl ActivePolicy {
 
     /// The time in which the whole limit fills. `None` if that is so long that the pool cannot make up for
     /// most of an outage soon after it.
-    pub(crate) fn quick_fill(&self) -> Option<Micros> {
+    pub(crate) fn short_fill_time(&self) -> Option<Micros> {
         let Limit::TokenBucket(limit) = self.policy.limit else { return Some(Micros::ZERO) };
         limit.rate().time_for(limit.burst()).filter(|fill| *fill <= CATCH_UP_MAX + CATCH_UP_MAX)
     }
 
     pub(crate) fn is_slow(&self) -> bool {
-        self.quick_fill().is_none()
+        self.short_fill_time().is_none()
     }
 
     /// What the region may use of a counted limit with this span.

@@ -19,14 +19,14 @@ use std::sync::atomic::Ordering;
 
 /// Store data younger than this is taken to come from a daemon that started together with this one, and not
 /// from an earlier release.
-const TOGETHER: Micros = Micros::seconds(2);
+const STARTED_TOGETHER_WITHIN: Micros = Micros::seconds(2);
 
 /// The time of the upgrade, to record in a store that has no such record yet: now if an earlier release has
 /// used the store, and otherwise zero. Overrides keep that release's token buckets in the windows that began
 /// before.
 pub fn upgraded_at(store: &impl RegionStore) -> Micros {
     let is_kept = store.session().borrow().session().is_some_and(|session| session.kept);
-    let is_inherited = is_kept && store.now() - store.dataset_origin().start > TOGETHER;
+    let is_inherited = is_kept && store.now() - store.dataset_origin().start > STARTED_TOGETHER_WITHIN;
     if is_inherited { clock::wall() } else { Micros::ZERO }
 }
 

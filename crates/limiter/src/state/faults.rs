@@ -168,7 +168,7 @@ impl Faults {
     /// Whether a token bucket's pool has yet to make up for the tokens that the last outage has cost it.
     pub(crate) fn pool_lacks_refill(&self, policy: &ActivePolicy) -> bool {
         let Some(Outage { ended: Some(ended), caught_up_at, .. }) = self.outage() else { return false };
-        policy.quick_fill().is_some_and(|fill| clock::now() < caught_up_at.min(ended + fill))
+        policy.short_fill_time().is_some_and(|fill| clock::now() < caught_up_at.min(ended + fill))
     }
 
     /// See [`Link::is_cut_off`].

@@ -255,14 +255,14 @@ fn apply_policy(
             overrides::regional((active, shared), limit, (matched.bucket, former), time)
         }
         _ if shared.policy.window_period().is_some() => (PolicyRef { shared, own: None }, matched.bucket),
-        _ => (active.sized(shared, matched.bucket, None, None), matched.bucket),
+        _ => (active.policy_for_bucket(shared, matched.bucket, None, None), matched.bucket),
     };
     let mut window = None;
     if policy.policy.window_period().is_some() && policy.count.is_none() {
         let current = active.window_at(&policy, name, now()?)?;
         let bucket = policy.policy.window_bucket(name, current.start)?;
         if !is_override && policy.period.is_some() {
-            policy = active.sized(shared, bucket, Some(current.start), matched.quota());
+            policy = active.policy_for_bucket(shared, bucket, Some(current.start), matched.quota());
         }
         window = Some((current, bucket));
     }

@@ -224,7 +224,7 @@ fn rebind<'n>(line: &Line<'n>, terms: TakeTerms, active: &'n ActivePolicies) -> 
     let (start, quota) = (line.window().map(|window| window.start), line.matched.quota());
     let policy = match line.is_override() {
         true => line.policy.clone(),
-        false => active.sized(active.policy(line.policy.id)?, line.bucket(), start, quota),
+        false => active.policy_for_bucket(active.policy(line.policy.id)?, line.bucket(), start, quota),
     };
     let form = |of: &ActivePolicy| {
         (of.count, of.period, of.policy.scale, of.policy.plans.is_some(), of.bound().is_some())
