@@ -34,7 +34,7 @@ pub struct FairShare {
     /// flight see each other.
     pub is_taking: bool,
     /// Whether the cost has been counted as the tenant's demand.
-    pub has_asked: bool,
+    pub is_demand_counted: bool,
 }
 
 /// The floor that a request must leave, measured against the tokens in the region's store plus the free
@@ -65,8 +65,8 @@ impl FairShare {
     /// Counts a `cost` as taken, unless an attempt that has failed did. Returns what its request must leave.
     pub fn take(&self, sharing: &Sharing, cost: Tokens) -> Floor {
         let (counted, new) = if self.is_taking { (cost, Tokens::ZERO) } else { (Tokens::ZERO, cost) };
-        let (lately, threshold) = self.bucket.take_with_threshold(self.named_sharer(), new);
-        let floor = sharing.floor(self.sharer.class, lately - counted, self.bucket.limit);
+        let (recent_use, threshold) = self.bucket.take_with_threshold(self.named_sharer(), new);
+        let floor = sharing.floor(self.sharer.class, recent_use - counted, self.bucket.limit);
         if sharing.fair_by.is_some() { floor.above(threshold) } else { floor }
     }
 }
@@ -83,13 +83,13 @@ impl KeptBack {
     }
 
     /// The tokens still in the pool, if the store's bucket now has the capacity `cap`.
-    pub fn outside(&self, cap: Tokens) -> Tokens {
+    pub fn still_in_pool(&self, cap: Tokens) -> Tokens {
         (self.in_pool.tokens - (cap - self.in_pool.beside_cap).or_zero()).or_zero()
     }
 
     /// The tokens that the request must leave in the store, if its bucket has the capacity `cap`.
     pub fn in_store(&self, cap: Tokens) -> Tokens {
-        (self.tokens() - self.outside(cap)).or_zero()
+        (self.tokens() - self.still_in_pool(cap)).or_zero()
     }
 
     /// Lets a store go below [`Self::tokens`] by as many tokens as the pool holds.

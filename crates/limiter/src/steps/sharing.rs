@@ -72,7 +72,7 @@ fn fair_share(core: &Core, request: &Request<'_>, line: &Line<'_>) -> Option<Fai
     });
     let bucket = core.shares().get_or_insert(line.policy.id, line.bucket(), *limit);
     let sharer = Sharer { class, tenant };
-    Some(FairShare { bucket, sharer, name, kept_back: None, is_taking: false, has_asked: false })
+    Some(FairShare { bucket, sharer, name, kept_back: None, is_taking: false, is_demand_counted: false })
 }
 
 /// Counts each shared line's cost as taken, and sets the floor that it must leave. Call this before each
@@ -86,7 +86,7 @@ pub fn before_take(core: &Core, order: &mut Order<'_>, terms: Option<&[TakeTerms
         let (cost, source) = (line.cost_to_take(), terms.map_or(line.terms, |terms| terms[index]).source);
         let floor = fair_share.take(sharing, cost);
         let kept_back = (line.rule != ChargeRule::Reported && cost >= Tokens::ZERO).then(|| {
-            let (size, in_pool, whole_size) = surroundings(core, line, fair_share, (source, is_store_down));
+            let (size, in_pool, whole_size) = floor_basis(core, line, fair_share, (source, is_store_down));
             KeptBack { floor, cost, size, in_pool, whole_size }
         });
         line.fair_share_mut()
@@ -96,7 +96,7 @@ pub fn before_take(core: &Core, order: &mut Order<'_>, terms: Option<&[TakeTerms
 }
 
 /// The `size`, `in_pool` and `whole_size` of the line's [`KeptBack`].
-fn surroundings(
+fn floor_basis(
     core: &Core,
     line: &Line<'_>,
     fair_share: &FairShare,
@@ -113,7 +113,7 @@ fn surroundings(
         return only(policy.share.burst, whole_size);
     }
     if pool.is_blocked(line.demand.as_deref()) {
-        let cap = fair_share.bucket.surroundings(None).cap.unwrap_or(policy.shape.cap);
+        let cap = fair_share.bucket.last_known_parts(None).cap.unwrap_or(policy.shape.cap);
         return only(cap - policy.share.overdraft, whole_size);
     }
     // Asking for the level keeps a replica's reading of the pool fresh.
@@ -122,7 +122,7 @@ fn surroundings(
         is_known.then(|| pool.reach_reading(policy.id, line.bucket(), KnownCapacity::default())).flatten();
     let read = reading.map(|reading| (reading.reach.counted(), reading.reach.details().unleased));
     let untouched = (Tokens::ZERO, Unleased { burst: policy.pool_capacity, tokens: policy.pool_capacity });
-    let (leased, unleased) = fair_share.bucket.surroundings(read).pool.unwrap_or(untouched);
+    let (leased, unleased) = fair_share.bucket.last_known_parts(read).pool.unwrap_or(untouched);
     let in_pool = Overdraw { tokens: unleased.tokens, beside_cap: policy.shape.cap + leased };
     ((policy.share.burst + leased + unleased.burst).min(whole_size), in_pool, whole_size)
 }
@@ -154,8 +154,8 @@ pub fn after_take(core: &Core, order: &mut Order<'_>) {
         fair_share
             .bucket
             .note_answer(cap, (!line.fits() && fair_share.kept_back.is_some()).then(|| line.kept_in_store()));
-        let asks =
-            !fair_share.has_asked && (is_taken || !line.fits() && !is_held_up && line.cost() <= line.size());
+        let asks = !fair_share.is_demand_counted
+            && (is_taken || !line.fits() && !is_held_up && line.cost() <= line.size());
         if asks {
             let is_unknown = line.cost() == Tokens::ZERO && line.denies();
             let asked = if is_unknown { fair_share.bucket.usual_cost() } else { line.cost().or_zero() };
@@ -163,9 +163,9 @@ pub fn after_take(core: &Core, order: &mut Order<'_>) {
         }
         // The answer says what remains for the tenant's next request, whose floor this one has raised.
         let is_raised = is_taken && line.rule == ChargeRule::Fitting;
-        let next = fair(line).filter(|_| is_raised).map(|sharing| fair_share.floor(sharing));
+        let next = sharing_if_fair_by(line).filter(|_| is_raised).map(|sharing| fair_share.floor(sharing));
         let Some(fair_share) = line.fair_share_mut() else { continue };
-        (fair_share.is_taking, fair_share.has_asked) = (false, fair_share.has_asked || asks);
+        (fair_share.is_taking, fair_share.is_demand_counted) = (false, fair_share.is_demand_counted || asks);
         if let Some((kept_back, floor)) = fair_share.kept_back.as_mut().zip(next) {
             kept_back.floor = floor;
         }
@@ -197,12 +197,12 @@ fn count(core: &Core, line: &Line<'_>, counts: Counts) {
     let is_first = fair_share.bucket.count(fair_share.named_sharer(), counts, is_replica);
     if is_replica && core.shares().note_unreported(fair_share.bucket.bucket) {
         core.demand().wake();
-    } else if !is_replica && is_first && fair(line).is_some() {
+    } else if !is_replica && is_first && sharing_if_fair_by(line).is_some() {
         core.shares().note_unranked(&fair_share.bucket);
     }
 }
 
 /// The line's sharing, if it has `fair_by`.
-fn fair<'l>(line: &'l Line<'_>) -> Option<&'l Sharing> {
+fn sharing_if_fair_by<'l>(line: &'l Line<'_>) -> Option<&'l Sharing> {
     line.policy.policy.floors().filter(|sharing| sharing.fair_by.is_some())
 }

@@ -34,7 +34,7 @@ pub struct SharedBucket {
 struct State {
     tenants: TenantTable,
     used_at: Micros,
-    surroundings: LastKnownParts,
+    last_known_parts: LastKnownParts,
     /// The last request cost above zero.
     usual_cost: Tokens,
     classes: Vec<ClassSample>,
@@ -67,13 +67,13 @@ pub struct ShareReport {
 
 impl SharedBucket {
     pub(super) fn new((policy, bucket): (u32, BucketId), limit: TokenBucket, room: Arc<SharingRoom>) -> Self {
-        let (surroundings, usual_cost, classes, kept_back, unreported, is_unranked, summary) =
+        let (last_known_parts, usual_cost, classes, kept_back, unreported, is_unranked, summary) =
             Default::default();
         let (tenants, used_at) = (TenantTable::new(Sharing::half_life(limit)), clock::now());
         let state = State {
             tenants,
             used_at,
-            surroundings,
+            last_known_parts,
             usual_cost,
             classes,
             kept_back,
@@ -160,14 +160,14 @@ impl SharedBucket {
     /// Notes the store's answer: its capacity, and what the request had to leave if it did not fit.
     pub(crate) fn note_answer(&self, cap: Option<Tokens>, kept_back: Option<Tokens>) {
         let mut state = lock(&self.state);
-        state.surroundings.cap = cap.or(state.surroundings.cap);
+        state.last_known_parts.cap = cap.or(state.last_known_parts.cap);
         state.note_kept_back(kept_back);
     }
 
     /// The last known state of store and pool, after updating it with a newer reading of the `pool` if there
     /// is one.
-    pub(crate) fn surroundings(&self, pool: Option<(Tokens, Unleased)>) -> LastKnownParts {
-        let known = &mut lock(&self.state).surroundings;
+    pub(crate) fn last_known_parts(&self, pool: Option<(Tokens, Unleased)>) -> LastKnownParts {
+        let known = &mut lock(&self.state).last_known_parts;
         known.pool = pool.or(known.pool);
         *known
     }

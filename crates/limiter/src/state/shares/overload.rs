@@ -43,14 +43,14 @@ impl Overloads {
         overload.map_or(Tokens::ZERO, |of| of.greedy_cost + of.modest_cost)
     }
 
-    /// The overloads that follow these, given the recent demand of all tenants in `askers`.
-    pub(super) fn next(&self, mut askers: Vec<TenantDemand>) -> Self {
-        askers.sort_by(|a, b| a.class.cmp(&b.class).then(b.asked.total_cmp(&a.asked)));
+    /// The overloads that follow these, given the recent demand of all tenants in `tenants`.
+    pub(super) fn next(&self, mut tenants: Vec<TenantDemand>) -> Self {
+        tenants.sort_by(|a, b| a.class.cmp(&b.class).then(b.asked.total_cmp(&a.asked)));
         let (mut next, mut count) = (BTreeMap::new(), 0);
         let (mut greedy_cost, mut modest_cost) = (Tokens::ZERO, Tokens::ZERO);
         let largest =
-            |askers: &[TenantDemand], least| askers.iter().map(|of| of.largest).fold(least, Tokens::max);
-        for own in askers.chunk_by(|a, b| a.class == b.class) {
+            |tenants: &[TenantDemand], least| tenants.iter().map(|of| of.largest).fold(least, Tokens::max);
+        for own in tenants.chunk_by(|a, b| a.class == b.class) {
             let Some(&TenantDemand { class, .. }) = own.first() else { continue };
             count += own.len();
             let asked: f64 = own.iter().map(|of| of.asked).sum();
@@ -72,14 +72,14 @@ impl Overloads {
 }
 
 /// The max-min fair share: what each greedy tenant gets if all that is `denied` is taken from those who ask
-/// for most. `askers` is sorted with those first.
-fn equal_part(askers: &[TenantDemand], denied: f64) -> f64 {
+/// for most. `tenants` is sorted with those first.
+fn equal_part(tenants: &[TenantDemand], denied: f64) -> f64 {
     let (mut asked, mut part) = (0.0, 0.0);
-    for (asker, count) in askers.iter().zip(1..) {
-        if asker.asked <= part {
+    for (tenant, count) in tenants.iter().zip(1..) {
+        if tenant.asked <= part {
             break;
         }
-        asked += asker.asked;
+        asked += tenant.asked;
         part = (asked - denied) / f64::from(count);
     }
     part
@@ -98,8 +98,8 @@ mod tests {
     #[test]
     fn only_greedy_tenants_and_lower_classes_leave_room() {
         let batch = TenantDemand { class: BATCH, ..live(10.0, 10.0, 1) };
-        let askers = vec![live(90.0, 90.0, 5), live(9_000.0, 1_400.0, 50), live(800.0, 400.0, 400), batch];
-        let overloads = Overloads::default().next(askers);
+        let tenants = vec![live(90.0, 90.0, 5), live(9_000.0, 1_400.0, 50), live(800.0, 400.0, 400), batch];
+        let overloads = Overloads::default().next(tenants);
         let thresholds = [90.0, 800.0, 9_000.0].map(|asked| overloads.threshold_for(Class::LIVE, asked).0);
         assert_eq!(thresholds, [0, 0, 450]);
         assert_eq!(overloads.threshold_for(BATCH, 10.0), Tokens(450));

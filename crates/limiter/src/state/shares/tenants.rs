@@ -107,7 +107,7 @@ impl Tenant {
 }
 
 /// The factor by which a count has decayed after this `time`.
-fn faded(time: Micros, half_life: Micros) -> f64 {
+fn decay_factor(time: Micros, half_life: Micros) -> f64 {
     (-time.or_zero().0 as f64 / half_life.0 as f64).exp2()
 }
 
@@ -131,8 +131,8 @@ impl TenantTable {
         let new = || Tenant { name: Arc::clone(name), at: now, ..Tenant::default() };
         let tenant = self.all.entry(sharer).or_insert_with(new);
         let age = now - std::mem::replace(&mut tenant.at, now);
-        let of_demand = faded(age, self.half_lives.1);
-        tenant.taken_here *= faded(age, self.half_lives.0);
+        let of_demand = decay_factor(age, self.half_lives.1);
+        tenant.taken_here *= decay_factor(age, self.half_lives.0);
         for count in [&mut tenant.asked_here, &mut tenant.asked, &mut tenant.admitted, &mut tenant.yielded] {
             *count *= of_demand;
         }
@@ -143,9 +143,9 @@ impl TenantTable {
     pub(super) fn take(&mut self, named_sharer: (Sharer, &Arc<str>), tokens: Tokens, now: Micros) -> Tokens {
         let usual_spread = self.usual_spread;
         let tenant = self.current(named_sharer, now);
-        let lately = tenant.taken_here * tenant.spread.unwrap_or(usual_spread);
+        let recent_use = tenant.taken_here * tenant.spread.unwrap_or(usual_spread);
         tenant.taken_here = (tenant.taken_here + tokens.0 as f64).max(0.0);
-        Tokens(lately as i64)
+        Tokens(recent_use as i64)
     }
 
     pub(super) fn count(
@@ -187,8 +187,9 @@ impl TenantTable {
 
     /// All tenants with what they ask for, the most first.
     fn ranked(&self, now: Micros) -> Vec<(Sharer, f64)> {
-        let asked =
-            |(sharer, of): (&Sharer, &Tenant)| (*sharer, of.asked * faded(now - of.at, self.half_lives.1));
+        let asked = |(sharer, of): (&Sharer, &Tenant)| {
+            (*sharer, of.asked * decay_factor(now - of.at, self.half_lives.1))
+        };
         let mut all = Vec::from_iter(self.all.iter().map(asked));
         all.sort_by(|(_, a), (_, b)| b.total_cmp(a));
         all
@@ -220,12 +221,13 @@ impl TenantTable {
             (sharer, Tokens(asked as i64).mul_div(Fraction::ALL.0.into(), here.0.into()))
         };
         let rest = Tokens(rest.iter().map(|(_, asked)| asked).sum::<f64>() as i64);
-        let asker = |(sharer, of): (&Sharer, &Tenant)| {
-            let (left, largest) = (faded(now - of.at, self.half_lives.1), of.largest(self.lifetime(), now));
+        let demand_of = |(sharer, of): (&Sharer, &Tenant)| {
+            let (left, largest) =
+                (decay_factor(now - of.at, self.half_lives.1), of.largest(self.lifetime(), now));
             let (asked, admitted) = (of.asked * left, of.admitted * left);
             largest.is_positive().then_some(TenantDemand { class: sharer.class, asked, admitted, largest })
         };
-        let overloads = self.overloads.0.next(self.all.iter().filter_map(asker).collect());
+        let overloads = self.overloads.0.next(self.all.iter().filter_map(demand_of).collect());
         Totals { busiest: busiest.iter().map(everywhere).collect(), rest, overloads }
     }
 
@@ -233,7 +235,7 @@ impl TenantTable {
     pub(super) fn follow(&mut self, totals: &Totals, daemons: usize, now: Micros) {
         let (mut rest_here, spread) = (0.0, |all: Tokens, here: f64| (all.0 as f64 / here.max(1.0)).max(1.0));
         for (sharer, tenant) in &mut self.all {
-            let here = tenant.asked_here * faded(now - tenant.at, self.half_lives.1);
+            let here = tenant.asked_here * decay_factor(now - tenant.at, self.half_lives.1);
             // The first request here of a tenant that calls elsewhere has no spread yet.
             let total = totals.busiest.get(sharer).filter(|_| here >= 1.0);
             tenant.spread = total.map(|total| spread(*total, here));
@@ -278,7 +280,7 @@ impl TenantTable {
     pub(super) fn rates(&self, now: Micros) -> Vec<TenantRates> {
         let per_second = std::f64::consts::LN_2 / self.half_lives.1.to_duration().as_secs_f64();
         let rates = |(sharer, tenant): (&Sharer, &Tenant)| {
-            let factor = faded(now - tenant.at, self.half_lives.1) * per_second;
+            let factor = decay_factor(now - tenant.at, self.half_lives.1) * per_second;
             let [asked, admitted, yielded] =
                 [tenant.asked, tenant.admitted, tenant.yielded].map(|count| Rate((count * factor) as i64));
             TenantRates { class: sharer.class, name: Arc::clone(&tenant.name), asked, admitted, yielded }
@@ -313,8 +315,9 @@ mod tests {
         table.set_parts_here(vec![(sharer(3), Fraction::percent(25))]);
         table.follow(&table.totals(NOW), 3, NOW);
         let later = NOW + Micros::seconds(1);
-        let lately = [1, 2, 3].map(|tenant| table.take((sharer(tenant), &"".into()), Tokens::ZERO, later));
-        assert_eq!(lately, [5, 15, 40].map(Tokens::whole));
+        let recent_use =
+            [1, 2, 3].map(|tenant| table.take((sharer(tenant), &"".into()), Tokens::ZERO, later));
+        assert_eq!(recent_use, [5, 15, 40].map(Tokens::whole));
     }
 
     #[test]
