@@ -38,7 +38,7 @@ use tokio::time::Instant;
 /// requests.
 const ATTEMPTS_MAX: u32 = 6;
 /// The pause before another attempt, in which concurrent requests take the tokens that they have won.
-const RIVALS_PAUSE: Duration = Duration::from_millis(10);
+const CONTENTION_PAUSE: Duration = Duration::from_millis(10);
 
 /// Once a request has waited in vain for other regions' tokens, the next ones do not for this long.
 const UNREACHABLE_FOR: Micros = Micros::seconds(30);
@@ -82,7 +82,7 @@ pub struct Findings {
     /// The end of the time that all further attempts may wait.
     until: Option<Instant>,
     /// Set while the request may still wait a second time. The value is the caller's own deadline.
-    spare_wait: Option<Option<Instant>>,
+    second_wait: Option<Option<Instant>>,
 }
 
 impl Findings {
@@ -94,7 +94,9 @@ impl Findings {
     /// Notes that credit has paid these [excesses](super::redivide::excesses) of an `order`. Its next attempt
     /// is for the other limits and the receipt.
     pub fn note_moved(&mut self, order: &Order<'_>, excesses: &[(Payers, Tokens)]) {
-        for payers in order.with_credit().into_iter().filter(|payers| !is_check(&order.lines[payers.first])) {
+        for payers in
+            order.with_credit().into_iter().filter(|payers| !is_conditional(&order.lines[payers.first]))
+        {
             let moved =
                 excesses.iter().find(|(of, _)| *of == payers).map_or(Tokens::ZERO, |(_, tokens)| *tokens);
             let paid = PlanFinding::Paid(order.lines[payers.first].cost() - moved);
@@ -137,7 +139,7 @@ pub async fn prepare(
                     .iter_mut()
                     .for_each(|quota| set_payer_state(quota, PayerState::Idle));
             }
-            _ if !is_check(quota) => divide_by_reading(core, store, order, payers).await?,
+            _ if !is_conditional(quota) => divide_by_reading(core, store, order, payers).await?,
             Some(PlanFinding::Left(tokens)) => sources::divide(order, payers, tokens),
             None if is_paid_check
                 && (sources::is_plan_empty(order, payers) || planted(Bug::CreditPaysFirst)) =>
@@ -170,7 +172,7 @@ fn set_payer_state(line: &mut Line<'_>, payer_state: PayerState) {
 }
 
 /// Whether the store charges the quota only if the whole request fits, so that it can be tried again.
-fn is_check(quota: &Line<'_>) -> bool {
+fn is_conditional(quota: &Line<'_>) -> bool {
     match quota.rule {
         ChargeRule::Fitting => quota.whole_cost() >= Tokens::ZERO,
         ChargeRule::Always | ChargeRule::Reported => quota.whole_cost() == Tokens::ZERO,
@@ -218,9 +220,9 @@ pub async fn divide_by_reading(
     let views = read_fresh_views(core, &mut reading).await;
     // The estimate that a settlement raises may have taken the last of the credit.
     let has_paid = !order.lines[payers.credit].is_idle();
-    let has_credit = has_paid || left(&reading, &views, read.credit).is_positive();
+    let has_credit = has_paid || tokens_left(&reading, &views, read.credit).is_positive();
     let room = |at: usize| match reading.lines[at].is_limited() {
-        true => left(&reading, &views, at) - asked_earlier(order, payers.first + at),
+        true => tokens_left(&reading, &views, at) - asked_earlier(order, payers.first + at),
         // The window has ended. It is taken to be as full as the estimate found it.
         false if has_paid => Tokens::ZERO,
         false if order.is_settlement() => whole,
@@ -267,8 +269,8 @@ async fn let_credit_debt_deny(
     payers: Payers,
 ) -> Result<(), StoreError> {
     let (reading, read, views) = read_balances(core, store, order, payers).await?;
-    let is_used_up = read.quotas().any(|at| !left(&reading, &views, at).is_positive());
-    if is_used_up && left(&reading, &views, read.credit) < Tokens::ZERO {
+    let is_used_up = read.quotas().any(|at| !tokens_left(&reading, &views, at).is_positive());
+    if is_used_up && tokens_left(&reading, &views, read.credit) < Tokens::ZERO {
         set_payer_state(&mut order.lines[payers.credit], PayerState::Pays);
     }
     Ok(())
@@ -311,7 +313,7 @@ fn as_reading<'a>(line: &Line<'a>) -> LineCharge<'a> {
 }
 
 /// What the customer has left of the line `at`, in all regions.
-pub fn left(order: &Order<'_>, views: &[View], at: usize) -> Tokens {
+pub fn tokens_left(order: &Order<'_>, views: &[View], at: usize) -> Tokens {
     judge::left_of(&order.lines[at], &views[at], order.used_of(at))
 }
 
@@ -323,26 +325,26 @@ fn asked_earlier(order: &Order<'_>, at: usize) -> Tokens {
 
 /// Learns from the store's last answer. Returns whether the request must start again, and then brings its
 /// `deadline` forward, so that all attempts together wait at most twice.
-pub async fn review(
+pub async fn must_start_again(
     (order, views): (&mut Order<'_>, &[View]),
     findings: &mut Findings,
     deadline: &mut Option<Instant>,
 ) -> bool {
-    let (mut has_new_finding, mut has_rivals) = (false, false);
+    let (mut has_new_finding, mut is_contended) = (false, false);
     for payers in order.with_credit() {
         if order.is_skipped() {
             repeat_division(order, payers);
-        } else if order.is_answered() && !views.is_empty() && is_check(&order.lines[payers.first]) {
-            payers.quotas().for_each(|at| remember(order, views, at));
+        } else if order.is_answered() && !views.is_empty() && is_conditional(&order.lines[payers.first]) {
+            payers.quotas().for_each(|at| cache_used_up(order, views, at));
             if order.outcome == OrderOutcome::Admitted {
                 continue;
             }
             let mut quotas = order.lines[payers.quotas()].iter();
-            has_rivals |= quotas.any(|quota| quota.denies() && quota.waited == Waited::Outbid);
-            match find((order, views), payers, findings) {
+            is_contended |= quotas.any(|quota| quota.denies() && quota.waited == Waited::Outbid);
+            match finding_of_plan((order, views), payers, findings) {
                 Some(PlanFinding::NoCredit) if order.lines[payers.credit].is_idle() => {
                     deny_for_credit((order, views), payers);
-                    has_rivals = false;
+                    is_contended = false;
                 }
                 Some(finding) if findings.of(order, payers) != Some(finding) => {
                     findings.of_plans.push((SizedPlan::of(order, payers), finding));
@@ -353,38 +355,42 @@ pub async fn review(
             }
         }
     }
-    if !has_new_finding && !has_rivals {
+    if !has_new_finding && !is_contended {
         return false;
     }
     let has_waited = order.lines.iter().any(|line| line.waited != Waited::Not);
     if findings.until.is_none() {
-        findings.spare_wait = (!has_waited).then_some(*deadline);
-    } else if let Some(deadline) = findings.spare_wait.take_if(|_| has_waited && has_new_finding) {
+        findings.second_wait = (!has_waited).then_some(*deadline);
+    } else if let Some(deadline) = findings.second_wait.take_if(|_| has_waited && has_new_finding) {
         // The plan has used up the time, and credit may need a lease too.
         findings.until = Some(after_wait(order, deadline));
     }
     let until = findings.end_of_waits(order, *deadline);
     if !has_new_finding {
-        if until <= Instant::now() + RIVALS_PAUSE {
+        if until <= Instant::now() + CONTENTION_PAUSE {
             return false;
         }
-        tokio::time::sleep(RIVALS_PAUSE).await;
+        tokio::time::sleep(CONTENTION_PAUSE).await;
     }
     (findings.attempts, *deadline) = (findings.attempts + u32::from(has_new_finding), Some(until));
     true
 }
 
 /// An order that the store has denied, with the view of each line.
-type Denied<'d, 'a> = (&'d Order<'a>, &'d [View]);
+type DeniedOrder<'d, 'a> = (&'d Order<'a>, &'d [View]);
 
 /// Why the line `at` denies, if it does.
-fn reason((order, views): Denied<'_, '_>, at: usize) -> Option<Reason> {
+fn reason((order, views): DeniedOrder<'_, '_>, at: usize) -> Option<Reason> {
     let verdict = || judge::verdict_of((order, at), &views[at], order.used_of(at), false);
     order.lines[at].denies().then(|| verdict().reason)
 }
 
 /// What a denial tells of a plan. `None` if the denial stands.
-fn find(denied @ (order, views): Denied<'_, '_>, payers: Payers, findings: &Findings) -> Option<PlanFinding> {
+fn finding_of_plan(
+    denied @ (order, views): DeniedOrder<'_, '_>,
+    payers: Payers,
+    findings: &Findings,
+) -> Option<PlanFinding> {
     let is_refilled = |quota: &Line<'_>| {
         quota
             .payer_state()
@@ -404,16 +410,16 @@ fn find(denied @ (order, views): Denied<'_, '_>, payers: Payers, findings: &Find
     let each = payers
         .quotas()
         .filter(|at| excused_lines.get(*at) != Some(&true))
-        .filter_map(|at| find_of_quota(denied, (payers, at), findings));
+        .filter_map(|at| finding_of_quota(denied, (payers, at), findings));
     each.reduce(|a, b| match (a, b) {
         (PlanFinding::Left(a), PlanFinding::Left(b)) => PlanFinding::Left(a.min(b)),
         _ => PlanFinding::NoCredit,
     })
 }
 
-/// Like `find`, for the quota in line `at`, as if it were the plan's only one.
-fn find_of_quota(
-    denied @ (order, views): Denied<'_, '_>,
+/// Like `finding_of_plan`, for the quota in line `at`, as if it were the plan's only one.
+fn finding_of_quota(
+    denied @ (order, views): DeniedOrder<'_, '_>,
     (payers, at): (Payers, usize),
     findings: &Findings,
 ) -> Option<PlanFinding> {
@@ -422,17 +428,17 @@ fn find_of_quota(
         Reason::NoLease | Reason::Withheld => false,
         _ => return None,
     };
-    let (quota, share) = (&order.lines[at], |tokens| share_of(order, at, tokens));
+    let (quota, share) = (&order.lines[at], |tokens| usable_part(order, at, tokens));
     // If the tokens that the quota seems to have did not fit, the tenant's other requests are about to take
     // them.
     let is_untried = |tokens: &Tokens| *tokens < quota.cost() && findings.attempts < ATTEMPTS_MAX;
-    let anywhere = share(left(order, views, at));
+    let anywhere = share(tokens_left(order, views, at));
     let payable =
         judge::payable_of(quota, &views[at]).into_iter().map(share).map(|tokens| tokens.min(anywhere));
     let mut untried = payable.skip(usize::from(!is_over)).filter(is_untried);
     let tokens = untried.next().filter(|_| !is_over || is_untried(&anywhere)).unwrap_or_default();
     let suffices = |tokens: Tokens| {
-        left(order, views, payers.credit) >= (quota.whole_cost() - tokens).max(quota.scale().one())
+        tokens_left(order, views, payers.credit) >= (quota.whole_cost() - tokens).max(quota.scale().one())
     };
     let has_credit_failed = findings.of(order, payers) == Some(PlanFinding::NoCredit);
     if !has_credit_failed && (suffices(tokens) || is_over && !order.lines[payers.credit].is_idle()) {
@@ -447,15 +453,15 @@ fn find_of_quota(
 }
 
 /// What the quota in line `at` can have of these `tokens`. The pool may have a raised quota already.
-fn share_of(order: &Order<'_>, at: usize, tokens: Tokens) -> Tokens {
+fn usable_part(order: &Order<'_>, at: usize, tokens: Tokens) -> Tokens {
     (tokens.min(order.lines[at].size()) - asked_earlier(order, at)).or_zero()
 }
 
 /// Marks the credit as too small for the request. The retry time is when the quotas can pay what the credit
 /// cannot, so a quota that can pay that now no longer denies.
 fn deny_for_credit((order, views): (&mut Order<'_>, &[View]), payers: Payers) {
-    let rest = order.lines[payers.credit].whole_cost() - left(order, views, payers.credit).or_zero();
-    let has_rest = |at: &usize| rest <= share_of(order, *at, left(order, views, *at));
+    let rest = order.lines[payers.credit].whole_cost() - tokens_left(order, views, payers.credit).or_zero();
+    let has_rest = |at: &usize| rest <= usable_part(order, *at, tokens_left(order, views, *at));
     let denying = payers.quotas().filter(|at| order.lines[*at].denies());
     let (enough, lacking): (Vec<_>, Vec<_>) = denying.partition(has_rest);
     if !lacking.is_empty() && order.lines[payers.first].rule == ChargeRule::Fitting {
@@ -466,7 +472,7 @@ fn deny_for_credit((order, views): (&mut Order<'_>, &[View]), payers: Payers) {
 }
 
 /// Caches for later requests whether the quota in line `at` is used up.
-fn remember(order: &Order<'_>, views: &[View], at: usize) {
+fn cache_used_up(order: &Order<'_>, views: &[View], at: usize) {
     let quota = &order.lines[at];
     let Some(resolved) = &quota.resolved else { return };
     let unreachable_until = match quota.waited {

@@ -266,7 +266,7 @@ impl<S: Store> Limiter<S> {
                     continue;
                 }
                 sources::note_debts(core, &order);
-                if Box::pin(credit::review((&mut order, &views), findings, &mut deadline)).await {
+                if Box::pin(credit::must_start_again((&mut order, &views), findings, &mut deadline)).await {
                     continue;
                 }
             }

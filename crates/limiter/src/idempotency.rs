@@ -7,7 +7,7 @@ use super::line::Line;
 use super::order::{EstimateStep, Order, OrderStep};
 use super::policy::active::ActivePolicies;
 use super::receipt::{
-    Estimate, EstimateRole, Receipt, check_names, cost_of, digest, mend_roles, shares_cost,
+    Estimate, EstimateRole, Receipt, check_names, cost_of, digest, repair_roles, shares_cost,
 };
 use super::state::Core;
 use super::state::backlog::Deferral;
@@ -224,7 +224,7 @@ impl<'a> Idempotency<'a> {
                 shared.last().filter(|of| of.role == EstimateRole::Credit && of.cost == 0 && !waits(of));
             let has_quota = kept.len() > first;
             kept.extend(idle.filter(|_| has_quota));
-            mend_roles(&mut kept[first..]);
+            repair_roles(&mut kept[first..]);
         }
         *estimates = kept;
     }

@@ -2,7 +2,7 @@
 //! far, or its true cost once the store no longer has the receipt. The pool books that.
 
 use super::policy::active::ActivePolicies;
-use super::receipt::{ActualCosts, Receipt, SettleError, Settlement, parts, shares_cost};
+use super::receipt::{ActualCosts, Receipt, SettleError, Settlement, paid_parts, shares_cost};
 use super::state::Core;
 use super::state::counter::Counter;
 use super::state::deferred_cost::DeferredCost;
@@ -42,11 +42,11 @@ pub async fn keep_open(
     receipt.check(&active, so_far)?;
     let lifetime = core.receipt_limits().lifetime;
     let until = (age + lifetime).min(OPEN_MAX);
-    let told = ReportedCost {
+    let reported = ReportedCost {
         until: Some(receipt.windows_at + until),
         costs: costs(&active, &receipt, so_far, false),
     };
-    send(store, &active, count(&receipt, (&age.0.to_le_bytes(), told), lifetime + lifetime)).await?;
+    send(store, &active, count(&receipt, (&age.0.to_le_bytes(), reported), lifetime + lifetime)).await?;
     Ok((until - age).or_zero())
 }
 
@@ -69,21 +69,21 @@ pub async fn settle(
     Ok(Settlement { is_settled, verdict, unknown_costs })
 }
 
-/// The `told` cost at each limit of a `receipt`. A settlement, which `is_final`, keeps the estimates that it
-/// leaves out. A sign of life confirms only the request itself, if the estimate was in named costs.
+/// The `reported` cost at each limit of a `receipt`. A settlement, which `is_final`, keeps the estimates that
+/// it leaves out. A sign of life confirms only the request itself, if the estimate was in named costs.
 fn costs(
     active: &ActivePolicies,
     receipt: &Receipt,
-    told: ActualCosts<'_>,
+    reported: ActualCosts<'_>,
     is_final: bool,
 ) -> Vec<(BucketId, i64)> {
     let (mut costs, has_names) = (Vec::new(), receipt.estimates.iter().any(|estimate| estimate.is_named));
     for shared in receipt.estimates.chunk_by(shares_cost) {
         for estimate in shared {
             let stays = is_final || has_names && !estimate.is_named;
-            let kept = if stays { parts(shared).into_iter().fold(0, i64::saturating_add) } else { 0 };
+            let kept = if stays { paid_parts(shared).into_iter().fold(0, i64::saturating_add) } else { 0 };
             let policy = active.policy(estimate.policy).filter(|of| of.policy.window_period().is_some());
-            costs.extend(policy.map(|of| (estimate.name, told.of(&of.policy, estimate).unwrap_or(kept))));
+            costs.extend(policy.map(|of| (estimate.name, reported.of(&of.policy, estimate).unwrap_or(kept))));
         }
     }
     costs
@@ -91,16 +91,21 @@ fn costs(
 
 /// The count that tells the pool the `actual` cost.
 pub fn final_count(active: &ActivePolicies, receipt: &Receipt, actual: ActualCosts<'_>) -> Counter {
-    let told = ReportedCost { until: None, costs: costs(active, receipt, actual, true) };
-    count(receipt, (b"settled", told), REPORT_WITHIN)
+    let reported = ReportedCost { until: None, costs: costs(active, receipt, actual, true) };
+    count(receipt, (b"settled", reported), REPORT_WITHIN)
 }
 
 /// Encodes a reported cost as a usage count that lasts for `ttl`. Its id derives from the receipt and
 /// `purpose`.
-fn count(receipt: &Receipt, (purpose, told): (&[u8], ReportedCost), ttl: Micros) -> Counter {
+fn count(receipt: &Receipt, (purpose, reported): (&[u8], ReportedCost), ttl: Micros) -> Counter {
     let id = |purpose| count_id((receipt.id, receipt.home), receipt.windows_at, purpose);
     let window = Window { start: receipt.windows_at, end: Micros::MAX };
-    Counter { bucket: id(purpose), window, ttl, label: EstimateLabel::Told(id(&[]), told).encode().into() }
+    Counter {
+        bucket: id(purpose),
+        window,
+        ttl,
+        label: EstimateLabel::Told(id(&[]), reported).encode().into(),
+    }
 }
 
 /// Writes the usage count of a reported cost to the store, from where it reaches the pool.

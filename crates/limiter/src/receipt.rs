@@ -93,7 +93,7 @@ pub(super) enum EstimateRole {
 }
 
 /// Leaves no quota without its credit, and no credit without a quota, once some `estimates` are dropped.
-pub(super) fn mend_roles(estimates: &mut [Estimate]) {
+pub(super) fn repair_roles(estimates: &mut [Estimate]) {
     for shared in estimates.chunk_by_mut(shares_cost) {
         if shared.len() == 1 || shared.last().is_some_and(|last| last.role != EstimateRole::Credit) {
             shared.iter_mut().for_each(|estimate| estimate.role = EstimateRole::Alone);
@@ -122,7 +122,7 @@ impl ActualCosts<'_> {
 }
 
 /// What the quotas and the credit have paid of a cost that these estimates have `shared`.
-pub(super) fn parts(shared: &[Estimate]) -> [i64; 2] {
+pub(super) fn paid_parts(shared: &[Estimate]) -> [i64; 2] {
     let credit = shared.last().filter(|last| last.role == EstimateRole::Credit);
     [shared.first(), credit].map(|estimate| estimate.map_or(0, |estimate| estimate.cost))
 }
@@ -232,7 +232,7 @@ impl Receipt {
                 receipt.estimates.push(entry);
             }
         }
-        mend_roles(&mut receipt.estimates);
+        repair_roles(&mut receipt.estimates);
         (version == VERSION && rest.is_empty() && receipt.estimates.len() <= CHARGES_MAX).then_some(receipt)
     }
 

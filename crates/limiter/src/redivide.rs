@@ -53,7 +53,7 @@ pub async fn pass_refunds_on<'a>(core: &Core, store: &impl Store, order: &mut Or
         let paid_for_id = credit.portion.as_ref().and_then(|portion| portion.paid_for_id);
         advance.portion = Some(Box::new(Portion { paid_for_id, ..Portion::default() }));
         charges.push(advance);
-        let passed = report_or_defer(core, store, charges, own_step(core, credit)).await;
+        let passed = report_or_defer(core, store, charges, new_report_step(core, credit)).await;
         sources::divide(order, payers, order.lines[payers.first].cost() - tokens);
         change_stored(&mut order.lines[payers.credit], |got| StoreAnswer { overflow: Tokens::ZERO, ..got });
         if let Some(passed) = passed {
@@ -75,7 +75,7 @@ pub async fn pass_refunds_to_credit(core: &Core, store: &impl Store, order: &mut
             continue;
         }
         let (step, mut passed) =
-            (own_step(core, &order.lines[payers.credit]), order_to_move(order, &[(payers, -tokens)]));
+            (new_report_step(core, &order.lines[payers.credit]), order_to_move(order, &[(payers, -tokens)]));
         // A quota that had room for more has got too much.
         for (quota, dropped) in passed.lines.iter_mut().zip(dropped) {
             sources::assign(quota, (tokens - dropped).or_zero(), PayerState::Pays);
@@ -136,7 +136,7 @@ pub fn order_to_move<'a>(check: &Order<'a>, excesses: &[(Payers, Tokens)]) -> Or
 }
 
 /// A new receipt step for a report that the daemon makes by itself, for the customer of this `credit`.
-pub fn own_step(core: &Core, credit: &Line<'_>) -> ReceiptStep {
+pub fn new_report_step(core: &Core, credit: &Line<'_>) -> ReceiptStep {
     let home = ReceiptHome::Alone(CustomerId::in_bucket(credit.name));
     ReceiptStep { home, ..core.new_receipt() }
 }

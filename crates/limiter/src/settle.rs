@@ -7,7 +7,7 @@ use super::open_estimates;
 use super::order::{EstimateStep, Order, OrderStep};
 use super::policy::active::ActivePolicies;
 use super::receipt::{
-    ActualCosts, Estimate, EstimateRole, Receipt, SettleError, Settlement, digest, parts, shares_cost,
+    ActualCosts, Estimate, EstimateRole, Receipt, SettleError, Settlement, digest, paid_parts, shares_cost,
 };
 use super::state::Core;
 use super::state::backlog::Deferral;
@@ -72,9 +72,9 @@ pub async fn settle<S: Store>(
         return open_estimates::settle(core, store, &receipt, actual).await;
     }
     if receipt.is_open && order.is_store_down() {
-        let told = Box::new(open_estimates::final_count(&active, &receipt, actual));
+        let reported = Box::new(open_estimates::final_count(&active, &receipt, actual));
         order.step =
-            Some(Box::new(OrderStep { receipt: step, estimate: Some(EstimateStep::Close(Some(told))) }));
+            Some(Box::new(OrderStep { receipt: step, estimate: Some(EstimateStep::Close(Some(reported))) }));
     }
     sources::note_debts(core, &order);
     let found = count(core, store, &mut order, step).await?;
@@ -293,7 +293,7 @@ fn difference(
     actual: ActualCosts<'_>,
 ) -> Option<MatchedCharge> {
     let policy = &active.policy(estimate.policy).filter(|policy| policy.policy.permits().is_none())?.policy;
-    let ([in_plan, in_credit], cost) = (parts(shared), actual.of(policy, estimate));
+    let ([in_plan, in_credit], cost) = (paid_parts(shared), actual.of(policy, estimate));
     let added = cost.map_or(0, |cost| cost.saturating_sub(in_plan).saturating_sub(in_credit));
     // Credit was the last to pay, so it is the first to get tokens back.
     let of_credit = if in_credit > 0 { added.max(-in_credit) } else { 0 };

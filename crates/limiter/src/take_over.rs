@@ -17,7 +17,7 @@ use super::credit;
 use super::judge::View;
 use super::order::{Order, OrderStep, Payers};
 use super::policy::active::ActivePolicies;
-use super::redivide::{own_step, report_or_defer};
+use super::redivide::{new_report_step, report_or_defer};
 use super::state::Core;
 use super::state::link::Link;
 use super::state::plan_debts::{DebtPayer, PlanDebt};
@@ -52,28 +52,28 @@ pub async fn run(core: &Core, store: &impl Store) -> Infallible {
         // Only the pool knows whether the plan has room.
         let is_cut_off = core.link() != Link::Up;
         if (is_cut_off || core.has_backlog()) && !core.pool().is_replica() {
-            debts.renew(clock::now());
+            debts.set_charged_at(clock::now());
         }
         if is_cut_off || planted(Bug::PlanKeepsDebt) {
             continue;
         }
-        let mut due = debts.lend(clock::now());
+        let mut due = debts.take_due(clock::now());
         due.sort_by_key(|debt| (debt.plan.customer(), debt.plan.end()));
         // One customer's debts share a balance, and may share a window.
         let by_customer = Vec::from_iter(due.chunk_by(|a, b| a.plan.customer() == b.plan.customer()));
         for page in by_customer.chunks(PAGE) {
-            join_all(page.iter().map(|own| move_in_turn(core, store, own))).await;
+            join_all(page.iter().map(|own| move_debts(core, store, own))).await;
             tokio::task::yield_now().await;
         }
-        debts.done();
+        debts.end_pass();
     }
 }
 
-async fn move_in_turn(core: &Core, store: &impl Store, debts: &[PlanDebt]) {
+async fn move_debts(core: &Core, store: &impl Store, debts: &[PlanDebt]) {
     for debt in debts.iter().filter(|debt| debt.tokens().is_positive()) {
         let rest = move_debt(core, store, debt).await;
         if rest.is_positive() {
-            core.plan_debts().add(debt.rest(rest));
+            core.plan_debts().add(debt.reduced_to(rest));
         }
     }
 }
@@ -103,9 +103,9 @@ async fn move_debt(core: &Core, store: &impl Store, debt: &PlanDebt) -> Tokens {
         at_least: a.at_least.max(b.at_least),
         at_most: a.at_most.max(b.at_most),
     });
-    let moved = at_least.min(credit::left(&reading, &views, payers.credit));
+    let moved = at_least.min(credit::tokens_left(&reading, &views, payers.credit));
     if moved.is_positive() {
-        let step = own_step(core, &order.lines[payers.credit]);
+        let step = new_report_step(core, &order.lines[payers.credit]);
         order.step = Some(OrderStep::of(step));
         sources::divide(&mut order, payers, -moved);
         let mut charges = Vec::from_iter(order.lines.iter().map(|line| LineCharge::clone(line)));
@@ -119,7 +119,7 @@ async fn move_debt(core: &Core, store: &impl Store, debt: &PlanDebt) -> Tokens {
 /// then pay for what the row keeps.
 fn may_be_final(core: &Core, debt: &PlanDebt, now: Micros) -> bool {
     let is_late = now >= debt.plan.end() + core.receipt_limits().lifetime + OPEN_AFTER_RECEIPTS;
-    is_late && clock::now() >= debt.noted + OPEN_AFTER_CHARGE
+    is_late && clock::now() >= debt.charged_at + OPEN_AFTER_CHARGE
         || debt.plan.quotas().iter().any(|quota| core.pool().is_final(quota.found.payer.bucket))
 }
 
@@ -144,7 +144,7 @@ fn lack_of(
     let used = reading.used_of(at).zip(logged).map(|(here, logged)| here.saturating_add(logged.used));
     let size = sources::paid_for(quota).map_or(Tokens::ZERO, |found| scale.tokens(found.size));
     let (lacking, open) = if quota.is_limited() {
-        let (owed, left) = (sources::debt_of(quota).min(tokens), credit::left(reading, views, at));
+        let (owed, left) = (sources::debt_of(quota).min(tokens), credit::tokens_left(reading, views, at));
         // What a smaller plan has taken since is not these charges' debt.
         let shrunk = (scale.tokens(payer.found.size) - size).or_zero();
         (owed.min(-left - shrunk), owed - owed.min(-left).or_zero())
@@ -152,7 +152,7 @@ fn lack_of(
         (tokens - size - payer.corrected, Tokens::ZERO)
     } else {
         let excess = used.map(|used| scale.tokens(used) - size - payer.corrected);
-        let may_grow = excess.is_none() || clock::now() < debt.noted + LOGGED_WITHIN;
+        let may_grow = excess.is_none() || clock::now() < debt.charged_at + LOGGED_WITHIN;
         (excess.unwrap_or_default(), if may_grow { tokens } else { Tokens::ZERO })
     };
     // Usage that the log lacks may be an estimate too.
@@ -221,14 +221,14 @@ impl DebtFile {
             && file.write_now(&Content::Absent) == Written::Durably
         {
             debts.into_iter().for_each(|debt| core.plan_debts().add(debt));
-            core.plan_debts().renew(clock::now());
+            core.plan_debts().set_charged_at(clock::now());
         }
         Self(Some(file))
     }
 
     /// Saves the remaining debts for the next daemon. Call this once [`run`] has been dropped.
     pub async fn close(self, core: &Core) {
-        let (active, mut debts) = (core.active(), core.plan_debts().lend(Micros::MAX));
+        let (active, mut debts) = (core.active(), core.plan_debts().take_due(Micros::MAX));
         // A debt's labels have its customer's name, which may have been erased. Only a customer has credit.
         let is_customer = |id| active.customers.customer_map.get(id).is_some();
         debts.retain(|debt| !active.is_known() || debt.plan.customer().is_some_and(is_customer));

@@ -141,8 +141,8 @@ fn costs_of(line: &Line<'_>, now: Micros) -> impl Iterator<Item = DeferredCost> 
 fn of_estimate(order: &Order<'_>, line: &Line<'_>, now: Micros) -> Vec<DeferredCost> {
     let Some(step) = order.step.as_deref() else { return Vec::new() };
     let waiting = order.lines.iter().filter(|line| line.is_deferrable() || line.is_idle());
-    let told = match &step.estimate {
-        Some(EstimateStep::Close(Some(told))) => Some(((**told).clone(), 1)),
+    let reported = match &step.estimate {
+        Some(EstimateStep::Close(Some(reported))) => Some(((**reported).clone(), 1)),
         _ => None,
     };
     let as_cost = |(counter, count)| {
@@ -150,7 +150,7 @@ fn of_estimate(order: &Order<'_>, line: &Line<'_>, now: Micros) -> Vec<DeferredC
         cost.charge.cost = line.scale().tokens(count);
         DeferredCost { bucket: None, counter: Some(Box::new(counter)), refill: None, ..cost }
     };
-    estimates::counter(step, waiting).into_iter().chain(told).map(as_cost).collect()
+    estimates::counter(step, waiting).into_iter().chain(reported).map(as_cost).collect()
 }
 
 /// The deferred record of what the quotas of `payers` are charged, which credit may have to take over later.

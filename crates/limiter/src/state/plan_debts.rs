@@ -88,7 +88,7 @@ pub struct PlanDebt {
     pub is_deferred: bool,
     /// When the store got the last of the charges, on the daemon's clock. `due` is when to examine the debt.
     #[serde(skip)]
-    pub noted: Micros,
+    pub charged_at: Micros,
     #[serde(skip)]
     due: Micros,
 }
@@ -96,7 +96,7 @@ pub struct PlanDebt {
 impl PlanDebt {
     /// The debt of a charge that the store has answered, showing a debt of `peak`.
     pub fn seen(plan: ChargedPlan, charged: Tokens, peak: Tokens) -> Self {
-        Self { plan, charged, peak, is_deferred: false, noted: clock::now(), due: Micros::ZERO }
+        Self { plan, charged, peak, is_deferred: false, charged_at: clock::now(), due: Micros::ZERO }
     }
 
     /// The possible debt of a charge that the store has taken from the backlog. Its peak is unknown.
@@ -110,7 +110,7 @@ impl PlanDebt {
     }
 
     /// This debt, reduced to `tokens`.
-    pub fn rest(&self, tokens: Tokens) -> Self {
+    pub fn reduced_to(&self, tokens: Tokens) -> Self {
         Self { charged: tokens, peak: tokens, ..self.clone() }
     }
 }
@@ -128,7 +128,7 @@ struct State {
     /// The ids in `waiting`, ordered by the [ends](ChargedPlan::end) of their plans.
     ends: BTreeSet<(Micros, BucketId)>,
     /// The earliest end of a window among the debts that are being moved to credit.
-    lent: Option<Micros>,
+    first_end_in_pass: Option<Micros>,
 }
 
 impl PlanDebts {
@@ -142,7 +142,7 @@ impl PlanDebts {
     /// The first end of a window that has a debt.
     pub fn first_end(&self) -> Option<Micros> {
         let state = lock(&self.state);
-        state.ends.first().map(|(end, _)| *end).into_iter().chain(state.lent).min()
+        state.ends.first().map(|(end, _)| *end).into_iter().chain(state.first_end_in_pass).min()
     }
 
     /// Adds a `debt` to the plan's earlier one. It is due once a lease has had the time to pay it.
@@ -155,7 +155,7 @@ impl PlanDebts {
             debt.plan.join(&earlier.plan);
             (debt.charged, debt.peak) = (debt.charged + earlier.charged, debt.peak.max(earlier.peak));
             debt.is_deferred |= earlier.is_deferred;
-            debt.noted = debt.noted.max(earlier.noted);
+            debt.charged_at = debt.charged_at.max(earlier.charged_at);
         }
         if debts.len() < DEBTS_MAX {
             ends.insert((debt.plan.end(), id));
@@ -168,14 +168,14 @@ impl PlanDebts {
         }
     }
 
-    /// Sets the `noted` time of all waiting debts to `now`.
-    pub fn renew(&self, now: Micros) {
-        lock(&self.state).waiting.values_mut().for_each(|debt| debt.noted = now);
+    /// Sets the `charged_at` time of all waiting debts to `now`.
+    pub fn set_charged_at(&self, now: Micros) {
+        lock(&self.state).waiting.values_mut().for_each(|debt| debt.charged_at = now);
     }
 
-    /// Removes the debts that are due by `now`. They count for [`Self::first_end`] until [`Self::done`].
-    pub fn lend(&self, now: Micros) -> Vec<PlanDebt> {
-        let State { waiting, ends, lent } = &mut *lock(&self.state);
+    /// Removes the debts that are due by `now`. They count for [`Self::first_end`] until [`Self::end_pass`].
+    pub fn take_due(&self, now: Micros) -> Vec<PlanDebt> {
+        let State { waiting, ends, first_end_in_pass } = &mut *lock(&self.state);
         let mut due = Vec::new();
         waiting.retain(|id, debt| {
             if debt.due <= now {
@@ -184,13 +184,13 @@ impl PlanDebts {
             }
             debt.due > now
         });
-        *lent = due.iter().map(|debt| debt.plan.end()).min();
+        *first_end_in_pass = due.iter().map(|debt| debt.plan.end()).min();
         due
     }
 
-    /// Ends the pass that `lend` began. Call this once the remainders of its debts have been added again.
-    pub fn done(&self) {
-        lock(&self.state).lent = None;
+    /// Ends the pass that `take_due` began. Call this once the remainders of its debts have been added again.
+    pub fn end_pass(&self) {
+        lock(&self.state).first_end_in_pass = None;
     }
 }
 
@@ -205,11 +205,11 @@ mod tests {
             for peak in peaks {
                 debts.add(PlanDebt::seen(ChargedPlan::default(), Tokens(300), Tokens(peak)));
             }
-            assert!(debts.lend(clock::now()).is_empty());
-            let due = debts.lend(clock::now() + LEASED_WITHIN);
+            assert!(debts.take_due(clock::now()).is_empty());
+            let due = debts.take_due(clock::now() + LEASED_WITHIN);
             assert_eq!(Vec::from_iter(due.iter().map(PlanDebt::tokens)), [Tokens(800)]);
             assert!(debts.first_end().is_some());
-            debts.done();
+            debts.end_pass();
             assert!(debts.first_end().is_none());
         }
     }

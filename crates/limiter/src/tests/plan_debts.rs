@@ -73,7 +73,7 @@ async fn the_debts_that_a_release_has_saved_are_read() {
     let next = region();
     DebtFile::open(&next.core, folder.path());
     let stored = |debt: PlanDebt| (debt.plan, debt.charged, debt.peak, debt.is_deferred);
-    let read = Vec::from_iter(next.core.plan_debts().lend(Micros::MAX).into_iter().map(stored));
+    let read = Vec::from_iter(next.core.plan_debts().take_due(Micros::MAX).into_iter().map(stored));
     assert_eq!(read, [stored(debt("acme", 60))]);
 }
 
@@ -87,7 +87,7 @@ async fn the_first_end_follows_the_debts() {
     // The last one replaces the second.
     let firsts = [first_after("acme", 60), first_after("globex", 30), first_after("globex", 90)];
     assert_eq!(firsts, [60, 30, 60].map(Some));
-    assert_eq!((debts.lend(Micros::MAX).len(), debts.first_end()), (2, Some(Micros::seconds(60))));
-    debts.done();
+    assert_eq!((debts.take_due(Micros::MAX).len(), debts.first_end()), (2, Some(Micros::seconds(60))));
+    debts.end_pass();
     assert_eq!(debts.first_end(), None);
 }
