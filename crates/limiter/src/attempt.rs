@@ -130,7 +130,11 @@ pub async fn without_limits<S: Store>(
 ///
 /// # Errors
 /// The store has failed.
-pub async fn of_any<S: Store>(core: &Core, store: &S, order: &mut Order<'_>) -> Result<(), StoreError> {
+pub async fn first_of_any_order<S: Store>(
+    core: &Core,
+    store: &S,
+    order: &mut Order<'_>,
+) -> Result<(), StoreError> {
     match order.has_limits() {
         true => first(core, store, order, None).await,
         false => without_limits(core, store, &core.active(), order).await,
@@ -148,10 +152,10 @@ pub async fn report<'a, S: Store>(
     step: ReceiptStep,
 ) -> Result<Order<'a>, StoreError> {
     for charge in &mut charges {
-        spare_debt(core, store, charge).await?;
+        cap_at_available(core, store, charge).await?;
     }
     let mut order = Order { step: Some(OrderStep::of(step)), ..Order::of(charges) };
-    of_any(core, store, &mut order).await?;
+    first_of_any_order(core, store, &mut order).await?;
     if alone::has_debts(&order) {
         let views = look::views_of(core, &order);
         alone::allow_debts(core, &mut order, &views);
@@ -162,7 +166,11 @@ pub async fn report<'a, S: Store>(
 /// Lowers the cost on a refilling limit to the tokens that are available, so that it causes no debt. A store
 /// that has lost its data presumes the rest spent already, and a debt would deny the tenant for it a second
 /// time.
-async fn spare_debt(core: &Core, store: &impl Store, charge: &mut LineCharge<'_>) -> Result<(), StoreError> {
+async fn cap_at_available(
+    core: &Core,
+    store: &impl Store,
+    charge: &mut LineCharge<'_>,
+) -> Result<(), StoreError> {
     if charge.window().is_some() || !charge.is_limited() || !charge.cost().is_positive() {
         return Ok(());
     }

@@ -4,7 +4,7 @@ mod file;
 
 pub use file::BacklogFile;
 
-use self::file::Inherited;
+use self::file::InheritedReports;
 use super::charge::{ChargeKind, ChargeRule, LineCharge};
 use super::fallback::lost_receipts::{self, SettlementOrigin};
 use super::line::Line;
@@ -58,7 +58,7 @@ pub async fn run(core: &Core, store: &impl Store, mut file: BacklogFile, stop: i
 async fn deliver_all(core: &Core, store: &impl Store, file: &mut BacklogFile) -> Infallible {
     loop {
         while core.has_backlog() {
-            match step(core, store, file).await {
+            match save_and_send(core, store, file).await {
                 Delivery::Done => tokio::task::yield_now().await,
                 Delivery::Waiting => {
                     if file.is_due(core) {
@@ -86,7 +86,7 @@ async fn deliver_all(core: &Core, store: &impl Store, file: &mut BacklogFile) ->
 
 /// Brings the file up to date and sends one round of reports. Sends nothing while the file holds costs
 /// without receipts, which the next daemon would count again.
-async fn step(core: &Core, store: &impl Store, file: &mut BacklogFile) -> Delivery {
+async fn save_and_send(core: &Core, store: &impl Store, file: &mut BacklogFile) -> Delivery {
     if file.is_sending() {
         file.seal_sums(core).await;
     } else if !file.holds_costs() {
@@ -98,9 +98,11 @@ async fn step(core: &Core, store: &impl Store, file: &mut BacklogFile) -> Delive
         core.recovery().note_backlog(store);
         return Delivery::StoreAway;
     }
-    let Ok(may_count_twice) = doubts(core, store, file.inherited()).await else { return Delivery::StoreAway };
+    let Ok(may_count_twice) = double_count_test(core, store, file.inherited()).await else {
+        return Delivery::StoreAway;
+    };
     let lacked_room = AtomicBool::new(false);
-    let delivery = round_without(core, store, may_count_twice, &lacked_room).await;
+    let delivery = send_round(core, store, may_count_twice, &lacked_room).await;
     if lacked_room.into_inner() {
         file.empty().await;
     }
@@ -120,13 +122,13 @@ async fn begin_sending(core: &Core, store: &impl Store, file: &mut BacklogFile) 
 
 /// Returns a test for the reports that could count twice: those that an earlier daemon may have sent, and
 /// whose receipts the store may have forgotten.
-async fn doubts<'a>(
+async fn double_count_test<'a>(
     core: &Core,
     store: &impl Store,
-    inherited: Option<&'a Inherited>,
+    inherited: Option<&'a InheritedReports>,
 ) -> Result<impl Fn(&BacklogCall) -> bool + Sync + 'a, StoreError> {
     let mut sent_within = None;
-    if let Some(Inherited { witness, .. }) = inherited {
+    if let Some(InheritedReports { witness, .. }) = inherited {
         let read = ReceiptStep { id: *witness, action: ReceiptAction::Read, ..core.new_receipt() };
         if let Some(ReceiptOutcome::Found(found)) = send(core, store, &[], read).await? {
             sent_within = Some(found.age);
@@ -154,25 +156,26 @@ async fn doubts<'a>(
 /// Sends some reports, and returns the best that came of them.
 #[cfg(test)]
 pub async fn round(core: &Core, store: &impl Store) -> Delivery {
-    round_without(core, store, |_| false, &AtomicBool::new(false)).await
+    send_round(core, store, |_| false, &AtomicBool::new(false)).await
 }
 
 /// Sends one round of reports, and returns the best outcome. Drops the reports that `may_count_twice`, and
 /// sets `lacked_room` if the store had no room for a receipt.
-async fn round_without(
+async fn send_round(
     core: &Core,
     store: &impl Store,
     may_count_twice: impl Fn(&BacklogCall) -> bool,
     lacked_room: &AtomicBool,
 ) -> Delivery {
-    let reports = core.backlog().update(|backlog| backlog.lend(ROUND_MAX, || core.new_receipt()));
+    let reports = core.backlog().update(|backlog| backlog.take_for_sending(ROUND_MAX, || core.new_receipt()));
     let (dropped, reports): (Vec<_>, Vec<_>) = reports.into_iter().partition(may_count_twice);
     drop_reports(core, &dropped);
     core.recovery().note_backlog(store);
     let sent = reports.into_iter().map(|mut report| async move {
         let delivery = deliver(core, store, &mut report, lacked_room).await.unwrap_or(Delivery::StoreAway);
         let is_done = delivery == Delivery::Done;
-        core.backlog().update(|backlog| if is_done { backlog.done(&report) } else { backlog.again(report) });
+        core.backlog()
+            .update(|backlog| if is_done { backlog.done(&report) } else { backlog.requeue(report) });
         delivery
     });
     let idle = if dropped.is_empty() { Delivery::Waiting } else { Delivery::Done };
@@ -219,7 +222,7 @@ async fn deliver(
         outcome = settle_lost::settle(core, store, (&lines, report.step), SettlementOrigin::Backlog).await?;
     }
     if report.step.action == ReceiptAction::Settle
-        && lost_receipts::counted(outcome) == Some(ReceiptOutcome::Applied)
+        && lost_receipts::no_room_as_applied(outcome) == Some(ReceiptOutcome::Applied)
     {
         core.settled().note(&report.step);
     }
@@ -242,7 +245,7 @@ async fn lacks_charges(core: &Core, store: &impl Store, report: &BacklogCall) ->
     let active = core.active();
     let refunds = Order::of(as_reports(core, &active, &report.costs)?).lines;
     let mut read = Order { lines: refunds.iter().map(Line::as_reading).collect(), ..Order::of([]) };
-    attempt::of_any(core, store, &mut read).await?;
+    attempt::first_of_any_order(core, store, &mut read).await?;
     let lacks_room = |(at, refund): (usize, &Line<'_>)| {
         let used = read.used_of(at).map(|used| refund.scale().tokens(used));
         let spent = used.or(read.lines[at].stored().map(|stored| stored.cap - stored.level));

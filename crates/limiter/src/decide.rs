@@ -220,7 +220,7 @@ impl<S: Store> Limiter<S> {
             if active.takes_overrides {
                 Box::pin(resize::await_pool(core, &order.lines, deadline)).await;
             }
-            let mut taken = deferred::keep_order(core, &order);
+            let mut taken = deferred::hold_back_early_refund(core, &order);
             if active.has_credits() && order.lines.iter().any(|line| line.is_credit()) {
                 let findings = findings.get_or_insert_default();
                 if taken.is_ok() {

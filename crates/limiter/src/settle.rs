@@ -77,7 +77,7 @@ pub async fn settle<S: Store>(
             Some(Box::new(OrderStep { receipt: step, estimate: Some(EstimateStep::Close(Some(reported))) }));
     }
     sources::note_debts(core, &order);
-    let found = count(core, store, &mut order, step).await?;
+    let found = defer_and_record(core, store, &mut order, step).await?;
     let is_settled = matches!(found, Some(ReceiptOutcome::Applied | ReceiptOutcome::Found(_)));
     if order.receipt == Some(ReceiptOutcome::Applied) && redivide::has_dropped_refund(&order) {
         Box::pin(redivide::pass_refunds_on(core, store, &mut order)).await;
@@ -148,7 +148,7 @@ async fn divide_additions(core: &Core, store: &impl Store, order: &mut Order<'_>
 
 /// Defers the settlement if need be, and records it in the metrics. Returns what has become of the receipt,
 /// in the store or in the backlog.
-async fn count(
+async fn defer_and_record(
     core: &Core,
     store: &impl Store,
     order: &mut Order<'_>,
@@ -189,7 +189,7 @@ async fn without_receipt(
     step: ReceiptStep,
 ) -> Result<Option<ReceiptOutcome>, SettleError> {
     let settled = settle_lost::settle(core, store, (&order.lines, step), SettlementOrigin::Caller).await;
-    let outcome = lost_receipts::counted(settled.map_err(|_| SettleError::Unavailable)?);
+    let outcome = lost_receipts::no_room_as_applied(settled.map_err(|_| SettleError::Unavailable)?);
     if outcome == Some(ReceiptOutcome::Applied) {
         // The store still lacks the receipt, so this only reads. Without it the answer has the former levels.
         if order.has_limits() {

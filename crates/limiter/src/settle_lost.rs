@@ -15,7 +15,7 @@ pub async fn settle(
     core: &Core,
     store: &impl Store,
     (lines, step): (&[Line<'_>], ReceiptStep),
-    sender: SettlementOrigin,
+    origin: SettlementOrigin,
 ) -> Result<Option<ReceiptOutcome>, StoreError> {
     if let Some(found) = settled_before::find(core, store, step).await? {
         return Ok(Some(ReceiptOutcome::Found(found)));
@@ -24,7 +24,7 @@ pub async fn settle(
     let has_other_costs =
         matches!(refunded, Some(ReceiptOutcome::Found(FoundReceipt { is_same: false, .. })));
     let rest = Vec::from_iter(
-        lines.iter().filter_map(|line| lost_receipts::rest_of(line, sender, refunded.is_some())),
+        lines.iter().filter_map(|line| lost_receipts::rest_of(line, origin, refunded.is_some())),
     );
     if has_other_costs || rest.is_empty() {
         return Ok(refunded);

@@ -37,13 +37,13 @@ pub struct BacklogFile {
     pause: Micros,
     /// The earliest time to begin sending again. A store that takes only some costs would keep the disk busy.
     next_sending: Micros,
-    inherited: Option<Inherited>,
+    inherited: Option<InheritedReports>,
     pub(crate) debts: DebtFile,
 }
 
 /// The reports that an earlier daemon may have sent.
 #[derive(Debug)]
-pub(super) struct Inherited {
+pub(super) struct InheritedReports {
     pub witness: ReceiptId,
     pub reports: HashSet<ReceiptId>,
 }
@@ -76,8 +76,9 @@ impl BacklogFile {
             Content::Empty => (OnDisk::Costs(None), false),
             Content::Value(saved) => {
                 let is_whole = saved.is_whole;
-                inherited =
-                    saved.witness.map(|witness| Inherited { witness, reports: saved.report_ids().collect() });
+                inherited = saved
+                    .witness
+                    .map(|witness| InheritedReports { witness, reports: saved.report_ids().collect() });
                 core.backlog().update(|backlog| backlog.restore(saved, core.receipt_limits()));
                 quorate_logging::info!(
                     "the last daemon has left charges that Redis did not take; they follow now"
@@ -128,7 +129,7 @@ impl BacklogFile {
         clock::now() >= self.next_sending
     }
 
-    pub(super) fn inherited(&self) -> Option<&Inherited> {
+    pub(super) fn inherited(&self) -> Option<&InheritedReports> {
         self.inherited.as_ref()
     }
 

@@ -42,7 +42,7 @@ pub fn count(core: &Core, order: &Order<'_>, is_allowed: bool, step: Option<Rece
 ///
 /// # Errors
 /// For this refund the store is still down.
-pub fn keep_order(core: &Core, order: &Order<'_>) -> Result<(), StoreError> {
+pub fn hold_back_early_refund(core: &Core, order: &Order<'_>) -> Result<(), StoreError> {
     let refunds = || order.lines.iter().filter(|line| line.is_deferrable() && line.whole_cost().0 < 0);
     let charges = || order.lines.iter().any(|line| line.whole_cost().is_positive());
     if refunds().next().is_none() || charges() || !order.is_served_without_store() {

@@ -36,11 +36,11 @@ pub enum SettlementOrigin {
 
 /// The part of a line that is still to be charged after [`refund`]. `has_refunded` says whether that took any
 /// refund out of the usage.
-pub fn rest_of<'a>(line: &Line<'a>, sender: SettlementOrigin, has_refunded: bool) -> Option<LineCharge<'a>> {
+pub fn rest_of<'a>(line: &Line<'a>, origin: SettlementOrigin, has_refunded: bool) -> Option<LineCharge<'a>> {
     let mut charge = LineCharge { portion: None, ..LineCharge::clone(line) };
     usage::label_anew(&mut charge);
     let counter = line.counter.as_deref().filter(|_| line.cost() < Tokens::ZERO);
-    match (sender, counter) {
+    match (origin, counter) {
         // Limits without a window have just been emptied by the loss.
         (SettlementOrigin::Caller, _) => {
             (line.cost().is_positive() && line.counted_window().is_some()).then_some(charge)
@@ -100,10 +100,10 @@ pub async fn refund(
     let mut id = ReceiptId([0; 16]);
     blake3::Hasher::new().update(b"lost").update(&step.id.0).finalize_xof().fill(&mut id.0);
     take.receipt = Some(Box::new(ReceiptStep { id, action: ReceiptAction::Issue, ..step }));
-    Ok(counted(store.take(take).await?.receipt))
+    Ok(no_room_as_applied(store.take(take).await?.receipt))
 }
 
 /// Treats `NoRoom` as `Applied`, because the store counts a call even if it has no room for the receipt.
-pub fn counted(outcome: Option<ReceiptOutcome>) -> Option<ReceiptOutcome> {
+pub fn no_room_as_applied(outcome: Option<ReceiptOutcome>) -> Option<ReceiptOutcome> {
     outcome.map(|outcome| if outcome == ReceiptOutcome::NoRoom { ReceiptOutcome::Applied } else { outcome })
 }

@@ -57,7 +57,7 @@ pub fn terms<'c>(
         let is_excused = line.is_deferrable() && line.is_enforced() && !line.meets_zero_limit();
         let mut may_pass = !line.denies();
         if let Some(stored) = line.stored().filter(|_| is_excused && (has_waited || is_short(line))) {
-            let up_to = promised(line, view);
+            let up_to = tokens_coming(line, view);
             if up_to.is_positive() {
                 terms.source = TokenSource::Owing { up_to, why: Fallback::Recovery };
                 may_pass |= line.cost_to_take() <= stored.level - line.overdraft() + up_to;
@@ -89,7 +89,7 @@ pub fn terms<'c>(
 
 /// The tokens that leases will bring, beyond the store's answer. A region that decides alone has counted on
 /// them already.
-fn promised(line: &Line<'_>, view: &View) -> Tokens {
+fn tokens_coming(line: &Line<'_>, view: &View) -> Tokens {
     if line.demand.is_none() || line.terms.is_alone() {
         return Tokens::ZERO;
     }

@@ -203,8 +203,12 @@ impl Backlog {
     }
 
     /// Takes out up to `max` reports for sending. Each must come back through [`Self::done`] or
-    /// [`Self::again`].
-    pub fn lend(&mut self, max: usize, new_receipt: impl Fn() -> ReceiptStep) -> Vec<BacklogCall> {
+    /// [`Self::requeue`].
+    pub fn take_for_sending(
+        &mut self,
+        max: usize,
+        new_receipt: impl Fn() -> ReceiptStep,
+    ) -> Vec<BacklogCall> {
         self.seal(new_receipt);
         let mut lent = Vec::from_iter(self.reports.drain(..max.min(self.reports.len())));
         // A bucket drops a refund that comes before its charge.
@@ -229,7 +233,7 @@ impl Backlog {
         }
     }
 
-    pub fn again(&mut self, report: BacklogCall) {
+    pub fn requeue(&mut self, report: BacklogCall) {
         self.reports.push_back(report);
     }
 

@@ -57,16 +57,16 @@ impl Spent {
 impl AfterOutage {
     pub fn note_backlog(&self, store: &impl Store) {
         self.backlog_until.store((clock::now() + AFTER_BACKLOG).0, Relaxed);
-        self.look_at(store);
+        self.read_last_loss(store);
     }
 
-    fn look_at(&self, store: &impl Store) {
+    fn read_last_loss(&self, store: &impl Store) {
         self.loss_until.store(store.emptied_at().map_or(0, |at| (at + AFTER_LOSS).0), Relaxed);
     }
 
     /// Whether the store may still show the effects of an outage.
     pub fn is_under_way(&self, store: &impl Store) -> bool {
-        self.look_at(store);
+        self.read_last_loss(store);
         self.follows_loss() || clock::now().0 < self.backlog_until.load(Relaxed)
     }
 

@@ -95,8 +95,8 @@ async fn a_refund_does_not_overtake_its_charge() {
     region.limiter.call(&request, Call { id: Some("a"), ..Call::CHECK }).await.unwrap();
     region.check("q", -60).await;
     region.core.backlog().update(|backlog| {
-        let charge = backlog.lend(1, || region.core.new_receipt()).remove(0);
-        backlog.again(charge);
+        let charge = backlog.take_for_sending(1, || region.core.new_receipt()).remove(0);
+        backlog.requeue(charge);
     });
     recover(&region).await;
     assert_eq!((left(&region, "q").await, usage(&region)), (160, vec![40]));
