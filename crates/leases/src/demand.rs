@@ -247,7 +247,7 @@ impl<'a> Planner<'a> {
         let decision = tracked.borrower.consider(&situation);
         quorate_logging::trace!(%bucket, region = me.0, level = ?situation.level, ?sample, ?decision, "considered");
         let Decision { plan, low_water, least_claim, keeps_waiting, has_refilled, again_at } = decision;
-        tracked.demand.set_marks(low_water + spec.overdraft, least_claim);
+        tracked.demand.set_thresholds(low_water + spec.overdraft, least_claim);
         tracked.publish_pool_level(pool, raft_time, me);
         if has_refilled {
             tracked.demand.notify_installed();

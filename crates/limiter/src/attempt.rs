@@ -76,7 +76,7 @@ async fn find_excess_refunds(
     for at in 0..lines.len() {
         let line = &lines[at];
         // Credit gets back only what it has advanced.
-        let may_exceed = line.is_pooled() && usage::is_in_step(line) && line.advance.is_none();
+        let may_exceed = line.is_pooled() && usage::bucket_matches_usage(line) && line.advance.is_none();
         if !may_exceed || usage::refunded_after_loss(core, store, line).is_none() {
             continue;
         }
@@ -106,7 +106,7 @@ async fn overdraw<S: Store>(
     let mut views = look::views_of(core, order);
     look::refresh_stale_views(core, order, &mut views, deadline).await;
     let Some(terms) = overshoot::terms(order, &views) else { return Ok(()) };
-    take::quietly(core, store, order, Retake::On(terms)).await.map(drop)
+    take::again_unreported(core, store, order, Retake::On(terms)).await.map(drop)
 }
 
 /// Like [`first`], for an order that has only a receipt's step, and perhaps usage.

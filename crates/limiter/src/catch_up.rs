@@ -277,7 +277,7 @@ fn as_reports<'a>(
             // The window has ended, so only its usage changes.
             charge.kind = ChargeKind::Unlimited;
         }
-        usage::label_anew(&mut charge);
+        usage::label_if_unlabelled(&mut charge);
         charges.push(charge);
     }
     Ok(charges)

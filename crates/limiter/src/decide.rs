@@ -238,7 +238,7 @@ impl<S: Store> Limiter<S> {
             if taken.is_err() || !is_plainly_admitted(core, &order) {
                 let is_uncharged = order.lines.iter().all(|line| line.rule == ChargeRule::Fitting);
                 // Boxed, because it would enlarge the future of every request.
-                let pursued = Box::pin(self.pursue(
+                let pursued = Box::pin(self.run_retry_plan(
                     RetryPlan::new(core, &active, deadline, is_uncharged),
                     &mut order,
                     taken,
@@ -298,7 +298,7 @@ impl<S: Store> Limiter<S> {
         if taken.is_ok() && order.outcome == OrderOutcome::Denied {
             // After a change of its limits nothing is moved, and the denial stands.
             let retry_plan = RetryPlan::new(&self.core, active, *deadline, false);
-            let _ = self.pursue(retry_plan, &mut order, taken, waited).await;
+            let _ = self.run_retry_plan(retry_plan, &mut order, taken, waited).await;
         }
         let has_moved = order.outcome == OrderOutcome::Admitted;
         if has_moved {
@@ -312,7 +312,7 @@ impl<S: Store> Limiter<S> {
     ///
     /// # Errors
     /// The request must start again. The value is the time until which it may then wait.
-    async fn pursue(
+    async fn run_retry_plan(
         &self,
         mut retry_plan: RetryPlan<'_>,
         order: &mut Order<'_>,

@@ -72,7 +72,7 @@ pub(super) async fn renew<S: Store>(core: &Core, store: &S, token: &str) -> Resu
         send(core, store, &again).await?;
         results = send(core, store, &updates).await?;
     }
-    let until = Instant::now() + patience(core, &updates, &results).to_duration();
+    let until = Instant::now() + lease_wait_max(core, &updates, &results).to_duration();
     for _ in 0..LEASE_WAITS_MAX {
         let Some(bucket) = lacking_lease(&updates, &results) else { break };
         let is_in_time = await_lease(core, bucket, until).await;
@@ -127,7 +127,7 @@ fn lacking_lease(updates: &[PermitUpdate], results: &[Option<CountOutcome>]) -> 
 }
 
 /// How long a renewal may wait for leases. Its holder needs most of the time that the permits have left.
-fn patience(core: &Core, updates: &[PermitUpdate], results: &[Option<CountOutcome>]) -> Micros {
+fn lease_wait_max(core: &Core, updates: &[PermitUpdate], results: &[Option<CountOutcome>]) -> Micros {
     let refused =
         answered(updates, results).filter(|(update, _)| update.has_lease() && !core.link().is_cut_off());
     let times = refused.filter_map(|(update, result)| Some(update.wait.min(result.wait?.percent(25))));
@@ -140,7 +140,7 @@ async fn await_lease(core: &Core, (policy, bucket): (u32, BucketId), until: Inst
         return false;
     };
     let changed = demand.changed.notified();
-    core.pool().remote().inspect(|pool| pool.hurry());
+    core.pool().remote().inspect(|pool| pool.request_early_report());
     demand.request_state() == RequestState::Idle || tokio::time::timeout_at(until, changed).await.is_ok()
 }
 

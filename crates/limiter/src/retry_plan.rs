@@ -141,13 +141,13 @@ impl<'c> RetryPlan<'c> {
             let Some(remedy) = self.remedies.pop().filter(|_| order.is_answered()) else {
                 return self.conclude(order).await;
             };
-            if let Some(next) = self.try_out(remedy, store, order).await {
+            if let Some(next) = self.try_remedy(remedy, store, order).await {
                 return next;
             }
         }
     }
 
-    async fn try_out(
+    async fn try_remedy(
         &mut self,
         remedy: Remedy,
         store: &impl Store,
@@ -205,11 +205,11 @@ impl<'c> RetryPlan<'c> {
             Remedy::Shadow if shadow::applies(order) => {
                 self.read_fresh_views(order).await;
                 let terms = shadow::terms(core, order, &self.views, deadline);
-                apart(order, terms)?
+                retake_only(order, terms)?
             }
             Remedy::Bill if shadow::applies(order) => {
                 let terms = shadow::billing(order, self.read_views(order));
-                apart(order, terms)?
+                retake_only(order, terms)?
             }
             _ => return None,
         };
@@ -246,8 +246,8 @@ fn has_refusal(order: &Order<'_>) -> bool {
 
 /// Applies the `terms` that are waivers at once, and returns a separate attempt for the lines with other
 /// terms.
-fn apart<'c>(order: &mut Order<'_>, terms: Vec<(usize, TakeTerms)>) -> Option<Retake<'c>> {
+fn retake_only<'c>(order: &mut Order<'_>, terms: Vec<(usize, TakeTerms)>) -> Option<Retake<'c>> {
     let (waived, owing): (Vec<_>, Vec<_>) = terms.into_iter().partition(|(_, terms)| terms.waiver.is_some());
     waived.into_iter().for_each(|(index, terms)| order.lines[index].terms = terms);
-    (!owing.is_empty()).then_some(Retake::Apart(owing))
+    (!owing.is_empty()).then_some(Retake::OnlyLines(owing))
 }

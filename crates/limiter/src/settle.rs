@@ -139,7 +139,7 @@ async fn divide_additions(core: &Core, store: &impl Store, order: &mut Order<'_>
             // An estimate that was counted from the backlog has begun no count for credit that paid nothing.
             let credit = &mut order.lines[payers.credit];
             let mut labelled = LineCharge::clone(credit);
-            usage::label_anew(&mut labelled);
+            usage::label_if_unlabelled(&mut labelled);
             *credit = credit.with(labelled);
         }
     }

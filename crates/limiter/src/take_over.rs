@@ -109,7 +109,7 @@ async fn move_debt(core: &Core, store: &impl Store, debt: &PlanDebt) -> Tokens {
         order.step = Some(OrderStep::of(step));
         sources::divide(&mut order, payers, -moved);
         let mut charges = Vec::from_iter(order.lines.iter().map(|line| LineCharge::clone(line)));
-        charges.iter_mut().for_each(usage::label_anew);
+        charges.iter_mut().for_each(usage::label_if_unlabelled);
         report_or_defer(core, store, charges, step).await;
     }
     at_most - at_least

@@ -38,7 +38,7 @@ pub enum SettlementOrigin {
 /// refund out of the usage.
 pub fn rest_of<'a>(line: &Line<'a>, origin: SettlementOrigin, has_refunded: bool) -> Option<LineCharge<'a>> {
     let mut charge = LineCharge { portion: None, ..LineCharge::clone(line) };
-    usage::label_anew(&mut charge);
+    usage::label_if_unlabelled(&mut charge);
     let counter = line.counter.as_deref().filter(|_| line.cost() < Tokens::ZERO);
     match (origin, counter) {
         // Limits without a window have just been emptied by the loss.

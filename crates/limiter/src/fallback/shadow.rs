@@ -42,7 +42,8 @@ pub fn terms(
         } else if let Some(source) = overdraft {
             TakeTerms { source, ..line.terms }
         } else {
-            let is_in_time = wait::may_fit_within(core, line, look::time_left(wait::allowed(line), deadline));
+            let is_in_time =
+                wait::may_fit_within(core, line, look::time_left(wait::time_allowed(line), deadline));
             let up_to = match line.is_permits() {
                 // The store's lease counts only up to the whole limit, wherever that lease is by now.
                 true if line.policy.is_sole => line.policy.pool_capacity - funds.withheld,

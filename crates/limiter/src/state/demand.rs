@@ -409,7 +409,7 @@ impl BucketDemand {
 
     /// Sets the level below which the limiter flags the bucket, and the fewest tokens that are worth claiming
     /// from other regions.
-    pub fn set_marks(&self, low_water: Tokens, least_claim: Tokens) {
+    pub fn set_thresholds(&self, low_water: Tokens, least_claim: Tokens) {
         self.low_water.store(low_water.0, Ordering::Relaxed);
         self.least_claim.store(least_claim.0, Ordering::Relaxed);
     }

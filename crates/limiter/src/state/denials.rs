@@ -135,28 +135,28 @@ impl DenialCache {
         let denied =
             slot.denial.filter(|d| d.epoch == epoch && is_recent(d)).and_then(|d| d.replay(charge, now));
         let has_entry = slot.denial.is_some_and(|denial| denial.bucket == charge.bucket);
-        let ticket = CacheGeneration { sent: now, epoch, invalidations: slot.invalidations, has_entry };
-        denied.map_or(Lookup::Miss(ticket), Lookup::Denied)
+        let generation = CacheGeneration { sent: now, epoch, invalidations: slot.invalidations, has_entry };
+        denied.map_or(Lookup::Miss(generation), Lookup::Denied)
     }
 
     /// Caches the store's answer if it is a denial. An admission ends the bucket's entry.
     pub(crate) fn insert(
         &self,
-        ticket: CacheGeneration,
+        generation: CacheGeneration,
         charge: &TakeCharge,
         taken: &Taken,
         answered: Micros,
     ) {
         let [ChargeOutcome::Bucket(result)] = taken.outcomes[..] else { return };
         if taken.allowed || result.fits {
-            if ticket.has_entry {
+            if generation.has_entry {
                 self.invalidate(&charge.bucket);
             }
             return;
         }
         let (bucket, shape, initial) = (charge.bucket, charge.shape, charge.initial);
         let fastest = result.rate.max(shape.rate());
-        let CacheGeneration { sent, epoch, invalidations, .. } = ticket;
+        let CacheGeneration { sent, epoch, invalidations, .. } = generation;
         let at = taken.now;
         let denial =
             Denial { bucket, shape, initial, cost: charge.cost, result, at, sent, answered, fastest, epoch };

@@ -246,17 +246,17 @@ impl NewBucketLimit {
     pub(crate) fn take_room(
         &self,
         refusal: CreationRefusal,
-        (taker, daemons): (RoomUser, usize),
+        (room_user, daemons): (RoomUser, usize),
         lasts: Micros,
         now: Micros,
     ) -> Result<(), Micros> {
         if refusal == CreationRefusal::Full {
             let room = if self.stored() / 2 < self.stored_max() { self.stored_max() / ROOM_PART } else { 0 };
             let size = usize::try_from(room).unwrap_or(usize::MAX) / daemons.max(1);
-            return self.beyond_cap.take(taker, size, lasts.max(ROOM_LASTS_MIN), now);
+            return self.beyond_cap.take(room_user, size, lasts.max(ROOM_LASTS_MIN), now);
         }
         let burst = usize::try_from(lock(&self.budget).cap() / VOUCHER).unwrap_or(usize::MAX);
-        self.beyond_rate.take(taker, burst, Micros::seconds(BURST_SECONDS.into()), now)
+        self.beyond_rate.take(room_user, burst, Micros::seconds(BURST_SECONDS.into()), now)
     }
 
     /// The time until a `refusal` ends, if ever. Where the store's keys could not be sampled, they are taken

@@ -140,7 +140,7 @@ impl RemotePool {
             }
             state.entry(bucket).asked_at = Some(now);
         }
-        self.hurry();
+        self.request_early_report();
         let answered = async {
             loop {
                 let answered = self.answered.notified();
@@ -203,7 +203,7 @@ impl RemotePool {
     }
 
     /// Asks for the next report to leave soon.
-    pub(crate) fn hurry(&self) {
+    pub(crate) fn request_early_report(&self) {
         lock(&self.state).is_awaited = true;
         self.inquired.notify_one();
     }

@@ -101,13 +101,13 @@ impl Default for ResolvedCache {
 }
 
 impl ResolvedCache {
-    /// The entry of a policy's bucket, if its window `is_current`. Otherwise a new one from `work_out`.
+    /// The entry of a policy's bucket, if its window `is_current`. Otherwise a new one from `compute`.
     pub(crate) fn get(
         &self,
         revision: &Revision,
         key: Key,
         is_current: impl FnOnce(Window) -> bool,
-        work_out: impl FnOnce() -> Option<Resolved>,
+        compute: impl FnOnce() -> Option<Resolved>,
     ) -> Option<Arc<Resolved>> {
         let shard = &self.0[usize::from(key.1.0[1]) % SHARDS];
         let lock = || shard.lock().unwrap_or_else(PoisonError::into_inner);
@@ -115,7 +115,7 @@ impl ResolvedCache {
         if known.as_ref().is_some_and(|known| known.window.is_none_or(|(window, _)| is_current(window))) {
             return known;
         }
-        let new = work_out()?;
+        let new = compute()?;
         // The replaced shard is dropped only after the lock is released.
         let (new, _replaced) = lock().insert(revision, key, new);
         Some(new)
@@ -173,12 +173,12 @@ mod tests {
         let mut name = BucketId([0; 16]);
         name.0[..4].copy_from_slice(&number.to_le_bytes());
         let (start, mut has_missed) = (Micros::seconds(second), false);
-        let work_out = || {
+        let compute = || {
             has_missed = true;
             let window = Some((Window { start, end: start + Micros::seconds(1) }, name));
             Some(Resolved::new(name, None, window, false))
         };
-        all.get(revision, (1, name), |window| window.start == start, work_out);
+        all.get(revision, (1, name), |window| window.start == start, compute);
         has_missed
     }
 
@@ -200,8 +200,8 @@ mod tests {
         let [a, b, c] = [(1, 0), (2, 0), (3, 5)].map(|(number, topped_up)| {
             let (mut name, mut own) = (BucketId([0; 16]), new());
             (name.0[0], own.topped_up, own.metrics) = (number, Tokens(topped_up), Arc::clone(&counters));
-            let work_out = || Some(Resolved::new(name, Some(Arc::new(own)), None, false));
-            all.get(&revision, (1, name), |_| true, work_out).unwrap().own.clone().unwrap()
+            let compute = || Some(Resolved::new(name, Some(Arc::new(own)), None, false));
+            all.get(&revision, (1, name), |_| true, compute).unwrap().own.clone().unwrap()
         });
         assert!(Arc::ptr_eq(&a, &b));
         assert_eq!((a.topped_up, c.topped_up), (Tokens::ZERO, Tokens(5)));

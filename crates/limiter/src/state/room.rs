@@ -35,14 +35,15 @@ impl KeyRoom {
     ///
     /// # Errors
     /// The customer has had its part, and gets more after this time.
-    pub fn take(&self, taker: RoomUser, size: usize, lasts: Micros, now: Micros) -> Result<(), Micros> {
+    pub fn take(&self, room_user: RoomUser, size: usize, lasts: Micros, now: Micros) -> Result<(), Micros> {
         let Tallies { of, total, swept } = &mut *lock(&self.0);
         if now >= *swept + SWEEP_INTERVAL {
             of.retain(|_, (_, until)| now < *until);
             (*total, *swept) = (of.values().map(|(taken, _)| taken).sum(), now);
         }
-        let taker = if of.len() < TALLIES_MAX || of.contains_key(&taker) { taker } else { SHARED };
-        let (taken, until) = of.entry(taker).or_insert((0, now + lasts));
+        let room_user =
+            if of.len() < TALLIES_MAX || of.contains_key(&room_user) { room_user } else { SHARED };
+        let (taken, until) = of.entry(room_user).or_insert((0, now + lasts));
         if *taken >= (size.saturating_sub(*total) / 4).max(ALLOWED_MIN) {
             return Err((*until - now).or_zero() + SWEEP_INTERVAL);
         }

@@ -74,10 +74,10 @@ pub fn order<'a>(
     }
     // A request that is denied regardless of its limits costs nothing. Past usage counts all the same.
     let paused = active.has_sharing.then(|| sharing::paused(core, &charges));
-    let is_void = !intent.is_report()
+    let is_denied_anyway = !intent.is_report()
         && (is_denied(active, &matched, &charges)
-            || paused.as_ref().is_some_and(|of| is_stopped(&charges, of)));
-    for charge in charges.iter_mut().filter(|charge| is_void && charge.rule == ChargeRule::Fitting) {
+            || paused.as_ref().is_some_and(|of| has_paused_limit(&charges, of)));
+    for charge in charges.iter_mut().filter(|charge| is_denied_anyway && charge.rule == ChargeRule::Fitting) {
         charge.dropped_cost = std::mem::take(&mut charge.matched.cost);
     }
     let follows_gateway =
@@ -92,7 +92,8 @@ pub fn order<'a>(
     }
     let has_id = idempotency.as_ref().is_some_and(|idempotency| idempotency.has_id());
     let age = idempotency.as_ref().map(|idempotency| idempotency.age()).filter(|age| age.is_positive());
-    let step = idempotency.filter(|_| !is_void).and_then(|idempotency| idempotency.attach(&charges, core));
+    let step =
+        idempotency.filter(|_| !is_denied_anyway).and_then(|idempotency| idempotency.attach(&charges, core));
     usage::label(core, request, &mut charges, step.is_some());
     if active.has_credits() {
         charges = sources::link(
@@ -107,7 +108,7 @@ pub fn order<'a>(
     }
     if let Intent::Acquire(id) = intent {
         for (charge, ordinal) in charges.iter_mut().zip(0..) {
-            if !is_void && charge.is_permits() && charge.cost().is_positive() {
+            if !is_denied_anyway && charge.is_permits() && charge.cost().is_positive() {
                 charge.action = CountAction::Acquire(permit_token::entry_id(id, ordinal));
             }
         }
@@ -122,7 +123,7 @@ pub fn order<'a>(
     }
     let mut order = Order { step, is_all_matched: matched.unmatched.is_empty(), ..Order::of(charges) };
     if let Some(paused) = paused {
-        sharing::set_states(core, request, &mut order, (&paused, is_void));
+        sharing::set_states(core, request, &mut order, (&paused, is_denied_anyway));
     }
     Ok(Some(order))
 }
@@ -168,17 +169,17 @@ pub fn resolve<'a>(
     let (shared, time) =
         (matched.policy().map_or(Some(&*active.overrides), |id| active.policy(id))?, core.time());
     let now = LazyCell::new(|| time.now());
-    let work_out = || apply_policy((active, shared), &matched, time, || *now);
+    let compute = || apply_policy((active, shared), &matched, time, || *now);
     let is_current = |window: Window| now.is_some_and(|now| (window.start..window.end).contains(&now));
     // An override depends on its request, and a plain policy leaves nothing to work out.
     let is_shared = !matches!(matched.limit, ChargeLimit::Override { .. }) && matched.quota().is_none();
     let resolved = match is_shared && (shared.period.is_some() || shared.policy.is_sized()) {
         true => {
-            Some(core.resolved().get(&active.revision, (shared.id, matched.bucket), is_current, work_out)?)
+            Some(core.resolved().get(&active.revision, (shared.id, matched.bucket), is_current, compute)?)
         }
         false => None,
     };
-    let uncached = if resolved.is_none() { work_out() } else { None };
+    let uncached = if resolved.is_none() { compute() } else { None };
     let &Resolved { name, ref own, window, is_suspended, .. } = resolved.as_deref().or(uncached.as_ref())?;
     let (policy, mut counter, mut standing) = (PolicyRef { shared, own: own.clone() }, None, Tokens::ZERO);
     matched.bucket = window.map_or(name, |(_, bucket)| bucket);
@@ -276,7 +277,7 @@ fn is_denied(active: &ActivePolicies, matched: &Matched, charges: &[LineCharge<'
 }
 
 /// Whether the bucket of an enforced limit is among the `paused`.
-fn is_stopped(charges: &[LineCharge<'_>], paused: &[(BucketId, Paused)]) -> bool {
+fn has_paused_limit(charges: &[LineCharge<'_>], paused: &[(BucketId, Paused)]) -> bool {
     charges
         .iter()
         .any(|charge| !charge.policy.policy.shadow && paused.iter().any(|(name, _)| *name == charge.name))

@@ -40,7 +40,7 @@ pub async fn is_due_after_change(
     }
     // With several regions, a change of policies reaches the pool's buckets only as it settles.
     let in_pool = pooled().any(|line| line.policy.is_sole).then(|| core.pool().version()).flatten();
-    let is_raised = order.lines.iter().zip(views).any(|(line, view)| is_denied_below_pool(line, view));
+    let is_raised = order.lines.iter().zip(views).any(|(line, view)| shows_raised_limit(line, view));
     let (began, mut seen) = (Instant::now(), made_under.revision.number());
     loop {
         let active = core.active();
@@ -60,7 +60,7 @@ pub async fn is_due_after_change(
 
 /// Whether a quota denies although the pool holds more than the line's limit allows, which shows that the
 /// limit has been raised.
-fn is_denied_below_pool(line: &Line<'_>, view: &View) -> bool {
+fn shows_raised_limit(line: &Line<'_>, view: &View) -> bool {
     let is_larger =
         |reach: Reach| reach.with_lease() - reach.details().corrected > line.bound() - line.share().cap();
     line.denies() && line.window().is_some() && view.reach().is_some_and(is_larger)

@@ -14,7 +14,7 @@ use quorate_quota::customers::{CustomerId, Tenant};
 use quorate_store::{Store, StoreError};
 
 /// The longest that a store keeps a token bucket once it is full.
-const LINGERS: Micros = Micros::seconds(40);
+const KEPT_WHEN_FULL: Micros = Micros::seconds(40);
 
 /// A bucket that the daemon has not seen recently.
 #[derive(Clone, Copy, Debug)]
@@ -60,7 +60,7 @@ fn refuse(active: &ActivePolicies, order: &mut Order<'_>, refused: &[(BucketId, 
     let is_denied = order.lines.iter().any(|line| wait_of(line).is_some() && line.is_enforced());
     for line in &mut order.lines {
         if line.is_meter() && refused.iter().any(|(bucket, _)| *bucket == line.bucket()) {
-            let other = usage::as_other(line, tenant(active, line) != Tenant::Stranger);
+            let other = usage::as_catch_all(line, tenant(active, line) != Tenant::Stranger);
             *line = line.with(other.unwrap_or_else(|| LineCharge::clone(line)));
         }
         if let Some(wait) = wait_of(line) {
@@ -150,8 +150,10 @@ fn without_room(
     let (customer, now) = (registered.map(|line| CustomerId::in_bucket(line.name)), limit.now());
     let one = |new: &NewBucket| {
         let line = order.lines.get(new.line)?;
-        let (taker, lasts): (Option<RoomUser>, _) = (customer.map(|id| (id, line.policy.id)), lifetime(line));
-        let wait = match taker.map(|taker| limit.take_room(refusal, (taker, daemons), lasts, now)) {
+        let (room_user, lasts): (Option<RoomUser>, _) =
+            (customer.map(|id| (id, line.policy.id)), lifetime(line));
+        let wait = match room_user.map(|room_user| limit.take_room(refusal, (room_user, daemons), lasts, now))
+        {
             Some(Ok(())) => {
                 limit.recent.insert(&new.name, now);
                 return None;
@@ -176,6 +178,6 @@ fn lifetime(line: &Line<'_>) -> Micros {
         ChargeKind::Count(_, span) => span,
         ChargeKind::Unlimited => line.counter.as_ref().map_or(Micros::ZERO, |counter| counter.ttl),
         ChargeKind::Slots => line.policy.policy.slides_over().unwrap_or_default(),
-        _ => line.policy.whole_shape().rate().time_for(line.size()).unwrap_or_default() + LINGERS,
+        _ => line.policy.whole_shape().rate().time_for(line.size()).unwrap_or_default() + KEPT_WHEN_FULL,
     }
 }

@@ -28,19 +28,20 @@ pub fn paused(core: &Core, charges: &[LineCharge<'_>]) -> Vec<(BucketId, Paused)
     charges.iter().filter_map(one).collect()
 }
 
-/// Sets each line's sharing state: paused, or its fair share. A request that `is_void` takes no fair share.
+/// Sets each line's sharing state: paused, or its fair share. A request that `is_denied_anyway` takes no fair
+/// share.
 pub fn set_states(
     core: &Core,
     request: &Request<'_>,
     order: &mut Order<'_>,
-    (paused, is_void): (&[(BucketId, Paused)], bool),
+    (paused, is_denied_anyway): (&[(BucketId, Paused)], bool),
 ) {
     for line in &mut order.lines {
         let sharing_state = match paused.iter().find(|(name, _)| *name == line.name) {
             Some((_, pause)) => {
                 Some(SharingState::Paused(Paused { floor: floor(core, request, line), ..*pause }))
             }
-            None if is_void => None,
+            None if is_denied_anyway => None,
             None => fair_share(core, request, line).map(SharingState::Active),
         };
         order.has_fair_shares |= matches!(sharing_state, Some(SharingState::Active(_)));
@@ -174,7 +175,7 @@ pub fn after_take(core: &Core, order: &mut Order<'_>) {
 
 /// Counts a shadow line's cost as its tenant's use. Call this after the line has been taken by itself, as a
 /// debt.
-pub fn after_take_apart(line: &Line<'_>) {
+pub fn after_separate_take(line: &Line<'_>) {
     if let Some(fair_share) = line.fair_share().filter(|_| line.rule == ChargeRule::Fitting && line.fits()) {
         fair_share.bucket.take(fair_share.named_sharer(), line.cost());
     }

@@ -23,7 +23,7 @@ pub enum Retake<'c> {
     /// All lines on these terms, but the earlier answer stands unless this one admits the request.
     IfAdmitted(Vec<TakeTerms>, Vec<SetAside<'c>>),
     /// Only the lines with these indices, which cannot deny. The request stays decided.
-    Apart(Vec<(usize, TakeTerms)>),
+    OnlyLines(Vec<(usize, TakeTerms)>),
 }
 
 /// The first attempt.
@@ -55,14 +55,14 @@ async fn from_cache_or_store<S: Store>(
     order: &mut Order<'_>,
 ) -> Result<Taken, StoreError> {
     let denials = core.denials();
-    let ticket = match &order.lines[..] {
+    let generation = match &order.lines[..] {
         [only] if order.step.is_none() && is_cacheable(only) => {
             match denials.lookup(&store_call::bucket_charge(only), clock::now()) {
                 Lookup::Denied(taken) => {
                     order.is_from_cache = true;
                     return Ok(taken);
                 }
-                Lookup::Miss(ticket) => Some((only, ticket)),
+                Lookup::Miss(generation) => Some((only, generation)),
             }
         }
         _ => None,
@@ -71,14 +71,14 @@ async fn from_cache_or_store<S: Store>(
     for line in order.lines.iter().filter(|line| line.has_bucket()) {
         if line.cost() < Tokens::ZERO {
             denials.invalidate(&store_call::bucket_charge(line).bucket);
-        } else if line.cost().is_positive() && ticket.is_none() && has_cached_kind(line) {
+        } else if line.cost().is_positive() && generation.is_none() && has_cached_kind(line) {
             denials.forget(&line.bucket());
         }
     }
     let taken = taken?;
     core.local_buckets().store_is_back();
-    if let Some((only, ticket)) = ticket {
-        denials.insert(ticket, &store_call::bucket_charge(only), &taken, clock::now());
+    if let Some((only, generation)) = generation {
+        denials.insert(generation, &store_call::bucket_charge(only), &taken, clock::now());
     }
     Ok(taken)
 }
@@ -99,7 +99,7 @@ fn is_cacheable(line: &Line<'_>) -> bool {
 /// A further attempt, of which the lease loop is told.
 ///
 /// # Errors
-/// See [`quietly`].
+/// See [`again_unreported`].
 pub async fn again<S: Store>(
     core: &Core,
     store: &S,
@@ -107,7 +107,7 @@ pub async fn again<S: Store>(
     retake: Retake<'_>,
 ) -> Result<(), StoreError> {
     let was_fitting: Vec<_> = order.lines.iter().map(|line| !line.denies()).collect();
-    if quietly(core, store, order, retake).await? {
+    if again_unreported(core, store, order, retake).await? {
         order.lines.iter_mut().for_each(|line| demand::track_if_low(core, line));
         for (line, was_fitting) in order.lines.iter().zip(was_fitting) {
             note_level(core, line, order, order.outcome == OrderOutcome::Admitted && was_fitting);
@@ -122,15 +122,15 @@ pub async fn again<S: Store>(
 ///
 /// # Errors
 /// The store may have charged the request, so the earlier denial does not stand.
-pub async fn quietly<S: Store>(
+pub async fn again_unreported<S: Store>(
     core: &Core,
     store: &S,
     order: &mut Order<'_>,
     retake: Retake<'_>,
 ) -> Result<bool, StoreError> {
     let (terms, if_admitted, _set_aside) = match retake {
-        Retake::Apart(lines) => {
-            apart(core, store, order, lines).await;
+        Retake::OnlyLines(lines) => {
+            take_only_lines(core, store, order, lines).await;
             return Ok(false);
         }
         Retake::Same => (order.lines.iter().map(|line| line.terms).collect(), false, Vec::new()),
@@ -182,7 +182,12 @@ pub async fn quietly<S: Store>(
 
 /// Takes only the `chosen` lines from the store, on new terms. Their usage is left out, since the first
 /// attempt has counted it. A request that is denied acquires no permits.
-async fn apart<S: Store>(core: &Core, store: &S, order: &mut Order<'_>, chosen: Vec<(usize, TakeTerms)>) {
+async fn take_only_lines<S: Store>(
+    core: &Core,
+    store: &S,
+    order: &mut Order<'_>,
+    chosen: Vec<(usize, TakeTerms)>,
+) {
     let (active, is_admitted) = (core.active(), order.outcome == OrderOutcome::Admitted);
     let alone = |&(index, terms): &(usize, TakeTerms)| {
         let line = rebind(&order.lines[index], terms, &active)?;
@@ -196,7 +201,7 @@ async fn apart<S: Store>(core: &Core, store: &S, order: &mut Order<'_>, chosen: 
         order.lines[index].terms = terms;
         order.lines[index].note(Some(outcome));
         note_level(core, &order.lines[index], order, true);
-        sharing::after_take_apart(&order.lines[index]);
+        sharing::after_separate_take(&order.lines[index]);
     }
 }
 

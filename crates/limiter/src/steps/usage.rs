@@ -43,7 +43,7 @@ pub fn label(core: &Core, request: &Request<'_>, charges: &mut [LineCharge<'_>],
 
 /// Lets a settlement start a count that the store lacks. The member [finds its
 /// values](quorate_pool::Pool::missing_values).
-pub fn label_anew(charge: &mut LineCharge<'_>) {
+pub fn label_if_unlabelled(charge: &mut LineCharge<'_>) {
     if charge.cost().is_positive() && charge.counter.as_ref().is_some_and(|counter| counter.label.is_empty())
     {
         let label = label_of(charge, Values::default()).unwrap_or_default();
@@ -60,7 +60,7 @@ fn label_of(charge: &LineCharge<'_>, values: Values) -> Option<Bytes> {
 
 /// A meter's charge, redirected to the catch-all usage row because there is no room for a new row. That row
 /// has [`OTHER`] for each value, apart from the name of a customer who `is_registered`.
-pub fn as_other<'a>(meter: &LineCharge<'a>, is_registered: bool) -> Option<LineCharge<'a>> {
+pub fn as_catch_all<'a>(meter: &LineCharge<'a>, is_registered: bool) -> Option<LineCharge<'a>> {
     let (policy, counter) = (&meter.policy.policy, meter.counter.as_deref()?);
     let (label, kept) =
         (UsageLabel::decode(&counter.label)?, policy.customer_key().filter(|_| is_registered));
@@ -114,7 +114,7 @@ pub fn find_lost_usage(core: &Core, store: &impl Store, lines: &mut [Line<'_>]) 
     for line in lines {
         let Some(bucket) = refunded_after_loss(core, store, line) else { continue };
         let elsewhere = core.pool().used_elsewhere(bucket).unwrap_or(0);
-        let is_whole = is_in_step(line) || !line.is_limited();
+        let is_whole = bucket_matches_usage(line) || !line.is_limited();
         let room = if is_whole { i64::MAX } else { line.scale().count(line.share().cap()) };
         // A quota may have repaid what is refunded here, which has taken it out of the row already.
         let repaid = if line.advance.is_some() { line.scale().count(line.size()) } else { 0 };
@@ -149,7 +149,7 @@ pub fn refund_of_lost(line: &Line<'_>, elsewhere: i64) -> Option<UsageCharge> {
 /// although a correction or a loss of data may have made room in the bucket.
 fn refund_rule(line: &Line<'_>, is_settlement: bool) -> UsageRefund {
     // A reset may have filled a `split` bucket, and the estimate must leave the invoice all the same.
-    let follows_bucket = is_in_step(line) && (line.policy.pooled || !is_settlement);
+    let follows_bucket = bucket_matches_usage(line) && (line.policy.pooled || !is_settlement);
     match follows_bucket {
         _ if line.cost() >= Tokens::ZERO || planted(Bug::DroppedRefundCounted) => UsageRefund::Whole,
         // What it takes back may be in lost data.
@@ -168,6 +168,6 @@ fn refund_rule(line: &Line<'_>, is_settlement: bool) -> UsageRefund {
 /// Whether the bucket and the usage count the same tokens. They differ for a meter, for a shadow policy,
 /// whose usage includes what did not fit, and for a policy in micro-tokens, which was charged before it kept
 /// usage.
-pub fn is_in_step(line: &Line<'_>) -> bool {
+pub fn bucket_matches_usage(line: &Line<'_>) -> bool {
     !line.policy.policy.shadow && line.scale() == Scale::Whole && !line.is_meter()
 }

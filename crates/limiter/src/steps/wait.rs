@@ -20,7 +20,7 @@ use tracing::Span;
 use tracing::field::Empty;
 
 /// This long after a window should end by the monotonic clock, it has ended in cluster time too.
-const TURN_MARGIN: Micros = Micros::millis(10);
+const WINDOW_END_MARGIN: Micros = Micros::millis(10);
 /// The longest wait of a replica in a partition. Its member installs the kept part of a lease within this
 /// time.
 const KEPT_WAIT_MAX: Micros = Micros::millis(100);
@@ -37,15 +37,15 @@ pub struct Wait<'c> {
     /// For each line, whether it denied at first.
     awaited: Vec<bool>,
     began: Instant,
-    /// The end of the policies' `wait`. `until_here` is the same time, or the end of a quota's window if that
-    /// comes first.
+    /// The end of the policies' `wait`. `until_in_window` is the same time, or the end of a quota's window if
+    /// that comes first.
     until: Instant,
-    until_here: Instant,
+    until_in_window: Instant,
     /// See [`installs`].
     installs_seen: Vec<Option<u64>>,
-    /// See [`decided`].
+    /// See [`decided_cost`].
     decided_before: Tokens,
-    has_insisted: bool,
+    has_asked_again: bool,
     awaits_others: bool,
     has_retried: bool,
     /// How the wait ends. Set once the next attempt is the last.
@@ -62,36 +62,39 @@ impl<'c> Wait<'c> {
         deadline: Option<Instant>,
     ) -> Option<Self> {
         let time = max_wait(core, order, views).map(|wait| look::time_left(wait, deadline));
-        let is_hasty = time.is_some_and(|time| !order.denying().all(|line| may_fit_within(core, line, time)));
-        let mut is_early = false;
-        let wait = time.filter(|_| !is_hasty).and_then(|time| Self::queue(core, order, time, &mut is_early));
-        let is_not_queued = time.is_some() && !is_hasty && wait.is_none();
+        let is_too_short =
+            time.is_some_and(|time| !order.denying().all(|line| may_fit_within(core, line, time)));
+        let mut is_among_first = false;
+        let wait = time
+            .filter(|_| !is_too_short)
+            .and_then(|time| Self::queue(core, order, time, &mut is_among_first));
+        let is_not_queued = time.is_some() && !is_too_short && wait.is_none();
         for line in order.lines.iter_mut().filter(|line| line.denies()) {
             // Flag the bucket only now, or the lease request could leave without the cost that waits for it.
             line.demand.iter().for_each(|demand| core.demand().flag(demand));
             match &wait {
                 // The pool's tokens would count twice once they arrive.
                 Some(_) => line.terms = TakeTerms::default(),
-                None if is_hasty => line.waited = Waited::TooBriefly,
+                None if is_too_short => line.waited = Waited::TooBriefly,
                 None if is_not_queued && is_queue_full(line) => line.waited = Waited::Outbid,
                 None => {}
             }
         }
-        if is_hasty || is_early && wait.is_some() {
-            core.pool().remote().inspect(|pool| pool.hurry());
+        if is_too_short || is_among_first && wait.is_some() {
+            core.pool().remote().inspect(|pool| pool.request_early_report());
         }
         wait
     }
 
     /// Queues the request on each denying bucket. Returns `None` if too many requests wait already. Sets
-    /// `is_early` if at most one other request waits for one of the buckets.
-    fn queue(core: &'c Core, order: &Order<'_>, time: Micros, is_early: &mut bool) -> Option<Self> {
+    /// `is_among_first` if at most one other request waits for one of the buckets.
+    fn queue(core: &'c Core, order: &Order<'_>, time: Micros, is_among_first: &mut bool) -> Option<Self> {
         let (slot, mut guards) = (core.demand().reserve_wait()?, Vec::new());
         for line in order.denying() {
             let (demand, cost) = (line.demand.as_ref()?, cost_to_await(line));
             let before = demand.waiting();
             guards.push(demand.wait(cost, line.max_level())?);
-            *is_early |= before <= cost;
+            *is_among_first |= before <= cost;
             if before.is_positive() && before <= cost && !core.pool().is_replica() {
                 // The lease request in flight was sized for one request. A second may be the start of a
                 // spike.
@@ -99,17 +102,17 @@ impl<'c> Wait<'c> {
             }
         }
         let began = Instant::now();
-        let in_window = window_left(core, order).map_or(time, |left| time.min(left + TURN_MARGIN));
+        let in_window = window_left(core, order).map_or(time, |left| time.min(left + WINDOW_END_MARGIN));
         Some(Self {
             _slot: slot,
             guards,
             awaited: order.lines.iter().map(Line::denies).collect(),
             began,
             until: began + time.to_duration(),
-            until_here: began + in_window.to_duration(),
+            until_in_window: began + in_window.to_duration(),
             installs_seen: installs(order),
-            decided_before: decided(order),
-            has_insisted: false,
+            decided_before: decided_cost(order),
+            has_asked_again: false,
             awaits_others: false,
             has_retried: false,
             ending: None,
@@ -158,16 +161,19 @@ impl<'c> Wait<'c> {
             let was_overlooked = || !core.pool().is_replica() && demands().any(|of| of.has_latecomers());
             if lacking.iter().any(|&at| installs[at] != self.installs_seen[at]) {
                 // A lease was too small, or other requests have used it up. The pool may have more.
-                (self.installs_seen, self.has_insisted) = (installs, false);
-            } else if !self.has_insisted && (lines().all(pool_can_supply) || was_overlooked()) {
+                (self.installs_seen, self.has_asked_again) = (installs, false);
+            } else if !self.has_asked_again && (lines().all(pool_can_supply) || was_overlooked()) {
                 // Answers overtake each other, so the lease loop may have counted tokens that were spent.
-                self.has_insisted = true;
+                self.has_asked_again = true;
             } else {
                 return Err(WaitOutcome::Denied);
             }
             demands().for_each(|demand| core.demand().flag(demand));
         }
-        tokio::time::timeout_at(self.until_here, changed).await.map(drop).map_err(|_| WaitOutcome::TimedOut)
+        tokio::time::timeout_at(self.until_in_window, changed)
+            .await
+            .map(drop)
+            .map_err(|_| WaitOutcome::TimedOut)
     }
 
     /// The indices of the lines whose leases decide the wait. By now one bucket may have its lease, and
@@ -226,7 +232,7 @@ impl<'c> Wait<'c> {
         }
         let is_cut_short = outcome == WaitOutcome::TimedOut || order.outcome == OrderOutcome::DeniedForGood;
         let is_stopped = order.denying().any(|line| !line.may_wait());
-        let had_rivals = decided(order) != self.decided_before;
+        let was_contended = decided_cost(order) != self.decided_before;
         for line in order.lines.iter_mut().filter(|line| line.denies()) {
             let Some(demand) = &line.demand else { continue };
             if line.kind == ChargeKind::TokenBucket {
@@ -235,7 +241,7 @@ impl<'c> Wait<'c> {
             }
             // On a replica a bucket is briefly idle after each answer of the member.
             let is_pending = core.pool().is_replica() || demand.request_state() != RequestState::Idle;
-            line.waited = match had_rivals || demand.waiting() > cost_to_await(line) {
+            line.waited = match was_contended || demand.waiting() > cost_to_await(line) {
                 _ if is_cut_short && is_pending || is_stopped => Waited::TooBriefly,
                 true => Waited::Outbid,
                 false => Waited::InVain,
@@ -264,7 +270,7 @@ fn max_wait(core: &Core, order: &Order<'_>, views: &[View]) -> Option<Micros> {
     if !lacking.all(|(line, view)| is_worth_a_wait(line, view)) {
         return None;
     }
-    let wait = order.denying().map(allowed).min()?;
+    let wait = order.denying().map(time_allowed).min()?;
     if core.pool().remote().is_some_and(|pool| !pool.may_lease(wait)) {
         return None;
     }
@@ -290,7 +296,7 @@ fn is_worth_a_wait(line: &Line<'_>, view: &View) -> bool {
 }
 
 /// How long the policy lets a line wait.
-pub fn allowed(line: &Line<'_>) -> Micros {
+pub fn time_allowed(line: &Line<'_>) -> Micros {
     match line.demand.as_ref().filter(|_| line.may_wait()) {
         Some(demand) if demand.is_blocked() => line.policy.wait().min(BLOCKED_WAIT_MAX),
         Some(_) => line.policy.wait(),
@@ -351,7 +357,7 @@ fn installs(order: &Order<'_>) -> Vec<Option<u64>> {
 }
 
 /// The cost of all requests that the order's buckets have decided.
-fn decided(order: &Order<'_>) -> Tokens {
+fn decided_cost(order: &Order<'_>) -> Tokens {
     let totals = order.lines.iter().filter_map(|line| Some(line.demand.as_ref()?.totals()));
     totals.map(|(admitted, denied)| admitted + denied).sum()
 }

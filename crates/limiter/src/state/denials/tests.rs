@@ -41,9 +41,9 @@ fn denied(level: Tokens) -> Taken {
     }
 }
 
-fn ticket(denials: &DenialCache, charge: &TakeCharge, now: Micros) -> CacheGeneration {
+fn generation(denials: &DenialCache, charge: &TakeCharge, now: Micros) -> CacheGeneration {
     match denials.lookup(charge, now) {
-        Lookup::Miss(ticket) => ticket,
+        Lookup::Miss(generation) => generation,
         Lookup::Denied(taken) => panic!("expected a cache miss: {taken:?}"),
     }
 }
@@ -51,8 +51,8 @@ fn ticket(denials: &DenialCache, charge: &TakeCharge, now: Micros) -> CacheGener
 /// A cache that saw the bucket at `level` at [`NOW`].
 fn cache_at(level: Tokens) -> DenialCache {
     let (denials, one) = (DenialCache::default(), charge(Tokens::whole(1)));
-    let ticket = ticket(&denials, &one, NOW);
-    denials.insert(ticket, &one, &denied(level), NOW);
+    let generation = generation(&denials, &one, NOW);
+    denials.insert(generation, &one, &denied(level), NOW);
     denials
 }
 
@@ -87,8 +87,8 @@ fn entries_expire() {
     assert_eq!(level(&denials, &ten, DENIAL_TTL + Micros(1)), None);
     // The TTL counts from before the store call, and the reported refill from the answer.
     let (denials, ten) = (DenialCache::default(), charge(Tokens::whole(10)));
-    let ticket = ticket(&denials, &ten, NOW);
-    denials.insert(ticket, &ten, &denied(Tokens::ZERO), NOW + Micros::millis(60));
+    let generation = generation(&denials, &ten, NOW);
+    denials.insert(generation, &ten, &denied(Tokens::ZERO), NOW + Micros::millis(60));
     assert_eq!(level(&denials, &ten, Micros::millis(80)), Some((Tokens(200_000), AT + Micros::millis(20))));
     assert_eq!(level(&denials, &ten, Micros::millis(101)), None);
 }
@@ -120,10 +120,10 @@ fn an_answer_in_flight_during_invalidation_is_not_cached() {
     {
         let denials = cache_at(Tokens::ZERO);
         invalidate(&denials);
-        let before = ticket(&denials, &one, NOW);
+        let before = generation(&denials, &one, NOW);
         invalidate(&denials);
         denials.insert(before, &one, &denied(Tokens::ZERO), NOW);
-        let after = ticket(&denials, &one, NOW);
+        let after = generation(&denials, &one, NOW);
         denials.insert(after, &one, &denied(Tokens::ZERO), NOW);
         assert!(level(&denials, &one, Micros::ZERO).is_some());
     }
