@@ -9,7 +9,7 @@ use super::order::Order;
 use super::permit_token::{self, BucketPermits, HandleToken};
 use super::state::Core;
 use super::state::demand::RequestState;
-use super::state::unsent_permits::{Key, UnsentPermit};
+use super::state::unsent_permits::{PermitKey, UnsentPermit};
 use super::steps::demand;
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
@@ -330,7 +330,7 @@ impl PermitUpdate {
             || self.on_store_failure.allows() && self.is_release()
     }
 
-    fn key(&self) -> Key {
+    fn key(&self) -> PermitKey {
         (self.charge.bucket, self.id)
     }
 

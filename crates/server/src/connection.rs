@@ -148,11 +148,13 @@ async fn serve_stream<S, B>(
     let (mut wait, mut seen, mut closing) = (limits.head_timeout, 0, false);
     let (mut quiet, mut is_stopping) = (Duration::ZERO, false);
     let linger = if protocol == Protocol::Http { LINGER } else { Duration::ZERO };
-    let stop = || stopped_for(linger, stopping.clone()).map(|()| Event::Stop).boxed();
+    let stop = || stopped_for(linger, stopping.clone()).map(|()| ConnectionEvent::Stop).boxed();
     // The set polls only the futures that have woken, so these events cost a request next to nothing.
-    let mut events = FuturesUnordered::from_iter([stop(), Event::IdleCheck.after(wait)]);
+    let mut events = FuturesUnordered::from_iter([stop(), ConnectionEvent::IdleCheck.after(wait)]);
     // Ages vary, so that connections opened together do not all close together.
-    events.extend(limits.age_max.map(|age| Event::Aged.after(rand::random_range(age - age / 10..=age))));
+    events.extend(
+        limits.age_max.map(|age| ConnectionEvent::Aged.after(rand::random_range(age - age / 10..=age))),
+    );
     loop {
         let event = tokio::select! {
             biased;
@@ -171,19 +173,19 @@ async fn serve_stream<S, B>(
         let started = activity.started.load(Ordering::Relaxed);
         let running = activity.running.load(Ordering::Relaxed);
         match event {
-            Event::Stop => {
+            ConnectionEvent::Stop => {
                 (closing, is_stopping, seen) = (true, true, started.saturating_sub(running));
                 wait = if started == 0 { STOP_GRACE_UNUSED } else { STOP_GRACE };
                 connection.as_mut().graceful_shutdown();
                 events.clear();
             }
-            Event::Aged if closing => continue,
-            Event::Aged => {
+            ConnectionEvent::Aged if closing => continue,
+            ConnectionEvent::Aged => {
                 closing = true;
                 connection.as_mut().graceful_shutdown();
                 events = FuturesUnordered::from_iter([stop()]);
             }
-            Event::IdleCheck => {
+            ConnectionEvent::IdleCheck => {
                 quiet += wait;
                 if started != seen || running > 0 {
                     (seen, quiet) = (started, Duration::ZERO);
@@ -197,18 +199,18 @@ async fn serve_stream<S, B>(
                 }
             }
         }
-        events.push(Event::IdleCheck.after(wait));
+        events.push(ConnectionEvent::IdleCheck.after(wait));
     }
 }
 
 /// A timer or signal that affects a connection, apart from its requests.
-enum Event {
+enum ConnectionEvent {
     Stop,
     Aged,
     IdleCheck,
 }
 
-impl Event {
+impl ConnectionEvent {
     fn after(self, time: Duration) -> BoxFuture<'static, Self> {
         tokio::time::sleep(time).map(|()| self).boxed()
     }

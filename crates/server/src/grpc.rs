@@ -70,14 +70,14 @@ const MARGIN_MAX: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug)]
 pub struct Grpc<D> {
     /// Bound to `caller`, the identity of the connection. A request with a bearer token gets its own copy.
-    decisions: Arc<Decisions<D>>,
+    handler: Arc<RateLimitHandler<D>>,
     caller: Caller,
     side_services: Routes,
     identity: Option<ConnectionIdentity>,
 }
 
 /// The response body of a decision or of a side service.
-type ReplyBody = Either<unary::Reply, tonic::body::Body>;
+type ReplyBody = Either<unary::UnaryBody, tonic::body::Body>;
 type ResponseFuture = BoxFuture<'static, Result<http::Response<ReplyBody>, Infallible>>;
 
 impl<D: Decide> Grpc<D> {
@@ -91,14 +91,14 @@ impl<D: Decide> Grpc<D> {
         timeout: Duration,
         metrics: Arc<Metrics>,
     ) -> Self {
-        let decisions = Arc::new(Decisions { decide, dialect: None, fields, timeout, metrics });
-        Self { decisions, caller: Caller::ANYONE, side_services: rest, identity: None }
+        let handler = Arc::new(RateLimitHandler { decide, dialect: None, fields, timeout, metrics });
+        Self { handler, caller: Caller::ANYONE, side_services: rest, identity: None }
     }
 
     /// With a `dialect`, answers as envoyproxy/ratelimit does.
     pub(super) fn speaking(self, dialect: Option<Arc<Dialect>>) -> Self {
         Self {
-            decisions: Arc::new(Decisions { dialect, ..self.decisions.on_behalf_of(self.caller) }),
+            handler: Arc::new(RateLimitHandler { dialect, ..self.handler.on_behalf_of(self.caller) }),
             ..self
         }
     }
@@ -107,8 +107,8 @@ impl<D: Decide> Grpc<D> {
     #[must_use]
     pub fn for_connection(self, identity: ConnectionIdentity) -> Self {
         let caller = identity.caller();
-        let decisions = Arc::new(self.decisions.on_behalf_of(caller));
-        Self { decisions, caller, identity: Some(identity), ..self }
+        let handler = Arc::new(self.handler.on_behalf_of(caller));
+        Self { handler, caller, identity: Some(identity), ..self }
     }
 }
 
@@ -125,18 +125,18 @@ impl<D: Decide> hyper::service::Service<http::Request<Incoming>> for Grpc<D> {
             // Health probes carry no bearer token.
             Some(Err(_)) if path.starts_with(HEALTH) => Caller::ANYONE,
             Some(Err(why)) => {
-                self.decisions.metrics.unauthenticated(Protocol::Grpc);
+                self.handler.metrics.unauthenticated(Protocol::Grpc);
                 let refused = unary::reply(Err(Status::unauthenticated(why))).map(Either::Left);
                 return std::future::ready(Ok(refused)).boxed();
             }
         };
         if path == METHOD {
-            let decisions = if caller == self.caller {
-                Arc::clone(&self.decisions)
+            let handler = if caller == self.caller {
+                Arc::clone(&self.handler)
             } else {
-                Arc::new(self.decisions.on_behalf_of(caller))
+                Arc::new(self.handler.on_behalf_of(caller))
             };
-            decisions.call(request)
+            handler.call(request)
         } else {
             // `Routes` is always ready, so `poll_ready` is not needed.
             let answer = self.side_services.clone().call(request);
@@ -190,14 +190,14 @@ pub async fn read_any<D: Decide>(bytes: &[u8], decide: &D) -> Result<Vec<u8>, St
     let message = request::decode(unary::message(bytes)?)?;
     let (timeout, metrics) = (Duration::from_secs(1), Arc::new(Metrics::new("fuzz")));
     let fields = HeaderChoice::default();
-    let decisions = Decisions { decide: decide.clone(), dialect: None, fields, timeout, metrics };
-    let verdict = decisions.decide(&message, None).await?;
-    Ok(response::encode(&verdict, message.descriptors.len(), &decisions.fields))
+    let handler = RateLimitHandler { decide: decide.clone(), dialect: None, fields, timeout, metrics };
+    let verdict = handler.decide(&message, None).await?;
+    Ok(response::encode(&verdict, message.descriptors.len(), &handler.fields))
 }
 
 /// The handler of `ShouldRateLimit`.
 #[derive(Debug)]
-struct Decisions<D> {
+struct RateLimitHandler<D> {
     decide: D,
     dialect: Option<Arc<Dialect>>,
     fields: HeaderChoice,
@@ -205,7 +205,7 @@ struct Decisions<D> {
     metrics: Arc<Metrics>,
 }
 
-impl<D: Decide> Decisions<D> {
+impl<D: Decide> RateLimitHandler<D> {
     fn on_behalf_of(&self, caller: Caller) -> Self {
         let (fields, timeout, metrics) = (self.fields.clone(), self.timeout, Arc::clone(&self.metrics));
         Self {
@@ -251,7 +251,7 @@ impl<D: Decide> Decisions<D> {
         })
     }
 
-    async fn answer(&self, body: Incoming, deadline: Option<Duration>) -> http::Response<unary::Reply> {
+    async fn answer(&self, body: Incoming, deadline: Option<Duration>) -> http::Response<unary::UnaryBody> {
         // Held to the end, because a large message stays in memory while its request waits for a lease.
         let mut reservation = BodyReservation::empty();
         let received = unary::receive(body, MESSAGE_MAX, &mut reservation).await;
@@ -429,8 +429,8 @@ mod tests {
     /// tenth of the daemon's CPU time. A future is as large as its largest branch, so box rare branches.
     #[test]
     fn the_decision_future_stays_small() {
-        type Arguments = (&'static Decisions<Limiter<AnyStore>>, &'static RateLimitRequest);
-        let size = size(|(decisions, message): Arguments| decisions.decide(message, None));
+        type Arguments = (&'static RateLimitHandler<Limiter<AnyStore>>, &'static RateLimitRequest);
+        let size = size(|(handler, message): Arguments| handler.decide(message, None));
         assert!(size <= 1_792, "{size} bytes");
     }
 

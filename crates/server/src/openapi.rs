@@ -27,7 +27,7 @@ struct Schemas {
 }
 
 /// One method of one path.
-pub struct Operation<'d> {
+pub struct OperationBuilder<'d> {
     fields: &'d mut Value,
     schemas: &'d mut Schemas,
 }
@@ -61,11 +61,11 @@ impl Document {
     }
 
     /// Adds the operation for a `request` such as `GET /v1/state`.
-    pub fn operation(&mut self, request: &str, id: &str, summary: &str) -> Operation<'_> {
+    pub fn operation(&mut self, request: &str, id: &str, summary: &str) -> OperationBuilder<'_> {
         let (method, path) = request.split_once(' ').unwrap_or_default();
         let fields = &mut self.root["paths"][path][method.to_lowercase()];
         *fields = json!({ "operationId": id, "summary": summary });
-        Operation { fields, schemas: &mut self.schemas }
+        OperationBuilder { fields, schemas: &mut self.schemas }
     }
 
     pub fn into_json(self) -> String {
@@ -78,7 +78,7 @@ impl Document {
     }
 }
 
-impl Operation<'_> {
+impl OperationBuilder<'_> {
     /// Sets a field that has no method of its own, such as `tags`.
     pub fn with(self, field: &str, value: Value) -> Self {
         self.fields[field] = value;

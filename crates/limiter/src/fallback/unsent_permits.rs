@@ -6,7 +6,7 @@
 use super::alone;
 use crate::policy::active::ActivePolicies;
 use crate::state::Core;
-use crate::state::unsent_permits::{Key, UnsentPermit};
+use crate::state::unsent_permits::{PermitKey, UnsentPermit};
 use crate::steps::store_call;
 use futures::future::join_all;
 use quorate_clock as clock;
@@ -51,7 +51,11 @@ pub async fn send_for(core: &Core, store: &impl Store, buckets: Vec<BucketId>) -
 }
 
 /// Sends the notes to the store. The first goes alone, so that a store that is down costs only one call.
-async fn send_all(core: &Core, store: &impl Store, notes: &[(Key, UnsentPermit)]) -> Result<(), StoreError> {
+async fn send_all(
+    core: &Core,
+    store: &impl Store,
+    notes: &[(PermitKey, UnsentPermit)],
+) -> Result<(), StoreError> {
     let (Some((first, rest)), active) = (notes.split_first(), core.active()) else { return Ok(()) };
     if !active.is_known() || active.awaits_store {
         return Err(StoreError::Unavailable);
@@ -64,7 +68,7 @@ async fn send(
     core: &Core,
     store: &impl Store,
     active: &ActivePolicies,
-    (key @ (bucket, id), note): (Key, UnsentPermit),
+    (key @ (bucket, id), note): (PermitKey, UnsentPermit),
 ) -> Result<(), StoreError> {
     let (span, kind) = (note.until - clock::now(), CountKind::Permits);
     let policy = active.policy(note.policy).filter(|policy| policy.policy.permits().is_some());

@@ -95,10 +95,10 @@ impl CauseCount {
 }
 
 #[derive(Debug, Default)]
-pub struct BucketDenials([Mutex<Shard>; SHARDS]);
+pub struct BucketDenials([Mutex<BucketDenialsShard>; SHARDS]);
 
 #[derive(Debug, Default)]
-struct Shard {
+struct BucketDenialsShard {
     counts: BTreeMap<BucketDenialCause, CauseCount>,
     /// The bytes of the counts that name a bucket. `bytes_by_policy` has the same for each policy.
     bytes: usize,

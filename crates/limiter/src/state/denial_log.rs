@@ -119,10 +119,10 @@ pub enum Refused {
 
 /// Counts on their way from a replica to its member, each with its shard and minute.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct DenialHandover(Vec<(usize, Minute, Sums)>);
+pub struct DenialHandover(Vec<(usize, Minute, HandoverCounts)>);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Sums {
+struct HandoverCounts {
     by_cause: BTreeMap<CustomerDenialCause, u64>,
     has_overflowed: bool,
 }
@@ -132,7 +132,7 @@ struct Sums {
 pub struct HandoverDetails(Vec<(Vec<Detail>, Names)>);
 
 #[derive(Debug, Default)]
-struct Counts {
+struct MinuteCounts {
     /// The number and details of the denials of each cause. At most [`COUNTS_MAX`] entries.
     by_cause: BTreeMap<CustomerDenialCause, (u64, Detail)>,
     names: Names,
@@ -140,10 +140,10 @@ struct Counts {
 }
 
 #[derive(Debug, Default)]
-struct Shard(BTreeMap<Minute, Counts>);
+struct DenialLogShard(BTreeMap<Minute, MinuteCounts>);
 
 #[derive(Debug, Default)]
-pub struct DenialLog([Mutex<Shard>; SHARDS]);
+pub struct DenialLog([Mutex<DenialLogShard>; SHARDS]);
 
 impl DenialLog {
     /// Counts one limit's denial of a request. `name` is called only to start the count of an unregistered
@@ -161,7 +161,7 @@ impl DenialLog {
     /// Removes and returns all counts.
     #[must_use]
     pub fn drain(&self) -> Vec<Tally> {
-        let tally = |(minute, Counts { by_cause, names, has_overflowed })| {
+        let tally = |(minute, MinuteCounts { by_cause, names, has_overflowed })| {
             let refused = match has_overflowed {
                 false => Refused::Nobody,
                 true if by_cause.len() < COUNTS_MAX => Refused::Strangers,
@@ -176,10 +176,11 @@ impl DenialLog {
     #[must_use]
     pub fn take(&self) -> (DenialHandover, HandoverDetails) {
         let oldest = |index| {
-            let (minute, Counts { by_cause, names, has_overflowed }) = self.shard(index).0.pop_first()?;
+            let (minute, MinuteCounts { by_cause, names, has_overflowed }) =
+                self.shard(index).0.pop_first()?;
             let (by_cause, details) =
                 by_cause.into_iter().map(|(cause, (count, detail))| ((cause, count), detail)).unzip();
-            Some(((index, minute, Sums { by_cause, has_overflowed }), (details, names)))
+            Some(((index, minute, HandoverCounts { by_cause, has_overflowed }), (details, names)))
         };
         let (sums, rest) = (0..SHARDS).filter_map(oldest).unzip();
         (DenialHandover(sums), HandoverDetails(rest))
@@ -206,7 +207,7 @@ impl DenialLog {
         }
     }
 
-    fn shard(&self, index: usize) -> MutexGuard<'_, Shard> {
+    fn shard(&self, index: usize) -> MutexGuard<'_, DenialLogShard> {
         self.0[index % SHARDS].lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -215,8 +216,8 @@ fn shard_of(customer: CustomerId) -> usize {
     usize::from(customer.0.to_le_bytes()[0])
 }
 
-impl Shard {
-    fn counts(&mut self, minute: Minute, now: Minute) -> &mut Counts {
+impl DenialLogShard {
+    fn counts(&mut self, minute: Minute, now: Minute) -> &mut MinuteCounts {
         if !self.0.contains_key(&minute) {
             self.0.retain(|minute, _| minute.is_kept(now));
         }
@@ -224,7 +225,7 @@ impl Shard {
     }
 }
 
-impl Counts {
+impl MinuteCounts {
     fn add(
         &mut self,
         cause: CustomerDenialCause,

@@ -44,21 +44,21 @@ const ROUNDING: Micros = Micros(10);
 /// The store's latest denial per bucket.
 #[derive(Debug)]
 pub struct DenialCache {
-    shards: Vec<Mutex<[Slot; SLOTS]>>,
+    shards: Vec<Mutex<[CacheSlot; SLOTS]>>,
     /// Entries from an earlier epoch are invalid.
     epoch: AtomicU64,
     is_shared: AtomicBool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Slot {
+struct CacheSlot {
     /// How often this slot was invalidated.
     invalidations: u64,
-    denial: Option<Denial>,
+    denial: Option<CachedDenial>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Denial {
+struct CachedDenial {
     bucket: BucketId,
     /// The denial applies only to a charge with the same shape and initial level.
     shape: ReserveShape,
@@ -106,7 +106,7 @@ impl DenialCache {
     /// bucket may have gained tokens.
     pub fn invalidate(&self, bucket: &BucketId) {
         if let Some(slot) = self.shard(bucket).get_mut(slot_of(bucket)) {
-            *slot = Slot { invalidations: slot.invalidations.wrapping_add(1), denial: None };
+            *slot = CacheSlot { invalidations: slot.invalidations.wrapping_add(1), denial: None };
         }
     }
 
@@ -131,7 +131,7 @@ impl DenialCache {
         let epoch = self.epoch.load(Ordering::SeqCst);
         let slot = self.shard(&charge.bucket).get(slot_of(&charge.bucket)).copied().unwrap_or_default();
         let is_recent =
-            |d: &Denial| now - d.sent <= SHARED_DENIAL_TTL || !self.is_shared.load(Ordering::Relaxed);
+            |d: &CachedDenial| now - d.sent <= SHARED_DENIAL_TTL || !self.is_shared.load(Ordering::Relaxed);
         let denied =
             slot.denial.filter(|d| d.epoch == epoch && is_recent(d)).and_then(|d| d.replay(charge, now));
         let has_entry = slot.denial.is_some_and(|denial| denial.bucket == charge.bucket);
@@ -158,8 +158,18 @@ impl DenialCache {
         let fastest = result.rate.max(shape.rate());
         let CacheGeneration { sent, epoch, invalidations, .. } = generation;
         let at = taken.now;
-        let denial =
-            Denial { bucket, shape, initial, cost: charge.cost, result, at, sent, answered, fastest, epoch };
+        let denial = CachedDenial {
+            bucket,
+            shape,
+            initial,
+            cost: charge.cost,
+            result,
+            at,
+            sent,
+            answered,
+            fastest,
+            epoch,
+        };
         let mut shard = self.shard(&bucket);
         if let Some(slot) = shard.get_mut(slot_of(&bucket)).filter(|slot| slot.invalidations == invalidations)
         {
@@ -167,7 +177,7 @@ impl DenialCache {
         }
     }
 
-    fn shard(&self, bucket: &BucketId) -> MutexGuard<'_, [Slot; SLOTS]> {
+    fn shard(&self, bucket: &BucketId) -> MutexGuard<'_, [CacheSlot; SLOTS]> {
         let at = usize::from(bucket.0[0]) % SHARDS;
         lock(&self.shards[at])
     }
@@ -177,7 +187,7 @@ fn slot_of(bucket: &BucketId) -> usize {
     usize::from(bucket.0[1]) % SLOTS
 }
 
-impl Denial {
+impl CachedDenial {
     /// The store's answer to this charge, if it is certain to be a denial.
     fn replay(&self, charge: &TakeCharge, now: Micros) -> Option<Taken> {
         let same = (self.bucket, self.shape, self.initial) == (charge.bucket, charge.shape, charge.initial);

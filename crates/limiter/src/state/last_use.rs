@@ -20,11 +20,11 @@ const NEVER: Micros = Micros(i64::MIN / 2);
 /// The last use of each watched sliding limit's bucket. Times are on the clock of the local buckets' store.
 pub struct LastUse {
     clock: MemoryStore,
-    table: Mutex<Table>,
+    table: Mutex<LastUseTable>,
 }
 
-struct Table {
-    cells: HashMap<u32, Cell>,
+struct LastUseTable {
+    cells: HashMap<u32, LastUseCell>,
     /// Any bucket may have been used until this time, without being recorded here.
     unwatched_until: Micros,
     watched: BTreeSet<u32>,
@@ -33,7 +33,7 @@ struct Table {
 }
 
 #[derive(Clone, Copy)]
-struct Cell {
+struct LastUseCell {
     /// The number of requests in flight to the store.
     in_flight: u32,
     by_store: Micros,
@@ -56,7 +56,7 @@ pub fn is_watched(policy: &Policy) -> bool {
 impl LastUse {
     pub fn new(clock: MemoryStore) -> Self {
         let (cells, watched, unwatched_until) = (HashMap::new(), BTreeSet::new(), clock.now());
-        Self { clock, table: Mutex::new(Table { cells, unwatched_until, watched, first_new: None }) }
+        Self { clock, table: Mutex::new(LastUseTable { cells, unwatched_until, watched, first_new: None }) }
     }
 
     /// Records that nothing was ever charged to the region's store.
@@ -94,8 +94,10 @@ impl LastUse {
         let last = match table.cells.get(&cell_of(bucket)) {
             None => NEVER,
             Some(cell) if cell.in_flight > 0 => began,
-            Some(Cell { by_store, by_local_buckets: (_, outage), .. }) if *outage == began => *by_store,
-            Some(Cell { by_store, by_local_buckets: (at, _), .. }) => *by_store.max(at),
+            Some(LastUseCell { by_store, by_local_buckets: (_, outage), .. }) if *outage == began => {
+                *by_store
+            }
+            Some(LastUseCell { by_store, by_local_buckets: (at, _), .. }) => *by_store.max(at),
         };
         last.max(table.unwatched_until).min(began)
     }
@@ -111,9 +113,9 @@ impl LastUse {
     }
 }
 
-impl Table {
-    fn cell(&mut self, cell: u32) -> &mut Cell {
-        self.cells.entry(cell).or_insert(Cell {
+impl LastUseTable {
+    fn cell(&mut self, cell: u32) -> &mut LastUseCell {
+        self.cells.entry(cell).or_insert(LastUseCell {
             in_flight: 0,
             by_store: NEVER,
             by_local_buckets: (NEVER, NEVER),

@@ -39,7 +39,7 @@ pub struct LocalBuckets {
     /// The start of the outage on the local store's clock, or 0 while the store is up.
     outage_began: AtomicI64,
     debt_count: AtomicUsize,
-    debts: Mutex<BTreeMap<BucketId, Debt>>,
+    debts: Mutex<BTreeMap<BucketId, LocalBucketDebt>>,
     has_debts: Notify,
     repayments: Mutex<HashMap<BucketId, Repayment>>,
 }
@@ -48,7 +48,7 @@ pub struct LocalBuckets {
 type Repayment = Arc<OnceCell<Result<(), StoreError>>>;
 
 /// Usage of a local bucket that the store has yet to be charged.
-struct Debt {
+struct LocalBucketDebt {
     usage: OutageDebt,
     debtor: Debtor,
     /// When the debt need no longer be repaid, on the local store's clock.
@@ -230,7 +230,7 @@ impl LocalBuckets {
             if !(is_unconditional || taken.allowed && outcome.fits()) {
                 continue;
             }
-            let debt = debts.entry(charge.bucket()).or_insert_with(|| Debt {
+            let debt = debts.entry(charge.bucket()).or_insert_with(|| LocalBucketDebt {
                 usage: OutageDebt::none_for(charge),
                 debtor: Debtor { charge: *charge, matched: matched.get(index).copied() },
                 expires: now,

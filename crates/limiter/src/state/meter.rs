@@ -36,7 +36,7 @@ const SAMPLE_EVERY: u32 = 8;
 /// Counts the verdicts of all worker threads.
 #[derive(Debug)]
 pub struct Meter {
-    shards: Vec<Mutex<Shard>>,
+    shards: Vec<Mutex<MeterShard>>,
     redaction: Redaction,
 }
 
@@ -102,13 +102,13 @@ impl MatchedEntry<'_> {
 }
 
 #[derive(Debug, Default)]
-struct Shard {
-    policies: PolicyMap<Counts>,
-    buckets: BucketMap<Tracked>,
+struct MeterShard {
+    policies: PolicyMap<MeterCounts>,
+    buckets: BucketMap<MeteredBucket>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Counts {
+struct MeterCounts {
     admitted: Tokens,
     denied: Tokens,
     /// The part of `admitted` that was not [`MeteredCharge::checked`].
@@ -119,14 +119,14 @@ struct Counts {
 }
 
 #[derive(Debug)]
-struct Tracked {
+struct MeteredBucket {
     policy: u32,
     label: Box<str>,
     weight: u64,
-    counts: Counts,
+    counts: MeterCounts,
     remaining: u64,
     idle: u32,
-    total: Counts,
+    total: MeterCounts,
 }
 
 /// The counts since the previous reading.
@@ -203,7 +203,7 @@ impl Meter {
             }
             return;
         }
-        let add = |counts: &mut Counts| match (fits, admitted) {
+        let add = |counts: &mut MeterCounts| match (fits, admitted) {
             (true, true) => {
                 counts.admitted += cost;
                 counts.unchecked += if checked { Tokens::ZERO } else { cost };
@@ -299,19 +299,19 @@ impl Meter {
         label.into()
     }
 
-    fn shard(&self, bucket: &BucketId) -> MutexGuard<'_, Shard> {
+    fn shard(&self, bucket: &BucketId) -> MutexGuard<'_, MeterShard> {
         let at = usize::from(bucket.0.first().copied().unwrap_or(0)) % SHARDS;
         lock(self.shards.get(at).unwrap_or(&self.shards[0]))
     }
 }
 
-impl Shard {
+impl MeterShard {
     fn track(
         &mut self,
         bucket: BucketId,
         policy: u32,
         label: impl FnOnce() -> Box<str>,
-    ) -> Option<&mut Tracked> {
+    ) -> Option<&mut MeteredBucket> {
         let known = self.buckets.get(&bucket).is_some_and(|tracked| tracked.policy == policy);
         if !known {
             self.buckets.remove(&bucket);
@@ -329,7 +329,7 @@ impl Shard {
             }
             let (counts, total) = Default::default();
             let weight = u64::from(SAMPLE_EVERY - 1);
-            let new = Tracked { policy, label: label(), weight, counts, remaining: 0, idle: 0, total };
+            let new = MeteredBucket { policy, label: label(), weight, counts, remaining: 0, idle: 0, total };
             self.buckets.insert(bucket, new);
         }
         let tracked = self.buckets.get_mut(&bucket)?;

@@ -20,13 +20,13 @@ const REPEAT_AFTER: Micros = Micros::seconds(1);
 
 #[derive(Debug, Default)]
 pub struct KnownPauses {
-    state: Mutex<State>,
+    state: Mutex<PausesState>,
     /// Keeps requests off the lock while nothing is paused.
     has_any: AtomicBool,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct PausesState {
     shared: Pauses,
     own: Pauses,
     /// When each of `own` was last sent with its present end.
@@ -62,7 +62,7 @@ impl KnownPauses {
         });
     }
 
-    fn change(&self, change: impl FnOnce(&mut State) -> bool) {
+    fn change(&self, change: impl FnOnce(&mut PausesState) -> bool) {
         let mut state = lock(&self.state);
         state.revision += u64::from(change(&mut state));
         self.has_any.store(!state.shared.is_empty() || !state.own.is_empty(), Relaxed);
@@ -80,7 +80,7 @@ impl KnownPauses {
         if self.next_batch().is_none_or(|at| now < at) {
             return due;
         }
-        self.change(|State { own, sent, next_batch, .. }| {
+        self.change(|PausesState { own, sent, next_batch, .. }| {
             *next_batch = now + BATCH_GAP;
             let Some(time) = time else { return false };
             // The policy may have changed, or the time may have been set back.

@@ -117,12 +117,12 @@ impl PlanDebt {
 
 #[derive(Debug, Default)]
 pub struct PlanDebts {
-    state: Mutex<State>,
+    state: Mutex<PlanDebtsState>,
     has_grown: Notify,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct PlanDebtsState {
     /// The debts that wait to be examined, by their plan's id.
     waiting: BTreeMap<BucketId, PlanDebt>,
     /// The ids in `waiting`, ordered by the [ends](ChargedPlan::end) of their plans.
@@ -148,7 +148,7 @@ impl PlanDebts {
     /// Adds a `debt` to the plan's earlier one. It is due once a lease has had the time to pay it.
     pub fn add(&self, mut debt: PlanDebt) {
         let id = debt.plan.id();
-        let State { waiting: debts, ends, .. } = &mut *lock(&self.state);
+        let PlanDebtsState { waiting: debts, ends, .. } = &mut *lock(&self.state);
         debt.due = clock::now() + LEASED_WITHIN;
         if let Some(earlier) = debts.remove(&id) {
             ends.remove(&(earlier.plan.end(), id));
@@ -175,7 +175,7 @@ impl PlanDebts {
 
     /// Removes the debts that are due by `now`. They count for [`Self::first_end`] until [`Self::end_pass`].
     pub fn take_due(&self, now: Micros) -> Vec<PlanDebt> {
-        let State { waiting, ends, first_end_in_pass } = &mut *lock(&self.state);
+        let PlanDebtsState { waiting, ends, first_end_in_pass } = &mut *lock(&self.state);
         let mut due = Vec::new();
         waiting.retain(|id, debt| {
             if debt.due <= now {

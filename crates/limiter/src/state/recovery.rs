@@ -26,17 +26,17 @@ const GENERATION_MAX: usize = 50_000;
 pub struct AfterOutage {
     loss_until: AtomicI64,
     backlog_until: AtomicI64,
-    spent: Mutex<Spent>,
+    spent: Mutex<RecentSpending>,
 }
 
 /// What this daemon has admitted during outages and recoveries. It forgets the buckets used longest ago.
 #[derive(Default)]
-struct Spent {
+struct RecentSpending {
     young: BucketMap<(Tokens, Micros)>,
     old: BucketMap<(Tokens, Micros)>,
 }
 
-impl Spent {
+impl RecentSpending {
     /// What the bucket lacks of being full at the time of its `refill`, had this daemon decided alone.
     fn of(&self, bucket: &BucketId, refill: LimitRefill) -> Tokens {
         let known = self.young.get(bucket).or_else(|| self.old.get(bucket));
@@ -99,7 +99,7 @@ impl AfterOutage {
 /// A cost that is reserved in this daemon's own count until the guard is dropped. It keeps concurrent
 /// requests from counting on the same tokens.
 pub struct SetAside<'a> {
-    spent: &'a Mutex<Spent>,
+    spent: &'a Mutex<RecentSpending>,
     bucket: BucketId,
     refill: LimitRefill,
     cost: Tokens,

@@ -40,7 +40,7 @@ pub struct UsageElsewhere {
 
 #[derive(Debug, Default)]
 pub struct RemotePool {
-    state: Mutex<State>,
+    state: Mutex<RemotePoolState>,
     answered: Notify,
     member_is_away: AtomicBool,
     /// Notified for the first inquiry of a report, and whenever a request begins to wait for one.
@@ -48,8 +48,8 @@ pub struct RemotePool {
 }
 
 #[derive(Debug, Default)]
-struct State {
-    levels: BucketMap<Cached>,
+struct RemotePoolState {
+    levels: BucketMap<CachedReading>,
     /// The prospects of the sliding limits among `levels`, with the time of their arrival.
     prospects: BucketMap<(SlotProspect, Micros)>,
     inquiries: Vec<(u32, BucketId)>,
@@ -61,7 +61,7 @@ struct State {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Cached {
+struct CachedReading {
     /// The pool's level, with the time of its arrival.
     level: Option<(Tokens, Micros)>,
     /// The reach that came with the level.
@@ -76,8 +76,8 @@ struct Cached {
     capacity: Option<Tokens>,
 }
 
-impl State {
-    fn entry(&mut self, bucket: BucketId) -> &mut Cached {
+impl RemotePoolState {
+    fn entry(&mut self, bucket: BucketId) -> &mut CachedReading {
         if self.levels.len() >= LEVELS_MAX && !self.levels.contains_key(&bucket) {
             self.levels.clear();
             self.prospects.clear();

@@ -14,10 +14,10 @@ const RESIZES_MAX: usize = 4_096;
 const REPEAT_AFTER: Micros = Micros::seconds(1);
 
 #[derive(Debug, Default)]
-pub struct Resizes(Mutex<Queue>);
+pub struct Resizes(Mutex<ResizeQueue>);
 
 #[derive(Debug, Default)]
-struct Queue {
+struct ResizeQueue {
     due: Vec<Resize>,
     /// For each recently resized bucket: the proposed quota, and when that may be proposed again.
     recent: BTreeMap<BucketId, (u64, Micros)>,

@@ -20,12 +20,14 @@ const LABEL_BYTES_MAX: usize = 256;
 /// The size of the reference counts of an `Arc`, or of shared `Bytes`.
 const HEADER_BYTES: usize = 32;
 /// The memory of an entry with the longest label, allowing for a map that is half empty.
-const ENTRY_BYTES: usize =
-    2 * size_of::<(Key, Arc<Resolved>)>() + size_of::<Resolved>() + LABEL_BYTES_MAX + 2 * HEADER_BYTES;
+const ENTRY_BYTES: usize = 2 * size_of::<(ResolvedKey, Arc<Resolved>)>()
+    + size_of::<Resolved>()
+    + LABEL_BYTES_MAX
+    + 2 * HEADER_BYTES;
 const OWN_POLICY_BYTES: usize = 1_024;
 
 /// A policy's id, and the bucket that was matched.
-type Key = (u32, BucketId);
+type ResolvedKey = (u32, BucketId);
 
 /// A policy as it applies to one bucket.
 #[derive(Debug)]
@@ -82,13 +84,13 @@ impl Resolved {
 }
 
 #[derive(Debug)]
-pub struct ResolvedCache([Mutex<Shard>; SHARDS]);
+pub struct ResolvedCache([Mutex<ResolvedShard>; SHARDS]);
 
 #[derive(Debug, Default)]
-struct Shard {
+struct ResolvedShard {
     revision: u64,
     bytes: usize,
-    entries: HashMap<Key, Arc<Resolved>, ProcessKeyed>,
+    entries: HashMap<ResolvedKey, Arc<Resolved>, ProcessKeyed>,
     /// The latest [`Resolved::own`] for each policy and size. Customers on one plan share it, which keeps it
     /// in the processor's cache.
     own: HashMap<(u32, Tokens, Tokens), Arc<ActivePolicy>, ProcessKeyed>,
@@ -105,7 +107,7 @@ impl ResolvedCache {
     pub(crate) fn get(
         &self,
         revision: &Revision,
-        key: Key,
+        key: ResolvedKey,
         is_current: impl FnOnce(Window) -> bool,
         compute: impl FnOnce() -> Option<Resolved>,
     ) -> Option<Arc<Resolved>> {
@@ -122,8 +124,8 @@ impl ResolvedCache {
     }
 }
 
-impl Shard {
-    fn get(&self, revision: &Revision, key: Key) -> Option<Arc<Resolved>> {
+impl ResolvedShard {
+    fn get(&self, revision: &Revision, key: ResolvedKey) -> Option<Arc<Resolved>> {
         self.entries.get(&key).filter(|_| self.revision == revision.number()).cloned()
     }
 
@@ -132,7 +134,7 @@ impl Shard {
     fn insert(
         &mut self,
         revision: &Revision,
-        key: Key,
+        key: ResolvedKey,
         mut entry: Resolved,
     ) -> (Arc<Resolved>, Option<Self>) {
         let own_bytes = |own: &ActivePolicy| {

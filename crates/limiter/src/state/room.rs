@@ -20,12 +20,12 @@ const SWEEP_INTERVAL: Micros = Micros::seconds(1);
 pub type RoomUser = (CustomerId, u32);
 
 #[derive(Debug, Default)]
-pub struct KeyRoom(Mutex<Tallies>);
+pub struct KeyRoom(Mutex<RoomCounts>);
 
 #[derive(Debug, Default)]
-struct Tallies {
+struct RoomCounts {
     /// For each customer and policy: the places taken, and until when they count.
-    of: BTreeMap<RoomUser, (usize, Micros)>,
+    by_user: BTreeMap<RoomUser, (usize, Micros)>,
     total: usize,
     swept: Micros,
 }
@@ -36,14 +36,14 @@ impl KeyRoom {
     /// # Errors
     /// The customer has had its part, and gets more after this time.
     pub fn take(&self, room_user: RoomUser, size: usize, lasts: Micros, now: Micros) -> Result<(), Micros> {
-        let Tallies { of, total, swept } = &mut *lock(&self.0);
+        let RoomCounts { by_user, total, swept } = &mut *lock(&self.0);
         if now >= *swept + SWEEP_INTERVAL {
-            of.retain(|_, (_, until)| now < *until);
-            (*total, *swept) = (of.values().map(|(taken, _)| taken).sum(), now);
+            by_user.retain(|_, (_, until)| now < *until);
+            (*total, *swept) = (by_user.values().map(|(taken, _)| taken).sum(), now);
         }
         let room_user =
-            if of.len() < TALLIES_MAX || of.contains_key(&room_user) { room_user } else { SHARED };
-        let (taken, until) = of.entry(room_user).or_insert((0, now + lasts));
+            if by_user.len() < TALLIES_MAX || by_user.contains_key(&room_user) { room_user } else { SHARED };
+        let (taken, until) = by_user.entry(room_user).or_insert((0, now + lasts));
         if *taken >= (size.saturating_sub(*total) / 4).max(ALLOWED_MIN) {
             return Err((*until - now).or_zero() + SWEEP_INTERVAL);
         }

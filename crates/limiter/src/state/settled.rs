@@ -18,13 +18,13 @@ const CLOCK_ERROR: Micros = Micros::millis(250);
 
 #[derive(Default)]
 pub struct SettledReceipts {
-    state: Mutex<State>,
+    state: Mutex<SettledGenerations>,
     has_any: Notify,
 }
 
 /// The settled receipts in two generations, and the last data loss. Times are on the daemon's clock.
 #[derive(Default)]
-struct State {
+struct SettledGenerations {
     young: HashMap<ReceiptId, Settled, ProcessKeyed>,
     old: HashMap<ReceiptId, Settled, ProcessKeyed>,
     last_at: Micros,

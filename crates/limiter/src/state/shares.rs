@@ -7,7 +7,7 @@ mod tenants;
 
 pub use bucket::{LastKnownParts, ShareReport, SharedBucket};
 pub use overload::Overloads;
-pub use tenants::{Counts, TenantRates, Totals};
+pub use tenants::{RequestCosts, TenantRates, Totals};
 
 use crate::lock;
 use quorate_clock as clock;
@@ -28,7 +28,7 @@ const RANKED_MAX: usize = 1_024;
 
 #[derive(Debug, Default)]
 pub struct SharedBuckets {
-    shards: [Mutex<Shard>; SHARDS],
+    shards: [Mutex<SharedBucketsShard>; SHARDS],
     room: Arc<SharingRoom>,
     /// On a replica: the buckets that have counts for the member.
     unreported: Mutex<BTreeSet<BucketId>>,
@@ -38,7 +38,7 @@ pub struct SharedBuckets {
 }
 
 #[derive(Debug, Default)]
-struct Shard {
+struct SharedBucketsShard {
     buckets: BTreeMap<BucketId, Arc<SharedBucket>>,
     swept_at: Micros,
 }
@@ -70,7 +70,7 @@ impl SharedBuckets {
 
     /// The buckets that are in use.
     pub fn all(&self) -> Vec<Arc<SharedBucket>> {
-        let of_shard = |shard| Vec::from_iter(lock::<Shard>(shard).buckets.values().cloned());
+        let of_shard = |shard| Vec::from_iter(lock::<SharedBucketsShard>(shard).buckets.values().cloned());
         self.shards.iter().flat_map(of_shard).filter(|shared| !shared.is_unused(clock::now())).collect()
     }
 
@@ -113,7 +113,7 @@ impl SharedBuckets {
         reports
     }
 
-    fn shard(&self, bucket: &BucketId) -> MutexGuard<'_, Shard> {
+    fn shard(&self, bucket: &BucketId) -> MutexGuard<'_, SharedBucketsShard> {
         lock(&self.shards[usize::from(bucket.0[0]) % SHARDS])
     }
 }

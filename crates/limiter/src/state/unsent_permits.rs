@@ -19,7 +19,7 @@ const NOTES_MAX: usize = 100_000;
 /// note that the permit is held may reach the store after it.
 const REPEAT_AFTER: Micros = Micros::millis(200);
 
-pub type Key = (BucketId, PermitId);
+pub type PermitKey = (BucketId, PermitId);
 
 /// The last thing that a permit's holder did while the store was down. Times are on the daemon's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl UnsentPermit {
 pub struct UnsentPermits {
     /// Whether `notes` has any entry. It lets requests skip the lock.
     has_any: AtomicBool,
-    notes: Mutex<BTreeMap<Key, UnsentPermit>>,
+    notes: Mutex<BTreeMap<PermitKey, UnsentPermit>>,
     has_grown: Notify,
 }
 
@@ -59,11 +59,11 @@ impl UnsentPermits {
         }
     }
 
-    pub fn contains(&self, key: &Key) -> bool {
+    pub fn contains(&self, key: &PermitKey) -> bool {
         self.has_any() && lock(&self.notes).contains_key(key)
     }
 
-    pub fn insert(&self, key: Key, note: UnsentPermit) {
+    pub fn insert(&self, key: PermitKey, note: UnsentPermit) {
         let mut notes = lock(&self.notes);
         if notes.len() < NOTES_MAX || notes.contains_key(&key) {
             notes.insert(key, note);
@@ -73,7 +73,7 @@ impl UnsentPermits {
     }
 
     /// Up to `count` notes of a bucket that the store has never had.
-    pub fn of_bucket(&self, bucket: BucketId, count: usize) -> Vec<(Key, UnsentPermit)> {
+    pub fn of_bucket(&self, bucket: BucketId, count: usize) -> Vec<(PermitKey, UnsentPermit)> {
         let notes = lock(&self.notes);
         let own = notes.range((bucket, PermitId([0; 16]))..=(bucket, PermitId([u8::MAX; 16])));
         own.filter(|(_, note)| note.repeat.is_none()).take(count).map(|(key, note)| (*key, *note)).collect()
@@ -83,10 +83,10 @@ impl UnsentPermits {
     /// and the key to go on after unless these were the last.
     pub fn page(
         &self,
-        after: Option<Key>,
+        after: Option<PermitKey>,
         count: usize,
         now: Micros,
-    ) -> (Vec<(Key, UnsentPermit)>, Option<Key>) {
+    ) -> (Vec<(PermitKey, UnsentPermit)>, Option<PermitKey>) {
         let mut notes = lock(&self.notes);
         let rest = notes.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
         let mut page: Vec<_> = rest.take(count).map(|(key, note)| (*key, *note)).collect();
@@ -101,7 +101,7 @@ impl UnsentPermits {
 
     /// Removes a note that the store has received, or schedules the repeat of a release. A newer note that
     /// has replaced it meanwhile stays.
-    pub fn sent(&self, key: Key, note: UnsentPermit, now: Micros) {
+    pub fn sent(&self, key: PermitKey, note: UnsentPermit, now: Micros) {
         let mut notes = lock(&self.notes);
         let Some(known) = notes.get_mut(&key).filter(|known| **known == note) else { return };
         let pause = note.repeat.map_or(REPEAT_AFTER, |(_, pause)| pause.mul_div(4, 1));

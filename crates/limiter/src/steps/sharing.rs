@@ -7,7 +7,7 @@ use crate::line::{Line, TakeTerms, TokenSource};
 use crate::order::{Order, OrderOutcome};
 use crate::state::Core;
 use crate::state::meter;
-use crate::state::shares::Counts;
+use crate::state::shares::RequestCosts;
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{KnownCapacity, Unleased};
 use quorate_quota::amount::Tokens;
@@ -160,7 +160,7 @@ pub fn after_take(core: &Core, order: &mut Order<'_>) {
         if asks {
             let is_unknown = line.cost() == Tokens::ZERO && line.denies();
             let asked = if is_unknown { fair_share.bucket.usual_cost() } else { line.cost().or_zero() };
-            count(core, line, Counts { asked, largest: asked, ..Counts::default() });
+            count(core, line, RequestCosts { asked, largest: asked, ..RequestCosts::default() });
         }
         // The answer says what remains for the tenant's next request, whose floor this one has raised.
         let is_raised = is_taken && line.rule == ChargeRule::Fitting;
@@ -188,11 +188,15 @@ pub fn record(core: &Core, line: &Line<'_>, limit: &LimitVerdict, is_admitted: b
     count(
         core,
         line,
-        Counts { admitted, yielded: cost_if(limit.reason == Reason::Yielded), ..Counts::default() },
+        RequestCosts {
+            admitted,
+            yielded: cost_if(limit.reason == Reason::Yielded),
+            ..RequestCosts::default()
+        },
     );
 }
 
-fn count(core: &Core, line: &Line<'_>, counts: Counts) {
+fn count(core: &Core, line: &Line<'_>, counts: RequestCosts) {
     let Some(fair_share) = line.fair_share() else { return };
     let is_replica = core.pool().is_replica();
     let is_first = fair_share.bucket.count(fair_share.named_sharer(), counts, is_replica);

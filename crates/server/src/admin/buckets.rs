@@ -32,13 +32,13 @@ pub(super) struct Set {
     reason: String,
 }
 
-type Values = Query<Vec<(String, String)>>;
+type QueryValues = Query<Vec<(String, String)>>;
 
 pub(super) async fn show(
     State(admin): State<AdminState>,
     Path(policy): Path<String>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
-    Query(values): Values,
+    Query(values): QueryValues,
     headers: HeaderMap,
 ) -> Result<Json<BucketView>, Problem> {
     admin.access.check_lookup(peer.ip(), &headers, |key| values.iter().any(|(asked, _)| asked == key))?;
@@ -62,7 +62,7 @@ pub(super) async fn reset(
     State(admin): State<AdminState>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
     Path(policy): Path<String>,
-    values: Values,
+    values: QueryValues,
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Json<BucketReset>, Problem> {
@@ -75,7 +75,7 @@ pub(super) async fn set(
     State(admin): State<AdminState>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
     Path(policy): Path<String>,
-    values: Values,
+    values: QueryValues,
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Json<BucketReset>, Problem> {
@@ -88,7 +88,7 @@ async fn submit(
     admin: &AdminState,
     by: String,
     policy: String,
-    Query(values): Values,
+    Query(values): QueryValues,
     left: Option<u64>,
     reason: &str,
 ) -> Result<Json<BucketReset>, Problem> {

@@ -9,7 +9,7 @@ use super::recovery::{EndGaps, GiveBack, SetBack};
 use super::regions::{NewRegion, SetUrl};
 use super::removals::Removals;
 use super::subscriptions::{Restart, TopUp};
-use crate::openapi::{Document, JSON, Operation};
+use crate::openapi::{Document, JSON, OperationBuilder};
 use crate::state::{
     AppliedPolicies, AuditPage, BucketReset, BucketView, CustomerActivity, CustomerErased, CustomerMatches,
     CustomerPage, CustomerState, CustomersChanged, CustomersRemoved, DenialReport, FailOpenState, GapsEnded,
@@ -80,7 +80,7 @@ struct Section<'d> {
 
 impl Section<'_> {
     /// Describes an operation that replicas serve too.
-    fn shared(&mut self, request: &str, id: &str, summary: &str) -> Operation<'_> {
+    fn shared(&mut self, request: &str, id: &str, summary: &str) -> OperationBuilder<'_> {
         let is_probe = matches!(request, "GET /healthz" | "GET /readyz");
         self.document
             .operation(request, id, summary)
@@ -92,11 +92,11 @@ impl Section<'_> {
             ])
     }
 
-    fn read(&mut self, request: &str, id: &str, summary: &str) -> Operation<'_> {
+    fn read(&mut self, request: &str, id: &str, summary: &str) -> OperationBuilder<'_> {
         self.shared(request, id, summary).fails(&[(421, "This daemon is a replica. Ask its member.")])
     }
 
-    fn change(&mut self, request: &str, id: &str, summary: &str) -> Operation<'_> {
+    fn change(&mut self, request: &str, id: &str, summary: &str) -> OperationBuilder<'_> {
         self.read(request, id, summary)
             .parameter(("header", "Quorate-Operator"), text(), "Names the person behind the change.")
             .fails(&[
@@ -169,12 +169,12 @@ fn policies(api: &mut Section<'_>) {
     )));
 }
 
-fn of_version(operation: Operation<'_>) -> Operation<'_> {
+fn of_version(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
     let version = json!({ "type": "integer", "format": "int64", "minimum": 0 });
     operation.parameter(("path", "version"), version, "From the history.").fails(&[INVALID, NO_VERSION])
 }
 
-fn applies(operation: Operation<'_>) {
+fn applies(operation: OperationBuilder<'_>) {
     if_match(with_stake(operation))
         .answers::<AppliedPolicies>(200, "Applied, in force already, or only checked in a dry run.")
         .sends(200, ("ETag", "string"), "The answer's `version`.");
@@ -225,7 +225,7 @@ fn buckets(api: &mut Section<'_>) {
     .answers::<ToppedUp>(200, "Added, now or earlier.");
 }
 
-fn of_bucket(operation: Operation<'_>) -> Operation<'_> {
+fn of_bucket(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
     operation
         .parameter(("path", "policy"), name(), "The policy's name.")
         .parameter(
@@ -346,7 +346,7 @@ fn customers(api: &mut Section<'_>) {
         .fails(&[NO_POLICY, (409, "The policy counts no usage."), (503, "The cluster has no time yet.")]);
 }
 
-fn statements(operation: Operation<'_>) {
+fn statements(operation: OperationBuilder<'_>) {
     paged(operation)
         .parameter(("query", "policy"), text(), "Only this policy's credit.")
         .parameter(("query", "from"), text(), "The first month, such as 2027-03.")
@@ -361,13 +361,13 @@ fn statements(operation: Operation<'_>) {
         .fails(&[(404, "There is no such customer or policy."), (409, "No such credit has statements.")]);
 }
 
-fn with_denials(operation: Operation<'_>) -> Operation<'_> {
+fn with_denials(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
     of_customer(operation)
         .parameter(("query", "from"), text(), "Denials since this date or time, in place of the last hour.")
         .parameter(("query", "to"), text(), "Denials before this date or time, in place of the last hour.")
 }
 
-fn of_customer(operation: Operation<'_>) -> Operation<'_> {
+fn of_customer(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
     operation
         .parameter(("path", "name"), Fields::name_schema(), "The value of the policies' `customer_key`.")
         .fails(&[
@@ -378,7 +378,7 @@ fn of_customer(operation: Operation<'_>) -> Operation<'_> {
         ])
 }
 
-fn paged(operation: Operation<'_>) -> Operation<'_> {
+fn paged(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
     let size = json!({ "type": "integer", "minimum": 1, "maximum": PAGE_MAX, "default": PAGE_DEFAULT });
     operation
         .parameter(("query", "limit"), size, "The most entries of a page.")
@@ -411,7 +411,7 @@ fn regions(api: &mut Section<'_>) {
     }
 }
 
-fn of_region(operation: Operation<'_>) -> Operation<'_> {
+fn of_region(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
     operation
         .parameter(("path", "region"), name(), "The region's name.")
         .answers::<RegionStep>(200, STEP)
@@ -448,21 +448,21 @@ fn recovery(api: &mut Section<'_>) {
         .fails(&[UNAUTHORIZED, (503, "Another copy is being made.")]);
 }
 
-fn dry_run(operation: Operation<'_>) -> Operation<'_> {
+fn dry_run(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
     operation.parameter(("query", "dry_run"), flag(), "Checks the change without making it.")
 }
 
 /// Adds the query parameters `reason` and `dry_run`.
-fn with_reason(operation: Operation<'_>) -> Operation<'_> {
+fn with_reason(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
     dry_run(operation).parameter(("query", "reason"), text(), "Why, for the audit trail.")
 }
 
-fn with_stake(operation: Operation<'_>) -> Operation<'_> {
+fn with_stake(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
     let most = json!({ "type": "string", "pattern": "^(any|[0-9]{1,18})$" });
     with_reason(operation).parameter(("query", "max_at_stake"), most, MAX_AT_STAKE)
 }
 
-fn if_match(operation: Operation<'_>) -> Operation<'_> {
+fn if_match(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
     operation
         .parameter(("header", "If-Match"), text(), "The `ETag` that it must still have.")
         .fails(&[OTHER_VERSION])

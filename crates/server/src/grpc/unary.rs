@@ -20,7 +20,7 @@ pub const PREFIX: usize = 5;
 
 /// A response body: one message and the trailers. It is empty if the status is in the headers.
 #[derive(Debug, Default)]
-pub struct Reply {
+pub struct UnaryBody {
     message: Option<Bytes>,
     trailers: Option<HeaderMap>,
 }
@@ -32,8 +32,8 @@ pub fn is_call<B>(request: &Request<B>) -> bool {
 }
 
 /// The response to a request that is not a gRPC call.
-pub fn unsupported_media_type() -> Response<Reply> {
-    let mut response = Response::new(Reply::default());
+pub fn unsupported_media_type() -> Response<UnaryBody> {
+    let mut response = Response::new(UnaryBody::default());
     *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
     response
 }
@@ -80,14 +80,14 @@ fn is_whole_message(before: &Bytes, piece: &Bytes) -> bool {
 }
 
 /// Builds the response from a prefixed message or an error status.
-pub fn reply(result: Result<Vec<u8>, Status>) -> Response<Reply> {
+pub fn reply(result: Result<Vec<u8>, Status>) -> Response<UnaryBody> {
     let message = match result {
         Ok(message) => message,
         Err(status) => return refuse(status),
     };
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
-    let mut response = Response::new(Reply { message: Some(message.into()), trailers: Some(trailers) });
+    let mut response = Response::new(UnaryBody { message: Some(message.into()), trailers: Some(trailers) });
     response.headers_mut().insert(header::CONTENT_TYPE, CONTENT_TYPE);
     response
 }
@@ -109,11 +109,11 @@ pub fn message(mut all: &[u8]) -> Result<&[u8], Status> {
 }
 
 /// A "Trailers-Only" response, with the status in the headers.
-fn refuse(status: Status) -> Response<Reply> {
+fn refuse(status: Status) -> Response<UnaryBody> {
     status.into_http()
 }
 
-impl Body for Reply {
+impl Body for UnaryBody {
     type Data = Bytes;
     type Error = Infallible;
 

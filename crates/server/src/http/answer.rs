@@ -130,7 +130,7 @@ impl<'a> AnswerJson<'a> {
     }
 
     /// Writes its fields and the closing brace.
-    pub fn write_fields(&self, body: &mut Body) {
+    pub fn write_fields(&self, body: &mut JsonWriter) {
         body.flag(r#""allowed":"#, Some(self.allowed)).raw(r#","limits":["#);
         for (index, limit) in self.limits.iter().enumerate() {
             LimitJson::of(limit).write(body.raw(if index == 0 { "" } else { "," }));
@@ -168,7 +168,7 @@ impl<'a> LimitJson<'a> {
         }
     }
 
-    fn write(&self, body: &mut Body) {
+    fn write(&self, body: &mut JsonWriter) {
         body.escaped(r#"{"policy":"#, Some(self.policy))
             .word(r#","mode":"#, Some(self.mode))
             .flag(r#","allowed":"#, Some(self.allowed))
@@ -187,9 +187,9 @@ impl<'a> LimitJson<'a> {
 
 /// A JSON body that is being written. Each method appends the text `before` and a value, or nothing if there
 /// is no value.
-pub struct Body(pub Vec<u8>);
+pub struct JsonWriter(pub Vec<u8>);
 
-impl Body {
+impl JsonWriter {
     #[inline]
     pub fn raw(&mut self, text: &str) -> &mut Self {
         self.0.extend_from_slice(text.as_bytes());
@@ -255,7 +255,7 @@ mod tests {
             ..AnswerJson::of(&verdict, &names)
         };
         for answer in [AnswerJson::of(&verdict, &[]), full] {
-            let mut body = Body("{".into());
+            let mut body = JsonWriter("{".into());
             answer.write_fields(&mut body);
             assert_eq!(String::from_utf8(body.0).unwrap(), serde_json::to_string(&answer).unwrap());
         }
@@ -279,7 +279,7 @@ mod tests {
                 retry_after_ms: signed.map(|_| 0),
                 reason: "ok",
             };
-            let mut body = Body(Vec::new());
+            let mut body = JsonWriter(Vec::new());
             limit.write(&mut body);
             assert_eq!(String::from_utf8(body.0).unwrap(), serde_json::to_string(&limit).unwrap());
         }

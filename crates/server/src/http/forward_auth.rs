@@ -24,7 +24,7 @@ const HOST: [&str; 1] = ["x-forwarded-host"];
 const FORWARDED_FOR: &str = "x-forwarded-for";
 
 /// The distinct values that a service may read in one attribute.
-type Values = SmallVec<[String; 1]>;
+type AttributeValues = SmallVec<[String; 1]>;
 
 /// The attributes of the original request, omitting those without a value. `peer` is the proxy's address.
 ///
@@ -34,10 +34,10 @@ pub fn attributes<'c>(
     config: &'c ForwardAuth,
     headers: &HeaderMap,
     peer: IpAddr,
-) -> Result<Vec<(&'c str, Values)>, Problem> {
+) -> Result<Vec<(&'c str, AttributeValues)>, Problem> {
     let mut found = Vec::with_capacity(config.attributes.len());
     for (key, source) in &config.attributes {
-        let values: Option<Values> = match source {
+        let values: Option<AttributeValues> = match source {
             AttributeSource::Header(name) => {
                 unique_value(headers, &[name.as_str()])?.map(|value| smallvec![value.into_owned()])
             }
@@ -61,7 +61,7 @@ pub fn attributes<'c>(
 }
 
 /// Each key with each of its values, as [readings](quorate_quota::matching::Subject::Readings).
-pub fn entries<'a>(attributes: &'a [(&'a str, Values)]) -> SmallVec<[(&'a str, &'a str); 8]> {
+pub fn entries<'a>(attributes: &'a [(&'a str, AttributeValues)]) -> SmallVec<[(&'a str, &'a str); 8]> {
     attributes.iter().flat_map(|(key, values)| values.iter().map(|value| (*key, value.as_str()))).collect()
 }
 
@@ -80,7 +80,7 @@ pub fn refused(error: impl std::error::Error) -> Problem {
 ///
 /// # Errors
 /// The path is too ambiguous.
-pub fn of_envoy(key: String, value: String) -> Result<(String, Values), Problem> {
+pub fn of_envoy(key: String, value: String) -> Result<(String, AttributeValues), Problem> {
     let (key, values) = match key.as_str() {
         "path" => (key, paths(&value)?),
         "method" => (key, methods(value)),
@@ -96,12 +96,12 @@ pub fn of_envoy(key: String, value: String) -> Result<(String, Values), Problem>
 
 /// Removes duplicate and empty values. Some proxies drop an empty header and others pass it on, so an empty
 /// value counts as none.
-fn distinct(mut values: Values) -> Values {
+fn distinct(mut values: AttributeValues) -> AttributeValues {
     values.dedup();
-    if values.iter().all(String::is_empty) { Values::new() } else { values }
+    if values.iter().all(String::is_empty) { AttributeValues::new() } else { values }
 }
 
-fn methods(sent: String) -> Values {
+fn methods(sent: String) -> AttributeValues {
     let is_lower = sent.bytes().any(|byte| byte.is_ascii_lowercase());
     is_lower.then(|| sent.to_ascii_uppercase()).into_iter().chain([sent]).collect()
 }
@@ -164,7 +164,7 @@ fn host_name(host: &str) -> String {
     name.trim_end_matches('.').to_ascii_lowercase()
 }
 
-fn paths(uri: &str) -> Result<Values, Problem> {
+fn paths(uri: &str) -> Result<AttributeValues, Problem> {
     let sent = path_and_query(uri).0;
     let detail = "the path has `..` beside an unusual separator or an escaped dot; send it without `..`";
     let spellings = path::spellings(sent).ok_or_else(|| Problem::new(StatusCode::BAD_REQUEST, detail))?;
@@ -186,12 +186,12 @@ fn path_and_query(uri: &str) -> (&str, Option<&str>) {
     }
 }
 
-fn query_parameter(query: &str, name: &str) -> Values {
+fn query_parameter(query: &str, name: &str) -> AttributeValues {
     let pairs = url::form_urlencoded::parse(query.as_bytes());
     first_and_last(pairs.filter(|(key, _)| key == name).map(|(_, value)| value))
 }
 
-fn cookie(headers: &HeaderMap, name: &str) -> Values {
+fn cookie(headers: &HeaderMap, name: &str) -> AttributeValues {
     let lines: Vec<Cow<'_, str>> = headers.get_all(header::COOKIE).iter().map(text).collect();
     let pairs = lines.iter().flat_map(|line| line.split(';')).filter_map(|pair| pair.split_once('='));
     first_and_last(
@@ -200,7 +200,7 @@ fn cookie(headers: &HeaderMap, name: &str) -> Values {
 }
 
 /// The first and the last value of a repeated name. Some frameworks take the one, and some the other.
-fn first_and_last(mut values: impl Iterator<Item: Into<String>>) -> Values {
+fn first_and_last(mut values: impl Iterator<Item: Into<String>>) -> AttributeValues {
     values.next().into_iter().chain(values.last()).map(Into::into).collect()
 }
 

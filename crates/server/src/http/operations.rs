@@ -4,7 +4,7 @@ use super::answer::AnswerJson;
 use super::batch::{AnswersJson, BatchKind, CALLS_MAX, STALL_MS_MAX};
 use super::request::{DecisionBody, PauseBody, PermitBody, SettleBody};
 use super::response::{Granted, Paused, Released};
-use crate::openapi::{Document, JSON, Operation};
+use crate::openapi::{Document, JSON, OperationBuilder};
 use quorate_limiter::calls;
 use schemars::JsonSchema;
 use serde_json::{Value, json};
@@ -89,7 +89,7 @@ fn charges(api: &mut Document) {
         .fails(&[(409, "It was settled with other costs."), (421, "It is another region's."), SEND_AGAIN]);
 }
 
-fn with_receipt(operation: Operation<'_>) -> Operation<'_> {
+fn with_receipt(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
     let schema = json!({ "type": "string", "enum": ["always", "named_costs", "never"], "default": "always" });
     let about = "When the admission needs a receipt; `named_costs` means if a matching policy names a cost. \
                  Without one, its id may be forgotten after 60 s.";
@@ -138,7 +138,7 @@ fn batch<'d, T: JsonSchema>(
     kind: BatchKind,
     single: &str,
     example: &Value,
-) -> Operation<'d> {
+) -> OperationBuilder<'d> {
     let stall = json!({ "type": "integer", "minimum": 1, "maximum": STALL_MS_MAX });
     let about_stall = "Lets no call hold up another. They run in any order. Once some have ended, and no other \
                        does for this long, those that only wait for a lease get 425, uncharged.";
@@ -166,7 +166,7 @@ fn forward_auth(api: &mut Document) {
     with_denial_headers(ask);
 }
 
-fn post<'d>(api: &'d mut Document, name: &str, summary: &str) -> Operation<'d> {
+fn post<'d>(api: &'d mut Document, name: &str, summary: &str) -> OperationBuilder<'d> {
     api.operation(&format!("POST /v1/{name}"), name, summary).fails(&[
         (400, "The body is invalid. `errors` points to the place."),
         UNAUTHORIZED,
@@ -176,7 +176,7 @@ fn post<'d>(api: &'d mut Document, name: &str, summary: &str) -> Operation<'d> {
     ])
 }
 
-fn may_deny(operation: Operation<'_>) {
+fn may_deny(operation: OperationBuilder<'_>) {
     let operation = operation
         .answers::<AnswerJson<'_>>(429, "Denied. Nothing is charged.")
         .answers::<AnswerJson<'_>>(503, NO_DECISION)
@@ -184,7 +184,7 @@ fn may_deny(operation: Operation<'_>) {
     with_denial_headers(operation);
 }
 
-fn with_denial_headers(operation: Operation<'_>) {
+fn with_denial_headers(operation: OperationBuilder<'_>) {
     let retry = "The seconds until the cost fits. Absent if it never can.";
     let reason = "Sent only if the cause is Quorate's, and not the tenant's limit: `no_lease`, `withheld`, \
                   `too_many_buckets`, `store_unavailable`, and to proxies also `no_policies` or `timeout`.";
@@ -194,6 +194,6 @@ fn with_denial_headers(operation: Operation<'_>) {
         .sends(503, ("X-RateLimit-Reason", "string"), reason);
 }
 
-fn with_limit_headers(operation: Operation<'_>, status: u16) -> Operation<'_> {
+fn with_limit_headers(operation: OperationBuilder<'_>, status: u16) -> OperationBuilder<'_> {
     LIMIT_HEADERS.iter().fold(operation, |operation, &(header, about)| operation.sends(status, header, about))
 }

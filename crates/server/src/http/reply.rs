@@ -1,7 +1,7 @@
 //! The answer to a call that has succeeded. It is rendered as a response, or as an item of a batch's
 //! response.
 
-use super::answer::{AnswerJson, Body};
+use super::answer::{AnswerJson, JsonWriter};
 use super::response::json;
 use bytes::{Bytes, BytesMut};
 use http::{HeaderName, HeaderValue, Response, StatusCode};
@@ -68,9 +68,10 @@ impl<'a> Reply<'a> {
     }
 
     /// The JSON body. `first` writes extra fields at its start, of about `length` bytes.
-    fn json(self, length: usize, first: impl FnOnce(&mut Body)) -> Vec<u8> {
+    fn json(self, length: usize, first: impl FnOnce(&mut JsonWriter)) -> Vec<u8> {
         let answer = self.answer();
-        let mut body = Body(Vec::with_capacity(length + answer.as_ref().map_or(32, AnswerJson::length)));
+        let mut body =
+            JsonWriter(Vec::with_capacity(length + answer.as_ref().map_or(32, AnswerJson::length)));
         first(body.raw("{"));
         match answer {
             // Without an id or costs, an acquisition gets only its handle.

@@ -74,7 +74,7 @@ pub struct DecisionBody<'a> {
     attributes: Option<Attributes<'a>>,
     /// Each is matched as Envoy's are: with all of its entries, in their order.
     #[serde(borrow)]
-    #[schemars(with = "Option<Vec<Vec<Entry>>>")]
+    #[schemars(with = "Option<Vec<Vec<DescriptorEntry>>>")]
     descriptors: Option<Descriptors<'a>>,
     /// 1 by default, but 0 in a report with `costs`. 0 asks without spending, and a negative cost is a
     /// refund.
@@ -195,7 +195,7 @@ impl DecisionBody<'_> {
 }
 
 type Attributes<'a> = Members<'a, Text<'a>>;
-type Descriptors<'a> = Vec<Vec<Object<Entry<'a>>>>;
+type Descriptors<'a> = Vec<Vec<Object<DescriptorEntry<'a>>>>;
 
 /// Adds to a body's schema what [`subject`] demands of its `domain`, `attributes` and `descriptors`.
 fn subject_schema(body: &mut Schema) {
@@ -245,7 +245,7 @@ fn subject<'s, 'b: 's>(
         (None, Some(wire)) => {
             *entries = wire.iter().flatten().map(|Object(e)| (e.key.as_str(), e.value.as_str())).collect();
             let mut rest = &entries[..];
-            let descriptor = |own: &Vec<Object<Entry<'_>>>| {
+            let descriptor = |own: &Vec<Object<DescriptorEntry<'_>>>| {
                 let (entries, others) = rest.split_at_checked(own.len()).unwrap_or_default();
                 rest = others;
                 Descriptor { entries, cost: None, limit: None }
@@ -279,7 +279,7 @@ pub struct PauseBody<'a> {
     #[schemars(with = "Option<BTreeMap<String, String>>")]
     attributes: Option<Attributes<'a>>,
     #[serde(borrow)]
-    #[schemars(with = "Option<Vec<Vec<Entry>>>")]
+    #[schemars(with = "Option<Vec<Vec<DescriptorEntry>>>")]
     descriptors: Option<Descriptors<'a>>,
     /// Each policy cuts it to its `pause_max`.
     #[schemars(with = "i64", range(min = 1, max = PAUSE_MS_MAX))]
@@ -402,7 +402,8 @@ fn named_costs<'m>(
 
 #[derive(serde::Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Entry<'a> {
+#[schemars(rename = "Entry")]
+struct DescriptorEntry<'a> {
     #[serde(borrow)]
     #[schemars(with = "String", length(min = 1))]
     key: Text<'a>,

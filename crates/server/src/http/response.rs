@@ -51,8 +51,10 @@ pub fn kept_open_json(open_for: Micros) -> Vec<u8> {
 }
 
 pub fn paused_json(paused: &[PausedLimit]) -> Vec<u8> {
-    let limits =
-        paused.iter().map(|of| Stopped { policy: &of.policy, for_ms: of.left.ceil_millis() }).collect();
+    let limits = paused
+        .iter()
+        .map(|of| PausedLimitJson { policy: &of.policy, for_ms: of.left.ceil_millis() })
+        .collect();
     serde_json::to_vec(&Paused { paused: !paused.is_empty(), limits }).unwrap_or_default()
 }
 
@@ -123,13 +125,13 @@ pub struct Granted<'a> {
 pub struct Paused<'a> {
     /// False if no matching policy has `pause_max`.
     paused: bool,
-    limits: Vec<Stopped<'a>>,
+    limits: Vec<PausedLimitJson<'a>>,
 }
 
 /// A limit whose bucket is paused.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "PausedLimit")]
-struct Stopped<'a> {
+struct PausedLimitJson<'a> {
     policy: &'a str,
     /// What is left of its pause, which may be an earlier one that ends later.
     for_ms: i64,

@@ -33,12 +33,12 @@ impl Hits {
     }
 }
 
-type Table = HashMap<Arc<str>, (Hits, Instant)>;
+type HitsByName = HashMap<Arc<str>, (Hits, Instant)>;
 
 /// The hits of each name, and the time of its last one.
 #[derive(Debug, Default)]
 pub struct ValueStats {
-    table: Mutex<Table>,
+    table: Mutex<HitsByName>,
     redaction: Redaction,
 }
 
@@ -111,7 +111,7 @@ impl ValueStats {
         all
     }
 
-    fn lock(&self) -> MutexGuard<'_, Table> {
+    fn lock(&self) -> MutexGuard<'_, HitsByName> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

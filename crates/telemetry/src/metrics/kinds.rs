@@ -29,12 +29,12 @@ pub struct Histogram {
     bounds: &'static [u64; BOUNDS],
     /// Recorded units per exported unit, such as microseconds per second.
     unit: f64,
-    shards: Arc<[Shard]>,
+    shards: Arc<[HistogramShard]>,
 }
 
 #[derive(Debug, Default)]
 #[repr(align(128))]
-struct Shard {
+struct HistogramShard {
     counts: [AtomicU64; BOUNDS + 1],
     sum: AtomicU64,
 }
@@ -59,7 +59,7 @@ impl Histogram {
     }
 
     fn new(bounds: &'static [u64; BOUNDS], unit: f64, shards: usize) -> Self {
-        Self { bounds, unit, shards: (0..shards).map(|_| Shard::default()).collect() }
+        Self { bounds, unit, shards: (0..shards).map(|_| HistogramShard::default()).collect() }
     }
 
     /// Records a duration.

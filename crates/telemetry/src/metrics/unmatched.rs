@@ -34,10 +34,10 @@ pub struct UnmatchedKind {
 }
 
 #[derive(Debug, Default)]
-pub struct UnmatchedRequests(Mutex<Kinds>);
+pub struct UnmatchedRequests(Mutex<UnmatchedTable>);
 
 #[derive(Debug, Default)]
-struct Kinds {
+struct UnmatchedTable {
     /// By id, each with the time of its last request.
     seen: HashMap<u64, (UnmatchedKind, Instant)>,
     logged: usize,
@@ -94,12 +94,12 @@ impl UnmatchedRequests {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Kinds> {
+    fn lock(&self) -> MutexGuard<'_, UnmatchedTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Kinds {
+impl UnmatchedTable {
     /// Adds `count` to the kind with this `id`, if it is in the table. Returns whether it is.
     fn add_to_known(&mut self, id: u64, version: u64, count: u64) -> bool {
         let Some((kind, at)) = self.seen.get_mut(&id) else { return false };

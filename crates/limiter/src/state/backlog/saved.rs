@@ -20,7 +20,7 @@ pub struct SavedBacklog {
     /// Whether the file is complete: the daemon admitted nothing after saving it, and has lost nothing that
     /// the log does not know of.
     pub is_whole: bool,
-    sums: Vec<Cost>,
+    sums: Vec<SavedCost>,
     reports: Vec<SavedReport>,
     /// Set if the reports may have been sent: a receipt that is older than all of theirs. Releases up to
     /// 0.5.0 end the file before it.
@@ -65,11 +65,11 @@ struct SavedReport {
     is_brief: bool,
     /// The age of the caller's call. `None` for the report of a sum.
     call_age: Option<Micros>,
-    costs: Vec<Cost>,
+    costs: Vec<SavedCost>,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Cost {
+struct SavedCost {
     charge: MatchedCharge,
     bucket: Option<BucketId>,
     counter: Option<(BucketId, Window, Micros, Vec<u8>)>,
@@ -77,7 +77,7 @@ struct Cost {
     refill: Option<(Rate, Tokens, Micros)>,
 }
 
-impl Cost {
+impl SavedCost {
     fn of(cost: &DeferredCost, now: Micros) -> Self {
         Self {
             charge: cost.charge,
@@ -115,13 +115,13 @@ impl Backlog {
             windows_at: step.windows_at,
             is_brief: step.kept == ReceiptKept::Briefly,
             call_age: self.calls.get(&key_of(step)).map(|call| now - call.at),
-            costs: costs.iter().map(|cost| Cost::of(cost, now)).collect(),
+            costs: costs.iter().map(|cost| SavedCost::of(cost, now)).collect(),
         };
         let costs = self.sums.values().chain(self.reports.iter().flat_map(|report| &*report.costs));
         SavedBacklog {
             at: clock::wall(),
             is_whole: is_last && self.reports.len() == self.sealed + self.calls.len(),
-            sums: self.sums.values().map(|sum| Cost::of(sum, now)).collect(),
+            sums: self.sums.values().map(|sum| SavedCost::of(sum, now)).collect(),
             reports: self.reports.iter().map(report).collect(),
             witness: None,
             homes: self.reports.iter().map(|report| report.step.home).collect(),

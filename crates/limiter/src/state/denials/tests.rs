@@ -131,7 +131,7 @@ fn an_answer_in_flight_during_invalidation_is_not_cached() {
 
 #[test]
 fn the_cache_takes_464_kib() {
-    assert_eq!(size_of::<Slot>() * SHARDS * SLOTS, 464 << 10);
+    assert_eq!(size_of::<CacheSlot>() * SHARDS * SLOTS, 464 << 10);
 }
 
 fn split(name: &str) -> Policy {

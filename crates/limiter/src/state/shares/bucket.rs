@@ -1,7 +1,7 @@
 //! One shared bucket: what its requests need to know, and what they tell the lease loop and the member.
 
 use super::room::SharingRoom;
-use super::tenants::{Counts, TenantRates, TenantTable, Totals};
+use super::tenants::{RequestCosts, TenantRates, TenantTable, Totals};
 use crate::lock;
 use quorate_clock as clock;
 use quorate_pool::{ClassSample, DemandMixPart, ShareSample, Unleased};
@@ -27,11 +27,11 @@ pub struct SharedBucket {
     pub bucket: BucketId,
     pub limit: TokenBucket,
     room: Arc<SharingRoom>,
-    state: Mutex<State>,
+    state: Mutex<SharedBucketState>,
 }
 
 #[derive(Debug)]
-struct State {
+struct SharedBucketState {
     tenants: TenantTable,
     used_at: Micros,
     last_known_parts: LastKnownParts,
@@ -40,7 +40,7 @@ struct State {
     classes: Vec<ClassSample>,
     kept_back: Option<Tokens>,
     /// On a replica: the counts for its next report.
-    unreported: BTreeMap<Sharer, Counts>,
+    unreported: BTreeMap<Sharer, RequestCosts>,
     /// A request has come since the tenants were last ranked.
     is_unranked: bool,
     /// On a member: its last summary, and when it was made.
@@ -61,7 +61,7 @@ pub struct LastKnownParts {
 pub struct ShareReport {
     pub policy: u32,
     pub bucket: BucketId,
-    tenants: Vec<(Sharer, Arc<str>, Counts)>,
+    tenants: Vec<(Sharer, Arc<str>, RequestCosts)>,
     kept_back: Option<Tokens>,
 }
 
@@ -70,7 +70,7 @@ impl SharedBucket {
         let (last_known_parts, usual_cost, classes, kept_back, unreported, is_unranked, summary) =
             Default::default();
         let (tenants, used_at) = (TenantTable::new(Sharing::half_life(limit)), clock::now());
-        let state = State {
+        let state = SharedBucketState {
             tenants,
             used_at,
             last_known_parts,
@@ -91,7 +91,7 @@ impl SharedBucket {
     }
 
     /// Runs `change`, which may add tenants, and keeps the table within its room.
-    fn update<T>(&self, change: impl FnOnce(&mut State, Micros) -> T) -> T {
+    fn update<T>(&self, change: impl FnOnce(&mut SharedBucketState, Micros) -> T) -> T {
         let (mut state, now) = (lock(&self.state), clock::now());
         let (before, result) = (state.tenants.len(), change(&mut state, now));
         if state.tenants.len() > before {
@@ -127,7 +127,7 @@ impl SharedBucket {
     pub(crate) fn count(
         &self,
         (sharer, name): (Sharer, &Arc<str>),
-        counts: Counts,
+        counts: RequestCosts,
         is_replica: bool,
     ) -> bool {
         self.update(|state, now| {
@@ -225,8 +225,8 @@ impl Drop for SharedBucket {
     }
 }
 
-impl State {
-    fn add(&mut self, (sharer, name): (Sharer, &Arc<str>), counts: Counts, is_here: bool, now: Micros) {
+impl SharedBucketState {
+    fn add(&mut self, (sharer, name): (Sharer, &Arc<str>), counts: RequestCosts, is_here: bool, now: Micros) {
         self.tenants.count((sharer, name), counts, is_here, now);
         if counts.largest.is_positive() {
             let rank = usize::from(sharer.class.0).min(YIELDS_MAX);

@@ -33,7 +33,7 @@ const FORGOTTEN_AFTER: i64 = 12;
 
 /// The costs of some requests.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub struct Counts {
+pub struct RequestCosts {
     pub asked: Tokens,
     /// The largest cost of one request in `asked`.
     pub largest: Tokens,
@@ -65,7 +65,7 @@ pub struct TenantRates {
 
 #[derive(Debug)]
 pub(super) struct TenantTable {
-    all: BTreeMap<Sharer, Tenant>,
+    all: BTreeMap<Sharer, TenantCounts>,
     /// The half-lives of use and of demand.
     half_lives: (Micros, Micros),
     /// The spread of the tenants that [`Totals`] does not name.
@@ -77,7 +77,7 @@ pub(super) struct TenantTable {
 }
 
 #[derive(Debug, Default)]
-struct Tenant {
+struct TenantCounts {
     name: Arc<str>,
     /// The time of the counts.
     at: Micros,
@@ -92,14 +92,14 @@ struct Tenant {
     largest: (Tokens, Micros),
 }
 
-impl Counts {
+impl RequestCosts {
     pub(super) fn add(&mut self, more: Self) {
         (self.asked, self.largest) = (self.asked + more.asked, self.largest.max(more.largest));
         (self.admitted, self.yielded) = (self.admitted + more.admitted, self.yielded + more.yielded);
     }
 }
 
-impl Tenant {
+impl TenantCounts {
     /// The tenant's largest cost, or zero if that was last seen over `lifetime` ago.
     fn largest(&self, lifetime: Micros, now: Micros) -> Tokens {
         if now < self.largest.1 + lifetime { self.largest.0 } else { Tokens::ZERO }
@@ -127,8 +127,8 @@ impl TenantTable {
     }
 
     /// The tenant, with its counts as of `now`.
-    fn current(&mut self, (sharer, name): (Sharer, &Arc<str>), now: Micros) -> &mut Tenant {
-        let new = || Tenant { name: Arc::clone(name), at: now, ..Tenant::default() };
+    fn current(&mut self, (sharer, name): (Sharer, &Arc<str>), now: Micros) -> &mut TenantCounts {
+        let new = || TenantCounts { name: Arc::clone(name), at: now, ..TenantCounts::default() };
         let tenant = self.all.entry(sharer).or_insert_with(new);
         let age = now - std::mem::replace(&mut tenant.at, now);
         let of_demand = decay_factor(age, self.half_lives.1);
@@ -151,7 +151,7 @@ impl TenantTable {
     pub(super) fn count(
         &mut self,
         named_sharer: (Sharer, &Arc<str>),
-        counts: Counts,
+        counts: RequestCosts,
         is_here: bool,
         now: Micros,
     ) {
@@ -187,7 +187,7 @@ impl TenantTable {
 
     /// All tenants with what they ask for, the most first.
     fn ranked(&self, now: Micros) -> Vec<(Sharer, f64)> {
-        let asked = |(sharer, of): (&Sharer, &Tenant)| {
+        let asked = |(sharer, of): (&Sharer, &TenantCounts)| {
             (*sharer, of.asked * decay_factor(now - of.at, self.half_lives.1))
         };
         let mut all = Vec::from_iter(self.all.iter().map(asked));
@@ -221,7 +221,7 @@ impl TenantTable {
             (sharer, Tokens(asked as i64).mul_div(Fraction::ALL.0.into(), here.0.into()))
         };
         let rest = Tokens(rest.iter().map(|(_, asked)| asked).sum::<f64>() as i64);
-        let demand_of = |(sharer, of): (&Sharer, &Tenant)| {
+        let demand_of = |(sharer, of): (&Sharer, &TenantCounts)| {
             let (left, largest) =
                 (decay_factor(now - of.at, self.half_lives.1), of.largest(self.lifetime(), now));
             let (asked, admitted) = (of.asked * left, of.admitted * left);
@@ -279,7 +279,7 @@ impl TenantTable {
 
     pub(super) fn rates(&self, now: Micros) -> Vec<TenantRates> {
         let per_second = std::f64::consts::LN_2 / self.half_lives.1.to_duration().as_secs_f64();
-        let rates = |(sharer, tenant): (&Sharer, &Tenant)| {
+        let rates = |(sharer, tenant): (&Sharer, &TenantCounts)| {
             let factor = decay_factor(now - tenant.at, self.half_lives.1) * per_second;
             let [asked, admitted, yielded] =
                 [tenant.asked, tenant.admitted, tenant.yielded].map(|count| Rate((count * factor) as i64));
@@ -300,7 +300,7 @@ mod tests {
     }
 
     fn ask(table: &mut TenantTable, tenant: u64, tokens: i64, is_here: bool) {
-        let counts = Counts { asked: Tokens::whole(tokens), ..Counts::default() };
+        let counts = RequestCosts { asked: Tokens::whole(tokens), ..RequestCosts::default() };
         table.count((sharer(tenant), &"".into()), counts, is_here, NOW);
     }
 

@@ -36,7 +36,7 @@ pub async fn run<F: Future>(
     deadline: Instant,
     start: impl Fn(usize) -> F,
 ) -> Vec<CallOutcome<F::Output>> {
-    let (mut queue, mut running) = (Queue::new(buckets), FuturesUnordered::new());
+    let (mut queue, mut running) = (PendingCalls::new(buckets), FuturesUnordered::new());
     let mut results = Vec::from_iter(buckets.iter().map(|_| None));
     let (waits, mut has_result) = (UnchargedWaits::default(), false);
     let has_stalled = loop {
@@ -61,7 +61,7 @@ pub async fn run<F: Future>(
 }
 
 /// The calls that have not started, by their indices.
-struct Queue {
+struct PendingCalls {
     ready: VecDeque<usize>,
     /// For each call, how many earlier ones it still waits for.
     blockers: Vec<usize>,
@@ -69,7 +69,7 @@ struct Queue {
     successors: Vec<SmallVec<[usize; 2]>>,
 }
 
-impl Queue {
+impl PendingCalls {
     fn new(calls: &[CallBuckets]) -> Self {
         let (mut blockers, mut successors) = (vec![0; calls.len()], vec![SmallVec::new(); calls.len()]);
         let mut last_calls = HashMap::with_capacity(calls.iter().map(CallBuckets::len).sum());
