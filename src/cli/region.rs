@@ -5,7 +5,7 @@ use super::out::EXIT_NO;
 use anyhow::{Context as _, bail};
 use quorate_quota::policy::STANDBY_SUFFIX;
 use quorate_raft::VOTERS_MAX;
-use quorate_server::state::{RegionState, RegionStep, RegionsState, State};
+use quorate_server::state::{DaemonState, RegionState, RegionStep, RegionsState};
 use serde_json::{Value, json};
 use std::cell::Cell;
 use std::process::ExitCode;
@@ -244,7 +244,7 @@ async fn add_standby(admin: &RegionsClient, name: &str, url: &str) -> anyhow::Re
 }
 
 /// Why the standby `name` could not take over, according to one region's `state`.
-fn standby_problem(state: &State, name: &str) -> Option<String> {
+fn standby_problem(state: &DaemonState, name: &str) -> Option<String> {
     let Some(standby) = state.regions.get(name).filter(|standby| standby.reachable) else {
         let why = state.peers.iter().find(|peer| peer.region == name).and_then(|peer| peer.why.as_deref());
         return Some(format!("it does not answer: {}", why.unwrap_or("start its daemon")));
@@ -316,7 +316,7 @@ impl RegionsClient {
         Ok((serde_json::from_str(&text).context("the answer is not a list of regions")?, text))
     }
 
-    async fn state(&self) -> anyhow::Result<State> {
+    async fn state(&self) -> anyhow::Result<DaemonState> {
         let admin = self.access.connect()?;
         Ok(admin.send(admin.request(reqwest::Method::GET, "state", &[])).await?.1)
     }

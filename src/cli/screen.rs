@@ -2,7 +2,7 @@
 
 use super::client;
 use anyhow::{Context as _, bail};
-use quorate_server::state::State;
+use quorate_server::state::DaemonState;
 use std::io::{ErrorKind, IsTerminal as _, Write as _};
 use std::time::Duration;
 
@@ -25,8 +25,8 @@ pub struct Polling {
 pub async fn poll(
     admin: &client::AdminArgs,
     polling: Polling,
-    mut describe: impl FnMut(&State, &str) -> String,
-) -> anyhow::Result<State> {
+    mut describe: impl FnMut(&DaemonState, &str) -> String,
+) -> anyhow::Result<DaemonState> {
     let (http, base) = (admin.endpoint.http()?, admin.endpoint.base()?);
     let (mut state, mut text) = get(admin, &http, &base).await?;
     let mut done = 0_u64;
@@ -72,7 +72,7 @@ async fn get(
     admin: &client::AdminArgs,
     http: &reqwest::Client,
     base: &str,
-) -> anyhow::Result<(State, String)> {
+) -> anyhow::Result<(DaemonState, String)> {
     let answer = admin.get(http, &format!("{base}/v1/state")).await?;
     let status = answer.status();
     let text = answer.text().await.with_context(|| format!("the answer of {base} broke off"))?;

@@ -6,7 +6,7 @@ use super::screen::{self, Polling, rate};
 use quorate_logging::text::printable;
 use quorate_quota::policy::STANDBY_SUFFIX;
 use quorate_raft::VOTERS_MAX;
-use quorate_server::state::{CapState, PolicyState, RegionView, RequestRates, State, TrafficState};
+use quorate_server::state::{CapState, DaemonState, PolicyState, RegionView, RequestRates, TrafficState};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::iter::repeat;
@@ -44,7 +44,8 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
             return check_ready(&args.admin.endpoint).await;
         }
         let polling = Polling { count: if args.watch { None } else { Some(1) }, redraw: args.watch };
-        let show = |state: &State, text: &str| if args.json { text.to_owned() } else { describe(state) };
+        let show =
+            |state: &DaemonState, text: &str| if args.json { text.to_owned() } else { describe(state) };
         let state = screen::poll(&args.admin, polling, show).await?;
         let is_well = state.not_ready.is_empty() && state.degraded.is_empty();
         Ok(ExitCode::from(if is_well { 0 } else { EXIT_NO }))
@@ -64,7 +65,7 @@ async fn check_ready(endpoint: &client::Endpoint) -> anyhow::Result<ExitCode> {
 }
 
 /// Three paragraphs, the most urgent first: health, the cluster's parts, and policies.
-fn describe(state: &State) -> String {
+fn describe(state: &DaemonState) -> String {
     let paragraphs = [
         [health(state), warnings(state), overview(state), waits(state)].concat(),
         [store(state), caps(state), peers(state), gateways(state), replicas(state), raft(state)].concat(),
@@ -73,7 +74,7 @@ fn describe(state: &State) -> String {
     paragraphs.join("\n").trim_end().to_owned()
 }
 
-fn health(state: &State) -> String {
+fn health(state: &DaemonState) -> String {
     let (me, what, release) = (&state.region, witness(state, &state.region), &state.version);
     let mut out =
         format!("region   {me}{what} of {}, quorate {release}, {}\n", state.cluster, headline(state));
@@ -88,7 +89,7 @@ fn health(state: &State) -> String {
 }
 
 /// One line that names every region in trouble.
-fn overview(state: &State) -> String {
+fn overview(state: &DaemonState) -> String {
     let trouble = |(name, region): (&String, &RegionView)| {
         if !region.reachable {
             return Some(format!("; {name} does not answer"));
@@ -104,11 +105,11 @@ fn overview(state: &State) -> String {
     )
 }
 
-fn witness(state: &State, name: &str) -> &'static str {
+fn witness(state: &DaemonState, name: &str) -> &'static str {
     if state.regions.get(name).is_some_and(|region| region.witness) { " (witness)" } else { "" }
 }
 
-fn raft(state: &State) -> String {
+fn raft(state: &DaemonState) -> String {
     let mut out = String::new();
     let raft = &state.raft;
     let is_cut_off = state.regions.get(&state.region).is_some_and(|region| !region.said.quorum);
@@ -139,7 +140,7 @@ fn raft(state: &State) -> String {
     out
 }
 
-fn store(state: &State) -> String {
+fn store(state: &DaemonState) -> String {
     let mut out = String::new();
     let store = &state.store;
     let attached = if store.attached { "attached" } else { "DETACHED" };
@@ -157,7 +158,7 @@ fn store(state: &State) -> String {
     out
 }
 
-fn caps(state: &State) -> String {
+fn caps(state: &DaemonState) -> String {
     let mut out = String::new();
     for (CapState { cap, used, limit }, title) in
         state.caps.iter().zip(["full"].into_iter().chain(repeat("")))
@@ -168,7 +169,7 @@ fn caps(state: &State) -> String {
     out
 }
 
-fn peers(state: &State) -> String {
+fn peers(state: &DaemonState) -> String {
     let mut out = String::new();
     for peer in &state.peers {
         let rtt = peer.rtt_us.map_or("-".to_owned(), |us| format!("{}.{} ms", us / 1_000, us % 1_000 / 100));
@@ -181,7 +182,7 @@ fn peers(state: &State) -> String {
     out
 }
 
-fn traffic(state: &State) -> String {
+fn traffic(state: &DaemonState) -> String {
     let mut out = String::new();
     for (name, region) in state.regions.iter().filter(|(_, region)| !region.witness) {
         let RequestRates { admitted, denied } = region.requests.unwrap_or_default();
@@ -191,7 +192,7 @@ fn traffic(state: &State) -> String {
     out
 }
 
-fn gateways(state: &State) -> String {
+fn gateways(state: &DaemonState) -> String {
     let mut out = String::new();
     for gateway in &state.gateways {
         let _ = writeln!(out, "gateway  {}", printable(&gateway.to_string()));
@@ -199,7 +200,7 @@ fn gateways(state: &State) -> String {
     out
 }
 
-fn buckets(state: &State) -> String {
+fn buckets(state: &DaemonState) -> String {
     let mut out = String::new();
     if !state.buckets.is_empty() {
         let _ = writeln!(out, "buckets  (tokens in this region; lease: tokens a second, burst)");
@@ -226,7 +227,7 @@ fn buckets(state: &State) -> String {
 }
 
 /// What needs an operator: this region's warnings, those of the others, and what quotas withhold.
-fn warnings(state: &State) -> String {
+fn warnings(state: &DaemonState) -> String {
     let others = state.regions.iter().filter(|(_, region)| region.reachable && !region.me);
     let others =
         others.flat_map(|(name, region)| region.said.warnings.iter().map(move |w| format!("{name}: {w}")));
@@ -244,7 +245,7 @@ fn warnings(state: &State) -> String {
 }
 
 /// A line for each policy, or for the busiest of many.
-fn policies(state: &State) -> String {
+fn policies(state: &DaemonState) -> String {
     let mut out = format!("policies version {}\n", state.policies_version);
     let mut shown: Vec<_> = state.policies.iter().collect();
     if shown.len() > POLICIES_SHOWN {
@@ -267,7 +268,7 @@ fn policies(state: &State) -> String {
 }
 
 /// A line for each region that has replicas, and one for each replica of the answering region.
-fn replicas(state: &State) -> String {
+fn replicas(state: &DaemonState) -> String {
     let mut out = String::new();
     for (name, region) in state.regions.iter().filter(|(_, region)| region.said.replica_count > 0) {
         if !region.reachable {
@@ -305,7 +306,7 @@ fn replicas(state: &State) -> String {
 /// The share of the last minute's decisions that did not wait for a lease, in all reachable regions: a line
 /// for all policies together, and one for each that had waits. If requests were denied within their limit,
 /// the line shows their number instead, since a quick denial is no success.
-fn waits(state: &State) -> String {
+fn waits(state: &DaemonState) -> String {
     let add = |sums: [u64; 3], more: [u64; 3]| [0, 1, 2].map(|at| sums[at].saturating_add(more[at]));
     let is_heard = |name: &String| state.regions.get(name).is_some_and(|region| region.reachable);
     let counts = |traffic: &TrafficState| {
@@ -328,7 +329,7 @@ fn waits(state: &State) -> String {
 }
 
 /// A peer's release, for its line; empty until it has reported.
-fn peer_release(state: &State, peer: &str) -> String {
+fn peer_release(state: &DaemonState, peer: &str) -> String {
     match state.regions.get(peer).map_or("", |region| &region.said.version) {
         "" => String::new(),
         version => format!(", quorate {}", printable(version)),
@@ -336,7 +337,7 @@ fn peer_release(state: &State, peer: &str) -> String {
 }
 
 /// The end of the first line: `ready`, or what is most wrong.
-fn headline(state: &State) -> String {
+fn headline(state: &DaemonState) -> String {
     let not_ready =
         (!state.not_ready.is_empty()).then(|| format!("NOT READY: {}", state.not_ready.join("; ")));
     let degraded = state.degraded.first().map(|gravest| format!("DEGRADED: {}", gravest.detail));
@@ -403,7 +404,7 @@ waits    all policies     99.9% decided without waiting; 5 of 100000 waited in t
 waits    new              87.5% decided without waiting; 5 of 40 waited in the last minute
 ";
         assert_eq!(waits(&serde_json::from_value(state).unwrap()), expected);
-        assert_eq!(waits(&State::default()), "");
+        assert_eq!(waits(&DaemonState::default()), "");
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use super::client;
 use super::screen::{self, Polling, rate};
 use quorate_logging::text::printable;
-use quorate_server::state::{HotBucket, RegionView, State, amount_text};
+use quorate_server::state::{DaemonState, HotBucket, RegionView, amount_text};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -39,7 +39,7 @@ pub struct Args {
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     client::block_on(async {
         let polling = Polling { count: args.count, redraw: !args.json };
-        let describe = |state: &State, _: &str| {
+        let describe = |state: &DaemonState, _: &str| {
             let hottest = state.hottest.iter();
             let wanted =
                 hottest.filter(|hot| args.policy.as_ref().is_none_or(|policy| *policy == hot.policy));
@@ -51,7 +51,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     })
 }
 
-fn to_json(state: &State, hottest: &[&HotBucket]) -> String {
+fn to_json(state: &DaemonState, hottest: &[&HotBucket]) -> String {
     let region = |(name, region): (&String, &RegionView)| {
         (name.clone(), json!({"reachable": region.reachable, "age_ms": region.age_ms}))
     };
@@ -60,7 +60,7 @@ fn to_json(state: &State, hottest: &[&HotBucket]) -> String {
         .to_string()
 }
 
-fn to_table(state: &State, hottest: &[&HotBucket]) -> String {
+fn to_table(state: &DaemonState, hottest: &[&HotBucket]) -> String {
     let mut out = String::new();
     let unreachable: Vec<String> =
         state.regions.iter().filter(|(_, r)| !r.reachable).map(unreachable_note).collect();
@@ -143,7 +143,7 @@ fn to_table(state: &State, hottest: &[&HotBucket]) -> String {
 }
 
 /// The regions that serve callers, which excludes witnesses.
-fn serving(state: &State) -> impl Iterator<Item = &String> {
+fn serving(state: &DaemonState) -> impl Iterator<Item = &String> {
     state.regions.iter().filter(|(_, region)| !region.witness).map(|(name, _)| name)
 }
 
@@ -166,10 +166,10 @@ mod tests {
     use super::*;
     use quorate_server::state::HotRegion;
 
-    fn state() -> State {
+    fn state() -> DaemonState {
         let view = |reachable, age_ms| RegionView { reachable, age_ms, ..RegionView::default() };
         let part = HotRegion { admitted: 9_500, denied: 250, remaining: Some(7), ..HotRegion::default() };
-        State {
+        DaemonState {
             cluster: "prod".into(),
             region: "us-east".into(),
             now_ms: 3_661_000,
@@ -183,7 +183,7 @@ mod tests {
                 regions: [("us-east".into(), part)].into(),
                 ..HotBucket::default()
             }],
-            ..State::default()
+            ..DaemonState::default()
         }
     }
 

@@ -40,8 +40,8 @@ use quorate_server::admin::{
     RegionAction, ResetError, ResetRequest, SetBackRequest,
 };
 use quorate_server::state::{
-    AppliedPolicies, BucketReset, BucketView, DenialReport, GapsEnded, GivenBack, PauseList, PolicyHistory,
-    PolicyVersion, RegionStep, RegionsState, State, TimeSetBack, UpgradeStep, WithholdingState,
+    AppliedPolicies, BucketReset, BucketView, DaemonState, DenialReport, GapsEnded, GivenBack, PauseList,
+    PolicyHistory, PolicyVersion, RegionStep, RegionsState, TimeSetBack, UpgradeStep, WithholdingState,
 };
 use regions::{list_regions, step_region};
 use resets::commit_reset;
@@ -49,7 +49,7 @@ use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 
 impl AdminSource for MemberDaemon {
-    fn state(&self) -> BoxFuture<'_, State> {
+    fn state(&self) -> BoxFuture<'_, DaemonState> {
         async { describe(self) }.boxed()
     }
 

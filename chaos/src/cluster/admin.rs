@@ -4,7 +4,7 @@ use crate::workload::{Load, client};
 use anyhow::{Context as _, bail};
 use quorate_server::admin::BATCH_MAX;
 use quorate_server::state::{
-    AppliedPolicies, BucketView, CustomerState, RegionStep, RegionsState, State, UsagePage,
+    AppliedPolicies, BucketView, CustomerState, DaemonState, RegionStep, RegionsState, UsagePage,
 };
 use reqwest::{Method, StatusCode, Url};
 use serde::de::DeserializeOwned;
@@ -52,12 +52,12 @@ impl Admin {
         if ready { Ok(()) } else { bail!("{text}") }
     }
 
-    pub async fn state(&self, region: usize) -> anyhow::Result<State> {
+    pub async fn state(&self, region: usize) -> anyhow::Result<DaemonState> {
         self.get(region, "/v1/state", &[]).await
     }
 
     /// Fetches the states of all regions concurrently.
-    pub async fn states(&self) -> Vec<anyhow::Result<State>> {
+    pub async fn states(&self) -> Vec<anyhow::Result<DaemonState>> {
         futures::future::join_all((0..self.urls.len()).map(|region| self.state(region))).await
     }
 

@@ -24,7 +24,7 @@ use quorate_checks::oracle::{History, RunInfo};
 use quorate_config as config;
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::{Policy, RegionName};
-use quorate_server::state::State;
+use quorate_server::state::DaemonState;
 use reqwest::Method;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -334,7 +334,7 @@ fn business(files: &Files, policies: &[Policy]) -> anyhow::Result<Business> {
 }
 
 /// The cluster's members. The division of a token bucket does not depend on their order.
-fn members(state: &State) -> Vec<RegionName> {
+fn members(state: &DaemonState) -> Vec<RegionName> {
     let names = state.raft.voters.iter().chain(&state.raft.learners);
     names.map(|name| name.as_str().into()).collect()
 }

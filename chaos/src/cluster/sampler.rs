@@ -5,7 +5,7 @@ use super::sync::lock;
 use crate::workload::{Load, Recorder};
 use quorate_checks::oracle::PoolSample;
 use quorate_quota::amount::{Rate, Tokens};
-use quorate_server::state::{BucketView, State};
+use quorate_server::state::{BucketView, DaemonState};
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ impl Sampler {
             tick.tick().await;
             let all = (0..admin.regions()).map(|region| self.poll_region(admin, region, loads, recorder));
             let states = futures::future::join_all(all).await;
-            let leads = |s: &&State| s.raft.role == "leader";
+            let leads = |s: &&DaemonState| s.raft.role == "leader";
             let leader = states.iter().flatten().filter(leads).max_by_key(|s| s.raft.term);
             *lock(&self.leader) = leader.map(|s| s.region.clone());
         }
@@ -52,7 +52,7 @@ impl Sampler {
         region: usize,
         loads: &[(Load, usize)],
         recorder: &Recorder,
-    ) -> Option<State> {
+    ) -> Option<DaemonState> {
         let state = admin.state(region).await.ok()?;
         let mut seen = Vec::new();
         for (load, limit) in loads {

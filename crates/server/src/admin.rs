@@ -53,7 +53,7 @@ use super::callers::CallerTls;
 use super::connection::ConnectionLimits;
 use super::listen::{Accepted, Acceptor};
 use super::problem::Problem;
-use super::state::{Readiness, State as DaemonState};
+use super::state::{DaemonState, Readiness};
 use axum::extract::{ConnectInfo, State};
 use axum::http::{HeaderMap, HeaderValue, Request, StatusCode, header};
 use axum::middleware::{Next, from_fn, from_fn_with_state};

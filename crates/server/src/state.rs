@@ -59,7 +59,8 @@ use std::collections::BTreeMap;
 /// `GET /v1/state`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct State {
+#[schemars(rename = "State")]
+pub struct DaemonState {
     /// The daemon's version.
     pub version: String,
     /// The cluster's name.
@@ -293,7 +294,7 @@ pub struct PolicyState {
     pub unit: Option<UnitState>,
 }
 
-impl State {
+impl DaemonState {
     /// The `unit` of the policy with this name.
     #[must_use]
     pub fn unit_of(&self, policy: &str) -> Option<&UnitState> {

@@ -11,7 +11,7 @@ use anyhow::{Context as _, bail, ensure};
 use encoding_rs::Encoding;
 use futures::{StreamExt as _, stream};
 use quorate_server::admin::{BATCH_MAX, IMPORT_HEADER};
-use quorate_server::state::{CustomersChanged, State};
+use quorate_server::state::{CustomersChanged, DaemonState};
 use reqwest::{Method, StatusCode};
 use serde_json::Value;
 use std::fs::File;
@@ -39,7 +39,7 @@ pub(super) async fn run(
         Ok(text) => text,
         Err(fault) => return Ok(refuse(path, vec![fault])),
     };
-    let (_, State { policies, .. }) = admin.send(admin.request(Method::GET, "state", &[])).await?;
+    let (_, DaemonState { policies, .. }) = admin.send(admin.request(Method::GET, "state", &[])).await?;
     let sold = policies.iter().filter(|policy| policy.customer_key.is_some());
     let (rows, mut faults) = file::parse(&text, &Vec::from_iter(sold.map(|policy| &*policy.name)), choice);
     drop(text);

@@ -11,8 +11,8 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::Share;
 use quorate_raft::RaftStatus;
 use quorate_server::state::{
-    HotBucket, HotRegion, LeasedState, LedgerState, OwnLimit, PeerHotBucket, PeerReport, RegionReport,
-    RegionView, ShareState, State, TrafficState,
+    DaemonState, HotBucket, HotRegion, LeasedState, LedgerState, OwnLimit, PeerHotBucket, PeerReport,
+    RegionReport, RegionView, ShareState, TrafficState,
 };
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -27,7 +27,7 @@ const LEDGERS_MAX: usize = 32;
 /// Fills in the regions, the traffic and the hottest buckets of `state`.
 pub fn describe_cluster(
     daemon: &MemberDaemon,
-    state: &mut State,
+    state: &mut DaemonState,
     own_report: RegionReport,
     status: &RaftStatus,
     pool_at: &PoolAtTime<'_>,

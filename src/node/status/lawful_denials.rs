@@ -3,14 +3,14 @@
 
 use crate::node::health::list;
 use quorate_quota::verdict::Reason;
-use quorate_server::state::{LawfulDenials, RegionView, State};
+use quorate_server::state::{DaemonState, LawfulDenials, RegionView};
 use std::collections::BTreeMap;
 
 /// Denials of a smaller share of a policy's lawful requests are counted, but not reported.
 const PERCENT_MIN: u64 = 1;
 
 /// One entry for each reason in each region that answers.
-pub(super) fn denials(state: &State) -> Vec<LawfulDenials> {
+pub(super) fn denials(state: &DaemonState) -> Vec<LawfulDenials> {
     let mut found = BTreeMap::<_, Vec<(u64, &str)>>::new();
     for (policy, traffic) in &state.traffic {
         for (region, recent) in traffic.regions.iter().filter_map(|(region, of)| Some((region, of.recent?))) {

@@ -14,7 +14,7 @@ use quorate_quota::amount::Tokens;
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::Policy;
 use quorate_quota::verdict::Reason;
-use quorate_server::state::{BucketState, PeerState, PolicyState, RaftState, State, UnitState};
+use quorate_server::state::{BucketState, DaemonState, PeerState, PolicyState, RaftState, UnitState};
 use std::collections::BTreeMap;
 
 /// The most buckets in `/v1/state`.
@@ -26,7 +26,7 @@ const EVENTS_SHOWN: usize = 100;
 /// The most quotas that `/v1/state` names as withholding.
 const WITHHELD_SHOWN: usize = 20;
 
-pub fn describe(daemon: &MemberDaemon) -> State {
+pub fn describe(daemon: &MemberDaemon) -> DaemonState {
     // These lock the pool too, so they must run before the lock below is taken.
     let (mine, (_, withheld)) = (report_region(daemon), withheld(daemon));
     let layout_changes = super::layouts::layout_changes(daemon);
@@ -40,7 +40,7 @@ pub fn describe(daemon: &MemberDaemon) -> State {
     let me = pool.region(&daemon.config().region);
     let pool_at = PoolAtTime { pool: &pool, me, raft_time: applied_at.raft_time(&pool, now) };
     let (buckets, buckets_more) = busiest_buckets(daemon, &pool_at);
-    let mut state = State {
+    let mut state = DaemonState {
         version: env!("CARGO_PKG_VERSION").into(),
         cluster: daemon.config().cluster.name.to_string(),
         region: daemon.config().region.to_string(),
@@ -93,7 +93,7 @@ pub fn describe(daemon: &MemberDaemon) -> State {
         events,
         history,
         time_of_day_ms: daemon.core().time().now().and_then(|now| u64::try_from(now.ceil_millis()).ok()),
-        ..State::default()
+        ..DaemonState::default()
     };
     describe_cluster(daemon, &mut state, mine, &status, &pool_at);
     state.lawful_denials = super::lawful_denials::denials(&state);

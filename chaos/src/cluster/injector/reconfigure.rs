@@ -7,7 +7,7 @@ use crate::workload::Recorder;
 use anyhow::{Context as _, bail};
 use quorate_config::print;
 use quorate_quota::policy::Policy;
-use quorate_server::state::State;
+use quorate_server::state::DaemonState;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -92,7 +92,7 @@ impl Reconfigurer {
         while Instant::now() < end {
             let states = self.testbed.admin.states().await;
             // Any replica will do, because the acknowledgements are in the log.
-            let settled = |s: &State| s.policies_version >= version && s.policies_settled;
+            let settled = |s: &DaemonState| s.policies_version >= version && s.policies_settled;
             if states.iter().flatten().any(settled) {
                 if let Some(change) = lock(&self.changes).get_mut(change) {
                     change.settled = Some(self.recorder.now());

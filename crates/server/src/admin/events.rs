@@ -2,7 +2,7 @@
 
 use super::handler::AdminState;
 use crate::problem::Problem;
-use crate::state::State as DaemonState;
+use crate::state::DaemonState;
 use axum::body::{Body, Bytes};
 use axum::extract::{ConnectInfo, State};
 use axum::http::{HeaderMap, StatusCode, header};

@@ -12,9 +12,9 @@ use super::subscriptions::{Restart, TopUp};
 use crate::openapi::{Document, JSON, OperationBuilder};
 use crate::state::{
     AppliedPolicies, AuditPage, BucketReset, BucketView, CustomerActivity, CustomerErased, CustomerMatches,
-    CustomerPage, CustomerState, CustomersChanged, CustomersRemoved, DenialReport, FailOpenState, GapsEnded,
-    GivenBack, PauseList, PolicyHistory, PolicyVersion, Readiness, RegionStep, RegionsState, State,
-    TimeSetBack, ToppedUp, UpgradeStep, UsagePage, WithheldList,
+    CustomerPage, CustomerState, CustomersChanged, CustomersRemoved, DaemonState, DenialReport,
+    FailOpenState, GapsEnded, GivenBack, PauseList, PolicyHistory, PolicyVersion, Readiness, RegionStep,
+    RegionsState, TimeSetBack, ToppedUp, UpgradeStep, UsagePage, WithheldList,
 };
 use quorate_config::customers::Fields;
 use schemars::JsonSchema;
@@ -134,7 +134,7 @@ fn daemon(api: &mut Section<'_>) {
         (JSON, json!({ "type": "object" })),
     );
     api.read("GET /v1/state", "getState", "Get all that the console shows")
-        .answers::<State>(200, "The cluster, as this member sees it.")
+        .answers::<DaemonState>(200, "The cluster, as this member sees it.")
         .fails(&[(503, "The daemon waits to be added to the cluster.")]);
     api.read("GET /v1/events", "streamEvents", "Follow the state and the events")
         .parameter(("header", "Last-Event-ID"), text(), "Resumes after this message.")

@@ -3,8 +3,8 @@
 use super::denials::DenialQuery;
 use super::feed::Feed;
 use crate::state::{
-    AppliedPolicies, BucketReset, BucketView, Degradation, DenialReport, GapsEnded, GivenBack, PauseList,
-    PolicyHistory, PolicyVersion, RegionStep, RegionsState, State as DaemonState, TimeSetBack, UpgradeStep,
+    AppliedPolicies, BucketReset, BucketView, DaemonState, Degradation, DenialReport, GapsEnded, GivenBack,
+    PauseList, PolicyHistory, PolicyVersion, RegionStep, RegionsState, TimeSetBack, UpgradeStep,
     WithholdingState,
 };
 use axum::http::{HeaderMap, header};

@@ -1,4 +1,5 @@
-//! The cluster-wide part of [`State`](super::State), and the reports that regions exchange to build it.
+//! The cluster-wide part of [`DaemonState`](super::DaemonState), and the reports that regions exchange to
+//! build it.
 
 use super::bucket::{LeaseState, LedgerState};
 use quorate_quota::amount::{Scale, Tokens};

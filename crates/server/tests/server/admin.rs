@@ -9,8 +9,8 @@ use quorate_server::admin::{
 };
 use quorate_server::listen;
 use quorate_server::state::{
-    AppliedPolicies, BucketReset, BucketView, GivenBack, Readiness, RegionState, RegionStep, RegionsState,
-    State, UpgradeStep, WithholdingState,
+    AppliedPolicies, BucketReset, BucketView, DaemonState, GivenBack, Readiness, RegionState, RegionStep,
+    RegionsState, UpgradeStep, WithholdingState,
 };
 use quorate_telemetry::Metrics;
 use reqwest::{Method, RequestBuilder};
@@ -60,8 +60,8 @@ impl AdminSource for Source {
         async { Ok(UpgradeStep { done: true, waits_for: None }) }.boxed()
     }
 
-    fn state(&self) -> BoxFuture<'_, State> {
-        async { State { region: "us-east".into(), ..State::default() } }.boxed()
+    fn state(&self) -> BoxFuture<'_, DaemonState> {
+        async { DaemonState { region: "us-east".into(), ..DaemonState::default() } }.boxed()
     }
 
     fn policies(&self) -> (u64, String) {
@@ -228,10 +228,10 @@ async fn serves_health_readiness_metrics_state_and_buckets() {
         assert_eq!(!metrics.text().await.unwrap().contains("# EOF"), plain, "{accept}");
     }
 
-    let state: State = serde_json::from_value(admin.get("/v1/state").await.body).unwrap();
+    let state: DaemonState = serde_json::from_value(admin.get("/v1/state").await.body).unwrap();
     assert_eq!(state.region, "us-east");
-    let sparse: State = serde_json::from_value(json!({"region": "r", "from_the_future": 1})).unwrap();
-    assert_eq!(sparse, State { region: "r".into(), ..State::default() });
+    let sparse: DaemonState = serde_json::from_value(json!({"region": "r", "from_the_future": 1})).unwrap();
+    assert_eq!(sparse, DaemonState { region: "r".into(), ..DaemonState::default() });
 
     assert_eq!(admin.get("/v1/buckets/tenants?tenant=42").await.body["bucket"], json!("42"));
     assert_eq!(admin.get("/v1/buckets/tenants").await.status, 400);
