@@ -74,7 +74,7 @@ pub fn region(data: &[u8]) {
 
 /// Handles a body of `POST /v1/check`.
 pub fn http(data: &[u8]) {
-    let status = futures::executor::block_on(http::read_any(data, &StubLimiter)).status().as_u16();
+    let status = futures::executor::block_on(http::fuzz(data, &StubLimiter)).status().as_u16();
     assert!([200, 400, 429].contains(&status), "{status}");
 }
 
@@ -118,7 +118,7 @@ pub fn customers(data: &[u8]) {
 
 /// Handles a length-prefixed `ShouldRateLimit` message.
 pub fn grpc(data: &[u8]) {
-    let _ = futures::executor::block_on(grpc::read_any(data, &StubLimiter));
+    let _ = futures::executor::block_on(grpc::fuzz(data, &StubLimiter));
 }
 
 /// Masks `:authority` in HTTP/2 frames. The result must not depend on how the bytes arrive.
@@ -263,7 +263,7 @@ mod tests {
     fn a_valid_request_reaches_the_example_policies() {
         assert_eq!(EXAMPLES.0.len(), 15);
         let good = br#"{"domain":"api","attributes":{"tenant":"7"}}"#;
-        let answer = futures::executor::block_on(http::read_any(good, &StubLimiter));
+        let answer = futures::executor::block_on(http::fuzz(good, &StubLimiter));
         assert!([200, 429].contains(&answer.status().as_u16()));
     }
 }

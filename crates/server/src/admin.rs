@@ -80,7 +80,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A member's own routes, for [`router`].
 pub fn member_routes(source: Arc<dyn AdminSource>, access: Access) -> Router {
-    let state = AdminState { source, access, saving: Arc::new(Semaphore::new(1)) };
+    let state = AdminState { source, access, snapshot_slot: Arc::new(Semaphore::new(1)) };
     Router::new()
         .route("/v1/state", get(daemon_state))
         .route("/v1/policies", get(policies::get).put(policies::put))
@@ -199,7 +199,7 @@ async fn snapshot(
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     admin.access.check(peer.ip(), &headers)?;
-    let permit = Arc::clone(&admin.saving).try_acquire_owned().map_err(|_| {
+    let permit = Arc::clone(&admin.snapshot_slot).try_acquire_owned().map_err(|_| {
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, "another copy is being made; try again")
     })?;
     let body = axum::body::Body::from_stream(admin.source.save(permit));

@@ -81,22 +81,22 @@ type ReplyBody = Either<unary::UnaryBody, tonic::body::Body>;
 type ResponseFuture = BoxFuture<'static, Result<http::Response<ReplyBody>, Infallible>>;
 
 impl<D: Decide> Grpc<D> {
-    /// Creates the service. `fields` selects the rate limit headers. Other methods go to `rest` (see
+    /// Creates the service. `header_choice` selects the rate limit headers. Other methods go to `rest` (see
     /// [`side_services`]).
     #[must_use]
     pub fn new(
         decide: D,
         rest: Routes,
-        fields: HeaderChoice,
+        header_choice: HeaderChoice,
         timeout: Duration,
         metrics: Arc<Metrics>,
     ) -> Self {
-        let handler = Arc::new(RateLimitHandler { decide, dialect: None, fields, timeout, metrics });
+        let handler = Arc::new(RateLimitHandler { decide, dialect: None, header_choice, timeout, metrics });
         Self { handler, caller: Caller::ANYONE, side_services: rest, identity: None }
     }
 
     /// With a `dialect`, answers as envoyproxy/ratelimit does.
-    pub(super) fn speaking(self, dialect: Option<Arc<Dialect>>) -> Self {
+    pub(super) fn with_dialect(self, dialect: Option<Arc<Dialect>>) -> Self {
         Self {
             handler: Arc::new(RateLimitHandler { dialect, ..self.handler.on_behalf_of(self.caller) }),
             ..self
@@ -186,13 +186,13 @@ pub async fn side_services(
 }
 
 /// Decodes and decides an arbitrary message, for fuzzing.
-pub async fn read_any<D: Decide>(bytes: &[u8], decide: &D) -> Result<Vec<u8>, Status> {
+pub async fn fuzz<D: Decide>(bytes: &[u8], decide: &D) -> Result<Vec<u8>, Status> {
     let message = request::decode(unary::message(bytes)?)?;
     let (timeout, metrics) = (Duration::from_secs(1), Arc::new(Metrics::new("fuzz")));
-    let fields = HeaderChoice::default();
-    let handler = RateLimitHandler { decide: decide.clone(), dialect: None, fields, timeout, metrics };
+    let header_choice = HeaderChoice::default();
+    let handler = RateLimitHandler { decide: decide.clone(), dialect: None, header_choice, timeout, metrics };
     let verdict = handler.decide(&message, None).await?;
-    Ok(response::encode(&verdict, message.descriptors.len(), &handler.fields))
+    Ok(response::encode(&verdict, message.descriptors.len(), &handler.header_choice))
 }
 
 /// The handler of `ShouldRateLimit`.
@@ -200,18 +200,19 @@ pub async fn read_any<D: Decide>(bytes: &[u8], decide: &D) -> Result<Vec<u8>, St
 struct RateLimitHandler<D> {
     decide: D,
     dialect: Option<Arc<Dialect>>,
-    fields: HeaderChoice,
+    header_choice: HeaderChoice,
     timeout: Duration,
     metrics: Arc<Metrics>,
 }
 
 impl<D: Decide> RateLimitHandler<D> {
     fn on_behalf_of(&self, caller: Caller) -> Self {
-        let (fields, timeout, metrics) = (self.fields.clone(), self.timeout, Arc::clone(&self.metrics));
+        let (header_choice, timeout, metrics) =
+            (self.header_choice.clone(), self.timeout, Arc::clone(&self.metrics));
         Self {
             decide: self.decide.on_behalf_of(caller),
             dialect: self.dialect.clone(),
-            fields,
+            header_choice,
             timeout,
             metrics,
         }
@@ -261,7 +262,7 @@ impl<D: Decide> RateLimitHandler<D> {
             Ok(None) => {
                 let verdict =
                     self.deny_oversized(0, "its message is over 1 MiB, or too many large ones are open");
-                return unary::reply(Ok(response::encode(&verdict, 0, &self.fields)));
+                return unary::reply(Ok(response::encode(&verdict, 0, &self.header_choice)));
             }
             Err(status) => return unary::reply(Err(status)),
         };
@@ -284,7 +285,7 @@ impl<D: Decide> RateLimitHandler<D> {
         if let Some(dialect) = &self.dialect {
             return unary::reply(result.and_then(|verdict| self.encode_in(dialect, &message, &verdict)));
         }
-        let encode = |verdict| response::encode(&verdict, message.descriptors.len(), &self.fields);
+        let encode = |verdict| response::encode(&verdict, message.descriptors.len(), &self.header_choice);
         unary::reply(result.map(encode))
     }
 
@@ -306,7 +307,11 @@ impl<D: Decide> RateLimitHandler<D> {
         let answer = dialect
             .answer((&message.domain, &descriptors, message.hits_addend), verdict)
             .map_err(Status::unavailable)?;
-        Ok(response::encode_message(&answer, verdict, dialect.options.own_headers.then_some(&self.fields)))
+        Ok(response::encode_message(
+            &answer,
+            verdict,
+            dialect.options.own_headers.then_some(&self.header_choice),
+        ))
     }
 
     async fn decide(

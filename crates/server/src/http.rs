@@ -84,29 +84,30 @@ struct Endpoints<D> {
     peer: IpAddr,
     dialect: Option<Arc<Dialect>>,
     forward_auth: Option<Arc<ForwardAuth>>,
-    fields: HeaderChoice,
+    header_choice: HeaderChoice,
     timeout: Duration,
     metrics: Arc<Metrics>,
 }
 
 impl<D: Decide> Http<D> {
-    /// Creates the service. `fields` selects the rate limit headers. `timeout` applies once to reading the
-    /// body and once to the decision.
+    /// Creates the service. `header_choice` selects the rate limit headers. `timeout` applies once to reading
+    /// the body and once to the decision.
     #[must_use]
     pub fn new(
         decide: D,
         forward_auth: Option<Arc<ForwardAuth>>,
-        fields: HeaderChoice,
+        header_choice: HeaderChoice,
         timeout: Duration,
         metrics: Arc<Metrics>,
     ) -> Self {
         let peer = Ipv4Addr::UNSPECIFIED.into();
-        let endpoints = Endpoints { decide, peer, dialect: None, forward_auth, fields, timeout, metrics };
+        let endpoints =
+            Endpoints { decide, peer, dialect: None, forward_auth, header_choice, timeout, metrics };
         Self { endpoints: Arc::new(endpoints), caller: Caller::ANYONE, identity: None }
     }
 
     /// With a `dialect`, also serves `/json` and `/healthcheck`.
-    pub(super) fn speaking(self, dialect: Option<Arc<Dialect>>) -> Self {
+    pub(super) fn with_dialect(self, dialect: Option<Arc<Dialect>>) -> Self {
         Self {
             endpoints: Arc::new(Endpoints { dialect, ..self.endpoints.on_behalf_of(self.caller) }),
             ..self
@@ -168,7 +169,7 @@ impl<D: Decide> Endpoints<D> {
             peer: self.peer,
             forward_auth: self.forward_auth.clone(),
             dialect: self.dialect.clone(),
-            fields: self.fields.clone(),
+            header_choice: self.header_choice.clone(),
             timeout: self.timeout,
             metrics: Arc::clone(&self.metrics),
         }
@@ -248,7 +249,7 @@ impl<D: Decide> Endpoints<D> {
         let body: DecisionBody<'_> = parse(&bytes)?;
         // Pinned in place, because each wrapper would copy this large future.
         let answer = self.with_timeout(pin!(body.decide(&self.decide, operation, receipt))).await?;
-        Ok(self.count_decision(body.domain(), operation, &answer, began)?.response(&self.fields))
+        Ok(self.count_decision(body.domain(), operation, &answer, began)?.response(&self.header_choice))
     }
 
     fn count_decision<'a>(
@@ -280,7 +281,7 @@ impl<D: Decide> Endpoints<D> {
         let began = Instant::now();
         let body: SettleBody<'_> = parse(&bytes)?;
         let settlement = self.with_timeout(body.settle(&self.decide)).await?;
-        Ok(self.count_settlement(&settlement, began).response(&self.fields))
+        Ok(self.count_settlement(&settlement, began).response(&self.header_choice))
     }
 
     fn count_settlement<'a>(&self, settlement: &'a Settlement, began: Instant) -> Reply<'a> {
@@ -319,7 +320,7 @@ impl<D: Decide> Endpoints<D> {
     async fn release(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
         let bytes = self.read_body(request, BODY_MAX).await?;
         self.with_timeout(parse::<PermitBody<'_>>(&bytes)?.release(&self.decide)).await?;
-        Ok(Reply::Released.response(&self.fields))
+        Ok(Reply::Released.response(&self.header_choice))
     }
 
     async fn pause(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
@@ -358,7 +359,7 @@ impl<D: Decide> Endpoints<D> {
             Err(problem) => return Err(problem),
         };
         record_verdict(&config.domain, &verdict);
-        let response = forward_auth_response(&verdict, &self.fields);
+        let response = forward_auth_response(&verdict, &self.header_choice);
         self.record_decision(&verdict, began);
         Ok(response)
     }
@@ -460,10 +461,10 @@ fn verdict_span(name: &'static str, kind: &'static str) -> Span {
 }
 
 /// Parses and decides an arbitrary body, for fuzzing.
-pub async fn read_any<D: Decide>(bytes: &[u8], decide: &D) -> Response<Full<Bytes>> {
+pub async fn fuzz<D: Decide>(bytes: &[u8], decide: &D) -> Response<Full<Bytes>> {
     // The same bytes also serve as a forwarded path.
     drop(path::spellings(&super::text::from_bytes(bytes)));
-    batch::read_any(bytes, decide);
+    batch::fuzz(bytes, decide);
     drop(parse::<PauseBody<'_>>(bytes).and_then(|body| body.pause(decide)));
     let decided = match parse::<DecisionBody<'_>>(bytes) {
         Ok(body) => body.decide(decide, Operation::Check, Call::CHECK.receipt).await,

@@ -117,7 +117,7 @@ pub struct Server {
     http: SocketAddr,
     grpc: SocketAddr,
     drain_timeout: Duration,
-    leaving: Arc<AtomicBool>,
+    draining: Arc<AtomicBool>,
     /// Ends the `acceptors`.
     close: watch::Sender<bool>,
     /// Ends the `workers`.
@@ -139,13 +139,13 @@ pub async fn start<D: Decide>(
     build: impl Fn(usize) -> D + Send + Sync + 'static,
 ) -> Result<Server, ServerError> {
     let ((close, closing), (stop, stopping)) = (watch::channel(false), watch::channel(false));
-    let leaving = Arc::new(AtomicBool::new(false));
+    let draining = Arc::new(AtomicBool::new(false));
     let (mut acceptors, mut dialect) = (Vec::new(), None);
     if let Some((options, core)) = &options.ratelimit {
         let values = Arc::new(ratelimit::ValueStats::new(core.redaction().clone()));
         acceptors = ratelimit::debug::start(options, core, &values, &closing)?;
-        let (options, leaving) = (Arc::clone(options), Arc::clone(&leaving));
-        dialect = Some(Arc::new(ratelimit::Dialect::new(options, ready.clone(), leaving, values)));
+        let (options, draining) = (Arc::clone(options), Arc::clone(&draining));
+        dialect = Some(Arc::new(ratelimit::Dialect::new(options, ready.clone(), draining, values)));
     }
     let routes = grpc::side_services(ready, stopping.clone()).await?;
     let (build, options) = (Arc::new(build), Arc::new(options));
@@ -154,7 +154,7 @@ pub async fn start<D: Decide>(
     for index in 0..options.workers.max(1) {
         let (build, routes, options, metrics) =
             (Arc::clone(&build), routes.clone(), Arc::clone(&options), Arc::clone(&metrics));
-        let (drain, leaving) = ((stopping.clone(), options.drain_timeout), Arc::clone(&leaving));
+        let (drain, draining) = ((stopping.clone(), options.drain_timeout), Arc::clone(&draining));
         let dialect = dialect.clone();
         let worker = Worker::start(index, drain, move || {
             let decide = build(index);
@@ -162,9 +162,9 @@ pub async fn start<D: Decide>(
             let [http, grpc] = options.limit_headers.choices();
             let http = http::Http::new(decide.clone(), forward_auth, http, timeout, Arc::clone(&metrics));
             let grpc = grpc::Grpc::new(decide, routes, grpc, timeout, Arc::clone(&metrics));
-            let (http, grpc) = (http.speaking(dialect.clone()), grpc.speaking(dialect));
+            let (http, grpc) = (http.with_dialect(dialect.clone()), grpc.with_dialect(dialect));
             move |accepted, stopping| {
-                let (options, http) = (Arc::clone(&options), (http.clone(), Arc::clone(&leaving)));
+                let (options, http) = (Arc::clone(&options), (http.clone(), Arc::clone(&draining)));
                 serve(accepted, http, grpc.clone(), options, Arc::clone(&metrics), stopping)
             }
         });
@@ -193,7 +193,7 @@ pub async fn start<D: Decide>(
     let (http, http_acceptor) = accept(listeners.http, Protocol::Http)?;
     let (grpc, grpc_acceptor) = accept(listeners.grpc, Protocol::Grpc)?;
     acceptors.extend([http_acceptor, grpc_acceptor]);
-    Ok(Server { http, grpc, drain_timeout: options.drain_timeout, leaving, close, stop, acceptors, workers })
+    Ok(Server { http, grpc, drain_timeout: options.drain_timeout, draining, close, stop, acceptors, workers })
 }
 
 impl Server {
@@ -213,7 +213,7 @@ impl Server {
     ///
     /// Closing an idle HTTP/1 connection later could race with a request. HTTP/2 has GOAWAY for that.
     pub fn stop_keep_alive(&self) {
-        self.leaving.store(true, Ordering::Relaxed);
+        self.draining.store(true, Ordering::Relaxed);
     }
 
     /// Stops accepting and lets requests in flight finish, for at most [`Options::drain_timeout`]. Returns
@@ -223,7 +223,7 @@ impl Server {
         self.close.send_replace(true);
         // A worker that hangs blocks its acceptor. The panic hook has already reported any panic.
         let _ = tokio::time::timeout(self.drain_timeout, futures::future::join_all(self.acceptors)).await;
-        self.leaving.store(true, Ordering::Relaxed);
+        self.draining.store(true, Ordering::Relaxed);
         self.stop.send_replace(true);
         let mut clean = true;
         let all = async {
@@ -240,7 +240,7 @@ impl Server {
 /// Serves one caller's connection until it closes.
 async fn serve<D: Decide>(
     accepted: listen::Accepted,
-    (http, leaving): (http::Http<D>, Arc<AtomicBool>),
+    (http, draining): (http::Http<D>, Arc<AtomicBool>),
     grpc: grpc::Grpc<D>,
     options: Arc<Options>,
     metrics: Arc<Metrics>,
@@ -265,23 +265,23 @@ async fn serve<D: Decide>(
             connection::serve(accepted, auth, |c| grpc.for_connection(c), limits, stopping).await
         }
         Protocol::Http | Protocol::Admin => {
-            let service = |c| close_when_leaving(http.for_connection(c), leaving);
+            let service = |c| close_when_draining(http.for_connection(c), draining);
             connection::serve(accepted, auth, service, limits, stopping).await;
         }
     }
     open.dec();
 }
 
-/// Wraps `http` to add `Connection: close` once `leaving` is set.
-fn close_when_leaving<D: Decide>(
+/// Wraps `http` to add `Connection: close` once `draining` is set.
+fn close_when_draining<D: Decide>(
     http: http::Http<D>,
-    leaving: Arc<AtomicBool>,
+    draining: Arc<AtomicBool>,
 ) -> impl Service<Request<Incoming>, Response = Response<Full<Bytes>>, Error = Infallible, Future: Send> {
     service_fn(move |request: Request<Incoming>| {
-        let leaving = Arc::clone(&leaving);
+        let draining = Arc::clone(&draining);
         let has_connection_fields = request.version() < Version::HTTP_2;
         http.call(request).map_ok(move |mut response| {
-            if has_connection_fields && leaving.load(Ordering::Relaxed) {
+            if has_connection_fields && draining.load(Ordering::Relaxed) {
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
             response

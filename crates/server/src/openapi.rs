@@ -73,7 +73,7 @@ impl Document {
         let mut schemas = requests.take_definitions(true);
         schemas.extend(answers.take_definitions(true));
         root["components"]["schemas"] = schemas.into();
-        plain::respell(&mut root);
+        plain::simplify(&mut root);
         format!("{root:#}\n")
     }
 }

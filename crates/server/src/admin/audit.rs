@@ -1,6 +1,8 @@
 //! `/v1/audit`: the buckets whose books do not balance.
 
-use super::customers::{BackOffice, Parameters, only, page_size, parameter, query_problem};
+use super::customers::{
+    BackOffice, Parameters, page_size, parameter, query_problem, refuse_unknown_parameters,
+};
 use crate::problem::Problem;
 use crate::state::AuditPage;
 use axum::Json;
@@ -18,12 +20,13 @@ pub struct AuditQuery {
 }
 
 pub(super) async fn list(
-    State(office): State<BackOffice>,
+    State(back_office): State<BackOffice>,
     Query(query): Parameters,
 ) -> Result<Json<AuditPage>, Problem> {
-    only(&query, &["policy", "customer", "after", "limit"])?;
+    refuse_unknown_parameters(&query, &["policy", "customer", "after", "limit"])?;
     let [policy, customer, after] =
         ["policy", "customer", "after"].map(|name| parameter(&query, name).map(str::to_owned));
-    let page = office.source.audit(AuditQuery { policy, customer, after, limit: page_size(&query)? }).await;
+    let page =
+        back_office.source.audit(AuditQuery { policy, customer, after, limit: page_size(&query)? }).await;
     page.map(Json).map_err(|error| query_problem(&error))
 }

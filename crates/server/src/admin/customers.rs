@@ -247,10 +247,10 @@ impl BackOffice {
     /// Runs a scan of a table on a blocking thread, because the async runtime also runs the lease loop.
     pub(super) async fn scan<T: Send + 'static>(
         &self,
-        walk: impl FnOnce() -> T + Send + 'static,
+        scan: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Problem> {
-        let turn = Arc::clone(&self.scans).acquire_owned().await;
-        let done = tokio::task::spawn_blocking(move || (walk(), drop(turn)).0).await;
+        let permit = Arc::clone(&self.scans).acquire_owned().await;
+        let done = tokio::task::spawn_blocking(move || (scan(), drop(permit)).0).await;
         done.map_err(|_| {
             Problem::new(StatusCode::SERVICE_UNAVAILABLE, "the daemon is stopping; ask another region")
         })
@@ -263,7 +263,7 @@ impl BackOffice {
         headers: &HeaderMap,
     ) -> Result<WriteOptions, Problem> {
         self.access.check_back_office(peer.ip(), headers)?;
-        only(query, &["dry_run", "reason"])?;
+        refuse_unknown_parameters(query, &["dry_run", "reason"])?;
         let flags: Vec<_> = query.iter().filter(|(key, _)| key == "dry_run").cloned().collect();
         let reason =
             parameter(query, "reason").filter(|reason| !reason.trim().is_empty()).map(checked_reason);
@@ -279,7 +279,7 @@ impl BackOffice {
         headers: &HeaderMap,
     ) -> Result<(WriteOptions, u64), Problem> {
         self.access.check_back_office(peer.ip(), headers)?;
-        only(&query, &["dry_run", "max_at_stake", "reason"])?;
+        refuse_unknown_parameters(&query, &["dry_run", "max_at_stake", "reason"])?;
         let most = max_at_stake(parameter(&query, "max_at_stake"))?;
         query.retain(|(key, _)| key != "max_at_stake");
         Ok((self.write_options(peer, &query, headers)?, most))
@@ -290,7 +290,7 @@ pub(super) fn parameter<'q>(query: &'q [(String, String)], name: &str) -> Option
     query.iter().rfind(|(key, _)| key == name).map(|(_, value)| value.as_str())
 }
 
-pub(super) fn only(query: &[(String, String)], known: &[&str]) -> Result<(), Problem> {
+pub(super) fn refuse_unknown_parameters(query: &[(String, String)], known: &[&str]) -> Result<(), Problem> {
     let other = query.iter().find(|(key, _)| !known.contains(&key.as_str()));
     other.map_or(Ok(()), |(key, _)| {
         Err(bad_request(format!("{} is no parameter; {}", excerpt(key), did_you_mean(key, known))))
@@ -310,35 +310,40 @@ pub(super) fn query_problem(error: &ApplyError) -> Problem {
 }
 
 async fn list(
-    State(office): State<BackOffice>,
+    State(back_office): State<BackOffice>,
     Query(query): Parameters,
 ) -> Result<Json<CustomerPage>, Problem> {
-    only(&query, &["plan", "after", "limit"])?;
-    let (limit, source) = (page_size(&query)?, Arc::clone(&office.source));
-    let page =
-        office.scan(move || source.customers(parameter(&query, "plan"), parameter(&query, "after"), limit));
+    refuse_unknown_parameters(&query, &["plan", "after", "limit"])?;
+    let (limit, source) = (page_size(&query)?, Arc::clone(&back_office.source));
+    let page = back_office
+        .scan(move || source.customers(parameter(&query, "plan"), parameter(&query, "after"), limit));
     page.await?.map(Json).map_err(|error| query_problem(&error))
 }
 
 async fn show(
-    State(office): State<BackOffice>,
+    State(back_office): State<BackOffice>,
     Path(name): Path<String>,
     Query(query): Parameters,
 ) -> Result<Response, Problem> {
-    let customer = office.source.customer(&name).map_err(|error| refusal(&error))?;
+    let customer = back_office.source.customer(&name).map_err(|error| refusal(&error))?;
     let CustomerActivity { balances, denials, incomplete, .. } =
-        office.source.activity(&name, TimeRange::of(&query)?).await.map_err(|error| refusal(&error))?;
+        back_office.source.activity(&name, TimeRange::of(&query)?).await.map_err(|error| refusal(&error))?;
     let (balances, denials, incomplete) = (Some(balances), Some(denials), Some(incomplete));
     Ok(with_etag(CustomerState { balances, denials, incomplete, ..customer }))
 }
 
 async fn activity(
-    State(office): State<BackOffice>,
+    State(back_office): State<BackOffice>,
     Path(name): Path<String>,
     Query(query): Parameters,
 ) -> Result<Json<CustomerActivity>, Problem> {
     check_name(&name)?;
-    office.source.activity(&name, TimeRange::of(&query)?).await.map(Json).map_err(|error| refusal(&error))
+    back_office
+        .source
+        .activity(&name, TimeRange::of(&query)?)
+        .await
+        .map(Json)
+        .map_err(|error| refusal(&error))
 }
 
 pub(super) fn check_name(name: &str) -> Result<(), Problem> {
@@ -354,14 +359,14 @@ pub(super) fn with_etag(customer: CustomerState) -> Response {
 }
 
 async fn change(
-    State(office): State<BackOffice>,
+    State(back_office): State<BackOffice>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
     Path(name): Path<String>,
     Query(query): Parameters,
     (method, headers): (Method, HeaderMap),
     body: Bytes,
 ) -> Result<Response, Problem> {
-    let options = office.write_options(peer, &query, &headers)?;
+    let options = back_office.write_options(peer, &query, &headers)?;
     let intent = if method == Method::PATCH { Intent::Patch } else { Intent::Replace };
     let action = match method {
         Method::DELETE => EditAction::Remove,
@@ -375,20 +380,21 @@ async fn change(
     };
     let edit = CustomerEdit { name: name.clone(), action, expected };
     let changed =
-        office.source.edit(vec![edit], options).await.map_err(|error| problem(error, |_| "#".into()))?;
+        back_office.source.edit(vec![edit], options).await.map_err(|error| problem(error, |_| "#".into()))?;
     // A region that lags behind the log cannot show the customer yet.
-    let shown = office.source.customer(&name).ok().filter(|_| !changed.dry_run && method != Method::DELETE);
+    let shown =
+        back_office.source.customer(&name).ok().filter(|_| !changed.dry_run && method != Method::DELETE);
     Ok(shown.map_or_else(|| Json(changed).into_response(), with_etag))
 }
 
 async fn change_many(
-    State(office): State<BackOffice>,
+    State(back_office): State<BackOffice>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
     Query(query): Parameters,
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Json<CustomersChanged>, Problem> {
-    let options = office.write_options(peer, &query, &headers)?;
+    let options = back_office.write_options(peer, &query, &headers)?;
     let Batch { customers } = read(&body, r#"{"customers": [{"name": "acme", "plan": "pro"}]}"#)?;
     check_batch("#/customers", customers.len())?;
     let intent = if headers.contains_key(IMPORT_HEADER) { Intent::Import } else { Intent::Patch };
@@ -396,7 +402,7 @@ async fn change_many(
         let name = fields.get("name").and_then(Value::as_str).unwrap_or_default().to_owned();
         CustomerEdit { name, action: EditAction::Set(fields, intent), expected: Expected::Any }
     };
-    let changed = office.source.edit(customers.into_iter().map(edit).collect(), options).await;
+    let changed = back_office.source.edit(customers.into_iter().map(edit).collect(), options).await;
     changed.map(Json).map_err(|error| problem(error, |index| format!("#/customers/{index}")))
 }
 
@@ -408,18 +414,18 @@ pub(super) fn check_batch(pointer: &str, size: usize) -> Result<(), Problem> {
 }
 
 async fn cancel(
-    State(office): State<BackOffice>,
+    State(back_office): State<BackOffice>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
     Path((name, id)): Path<(String, String)>,
     Query(query): Parameters,
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Json<CustomersChanged>, Problem> {
-    let options = subscriptions::with_reason_in(&body, office.write_options(peer, &query, &headers)?)?;
+    let options = subscriptions::with_reason_in(&body, back_office.write_options(peer, &query, &headers)?)?;
     let no_id = |_| bad_request("id: is no number; give an `id` of the customer's `scheduled`".into());
     let action = EditAction::Cancel(id.parse().map_err(no_id)?);
     let changed =
-        office.source.edit(vec![CustomerEdit { name, action, expected: Expected::Present }], options);
+        back_office.source.edit(vec![CustomerEdit { name, action, expected: Expected::Present }], options);
     changed.await.map(Json).map_err(|error| problem(error, |_| "#".into()))
 }
 

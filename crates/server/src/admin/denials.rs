@@ -1,7 +1,7 @@
 //! `/v1/denials`: who was limited and why, and whom a shadow policy would have denied.
 
 use super::buckets::bucket_problem;
-use super::customers::{Parameters, TimeRange, only, parameter};
+use super::customers::{Parameters, TimeRange, parameter, refuse_unknown_parameters};
 use super::handler::{AdminState, bad_request};
 use crate::problem::Problem;
 use crate::state::DenialReport;
@@ -35,7 +35,7 @@ pub(super) async fn list(
     Query(query): Parameters,
     headers: HeaderMap,
 ) -> Result<Json<DenialReport>, Problem> {
-    only(&query, &["policy", "bucket", "tenant", "from", "to", "limit"])?;
+    refuse_unknown_parameters(&query, &["policy", "bucket", "tenant", "from", "to", "limit"])?;
     let tenants =
         Vec::from_iter(query.iter().filter(|(key, _)| key == "tenant").map(|(_, text)| text.clone()));
     if tenants.len() > ENTRIES_MAX {

@@ -20,16 +20,16 @@ pub struct EraseRequest {
 }
 
 pub(super) async fn erase(
-    State(office): State<BackOffice>,
+    State(back_office): State<BackOffice>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
     Path(name): Path<String>,
     Query(query): Parameters,
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Json<CustomerErased>, Problem> {
-    let (options, max_at_stake) = office.options_with_stake(peer, query, &headers)?;
+    let (options, max_at_stake) = back_office.options_with_stake(peer, query, &headers)?;
     check_name(&name)?;
     let options = with_reason_in(&body, options)?;
-    let erased = office.source.erase(EraseRequest { name, max_at_stake, options }).await;
+    let erased = back_office.source.erase(EraseRequest { name, max_at_stake, options }).await;
     erased.map(Json).map_err(|error| refusal(&error))
 }

@@ -22,7 +22,7 @@ pub struct AdminState {
     pub source: Arc<dyn AdminSource>,
     pub access: Access,
     /// Allows one snapshot at a time, since each holds a copy of the pool.
-    pub saving: Arc<Semaphore>,
+    pub snapshot_slot: Arc<Semaphore>,
 }
 
 /// Describes who sent a request, for the audit trail.

@@ -17,8 +17,8 @@ use std::sync::Arc;
 
 type Source = State<Arc<dyn HealthSource>>;
 
-/// Adds the shared routes to those of a member or a replica (`of_role`), for [`serve`](super::serve).
-pub fn router(source: Arc<dyn HealthSource>, of_role: Router, access: Access) -> Router {
+/// Adds the shared routes to those of a member or a replica (`role_routes`), for [`serve`](super::serve).
+pub fn router(source: Arc<dyn HealthSource>, role_routes: Router, access: Access) -> Router {
     Router::new()
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(readyz))
@@ -29,7 +29,7 @@ pub fn router(source: Arc<dyn HealthSource>, of_role: Router, access: Access) ->
         )
         .route("/v1/log-filter", get(log_filter::get).put(log_filter::put).with_state(access.clone()))
         .with_state(source)
-        .merge(of_role)
+        .merge(role_routes)
         .layer(from_fn_with_state(access.clone(), access::check_reading))
         .layer(from_fn_with_state(access, access::check_host))
 }

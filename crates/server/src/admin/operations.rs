@@ -155,14 +155,14 @@ fn policies(api: &mut Section<'_>) {
     api.read("GET /v1/policies", "getPolicies", "Get the policies")
         .answers_as(200, "The policies in force.", (YAML, file.clone()))
         .sends(200, ("ETag", "string"), "Their version.");
-    applies(
+    describe_policy_change(
         api.change("PUT /v1/policies", "setPolicies", "Replace all policies").takes_as((YAML, file), example),
     );
     api.read("GET /v1/policies/history", "listPolicyChanges", "List the recorded changes")
         .answers::<PolicyHistory>(200, "The history.");
     of_version(api.read("GET /v1/policies/history/{version}", "getPolicyVersion", "Get one version"))
         .answers::<PolicyVersion>(200, "Its policies and changes.");
-    applies(of_version(api.change(
+    describe_policy_change(of_version(api.change(
         "POST /v1/policies/rollback/{version}",
         "rollBackPolicies",
         "Restore a version",
@@ -174,7 +174,7 @@ fn of_version(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
     operation.parameter(("path", "version"), version, "From the history.").fails(&[INVALID, NO_VERSION])
 }
 
-fn applies(operation: OperationBuilder<'_>) {
+fn describe_policy_change(operation: OperationBuilder<'_>) {
     if_match(with_stake(operation))
         .answers::<AppliedPolicies>(200, "Applied, in force already, or only checked in a dry run.")
         .sends(200, ("ETag", "string"), "The answer's `version`.");

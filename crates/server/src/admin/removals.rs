@@ -28,15 +28,15 @@ pub(super) struct Removals {
 }
 
 pub(super) async fn remove(
-    State(office): State<BackOffice>,
+    State(back_office): State<BackOffice>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
     Query(query): Parameters,
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Json<CustomersRemoved>, Problem> {
-    let (options, max_at_stake) = office.options_with_stake(peer, query, &headers)?;
+    let (options, max_at_stake) = back_office.options_with_stake(peer, query, &headers)?;
     let Removals { names } = read(&body, r#"{"names": ["acme"]}"#)?;
     check_batch("#/names", names.len())?;
-    let removed = office.source.remove(RemovalRequest { names, max_at_stake, options }).await;
+    let removed = back_office.source.remove(RemovalRequest { names, max_at_stake, options }).await;
     removed.map(Json).map_err(|error| refusal(&error))
 }

@@ -1,7 +1,9 @@
 //! `/v1/customer-search`: finds customers and free users by a part of their name, or ranks them by usage or
 //! denials.
 
-use super::customers::{BackOffice, PAGE_MAX, Parameters, only, page_size, parameter, query_problem};
+use super::customers::{
+    BackOffice, PAGE_MAX, Parameters, page_size, parameter, query_problem, refuse_unknown_parameters,
+};
 use super::handler::bad_request;
 use super::source::ApplyError;
 use crate::problem::Problem;
@@ -39,10 +41,10 @@ pub enum SearchOrder {
 pub type SearchWalk = Box<dyn FnOnce() -> Result<CustomerMatches, ApplyError> + Send>;
 
 pub(super) async fn find(
-    State(office): State<BackOffice>,
+    State(back_office): State<BackOffice>,
     Query(query): Parameters,
 ) -> Result<Json<CustomerMatches>, Problem> {
-    only(&query, &["name", "plan", "sort", "after", "limit"])?;
+    refuse_unknown_parameters(&query, &["name", "plan", "sort", "after", "limit"])?;
     let order = match parameter(&query, "sort") {
         None | Some("name") => SearchOrder::Name,
         Some("used") => SearchOrder::Used,
@@ -56,6 +58,6 @@ pub(super) async fn find(
     let [name, plan] = ["name", "plan"].map(|key| parameter(&query, key).map(str::to_owned));
     let search =
         CustomerSearch { name: name.unwrap_or_default(), plan, order, skip, limit: page_size(&query)? };
-    let walk = office.source.search(search).await;
-    office.scan(walk).await?.map(Json).map_err(|error| query_problem(&error))
+    let scan = back_office.source.search(search).await;
+    back_office.scan(scan).await?.map(Json).map_err(|error| query_problem(&error))
 }

@@ -1,6 +1,8 @@
 //! The monthly statements of prepaid credit, as JSON or CSV.
 
-use super::customers::{BackOffice, Parameters, only, page_size, parameter, query_problem};
+use super::customers::{
+    BackOffice, Parameters, page_size, parameter, query_problem, refuse_unknown_parameters,
+};
 use super::handler::bad_request;
 use crate::problem::Problem;
 use crate::state::{CreditStatement, StatementPage};
@@ -32,37 +34,37 @@ pub struct StatementQuery {
 pub type StatementScan = Arc<dyn Fn(Option<&str>, usize) -> Option<StatementPage> + Send + Sync>;
 
 pub(super) async fn of_all(
-    State(office): State<BackOffice>,
+    State(back_office): State<BackOffice>,
     Query(query): Parameters,
 ) -> Result<Response, Problem> {
-    answer(office, None, &query).await
+    answer(back_office, None, &query).await
 }
 
 pub(super) async fn of_customer(
-    State(office): State<BackOffice>,
+    State(back_office): State<BackOffice>,
     Path(name): Path<String>,
     Query(query): Parameters,
 ) -> Result<Response, Problem> {
-    answer(office, Some(name), &query).await
+    answer(back_office, Some(name), &query).await
 }
 
 async fn answer(
-    office: BackOffice,
+    back_office: BackOffice,
     customer: Option<String>,
     query: &[(String, String)],
 ) -> Result<Response, Problem> {
-    only(query, &["policy", "from", "to", "after", "limit", "format"])?;
+    refuse_unknown_parameters(query, &["policy", "from", "to", "after", "limit", "format"])?;
     let (from, to, policy) =
         (month(query, "from")?, month(query, "to")?, parameter(query, "policy").map(str::to_owned));
     if from.is_some() && to.is_some() && from > to {
         return Err(bad_request("from: is later than `to`; swap them".into()));
     }
     let selected = StatementQuery { customer, policy, from, to };
-    let scan = office.source.statements(selected).map_err(|error| query_problem(&error))?;
+    let scan = back_office.source.statements(selected).map_err(|error| query_problem(&error))?;
     let page = move |after: Option<String>, limit: usize| {
-        let (office, scan) = (office.clone(), Arc::clone(&scan));
+        let (back_office, scan) = (back_office.clone(), Arc::clone(&scan));
         async move {
-            let page = office.scan(move || scan(after.as_deref(), limit)).await?;
+            let page = back_office.scan(move || scan(after.as_deref(), limit)).await?;
             page.ok_or_else(|| bad_request("after: is no cursor; send the `next` of the last page".into()))
         }
     };

@@ -51,19 +51,19 @@ pub(super) struct Restart {
 }
 
 pub(super) async fn top_up(
-    State(office): State<BackOffice>,
+    State(back_office): State<BackOffice>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
     Path(policy): Path<String>,
     Query(values): Parameters,
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Json<ToppedUp>, Problem> {
-    office.access.check_back_office(peer.ip(), &headers)?;
+    back_office.access.check_back_office(peer.ip(), &headers)?;
     let TopUp { amount: WholeNumber(amount), id, expires, reason } =
         read_fields(&body, r#"{"amount": 500000, "id": "invoice-7", "reason": "why"}"#)?;
     if !(1..=QUOTA_MAX).contains(&amount.saturating_abs()) {
-        let mend = format!("it may be from 1 to {QUOTA_MAX}, or negative to take a top-up back");
-        return Err(Problem::at("#/amount", format!("is out of range; {mend}")));
+        let hint = format!("it may be from 1 to {QUOTA_MAX}, or negative to take a top-up back");
+        return Err(Problem::at("#/amount", format!("is out of range; {hint}")));
     }
     if values.chunks(1).any(|parameter| flag(parameter, "dry_run") == Ok(true)) {
         return Err(bad_request("dry_run: a top-up has no dry run; leave it out".into()));
@@ -71,8 +71,8 @@ pub(super) async fn top_up(
     let expires = expires.as_deref().map(time).transpose();
     let expires = expires.map_err(|error| Problem::at("#/expires", error.to_string()))?;
     let (id, reason) = (checked_id(id, "invoice")?, optional_reason(&reason)?.unwrap_or_default());
-    let by = requester(&office.access, peer, &headers);
-    match office.source.top_up(TopUpRequest { policy, values, amount, id, expires, by, reason }).await {
+    let by = requester(&back_office.access, peer, &headers);
+    match back_office.source.top_up(TopUpRequest { policy, values, amount, id, expires, by, reason }).await {
         Ok(added) => Ok(Json(added)),
         Err(ResetError::Bucket(error)) => Err(bucket_problem(&error)),
         Err(ResetError::Apply(error)) => Err(refusal(&error)),
@@ -80,18 +80,19 @@ pub(super) async fn top_up(
 }
 
 pub(super) async fn restart(
-    State(office): State<BackOffice>,
+    State(back_office): State<BackOffice>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
     Path(name): Path<String>,
     Query(query): Parameters,
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Response, Problem> {
-    let mut options = office.write_options(peer, &query, &headers)?;
+    let mut options = back_office.write_options(peer, &query, &headers)?;
     let Restart { id, reason } = read_fields(&body, r#"{"id": "sub-81", "reason": "why"}"#)?;
     options.reason = optional_reason(&reason)?.unwrap_or(options.reason);
-    let restarted = office.source.restart(&name, checked_id(id, "subscription")?, options).await;
-    let shown = |repeated| Ok(CustomerState { repeated: Some(repeated), ..office.source.customer(&name)? });
+    let restarted = back_office.source.restart(&name, checked_id(id, "subscription")?, options).await;
+    let shown =
+        |repeated| Ok(CustomerState { repeated: Some(repeated), ..back_office.source.customer(&name)? });
     restarted.and_then(shown).map(with_etag).map_err(|error| refusal(&error))
 }
 
@@ -99,8 +100,8 @@ fn checked_id(id: String, example: &str) -> Result<String, Problem> {
     if (1..=ID_BYTES_MAX).contains(&id.len()) && !id.contains(char::is_control) {
         return Ok(id);
     }
-    let mend = format!("use 1 to {ID_BYTES_MAX} bytes of text, such as the {example}'s number");
-    Err(Problem::at("#/id", format!("is empty or too long, or has a control character; {mend}")))
+    let hint = format!("use 1 to {ID_BYTES_MAX} bytes of text, such as the {example}'s number");
+    Err(Problem::at("#/id", format!("is empty or too long, or has a control character; {hint}")))
 }
 
 /// Reads the reason from the `body`. Top-ups and restarts carry it there, so the other actions on a customer

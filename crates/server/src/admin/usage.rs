@@ -71,7 +71,7 @@ pub trait UsageScan: Send + Sync {
 }
 
 pub(super) async fn list(
-    State(office): State<BackOffice>,
+    State(back_office): State<BackOffice>,
     Query(query): Parameters,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
@@ -82,21 +82,24 @@ pub(super) async fn list(
         Some(format @ ("csv" | "json")) => format == "csv",
         Some(_) => return Err(bad_request("format: is unknown; write json or csv".into())),
     };
-    let (selected, source) = (selection(&query)?, Arc::clone(&office.source));
-    let scan: Arc<dyn UsageScan> =
-        office.scan(move || source.usage(selected)).await?.map_err(|error| query_problem(&error))?.into();
+    let (selected, source) = (selection(&query)?, Arc::clone(&back_office.source));
+    let scan: Arc<dyn UsageScan> = back_office
+        .scan(move || source.usage(selected))
+        .await?
+        .map_err(|error| query_problem(&error))?
+        .into();
     // CSV without a `limit` has all pages. An export that ended after one would make invoices go missing.
     let is_whole = is_csv && parameter(&query, "limit").is_none();
     let (after, size) = (
         parameter(&query, "after").map(str::to_owned),
         if is_whole { scan.chunk() } else { page_size(&query)? },
     );
-    let first = page(&office, &scan, after, size).await?;
+    let first = page(&back_office, &scan, after, size).await?;
     if !is_csv {
         return Ok(Json(first).into_response());
     }
     let keys = Arc::new(
-        office
+        back_office
             .scan({
                 let scan = Arc::clone(&scan);
                 move || scan.keys()
@@ -117,13 +120,13 @@ pub(super) async fn list(
             .map(|link| (header::LINK, link)),
     );
     let rest = stream::try_unfold(next.filter(|_| is_whole), move |after| {
-        let (office, scan, keys) = (office.clone(), Arc::clone(&scan), Arc::clone(&keys));
+        let (back_office, scan, keys) = (back_office.clone(), Arc::clone(&scan), Arc::clone(&keys));
         async move {
             let Some(after) = after else { return Ok(None) };
             let chunk = move || {
                 scan.page(Some(&after), scan.chunk()).map(|page| (csv(&page.usage, &keys, false), page.next))
             };
-            office.scan(chunk).await.map_err(|_| std::io::Error::from(std::io::ErrorKind::Interrupted))
+            back_office.scan(chunk).await.map_err(|_| std::io::Error::from(std::io::ErrorKind::Interrupted))
         }
     });
     Ok((fields, Body::from_stream(stream::iter([Ok(head)]).chain(rest))).into_response())
@@ -138,13 +141,13 @@ fn selection(query: &[(String, String)]) -> Result<UsageQuery, Problem> {
 }
 
 async fn page(
-    office: &BackOffice,
+    back_office: &BackOffice,
     scan: &Arc<dyn UsageScan>,
     after: Option<String>,
     size: usize,
 ) -> Result<UsagePage, Problem> {
     let scan = Arc::clone(scan);
-    let page = office.scan(move || scan.page(after.as_deref(), size)).await?;
+    let page = back_office.scan(move || scan.page(after.as_deref(), size)).await?;
     page.ok_or_else(|| bad_request("after: is no cursor; send the `next` of the last page".into()))
 }
 

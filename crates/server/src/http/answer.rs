@@ -136,9 +136,9 @@ impl<'a> AnswerJson<'a> {
             LimitJson::of(limit).write(body.raw(if index == 0 { "" } else { "," }));
         }
         body.raw("]")
-            .word(r#","outcome":"#, self.outcome)
+            .unescaped(r#","outcome":"#, self.outcome)
             .flag(r#","remembered":"#, self.remembered)
-            .word(r#","receipt":"#, self.receipt)
+            .unescaped(r#","receipt":"#, self.receipt)
             .number(r#","open_ms":"#, self.open_ms)
             .flag(r#","settled":"#, self.settled)
             .escaped(r#","lease":"#, self.lease)
@@ -170,7 +170,7 @@ impl<'a> LimitJson<'a> {
 
     fn write(&self, body: &mut JsonWriter) {
         body.escaped(r#"{"policy":"#, Some(self.policy))
-            .word(r#","mode":"#, Some(self.mode))
+            .unescaped(r#","mode":"#, Some(self.mode))
             .flag(r#","allowed":"#, Some(self.allowed))
             .number_or_null(r#","limit":"#, self.limit)
             .number_or_null(r#","remaining":"#, self.remaining)
@@ -180,7 +180,7 @@ impl<'a> LimitJson<'a> {
             .number(r#","reset_ms":"#, Some(self.reset_ms))
             .number(r#","full_ms":"#, self.full_ms)
             .number_or_null(r#","retry_after_ms":"#, self.retry_after_ms)
-            .word(r#","reason":"#, Some(self.reason))
+            .unescaped(r#","reason":"#, Some(self.reason))
             .raw("}");
     }
 }
@@ -215,7 +215,7 @@ impl JsonWriter {
 
     /// Appends a string that needs no escapes. Use it only for the daemon's own text.
     #[inline]
-    pub fn word(&mut self, before: &str, value: Option<&str>) -> &mut Self {
+    pub fn unescaped(&mut self, before: &str, value: Option<&str>) -> &mut Self {
         let Some(value) = value else { return self };
         self.raw(before).raw("\"").raw(value).raw("\"")
     }

@@ -7,7 +7,7 @@ mod schedule;
 use super::answer::AnswerJson;
 use super::reply::Reply;
 use super::request::{
-    DecisionBody, Member, Members, PermitBody, SettleBody, parse, query_value, receipt_wanted,
+    DecisionBody, MapValue, OrderedMap, PermitBody, SettleBody, parse, query_value, receipt_wanted,
 };
 use super::response::{json, too_large};
 use super::{Endpoints, span, verdict_span};
@@ -153,16 +153,18 @@ impl<D: Decide> Endpoints<D> {
         match call {
             BatchCall::Decision(body, operation, receipt) => {
                 let answer = pin!(body.decide(&self.decide, *operation, *receipt)).await?;
-                Ok(self.count_decision(body.domain(), *operation, &answer, began)?.in_batch(&self.fields))
+                Ok(self
+                    .count_decision(body.domain(), *operation, &answer, began)?
+                    .in_batch(&self.header_choice))
             }
             // Boxed, because they would enlarge the future of every check.
             BatchCall::Settlement(body) => {
                 let settlement = Box::pin(body.settle(&self.decide)).await?;
-                Ok(self.count_settlement(&settlement, began).in_batch(&self.fields))
+                Ok(self.count_settlement(&settlement, began).in_batch(&self.header_choice))
             }
             BatchCall::Release(body) => {
                 Box::pin(body.release(&self.decide)).await?;
-                Ok(Reply::Released.in_batch(&self.fields))
+                Ok(Reply::Released.in_batch(&self.header_choice))
             }
             BatchCall::Invalid(problem) => Err(problem.clone()),
         }
@@ -181,7 +183,7 @@ fn stall(query: Option<&str>) -> Result<Option<Duration>, Problem> {
     }
 }
 
-impl Member for Vec<&RawValue> {
+impl MapValue for Vec<&RawValue> {
     const MAP: &'static str = "an object with a list";
 }
 
@@ -189,7 +191,7 @@ impl Member for Vec<&RawValue> {
 fn list(kind: BatchKind, bytes: &[u8]) -> Result<Vec<&RawValue>, Problem> {
     let name = kind.name();
     let hint = || format!(r#"send {{"{name}": [...]}} with nothing beside it"#);
-    let Members::<'_, Vec<&RawValue>>(mut members) =
+    let OrderedMap::<'_, Vec<&RawValue>>(mut members) =
         parse(bytes).map_err(|problem| problem.with_hint(&hint()))?;
     match members.iter().enumerate().find(|(at, (key, _))| *at > 0 || key.as_str() != name) {
         Some((_, (key, _))) => {
@@ -256,7 +258,7 @@ fn require_only_the_head(schema: &mut Schema) {
 }
 
 /// Splits an arbitrary body into calls and parses them, for fuzzing.
-pub(super) fn read_any(bytes: &[u8], decide: &impl Decide) {
+pub(super) fn fuzz(bytes: &[u8], decide: &impl Decide) {
     for kind in [BatchKind::Decisions(Operation::Check), BatchKind::Settlements] {
         for text in list(kind, bytes).unwrap_or_default() {
             drop(BatchCall::parse(kind, ReceiptWanted::Always, text).buckets(decide));

@@ -39,10 +39,10 @@ impl<'a> Reply<'a> {
             body.number(r#""status":"#, Some(self.status().as_u16())).raw(r#","headers":{"#);
             let mut before = "";
             self.write_headers(choice, |header, value| {
-                body.word(std::mem::replace(&mut before, ","), Some(header.name()));
+                body.unescaped(std::mem::replace(&mut before, ","), Some(header.name()));
                 match header {
                     Header::Policy | Header::State => body.escaped(":", Some(value)),
-                    _ => body.word(":", Some(value)),
+                    _ => body.unescaped(":", Some(value)),
                 };
             });
             body.raw("},");

@@ -84,7 +84,7 @@ pub struct DecisionBody<'a> {
     #[serde(borrow)]
     #[schemars(with = "Option<BTreeMap<String, i64>>")]
     #[schemars(extend("maxProperties" = CHARGES_MAX, "additionalProperties" = cost_schema(-COST_MAX)))]
-    costs: Option<Members<'a, Cost>>,
+    costs: Option<OrderedMap<'a, Cost>>,
     /// Makes a retry safe. It is unique for its domain and endpoint, and its length counts in bytes.
     #[serde(borrow)]
     #[schemars(with = "Option<String>", length(min = 1, max = ID_BYTES_MAX))]
@@ -120,7 +120,7 @@ impl DecisionBody<'_> {
         let costs = self.costs.as_ref().map(|costs| named_costs(costs, least)).transpose()?;
         let mut call = Call { operation, id, costs: costs.as_deref(), receipt, ..Call::CHECK };
         if self.estimate.is_some() || self.age_ms.is_some() {
-            self.date(&mut call, cost)?;
+            self.read_estimate_and_age(&mut call, cost)?;
         }
         let (mut entries, mut descriptors) = (Vec::new(), Vec::new());
         let subject = subject(domain, (&self.attributes, &self.descriptors), &mut entries, &mut descriptors)?;
@@ -152,7 +152,7 @@ impl DecisionBody<'_> {
     /// Reads `estimate` and `age_ms` into the `call`: whether its usage is still to come, or lies in the
     /// past.
     #[cold]
-    fn date(&self, call: &mut Call<'_>, cost: i64) -> Result<(), Problem> {
+    fn read_estimate_and_age(&self, call: &mut Call<'_>, cost: i64) -> Result<(), Problem> {
         let is_report = call.operation == Operation::Report;
         if self.estimate == Some(true) {
             let costs = call.costs.unwrap_or_default().iter().map(|(_, cost)| *cost);
@@ -194,7 +194,7 @@ impl DecisionBody<'_> {
     }
 }
 
-type Attributes<'a> = Members<'a, Text<'a>>;
+type Attributes<'a> = OrderedMap<'a, Text<'a>>;
 type Descriptors<'a> = Vec<Vec<Object<DescriptorEntry<'a>>>>;
 
 /// Adds to a body's schema what [`subject`] demands of its `domain`, `attributes` and `descriptors`.
@@ -231,10 +231,10 @@ fn subject<'s, 'b: 's>(
     descriptors: &'s mut Vec<Descriptor<'s>>,
 ) -> Result<Subject<'s>, Problem> {
     let invalid = match sent {
-        (Some(Members(none)), None) if none.is_empty() && !domain.is_empty() => {
+        (Some(OrderedMap(none)), None) if none.is_empty() && !domain.is_empty() => {
             RequestError::NoEntries { place: RequestPart::Attributes }
         }
-        (Some(Members(attributes)), None) => {
+        (Some(OrderedMap(attributes)), None) => {
             *entries = attributes.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
             return Ok(Subject::Attributes(entries));
         }
@@ -328,7 +328,7 @@ pub struct SettleBody<'a> {
     #[serde(borrow)]
     #[schemars(with = "Option<BTreeMap<String, i64>>")]
     #[schemars(extend("maxProperties" = CHARGES_MAX, "additionalProperties" = cost_schema(0)))]
-    costs: Option<Members<'a, Cost>>,
+    costs: Option<OrderedMap<'a, Cost>>,
 }
 
 impl SettleBody<'_> {
@@ -380,7 +380,7 @@ fn cost_schema(least: i64) -> Value {
 
 /// Checks the members of `costs`, of which none may be below `least`.
 fn named_costs<'m>(
-    Members(members): &'m Members<'_, Cost>,
+    OrderedMap(members): &'m OrderedMap<'_, Cost>,
     least: i64,
 ) -> Result<Vec<(&'m str, i64)>, Problem> {
     if members.len() > CHARGES_MAX {
@@ -469,27 +469,27 @@ impl Cost {
 }
 
 /// A flat map in the order sent. It keeps duplicate keys, so that they can be rejected.
-pub struct Members<'a, T>(pub Vec<(Text<'a>, T)>);
+pub struct OrderedMap<'a, T>(pub Vec<(Text<'a>, T)>);
 
-/// The values of [`Members`].
-pub trait Member {
+/// The values of [`OrderedMap`].
+pub trait MapValue {
     /// How an error message describes a map of such values.
     const MAP: &'static str;
 }
 
-impl Member for Text<'_> {
+impl MapValue for Text<'_> {
     const MAP: &'static str = "an object of strings";
 }
 
-impl Member for Cost {
+impl MapValue for Cost {
     const MAP: &'static str = "an object of whole numbers";
 }
 
-impl<'de: 'a, 'a, T: Member + Deserialize<'de>> Deserialize<'de> for Members<'a, T> {
+impl<'de: 'a, 'a, T: MapValue + Deserialize<'de>> Deserialize<'de> for OrderedMap<'a, T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Pairs<'a, T>(PhantomData<(Text<'a>, T)>);
-        impl<'de: 'a, 'a, T: Member + Deserialize<'de>> Visitor<'de> for Pairs<'a, T> {
-            type Value = Members<'a, T>;
+        impl<'de: 'a, 'a, T: MapValue + Deserialize<'de>> Visitor<'de> for Pairs<'a, T> {
+            type Value = OrderedMap<'a, T>;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str(T::MAP)
             }
@@ -498,7 +498,7 @@ impl<'de: 'a, 'a, T: Member + Deserialize<'de>> Deserialize<'de> for Members<'a,
                 while let Some(pair) = map.next_entry()? {
                     pairs.push(pair);
                 }
-                Ok(Members(pairs))
+                Ok(OrderedMap(pairs))
             }
         }
         deserializer.deserialize_map(Pairs(PhantomData))

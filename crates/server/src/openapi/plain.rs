@@ -4,19 +4,19 @@
 use serde_json::{Map, Value};
 
 /// Rewrites every schema of a document in the plainer form.
-pub fn respell(document: &mut Value) {
+pub fn simplify(document: &mut Value) {
     let original = document.clone();
     visit(document, &original);
 }
 
 fn visit(value: &mut Value, document: &Value) {
-    if let Some(plain) = narrowed(value, document).or_else(|| either(value, document)) {
+    if let Some(plain) = merge_all_of(value, document).or_else(|| merge_any_of(value, document)) {
         *value = plain;
     }
     match value {
         Value::Array(items) => items.iter_mut().for_each(|item| visit(item, document)),
         Value::Object(fields) => {
-            sign(fields);
+            use_signed_formats(fields);
             fields.values_mut().for_each(|field| visit(field, document));
         }
         _ => {}
@@ -24,7 +24,7 @@ fn visit(value: &mut Value, document: &Value) {
 }
 
 /// Replaces unsigned integer formats with signed ones. Generators take an unknown format for 32 bits.
-fn sign(schema: &mut Map<String, Value>) {
+fn use_signed_formats(schema: &mut Map<String, Value>) {
     let Some(Value::String(format)) = schema.get_mut("format") else { return };
     match format.as_str() {
         "uint8" | "uint16" => *format = "int32".into(),
@@ -34,7 +34,7 @@ fn sign(schema: &mut Map<String, Value>) {
 }
 
 /// Merges an `allOf` of a reference and stricter keywords into one schema.
-fn narrowed(schema: &Value, document: &Value) -> Option<Value> {
+fn merge_all_of(schema: &Value, document: &Value) -> Option<Value> {
     let [base, stricter] = schema.get("allOf")?.as_array()?.as_slice() else { return None };
     let mut plain = resolve(base, document)?.clone();
     overlay(&mut plain, stricter);
@@ -43,7 +43,7 @@ fn narrowed(schema: &Value, document: &Value) -> Option<Value> {
 
 /// Merges an `anyOf` of two objects into one. It has the fields of both, and requires those that both
 /// require.
-fn either(schema: &Value, document: &Value) -> Option<Value> {
+fn merge_any_of(schema: &Value, document: &Value) -> Option<Value> {
     let [first, second] = schema.get("anyOf")?.as_array()?.as_slice() else { return None };
     let (first, second) = (resolve(first, document)?, resolve(second, document)?);
     let mut required = first.get("required")?.as_array()?.clone();

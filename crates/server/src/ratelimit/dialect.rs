@@ -22,20 +22,20 @@ pub struct Dialect {
     pub options: Arc<RatelimitOptions>,
     ready: watch::Receiver<bool>,
     was_ready: AtomicBool,
-    leaving: Arc<AtomicBool>,
+    draining: Arc<AtomicBool>,
     values: Arc<ValueStats>,
 }
 
 impl Dialect {
-    /// `leaving` is set when the daemon begins to drain.
+    /// `draining` is set when the daemon begins to drain.
     #[must_use]
     pub fn new(
         options: Arc<RatelimitOptions>,
         ready: watch::Receiver<bool>,
-        leaving: Arc<AtomicBool>,
+        draining: Arc<AtomicBool>,
         values: Arc<ValueStats>,
     ) -> Self {
-        Self { options, ready, was_ready: AtomicBool::new(false), leaving, values }
+        Self { options, ready, was_ready: AtomicBool::new(false), draining, values }
     }
 
     /// Whether `/healthcheck` reports OK. Gateways also use `/healthcheck` for liveness, and admit everything
@@ -45,7 +45,7 @@ impl Dialect {
         let is_ready = *self.ready.borrow();
         let was_ready = self.was_ready.fetch_or(is_ready, Ordering::Relaxed);
         let stays_healthy = !self.options.standalone && !self.options.health_needs_redis;
-        !self.leaving.load(Ordering::Relaxed) && (is_ready || was_ready && stays_healthy)
+        !self.draining.load(Ordering::Relaxed) && (is_ready || was_ready && stays_healthy)
     }
 
     /// The answer of `/healthcheck`.
