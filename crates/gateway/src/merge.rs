@@ -89,11 +89,11 @@ fn merge(
             let known = previous.and_then(|config| config.digests.get(&policy.name));
             let has_changed = known.is_some_and(|known| *known != digest(policy));
             let in_force = next.get(&*policy.name).map(|p| digest(p));
-            let is_backed = in_force.is_some_and(|in_force| {
+            let is_held_by_a_gateway = in_force.is_some_and(|in_force| {
                 all.iter().any(|config| config.digests.get(&policy.name) == Some(&in_force))
             });
             // Another region may have had this change first.
-            if (has_changed || !is_backed) && in_force != Some(digest(policy)) {
+            if (has_changed || !is_held_by_a_gateway) && in_force != Some(digest(policy)) {
                 next.insert(&policy.name, policy);
             }
         }

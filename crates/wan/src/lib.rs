@@ -70,7 +70,7 @@ struct BusyUntil {
 
 impl BusyUntil {
     /// Queues `bytes` for transmission and returns when the last of them leaves.
-    fn sent(&self, direction: Direction, bytes: usize, conditions: Conditions) -> Instant {
+    fn transmit(&self, direction: Direction, bytes: usize, conditions: Conditions) -> Instant {
         let now = Instant::now();
         let Some(rate) = conditions.bytes_per_second else { return now };
         let slot = match direction {
@@ -231,7 +231,7 @@ async fn accept(listener: TcpListener, state: watch::Receiver<LinkState>) {
 async fn proxy(mut client: TcpStream, mut state: watch::Receiver<LinkState>, busy: &BusyUntil) {
     let LinkState { generation, refuses, .. } = *state.borrow_and_update();
     if refuses {
-        return abort(&client);
+        return reset_on_drop(&client);
     }
     let mut reset = state.clone();
     let reset = reset.wait_for(|state| state.generation != generation);
@@ -240,15 +240,15 @@ async fn proxy(mut client: TcpStream, mut state: watch::Receiver<LinkState>, bus
         server = connect(&mut state) => server,
         _ = &mut reset => None,
     };
-    let Some(mut server) = connected else { return abort(&client) };
+    let Some(mut server) = connected else { return reset_on_drop(&client) };
     let _ = (client.set_nodelay(true), server.set_nodelay(true));
     let broken = tokio::select! {
-        done = carry(client.split(), server.split(), &state, busy) => done.is_err(),
+        done = copy_both_ways(client.split(), server.split(), &state, busy) => done.is_err(),
         _ = reset => true,
     };
     if broken {
-        abort(&client);
-        abort(&server);
+        reset_on_drop(&client);
+        reset_on_drop(&server);
     }
 }
 
@@ -267,26 +267,26 @@ async fn handshake(state: &mut watch::Receiver<LinkState>) {
 }
 
 /// Copies both directions between the halves of two streams.
-async fn carry<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
+async fn copy_both_ways<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     client: (R, W),
     server: (R, W),
     state: &watch::Receiver<LinkState>,
     busy: &BusyUntil,
 ) -> std::io::Result<((), ())> {
     tokio::try_join!(
-        pump(client.0, server.1, state.clone(), Direction::ToTarget, busy),
-        pump(server.0, client.1, state.clone(), Direction::FromTarget, busy),
+        copy_one_way(client.0, server.1, state.clone(), Direction::ToTarget, busy),
+        copy_one_way(server.0, client.1, state.clone(), Direction::FromTarget, busy),
     )
 }
 
 /// Makes the stream send RST when it is dropped.
-fn abort(stream: &TcpStream) {
+fn reset_on_drop(stream: &TcpStream) {
     let _ = socket2::SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }
 
 /// Copies one direction until the source ends, then shuts the sink down after the last byte. Fails if either
 /// side breaks.
-async fn pump(
+async fn copy_one_way(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
     state: watch::Receiver<LinkState>,
@@ -300,7 +300,7 @@ async fn pump(
         loop {
             let read = from.read(&mut buffer).await?;
             let conditions = reading.borrow().conditions(direction);
-            let due = busy.sent(direction, read, conditions) + delay(conditions);
+            let due = busy.transmit(direction, read, conditions) + delay(conditions);
             let chunk = buffer.get(..read).map(<[u8]>::to_vec).unwrap_or_default();
             if tx.send((due, chunk)).await.is_err() || read == 0 {
                 return Ok(());
@@ -365,7 +365,7 @@ mod tests {
             let (mut state, busy) = (self.link.state.subscribe(), Arc::clone(&self.busy));
             tokio::spawn(async move {
                 handshake(&mut state).await;
-                carry(split(client), split(server), &state, &busy).await
+                copy_both_ways(split(client), split(server), &state, &busy).await
             });
             (caller, target)
         }

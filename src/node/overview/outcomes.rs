@@ -48,7 +48,7 @@ impl RecentOutcomes {
         for (end, counts) in &self.readings {
             for (policy, outcomes) in counts {
                 let (denied, recent) = sums.entry(*policy).or_default();
-                *denied = denied.saturating_add(outcomes.lawful_denied());
+                *denied = denied.saturating_add(outcomes.denied_within_limit());
                 if *end + RECENT > self.elapsed {
                     let no_lease = if healed_at.is_some_and(|at| *end <= at) { 0 } else { outcomes.no_lease };
                     *recent = recent.plus(Outcomes { no_lease, ..*outcomes });
@@ -58,7 +58,8 @@ impl RecentOutcomes {
         for (id, (denied, recent)) in sums.into_iter().filter(|(_, (denied, _))| *denied > 0) {
             let Some(name) = name(id) else { continue };
             let state = policies.entry(name).or_default();
-            (state.lawful_denied, state.recent) = (denied, Some(recent).filter(|of| of.lawful_denied() > 0));
+            (state.lawful_denied, state.recent) =
+                (denied, Some(recent).filter(|of| of.denied_within_limit() > 0));
         }
     }
 }
@@ -75,7 +76,9 @@ mod tests {
             outcomes.add(vec![(1, counts)], Micros::seconds(seconds), 3);
             let mut policies = BTreeMap::new();
             outcomes.fill(&mut policies, |_| Some("p".into()));
-            policies.get("p").map(|state| (state.lawful_denied, state.recent.map(|recent| recent.lawful())))
+            policies
+                .get("p")
+                .map(|state| (state.lawful_denied, state.recent.map(|recent| recent.within_limit())))
         };
         let seen = [after(1, 0), after(1, 5), after(10, 0), after(50, 0)];
         assert_eq!(seen, [None, Some((5, Some(7))), Some((5, None)), None]);

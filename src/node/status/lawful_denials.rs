@@ -15,7 +15,7 @@ pub(super) fn denials(state: &DaemonState) -> Vec<LawfulDenials> {
     for (policy, traffic) in &state.traffic {
         for (region, recent) in traffic.regions.iter().filter_map(|(region, of)| Some((region, of.recent?))) {
             for (reason, count) in recent.faults() {
-                let percent = count.saturating_mul(100).checked_div(recent.lawful()).unwrap_or(0);
+                let percent = count.saturating_mul(100).checked_div(recent.within_limit()).unwrap_or(0);
                 if percent >= PERCENT_MIN {
                     found.entry((region, reason)).or_default().push((percent, policy));
                 }

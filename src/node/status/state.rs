@@ -123,7 +123,7 @@ fn policy_states(daemon: &MemberDaemon, pool: &Pool) -> Vec<PolicyState> {
         .map(|view| {
             let policy = view.policy;
             let [admitted, denied, would_deny] =
-                active.policy(view.id).map(|active| active.metrics.in_region()).unwrap_or_default();
+                active.policy(view.id).map(|active| active.metrics.requests_in_region()).unwrap_or_default();
             let window = now.and_then(|now| policy.window_at(now));
             let running = (pool.limits().schedule(view.id).zip(window))
                 .and_then(|(schedule, window)| schedule.entitled(&policy.limit, policy.scale, window.start));

@@ -30,13 +30,13 @@ impl Outcomes {
     }
 
     #[must_use]
-    pub fn lawful_denied(&self) -> u64 {
+    pub fn denied_within_limit(&self) -> u64 {
         self.faults().into_iter().map(|(_, count)| count).fold(0, u64::saturating_add)
     }
 
     #[must_use]
-    pub fn lawful(&self) -> u64 {
-        self.admitted.saturating_add(self.lawful_denied())
+    pub fn within_limit(&self) -> u64 {
+        self.admitted.saturating_add(self.denied_within_limit())
     }
 
     #[must_use]

@@ -21,7 +21,7 @@ pub struct PolicyMetrics {
     pub(super) fallbacks: [Counter; ACTIONS.len()],
     /// `None` for policies without a pool, whose requests never wait.
     pub(super) waits: Option<[Histogram; WAIT_OUTCOMES.len()]>,
-    progress: Arc<Mutex<OutcomeCursor>>,
+    cursor: Arc<Mutex<OutcomeCursor>>,
 }
 
 /// What [`PolicyMetrics::take_outcomes`] remembers between its calls.
@@ -48,7 +48,7 @@ impl PolicyMetrics {
             cost: Default::default(),
             fallbacks: previous.map(|previous| previous.fallbacks.clone()).unwrap_or_default(),
             waits: previous.and_then(|previous| previous.waits.clone()).or_else(waits),
-            progress: Arc::default(),
+            cursor: Arc::default(),
         }
     }
 
@@ -117,7 +117,7 @@ impl PolicyMetrics {
     /// The decisions since the last call, with those of replicas. `None` if there were none.
     #[must_use]
     pub fn take_outcomes(&self) -> Option<Outcomes> {
-        let (mut progress, denied) = (self.progress(), |reason: Reason| self.denied[reason as usize].get());
+        let (mut cursor, denied) = (self.cursor(), |reason: Reason| self.denied[reason as usize].get());
         let all = Outcomes {
             admitted: self.admitted(),
             over_limit: [Reason::OverLimit, Reason::Suspended, Reason::Yielded, Reason::Paused]
@@ -129,39 +129,39 @@ impl PolicyMetrics {
             store_unavailable: denied(Reason::StoreUnavailable),
             too_many_buckets: denied(Reason::TooManyBuckets),
         };
-        let own = all.since(std::mem::replace(&mut progress.taken, all));
-        Some(own.plus(std::mem::take(&mut progress.of_replicas))).filter(|new| *new != Outcomes::default())
+        let own = all.since(std::mem::replace(&mut cursor.taken, all));
+        Some(own.plus(std::mem::take(&mut cursor.of_replicas))).filter(|new| *new != Outcomes::default())
     }
 
     /// Adds a replica's decisions to the next [outcomes](Self::take_outcomes). The replica exports its own
     /// metrics for them.
     pub fn add_outcomes(&self, more: Outcomes) {
-        let mut progress = self.progress();
-        progress.of_replicas = progress.of_replicas.plus(more);
-        progress.all_of_replicas = progress.all_of_replicas.plus(more);
+        let mut cursor = self.cursor();
+        cursor.of_replicas = cursor.of_replicas.plus(more);
+        cursor.all_of_replicas = cursor.all_of_replicas.plus(more);
     }
 
     /// Adds the requests that a replica admitted only because the policy is a shadow.
     pub fn add_shadowed(&self, requests: u64) {
-        let mut progress = self.progress();
-        progress.shadowed_by_replicas = progress.shadowed_by_replicas.saturating_add(requests);
+        let mut cursor = self.cursor();
+        cursor.shadowed_by_replicas = cursor.shadowed_by_replicas.saturating_add(requests);
     }
 
     /// The requests that this daemon and its replicas have admitted and denied, and those that they would
     /// have denied if the policy were no shadow.
     #[must_use]
-    pub fn in_region(&self) -> [u64; 3] {
-        let progress = self.progress();
-        let replicas = progress.all_of_replicas;
+    pub fn requests_in_region(&self) -> [u64; 3] {
+        let cursor = self.cursor();
+        let replicas = cursor.all_of_replicas;
         [
             self.admitted().saturating_add(replicas.admitted),
-            self.denied().saturating_add(replicas.over_limit).saturating_add(replicas.lawful_denied()),
-            self.shadowed().saturating_add(progress.shadowed_by_replicas),
+            self.denied().saturating_add(replicas.over_limit).saturating_add(replicas.denied_within_limit()),
+            self.shadowed().saturating_add(cursor.shadowed_by_replicas),
         ]
     }
 
-    fn progress(&self) -> MutexGuard<'_, OutcomeCursor> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    fn cursor(&self) -> MutexGuard<'_, OutcomeCursor> {
+        self.cursor.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The number of denied requests.

@@ -431,7 +431,7 @@ impl Metrics {
         let mut out = String::with_capacity(32 * 1024);
         encode(&mut out, &self.registry)?;
         if !self.is_member {
-            return Ok(out.split_inclusive('\n').filter(|line| !is_of_members(line)).collect());
+            return Ok(out.split_inclusive('\n').filter(|line| !is_member_only(line)).collect());
         }
         Ok(out)
     }

@@ -136,7 +136,7 @@ table! {
 }
 
 /// The name prefixes of the metrics that only a member exports. A replica's zeros would set off alerts.
-const OF_MEMBERS: &[&str] = &[
+const MEMBER_ONLY_PREFIXES: &[&str] = &[
     "quorate_raft_",
     "quorate_pool_",
     "quorate_peer_",
@@ -158,10 +158,10 @@ const OF_MEMBERS: &[&str] = &[
 ];
 
 /// Whether a line of encoded metrics belongs to a metric that only members have.
-pub(super) fn is_of_members(line: &str) -> bool {
+pub(super) fn is_member_only(line: &str) -> bool {
     // A comment has the name as its third word.
     let name = if line.starts_with('#') { line.split(' ').nth(2).unwrap_or_default() } else { line };
-    OF_MEMBERS.iter().any(|start| name.starts_with(start))
+    MEMBER_ONLY_PREFIXES.iter().any(|start| name.starts_with(start))
 }
 
 pub(super) fn add<M: Metric + Clone>(registry: &mut Registry, info: MetricInfo, metric: M) -> M {
