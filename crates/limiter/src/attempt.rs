@@ -39,7 +39,7 @@ pub async fn first<S: Store>(
         Box::pin(unsent_permits::send_for(core, store, buckets)).await?;
     }
     debts::prepare(core, order);
-    // A settlement refunds only its own estimate.
+    // A settlement has no excess, since it refunds only its own estimate.
     if usage::find_lost_usage(core, store, &mut order.lines) && !order.is_settlement() {
         Box::pin(find_excess_refunds(core, store, &mut order.lines)).await?;
     }
@@ -75,7 +75,7 @@ async fn find_excess_refunds(
 ) -> Result<(), StoreError> {
     for at in 0..lines.len() {
         let line = &lines[at];
-        // Credit gets back only what it has advanced.
+        // Skip credit with an advance: it never gets back more than it has advanced.
         let may_exceed = line.is_pooled() && usage::bucket_matches_usage(line) && line.advance.is_none();
         if !may_exceed || usage::refunded_after_loss(core, store, line).is_none() {
             continue;
@@ -88,7 +88,8 @@ async fn find_excess_refunds(
         })?;
         let stored = read.outcomes.first().and_then(ChargeOutcome::as_bucket);
         let Some((stored, &used)) = stored.zip(read.used.first()) else { continue };
-        // A bucket may have paid for more than its usage shows, as after an outage under `local`.
+        // Use the larger of the bucket's spending and its usage. The first may be larger, as after an outage
+        // under `local`.
         let spent = (stored.cap - line.shape().cap - stored.level).max(line.scale().tokens(used));
         let earlier = lines[..at].iter().filter(|other| other.bucket() == line.bucket());
         let room = spent + line.scale().tokens(line.lost_usage) + earlier.map(Line::cost_for_bucket).sum();
@@ -97,6 +98,7 @@ async fn find_excess_refunds(
     Ok(())
 }
 
+/// Asks the store again with the overdraft, if that lets a denied order fit.
 async fn overdraw<S: Store>(
     core: &Core,
     store: &S,
@@ -109,7 +111,7 @@ async fn overdraw<S: Store>(
     take::again_unreported(core, store, order, Retake::On(terms)).await.map(drop)
 }
 
-/// Like [`first`], for an order that has only a receipt's step, and perhaps usage.
+/// Like [`first`], for an order without limits. The store only acts on its receipt, and counts any usage.
 ///
 /// # Errors
 /// The store has failed.

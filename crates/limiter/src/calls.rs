@@ -55,7 +55,7 @@ pub struct Call<'a> {
     pub receipt: ReceiptWanted,
     /// For a report: how long ago the usage was.
     pub age: Micros,
-    /// Waiting for a lease ends after this time, since the caller has no use for a later answer.
+    /// The longest wait for a lease, after which the caller has no use for an answer.
     pub deadline: Option<Duration>,
 }
 

@@ -109,8 +109,8 @@ async fn save_and_send(core: &Core, store: &impl Store, file: &mut BacklogFile) 
     delivery
 }
 
-/// Issues a new witness receipt and saves the backlog with it, so that the backlog can be sent while it is on
-/// disk.
+/// Issues a new witness receipt (see `file.rs`) and saves the backlog with it. Its reports may then be sent
+/// while they are on disk.
 async fn begin_sending(core: &Core, store: &impl Store, file: &mut BacklogFile) {
     let witness = core.new_receipt();
     match send(core, store, &[], witness).await {
@@ -153,7 +153,7 @@ async fn double_count_test<'a>(
     })
 }
 
-/// Sends some reports, and returns the best that came of them.
+/// Sends one round of reports, and returns the best outcome.
 #[cfg(test)]
 pub async fn round(core: &Core, store: &impl Store) -> Delivery {
     send_round(core, store, |_| false, &AtomicBool::new(false)).await
@@ -195,6 +195,7 @@ fn drop_reports(core: &Core, reports: &[BacklogCall]) {
     }
 }
 
+/// Sends one report to the store, unless it must wait for the charge that it settles or refunds.
 async fn deliver(
     core: &Core,
     store: &impl Store,
@@ -212,7 +213,7 @@ async fn deliver(
             return Ok(Delivery::Waiting);
         }
         if !for_pool.is_empty() {
-            // Only the pool knows whether lost data has settled this estimate.
+            // The receipt is lost, and only the pool knows whether the estimate was settled before the loss.
             send(core, store, &for_pool, ReceiptStep { home: report.step.home, ..core.new_receipt() })
                 .await?;
             return Ok(Delivery::Done);

@@ -1,4 +1,4 @@
-//! What a request asks of one limit. It is fixed before the store is asked.
+//! What a request asks of one limit. The charge is fixed before the store is called.
 
 use super::policy::cluster_time::CurrentWindow;
 use super::policy::customers::PolicyRef;
@@ -24,10 +24,11 @@ pub struct LineCharge<'a> {
     pub name: BucketId,
     pub policy: PolicyRef<'a>,
     pub kind: ChargeKind,
-    /// The action on a counted limit.
+    /// What the store does on a counted limit, such as acquiring permits.
     pub action: CountAction,
     pub rule: ChargeRule,
-    /// The standing allotment, which the store adds to the window's bucket unless it has done so.
+    /// The region's standing allotment (the part of the pool that it gets in each window without asking). The
+    /// store adds it to the window's bucket once.
     pub standing: Tokens,
     /// A refund to a sliding limit frees the slots that were occupied this long ago.
     pub refund_age: Micros,
@@ -55,14 +56,15 @@ pub struct Portion {
     /// Whether the cost is a refund that could not be divided because the store failed. No `on_store_failure`
     /// serves such a refund.
     pub is_undivided: bool,
-    /// For credit: whether the quotas are charged unconditionally, and this credit has a balance to pay what
-    /// they turn out to lack.
+    /// For credit: whether it takes over what its quotas turn out to lack. That needs quotas that are charged
+    /// unconditionally, and a balance.
     pub backs_plan: bool,
     /// For a quota in a settlement: the original request's window and quota, if that window has ended.
     pub ended: Option<Box<PaidFor>>,
-    /// For credit: the local counts of what it has paid in the quotas' windows, and for this request's id.
-    /// Each has its lifetime.
+    /// For credit: the id and lifetime of the store's count of what it has paid in the quotas' current
+    /// windows.
     pub paid_in_window: Option<(BucketId, Micros)>,
+    /// For credit: the id and lifetime of the store's count of what it has paid for this request's id.
     pub paid_for_id: Option<(BucketId, Micros)>,
 }
 
@@ -73,7 +75,8 @@ pub enum PayerState {
     Pays,
     /// The line pays nothing, or nothing more, and is only read.
     Idle,
-    /// The quota seems used up. The store admits the request only if the region has still spent this much.
+    /// The quota seems used up, so credit pays. The store admits the request only if the region has still
+    /// spent this much of the quota.
     IdleIfSpent(Tokens),
     /// This credit cannot pay what a used-up quota leaves of the cost, so it denies.
     TooLittle,
@@ -181,7 +184,7 @@ impl<'a> LineCharge<'a> {
         }
     }
 
-    /// The window, if regions may have standing allotments in it.
+    /// The quota's window, if it is so short that regions may have standing allotments in it.
     pub fn short_window(&self) -> Option<Window> {
         self.window().filter(|_| self.policy.policy.has_standing_allotments())
     }
@@ -196,7 +199,7 @@ impl<'a> LineCharge<'a> {
         self.window().map_or(self.policy.shape, |window| self.policy.shape_in(window))
     }
 
-    /// Whether the store is asked about this charge.
+    /// Whether the charge has a limit for the store to check.
     pub fn is_limited(&self) -> bool {
         !matches!(self.kind, ChargeKind::Unlimited | ChargeKind::Refused(_))
     }
@@ -262,7 +265,7 @@ impl<'a> LineCharge<'a> {
         if self.is_limited() && self.bound() < one { one } else { Tokens::ZERO }
     }
 
-    /// Whether a limit of 0 refuses this charge, which is known without the store.
+    /// Whether the charge is denied because its limit is 0. The store is not needed to know that.
     pub fn meets_zero_limit(&self) -> bool {
         self.cost_to_judge().is_positive() && self.reported_limit().cost_max() == Tokens::ZERO
     }

@@ -1,5 +1,5 @@
-//! `then`: a request takes its *plan*, the quotas that name one credit, as far as all of them reach. It takes
-//! the rest from that prepaid credit.
+//! Divides a cost under `then`. A customer's *plan* is the quotas that name one prepaid credit. The plan pays
+//! as much as all of its quotas have left, and the credit pays the rest.
 //!
 //! Credit pays whenever the plan cannot pay now. So a check asks the plan for all of its cost first, and
 //! waits for leases like any other. If it is denied, it starts again and asks the plan for less. What credit
@@ -40,14 +40,14 @@ const ATTEMPTS_MAX: u32 = 6;
 /// The pause before another attempt, in which concurrent requests take the tokens that they have won.
 const CONTENTION_PAUSE: Duration = Duration::from_millis(10);
 
-/// Once a request has waited in vain for other regions' tokens, the next ones do not for this long.
+/// After a request has waited in vain for other regions' tokens, later requests skip that wait for this long.
 const UNREACHABLE_FOR: Micros = Micros::seconds(30);
 
 /// What a denied attempt has shown about one plan (the quotas that name one credit), or about one of its
 /// quotas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PlanFinding {
-    /// The quota that seemed used up has tokens again.
+    /// A quota that seemed used up has tokens again.
     Refilled,
     /// The plan can pay only this many tokens.
     Left(Tokens),
@@ -79,9 +79,10 @@ impl SizedPlan {
 pub struct Findings {
     of_plans: Vec<(SizedPlan, PlanFinding)>,
     attempts: u32,
-    /// The end of the time that all further attempts may wait.
+    /// The deadline for the waits of all further attempts together.
     until: Option<Instant>,
-    /// Set while the request may still wait a second time. The value is the caller's own deadline.
+    /// Set while the request may still wait a second time, for a lease of credit. The value is the caller's
+    /// own deadline.
     second_wait: Option<Option<Instant>>,
 }
 
@@ -91,8 +92,8 @@ impl Findings {
         latest_first.find(|(of, _)| *of == SizedPlan::of(order, payers)).map(|(_, finding)| *finding)
     }
 
-    /// Notes that credit has paid these [excesses](super::redivide::excesses) of an `order`. Its next attempt
-    /// is for the other limits and the receipt.
+    /// Records that credit has paid these [excesses](super::redivide::excesses) of an `order`. The order's
+    /// next attempt then charges only the other limits, and leaves the receipt.
     pub fn note_moved(&mut self, order: &Order<'_>, excesses: &[(Payers, Tokens)]) {
         for payers in
             order.with_credit().into_iter().filter(|payers| !is_conditional(&order.lines[payers.first]))
@@ -126,7 +127,7 @@ pub async fn prepare(
     findings: &Findings,
 ) -> Result<(), StoreError> {
     if findings.until.is_some() {
-        // The first attempt has charged them.
+        // This is a further attempt. The first has taken the unconditional costs already.
         order.lines.iter_mut().for_each(Line::note_paid);
     }
     for payers in order.with_credit() {
@@ -171,7 +172,7 @@ fn set_payer_state(line: &mut Line<'_>, payer_state: PayerState) {
     sources::change_portion(line, |portion| portion.payer_state = payer_state);
 }
 
-/// Whether the store charges the quota only if the whole request fits, so that it can be tried again.
+/// Whether a denial leaves the quota uncharged, so that the request can be tried again with another division.
 fn is_conditional(quota: &Line<'_>) -> bool {
     match quota.rule {
         ChargeRule::Fitting => quota.whole_cost() >= Tokens::ZERO,
@@ -179,16 +180,17 @@ fn is_conditional(quota: &Line<'_>) -> bool {
     }
 }
 
-/// What the region had spent of the quota by the store's last answer, if that leaves it nothing to pay with.
+/// If the store's last answer showed the quota as used up, returns how much of it the region had spent.
 async fn spent_if_used_up(core: &Core, quota: &Line<'_>) -> Option<Tokens> {
     let UsedUp { level, cap, at, unreachable_until } = quota.resolved.as_ref()?.used_up()?;
-    // The store sees only this region's refunds. A replica learns of the others' by asking.
+    // The store does not see refunds in other regions, so a replica first asks its member for the pool's
+    // level.
     core.pool().refresh(quota.policy.id, quota.bucket(), look::BUDGET_AGE_MAX).await;
     let presumed = quota.with_answer(StoreAnswer { fits: true, level, cap, ..StoreAnswer::default() });
     (!can_pay(&presumed, &look::view_of(core, &presumed, at), unreachable_until)).then_some(cap - level)
 }
 
-/// Whether the quota has any tokens that are worth a wait.
+/// Whether the quota can pay anything. Until `unreachable_until`, the tokens in other regions do not count.
 fn can_pay(quota: &Line<'_>, view: &View, unreachable_until: Micros) -> bool {
     let [in_reach, at_hand, _] = judge::payable_of(quota, view);
     if clock::now() < unreachable_until { at_hand } else { in_reach }.is_positive()
@@ -211,22 +213,24 @@ pub async fn divide_by_reading(
     }
     let (mut reading, read) = read_all(core, store, order, payers).await?;
     if whole < Tokens::ZERO {
-        // A settlement from earlier windows may have taken some of the room.
+        // The credit gets back no more than its bucket has room for. A settlement from earlier windows may
+        // have used some of that room.
         let room = reading.lines[read.credit].stored().map_or(Tokens::ZERO, |got| got.cap - got.level);
         let returned = sources::paid_by_credit(&reading, read.credit).0.min(room).min(-whole).or_zero();
         sources::divide(order, payers, whole + returned);
         return Ok(());
     }
     let views = read_fresh_views(core, &mut reading).await;
-    // The estimate that a settlement raises may have taken the last of the credit.
+    // Credit that has paid part of an estimate also pays what its settlement adds, even if the estimate took
+    // its last tokens.
     let has_paid = !order.lines[payers.credit].is_idle();
     let has_credit = has_paid || tokens_left(&reading, &views, read.credit).is_positive();
     let room = |at: usize| match reading.lines[at].is_limited() {
         true => tokens_left(&reading, &views, at) - asked_earlier(order, payers.first + at),
-        // The window has ended. It is taken to be as full as the estimate found it.
+        // The quota's window has ended. Assume that it is as used up as the estimate found it.
         false if has_paid => Tokens::ZERO,
         false if order.is_settlement() => whole,
-        // A late report has no estimate to go by.
+        // A late report has no estimate, so go by the ended window's usage.
         false => {
             let (quota, used) = (&reading.lines[at], views[at].used_everywhere(reading.used_of(at)));
             sources::paid_for(quota)
@@ -236,7 +240,8 @@ pub async fn divide_by_reading(
     };
     let in_plan = read.quotas().map(room).fold(whole, Tokens::min).or_zero();
     sources::divide(order, payers, if has_credit { in_plan } else { whole });
-    // What an ended window was charged cannot be moved, and the one that runs now has had no part in it.
+    // Credit can later take over only what running windows were charged. A charge to an ended window cannot
+    // be moved, and the current window had no part in it.
     let is_movable =
         order.lines[payers.quotas()].iter().all(|quota| quota.is_limited() && quota.charges_always());
     if has_credit && in_plan.is_positive() && is_movable {
@@ -291,6 +296,7 @@ async fn read_all<'a>(
     Ok((reading, Payers { first: 0, credit: payers.quotas().len() }))
 }
 
+/// Reads the view of each line, after waiting briefly for any that is stale.
 async fn read_fresh_views(core: &Core, reading: &mut Order<'_>) -> Vec<View> {
     let mut views = look::views_of(core, reading);
     look::refresh_stale_views(core, reading, &mut views, None).await;
@@ -300,6 +306,7 @@ async fn read_fresh_views(core: &Core, reading: &mut Order<'_>) -> Vec<View> {
     views
 }
 
+/// The line's charge without a cost or a usage label, so that the store only reads its bucket.
 fn as_reading<'a>(line: &Line<'a>) -> LineCharge<'a> {
     let mut charge = LineCharge { rule: ChargeRule::Fitting, ..LineCharge::clone(line) };
     charge.matched.cost = Tokens::ZERO;
@@ -312,7 +319,7 @@ fn as_reading<'a>(line: &Line<'a>) -> LineCharge<'a> {
     charge
 }
 
-/// What the customer has left of the line `at`, in all regions.
+/// The tokens that the customer has left in all regions, of the limit in the line with index `at`.
 pub fn tokens_left(order: &Order<'_>, views: &[View], at: usize) -> Tokens {
     judge::left_of(&order.lines[at], &views[at], order.used_of(at))
 }
@@ -323,8 +330,8 @@ fn asked_earlier(order: &Order<'_>, at: usize) -> Tokens {
     same.map(|line| line.cost().or_zero()).sum()
 }
 
-/// Learns from the store's last answer. Returns whether the request must start again, and then brings its
-/// `deadline` forward, so that all attempts together wait at most twice.
+/// Adds what the store's last answer shows to the `findings`. Returns whether the request must start again,
+/// and then moves its `deadline` earlier, so that all attempts together wait at most twice.
 pub async fn must_start_again(
     (order, views): (&mut Order<'_>, &[View]),
     findings: &mut Findings,
@@ -362,7 +369,7 @@ pub async fn must_start_again(
     if findings.until.is_none() {
         findings.second_wait = (!has_waited).then_some(*deadline);
     } else if let Some(deadline) = findings.second_wait.take_if(|_| has_waited && has_new_finding) {
-        // The plan has used up the time, and credit may need a lease too.
+        // Waiting for the plan has used up the time, and credit may need a lease too, so allow a second wait.
         findings.until = Some(after_wait(order, deadline));
     }
     let until = findings.end_of_waits(order, *deadline);
@@ -379,13 +386,14 @@ pub async fn must_start_again(
 /// An order that the store has denied, with the view of each line.
 type DeniedOrder<'d, 'a> = (&'d Order<'a>, &'d [View]);
 
-/// Why the line `at` denies, if it does.
+/// Why the line with index `at` denies the order, if it does.
 fn reason((order, views): DeniedOrder<'_, '_>, at: usize) -> Option<Reason> {
     let verdict = || judge::verdict_of((order, at), &views[at], order.used_of(at), false);
     order.lines[at].denies().then(|| verdict().reason)
 }
 
-/// What a denial tells of a plan. `None` if the denial stands.
+/// What a denial shows about the plan of these `payers`. `None` if no other division would help, so that the
+/// denial stands.
 fn finding_of_plan(
     denied @ (order, views): DeniedOrder<'_, '_>,
     payers: Payers,
@@ -402,10 +410,11 @@ fn finding_of_plan(
         return Some(PlanFinding::Refilled);
     }
     if reason(denied, payers.credit) == Some(Reason::OverLimit) {
-        // Without a cost, it is the credit's debt that denies.
+        // A check without a cost is denied by the credit's debt, which no other division changes.
         return order.lines[payers.credit].whole_cost().is_positive().then_some(PlanFinding::NoCredit);
     }
-    // A quota that a lease would have served has not waited for it, if another limit denies.
+    // Skip a quota that a lease would have served. It has not waited for that lease, because another limit
+    // denies.
     let excused_lines = judge::excused_lines(order, views);
     let each = payers
         .quotas()
@@ -444,15 +453,17 @@ fn finding_of_quota(
     if !has_credit_failed && (suffices(tokens) || is_over && !order.lines[payers.credit].is_idle()) {
         Some(PlanFinding::Left(tokens))
     } else if is_over && is_untried(&anywhere) && suffices(anywhere) {
-        // Only a fault keeps the tenant from paying, and this attempt will name it. Credit may have failed
-        // because it was asked for the plan's tokens that are out of reach.
+        // The tenant has enough, and only a fault keeps it from paying. Ask the plan for all that it has
+        // anywhere, so that the denial names the fault. Credit may have failed only because it was asked to
+        // pay for the plan's unreachable tokens.
         Some(PlanFinding::Left(anywhere))
     } else {
         is_over.then_some(PlanFinding::NoCredit)
     }
 }
 
-/// What the quota in line `at` can have of these `tokens`. The pool may have a raised quota already.
+/// The part of these `tokens` that the quota in line `at` can use: at most its size, less what earlier lines
+/// ask of the same bucket. The pool may hold more if the quota has just been raised.
 fn usable_part(order: &Order<'_>, at: usize, tokens: Tokens) -> Tokens {
     (tokens.min(order.lines[at].size()) - asked_earlier(order, at)).or_zero()
 }

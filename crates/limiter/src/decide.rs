@@ -207,7 +207,7 @@ impl<S: Store> Limiter<S> {
         mut idempotency: Option<&mut Idempotency<'_>>,
     ) -> Result<(Verdict, Option<PermitHandle>), RequestError> {
         let (core, store) = (&*self.core, &self.store);
-        // The names of the buckets that the request has waited for, in any window.
+        // The buckets that the request has waited for, by their ids without a window.
         let mut waited = Vec::new();
         let (mut is_first_try, mut findings) = (true, None::<Box<Findings>>);
         loop {
@@ -296,7 +296,7 @@ impl<S: Store> Limiter<S> {
         *deadline = Some(findings.end_of_waits(check, *deadline));
         let taken = attempt::first(&self.core, &self.store, &mut order, *deadline).await;
         if taken.is_ok() && order.outcome == OrderOutcome::Denied {
-            // After a change of its limits nothing is moved, and the denial stands.
+            // If a limit has changed meanwhile, nothing is moved, and the denial stands.
             let retry_plan = RetryPlan::new(&self.core, active, *deadline, false);
             let _ = self.run_retry_plan(retry_plan, &mut order, taken, waited).await;
         }
@@ -392,7 +392,8 @@ impl<S: Store> Decide for Limiter<S> {
         if active.is_known() { Ok(reasons) } else { Err(MatchError::Undecided) }
     }
 
-    /// Not `async`, which would keep `call` in the future of every request.
+    /// Decides one request. This is no `async fn`, because that would keep `call` in the future of every
+    /// request.
     fn call(
         &self,
         request: &Request<'_>,

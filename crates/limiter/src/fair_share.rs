@@ -16,8 +16,9 @@ pub enum SharingState {
 #[derive(Clone, Copy, Debug)]
 pub struct Paused {
     pub left: Micros,
-    /// What the caller's retry will cost, and what it must leave.
+    /// What the caller's retry will cost.
     pub cost: Tokens,
+    /// The floor that the retry must leave.
     pub floor: Option<Floor>,
 }
 
@@ -37,8 +38,9 @@ pub struct FairShare {
     pub is_demand_counted: bool,
 }
 
-/// The floor that a request must leave, measured against the tokens in the region's store plus the free
-/// tokens in the pool. The store can check only its own tokens, so it is told of the pool's.
+/// The tokens that a request must leave for other classes and tenants. This floor applies to the region's
+/// store and the pool's free tokens together. The store sees only its own tokens, so it is told how many the
+/// pool has.
 #[derive(Clone, Copy, Debug)]
 pub struct KeptBack {
     pub floor: Floor,
@@ -62,7 +64,8 @@ impl FairShare {
         self.take(sharing, Tokens::ZERO)
     }
 
-    /// Counts a `cost` as taken, unless an attempt that has failed did. Returns what its request must leave.
+    /// Counts a `cost` as the tenant's use, unless a failed attempt has counted it already. Returns the floor
+    /// that the request must leave.
     pub fn take(&self, sharing: &Sharing, cost: Tokens) -> Floor {
         let (counted, new) = if self.is_taking { (cost, Tokens::ZERO) } else { (Tokens::ZERO, cost) };
         let (recent_use, threshold) = self.bucket.take_with_threshold(self.named_sharer(), new);
@@ -92,7 +95,7 @@ impl KeptBack {
         (self.tokens() - self.still_in_pool(cap)).or_zero()
     }
 
-    /// Lets a store go below [`Self::tokens`] by as many tokens as the pool holds.
+    /// How far the store may go below [`Self::tokens`], because the pool holds that part of the floor.
     pub fn overdraw(&self) -> Option<Overdraw> {
         let Overdraw { tokens: in_pool, beside_cap } = self.in_pool;
         let tokens = in_pool.min(self.tokens());

@@ -1,5 +1,6 @@
-//! The exceptions to the plain rules. Most look at an order and return other terms. Those for a failed store
-//! decide without it, and later deliver what it has missed.
+//! The exceptions that let a request pass although the store's plain answer would deny it. Most return other
+//! terms on which to ask the store again. Those for a failed store decide without it, and later deliver what
+//! it has missed.
 //!
 //! | module | lets a request pass although |
 //! | --- | --- |

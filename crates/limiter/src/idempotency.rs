@@ -32,7 +32,7 @@ pub struct Idempotency<'a> {
     prices: Vec<MatchedPrice>,
     /// What each limit was charged, for the receipt. `None` if the caller gets no receipt.
     estimates: Option<Vec<Estimate>>,
-    /// The store is asked to keep the cost as an open estimate.
+    /// Whether the store is asked to keep the cost as an open estimate.
     is_open: bool,
     needs_store: bool,
     is_store_down: bool,
@@ -124,7 +124,8 @@ impl<'a> Idempotency<'a> {
         Ok(())
     }
 
-    /// The step that makes the store take these charges only once.
+    /// Builds the operation on the receipt, which makes the store take these charges only once. `None` if the
+    /// call has no receipt.
     pub fn attach(&mut self, charges: &[LineCharge<'_>], core: &Core) -> Option<Box<OrderStep>> {
         let (is_brief, time) = (self.may_be_brief(charges), core.time());
         self.is_open = self.is_estimate()
@@ -132,7 +133,7 @@ impl<'a> Idempotency<'a> {
             && charges.iter().any(|charge| charge.policy.policy.holds_estimates() && charge.is_stored())
             && charges.iter().all(|charge| charge.cost().0 >= 0);
         let step = self.step.as_mut()?;
-        // The latest start lies in all windows.
+        // The latest of the windows' starts lies within all of them, so it identifies them all.
         let starts = charges.iter().filter_map(LineCharge::counted_window).map(|window| window.start);
         step.windows_at = starts.max().unwrap_or_default();
         let is_report = self.call.operation == Operation::Report;
@@ -141,7 +142,7 @@ impl<'a> Idempotency<'a> {
         if is_brief {
             (step.kept, step.windows_at) = (ReceiptKept::Briefly, NO_WINDOWS);
         } else if self.is_open || charges.iter().any(LineCharge::slides) {
-            // A settlement goes by the request's age, which also finds its slots.
+            // Use the request's time, from which a settlement computes its age and finds its slots.
             let lasts =
                 charges.iter().filter_map(LineCharge::counted_window).map(|window| window.end - Micros(1));
             step.windows_at = lasts.fold(time.now().unwrap_or_default(), Micros::min).max(step.windows_at);
@@ -238,7 +239,8 @@ impl<'a> Idempotency<'a> {
         core.metrics().unknown_costs(self.unknown_costs.len());
         answer.unknown_costs = self.unknown_costs;
         let is_report = self.call.operation == Operation::Report;
-        // No limit of an ended window says that the store has failed.
+        // A late report to an ended window has no limit whose verdict would show that the store has failed,
+        // so say that here.
         answer.verdict.undecided |=
             is_report && self.call.age.is_positive() && self.is_store_down && !answer.verdict.is_deferred;
         let is_charged = if is_report { self.outcome.is_some() } else { answer.verdict.allowed };
@@ -257,7 +259,8 @@ impl<'a> Idempotency<'a> {
             }
         };
         answer.is_remembered = Some(windows_at.is_some());
-        // An open estimate can be settled although the store lacks its receipt, and its duplicate lapses.
+        // An open estimate gets a receipt even if the store had no room for it. The pool can settle it, and a
+        // duplicate from a retry lapses.
         let is_open_anyway = self.is_open && matches!(self.outcome, Some(ReceiptOutcome::NoRoom));
         let windows_at = windows_at.or(is_open_anyway.then_some(step.windows_at));
         let windows_at = windows_at.filter(|at| *at != NO_WINDOWS);
@@ -285,8 +288,8 @@ impl<'a> Idempotency<'a> {
     }
 }
 
-/// Where the receipt of these charges is stored. An encoded receipt names its home in one more estimate, so a
-/// request with the most charges gets none.
+/// Where the receipt of these charges is stored. An encoded receipt needs one more entry to name that place,
+/// so a request with `CHARGES_MAX` charges gets no home.
 fn home_of(charges: &[LineCharge<'_>]) -> ReceiptHome {
     let stored = charges.iter().filter(|charge| charge.is_limited() || charge.counter.is_some());
     let customer = |charge: &LineCharge<'_>| {

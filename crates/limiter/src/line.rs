@@ -15,11 +15,11 @@ use std::sync::Arc;
 pub struct Line<'a> {
     charge: LineCharge<'a>,
     pub terms: TakeTerms,
-    /// The tokens that must stay in the store, for other regions' debts.
+    /// The tokens that must stay in the store to cover other regions' debts.
     pub owed: Tokens,
-    /// What the pool can pay of a debt that an unconditional charge makes.
+    /// The tokens in the pool that can pay a debt which an unconditional charge leaves.
     pub in_pool: Tokens,
-    /// The usage in lost data that a refund may take back.
+    /// The usage that the store counted before it lost its data, and that a refund may still take back.
     pub lost_usage: i64,
     /// The part of a refund that exceeds the usage behind it, and would fit only because the reserve was
     /// lost. It is not sent to the store.
@@ -30,7 +30,7 @@ pub struct Line<'a> {
     /// The line's sharing state, if its bucket is paused, or has `yield` or `fair_by`.
     pub sharing_state: Option<Box<SharingState>>,
     stored: Option<StoreAnswer>,
-    /// The store has taken an unconditional cost, so a further attempt takes nothing.
+    /// Whether the store has taken an unconditional cost, so that a further attempt takes nothing.
     is_paid: bool,
 }
 
@@ -50,7 +50,8 @@ pub enum TokenSource {
     Own,
     /// In the region's bucket, and in this much of its overdraft.
     Overdraft(Overdraw),
-    /// In the region's bucket, which may then owe this much. Negative if it must cover what the pool owes.
+    /// In the region's bucket, which may go into debt by `up_to`. A negative amount means that the bucket
+    /// must keep enough to cover the pool's debt.
     Owing { up_to: Tokens, why: Fallback },
     /// In a second bucket with the whole limit, while the region decides a token bucket alone. Permits
     /// stay in their own bucket, with the whole limit as its allowance.
@@ -60,7 +61,8 @@ pub enum TokenSource {
 /// Why a charge has other terms than the plain ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fallback {
-    /// The charge only asks whether the tenant is in debt, and the pool has this much to cover one.
+    /// The charge only asks whether the tenant is in debt, and the pool's tokens may cover a debt of the
+    /// region.
     Pool,
     /// The region decides without the pool, under `on_partition: local`.
     Alone,
@@ -176,13 +178,13 @@ impl<'a> Line<'a> {
         self.stored.as_ref()
     }
 
-    /// Keeps the store's answer under the present terms.
+    /// Records the store's answer, and marks an unconditional cost as taken.
     pub fn note(&mut self, outcome: Option<&ChargeOutcome>) {
         self.note_reading(outcome);
         self.is_paid |= self.stored.is_some() && self.rule != ChargeRule::Fitting;
     }
 
-    /// Notes that the store has taken an unconditional cost without an answer of this line's own.
+    /// Marks an unconditional cost as taken, for a line that gets no answer of its own from the store.
     pub fn note_paid(&mut self) {
         self.is_paid |= self.rule != ChargeRule::Fitting;
     }
@@ -211,7 +213,7 @@ impl<'a> Line<'a> {
                 until_empty: Some(got.slots.until_empty).filter(|time| time.is_positive()),
                 ..StoreAnswer::default()
             },
-            // The store has counted what the line may owe as part of the allowance.
+            // The store's allowance included the debt that the line may make, so subtract that again.
             ChargeOutcome::Count(got) => StoreAnswer {
                 fits: got.fits,
                 level: Tokens::whole(got.remaining.saturating_add(self.must_leave().floor().min(0))),
@@ -261,7 +263,7 @@ impl<'a> Line<'a> {
             && !self.is_idle()
     }
 
-    /// Whether the store is asked for a bucket that the region leases for.
+    /// Whether the line charges a bucket that gets leases from the pool.
     pub fn is_pooled(&self) -> bool {
         self.policy.pooled && self.is_limited() && self.terms.source != TokenSource::LocalBucket
     }
@@ -320,8 +322,8 @@ impl<'a> Line<'a> {
         if let SharingState::Paused(pause) = self.sharing_state.as_deref()? { Some(*pause) } else { None }
     }
 
-    /// On a paused sliding limit: the cost that the line has dropped. Only the store knows when that fits, so
-    /// it is asked to leave as much, which takes nothing.
+    /// On a paused sliding limit: the cost of the caller's retry. Only the store knows when that cost fits,
+    /// so the store is asked whether it could leave that much. That takes nothing.
     pub fn cost_of_retry(&self) -> Option<Tokens> {
         let (pause, is_counted) =
             (self.paused()?, matches!(self.kind, ChargeKind::Slots | ChargeKind::Count(..)));
@@ -367,15 +369,15 @@ impl<'a> Line<'a> {
         self.owed.is_positive()
     }
 
-    /// The most that the region could hold now: a full reserve plus the whole pool. Of a quota, the other
-    /// regions return their reserves too.
+    /// The most that the region could hold now: a full reserve plus the whole pool. For a quota it is the
+    /// whole limit, since the other regions return their reserves too.
     pub fn max_level(&self) -> Tokens {
         let with_pool = self.shape().cap + self.policy.pool_capacity;
         if self.window().is_some() && self.policy.pooled { with_pool.max(self.ceiling()) } else { with_pool }
     }
 
-    /// Whether a lease could serve this line at all. A claim of slots is for a whole request, without
-    /// overdraft.
+    /// Whether any lease could make this line fit. A sliding limit cannot add its overdraft to a lease, since
+    /// slots are claimed for the whole cost.
     pub fn may_lease(&self) -> bool {
         let unusable_overdraft = if self.slides() { self.share().overdraft } else { Tokens::ZERO };
         self.cost_to_judge() <= (self.max_level() - unusable_overdraft).min(self.ceiling())

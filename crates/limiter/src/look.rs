@@ -18,7 +18,7 @@ use quorate_quota::bucket::{AbsentBucket, BucketId};
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-/// A copy of a bucket's level serves for this long.
+/// The longest time for which a cached copy of the pool's level is used.
 pub const LEVEL_AGE_MAX: Micros = Micros::millis(100);
 /// A replica waits for a long quota's level only if its copy is this old.
 pub const BUDGET_AGE_MAX: Micros = Micros::seconds(2);
@@ -53,7 +53,8 @@ fn lost_overdraft(core: &Core, line: &Line<'_>, now: Micros) -> Option<Tokens> {
     Some(core.faults().lost_overdraft(line.shape(), AbsentBucket::Window(current.for_store), now))
 }
 
-/// Adds the usage where the answer tells it, or where it must stand in for the pool's level.
+/// Adds the usage in other regions to the `view`, if the verdict reports usage or the pool's level must be
+/// guessed from it.
 fn with_usage(core: &Core, line: &Line<'_>, mut view: View) -> View {
     let is_guessed = view.level.is_none() && line.window().is_some() && line.is_pooled();
     let counted = line.counter.as_ref().map(|counter| counter.bucket).or(is_guessed.then(|| line.bucket()));
@@ -63,7 +64,8 @@ fn with_usage(core: &Core, line: &Line<'_>, mut view: View) -> View {
 
 /// Whether a [`cached_view`] will not do for a line that the store has admitted.
 pub fn needs_full_view(core: &Core, line: &Line<'_>) -> bool {
-    // Callers read a balance with a check without a cost, and a prepaid one with any.
+    // A balance must be exact. Callers read one with a check without a cost, and read a prepaid balance with
+    // any check.
     let reads_balance = || {
         !line.whole_cost().is_positive()
             || line.policy.policy.is_prepaid() && core.pool().is_blocked(line.demand.as_deref())
@@ -121,7 +123,8 @@ pub fn view_of(core: &Core, line: &Line<'_>, now: Micros) -> View {
 
 fn add_reach_reading(core: &Core, line: &Line<'_>, view: &mut View) {
     let (pool, id, bucket) = (core.pool(), line.policy.id, line.bucket());
-    // The pool may be ahead of the policies in force, and a denial must go by the pool.
+    // Do not pass the policy's capacity: the pool may have newer policies than the limiter, and a denial must
+    // go by the pool.
     view.reach_reading = pool.reach_reading(id, bucket, KnownCapacity::only(line.window()));
     if let Some(remote) = pool.remote() {
         (view.level, view.prospect) = (remote.level(id, bucket), remote.prospect(&bucket));
@@ -138,8 +141,8 @@ fn add_reach_reading(core: &Core, line: &Line<'_>, view: &mut View) {
     });
 }
 
-/// Whether the daemon knows of a later [move](quorate_quota::bucket::CapacityMoves) than the line does. A
-/// replica's news follows its policies.
+/// Whether the daemon knows of a later [move of capacity](quorate_quota::bucket::CapacityMoves) than the
+/// line's policy does. A replica goes by its newest policies, since its readings of the pool follow those.
 fn is_behind_move(core: &Core, line: &Line<'_>) -> bool {
     let (id, pool) = (line.policy.id, core.pool());
     line.policy.differs_in_moves(|| match pool.is_replica() {
@@ -185,8 +188,8 @@ fn losses(core: &Core, line: &Line<'_>, now: Micros) -> BucketLosses {
     }
 }
 
-/// Looks again where waiting briefly brings what a view lacks: a member's pool that was busy, or a replica's
-/// news from its member.
+/// Reads the views again where a brief wait brings what they lack: on a member whose pool was busy, or on a
+/// replica whose reading from its member is old.
 pub async fn refresh_stale_views(
     core: &Core,
     order: &Order<'_>,
@@ -259,13 +262,15 @@ pub async fn current_reach(core: &Core, policy: u32, bucket: BucketId) -> Option
     }
 }
 
-/// On a replica, waits briefly for recent copies of the levels that decide whether a bucket in debt denies or
-/// a request leaves its floor, or that callers budget by.
+/// On a replica, waits briefly for recent copies of the pool's levels that matter for these lines: those that
+/// decide whether a debt denies or a floor is kept, and those of long quotas, whose `remaining` callers rely
+/// on.
 pub async fn await_levels(core: &Core, lines: &[Line<'_>]) {
     let Some(pool) = core.pool().remote() else { return };
     let mut all = Vec::new();
     for line in lines.iter().filter(|line| line.is_pooled() || line.counter.is_some() && !line.is_meter()) {
-        // Only the pool knows a quota's corrections, so what is forgotten of one must be heard again.
+        // Only the pool knows a quota's corrections, so a reading that was dropped after a change of size
+        // must be fetched again.
         let is_forgotten = pool.follow_capacity(line.bucket(), line.policy.pool_capacity);
         let needs_level = line.window().is_some_and(|window| is_forgotten || window.is_budget());
         let minds_debt = line.whole_cost() <= Tokens::ZERO || line.rule != ChargeRule::Fitting;
@@ -281,7 +286,8 @@ pub async fn await_levels(core: &Core, lines: &[Line<'_>]) {
     }
 }
 
-/// Whether the line must leave more than the region's reserve, so that the pool's tokens stand in for some.
+/// Whether the line's floor exceeds the region's reserve, so that the pool's tokens must make up a part of
+/// it.
 fn has_floor_in_pool(line: &Line<'_>) -> bool {
     let floor = line
         .fair_share()
@@ -312,7 +318,8 @@ pub fn obtainable(core: &Core, line: &Line<'_>) -> Tokens {
     }
     let level = recent_copy(core, line, demand).map(|copy| copy.level);
     let level = level.or(guess).unwrap_or(line.policy.pool_capacity) - line.standing;
-    // A lowered quota leaves the pool below zero. Other regions would pay that first.
+    // A lowered quota can leave the pool below zero. That counts only where one region serves, since other
+    // regions would pay it first.
     (if line.policy.is_sole && line.standing == Tokens::ZERO { level } else { level.or_zero() }) + incoming
 }
 
@@ -335,8 +342,8 @@ pub fn time_left(wait: Micros, deadline: Option<Instant>) -> Micros {
     deadline.map_or(wait, |deadline| wait.min(left(deadline)))
 }
 
-/// How long an optional step may take: at `most` this, and half of the time until the `deadline`. The answer
-/// needs the other half.
+/// How long an optional step may take: at most `most`, and at most half of the time until the `deadline`. The
+/// answer needs the other half.
 pub fn time_to_spare(most: Micros, deadline: Option<Instant>) -> Micros {
     time_left(most + most, deadline).percent(50)
 }

@@ -69,8 +69,9 @@ pub async fn settle(
     Ok(Settlement { is_settled, verdict, unknown_costs })
 }
 
-/// The `reported` cost at each limit of a `receipt`. A settlement, which `is_final`, keeps the estimates that
-/// it leaves out. A sign of life confirms only the request itself, if the estimate was in named costs.
+/// The `reported` cost for each limit of a `receipt`. In a settlement (`is_final`), a cost that is left out
+/// keeps its estimate. In a progress report it counts as 0, except for the plain cost of a request that also
+/// had named costs.
 fn costs(
     active: &ActivePolicies,
     receipt: &Receipt,
@@ -89,7 +90,7 @@ fn costs(
     costs
 }
 
-/// The count that tells the pool the `actual` cost.
+/// The usage count that tells the pool the `actual` cost.
 pub fn final_count(active: &ActivePolicies, receipt: &Receipt, actual: ActualCosts<'_>) -> Counter {
     let reported = ReportedCost { until: None, costs: costs(active, receipt, actual, true) };
     count(receipt, (b"settled", reported), REPORT_WITHIN)

@@ -20,16 +20,17 @@ pub struct Order<'a> {
     pub receipt: Option<ReceiptOutcome>,
     /// The time of the store's last answer, on its clock.
     pub now: Micros,
-    /// What the store has counted: for each line with a counter, and then for the local counts of credit.
+    /// The store's usage counts: one for each line with a counter, followed by the counts of what credit has
+    /// paid.
     pub used: ThinVec<i64>,
-    /// Keeps the local buckets from deciding the order's sliding limits, until the store has failed or the
-    /// order ends.
+    /// Marks the order's sliding limits as in use in the store, so that the local buckets do not serve them.
+    /// It is dropped when the store fails or the order ends.
     pub in_flight: Option<Box<InFlightGuard>>,
     /// Whether any line has a [fair share](Line::fair_share).
     pub has_fair_shares: bool,
-    /// The cache of denials has answered, and the store has not been asked since.
+    /// Whether the cache of denials has answered, and the store has not been asked since.
     pub is_from_cache: bool,
-    /// Each descriptor has matched a policy, although another may have replaced that.
+    /// Whether each descriptor has matched a policy, even one that another limit has replaced.
     pub is_all_matched: bool,
 }
 
@@ -44,8 +45,8 @@ pub struct OrderStep {
 pub enum EstimateStep {
     /// Opens an estimate. The value is the caller's id of the request, which may be empty.
     Open(Box<str>),
-    /// Closes the estimate. While the store is down, the value is the count that tells the pool the true
-    /// cost, should the receipt be lost.
+    /// Closes the estimate. While the store is down, the value is a usage count that tells the pool the true
+    /// cost, in case the receipt is lost.
     Close(Option<Box<Counter>>),
 }
 
@@ -70,7 +71,7 @@ pub enum OrderOutcome {
     Unasked,
     Admitted,
     Denied,
-    /// Denied, and a further attempt did not reach the buckets.
+    /// The store has denied the order, and a further attempt could not be made or did not reach it.
     DeniedForGood,
     /// The store has failed, so each policy's `on_store_failure` decides.
     StoreDown(StoreError),
@@ -96,7 +97,7 @@ impl Payers {
 impl<'a> Order<'a> {
     pub fn of(charges: impl IntoIterator<Item = LineCharge<'a>>) -> Self {
         let charges = charges.into_iter();
-        // `collect` would make room for at least four.
+        // Allocate exactly: `collect` would make room for at least four lines.
         let (mut lines, used) = (Vec::with_capacity(charges.size_hint().0), ThinVec::new());
         lines.extend(charges.map(Line::new));
         Self {
@@ -113,7 +114,7 @@ impl<'a> Order<'a> {
         }
     }
 
-    /// The lines that the store is asked about.
+    /// The lines that have a limit for the store to check.
     pub fn limited(&self) -> impl Iterator<Item = &Line<'a>> + Clone {
         self.lines.iter().filter(|line| line.is_limited())
     }
@@ -168,7 +169,7 @@ impl<'a> Order<'a> {
         self.lines.iter().filter(|line| line.denies())
     }
 
-    /// Keeps the store's answer to all lines.
+    /// Records the store's answer in the order and in each line.
     pub fn note(&mut self, taken: Taken) {
         debug_assert_eq!(self.limited().count(), taken.outcomes.len());
         // Without its receipt, a settlement has changed nothing.
@@ -192,7 +193,7 @@ impl<'a> Order<'a> {
         matches!(self.outcome, OrderOutcome::StoreDown(_))
     }
 
-    /// Whether a receipt made the store leave the charges out.
+    /// Whether the store skipped the charges because of the receipt, as it does for a retry.
     pub fn is_skipped(&self) -> bool {
         self.receipt.is_some_and(ReceiptOutcome::skips_charges)
     }

@@ -105,8 +105,8 @@ pub(super) async fn renew<S: Store>(core: &Core, store: &S, token: &str) -> Resu
     Ok(expires)
 }
 
-/// Acquisitions of the permits that the store lacks through no fault of their holder. None if the handle has
-/// ended anyway.
+/// The updates that acquire again the permits which the store lacks through no fault of their holder. Empty
+/// if the handle has ended anyway.
 fn to_acquire_again(updates: &[PermitUpdate], results: &[Option<CountOutcome>]) -> Vec<PermitUpdate> {
     let unknown = answered(updates, results).filter(|(_, result)| !result.fits && result.wait.is_none());
     let again = |(update, _): (&PermitUpdate, CountOutcome)| {
@@ -309,12 +309,13 @@ struct PermitUpdate {
     wait: Micros,
     is_pooled: bool,
     allowance_alone: Allowance,
-    /// The permits may be held although the store lacks them, and the policy lets them count again.
+    /// Whether the store may lack these permits although they are held, and the policy lets them be acquired
+    /// again.
     may_be_unknown: bool,
 }
 
 impl PermitUpdate {
-    /// Whether the store goes by the region's lease.
+    /// Whether the store limits these permits by the region's lease, and not by the whole limit.
     fn has_lease(&self) -> bool {
         self.charge.allowance.leased.is_some()
     }

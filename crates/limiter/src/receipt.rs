@@ -63,9 +63,11 @@ pub(super) struct Estimate {
     pub(super) name: BucketId,
     /// The amount charged, in whole tokens.
     pub(super) cost: i64,
-    /// The estimate came from the request's named costs, so its plain cost does not replace it.
+    /// Whether the estimate came from the request's named costs, so that a settlement's plain cost does not
+    /// replace it.
     pub(super) is_named: bool,
-    /// The estimate did not fit a shadow policy, so only the usage has it.
+    /// Whether the estimate did not fit a shadow policy, so that it counts only as usage and not in the
+    /// bucket.
     pub(super) is_only_counted: bool,
     #[serde(skip)]
     pub(super) role: EstimateRole,
@@ -92,7 +94,8 @@ pub(super) enum EstimateRole {
     Credit,
 }
 
-/// Leaves no quota without its credit, and no credit without a quota, once some `estimates` are dropped.
+/// Makes a quota without its credit, or a credit without a quota, an estimate of its own. Call this after
+/// some `estimates` were dropped.
 pub(super) fn repair_roles(estimates: &mut [Estimate]) {
     for shared in estimates.chunk_by_mut(shares_cost) {
         if shared.len() == 1 || shared.last().is_some_and(|last| last.role != EstimateRole::Credit) {
@@ -101,7 +104,7 @@ pub(super) fn repair_roles(estimates: &mut [Estimate]) {
     }
 }
 
-/// Whether an estimate and the `next` have parts of one cost.
+/// Whether an estimate and the `next` are parts of one cost that a plan and its credit share.
 pub(super) fn shares_cost(estimate: &Estimate, next: &Estimate) -> bool {
     matches!(estimate.role, EstimateRole::Quota { .. }) && next.role != EstimateRole::Alone
 }
@@ -121,7 +124,7 @@ impl ActualCosts<'_> {
     }
 }
 
-/// What the quotas and the credit have paid of a cost that these estimates have `shared`.
+/// What the plan and what the credit have paid, of the one cost that the `shared` estimates divide.
 pub(super) fn paid_parts(shared: &[Estimate]) -> [i64; 2] {
     let credit = shared.last().filter(|last| last.role == EstimateRole::Credit);
     [shared.first(), credit].map(|estimate| estimate.map_or(0, |estimate| estimate.cost))
@@ -236,7 +239,7 @@ impl Receipt {
         (version == VERSION && rest.is_empty() && receipt.estimates.len() <= CHARGES_MAX).then_some(receipt)
     }
 
-    /// The receipt that a caller of this region has sent as `text`.
+    /// Decodes the receipt that a caller has sent as `text`, and checks that this region has issued it.
     pub(super) fn read(core: &Core, text: &str) -> Result<Self, SettleError> {
         match Self::decode(text).ok_or(SettleError::Malformed)? {
             receipt if receipt.region == *core.region() => Ok(receipt),
@@ -244,8 +247,8 @@ impl Receipt {
         }
     }
 
-    /// Refuses `actual` costs that would leave an estimate as the bill by mistake. A receipt is settled only
-    /// once.
+    /// Refuses `actual` costs that seem to miss their estimate by mistake, which would then be billed. A
+    /// receipt is settled only once, so the caller could not correct that.
     pub(super) fn check(&self, active: &ActivePolicies, actual: ActualCosts<'_>) -> Result<(), SettleError> {
         if actual.cost.is_some() && actual.costs.is_empty() && self.estimates.iter().all(|of| of.is_named) {
             return Err(SettleError::Unnamed);

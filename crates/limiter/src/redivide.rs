@@ -26,13 +26,14 @@ pub fn has_dropped_refund(order: &Order<'_>) -> bool {
     order.is_answered() && order.lines.iter().any(|line| dropped(line).is_positive())
 }
 
+/// The part of a refund that this credit's bucket had no room for.
 fn dropped(line: &Line<'_>) -> Tokens {
     let stored = line.stored().filter(|_| line.advance.is_some());
     stored.map_or(Tokens::ZERO, |stored| stored.overflow.min(-line.cost()))
 }
 
-/// Gives the plan what credit had no room for. Another refund has returned that part already, in place of
-/// tokens that the plan had paid. The `order` then reads as if it had been divided that way.
+/// Gives the plan the part of a refund that its credit had no room for. A concurrent refund has refilled the
+/// credit already, in place of the plan. Updates the `order` as if it had been divided that way.
 pub async fn pass_refunds_on<'a>(core: &Core, store: &impl Store, order: &mut Order<'a>) {
     for payers in order.with_credit() {
         let (credit, tokens) = (&order.lines[payers.credit], dropped(&order.lines[payers.credit]));
@@ -62,8 +63,8 @@ pub async fn pass_refunds_on<'a>(core: &Core, store: &impl Store, order: &mut Or
     }
 }
 
-/// Gives credit the part of a settlement's refund that its quotas had no room for. Credit has taken that part
-/// of the estimate over since.
+/// Gives credit the part of a settlement's refund that its quotas had no room for, because credit has
+/// meanwhile taken over that part of the estimate.
 pub async fn pass_refunds_to_credit(core: &Core, store: &impl Store, order: &mut Order<'_>) {
     for payers in order.with_credit() {
         let dropped =
@@ -76,7 +77,7 @@ pub async fn pass_refunds_to_credit(core: &Core, store: &impl Store, order: &mut
         }
         let (step, mut passed) =
             (new_report_step(core, &order.lines[payers.credit]), order_to_move(order, &[(payers, -tokens)]));
-        // A quota that had room for more has got too much.
+        // A quota that had room for more of the refund has got too much, so charge it the difference.
         for (quota, dropped) in passed.lines.iter_mut().zip(dropped) {
             sources::assign(quota, (tokens - dropped).or_zero(), PayerState::Pays);
         }
@@ -92,7 +93,7 @@ pub async fn pass_refunds_to_credit(core: &Core, store: &impl Store, order: &mut
     }
 }
 
-/// Gives the quotas of an `order` the store's answer to what was `passed` on to them.
+/// Updates the quotas of an `order` with the store's answer to the refund that was `passed` on to them.
 fn note_passed(order: &mut Order<'_>, payers: Payers, passed: &Order<'_>) {
     for (ordinal, at) in payers.quotas().enumerate() {
         let Some(&later) = passed.lines[ordinal].stored() else { continue };
@@ -108,7 +109,7 @@ fn change_stored(line: &mut Line<'_>, change: impl FnOnce(StoreAnswer) -> StoreA
     }
 }
 
-/// For each plan that denies a check which it has been charged for unconditionally: the tokens that it lacks.
+/// The tokens that each plan lacks, for the plans that were charged unconditionally and deny the check.
 pub fn excesses(order: &Order<'_>) -> Vec<(Payers, Tokens)> {
     let lacking = |quota: &Line<'_>| {
         let stored = quota.stored().filter(|_| quota.denies())?;
@@ -127,7 +128,8 @@ pub fn order_to_move<'a>(check: &Order<'a>, excesses: &[(Payers, Tokens)]) -> Or
         charge
     };
     let charges = excesses.iter().flat_map(|(payers, _)| &check.lines[payers.all()]).map(conditional);
-    // The advance must last as long as the check's receipt, which only the check itself may leave.
+    // Borrow the check's receipt step, so that the advance lasts as long as the receipt. Only the check
+    // itself may store that receipt, so the step is removed again below.
     let mut order = Order { step: check.step.clone(), ..Order::of(charges) };
     for (payers, (_, tokens)) in order.with_credit().into_iter().zip(excesses) {
         sources::divide(&mut order, payers, -*tokens);

@@ -21,19 +21,27 @@ use tracing::Span;
 /// A way to change an order's answer after the first attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Remedy {
+    /// Asks again if the pool's tokens may have counted twice against a debt.
     Recount,
+    /// Lets quotas and sliding limits go into debt while the region decides alone.
     DebtAlone,
+    /// Makes allowance for a store that is recovering from an outage.
     Recover,
+    /// Waits for leases.
     Wait,
+    /// Starts the request again, if a window has ended or a limit has changed during the wait.
     Restart,
     /// Decides without the pool, if the region was found to be cut off during the wait.
     GoAlone,
     /// Decides without the pool, if the memory for leases has had no room for the bucket.
     GoAloneWithoutMemory,
+    /// Like `Recover`, after the wait, when long quotas may count on the pool too.
     RecoverLate,
     /// Waives exhausted `quota_mode` limits. It is repeated, with a wait after it, as long as it waives one.
     Waive,
+    /// Lets shadow limits owe the tokens that a lease would have brought.
     Shadow,
+    /// Charges the shadow quotas that no lease would have served, since the request is billed.
     Bill,
 }
 
@@ -57,6 +65,7 @@ const REMEDIES: [Remedy; 12] = {
     ]
 };
 
+/// What an order does next.
 pub enum NextAttempt<'c> {
     Take(Retake<'c>),
     /// A window has ended or a limit has changed meanwhile. The request starts again, and may wait until this
@@ -65,6 +74,7 @@ pub enum NextAttempt<'c> {
     Answer(Vec<View>),
 }
 
+/// The remedies that are left for one order, and the state of its wait for leases.
 pub struct RetryPlan<'c> {
     core: &'c Core,
     /// The policies under which the order was made.
@@ -77,7 +87,7 @@ pub struct RetryPlan<'c> {
     remedies: Vec<Remedy>,
     wait: Option<Wait<'c>>,
     has_waited: bool,
-    /// The store's last answer was to terms with all of the overdraft that may be used.
+    /// Whether the last attempt has used all the overdraft that it may.
     has_overdrawn: bool,
     restart_until: Option<Instant>,
     /// The costs of the lines that [`recovery`] has waived.
@@ -157,7 +167,7 @@ impl<'c> RetryPlan<'c> {
         let retake = match remedy {
             Remedy::Recount => {
                 let terms = debts::recount(core, order).await?;
-                // The first attempt has left the receipt.
+                // The first attempt has stored the receipt, and a second would look like a retry.
                 order.step = None;
                 Retake::On(terms)
             }

@@ -28,7 +28,8 @@ use std::sync::Arc;
 /// that seems too old frees slots that were about to free, which admits nothing more.
 const AGE_MARGIN: Micros = Micros::millis(100);
 
-/// An open estimate is settled in the store only if its receipt lasts this much longer. So it has not lapsed.
+/// An open estimate is settled in the store only if its receipt lasts at least this much longer, which proves
+/// that the estimate has not lapsed.
 const RECEIPT_MARGIN: Micros = Micros::seconds(5);
 
 pub async fn settle<S: Store>(
@@ -136,7 +137,8 @@ async fn divide_additions(core: &Core, store: &impl Store, order: &mut Order<'_>
     for payers in order.with_credit() {
         if order.lines[payers.credit].whole_cost().is_positive() {
             Box::pin(credit::divide_by_reading(core, store, order, payers)).await?;
-            // An estimate that was counted from the backlog has begun no count for credit that paid nothing.
+            // If the estimate came from the backlog and credit paid nothing, the credit has no usage count
+            // yet. Label it, so that this charge can start one.
             let credit = &mut order.lines[payers.credit];
             let mut labelled = LineCharge::clone(credit);
             usage::label_if_unlabelled(&mut labelled);
@@ -191,7 +193,8 @@ async fn without_receipt(
     let settled = settle_lost::settle(core, store, (&order.lines, step), SettlementOrigin::Caller).await;
     let outcome = lost_receipts::no_room_as_applied(settled.map_err(|_| SettleError::Unavailable)?);
     if outcome == Some(ReceiptOutcome::Applied) {
-        // The store still lacks the receipt, so this only reads. Without it the answer has the former levels.
+        // The store still lacks the receipt, so this call only reads. Without it, the answer would show the
+        // levels from before the settlement.
         if order.has_limits() {
             let _ = attempt::first(core, store, order, None).await;
         }
@@ -200,7 +203,8 @@ async fn without_receipt(
     Ok(outcome)
 }
 
-/// The differences to charge. `None` while cluster time is unknown, or before the receipt's windows.
+/// One charge for each estimate of the `receipt`: the `actual` cost less the estimate. `None` while cluster
+/// time is unknown, or earlier than the receipt's windows.
 fn differences<'a>(
     core: &Core,
     active: &'a ActivePolicies,
@@ -285,8 +289,8 @@ fn join_credit<'a>(
     true
 }
 
-/// The charge for an `estimate`, which is one of those that have `shared` a cost. `None` if its policy is
-/// gone, or limits permits by now.
+/// The difference to charge for an `estimate`. `shared` has all estimates that divide one cost with it.
+/// `None` if its policy is gone, or limits permits by now.
 fn difference(
     active: &ActivePolicies,
     (estimate, shared): (&Estimate, &[Estimate]),

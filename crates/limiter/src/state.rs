@@ -218,7 +218,7 @@ impl Core {
         }
     }
 
-    /// Sets the limit on the table of usage that the region's reports bring.
+    /// Sets the most rows of usage that the region's reports may create in the pool.
     #[must_use]
     pub fn with_usage_rows(self, usage_rows_max: u32) -> Self {
         Self { usage_rows_max, ..self }
@@ -332,10 +332,10 @@ impl Core {
         Some(demand)
     }
 
-    /// Asks for a lease if a bucket needs one after a reading that was no request. `found` is the store's
-    /// answer at its time `now`. Such a reading may have made a token bucket follow a
-    /// [move](quorate_quota::bucket::CapacityMoves), which drops its lease. It would refill at the reserve's
-    /// rate until its tenant calls again.
+    /// Asks for a lease if a bucket needs one after it was read without a request. `found` is the store's
+    /// answer at its time `now`. Such a read may have applied a [move of
+    /// capacity](quorate_quota::bucket::CapacityMoves) to a token bucket, which drops its lease. The bucket
+    /// would then refill only at the reserve's rate until its tenant calls again.
     pub fn note_reading(&self, policy: u32, bucket: BucketId, found: &TakenCharge, now: Micros) {
         let active = self.active();
         let shared = active.policy(policy).filter(|of| of.pooled && of.policy.is_token_bucket());

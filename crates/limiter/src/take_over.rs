@@ -6,8 +6,8 @@
 //! | runs | what its store lacks, as far as no lease can pay that |
 //! | has ended | its usage beyond its size. A member keeps the row from becoming final meanwhile. |
 //!
-//! No settlement can tell what has moved from an ended window. So an estimate moves only once it is settled,
-//! unless its window runs and its debt is fresh.
+//! A settlement cannot know what was moved from an ended window. So an estimate is moved only once it is
+//! settled, unless its window still runs and the charge was not deferred.
 //!
 //! What credit takes over is an advance. So the plan repays if that was too much, as when two regions see the
 //! same excess.
@@ -59,7 +59,7 @@ pub async fn run(core: &Core, store: &impl Store) -> Infallible {
         }
         let mut due = debts.take_due(clock::now());
         due.sort_by_key(|debt| (debt.plan.customer(), debt.plan.end()));
-        // One customer's debts share a balance, and may share a window.
+        // Move one customer's debts one after another, since they share a balance and may share a window.
         let by_customer = Vec::from_iter(due.chunk_by(|a, b| a.plan.customer() == b.plan.customer()));
         for page in by_customer.chunks(PAGE) {
             join_all(page.iter().map(|own| move_debts(core, store, own))).await;
@@ -115,8 +115,8 @@ async fn move_debt(core: &Core, store: &impl Store, debt: &PlanDebt) -> Tokens {
     at_most - at_least
 }
 
-/// Whether a row of the `debt` may be final before it hears of a move at cluster time `now`. Credit would
-/// then pay for what the row keeps.
+/// Whether a usage row of the `debt` may become final before a move at cluster time `now` reaches it. The
+/// tokens would then be billed twice: in that row, and to the credit.
 fn may_be_final(core: &Core, debt: &PlanDebt, now: Micros) -> bool {
     let is_late = now >= debt.plan.end() + core.receipt_limits().lifetime + OPEN_AFTER_RECEIPTS;
     is_late && clock::now() >= debt.charged_at + OPEN_AFTER_CHARGE
@@ -132,7 +132,8 @@ struct QuotaDebt {
     at_most: Tokens,
 }
 
-/// What the quota `at` lacks of a `debt`, by a `reading` of its plan. One of the plan's windows `has_ended`.
+/// The part of a `debt` that the quota in line `at` cannot pay, by a `reading` of its plan. `has_ended` says
+/// whether one of the plan's windows has ended.
 fn lack_of(
     core: &Core,
     (reading, views): (&Order<'_>, &[View]),
@@ -145,7 +146,7 @@ fn lack_of(
     let size = sources::paid_for(quota).map_or(Tokens::ZERO, |found| scale.tokens(found.size));
     let (lacking, open) = if quota.is_limited() {
         let (owed, left) = (sources::debt_of(quota).min(tokens), credit::tokens_left(reading, views, at));
-        // What a smaller plan has taken since is not these charges' debt.
+        // If the plan has been lowered since, the difference is no debt of these charges.
         let shrunk = (scale.tokens(payer.found.size) - size).or_zero();
         (owed.min(-left - shrunk), owed - owed.min(-left).or_zero())
     } else if quota.counter.is_none() {
@@ -163,7 +164,8 @@ fn lack_of(
     QuotaDebt { at_least, at_most: (lacking.or_zero() + open).min(tokens) }
 }
 
-/// The plan and its credit without a cost, in the `debt`'s windows. `None` if they are no longer one plan.
+/// An order without a cost for the `debt`'s quotas and credit, in the debt's windows. `None` if they are no
+/// longer one plan.
 fn order_for<'a>(
     core: &Core,
     active: &'a ActivePolicies,
@@ -208,8 +210,8 @@ fn resolve<'a>(
     Some((LineCharge { rule: ChargeRule::Reported, ..charge }, ended))
 }
 
-/// Where a member that stops leaves its debts to the next one. The default is that of a daemon without a
-/// disk.
+/// The file in which a stopping member leaves its plans' debts for the next daemon. The default value is for
+/// a daemon without a disk.
 #[derive(Debug, Default)]
 pub struct DebtFile(Option<DataFile>);
 

@@ -10,7 +10,7 @@ tokio::task_local! {
     static CURRENT: UnchargedWaits;
 }
 
-/// How many of the calls within one [scope](Self::scope) wait uncharged.
+/// The number of calls within one [scope](Self::scope) that wait for a lease and have charged nothing.
 #[derive(Clone, Debug, Default)]
 pub struct UnchargedWaits(Arc<AtomicUsize>);
 

@@ -1,4 +1,5 @@
-//! Keeps a member's backlog on its disk while the store is away, or lacks the charges that it follows.
+//! Keeps a member's backlog on disk while the store is down, or lacks the charges that the backlog settles or
+//! refunds.
 //!
 //! | the file | says |
 //! | --- | --- |
@@ -7,9 +8,9 @@
 //! | holds a backlog | none of that has been sent since. Unless it is whole, there is a gap too. |
 //! | also names a witness | its reports may have been sent, each with a receipt |
 //!
-//! The *witness* is a receipt that was issued before them. While the store has it, it has theirs too, so the
-//! next daemon sends them all again and nothing counts twice. If the store or the disk has no room for that,
-//! the file is emptied before any of its costs is sent.
+//! The *witness* is a receipt that was issued before those reports. As long as the store has the witness, it
+//! has their receipts too, so the next daemon can send them all again and nothing counts twice. If the store
+//! or the disk has no room for that, the file is emptied before any of its costs is sent.
 
 use crate::state::Core;
 use crate::state::backlog::SavedBacklog;
@@ -22,11 +23,13 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 
 const NAME: &str = "backlog";
-/// The least time between two writes. A large backlog waits longer, so that it leaves the disk to the log.
+/// The least time between two writes. A large backlog waits longer, so that it does not slow the Raft log's
+/// writes.
 const GAP_MIN: Micros = Micros::millis(500);
 const BYTES_PER_SECOND: i64 = 8 << 20;
 
-/// A member's file. The default is that of a daemon without a disk, which does nothing.
+/// The file that holds a member's backlog. The default value is for a daemon without a disk, and does
+/// nothing.
 #[derive(Debug, Default)]
 pub struct BacklogFile {
     file: Option<DataFile>,
@@ -35,7 +38,8 @@ pub struct BacklogFile {
     /// with its size.
     next_write: Micros,
     pause: Micros,
-    /// The earliest time to begin sending again. A store that takes only some costs would keep the disk busy.
+    /// The earliest time to rewrite the file for sending. Without it, a store that takes only some costs
+    /// would keep the disk busy.
     next_sending: Micros,
     inherited: Option<InheritedReports>,
     pub(crate) debts: DebtFile,
@@ -72,7 +76,8 @@ impl BacklogFile {
         let mut inherited = None;
         let (on_disk, is_whole) = match file.read::<SavedBacklog>() {
             Content::Absent => (OnDisk::Nothing, true),
-            // What could not be read must not turn up at a later start either.
+            // The file may be unreadable. Treat it as holding costs, so that it is overwritten and no later
+            // start finds them.
             Content::Empty => (OnDisk::Costs(None), false),
             Content::Value(saved) => {
                 let is_whole = saved.is_whole;
@@ -114,7 +119,8 @@ impl BacklogFile {
         matches!(self.on_disk, OnDisk::Sending { .. })
     }
 
-    /// Whether the disk lacks a part of a backlog that is being sent, and its last write is long enough ago.
+    /// Whether to rewrite the file for sending: it lacks a part of the backlog, and the last write is long
+    /// enough ago.
     pub(super) fn is_due(&self, core: &Core) -> bool {
         let has_paused = clock::now() >= self.next_write && self.may_begin_sending();
         self.file.is_some() && has_paused && !self.is_sending_all(core)
@@ -142,7 +148,8 @@ impl BacklogFile {
         });
         let sending = OnDisk::Sending { witness, requests, has_open_sums: saved.has_open_sums() };
         if self.is_sending() || self.holds_costs() {
-            // Sums that are sealed now are open in the former content.
+            // The file still has the sums that were just sealed without their receipts, so nothing may be
+            // sent until it is rewritten.
             self.on_disk = OnDisk::Costs(None);
         }
         match self.write(&saved, sending).await {
@@ -151,7 +158,7 @@ impl BacklogFile {
         }
     }
 
-    /// Saves the receipts of sums that the next round would send, and that are open on the disk.
+    /// Rewrites the file if the next round would send sums that are on disk without a receipt.
     pub(super) async fn seal_sums(&mut self, core: &Core) {
         if let OnDisk::Sending { witness, has_open_sums: true, .. } = self.on_disk
             && core.backlog().update(|backlog| backlog.would_seal())
@@ -200,7 +207,7 @@ impl BacklogFile {
         if !core.has_backlog() {
             self.remove(core).await;
         } else if self.is_sending_all(core) {
-            // The file also has the reports of a round that the stop has cut short.
+            // The file is complete. It even has the reports of a round that the shutdown has interrupted.
             quorate_logging::info!(charges, "the next daemon sends the rest of the deferred charges");
         } else if self.write_unsent(core, core.gaps().unlogged().is_none()).await != Written::Durably {
             quorate_logging::error!(charges, "Redis is still away, so deferred charges are lost");

@@ -6,10 +6,11 @@
 //! | quota, sliding limit | the bucket may go into debt by what the pool and the other regions last had | the pool hears of the debt |
 //! | permits | the store allows the whole limit, whatever its lease: see `permits` | a lease covers those in use |
 //!
-//! So does a region that is in touch, for each bucket that has found its memory for leases full.
+//! A region that can reach the pool also decides a bucket alone if its memory for leases has no room for that
+//! bucket.
 //!
-//! The store knows nothing of this. It decides each charge atomically, so all daemons of a region share one
-//! limit.
+//! The store needs no special case for this. It decides each charge atomically, so all daemons of a region
+//! share one limit.
 
 mod bucket;
 mod hand_back;
@@ -39,7 +40,7 @@ pub(crate) fn may_apply(core: &Core) -> bool {
 /// For each line, whether it denies only because the memory for leases is full, and may be decided alone.
 pub(crate) fn without_lease_memory(core: &Core, order: &Order<'_>, views: &[View]) -> Vec<bool> {
     let one = |(line, view): (&Line<'_>, &View)| {
-        // A replica hears only that nothing came if its member could not track the bucket.
+        // If the member had no room to track the bucket, its replica hears only that no lease came.
         let gets_no_lease = line.demand.as_ref().is_none_or(|demand| demand.is_blocked())
             || core.pool().is_replica() && line.was_refused();
         line.denies()
@@ -52,8 +53,7 @@ pub(crate) fn without_lease_memory(core: &Core, order: &Order<'_>, views: &[View
 }
 
 /// The terms of each line: its current ones, unless the region must now decide it without the pool.
-/// `without_lease_memory` marks the lines that have just been found [`without_lease_memory`], and may be
-/// empty.
+/// `without_lease_memory` is the result of the function of that name, or empty.
 ///
 /// # Errors
 /// The store has failed. The request has not been charged.
@@ -80,6 +80,8 @@ pub(crate) async fn terms<S: Store>(
     Ok(all)
 }
 
+/// Where a line finds its tokens if the region decides it alone, or else `None`. Once the pool is back, this
+/// first charges the region's bucket with what was admitted alone.
 async fn source_of<S: Store>(
     core: &Core,
     store: &S,
@@ -115,6 +117,7 @@ async fn source_of<S: Store>(
     }
 }
 
+/// Records the line's bucket, so that its use is reported to the pool later.
 fn note_decided_alone(core: &Core, line: &Line<'_>) {
     let lacks_lease_memory = core.faults().lacks_memory() && !core.faults().decides_alone(&line.policy);
     core.alone_buckets().insert(
@@ -151,8 +154,9 @@ pub(crate) fn allow_debts(core: &Core, order: &mut Order<'_>, views: &[View]) ->
     may_pass
 }
 
-/// Whether the region may go into debt: not if other regions owe more than is left. Where the region's own
-/// debts are in doubt, only if the policy or an operator prefers a token that passes twice.
+/// Whether the region may go into debt on this line. It may not if other regions owe more than is left. If
+/// the store may have lost the region's own debts, it may only if the policy or an operator accepts that
+/// tokens pass twice.
 fn may_owe(core: &Core, line: &Line<'_>, now: Micros) -> bool {
     let accepts_doubt = || line.is_deferrable() || core.faults().is_failed_open(&line.policy.policy.name);
     !line.owed.is_positive() && (!may_have_lost_debt(core, line, now) || accepts_doubt())

@@ -44,7 +44,7 @@ pub fn prepare(core: &Core, order: &mut Order<'_>) {
         }
         line.in_pool = look::obtainable(core, line);
         let takes_nothing = line.cost() == Tokens::ZERO || line.rule == ChargeRule::Reported;
-        // What the pool still shows of a limit that is now 0 cannot be leased.
+        // If the limit is now 0, the tokens that the pool still shows cannot be leased, and cover no debt.
         if takes_nothing && owed.is_none() && !line.meets_zero_limit() {
             line.terms = TakeTerms::owing(
                 line.in_pool,
@@ -54,8 +54,9 @@ pub fn prepare(core: &Core, order: &mut Order<'_>) {
     }
 }
 
-/// New terms for a zero-cost request that passed only because the pool seemed to cover a debt, if a lease may
-/// have overtaken it. The lease's tokens would have counted twice: in the pool, and in the store.
+/// New terms for a zero-cost request that passed only because the pool seemed to cover a debt. A lease may
+/// have reached the store in between, and its tokens would then have counted twice: in the pool, and in the
+/// store. `None` if the answer stands.
 pub async fn recount(core: &Core, order: &Order<'_>) -> Option<Vec<TakeTerms>> {
     let is_covered = |line: &Line<'_>| {
         line.terms.has(Fallback::Pool) && line.stored().is_some_and(|got| got.level < line.overdraft())
@@ -88,8 +89,9 @@ pub async fn recount(core: &Core, order: &Order<'_>) -> Option<Vec<TakeTerms>> {
     order.lines.iter().zip(&terms).any(|(line, terms)| line.terms != *terms).then_some(terms)
 }
 
-/// Where one region serves, lets a refund wait until it has reached the pool of a quota that was lowered
-/// below its use. That pool is in debt, and the caller's next request must not spend what pays it.
+/// Delays the answer to a refund until the refund has reached the pool, if only one region serves and the
+/// quota was lowered below its use. That pool is in debt, and the caller's next request must not spend the
+/// tokens that repay it.
 pub async fn await_repayment(core: &Core, order: &Order<'_>, views: &[View], deadline: Option<Instant>) {
     let is_refund =
         |line: &Line<'_>| line.policy.is_sole && line.window().is_some() && line.cost() < Tokens::ZERO;

@@ -37,11 +37,12 @@ pub fn count(core: &Core, order: &Order<'_>, is_allowed: bool, step: Option<Rece
     defer(core, order, used, step.filter(|_| is_allowed || order.is_report()))
 }
 
-/// Holds a refund back while the charge that it refunds is still in the backlog. The store's bucket would
-/// have no room for it, and drop it. A request that also charges something needs the store's verdict.
+/// Keeps a refund from the store while the charge that it refunds is still in the backlog. The store's bucket
+/// would have no room for the refund, and drop it. A request that also charges something is not held back,
+/// since it needs the store's verdict.
 ///
 /// # Errors
-/// For this refund the store is still down.
+/// The refund must be deferred, as if the store were still down.
 pub fn hold_back_early_refund(core: &Core, order: &Order<'_>) -> Result<(), StoreError> {
     let refunds = || order.lines.iter().filter(|line| line.is_deferrable() && line.whole_cost().0 < 0);
     let charges = || order.lines.iter().any(|line| line.whole_cost().is_positive());
@@ -55,8 +56,8 @@ pub fn hold_back_early_refund(core: &Core, order: &Order<'_>) -> Result<(), Stor
     }
 }
 
-/// Divides a retry between plan and credit as its request was, if that waits in the backlog. The two may have
-/// failed at different steps, and the retry's receipt must name what is charged.
+/// Divides a retry between plan and credit like the original request, if that waits in the backlog. The two
+/// attempts may have failed at different steps, and the retry's receipt must name what is really charged.
 pub fn repeat_division(core: &Core, order: &mut Order<'_>) {
     let plans = order.with_credit();
     let step = order.step.as_deref().filter(|_| !plans.is_empty());
@@ -82,7 +83,8 @@ pub fn repeat_division(core: &Core, order: &mut Order<'_>) {
     }
 }
 
-/// Counts a settlement. It is deferred if the store is down, or may lack the receipt only because it was.
+/// Adds a settlement to the backlog if the store is down, or if the store may lack the receipt only because
+/// it was down.
 pub fn settle(core: &Core, store: &impl Store, order: &Order<'_>, step: ReceiptStep) -> Deferral {
     let counted = order.lines.iter().filter(|line| line.is_deferrable());
     if order.receipt == Some(ReceiptOutcome::Applied) && core.recovery().follows_loss() {

@@ -1,8 +1,9 @@
 //! What a settlement changes if the store has lost its receipt with its data.
 //!
-//! The estimate may be in the log, and would be billed. So a higher cost is charged like a report. A lower
-//! one leaves the usage, as far as lost data has counted any. Its bucket has no room for tokens that it never
-//! gave out, so the pool returns those when the member finds that drift.
+//! The estimate may be in the Raft log already, and would be billed. So a higher cost is charged like a
+//! report. A lower cost is subtracted from the usage, as far as the lost data had counted any. The new bucket
+//! has no room for tokens that it never gave out, so the pool returns those once the member finds the
+//! difference.
 
 use crate::charge::LineCharge;
 use crate::line::Line;
@@ -15,7 +16,8 @@ use quorate_store::{
     ReceiptAction, ReceiptId, ReceiptOutcome, ReceiptStep, Store, StoreError, Take, UsageCharge,
 };
 
-/// The usage that the daemons remember of lost data is in the log this long after the loss.
+/// Within this time after a data loss, the Raft log has the usage that the daemons have recovered from the
+/// store's last answers.
 const RECOVERED_WITHIN: Micros = Micros::seconds(5);
 
 /// Whether a missing receipt was probably lost with the store's data: the store was emptied less than a
@@ -46,7 +48,8 @@ pub fn rest_of<'a>(line: &Line<'a>, origin: SettlementOrigin, has_refunded: bool
             (line.cost().is_positive() && line.counted_window().is_some()).then_some(charge)
         }
         (SettlementOrigin::Backlog, Some(counter)) if counter.is_advance() => None,
-        // The pool returns these refunds. In the bucket they would take the room of other requests' refunds.
+        // The pool returns these refunds. In the store's bucket they would use up the room for other
+        // requests' refunds.
         (SettlementOrigin::Backlog, Some(_)) if has_refunded => {
             (!line.policy.shared.pooled).then_some(LineCharge { counter: None, ..charge })
         }
@@ -63,14 +66,15 @@ pub async fn refund(
     step: ReceiptStep,
 ) -> Result<Option<ReceiptOutcome>, StoreError> {
     if are_likely(core, store) && !core.faults().has_lost_data() && core.active().keeps_usage {
-        // The store is ahead of the lease loop, which has yet to set the lost usage apart.
+        // The store shows a data loss that the lease loop has not handled yet, so the lost usage is still
+        // unknown.
         return Err(StoreError::Unavailable);
     }
     let (mut take, mut elsewhere) = (Take::default(), 0);
     for line in lines.iter().filter(|line| line.cost().0 < 0) {
         let Some(counted) = line.counter.as_ref() else { continue };
         if counted.is_advance() {
-            // From the backlog it comes as a line of its own, after its credit's.
+            // In the backlog an advance is a line of its own, which follows the line of its credit.
             take.usage.extend(
                 usage::charge(line, None).map(|all| UsageCharge { cost: all.cost.max(-elsewhere), ..all }),
             );
@@ -78,11 +82,12 @@ pub async fn refund(
         }
         core.pool().refresh(line.policy.id, counted.bucket, BUDGET_AGE_MAX).await;
         let in_log = core.pool().usage_elsewhere(counted.bucket).ok_or(StoreError::Unavailable)?;
-        // What the quota has repaid was charged here all the same. The pool moves it back.
+        // Go by what was charged to this bucket, before the pool moved any of it between quota and credit.
+        // The pool moves that back.
         elsewhere = in_log.used.saturating_sub(in_log.repaid).max(0);
         let is_recent = store.emptied_at().is_some_and(|at| clock::now() < at + RECOVERED_WITHIN);
         if is_recent && elsewhere < line.scale().count(-line.cost()) {
-            // The estimate may still come, from the daemons' last answers.
+            // The estimate's usage may yet be recovered from the store's last answers to the daemons.
             return Err(StoreError::Unavailable);
         }
         if elsewhere > 0 {

@@ -33,7 +33,7 @@ pub fn terms(order: &Order<'_>, views: &[View]) -> Option<Vec<TakeTerms>> {
 pub fn source(line: &Line<'_>, view: &View) -> Option<TokenSource> {
     let stored = line.stored().filter(|_| is_within_overdraft(line))?;
     let funds = judge::funds_of(line, view);
-    // Tokens that a flooded region leaves to others would not come to repay it.
+    // An overloaded region may leave tokens to other regions. Those would never come to repay the overdraft.
     let is_leaving = line.kind == ChargeKind::TokenBucket && funds.maybe_leasable < Tokens::ZERO;
     let most = if is_leaving { funds.in_reach() } else { Tokens::MAX };
     let left = funds.known_left().min(most);

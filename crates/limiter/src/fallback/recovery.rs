@@ -1,4 +1,4 @@
-//! Keeps a store that is back from denying for what its outage has caused.
+//! Keeps a store that is back after an outage from denying requests only because of that outage.
 //!
 //! | the bucket lacks tokens, because | the request passes if |
 //! | --- | --- |
@@ -6,7 +6,7 @@
 //! | the store has lost its data, and presumes them spent | this daemon has admitted less than the limit |
 //! | the pool has yet to free the permits of lost data | the store has fewer in use than the limit |
 //!
-//! The second is not for long quotas, of which a daemon has seen too little.
+//! The second rule does not apply to long quotas, since one daemon has seen too little of their windows.
 
 use super::alone;
 use crate::judge::View;
@@ -18,7 +18,7 @@ use crate::steps::take::Retake;
 use quorate_quota::amount::Tokens;
 use quorate_store::Store;
 
-/// Counts what this daemon has admitted of the short limits among these lines.
+/// Adds the costs of these lines to this daemon's own count. Quotas with long windows are left out.
 pub fn count<'c, 'p: 'c>(core: &Core, lines: impl Iterator<Item = &'c Line<'p>>) {
     for line in lines.filter(|line| is_short(line)) {
         core.recovery().count(&line.policy, line.bucket(), line.cost());
@@ -41,8 +41,9 @@ pub fn applies(core: &Core, store: &impl Store, order: &Order<'_>) -> bool {
 /// the pool only once the request `has_waited`, because an allotment that arrives during the call counts
 /// twice.
 ///
-/// What no lease would serve is allowed for first, and [for good](Retake::On), so that the order's other
-/// lines can wait for theirs. Its costs go to `held`, and the caller asks again if the order is still denied.
+/// Lines that no lease would serve get their new terms first, and [keep them](Retake::On), so that the
+/// order's other lines can wait for leases. Their costs are added to `held`, and the caller calls this again
+/// if the order is still denied.
 pub fn terms<'c>(
     core: &'c Core,
     order: &Order<'_>,
@@ -53,7 +54,8 @@ pub fn terms<'c>(
     let (mut all, mut set_aside, mut may_all_pass) = (Vec::new(), Vec::new(), true);
     for (line, view) in order.lines.iter().zip(views) {
         let mut terms = line.terms;
-        // Other requests may take what a line has found, so those that fitted get the allowance too.
+        // Lines that fitted get the new terms too, since other requests may take their tokens before the next
+        // attempt.
         let is_excused = line.is_deferrable() && line.is_enforced() && !line.meets_zero_limit();
         let mut may_pass = !line.denies();
         if let Some(stored) = line.stored().filter(|_| is_excused && (has_waited || is_short(line))) {
@@ -94,7 +96,7 @@ fn tokens_coming(line: &Line<'_>, view: &View) -> Tokens {
         return Tokens::ZERO;
     }
     let in_pool = (view.level_or_guess(line) - line.standing).or_zero();
-    // A sole region's level includes what is on its way.
+    // Where only one region serves, the level already includes the tokens on their way.
     let is_whole = view.outside_sole_store(line).is_some();
     let all = if is_whole { in_pool } else { in_pool + view.incoming };
     // The store may have an allotment before the lease loop, or a replica, has heard that it has arrived.

@@ -1,6 +1,8 @@
-//! Repays the debts of `on_store_failure: local` that no request comes for.
+//! Charges the store with what `on_store_failure: local` has admitted, for buckets that get no further
+//! request.
 //!
-//! They would otherwise fill the local buckets, which then take no new bucket in the next outage.
+//! Otherwise their debts would fill the table of local buckets, which could then take no new bucket in the
+//! next outage.
 
 use crate::line::Line;
 use crate::policy::active::ActivePolicies;

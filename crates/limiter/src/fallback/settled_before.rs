@@ -1,7 +1,8 @@
 //! Keeps a settlement from counting again if its caller repeats it after a loss of data.
 //!
-//! Each daemon remembers its own settlements. After a loss it gives the new data a receipt for each, which
-//! the other daemons find. A settlement of a lost receipt is charged under that same *stand-in*.
+//! Each daemon remembers its own settlements. After a loss it issues a *stand-in* receipt for each in the
+//! store, where the other daemons find it. The settlement of a lost receipt is charged under the same
+//! stand-in, and so counts once.
 
 use crate::state::Core;
 use futures::future::join_all;
@@ -28,7 +29,7 @@ pub fn stand_in(step: ReceiptStep) -> ReceiptStep {
 /// The earlier settlement of a receipt that the store lacks, if a daemon knows of one.
 ///
 /// # Errors
-/// The store has failed, or the other daemons have yet to tell it.
+/// The store has failed, or the other daemons may not have sent their stand-ins yet.
 pub async fn find(
     core: &Core,
     store: &impl Store,

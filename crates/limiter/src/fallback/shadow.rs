@@ -35,7 +35,8 @@ pub fn terms(
     let one = |(index, (line, view)): (usize, (&Line<'_>, &View))| {
         let (level, funds) =
             (line.stored().filter(|_| lacks_tokens(line))?.level, judge::funds_of(line, view));
-        // The store may lack an overdraft that its level shows, so the same one is not tried twice.
+        // The store may refuse an overdraft although its level seems to allow it, so the same overdraft is
+        // not tried twice.
         let overdraft = overshoot::source(line, view).filter(|source| *source != line.terms.source);
         let terms = if line.terms.is_alone() {
             (line.cost_to_take() + line.must_leave() <= level).then_some(line.terms)?
@@ -53,7 +54,8 @@ pub fn terms(
             let is_covered = up_to.is_positive() && funds.lease_covers(line.cost_to_take());
             (is_in_time && is_covered).then_some(TakeTerms::owing(up_to, Fallback::Shadow))?
         };
-        // Only the store knows the permits that are held without a lease, so it answers a mere check too.
+        // Only the store knows the permits that are held without a lease, so it is asked even if nothing is
+        // taken.
         let takes =
             order.outcome == OrderOutcome::Admitted && line.cost_to_take().is_positive() || line.is_permits();
         Some((index, if takes { terms } else { TakeTerms { waiver: Some(Fallback::Shadow), ..line.terms } }))
@@ -61,8 +63,8 @@ pub fn terms(
     order.lines.iter().zip(views).enumerate().filter_map(one).collect()
 }
 
-/// The terms for quotas that have the cost left, although enforcement would have denied for want of a lease.
-/// The request has passed, and its usage is counted.
+/// The terms on which to charge shadow quotas that have enough left, although enforcement would have denied
+/// for want of a lease. The request has passed and is billed, so its cost must leave the balance.
 pub fn billing(order: &Order<'_>, views: &[View]) -> Vec<(usize, TakeTerms)> {
     let one = |(index, (line, view)): (usize, (&Line<'_>, &View))| {
         let is_billed = (line.counter.is_some() || line.policy.policy.is_prepaid())

@@ -65,7 +65,7 @@ pub fn forget_answer(order: &mut Order<'_>, error: StoreError) {
     (order.outcome, order.receipt, order.in_flight) = (OrderOutcome::StoreDown(error), None, None);
     order.used.clear();
     for line in &mut order.lines {
-        // The store may hold the standing allotment already.
+        // The store may hold the standing allotment already, so the local buckets must not add it.
         *line = line.with(LineCharge { standing: Tokens::ZERO, ..LineCharge::clone(line) });
         line.note(None);
         if line.terms.is_alone() {

@@ -1,7 +1,7 @@
 //! Tells a store that is back which permits were held or released without it.
 //!
-//! Each note can be sent any number of times. A request first sends those of its own buckets, so that its
-//! caller finds the permits as it has left them.
+//! Each change of a permit is kept as a *note*, which can be sent any number of times. A request first sends
+//! the notes of its own buckets, so that its caller finds the permits as it has left them.
 
 use super::alone;
 use crate::policy::active::ActivePolicies;

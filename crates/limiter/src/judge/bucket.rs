@@ -1,4 +1,4 @@
-//! The funds of a pooled token bucket.
+//! Computes the [`Funds`] of a token bucket that has a pool.
 
 use super::funds::Funds;
 use super::growth::{Growth, IdleBucket, Turns};
@@ -9,6 +9,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::lease_times::{LIVENESS_MIN, TURNS_WITHIN, UNEVEN_FOR};
 use quorate_quota::policy::KEPT_PERCENT;
 
+/// The funds of a line's token bucket, from the store's answer and the region's `view`.
 pub(super) fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Funds {
     let policy = &*line.policy;
     let own = IdleBucket { level: stored.level - policy.share.overdraft, rate: stored.rate, cap: stored.cap };
@@ -18,7 +19,8 @@ pub(super) fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Funds
         None => connected(line, stored, view, own),
     };
     let largest_cost = policy.settled_cap().max(line.max_level()).max(stored.cap);
-    // A lost lease may have held everything, unless the pool knows of none. That of a slow bucket is small.
+    // After a data loss, the lost lease may have held the whole limit. Only the reserve counts as lost if the
+    // pool knows of no such lease, or if the bucket refills slowly, since its leases are then small.
     let knows_none = |reach: Reach| {
         reach.out_of_reach() == Tokens::ZERO && reach.counted() <= stored.cap - policy.shape.cap
     };
@@ -26,7 +28,8 @@ pub(super) fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Funds
     let lost =
         if is_small { view.losses.of_reserve } else { view.losses.of_whole.max(view.losses.of_reserve) };
     let withheld = lost.max(BucketLosses::with_missed_refill(line, view.losses.of_every_bucket(line)));
-    // Only the end of a change makes room for a larger cost.
+    // A cost above today's capacity fits only once a change of the policy has settled. Until then the tokens
+    // count as withheld.
     let unsettled =
         if line.cost_to_judge() > line.max_level().max(stored.cap) { largest_cost } else { Tokens::ZERO };
     Funds { largest_cost, withheld: withheld.max(unsettled), ..funds }
@@ -39,11 +42,12 @@ fn with_level(line: &Line<'_>, level: Tokens) -> Funds {
     Funds { reset: refill.until_next_token(), until_full: refill.time_for(whole.cap), ..Funds::default() }
 }
 
+/// The funds while the region can get leases. `own` is its bucket in the store, without the overdraft.
 fn connected(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: IdleBucket) -> Funds {
     let (here, leased) = (own.level, stored.cap - line.policy.shape.cap);
     let reach = view.recent_reach();
     let in_pool = |reach: Reach| reach.balance() + reach.moving(leased, view.last_request);
-    // The overflow of a refund is on its way to the pool.
+    // A refund that has overflowed the store's bucket is on its way to the pool, so it can be leased again.
     let outside = || reach.map_or_else(|| view.level_or_guess(line), in_pool);
     let leasable = view.outside_sole_store(line).unwrap_or_else(outside) + stored.overflow;
     let funds = Funds { here, leasable, ..with_level(line, here + leasable) };
@@ -57,11 +61,13 @@ fn connected(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: IdleBucket
         true => line.size() - (stored.cap - stored.level) - (here + leasable + maybe_leasable),
         false => Tokens::ZERO,
     };
-    // An idle lease goes back, and then only the reserve refills the store.
+    // If the caller must wait long, the lease becomes idle and is returned. Then only the reserve's rate
+    // refills the store.
     let may_shrink =
         leased.is_positive() && own.time_for(line.cost_to_judge() + line.kept_in_store()) > Some(UNEVEN_FOR);
     let reserve = IdleBucket { rate: line.policy.shape.rate(), cap: line.policy.shape.cap, ..own };
-    // A flooded region that leaves other regions their tokens does not overdraw in place of their reserves.
+    // An overloaded region may leave tokens to the other regions. It must not then use its overdraft against
+    // their reserves.
     let unseen_reserves =
         if maybe_leasable < Tokens::ZERO { Tokens::ZERO } else { view.unseen_elsewhere(line) };
     Funds {
@@ -76,15 +82,16 @@ fn connected(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: IdleBucket
     }
 }
 
-/// How the tokens that a denied caller can get will grow, which gives `Retry-After`. Store and pool have this
-/// `level` together, and the region is assumed to lease all of the pool's refill.
+/// Forecasts how the tokens within a denied caller's reach grow, which gives `Retry-After`. `level` is what
+/// store and pool hold together. The region is assumed to lease all of the pool's refill.
 fn growth(line: &Line<'_>, view: &View, own: IdleBucket, level: Tokens) -> Growth {
     let policy = &*line.policy;
     // The reserve's own refill is left out, since it stops once the region's bucket is full.
     let rate = policy.pool_rate().max(own.rate - policy.shape.rate());
-    // Another region's idle lease may waste the refill of `UNEVEN_FOR` before it goes back, so the forecast
-    // starts that much lower. Where regions could take turns, a caller who comes back late gets none. So
-    // there it is lowered only by what the other regions' reserves can hold.
+    // Another region's idle lease may be full and waste refill for `UNEVEN_FOR` before it is returned, so the
+    // forecast starts that much lower. But if the bucket refills fast enough for regions to take turns, a
+    // caller who retries too late misses its turn. Then the forecast is lowered at most by the other regions'
+    // reserves.
     let (cost, lost) = (level_needed(line), rate.during(UNEVEN_FOR));
     let is_shared = view.reach().is_some_and(|reach| reach.details().is_leased_elsewhere);
     let lost = match rate.during(TURNS_WITHIN) < cost {
@@ -93,7 +100,7 @@ fn growth(line: &Line<'_>, view: &View, own: IdleBucket, level: Tokens) -> Growt
             .then(|| lost.min(line.size() - policy.share.burst - policy.pool_capacity)),
     };
     let refill = IdleBucket { level: level - lost.unwrap_or_default().or_zero(), rate, cap: Tokens::MAX };
-    // The pool refills spent tokens only after it learns of them.
+    // The pool refills spent tokens only after it learns of them, so add the time of two lease requests.
     let rate_of = |refill| Growth::Rate(refill, view.lease_time + view.lease_time);
     let uneven = Some(until_even(line, view, own, level)).filter(|time| time.is_positive());
     let after = rate_of(refill).and(kept_refill(line, own).map(rate_of)).and(uneven.map(Growth::After));
@@ -109,13 +116,14 @@ fn growth(line: &Line<'_>, view: &View, own: IdleBucket, level: Tokens) -> Growt
     }))
 }
 
-/// The level of the whole bucket at which the line's retry passes.
+/// The level that the bucket needs in all regions together for the line's retry to pass: its cost plus its
+/// floor.
 fn level_needed(line: &Line<'_>) -> Tokens {
     line.cost_to_judge() + line.kept_back().map_or(Tokens::ZERO, |kept| kept.everywhere())
 }
 
-/// How long the cost cannot fit because the region's lease has yet to be rebalanced. Until then, the rest of
-/// the bucket refills only as far as it has room.
+/// How long the cost cannot fit because the region's lease is emptier than the rest of the bucket, and has
+/// yet to be rebalanced. Until then, the rest of the bucket refills only as far as it has room.
 fn until_even(line: &Line<'_>, view: &View, own: IdleBucket, level: Tokens) -> Micros {
     let Some(reach) = view.reach() else { return Micros::ZERO };
     let level = level + reach.room(own.cap - line.policy.shape.cap, view.last_request);
@@ -123,8 +131,10 @@ fn until_even(line: &Line<'_>, view: &View, own: IdleBucket, level: Tokens) -> M
     time.unwrap_or_default().min(UNEVEN_FOR)
 }
 
-/// Under `keep`, the empty burst of a kept part stays in the region, and has only that part's refill. This is
-/// how the tokens in reach grow once everything else is full, if the next request keeps all that it may.
+/// Forecasts the tokens in reach under `on_partition: keep`, where the region never returns a part of its
+/// lease. What is spent of that part refills only at that part's rate. The forecast assumes that the rest of
+/// the bucket is full, and that the next lease request keeps all that it may. `None` if nothing is spent of a
+/// kept part.
 fn kept_refill(line: &Line<'_>, own: IdleBucket) -> Option<IdleBucket> {
     let policy = &*line.policy;
     let kept = (own.cap - policy.shape.cap).min(policy.pool_capacity.percent(KEPT_PERCENT));
@@ -135,6 +145,7 @@ fn kept_refill(line: &Line<'_>, own: IdleBucket) -> Option<IdleBucket> {
     (is_kept && rate.is_positive()).then_some(IdleBucket { level, rate, cap: Tokens::MAX })
 }
 
+/// The funds while no lease can come. All that the tenant has left outside the store is stranded.
 fn blocked(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: IdleBucket) -> Funds {
     let lacks_here = stored.cap - stored.level - view.losses.of_reserve;
     let stranded_before = view.reach().map_or(Tokens::ZERO, |reach| reach.out_of_reach());
@@ -154,15 +165,16 @@ fn blocked(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: IdleBucket) 
 /// The funds of a bucket on which other regions are in debt. The denial ends once the cost fits, and either
 /// the debtors have refilled or this bucket covers their debt.
 fn in_remote_debt(line: &Line<'_>, view: &View, own: IdleBucket, debt: UncoveredDebt) -> Funds {
-    // Before the pool has tokens again, the debts within the debtors' overdraft are paid too, and their
-    // reserves fill.
+    // Before the pool has tokens again, the refill also pays the debts within the debtors' overdraft, and
+    // fills their reserves.
     let all_debts = view.recent_reach().map_or(debt.tokens, |reach| -reach.balance());
     let reserve = view.reach().map_or(line.policy.share.burst, |reach| reach.details().debtor_reserve);
     let needs_pool = line.cost_to_judge() > own.level.min(line.policy.share.burst);
-    // A replica's copy of the debt is up to a second older than its news.
+    // On a replica, `debt` may be up to a second older than the reading of the reach, which therefore caps
+    // it.
     let owed = if needs_pool { all_debts + reserve } else { debt.tokens.min(all_debts.or_zero()) };
-    // Debtors claim the refill of the pool and of all leases, which then take a while to come here. Their
-    // reserves' refill never does.
+    // The debtors claim the refill of the pool and of all leases, and it takes a while to return to this
+    // region. The refill of their own reserves never comes here.
     let pool_rate = line.policy.pool_rate();
     let rate = if needs_pool && pool_rate.is_positive() { pool_rate } else { pool_rate.max(debt.rate) };
     let refill = IdleBucket { level: own.level - owed, rate, cap: Tokens::MAX };
@@ -171,8 +183,8 @@ fn in_remote_debt(line: &Line<'_>, view: &View, own: IdleBucket, debt: Uncovered
     Funds { here: own.level, leasable, growth, ..with_level(line, own.level + leasable) }
 }
 
-/// How many tokens of the whole limit are used up, as far as a region knows that has been cut off for the
-/// time `lasted`.
+/// How many tokens of the whole limit are used up, as far as this region knows. `own` is its bucket in the
+/// store, and `lasted` is how long it has been cut off.
 pub fn known_use(line: &Line<'_>, own: &StoreAnswer, view: &View, lasted: Micros) -> Tokens {
     let (policy, whole) = (&*line.policy, line.policy.whole_shape());
     let after = |used: Tokens, time: Micros| (used - whole.rate().during(time)).or_zero();
@@ -184,7 +196,7 @@ pub fn known_use(line: &Line<'_>, own: &StoreAnswer, view: &View, lasted: Micros
         most += (-own.level).or_zero();
     }
     if has_lease && own.cap > policy.shape.cap {
-        // The pool has not heard of empty burst that the region has returned since.
+        // Add the spent burst that the store has returned, and that the pool has not heard of yet.
         outside = reach.room(own.cap - policy.shape.cap, view.last_request);
     }
     // Once the lease has ended, the store no longer shows what was spent of it.

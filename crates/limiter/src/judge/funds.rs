@@ -17,7 +17,7 @@ pub(super) fn retry_in_fault(by_itself: Option<Micros>) -> Micros {
 }
 
 /// The tokens of one bucket, divided by how surely a request can get them. The amounts from `here` to
-/// `withheld` add up. Some depend on the cost.
+/// `withheld` do not overlap, and can be added. Some depend on the cost.
 ///
 /// `leasable` and `maybe_leasable` are apart because `remaining` must not overstate, and a guess must not
 /// deny.
@@ -27,34 +27,38 @@ pub struct Funds {
     pub here: Tokens,
     /// Tokens that a lease certainly brings. Negative if other regions owe more than the pool has.
     pub leasable: Tokens,
-    /// Tokens that are on their way, or that others may return. Negative if the region leaves some of
-    /// `leasable` to them.
+    /// Tokens that are on their way to the store, or that other regions may return. Negative if the region
+    /// leaves some of `leasable` to other regions.
     pub maybe_leasable: Tokens,
     /// Tokens that are the tenant's, but out of the region's reach. Never negative.
     pub stranded: Tokens,
     /// Tokens that count as spent, although the tenant may not have spent them. Never negative.
     pub withheld: Tokens,
-    /// Tokens in reach that the request must leave to others. They are not included in `here`, `leasable` or
-    /// the other amounts.
+    /// Tokens in reach that the request must leave to other classes and tenants. They are not included in
+    /// `here`, `leasable` or the other amounts.
     pub kept_back: Tokens,
-    /// Other regions' reserves that nothing shows to be spent. Those of a quota are also in `maybe_leasable`.
+    /// The reserves of other regions, as far as nothing shows them to be spent. For a quota, `maybe_leasable`
+    /// includes them.
     pub unseen_reserves: Tokens,
-    /// The overdraft that can be spent in place of the `unseen_reserves` reserves, on top of a lease.
+    /// The overdraft that may be spent against `unseen_reserves`, on top of a lease.
     pub overdraft: Tokens,
     /// The largest cost that can ever pass.
     pub largest_cost: Tokens,
-    /// `None` if no lease can come.
+    /// What to expect of a lease request. `None` if no lease can come.
     pub lease: Option<ExpectedLease>,
-    /// Whether the store is down and the local buckets decide. They hold the stranded tokens back.
+    /// Whether the store is down and the local buckets decide. A denial for stranded tokens then has the
+    /// reason `store_unavailable`.
     pub is_store_down: bool,
     /// Whether callers read `remaining` as a prepaid balance, so that it must include tokens that a fault
     /// puts out of reach.
     pub is_balance: bool,
-    /// How the region's store grows by itself, and how the tenant's limit does.
+    /// How the tokens in the region's store grow without a new lease.
     pub own_growth: Growth,
+    /// How the tenant's tokens grow in the whole limit.
     pub growth: Growth,
     /// The time until `here + leasable` grows, or zero.
     pub reset: Micros,
+    /// The time until the bucket has its whole limit again, if that is known.
     pub until_full: Option<Micros>,
 }
 
@@ -67,21 +71,23 @@ pub struct ExpectedLease {
     pub from_others: Tokens,
     /// Tokens that the tenant's requests in other regions are waiting for, and may yet leave unspent.
     pub contested: Tokens,
-    /// The pool has refused what seems to be in reach, so the tenant's other requests have it.
+    /// Whether the pool has refused tokens that seem to be in reach, which means that the tenant's other
+    /// requests have them.
     pub is_taken_by_others: bool,
 }
 
 /// What a charge that did not fit asks for.
 #[derive(Clone, Copy, Debug)]
 pub struct UnmetCharge {
-    /// The tokens that the charge needs now. An unconditional cost is in the level already.
+    /// The tokens that the charge needs now. This leaves out an unconditional cost, which the store has taken
+    /// already.
     pub needed_now: Tokens,
     /// What the caller's retry will cost.
     pub retry_cost: Tokens,
 }
 
 impl Funds {
-    /// A token bucket that has nothing outside it.
+    /// The funds of a token bucket without a pool.
     #[must_use]
     pub fn of_bucket(level: Tokens, rate: Rate, cap: Tokens) -> Self {
         let refill = IdleBucket { level, rate, cap };
@@ -95,7 +101,7 @@ impl Funds {
         }
     }
 
-    /// What the region has or can lease.
+    /// The tokens that the region has or can lease.
     #[must_use]
     pub fn in_reach(&self) -> Tokens {
         self.here + self.leasable + self.maybe_leasable
@@ -107,8 +113,8 @@ impl Funds {
         self.in_reach() + self.stranded
     }
 
-    /// The tenant's remaining tokens that the overdraft may be spent against: all that a read would show,
-    /// plus the unseen reserves. A region that can get no lease goes by what it last knew.
+    /// The tenant's remaining tokens, up to which the region may use its overdraft: those that `remaining`
+    /// shows, plus the unseen reserves. A region that can get no lease goes by what it last knew.
     #[must_use]
     pub fn known_left(&self) -> Tokens {
         let left = if self.lease.is_some() {
@@ -133,7 +139,7 @@ impl Funds {
         self
     }
 
-    /// The verdict on a `cost` that fits or not.
+    /// The verdict on a `cost`, of which the store has said whether it `fits`.
     #[must_use]
     pub fn verdict(
         &self,
@@ -173,10 +179,12 @@ impl Funds {
                 } else if reason == Reason::NoLease {
                     left = left.min(self.here);
                 } else if unmet.retry_cost.is_positive() && !self.is_balance {
-                    // The tenant's other requests are about to take the rest.
+                    // Report less than the denied cost: the tenant's other requests are about to take the
+                    // rest.
                     left = left.min(unmet.retry_cost - Tokens(1));
                 }
-                // Where `remaining` lacks what the retry finds, it grows by then.
+                // If `remaining` leaves out tokens that the retry will find, it grows by the retry time at
+                // the latest.
                 let grows = reason == Reason::NoLease || left < self.here + self.leasable;
                 if let Some(retry) = retry.filter(|_| self.kept_back.is_positive()) {
                     verdict.reset = retry;
@@ -207,7 +215,7 @@ impl Funds {
         }
         let contested = self.lease.map_or(Tokens::ZERO, |lease| lease.contested);
         let in_time = match self.growth.is_by_turns() {
-            // The region's own refill ends with its turn.
+            // Ignore `own_growth`, since the region's refill ends with its turn at the bucket.
             true => self.growth.time_for(unmet.retry_cost),
             false => sooner(self.growth.time_for(unmet.retry_cost - contested)),
         };

@@ -11,6 +11,7 @@ const TURN_MARGIN: Micros = Micros::millis(20);
 /// The precision of the search for a retry time. Callers are told none more exactly.
 const RETRY_STEP: Micros = Micros::millis(1);
 
+/// A forecast of when a cost will fit.
 #[derive(Clone, Debug, Default)]
 pub enum Growth {
     #[default]
@@ -19,7 +20,7 @@ pub enum Growth {
     After(Micros),
     /// The cost fits once the bucket has refilled, plus this delay.
     Rate(IdleBucket, Micros),
-    /// The cost fits once both forecasts say so.
+    /// The cost fits at the later of the two forecasts' times.
     Both(Box<[Growth; 2]>),
     /// The cost fits by the refill of a bucket that regions take turns with.
     Turns(Box<Turns>),
@@ -29,6 +30,7 @@ pub enum Growth {
     AboveFloor(Box<AboveFloor>),
 }
 
+/// The forecast for a request that must leave a floor of tokens to other classes or tenants.
 #[derive(Clone, Debug)]
 pub struct AboveFloor {
     pub growth: Growth,
@@ -39,7 +41,7 @@ pub struct AboveFloor {
     pub outside: Tokens,
 }
 
-/// A token bucket that nobody takes from.
+/// A token bucket that only refills, for forecasts that assume no further requests.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct IdleBucket {
     pub level: Tokens,
@@ -47,6 +49,7 @@ pub struct IdleBucket {
     pub cap: Tokens,
 }
 
+/// The forecast for a small token bucket whose refill goes to one region at a time, in turns.
 #[derive(Clone, Debug)]
 pub struct Turns {
     pub turn: Turn,
@@ -54,11 +57,13 @@ pub struct Turns {
     pub leased: Option<IdleBucket>,
     /// The tokens that the region keeps between turns.
     pub kept: Tokens,
+    /// The time from the start of a turn until its lease is in the store.
     pub handover: Micros,
     /// The refill once the turns have ended: the region's own, and that of a new lease.
     pub after: [Growth; 2],
 }
 
+/// The forecast for a sliding limit: how many slots are free, and when more become free.
 #[derive(Clone, Debug)]
 pub struct FreeingSlots {
     /// The slots that are free now.
@@ -72,9 +77,10 @@ pub struct FreeingSlots {
     pub freed_early: Tokens,
     /// The shortest wait: the usual time to get a lease.
     pub wait_min: Micros,
-    /// The longest that the region goes on deducting a debt whose slots have freed.
+    /// Added to the wait while another region is in debt: how long this region may take to see that the
+    /// debt's slots have freed.
     pub debt_delay: Micros,
-    /// The wait to report if the forecasts have too few slots. `None` if nothing is occupied.
+    /// The wait to report if the forecasts never free enough slots. `None` if no slot is occupied.
     pub default_wait: Option<Micros>,
 }
 

@@ -1,4 +1,5 @@
-//! The funds of pooled permits. Nobody knows when a holder releases one, so a retry comes soon.
+//! Computes the [`Funds`] of permits that have a pool. Nobody knows when a holder releases one, so retry
+//! times are short.
 
 use super::funds::{ExpectedLease, Funds};
 use super::view::View;
@@ -13,7 +14,7 @@ pub fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -
     let (largest_cost, in_pool) =
         (policy.settled_cap().max(line.max_level()), view.level_or_guess(line).or_zero());
     let unsettled = (largest_cost - line.max_level()).max(view.losses.of_every_bucket(line));
-    // Nobody can release the permits that a store has lost.
+    // Permits that a store has lost cannot be released, so a cost that needs them waits until they expire.
     let is_held_up = reach.out_of_reach() > line.size() - line.cost_to_judge();
     let by_release = if is_held_up { reach.out_of_reach_for().max(RETRY_HINT) } else { RETRY_HINT };
     // The store knows only when its own permits expire.
@@ -29,12 +30,13 @@ pub fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -
         ..Funds::default()
     };
     if view.is_blocked {
-        // A level that covers the cost has not served it: its lease is about to end, so it is stranded too.
+        // If the store has denied a cost that its level covers, its lease is about to end. Those permits are
+        // stranded too.
         let free_here = if line.cost_to_judge() <= stored.level { Tokens::ZERO } else { stored.level };
         return Funds { stranded: (line.size() - stored.in_use - free_here - lost_here).or_zero(), ..funds };
     }
     let held = reach.counted() + policy.share.burst - lost_here - line.owed;
-    // A shadow has permits in use that no lease covers, of which the store's level tells nothing.
+    // A shadow policy may have permits in use that no lease covers. The store's level does not show those.
     let is_owing = policy.policy.shadow && view.reach_reading.is_some() && stored.in_use > held;
     let here = if is_owing { held - stored.in_use } else { stored.level };
     if let Some(outside) = view.outside_sole_store(line) {

@@ -1,4 +1,4 @@
-//! The funds of a fixed-window quota, or of prepaid credit.
+//! Computes the [`Funds`] of a fixed-window quota, or of prepaid credit.
 
 use super::funds::{ExpectedLease, Funds};
 use super::growth::Growth;
@@ -33,7 +33,8 @@ pub fn funds(
     if line.passes() && line.paused().is_none() {
         return funds;
     }
-    // The next window may have a pool, or a larger share.
+    // After a change of the policy, the next window may have a pool or a larger share, and so admit a larger
+    // cost.
     let whole = if policy.pooled || line.policy.shared.pooled { line.size() } else { Tokens::ZERO };
     funds.largest_cost = whole.max(policy.settled_cap()).max(line.max_level());
     if !fits_next_window(line, view) {
@@ -43,7 +44,8 @@ pub fn funds(
     funds
 }
 
-/// The tokens beyond these `funds` that count as spent, although the tenant may not have spent them.
+/// The withheld tokens on top of these `funds`: they count as spent, although the tenant may not have spent
+/// them. The usage in all regions (`used`) caps them, if it is known.
 pub fn withheld_beside(
     funds: &Funds,
     line: &Line<'_>,
@@ -56,20 +58,23 @@ pub fn withheld_beside(
     withheld(line, view, used.is_some()).max(stored.withheld).min(unused - funds.unspent()).or_zero()
 }
 
-/// Whether the cost can fit in the next window. False if it needs a top-up, which ends with its window, or if
-/// the policy has changed to `split` and it exceeds the region's next share.
+/// Whether the cost can fit in the next window. False if the cost needs a top-up, which ends with the current
+/// window, or if the policy has changed to `split` and the cost exceeds the region's next share.
 fn fits_next_window(line: &Line<'_>, view: &View) -> bool {
     let (next, size) = (line.policy.shared, line.size() - line.policy.topped_up);
     let share = || line.policy.settled_cap().max(line.max_level()).mul_div(size.0, line.size().0);
     line.cost_to_judge() <= if next.pooled { size } else { view.split_share.unwrap_or_else(share) }
 }
 
+/// Completes the `own` funds, which have only the store's tokens, with those in the pool and in other
+/// regions.
 fn pooled(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: Funds) -> Funds {
     let allotted = stored.cap - line.share().cap();
     let funds = Funds { is_balance: line.policy.policy.is_prepaid(), ..own };
     match line.terms.source {
         TokenSource::Owing { up_to, .. } if line.terms.is_alone() && up_to.is_positive() => {
-            // An allotment may have come since `up_to` was set.
+            // The region decides alone. An allotment may have come since `up_to` was set, so cap the sum at
+            // what the tenant has left.
             let unspent =
                 known_outside(line, view, allotted).map_or(Tokens::MAX, |outside| funds.here + outside);
             Funds { here: unspent.min(stored.level - line.overdraft() + up_to), ..funds }
@@ -112,8 +117,8 @@ fn in_remote_debt(line: &Line<'_>, view: &View, allotted: Tokens, own: Funds) ->
     }
 }
 
-/// The tokens that the pool and the other regions certainly have, if this region's store holds the allotment
-/// `allotted`.
+/// The tokens that the pool and the other regions certainly have. `allotted` is the allotment in this
+/// region's store.
 fn certainly_outside(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
     let is_budget = line.window().is_some_and(|window| window.is_budget());
     let level = match (view.with_lease, view.level) {
@@ -130,22 +135,23 @@ fn certainly_outside(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
     if is_budget || line.policy.is_sole { level } else { level.or_zero() }
 }
 
-/// The most that the pool and the other regions can have, going by usage alone.
+/// The most tokens that the pool and the other regions can have, judged only by the reported usage.
 fn outside_by_usage(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
     let used = line.scale().tokens(view.used_elsewhere.unwrap_or(0));
     (line.size() - used - line.policy.share.burst - allotted).or_zero()
 }
 
-/// The most that the pool and the other regions have, unless the region has read nothing of the pool's
+/// The most tokens that the pool and the other regions have. `None` if the region has never read the bucket's
 /// ledger.
 fn known_outside(line: &Line<'_>, view: &View, allotted: Tokens) -> Option<Tokens> {
     let Some(reach) = view.reach() else { return Some(view.allottable? - allotted) };
     let most = reach.beyond(allotted, LastRequest::default());
-    // Usage may tell what other regions have spent before their lease records do.
+    // Other regions' usage reports may show their spending before their lease records do.
     Some(if line.counter.is_some() { most.min(reach.balance_beside(allotted)) } else { most })
 }
 
-/// What a region that is cut off, and has read no ledger, takes the pool and the other regions to have.
+/// A guess of the tokens in the pool and the other regions, for a region that is cut off and has read no
+/// ledger.
 fn guessed_outside(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
     match view.is_replica {
         false => view.level.or(view.old_level).unwrap_or_default(),
@@ -153,18 +159,21 @@ fn guessed_outside(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
     }
 }
 
+/// An upper bound on the tokens that count as spent after a data loss or a change of shares.
 fn withheld(line: &Line<'_>, view: &View, knows_usage: bool) -> Tokens {
     let of_every_bucket = view.losses.of_every_bucket(line);
     let goes_by_usage = knows_usage && line.policy.pooled && view.losses.part.is_some();
     match view.reach() {
-        // Only the usage tells how much of the lost allotments was spent, and not of a corrected window.
+        // All allotments to lost data may be withheld. The caller caps that by the usage, which tells how
+        // much was spent, unless an operator has corrected the window.
         Some(reach) if goes_by_usage && reach.details().corrected == Tokens::ZERO => {
             reach.out_of_reach().max(of_every_bucket) + reach.details().allotted_to_lost.or_zero()
         }
         None if goes_by_usage => Tokens::MAX,
-        // The reach shows a loss before the lease loop has listed it.
+        // Go by the reach, which shows a data loss before the lease loop has added it to `view.losses`.
         Some(reach) => reach.out_of_reach(),
-        // The pool lists a policy as long as any customer's window lacks tokens. This one may be newer.
+        // The pool lists a policy as withholding while any customer's window lacks tokens. This window may
+        // have begun later, so count only what the region's own share lacks.
         None => {
             let unmoved = (line.policy.settled_share.cap() - line.share().cap()).or_zero();
             of_every_bucket.min(view.losses.of_reserve + unmoved)

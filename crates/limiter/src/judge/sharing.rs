@@ -1,4 +1,4 @@
-//! What `yield`, `fair_by` and a pause leave of a bucket's funds.
+//! Reduces a bucket's funds by what `yield`, `fair_by` and a pause keep from a request.
 
 use super::funds::Funds;
 use super::growth::{AboveFloor, Growth};
@@ -8,8 +8,8 @@ use crate::fair_share::{KeptBack, Paused};
 use crate::line::{Line, StoreAnswer};
 use quorate_quota::amount::{Micros, Tokens};
 
-/// The `funds` without what the request must leave. Of the tokens outside the store, it may wait only for
-/// those above the floor of the whole bucket.
+/// The `funds` less the floor that the request must leave. Outside the store too, only the tokens above the
+/// whole bucket's floor count.
 pub(super) fn above_floor(mut funds: Funds, kept: &KeptBack, stored: &StoreAnswer, view: &View) -> Funds {
     if !kept.everywhere().is_positive() {
         return funds;
@@ -33,7 +33,7 @@ pub(super) fn above_floor(mut funds: Funds, kept: &KeptBack, stored: &StoreAnswe
     let above = |growth, size, outside| {
         Growth::AboveFloor(Box::new(AboveFloor { growth, floor: kept.floor, size, outside }))
     };
-    // A region that has its share of a flooded bucket gets no more of the refill.
+    // A region that already has its fair share of an overloaded bucket gets no more of the refill.
     let has_share = view.reach().is_some_and(|reach| reach.claiming(view.least_claim).is_left_to_others());
     let own_growth = above(funds.own_growth.clone(), kept.size, kept.still_in_pool(stored.cap));
     let growth = match own_growth.time_for(kept.cost).filter(|_| has_share) {
@@ -44,22 +44,23 @@ pub(super) fn above_floor(mut funds: Funds, kept: &KeptBack, stored: &StoreAnswe
     Funds { kept_back, overdraft, own_growth, growth, ..funds }
 }
 
-/// When a request can pass a paused bucket that has these `funds`, if ever. The store was asked without a
-/// cost.
+/// The time until a request can pass a paused bucket that has these `funds`, or `None` if it never can. The
+/// store was asked without the request's cost.
 pub(super) fn wait_after(line: &Line<'_>, pause: Paused, funds: Option<Funds>) -> Option<Micros> {
     let largest_cost = funds.as_ref().map_or(line.size(), |funds| funds.largest_cost);
     let kept =
         pause.floor.map_or(Tokens::ZERO, |floor| floor.after(pause.left).tokens(largest_cost, pause.cost));
     let by_limit = match (funds.filter(|funds| pause.cost + kept > funds.in_reach()), line.kind) {
         (Some(funds), ChargeKind::Quota(_)) if pause.cost > funds.unspent() && line.portion.is_none() => {
-            // No wait brings more credit.
+            // Prepaid credit does not refill, so waiting is of no use.
             if line.policy.policy.is_prepaid() {
                 return None;
             }
             line.window_left()
         }
         (Some(_), ChargeKind::Quota(_)) => None,
-        // The store's level is less the cost already. It tells no time while a loss caps its share.
+        // The store was asked to leave the cost, so its wait is the right one. It reports none while a data
+        // loss caps the region's share.
         (Some(funds), ChargeKind::Count(..)) if line.cost_of_retry().is_some() => {
             let until_fits = line.stored().and_then(|stored| stored.until_fits);
             until_fits.or(funds.withheld.is_positive().then_some(funds.reset))

@@ -1,5 +1,6 @@
-//! The funds of a pooled sliding limit. The store knows when its own slots free, and the pool's forecasts
-//! tell of the other regions'.
+//! Computes the [`Funds`] of a sliding limit that has a pool. An admitted token occupies a *slot* for one
+//! window. The store knows when the region's own slots become free, and the pool forecasts that for the other
+//! regions.
 
 use super::funds::Funds;
 use super::growth::{FreeingSlots, Growth};
@@ -11,9 +12,11 @@ use quorate_quota::bucket::Forecast;
 use quorate_quota::lease_times::{LOOP_PAUSE_MAX, PUBLISH_EVERY};
 use quorate_quota::policy::Share;
 
-/// The lease loop must read that a debt has shrunk, and tell the replicas. The rest is for the store's calls.
+/// The longest time until every daemon sees that another region's debt has shrunk: one turn of the lease
+/// loop, one publication to the replicas, and a margin for calls of the store.
 const DEBT_SEEN_WITHIN: Micros = Micros(LOOP_PAUSE_MAX.0 + PUBLISH_EVERY.0 + Micros::millis(150).0);
 
+/// The funds of a line's sliding limit. Without a forecast from the pool, the pool is presumed full.
 pub fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Funds {
     let here = stored.level - line.policy.share.overdraft;
     let own = Funds { here, reset: stored.next_free, ..Funds::default() };
@@ -28,7 +31,8 @@ pub fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Funds {
     SlidingBucket { line, stored, view, prospect, age: *age }.funds(own)
 }
 
-/// The store's answer beside the pool's forecasts, which are `age` old.
+/// What the region knows of one sliding limit: the store's answer, and the pool's forecasts, which are `age`
+/// old.
 struct SlidingBucket<'a> {
     line: &'a Line<'a>,
     stored: &'a StoreAnswer,
@@ -38,6 +42,8 @@ struct SlidingBucket<'a> {
 }
 
 impl SlidingBucket<'_> {
+    /// Completes the `own` funds, which have only the store's tokens, with those in the pool and in other
+    /// regions.
     fn funds(&self, own: Funds) -> Funds {
         let Self { line, stored, view, prospect, .. } = *self;
         let (policy, is_alone, freeing) = (&*line.policy, line.terms.is_alone(), self.freeing());
@@ -58,7 +64,8 @@ impl SlidingBucket<'_> {
         };
         let funds = match line.terms.source {
             TokenSource::Owing { up_to, .. } if is_alone && up_to.is_positive() => {
-                // A lease may have come since `up_to` was set.
+                // The region decides alone. A lease may have come since `up_to` was set, so cap the sum at
+                // what is left of the limit.
                 let here = self.unused().min(stored.level - line.overdraft() + up_to);
                 Funds { here, stranded: Tokens::ZERO, withheld: Tokens::ZERO, ..funds }
             }
@@ -76,7 +83,8 @@ impl SlidingBucket<'_> {
                 }
             }
             _ => {
-                // A claim of slots is for a whole request, so no overdraft comes on top of a lease.
+                // A region claims slots for the whole cost of a request, so no overdraft comes on top of a
+                // lease.
                 let unseen_reserves =
                     (self.unused() - own.here - outside - funds.stranded - funds.withheld).or_zero();
                 Funds { leasable: outside, unseen_reserves, lease: Some(view.lease(line)), ..funds }
@@ -85,8 +93,8 @@ impl SlidingBucket<'_> {
         funds.at_most(self.unused())
     }
 
-    /// When enough slots will be free. The region's own forecast may be old, so if no slot can come from
-    /// elsewhere, the store's wait must have passed too.
+    /// Forecasts when enough slots will be free. The pool's forecast of this region's slots may be old, so if
+    /// none can come from elsewhere, the wait that the store has reported must have passed too.
     fn growth(&self, freeing: FreeingSlots) -> Growth {
         let here = self.stored.level - self.line.policy.share.overdraft;
         let has_all = freeing.level <= here && freeing.elsewhere.end() <= self.age;
@@ -105,6 +113,7 @@ impl SlidingBucket<'_> {
         with(policy.share, policy.pool_capacity).max(with(policy.settled_share, policy.settled_pool))
     }
 
+    /// The length of the sliding window.
     fn span(&self) -> Micros {
         self.line.policy.shape.slide().map_or(Micros::ZERO, |slide| slide.span)
     }
@@ -114,16 +123,17 @@ impl SlidingBucket<'_> {
         if self.view.losses.is_within(self.span()) { self.line.policy.share } else { Share::default() }
     }
 
+    /// The slots that this region's requests occupy, without those that a data loss only presumes occupied.
     fn occupied_here(&self) -> Tokens {
         self.stored.cap - self.stored.level - self.lost_here().cap()
     }
 
-    /// What is left of the limit in all regions, as far as this one knows.
+    /// The free slots of the whole limit, as far as this region knows.
     fn unused(&self) -> Tokens {
         self.line.size() - self.occupied_here() - self.prospect.elsewhere.occupied_at(self.age)
     }
 
-    /// The free slots that the region holds or could lease, without its overdraft, and when they grow.
+    /// The free slots that the region holds or could lease, without its overdraft, and when more become free.
     fn freeing(&self) -> FreeingSlots {
         let Self { line, stored, view, prospect, age } = *self;
         let (level, elsewhere) = if line.terms.is_alone() {
@@ -133,14 +143,16 @@ impl SlidingBucket<'_> {
             let reserve = line.policy.share.burst - self.lost_here().burst;
             (reserve + prospect.leasable + gained - self.occupied_here(), &prospect.gains)
         };
-        // The region may have used slots again since its forecast.
+        // The region may have occupied slots again since it sent its forecast, so none frees before the
+        // store's next.
         let here = prospect.here.converted(|at| if at > age { at.max(age + stored.next_free) } else { at });
         let debt = view.debt.filter(|_| line.has_remote_debt());
         let is_intact = prospect.stranded + prospect.lost == Tokens::ZERO
             && debt.is_none()
             && line.max_level() >= line.policy.settled_cap()
             && !view.losses.is_within(self.span());
-        // The region's forecast lacks what it has occupied since its last report.
+        // The pool's forecast lacks the slots that this region has occupied since its last report, so use the
+        // store's time.
         let until_empty =
             stored.until_empty.filter(|_| is_intact).map(|time| time.max(elsewhere.end() - age));
         FreeingSlots {

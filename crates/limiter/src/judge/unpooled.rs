@@ -9,12 +9,14 @@ use crate::line::{Line, StoreAnswer, TokenSource};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::lease_times::LEASE_MAX;
 
+/// The funds of a token bucket without a pool.
 pub fn of_bucket(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Funds {
     let funds = Funds::of_bucket(stored.level - line.owed, stored.rate, stored.cap);
     if line.terms.source == TokenSource::LocalBucket {
         return Funds { withheld: view.losses.of_whole, ..funds };
     }
-    // A larger share comes once the other regions have given up theirs.
+    // After a change of the policy, the region gets its larger share once the other regions have given up
+    // theirs.
     let largest_cost = line.policy.settled_cap().max(stored.cap);
     let moved = view.losses.part.map_or(Tokens::ZERO, |part| part.of_tokens(largest_cost));
     let lost = view.losses.of_reserve;
@@ -46,8 +48,9 @@ pub fn of_count(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros
     }
 }
 
-/// The funds of a local bucket while the store is down. It knows only what was admitted in the time that it
-/// has `lasted`, and holds the rest back, since the store may have admitted that before.
+/// The funds of a local bucket while the store is down. The bucket knows only what was admitted during the
+/// outage, which has `lasted` this long. It holds the other tokens back, since the store may have admitted
+/// them before.
 pub fn of_local_buckets(line: &Line<'_>, stored: &StoreAnswer, lasted: Micros) -> Funds {
     let (share, none) = (line.share(), View::default());
     let span =

@@ -24,8 +24,8 @@ pub fn left_of(line: &Line<'_>, view: &View, used_here: Option<i64>) -> Tokens {
     funds.unspent() + quota::withheld_beside(&funds, line, stored, view, used)
 }
 
-/// What a quota may be able to pay: with the tokens that other regions could return, with those that are free
-/// in the pool, and from the region's store alone.
+/// Three estimates of what a quota can pay, the largest first: with the tokens that other regions could
+/// return, with only those that are free in the pool, and from the region's store alone.
 pub fn payable_of(line: &Line<'_>, view: &View) -> [Tokens; 3] {
     let funds = funds_of(line, view);
     let at_hand = funds.in_reach() - funds.lease.map_or(Tokens::ZERO, |lease| lease.from_others);
@@ -57,7 +57,8 @@ fn whole_funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, used: Option<
         (ChargeKind::Count(_, span), false) => unpooled::of_count(line, stored, view, *span),
         (ChargeKind::Unlimited | ChargeKind::Refused(_), _) => Funds::default(),
     };
-    // The overshoot may admit a cost above the limit, but no retry can count on it.
+    // The overshoot may admit a cost above the limit, but a retry cannot rely on that, so cap the largest
+    // cost at the limit.
     Funds { largest_cost: funds.largest_cost.min(line.ceiling()), ..funds }
 }
 
@@ -67,7 +68,8 @@ fn whole_funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, used: Option<
 /// would have served are excused, so that the answer names the right limit.
 pub fn excused_lines(order: &Order<'_>, views: &[View]) -> Vec<bool> {
     let is_leasable = |(line, view): (&Line<'_>, &View)| {
-        // A sole region's pool refuses nothing that it has, so another line has ended that wait.
+        // Where only one region serves, the pool grants all that it has. So unless other requests took the
+        // tokens, it was another line that ended this line's wait.
         let was_refused = line.was_refused() && (line.waited == Waited::Outbid || !line.policy.is_sole);
         let may_wait = line.denies() && line.may_wait() && !was_refused;
         may_wait && funds_of(line, view).lease_covers(line.cost_to_take())
@@ -124,14 +126,16 @@ pub fn verdict_of(
     if line.payer_state() == PayerState::TooLittle {
         (verdict.allowed, verdict.reason, verdict.retry_after) = (false, Reason::OverLimit, None);
     }
-    // The customer may have bought more, or have got a refund elsewhere.
+    // Out of touch with the pool, retry soon: the customer may have bought more, or have got a refund in
+    // another region.
     if verdict.reason == Reason::OverLimit && view.is_out_of_touch && line.policy.policy.plans.is_some() {
         verdict.retry_after = Some(retry_in_fault(verdict.retry_after));
     }
-    // A refund of lost usage may count here before the log's news of that usage.
+    // The sum may be negative: the store may count a refund of lost usage before the log has that usage.
     verdict.used = used.filter(|_| !line.is_meter()).map(|used| used.max(0));
     verdict.is_override = line.is_override();
-    // A store that has lost its data presumes tokens spent, of which the waiver knows better.
+    // After a data loss the store presumes tokens spent. If recovery has waived that, the true count is
+    // unknown.
     verdict.is_count_unknown |= line.terms.waiver == Some(Fallback::Recovery) && !line.fits();
     verdict.window = line.window().filter(|_| line.stored().is_some()).map(|window| window.length());
     if let Some(pause) = line.paused() {
@@ -141,9 +145,9 @@ pub fn verdict_of(
     if line.is_suspended { verdict.suspended() } else { verdict }
 }
 
-/// For a line that only asks whether the tenant is in debt: whether it is free of debt, where that overrides
-/// the store's answer. The store went by an earlier level of the pool, and tokens may have moved since. A
-/// check stays decided as it is.
+/// Corrects the store's answer for a line that only asks whether the tenant is in debt. Returns whether the
+/// tenant is free of debt, or `None` to keep the store's answer. The store went by an earlier level of the
+/// pool, and tokens may have moved since. This never changes whether a check is admitted.
 fn is_solvent(order: &Order<'_>, line: &Line<'_>, funds: &Funds) -> Option<bool> {
     (line.terms.has(Fallback::Pool) && funds.lease.is_some()).then_some(())?;
     let is_report = line.rule == ChargeRule::Reported;

@@ -20,17 +20,17 @@ const REPORT_DELAY: Micros = Micros::millis(200);
 pub struct View {
     /// No lease can come: the link to the pool is not up, or this bucket's lease requests are blocked.
     pub is_blocked: bool,
-    /// The link to the pool is not up, so the region hears of no change to a customer.
+    /// Whether the link to the pool is down, so that the region hears of no change to a customer.
     pub is_out_of_touch: bool,
     pub is_replica: bool,
     /// The pool's [level](Reach::level), or a recent copy of it.
     pub level: Option<Tokens>,
-    /// The pool's level [with the region's lease](Reach::with_lease), apart from burst that is known to be
-    /// [on its way without tokens](Reach::empty_on_its_way).
+    /// The pool's level [plus the region's lease](Reach::with_lease), less the leased burst that is known to
+    /// be [on its way without tokens](Reach::empty_on_its_way).
     pub with_lease: Option<Tokens>,
     /// The last copy of the pool's level, of any age, if the bucket's demand is tracked.
     pub old_level: Option<Tokens>,
-    /// What the log has of the bucket's usage, apart from the count in the region's store.
+    /// The bucket's usage in the Raft log, without the count in this region's store.
     pub used_elsewhere: Option<i64>,
     /// The part of a quota's overdraft that the store has lost with its data. The tenant does not owe it.
     pub lost_overdraft: Tokens,
@@ -38,7 +38,8 @@ pub struct View {
     /// The last reading of the tokens that the region could get, with its age. `None` while a member's pool
     /// is busy or lacks the limit, or if a replica has not heard of the bucket.
     pub reach_reading: Option<ReachReading>,
-    /// The request meets other limits too, as the tenant's requests in other regions then probably do.
+    /// Whether the request matches other limits too. The tenant's requests in other regions then probably do
+    /// as well.
     pub has_other_limits: bool,
     /// For a pooled sliding limit: the pool's forecast of when slots free, and the age of that forecast.
     pub prospect: Option<(SlotProspect, Micros)>,
@@ -47,7 +48,7 @@ pub struct View {
     pub last_request: LastRequest,
     /// Tokens that the pool has granted and the store has not installed.
     pub incoming: Tokens,
-    /// The lease loop claims no tokens of other regions unless they have this many to spare.
+    /// The fewest spare tokens in other regions that the lease loop would claim.
     pub least_claim: Tokens,
     /// The level that the last request has left in the store, and the time since.
     pub last_level: Option<(Tokens, Micros)>,
@@ -59,29 +60,30 @@ pub struct View {
     pub time: Option<Micros>,
     /// For how long the region has been cut off.
     pub cut_off_for: Micros,
-    /// An outage is over, but a token bucket's pool has yet to make up for it.
+    /// Whether a token bucket's pool has yet to refill what it missed in an outage that is over.
     pub pool_lacks_refill: bool,
-    /// A refund that overflows a token bucket would reach the pool.
+    /// Whether a refund that overflows a token bucket would reach the pool.
     pub passes_refunds: bool,
     /// For a pooled quota that has changed to `split`: the region's share of the next window.
     pub split_share: Option<Tokens>,
     pub losses: BucketLosses,
-    /// Set if the local buckets have answered in place of the store: for how long they have served.
+    /// Set if the store is down and the local buckets have answered: for how long they have served.
     pub store_down_for: Option<Micros>,
-    /// The store is down, and the daemon may have started on an empty folder by mistake. So the limit may not
-    /// be the customer's.
+    /// Whether the limit may not be the customer's: the store is down, and cannot confirm that the daemon was
+    /// meant to start on an empty folder.
     pub may_lack_customer: bool,
 }
 
-/// What counts as spent because data was lost, or shares have moved.
+/// The tokens of a bucket that count as spent because data was lost, or the regions' shares have changed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BucketLosses {
     /// The part of the limit that even an unused bucket lacks. Set if any bucket of the policy may lack some.
     pub part: Option<Fraction>,
     /// The time since the region's store lost its data.
     pub age: Option<Micros>,
-    /// What an unused bucket lacks: the region's own, and a token bucket with the whole limit.
+    /// The tokens that the region's reserve lacks even if it is unused.
     pub of_reserve: Tokens,
+    /// The tokens that an unused token bucket with the whole limit lacks.
     pub of_whole: Tokens,
 }
 
@@ -111,8 +113,8 @@ impl View {
             return level;
         }
         let level = self.level.or(self.old_level).unwrap_or(line.policy.pool_capacity);
-        // A copy may be older than the region's lease. A quota's allotments can exceed its pool, by
-        // corrections.
+        // A copy of the level may be older than the region's lease, so cap it at what the lease leaves of the
+        // pool. That does not hold for a quota, whose corrections can make allotments exceed its pool.
         let leased = line
             .stored()
             .filter(|_| line.has_bucket() && line.window().is_none() && self.reach_reading.is_none());
@@ -121,13 +123,14 @@ impl View {
         })
     }
 
-    /// Where one region serves: the tokens in the pool and on their way, beside the store's answer. They
-    /// travel with their burst, so this follows from the lease that the store has seen. In doubt nothing is
-    /// missing.
+    /// The tokens outside the store, in the pool or on their way, if only one region serves. Tokens move
+    /// together with leased burst, so the amount follows from the lease in the store's answer. In doubt the
+    /// pool counts as full.
     pub fn outside_sole_store(&self, line: &Line<'_>) -> Option<Tokens> {
         let stored = line.stored().filter(|_| line.policy.is_sole && !self.is_blocked)?;
         let (pool, reserve) = (line.policy.pool_capacity, line.share().cap());
-        // A token bucket's lease takes all empty burst along, and a replica's copy may be older than that.
+        // A token bucket's lease takes all spent burst out of the pool, and a replica's copy of the level may
+        // be older than that lease.
         let is_outdated = self.is_replica
             && self.reach_reading.is_none()
             && line.kind == ChargeKind::TokenBucket
@@ -135,7 +138,7 @@ impl View {
         let with_lease = self.with_lease.filter(|_| !is_outdated).unwrap_or(pool);
         Some(match line.has_bucket() {
             // The store holds all debts, so only a lease from before a lowered limit exceeds the pool. A
-            // replica's news may be of a later policy, with a larger pool.
+            // replica's reading may be of a later policy, with a larger pool.
             true if line.kind == ChargeKind::TokenBucket => {
                 (with_lease.min(pool) + reserve - stored.cap).or_zero()
             }
@@ -160,7 +163,8 @@ impl View {
         self.level.and(self.reach())
     }
 
-    /// See [`Details::unseen_reserves`]. Without news they are presumed unspent, like the pool.
+    /// See [`Details::unseen_reserves`]. Without a reading of the reach they are presumed unspent, like the
+    /// pool.
     pub fn unseen_elsewhere(&self, line: &Line<'_>) -> Tokens {
         let all = || (line.size() - line.share().burst - line.policy.pool_capacity).or_zero();
         self.reach().map_or_else(all, |reach| reach.details().unseen_reserves)
@@ -178,9 +182,10 @@ impl View {
         }
     }
 
-    /// The tokens that the tenant's requests in other regions may yet leave unspent. Holders of slots answer
-    /// a claim, so what is in doubt after a wait is still being waited for there. A request that has got its
-    /// tokens spends them, unless another limit denies it or it could not wait.
+    /// The tokens that the tenant's requests in other regions have claimed, and may yet leave unspent. A
+    /// request spends the tokens that it gets, unless another limit denies it or it could not wait. For a
+    /// sliding limit, holders answer every claim, so slots that are still contested after a wait are being
+    /// waited for elsewhere.
     fn contested(&self, line: &Line<'_>) -> Tokens {
         let ReachReading { reach, age, .. } = self.reach_reading.unwrap_or_default();
         let Details { contested, contested_since, .. } = reach.details();
@@ -191,7 +196,8 @@ impl View {
         if has_waited || is_recent && may_be_left { contested } else { Tokens::ZERO }
     }
 
-    /// The most that waiting may bring a store that has `leased` this much capacity. In doubt, anything.
+    /// The most tokens that waiting for leases may bring a store that has `leased` this much capacity.
+    /// Unbounded without a recent reading.
     pub fn most_from_waiting(&self, leased: Tokens) -> Tokens {
         match self.reach_reading.filter(|reading| reading.age < READING_AGE_MAX) {
             Some(ReachReading { is_in_vain: true, reach, .. }) => {

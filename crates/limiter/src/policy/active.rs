@@ -64,14 +64,15 @@ pub struct ActivePolicies {
     pub has_sharing: bool,
     /// Whether any policy counts usage.
     pub keeps_usage: bool,
-    /// Some policy [holds estimates](Policy::holds_estimates).
+    /// Whether any policy [holds estimates](Policy::holds_estimates).
     pub holds_estimates: bool,
     /// Whether any policy has leases or standing allotments that last as long as the region is live.
     pub needs_liveness: bool,
-    /// The store's clock or note is still unread, so the level of absent buckets is unknown. The limiter must
-    /// not take from the store.
+    /// Whether the store's clock or its note of the policies is still unread. The level of absent buckets is
+    /// then unknown, so the limiter must not take from the store.
     pub awaits_store: bool,
-    /// The region is leaving the cluster, and could not report what it counted from now on.
+    /// Whether the region is leaving the cluster. It then charges nothing, since it could no longer report
+    /// the usage.
     pub is_closed: bool,
     pub customers: ActiveCustomers,
     pub(crate) revision: Revision,
@@ -222,9 +223,9 @@ impl ActivePolicies {
 
     /// Records which limits have changed, when this set replaces the set `before` at the time `now`.
     pub(crate) fn note_changes(&mut self, before: &Self, now: Micros) {
-        // Policies that are shared have not changed.
+        // If both sets share their policies, `get_mut` fails and nothing has changed.
         for policy in Arc::get_mut(&mut self.policies).into_iter().flat_map(|all| all.values_mut()) {
-            // Another daemon may have handed its versions on.
+            // Keep former versions that another daemon has supplied already.
             if let Some(former) = before.policy(policy.id).filter(|_| policy.versions.0.is_empty()) {
                 policy.versions =
                     changes::versions((former, before.customers.layouts.get(&policy.id)), policy, now);

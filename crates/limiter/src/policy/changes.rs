@@ -18,7 +18,8 @@ const TERMS_MAX: usize = 65_536;
 /// An upper bound on how long a store keeps a bucket after it is full.
 const LINGER_MAX: Micros = Micros::seconds(60);
 
-/// The former versions of a `policy` that replaces the `former` one `now`, which had these `layouts`.
+/// The list of former versions for a `policy` that replaces the `former` one at the time `now`. `layouts` are
+/// those of the `former` policy.
 pub(super) fn versions(
     (former, layouts): (&ActivePolicy, Option<&Layouts>),
     policy: &ActivePolicy,
@@ -94,6 +95,7 @@ pub(super) struct BucketPast<'a> {
     present: Limit,
 }
 
+/// A span of time, ending at `until`, in which a bucket had one earlier limit.
 struct LimitPeriod<'a> {
     until: Micros,
     limit: Limit,
@@ -186,8 +188,8 @@ impl<'a> BucketPast<'a> {
         (first < earlier.len() && now < until).then(|| (&self.periods[first..], until))
     }
 
-    /// Until when the store may hold a bucket that was last used in the period with this index. Each change
-    /// that finds it there may [prolong](Slowdowns) that.
+    /// Until when the store may still hold a bucket that was last used in the period with this index. Each
+    /// change of the limit before then may [prolong](Slowdowns) that time.
     fn kept_until(&self, index: usize) -> Micros {
         let (own, later) = (&self.periods[index], &self.periods[index..]);
         // A bucket with a pool expires by the rate of its reserve alone.
@@ -226,16 +228,18 @@ pub(super) fn settling_time(limit: &Limit) -> Micros {
     fill.percent(300) + LINGER_MAX
 }
 
-/// What decides a bucket's reserve, beside its limit.
+/// The settings that determine a bucket's reserve, apart from its limit.
 fn layout(policy: &Policy) -> (Mode, u32) {
     (policy.mode, policy.moves)
 }
 
-/// Whether the store is told when the limits of its customers have changed.
+/// Whether the store is told when the limits of this policy's customers have changed.
 pub(super) fn follows_customers(policy: &ActivePolicy) -> bool {
     tracks_limit_changes(policy) && policy.policy.plans.is_some()
 }
 
+/// Whether the store is told when this policy's limit has changed: only for token buckets, where one region
+/// serves.
 pub(super) fn tracks_limit_changes(policy: &ActivePolicy) -> bool {
     policy.is_sole && policy.policy.is_token_bucket()
 }

@@ -37,20 +37,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// How far the region's time may differ from cluster time.
 const CLOCK_SLACK: Micros = Micros::millis(500);
-/// A store presumes a window to start this much earlier. Two clocks may each be off by the slack: the
-/// region's and the store's.
+/// The store is told that a window starts this much earlier than it does. The region's clock and the store's
+/// may each be off by `CLOCK_SLACK`.
 const START_MARGIN: Micros = Micros(2 * CLOCK_SLACK.0);
 /// The least time that the store keeps a bucket after its window ends. Older daemons write this much; the
 /// current one writes more.
 const KEPT_FOR: Micros = Micros::seconds(5);
-/// The anchor moves only when it is off by this much. Concurrent requests thus compute the same window start
-/// and can share a store call.
+/// The anchor is replaced only when it is off by this much. Concurrent requests thus compute the same window
+/// start and can share a store call.
 const ANCHOR_TOLERANCE: Micros = Micros::millis(50);
 
-/// A starting daemon trusts its wall clock to reveal lost time if that clock lags cluster time by at most
-/// this.
+/// A starting daemon uses its wall clock to find out how much cluster time was lost, if that clock lags
+/// cluster time by at most this.
 const TRUSTED_LAG: Micros = Micros::seconds(1);
-/// The time presumed lost when the wall clock lags further.
+/// How much cluster time is presumed lost if the wall clock lags by more than `TRUSTED_LAG`.
 const PRESUMED_LOSS: Micros = Micros::seconds(60);
 /// After an outage, a majority of regions may need this long to report their clocks.
 const STARTUP_SETTLING: Micros = Micros::seconds(10);
@@ -67,12 +67,12 @@ pub struct ClusterTime {
     /// The latest anchor and its history. It outlives `is_known`, because expiry times in the store derive
     /// from it.
     anchors: ArcSwapOption<Anchors>,
-    /// The time that this member last published to its replicas.
+    /// The anchors that were last published to this member's replicas.
     published: ArcSwapOption<Anchors>,
     /// Whether `anchors` is current.
     is_known: AtomicBool,
-    /// The latest result of [`Self::now`]. Set-backs alternate between the two, so that a request in flight
-    /// cannot bring the former time back.
+    /// The latest result of [`Self::now`], which keeps time from going back. Each set-back switches to the
+    /// other slot, so that a request in flight cannot restore the former time.
     last: [AtomicI64; 2],
     /// The latest time under any anchor that was replaced, or that replicas may use.
     reached: AtomicI64,
@@ -172,6 +172,7 @@ impl Anchors {
         Self { anchor, former: former.collect(), set_backs: self.set_backs }
     }
 
+    /// These anchors with a new current `anchor`. The replaced one joins the history if it was further ahead.
     fn replaced_by(&self, anchor: Anchor) -> Self {
         let reached = self.anchor.at(anchor.mono) + CLOCK_SLACK + ANCHOR_TOLERANCE;
         let replaced = FormerAnchor { ahead: self.anchor.ahead(), reached };
@@ -202,9 +203,10 @@ impl Anchors {
         self.with_history(self.anchor, former)
     }
 
+    /// The `anchor` with these `former` ones, merged down to `FORMER_MAX`.
     fn with_history(&self, anchor: Anchor, mut former: Vec<FormerAnchor>) -> Self {
         while former.len() > FORMER_MAX {
-            // The oldest two affect only long windows.
+            // Merge the oldest two, which affect only long windows.
             let oldest = former.remove(0);
             if let Some(next) = former.first_mut() {
                 next.ahead = next.ahead.max(oldest.ahead);
@@ -214,12 +216,12 @@ impl Anchors {
         Self { anchor, former, set_backs: self.set_backs }
     }
 
-    /// The window as a store must know it at monotonic time `now`.
+    /// Converts a window to the start and end that the store needs, at monotonic time `now`.
     fn for_store(&self, window: Window, now: Micros) -> StoreWindow {
         let ahead = self.anchor.ahead();
         let entered = self.former.iter().filter(|former| former.reached >= window.start);
         let furthest = entered.map(|former| former.ahead).fold(ahead, Micros::max);
-        // The margin exceeds the clock drift over one window.
+        // The margin of 1/32 exceeds the clock drift over one window.
         let end = window.end - ahead + CLOCK_SLACK + window.length().mul_div(1, 32);
         if window.length() >= Period::Never.shortest() {
             return StoreWindow { start: WindowStart::Endless, end };
@@ -290,7 +292,7 @@ impl ClusterTime {
         self.read_anchors(|anchors| anchors.on_clock(ahead))
     }
 
-    /// Adopts the result of the member's [`Self::export`].
+    /// On a replica: adopts the anchors from its member's [`Self::export`].
     pub fn import(&self, anchors: &Anchors, ahead: Micros) {
         let (new, steady) = (anchors.on_clock(Micros::ZERO - ahead), self.steady_clock());
         steady.note_set_backs(new.set_backs);
@@ -304,7 +306,7 @@ impl ClusterTime {
         self.is_known.store(true, Ordering::Release);
     }
 
-    /// Tells a member which export its replicas use, whichever daemon published it.
+    /// On a member: records the exported anchors that its replicas use, whichever daemon published them.
     pub fn set_published(&self, anchors: Option<&Anchors>, ahead: Micros) {
         let _lock = self.lock_set_backs();
         let anchors = anchors.filter(|anchors| anchors.set_backs == self.set_backs());
@@ -319,8 +321,8 @@ impl ClusterTime {
         self.reached.fetch_max(time.0, Ordering::Relaxed);
     }
 
-    /// The latest cluster time that this daemon or its replicas have reckoned with, or zero. After a time
-    /// without a leader, that may be later than the pool's.
+    /// The latest cluster time that this daemon or its replicas have used, or zero. After a time without a
+    /// leader, that may be later than the pool's time.
     #[must_use]
     pub fn reached(&self) -> Micros {
         let at = |anchors: &ArcSwapOption<Anchors>| Some(anchors.load().as_deref()?.anchor.at(clock::now()));
@@ -350,8 +352,8 @@ impl ClusterTime {
         self.set_backs.store(saved.set_backs, Ordering::Release);
     }
 
-    /// Goes on from the last [`Self::export`] of the region's previous daemon, as that daemon would have gone
-    /// on in a partition. Does nothing once this daemon has had an anchor.
+    /// Continues from the last [`Self::export`] of the region's previous daemon, extrapolating as that daemon
+    /// would have in a partition. Does nothing once this daemon has had an anchor.
     pub fn resume(&self, saved: &Anchors, ahead: Micros) {
         let (saved, mono) = (saved.on_clock(Micros::ZERO - ahead), clock::now());
         let anchor = Anchor { wall: saved.anchor.at(mono), unpaused: saved.anchor.ahead() + mono, mono };
@@ -420,7 +422,8 @@ impl ClusterTime {
         self.read_anchors(|anchors| anchors.for_store(window, clock::now()))
     }
 
-    /// The latest start of a window that a store takes for lost, if it was `emptied_at` this monotonic time.
+    /// The latest window start for which the store presumes the window's data lost, if the store was
+    /// `emptied_at` this monotonic time.
     #[must_use]
     pub fn last_start_lost(&self, emptied_at: Micros) -> Option<Micros> {
         self.read_anchors(|anchors| emptied_at + anchors.anchor.ahead() + START_MARGIN)

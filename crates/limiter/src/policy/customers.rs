@@ -27,7 +27,8 @@ pub struct ActiveCustomers {
     pub region: usize,
     /// See [`upgraded_at`](super::overrides::upgraded_at).
     pub upgraded_at: Micros,
-    /// The changes of plans that this daemon has seen. The times are its own, so no edition has them.
+    /// The changes of plans that this daemon has seen. Their times are on its own clock, so they are not sent
+    /// to replicas.
     #[serde(skip)]
     pub changes: PlanChanges,
 }
@@ -93,7 +94,8 @@ impl ActiveCustomers {
             own.topped_up = policy
                 .scale
                 .tokens(self.customer_map.adjustment(bucket).added.try_into().unwrap_or(i64::MAX));
-            // The policy's own cap stands for a missed change of time zone.
+            // If the shared policy has a `previous_share` for this window, the region has missed a change of
+            // time zone, and gets no reserve in that window.
             let is_late = shared.previous_share.is_some_and(|(before, _)| start < before);
             let share = if is_late { Share::default() } else { share };
             own.previous_share = (is_late || holdings.lack.is_some()).then_some((Micros::MAX, share));

@@ -1,4 +1,4 @@
-//! What a policy keeps of its earlier limits. `changes.rs` works it out.
+//! The types that hold a policy's earlier limits. `changes.rs` computes them.
 
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
@@ -6,8 +6,8 @@ use quorate_quota::bucket::{ReserveHistory, ReserveShape, STEPS_MAX};
 use quorate_quota::policy::{Layouts, Policy};
 use std::sync::Arc;
 
-/// What a policy or a customer had `until` each of its last changes, oldest first. The times are on the
-/// monotonic clock.
+/// The former values of a policy or a customer, oldest first. Each comes with the monotonic time at which it
+/// was replaced.
 #[derive(Debug)]
 pub(super) struct FormerValues<T>(pub(super) Vec<(Micros, Arc<T>)>);
 

@@ -1,7 +1,7 @@
 //! Hands the former versions of token buckets to the daemons that have not seen them: to replicas in an
 //! edition, and to the next member in the store's note.
 //!
-//! Policies with customers are left out. Their buckets' histories would lack the customers' own changes.
+//! Policies with customers are left out, because their histories would lack each customer's changes of plan.
 
 use super::active::ActivePolicies;
 use super::changes::{settling_time, tracks_limit_changes};
@@ -24,7 +24,7 @@ const POLICIES_MAX: usize = 1_024;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Histories(BTreeMap<u32, (Vec<FormerVersion>, ReserveSizing)>);
 
-/// What decides a bucket's reserve.
+/// The settings of a policy that determine a bucket's reserve.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct ReserveSizing {
     limit: Limit,

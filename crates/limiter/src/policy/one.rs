@@ -49,14 +49,14 @@ pub struct ActivePolicy {
     pub period: Option<Period>,
     /// How long callers may still hold permits that the store has lost.
     pub permit_lifetime: Micros,
-    /// A cluster time and a share. Windows that began before that time use that share instead of
+    /// A former share, with the cluster time before which a window must have begun to use it instead of
     /// [`Self::share`].
     pub previous_share: Option<(Micros, Share)>,
-    /// The quota had no pool at any time in the windows that use [`Self::previous_share`].
+    /// Whether the quota had no pool at any time in the windows that use [`Self::previous_share`].
     pub was_never_pooled: bool,
     /// See [`ChargeWindow::may_be_pooled`].
     pub may_be_pooled: bool,
-    /// What the region's accounts must know of a `split` quota's running windows.
+    /// The former shares and give-backs that affect the running windows of a `split` quota.
     pub past: PastWindows,
     /// Whether the limit has a pool.
     pub pooled: bool,
@@ -64,7 +64,7 @@ pub struct ActivePolicy {
     pub is_sole: bool,
     /// The tokens in a full pool of one bucket.
     pub pool_capacity: Tokens,
-    /// The tokens in a full pool once no former layout concerns the bucket.
+    /// The tokens in a full pool once pending policy changes have settled.
     pub settled_pool: Tokens,
     /// The top-ups in a bucket's own quota, which end with its window.
     pub topped_up: Tokens,
@@ -82,8 +82,8 @@ pub struct PastWindows {
     pub given_back_at: Option<Micros>,
 }
 
-/// The refill of a token bucket's whole pool. The Raft clock is slow too, so the discount for drift counts
-/// twice.
+/// The refill rate of a token bucket's whole pool. It is discounted twice for clock drift, because the Raft
+/// clock, by which the pool refills, runs slow too.
 pub(super) fn pool_rate_of(division: &Division) -> Rate {
     division.pool().0.discount(2 * DRIFT_PPM)
 }
@@ -97,7 +97,8 @@ impl ActivePolicy {
             .map_or(self.share, |(_, share)| share)
     }
 
-    /// What the store is to assume of a token bucket that it does not hold, or holds under a former limit.
+    /// The level that the store must assume for a token bucket that it does not hold, or holds under a former
+    /// limit.
     #[must_use]
     pub fn initial_for_store(&self) -> AbsentBucket {
         self.initial
@@ -150,7 +151,7 @@ impl ActivePolicy {
 
     /// Whether this per-bucket copy of a policy equals the `other`, so that their buckets can share one copy.
     pub(crate) fn is_like(&self, other: &Self) -> bool {
-        // The pattern must name every field.
+        // The pattern names every field, so that a new field cannot be forgotten here.
         macro_rules! same {
             ($($field:ident),*) => {{
                 let Self { $($field,)* versions: _, checked_first: _, metrics } = self;
@@ -284,8 +285,8 @@ impl ActivePolicy {
         self.is_sole && count().is_some_and(|count| count != self.policy.moves)
     }
 
-    /// Whether a sole region must lease the pool's rate for a token bucket that `lacks` this much, and
-    /// refills at this `rate`.
+    /// Whether the only serving region must lease the pool's rate, for a token bucket that `lacks` this many
+    /// tokens and refills at this `rate`.
     pub(crate) fn needs_whole_rate(&self, lacks: Tokens, rate: Rate) -> bool {
         self.is_sole && lacks > unleased_lack_max(self.whole_shape().cap) && rate < self.pool_rate()
     }
@@ -298,13 +299,14 @@ impl ActivePolicy {
         ReserveShape::refilling(rate, limit.burst())
     }
 
-    /// The time in which the whole limit fills. `None` if that is so long that the pool cannot make up for
-    /// most of an outage soon after it.
+    /// The time in which the whole limit refills from empty. `None` if that takes so long that the pool
+    /// cannot soon make up for the refill that it missed in an outage.
     pub(crate) fn short_fill_time(&self) -> Option<Micros> {
         let Limit::TokenBucket(limit) = self.policy.limit else { return Some(Micros::ZERO) };
         limit.rate().time_for(limit.burst()).filter(|fill| *fill <= CATCH_UP_MAX + CATCH_UP_MAX)
     }
 
+    /// Whether the whole limit takes long to refill: see [`Self::short_fill_time`].
     pub(crate) fn is_slow(&self) -> bool {
         self.short_fill_time().is_none()
     }
@@ -327,7 +329,8 @@ impl ActivePolicy {
         own.whole.map_or(own, |limit| Allowance { limit, capped_until: Micros::ZERO, leased: None, ..own })
     }
 
-    /// Ties the charge at this index to its bucket's account for a window.
+    /// Describes the account (the record of a `split` quota's use in one window) that the charge with this
+    /// index goes to.
     #[must_use]
     pub fn account(&self, charge: usize, window: Window, now: Micros) -> ChargeWindow {
         let is_capped = self.previous_share.is_some_and(|(before, _)| window.start < before);
@@ -350,7 +353,7 @@ impl ActivePolicy {
         time.for_store(self.past_of(window).counted(window))
     }
 
-    /// What has happened to a `split` quota in this window.
+    /// The former share and the give-back that affect this window of a `split` quota.
     fn past_of(&self, window: Window) -> WindowPast {
         let largest = self.past.largest_share.filter(|(until, _)| until.concerns(window));
         WindowPast {

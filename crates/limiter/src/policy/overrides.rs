@@ -1,7 +1,7 @@
 //! Limits that come with a descriptor.
 //!
-//! Such an override is a `split` limit that this region has whole, unless its policy
-//! [takes it](Policy::takes_overrides). Then it becomes the bucket's quota, which the pool must learn first.
+//! Such an *override* is a `split` limit of which this region has the whole, unless its policy [takes
+//! overrides](Policy::takes_overrides). Then it becomes the bucket's quota, which the pool must learn first.
 //! Either way a suspended customer is denied, and the policies that it replaces count their usage.
 
 use super::active::{ActivePolicies, ActivePolicy};

@@ -1,4 +1,5 @@
-//! Finds the token buckets whose rate has fallen, where one region serves. They would expire too early.
+//! Finds the token buckets whose rate has fallen, where one region serves. Their keys in the store would
+//! expire before they have refilled.
 
 use super::active::ActivePolicies;
 use super::changes::{BucketPast, follows_customers};

@@ -28,7 +28,7 @@ const CALL_BYTES: usize = 256;
 pub struct SharedBacklog {
     backlog: Mutex<Backlog>,
     pub has_grown: Notify,
-    /// The last attempt to write the backlog to the disk has failed.
+    /// Whether the last attempt to write the backlog to the disk has failed.
     pub is_unsaved: AtomicBool,
     metrics: Arc<Metrics>,
 }
@@ -59,7 +59,7 @@ pub enum Deferral {
     None,
     /// The costs were added to their buckets' sums.
     Summed,
-    /// The costs wait with their receipt, or those of an earlier request with its id do.
+    /// The costs wait in the backlog with their receipt, or an earlier request with the same id waits there.
     Remembered(ReceiptOutcome),
 }
 
@@ -79,7 +79,7 @@ pub struct Backlog {
     requests: u64,
 }
 
-/// A receipt, and whether the call settles it.
+/// The key of a waiting call: its receipt's id, and whether the call settles that receipt.
 type CallKey = (ReceiptId, bool);
 
 /// A caller's call in the backlog. A retry finds it here, even while its report is being sent.
@@ -138,14 +138,14 @@ impl Backlog {
         if self.bytes + CALL_BYTES + bytes_of(&costs) > quarter * if settles { 3 } else { 2 } {
             return if settles { Deferral::None } else { self.sum(costs, now) };
         }
-        // A bucket's refill makes up for its costs together, and not for each.
+        // Sum the costs of limits that refill, since the refill offsets their total and not each one.
         let (refilling, costs): (Vec<_>, Vec<_>) = costs.into_iter().partition(DeferredCost::refills);
         self.sum(refilling, now);
         self.push(step, costs.into(), Some(now));
         Deferral::Remembered(ReceiptOutcome::Applied)
     }
 
-    /// Queues the report of a call that came at the time `called_at`, or else that of a sum.
+    /// Queues a report: that of a caller's call at the time `called_at`, or without a time that of a sum.
     fn push(&mut self, step: ReceiptStep, costs: Arc<[DeferredCost]>, called_at: Option<Micros>) {
         self.bytes += bytes_of(&*costs);
         if let Some(at) = called_at {
@@ -168,7 +168,8 @@ impl Backlog {
         self.charged.contains_key(&key) || self.sums.get(&key).is_some_and(charges_quota)
     }
 
-    /// The costs of the call that `step` repeats. Those that a refill makes up for are not among them.
+    /// The costs of the earlier call that `step` repeats. Costs of limits that refill are left out, since
+    /// they were summed.
     pub fn costs_of(&self, step: &ReceiptStep) -> Option<Arc<[DeferredCost]>> {
         self.calls.get(&key_of(step)).map(|call| Arc::clone(&call.costs))
     }
@@ -233,10 +234,12 @@ impl Backlog {
         }
     }
 
+    /// Puts back a report that the store has not taken.
     pub fn requeue(&mut self, report: BacklogCall) {
         self.reports.push_back(report);
     }
 
+    /// Forgets a report that needs no further sending.
     pub fn done(&mut self, report: &BacklogCall) {
         self.bytes -= bytes_of(&*report.costs);
         match self.calls.remove(&key_of(&report.step)) {

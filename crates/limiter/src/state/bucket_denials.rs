@@ -20,7 +20,7 @@ const SHARD_BYTES_MAX: usize = 16 << 10;
 const POLICY_BYTES_MAX: usize = SHARD_BYTES_MAX / 2;
 /// The encoded size of a count, without its values.
 const COUNT_BYTES: usize = 48;
-/// A hidden value keeps a third of its characters, and at most so many.
+/// The most characters that are kept of a hidden value. At most a third of the value is kept.
 const PREFIX_MAX: usize = 8;
 
 /// Which limit has denied, and why. It is stored and sent, so it must not change.
@@ -65,7 +65,7 @@ impl RedactedValues {
             .map(move |(key, value)| (key, kept.next().unwrap_or_else(|| CustomerId::of(value))))
     }
 
-    /// Keeps of each value only its beginning and its hash.
+    /// Replaces each value with its first characters, and keeps its hash.
     pub fn hide(&mut self) {
         let prefix = |value: &str| match Redaction::is_hash(value) {
             true => value.to_owned(),
@@ -79,7 +79,7 @@ impl RedactedValues {
 }
 
 impl BucketDenialCause {
-    /// The cause under which these denials count if their bucket finds no room.
+    /// This cause without its bucket, under which denials count if there is no room to name the bucket.
     #[must_use]
     pub fn unnamed(self) -> Self {
         Self { name: None, ..self }

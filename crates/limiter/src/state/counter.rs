@@ -1,4 +1,4 @@
-//! The count of usage that a charge goes to.
+//! Identifies the usage count in the store that a charge is added to.
 
 use bytes::Bytes;
 use quorate_quota::amount::Micros;

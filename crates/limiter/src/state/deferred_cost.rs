@@ -21,11 +21,12 @@ pub struct DeferredCost {
     pub scale: Scale,
     /// How the limit refills. `None` for a fixed-window quota.
     pub refill: Option<LimitRefill>,
-    /// Set if this charges nothing, and only says what other costs charge a plan that has credit behind it.
+    /// Set for an entry that charges nothing. It records what other entries charge a plan with `then`, so
+    /// that credit can take over any excess.
     pub plan: Option<Box<ChargedPlan>>,
 }
 
-/// How a limit makes up for a cost as time passes.
+/// How a limit refills, which reduces a deferred cost as time passes.
 #[derive(Clone, Copy, Debug)]
 pub struct LimitRefill {
     pub rate: Rate,
@@ -89,6 +90,7 @@ impl DeferredCost {
         self.plan.iter_mut().zip(&later.plan).for_each(|(plan, later)| plan.join(later));
     }
 
+    /// The part of the cost that the limit's refill has not offset by `now`.
     pub fn owed(&self, now: Micros) -> Tokens {
         match self.refill {
             Some(refill) if self.charge.cost.is_positive() => refill.leaves(self.charge.cost, now),

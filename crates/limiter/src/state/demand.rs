@@ -1,4 +1,5 @@
-//! Per-bucket state between the limiter and the lease loop: demand flows one way, news of leases the other.
+//! Per-bucket state between the limiter and the lease loop: requests report their demand, and the loop
+//! reports its leases.
 //!
 //! A bucket of a pooled policy gets an entry only when it runs low, so sparse demand costs no
 //! memory. Everything except [`BucketDemand::changed`] is advisory.
@@ -24,7 +25,7 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 /// The sentinel for `None` in an atomic amount.
 const UNKNOWN: i64 = i64::MIN;
 
-/// What a plainly admitted request needs of a [`Reach`].
+/// A cached copy of the pool's level, which is all that a plainly admitted request needs of a [`Reach`].
 #[derive(Clone, Copy, Debug)]
 pub struct PoolCopy {
     pub level: Tokens,
@@ -58,7 +59,7 @@ pub enum RequestState {
     InFlight = 2,
 }
 
-/// Where requests wait.
+/// Which daemon the waiting requests are in.
 #[derive(Clone, Copy, Debug)]
 pub enum Queue {
     Here,
@@ -84,7 +85,7 @@ pub struct BucketDemand {
     denied_total: AtomicI64,
     level: AtomicI64,
     level_at: AtomicI64,
-    /// Whether a level that seemed older may in fact be newer than `level`.
+    /// Whether a level that was discarded as older may in fact be newer than `level`.
     is_level_doubted: AtomicBool,
     low_water: AtomicI64,
     least_claim: AtomicI64,
@@ -95,7 +96,7 @@ pub struct BucketDemand {
     pool_level_at: AtomicI64,
     /// The [`Reach::with_lease`] that was read with `pool_level`, or [`UNKNOWN`].
     with_lease: AtomicI64,
-    /// The size of the pool at the last request that has used the copy.
+    /// The pool's capacity at the last request that used the copy of its level. A change discards the copy.
     pool_capacity: AtomicI64,
     allottable: Mutex<Option<Tokens>>,
     incoming: AtomicI64,
@@ -206,7 +207,7 @@ impl BucketDemand {
         self.set_level(level, at);
     }
 
-    /// Notes a charge whose cost is counted already.
+    /// Marks the bucket as used, for a charge whose cost an earlier sample has counted already.
     pub fn mark_used(&self) {
         self.unsampled.is_used.store(true, Ordering::Relaxed);
     }
@@ -293,7 +294,8 @@ impl BucketDemand {
     }
 
     /// Counts a request as waiting until the guard drops. Returns `None` if the cost that waits in this
-    /// daemon would exceed `max`. A replica's report is too old to deny a request for.
+    /// daemon would exceed `max`. Requests that wait in replicas do not count, since their reports are too
+    /// old to deny a request.
     pub fn wait(self: &Arc<Self>, cost: Tokens, max: Tokens) -> Option<WaitGuard> {
         let with_cost = |queued: i64| queued.checked_add(cost.0).filter(|sum| *sum <= max.0);
         self.queued(Queue::Here).fetch_update(Ordering::Relaxed, Ordering::Relaxed, with_cost).ok()?;
@@ -327,7 +329,7 @@ impl BucketDemand {
         self.set_pool_copy(PoolCopy { level: tokens, with_lease: None });
     }
 
-    /// Keeps all that plainly admitted requests need of the pool.
+    /// Caches the pool's level for plainly admitted requests.
     pub fn set_pool_copy(&self, copy: PoolCopy) {
         self.with_lease.store(copy.with_lease.map_or(UNKNOWN, |tokens| tokens.0), Ordering::Relaxed);
         self.pool_level.store(copy.level.0, Ordering::Relaxed);
@@ -340,7 +342,7 @@ impl BucketDemand {
         *lock(&self.allottable)
     }
 
-    /// Keeps what requests need of the `reach` while the pool is busy.
+    /// Caches the parts of the `reach` that requests need while they cannot read the pool.
     pub fn set_reach(&self, reach: Reach) {
         self.set_pool_copy(PoolCopy::of(reach.level(), Some(reach)));
         *lock(&self.allottable) = Some(reach.with_lease());
@@ -414,7 +416,8 @@ impl BucketDemand {
         self.least_claim.store(least_claim.0, Ordering::Relaxed);
     }
 
-    /// Voids the low-water mark if the region's `overdraft` has changed with the bucket's limit.
+    /// Resets the low-water mark if the region's `overdraft` has changed with the bucket's limit, so that the
+    /// next request flags the bucket.
     pub(crate) fn note_overdraft(&self, overdraft: Tokens) {
         if self.overdraft.load(Ordering::Relaxed) != overdraft.0 {
             self.overdraft.store(overdraft.0, Ordering::Relaxed);
@@ -422,7 +425,7 @@ impl BucketDemand {
         }
     }
 
-    /// The lease loop claims no tokens of other regions unless they have this many to spare.
+    /// The fewest spare tokens in other regions that the lease loop would claim.
     pub fn least_claim(&self) -> Tokens {
         Tokens(self.least_claim.load(Ordering::Relaxed))
     }
@@ -516,7 +519,8 @@ pub struct DemandTable {
     wake: Notify,
     len: AtomicUsize,
     capacity: usize,
-    /// Shares the entries beyond `capacity` among customers' further keys.
+    /// Limits each customer's part of the entries beyond `capacity`, for buckets with keys beside the
+    /// customer's.
     beyond_capacity: KeyRoom,
     has_refused: AtomicBool,
     wait_slots: Semaphore,
@@ -571,8 +575,8 @@ impl DemandTable {
         self.insert_within(self.capacity, (policy, bucket), window, pool_level)
     }
 
-    /// Like [`Self::get_or_insert`], for a full table. Customers may fill it to twice its capacity, and their
-    /// further keys half of the way.
+    /// Like [`Self::get_or_insert`], for a full table. Customers' own buckets may fill it to twice its
+    /// capacity, and their buckets with further keys to one and a half times.
     pub(crate) fn insert_beyond_capacity(
         &self,
         tenant: Tenant,

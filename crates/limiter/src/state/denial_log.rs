@@ -1,7 +1,8 @@
-//! New denials of each customer, for whoever must explain them. No decision depends on them.
+//! Counts each customer's recent denials, so that support can explain them. No decision depends on the
+//! counts.
 //!
-//! They wait here for up to an hour, until a replica sends them to its member, or a member moves them to its
-//! history.
+//! The counts wait here for up to an hour, until a replica sends them to its member, or a member moves them
+//! to its history.
 //!
 //! Each minute has its own memory limit, so a flood loses counts only in the minutes in which it lasts.
 //! Callers choose names freely, so unregistered names may take only half of that memory.
@@ -64,11 +65,11 @@ pub type Names = BTreeMap<CustomerId, Box<str>>;
 /// The counts of releases before 0.7.0 have the default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Detail {
-    /// How many of the requests also count under an earlier limit that denied them.
+    /// How many of these requests an earlier limit has denied too, so that they are counted there as well.
     pub repeats: u32,
     /// Whether the denying limit is shared with others, and not the customer's own.
     pub is_shared: bool,
-    /// What the latest denied request needed of the limit. `left` is what the limit had left then.
+    /// The tokens that the latest denied request needed of the limit. `left` is what the limit had left then.
     pub cost: OptionalTokens,
     pub left: OptionalTokens,
 }
@@ -83,7 +84,7 @@ impl Detail {
     }
 }
 
-/// Whole tokens, if they are known. It takes half the room of an `Option`.
+/// An optional number of whole tokens, in half the memory of an `Option<u64>`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct OptionalTokens(u64);
 
@@ -100,7 +101,7 @@ impl From<Option<u64>> for OptionalTokens {
     }
 }
 
-/// Some denials of one minute.
+/// The denials that one shard has counted in one minute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tally {
     pub minute: Minute,

@@ -90,7 +90,8 @@ pub(crate) struct CacheGeneration {
     sent: Micros,
     epoch: u64,
     invalidations: u64,
-    /// The cache has a denial for the bucket, whose level an admission makes too high.
+    /// Whether the cache has a denial for the bucket. An admission must drop that entry, since its level is
+    /// then too high.
     has_entry: bool,
 }
 

@@ -1,4 +1,4 @@
-//! What a daemon knows of open estimates before the log does.
+//! The open estimates that this daemon has just admitted, which the Raft log may not have yet.
 
 use crate::lock;
 use quorate_clock as clock;

@@ -14,7 +14,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// Eviction frees a little at a time, so memory counts as lacking until it has sufficed for this long.
+/// The memory for leases counts as full for this long after it last was, since eviction frees only a little
+/// at a time.
 pub const MEMORY_LACK_LASTS: Micros = Micros::seconds(5);
 
 /// A time in which the region got no answer from the pool, on the daemon's clock.
@@ -26,10 +27,10 @@ struct Outage {
     caught_up_at: Micros,
 }
 
-/// What lost data has taken from the limits. A member tells its replicas.
+/// The effect of a data loss on the limits. A member sends this to its replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Losses {
-    /// The store has lost its data, and the pool has not heard of that.
+    /// Whether the store has lost its data, and the pool has not heard of that yet.
     pub is_unreported: bool,
     /// By policy id: the part of the limit that even an unused bucket lacks.
     pub withheld: BTreeMap<u32, Fraction>,
@@ -187,8 +188,8 @@ impl Faults {
         }
     }
 
-    /// Notes that a member's replicas were without it for this `time`, after which it decides alone for a
-    /// while.
+    /// Records that this member was unavailable to its replicas for this `time`. That counts as an outage, so
+    /// the member then decides alone for a while.
     pub fn note_absence(&self, time: Micros) {
         self.set_outage(time.max(self.cut_off_for()), (!self.link().is_cut_off()).then(clock::now));
     }
@@ -219,7 +220,7 @@ impl Faults {
         self.origin.load().as_deref().map(|origin| origin.start)
     }
 
-    /// An unused bucket at store time `now`.
+    /// The state in which the store would find a bucket that nobody has used, at store time `now`.
     pub(crate) fn unused_bucket(&self, shape: ReserveShape, initial: AbsentBucket, now: Micros) -> Bucket {
         let intact = DatasetOrigin { full: true, ..DatasetOrigin::default() };
         let origin = self.origin.load().as_deref().copied().unwrap_or(intact);

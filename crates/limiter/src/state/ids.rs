@@ -1,6 +1,7 @@
 //! The random ids of permits and receipts.
 //!
-//! Their order decides which reaches the store first, so a simulation must draw them from its seed.
+//! The order of the ids decides which call reaches the store first, so a simulation must draw them from its
+//! seed.
 
 use crate::lock;
 use rand::rngs::SmallRng;

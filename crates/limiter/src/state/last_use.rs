@@ -13,7 +13,7 @@ use quorate_store::memory::MemoryStore;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 
-/// Buckets share this many cells, which take at most 30 MB.
+/// The number of cells that all buckets are hashed to. The cells take at most 30 MB.
 const CELLS: u32 = 400_000;
 const NEVER: Micros = Micros(i64::MIN / 2);
 
@@ -28,7 +28,7 @@ struct LastUseTable {
     /// Any bucket may have been used until this time, without being recorded here.
     unwatched_until: Micros,
     watched: BTreeSet<u32>,
-    /// Policies from this id on have never been used. `None` until that is known.
+    /// The first policy id that has never been used. `None` until that is known.
     first_new: Option<u32>,
 }
 
@@ -48,6 +48,8 @@ pub struct InFlightGuard {
     pub is_admitted: bool,
 }
 
+/// Whether the last use of this policy's buckets is recorded: it is a sliding limit with `on_store_failure:
+/// local`.
 pub fn is_watched(policy: &Policy) -> bool {
     policy.on_store_failure == OnStoreFailure::Local
         && matches!(policy.limit, Limit::Quota(quota) if quota.algorithm != Algorithm::FixedWindow)
@@ -82,6 +84,7 @@ impl LastUse {
         (table.watched, table.first_new) = (watched, table.first_new.max(Some(newest.saturating_add(1))));
     }
 
+    /// Counts a request to these `buckets` as in flight to the store.
     pub fn begin_request(self: &Arc<Self>, buckets: impl Iterator<Item = BucketId>) -> InFlightGuard {
         let (cells, mut table) = (Vec::from_iter(buckets.map(cell_of)), lock(&self.table));
         cells.iter().for_each(|cell| table.cell(*cell).in_flight += 1);

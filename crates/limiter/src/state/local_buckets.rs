@@ -55,7 +55,7 @@ struct LocalBucketDebt {
     expires: Micros,
 }
 
-/// Lets the background task find this debt's bucket.
+/// What the background repayment needs to find a debt's bucket.
 #[derive(Clone, Copy)]
 pub struct Debtor {
     /// The first charge, under the policy of that time.
@@ -116,7 +116,7 @@ impl OutageDebt {
 
 impl LocalBuckets {
     pub fn new(local: MemoryStore) -> Self {
-        // Each charge says what its bucket may lack.
+        // An absent bucket counts as full, unless its charge gives another initial level.
         local.presume_full();
         Self {
             last_use: Arc::new(LastUse::new(local.clone())),
@@ -146,8 +146,8 @@ impl LocalBuckets {
         }
     }
 
-    /// For how long only this outage's local bucket has been used, and not the store's. For a sliding limit,
-    /// pass its bucket as `sliding`.
+    /// How long the local buckets have served in place of the store. For a sliding limit, pass its bucket as
+    /// `sliding`: the time then counts from that bucket's last use before this outage.
     pub fn served_for(&self, sliding: Option<BucketId>) -> Micros {
         match Micros(self.outage_began.load(Ordering::Relaxed)) {
             Micros::ZERO => Micros::ZERO,
@@ -187,7 +187,8 @@ impl LocalBuckets {
                 };
                 Charge::Bucket(TakeCharge {
                     bucket: outage_bucket(charge.bucket, began),
-                    // The refill of an empty bucket can be spent, whether as tokens or as overdraft.
+                    // The bucket starts empty, and all of its refill may be spent, so none of it is set apart
+                    // as overdraft.
                     shape: shape.with_overdraft(Tokens::ZERO),
                     initial,
                     ..*charge

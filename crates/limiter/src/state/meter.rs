@@ -49,12 +49,12 @@ pub struct MeteredCharge {
     pub bucket: BucketId,
     /// Negative for a refund. A zero cost counts only as a decision.
     pub cost: Tokens,
-    /// This limit allowed the charge. For a shadow policy: it would have.
+    /// Whether this limit allowed the charge, or for a shadow policy would have.
     pub fits: bool,
-    /// The whole request was allowed, so its tokens were taken.
+    /// Whether the whole request was allowed, so that its tokens were taken.
     pub admitted: bool,
-    /// The store checked that the cost fits. False for a shadow policy, if the store was unavailable, or if
-    /// the charge was unconditional.
+    /// Whether the store checked that the cost fits. False for a shadow policy, if the store was unavailable,
+    /// or if the charge was unconditional.
     pub checked: bool,
     /// The remaining whole tokens, as reported to the caller.
     pub remaining: u64,
@@ -90,7 +90,7 @@ pub struct MatchedEntry<'e> {
     pub key: &'e str,
     /// The descriptor value, its group, or a prefix if `shared`.
     pub value: Cow<'e, str>,
-    /// All values with this prefix share the bucket.
+    /// Whether `value` is a prefix, and all values with it share the bucket.
     pub shared: bool,
 }
 

@@ -9,7 +9,7 @@
 //! limit, and it does not affect existing buckets.
 //!
 //! A registered customer's own buckets need no voucher, because the number of customers has its own limit.
-//! Their further keys have a [`KeyRoom`] beyond each cap.
+//! Its buckets with further keys may exceed each cap, within a [`KeyRoom`].
 //!
 //! [`Reason::TooManyBuckets`]: quorate_quota::verdict::Reason::TooManyBuckets
 
@@ -37,11 +37,11 @@ const VOUCHER: i64 = 1_000_000;
 /// The log's repeat filter is not enough here. It formats and counts every event under one lock, and callers
 /// control how many there are.
 const WARN_EVERY: Micros = Micros::seconds(10);
-/// Customers' further keys may exceed the cap by the cap divided by this, while the store holds less than
-/// twice the cap.
+/// The extra room for customers' buckets with further keys is the cap on buckets divided by this. There is
+/// none once the store holds twice the cap.
 const ROOM_PART: u64 = 4;
-/// The least time for which a customer's further key counts against its room, since a lease may keep its
-/// bucket.
+/// The least time for which such a bucket counts against its customer's extra room, since a lease may keep
+/// the bucket in the store.
 const ROOM_LASTS_MIN: Micros = Micros::seconds(3_600);
 /// The sentinel for `None` in an atomic time.
 const UNKNOWN: i64 = i64::MIN;
@@ -119,7 +119,7 @@ pub struct NewBucketLimit {
     stored: AtomicU64,
     /// When a full store will have room, on the daemon's clock.
     room_at: AtomicI64,
-    /// The new buckets that the region's callers have brought so far.
+    /// How many new buckets the region's callers have asked for so far.
     brought: AtomicU64,
     beyond_cap: KeyRoom,
     beyond_rate: KeyRoom,
@@ -150,18 +150,18 @@ impl NewBucketLimit {
         lock(&self.budget).rate = limits.per_second.into();
     }
 
-    /// The number of new buckets that callers have brought since the last call, admitted or not.
+    /// The number of new buckets that callers have asked for since the last call, admitted or not.
     pub fn take_wanted(&self) -> u64 {
         u64::try_from(std::mem::take(&mut lock(&self.budget).wanted)).unwrap_or(u64::MAX)
     }
 
-    /// The number of new buckets that the callers of this daemon and its replicas have brought so far.
+    /// The number of new buckets that the callers of this daemon and its replicas have asked for so far.
     #[must_use]
     pub fn brought(&self) -> u64 {
         self.brought.load(Ordering::Relaxed)
     }
 
-    /// Adds to the number of new buckets that callers have brought, such as those that a replica reports.
+    /// Adds to the number of new buckets that callers have asked for, such as those that a replica reports.
     pub fn add_brought(&self, buckets: u64) {
         self.brought.fetch_add(buckets, Ordering::Relaxed);
     }
@@ -259,8 +259,8 @@ impl NewBucketLimit {
         self.beyond_rate.take(room_user, burst, Micros::seconds(BURST_SECONDS.into()), now)
     }
 
-    /// The time until a `refusal` ends, if ever. Where the store's keys could not be sampled, they are taken
-    /// to be like the refused bucket, which `lasts` this long.
+    /// The time until a `refusal` ends, if ever. If the lifetime of the store's keys could not be sampled,
+    /// assumes that they last as long as the refused bucket (`lasts`).
     pub(crate) fn wait(&self, refusal: CreationRefusal, lasts: Micros) -> Option<Micros> {
         match refusal {
             CreationRefusal::TooFast(wait) => Some(wait),

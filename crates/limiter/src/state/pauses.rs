@@ -1,4 +1,4 @@
-//! The pauses that a daemon goes by: those of the cluster, and its own until the cluster has them.
+//! The pauses that a daemon enforces: those of the cluster, and its own until the cluster has them.
 //!
 //! A pause travels from a replica to its member, into the log, and from there to every daemon. Each step is
 //! repeated until the daemon reads its own pause back.
@@ -29,7 +29,7 @@ pub struct KnownPauses {
 struct PausesState {
     shared: Pauses,
     own: Pauses,
-    /// When each of `own` was last sent with its present end.
+    /// When each pause in `own` was last sent. A prolonged pause counts as unsent.
     sent: BTreeMap<BucketId, Micros>,
     next_batch: Micros,
     revision: u64,

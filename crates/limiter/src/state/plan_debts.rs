@@ -84,7 +84,7 @@ pub struct PlanDebt {
     /// The sum of this daemon's charges that may have left a debt, and the largest debt after any of them.
     pub charged: Tokens,
     pub peak: Tokens,
-    /// Some of the charges have passed while the store was away.
+    /// Whether some of the charges were admitted while the store was down.
     pub is_deferred: bool,
     /// When the store got the last of the charges, on the daemon's clock. `due` is when to examine the debt.
     #[serde(skip)]
@@ -104,7 +104,7 @@ impl PlanDebt {
         Self { is_deferred: true, ..Self::seen(plan, charged, Tokens::MAX) }
     }
 
-    /// The most that credit takes over.
+    /// The most tokens of this debt that credit may take over.
     pub fn tokens(&self) -> Tokens {
         self.charged.min(self.peak)
     }

@@ -70,7 +70,7 @@ impl PoolView {
         }
     }
 
-    /// On a replica: what its member has told it.
+    /// On a replica: its cache of what the member has reported about the pool.
     pub fn remote(&self) -> Option<&Arc<RemotePool>> {
         if let PoolSource::Member(pool) = &self.source { Some(pool) } else { None }
     }
@@ -84,13 +84,14 @@ impl PoolView {
         matches!(self.source, PoolSource::Local(_))
     }
 
-    /// On a member: what waiting could bring a bucket. `None` if the pool is busy or the limit is gone.
+    /// On a member: the tokens that the region could get for a bucket by waiting for leases. `None` if the
+    /// pool is busy or the limit is gone.
     pub fn reach(&self, policy: u32, bucket: BucketId, known: KnownCapacity<'_>) -> Option<Reach> {
         self.read(|pool, now, me| pool.reach_knowing((policy, bucket, known), self.time_in(pool, now), me))?
     }
 
-    /// The Raft time at which to read the pool. It stands still in an outage, or the end of the region's
-    /// leases would look like spending.
+    /// The Raft time at which to read the pool. It stands still while the region is cut off, since the expiry
+    /// of the region's leases would otherwise look like spending.
     fn time_in(&self, pool: &Pool, now: Micros) -> Micros {
         (now - self.faults.cut_off_for()).max(pool.raft_time())
     }
@@ -148,8 +149,8 @@ impl PoolView {
         self.faults.cut_off_for() > wait.max(ELECTION_USUAL)
     }
 
-    /// The region's standing allotment of the bucket `name` in a window, if its limit leaves the pool this
-    /// `capacity`. A replica has its member install that.
+    /// The region's standing allotment of the bucket `name` in a window, if the bucket's pool has this
+    /// `capacity`. Zero on a replica, whose member installs the allotment.
     pub(crate) fn standing(
         &self,
         (policy, name): (u32, BucketId),
@@ -198,8 +199,8 @@ impl PoolView {
         Some(copy)
     }
 
-    /// What the log has of a bucket's usage, apart from the count in the region's store. `None` on a replica
-    /// that has not heard of it.
+    /// A bucket's usage in the Raft log, without the count in this region's store. `None` on a replica that
+    /// has not heard of the bucket.
     pub fn used_elsewhere(&self, bucket: BucketId) -> Option<i64> {
         let Some(pool) = self.remote() else {
             let (usage, dataset) = &**self.usage.load();
@@ -255,8 +256,8 @@ impl PoolView {
         self.quickest_lease.store(quickest.0, Relaxed);
     }
 
-    /// Records what one lease `took`, and the `usual` time. The quickest falls at once and rises slowly, so
-    /// that one slow lease keeps no request from waiting.
+    /// Records the time that one lease `took`, and the `usual` time. The estimate of the quickest lease falls
+    /// at once and rises slowly, so that one slow lease keeps no request from waiting.
     pub fn note_lease(&self, took: Micros, usual: Micros) {
         let before = Micros(self.quickest_lease.load(Relaxed));
         self.set_lease_times(usual, took.min(before + QUICKEST_LEASE_STEP));

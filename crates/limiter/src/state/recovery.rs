@@ -1,4 +1,4 @@
-//! What a store that is back may still lack, and what this daemon has admitted meanwhile.
+//! Tracks how long a store is still recovering from an outage, and what this daemon has admitted meanwhile.
 
 use super::deferred_cost::LimitRefill;
 use crate::lock;
@@ -37,7 +37,7 @@ struct RecentSpending {
 }
 
 impl RecentSpending {
-    /// What the bucket lacks of being full at the time of its `refill`, had this daemon decided alone.
+    /// The tokens that this daemon has admitted of the bucket, less what the `refill` has offset since.
     fn of(&self, bucket: &BucketId, refill: LimitRefill) -> Tokens {
         let known = self.young.get(bucket).or_else(|| self.old.get(bucket));
         known.map_or(Tokens::ZERO, |&(spent, since)| {
@@ -83,7 +83,8 @@ impl AfterOutage {
         lock(&self.spent).add(bucket, LimitRefill::of(policy, clock::now()), cost);
     }
 
-    /// Sets the cost aside, if it fits the limit by this daemon's own count after a loss.
+    /// Reserves the cost in this daemon's own count, if the store has recently lost its data and the cost
+    /// fits the limit by that count.
     pub fn set_aside(&self, policy: &ActivePolicy, bucket: BucketId, cost: Tokens) -> Option<SetAside<'_>> {
         let (mut spent, refill) = (lock(&self.spent), LimitRefill::of(policy, clock::now()));
         if !self.follows_loss()

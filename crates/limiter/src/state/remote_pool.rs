@@ -26,15 +26,16 @@ const EXPIRE_AFTER: Micros = Micros::seconds(10);
 /// The longest that a request waits for a level.
 const WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// What the log has of a bucket's usage, apart from the count in the region's store.
+/// A bucket's usage in the Raft log, without the count in this region's store.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct UsageElsewhere {
     pub used: i64,
     /// The part of `used` that the pool has moved between a quota and its credit. It is negative for credit.
     pub repaid: i64,
-    /// What open estimates hold of the bucket, in all regions.
+    /// The part of the usage that is open estimates, in all regions.
     pub held: i64,
-    /// The usage of all regions, with this store's, that no open estimate holds.
+    /// The usage of all regions that is no open estimate. Unlike `used`, it includes what this region's store
+    /// has reported.
     pub settled: i64,
 }
 
@@ -50,11 +51,11 @@ pub struct RemotePool {
 #[derive(Debug, Default)]
 struct RemotePoolState {
     levels: BucketMap<CachedReading>,
-    /// The prospects of the sliding limits among `levels`, with the time of their arrival.
+    /// The pool's forecasts for the sliding limits among `levels`, each with the time of its arrival.
     prospects: BucketMap<(SlotProspect, Micros)>,
     inquiries: Vec<(u32, BucketId)>,
     is_awaited: bool,
-    /// How long the member has been gone at least.
+    /// A lower bound on how long the member has been gone.
     absence: Micros,
     /// When the member's last answer about any bucket arrived.
     heard_at: Option<Micros>,
@@ -68,7 +69,7 @@ struct CachedReading {
     reach: Option<Reach>,
     /// When the reach last changed, by the time of its arrival.
     changed_at: Micros,
-    /// The lease loop got nothing, whatever other regions seem to hold.
+    /// Whether the member's last lease request was granted nothing, whatever other regions seem to hold.
     is_in_vain: bool,
     usage: Option<UsageElsewhere>,
     asked_at: Option<Micros>,
@@ -105,7 +106,8 @@ impl RemotePool {
             .map(|(level, _)| level)
     }
 
-    /// Forgets what was heard of a bucket while its pool had another `capacity`. Returns whether it had.
+    /// Records the `capacity` of a bucket's pool. If that has changed, drops the cached reading and returns
+    /// true.
     pub(crate) fn follow_capacity(&self, bucket: BucketId, capacity: Tokens) -> bool {
         let mut state = lock(&self.state);
         let cached = state.entry(bucket);

@@ -19,14 +19,14 @@ pub struct ReplicaState {
     expected: AtomicBool,
     alive: AtomicUsize,
     enforced: Mutex<Option<Enforced>>,
-    /// The policy version of the edition that a session found in the store.
+    /// The policy version that a session found published in the store when it began.
     found: Mutex<Option<(Session, u64)>>,
 }
 
 /// The oldest policies that the store lets a replica use.
 #[derive(Clone, Copy, Debug)]
 pub struct Enforced {
-    /// The session that set the gate.
+    /// The store session that set the gate, which makes the store refuse older policies.
     pub session: Session,
     pub version: u64,
 }

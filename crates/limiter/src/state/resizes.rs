@@ -1,4 +1,4 @@
-//! The quotas that overrides have brought and the pool has yet to learn.
+//! The quotas from descriptors' limit overrides that have yet to be proposed to the pool.
 
 use crate::lock;
 use quorate_clock as clock;

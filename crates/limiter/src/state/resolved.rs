@@ -44,7 +44,7 @@ pub struct Resolved {
     used_up: Mutex<Option<UsedUp>>,
 }
 
-/// The store's last answer for a quota with `then` that could pay no more. It is only a hint.
+/// The store's last answer for a quota with `then` that was used up. It is only a hint for later requests.
 #[derive(Clone, Copy, Debug)]
 pub struct UsedUp {
     pub level: Tokens,
@@ -77,7 +77,7 @@ impl Resolved {
     pub fn label(&self, encode: impl FnOnce() -> Bytes) -> Bytes {
         self.label.get().cloned().unwrap_or_else(|| match encode() {
             long if long.len() > LABEL_BYTES_MAX => long,
-            // The copy has no spare capacity.
+            // Cache a copy, which has no spare capacity.
             short => self.label.get_or_init(|| Bytes::copy_from_slice(&short)).clone(),
         })
     }

@@ -1,4 +1,5 @@
-//! Shares the room beyond a cap among customers' further keys, so that no one customer uses it up.
+//! Shares the extra room beyond a cap among customers, so that no one customer uses it up. The room is for
+//! buckets with *further keys*: keys beside the one that names the customer.
 //!
 //! A customer may take more while it has less than a quarter of what is free, as the ports of a switch share
 //! its buffer (Choudhury and Hahne, 1998). So it gets a fifth at most, and each newcomer finds some.
@@ -34,7 +35,7 @@ impl KeyRoom {
     /// Takes one place in a room of this `size`, for something that `lasts` this long.
     ///
     /// # Errors
-    /// The customer has had its part, and gets more after this time.
+    /// The customer has used its part of the room. The value is the time until it gets more.
     pub fn take(&self, room_user: RoomUser, size: usize, lasts: Micros, now: Micros) -> Result<(), Micros> {
         let RoomCounts { by_user, total, swept } = &mut *lock(&self.0);
         if now >= *swept + SWEEP_INTERVAL {

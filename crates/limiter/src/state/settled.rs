@@ -1,4 +1,5 @@
-//! The receipts that this daemon has lately settled. They outlast the store's data.
+//! The receipts that this daemon has settled recently, so that a repeat is recognized even after the store
+//! has lost its data.
 
 use crate::lock;
 use quorate_clock as clock;
@@ -45,7 +46,7 @@ struct Settled {
 pub struct LastDataLoss {
     /// See [`Store::emptied_at`].
     emptied_at: Micros,
-    /// The new data has been in use since this time, or longer.
+    /// The latest time at which the store's new data may have begun.
     pub since: Micros,
 }
 
@@ -61,7 +62,7 @@ impl SettledReceipts {
         state.last_at = at;
     }
 
-    /// What the store would have said of this step, if the daemon has settled its receipt.
+    /// The receipt as the store would have found it for this step, if this daemon has settled it.
     pub fn find(&self, step: &ReceiptStep) -> Option<FoundReceipt> {
         let state = lock(&self.state);
         let &Settled { digest, windows_at, at, .. } =

@@ -1,4 +1,4 @@
-//! The buckets with `yield` or `fair_by` that this daemon has served lately. All of it is advisory.
+//! The buckets with `yield` or `fair_by` that this daemon has served lately. All of this state is advisory.
 
 mod bucket;
 mod overload;

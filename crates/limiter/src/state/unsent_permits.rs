@@ -1,6 +1,7 @@
 //! The permits that were acquired, renewed or released while the store failed, in bounded memory.
 //!
-//! Each has one note, of the last thing that its holder did. A note ends when the permit would have expired.
+//! Each permit has one *note*, which says what its holder did last. A note ends when the permit would have
+//! expired.
 
 use crate::lock;
 use quorate_quota::amount::{Micros, Tokens};

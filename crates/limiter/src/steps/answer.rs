@@ -33,7 +33,8 @@ pub fn limits(core: &Core, order: &Order<'_>, views: &[View]) -> Vec<LimitVerdic
     limits
 }
 
-/// The verdict on a request with this many `descriptors`, of which those without a limit may be allowed.
+/// Combines the `limits` into the verdict on a request with this many `descriptors`. A descriptor without a
+/// limit passes if `allow_unmatched`.
 pub fn verdict(
     order: &Order<'_>,
     mut limits: Vec<LimitVerdict>,

@@ -48,7 +48,8 @@ pub fn report(core: &Core, order: &mut Order<'_>) {
             && !core.link().is_pool_stale();
         let overflow =
             if goes_to_pool && !refunded.contains(&line.bucket()) { stored.overflow } else { Tokens::ZERO };
-        // What has no room now must not fill the room that later requests make.
+        // Drop the part of the refund that the pool has no room for now, or it would fill the room that later
+        // requests make.
         let room = overflow.is_positive().then(|| look::room_in_sole_pool(core, line, now)).flatten();
         let overflow = room.map_or(overflow, |room| overflow.min(room));
         match core.demand().get(line.policy.id, &line.bucket()) {
@@ -79,8 +80,8 @@ fn count(line: &Line<'_>, demand: &BucketDemand, (level, now): (Tokens, Micros),
         return level < Tokens::ZERO || demand.is_low(level);
     }
     if !line.fits() && (is_hopeless || !line.may_lease()) {
-        // Counting this line would take tokens from requests that fit. But the lease loop removes only the
-        // entries that it has seen.
+        // Counting this line would draw tokens away from requests that fit. Still flag a new entry, because
+        // the lease loop removes only the entries that it has seen.
         let is_new = demand.level().1 == Micros::ZERO;
         demand.set_level(level, now);
         return is_new;
@@ -115,14 +116,17 @@ fn is_worth_tracking(line: &Line<'_>, stored: &StoreAnswer) -> bool {
         (&*line.policy, stored.cap - stored.level, stored.cap > line.shape().cap);
     // A refund may have ended a debt that the pool still tells other regions of.
     let is_refund = line.cost() < Tokens::ZERO || stored.overflow.is_positive();
-    // Halving would round a reserve of one whole token down to none.
+    // Double the level instead of halving the capacity, which would round a reserve of one whole token down
+    // to none.
     let is_half_spent = stored.level + stored.level < stored.cap + policy.share.overdraft;
-    // The forecast of a leased sliding limit must follow each request.
+    // A sliding limit with a lease must report each request, so that the pool's forecast of its slots stays
+    // right.
     let is_forecast = line.slides() && has_lease;
-    // The region may have spent tokens that others count on, and that time does not soon bring back.
+    // The region has spent beyond its reserve, of a limit that refills slowly. Other regions may be counting
+    // on those tokens.
     let is_missed =
         || lacks > policy.share.burst && line.window().map_or_else(|| policy.is_slow(), Window::is_budget);
-    // The pool's refill should make up for what a lease lacks.
+    // The lease has so much spent burst that the pool's refill should go to it.
     let is_draining =
         || line.window().is_none() && has_lease && lacks > empty_burst_max(policy.pool_capacity, line.cost());
     let lacks_rate = || lacks_rate(line, stored);
@@ -136,8 +140,9 @@ fn lacks_rate(line: &Line<'_>, stored: &StoreAnswer) -> bool {
         && line.policy.needs_whole_rate(stored.cap - stored.level, stored.rate)
 }
 
-/// What a refund has paid of a quota's debt, or freed of slots. The lease loop must hear of that by itself:
-/// the new level may lose a race against an install's, and other regions would go on denying.
+/// The tokens of a quota's debt that a refund has paid, or the slots that it has freed. The lease loop is
+/// told this amount directly, because a lease's install may overwrite the new level, and other regions would
+/// go on denying.
 fn paid_debt(line: &Line<'_>, stored: &StoreAnswer) -> Tokens {
     match line.kind {
         ChargeKind::Slots => -line.cost() - stored.overflow,

@@ -15,14 +15,14 @@ use smallvec::SmallVec;
 struct NamedCustomer<'a> {
     id: CustomerId,
     key: &'a str,
-    /// The descriptor in which the key has the name.
+    /// The index of the descriptor that names the customer.
     descriptor: usize,
 }
 
 /// The explanation of the most restrictive denying limit that has one.
 #[cold]
 pub fn explanation(order: &Order<'_>, verdict: &Verdict) -> Option<Box<Explanation>> {
-    // More of a limit would not help a suspended customer.
+    // A suspended customer gets no explanation, since a larger limit would not help.
     if order.is_report() || verdict.limits.iter().any(|limit| limit.reason == Reason::Suspended) {
         return None;
     }
@@ -100,7 +100,8 @@ fn cost(line: &Line<'_>, order: &Order<'_>, verdict: &Verdict) -> Option<u64> {
     u64::try_from(line.scale().count(tokens)).ok()
 }
 
-/// What is left of the credit behind a quota, if both together are too little for the whole cost.
+/// The remaining tokens of the credit that a quota's `then` names, if both together are too little for the
+/// whole cost.
 fn credit_behind(quota: &Line<'_>, order: &Order<'_>, verdict: &Verdict) -> Option<u64> {
     let is_behind = |line: &Line<'_>| {
         line.payer_state() == PayerState::TooLittle

@@ -16,13 +16,15 @@ use quorate_quota::verdict::{LimitVerdict, Reason};
 use quorate_store::{ReceiptHome, ReceiptId, UsageCharge, UsageRefund};
 use std::sync::Arc;
 
-/// The count of a settled estimate expires this soon. Its absence then tells the log as much.
+/// The lifetime of a settled estimate's count in the store. Once the count is gone, its absence tells the log
+/// that the estimate is settled.
 const CLOSED_FOR: Micros = Micros::seconds(15);
 /// The retry time of a request that would fit without the open estimates.
 const RETRY_AFTER: Micros = Micros::seconds(5);
 
-/// The id of a count about the estimate with this receipt, whose check was at the time `at`. A caller may use
-/// an id again once its receipt has expired. The count lies on the shard of the receipt's customer.
+/// The id of a usage count for the estimate with this receipt, whose check was at the time `at`. The time is
+/// part of the id, since a caller may use a request id again once its receipt has expired. The count lies on
+/// the shard of the receipt's customer.
 pub fn count_id((id, home): (ReceiptId, ReceiptHome), at: Micros, purpose: &[u8]) -> BucketId {
     let (mut count, mut hasher) = (BucketId::default(), blake3::Hasher::new());
     hasher.update(b"estimate").update(&id.0).update(&at.0.to_le_bytes()).update(purpose);

@@ -42,8 +42,9 @@ impl Intent {
     }
 }
 
-/// The request's order. Returns `None` while the policies, or the window of a matching quota, are unknown,
-/// and for money in a store that is [refused](crate::faults::Faults::refuse_store).
+/// Builds the request's order. Returns `None` while the policies, or the window of a matching quota, are
+/// unknown. Also returns `None` if a matching policy counts money and the store is
+/// [refused](crate::faults::Faults::refuse_store).
 pub fn order<'a>(
     core: &Core,
     active: &'a ActivePolicies,
@@ -171,7 +172,7 @@ pub fn resolve<'a>(
     let now = LazyCell::new(|| time.now());
     let compute = || apply_policy((active, shared), &matched, time, || *now);
     let is_current = |window: Window| now.is_some_and(|now| (window.start..window.end).contains(&now));
-    // An override depends on its request, and a plain policy leaves nothing to work out.
+    // Cache only what is worth it: an override depends on its request, and a plain policy needs no computing.
     let is_shared = !matches!(matched.limit, ChargeLimit::Override { .. }) && matched.quota().is_none();
     let resolved = match is_shared && (shared.period.is_some() || shared.policy.is_sized()) {
         true => {
@@ -299,8 +300,9 @@ fn apply_gateway_rules(request: &Request<'_>, charges: &mut [LineCharge<'_>]) {
 
 /// Charges a descriptor's own cost even if it does not fit, because Envoy reports usage that way.
 ///
-/// A request's price looks the same. No window ends a token bucket's debt, so charging denied requests would
-/// keep it in debt under overload. There a cost counts as usage only if other requests come without one.
+/// A cost may also be the price of a request that has yet to pass. No window ends a token bucket's debt, so
+/// charging denied requests would keep it in debt under overload. For a token bucket, a cost therefore counts
+/// as usage only if other requests come without one.
 fn charge_usage(request: &Request<'_>, charge: &mut LineCharge<'_>) {
     let Subject::Descriptors(descriptors) = request.subject else { return };
     let Some(descriptor) = descriptors.get(charge.matched.descriptor) else { return };

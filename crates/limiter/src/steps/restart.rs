@@ -22,7 +22,8 @@ use tokio::time::Instant;
 const ACTIVATION_WAIT_MAX: Micros = Micros::millis(250);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Whether a window of the order has ended or a limit has changed, and it can still start again.
+/// Whether the order must start again: one of its windows has ended or a limit has changed, and it has taken
+/// nothing yet.
 pub fn is_due(core: &Core, order: &Order<'_>) -> bool {
     has_taken_nothing(order) && order.lines.iter().any(|line| matching::is_outdated(core, line))
 }
@@ -85,8 +86,9 @@ pub fn time_after_change(order: &Order<'_>, has_waited: bool, deadline: Option<I
     from_now(order.lines.iter().map(wait).max(), deadline)
 }
 
-/// Prolongs the time `until` for a request's first restart. The lease that it has waited for was of no use,
-/// so a cluster of one member gets its `local_wait` again, within the caller's `deadline`.
+/// Extends the deadline `until` for a request's first restart. The lease that the request has waited for was
+/// of no use, so in a cluster of one member it may wait its `local_wait` again, within the caller's
+/// `deadline`.
 pub fn prolonged(order: &Order<'_>, until: Instant, deadline: Option<Instant>) -> Instant {
     until.max(from_now(order.denying().map(|line| line.policy.local_wait()).min(), deadline))
 }

@@ -30,7 +30,7 @@ struct NewBucket {
 /// or that a customer has room for.
 ///
 /// # Errors
-/// The store is of no use for this request.
+/// The store has failed, or is not ready.
 pub async fn buckets<S: Store>(
     core: &Core,
     store: &S,
@@ -136,7 +136,8 @@ async fn absent<S: Store>(core: &Core, store: &S, new: Vec<NewBucket>) -> Result
     Ok(absent)
 }
 
-/// Those of the `absent` buckets that stay refused, each with the time until it will not be.
+/// The `absent` buckets that stay refused because no customer has extra room for them, each with its retry
+/// time.
 ///
 /// All buckets of a customer's request count as its further keys, also under a policy that names no customer.
 fn without_room(

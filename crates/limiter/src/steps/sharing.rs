@@ -142,7 +142,7 @@ pub fn after_take(core: &Core, order: &mut Order<'_>) {
         } else {
             !order.limited().any(denies_without_store)
         };
-    // Demand that another limit denies would claim a share which nobody uses.
+    // If another limit denies the request, do not count its demand. It would claim a share that nobody uses.
     let is_held_up = order.denying().any(|line| line.fair_share().is_none());
     for line in &mut order.lines {
         let Some(fair_share) = line.fair_share() else { continue };

@@ -21,12 +21,12 @@ use quorate_store::{ReceiptKept, ReceiptStep, StoreError, UsageCharge, UsageRefu
 use smallvec::SmallVec;
 use std::sync::Arc;
 
-/// A local count outlasts its use by this much.
+/// How much longer than needed the store keeps a count of what credit has paid.
 const COUNT_MARGIN: Micros = Micros::seconds(15);
 
 /// Places each credit's charge after those of its quotas, and links them. At first the quotas pay the whole
 /// cost. A credit of 0 is left out unless the request is a refund, because the credit may have paid before it
-/// expired. A caller may send the request with this `retried` step again.
+/// expired. `retried` is the request's receipt step, if its caller may send it again.
 pub fn link<'a>(
     active: &ActivePolicies,
     charges: impl Iterator<Item = LineCharge<'a>>,
@@ -106,8 +106,8 @@ pub fn join(quotas: &mut [LineCharge<'_>], credit: &mut LineCharge<'_>, retried:
     }
 }
 
-/// The id of a count that concerns the credit of a `plan`, by the joint id of its quotas' names. It lies on
-/// the customer's shard.
+/// The id of a count of what credit has paid for a plan. `plan` is the joint id of the plan's quotas. The
+/// count lies on the customer's shard.
 fn count_id(plan: BucketId, purpose: &[u8]) -> BucketId {
     let mut id = BucketId::default();
     blake3::Hasher::new().update(b"credit").update(&plan.0).update(purpose).finalize_xof().fill(&mut id.0);
@@ -198,7 +198,7 @@ pub fn change_portion(line: &mut Line<'_>, change: impl FnOnce(&mut Portion)) {
     *line = line.with(charge);
 }
 
-/// Divides the costs of an order that the store has failed with this `error`.
+/// Divides the costs of an order between plan and credit after the store has failed with this `error`.
 ///
 /// Without the store nobody knows that a quota is used up, unless it is 0. So the quotas decide alone, each
 /// by its own `on_store_failure`. But a cost that the store may have taken stays as it was divided, and a
@@ -260,7 +260,7 @@ pub fn debt_of(quota: &Line<'_>) -> Tokens {
     quota.stored().map_or(Tokens::ZERO, |stored| (quota.overdraft() - stored.level).or_zero())
 }
 
-/// What the store has yet to add to the local counts of a credit.
+/// The usage charges that add this line's cost to the store's counts of what its credit has paid.
 pub fn local_counts(line: &Line<'_>) -> impl Iterator<Item = UsageCharge> + use<> {
     let cost = if line.cost_to_take() == Tokens::ZERO { 0 } else { line.scale().count(line.cost()) };
     let is_unconditional = line.charges_always();

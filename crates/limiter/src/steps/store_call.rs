@@ -27,8 +27,8 @@ pub async fn send<S: Store>(
     store.take(Take { if_late: if_late(lines), ..build(lines.iter(), step) }).instrument(span).await
 }
 
-/// What the store does with a call that arrives after its timeout. Its charges stand only if
-/// `on_store_failure` neither refuses the request nor counts it by itself.
+/// What to do with a call that reaches the store after its timeout. Its charges stand only if
+/// `on_store_failure` has admitted the request without counting it. Otherwise they are refunded.
 fn if_late(lines: &[Line<'_>]) -> IfLate {
     let passes_uncounted = |line: &Line<'_>| match line.policy.policy.on_store_failure {
         OnStoreFailure::Allow => true,
@@ -70,7 +70,8 @@ pub fn build<'c, 'a: 'c>(
         // Use the newest edition. A retry updates all lines but overrides, which are the same in every
         // edition.
         take.edition = take.edition.max(line.policy.edition);
-        // A `split` quota has an account, because only the store would know its usage otherwise.
+        // A `split` quota also keeps an account outside the store, since no pool would know its usage after a
+        // data loss.
         if let ChargeKind::Quota(current) = &line.kind
             && !line.policy.pooled
         {
@@ -96,7 +97,8 @@ pub fn build<'c, 'a: 'c>(
     take
 }
 
-/// The id of a bucket's local bucket. It lies on the same shard under either placement.
+/// The id of the second bucket that serves while the region decides this bucket alone. Both lie on the same
+/// shard of a Redis Cluster.
 pub fn local_id(BucketId(mut id): BucketId) -> BucketId {
     id[2] = !id[2];
     BucketId(id)
@@ -115,7 +117,7 @@ pub fn bucket_charge(line: &Line<'_>) -> TakeCharge {
     };
     let must_find = if cost == Tokens::ZERO { line.least_to_pass() } else { Tokens::ZERO };
     let spent_min = line.payer_state().spent_min();
-    // A refund fits a bucket in debt, even if nothing is left of it.
+    // A refund must fit a bucket in debt, even if all of it is excess and its cost is now zero.
     let fits_any_level = spent_min.is_some() || line.excess_refund.is_positive();
     let mut debt = DebtRule {
         must_leave: if fits_any_level { Tokens(-EXACT_MAX) } else { line.must_leave() + must_find },
@@ -144,7 +146,7 @@ fn keep_back(debt: &mut DebtRule, line: &Line<'_>, kept: &KeptBack) {
             (debt.must_leave, debt.overdraw) = (debt.must_leave + kept.tokens(), kept.overdraw())
         }
         TokenSource::Overdraft(_) => debt.must_leave += line.kept_in_store(),
-        // What a shadow may owe has come from funds above the floor.
+        // A shadow's allowed debt was computed from the funds above the floor, so the floor is in it already.
         TokenSource::Owing { why: Fallback::Shadow, .. } => {}
         // The tokens of other regions must not stand in for the floor.
         TokenSource::Owing { why: Fallback::Pool, .. } if kept.tokens().is_positive() => {

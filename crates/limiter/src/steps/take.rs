@@ -22,7 +22,7 @@ pub enum Retake<'c> {
     On(Vec<TakeTerms>),
     /// All lines on these terms, but the earlier answer stands unless this one admits the request.
     IfAdmitted(Vec<TakeTerms>, Vec<SetAside<'c>>),
-    /// Only the lines with these indices, which cannot deny. The request stays decided.
+    /// Only the lines with these indices, on these terms. They cannot deny, so the request stays decided.
     OnlyLines(Vec<(usize, TakeTerms)>),
 }
 
@@ -96,7 +96,7 @@ fn is_cacheable(line: &Line<'_>) -> bool {
         && line.must_leave() == line.overdraft()
 }
 
-/// A further attempt, of which the lease loop is told.
+/// Makes a further attempt, and reports the new levels to the lease loop.
 ///
 /// # Errors
 /// See [`again_unreported`].
@@ -116,9 +116,9 @@ pub async fn again<S: Store>(
     Ok(())
 }
 
-/// A further attempt, of which the lease loop hears nothing. It goes by the current policies, because the
-/// region may have acknowledged a lower limit meanwhile. The lines get the new terms only with the answer to
-/// them. Returns whether all have a new answer.
+/// Makes a further attempt without reporting to the lease loop. It uses the current policies, because the
+/// region may have acknowledged a lower limit meanwhile. The lines get the new terms only if the store
+/// answers. Returns whether all lines have a new answer.
 ///
 /// # Errors
 /// The store may have charged the request, so the earlier denial does not stand.
@@ -167,7 +167,8 @@ pub async fn again_unreported<S: Store>(
         Err(StoreError::Unknown) => return Err(StoreError::Unknown),
         // The request was within its limit, so `on_store_failure` decides.
         Err(error) if overdraws => return Err(error),
-        // The lease cannot arrive either, which is no reason to deny under `allow_and_count`.
+        // With the store down no lease can arrive, and under `allow_and_count` that must not deny the
+        // request.
         Err(_) if order.is_served_without_store() => return Err(StoreError::Unknown),
         Ok(None) | Err(_) if order.outcome == OrderOutcome::Denied => {
             order.outcome = OrderOutcome::DeniedForGood
@@ -205,8 +206,8 @@ async fn take_only_lines<S: Store>(
     }
 }
 
-/// Tells the lease loop of a line's new level. A debt needs a lease to pay it. A charge `is_late` if the
-/// lease loop has seen its demand, but no request that waited for it.
+/// Tells the lease loop a line's new level, and flags the bucket if a debt needs a lease. `is_late` marks a
+/// charge whose demand the loop has seen already, but which did not wait for this bucket.
 fn note_level(core: &Core, line: &Line<'_>, order: &Order<'_>, is_late: bool) {
     let Some((demand, stored)) = line.demand.as_ref().zip(line.stored()) else { return };
     let owing = [Fallback::Alone, Fallback::Recovery, Fallback::Shadow, Fallback::Billing];

@@ -41,8 +41,8 @@ pub fn label(core: &Core, request: &Request<'_>, charges: &mut [LineCharge<'_>],
     }
 }
 
-/// Lets a settlement start a count that the store lacks. The member [finds its
-/// values](quorate_pool::Pool::missing_values).
+/// Labels a charge without its descriptor values, so that a settlement can start a usage count that the store
+/// lacks. The member [finds the values](quorate_pool::Pool::missing_values) later.
 pub fn label_if_unlabelled(charge: &mut LineCharge<'_>) {
     if charge.cost().is_positive() && charge.counter.as_ref().is_some_and(|counter| counter.label.is_empty())
     {
@@ -106,9 +106,10 @@ pub fn advance(line: &Line<'_>, tokens: Tokens) -> Option<UsageCharge> {
     })
 }
 
-/// Lets refunds reach the usage that the store has lost in their window. Their buckets have room for the lost
-/// reserve, and the answer calls that much refunded. Settlements of lost receipts may have taken the store's
-/// own count below zero already. Returns whether any line is such a refund.
+/// Sets `lost_usage` on each refund whose window the store has lost data in, so that the refund can take back
+/// that usage too. Such a bucket has room for the lost reserve, and the answer reports that much as refunded.
+/// Settlements of lost receipts may have taken the store's own count below zero already. Returns whether any
+/// line is such a refund.
 pub fn find_lost_usage(core: &Core, store: &impl Store, lines: &mut [Line<'_>]) -> bool {
     let mut has_any = false;
     for line in lines {
@@ -116,7 +117,8 @@ pub fn find_lost_usage(core: &Core, store: &impl Store, lines: &mut [Line<'_>]) 
         let elsewhere = core.pool().used_elsewhere(bucket).unwrap_or(0);
         let is_whole = bucket_matches_usage(line) || !line.is_limited();
         let room = if is_whole { i64::MAX } else { line.scale().count(line.share().cap()) };
-        // A quota may have repaid what is refunded here, which has taken it out of the row already.
+        // A quota may have repaid this advance of credit, which has removed it from the credit's usage
+        // already.
         let repaid = if line.advance.is_some() { line.scale().count(line.size()) } else { 0 };
         line.lost_usage = room.min(elsewhere.saturating_add(repaid)).max(0);
         has_any = true;
@@ -136,7 +138,8 @@ pub fn refunded_after_loss(core: &Core, store: &impl Store, line: &Line<'_>) -> 
     store.emptied_at().is_some_and(has_lost).then_some(counter.bucket)
 }
 
-/// The refund of usage that lost data has counted. It leaves at least 0 beside what the log has `elsewhere`.
+/// The usage charge that refunds usage from before a data loss. It keeps the store's count plus the usage in
+/// the log (`elsewhere`) at 0 or above.
 pub fn refund_of_lost(line: &Line<'_>, elsewhere: i64) -> Option<UsageCharge> {
     let Counter { bucket, ttl, .. } = *line.counter.as_deref()?;
     // The pool's row has its values already.
@@ -145,14 +148,16 @@ pub fn refund_of_lost(line: &Line<'_>, elsewhere: i64) -> Option<UsageCharge> {
     Some(UsageCharge { bucket, cost, is_unconditional: true, refund, ttl, label })
 }
 
-/// A refund counts in the bucket and in the usage, or in neither. It never takes the usage below zero,
-/// although a correction or a loss of data may have made room in the bucket.
+/// How far the store may apply a refund to the usage. A refund counts in the bucket and in the usage, or in
+/// neither. It never takes the usage below zero, although a correction or a loss of data may have made room
+/// in the bucket.
 fn refund_rule(line: &Line<'_>, is_settlement: bool) -> UsageRefund {
-    // A reset may have filled a `split` bucket, and the estimate must leave the invoice all the same.
+    // A settlement in `split` does not follow the bucket: a reset may have filled that, and the estimate must
+    // still come off the invoice.
     let follows_bucket = bucket_matches_usage(line) && (line.policy.pooled || !is_settlement);
     match follows_bucket {
         _ if line.cost() >= Tokens::ZERO || planted(Bug::DroppedRefundCounted) => UsageRefund::Whole,
-        // What it takes back may be in lost data.
+        // An advance or an estimate is refunded in full, since its charge may be in lost data.
         _ if line
             .counter
             .as_ref()

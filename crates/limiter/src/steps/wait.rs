@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use tracing::Span;
 use tracing::field::Empty;
 
-/// This long after a window should end by the monotonic clock, it has ended in cluster time too.
+/// How long to wait beyond a window's end on the monotonic clock, so that it has ended in cluster time too.
 const WINDOW_END_MARGIN: Micros = Micros::millis(10);
 /// The longest wait of a replica in a partition. Its member installs the kept part of a lease within this
 /// time.
@@ -34,7 +34,7 @@ const LATE_AFTER: Micros = Micros::millis(750);
 pub struct Wait<'c> {
     _slot: SemaphorePermit<'c>,
     guards: Vec<WaitGuard>,
-    /// For each line, whether it denied at first.
+    /// For each line, whether it denied when the wait began.
     awaited: Vec<bool>,
     began: Instant,
     /// The end of the policies' `wait`. `until_in_window` is the same time, or the end of a quota's window if
@@ -73,7 +73,8 @@ impl<'c> Wait<'c> {
             // Flag the bucket only now, or the lease request could leave without the cost that waits for it.
             line.demand.iter().for_each(|demand| core.demand().flag(demand));
             match &wait {
-                // The pool's tokens would count twice once they arrive.
+                // Drop terms that count on the pool, whose tokens would count twice once they arrive in the
+                // store.
                 Some(_) => line.terms = TakeTerms::default(),
                 None if is_too_short => line.waited = Waited::TooBriefly,
                 None if is_not_queued && is_queue_full(line) => line.waited = Waited::Outbid,
@@ -126,7 +127,8 @@ impl<'c> Wait<'c> {
         if order.outcome != OrderOutcome::Denied || self.ending.is_some() {
             return false;
         }
-        // A flood that one limit denies must not draw the tokens of the others into this region.
+        // Wait for the other limits only if the denying ones may be served. Otherwise a flood of denied
+        // requests would draw those limits' tokens into this region.
         if order.lines.len() > 1 && !self.awaits_others && order.denying().all(may_be_served) {
             self.await_others(core, order);
         }
@@ -163,7 +165,8 @@ impl<'c> Wait<'c> {
                 // A lease was too small, or other requests have used it up. The pool may have more.
                 (self.installs_seen, self.has_asked_again) = (installs, false);
             } else if !self.has_asked_again && (lines().all(pool_can_supply) || was_overlooked()) {
-                // Answers overtake each other, so the lease loop may have counted tokens that were spent.
+                // Ask once more. Answers may arrive out of order, so the lease loop may have counted tokens
+                // that were spent.
                 self.has_asked_again = true;
             } else {
                 return Err(WaitOutcome::Denied);
@@ -176,8 +179,9 @@ impl<'c> Wait<'c> {
             .map_err(|_| WaitOutcome::TimedOut)
     }
 
-    /// The indices of the lines whose leases decide the wait. By now one bucket may have its lease, and
-    /// another may have run out. Nothing comes for that one while the request is queued only for others.
+    /// The indices of the denying lines whose leases the request waits for. One bucket may have got its lease
+    /// while another has run out. No lease comes for that other bucket while the request is not queued on it,
+    /// so it counts only if no queued line denies.
     fn lacking(&self, order: &Order<'_>) -> Vec<usize> {
         let denying = (0..order.lines.len()).filter(|&at| order.lines[at].denies());
         let (queued, others): (Vec<_>, _) = denying.partition(|&at| self.awaits_others || self.awaited[at]);
@@ -214,7 +218,7 @@ impl<'c> Wait<'c> {
         }
     }
 
-    /// Notes in the lines what became of the wait, and adds the buckets that it was for to `names`.
+    /// Records the wait's outcome in the lines, and adds the buckets that it was for to `names`.
     ///
     /// If the request must start again, returns until when it may wait then.
     pub fn end(self, core: &Core, order: &mut Order<'_>, names: &mut Vec<BucketId>) -> Option<Instant> {
@@ -236,7 +240,7 @@ impl<'c> Wait<'c> {
         for line in order.lines.iter_mut().filter(|line| line.denies()) {
             let Some(demand) = &line.demand else { continue };
             if line.kind == ChargeKind::TokenBucket {
-                // The region keeps a late lease for the caller's retry.
+                // Count the denial as demand, so that the region keeps a late lease for the caller's retry.
                 demand.count_denial(line.cost());
             }
             // On a replica a bucket is briefly idle after each answer of the member.
@@ -289,7 +293,8 @@ fn is_worth_a_wait(line: &Line<'_>, view: &View) -> bool {
     }
     let kept_outside = line.kept_back().map_or(Tokens::ZERO, |kept| kept.everywhere() - line.kept_in_store());
     let lacks = line.cost_to_take() - funds.here - funds.overdraft + kept_outside;
-    // Holders may release permits at any time. A sole region's funds hold wherever its tokens are.
+    // Permits are always worth a wait, since holders may release them at any time. Where one region serves,
+    // the funds are exact, wherever the tokens are.
     line.is_permits()
         || view.outside_sole_store(line).is_some() && funds.lease_covers(line.cost_to_take())
         || lacks <= view.most_from_waiting(stored.cap - line.shape().cap)
@@ -321,7 +326,7 @@ pub fn may_fit_within(core: &Core, line: &Line<'_>, time: Micros) -> bool {
     time.is_positive() && by_itself.map_or(by_lease, |by_itself| by_itself.min(by_lease)) <= time
 }
 
-/// Whether a replica's member may have a standing allotment at hand.
+/// Whether this is a replica whose store lacks a standing allotment that its member could install at once.
 fn lacks_standing(core: &Core, line: &Line<'_>) -> bool {
     let has_no_lease = line.stored().is_some_and(|stored| stored.cap == line.shape().cap);
     core.pool().is_replica() && line.short_window().is_some() && has_no_lease
@@ -356,7 +361,8 @@ fn installs(order: &Order<'_>) -> Vec<Option<u64>> {
     order.lines.iter().map(of).collect()
 }
 
-/// The cost of all requests that the order's buckets have decided.
+/// The total cost of all requests that the order's buckets have admitted or denied. A change during a wait
+/// shows competing requests.
 fn decided_cost(order: &Order<'_>) -> Tokens {
     let totals = order.lines.iter().filter_map(|line| Some(line.demand.as_ref()?.totals()));
     totals.map(|(admitted, denied)| admitted + denied).sum()

@@ -1,7 +1,7 @@
 //! The local bucket: a second bucket in the store, with the whole rate and burst of a token bucket.
 //!
-//! The local bucket, and the region's bucket with the pool, each miss what the other admits. So whichever
-//! takes over is first lowered to the level of the other. That never adds a token, and a second daemon finds
+//! The local bucket does not see what the region's pooled bucket admits, and the reverse. So whichever takes
+//! over is first lowered to the level of the other. That never adds a token, and a second daemon finds
 //! nothing left to lower.
 
 use crate::line::{Line, StoreAnswer};
@@ -110,7 +110,8 @@ async fn known_use<S: Store>(
     Ok(judge::bucket::known_use(line, &own, &look::view_of(core, line, now), lasted))
 }
 
-/// Charges the region's bucket until it has, with the pool, no more than the local bucket.
+/// Charges the region's bucket with what was admitted alone, until it and the pool together hold no more than
+/// the local bucket.
 pub(super) async fn hand_back<S: Store>(
     core: &Core,
     store: &S,
@@ -124,7 +125,7 @@ pub(super) async fn hand_back<S: Store>(
         return Ok(());
     }
     let (own, now) = pooled.read().await?;
-    // Read second, so that tokens on their way to the store do not count twice.
+    // Read the pool after the store, so that tokens on their way to the store do not count twice.
     let reach = look::current_reach(core, policy.id, bucket).await.ok_or(StoreError::Unavailable)?;
     // The lease has been idle, so its tokens may be on their way back.
     let last = core.demand().get(policy.id, &bucket).map(|demand| demand.last_request()).unwrap_or_default();
@@ -149,7 +150,8 @@ pub(super) fn flag_debt(
     }
 }
 
-/// Fills the local bucket after an operator's reset, which the next outage would undo otherwise.
+/// Refills the local bucket after an operator's reset. Otherwise the next outage would bring the old level
+/// back.
 ///
 /// # Errors
 /// The store has failed.

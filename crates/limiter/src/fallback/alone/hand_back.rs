@@ -17,7 +17,7 @@ pub async fn hand_back<S: Store>(core: &Core, store: &S) {
     }
     let active = &core.active();
     let one = |(bucket, AloneBucket { policy, window, lacks_lease_memory })| async move {
-        // No lease would pay its debt yet.
+        // While the memory for leases is full, no lease would pay the bucket's debt, so keep it for later.
         let has_ended =
             window.zip(core.time().now()).is_some_and(|(window, now): (Window, _)| window.end <= now);
         if lacks_lease_memory && core.faults().lacks_memory() && !has_ended {

@@ -14,7 +14,7 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::counted::CountAction;
 use quorate_store::{Charge, ChargeOutcome, CountCharge, Store, StoreError, Take};
 
-/// Gives a line the whole limit.
+/// Lets a line use the whole limit of permits without a lease, and records its bucket.
 pub fn source(core: &Core, line: &Line<'_>) -> TokenSource {
     note_decided_alone(core, line.policy.id, line.bucket());
     TokenSource::LocalBucket

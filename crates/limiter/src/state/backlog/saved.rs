@@ -1,4 +1,4 @@
-//! The backlog as a member keeps it on disk. This is a stored format, with the types that it names.
+//! The backlog as a member keeps it on disk. This is a stored format, and so are the types in it.
 
 use super::{Backlog, BacklogCall, key_of};
 use crate::state::counter::Counter;

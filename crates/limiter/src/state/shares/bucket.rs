@@ -1,4 +1,5 @@
-//! One shared bucket: what its requests need to know, and what they tell the lease loop and the member.
+//! The state of one bucket with `yield` or `fair_by`: each tenant's recent use, and the demand to report to
+//! the lease loop or the member.
 
 use super::room::SharingRoom;
 use super::tenants::{RequestCosts, TenantRates, TenantTable, Totals};
@@ -15,7 +16,7 @@ use std::sync::{Arc, Mutex};
 
 /// The tenants are ranked anew at most this often.
 pub(super) const SUMMARY_FOR: Micros = Micros::millis(250);
-/// A bucket is forgotten after so many half-lives without a request, within these bounds.
+/// A bucket is forgotten after this many half-lives without a request, clamped to `UNUSED_AFTER`.
 const UNUSED_HALF_LIVES: i64 = 5;
 const UNUSED_AFTER: (Micros, Micros) = (Micros::seconds(60), Micros::seconds(3_600));
 /// The most tenants in a replica's report. Further ones ask for too little to matter.
@@ -41,7 +42,7 @@ struct SharedBucketState {
     kept_back: Option<Tokens>,
     /// On a replica: the counts for its next report.
     unreported: BTreeMap<Sharer, RequestCosts>,
-    /// A request has come since the tenants were last ranked.
+    /// Whether a request has come since the tenants were last ranked.
     is_unranked: bool,
     /// On a member: its last summary, and when it was made.
     summary: Option<(Arc<[DemandMixPart]>, Arc<Totals>, Micros)>,
@@ -52,7 +53,7 @@ struct SharedBucketState {
 pub struct LastKnownParts {
     /// The capacity in the store's last answer.
     pub cap: Option<Tokens>,
-    /// The region's lease as the pool counts it, and what nobody holds.
+    /// The region's leased burst as the pool counts it, and the part of the pool that no region holds.
     pub pool: Option<(Tokens, Unleased)>,
 }
 
@@ -140,8 +141,8 @@ impl SharedBucket {
         })
     }
 
-    /// On a member: ranks the tenants anew, so that its own requests go by what their tenants ask for
-    /// everywhere. `daemons` is the number of daemons in the region.
+    /// On a member: ranks the tenants anew, so that the member's own requests are judged by each tenant's
+    /// demand in all daemons and regions. `daemons` is the number of daemons in the region.
     pub(super) fn rank(&self, daemons: usize) {
         self.clear_unranked();
         self.totals(daemons);
@@ -180,7 +181,7 @@ impl SharedBucket {
         ShareSample { classes: std::mem::take(&mut state.classes), kept_back: state.kept_back.take(), parts }
     }
 
-    /// On a member: notes which `parts` of some tenants' demand are in this region.
+    /// On a member: records, for some tenants, the fraction of their demand that is in this region.
     pub fn set_parts_here(&self, parts: Vec<(Sharer, Fraction)>) {
         lock(&self.state).tenants.set_parts_here(parts);
     }

@@ -1,7 +1,8 @@
 //! Finds the tenants that want more than their part, and the costs that they must leave room for.
 //!
-//! A floor ranks requests only if they cost the same. So while a class is denied, its greedy tenants and all
-//! that yield to it [pass only above one threshold](quorate_quota::policy::Floor::above), whatever they cost.
+//! A floor ranks requests fairly only if they cost the same, since a cheap request fits earlier. So while a
+//! class is being denied, its greedy tenants and all classes that yield to it [pass only above one
+//! threshold](quorate_quota::policy::Floor::above), whatever they cost.
 
 use quorate_quota::amount::Tokens;
 use quorate_quota::policy::Class;
@@ -27,7 +28,7 @@ pub struct Overloads(BTreeMap<Class, Overload>);
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Overload {
-    /// A tenant that has lately asked for this much wants more than an equal part.
+    /// The recent demand from which a tenant counts as *greedy*: it wants more than an equal part.
     greedy_from: Tokens,
     /// The largest cost of a greedy tenant, in the class or in one that it yields to.
     greedy_cost: Tokens,
@@ -36,14 +37,15 @@ struct Overload {
 }
 
 impl Overloads {
-    /// The level at which a tenant of this `class` may begin to pass, if it has lately `asked` for so much.
-    /// Whichever greedy request passes there, it leaves enough for a modest one.
+    /// The bucket level below which a tenant of this `class` is denied, if it has lately `asked` for this
+    /// much. Any greedy tenant's request that passes at this level leaves enough for a request of a tenant
+    /// that is not greedy.
     pub(super) fn threshold_for(&self, class: Class, asked: f64) -> Tokens {
         let overload = self.0.get(&class).filter(|of| asked >= of.greedy_from.0 as f64);
         overload.map_or(Tokens::ZERO, |of| of.greedy_cost + of.modest_cost)
     }
 
-    /// The overloads that follow these, given the recent demand of all tenants in `tenants`.
+    /// The next state of the overloads, given the recent demand of all `tenants`.
     pub(super) fn next(&self, mut tenants: Vec<TenantDemand>) -> Self {
         tenants.sort_by(|a, b| a.class.cmp(&b.class).then(b.asked.total_cmp(&a.asked)));
         let (mut next, mut count) = (BTreeMap::new(), 0);

@@ -68,7 +68,8 @@ pub(super) struct TenantTable {
     all: BTreeMap<Sharer, TenantCounts>,
     /// The half-lives of use and of demand.
     half_lives: (Micros, Micros),
-    /// The spread of the tenants that [`Totals`] does not name.
+    /// The spread (total demand divided by the demand in this daemon) of the tenants that [`Totals`] does not
+    /// name.
     usual_spread: f64,
     parts_here: BTreeMap<Sharer, Fraction>,
     /// The overloaded classes, and the time until which that holds. It expires because only requests renew
@@ -197,7 +198,7 @@ impl TenantTable {
 
     /// Forgets the tenants that have left, and if need be those that ask for least.
     pub(super) fn make_room(&mut self, is_full: bool, now: Micros) {
-        // Looking only at each doubling keeps a new tenant cheap.
+        // Sweep only when the table's size doubles, which keeps adding a tenant cheap.
         if self.len().is_power_of_two() {
             let lifetime = self.lifetime();
             self.all.retain(|_, tenant| now < tenant.at + lifetime);
