@@ -1,4 +1,5 @@
-//! Runs a daemon's sources, and completes their policies with the operator's defaults.
+//! Follows a daemon's sources of gateway configuration, and completes their policies with the operator's
+//! defaults.
 
 use super::source::{SizeCheck, SourcePublisher, SourceState};
 use super::{folder, xds};
@@ -18,7 +19,7 @@ pub struct Followed {
     pub defaults_problem: Option<String>,
 }
 
-/// Follows sources until it is dropped.
+/// Follows the gateway's folders and xDS servers until it is dropped.
 #[derive(Debug)]
 pub struct GatewayFollower {
     sources: Vec<watch::Receiver<SourceState>>,

@@ -10,7 +10,7 @@ use quorate_quota::policy::{Policy, RegionName};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The cluster's side of a merge.
+/// What the cluster has recorded: the policies in force, and each region's gateway configurations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recorded {
     pub policies: Vec<Arc<Policy>>,
@@ -59,8 +59,8 @@ fn region_configs(
     });
     let mut configs: Vec<GatewayConfig> = delivered.collect();
     if configs.len() < sources.len() {
-        // A source that has not delivered yet keeps its record, and so does a former source that it may
-        // replace.
+        // Keep the recorded configurations while some source has not delivered yet. That includes those of
+        // former sources, which the new one may replace.
         for &old in before {
             if configs.iter().all(|new| new.source != old.source) {
                 configs.push(old.clone());
@@ -84,8 +84,8 @@ fn merge(
     for source in sources {
         let previous = before.iter().find(|config| config.source == source.name);
         for policy in source.policies.iter().flat_map(|policies| policies.iter()) {
-            // A policy seen for the first time is no change, so a new region with an old configuration rolls
-            // nothing back.
+            // A policy that this source reports for the first time does not count as changed. So a new region
+            // with an old configuration rolls nothing back.
             let known = previous.and_then(|config| config.digests.get(&policy.name));
             let has_changed = known.is_some_and(|known| *known != digest(policy));
             let in_force = next.get(&*policy.name).map(|p| digest(p));

@@ -36,7 +36,7 @@ const BLOCK_FRAMES_MAX: usize = 16;
 /// Overwrites the authorities in the incoming bytes of one HTTP/2 connection.
 #[derive(Debug)]
 pub(crate) struct AuthorityMask {
-    /// The bytes until the next frame begins.
+    /// The number of bytes until the next frame begins.
     skip: usize,
     /// Bytes held back from the reader. Empty unless a read has ended within a header block or a frame's
     /// head.

@@ -58,7 +58,7 @@ use tracing::field::Empty;
 const METHOD: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
 /// The path prefix of the health service.
 const HEALTH: &str = "/grpc.health.v1.Health/";
-/// The caller's timeout divided by this is the margin left for the response to travel back.
+/// The margin left for the response to travel back is the caller's timeout divided by this.
 const MARGIN_DIVISOR: u32 = 8;
 /// The least margin, which covers scheduling delays on a busy machine. A margin never exceeds half the
 /// timeout.
@@ -69,7 +69,8 @@ const MARGIN_MAX: Duration = Duration::from_millis(50);
 /// Serves the connections of the gRPC listener.
 #[derive(Clone, Debug)]
 pub struct Grpc<D> {
-    /// Bound to `caller`, the identity of the connection. A request with a bearer token gets its own copy.
+    /// The handler for `caller`, the identity of the connection. A request with a bearer token gets its own
+    /// copy.
     handler: Arc<RateLimitHandler<D>>,
     caller: Caller,
     side_services: Routes,
@@ -253,7 +254,8 @@ impl<D: Decide> RateLimitHandler<D> {
     }
 
     async fn answer(&self, body: Incoming, deadline: Option<Duration>) -> http::Response<unary::UnaryBody> {
-        // Held to the end, because a large message stays in memory while its request waits for a lease.
+        // Keep the reservation to the end, because a large message stays in memory while its request waits
+        // for a lease.
         let mut reservation = BodyReservation::empty();
         let received = unary::receive(body, MESSAGE_MAX, &mut reservation).await;
         let decode = |body: bytes::Bytes| request::decode(unary::message(&body)?);

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 #[derive(Clone, Debug)]
 pub(super) struct HeadTimer {
     timeout: Duration,
-    /// Bytes have arrived since the last request ended.
+    /// Whether bytes have arrived since the last request ended.
     has_begun: Arc<AtomicBool>,
 }
 
@@ -38,7 +38,7 @@ impl HeadTimer {
     }
 }
 
-/// The HTTP/1 server has no other use for its timer.
+/// hyper's HTTP/1 server uses its timer only for the head, so every sleep is the head's timeout.
 impl Timer for HeadTimer {
     fn sleep(&self, _: Duration) -> Pin<Box<dyn Sleep>> {
         Box::pin(HeadTimeout { timer: self.clone(), sleep: None })

@@ -70,7 +70,8 @@ const NOTHING_HERE: &str = "there is nothing here; decisions are at POST /v1/che
 /// Serves the connections of the HTTP listener.
 #[derive(Clone, Debug)]
 pub struct Http<D> {
-    /// Bound to `caller`, the identity of the connection. A request with a bearer token gets its own copy.
+    /// The handlers for `caller`, the identity of the connection. A request with a bearer token gets its own
+    /// copy.
     endpoints: Arc<Endpoints<D>>,
     caller: Caller,
     identity: Option<ConnectionIdentity>,

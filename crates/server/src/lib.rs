@@ -84,7 +84,8 @@ pub struct Options {
     pub forward_auth: Option<Arc<ForwardAuth>>,
     /// The rate limit headers to send.
     pub limit_headers: LimitHeaders,
-    /// Set to answer as envoyproxy/ratelimit does. Its debug port shows the limiter's policies.
+    /// If set, the front ends answer as envoyproxy/ratelimit does. The `Core` supplies the policies for its
+    /// debug port.
     pub ratelimit: Option<(Arc<RatelimitOptions>, Arc<Core>)>,
     /// If set, the first connections wait in the backlog until this is true, for at most
     /// [`FIRST_ACCEPT_DELAY_MAX`]. Callers then see a restart as a short delay instead of a burst of errors.
@@ -118,9 +119,9 @@ pub struct Server {
     grpc: SocketAddr,
     drain_timeout: Duration,
     draining: Arc<AtomicBool>,
-    /// Ends the `acceptors`.
+    /// The signal that ends the `acceptors`.
     close: watch::Sender<bool>,
-    /// Ends the `workers`.
+    /// The signal that ends the `workers`.
     stop: watch::Sender<bool>,
     acceptors: Vec<tokio::task::JoinHandle<()>>,
     workers: Vec<Worker>,

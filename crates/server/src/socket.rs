@@ -8,7 +8,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use tokio_util::either::Either;
 
-/// Stands for both ends of a Unix socket, which have no IP address.
+/// The placeholder address for both ends of a Unix socket, which have no IP address.
 const UNIX_ADDRESS: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0));
 
 /// A bound listener that is not registered with any runtime.

@@ -17,7 +17,7 @@ pub(super) struct HttpStream<S> {
     /// Masks `:authority`. Set only for gRPC, because the other listeners check the host name.
     mask: Option<AuthorityMask>,
     head: HeadTimer,
-    /// The pending write has already yielded to the worker's other tasks.
+    /// Whether the pending write has already yielded to the worker's other tasks.
     has_yielded: bool,
 }
 

@@ -92,8 +92,8 @@ pub fn child(make: impl FnOnce() -> Span) -> Span {
     if is_traced() { make() } else { Span::none() }
 }
 
-/// The span of a batched step: a child of the first cause, linked to the others. Without causes, the sampling
-/// rate decides.
+/// The span of a step that serves several requests at once: a child of the first of their spans (`causes`),
+/// linked to the others. Without any, the sampling rate decides.
 pub fn caused_by_all(causes: &[SpanLink], make: impl FnOnce() -> Span) -> Span {
     let sampling = SAMPLING_PPM.load(Ordering::Relaxed);
     if sampling == OFF {

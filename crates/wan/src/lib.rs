@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 /// Connections that a link carries at once; more wait in the listener's backlog.
 const CONNECTIONS_MAX: usize = 1_024;
-/// Bytes read at once.
+/// The most bytes in one read.
 const CHUNK_BYTES: usize = 16 * 1_024;
 /// The most chunks in flight in one direction of a connection. Like a TCP window, this limits memory to 4 MiB
 /// and throughput to 4 MiB per one-way delay.
@@ -49,7 +49,7 @@ struct LinkState {
     from_target: Conditions,
     /// Incrementing this resets all open connections.
     generation: u64,
-    /// Resets every new connection.
+    /// Whether every new connection is reset.
     refuses: bool,
 }
 

@@ -76,7 +76,7 @@ impl Access {
         self.token.store(Some(Arc::new(token)));
     }
 
-    /// Replaces the token that is good only for customers and usage.
+    /// Replaces the back office's token, which allows only reading, and changing customers.
     pub fn set_back_office(&self, token: Option<Secret>) {
         self.back_office.store(token.map(Arc::new));
     }

@@ -108,7 +108,7 @@ pub trait CustomerSource: Send + Sync + 'static {
     /// A copy of the statements of credit that the query selects.
     ///
     /// # Errors
-    /// The query names something that has none.
+    /// The query names a customer or policy that has no statements.
     fn statements(&self, query: super::StatementQuery) -> Result<super::StatementScan, ApplyError>;
 
     /// Checks the books of one page of buckets, in the pool and in all regions' stores.
@@ -215,6 +215,7 @@ fn require_names(customers: &mut schemars::Schema) {
     }
 }
 
+/// The state of the handlers that the back office's token may use.
 #[derive(Clone)]
 pub(super) struct BackOffice {
     pub source: Arc<dyn CustomerSource>,
@@ -224,7 +225,7 @@ pub(super) struct BackOffice {
 
 pub(super) type Parameters = Query<Vec<(String, String)>>;
 
-/// More routes of a member, for [`router`](super::router).
+/// A member's routes for customers, usage, statements and the audit, to pass to [`router`](super::router).
 pub fn routes(source: Arc<dyn CustomerSource>, access: Access) -> Router {
     Router::new()
         .route("/v1/customers", get(list).post(change_many))
@@ -290,6 +291,7 @@ pub(super) fn parameter<'q>(query: &'q [(String, String)], name: &str) -> Option
     query.iter().rfind(|(key, _)| key == name).map(|(_, value)| value.as_str())
 }
 
+/// Fails if the `query` has a parameter that is not among the `known` ones, and suggests the closest.
 pub(super) fn refuse_unknown_parameters(query: &[(String, String)], known: &[&str]) -> Result<(), Problem> {
     let other = query.iter().find(|(key, _)| !known.contains(&key.as_str()));
     other.map_or(Ok(()), |(key, _)| {
@@ -304,7 +306,8 @@ pub(super) fn page_size(query: &[(String, String)]) -> Result<usize, Problem> {
     })
 }
 
-/// Like [`refusal`], but a query's single error becomes the whole message.
+/// Converts an error of a query to a response. Unlike in [`refusal`], the validation errors become the
+/// message itself.
 pub(super) fn query_problem(error: &ApplyError) -> Problem {
     if let ApplyError::Invalid(faults) = error { bad_request(faults.join("; ")) } else { refusal(error) }
 }

@@ -69,7 +69,7 @@ fn optional_reason_schema(generator: &mut schemars::SchemaGenerator) -> schemars
 
 type Daemon = State<(Arc<dyn FailOpenSource>, Access)>;
 
-/// More routes of a member, for [`router`](super::router).
+/// A member's routes for fail-open orders, to pass to [`router`](super::router).
 pub fn routes(source: Arc<dyn FailOpenSource>, access: Access) -> Router {
     Router::new()
         .route("/v1/fail-open", get(show).post(begin))

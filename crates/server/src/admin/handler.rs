@@ -60,6 +60,7 @@ fn one_line(text: &str) -> impl Iterator<Item = char> {
     text.trim().chars().map(|c| if c.is_control() { ' ' } else { c })
 }
 
+/// Converts the error of a change to a response with the fitting status.
 pub fn refusal(error: &ApplyError) -> Problem {
     let status = match error {
         ApplyError::Invalid(_) => StatusCode::BAD_REQUEST,

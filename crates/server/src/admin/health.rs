@@ -34,8 +34,8 @@ pub fn router(source: Arc<dyn HealthSource>, role_routes: Router, access: Access
         .layer(from_fn_with_state(access, access::check_host))
 }
 
-/// With `?serving`, faults that all daemons of a region share do not count. With `?quorum`, a daemon that can
-/// get no leases is not ready. Other parameters are ignored.
+/// Answers `/readyz`. With `?serving`, faults that all daemons of a region share do not count. With
+/// `?quorum`, a daemon that can get no leases is not ready. Other parameters are ignored.
 async fn readyz(State(source): Source, uri: Uri) -> Response {
     let (mut reasons, degraded) = (source.not_ready(), source.degraded());
     if has_flag(&uri, "serving") && source.is_serving() {

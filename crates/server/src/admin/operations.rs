@@ -79,7 +79,7 @@ struct Section<'d> {
 }
 
 impl Section<'_> {
-    /// Describes an operation that replicas serve too.
+    /// Describes an operation that both members and replicas serve.
     fn shared(&mut self, request: &str, id: &str, summary: &str) -> OperationBuilder<'_> {
         let is_probe = matches!(request, "GET /healthz" | "GET /readyz");
         self.document

@@ -20,8 +20,8 @@ pub trait HealthSource: Send + Sync + 'static {
     /// The reasons why the daemon is not ready; empty if it is ready.
     fn not_ready(&self) -> Vec<String>;
 
-    /// Whether the daemon decides as its policies say, even if only by their fallbacks for faults. It need
-    /// not be ready.
+    /// Whether the daemon answers requests as its policies say, if need be by their rules for faults. That
+    /// can be true while it is not ready.
     fn is_serving(&self) -> bool {
         false
     }

@@ -16,7 +16,7 @@ use quorate_config::error::excerpt;
 use quorate_config::spreadsheet::to_cell;
 use std::sync::Arc;
 
-/// The balances that an export encodes at a time.
+/// The number of balances that an export encodes at a time.
 const CHUNK: usize = 2_000;
 
 /// Selects statements. Months are written as in a [`CreditStatement`], and so sort as text.

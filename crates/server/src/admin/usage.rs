@@ -25,7 +25,7 @@ const COLUMNS: [&str; 7] = ["start", "end", "used", "limit", "final", "lost", "i
 const ESTIMATE_COLUMNS: [&str; 2] = ["held", "abandoned"];
 /// The name of the plan's column, and the name that it gets if a policy has a key called `plan`.
 const PLAN_COLUMN: [&str; 2] = ["plan", "customer.plan"];
-/// The header with the number of gaps, for which CSV has no room.
+/// The header with the number of gaps in usage, since a CSV body has no place for them.
 pub const GAPS_HEADER: &str = "usage-gaps";
 /// The header that says, in place of [`UsagePage::stale`], that open rows may be out of date.
 pub const STALE_HEADER: &str = "usage-stale";
@@ -46,8 +46,9 @@ pub struct UsageQuery {
 }
 
 impl UsageQuery {
-    /// The two names of the parameter that selects rows near their limit. A policy's key of the same name
-    /// takes precedence, so this parameter and the next three arrive among the [values](Self::values).
+    /// The two names of the parameter that selects rows near their limit. The short name may also be a
+    /// policy's key, which takes precedence. So this parameter and the next three arrive among the
+    /// [values](Self::values).
     pub const ABOVE: [&str; 2] = ["above", "used.above"];
     /// The names of the parameter that selects rows with less than an amount left.
     pub const LEFT_BELOW: [&str; 2] = ["left_below", "used.left_below"];
@@ -66,7 +67,7 @@ pub trait UsageScan: Send + Sync {
     /// The keys that the selected rows have, or that the selected policies would give them.
     fn keys(&self) -> Vec<String>;
 
-    /// The rows that an export encodes at a time.
+    /// The number of rows that an export encodes at a time.
     fn chunk(&self) -> usize;
 }
 

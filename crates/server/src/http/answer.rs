@@ -129,7 +129,7 @@ impl<'a> AnswerJson<'a> {
         64 + self.limits.len() * 224 + self.receipt.map_or(0, str::len)
     }
 
-    /// Writes its fields and the closing brace.
+    /// Writes the answer's fields and the closing brace.
     pub fn write_fields(&self, body: &mut JsonWriter) {
         body.flag(r#""allowed":"#, Some(self.allowed)).raw(r#","limits":["#);
         for (index, limit) in self.limits.iter().enumerate() {

@@ -75,8 +75,8 @@ pub fn refused(error: impl std::error::Error) -> Problem {
     Problem::new(StatusCode::BAD_REQUEST, error.to_string())
 }
 
-/// An entry of Envoy's [whole request](quorate_quota::matching::WHOLE_REQUEST), as forward-auth would have
-/// it.
+/// Converts an entry of Envoy's [whole request](quorate_quota::matching::WHOLE_REQUEST) descriptor to the key
+/// and values that forward-auth would extract.
 ///
 /// # Errors
 /// The path is too ambiguous.
@@ -127,8 +127,8 @@ fn text(value: &HeaderValue) -> Cow<'_, str> {
     }
 }
 
-/// The client of the outermost trusted proxy. Each proxy appends its peer's address to `X-Forwarded-For`, so
-/// only the last `trusted` entries cannot be forged.
+/// The address of the client that connected to the outermost trusted proxy. Each proxy appends its peer's
+/// address to `X-Forwarded-For`, so only the last `trusted` entries cannot be forged.
 fn client(headers: &HeaderMap, peer: IpAddr, trusted: usize) -> IpAddr {
     let lines: Vec<Cow<'_, str>> = headers.get_all(FORWARDED_FOR).iter().map(text).collect();
     let added = lines.iter().rev().flat_map(|line| line.rsplit(','));

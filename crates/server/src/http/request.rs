@@ -471,7 +471,7 @@ impl Cost {
 /// A flat map in the order sent. It keeps duplicate keys, so that they can be rejected.
 pub struct OrderedMap<'a, T>(pub Vec<(Text<'a>, T)>);
 
-/// The values of [`OrderedMap`].
+/// A type that can be the value of an [`OrderedMap`].
 pub trait MapValue {
     /// How an error message describes a map of such values.
     const MAP: &'static str;

@@ -79,7 +79,7 @@ fn value_to_json(value: &Value) -> Json {
     match &value.kind {
         None | Some(Kind::NullValue(_)) => Json::Null,
         Some(Kind::BoolValue(flag)) => json!(flag),
-        // Through text, so that a whole number has no decimals.
+        // Convert through text, so that a whole number has no decimals.
         Some(Kind::NumberValue(number)) => number.to_string().parse().unwrap_or_default(),
         Some(Kind::StringValue(text)) => json!(text),
         Some(Kind::ListValue(list)) => list.values.iter().map(value_to_json).collect(),

@@ -55,7 +55,7 @@ pub struct Degradation {
 }
 
 impl Degradation {
-    /// The cause of degradation of a region that can get no leases.
+    /// The `cause` for a region that can get no leases.
     pub const QUORUM: &str = "quorum";
 }
 

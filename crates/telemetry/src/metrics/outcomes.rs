@@ -29,11 +29,13 @@ impl Outcomes {
         ]
     }
 
+    /// The number of requests that were denied although they were within their limit.
     #[must_use]
     pub fn denied_within_limit(&self) -> u64 {
         self.faults().into_iter().map(|(_, count)| count).fold(0, u64::saturating_add)
     }
 
+    /// The number of requests that were within their limit, admitted or not.
     #[must_use]
     pub fn within_limit(&self) -> u64 {
         self.admitted.saturating_add(self.denied_within_limit())

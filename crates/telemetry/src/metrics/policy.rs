@@ -29,6 +29,7 @@ pub struct PolicyMetrics {
 struct OutcomeCursor {
     /// The counters at the last call.
     taken: Outcomes,
+    /// The outcomes that replicas have reported since the last call.
     of_replicas: Outcomes,
     /// The sum of the outcomes that replicas have reported since this daemon started.
     all_of_replicas: Outcomes,

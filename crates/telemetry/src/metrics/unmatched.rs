@@ -16,12 +16,12 @@ use tokio::time::Instant;
 const KINDS_MAX: usize = 100;
 /// The most keys that a kind names.
 const KEYS_MAX: usize = 8;
-/// A longer domain is cut off.
+/// The most characters that are kept of a domain.
 const DOMAIN_CHARS_MAX: usize = 128;
 /// A kind is shown for this long after its last request.
 const SHOWN_FOR: Duration = Duration::from_secs(300);
 
-/// The requests with one domain and set of keys.
+/// A *kind* of unmatched request: all those with one domain and set of keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnmatchedKind {
     id: u64,
@@ -38,7 +38,7 @@ pub struct UnmatchedRequests(Mutex<UnmatchedTable>);
 
 #[derive(Debug, Default)]
 struct UnmatchedTable {
-    /// By id, each with the time of its last request.
+    /// The kinds by id, each with the time of its last request.
     seen: HashMap<u64, (UnmatchedKind, Instant)>,
     logged: usize,
 }
