@@ -3,7 +3,7 @@
 
 use quorate_clock as clock;
 use quorate_limiter::Core;
-use quorate_limiter::cluster_time::{Agreed, SAVE_INTERVAL};
+use quorate_limiter::cluster_time::{Anchors, SAVE_INTERVAL};
 use quorate_quota::amount::Micros;
 use quorate_store::AnyStore;
 use quorate_store::link::ReplicaLink as _;
@@ -32,7 +32,7 @@ struct SavedTime {
     /// An upper bound on the cluster time that the daemon could reach before its next save.
     time_bound: Micros,
     /// The relation between cluster time and the monotonic clock of the daemon that saved it.
-    agreed: Agreed,
+    agreed: Anchors,
     /// The machine's clocks at the time of saving.
     at: Clocks,
 }

@@ -120,7 +120,7 @@ pub fn adopt_newer_orders(admin: &Admin) -> bool {
         stored_orders.revision = 0;
         return !std::mem::take(&mut stored_orders.orders).is_empty();
     };
-    let found = core.faults().openings(clock::wall() - clock::now());
+    let found = core.faults().fail_opens(clock::wall() - clock::now());
     let is_newer = found.revision > stored_orders.revision;
     if is_newer {
         stored_orders.replace_with(&found);
@@ -132,7 +132,7 @@ pub fn adopt_newer_orders(admin: &Admin) -> bool {
 pub fn pass_to_limiter(admin: &Admin) {
     if let Some(core) = admin.serving_core() {
         core.faults()
-            .merge_openings(admin.orders.stored_orders().for_limiter(), clock::wall() - clock::now());
+            .merge_fail_opens(admin.orders.stored_orders().for_limiter(), clock::wall() - clock::now());
     }
 }
 

@@ -39,7 +39,7 @@ pub async fn first<S: Store>(
         Box::pin(unsent_permits::send_for(core, store, buckets)).await?;
     }
     debts::prepare(core, order);
-    // A settlement refunds only its own estimate.
+    // A settlement has no excess, since it refunds only its own estimate.
     if usage::find_lost_usage(core, store, &mut order.lines) && !order.is_settlement() {
         Box::pin(find_excess_refunds(core, store, &mut order.lines)).await?;
     }
@@ -75,8 +75,8 @@ async fn find_excess_refunds(
 ) -> Result<(), StoreError> {
     for at in 0..lines.len() {
         let line = &lines[at];
-        // Credit gets back only what it has advanced.
-        let may_exceed = line.is_pooled() && usage::is_in_step(line) && line.advance.is_none();
+        // Skip credit with an advance: it never gets back more than it has advanced.
+        let may_exceed = line.is_pooled() && usage::bucket_matches_usage(line) && line.advance.is_none();
         if !may_exceed || usage::refunded_after_loss(core, store, line).is_none() {
             continue;
         }
@@ -88,7 +88,8 @@ async fn find_excess_refunds(
         })?;
         let stored = read.outcomes.first().and_then(ChargeOutcome::as_bucket);
         let Some((stored, &used)) = stored.zip(read.used.first()) else { continue };
-        // A bucket may have paid for more than its usage shows, as after an outage under `local`.
+        // Use the larger of the bucket's spending and its usage. The first may be larger, as after an outage
+        // under `local`.
         let spent = (stored.cap - line.shape().cap - stored.level).max(line.scale().tokens(used));
         let earlier = lines[..at].iter().filter(|other| other.bucket() == line.bucket());
         let room = spent + line.scale().tokens(line.lost_usage) + earlier.map(Line::cost_for_bucket).sum();
@@ -97,19 +98,20 @@ async fn find_excess_refunds(
     Ok(())
 }
 
+/// Asks the store again with the overdraft, if that lets a denied order fit.
 async fn overdraw<S: Store>(
     core: &Core,
     store: &S,
     order: &mut Order<'_>,
     deadline: Option<Instant>,
 ) -> Result<(), StoreError> {
-    let mut views = look::at_all(core, order);
-    look::again_if_stale(core, order, &mut views, deadline).await;
+    let mut views = look::views_of(core, order);
+    look::refresh_stale_views(core, order, &mut views, deadline).await;
     let Some(terms) = overshoot::terms(order, &views) else { return Ok(()) };
-    take::quietly(core, store, order, Retake::On(terms)).await.map(drop)
+    take::again_unreported(core, store, order, Retake::On(terms)).await.map(drop)
 }
 
-/// Like [`first`], for an order that has only a receipt's step, and perhaps usage.
+/// Like [`first`], for an order without limits. The store only acts on its receipt, and counts any usage.
 ///
 /// # Errors
 /// The store has failed.
@@ -130,7 +132,11 @@ pub async fn without_limits<S: Store>(
 ///
 /// # Errors
 /// The store has failed.
-pub async fn of_any<S: Store>(core: &Core, store: &S, order: &mut Order<'_>) -> Result<(), StoreError> {
+pub async fn first_of_any_order<S: Store>(
+    core: &Core,
+    store: &S,
+    order: &mut Order<'_>,
+) -> Result<(), StoreError> {
     match order.has_limits() {
         true => first(core, store, order, None).await,
         false => without_limits(core, store, &core.active(), order).await,
@@ -148,12 +154,12 @@ pub async fn report<'a, S: Store>(
     step: ReceiptStep,
 ) -> Result<Order<'a>, StoreError> {
     for charge in &mut charges {
-        spare_debt(core, store, charge).await?;
+        cap_at_available(core, store, charge).await?;
     }
     let mut order = Order { step: Some(OrderStep::of(step)), ..Order::of(charges) };
-    of_any(core, store, &mut order).await?;
+    first_of_any_order(core, store, &mut order).await?;
     if alone::has_debts(&order) {
-        let views = look::at_all(core, &order);
+        let views = look::views_of(core, &order);
         alone::allow_debts(core, &mut order, &views);
     }
     Ok(order)
@@ -162,7 +168,11 @@ pub async fn report<'a, S: Store>(
 /// Lowers the cost on a refilling limit to the tokens that are available, so that it causes no debt. A store
 /// that has lost its data presumes the rest spent already, and a debt would deny the tenant for it a second
 /// time.
-async fn spare_debt(core: &Core, store: &impl Store, charge: &mut LineCharge<'_>) -> Result<(), StoreError> {
+async fn cap_at_available(
+    core: &Core,
+    store: &impl Store,
+    charge: &mut LineCharge<'_>,
+) -> Result<(), StoreError> {
     if charge.window().is_some() || !charge.is_limited() || !charge.cost().is_positive() {
         return Ok(());
     }

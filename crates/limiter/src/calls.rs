@@ -18,7 +18,7 @@ pub const REPEAT_WITHIN: Micros = ReceiptStep::BRIEF_LIFETIME;
 pub type Costs<'a> = &'a [(&'a str, i64)];
 
 /// The buckets that a call may read or charge, by their ids without a window.
-pub type AllowedBuckets = SmallVec<[BucketId; 4]>;
+pub type CallBuckets = SmallVec<[BucketId; 4]>;
 
 /// What a caller wants done with a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub struct Call<'a> {
     pub receipt: ReceiptWanted,
     /// For a report: how long ago the usage was.
     pub age: Micros,
-    /// Waiting for a lease ends after this time, since the caller has no use for a later answer.
+    /// The longest wait for a lease, after which the caller has no use for an answer.
     pub deadline: Option<Duration>,
 }
 

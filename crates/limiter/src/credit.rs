@@ -1,5 +1,5 @@
-//! `then`: a request takes its *plan*, the quotas that name one credit, as far as all of them reach. It takes
-//! the rest from that prepaid credit.
+//! Divides a cost under `then`. A customer's *plan* is the quotas that name one prepaid credit. The plan pays
+//! as much as all of its quotas have left, and the credit pays the rest.
 //!
 //! Credit pays whenever the plan cannot pay now. So a check asks the plan for all of its cost first, and
 //! waits for leases like any other. If it is denied, it starts again and asks the plan for less. What credit
@@ -38,16 +38,16 @@ use tokio::time::Instant;
 /// requests.
 const ATTEMPTS_MAX: u32 = 6;
 /// The pause before another attempt, in which concurrent requests take the tokens that they have won.
-const RIVALS_PAUSE: Duration = Duration::from_millis(10);
+const CONTENTION_PAUSE: Duration = Duration::from_millis(10);
 
-/// Once a request has waited in vain for other regions' tokens, the next ones do not for this long.
+/// After a request has waited in vain for other regions' tokens, later requests skip that wait for this long.
 const UNREACHABLE_FOR: Micros = Micros::seconds(30);
 
 /// What a denied attempt has shown about one plan (the quotas that name one credit), or about one of its
 /// quotas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PlanFinding {
-    /// The quota that seemed used up has tokens again.
+    /// A quota that seemed used up has tokens again.
     Refilled,
     /// The plan can pay only this many tokens.
     Left(Tokens),
@@ -79,10 +79,11 @@ impl SizedPlan {
 pub struct Findings {
     of_plans: Vec<(SizedPlan, PlanFinding)>,
     attempts: u32,
-    /// The end of the time that all further attempts may wait.
+    /// The deadline for the waits of all further attempts together.
     until: Option<Instant>,
-    /// Set while the request may still wait a second time. The value is the caller's own deadline.
-    spare_wait: Option<Option<Instant>>,
+    /// Set while the request may still wait a second time, for a lease of credit. The value is the caller's
+    /// own deadline.
+    second_wait: Option<Option<Instant>>,
 }
 
 impl Findings {
@@ -91,10 +92,12 @@ impl Findings {
         latest_first.find(|(of, _)| *of == SizedPlan::of(order, payers)).map(|(_, finding)| *finding)
     }
 
-    /// Notes that credit has paid these [excesses](super::redivide::excesses) of an `order`. Its next attempt
-    /// is for the other limits and the receipt.
+    /// Records that credit has paid these [excesses](super::redivide::excesses) of an `order`. The order's
+    /// next attempt then charges only the other limits, and leaves the receipt.
     pub fn note_moved(&mut self, order: &Order<'_>, excesses: &[(Payers, Tokens)]) {
-        for payers in order.with_credit().into_iter().filter(|payers| !is_check(&order.lines[payers.first])) {
+        for payers in
+            order.with_credit().into_iter().filter(|payers| !is_conditional(&order.lines[payers.first]))
+        {
             let moved =
                 excesses.iter().find(|(of, _)| *of == payers).map_or(Tokens::ZERO, |(_, tokens)| *tokens);
             let paid = PlanFinding::Paid(order.lines[payers.first].cost() - moved);
@@ -124,7 +127,7 @@ pub async fn prepare(
     findings: &Findings,
 ) -> Result<(), StoreError> {
     if findings.until.is_some() {
-        // The first attempt has charged them.
+        // This is a further attempt. The first has taken the unconditional costs already.
         order.lines.iter_mut().for_each(Line::note_paid);
     }
     for payers in order.with_credit() {
@@ -137,7 +140,7 @@ pub async fn prepare(
                     .iter_mut()
                     .for_each(|quota| set_payer_state(quota, PayerState::Idle));
             }
-            _ if !is_check(quota) => divide_by_reading(core, store, order, payers).await?,
+            _ if !is_conditional(quota) => divide_by_reading(core, store, order, payers).await?,
             Some(PlanFinding::Left(tokens)) => sources::divide(order, payers, tokens),
             None if is_paid_check
                 && (sources::is_plan_empty(order, payers) || planted(Bug::CreditPaysFirst)) =>
@@ -165,28 +168,29 @@ async fn skip_used_up_plan(core: &Core, order: &mut Order<'_>, payers: Payers) {
     }
 }
 
-fn set_payer_state(line: &mut Line<'_>, duty: PayerState) {
-    sources::change_portion(line, |portion| portion.duty = duty);
+fn set_payer_state(line: &mut Line<'_>, payer_state: PayerState) {
+    sources::change_portion(line, |portion| portion.payer_state = payer_state);
 }
 
-/// Whether the store charges the quota only if the whole request fits, so that it can be tried again.
-fn is_check(quota: &Line<'_>) -> bool {
+/// Whether a denial leaves the quota uncharged, so that the request can be tried again with another division.
+fn is_conditional(quota: &Line<'_>) -> bool {
     match quota.rule {
         ChargeRule::Fitting => quota.whole_cost() >= Tokens::ZERO,
         ChargeRule::Always | ChargeRule::Reported => quota.whole_cost() == Tokens::ZERO,
     }
 }
 
-/// What the region had spent of the quota by the store's last answer, if that leaves it nothing to pay with.
+/// If the store's last answer showed the quota as used up, returns how much of it the region had spent.
 async fn spent_if_used_up(core: &Core, quota: &Line<'_>) -> Option<Tokens> {
     let UsedUp { level, cap, at, unreachable_until } = quota.resolved.as_ref()?.used_up()?;
-    // The store sees only this region's refunds. A replica learns of the others' by asking.
+    // The store does not see refunds in other regions, so a replica first asks its member for the pool's
+    // level.
     core.pool().refresh(quota.policy.id, quota.bucket(), look::BUDGET_AGE_MAX).await;
-    let presumed = quota.presuming(StoreAnswer { fits: true, level, cap, ..StoreAnswer::default() });
-    (!can_pay(&presumed, &look::at(core, &presumed, at), unreachable_until)).then_some(cap - level)
+    let presumed = quota.with_answer(StoreAnswer { fits: true, level, cap, ..StoreAnswer::default() });
+    (!can_pay(&presumed, &look::view_of(core, &presumed, at), unreachable_until)).then_some(cap - level)
 }
 
-/// Whether the quota has any tokens that are worth a wait.
+/// Whether the quota can pay anything. Until `unreachable_until`, the tokens in other regions do not count.
 fn can_pay(quota: &Line<'_>, view: &View, unreachable_until: Micros) -> bool {
     let [in_reach, at_hand, _] = judge::payable_of(quota, view);
     if clock::now() < unreachable_until { at_hand } else { in_reach }.is_positive()
@@ -209,22 +213,24 @@ pub async fn divide_by_reading(
     }
     let (mut reading, read) = read_all(core, store, order, payers).await?;
     if whole < Tokens::ZERO {
-        // A settlement from earlier windows may have taken some of the room.
+        // The credit gets back no more than its bucket has room for. A settlement from earlier windows may
+        // have used some of that room.
         let room = reading.lines[read.credit].stored().map_or(Tokens::ZERO, |got| got.cap - got.level);
         let returned = sources::paid_by_credit(&reading, read.credit).0.min(room).min(-whole).or_zero();
         sources::divide(order, payers, whole + returned);
         return Ok(());
     }
-    let views = look_at(core, &mut reading).await;
-    // The estimate that a settlement raises may have taken the last of the credit.
+    let views = read_fresh_views(core, &mut reading).await;
+    // Credit that has paid part of an estimate also pays what its settlement adds, even if the estimate took
+    // its last tokens.
     let has_paid = !order.lines[payers.credit].is_idle();
-    let has_credit = has_paid || left(&reading, &views, read.credit).is_positive();
+    let has_credit = has_paid || tokens_left(&reading, &views, read.credit).is_positive();
     let room = |at: usize| match reading.lines[at].is_limited() {
-        true => left(&reading, &views, at) - asked_earlier(order, payers.first + at),
-        // The window has ended. It is taken to be as full as the estimate found it.
+        true => tokens_left(&reading, &views, at) - asked_earlier(order, payers.first + at),
+        // The quota's window has ended. Assume that it is as used up as the estimate found it.
         false if has_paid => Tokens::ZERO,
         false if order.is_settlement() => whole,
-        // A late report has no estimate to go by.
+        // A late report has no estimate, so go by the ended window's usage.
         false => {
             let (quota, used) = (&reading.lines[at], views[at].used_everywhere(reading.used_of(at)));
             sources::paid_for(quota)
@@ -234,7 +240,8 @@ pub async fn divide_by_reading(
     };
     let in_plan = read.quotas().map(room).fold(whole, Tokens::min).or_zero();
     sources::divide(order, payers, if has_credit { in_plan } else { whole });
-    // What an ended window was charged cannot be moved, and the one that runs now has had no part in it.
+    // Credit can later take over only what running windows were charged. A charge to an ended window cannot
+    // be moved, and the current window had no part in it.
     let is_movable =
         order.lines[payers.quotas()].iter().all(|quota| quota.is_limited() && quota.charges_always());
     if has_credit && in_plan.is_positive() && is_movable {
@@ -255,7 +262,7 @@ pub async fn read_balances<'a>(
     payers: Payers,
 ) -> Result<(Order<'a>, Payers, Vec<View>), StoreError> {
     let (mut reading, read) = read_all(core, store, order, payers).await?;
-    let views = look_at(core, &mut reading).await;
+    let views = read_fresh_views(core, &mut reading).await;
     Ok((reading, read, views))
 }
 
@@ -267,8 +274,8 @@ async fn let_credit_debt_deny(
     payers: Payers,
 ) -> Result<(), StoreError> {
     let (reading, read, views) = read_balances(core, store, order, payers).await?;
-    let is_used_up = read.quotas().any(|at| !left(&reading, &views, at).is_positive());
-    if is_used_up && left(&reading, &views, read.credit) < Tokens::ZERO {
+    let is_used_up = read.quotas().any(|at| !tokens_left(&reading, &views, at).is_positive());
+    if is_used_up && tokens_left(&reading, &views, read.credit) < Tokens::ZERO {
         set_payer_state(&mut order.lines[payers.credit], PayerState::Pays);
     }
     Ok(())
@@ -289,26 +296,31 @@ async fn read_all<'a>(
     Ok((reading, Payers { first: 0, credit: payers.quotas().len() }))
 }
 
-async fn look_at(core: &Core, reading: &mut Order<'_>) -> Vec<View> {
-    let mut views = look::at_all(core, reading);
-    look::again_if_stale(core, reading, &mut views, None).await;
+/// Reads the view of each line, after waiting briefly for any that is stale.
+async fn read_fresh_views(core: &Core, reading: &mut Order<'_>) -> Vec<View> {
+    let mut views = look::views_of(core, reading);
+    look::refresh_stale_views(core, reading, &mut views, None).await;
     if alone::has_debts(reading) {
         alone::allow_debts(core, reading, &views);
     }
     views
 }
 
+/// The line's charge without a cost or a usage label, so that the store only reads its bucket.
 fn as_reading<'a>(line: &Line<'a>) -> LineCharge<'a> {
     let mut charge = LineCharge { rule: ChargeRule::Fitting, ..LineCharge::clone(line) };
     charge.matched.cost = Tokens::ZERO;
     charge.counter.iter_mut().for_each(|counter| counter.label.clear());
-    let duty = if line.is_idle() { line.duty() } else { PayerState::Idle };
-    charge.portion.iter_mut().for_each(|portion| (portion.whole, portion.duty) = (Tokens::ZERO, duty));
+    let payer_state = if line.is_idle() { line.payer_state() } else { PayerState::Idle };
+    charge
+        .portion
+        .iter_mut()
+        .for_each(|portion| (portion.whole, portion.payer_state) = (Tokens::ZERO, payer_state));
     charge
 }
 
-/// What the customer has left of the line `at`, in all regions.
-pub fn left(order: &Order<'_>, views: &[View], at: usize) -> Tokens {
+/// The tokens that the customer has left in all regions, of the limit in the line with index `at`.
+pub fn tokens_left(order: &Order<'_>, views: &[View], at: usize) -> Tokens {
     judge::left_of(&order.lines[at], &views[at], order.used_of(at))
 }
 
@@ -318,95 +330,105 @@ fn asked_earlier(order: &Order<'_>, at: usize) -> Tokens {
     same.map(|line| line.cost().or_zero()).sum()
 }
 
-/// Learns from the store's last answer. Returns whether the request must start again, and then brings its
-/// `deadline` forward, so that all attempts together wait at most twice.
-pub async fn review(
+/// Adds what the store's last answer shows to the `findings`. Returns whether the request must start again,
+/// and then moves its `deadline` earlier, so that all attempts together wait at most twice.
+pub async fn must_start_again(
     (order, views): (&mut Order<'_>, &[View]),
     findings: &mut Findings,
     deadline: &mut Option<Instant>,
 ) -> bool {
-    let (mut has_news, mut has_rivals) = (false, false);
+    let (mut has_new_finding, mut is_contended) = (false, false);
     for payers in order.with_credit() {
         if order.is_skipped() {
             repeat_division(order, payers);
-        } else if order.is_answered() && !views.is_empty() && is_check(&order.lines[payers.first]) {
-            payers.quotas().for_each(|at| remember(order, views, at));
+        } else if order.is_answered() && !views.is_empty() && is_conditional(&order.lines[payers.first]) {
+            payers.quotas().for_each(|at| cache_used_up(order, views, at));
             if order.outcome == OrderOutcome::Admitted {
                 continue;
             }
             let mut quotas = order.lines[payers.quotas()].iter();
-            has_rivals |= quotas.any(|quota| quota.denies() && quota.waited == Waited::Outbid);
-            match find((order, views), payers, findings) {
+            is_contended |= quotas.any(|quota| quota.denies() && quota.waited == Waited::Outbid);
+            match finding_of_plan((order, views), payers, findings) {
                 Some(PlanFinding::NoCredit) if order.lines[payers.credit].is_idle() => {
                     deny_for_credit((order, views), payers);
-                    has_rivals = false;
+                    is_contended = false;
                 }
                 Some(finding) if findings.of(order, payers) != Some(finding) => {
                     findings.of_plans.push((SizedPlan::of(order, payers), finding));
-                    has_news = true;
+                    has_new_finding = true;
                 }
                 // The same finding would lead to the same attempt, without end.
                 Some(_) | None => {}
             }
         }
     }
-    if !has_news && !has_rivals {
+    if !has_new_finding && !is_contended {
         return false;
     }
     let has_waited = order.lines.iter().any(|line| line.waited != Waited::Not);
     if findings.until.is_none() {
-        findings.spare_wait = (!has_waited).then_some(*deadline);
-    } else if let Some(deadline) = findings.spare_wait.take_if(|_| has_waited && has_news) {
-        // The plan has used up the time, and credit may need a lease too.
+        findings.second_wait = (!has_waited).then_some(*deadline);
+    } else if let Some(deadline) = findings.second_wait.take_if(|_| has_waited && has_new_finding) {
+        // Waiting for the plan has used up the time, and credit may need a lease too, so allow a second wait.
         findings.until = Some(after_wait(order, deadline));
     }
     let until = findings.end_of_waits(order, *deadline);
-    if !has_news {
-        if until <= Instant::now() + RIVALS_PAUSE {
+    if !has_new_finding {
+        if until <= Instant::now() + CONTENTION_PAUSE {
             return false;
         }
-        tokio::time::sleep(RIVALS_PAUSE).await;
+        tokio::time::sleep(CONTENTION_PAUSE).await;
     }
-    (findings.attempts, *deadline) = (findings.attempts + u32::from(has_news), Some(until));
+    (findings.attempts, *deadline) = (findings.attempts + u32::from(has_new_finding), Some(until));
     true
 }
 
 /// An order that the store has denied, with the view of each line.
-type Denied<'d, 'a> = (&'d Order<'a>, &'d [View]);
+type DeniedOrder<'d, 'a> = (&'d Order<'a>, &'d [View]);
 
-/// Why the line `at` denies, if it does.
-fn reason((order, views): Denied<'_, '_>, at: usize) -> Option<Reason> {
+/// Why the line with index `at` denies the order, if it does.
+fn reason((order, views): DeniedOrder<'_, '_>, at: usize) -> Option<Reason> {
     let verdict = || judge::verdict_of((order, at), &views[at], order.used_of(at), false);
     order.lines[at].denies().then(|| verdict().reason)
 }
 
-/// What a denial tells of a plan. `None` if the denial stands.
-fn find(denied @ (order, views): Denied<'_, '_>, payers: Payers, findings: &Findings) -> Option<PlanFinding> {
+/// What a denial shows about the plan of these `payers`. `None` if no other division would help, so that the
+/// denial stands.
+fn finding_of_plan(
+    denied @ (order, views): DeniedOrder<'_, '_>,
+    payers: Payers,
+    findings: &Findings,
+) -> Option<PlanFinding> {
     let is_refilled = |quota: &Line<'_>| {
-        quota.duty().spent_min().zip(quota.stored()).is_some_and(|(least, got)| got.cap - got.level < least)
+        quota
+            .payer_state()
+            .spent_min()
+            .zip(quota.stored())
+            .is_some_and(|(least, got)| got.cap - got.level < least)
     };
     if order.lines[payers.quotas()].iter().any(is_refilled) {
         return Some(PlanFinding::Refilled);
     }
     if reason(denied, payers.credit) == Some(Reason::OverLimit) {
-        // Without a cost, it is the credit's debt that denies.
+        // A check without a cost is denied by the credit's debt, which no other division changes.
         return order.lines[payers.credit].whole_cost().is_positive().then_some(PlanFinding::NoCredit);
     }
-    // A quota that a lease would have served has not waited for it, if another limit denies.
-    let excuses = judge::excuses(order, views);
+    // Skip a quota that a lease would have served. It has not waited for that lease, because another limit
+    // denies.
+    let excused_lines = judge::excused_lines(order, views);
     let each = payers
         .quotas()
-        .filter(|at| excuses.get(*at) != Some(&true))
-        .filter_map(|at| find_of_quota(denied, (payers, at), findings));
+        .filter(|at| excused_lines.get(*at) != Some(&true))
+        .filter_map(|at| finding_of_quota(denied, (payers, at), findings));
     each.reduce(|a, b| match (a, b) {
         (PlanFinding::Left(a), PlanFinding::Left(b)) => PlanFinding::Left(a.min(b)),
         _ => PlanFinding::NoCredit,
     })
 }
 
-/// Like `find`, for the quota in line `at`, as if it were the plan's only one.
-fn find_of_quota(
-    denied @ (order, views): Denied<'_, '_>,
+/// Like `finding_of_plan`, for the quota in line `at`, as if it were the plan's only one.
+fn finding_of_quota(
+    denied @ (order, views): DeniedOrder<'_, '_>,
     (payers, at): (Payers, usize),
     findings: &Findings,
 ) -> Option<PlanFinding> {
@@ -415,40 +437,42 @@ fn find_of_quota(
         Reason::NoLease | Reason::Withheld => false,
         _ => return None,
     };
-    let (quota, share) = (&order.lines[at], |tokens| share_of(order, at, tokens));
+    let (quota, share) = (&order.lines[at], |tokens| usable_part(order, at, tokens));
     // If the tokens that the quota seems to have did not fit, the tenant's other requests are about to take
     // them.
     let is_untried = |tokens: &Tokens| *tokens < quota.cost() && findings.attempts < ATTEMPTS_MAX;
-    let anywhere = share(left(order, views, at));
+    let anywhere = share(tokens_left(order, views, at));
     let payable =
         judge::payable_of(quota, &views[at]).into_iter().map(share).map(|tokens| tokens.min(anywhere));
     let mut untried = payable.skip(usize::from(!is_over)).filter(is_untried);
     let tokens = untried.next().filter(|_| !is_over || is_untried(&anywhere)).unwrap_or_default();
     let suffices = |tokens: Tokens| {
-        left(order, views, payers.credit) >= (quota.whole_cost() - tokens).max(quota.scale().one())
+        tokens_left(order, views, payers.credit) >= (quota.whole_cost() - tokens).max(quota.scale().one())
     };
     let has_credit_failed = findings.of(order, payers) == Some(PlanFinding::NoCredit);
     if !has_credit_failed && (suffices(tokens) || is_over && !order.lines[payers.credit].is_idle()) {
         Some(PlanFinding::Left(tokens))
     } else if is_over && is_untried(&anywhere) && suffices(anywhere) {
-        // Only a fault keeps the tenant from paying, and this attempt will name it. Credit may have failed
-        // because it was asked for the plan's tokens that are out of reach.
+        // The tenant has enough, and only a fault keeps it from paying. Ask the plan for all that it has
+        // anywhere, so that the denial names the fault. Credit may have failed only because it was asked to
+        // pay for the plan's unreachable tokens.
         Some(PlanFinding::Left(anywhere))
     } else {
         is_over.then_some(PlanFinding::NoCredit)
     }
 }
 
-/// What the quota in line `at` can have of these `tokens`. The pool may have a raised quota already.
-fn share_of(order: &Order<'_>, at: usize, tokens: Tokens) -> Tokens {
+/// The part of these `tokens` that the quota in line `at` can use: at most its size, less what earlier lines
+/// ask of the same bucket. The pool may hold more if the quota has just been raised.
+fn usable_part(order: &Order<'_>, at: usize, tokens: Tokens) -> Tokens {
     (tokens.min(order.lines[at].size()) - asked_earlier(order, at)).or_zero()
 }
 
 /// Marks the credit as too small for the request. The retry time is when the quotas can pay what the credit
 /// cannot, so a quota that can pay that now no longer denies.
 fn deny_for_credit((order, views): (&mut Order<'_>, &[View]), payers: Payers) {
-    let rest = order.lines[payers.credit].whole_cost() - left(order, views, payers.credit).or_zero();
-    let has_rest = |at: &usize| rest <= share_of(order, *at, left(order, views, *at));
+    let rest = order.lines[payers.credit].whole_cost() - tokens_left(order, views, payers.credit).or_zero();
+    let has_rest = |at: &usize| rest <= usable_part(order, *at, tokens_left(order, views, *at));
     let denying = payers.quotas().filter(|at| order.lines[*at].denies());
     let (enough, lacking): (Vec<_>, Vec<_>) = denying.partition(has_rest);
     if !lacking.is_empty() && order.lines[payers.first].rule == ChargeRule::Fitting {
@@ -459,7 +483,7 @@ fn deny_for_credit((order, views): (&mut Order<'_>, &[View]), payers: Payers) {
 }
 
 /// Caches for later requests whether the quota in line `at` is used up.
-fn remember(order: &Order<'_>, views: &[View], at: usize) {
+fn cache_used_up(order: &Order<'_>, views: &[View], at: usize) {
     let quota = &order.lines[at];
     let Some(resolved) = &quota.resolved else { return };
     let unreachable_until = match quota.waited {

@@ -1,7 +1,7 @@
 //! The entry point of the decision path.
 
 use super::calls::{
-    AllowedBuckets, Answer, Call, CallError, IdConflict, MatchError, Operation, PausedLimit, PermitError,
+    Answer, Call, CallBuckets, CallError, IdConflict, MatchError, Operation, PausedLimit, PermitError,
     PermitHandle,
 };
 use super::catch_up::{self, BacklogFile};
@@ -109,15 +109,15 @@ pub trait Decide: Clone + Send + Sync + 'static {
     }
 
     /// The buckets that the `request` matches. Calls that share none can be decided in any order.
-    fn buckets(&self, request: &Request<'_>) -> AllowedBuckets {
+    fn buckets(&self, request: &Request<'_>) -> CallBuckets {
         let _ = request;
-        AllowedBuckets::new()
+        CallBuckets::new()
     }
 
     /// Like [`Self::buckets`], for the settlement of a `receipt`.
-    fn buckets_of_receipt(&self, receipt: &str) -> AllowedBuckets {
+    fn buckets_of_receipt(&self, receipt: &str) -> CallBuckets {
         let _ = receipt;
-        AllowedBuckets::new()
+        CallBuckets::new()
     }
 
     /// A clone that attributes new buckets to `caller`. The default implementation ignores the caller.
@@ -207,7 +207,7 @@ impl<S: Store> Limiter<S> {
         mut idempotency: Option<&mut Idempotency<'_>>,
     ) -> Result<(Verdict, Option<PermitHandle>), RequestError> {
         let (core, store) = (&*self.core, &self.store);
-        // The names of the buckets that the request has waited for, in any window.
+        // The buckets that the request has waited for, by their ids without a window.
         let mut waited = Vec::new();
         let (mut is_first_try, mut findings) = (true, None::<Box<Findings>>);
         loop {
@@ -220,7 +220,7 @@ impl<S: Store> Limiter<S> {
             if active.takes_overrides {
                 Box::pin(resize::await_pool(core, &order.lines, deadline)).await;
             }
-            let mut taken = deferred::keep_order(core, &order);
+            let mut taken = deferred::hold_back_early_refund(core, &order);
             if active.has_credits() && order.lines.iter().any(|line| line.is_credit()) {
                 let findings = findings.get_or_insert_default();
                 if taken.is_ok() {
@@ -238,7 +238,7 @@ impl<S: Store> Limiter<S> {
             if taken.is_err() || !is_plainly_admitted(core, &order) {
                 let is_uncharged = order.lines.iter().all(|line| line.rule == ChargeRule::Fitting);
                 // Boxed, because it would enlarge the future of every request.
-                let pursued = Box::pin(self.pursue(
+                let pursued = Box::pin(self.run_retry_plan(
                     RetryPlan::new(core, &active, deadline, is_uncharged),
                     &mut order,
                     taken,
@@ -266,7 +266,7 @@ impl<S: Store> Limiter<S> {
                     continue;
                 }
                 sources::note_debts(core, &order);
-                if Box::pin(credit::review((&mut order, &views), findings, &mut deadline)).await {
+                if Box::pin(credit::must_start_again((&mut order, &views), findings, &mut deadline)).await {
                     continue;
                 }
             }
@@ -296,9 +296,9 @@ impl<S: Store> Limiter<S> {
         *deadline = Some(findings.end_of_waits(check, *deadline));
         let taken = attempt::first(&self.core, &self.store, &mut order, *deadline).await;
         if taken.is_ok() && order.outcome == OrderOutcome::Denied {
-            // After a change of its limits nothing is moved, and the denial stands.
+            // If a limit has changed meanwhile, nothing is moved, and the denial stands.
             let retry_plan = RetryPlan::new(&self.core, active, *deadline, false);
-            let _ = self.pursue(retry_plan, &mut order, taken, waited).await;
+            let _ = self.run_retry_plan(retry_plan, &mut order, taken, waited).await;
         }
         let has_moved = order.outcome == OrderOutcome::Admitted;
         if has_moved {
@@ -312,7 +312,7 @@ impl<S: Store> Limiter<S> {
     ///
     /// # Errors
     /// The request must start again. The value is the time until which it may then wait.
-    async fn pursue(
+    async fn run_retry_plan(
         &self,
         mut retry_plan: RetryPlan<'_>,
         order: &mut Order<'_>,
@@ -337,7 +337,7 @@ impl<S: Store> Limiter<S> {
 
 /// Whether the store's first answer is final, and a cached view of the pool is enough for the verdict.
 fn is_plainly_admitted(core: &Core, order: &Order<'_>) -> bool {
-    order.outcome != OrderOutcome::Denied && !order.lines.iter().any(|line| look::needs_more(core, line))
+    order.outcome != OrderOutcome::Denied && !order.lines.iter().any(|line| look::needs_full_view(core, line))
 }
 
 /// Builds the verdict, and records it: for retries, in the backlog, in metrics and in the denial log.
@@ -365,7 +365,7 @@ fn conclude(
     if !idempotency.as_ref().is_some_and(|idempotency| idempotency.is_repeat()) {
         record::verdict(core, request, order, &verdict, waited);
         if !verdict.allowed {
-            if order.is_from_memory {
+            if order.is_from_cache {
                 core.metrics().denials_from_memory.inc();
             }
             if active.holds_estimates {
@@ -392,7 +392,8 @@ impl<S: Store> Decide for Limiter<S> {
         if active.is_known() { Ok(reasons) } else { Err(MatchError::Undecided) }
     }
 
-    /// Not `async`, which would keep `call` in the future of every request.
+    /// Decides one request. This is no `async fn`, because that would keep `call` in the future of every
+    /// request.
     fn call(
         &self,
         request: &Request<'_>,
@@ -433,12 +434,12 @@ impl<S: Store> Decide for Limiter<S> {
         pause::pause(&self.core, request, length)
     }
 
-    fn buckets(&self, request: &Request<'_>) -> AllowedBuckets {
+    fn buckets(&self, request: &Request<'_>) -> CallBuckets {
         let matched = self.core.active().matcher.charges(request).unwrap_or_default();
         matched.charges.iter().map(|charge| charge.bucket).collect()
     }
 
-    fn buckets_of_receipt(&self, receipt: &str) -> AllowedBuckets {
+    fn buckets_of_receipt(&self, receipt: &str) -> CallBuckets {
         let estimates = Receipt::read(&self.core, receipt).map(|receipt| receipt.estimates);
         estimates.iter().flatten().map(|estimate| estimate.name).collect()
     }

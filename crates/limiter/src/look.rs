@@ -18,7 +18,7 @@ use quorate_quota::bucket::{AbsentBucket, BucketId};
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-/// A copy of a bucket's level serves for this long.
+/// The longest time for which a cached copy of the pool's level is used.
 pub const LEVEL_AGE_MAX: Micros = Micros::millis(100);
 /// A replica waits for a long quota's level only if its copy is this old.
 pub const BUDGET_AGE_MAX: Micros = Micros::seconds(2);
@@ -27,7 +27,7 @@ const BUSY_WAIT_MAX: Micros = Micros::millis(20);
 
 /// The cheap view for a plainly admitted request, which uses a recent copy of the pool's level.
 pub fn cached_view(core: &Core, line: &Line<'_>, now: Micros) -> View {
-    let mut view = outline(core, line, now);
+    let mut view = base_view(core, line, now);
     if line.is_pooled() && line.stored().is_some() && !view.is_blocked {
         let copy = recent_copy(core, line, line.demand.as_deref());
         (view.level, view.with_lease) = (copy.map(|copy| copy.level), copy.and_then(|copy| copy.with_lease));
@@ -36,7 +36,7 @@ pub fn cached_view(core: &Core, line: &Line<'_>, now: Micros) -> View {
 }
 
 /// The part of a view that needs no lock.
-fn outline(core: &Core, line: &Line<'_>, now: Micros) -> View {
+fn base_view(core: &Core, line: &Line<'_>, now: Micros) -> View {
     let (pool, demand) = (core.pool(), line.demand.as_deref());
     View {
         is_blocked: line.is_pooled() && pool.is_blocked(demand),
@@ -53,7 +53,8 @@ fn lost_overdraft(core: &Core, line: &Line<'_>, now: Micros) -> Option<Tokens> {
     Some(core.faults().lost_overdraft(line.shape(), AbsentBucket::Window(current.for_store), now))
 }
 
-/// Adds the usage where the answer tells it, or where it must stand in for the pool's level.
+/// Adds the usage in other regions to the `view`, if the verdict reports usage or the pool's level must be
+/// guessed from it.
 fn with_usage(core: &Core, line: &Line<'_>, mut view: View) -> View {
     let is_guessed = view.level.is_none() && line.window().is_some() && line.is_pooled();
     let counted = line.counter.as_ref().map(|counter| counter.bucket).or(is_guessed.then(|| line.bucket()));
@@ -62,8 +63,9 @@ fn with_usage(core: &Core, line: &Line<'_>, mut view: View) -> View {
 }
 
 /// Whether a [`cached_view`] will not do for a line that the store has admitted.
-pub fn needs_more(core: &Core, line: &Line<'_>) -> bool {
-    // Callers read a balance with a check without a cost, and a prepaid one with any.
+pub fn needs_full_view(core: &Core, line: &Line<'_>) -> bool {
+    // A balance must be exact. Callers read one with a check without a cost, and read a prepaid balance with
+    // any check.
     let reads_balance = || {
         !line.whole_cost().is_positive()
             || line.policy.policy.is_prepaid() && core.pool().is_blocked(line.demand.as_deref())
@@ -72,31 +74,31 @@ pub fn needs_more(core: &Core, line: &Line<'_>) -> bool {
 }
 
 /// The full view of each line of the `order`.
-pub fn at_all(core: &Core, order: &Order<'_>) -> Vec<View> {
+pub fn views_of(core: &Core, order: &Order<'_>) -> Vec<View> {
     let one = |line: &Line<'_>| match order.is_store_down() {
         true => {
             let sliding = last_use::is_watched(&line.policy.policy).then(|| line.bucket());
             let may_lack_customer = line.policy.policy.plans.is_some() && core.faults().is_unconfirmed();
             View {
-                fallback_for: Some(core.local_buckets().served_for(sliding)),
+                store_down_for: Some(core.local_buckets().served_for(sliding)),
                 may_lack_customer,
                 ..View::default()
             }
         }
-        false => in_order(core, line, order),
+        false => view_in_order(core, line, order),
     };
     order.lines.iter().map(one).collect()
 }
 
-fn in_order(core: &Core, line: &Line<'_>, order: &Order<'_>) -> View {
-    View { is_stacked: order.lines.len() > 1, ..at(core, line, order.now) }
+fn view_in_order(core: &Core, line: &Line<'_>, order: &Order<'_>) -> View {
+    View { has_other_limits: order.lines.len() > 1, ..view_of(core, line, order.now) }
 }
 
 /// The full view of a line that the store has answered at time `now` of its clock.
-pub fn at(core: &Core, line: &Line<'_>, now: Micros) -> View {
+pub fn view_of(core: &Core, line: &Line<'_>, now: Micros) -> View {
     let (pool, faults, policy) = (core.pool(), core.faults(), &*line.policy);
     let time = line.window().and_then(|_| core.time().now());
-    let mut view = View { losses: losses(core, line, now), time, ..outline(core, line, now) };
+    let mut view = View { losses: losses(core, line, now), time, ..base_view(core, line, now) };
     if !line.is_pooled() {
         return with_usage(core, line, view);
     }
@@ -104,7 +106,7 @@ pub fn at(core: &Core, line: &Line<'_>, now: Micros) -> View {
     let demand = line.demand.clone().or_else(|| core.demand().get(id, &bucket));
     view.last_request = demand.as_ref().map(|demand| demand.last_request()).unwrap_or_default();
     if !is_behind_move(core, line) {
-        add_news(core, line, &mut view);
+        add_reach_reading(core, line, &mut view);
     }
     if let Some(demand) = demand {
         view.level.inspect(|level| demand.set_pool_copy(PoolCopy::of(*level, view.reach())));
@@ -114,15 +116,16 @@ pub fn at(core: &Core, line: &Line<'_>, now: Micros) -> View {
         (view.incoming, view.least_claim) = (demand.incoming(), demand.least_claim());
     }
     (view.lease_time, view.debt) = (pool.lease_latency(), pool.debts().get(&bucket, clock::now()));
-    (view.cut_off_for, view.lacks_refill) = (faults.cut_off_for(), faults.pool_lacks_refill(policy));
+    (view.cut_off_for, view.pool_lacks_refill) = (faults.cut_off_for(), faults.pool_lacks_refill(policy));
     (view.passes_refunds, view.split_share) = (!core.link().is_pool_stale(), split_share(core, line));
     with_usage(core, line, view)
 }
 
-fn add_news(core: &Core, line: &Line<'_>, view: &mut View) {
+fn add_reach_reading(core: &Core, line: &Line<'_>, view: &mut View) {
     let (pool, id, bucket) = (core.pool(), line.policy.id, line.bucket());
-    // The pool may be ahead of the policies in force, and a denial must go by the pool.
-    view.news = pool.news(id, bucket, KnownCapacity::only(line.window()));
+    // Do not pass the policy's capacity: the pool may have newer policies than the limiter, and a denial must
+    // go by the pool.
+    view.reach_reading = pool.reach_reading(id, bucket, KnownCapacity::only(line.window()));
     if let Some(remote) = pool.remote() {
         (view.level, view.prospect) = (remote.level(id, bucket), remote.prospect(&bucket));
     } else if let Some(reach) = view.reach() {
@@ -138,8 +141,8 @@ fn add_news(core: &Core, line: &Line<'_>, view: &mut View) {
     });
 }
 
-/// Whether the daemon knows of a later [move](quorate_quota::bucket::CapacityMoves) than the line does. A
-/// replica's news follows its policies.
+/// Whether the daemon knows of a later [move of capacity](quorate_quota::bucket::CapacityMoves) than the
+/// line's policy does. A replica goes by its newest policies, since its readings of the pool follow those.
 fn is_behind_move(core: &Core, line: &Line<'_>) -> bool {
     let (id, pool) = (line.policy.id, core.pool());
     line.policy.differs_in_moves(|| match pool.is_replica() {
@@ -153,7 +156,12 @@ fn split_share(core: &Core, line: &Line<'_>) -> Option<Tokens> {
     let shared = line.policy.shared;
     let start = line.window().filter(|_| !shared.pooled)?.end;
     let bucket = shared.policy.window_bucket(line.name, start)?;
-    Some(core.active().sized(shared, bucket, Some(start), line.matched.quota()).settled_share.cap())
+    Some(
+        core.active()
+            .policy_for_bucket(shared, bucket, Some(start), line.matched.quota())
+            .settled_share
+            .cap(),
+    )
 }
 
 fn losses(core: &Core, line: &Line<'_>, now: Micros) -> BucketLosses {
@@ -180,9 +188,14 @@ fn losses(core: &Core, line: &Line<'_>, now: Micros) -> BucketLosses {
     }
 }
 
-/// Looks again where waiting briefly brings what a view lacks: a member's pool that was busy, or a replica's
-/// news from its member.
-pub async fn again_if_stale(core: &Core, order: &Order<'_>, views: &mut [View], deadline: Option<Instant>) {
+/// Reads the views again where a brief wait brings what they lack: on a member whose pool was busy, or on a
+/// replica whose reading from its member is old.
+pub async fn refresh_stale_views(
+    core: &Core,
+    order: &Order<'_>,
+    views: &mut [View],
+    deadline: Option<Instant>,
+) {
     let until = |most: Micros| Instant::now() + time_to_spare(most, deadline).to_duration();
     let plans = stale_plans(core, order, views);
     let is_in_stale_plan = |at: usize| plans.iter().any(|payers| payers.all().contains(&at));
@@ -194,14 +207,15 @@ pub async fn again_if_stale(core: &Core, order: &Order<'_>, views: &mut [View], 
     if order.is_answered() && !all.is_empty() {
         // If the member does not answer in time, the last reading serves.
         let _ = tokio::time::timeout_at(until(LEVEL_AGE_MAX), futures::future::join_all(all)).await;
-        views.clone_from_slice(&at_all(core, order));
+        views.clone_from_slice(&views_of(core, order));
     }
     let until = until(BUSY_WAIT_MAX);
     for (line, view) in order.lines.iter().zip(views).filter(|(line, _)| line.is_pooled()) {
-        let is_whole = |view: &View| view.news.is_some() && (view.prospect.is_some() || !line.slides());
+        let is_whole =
+            |view: &View| view.reach_reading.is_some() && (view.prospect.is_some() || !line.slides());
         while order.is_answered() && core.pool().is_local() && !is_whole(view) && Instant::now() < until {
             tokio::time::sleep(Micros::millis(1).to_duration()).await;
-            *view = in_order(core, line, order);
+            *view = view_in_order(core, line, order);
         }
     }
 }
@@ -226,10 +240,10 @@ fn is_stale(line: &Line<'_>, view: &View) -> bool {
         ChargeKind::Count(..) => got.level.is_positive().then(|| got.level + got.in_use - line.share().burst),
         _ => None,
     });
-    let is_current = |news: ReachReading| {
-        news.age <= LEVEL_AGE_MAX && leased.is_none_or(|leased| leased == news.reach.counted())
+    let is_current = |reading: ReachReading| {
+        reading.age <= LEVEL_AGE_MAX && leased.is_none_or(|leased| leased == reading.reach.counted())
     };
-    line.is_pooled() && view.is_replica && !view.news.is_some_and(is_current)
+    line.is_pooled() && view.is_replica && !view.reach_reading.is_some_and(is_current)
 }
 
 /// Reads the bucket's reach from the pool afresh. `None` if no fresh reading can be had soon.
@@ -237,24 +251,26 @@ pub async fn current_reach(core: &Core, policy: u32, bucket: BucketId) -> Option
     core.pool().refresh(policy, bucket, Micros::ZERO).await;
     let until = Instant::now() + BUSY_WAIT_MAX.to_duration();
     loop {
-        let news = core
+        let reading = core
             .pool()
-            .news(policy, bucket, KnownCapacity::default())
-            .filter(|news| news.age <= LEVEL_AGE_MAX);
-        if news.is_some() || !core.pool().is_local() || Instant::now() >= until {
-            return news.map(|news| news.reach);
+            .reach_reading(policy, bucket, KnownCapacity::default())
+            .filter(|reading| reading.age <= LEVEL_AGE_MAX);
+        if reading.is_some() || !core.pool().is_local() || Instant::now() >= until {
+            return reading.map(|reading| reading.reach);
         }
         tokio::time::sleep(Micros::millis(1).to_duration()).await;
     }
 }
 
-/// On a replica, waits briefly for recent copies of the levels that decide whether a bucket in debt denies or
-/// a request leaves its floor, or that callers budget by.
+/// On a replica, waits briefly for recent copies of the pool's levels that matter for these lines: those that
+/// decide whether a debt denies or a floor is kept, and those of long quotas, whose `remaining` callers rely
+/// on.
 pub async fn await_levels(core: &Core, lines: &[Line<'_>]) {
     let Some(pool) = core.pool().remote() else { return };
     let mut all = Vec::new();
     for line in lines.iter().filter(|line| line.is_pooled() || line.counter.is_some() && !line.is_meter()) {
-        // Only the pool knows a quota's corrections, so what is forgotten of one must be heard again.
+        // Only the pool knows a quota's corrections, so a reading that was dropped after a change of size
+        // must be fetched again.
         let is_forgotten = pool.follow_capacity(line.bucket(), line.policy.pool_capacity);
         let needs_level = line.window().is_some_and(|window| is_forgotten || window.is_budget());
         let minds_debt = line.whole_cost() <= Tokens::ZERO || line.rule != ChargeRule::Fitting;
@@ -270,7 +286,8 @@ pub async fn await_levels(core: &Core, lines: &[Line<'_>]) {
     }
 }
 
-/// Whether the line must leave more than the region's reserve, so that the pool's tokens stand in for some.
+/// Whether the line's floor exceeds the region's reserve, so that the pool's tokens must make up a part of
+/// it.
 fn has_floor_in_pool(line: &Line<'_>) -> bool {
     let floor = line
         .fair_share()
@@ -301,14 +318,15 @@ pub fn obtainable(core: &Core, line: &Line<'_>) -> Tokens {
     }
     let level = recent_copy(core, line, demand).map(|copy| copy.level);
     let level = level.or(guess).unwrap_or(line.policy.pool_capacity) - line.standing;
-    // A lowered quota leaves the pool below zero. Other regions would pay that first.
+    // A lowered quota can leave the pool below zero. That counts only where one region serves, since other
+    // regions would pay it first.
     (if line.policy.is_sole && line.standing == Tokens::ZERO { level } else { level.or_zero() }) + incoming
 }
 
 /// Where one region serves: how much of a token bucket's refund the pool has room for. `now` is the time of
 /// the store's answer, on its clock.
 pub fn room_in_sole_pool(core: &Core, line: &Line<'_>, now: Micros) -> Option<Tokens> {
-    let with_lease = line.policy.is_sole.then(|| at(core, line, now).with_lease)?;
+    let with_lease = line.policy.is_sole.then(|| view_of(core, line, now).with_lease)?;
     Some(with_lease.map_or(Tokens::ZERO, |tokens| (line.policy.pool_capacity - tokens).or_zero()))
 }
 
@@ -324,8 +342,8 @@ pub fn time_left(wait: Micros, deadline: Option<Instant>) -> Micros {
     deadline.map_or(wait, |deadline| wait.min(left(deadline)))
 }
 
-/// How long an optional step may take: at `most` this, and half of the time until the `deadline`. The answer
-/// needs the other half.
+/// How long an optional step may take: at most `most`, and at most half of the time until the `deadline`. The
+/// answer needs the other half.
 pub fn time_to_spare(most: Micros, deadline: Option<Instant>) -> Micros {
     time_left(most + most, deadline).percent(50)
 }

@@ -20,16 +20,17 @@ pub struct Order<'a> {
     pub receipt: Option<ReceiptOutcome>,
     /// The time of the store's last answer, on its clock.
     pub now: Micros,
-    /// What the store has counted: for each line with a counter, and then for the local counts of credit.
+    /// The store's usage counts: one for each line with a counter, followed by the counts of what credit has
+    /// paid.
     pub used: ThinVec<i64>,
-    /// Keeps the local buckets from deciding the order's sliding limits, until the store has failed or the
-    /// order ends.
-    pub asking: Option<Box<InFlightGuard>>,
+    /// Marks the order's sliding limits as in use in the store, so that the local buckets do not serve them.
+    /// It is dropped when the store fails or the order ends.
+    pub in_flight: Option<Box<InFlightGuard>>,
     /// Whether any line has a [fair share](Line::fair_share).
-    pub is_shared: bool,
-    /// The cache of denials has answered, and the store has not been asked since.
-    pub is_from_memory: bool,
-    /// Each descriptor has matched a policy, although another may have replaced that.
+    pub has_fair_shares: bool,
+    /// Whether the cache of denials has answered, and the store has not been asked since.
+    pub is_from_cache: bool,
+    /// Whether each descriptor has matched a policy, even one that another limit has replaced.
     pub is_all_matched: bool,
 }
 
@@ -44,8 +45,8 @@ pub struct OrderStep {
 pub enum EstimateStep {
     /// Opens an estimate. The value is the caller's id of the request, which may be empty.
     Open(Box<str>),
-    /// Closes the estimate. While the store is down, the value is the count that tells the pool the true
-    /// cost, should the receipt be lost.
+    /// Closes the estimate. While the store is down, the value is a usage count that tells the pool the true
+    /// cost, in case the receipt is lost.
     Close(Option<Box<Counter>>),
 }
 
@@ -70,7 +71,7 @@ pub enum OrderOutcome {
     Unasked,
     Admitted,
     Denied,
-    /// Denied, and a further attempt did not reach the buckets.
+    /// The store has denied the order, and a further attempt could not be made or did not reach it.
     DeniedForGood,
     /// The store has failed, so each policy's `on_store_failure` decides.
     StoreDown(StoreError),
@@ -96,7 +97,7 @@ impl Payers {
 impl<'a> Order<'a> {
     pub fn of(charges: impl IntoIterator<Item = LineCharge<'a>>) -> Self {
         let charges = charges.into_iter();
-        // `collect` would make room for at least four.
+        // Allocate exactly: `collect` would make room for at least four lines.
         let (mut lines, used) = (Vec::with_capacity(charges.size_hint().0), ThinVec::new());
         lines.extend(charges.map(Line::new));
         Self {
@@ -106,14 +107,14 @@ impl<'a> Order<'a> {
             receipt: None,
             now: Micros::ZERO,
             used,
-            asking: None,
-            is_shared: false,
-            is_from_memory: false,
+            in_flight: None,
+            has_fair_shares: false,
+            is_from_cache: false,
             is_all_matched: false,
         }
     }
 
-    /// The lines that the store is asked about.
+    /// The lines that have a limit for the store to check.
     pub fn limited(&self) -> impl Iterator<Item = &Line<'a>> + Clone {
         self.lines.iter().filter(|line| line.is_limited())
     }
@@ -148,18 +149,18 @@ impl<'a> Order<'a> {
 
     /// The store's count of the usage of the line with this index.
     pub fn used_of(&self, index: usize) -> Option<i64> {
-        self.used.get(self.place_of_used(index)?).copied()
+        self.used.get(self.index_in_used(index)?).copied()
     }
 
     /// Replaces the store's count of the usage of the line with this index by a `later` one.
     pub fn note_used(&mut self, index: usize, later: Option<i64>) {
-        let used = self.place_of_used(index).and_then(|at| self.used.get_mut(at));
+        let used = self.index_in_used(index).and_then(|at| self.used.get_mut(at));
         if let Some((used, later)) = used.zip(later) {
             *used = later;
         }
     }
 
-    fn place_of_used(&self, index: usize) -> Option<usize> {
+    fn index_in_used(&self, index: usize) -> Option<usize> {
         self.lines[index].counter.as_ref()?;
         Some(self.lines[..index].iter().filter(|line| line.counter.is_some()).count())
     }
@@ -168,7 +169,7 @@ impl<'a> Order<'a> {
         self.lines.iter().filter(|line| line.denies())
     }
 
-    /// Keeps the store's answer to all lines.
+    /// Records the store's answer in the order and in each line.
     pub fn note(&mut self, taken: Taken) {
         debug_assert_eq!(self.limited().count(), taken.outcomes.len());
         // Without its receipt, a settlement has changed nothing.
@@ -179,7 +180,7 @@ impl<'a> Order<'a> {
             self.lines.iter_mut().filter(|line| !line.is_limited()).for_each(Line::note_paid);
         }
         self.outcome = if taken.allowed { OrderOutcome::Admitted } else { OrderOutcome::Denied };
-        self.asking.iter_mut().for_each(|asking| asking.is_admitted |= taken.allowed);
+        self.in_flight.iter_mut().for_each(|in_flight| in_flight.is_admitted |= taken.allowed);
         (self.receipt, self.now, self.used) = (taken.receipt.or(self.receipt), taken.now, taken.used);
     }
 
@@ -192,7 +193,7 @@ impl<'a> Order<'a> {
         matches!(self.outcome, OrderOutcome::StoreDown(_))
     }
 
-    /// Whether a receipt made the store leave the charges out.
+    /// Whether the store skipped the charges because of the receipt, as it does for a retry.
     pub fn is_skipped(&self) -> bool {
         self.receipt.is_some_and(ReceiptOutcome::skips_charges)
     }

@@ -9,7 +9,7 @@ use super::order::Order;
 use super::permit_token::{self, BucketPermits, HandleToken};
 use super::state::Core;
 use super::state::demand::RequestState;
-use super::state::unsent_permits::{Key, UnsentPermit};
+use super::state::unsent_permits::{PermitKey, UnsentPermit};
 use super::steps::demand;
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
@@ -72,7 +72,7 @@ pub(super) async fn renew<S: Store>(core: &Core, store: &S, token: &str) -> Resu
         send(core, store, &again).await?;
         results = send(core, store, &updates).await?;
     }
-    let until = Instant::now() + patience(core, &updates, &results).to_duration();
+    let until = Instant::now() + lease_wait_max(core, &updates, &results).to_duration();
     for _ in 0..LEASE_WAITS_MAX {
         let Some(bucket) = lacking_lease(&updates, &results) else { break };
         let is_in_time = await_lease(core, bucket, until).await;
@@ -105,8 +105,8 @@ pub(super) async fn renew<S: Store>(core: &Core, store: &S, token: &str) -> Resu
     Ok(expires)
 }
 
-/// Acquisitions of the permits that the store lacks through no fault of their holder. None if the handle has
-/// ended anyway.
+/// The updates that acquire again the permits which the store lacks through no fault of their holder. Empty
+/// if the handle has ended anyway.
 fn to_acquire_again(updates: &[PermitUpdate], results: &[Option<CountOutcome>]) -> Vec<PermitUpdate> {
     let unknown = answered(updates, results).filter(|(_, result)| !result.fits && result.wait.is_none());
     let again = |(update, _): (&PermitUpdate, CountOutcome)| {
@@ -127,7 +127,7 @@ fn lacking_lease(updates: &[PermitUpdate], results: &[Option<CountOutcome>]) -> 
 }
 
 /// How long a renewal may wait for leases. Its holder needs most of the time that the permits have left.
-fn patience(core: &Core, updates: &[PermitUpdate], results: &[Option<CountOutcome>]) -> Micros {
+fn lease_wait_max(core: &Core, updates: &[PermitUpdate], results: &[Option<CountOutcome>]) -> Micros {
     let refused =
         answered(updates, results).filter(|(update, _)| update.has_lease() && !core.link().is_cut_off());
     let times = refused.filter_map(|(update, result)| Some(update.wait.min(result.wait?.percent(25))));
@@ -140,7 +140,7 @@ async fn await_lease(core: &Core, (policy, bucket): (u32, BucketId), until: Inst
         return false;
     };
     let changed = demand.changed.notified();
-    core.pool().remote().inspect(|pool| pool.hurry());
+    core.pool().remote().inspect(|pool| pool.request_early_report());
     demand.request_state() == RequestState::Idle || tokio::time::timeout_at(until, changed).await.is_ok()
 }
 
@@ -282,7 +282,7 @@ fn report_demand(core: &Core, updates: &[PermitUpdate], taken: &Taken) {
     for (update, result) in updates.iter().zip(counts(taken)).filter(|(update, _)| update.is_pooled) {
         let (bucket, cost) = (update.charge.bucket, update.charge.cost);
         if !update.has_lease() {
-            alone::permits::remember(core, update.policy, bucket);
+            alone::permits::note_decided_alone(core, update.policy, bucket);
             continue;
         }
         let Some(policy) = active.policy_of(update.policy, bucket, None) else { continue };
@@ -309,12 +309,13 @@ struct PermitUpdate {
     wait: Micros,
     is_pooled: bool,
     allowance_alone: Allowance,
-    /// The permits may be held although the store lacks them, and the policy lets them count again.
+    /// Whether the store may lack these permits although they are held, and the policy lets them be acquired
+    /// again.
     may_be_unknown: bool,
 }
 
 impl PermitUpdate {
-    /// Whether the store goes by the region's lease.
+    /// Whether the store limits these permits by the region's lease, and not by the whole limit.
     fn has_lease(&self) -> bool {
         self.charge.allowance.leased.is_some()
     }
@@ -330,7 +331,7 @@ impl PermitUpdate {
             || self.on_store_failure.allows() && self.is_release()
     }
 
-    fn key(&self) -> Key {
+    fn key(&self) -> PermitKey {
         (self.charge.bucket, self.id)
     }
 

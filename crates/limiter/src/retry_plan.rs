@@ -21,19 +21,27 @@ use tracing::Span;
 /// A way to change an order's answer after the first attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Remedy {
+    /// Asks again if the pool's tokens may have counted twice against a debt.
     Recount,
+    /// Lets quotas and sliding limits go into debt while the region decides alone.
     DebtAlone,
+    /// Makes allowance for a store that is recovering from an outage.
     Recover,
+    /// Waits for leases.
     Wait,
+    /// Starts the request again, if a window has ended or a limit has changed during the wait.
     Restart,
     /// Decides without the pool, if the region was found to be cut off during the wait.
     GoAlone,
     /// Decides without the pool, if the memory for leases has had no room for the bucket.
-    CrowdedOut,
+    GoAloneWithoutMemory,
+    /// Like `Recover`, after the wait, when long quotas may count on the pool too.
     RecoverLate,
     /// Waives exhausted `quota_mode` limits. It is repeated, with a wait after it, as long as it waives one.
     Waive,
+    /// Lets shadow limits owe the tokens that a lease would have brought.
     Shadow,
+    /// Charges the shadow quotas that no lease would have served, since the request is billed.
     Bill,
 }
 
@@ -48,7 +56,7 @@ const REMEDIES: [Remedy; 12] = {
         Wait,
         Restart,
         GoAlone,
-        CrowdedOut,
+        GoAloneWithoutMemory,
         RecoverLate,
         Waive,
         Shadow,
@@ -57,6 +65,7 @@ const REMEDIES: [Remedy; 12] = {
     ]
 };
 
+/// What an order does next.
 pub enum NextAttempt<'c> {
     Take(Retake<'c>),
     /// A window has ended or a limit has changed meanwhile. The request starts again, and may wait until this
@@ -65,6 +74,7 @@ pub enum NextAttempt<'c> {
     Answer(Vec<View>),
 }
 
+/// The remedies that are left for one order, and the state of its wait for leases.
 pub struct RetryPlan<'c> {
     core: &'c Core,
     /// The policies under which the order was made.
@@ -77,7 +87,7 @@ pub struct RetryPlan<'c> {
     remedies: Vec<Remedy>,
     wait: Option<Wait<'c>>,
     has_waited: bool,
-    /// The store's last answer was to terms with all of the overdraft that may be used.
+    /// Whether the last attempt has used all the overdraft that it may.
     has_overdrawn: bool,
     restart_until: Option<Instant>,
     /// The costs of the lines that [`recovery`] has waived.
@@ -124,7 +134,7 @@ impl<'c> RetryPlan<'c> {
     ) -> NextAttempt<'c> {
         self.views.clear();
         if !std::mem::take(&mut self.has_overdrawn) && overshoot::applies(order) {
-            self.look_patiently(order).await;
+            self.read_fresh_views(order).await;
             if let Some(terms) = overshoot::terms(order, &self.views) {
                 self.has_overdrawn = true;
                 return NextAttempt::Take(Retake::On(terms));
@@ -141,13 +151,13 @@ impl<'c> RetryPlan<'c> {
             let Some(remedy) = self.remedies.pop().filter(|_| order.is_answered()) else {
                 return self.conclude(order).await;
             };
-            if let Some(next) = self.try_out(remedy, store, order).await {
+            if let Some(next) = self.try_remedy(remedy, store, order).await {
                 return next;
             }
         }
     }
 
-    async fn try_out(
+    async fn try_remedy(
         &mut self,
         remedy: Remedy,
         store: &impl Store,
@@ -157,27 +167,27 @@ impl<'c> RetryPlan<'c> {
         let retake = match remedy {
             Remedy::Recount => {
                 let terms = debts::recount(core, order).await?;
-                // The first attempt has left the receipt.
+                // The first attempt has stored the receipt, and a second would look like a retry.
                 order.step = None;
                 Retake::On(terms)
             }
             Remedy::DebtAlone if alone::has_debts(order) => {
-                self.look_patiently(order).await;
+                self.read_fresh_views(order).await;
                 alone::allow_debts(core, order, &self.views).then_some(Retake::Same)?
             }
             Remedy::Recover | Remedy::RecoverLate if is_denied && recovery::applies(core, store, order) => {
                 let is_late = remedy == Remedy::RecoverLate;
                 if is_late {
                     // Wait for a reading of the pool, which would seem full without one.
-                    self.look_patiently(order).await;
+                    self.read_fresh_views(order).await;
                 }
-                self.look(order);
+                self.read_views(order);
                 let retake = recovery::terms(core, order, &self.views, is_late, &mut self.set_aside)?;
                 self.remedies.extend(matches!(retake, Retake::On(_)).then_some(remedy));
                 retake
             }
             Remedy::Wait if order.outcome != OrderOutcome::Admitted => {
-                self.look(order);
+                self.read_views(order);
                 self.wait = Wait::begin(core, order, &self.views, deadline);
                 self.has_waited |= self.wait.is_some();
                 return None;
@@ -188,28 +198,28 @@ impl<'c> RetryPlan<'c> {
                 self.remedies.push(Remedy::DebtAlone);
                 Retake::On(terms)
             }
-            Remedy::CrowdedOut if is_denied && core.faults().lacks_memory() => {
-                let crowded_out = alone::crowded_out(core, order, self.look(order));
-                crowded_out.contains(&true).then_some(())?;
-                let terms = alone::terms(core, store, order, &crowded_out).await.ok()?;
+            Remedy::GoAloneWithoutMemory if is_denied && core.faults().lacks_memory() => {
+                let without_lease_memory = alone::without_lease_memory(core, order, self.read_views(order));
+                without_lease_memory.contains(&true).then_some(())?;
+                let terms = alone::terms(core, store, order, &without_lease_memory).await.ok()?;
                 self.remedies.push(Remedy::DebtAlone);
                 Retake::On(terms)
             }
             Remedy::Restart if is_denied => return self.restart_until.map(NextAttempt::Restart),
             Remedy::Waive if is_denied && gateway::applies(order) && !has_refusal(order) => {
-                let terms = gateway::terms(order, self.look(order))?;
+                let terms = gateway::terms(order, self.read_views(order))?;
                 let has_time = order.lines.iter().all(|line| line.waited != Waited::TooBriefly);
                 self.remedies.extend([Remedy::Waive].into_iter().chain(has_time.then_some(Remedy::Wait)));
                 Retake::On(terms)
             }
             Remedy::Shadow if shadow::applies(order) => {
-                self.look_patiently(order).await;
+                self.read_fresh_views(order).await;
                 let terms = shadow::terms(core, order, &self.views, deadline);
-                apart(order, terms)?
+                retake_only(order, terms)?
             }
             Remedy::Bill if shadow::applies(order) => {
-                let terms = shadow::billing(order, self.look(order));
-                apart(order, terms)?
+                let terms = shadow::billing(order, self.read_views(order));
+                retake_only(order, terms)?
             }
             _ => return None,
         };
@@ -219,7 +229,7 @@ impl<'c> RetryPlan<'c> {
     /// Answers the order, or restarts it if a limit has changed. Call this once no remedy is left.
     async fn conclude(&mut self, order: &Order<'_>) -> NextAttempt<'c> {
         let (core, deadline) = (self.core, self.deadline);
-        self.look_patiently(order).await;
+        self.read_fresh_views(order).await;
         if restart::is_due_after_change((core, self.active), (order, &self.views), deadline).await {
             return NextAttempt::Restart(restart::time_after_change(order, self.has_waited, deadline));
         }
@@ -227,16 +237,16 @@ impl<'c> RetryPlan<'c> {
         NextAttempt::Answer(std::mem::take(&mut self.views))
     }
 
-    fn look(&mut self, order: &Order<'_>) -> &[View] {
+    fn read_views(&mut self, order: &Order<'_>) -> &[View] {
         if self.views.is_empty() {
-            self.views = look::at_all(self.core, order);
+            self.views = look::views_of(self.core, order);
         }
         &self.views
     }
 
-    async fn look_patiently(&mut self, order: &Order<'_>) {
-        self.look(order);
-        look::again_if_stale(self.core, order, &mut self.views, self.deadline).await;
+    async fn read_fresh_views(&mut self, order: &Order<'_>) {
+        self.read_views(order);
+        look::refresh_stale_views(self.core, order, &mut self.views, self.deadline).await;
     }
 }
 
@@ -246,8 +256,8 @@ fn has_refusal(order: &Order<'_>) -> bool {
 
 /// Applies the `terms` that are waivers at once, and returns a separate attempt for the lines with other
 /// terms.
-fn apart<'c>(order: &mut Order<'_>, terms: Vec<(usize, TakeTerms)>) -> Option<Retake<'c>> {
+fn retake_only<'c>(order: &mut Order<'_>, terms: Vec<(usize, TakeTerms)>) -> Option<Retake<'c>> {
     let (waived, owing): (Vec<_>, Vec<_>) = terms.into_iter().partition(|(_, terms)| terms.waiver.is_some());
     waived.into_iter().for_each(|(index, terms)| order.lines[index].terms = terms);
-    (!owing.is_empty()).then_some(Retake::Apart(owing))
+    (!owing.is_empty()).then_some(Retake::OnlyLines(owing))
 }

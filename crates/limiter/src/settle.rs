@@ -7,7 +7,7 @@ use super::open_estimates;
 use super::order::{EstimateStep, Order, OrderStep};
 use super::policy::active::ActivePolicies;
 use super::receipt::{
-    ActualCosts, Estimate, EstimateRole, Receipt, SettleError, Settlement, digest, parts, shares_cost,
+    ActualCosts, Estimate, EstimateRole, Receipt, SettleError, Settlement, digest, paid_parts, shares_cost,
 };
 use super::state::Core;
 use super::state::backlog::Deferral;
@@ -28,7 +28,8 @@ use std::sync::Arc;
 /// that seems too old frees slots that were about to free, which admits nothing more.
 const AGE_MARGIN: Micros = Micros::millis(100);
 
-/// An open estimate is settled in the store only if its receipt lasts this much longer. So it has not lapsed.
+/// An open estimate is settled in the store only if its receipt lasts at least this much longer, which proves
+/// that the estimate has not lapsed.
 const RECEIPT_MARGIN: Micros = Micros::seconds(5);
 
 pub async fn settle<S: Store>(
@@ -72,12 +73,12 @@ pub async fn settle<S: Store>(
         return open_estimates::settle(core, store, &receipt, actual).await;
     }
     if receipt.is_open && order.is_store_down() {
-        let told = Box::new(open_estimates::final_count(&active, &receipt, actual));
+        let reported = Box::new(open_estimates::final_count(&active, &receipt, actual));
         order.step =
-            Some(Box::new(OrderStep { receipt: step, estimate: Some(EstimateStep::Close(Some(told))) }));
+            Some(Box::new(OrderStep { receipt: step, estimate: Some(EstimateStep::Close(Some(reported))) }));
     }
     sources::note_debts(core, &order);
-    let found = count(core, store, &mut order, step).await?;
+    let found = defer_and_record(core, store, &mut order, step).await?;
     let is_settled = matches!(found, Some(ReceiptOutcome::Applied | ReceiptOutcome::Found(_)));
     if order.receipt == Some(ReceiptOutcome::Applied) && redivide::has_dropped_refund(&order) {
         Box::pin(redivide::pass_refunds_on(core, store, &mut order)).await;
@@ -89,9 +90,9 @@ pub async fn settle<S: Store>(
         core.estimates().add(receipt.estimates.iter().map(|of| (of.name, -of.cost)), age);
     }
     let mut views = Vec::new();
-    if order.lines.iter().any(|line| look::needs_more(core, line)) {
-        views = look::at_all(core, &order);
-        look::again_if_stale(core, &order, &mut views, None).await;
+    if order.lines.iter().any(|line| look::needs_full_view(core, line)) {
+        views = look::views_of(core, &order);
+        look::refresh_stale_views(core, &order, &mut views, None).await;
         if alone::has_debts(&order) {
             alone::allow_debts(core, &mut order, &views);
         }
@@ -136,10 +137,11 @@ async fn divide_additions(core: &Core, store: &impl Store, order: &mut Order<'_>
     for payers in order.with_credit() {
         if order.lines[payers.credit].whole_cost().is_positive() {
             Box::pin(credit::divide_by_reading(core, store, order, payers)).await?;
-            // An estimate that was counted from the backlog has begun no count for credit that paid nothing.
+            // If the estimate came from the backlog and credit paid nothing, the credit has no usage count
+            // yet. Label it, so that this charge can start one.
             let credit = &mut order.lines[payers.credit];
             let mut labelled = LineCharge::clone(credit);
-            usage::label_anew(&mut labelled);
+            usage::label_if_unlabelled(&mut labelled);
             *credit = credit.with(labelled);
         }
     }
@@ -148,7 +150,7 @@ async fn divide_additions(core: &Core, store: &impl Store, order: &mut Order<'_>
 
 /// Defers the settlement if need be, and records it in the metrics. Returns what has become of the receipt,
 /// in the store or in the backlog.
-async fn count(
+async fn defer_and_record(
     core: &Core,
     store: &impl Store,
     order: &mut Order<'_>,
@@ -189,9 +191,10 @@ async fn without_receipt(
     step: ReceiptStep,
 ) -> Result<Option<ReceiptOutcome>, SettleError> {
     let settled = settle_lost::settle(core, store, (&order.lines, step), SettlementOrigin::Caller).await;
-    let outcome = lost_receipts::counted(settled.map_err(|_| SettleError::Unavailable)?);
+    let outcome = lost_receipts::no_room_as_applied(settled.map_err(|_| SettleError::Unavailable)?);
     if outcome == Some(ReceiptOutcome::Applied) {
-        // The store still lacks the receipt, so this only reads. Without it the answer has the former levels.
+        // The store still lacks the receipt, so this call only reads. Without it, the answer would show the
+        // levels from before the settlement.
         if order.has_limits() {
             let _ = attempt::first(core, store, order, None).await;
         }
@@ -200,7 +203,8 @@ async fn without_receipt(
     Ok(outcome)
 }
 
-/// The differences to charge. `None` while cluster time is unknown, or before the receipt's windows.
+/// One charge for each estimate of the `receipt`: the `actual` cost less the estimate. `None` while cluster
+/// time is unknown, or earlier than the receipt's windows.
 fn differences<'a>(
     core: &Core,
     active: &'a ActivePolicies,
@@ -285,15 +289,15 @@ fn join_credit<'a>(
     true
 }
 
-/// The charge for an `estimate`, which is one of those that have `shared` a cost. `None` if its policy is
-/// gone, or limits permits by now.
+/// The difference to charge for an `estimate`. `shared` has all estimates that divide one cost with it.
+/// `None` if its policy is gone, or limits permits by now.
 fn difference(
     active: &ActivePolicies,
     (estimate, shared): (&Estimate, &[Estimate]),
     actual: ActualCosts<'_>,
 ) -> Option<MatchedCharge> {
     let policy = &active.policy(estimate.policy).filter(|policy| policy.policy.permits().is_none())?.policy;
-    let ([in_plan, in_credit], cost) = (parts(shared), actual.of(policy, estimate));
+    let ([in_plan, in_credit], cost) = (paid_parts(shared), actual.of(policy, estimate));
     let added = cost.map_or(0, |cost| cost.saturating_sub(in_plan).saturating_sub(in_credit));
     // Credit was the last to pay, so it is the first to get tokens back.
     let of_credit = if in_credit > 0 { added.max(-in_credit) } else { 0 };

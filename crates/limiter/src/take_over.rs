@@ -6,8 +6,8 @@
 //! | runs | what its store lacks, as far as no lease can pay that |
 //! | has ended | its usage beyond its size. A member keeps the row from becoming final meanwhile. |
 //!
-//! No settlement can tell what has moved from an ended window. So an estimate moves only once it is settled,
-//! unless its window runs and its debt is fresh.
+//! A settlement cannot know what was moved from an ended window. So an estimate is moved only once it is
+//! settled, unless its window still runs and the charge was not deferred.
 //!
 //! What credit takes over is an advance. So the plan repays if that was too much, as when two regions see the
 //! same excess.
@@ -17,7 +17,7 @@ use super::credit;
 use super::judge::View;
 use super::order::{Order, OrderStep, Payers};
 use super::policy::active::ActivePolicies;
-use super::redivide::{own_step, report_or_defer};
+use super::redivide::{new_report_step, report_or_defer};
 use super::state::Core;
 use super::state::link::Link;
 use super::state::plan_debts::{DebtPayer, PlanDebt};
@@ -52,28 +52,28 @@ pub async fn run(core: &Core, store: &impl Store) -> Infallible {
         // Only the pool knows whether the plan has room.
         let is_cut_off = core.link() != Link::Up;
         if (is_cut_off || core.has_backlog()) && !core.pool().is_replica() {
-            debts.renew(clock::now());
+            debts.set_charged_at(clock::now());
         }
         if is_cut_off || planted(Bug::PlanKeepsDebt) {
             continue;
         }
-        let mut due = debts.lend(clock::now());
+        let mut due = debts.take_due(clock::now());
         due.sort_by_key(|debt| (debt.plan.customer(), debt.plan.end()));
-        // One customer's debts share a balance, and may share a window.
+        // Move one customer's debts one after another, since they share a balance and may share a window.
         let by_customer = Vec::from_iter(due.chunk_by(|a, b| a.plan.customer() == b.plan.customer()));
         for page in by_customer.chunks(PAGE) {
-            join_all(page.iter().map(|own| move_in_turn(core, store, own))).await;
+            join_all(page.iter().map(|own| move_debts(core, store, own))).await;
             tokio::task::yield_now().await;
         }
-        debts.done();
+        debts.end_pass();
     }
 }
 
-async fn move_in_turn(core: &Core, store: &impl Store, debts: &[PlanDebt]) {
+async fn move_debts(core: &Core, store: &impl Store, debts: &[PlanDebt]) {
     for debt in debts.iter().filter(|debt| debt.tokens().is_positive()) {
         let rest = move_debt(core, store, debt).await;
         if rest.is_positive() {
-            core.plan_debts().add(debt.rest(rest));
+            core.plan_debts().add(debt.reduced_to(rest));
         }
     }
 }
@@ -99,38 +99,41 @@ async fn move_debt(core: &Core, store: &impl Store, debt: &PlanDebt) -> Tokens {
         return debt.tokens();
     };
     let lacks = payers.quotas().map(|at| lack_of(core, (&reading, &views), at, (debt, has_ended)));
-    let QuotaDebt { sure, most } = lacks
-        .fold(QuotaDebt::default(), |a, b| QuotaDebt { sure: a.sure.max(b.sure), most: a.most.max(b.most) });
-    let moved = sure.min(credit::left(&reading, &views, payers.credit));
+    let QuotaDebt { at_least, at_most } = lacks.fold(QuotaDebt::default(), |a, b| QuotaDebt {
+        at_least: a.at_least.max(b.at_least),
+        at_most: a.at_most.max(b.at_most),
+    });
+    let moved = at_least.min(credit::tokens_left(&reading, &views, payers.credit));
     if moved.is_positive() {
-        let step = own_step(core, &order.lines[payers.credit]);
+        let step = new_report_step(core, &order.lines[payers.credit]);
         order.step = Some(OrderStep::of(step));
         sources::divide(&mut order, payers, -moved);
         let mut charges = Vec::from_iter(order.lines.iter().map(|line| LineCharge::clone(line)));
-        charges.iter_mut().for_each(usage::label_anew);
+        charges.iter_mut().for_each(usage::label_if_unlabelled);
         report_or_defer(core, store, charges, step).await;
     }
-    most - sure
+    at_most - at_least
 }
 
-/// Whether a row of the `debt` may be final before it hears of a move at cluster time `now`. Credit would
-/// then pay for what the row keeps.
+/// Whether a usage row of the `debt` may become final before a move at cluster time `now` reaches it. The
+/// tokens would then be billed twice: in that row, and to the credit.
 fn may_be_final(core: &Core, debt: &PlanDebt, now: Micros) -> bool {
     let is_late = now >= debt.plan.end() + core.receipt_limits().lifetime + OPEN_AFTER_RECEIPTS;
-    is_late && clock::now() >= debt.noted + OPEN_AFTER_CHARGE
+    is_late && clock::now() >= debt.charged_at + OPEN_AFTER_CHARGE
         || debt.plan.quotas().iter().any(|quota| core.pool().is_final(quota.found.payer.bucket))
 }
 
 /// A quota's part of a debt.
 #[derive(Clone, Copy, Default)]
 struct QuotaDebt {
-    sure: Tokens,
+    at_least: Tokens,
     /// The most that the debt can be, including what depends on a lease, a settlement, or usage that the log
     /// lacks.
-    most: Tokens,
+    at_most: Tokens,
 }
 
-/// What the quota `at` lacks of a `debt`, by a `reading` of its plan. One of the plan's windows `has_ended`.
+/// The part of a `debt` that the quota in line `at` cannot pay, by a `reading` of its plan. `has_ended` says
+/// whether one of the plan's windows has ended.
 fn lack_of(
     core: &Core,
     (reading, views): (&Order<'_>, &[View]),
@@ -142,26 +145,27 @@ fn lack_of(
     let used = reading.used_of(at).zip(logged).map(|(here, logged)| here.saturating_add(logged.used));
     let size = sources::paid_for(quota).map_or(Tokens::ZERO, |found| scale.tokens(found.size));
     let (lacking, open) = if quota.is_limited() {
-        let (owed, left) = (sources::debt_of(quota).min(tokens), credit::left(reading, views, at));
-        // What a smaller plan has taken since is not these charges' debt.
+        let (owed, left) = (sources::debt_of(quota).min(tokens), credit::tokens_left(reading, views, at));
+        // If the plan has been lowered since, the difference is no debt of these charges.
         let shrunk = (scale.tokens(payer.found.size) - size).or_zero();
         (owed.min(-left - shrunk), owed - owed.min(-left).or_zero())
     } else if quota.counter.is_none() {
         (tokens - size - payer.corrected, Tokens::ZERO)
     } else {
         let excess = used.map(|used| scale.tokens(used) - size - payer.corrected);
-        let may_grow = excess.is_none() || clock::now() < debt.noted + LOGGED_WITHIN;
+        let may_grow = excess.is_none() || clock::now() < debt.charged_at + LOGGED_WITHIN;
         (excess.unwrap_or_default(), if may_grow { tokens } else { Tokens::ZERO })
     };
     // Usage that the log lacks may be an estimate too.
     let unsettled = logged
         .filter(|_| has_ended || debt.is_deferred)
         .map_or(0, |logged| used.map_or(0, |used| used.saturating_sub(logged.settled)).max(logged.held));
-    let sure = (lacking - scale.tokens(unsettled)).min(tokens).or_zero();
-    QuotaDebt { sure, most: (lacking.or_zero() + open).min(tokens) }
+    let at_least = (lacking - scale.tokens(unsettled)).min(tokens).or_zero();
+    QuotaDebt { at_least, at_most: (lacking.or_zero() + open).min(tokens) }
 }
 
-/// The plan and its credit without a cost, in the `debt`'s windows. `None` if they are no longer one plan.
+/// An order without a cost for the `debt`'s quotas and credit, in the debt's windows. `None` if they are no
+/// longer one plan.
 fn order_for<'a>(
     core: &Core,
     active: &'a ActivePolicies,
@@ -195,7 +199,8 @@ fn resolve<'a>(
     if charge.bucket() != bucket {
         (past::window_at(active, &charge, window.start)? == (window, bucket)).then_some(())?;
         // The plan may have grown after the charge, and have been used up to that size.
-        let size = active.sized(charge.policy.shared, bucket, Some(window.start), matched.quota());
+        let size =
+            active.policy_for_bucket(charge.policy.shared, bucket, Some(window.start), matched.quota());
         let size = LineCharge { policy: size, ..charge.clone() }.size();
         ended = Some(PaidFor { size: found.size.max(scale.count(size)), ..found.clone() });
         past::move_to(&mut charge, (window, bucket), now);
@@ -205,8 +210,8 @@ fn resolve<'a>(
     Some((LineCharge { rule: ChargeRule::Reported, ..charge }, ended))
 }
 
-/// Where a member that stops leaves its debts to the next one. The default is that of a daemon without a
-/// disk.
+/// The file in which a stopping member leaves its plans' debts for the next daemon. The default value is for
+/// a daemon without a disk.
 #[derive(Debug, Default)]
 pub struct DebtFile(Option<DataFile>);
 
@@ -218,14 +223,14 @@ impl DebtFile {
             && file.write_now(&Content::Absent) == Written::Durably
         {
             debts.into_iter().for_each(|debt| core.plan_debts().add(debt));
-            core.plan_debts().renew(clock::now());
+            core.plan_debts().set_charged_at(clock::now());
         }
         Self(Some(file))
     }
 
     /// Saves the remaining debts for the next daemon. Call this once [`run`] has been dropped.
     pub async fn close(self, core: &Core) {
-        let (active, mut debts) = (core.active(), core.plan_debts().lend(Micros::MAX));
+        let (active, mut debts) = (core.active(), core.plan_debts().take_due(Micros::MAX));
         // A debt's labels have its customer's name, which may have been erased. Only a customer has credit.
         let is_customer = |id| active.customers.customer_map.get(id).is_some();
         debts.retain(|debt| !active.is_known() || debt.plan.customer().is_some_and(is_customer));

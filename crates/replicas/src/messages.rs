@@ -8,7 +8,7 @@ use super::customers::RecentChanges;
 use super::edition::LaterChanges;
 use bytes::Bytes;
 use quorate_limiter::bucket_denials::{BucketDenialCause, CauseCount};
-use quorate_limiter::cluster_time::Agreed;
+use quorate_limiter::cluster_time::Anchors;
 use quorate_limiter::demand::DemandSample;
 use quorate_limiter::denial_log::{DenialHandover, HandoverDetails};
 use quorate_limiter::faults::{FailOpens, Losses};
@@ -53,7 +53,7 @@ pub(super) struct Bulletin {
     pub version: u64,
     pub admin_url: String,
     /// The cluster time, once the member knows it.
-    pub time: Option<Agreed>,
+    pub time: Option<Anchors>,
     pub is_partitioned: bool,
     pub lease_latency: Micros,
     pub replicas: u32,

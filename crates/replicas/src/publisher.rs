@@ -232,13 +232,13 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
     /// faults.
     async fn read(&self, session: Session) -> Result<LastPublication, StoreError> {
         // Replicas must not find tokens in the store that the member has spent during an outage.
-        self.core.repay_fallback(&self.store).await?;
+        self.core.repay_local_buckets(&self.store).await?;
         let publication = self.store.read_publication().await?;
         let bulletin: Bulletin = decode(&publication.bulletin).unwrap_or_default();
         let shared = self.store.shared_clock().ok_or(StoreError::Unavailable)?;
         self.core.time().set_published(bulletin.time.as_ref(), shared.ahead_of_daemon.0);
         self.core.replicas().set_found_version(session, bulletin.version);
-        self.core.faults().merge_openings(bulletin.faults.openings.clone(), shared.ahead_of_daemon.0);
+        self.core.faults().merge_fail_opens(bulletin.faults.openings.clone(), shared.ahead_of_daemon.0);
         let absence = publication.gate.map_or(Micros::ZERO, |gate| shared.now() - gate.published_at);
         if absence > SILENT_AFTER {
             self.core.faults().note_absence(absence - SILENT_AFTER);
@@ -304,7 +304,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let (faults, last_faults) = (self.core.faults(), &published.bulletin.faults);
         let has_faults = faults.link().is_cut_off() != last_faults.is_cut_off
             || self.config.progress.borrow().is_slow != published.bulletin.is_slow
-            || faults.openings(Micros::ZERO).revision != last_faults.openings.revision
+            || faults.fail_opens(Micros::ZERO).revision != last_faults.openings.revision
             || !faults.losses().withheld.keys().eq(last_faults.losses.withheld.keys());
         let pause_changes = self.core.pauses().revision();
         let has_pauses = pause_changes != published.pause_changes && now >= published.at + PAUSES_GAP;
@@ -408,7 +408,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             faults: KnownFaults {
                 is_cut_off: core.link().is_cut_off(),
                 losses: Arc::unwrap_or_clone(core.faults().losses()),
-                openings: core.faults().openings(shared.ahead_of_daemon.0),
+                openings: core.faults().fail_opens(shared.ahead_of_daemon.0),
             },
         }
     }

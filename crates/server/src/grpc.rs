@@ -58,7 +58,7 @@ use tracing::field::Empty;
 const METHOD: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
 /// The path prefix of the health service.
 const HEALTH: &str = "/grpc.health.v1.Health/";
-/// The caller's timeout divided by this is the margin left for the response to travel back.
+/// The margin left for the response to travel back is the caller's timeout divided by this.
 const MARGIN_DIVISOR: u32 = 8;
 /// The least margin, which covers scheduling delays on a busy machine. A margin never exceeds half the
 /// timeout.
@@ -69,36 +69,37 @@ const MARGIN_MAX: Duration = Duration::from_millis(50);
 /// Serves the connections of the gRPC listener.
 #[derive(Clone, Debug)]
 pub struct Grpc<D> {
-    /// Bound to `caller`, the identity of the connection. A request with a bearer token gets its own copy.
-    decisions: Arc<Decisions<D>>,
+    /// The handler for `caller`, the identity of the connection. A request with a bearer token gets its own
+    /// copy.
+    handler: Arc<RateLimitHandler<D>>,
     caller: Caller,
     side_services: Routes,
     identity: Option<ConnectionIdentity>,
 }
 
 /// The response body of a decision or of a side service.
-type ReplyBody = Either<unary::Reply, tonic::body::Body>;
+type ReplyBody = Either<unary::UnaryBody, tonic::body::Body>;
 type ResponseFuture = BoxFuture<'static, Result<http::Response<ReplyBody>, Infallible>>;
 
 impl<D: Decide> Grpc<D> {
-    /// Creates the service. `fields` selects the rate limit headers. Other methods go to `rest` (see
+    /// Creates the service. `header_choice` selects the rate limit headers. Other methods go to `rest` (see
     /// [`side_services`]).
     #[must_use]
     pub fn new(
         decide: D,
         rest: Routes,
-        fields: HeaderChoice,
+        header_choice: HeaderChoice,
         timeout: Duration,
         metrics: Arc<Metrics>,
     ) -> Self {
-        let decisions = Arc::new(Decisions { decide, dialect: None, fields, timeout, metrics });
-        Self { decisions, caller: Caller::ANYONE, side_services: rest, identity: None }
+        let handler = Arc::new(RateLimitHandler { decide, dialect: None, header_choice, timeout, metrics });
+        Self { handler, caller: Caller::ANYONE, side_services: rest, identity: None }
     }
 
     /// With a `dialect`, answers as envoyproxy/ratelimit does.
-    pub(super) fn speaking(self, dialect: Option<Arc<Dialect>>) -> Self {
+    pub(super) fn with_dialect(self, dialect: Option<Arc<Dialect>>) -> Self {
         Self {
-            decisions: Arc::new(Decisions { dialect, ..self.decisions.on_behalf_of(self.caller) }),
+            handler: Arc::new(RateLimitHandler { dialect, ..self.handler.on_behalf_of(self.caller) }),
             ..self
         }
     }
@@ -107,8 +108,8 @@ impl<D: Decide> Grpc<D> {
     #[must_use]
     pub fn for_connection(self, identity: ConnectionIdentity) -> Self {
         let caller = identity.caller();
-        let decisions = Arc::new(self.decisions.on_behalf_of(caller));
-        Self { decisions, caller, identity: Some(identity), ..self }
+        let handler = Arc::new(self.handler.on_behalf_of(caller));
+        Self { handler, caller, identity: Some(identity), ..self }
     }
 }
 
@@ -125,18 +126,18 @@ impl<D: Decide> hyper::service::Service<http::Request<Incoming>> for Grpc<D> {
             // Health probes carry no bearer token.
             Some(Err(_)) if path.starts_with(HEALTH) => Caller::ANYONE,
             Some(Err(why)) => {
-                self.decisions.metrics.unauthenticated(Protocol::Grpc);
+                self.handler.metrics.unauthenticated(Protocol::Grpc);
                 let refused = unary::reply(Err(Status::unauthenticated(why))).map(Either::Left);
                 return std::future::ready(Ok(refused)).boxed();
             }
         };
         if path == METHOD {
-            let decisions = if caller == self.caller {
-                Arc::clone(&self.decisions)
+            let handler = if caller == self.caller {
+                Arc::clone(&self.handler)
             } else {
-                Arc::new(self.decisions.on_behalf_of(caller))
+                Arc::new(self.handler.on_behalf_of(caller))
             };
-            decisions.call(request)
+            handler.call(request)
         } else {
             // `Routes` is always ready, so `poll_ready` is not needed.
             let answer = self.side_services.clone().call(request);
@@ -186,32 +187,33 @@ pub async fn side_services(
 }
 
 /// Decodes and decides an arbitrary message, for fuzzing.
-pub async fn read_any<D: Decide>(bytes: &[u8], decide: &D) -> Result<Vec<u8>, Status> {
+pub async fn fuzz<D: Decide>(bytes: &[u8], decide: &D) -> Result<Vec<u8>, Status> {
     let message = request::decode(unary::message(bytes)?)?;
     let (timeout, metrics) = (Duration::from_secs(1), Arc::new(Metrics::new("fuzz")));
-    let fields = HeaderChoice::default();
-    let decisions = Decisions { decide: decide.clone(), dialect: None, fields, timeout, metrics };
-    let verdict = decisions.decide(&message, None).await?;
-    Ok(response::encode(&verdict, message.descriptors.len(), &decisions.fields))
+    let header_choice = HeaderChoice::default();
+    let handler = RateLimitHandler { decide: decide.clone(), dialect: None, header_choice, timeout, metrics };
+    let verdict = handler.decide(&message, None).await?;
+    Ok(response::encode(&verdict, message.descriptors.len(), &handler.header_choice))
 }
 
 /// The handler of `ShouldRateLimit`.
 #[derive(Debug)]
-struct Decisions<D> {
+struct RateLimitHandler<D> {
     decide: D,
     dialect: Option<Arc<Dialect>>,
-    fields: HeaderChoice,
+    header_choice: HeaderChoice,
     timeout: Duration,
     metrics: Arc<Metrics>,
 }
 
-impl<D: Decide> Decisions<D> {
+impl<D: Decide> RateLimitHandler<D> {
     fn on_behalf_of(&self, caller: Caller) -> Self {
-        let (fields, timeout, metrics) = (self.fields.clone(), self.timeout, Arc::clone(&self.metrics));
+        let (header_choice, timeout, metrics) =
+            (self.header_choice.clone(), self.timeout, Arc::clone(&self.metrics));
         Self {
             decide: self.decide.on_behalf_of(caller),
             dialect: self.dialect.clone(),
-            fields,
+            header_choice,
             timeout,
             metrics,
         }
@@ -251,8 +253,9 @@ impl<D: Decide> Decisions<D> {
         })
     }
 
-    async fn answer(&self, body: Incoming, deadline: Option<Duration>) -> http::Response<unary::Reply> {
-        // Held to the end, because a large message stays in memory while its request waits for a lease.
+    async fn answer(&self, body: Incoming, deadline: Option<Duration>) -> http::Response<unary::UnaryBody> {
+        // Keep the reservation to the end, because a large message stays in memory while its request waits
+        // for a lease.
         let mut reservation = BodyReservation::empty();
         let received = unary::receive(body, MESSAGE_MAX, &mut reservation).await;
         let decode = |body: bytes::Bytes| request::decode(unary::message(&body)?);
@@ -261,7 +264,7 @@ impl<D: Decide> Decisions<D> {
             Ok(None) => {
                 let verdict =
                     self.deny_oversized(0, "its message is over 1 MiB, or too many large ones are open");
-                return unary::reply(Ok(response::encode(&verdict, 0, &self.fields)));
+                return unary::reply(Ok(response::encode(&verdict, 0, &self.header_choice)));
             }
             Err(status) => return unary::reply(Err(status)),
         };
@@ -284,7 +287,7 @@ impl<D: Decide> Decisions<D> {
         if let Some(dialect) = &self.dialect {
             return unary::reply(result.and_then(|verdict| self.encode_in(dialect, &message, &verdict)));
         }
-        let encode = |verdict| response::encode(&verdict, message.descriptors.len(), &self.fields);
+        let encode = |verdict| response::encode(&verdict, message.descriptors.len(), &self.header_choice);
         unary::reply(result.map(encode))
     }
 
@@ -306,7 +309,11 @@ impl<D: Decide> Decisions<D> {
         let answer = dialect
             .answer((&message.domain, &descriptors, message.hits_addend), verdict)
             .map_err(Status::unavailable)?;
-        Ok(response::encode_message(&answer, verdict, dialect.options.own_headers.then_some(&self.fields)))
+        Ok(response::encode_message(
+            &answer,
+            verdict,
+            dialect.options.own_headers.then_some(&self.header_choice),
+        ))
     }
 
     async fn decide(
@@ -429,8 +436,8 @@ mod tests {
     /// tenth of the daemon's CPU time. A future is as large as its largest branch, so box rare branches.
     #[test]
     fn the_decision_future_stays_small() {
-        type Arguments = (&'static Decisions<Limiter<AnyStore>>, &'static RateLimitRequest);
-        let size = size(|(decisions, message): Arguments| decisions.decide(message, None));
+        type Arguments = (&'static RateLimitHandler<Limiter<AnyStore>>, &'static RateLimitRequest);
+        let size = size(|(handler, message): Arguments| handler.decide(message, None));
         assert!(size <= 1_792, "{size} bytes");
     }
 

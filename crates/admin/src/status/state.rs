@@ -14,7 +14,7 @@ use quorate_quota::amount::Tokens;
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::Policy;
 use quorate_quota::verdict::Reason;
-use quorate_server::state::{BucketState, PeerState, PolicyState, RaftState, State, UnitState};
+use quorate_server::state::{BucketState, DaemonState, PeerState, PolicyState, RaftState, UnitState};
 use std::collections::BTreeMap;
 
 /// The most buckets in `/v1/state`.
@@ -26,7 +26,7 @@ const EVENTS_SHOWN: usize = 100;
 /// The most quotas that `/v1/state` names as withholding.
 const WITHHELD_SHOWN: usize = 20;
 
-pub fn describe(admin: &Admin) -> State {
+pub fn describe(admin: &Admin) -> DaemonState {
     // These lock the pool too, so they must run before the lock below is taken.
     let (mine, (_, withheld)) = (report_region(admin), withheld(admin));
     let layout_changes = super::layouts::layout_changes(admin);
@@ -40,7 +40,7 @@ pub fn describe(admin: &Admin) -> State {
     let me = pool.region(&admin.config().region);
     let pool_at = PoolAtTime { pool: &pool, me, raft_time: applied_at.raft_time(&pool, now) };
     let (buckets, buckets_more) = busiest_buckets(admin, &pool_at);
-    let mut state = State {
+    let mut state = DaemonState {
         version: env!("CARGO_PKG_VERSION").into(),
         cluster: admin.config().cluster.name.to_string(),
         region: admin.config().region.to_string(),
@@ -93,7 +93,7 @@ pub fn describe(admin: &Admin) -> State {
         events,
         history,
         time_of_day_ms: admin.core().time().now().and_then(|now| u64::try_from(now.ceil_millis()).ok()),
-        ..State::default()
+        ..DaemonState::default()
     };
     describe_cluster(admin, &mut state, mine, &status, &pool_at);
     state.lawful_denials = super::within_limit_denials::find(&state);
@@ -124,7 +124,7 @@ fn policy_states(admin: &Admin, pool: &Pool) -> Vec<PolicyState> {
         .map(|view| {
             let policy = view.policy;
             let [admitted, denied, would_deny] =
-                active.policy(view.id).map(|active| active.metrics.in_region()).unwrap_or_default();
+                active.policy(view.id).map(|active| active.metrics.requests_in_region()).unwrap_or_default();
             let window = now.and_then(|now| policy.window_at(now));
             let running = (pool.limits().schedule(view.id).zip(window))
                 .and_then(|(schedule, window)| schedule.entitled(&policy.limit, policy.scale, window.start));

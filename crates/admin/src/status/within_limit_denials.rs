@@ -3,7 +3,7 @@
 
 use quorate_logging::text::short_list;
 use quorate_quota::verdict::Reason;
-use quorate_server::state::{LawfulDenials, RegionView, State};
+use quorate_server::state::{DaemonState, LawfulDenials, RegionView};
 use std::collections::BTreeMap;
 
 /// A reason is reported only if it denies at least this percentage of a policy's requests that are within the
@@ -11,12 +11,12 @@ use std::collections::BTreeMap;
 const PERCENT_MIN: u64 = 1;
 
 /// One entry for each reason in each region that answers.
-pub(super) fn find(state: &State) -> Vec<LawfulDenials> {
+pub(super) fn find(state: &DaemonState) -> Vec<LawfulDenials> {
     let mut found = BTreeMap::<_, Vec<(u64, &str)>>::new();
     for (policy, traffic) in &state.traffic {
         for (region, recent) in traffic.regions.iter().filter_map(|(region, of)| Some((region, of.recent?))) {
             for (reason, count) in recent.faults() {
-                let percent = count.saturating_mul(100).checked_div(recent.lawful()).unwrap_or(0);
+                let percent = count.saturating_mul(100).checked_div(recent.within_limit()).unwrap_or(0);
                 if percent >= PERCENT_MIN {
                     found.entry((region, reason)).or_default().push((percent, policy));
                 }

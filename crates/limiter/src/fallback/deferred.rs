@@ -37,12 +37,13 @@ pub fn count(core: &Core, order: &Order<'_>, is_allowed: bool, step: Option<Rece
     defer(core, order, used, step.filter(|_| is_allowed || order.is_report()))
 }
 
-/// Holds a refund back while the charge that it refunds is still in the backlog. The store's bucket would
-/// have no room for it, and drop it. A request that also charges something needs the store's verdict.
+/// Keeps a refund from the store while the charge that it refunds is still in the backlog. The store's bucket
+/// would have no room for the refund, and drop it. A request that also charges something is not held back,
+/// since it needs the store's verdict.
 ///
 /// # Errors
-/// For this refund the store is still down.
-pub fn keep_order(core: &Core, order: &Order<'_>) -> Result<(), StoreError> {
+/// The refund must be deferred, as if the store were still down.
+pub fn hold_back_early_refund(core: &Core, order: &Order<'_>) -> Result<(), StoreError> {
     let refunds = || order.lines.iter().filter(|line| line.is_deferrable() && line.whole_cost().0 < 0);
     let charges = || order.lines.iter().any(|line| line.whole_cost().is_positive());
     if refunds().next().is_none() || charges() || !order.is_served_without_store() {
@@ -55,8 +56,8 @@ pub fn keep_order(core: &Core, order: &Order<'_>) -> Result<(), StoreError> {
     }
 }
 
-/// Divides a retry between plan and credit as its request was, if that waits in the backlog. The two may have
-/// failed at different steps, and the retry's receipt must name what is charged.
+/// Divides a retry between plan and credit like the original request, if that waits in the backlog. The two
+/// attempts may have failed at different steps, and the retry's receipt must name what is really charged.
 pub fn repeat_division(core: &Core, order: &mut Order<'_>) {
     let plans = order.with_credit();
     let step = order.step.as_deref().filter(|_| !plans.is_empty());
@@ -82,7 +83,8 @@ pub fn repeat_division(core: &Core, order: &mut Order<'_>) {
     }
 }
 
-/// Counts a settlement. It is deferred if the store is down, or may lack the receipt only because it was.
+/// Adds a settlement to the backlog if the store is down, or if the store may lack the receipt only because
+/// it was down.
 pub fn settle(core: &Core, store: &impl Store, order: &Order<'_>, step: ReceiptStep) -> Deferral {
     let counted = order.lines.iter().filter(|line| line.is_deferrable());
     if order.receipt == Some(ReceiptOutcome::Applied) && core.recovery().follows_loss() {
@@ -141,8 +143,8 @@ fn costs_of(line: &Line<'_>, now: Micros) -> impl Iterator<Item = DeferredCost> 
 fn of_estimate(order: &Order<'_>, line: &Line<'_>, now: Micros) -> Vec<DeferredCost> {
     let Some(step) = order.step.as_deref() else { return Vec::new() };
     let waiting = order.lines.iter().filter(|line| line.is_deferrable() || line.is_idle());
-    let told = match &step.estimate {
-        Some(EstimateStep::Close(Some(told))) => Some(((**told).clone(), 1)),
+    let reported = match &step.estimate {
+        Some(EstimateStep::Close(Some(reported))) => Some(((**reported).clone(), 1)),
         _ => None,
     };
     let as_cost = |(counter, count)| {
@@ -150,7 +152,7 @@ fn of_estimate(order: &Order<'_>, line: &Line<'_>, now: Micros) -> Vec<DeferredC
         cost.charge.cost = line.scale().tokens(count);
         DeferredCost { bucket: None, counter: Some(Box::new(counter)), refill: None, ..cost }
     };
-    estimates::counter(step, waiting).into_iter().chain(told).map(as_cost).collect()
+    estimates::counter(step, waiting).into_iter().chain(reported).map(as_cost).collect()
 }
 
 /// The deferred record of what the quotas of `payers` are charged, which credit may have to take over later.

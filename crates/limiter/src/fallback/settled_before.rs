@@ -1,7 +1,8 @@
 //! Keeps a settlement from counting again if its caller repeats it after a loss of data.
 //!
-//! Each daemon remembers its own settlements. After a loss it gives the new data a receipt for each, which
-//! the other daemons find. A settlement of a lost receipt is charged under that same *stand-in*.
+//! Each daemon remembers its own settlements. After a loss it issues a *stand-in* receipt for each in the
+//! store, where the other daemons find it. The settlement of a lost receipt is charged under the same
+//! stand-in, and so counts once.
 
 use crate::state::Core;
 use futures::future::join_all;
@@ -18,7 +19,7 @@ const PAGE: usize = 256;
 /// The pause between two checks of whether the store has lost its data.
 const PAUSE: Duration = Duration::from_millis(200);
 /// The other daemons have found the new data and sent their stand-ins within this time.
-const TOLD_WITHIN: Micros = Micros::seconds(3);
+const REPORTED_WITHIN: Micros = Micros::seconds(3);
 
 /// The step that issues a stand-in for the lost receipt of a settlement.
 pub fn stand_in(step: ReceiptStep) -> ReceiptStep {
@@ -28,7 +29,7 @@ pub fn stand_in(step: ReceiptStep) -> ReceiptStep {
 /// The earlier settlement of a receipt that the store lacks, if a daemon knows of one.
 ///
 /// # Errors
-/// The store has failed, or the other daemons have yet to tell it.
+/// The store has failed, or the other daemons may not have sent their stand-ins yet.
 pub async fn find(
     core: &Core,
     store: &impl Store,
@@ -37,7 +38,8 @@ pub async fn find(
     if let Some(found) = core.settled().find(&step) {
         return Ok(Some(found));
     }
-    let is_recent = core.settled().loss_of(store).is_some_and(|loss| clock::now() < loss.since + TOLD_WITHIN);
+    let is_recent =
+        core.settled().loss_of(store).is_some_and(|loss| clock::now() < loss.since + REPORTED_WITHIN);
     match send(core, store, ReceiptStep { action: ReceiptAction::Read, ..stand_in(step) }).await? {
         Some(ReceiptOutcome::Found(found)) => Ok(Some(found)),
         _ if is_recent && core.replicas().are_expected() => Err(StoreError::Unavailable),

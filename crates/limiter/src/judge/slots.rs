@@ -1,5 +1,6 @@
-//! The funds of a pooled sliding limit. The store knows when its own slots free, and the pool's forecasts
-//! tell of the other regions'.
+//! Computes the [`Funds`] of a sliding limit that has a pool. An admitted token occupies a *slot* for one
+//! window. The store knows when the region's own slots become free, and the pool forecasts that for the other
+//! regions.
 
 use super::funds::Funds;
 use super::growth::{FreeingSlots, Growth};
@@ -11,25 +12,28 @@ use quorate_quota::bucket::Forecast;
 use quorate_quota::lease_times::{LOOP_PAUSE_MAX, PUBLISH_EVERY};
 use quorate_quota::policy::Share;
 
-/// The lease loop must read that a debt has shrunk, and tell the replicas. The rest is for the store's calls.
+/// The longest time until every daemon sees that another region's debt has shrunk: one turn of the lease
+/// loop, one publication to the replicas, and a margin for calls of the store.
 const DEBT_SEEN_WITHIN: Micros = Micros(LOOP_PAUSE_MAX.0 + PUBLISH_EVERY.0 + Micros::millis(150).0);
 
+/// The funds of a line's sliding limit. Without a forecast from the pool, the pool is presumed full.
 pub fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Funds {
     let here = stored.level - line.policy.share.overdraft;
     let own = Funds { here, reset: stored.next_free, ..Funds::default() };
     let Some((prospect, age)) = &view.prospect else {
         if line.passes() && !line.terms.is_alone() {
-            let sure = if view.is_blocked { Tokens::ZERO } else { view.level_or_guess(line) };
-            return Funds { sure, ..own };
+            let leasable = if view.is_blocked { Tokens::ZERO } else { view.level_or_guess(line) };
+            return Funds { leasable, ..own };
         }
         let full = SlotProspect { leasable: line.policy.pool_capacity, ..SlotProspect::default() };
-        return Slots { line, stored, view, prospect: &full, age: Micros::ZERO }.funds(own);
+        return SlidingBucket { line, stored, view, prospect: &full, age: Micros::ZERO }.funds(own);
     };
-    Slots { line, stored, view, prospect, age: *age }.funds(own)
+    SlidingBucket { line, stored, view, prospect, age: *age }.funds(own)
 }
 
-/// The store's answer beside the pool's forecasts, which are `age` old.
-struct Slots<'a> {
+/// What the region knows of one sliding limit: the store's answer, and the pool's forecasts, which are `age`
+/// old.
+struct SlidingBucket<'a> {
     line: &'a Line<'a>,
     stored: &'a StoreAnswer,
     view: &'a View,
@@ -37,7 +41,9 @@ struct Slots<'a> {
     age: Micros,
 }
 
-impl Slots<'_> {
+impl SlidingBucket<'_> {
+    /// Completes the `own` funds, which have only the store's tokens, with those in the pool and in other
+    /// regions.
     fn funds(&self, own: Funds) -> Funds {
         let Self { line, stored, view, prospect, .. } = *self;
         let (policy, is_alone, freeing) = (&*line.policy, line.terms.is_alone(), self.freeing());
@@ -50,7 +56,7 @@ impl Slots<'_> {
         let funds = Funds {
             stranded: prospect.stranded,
             withheld: (prospect.lost + self.lost_here().burst + unsettled).or_zero(),
-            most: if is_alone { line.size() } else { self.largest_cost() },
+            largest_cost: if is_alone { line.size() } else { self.largest_cost() },
             own_growth: stored.until_fits.into(),
             reset: next.into_iter().chain(own_next).min().unwrap_or(stored.next_free),
             growth: self.growth(freeing),
@@ -58,34 +64,37 @@ impl Slots<'_> {
         };
         let funds = match line.terms.source {
             TokenSource::Owing { up_to, .. } if is_alone && up_to.is_positive() => {
-                // A lease may have come since `up_to` was set.
+                // The region decides alone. A lease may have come since `up_to` was set, so cap the sum at
+                // what is left of the limit.
                 let here = self.unused().min(stored.level - line.overdraft() + up_to);
                 Funds { here, stranded: Tokens::ZERO, withheld: Tokens::ZERO, ..funds }
             }
             _ if line.has_remote_debt() => {
-                let sure = outside.min(-line.owed);
-                Funds { sure, stranded: Tokens::ZERO, withheld: Tokens::ZERO, ..funds }
+                let leasable = outside.min(-line.owed);
+                Funds { leasable, stranded: Tokens::ZERO, withheld: Tokens::ZERO, ..funds }
             }
             _ if view.is_blocked || is_alone => {
                 let stranded = outside.or_zero() + prospect.stranded;
                 Funds {
-                    sure: (self.unused() - funds.here).min(Tokens::ZERO),
+                    leasable: (self.unused() - funds.here).min(Tokens::ZERO),
                     stranded,
                     reset: if own.here < Tokens::ZERO { funds.reset } else { stored.next_free },
                     ..funds
                 }
             }
             _ => {
-                // A claim of slots is for a whole request, so no overdraft comes on top of a lease.
-                let unseen = (self.unused() - own.here - outside - funds.stranded - funds.withheld).or_zero();
-                Funds { sure: outside, unseen, lease: Some(view.lease(line)), ..funds }
+                // A region claims slots for the whole cost of a request, so no overdraft comes on top of a
+                // lease.
+                let unseen_reserves =
+                    (self.unused() - own.here - outside - funds.stranded - funds.withheld).or_zero();
+                Funds { leasable: outside, unseen_reserves, lease: Some(view.lease(line)), ..funds }
             }
         };
         funds.at_most(self.unused())
     }
 
-    /// When enough slots will be free. The region's own forecast may be old, so if no slot can come from
-    /// elsewhere, the store's wait must have passed too.
+    /// Forecasts when enough slots will be free. The pool's forecast of this region's slots may be old, so if
+    /// none can come from elsewhere, the wait that the store has reported must have passed too.
     fn growth(&self, freeing: FreeingSlots) -> Growth {
         let here = self.stored.level - self.line.policy.share.overdraft;
         let has_all = freeing.level <= here && freeing.elsewhere.end() <= self.age;
@@ -104,6 +113,7 @@ impl Slots<'_> {
         with(policy.share, policy.pool_capacity).max(with(policy.settled_share, policy.settled_pool))
     }
 
+    /// The length of the sliding window.
     fn span(&self) -> Micros {
         self.line.policy.shape.slide().map_or(Micros::ZERO, |slide| slide.span)
     }
@@ -113,16 +123,17 @@ impl Slots<'_> {
         if self.view.losses.is_within(self.span()) { self.line.policy.share } else { Share::default() }
     }
 
+    /// The slots that this region's requests occupy, without those that a data loss only presumes occupied.
     fn occupied_here(&self) -> Tokens {
         self.stored.cap - self.stored.level - self.lost_here().cap()
     }
 
-    /// What is left of the limit in all regions, as far as this one knows.
+    /// The free slots of the whole limit, as far as this region knows.
     fn unused(&self) -> Tokens {
         self.line.size() - self.occupied_here() - self.prospect.elsewhere.occupied_at(self.age)
     }
 
-    /// The free slots that the region holds or could lease, without its overdraft, and when they grow.
+    /// The free slots that the region holds or could lease, without its overdraft, and when more become free.
     fn freeing(&self) -> FreeingSlots {
         let Self { line, stored, view, prospect, age } = *self;
         let (level, elsewhere) = if line.terms.is_alone() {
@@ -132,14 +143,16 @@ impl Slots<'_> {
             let reserve = line.policy.share.burst - self.lost_here().burst;
             (reserve + prospect.leasable + gained - self.occupied_here(), &prospect.gains)
         };
-        // The region may have used slots again since its forecast.
+        // The region may have occupied slots again since it sent its forecast, so none frees before the
+        // store's next.
         let here = prospect.here.converted(|at| if at > age { at.max(age + stored.next_free) } else { at });
         let debt = view.debt.filter(|_| line.has_remote_debt());
         let is_intact = prospect.stranded + prospect.lost == Tokens::ZERO
             && debt.is_none()
             && line.max_level() >= line.policy.settled_cap()
             && !view.losses.is_within(self.span());
-        // The region's forecast lacks what it has occupied since its last report.
+        // The pool's forecast lacks the slots that this region has occupied since its last report, so use the
+        // store's time.
         let until_empty =
             stored.until_empty.filter(|_| is_intact).map(|time| time.max(elsewhere.end() - age));
         FreeingSlots {
@@ -147,10 +160,10 @@ impl Slots<'_> {
             elsewhere: elsewhere.clone(),
             everywhere: Forecast::joined([elsewhere, &here]),
             age,
-            early: (prospect.here.occupied_at(age) - self.occupied_here()).or_zero(),
-            soonest: view.lease_time,
-            delay: debt.map_or(Micros::ZERO, |_| DEBT_SEEN_WITHIN),
-            otherwise: (!is_intact || self.unused() < line.size())
+            freed_early: (prospect.here.occupied_at(age) - self.occupied_here()).or_zero(),
+            wait_min: view.lease_time,
+            debt_delay: debt.map_or(Micros::ZERO, |_| DEBT_SEEN_WITHIN),
+            default_wait: (!is_intact || self.unused() < line.size())
                 .then(|| stored.until_fits.filter(|_| debt.is_none()).or(until_empty).unwrap_or(self.span())),
         }
     }

@@ -24,8 +24,8 @@ pub fn left_of(line: &Line<'_>, view: &View, used_here: Option<i64>) -> Tokens {
     funds.unspent() + quota::withheld_beside(&funds, line, stored, view, used)
 }
 
-/// What a quota may be able to pay: with the tokens that other regions could return, with those that are free
-/// in the pool, and from the region's store alone.
+/// Three estimates of what a quota can pay, the largest first: with the tokens that other regions could
+/// return, with only those that are free in the pool, and from the region's store alone.
 pub fn payable_of(line: &Line<'_>, view: &View) -> [Tokens; 3] {
     let funds = funds_of(line, view);
     let at_hand = funds.in_reach() - funds.lease.map_or(Tokens::ZERO, |lease| lease.from_others);
@@ -42,7 +42,7 @@ fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, used: Option<i64>) 
 
 /// The funds of a line, including the tokens that it must leave to other classes and tenants.
 fn whole_funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, used: Option<i64>) -> Funds {
-    if let Some(lasted) = view.fallback_for {
+    if let Some(lasted) = view.store_down_for {
         return unpooled::of_local_buckets(line, stored, lasted);
     }
     let funds = match (&line.kind, line.is_pooled()) {
@@ -57,17 +57,19 @@ fn whole_funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, used: Option<
         (ChargeKind::Count(_, span), false) => unpooled::of_count(line, stored, view, *span),
         (ChargeKind::Unlimited | ChargeKind::Refused(_), _) => Funds::default(),
     };
-    // The overshoot may admit a cost above the limit, but no retry can count on it.
-    Funds { most: funds.most.min(line.ceiling()), ..funds }
+    // The overshoot may admit a cost above the limit, but a retry cannot rely on that, so cap the largest
+    // cost at the limit.
+    Funds { largest_cost: funds.largest_cost.min(line.ceiling()), ..funds }
 }
 
 /// For each line, whether it counts as fitting although it did not.
 ///
 /// If one limit denies a request for certain, the others do not wait for their leases. Those that a lease
 /// would have served are excused, so that the answer names the right limit.
-pub fn excuses(order: &Order<'_>, views: &[View]) -> Vec<bool> {
+pub fn excused_lines(order: &Order<'_>, views: &[View]) -> Vec<bool> {
     let is_leasable = |(line, view): (&Line<'_>, &View)| {
-        // A sole region's pool refuses nothing that it has, so another line has ended that wait.
+        // Where only one region serves, the pool grants all that it has. So unless other requests took the
+        // tokens, it was another line that ended this line's wait.
         let was_refused = line.was_refused() && (line.waited == Waited::Outbid || !line.policy.is_sole);
         let may_wait = line.denies() && line.may_wait() && !was_refused;
         may_wait && funds_of(line, view).lease_covers(line.cost_to_take())
@@ -100,7 +102,8 @@ pub fn verdict_of(
             let funds = funds(line, stored, view, used);
             let fits =
                 is_excused || line.is_idle() || is_solvent(order, line, &funds).unwrap_or(line.passes());
-            let mut verdict = funds.verdict_on(reported, descriptor, (!fits).then(|| ask(order, index)));
+            let mut verdict =
+                funds.verdict_on(reported, descriptor, (!fits).then(|| unmet_charge(order, index)));
             (verdict.not_refunded, verdict.by_fallback) =
                 (not_refunded(order, line, stored, view), order.is_store_down());
             verdict
@@ -120,17 +123,19 @@ pub fn verdict_of(
     if !verdict.allowed && view.may_lack_customer {
         verdict = LimitVerdict::unavailable(reported, descriptor, Tokens::ZERO, false);
     }
-    if line.duty() == PayerState::TooLittle {
+    if line.payer_state() == PayerState::TooLittle {
         (verdict.allowed, verdict.reason, verdict.retry_after) = (false, Reason::OverLimit, None);
     }
-    // The customer may have bought more, or have got a refund elsewhere.
+    // Out of touch with the pool, retry soon: the customer may have bought more, or have got a refund in
+    // another region.
     if verdict.reason == Reason::OverLimit && view.is_out_of_touch && line.policy.policy.plans.is_some() {
         verdict.retry_after = Some(retry_in_fault(verdict.retry_after));
     }
-    // A refund of lost usage may count here before the log's news of that usage.
+    // The sum may be negative: the store may count a refund of lost usage before the log has that usage.
     verdict.used = used.filter(|_| !line.is_meter()).map(|used| used.max(0));
     verdict.is_override = line.is_override();
-    // A store that has lost its data presumes tokens spent, of which the waiver knows better.
+    // After a data loss the store presumes tokens spent. If recovery has waived that, the true count is
+    // unknown.
     verdict.is_count_unknown |= line.terms.waiver == Some(Fallback::Recovery) && !line.fits();
     verdict.window = line.window().filter(|_| line.stored().is_some()).map(|window| window.length());
     if let Some(pause) = line.paused() {
@@ -140,13 +145,13 @@ pub fn verdict_of(
     if line.is_suspended { verdict.suspended() } else { verdict }
 }
 
-/// For a line that only asks whether the tenant is in debt: whether it is free of debt, where that overrides
-/// the store's answer. The store went by an earlier level of the pool, and tokens may have moved since. A
-/// check stays decided as it is.
+/// Corrects the store's answer for a line that only asks whether the tenant is in debt. Returns whether the
+/// tenant is free of debt, or `None` to keep the store's answer. The store went by an earlier level of the
+/// pool, and tokens may have moved since. This never changes whether a check is admitted.
 fn is_solvent(order: &Order<'_>, line: &Line<'_>, funds: &Funds) -> Option<bool> {
     (line.terms.has(Fallback::Pool) && funds.lease.is_some()).then_some(())?;
     let is_report = line.rule == ChargeRule::Reported;
-    match funds.here + funds.sure >= line.least_to_pass() {
+    match funds.here + funds.leasable >= line.least_to_pass() {
         true => is_report.then_some(true),
         false => {
             (line.policy.is_sole && (is_report || order.outcome != OrderOutcome::Admitted)).then_some(false)
@@ -156,13 +161,16 @@ fn is_solvent(order: &Order<'_>, line: &Line<'_>, funds: &Funds) -> Option<bool>
 
 /// What the line at `index` needs in order to fit. Two descriptors may share a bucket, so a cost must fit on
 /// top of the earlier ones.
-fn ask(order: &Order<'_>, index: usize) -> UnmetCharge {
+fn unmet_charge(order: &Order<'_>, index: usize) -> UnmetCharge {
     let line = &order.lines[index];
     let same =
         || order.lines[..=index].iter().filter(|other| other.is_limited() && other.bucket() == line.bucket());
     UnmetCharge {
-        now: same().map(|other| other.cost_to_take().or_zero()).sum::<Tokens>().max(line.least_to_pass()),
-        again: same().map(|other| other.cost_to_judge().or_zero()).sum(),
+        needed_now: same()
+            .map(|other| other.cost_to_take().or_zero())
+            .sum::<Tokens>()
+            .max(line.least_to_pass()),
+        retry_cost: same().map(|other| other.cost_to_judge().or_zero()).sum(),
     }
 }
 

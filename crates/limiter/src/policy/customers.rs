@@ -27,7 +27,8 @@ pub struct ActiveCustomers {
     pub region: usize,
     /// See [`upgraded_at`](super::overrides::upgraded_at).
     pub upgraded_at: Micros,
-    /// The changes of plans that this daemon has seen. The times are its own, so no edition has them.
+    /// The changes of plans that this daemon has seen. Their times are on its own clock, so they are not sent
+    /// to replicas.
     #[serde(skip)]
     pub changes: PlanChanges,
 }
@@ -51,7 +52,7 @@ impl Deref for PolicyRef<'_> {
 impl ActiveCustomers {
     /// A copy of the `shared` policy with the bucket's own limit and layout. `None` if the policy applies to
     /// the bucket as it is.
-    pub(super) fn own(
+    pub(super) fn with_own_limit(
         &self,
         shared: &ActivePolicy,
         bucket: BucketId,
@@ -93,14 +94,15 @@ impl ActiveCustomers {
             own.topped_up = policy
                 .scale
                 .tokens(self.customer_map.adjustment(bucket).added.try_into().unwrap_or(i64::MAX));
-            // The policy's own cap stands for a missed change of time zone.
+            // If the shared policy has a `previous_share` for this window, the region has missed a change of
+            // time zone, and gets no reserve in that window.
             let is_late = shared.previous_share.is_some_and(|(before, _)| start < before);
             let share = if is_late { Share::default() } else { share };
             own.previous_share = (is_late || holdings.lack.is_some()).then_some((Micros::MAX, share));
             own.was_never_pooled = schedule.is_some() || !holdings.has_had_pool;
             own.may_be_pooled = schedule.is_some() && holdings.has_had_pool;
         }
-        let mut own = own.where_sole(shared.is_sole);
+        let mut own = own.with_sole_region(shared.is_sole);
         own.changes = match past {
             Some(past) => past.changes(own.shape, layouts(), self.region),
             None => shared.changes.clone(),

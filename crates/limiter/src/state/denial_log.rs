@@ -1,7 +1,8 @@
-//! New denials of each customer, for whoever must explain them. No decision depends on them.
+//! Counts each customer's recent denials, so that support can explain them. No decision depends on the
+//! counts.
 //!
-//! They wait here for up to an hour, until a replica sends them to its member, or a member moves them to its
-//! history.
+//! The counts wait here for up to an hour, until a replica sends them to its member, or a member moves them
+//! to its history.
 //!
 //! Each minute has its own memory limit, so a flood loses counts only in the minutes in which it lasts.
 //! Callers choose names freely, so unregistered names may take only half of that memory.
@@ -64,11 +65,11 @@ pub type Names = BTreeMap<CustomerId, Box<str>>;
 /// The counts of releases before 0.7.0 have the default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Detail {
-    /// How many of the requests also count under an earlier limit that denied them.
+    /// How many of these requests an earlier limit has denied too, so that they are counted there as well.
     pub repeats: u32,
     /// Whether the denying limit is shared with others, and not the customer's own.
     pub is_shared: bool,
-    /// What the latest denied request needed of the limit. `left` is what the limit had left then.
+    /// The tokens that the latest denied request needed of the limit. `left` is what the limit had left then.
     pub cost: OptionalTokens,
     pub left: OptionalTokens,
 }
@@ -83,7 +84,7 @@ impl Detail {
     }
 }
 
-/// Whole tokens, if they are known. It takes half the room of an `Option`.
+/// An optional number of whole tokens, in half the memory of an `Option<u64>`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct OptionalTokens(u64);
 
@@ -100,7 +101,7 @@ impl From<Option<u64>> for OptionalTokens {
     }
 }
 
-/// Some denials of one minute.
+/// The denials that one shard has counted in one minute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tally {
     pub minute: Minute,
@@ -119,10 +120,10 @@ pub enum Refused {
 
 /// Counts on their way from a replica to its member, each with its shard and minute.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct DenialHandover(Vec<(usize, Minute, Sums)>);
+pub struct DenialHandover(Vec<(usize, Minute, HandoverCounts)>);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Sums {
+struct HandoverCounts {
     by_cause: BTreeMap<CustomerDenialCause, u64>,
     has_overflowed: bool,
 }
@@ -132,7 +133,7 @@ struct Sums {
 pub struct HandoverDetails(Vec<(Vec<Detail>, Names)>);
 
 #[derive(Debug, Default)]
-struct Counts {
+struct MinuteCounts {
     /// The number and details of the denials of each cause. At most [`COUNTS_MAX`] entries.
     by_cause: BTreeMap<CustomerDenialCause, (u64, Detail)>,
     names: Names,
@@ -140,10 +141,10 @@ struct Counts {
 }
 
 #[derive(Debug, Default)]
-struct Shard(BTreeMap<Minute, Counts>);
+struct DenialLogShard(BTreeMap<Minute, MinuteCounts>);
 
 #[derive(Debug, Default)]
-pub struct DenialLog([Mutex<Shard>; SHARDS]);
+pub struct DenialLog([Mutex<DenialLogShard>; SHARDS]);
 
 impl DenialLog {
     /// Counts one limit's denial of a request. `name` is called only to start the count of an unregistered
@@ -161,7 +162,7 @@ impl DenialLog {
     /// Removes and returns all counts.
     #[must_use]
     pub fn drain(&self) -> Vec<Tally> {
-        let tally = |(minute, Counts { by_cause, names, has_overflowed })| {
+        let tally = |(minute, MinuteCounts { by_cause, names, has_overflowed })| {
             let refused = match has_overflowed {
                 false => Refused::Nobody,
                 true if by_cause.len() < COUNTS_MAX => Refused::Strangers,
@@ -176,10 +177,11 @@ impl DenialLog {
     #[must_use]
     pub fn take(&self) -> (DenialHandover, HandoverDetails) {
         let oldest = |index| {
-            let (minute, Counts { by_cause, names, has_overflowed }) = self.shard(index).0.pop_first()?;
+            let (minute, MinuteCounts { by_cause, names, has_overflowed }) =
+                self.shard(index).0.pop_first()?;
             let (by_cause, details) =
                 by_cause.into_iter().map(|(cause, (count, detail))| ((cause, count), detail)).unzip();
-            Some(((index, minute, Sums { by_cause, has_overflowed }), (details, names)))
+            Some(((index, minute, HandoverCounts { by_cause, has_overflowed }), (details, names)))
         };
         let (sums, rest) = (0..SHARDS).filter_map(oldest).unzip();
         (DenialHandover(sums), HandoverDetails(rest))
@@ -206,7 +208,7 @@ impl DenialLog {
         }
     }
 
-    fn shard(&self, index: usize) -> MutexGuard<'_, Shard> {
+    fn shard(&self, index: usize) -> MutexGuard<'_, DenialLogShard> {
         self.0[index % SHARDS].lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -215,8 +217,8 @@ fn shard_of(customer: CustomerId) -> usize {
     usize::from(customer.0.to_le_bytes()[0])
 }
 
-impl Shard {
-    fn counts(&mut self, minute: Minute, now: Minute) -> &mut Counts {
+impl DenialLogShard {
+    fn counts(&mut self, minute: Minute, now: Minute) -> &mut MinuteCounts {
         if !self.0.contains_key(&minute) {
             self.0.retain(|minute, _| minute.is_kept(now));
         }
@@ -224,7 +226,7 @@ impl Shard {
     }
 }
 
-impl Counts {
+impl MinuteCounts {
     fn add(
         &mut self,
         cause: CustomerDenialCause,

@@ -44,21 +44,21 @@ const ROUNDING: Micros = Micros(10);
 /// The store's latest denial per bucket.
 #[derive(Debug)]
 pub struct DenialCache {
-    shards: Vec<Mutex<[Slot; SLOTS]>>,
+    shards: Vec<Mutex<[CacheSlot; SLOTS]>>,
     /// Entries from an earlier epoch are invalid.
     epoch: AtomicU64,
     is_shared: AtomicBool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Slot {
+struct CacheSlot {
     /// How often this slot was invalidated.
     invalidations: u64,
-    denial: Option<Denial>,
+    denial: Option<CachedDenial>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Denial {
+struct CachedDenial {
     bucket: BucketId,
     /// The denial applies only to a charge with the same shape and initial level.
     shape: ReserveShape,
@@ -90,7 +90,8 @@ pub(crate) struct CacheGeneration {
     sent: Micros,
     epoch: u64,
     invalidations: u64,
-    /// The cache has a denial for the bucket, whose level an admission makes too high.
+    /// Whether the cache has a denial for the bucket. An admission must drop that entry, since its level is
+    /// then too high.
     has_entry: bool,
 }
 
@@ -106,7 +107,7 @@ impl DenialCache {
     /// bucket may have gained tokens.
     pub fn invalidate(&self, bucket: &BucketId) {
         if let Some(slot) = self.shard(bucket).get_mut(slot_of(bucket)) {
-            *slot = Slot { invalidations: slot.invalidations.wrapping_add(1), denial: None };
+            *slot = CacheSlot { invalidations: slot.invalidations.wrapping_add(1), denial: None };
         }
     }
 
@@ -131,35 +132,45 @@ impl DenialCache {
         let epoch = self.epoch.load(Ordering::SeqCst);
         let slot = self.shard(&charge.bucket).get(slot_of(&charge.bucket)).copied().unwrap_or_default();
         let is_recent =
-            |d: &Denial| now - d.sent <= SHARED_DENIAL_TTL || !self.is_shared.load(Ordering::Relaxed);
+            |d: &CachedDenial| now - d.sent <= SHARED_DENIAL_TTL || !self.is_shared.load(Ordering::Relaxed);
         let denied =
             slot.denial.filter(|d| d.epoch == epoch && is_recent(d)).and_then(|d| d.replay(charge, now));
         let has_entry = slot.denial.is_some_and(|denial| denial.bucket == charge.bucket);
-        let ticket = CacheGeneration { sent: now, epoch, invalidations: slot.invalidations, has_entry };
-        denied.map_or(Lookup::Miss(ticket), Lookup::Denied)
+        let generation = CacheGeneration { sent: now, epoch, invalidations: slot.invalidations, has_entry };
+        denied.map_or(Lookup::Miss(generation), Lookup::Denied)
     }
 
     /// Caches the store's answer if it is a denial. An admission ends the bucket's entry.
     pub(crate) fn insert(
         &self,
-        ticket: CacheGeneration,
+        generation: CacheGeneration,
         charge: &TakeCharge,
         taken: &Taken,
         answered: Micros,
     ) {
         let [ChargeOutcome::Bucket(result)] = taken.outcomes[..] else { return };
         if taken.allowed || result.fits {
-            if ticket.has_entry {
+            if generation.has_entry {
                 self.invalidate(&charge.bucket);
             }
             return;
         }
         let (bucket, shape, initial) = (charge.bucket, charge.shape, charge.initial);
         let fastest = result.rate.max(shape.rate());
-        let CacheGeneration { sent, epoch, invalidations, .. } = ticket;
+        let CacheGeneration { sent, epoch, invalidations, .. } = generation;
         let at = taken.now;
-        let denial =
-            Denial { bucket, shape, initial, cost: charge.cost, result, at, sent, answered, fastest, epoch };
+        let denial = CachedDenial {
+            bucket,
+            shape,
+            initial,
+            cost: charge.cost,
+            result,
+            at,
+            sent,
+            answered,
+            fastest,
+            epoch,
+        };
         let mut shard = self.shard(&bucket);
         if let Some(slot) = shard.get_mut(slot_of(&bucket)).filter(|slot| slot.invalidations == invalidations)
         {
@@ -167,7 +178,7 @@ impl DenialCache {
         }
     }
 
-    fn shard(&self, bucket: &BucketId) -> MutexGuard<'_, [Slot; SLOTS]> {
+    fn shard(&self, bucket: &BucketId) -> MutexGuard<'_, [CacheSlot; SLOTS]> {
         let at = usize::from(bucket.0[0]) % SHARDS;
         lock(&self.shards[at])
     }
@@ -177,7 +188,7 @@ fn slot_of(bucket: &BucketId) -> usize {
     usize::from(bucket.0[1]) % SLOTS
 }
 
-impl Denial {
+impl CachedDenial {
     /// The store's answer to this charge, if it is certain to be a denial.
     fn replay(&self, charge: &TakeCharge, now: Micros) -> Option<Taken> {
         let same = (self.bucket, self.shape, self.initial) == (charge.bucket, charge.shape, charge.initial);

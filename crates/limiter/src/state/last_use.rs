@@ -13,32 +13,32 @@ use quorate_store::memory::MemoryStore;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 
-/// Buckets share this many cells, which take at most 30 MB.
+/// The number of cells that all buckets are hashed to. The cells take at most 30 MB.
 const CELLS: u32 = 400_000;
 const NEVER: Micros = Micros(i64::MIN / 2);
 
 /// The last use of each watched sliding limit's bucket. Times are on the clock of the local buckets' store.
 pub struct LastUse {
     clock: MemoryStore,
-    table: Mutex<Table>,
+    table: Mutex<LastUseTable>,
 }
 
-struct Table {
-    cells: HashMap<u32, Cell>,
+struct LastUseTable {
+    cells: HashMap<u32, LastUseCell>,
     /// Any bucket may have been used until this time, without being recorded here.
     unwatched_until: Micros,
     watched: BTreeSet<u32>,
-    /// Policies from this id on have never been used. `None` until that is known.
+    /// The first policy id that has never been used. `None` until that is known.
     first_new: Option<u32>,
 }
 
 #[derive(Clone, Copy)]
-struct Cell {
+struct LastUseCell {
     /// The number of requests in flight to the store.
-    asking: u32,
+    in_flight: u32,
     by_store: Micros,
     /// The last use by the local buckets, and the start of that outage.
-    by_fallback: (Micros, Micros),
+    by_local_buckets: (Micros, Micros),
 }
 
 /// Counts a request as in flight to the store, until this guard is dropped.
@@ -48,6 +48,8 @@ pub struct InFlightGuard {
     pub is_admitted: bool,
 }
 
+/// Whether the last use of this policy's buckets is recorded: it is a sliding limit with `on_store_failure:
+/// local`.
 pub fn is_watched(policy: &Policy) -> bool {
     policy.on_store_failure == OnStoreFailure::Local
         && matches!(policy.limit, Limit::Quota(quota) if quota.algorithm != Algorithm::FixedWindow)
@@ -56,7 +58,7 @@ pub fn is_watched(policy: &Policy) -> bool {
 impl LastUse {
     pub fn new(clock: MemoryStore) -> Self {
         let (cells, watched, unwatched_until) = (HashMap::new(), BTreeSet::new(), clock.now());
-        Self { clock, table: Mutex::new(Table { cells, unwatched_until, watched, first_new: None }) }
+        Self { clock, table: Mutex::new(LastUseTable { cells, unwatched_until, watched, first_new: None }) }
     }
 
     /// Records that nothing was ever charged to the region's store.
@@ -67,7 +69,7 @@ impl LastUse {
     }
 
     /// Records that other daemons may have used any bucket until now.
-    pub fn doubt(&self) {
+    pub fn presume_all_used(&self) {
         lock(&self.table).unwatched_until = self.clock.now();
     }
 
@@ -82,20 +84,23 @@ impl LastUse {
         (table.watched, table.first_new) = (watched, table.first_new.max(Some(newest.saturating_add(1))));
     }
 
-    pub fn ask(self: &Arc<Self>, buckets: impl Iterator<Item = BucketId>) -> InFlightGuard {
+    /// Counts a request to these `buckets` as in flight to the store.
+    pub fn begin_request(self: &Arc<Self>, buckets: impl Iterator<Item = BucketId>) -> InFlightGuard {
         let (cells, mut table) = (Vec::from_iter(buckets.map(cell_of)), lock(&self.table));
-        cells.iter().for_each(|cell| table.cell(*cell).asking += 1);
+        cells.iter().for_each(|cell| table.cell(*cell).in_flight += 1);
         InFlightGuard { last_use: Arc::clone(self), cells, is_admitted: false }
     }
 
     /// The last use of a bucket, apart from local use in the outage that started at `began`.
-    pub fn before(&self, bucket: BucketId, began: Micros) -> Micros {
+    pub fn last_use_before(&self, bucket: BucketId, began: Micros) -> Micros {
         let table = lock(&self.table);
         let last = match table.cells.get(&cell_of(bucket)) {
             None => NEVER,
-            Some(cell) if cell.asking > 0 => began,
-            Some(Cell { by_store, by_fallback: (_, outage), .. }) if *outage == began => *by_store,
-            Some(Cell { by_store, by_fallback: (at, _), .. }) => *by_store.max(at),
+            Some(cell) if cell.in_flight > 0 => began,
+            Some(LastUseCell { by_store, by_local_buckets: (_, outage), .. }) if *outage == began => {
+                *by_store
+            }
+            Some(LastUseCell { by_store, by_local_buckets: (at, _), .. }) => *by_store.max(at),
         };
         last.max(table.unwatched_until).min(began)
     }
@@ -104,16 +109,20 @@ impl LastUse {
     pub fn use_locally(&self, bucket: BucketId, began: Micros) {
         let mut table = lock(&self.table);
         let cell = table.cell(cell_of(bucket));
-        if cell.by_fallback.1 != began {
-            cell.by_store = cell.by_store.max(cell.by_fallback.0);
+        if cell.by_local_buckets.1 != began {
+            cell.by_store = cell.by_store.max(cell.by_local_buckets.0);
         }
-        cell.by_fallback = (self.clock.now(), began);
+        cell.by_local_buckets = (self.clock.now(), began);
     }
 }
 
-impl Table {
-    fn cell(&mut self, cell: u32) -> &mut Cell {
-        self.cells.entry(cell).or_insert(Cell { asking: 0, by_store: NEVER, by_fallback: (NEVER, NEVER) })
+impl LastUseTable {
+    fn cell(&mut self, cell: u32) -> &mut LastUseCell {
+        self.cells.entry(cell).or_insert(LastUseCell {
+            in_flight: 0,
+            by_store: NEVER,
+            by_local_buckets: (NEVER, NEVER),
+        })
     }
 }
 
@@ -122,7 +131,7 @@ impl Drop for InFlightGuard {
         let (now, mut table) = (self.last_use.clock.now(), lock(&self.last_use.table));
         for cell in &self.cells {
             let cell = table.cell(*cell);
-            cell.asking -= 1;
+            cell.in_flight -= 1;
             if self.is_admitted {
                 cell.by_store = now;
             }

@@ -39,7 +39,7 @@ pub struct LocalBuckets {
     /// The start of the outage on the local store's clock, or 0 while the store is up.
     outage_began: AtomicI64,
     debt_count: AtomicUsize,
-    debts: Mutex<BTreeMap<BucketId, Debt>>,
+    debts: Mutex<BTreeMap<BucketId, LocalBucketDebt>>,
     has_debts: Notify,
     repayments: Mutex<HashMap<BucketId, Repayment>>,
 }
@@ -48,14 +48,14 @@ pub struct LocalBuckets {
 type Repayment = Arc<OnceCell<Result<(), StoreError>>>;
 
 /// Usage of a local bucket that the store has yet to be charged.
-struct Debt {
+struct LocalBucketDebt {
     usage: OutageDebt,
     debtor: Debtor,
     /// When the debt need no longer be repaid, on the local store's clock.
     expires: Micros,
 }
 
-/// Lets the background task find this debt's bucket.
+/// What the background repayment needs to find a debt's bucket.
 #[derive(Clone, Copy)]
 pub struct Debtor {
     /// The first charge, under the policy of that time.
@@ -116,7 +116,7 @@ impl OutageDebt {
 
 impl LocalBuckets {
     pub fn new(local: MemoryStore) -> Self {
-        // Each charge says what its bucket may lack.
+        // An absent bucket counts as full, unless its charge gives another initial level.
         local.presume_full();
         Self {
             last_use: Arc::new(LastUse::new(local.clone())),
@@ -134,7 +134,7 @@ impl LocalBuckets {
     /// the region's share.
     pub fn disable(&self, is_disabled: bool) {
         if self.is_disabled.load(Ordering::SeqCst) {
-            self.last_use.doubt();
+            self.last_use.presume_all_used();
         }
         self.is_disabled.store(is_disabled && !planted(Bug::LocalShareOnReplicas), Ordering::SeqCst);
     }
@@ -146,12 +146,15 @@ impl LocalBuckets {
         }
     }
 
-    /// For how long only this outage's local bucket has been used, and not the store's. For a sliding limit,
-    /// pass its bucket as `sliding`.
+    /// How long the local buckets have served in place of the store. For a sliding limit, pass its bucket as
+    /// `sliding`: the time then counts from that bucket's last use before this outage.
     pub fn served_for(&self, sliding: Option<BucketId>) -> Micros {
         match Micros(self.outage_began.load(Ordering::Relaxed)) {
             Micros::ZERO => Micros::ZERO,
-            began => self.local.now() - sliding.map_or(began, |bucket| self.last_use.before(bucket, began)),
+            began => {
+                self.local.now()
+                    - sliding.map_or(began, |bucket| self.last_use.last_use_before(bucket, began))
+            }
         }
     }
 
@@ -169,7 +172,7 @@ impl LocalBuckets {
         }
         let last_use = |bucket| {
             self.last_use.use_locally(bucket, began);
-            self.last_use.before(bucket, began)
+            self.last_use.last_use_before(bucket, began)
         };
         let charges = take.charges.iter().map(|charge| match charge {
             Charge::Bucket(charge) => {
@@ -184,7 +187,8 @@ impl LocalBuckets {
                 };
                 Charge::Bucket(TakeCharge {
                     bucket: outage_bucket(charge.bucket, began),
-                    // The refill of an empty bucket can be spent, whether as tokens or as overdraft.
+                    // The bucket starts empty, and all of its refill may be spent, so none of it is set apart
+                    // as overdraft.
                     shape: shape.with_overdraft(Tokens::ZERO),
                     initial,
                     ..*charge
@@ -227,7 +231,7 @@ impl LocalBuckets {
             if !(is_unconditional || taken.allowed && outcome.fits()) {
                 continue;
             }
-            let debt = debts.entry(charge.bucket()).or_insert_with(|| Debt {
+            let debt = debts.entry(charge.bucket()).or_insert_with(|| LocalBucketDebt {
                 usage: OutageDebt::none_for(charge),
                 debtor: Debtor { charge: *charge, matched: matched.get(index).copied() },
                 expires: now,

@@ -36,7 +36,7 @@ const SAMPLE_EVERY: u32 = 8;
 /// Counts the verdicts of all worker threads.
 #[derive(Debug)]
 pub struct Meter {
-    shards: Vec<Mutex<Shard>>,
+    shards: Vec<Mutex<MeterShard>>,
     redaction: Redaction,
 }
 
@@ -49,12 +49,12 @@ pub struct MeteredCharge {
     pub bucket: BucketId,
     /// Negative for a refund. A zero cost counts only as a decision.
     pub cost: Tokens,
-    /// This limit allowed the charge. For a shadow policy: it would have.
+    /// Whether this limit allowed the charge, or for a shadow policy would have.
     pub fits: bool,
-    /// The whole request was allowed, so its tokens were taken.
+    /// Whether the whole request was allowed, so that its tokens were taken.
     pub admitted: bool,
-    /// The store checked that the cost fits. False for a shadow policy, if the store was unavailable, or if
-    /// the charge was unconditional.
+    /// Whether the store checked that the cost fits. False for a shadow policy, if the store was unavailable,
+    /// or if the charge was unconditional.
     pub checked: bool,
     /// The remaining whole tokens, as reported to the caller.
     pub remaining: u64,
@@ -90,7 +90,7 @@ pub struct MatchedEntry<'e> {
     pub key: &'e str,
     /// The descriptor value, its group, or a prefix if `shared`.
     pub value: Cow<'e, str>,
-    /// All values with this prefix share the bucket.
+    /// Whether `value` is a prefix, and all values with it share the bucket.
     pub shared: bool,
 }
 
@@ -102,13 +102,13 @@ impl MatchedEntry<'_> {
 }
 
 #[derive(Debug, Default)]
-struct Shard {
-    policies: PolicyMap<Counts>,
-    buckets: BucketMap<Tracked>,
+struct MeterShard {
+    policies: PolicyMap<MeterCounts>,
+    buckets: BucketMap<MeteredBucket>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Counts {
+struct MeterCounts {
     admitted: Tokens,
     denied: Tokens,
     /// The part of `admitted` that was not [`MeteredCharge::checked`].
@@ -119,14 +119,14 @@ struct Counts {
 }
 
 #[derive(Debug)]
-struct Tracked {
+struct MeteredBucket {
     policy: u32,
     label: Box<str>,
     weight: u64,
-    counts: Counts,
+    counts: MeterCounts,
     remaining: u64,
     idle: u32,
-    total: Counts,
+    total: MeterCounts,
 }
 
 /// The counts since the previous reading.
@@ -203,7 +203,7 @@ impl Meter {
             }
             return;
         }
-        let add = |counts: &mut Counts| match (fits, admitted) {
+        let add = |counts: &mut MeterCounts| match (fits, admitted) {
             (true, true) => {
                 counts.admitted += cost;
                 counts.unchecked += if checked { Tokens::ZERO } else { cost };
@@ -299,19 +299,19 @@ impl Meter {
         label.into()
     }
 
-    fn shard(&self, bucket: &BucketId) -> MutexGuard<'_, Shard> {
+    fn shard(&self, bucket: &BucketId) -> MutexGuard<'_, MeterShard> {
         let at = usize::from(bucket.0.first().copied().unwrap_or(0)) % SHARDS;
         lock(self.shards.get(at).unwrap_or(&self.shards[0]))
     }
 }
 
-impl Shard {
+impl MeterShard {
     fn track(
         &mut self,
         bucket: BucketId,
         policy: u32,
         label: impl FnOnce() -> Box<str>,
-    ) -> Option<&mut Tracked> {
+    ) -> Option<&mut MeteredBucket> {
         let known = self.buckets.get(&bucket).is_some_and(|tracked| tracked.policy == policy);
         if !known {
             self.buckets.remove(&bucket);
@@ -329,7 +329,7 @@ impl Shard {
             }
             let (counts, total) = Default::default();
             let weight = u64::from(SAMPLE_EVERY - 1);
-            let new = Tracked { policy, label: label(), weight, counts, remaining: 0, idle: 0, total };
+            let new = MeteredBucket { policy, label: label(), weight, counts, remaining: 0, idle: 0, total };
             self.buckets.insert(bucket, new);
         }
         let tracked = self.buckets.get_mut(&bucket)?;

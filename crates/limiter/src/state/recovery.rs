@@ -1,4 +1,4 @@
-//! What a store that is back may still lack, and what this daemon has admitted meanwhile.
+//! Tracks how long a store is still recovering from an outage, and what this daemon has admitted meanwhile.
 
 use super::deferred_cost::LimitRefill;
 use crate::lock;
@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 /// refill of usual limits.
 const AFTER_LOSS: Micros = Micros::seconds(60);
 /// Within this time of a data loss, a region has told the pool of its new dataset and can lease again.
-const TOLD_WITHIN: Micros = Micros::seconds(5);
+const REPORTED_WITHIN: Micros = Micros::seconds(5);
 /// How long recovery lasts after the backlog was last sent. This covers the leases that pay for it.
 const AFTER_BACKLOG: Micros = Micros::seconds(5);
 /// The most buckets in each of two generations.
@@ -26,18 +26,18 @@ const GENERATION_MAX: usize = 50_000;
 pub struct AfterOutage {
     loss_until: AtomicI64,
     backlog_until: AtomicI64,
-    spent: Mutex<Spent>,
+    spent: Mutex<RecentSpending>,
 }
 
 /// What this daemon has admitted during outages and recoveries. It forgets the buckets used longest ago.
 #[derive(Default)]
-struct Spent {
+struct RecentSpending {
     young: BucketMap<(Tokens, Micros)>,
     old: BucketMap<(Tokens, Micros)>,
 }
 
-impl Spent {
-    /// What the bucket lacks of being full at the time of its `refill`, had this daemon decided alone.
+impl RecentSpending {
+    /// The tokens that this daemon has admitted of the bucket, less what the `refill` has offset since.
     fn of(&self, bucket: &BucketId, refill: LimitRefill) -> Tokens {
         let known = self.young.get(bucket).or_else(|| self.old.get(bucket));
         known.map_or(Tokens::ZERO, |&(spent, since)| {
@@ -57,16 +57,16 @@ impl Spent {
 impl AfterOutage {
     pub fn note_backlog(&self, store: &impl Store) {
         self.backlog_until.store((clock::now() + AFTER_BACKLOG).0, Relaxed);
-        self.look_at(store);
+        self.read_last_loss(store);
     }
 
-    fn look_at(&self, store: &impl Store) {
+    fn read_last_loss(&self, store: &impl Store) {
         self.loss_until.store(store.emptied_at().map_or(0, |at| (at + AFTER_LOSS).0), Relaxed);
     }
 
     /// Whether the store may still show the effects of an outage.
     pub fn is_under_way(&self, store: &impl Store) -> bool {
-        self.look_at(store);
+        self.read_last_loss(store);
         self.follows_loss() || clock::now().0 < self.backlog_until.load(Relaxed)
     }
 
@@ -75,14 +75,16 @@ impl AfterOutage {
     }
 
     pub fn has_just_lost(&self) -> bool {
-        self.follows_loss() && clock::now() < Micros(self.loss_until.load(Relaxed)) - AFTER_LOSS + TOLD_WITHIN
+        self.follows_loss()
+            && clock::now() < Micros(self.loss_until.load(Relaxed)) - AFTER_LOSS + REPORTED_WITHIN
     }
 
     pub fn count(&self, policy: &ActivePolicy, bucket: BucketId, cost: Tokens) {
         lock(&self.spent).add(bucket, LimitRefill::of(policy, clock::now()), cost);
     }
 
-    /// Sets the cost aside, if it fits the limit by this daemon's own count after a loss.
+    /// Reserves the cost in this daemon's own count, if the store has recently lost its data and the cost
+    /// fits the limit by that count.
     pub fn set_aside(&self, policy: &ActivePolicy, bucket: BucketId, cost: Tokens) -> Option<SetAside<'_>> {
         let (mut spent, refill) = (lock(&self.spent), LimitRefill::of(policy, clock::now()));
         if !self.follows_loss()
@@ -98,7 +100,7 @@ impl AfterOutage {
 /// A cost that is reserved in this daemon's own count until the guard is dropped. It keeps concurrent
 /// requests from counting on the same tokens.
 pub struct SetAside<'a> {
-    spent: &'a Mutex<Spent>,
+    spent: &'a Mutex<RecentSpending>,
     bucket: BucketId,
     refill: LimitRefill,
     cost: Tokens,

@@ -26,21 +26,22 @@ const EXPIRE_AFTER: Micros = Micros::seconds(10);
 /// The longest that a request waits for a level.
 const WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// What the log has of a bucket's usage, apart from the count in the region's store.
+/// A bucket's usage in the Raft log, without the count in this region's store.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct UsageElsewhere {
     pub used: i64,
     /// The part of `used` that the pool has moved between a quota and its credit. It is negative for credit.
     pub repaid: i64,
-    /// What open estimates hold of the bucket, in all regions.
+    /// The part of the usage that is open estimates, in all regions.
     pub held: i64,
-    /// The usage of all regions, with this store's, that no open estimate holds.
+    /// The usage of all regions that is no open estimate. Unlike `used`, it includes what this region's store
+    /// has reported.
     pub settled: i64,
 }
 
 #[derive(Debug, Default)]
 pub struct RemotePool {
-    state: Mutex<State>,
+    state: Mutex<RemotePoolState>,
     answered: Notify,
     member_is_away: AtomicBool,
     /// Notified for the first inquiry of a report, and whenever a request begins to wait for one.
@@ -48,27 +49,27 @@ pub struct RemotePool {
 }
 
 #[derive(Debug, Default)]
-struct State {
-    levels: BucketMap<Cached>,
-    /// The prospects of the sliding limits among `levels`, with the time of their arrival.
+struct RemotePoolState {
+    levels: BucketMap<CachedReading>,
+    /// The pool's forecasts for the sliding limits among `levels`, each with the time of its arrival.
     prospects: BucketMap<(SlotProspect, Micros)>,
     inquiries: Vec<(u32, BucketId)>,
     is_awaited: bool,
-    /// How long the member has been gone at least.
+    /// A lower bound on how long the member has been gone.
     absence: Micros,
     /// When the member's last answer about any bucket arrived.
     heard_at: Option<Micros>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Cached {
+struct CachedReading {
     /// The pool's level, with the time of its arrival.
     level: Option<(Tokens, Micros)>,
     /// The reach that came with the level.
     reach: Option<Reach>,
     /// When the reach last changed, by the time of its arrival.
     changed_at: Micros,
-    /// The lease loop got nothing, whatever other regions seem to hold.
+    /// Whether the member's last lease request was granted nothing, whatever other regions seem to hold.
     is_in_vain: bool,
     usage: Option<UsageElsewhere>,
     asked_at: Option<Micros>,
@@ -76,8 +77,8 @@ struct Cached {
     capacity: Option<Tokens>,
 }
 
-impl State {
-    fn entry(&mut self, bucket: BucketId) -> &mut Cached {
+impl RemotePoolState {
+    fn entry(&mut self, bucket: BucketId) -> &mut CachedReading {
         if self.levels.len() >= LEVELS_MAX && !self.levels.contains_key(&bucket) {
             self.levels.clear();
             self.prospects.clear();
@@ -105,7 +106,8 @@ impl RemotePool {
             .map(|(level, _)| level)
     }
 
-    /// Forgets what was heard of a bucket while its pool had another `capacity`. Returns whether it had.
+    /// Records the `capacity` of a bucket's pool. If that has changed, drops the cached reading and returns
+    /// true.
     pub(crate) fn follow_capacity(&self, bucket: BucketId, capacity: Tokens) -> bool {
         let mut state = lock(&self.state);
         let cached = state.entry(bucket);
@@ -140,7 +142,7 @@ impl RemotePool {
             }
             state.entry(bucket).asked_at = Some(now);
         }
-        self.hurry();
+        self.request_early_report();
         let answered = async {
             loop {
                 let answered = self.answered.notified();
@@ -155,7 +157,7 @@ impl RemotePool {
     }
 
     /// The last reach that the member has sent.
-    pub(crate) fn news(&self, bucket: &BucketId) -> Option<ReachReading> {
+    pub(crate) fn reach_reading(&self, bucket: &BucketId) -> Option<ReachReading> {
         let cached = *lock(&self.state).levels.get(bucket)?;
         Some(ReachReading {
             reach: cached.reach?,
@@ -203,7 +205,7 @@ impl RemotePool {
     }
 
     /// Asks for the next report to leave soon.
-    pub(crate) fn hurry(&self) {
+    pub(crate) fn request_early_report(&self) {
         lock(&self.state).is_awaited = true;
         self.inquired.notify_one();
     }
@@ -241,7 +243,7 @@ impl RemotePool {
     }
 
     /// The time since the member's last answer about any bucket.
-    pub(crate) fn unheard_for(&self) -> Option<Micros> {
+    pub(crate) fn since_last_answer(&self) -> Option<Micros> {
         lock(&self.state).heard_at.map(|at| clock::now() - at)
     }
 

@@ -1,4 +1,4 @@
-//! The quotas that overrides have brought and the pool has yet to learn.
+//! The quotas from descriptors' limit overrides that have yet to be proposed to the pool.
 
 use crate::lock;
 use quorate_clock as clock;
@@ -14,10 +14,10 @@ const RESIZES_MAX: usize = 4_096;
 const REPEAT_AFTER: Micros = Micros::seconds(1);
 
 #[derive(Debug, Default)]
-pub struct Resizes(Mutex<Queue>);
+pub struct Resizes(Mutex<ResizeQueue>);
 
 #[derive(Debug, Default)]
-struct Queue {
+struct ResizeQueue {
     due: Vec<Resize>,
     /// For each recently resized bucket: the proposed quota, and when that may be proposed again.
     recent: BTreeMap<BucketId, (u64, Micros)>,

@@ -20,12 +20,14 @@ const LABEL_BYTES_MAX: usize = 256;
 /// The size of the reference counts of an `Arc`, or of shared `Bytes`.
 const HEADER_BYTES: usize = 32;
 /// The memory of an entry with the longest label, allowing for a map that is half empty.
-const ENTRY_BYTES: usize =
-    2 * size_of::<(Key, Arc<Resolved>)>() + size_of::<Resolved>() + LABEL_BYTES_MAX + 2 * HEADER_BYTES;
+const ENTRY_BYTES: usize = 2 * size_of::<(ResolvedKey, Arc<Resolved>)>()
+    + size_of::<Resolved>()
+    + LABEL_BYTES_MAX
+    + 2 * HEADER_BYTES;
 const OWN_POLICY_BYTES: usize = 1_024;
 
 /// A policy's id, and the bucket that was matched.
-type Key = (u32, BucketId);
+type ResolvedKey = (u32, BucketId);
 
 /// A policy as it applies to one bucket.
 #[derive(Debug)]
@@ -42,7 +44,7 @@ pub struct Resolved {
     used_up: Mutex<Option<UsedUp>>,
 }
 
-/// The store's last answer for a quota with `then` that could pay no more. It is only a hint.
+/// The store's last answer for a quota with `then` that was used up. It is only a hint for later requests.
 #[derive(Clone, Copy, Debug)]
 pub struct UsedUp {
     pub level: Tokens,
@@ -75,20 +77,20 @@ impl Resolved {
     pub fn label(&self, encode: impl FnOnce() -> Bytes) -> Bytes {
         self.label.get().cloned().unwrap_or_else(|| match encode() {
             long if long.len() > LABEL_BYTES_MAX => long,
-            // The copy has no spare capacity.
+            // Cache a copy, which has no spare capacity.
             short => self.label.get_or_init(|| Bytes::copy_from_slice(&short)).clone(),
         })
     }
 }
 
 #[derive(Debug)]
-pub struct ResolvedCache([Mutex<Shard>; SHARDS]);
+pub struct ResolvedCache([Mutex<ResolvedShard>; SHARDS]);
 
 #[derive(Debug, Default)]
-struct Shard {
+struct ResolvedShard {
     revision: u64,
     bytes: usize,
-    entries: HashMap<Key, Arc<Resolved>, ProcessKeyed>,
+    entries: HashMap<ResolvedKey, Arc<Resolved>, ProcessKeyed>,
     /// The latest [`Resolved::own`] for each policy and size. Customers on one plan share it, which keeps it
     /// in the processor's cache.
     own: HashMap<(u32, Tokens, Tokens), Arc<ActivePolicy>, ProcessKeyed>,
@@ -101,13 +103,13 @@ impl Default for ResolvedCache {
 }
 
 impl ResolvedCache {
-    /// The entry of a policy's bucket, if its window `is_current`. Otherwise a new one from `work_out`.
+    /// The entry of a policy's bucket, if its window `is_current`. Otherwise a new one from `compute`.
     pub(crate) fn get(
         &self,
         revision: &Revision,
-        key: Key,
+        key: ResolvedKey,
         is_current: impl FnOnce(Window) -> bool,
-        work_out: impl FnOnce() -> Option<Resolved>,
+        compute: impl FnOnce() -> Option<Resolved>,
     ) -> Option<Arc<Resolved>> {
         let shard = &self.0[usize::from(key.1.0[1]) % SHARDS];
         let lock = || shard.lock().unwrap_or_else(PoisonError::into_inner);
@@ -115,15 +117,15 @@ impl ResolvedCache {
         if known.as_ref().is_some_and(|known| known.window.is_none_or(|(window, _)| is_current(window))) {
             return known;
         }
-        let new = work_out()?;
+        let new = compute()?;
         // The replaced shard is dropped only after the lock is released.
         let (new, _replaced) = lock().insert(revision, key, new);
         Some(new)
     }
 }
 
-impl Shard {
-    fn get(&self, revision: &Revision, key: Key) -> Option<Arc<Resolved>> {
+impl ResolvedShard {
+    fn get(&self, revision: &Revision, key: ResolvedKey) -> Option<Arc<Resolved>> {
         self.entries.get(&key).filter(|_| self.revision == revision.number()).cloned()
     }
 
@@ -132,7 +134,7 @@ impl Shard {
     fn insert(
         &mut self,
         revision: &Revision,
-        key: Key,
+        key: ResolvedKey,
         mut entry: Resolved,
     ) -> (Arc<Resolved>, Option<Self>) {
         let own_bytes = |own: &ActivePolicy| {
@@ -173,12 +175,12 @@ mod tests {
         let mut name = BucketId([0; 16]);
         name.0[..4].copy_from_slice(&number.to_le_bytes());
         let (start, mut has_missed) = (Micros::seconds(second), false);
-        let work_out = || {
+        let compute = || {
             has_missed = true;
             let window = Some((Window { start, end: start + Micros::seconds(1) }, name));
             Some(Resolved::new(name, None, window, false))
         };
-        all.get(revision, (1, name), |window| window.start == start, work_out);
+        all.get(revision, (1, name), |window| window.start == start, compute);
         has_missed
     }
 
@@ -200,8 +202,8 @@ mod tests {
         let [a, b, c] = [(1, 0), (2, 0), (3, 5)].map(|(number, topped_up)| {
             let (mut name, mut own) = (BucketId([0; 16]), new());
             (name.0[0], own.topped_up, own.metrics) = (number, Tokens(topped_up), Arc::clone(&counters));
-            let work_out = || Some(Resolved::new(name, Some(Arc::new(own)), None, false));
-            all.get(&revision, (1, name), |_| true, work_out).unwrap().own.clone().unwrap()
+            let compute = || Some(Resolved::new(name, Some(Arc::new(own)), None, false));
+            all.get(&revision, (1, name), |_| true, compute).unwrap().own.clone().unwrap()
         });
         assert!(Arc::ptr_eq(&a, &b));
         assert_eq!((a.topped_up, c.topped_up), (Tokens::ZERO, Tokens(5)));

@@ -1,4 +1,5 @@
-//! Shares the room beyond a cap among customers' further keys, so that no one customer uses it up.
+//! Shares the extra room beyond a cap among customers, so that no one customer uses it up. The room is for
+//! buckets with *further keys*: keys beside the one that names the customer.
 //!
 //! A customer may take more while it has less than a quarter of what is free, as the ports of a switch share
 //! its buffer (Choudhury and Hahne, 1998). So it gets a fifth at most, and each newcomer finds some.
@@ -20,12 +21,12 @@ const SWEEP_INTERVAL: Micros = Micros::seconds(1);
 pub type RoomUser = (CustomerId, u32);
 
 #[derive(Debug, Default)]
-pub struct KeyRoom(Mutex<Tallies>);
+pub struct KeyRoom(Mutex<RoomCounts>);
 
 #[derive(Debug, Default)]
-struct Tallies {
+struct RoomCounts {
     /// For each customer and policy: the places taken, and until when they count.
-    of: BTreeMap<RoomUser, (usize, Micros)>,
+    by_user: BTreeMap<RoomUser, (usize, Micros)>,
     total: usize,
     swept: Micros,
 }
@@ -34,15 +35,16 @@ impl KeyRoom {
     /// Takes one place in a room of this `size`, for something that `lasts` this long.
     ///
     /// # Errors
-    /// The customer has had its part, and gets more after this time.
-    pub fn take(&self, taker: RoomUser, size: usize, lasts: Micros, now: Micros) -> Result<(), Micros> {
-        let Tallies { of, total, swept } = &mut *lock(&self.0);
+    /// The customer has used its part of the room. The value is the time until it gets more.
+    pub fn take(&self, room_user: RoomUser, size: usize, lasts: Micros, now: Micros) -> Result<(), Micros> {
+        let RoomCounts { by_user, total, swept } = &mut *lock(&self.0);
         if now >= *swept + SWEEP_INTERVAL {
-            of.retain(|_, (_, until)| now < *until);
-            (*total, *swept) = (of.values().map(|(taken, _)| taken).sum(), now);
+            by_user.retain(|_, (_, until)| now < *until);
+            (*total, *swept) = (by_user.values().map(|(taken, _)| taken).sum(), now);
         }
-        let taker = if of.len() < TALLIES_MAX || of.contains_key(&taker) { taker } else { SHARED };
-        let (taken, until) = of.entry(taker).or_insert((0, now + lasts));
+        let room_user =
+            if by_user.len() < TALLIES_MAX || by_user.contains_key(&room_user) { room_user } else { SHARED };
+        let (taken, until) = by_user.entry(room_user).or_insert((0, now + lasts));
         if *taken >= (size.saturating_sub(*total) / 4).max(ALLOWED_MIN) {
             return Err((*until - now).or_zero() + SWEEP_INTERVAL);
         }

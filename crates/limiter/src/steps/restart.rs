@@ -22,7 +22,8 @@ use tokio::time::Instant;
 const ACTIVATION_WAIT_MAX: Micros = Micros::millis(250);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Whether a window of the order has ended or a limit has changed, and it can still start again.
+/// Whether the order must start again: one of its windows has ended or a limit has changed, and it has taken
+/// nothing yet.
 pub fn is_due(core: &Core, order: &Order<'_>) -> bool {
     has_taken_nothing(order) && order.lines.iter().any(|line| matching::is_outdated(core, line))
 }
@@ -40,7 +41,7 @@ pub async fn is_due_after_change(
     }
     // With several regions, a change of policies reaches the pool's buckets only as it settles.
     let in_pool = pooled().any(|line| line.policy.is_sole).then(|| core.pool().version()).flatten();
-    let is_raised = order.lines.iter().zip(views).any(|(line, view)| is_denied_below_pool(line, view));
+    let is_raised = order.lines.iter().zip(views).any(|(line, view)| shows_raised_limit(line, view));
     let (began, mut seen) = (Instant::now(), made_under.revision.number());
     loop {
         let active = core.active();
@@ -60,7 +61,7 @@ pub async fn is_due_after_change(
 
 /// Whether a quota denies although the pool holds more than the line's limit allows, which shows that the
 /// limit has been raised.
-fn is_denied_below_pool(line: &Line<'_>, view: &View) -> bool {
+fn shows_raised_limit(line: &Line<'_>, view: &View) -> bool {
     let is_larger =
         |reach: Reach| reach.with_lease() - reach.details().corrected > line.bound() - line.share().cap();
     line.denies() && line.window().is_some() && view.reach().is_some_and(is_larger)
@@ -85,8 +86,9 @@ pub fn time_after_change(order: &Order<'_>, has_waited: bool, deadline: Option<I
     from_now(order.lines.iter().map(wait).max(), deadline)
 }
 
-/// Prolongs the time `until` for a request's first restart. The lease that it has waited for was of no use,
-/// so a cluster of one member gets its `local_wait` again, within the caller's `deadline`.
+/// Extends the deadline `until` for a request's first restart. The lease that the request has waited for was
+/// of no use, so in a cluster of one member it may wait its `local_wait` again, within the caller's
+/// `deadline`.
 pub fn prolonged(order: &Order<'_>, until: Instant, deadline: Option<Instant>) -> Instant {
     until.max(from_now(order.denying().map(|line| line.policy.local_wait()).min(), deadline))
 }

@@ -14,7 +14,7 @@ use quorate_quota::customers::{CustomerId, Tenant};
 use quorate_store::{Store, StoreError};
 
 /// The longest that a store keeps a token bucket once it is full.
-const LINGERS: Micros = Micros::seconds(40);
+const KEPT_WHEN_FULL: Micros = Micros::seconds(40);
 
 /// A bucket that the daemon has not seen recently.
 #[derive(Clone, Copy, Debug)]
@@ -30,7 +30,7 @@ struct NewBucket {
 /// or that a customer has room for.
 ///
 /// # Errors
-/// The store is of no use for this request.
+/// The store has failed, or is not ready.
 pub async fn buckets<S: Store>(
     core: &Core,
     store: &S,
@@ -60,7 +60,7 @@ fn refuse(active: &ActivePolicies, order: &mut Order<'_>, refused: &[(BucketId, 
     let is_denied = order.lines.iter().any(|line| wait_of(line).is_some() && line.is_enforced());
     for line in &mut order.lines {
         if line.is_meter() && refused.iter().any(|(bucket, _)| *bucket == line.bucket()) {
-            let other = usage::as_other(line, tenant(active, line) != Tenant::Stranger);
+            let other = usage::as_catch_all(line, tenant(active, line) != Tenant::Stranger);
             *line = line.with(other.unwrap_or_else(|| LineCharge::clone(line)));
         }
         if let Some(wait) = wait_of(line) {
@@ -136,7 +136,8 @@ async fn absent<S: Store>(core: &Core, store: &S, new: Vec<NewBucket>) -> Result
     Ok(absent)
 }
 
-/// Those of the `absent` buckets that stay refused, each with the time until it will not be.
+/// The `absent` buckets that stay refused because no customer has extra room for them, each with its retry
+/// time.
 ///
 /// All buckets of a customer's request count as its further keys, also under a policy that names no customer.
 fn without_room(
@@ -150,8 +151,10 @@ fn without_room(
     let (customer, now) = (registered.map(|line| CustomerId::in_bucket(line.name)), limit.now());
     let one = |new: &NewBucket| {
         let line = order.lines.get(new.line)?;
-        let (taker, lasts): (Option<RoomUser>, _) = (customer.map(|id| (id, line.policy.id)), lifetime(line));
-        let wait = match taker.map(|taker| limit.take_room(refusal, (taker, daemons), lasts, now)) {
+        let (room_user, lasts): (Option<RoomUser>, _) =
+            (customer.map(|id| (id, line.policy.id)), lifetime(line));
+        let wait = match room_user.map(|room_user| limit.take_room(refusal, (room_user, daemons), lasts, now))
+        {
             Some(Ok(())) => {
                 limit.recent.insert(&new.name, now);
                 return None;
@@ -176,6 +179,6 @@ fn lifetime(line: &Line<'_>) -> Micros {
         ChargeKind::Count(_, span) => span,
         ChargeKind::Unlimited => line.counter.as_ref().map_or(Micros::ZERO, |counter| counter.ttl),
         ChargeKind::Slots => line.policy.policy.slides_over().unwrap_or_default(),
-        _ => line.policy.whole_shape().rate().time_for(line.size()).unwrap_or_default() + LINGERS,
+        _ => line.policy.whole_shape().rate().time_for(line.size()).unwrap_or_default() + KEPT_WHEN_FULL,
     }
 }

@@ -7,7 +7,7 @@ use crate::line::{Line, TakeTerms, TokenSource};
 use crate::order::{Order, OrderOutcome};
 use crate::state::Core;
 use crate::state::meter;
-use crate::state::shares::Counts;
+use crate::state::shares::RequestCosts;
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{KnownCapacity, Unleased};
 use quorate_quota::amount::Tokens;
@@ -28,23 +28,24 @@ pub fn paused(core: &Core, charges: &[LineCharge<'_>]) -> Vec<(BucketId, Paused)
     charges.iter().filter_map(one).collect()
 }
 
-/// Sets each line's sharing state: paused, or its fair share. A request that `is_void` takes no fair share.
-pub fn place(
+/// Sets each line's sharing state: paused, or its fair share. A request that `is_denied_anyway` takes no fair
+/// share.
+pub fn set_states(
     core: &Core,
     request: &Request<'_>,
     order: &mut Order<'_>,
-    (paused, is_void): (&[(BucketId, Paused)], bool),
+    (paused, is_denied_anyway): (&[(BucketId, Paused)], bool),
 ) {
     for line in &mut order.lines {
-        let place = match paused.iter().find(|(name, _)| *name == line.name) {
+        let sharing_state = match paused.iter().find(|(name, _)| *name == line.name) {
             Some((_, pause)) => {
                 Some(SharingState::Paused(Paused { floor: floor(core, request, line), ..*pause }))
             }
-            None if is_void => None,
+            None if is_denied_anyway => None,
             None => fair_share(core, request, line).map(SharingState::Active),
         };
-        order.is_shared |= matches!(place, Some(SharingState::Active(_)));
-        line.place = place.map(Box::new);
+        order.has_fair_shares |= matches!(sharing_state, Some(SharingState::Active(_)));
+        line.sharing_state = sharing_state.map(Box::new);
     }
 }
 
@@ -72,13 +73,13 @@ fn fair_share(core: &Core, request: &Request<'_>, line: &Line<'_>) -> Option<Fai
     });
     let bucket = core.shares().get_or_insert(line.policy.id, line.bucket(), *limit);
     let sharer = Sharer { class, tenant };
-    Some(FairShare { bucket, sharer, name, kept_back: None, is_taking: false, has_asked: false })
+    Some(FairShare { bucket, sharer, name, kept_back: None, is_taking: false, is_demand_counted: false })
 }
 
 /// Counts each shared line's cost as taken, and sets the floor that it must leave. Call this before each
 /// attempt, with its `terms` if they are new.
 pub fn before_take(core: &Core, order: &mut Order<'_>, terms: Option<&[TakeTerms]>) {
-    let is_fallback = order.is_store_down();
+    let is_store_down = order.is_store_down();
     for (index, line) in order.lines.iter_mut().enumerate() {
         let Some((fair_share, sharing)) = line.fair_share().zip(line.policy.policy.floors()) else {
             continue;
@@ -86,7 +87,7 @@ pub fn before_take(core: &Core, order: &mut Order<'_>, terms: Option<&[TakeTerms
         let (cost, source) = (line.cost_to_take(), terms.map_or(line.terms, |terms| terms[index]).source);
         let floor = fair_share.take(sharing, cost);
         let kept_back = (line.rule != ChargeRule::Reported && cost >= Tokens::ZERO).then(|| {
-            let (size, in_pool, whole_size) = surroundings(core, line, fair_share, (source, is_fallback));
+            let (size, in_pool, whole_size) = floor_basis(core, line, fair_share, (source, is_store_down));
             KeptBack { floor, cost, size, in_pool, whole_size }
         });
         line.fair_share_mut()
@@ -96,11 +97,11 @@ pub fn before_take(core: &Core, order: &mut Order<'_>, terms: Option<&[TakeTerms
 }
 
 /// The `size`, `in_pool` and `whole_size` of the line's [`KeptBack`].
-fn surroundings(
+fn floor_basis(
     core: &Core,
     line: &Line<'_>,
     fair_share: &FairShare,
-    (source, is_fallback): (TokenSource, bool),
+    (source, is_store_down): (TokenSource, bool),
 ) -> (Tokens, Overdraw, Tokens) {
     let (policy, pool) = (&*line.policy, core.pool());
     let only =
@@ -109,19 +110,20 @@ fn surroundings(
     if source == TokenSource::LocalBucket {
         return only(line.size(), line.size());
     }
-    if is_fallback || !policy.pooled {
+    if is_store_down || !policy.pooled {
         return only(policy.share.burst, whole_size);
     }
     if pool.is_blocked(line.demand.as_deref()) {
-        let cap = fair_share.bucket.surroundings(None).cap.unwrap_or(policy.shape.cap);
+        let cap = fair_share.bucket.last_known_parts(None).cap.unwrap_or(policy.shape.cap);
         return only(cap - policy.share.overdraft, whole_size);
     }
     // Asking for the level keeps a replica's reading of the pool fresh.
     let is_known = pool.remote().is_none_or(|remote| remote.level(policy.id, line.bucket()).is_some());
-    let news = is_known.then(|| pool.news(policy.id, line.bucket(), KnownCapacity::default())).flatten();
-    let read = news.map(|news| (news.reach.counted(), news.reach.details().unleased));
+    let reading =
+        is_known.then(|| pool.reach_reading(policy.id, line.bucket(), KnownCapacity::default())).flatten();
+    let read = reading.map(|reading| (reading.reach.counted(), reading.reach.details().unleased));
     let untouched = (Tokens::ZERO, Unleased { burst: policy.pool_capacity, tokens: policy.pool_capacity });
-    let (leased, unleased) = fair_share.bucket.surroundings(read).pool.unwrap_or(untouched);
+    let (leased, unleased) = fair_share.bucket.last_known_parts(read).pool.unwrap_or(untouched);
     let in_pool = Overdraw { tokens: unleased.tokens, beside_cap: policy.shape.cap + leased };
     ((policy.share.burst + leased + unleased.burst).min(whole_size), in_pool, whole_size)
 }
@@ -140,7 +142,7 @@ pub fn after_take(core: &Core, order: &mut Order<'_>) {
         } else {
             !order.limited().any(denies_without_store)
         };
-    // Demand that another limit denies would claim a share which nobody uses.
+    // If another limit denies the request, do not count its demand. It would claim a share that nobody uses.
     let is_held_up = order.denying().any(|line| line.fair_share().is_none());
     for line in &mut order.lines {
         let Some(fair_share) = line.fair_share() else { continue };
@@ -153,18 +155,18 @@ pub fn after_take(core: &Core, order: &mut Order<'_>) {
         fair_share
             .bucket
             .note_answer(cap, (!line.fits() && fair_share.kept_back.is_some()).then(|| line.kept_in_store()));
-        let asks =
-            !fair_share.has_asked && (is_taken || !line.fits() && !is_held_up && line.cost() <= line.size());
+        let asks = !fair_share.is_demand_counted
+            && (is_taken || !line.fits() && !is_held_up && line.cost() <= line.size());
         if asks {
             let is_unknown = line.cost() == Tokens::ZERO && line.denies();
             let asked = if is_unknown { fair_share.bucket.usual_cost() } else { line.cost().or_zero() };
-            count(core, line, Counts { asked, largest: asked, ..Counts::default() });
+            count(core, line, RequestCosts { asked, largest: asked, ..RequestCosts::default() });
         }
         // The answer says what remains for the tenant's next request, whose floor this one has raised.
         let is_raised = is_taken && line.rule == ChargeRule::Fitting;
-        let next = fair(line).filter(|_| is_raised).map(|sharing| fair_share.floor(sharing));
+        let next = sharing_if_fair_by(line).filter(|_| is_raised).map(|sharing| fair_share.floor(sharing));
         let Some(fair_share) = line.fair_share_mut() else { continue };
-        (fair_share.is_taking, fair_share.has_asked) = (false, fair_share.has_asked || asks);
+        (fair_share.is_taking, fair_share.is_demand_counted) = (false, fair_share.is_demand_counted || asks);
         if let Some((kept_back, floor)) = fair_share.kept_back.as_mut().zip(next) {
             kept_back.floor = floor;
         }
@@ -173,7 +175,7 @@ pub fn after_take(core: &Core, order: &mut Order<'_>) {
 
 /// Counts a shadow line's cost as its tenant's use. Call this after the line has been taken by itself, as a
 /// debt.
-pub fn after_take_apart(line: &Line<'_>) {
+pub fn after_separate_take(line: &Line<'_>) {
     if let Some(fair_share) = line.fair_share().filter(|_| line.rule == ChargeRule::Fitting && line.fits()) {
         fair_share.bucket.take(fair_share.named_sharer(), line.cost());
     }
@@ -186,22 +188,26 @@ pub fn record(core: &Core, line: &Line<'_>, limit: &LimitVerdict, is_admitted: b
     count(
         core,
         line,
-        Counts { admitted, yielded: cost_if(limit.reason == Reason::Yielded), ..Counts::default() },
+        RequestCosts {
+            admitted,
+            yielded: cost_if(limit.reason == Reason::Yielded),
+            ..RequestCosts::default()
+        },
     );
 }
 
-fn count(core: &Core, line: &Line<'_>, counts: Counts) {
+fn count(core: &Core, line: &Line<'_>, counts: RequestCosts) {
     let Some(fair_share) = line.fair_share() else { return };
     let is_replica = core.pool().is_replica();
     let is_first = fair_share.bucket.count(fair_share.named_sharer(), counts, is_replica);
     if is_replica && core.shares().note_unreported(fair_share.bucket.bucket) {
         core.demand().wake();
-    } else if !is_replica && is_first && fair(line).is_some() {
+    } else if !is_replica && is_first && sharing_if_fair_by(line).is_some() {
         core.shares().note_unranked(&fair_share.bucket);
     }
 }
 
 /// The line's sharing, if it has `fair_by`.
-fn fair<'l>(line: &'l Line<'_>) -> Option<&'l Sharing> {
+fn sharing_if_fair_by<'l>(line: &'l Line<'_>) -> Option<&'l Sharing> {
     line.policy.policy.floors().filter(|sharing| sharing.fair_by.is_some())
 }

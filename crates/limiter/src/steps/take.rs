@@ -22,8 +22,8 @@ pub enum Retake<'c> {
     On(Vec<TakeTerms>),
     /// All lines on these terms, but the earlier answer stands unless this one admits the request.
     IfAdmitted(Vec<TakeTerms>, Vec<SetAside<'c>>),
-    /// Only the lines with these indices, which cannot deny. The request stays decided.
-    Apart(Vec<(usize, TakeTerms)>),
+    /// Only the lines with these indices, on these terms. They cannot deny, so the request stays decided.
+    OnlyLines(Vec<(usize, TakeTerms)>),
 }
 
 /// The first attempt.
@@ -33,15 +33,16 @@ pub enum Retake<'c> {
 pub async fn first<S: Store>(core: &Core, store: &S, order: &mut Order<'_>) -> Result<(), StoreError> {
     let watched = || order.lines.iter().filter(|line| last_use::is_watched(&line.policy.policy));
     if watched().next().is_some() {
-        order.asking = Some(Box::new(core.local_buckets().last_use.ask(watched().map(|line| line.bucket()))));
+        order.in_flight =
+            Some(Box::new(core.local_buckets().last_use.begin_request(watched().map(|line| line.bucket()))));
     }
     core.local_buckets().repay(store, || store_call::build(order.lines.iter(), None)).await?;
-    if order.is_shared {
+    if order.has_fair_shares {
         sharing::before_take(core, order, None);
     }
     let taken = from_cache_or_store(core, store, order).await?;
     order.note(taken);
-    if order.is_shared {
+    if order.has_fair_shares {
         sharing::after_take(core, order);
     }
     Ok(())
@@ -54,14 +55,14 @@ async fn from_cache_or_store<S: Store>(
     order: &mut Order<'_>,
 ) -> Result<Taken, StoreError> {
     let denials = core.denials();
-    let ticket = match &order.lines[..] {
+    let generation = match &order.lines[..] {
         [only] if order.step.is_none() && is_cacheable(only) => {
             match denials.lookup(&store_call::bucket_charge(only), clock::now()) {
                 Lookup::Denied(taken) => {
-                    order.is_from_memory = true;
+                    order.is_from_cache = true;
                     return Ok(taken);
                 }
-                Lookup::Miss(ticket) => Some((only, ticket)),
+                Lookup::Miss(generation) => Some((only, generation)),
             }
         }
         _ => None,
@@ -70,14 +71,14 @@ async fn from_cache_or_store<S: Store>(
     for line in order.lines.iter().filter(|line| line.has_bucket()) {
         if line.cost() < Tokens::ZERO {
             denials.invalidate(&store_call::bucket_charge(line).bucket);
-        } else if line.cost().is_positive() && ticket.is_none() && has_cached_kind(line) {
+        } else if line.cost().is_positive() && generation.is_none() && has_cached_kind(line) {
             denials.forget(&line.bucket());
         }
     }
     let taken = taken?;
     core.local_buckets().store_is_back();
-    if let Some((only, ticket)) = ticket {
-        denials.insert(ticket, &store_call::bucket_charge(only), &taken, clock::now());
+    if let Some((only, generation)) = generation {
+        denials.insert(generation, &store_call::bucket_charge(only), &taken, clock::now());
     }
     Ok(taken)
 }
@@ -95,10 +96,10 @@ fn is_cacheable(line: &Line<'_>) -> bool {
         && line.must_leave() == line.overdraft()
 }
 
-/// A further attempt, of which the lease loop is told.
+/// Makes a further attempt, and reports the new levels to the lease loop.
 ///
 /// # Errors
-/// See [`quietly`].
+/// See [`again_unreported`].
 pub async fn again<S: Store>(
     core: &Core,
     store: &S,
@@ -106,7 +107,7 @@ pub async fn again<S: Store>(
     retake: Retake<'_>,
 ) -> Result<(), StoreError> {
     let was_fitting: Vec<_> = order.lines.iter().map(|line| !line.denies()).collect();
-    if quietly(core, store, order, retake).await? {
+    if again_unreported(core, store, order, retake).await? {
         order.lines.iter_mut().for_each(|line| demand::track_if_low(core, line));
         for (line, was_fitting) in order.lines.iter().zip(was_fitting) {
             note_level(core, line, order, order.outcome == OrderOutcome::Admitted && was_fitting);
@@ -115,29 +116,29 @@ pub async fn again<S: Store>(
     Ok(())
 }
 
-/// A further attempt, of which the lease loop hears nothing. It goes by the current policies, because the
-/// region may have acknowledged a lower limit meanwhile. The lines get the new terms only with the answer to
-/// them. Returns whether all have a new answer.
+/// Makes a further attempt without reporting to the lease loop. It uses the current policies, because the
+/// region may have acknowledged a lower limit meanwhile. The lines get the new terms only if the store
+/// answers. Returns whether all lines have a new answer.
 ///
 /// # Errors
 /// The store may have charged the request, so the earlier denial does not stand.
-pub async fn quietly<S: Store>(
+pub async fn again_unreported<S: Store>(
     core: &Core,
     store: &S,
     order: &mut Order<'_>,
     retake: Retake<'_>,
 ) -> Result<bool, StoreError> {
     let (terms, if_admitted, _set_aside) = match retake {
-        Retake::Apart(lines) => {
-            apart(core, store, order, lines).await;
+        Retake::OnlyLines(lines) => {
+            take_only_lines(core, store, order, lines).await;
             return Ok(false);
         }
         Retake::Same => (order.lines.iter().map(|line| line.terms).collect(), false, Vec::new()),
         Retake::On(terms) => (terms, false, Vec::new()),
         Retake::IfAdmitted(terms, set_aside) => (terms, true, set_aside),
     };
-    order.is_from_memory = false;
-    if order.is_shared {
+    order.is_from_cache = false;
+    if order.has_fair_shares {
         sharing::before_take(core, order, Some(&terms));
     }
     let active = core.active();
@@ -166,14 +167,15 @@ pub async fn quietly<S: Store>(
         Err(StoreError::Unknown) => return Err(StoreError::Unknown),
         // The request was within its limit, so `on_store_failure` decides.
         Err(error) if overdraws => return Err(error),
-        // The lease cannot arrive either, which is no reason to deny under `allow_and_count`.
+        // With the store down no lease can arrive, and under `allow_and_count` that must not deny the
+        // request.
         Err(_) if order.is_served_without_store() => return Err(StoreError::Unknown),
         Ok(None) | Err(_) if order.outcome == OrderOutcome::Denied => {
             order.outcome = OrderOutcome::DeniedForGood
         }
         Ok(None) | Err(_) => {}
     }
-    if order.is_shared {
+    if order.has_fair_shares {
         sharing::after_take(core, order);
     }
     Ok(is_answered)
@@ -181,7 +183,12 @@ pub async fn quietly<S: Store>(
 
 /// Takes only the `chosen` lines from the store, on new terms. Their usage is left out, since the first
 /// attempt has counted it. A request that is denied acquires no permits.
-async fn apart<S: Store>(core: &Core, store: &S, order: &mut Order<'_>, chosen: Vec<(usize, TakeTerms)>) {
+async fn take_only_lines<S: Store>(
+    core: &Core,
+    store: &S,
+    order: &mut Order<'_>,
+    chosen: Vec<(usize, TakeTerms)>,
+) {
     let (active, is_admitted) = (core.active(), order.outcome == OrderOutcome::Admitted);
     let alone = |&(index, terms): &(usize, TakeTerms)| {
         let line = rebind(&order.lines[index], terms, &active)?;
@@ -195,12 +202,12 @@ async fn apart<S: Store>(core: &Core, store: &S, order: &mut Order<'_>, chosen: 
         order.lines[index].terms = terms;
         order.lines[index].note(Some(outcome));
         note_level(core, &order.lines[index], order, true);
-        sharing::after_take_apart(&order.lines[index]);
+        sharing::after_separate_take(&order.lines[index]);
     }
 }
 
-/// Tells the lease loop of a line's new level. A debt needs a lease to pay it. A charge `is_late` if the
-/// lease loop has seen its demand, but no request that waited for it.
+/// Tells the lease loop a line's new level, and flags the bucket if a debt needs a lease. `is_late` marks a
+/// charge whose demand the loop has seen already, but which did not wait for this bucket.
 fn note_level(core: &Core, line: &Line<'_>, order: &Order<'_>, is_late: bool) {
     let Some((demand, stored)) = line.demand.as_ref().zip(line.stored()) else { return };
     let owing = [Fallback::Alone, Fallback::Recovery, Fallback::Shadow, Fallback::Billing];
@@ -223,7 +230,7 @@ fn rebind<'n>(line: &Line<'n>, terms: TakeTerms, active: &'n ActivePolicies) -> 
     let (start, quota) = (line.window().map(|window| window.start), line.matched.quota());
     let policy = match line.is_override() {
         true => line.policy.clone(),
-        false => active.sized(active.policy(line.policy.id)?, line.bucket(), start, quota),
+        false => active.policy_for_bucket(active.policy(line.policy.id)?, line.bucket(), start, quota),
     };
     let form = |of: &ActivePolicy| {
         (of.count, of.period, of.policy.scale, of.policy.plans.is_some(), of.bound().is_some())

@@ -19,8 +19,8 @@ use tokio::time::Instant;
 use tracing::Span;
 use tracing::field::Empty;
 
-/// This long after a window should end by the monotonic clock, it has ended in cluster time too.
-const TURN_MARGIN: Micros = Micros::millis(10);
+/// How long to wait beyond a window's end on the monotonic clock, so that it has ended in cluster time too.
+const WINDOW_END_MARGIN: Micros = Micros::millis(10);
 /// The longest wait of a replica in a partition. Its member installs the kept part of a lease within this
 /// time.
 const KEPT_WAIT_MAX: Micros = Micros::millis(100);
@@ -34,18 +34,18 @@ const LATE_AFTER: Micros = Micros::millis(750);
 pub struct Wait<'c> {
     _slot: SemaphorePermit<'c>,
     guards: Vec<WaitGuard>,
-    /// For each line, whether it denied at first.
+    /// For each line, whether it denied when the wait began.
     awaited: Vec<bool>,
     began: Instant,
-    /// The end of the policies' `wait`. `until_here` is the same time, or the end of a quota's window if that
-    /// comes first.
+    /// The end of the policies' `wait`. `until_in_window` is the same time, or the end of a quota's window if
+    /// that comes first.
     until: Instant,
-    until_here: Instant,
+    until_in_window: Instant,
     /// See [`installs`].
     installs_seen: Vec<Option<u64>>,
-    /// See [`decided`].
+    /// See [`decided_cost`].
     decided_before: Tokens,
-    has_insisted: bool,
+    has_asked_again: bool,
     awaits_others: bool,
     has_retried: bool,
     /// How the wait ends. Set once the next attempt is the last.
@@ -62,36 +62,40 @@ impl<'c> Wait<'c> {
         deadline: Option<Instant>,
     ) -> Option<Self> {
         let time = max_wait(core, order, views).map(|wait| look::time_left(wait, deadline));
-        let is_hasty = time.is_some_and(|time| !order.denying().all(|line| may_fit_within(core, line, time)));
-        let mut is_early = false;
-        let wait = time.filter(|_| !is_hasty).and_then(|time| Self::queue(core, order, time, &mut is_early));
-        let is_crowded_out = time.is_some() && !is_hasty && wait.is_none();
+        let is_too_short =
+            time.is_some_and(|time| !order.denying().all(|line| may_fit_within(core, line, time)));
+        let mut is_among_first = false;
+        let wait = time
+            .filter(|_| !is_too_short)
+            .and_then(|time| Self::queue(core, order, time, &mut is_among_first));
+        let is_not_queued = time.is_some() && !is_too_short && wait.is_none();
         for line in order.lines.iter_mut().filter(|line| line.denies()) {
             // Flag the bucket only now, or the lease request could leave without the cost that waits for it.
             line.demand.iter().for_each(|demand| core.demand().flag(demand));
             match &wait {
-                // The pool's tokens would count twice once they arrive.
+                // Drop terms that count on the pool, whose tokens would count twice once they arrive in the
+                // store.
                 Some(_) => line.terms = TakeTerms::default(),
-                None if is_hasty => line.waited = Waited::TooBriefly,
-                None if is_crowded_out && is_queue_full(line) => line.waited = Waited::Outbid,
+                None if is_too_short => line.waited = Waited::TooBriefly,
+                None if is_not_queued && is_queue_full(line) => line.waited = Waited::Outbid,
                 None => {}
             }
         }
-        if is_hasty || is_early && wait.is_some() {
-            core.pool().remote().inspect(|pool| pool.hurry());
+        if is_too_short || is_among_first && wait.is_some() {
+            core.pool().remote().inspect(|pool| pool.request_early_report());
         }
         wait
     }
 
     /// Queues the request on each denying bucket. Returns `None` if too many requests wait already. Sets
-    /// `is_early` if at most one other request waits for one of the buckets.
-    fn queue(core: &'c Core, order: &Order<'_>, time: Micros, is_early: &mut bool) -> Option<Self> {
+    /// `is_among_first` if at most one other request waits for one of the buckets.
+    fn queue(core: &'c Core, order: &Order<'_>, time: Micros, is_among_first: &mut bool) -> Option<Self> {
         let (slot, mut guards) = (core.demand().reserve_wait()?, Vec::new());
         for line in order.denying() {
             let (demand, cost) = (line.demand.as_ref()?, cost_to_await(line));
             let before = demand.waiting();
             guards.push(demand.wait(cost, line.max_level())?);
-            *is_early |= before <= cost;
+            *is_among_first |= before <= cost;
             if before.is_positive() && before <= cost && !core.pool().is_replica() {
                 // The lease request in flight was sized for one request. A second may be the start of a
                 // spike.
@@ -99,17 +103,17 @@ impl<'c> Wait<'c> {
             }
         }
         let began = Instant::now();
-        let in_window = window_left(core, order).map_or(time, |left| time.min(left + TURN_MARGIN));
+        let in_window = window_left(core, order).map_or(time, |left| time.min(left + WINDOW_END_MARGIN));
         Some(Self {
             _slot: slot,
             guards,
             awaited: order.lines.iter().map(Line::denies).collect(),
             began,
             until: began + time.to_duration(),
-            until_here: began + in_window.to_duration(),
+            until_in_window: began + in_window.to_duration(),
             installs_seen: installs(order),
-            decided_before: decided(order),
-            has_insisted: false,
+            decided_before: decided_cost(order),
+            has_asked_again: false,
             awaits_others: false,
             has_retried: false,
             ending: None,
@@ -123,7 +127,8 @@ impl<'c> Wait<'c> {
         if order.outcome != OrderOutcome::Denied || self.ending.is_some() {
             return false;
         }
-        // A flood that one limit denies must not draw the tokens of the others into this region.
+        // Wait for the other limits only if the denying ones may be served. Otherwise a flood of denied
+        // requests would draw those limits' tokens into this region.
         if order.lines.len() > 1 && !self.awaits_others && order.denying().all(may_be_served) {
             self.await_others(core, order);
         }
@@ -158,20 +163,25 @@ impl<'c> Wait<'c> {
             let was_overlooked = || !core.pool().is_replica() && demands().any(|of| of.has_latecomers());
             if lacking.iter().any(|&at| installs[at] != self.installs_seen[at]) {
                 // A lease was too small, or other requests have used it up. The pool may have more.
-                (self.installs_seen, self.has_insisted) = (installs, false);
-            } else if !self.has_insisted && (lines().all(pool_can_supply) || was_overlooked()) {
-                // Answers overtake each other, so the lease loop may have counted tokens that were spent.
-                self.has_insisted = true;
+                (self.installs_seen, self.has_asked_again) = (installs, false);
+            } else if !self.has_asked_again && (lines().all(pool_can_supply) || was_overlooked()) {
+                // Ask once more. Answers may arrive out of order, so the lease loop may have counted tokens
+                // that were spent.
+                self.has_asked_again = true;
             } else {
                 return Err(WaitOutcome::Denied);
             }
             demands().for_each(|demand| core.demand().flag(demand));
         }
-        tokio::time::timeout_at(self.until_here, changed).await.map(drop).map_err(|_| WaitOutcome::TimedOut)
+        tokio::time::timeout_at(self.until_in_window, changed)
+            .await
+            .map(drop)
+            .map_err(|_| WaitOutcome::TimedOut)
     }
 
-    /// The indices of the lines whose leases decide the wait. By now one bucket may have its lease, and
-    /// another may have run out. Nothing comes for that one while the request is queued only for others.
+    /// The indices of the denying lines whose leases the request waits for. One bucket may have got its lease
+    /// while another has run out. No lease comes for that other bucket while the request is not queued on it,
+    /// so it counts only if no queued line denies.
     fn lacking(&self, order: &Order<'_>) -> Vec<usize> {
         let denying = (0..order.lines.len()).filter(|&at| order.lines[at].denies());
         let (queued, others): (Vec<_>, _) = denying.partition(|&at| self.awaits_others || self.awaited[at]);
@@ -208,7 +218,7 @@ impl<'c> Wait<'c> {
         }
     }
 
-    /// Notes in the lines what became of the wait, and adds the buckets that it was for to `names`.
+    /// Records the wait's outcome in the lines, and adds the buckets that it was for to `names`.
     ///
     /// If the request must start again, returns until when it may wait then.
     pub fn end(self, core: &Core, order: &mut Order<'_>, names: &mut Vec<BucketId>) -> Option<Instant> {
@@ -226,16 +236,16 @@ impl<'c> Wait<'c> {
         }
         let is_cut_short = outcome == WaitOutcome::TimedOut || order.outcome == OrderOutcome::DeniedForGood;
         let is_stopped = order.denying().any(|line| !line.may_wait());
-        let had_rivals = decided(order) != self.decided_before;
+        let was_contended = decided_cost(order) != self.decided_before;
         for line in order.lines.iter_mut().filter(|line| line.denies()) {
             let Some(demand) = &line.demand else { continue };
             if line.kind == ChargeKind::TokenBucket {
-                // The region keeps a late lease for the caller's retry.
+                // Count the denial as demand, so that the region keeps a late lease for the caller's retry.
                 demand.count_denial(line.cost());
             }
             // On a replica a bucket is briefly idle after each answer of the member.
             let is_pending = core.pool().is_replica() || demand.request_state() != RequestState::Idle;
-            line.waited = match had_rivals || demand.waiting() > cost_to_await(line) {
+            line.waited = match was_contended || demand.waiting() > cost_to_await(line) {
                 _ if is_cut_short && is_pending || is_stopped => Waited::TooBriefly,
                 true => Waited::Outbid,
                 false => Waited::InVain,
@@ -250,8 +260,11 @@ impl<'c> Wait<'c> {
 /// for other regions, and any answer will do.
 fn is_member_silent(core: &Core, line: &Line<'_>) -> bool {
     let Some(pool) = core.pool().remote() else { return false };
-    let age =
-        if line.policy.is_sole { pool.news(&line.bucket()).map(|news| news.age) } else { pool.unheard_for() };
+    let age = if line.policy.is_sole {
+        pool.reach_reading(&line.bucket()).map(|reading| reading.age)
+    } else {
+        pool.since_last_answer()
+    };
     age.is_none_or(|age| age >= LATE_AFTER)
 }
 
@@ -261,7 +274,7 @@ fn max_wait(core: &Core, order: &Order<'_>, views: &[View]) -> Option<Micros> {
     if !lacking.all(|(line, view)| is_worth_a_wait(line, view)) {
         return None;
     }
-    let wait = order.denying().map(allowed).min()?;
+    let wait = order.denying().map(time_allowed).min()?;
     if core.pool().remote().is_some_and(|pool| !pool.may_lease(wait)) {
         return None;
     }
@@ -280,14 +293,15 @@ fn is_worth_a_wait(line: &Line<'_>, view: &View) -> bool {
     }
     let kept_outside = line.kept_back().map_or(Tokens::ZERO, |kept| kept.everywhere() - line.kept_in_store());
     let lacks = line.cost_to_take() - funds.here - funds.overdraft + kept_outside;
-    // Holders may release permits at any time. A sole region's funds hold wherever its tokens are.
+    // Permits are always worth a wait, since holders may release them at any time. Where one region serves,
+    // the funds are exact, wherever the tokens are.
     line.is_permits()
         || view.outside_sole_store(line).is_some() && funds.lease_covers(line.cost_to_take())
-        || lacks <= view.at_best(stored.cap - line.shape().cap)
+        || lacks <= view.most_from_waiting(stored.cap - line.shape().cap)
 }
 
 /// How long the policy lets a line wait.
-pub fn allowed(line: &Line<'_>) -> Micros {
+pub fn time_allowed(line: &Line<'_>) -> Micros {
     match line.demand.as_ref().filter(|_| line.may_wait()) {
         Some(demand) if demand.is_blocked() => line.policy.wait().min(BLOCKED_WAIT_MAX),
         Some(_) => line.policy.wait(),
@@ -312,7 +326,7 @@ pub fn may_fit_within(core: &Core, line: &Line<'_>, time: Micros) -> bool {
     time.is_positive() && by_itself.map_or(by_lease, |by_itself| by_itself.min(by_lease)) <= time
 }
 
-/// Whether a replica's member may have a standing allotment at hand.
+/// Whether this is a replica whose store lacks a standing allotment that its member could install at once.
 fn lacks_standing(core: &Core, line: &Line<'_>) -> bool {
     let has_no_lease = line.stored().is_some_and(|stored| stored.cap == line.shape().cap);
     core.pool().is_replica() && line.short_window().is_some() && has_no_lease
@@ -347,8 +361,9 @@ fn installs(order: &Order<'_>) -> Vec<Option<u64>> {
     order.lines.iter().map(of).collect()
 }
 
-/// The cost of all requests that the order's buckets have decided.
-fn decided(order: &Order<'_>) -> Tokens {
+/// The total cost of all requests that the order's buckets have admitted or denied. A change during a wait
+/// shows competing requests.
+fn decided_cost(order: &Order<'_>) -> Tokens {
     let totals = order.lines.iter().filter_map(|line| Some(line.demand.as_ref()?.totals()));
     totals.map(|(admitted, denied)| admitted + denied).sum()
 }

@@ -129,16 +129,16 @@ impl<'a> AnswerJson<'a> {
         64 + self.limits.len() * 224 + self.receipt.map_or(0, str::len)
     }
 
-    /// Writes its fields and the closing brace.
-    pub fn write_fields(&self, body: &mut Body) {
+    /// Writes the answer's fields and the closing brace.
+    pub fn write_fields(&self, body: &mut JsonWriter) {
         body.flag(r#""allowed":"#, Some(self.allowed)).raw(r#","limits":["#);
         for (index, limit) in self.limits.iter().enumerate() {
             LimitJson::of(limit).write(body.raw(if index == 0 { "" } else { "," }));
         }
         body.raw("]")
-            .word(r#","outcome":"#, self.outcome)
+            .unescaped(r#","outcome":"#, self.outcome)
             .flag(r#","remembered":"#, self.remembered)
-            .word(r#","receipt":"#, self.receipt)
+            .unescaped(r#","receipt":"#, self.receipt)
             .number(r#","open_ms":"#, self.open_ms)
             .flag(r#","settled":"#, self.settled)
             .escaped(r#","lease":"#, self.lease)
@@ -168,9 +168,9 @@ impl<'a> LimitJson<'a> {
         }
     }
 
-    fn write(&self, body: &mut Body) {
+    fn write(&self, body: &mut JsonWriter) {
         body.escaped(r#"{"policy":"#, Some(self.policy))
-            .word(r#","mode":"#, Some(self.mode))
+            .unescaped(r#","mode":"#, Some(self.mode))
             .flag(r#","allowed":"#, Some(self.allowed))
             .number_or_null(r#","limit":"#, self.limit)
             .number_or_null(r#","remaining":"#, self.remaining)
@@ -180,16 +180,16 @@ impl<'a> LimitJson<'a> {
             .number(r#","reset_ms":"#, Some(self.reset_ms))
             .number(r#","full_ms":"#, self.full_ms)
             .number_or_null(r#","retry_after_ms":"#, self.retry_after_ms)
-            .word(r#","reason":"#, Some(self.reason))
+            .unescaped(r#","reason":"#, Some(self.reason))
             .raw("}");
     }
 }
 
 /// A JSON body that is being written. Each method appends the text `before` and a value, or nothing if there
 /// is no value.
-pub struct Body(pub Vec<u8>);
+pub struct JsonWriter(pub Vec<u8>);
 
-impl Body {
+impl JsonWriter {
     #[inline]
     pub fn raw(&mut self, text: &str) -> &mut Self {
         self.0.extend_from_slice(text.as_bytes());
@@ -215,7 +215,7 @@ impl Body {
 
     /// Appends a string that needs no escapes. Use it only for the daemon's own text.
     #[inline]
-    pub fn word(&mut self, before: &str, value: Option<&str>) -> &mut Self {
+    pub fn unescaped(&mut self, before: &str, value: Option<&str>) -> &mut Self {
         let Some(value) = value else { return self };
         self.raw(before).raw("\"").raw(value).raw("\"")
     }
@@ -255,7 +255,7 @@ mod tests {
             ..AnswerJson::of(&verdict, &names)
         };
         for answer in [AnswerJson::of(&verdict, &[]), full] {
-            let mut body = Body("{".into());
+            let mut body = JsonWriter("{".into());
             answer.write_fields(&mut body);
             assert_eq!(String::from_utf8(body.0).unwrap(), serde_json::to_string(&answer).unwrap());
         }
@@ -279,7 +279,7 @@ mod tests {
                 retry_after_ms: signed.map(|_| 0),
                 reason: "ok",
             };
-            let mut body = Body(Vec::new());
+            let mut body = JsonWriter(Vec::new());
             limit.write(&mut body);
             assert_eq!(String::from_utf8(body.0).unwrap(), serde_json::to_string(&limit).unwrap());
         }

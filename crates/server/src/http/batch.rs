@@ -7,7 +7,7 @@ mod schedule;
 use super::answer::AnswerJson;
 use super::reply::Reply;
 use super::request::{
-    DecisionBody, Member, Members, PermitBody, SettleBody, parse, query_value, receipt_wanted,
+    DecisionBody, MapValue, OrderedMap, PermitBody, SettleBody, parse, query_value, receipt_wanted,
 };
 use super::response::{json, too_large};
 use super::{Endpoints, span, verdict_span};
@@ -18,7 +18,7 @@ use http::{Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use quorate_limiter::Decide;
-use quorate_limiter::calls::{AllowedBuckets, Operation, ReceiptWanted};
+use quorate_limiter::calls::{CallBuckets, Operation, ReceiptWanted};
 use quorate_quota::verdict::Header;
 use quorate_telemetry::trace;
 use schedule::CallOutcome;
@@ -96,12 +96,12 @@ impl<'b> BatchCall<'b> {
         parsed.unwrap_or_else(Self::Invalid)
     }
 
-    fn buckets(&self, decide: &impl Decide) -> AllowedBuckets {
+    fn buckets(&self, decide: &impl Decide) -> CallBuckets {
         match self {
             Self::Decision(body, ..) => body.buckets(decide),
             Self::Settlement(body) => body.buckets(decide),
             // Releases have the same effect in any order.
-            Self::Release(_) | Self::Invalid(_) => AllowedBuckets::new(),
+            Self::Release(_) | Self::Invalid(_) => CallBuckets::new(),
         }
     }
 }
@@ -130,7 +130,7 @@ impl<D: Decide> Endpoints<D> {
             Vec::from_iter(list(kind, &bytes)?.into_iter().map(|text| BatchCall::parse(kind, receipt, text)));
         // A caller that sets `stall_ms` has merged unrelated calls, so their order need not be kept.
         let buckets_of = |call: &BatchCall<'_>| {
-            if stall.is_none() { call.buckets(&self.decide) } else { AllowedBuckets::new() }
+            if stall.is_none() { call.buckets(&self.decide) } else { CallBuckets::new() }
         };
         let buckets = Vec::from_iter(calls.iter().map(buckets_of));
         let start = |index: usize| {
@@ -153,16 +153,18 @@ impl<D: Decide> Endpoints<D> {
         match call {
             BatchCall::Decision(body, operation, receipt) => {
                 let answer = pin!(body.decide(&self.decide, *operation, *receipt)).await?;
-                Ok(self.count_decision(body.domain(), *operation, &answer, began)?.in_batch(&self.fields))
+                Ok(self
+                    .count_decision(body.domain(), *operation, &answer, began)?
+                    .in_batch(&self.header_choice))
             }
             // Boxed, because they would enlarge the future of every check.
             BatchCall::Settlement(body) => {
                 let settlement = Box::pin(body.settle(&self.decide)).await?;
-                Ok(self.count_settlement(&settlement, began).in_batch(&self.fields))
+                Ok(self.count_settlement(&settlement, began).in_batch(&self.header_choice))
             }
             BatchCall::Release(body) => {
                 Box::pin(body.release(&self.decide)).await?;
-                Ok(Reply::Released.in_batch(&self.fields))
+                Ok(Reply::Released.in_batch(&self.header_choice))
             }
             BatchCall::Invalid(problem) => Err(problem.clone()),
         }
@@ -181,7 +183,7 @@ fn stall(query: Option<&str>) -> Result<Option<Duration>, Problem> {
     }
 }
 
-impl Member for Vec<&RawValue> {
+impl MapValue for Vec<&RawValue> {
     const MAP: &'static str = "an object with a list";
 }
 
@@ -189,7 +191,7 @@ impl Member for Vec<&RawValue> {
 fn list(kind: BatchKind, bytes: &[u8]) -> Result<Vec<&RawValue>, Problem> {
     let name = kind.name();
     let hint = || format!(r#"send {{"{name}": [...]}} with nothing beside it"#);
-    let Members::<'_, Vec<&RawValue>>(mut members) =
+    let OrderedMap::<'_, Vec<&RawValue>>(mut members) =
         parse(bytes).map_err(|problem| problem.with_hint(&hint()))?;
     match members.iter().enumerate().find(|(at, (key, _))| *at > 0 || key.as_str() != name) {
         Some((_, (key, _))) => {
@@ -256,7 +258,7 @@ fn require_only_the_head(schema: &mut Schema) {
 }
 
 /// Splits an arbitrary body into calls and parses them, for fuzzing.
-pub(super) fn read_any(bytes: &[u8], decide: &impl Decide) {
+pub(super) fn fuzz(bytes: &[u8], decide: &impl Decide) {
     for kind in [BatchKind::Decisions(Operation::Check), BatchKind::Settlements] {
         for text in list(kind, bytes).unwrap_or_default() {
             drop(BatchCall::parse(kind, ReceiptWanted::Always, text).buckets(decide));

@@ -16,12 +16,12 @@ use tokio::time::Instant;
 const KINDS_MAX: usize = 100;
 /// The most keys that a kind names.
 const KEYS_MAX: usize = 8;
-/// A longer domain is cut off.
+/// The most characters that are kept of a domain.
 const DOMAIN_CHARS_MAX: usize = 128;
 /// A kind is shown for this long after its last request.
 const SHOWN_FOR: Duration = Duration::from_secs(300);
 
-/// The requests with one domain and set of keys.
+/// A *kind* of unmatched request: all those with one domain and set of keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnmatchedKind {
     id: u64,
@@ -34,11 +34,11 @@ pub struct UnmatchedKind {
 }
 
 #[derive(Debug, Default)]
-pub struct UnmatchedRequests(Mutex<Kinds>);
+pub struct UnmatchedRequests(Mutex<UnmatchedTable>);
 
 #[derive(Debug, Default)]
-struct Kinds {
-    /// By id, each with the time of its last request.
+struct UnmatchedTable {
+    /// The kinds by id, each with the time of its last request.
     seen: HashMap<u64, (UnmatchedKind, Instant)>,
     logged: usize,
 }
@@ -94,12 +94,12 @@ impl UnmatchedRequests {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Kinds> {
+    fn lock(&self) -> MutexGuard<'_, UnmatchedTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Kinds {
+impl UnmatchedTable {
     /// Adds `count` to the kind with this `id`, if it is in the table. Returns whether it is.
     fn add_to_known(&mut self, id: u64, version: u64, count: u64) -> bool {
         let Some((kind, at)) = self.seen.get_mut(&id) else { return false };

@@ -1,7 +1,8 @@
-//! One shared bucket: what its requests need to know, and what they tell the lease loop and the member.
+//! The state of one bucket with `yield` or `fair_by`: each tenant's recent use, and the demand to report to
+//! the lease loop or the member.
 
 use super::room::SharingRoom;
-use super::tenants::{Counts, TenantRates, TenantTable, Totals};
+use super::tenants::{RequestCosts, TenantRates, TenantTable, Totals};
 use crate::lock;
 use quorate_clock as clock;
 use quorate_pool::{ClassSample, DemandMixPart, ShareSample, Unleased};
@@ -15,7 +16,7 @@ use std::sync::{Arc, Mutex};
 
 /// The tenants are ranked anew at most this often.
 pub(super) const SUMMARY_FOR: Micros = Micros::millis(250);
-/// A bucket is forgotten after so many half-lives without a request, within these bounds.
+/// A bucket is forgotten after this many half-lives without a request, clamped to `UNUSED_AFTER`.
 const UNUSED_HALF_LIVES: i64 = 5;
 const UNUSED_AFTER: (Micros, Micros) = (Micros::seconds(60), Micros::seconds(3_600));
 /// The most tenants in a replica's report. Further ones ask for too little to matter.
@@ -27,22 +28,22 @@ pub struct SharedBucket {
     pub bucket: BucketId,
     pub limit: TokenBucket,
     room: Arc<SharingRoom>,
-    state: Mutex<State>,
+    state: Mutex<SharedBucketState>,
 }
 
 #[derive(Debug)]
-struct State {
+struct SharedBucketState {
     tenants: TenantTable,
     used_at: Micros,
-    surroundings: LastKnownParts,
+    last_known_parts: LastKnownParts,
     /// The last request cost above zero.
     usual_cost: Tokens,
     classes: Vec<ClassSample>,
     kept_back: Option<Tokens>,
     /// On a replica: the counts for its next report.
-    unreported: BTreeMap<Sharer, Counts>,
-    /// A request has come since the tenants were last ranked.
-    has_news: bool,
+    unreported: BTreeMap<Sharer, RequestCosts>,
+    /// Whether a request has come since the tenants were last ranked.
+    is_unranked: bool,
     /// On a member: its last summary, and when it was made.
     summary: Option<(Arc<[DemandMixPart]>, Arc<Totals>, Micros)>,
 }
@@ -52,7 +53,7 @@ struct State {
 pub struct LastKnownParts {
     /// The capacity in the store's last answer.
     pub cap: Option<Tokens>,
-    /// The region's lease as the pool counts it, and what nobody holds.
+    /// The region's leased burst as the pool counts it, and the part of the pool that no region holds.
     pub pool: Option<(Tokens, Unleased)>,
 }
 
@@ -61,24 +62,24 @@ pub struct LastKnownParts {
 pub struct ShareReport {
     pub policy: u32,
     pub bucket: BucketId,
-    tenants: Vec<(Sharer, Arc<str>, Counts)>,
+    tenants: Vec<(Sharer, Arc<str>, RequestCosts)>,
     kept_back: Option<Tokens>,
 }
 
 impl SharedBucket {
     pub(super) fn new((policy, bucket): (u32, BucketId), limit: TokenBucket, room: Arc<SharingRoom>) -> Self {
-        let (surroundings, usual_cost, classes, kept_back, unreported, has_news, summary) =
+        let (last_known_parts, usual_cost, classes, kept_back, unreported, is_unranked, summary) =
             Default::default();
         let (tenants, used_at) = (TenantTable::new(Sharing::half_life(limit)), clock::now());
-        let state = State {
+        let state = SharedBucketState {
             tenants,
             used_at,
-            surroundings,
+            last_known_parts,
             usual_cost,
             classes,
             kept_back,
             unreported,
-            has_news,
+            is_unranked,
             summary,
         };
         room.replace(0, 1);
@@ -91,7 +92,7 @@ impl SharedBucket {
     }
 
     /// Runs `change`, which may add tenants, and keeps the table within its room.
-    fn update<T>(&self, change: impl FnOnce(&mut State, Micros) -> T) -> T {
+    fn update<T>(&self, change: impl FnOnce(&mut SharedBucketState, Micros) -> T) -> T {
         let (mut state, now) = (lock(&self.state), clock::now());
         let (before, result) = (state.tenants.len(), change(&mut state, now));
         if state.tenants.len() > before {
@@ -127,7 +128,7 @@ impl SharedBucket {
     pub(crate) fn count(
         &self,
         (sharer, name): (Sharer, &Arc<str>),
-        counts: Counts,
+        counts: RequestCosts,
         is_replica: bool,
     ) -> bool {
         self.update(|state, now| {
@@ -136,20 +137,20 @@ impl SharedBucket {
             {
                 state.unreported.entry(sharer).or_default().add(counts);
             }
-            !std::mem::replace(&mut state.has_news, true)
+            !std::mem::replace(&mut state.is_unranked, true)
         })
     }
 
-    /// On a member: ranks the tenants anew, so that its own requests go by what their tenants ask for
-    /// everywhere. `daemons` is the number of daemons in the region.
+    /// On a member: ranks the tenants anew, so that the member's own requests are judged by each tenant's
+    /// demand in all daemons and regions. `daemons` is the number of daemons in the region.
     pub(super) fn rank(&self, daemons: usize) {
-        self.forget_news();
+        self.clear_unranked();
         self.totals(daemons);
     }
 
-    /// Clears `has_news`, so that the next request counts as the first since a ranking.
-    pub(super) fn forget_news(&self) {
-        lock(&self.state).has_news = false;
+    /// Clears `is_unranked`, so that the next request counts as the first since a ranking.
+    pub(super) fn clear_unranked(&self) {
+        lock(&self.state).is_unranked = false;
     }
 
     /// The last cost above zero, as a guess of what a request without a cost will later report.
@@ -160,14 +161,14 @@ impl SharedBucket {
     /// Notes the store's answer: its capacity, and what the request had to leave if it did not fit.
     pub(crate) fn note_answer(&self, cap: Option<Tokens>, kept_back: Option<Tokens>) {
         let mut state = lock(&self.state);
-        state.surroundings.cap = cap.or(state.surroundings.cap);
+        state.last_known_parts.cap = cap.or(state.last_known_parts.cap);
         state.note_kept_back(kept_back);
     }
 
     /// The last known state of store and pool, after updating it with a newer reading of the `pool` if there
     /// is one.
-    pub(crate) fn surroundings(&self, pool: Option<(Tokens, Unleased)>) -> LastKnownParts {
-        let known = &mut lock(&self.state).surroundings;
+    pub(crate) fn last_known_parts(&self, pool: Option<(Tokens, Unleased)>) -> LastKnownParts {
+        let known = &mut lock(&self.state).last_known_parts;
         known.pool = pool.or(known.pool);
         *known
     }
@@ -180,7 +181,7 @@ impl SharedBucket {
         ShareSample { classes: std::mem::take(&mut state.classes), kept_back: state.kept_back.take(), parts }
     }
 
-    /// On a member: notes which `parts` of some tenants' demand are in this region.
+    /// On a member: records, for some tenants, the fraction of their demand that is in this region.
     pub fn set_parts_here(&self, parts: Vec<(Sharer, Fraction)>) {
         lock(&self.state).tenants.set_parts_here(parts);
     }
@@ -225,8 +226,8 @@ impl Drop for SharedBucket {
     }
 }
 
-impl State {
-    fn add(&mut self, (sharer, name): (Sharer, &Arc<str>), counts: Counts, is_here: bool, now: Micros) {
+impl SharedBucketState {
+    fn add(&mut self, (sharer, name): (Sharer, &Arc<str>), counts: RequestCosts, is_here: bool, now: Micros) {
         self.tenants.count((sharer, name), counts, is_here, now);
         if counts.largest.is_positive() {
             let rank = usize::from(sharer.class.0).min(YIELDS_MAX);
