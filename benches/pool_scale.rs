@@ -12,7 +12,6 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::lease_times::LEASE_MAX;
 use quorate_quota::limit::{Limit, TokenBucket, Unit};
 use quorate_quota::policy::*;
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// The daemon's allocator, which determines the size of ledgers in memory.
@@ -70,30 +69,10 @@ impl World {
             name: "p".into(),
             domain: "bench".into(),
             matches: vec![KeyMatch { key: "k".into(), value: ValueMatch::Any }],
-            limit: Limit::TokenBucket(TokenBucket { amount: 100, per: Unit::Second, burst: 100 }),
-            mode: Mode::Strict,
-            reserve: Reserve::default(),
-            weights: BTreeMap::new(),
-            charge: Charging::Fitting,
-            wait: Micros::ZERO,
-            on_store_failure: OnStoreFailure::Deny,
-            shadow: false,
-            calendar: None,
-            gateway: None,
-            cost: None,
-            plans: None,
-            keeps_usage: None,
-            scale: Default::default(),
-            limit_override: None,
-            counted_as: None,
-            moves: 0,
-            then: None,
-            meter: None,
-            pooling: Default::default(),
-            sharing: None,
-            wording: None,
-            scope: None,
-            on_partition: None,
+            ..Policy::new(
+                Limit::TokenBucket(TokenBucket { amount: 100, per: Unit::Second, burst: 100 }),
+                Mode::Strict,
+            )
         };
         let regions: Vec<RegionName> = ["a", "b", "c"].map(RegionName::from).to_vec();
         let mut ops =

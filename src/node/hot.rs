@@ -192,8 +192,7 @@ mod tests {
     use quorate_limiter::active::ActivePolicy;
     use quorate_limiter::meter::{Decisions, Meter, MeteredCharge};
     use quorate_quota::limit::{Limit, TokenBucket, Unit};
-    use quorate_quota::policy::{Charging, Mode, OnStoreFailure, Policy, Reserve, Share};
-    use std::collections::BTreeMap;
+    use quorate_quota::policy::{Mode, Policy, Share};
     use std::sync::Arc;
 
     fn bucket(n: u32) -> BucketId {
@@ -221,31 +220,10 @@ mod tests {
         let policy = Policy {
             name: "p".into(),
             domain: "d".into(),
-            matches: Vec::new(),
-            limit: Limit::TokenBucket(TokenBucket { amount: 10, per: Unit::Second, burst: 100 }),
-            mode: Mode::Strict,
-            reserve: Reserve::default(),
-            weights: BTreeMap::new(),
-            charge: Charging::Fitting,
-            wait: Micros::ZERO,
-            on_store_failure: OnStoreFailure::Deny,
-            shadow: false,
-            calendar: None,
-            gateway: None,
-            cost: None,
-            plans: None,
-            keeps_usage: None,
-            scale: Default::default(),
-            limit_override: None,
-            counted_as: None,
-            moves: 0,
-            then: None,
-            meter: None,
-            pooling: Default::default(),
-            sharing: None,
-            wording: None,
-            scope: None,
-            on_partition: None,
+            ..Policy::new(
+                Limit::TokenBucket(TokenBucket { amount: 10, per: Unit::Second, burst: 100 }),
+                Mode::Strict,
+            )
         };
         let division = policy.divide(&["r".into()]);
         let policy =

@@ -118,15 +118,13 @@ fn policy() -> impl Strategy<Value = Policy> {
             let failure =
                 if quota && failure == OnStoreFailure::Local { OnStoreFailure::Allow } else { failure };
             Policy {
-                scope: None,
                 name: name.into(),
                 domain: domain.into(),
                 matches: matches
                     .into_iter()
                     .map(|(key, value)| KeyMatch { key: key.into(), value })
                     .collect(),
-                limit: limit.unwrap_or(if shadow { Limit::Exempt } else { Limit::Unlimited }),
-                mode,
+
                 reserve: if mode == Mode::Split { Reserve::default() } else { Reserve { rate, burst } },
                 weights: if limited {
                     weights.into_iter().map(|(region, weight)| (region.into(), weight)).collect()
@@ -141,21 +139,10 @@ fn policy() -> impl Strategy<Value = Policy> {
                     OnStoreFailure::Deny
                 },
                 shadow: limited && shadow,
-                calendar: None,
-                gateway: None,
-                cost: None,
-                plans: None,
-                keeps_usage: None,
-                scale: Default::default(),
-                limit_override: None,
-                counted_as: None,
-                moves: 0,
-                then: None,
-                meter: None,
-                pooling: Default::default(),
+
                 sharing: sharing.filter(|_| limited && !quota).map(Into::into),
                 wording: wording.filter(|_| limited).map(Into::into),
-                on_partition: None,
+                ..Policy::new(limit.unwrap_or(if shadow { Limit::Exempt } else { Limit::Unlimited }), mode)
             }
         })
 }

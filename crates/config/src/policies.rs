@@ -213,7 +213,7 @@ impl PolicyReader<'_> {
                 self.errors.push(position, problem, "remove one of them");
             }
         }
-        default_policy(limit, Mode::Split)
+        Policy::new(limit, Mode::Split)
     }
 
     /// Reads a meter: an unlimited policy that counts usage, and keeps counting through an outage of the
@@ -265,7 +265,7 @@ impl PolicyReader<'_> {
             on_store_failure,
             shadow: shadow?,
             limit_override: limit_override?,
-            ..default_policy(limit?, mode?)
+            ..Policy::new(limit?, mode?)
         })
     }
 
@@ -486,38 +486,6 @@ impl PolicyReader<'_> {
                 names.insert(&policy.name, &node.position);
             }
         }
-    }
-}
-
-pub(super) fn default_policy(limit: Limit, mode: Mode) -> Policy {
-    Policy {
-        name: "".into(),
-        domain: "".into(),
-        matches: Vec::new(),
-        limit,
-        mode,
-        reserve: Reserve::default(),
-        weights: BTreeMap::new(),
-        charge: Charging::Fitting,
-        wait: Micros::ZERO,
-        on_store_failure: OnStoreFailure::Deny,
-        shadow: false,
-        calendar: None,
-        gateway: None,
-        cost: None,
-        plans: None,
-        keeps_usage: None,
-        scale: Default::default(),
-        limit_override: None,
-        counted_as: None,
-        moves: 0,
-        then: None,
-        meter: None,
-        pooling: Default::default(),
-        sharing: None,
-        wording: None,
-        scope: None,
-        on_partition: None,
     }
 }
 

@@ -11,15 +11,12 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::limit::{Limit, TokenBucket, Unit};
 use quorate_quota::matching::{Request, Subject};
-use quorate_quota::policy::{
-    Charging, KeyMatch, Mode, OnStoreFailure, Policy, RegionName, Reserve, ValueMatch,
-};
+use quorate_quota::policy::{KeyMatch, Mode, OnStoreFailure, Policy, RegionName, ValueMatch};
 use quorate_quota::verdict::Verdict;
 use quorate_store::memory::MemoryStore;
 use quorate_store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken};
 use quorate_telemetry::Metrics;
 use quorate_testing::clock::follow_tokio;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -189,29 +186,8 @@ pub fn policy(name: &str, mode: Mode, wait: Micros) -> Policy {
         name: name.into(),
         domain: "api".into(),
         matches: vec![KeyMatch { key: name.into(), value: ValueMatch::Any }],
-        limit: Limit::TokenBucket(TokenBucket { amount: 1, per: Unit::Day, burst: 400 }),
-        mode,
-        reserve: Reserve::default(),
-        weights: BTreeMap::new(),
-        charge: Charging::Fitting,
         wait,
         on_store_failure: OnStoreFailure::Allow,
-        shadow: false,
-        calendar: None,
-        gateway: None,
-        cost: None,
-        plans: None,
-        keeps_usage: None,
-        scale: Default::default(),
-        limit_override: None,
-        counted_as: None,
-        moves: 0,
-        then: None,
-        meter: None,
-        pooling: Default::default(),
-        sharing: None,
-        wording: None,
-        scope: None,
-        on_partition: None,
+        ..Policy::new(Limit::TokenBucket(TokenBucket { amount: 1, per: Unit::Day, burst: 400 }), mode)
     }
 }

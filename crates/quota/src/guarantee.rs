@@ -194,37 +194,15 @@ impl PoolThroughput {
 mod tests {
     use super::*;
     use crate::limit::Unit;
-    use crate::policy::{Charging, Fraction, Mode, OnStoreFailure, Reserve};
+    use crate::policy::{Fraction, Mode, Reserve};
 
     fn policy(amount: u64, per: Unit, burst: u64, mode: Mode) -> Policy {
         Policy {
             name: "p".into(),
             domain: "d".into(),
-            matches: Vec::new(),
-            limit: Limit::TokenBucket(TokenBucket { amount, per, burst }),
-            mode,
             reserve: Reserve { rate: Fraction::percent(10), burst: Fraction::percent(10) },
             weights: [("a".into(), 3), ("b".into(), 1)].into(),
-            charge: Charging::Fitting,
-            wait: Micros::ZERO,
-            on_store_failure: OnStoreFailure::Deny,
-            shadow: false,
-            calendar: None,
-            gateway: None,
-            cost: None,
-            plans: None,
-            keeps_usage: None,
-            scale: Default::default(),
-            limit_override: None,
-            counted_as: None,
-            moves: 0,
-            then: None,
-            meter: None,
-            pooling: Default::default(),
-            sharing: None,
-            wording: None,
-            scope: None,
-            on_partition: None,
+            ..Policy::new(Limit::TokenBucket(TokenBucket { amount, per, burst }), mode)
         }
     }
 

@@ -383,6 +383,41 @@ pub enum Charging {
 }
 
 impl Policy {
+    /// A policy with no name, domain or keys, and with every option off. It never waits for a lease, and
+    /// denies when the store fails. Set further fields with `Policy { name, ..Policy::new(limit, mode) }`.
+    #[must_use]
+    pub fn new(limit: Limit, mode: Mode) -> Self {
+        Self {
+            name: "".into(),
+            domain: "".into(),
+            matches: Vec::new(),
+            limit,
+            mode,
+            reserve: Reserve::default(),
+            weights: BTreeMap::new(),
+            charge: Charging::Fitting,
+            wait: Micros::ZERO,
+            on_store_failure: OnStoreFailure::Deny,
+            shadow: false,
+            calendar: None,
+            gateway: None,
+            cost: None,
+            plans: None,
+            keeps_usage: None,
+            scale: Scale::default(),
+            limit_override: None,
+            counted_as: None,
+            moves: 0,
+            then: None,
+            meter: None,
+            pooling: Pooling::default(),
+            sharing: None,
+            wording: None,
+            scope: None,
+            on_partition: None,
+        }
+    }
+
     /// The mode for responses and metrics. Policies without a limit report `unlimited` or `exempt`.
     #[must_use]
     pub const fn mode_name(&self) -> &'static str {

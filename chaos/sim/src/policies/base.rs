@@ -1,7 +1,7 @@
 //! Building blocks for policies of every kind.
 
 use crate::rng::SimRng;
-use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::amount::{Rate, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::limit::Limit;
 use quorate_quota::matching::bucket_id;
@@ -42,30 +42,8 @@ pub fn base_policy(name: &str, limit: Limit, mode: Mode) -> Policy {
         name: name.into(),
         domain: DOMAIN.into(),
         matches: vec![KeyMatch { key: name.into(), value: ValueMatch::Any }],
-        limit,
-        mode,
-        reserve: Reserve::default(),
-        weights: std::collections::BTreeMap::new(),
-        charge: Charging::Fitting,
-        wait: Micros::ZERO,
-        on_store_failure: OnStoreFailure::Deny,
-        shadow: false,
-        calendar: None,
-        gateway: None,
-        cost: None,
-        plans: None,
-        keeps_usage: None,
-        scale: Default::default(),
-        limit_override: None,
-        counted_as: None,
-        moves: 0,
-        then: None,
-        meter: None,
-        pooling: Default::default(),
-        sharing: None,
-        wording: None,
-        scope: None,
         on_partition: Some(OnPartition::Reserve),
+        ..Policy::new(limit, mode)
     }
 }
 

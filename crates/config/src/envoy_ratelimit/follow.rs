@@ -5,7 +5,7 @@
 use super::read::{self, UpstreamDescriptor, UpstreamDomain};
 use super::{metadata, misplaced};
 use crate::error::Diagnostics;
-use crate::policies::{POLICIES_MAX, default_policy};
+use crate::policies::POLICIES_MAX;
 use crate::yaml::{self, YamlNode};
 use quorate_quota::limit::Limit;
 use quorate_quota::matching::ENTRIES_MAX;
@@ -130,7 +130,7 @@ fn policy(domain: &UpstreamDomain, of: &UpstreamDescriptor, path: &[(GatewayLeve
         matches,
         shadow: of.shadow && amount.is_some(),
         gateway: Some(Arc::new(rule)),
-        ..default_policy(
+        ..Policy::new(
             amount.map_or(Limit::Unlimited, |(amount, unit)| Limit::of_envoy(amount.into(), unit)),
             Mode::Split,
         )

@@ -10,7 +10,7 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::limit::{Limit, TokenBucket, Unit};
 use quorate_quota::matching::Matcher;
-use quorate_quota::policy::{Charging, Mode, OnStoreFailure, Policy, Reserve, Share};
+use quorate_quota::policy::{Mode, Policy, Share};
 use quorate_quota::redaction::Redaction;
 use quorate_store::maps::PolicyMap;
 use quorate_telemetry::Metrics;
@@ -270,32 +270,7 @@ impl ActivePolicies {
 fn override_policy(metrics: &Metrics) -> ActivePolicy {
     let policy = Policy {
         name: "override".into(),
-        domain: "".into(),
-        matches: Vec::new(),
-        limit: Limit::TokenBucket(TokenBucket { amount: 0, per: Unit::Second, burst: 0 }),
-        mode: Mode::Split,
-        reserve: Reserve::default(),
-        weights: BTreeMap::new(),
-        charge: Charging::Fitting,
-        wait: Micros::ZERO,
-        on_store_failure: OnStoreFailure::Deny,
-        shadow: false,
-        calendar: None,
-        gateway: None,
-        cost: None,
-        plans: None,
-        keeps_usage: None,
-        scale: Default::default(),
-        limit_override: None,
-        counted_as: None,
-        moves: 0,
-        then: None,
-        meter: None,
-        pooling: Default::default(),
-        sharing: None,
-        wording: None,
-        scope: None,
-        on_partition: None,
+        ..Policy::new(Limit::TokenBucket(TokenBucket { amount: 0, per: Unit::Second, burst: 0 }), Mode::Split)
     };
     let mut policy = ActivePolicy::new(u32::MAX, Arc::new(policy), None, Share::default(), None, metrics);
     policy.checked_first = CheckedFirst::for_overrides();

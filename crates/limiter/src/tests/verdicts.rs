@@ -4,44 +4,15 @@ use crate::Funds;
 use proptest::prelude::*;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
-use quorate_quota::policy::{Charging, Fraction, Mode, OnStoreFailure, Policy, Reserve};
+use quorate_quota::policy::{Fraction, Mode, Policy};
 use quorate_quota::verdict::*;
-use std::collections::BTreeMap;
 
 fn limit(amount: u64, per: Unit, burst: u64) -> TokenBucket {
     TokenBucket { amount, per, burst }
 }
 
 fn policy(name: &str, bucket: TokenBucket) -> Policy {
-    Policy {
-        name: name.into(),
-        domain: "api".into(),
-        matches: Vec::new(),
-        limit: Limit::TokenBucket(bucket),
-        mode: Mode::Split,
-        reserve: Reserve::default(),
-        weights: BTreeMap::new(),
-        charge: Charging::Fitting,
-        wait: Micros::ZERO,
-        on_store_failure: OnStoreFailure::Deny,
-        shadow: false,
-        calendar: None,
-        gateway: None,
-        cost: None,
-        plans: None,
-        keeps_usage: None,
-        scale: Default::default(),
-        limit_override: None,
-        counted_as: None,
-        moves: 0,
-        then: None,
-        meter: None,
-        pooling: Default::default(),
-        sharing: None,
-        wording: None,
-        scope: None,
-        on_partition: None,
-    }
+    Policy { name: name.into(), domain: "api".into(), ..Policy::new(Limit::TokenBucket(bucket), Mode::Split) }
 }
 
 /// The verdict for `cost` on a bucket at `level`, both in whole tokens.

@@ -55,7 +55,7 @@ impl CountedGuarantee {
 mod tests {
     use super::*;
     use crate::limit::{Algorithm, Concurrent, Limit, Period, Quota};
-    use crate::policy::{Charging, Mode, OnStoreFailure, Reserve};
+    use crate::policy::Mode;
 
     #[test]
     fn shares_add_up_and_bounds_follow_the_algorithm() {
@@ -64,31 +64,8 @@ mod tests {
         let policy = |limit| Policy {
             name: "p".into(),
             domain: "d".into(),
-            matches: Vec::new(),
-            limit,
-            mode: Mode::Split,
-            reserve: Reserve::default(),
             weights: [("a".into(), 3), ("b".into(), 1)].into(),
-            charge: Charging::Fitting,
-            wait: Micros::ZERO,
-            on_store_failure: OnStoreFailure::Deny,
-            shadow: false,
-            calendar: None,
-            gateway: None,
-            cost: None,
-            plans: None,
-            keeps_usage: None,
-            scale: Default::default(),
-            limit_override: None,
-            counted_as: None,
-            moves: 0,
-            then: None,
-            meter: None,
-            pooling: Default::default(),
-            sharing: None,
-            wording: None,
-            scope: None,
-            on_partition: None,
+            ..Policy::new(limit, Mode::Split)
         };
         let regions: Vec<RegionName> = ["a", "b"].map(Into::into).to_vec();
         let of = |limit| CountedGuarantee::of(&policy(limit), &regions);

@@ -28,8 +28,7 @@ use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{BucketId, Forecast, RateAndBurst};
 use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
 use quorate_quota::policy::{
-    Charging, Fraction, GatewayLevel, GatewayRule, KeyMatch, Mode, OnStoreFailure, Policy, Pooling, Reserve,
-    ValueMatch,
+    Fraction, GatewayLevel, GatewayRule, KeyMatch, Mode, OnStoreFailure, Policy, Pooling, ValueMatch,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -479,30 +478,9 @@ fn policies() -> Vec<Policy> {
         name: "tenant-requests".into(),
         domain: "api".into(),
         matches: vec![key("tenant", ValueMatch::Any)],
-        limit: limit(Unit::Second),
-        mode: Mode::Strict,
-        reserve: Reserve::default(),
         weights: BTreeMap::from([("us-east".into(), 2), ("eu-west".into(), 1)]),
-        charge: Charging::Fitting,
         wait: Micros::millis(250),
-        on_store_failure: OnStoreFailure::Deny,
-        shadow: false,
-        calendar: None,
-        gateway: None,
-        cost: None,
-        plans: None,
-        keeps_usage: None,
-        scale: Default::default(),
-        limit_override: None,
-        counted_as: None,
-        moves: 0,
-        then: None,
-        meter: None,
-        pooling: Default::default(),
-        sharing: None,
-        wording: None,
-        scope: None,
-        on_partition: None,
+        ..Policy::new(limit(Unit::Second), Mode::Strict)
     };
     let max_overshoot = Fraction::percent(10);
     let approximate = Policy {

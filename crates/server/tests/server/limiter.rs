@@ -8,10 +8,10 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::limit::{Limit, TokenBucket, Unit};
 use quorate_quota::matching::{ChargeLimit, Matched, MatchedCharge, Matcher, Request, RequestError};
-use quorate_quota::policy::{Charging, KeyMatch, Mode, OnStoreFailure, Policy, Reserve, ValueMatch};
+use quorate_quota::policy::{KeyMatch, Mode, OnStoreFailure, Policy, ValueMatch};
 use quorate_quota::verdict::{LimitVerdict, ReportedLimit, Verdict};
 use quorate_server::Decide;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -172,29 +172,6 @@ pub fn policy(name: &str, keys: &[&str], amount: u64, per: Unit, burst: u64) -> 
         name: name.into(),
         domain: "api".into(),
         matches: keys.iter().map(any).collect(),
-        limit: Limit::TokenBucket(TokenBucket { amount, per, burst }),
-        mode: Mode::Split,
-        reserve: Reserve::default(),
-        weights: BTreeMap::new(),
-        charge: Charging::Fitting,
-        wait: Micros::ZERO,
-        on_store_failure: OnStoreFailure::Deny,
-        shadow: false,
-        calendar: None,
-        gateway: None,
-        cost: None,
-        plans: None,
-        keeps_usage: None,
-        scale: Default::default(),
-        limit_override: None,
-        counted_as: None,
-        moves: 0,
-        then: None,
-        meter: None,
-        pooling: Default::default(),
-        sharing: None,
-        wording: None,
-        scope: None,
-        on_partition: None,
+        ..Policy::new(Limit::TokenBucket(TokenBucket { amount, per, burst }), Mode::Split)
     }
 }

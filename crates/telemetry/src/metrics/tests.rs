@@ -2,7 +2,7 @@ use super::registry::DOMAINS_MAX;
 use super::table::*;
 use super::*;
 use quorate_quota::amount::Tokens;
-use quorate_quota::policy::{Charging, Mode, OnStoreFailure, Policy, Reserve};
+use quorate_quota::policy::{Mode, OnStoreFailure, Policy};
 use quorate_quota::verdict::{LimitVerdict, Reason};
 use std::time::Duration;
 
@@ -66,31 +66,7 @@ fn decisions_are_counted_by_reason() {
     let policy = Policy {
         name: "p".into(),
         domain: "d".into(),
-        matches: Vec::new(),
-        limit: quorate_quota::limit::Limit::Unlimited,
-        mode: Mode::Split,
-        reserve: Reserve::default(),
-        weights: std::collections::BTreeMap::new(),
-        charge: Charging::Fitting,
-        wait: quorate_quota::amount::Micros::ZERO,
-        on_store_failure: OnStoreFailure::Deny,
-        shadow: false,
-        calendar: None,
-        gateway: None,
-        cost: None,
-        plans: None,
-        keeps_usage: None,
-        scale: Default::default(),
-        limit_override: None,
-        counted_as: None,
-        moves: 0,
-        then: None,
-        meter: None,
-        pooling: Default::default(),
-        sharing: None,
-        wording: None,
-        scope: None,
-        on_partition: None,
+        ..Policy::new(quorate_quota::limit::Limit::Unlimited, Mode::Split)
     };
     let metrics = Metrics::new("r");
     let counters = metrics.policy("p", "split");
