@@ -5,7 +5,6 @@ pub(super) mod caps;
 pub(super) mod contention;
 pub(super) mod declared;
 mod fair_share;
-pub(super) mod formats;
 mod free;
 mod levels;
 pub(super) mod loans;

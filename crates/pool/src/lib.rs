@@ -13,7 +13,8 @@
 //! | [`Ledgers`] | what each holder has | `ledger`, `record`, `windows`, `standing`, `resets`, `lost_allotments` |
 //!
 //! A part reads only those above it. `apply` and `restore` change them, `allocate` answers a lease request
-//! against one ledger, and `api` and `query` read. `legacy` has what only earlier releases wrote.
+//! against one ledger, and `api` and `query` read. `wire` converts stored forms to today's types, and
+//! `legacy` applies what only earlier releases wrote.
 #![deny(clippy::float_arithmetic, clippy::arithmetic_side_effects, clippy::as_conversions)]
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects, clippy::as_conversions, clippy::unwrap_used))]
@@ -75,6 +76,7 @@ mod unpooled;
 mod usage;
 mod walks;
 mod windows;
+mod wire;
 
 pub use apply::APPLIED_OPS_MAX;
 pub use audit_trail::{AuditTrail, CHANGES_KEPT, RecordedChange};
@@ -109,9 +111,6 @@ pub use gaps::{GAP_BUCKETS_MAX, Gap, GapCause, GapPolicies, UsageGaps};
 pub use histories::{Corrected, HISTORY_MAX, HistoryChange};
 pub use ledger::Breach;
 pub use ledgers::{BUCKETS_MAX, Ledgers};
-pub use legacy::formats::{
-    PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10, PoolV11, PoolV12, PoolV13, PoolV14,
-};
 pub use limits::Limits;
 pub use members::{Member, MemberPhase, NAMES_MAX, NODE_IDS, REGIONS_MAX};
 pub use policies::{POLICIES_MAX, PolicyView, VERSIONS_MAX};
@@ -142,6 +141,7 @@ pub use sole::TargetStock;
 pub use usage::{LegacyGap, NO_LIMIT, USAGE_ROWS_MAX, Usage, UsageRow};
 pub use walks::{WALK_LOOKS, WALK_STEP};
 pub use windows::WindowsUntil;
+pub use wire::SNAPSHOT_FORMAT;
 
 use advances::Advances;
 use apply::PauseList;
@@ -149,18 +149,16 @@ use expiries::Expiries;
 use histories::Histories;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::{SharedMap, Tenant};
+use quorate_quota::customers::Tenant;
 use restore::Restore;
-use serde::{Deserialize, Serialize, Serializer};
 use split_corrections::SplitCorrections;
 use walks::Walks;
 
 /// One copy of the cluster's replicated state. Only [`Pool::apply`] changes that of a running cluster.
 ///
 /// Snapshots serialize this struct field by field. Any change to its layout, or to a nested type, needs a new
-/// snapshot format (see `legacy::formats`).
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(from = "Stored")]
+/// snapshot format (see `wire::snapshots`).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pool {
     cluster: Cluster,
     limits: Limits,
@@ -182,35 +180,6 @@ pub struct Pool {
     histories: Histories,
     split_corrections: SplitCorrections,
     scheduled: AllScheduled,
-}
-
-type Stored = (PoolV14, OfMoney, OfCustomers);
-type OfMoney = (SharedMap<BucketId, usage::Estimated>, estimates::Estimates, CreditStatements);
-type OfCustomers = (Erasures, Histories, SplitCorrections, AllScheduled);
-
-impl Serialize for Pool {
-    fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
-        let of_money = (&self.usage.estimated, &self.estimates, &self.credit_statements);
-        let of_customers = (&self.erasures, &self.histories, &self.split_corrections, &self.scheduled);
-        (self.v14_fields(), of_money, of_customers).serialize(output)
-    }
-}
-
-impl From<Stored> for Pool {
-    fn from((v14, of_money, (erasures, histories, split_corrections, scheduled)): Stored) -> Self {
-        let (estimated, estimates, credit_statements) = of_money;
-        let mut pool = Self {
-            estimates,
-            credit_statements,
-            erasures,
-            histories,
-            split_corrections,
-            scheduled,
-            ..v14.into()
-        };
-        pool.usage.estimated = estimated;
-        pool
-    }
 }
 
 impl Pool {

@@ -8,14 +8,11 @@
 //! | variable | metadata, then the pool, both in postcard |
 //! | 4 | CRC-32 of all preceding bytes |
 //!
-//! Formats 4, 5 and 7 to 14 are read too. `pool/legacy/formats.rs` lists the differences.
+//! Formats 4, 5 and 7 to 14 are read too. `pool/wire/snapshots.rs` lists the differences.
 
 use super::error::NewerData;
 use super::types::SnapshotMeta;
-use quorate_pool::{
-    FEATURE_LEVEL, HOLDS_ESTIMATES, Pool, PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10, PoolV11, PoolV12,
-    PoolV13, PoolV14,
-};
+use quorate_pool::{FEATURE_LEVEL, Pool, SNAPSHOT_FORMAT};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::FileExt;
@@ -27,7 +24,6 @@ pub(super) const SNAPSHOT_BYTES_MAX: u64 = 4 * 1_024 * 1_024 * 1_024;
 /// How many snapshots are kept: the newest, and a fallback in case it is unreadable.
 const SNAPSHOTS_KEPT: usize = 2;
 const MAGIC: &[u8; 6] = b"QRSNAP";
-const FORMAT: u8 = 15;
 const HEADER_BYTES: usize = MAGIC.len() + 1 + 4;
 const CHECKSUM_BYTES: usize = 4;
 const TEMPORARY: &str = "tmp";
@@ -89,8 +85,7 @@ pub(super) fn write_to(out: impl Write, meta: &SnapshotMeta, pool: &Pool) -> io:
     let mut out = BufWriter::with_capacity(CHUNK_BYTES, hashing);
     let encoded = postcard::to_stdvec(meta).map_err(io::Error::other)?;
     out.write_all(MAGIC)?;
-    // Format 15 only appends what is empty below `HOLDS_ESTIMATES`, and a reader of 14 stops before it.
-    out.write_all(&[if pool.cluster().feature_level() < HOLDS_ESTIMATES { 14 } else { FORMAT }])?;
+    out.write_all(&[pool.snapshot_format()])?;
     out.write_all(&u32::try_from(encoded.len()).map_err(io::Error::other)?.to_be_bytes())?;
     out.write_all(&encoded)?;
     postcard::to_io(pool, &mut out).map_err(io::Error::other)?;
@@ -110,7 +105,7 @@ pub(super) fn decode(content: &[u8]) -> io::Result<(SnapshotMeta, Pool)> {
     }
     let (head, rest) = body.split_at(HEADER_BYTES);
     let (magic, length) = head.split_at(MAGIC.len() + 1);
-    if magic.strip_prefix(MAGIC).is_some_and(|format| format > [FORMAT].as_slice()) {
+    if magic.strip_prefix(MAGIC).is_some_and(|format| format > [SNAPSHOT_FORMAT].as_slice()) {
         return Err(io::Error::other(NewerData));
     }
     let length = u32::from_be_bytes(length.try_into().map_err(io::Error::other)?);
@@ -120,20 +115,11 @@ pub(super) fn decode(content: &[u8]) -> io::Result<(SnapshotMeta, Pool)> {
         .ok_or_else(|| damaged("its metadata is cut short"))?;
     let meta = postcard::from_bytes(meta).map_err(|e| damaged(&e.to_string()))?;
     let pool = match magic.strip_prefix(MAGIC) {
-        Some([FORMAT]) => postcard::from_bytes(pool),
-        Some([14]) => postcard::from_bytes(pool).map(|pool: PoolV14| pool.into()),
-        Some([13]) => postcard::from_bytes(pool).map(|pool: PoolV13| pool.into()),
-        Some([12]) => postcard::from_bytes(pool).map(|pool: PoolV12| pool.into()),
-        Some([11]) => postcard::from_bytes(pool).map(|pool: PoolV11| pool.into()),
-        Some([10]) => postcard::from_bytes(pool).map(|pool: PoolV10| pool.into()),
-        Some([9]) => postcard::from_bytes(pool).map(|pool: PoolV9| pool.into()),
-        Some([8]) => postcard::from_bytes(pool).map(|pool: PoolV8| pool.into()),
-        Some([7]) => postcard::from_bytes(pool).map(|pool: PoolV7| pool.into()),
-        Some([5]) => postcard::from_bytes(pool).map(|pool: PoolV5| pool.into()),
-        Some([4]) => postcard::from_bytes(pool).map(|pool: PoolV4| pool.into()),
         Some([format @ 1..=3]) => return Err(unsupported(*format)),
-        _ => return Err(damaged("it has an unknown format")),
+        Some([format]) => Pool::from_snapshot(*format, pool),
+        _ => None,
     };
+    let pool = pool.ok_or_else(|| damaged("it has an unknown format"))?;
     // The checksum holds, so content that cannot be decoded comes from a newer release.
     let pool = pool.ok().filter(|pool: &Pool| pool.cluster().feature_level() <= FEATURE_LEVEL);
     Ok((meta, pool.ok_or_else(|| io::Error::other(NewerData))?))

@@ -23,12 +23,12 @@ use std::sync::Arc;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Caps {
-    pub(super) windows: WindowCaps,
+    pub(crate) windows: WindowCaps,
     pub(crate) peaks: Peaks,
     /// The capped quotas that had no pool before or after any of their changes.
-    pub(super) never_pooled: BTreeSet<u32>,
+    pub(crate) never_pooled: BTreeSet<u32>,
     /// The quotas that a restore has capped.
-    pub(super) restored: BTreeSet<u32>,
+    pub(crate) restored: BTreeSet<u32>,
 }
 
 impl Caps {

@@ -60,7 +60,7 @@ fn corruption_and_truncation_are_detected() {
 fn a_newer_snapshot_is_not_called_damaged_and_no_older_one_takes_its_place() {
     let (mut raised, stamp) = (pool(9), Stamp { term: 7, raft_time: Micros(9) });
     raised.apply(7, &Entry { stamp, ops: vec![Op::RaiseFeatureLevel(FEATURE_LEVEL + 1)] });
-    for (newer, format) in [(raised, FORMAT), (pool(9), FORMAT + 1)] {
+    for (newer, format) in [(raised, SNAPSHOT_FORMAT), (pool(9), SNAPSHOT_FORMAT + 1)] {
         let temp = tempfile::tempdir().unwrap();
         let dir = SnapshotDir::open(temp.path().to_owned()).unwrap();
         dir.write(&meta(3), &pool(3)).unwrap();
@@ -285,7 +285,7 @@ fn the_last_release_can_read_a_snapshot_until_the_upgrade_is_finished() {
 fn estimates_statements_and_erasures_match_their_sample() {
     let shop = quorate_fixtures::estimates::shop_with_estimates();
     let frozen = sample("pool-15.snapshot", || written(&shop, 20));
-    assert_eq!(frozen[MAGIC.len()], FORMAT);
+    assert_eq!(frozen[MAGIC.len()], SNAPSHOT_FORMAT);
     assert_eq!((decode(&frozen).unwrap().1, written(&shop, 20)), (shop, frozen));
 }
 

@@ -1,4 +1,4 @@
-//! Reads the pool in older snapshot formats.
+//! Writes the pool in a snapshot, and reads it in every supported format.
 //!
 //! | format | adds |
 //! | --- | --- |
@@ -12,13 +12,11 @@
 //! | 12 | customers' former terms |
 //! | 13 | gaps that name their policies; jumps and set-backs of cluster time |
 //! | 14 | what balances buckets' books, advances of credit, and pauses |
-//! | 15 | open estimates, statements, erasures, histories, scheduled changes; this is [`Pool`] itself |
+//! | 15 | open estimates, statements, erasures, histories, scheduled changes |
 //!
 //! Postcard writes fields in order and without framing, so nested structs and tuples encode like their
 //! flattened fields.
 
-use super::loans::Loans;
-use super::peaks::Peaks;
 use crate::Pool;
 use crate::advances::Advances;
 use crate::apply::PauseList;
@@ -28,18 +26,24 @@ use crate::calendars::LateRegions;
 use crate::cluster::Cluster;
 use crate::cluster_time::{ClockLead, WallClocks};
 use crate::corrections::Corrections;
+use crate::credit_statements::CreditStatements;
 use crate::customers::CustomerTable;
 use crate::datasets::{DatasetNotes, Datasets};
-use crate::entry::{GatewayConfig, RegionId};
+use crate::entry::{GatewayConfig, HOLDS_ESTIMATES, RegionId};
+use crate::erasures::Erasures;
+use crate::estimates::Estimates;
 use crate::expiries::Expiries;
 use crate::former_terms::FormerTerms;
 use crate::former_ttls::FormerTtls;
 use crate::gaps::UsageGaps;
 use crate::given_back::GivenBack;
+use crate::histories::Histories;
 use crate::layouts::PolicyLayouts;
 use crate::ledger_map::LedgerMap;
 use crate::ledgers::Ledgers;
 use crate::legacy::caps::{Caps, WindowCaps};
+use crate::legacy::loans::Loans;
+use crate::legacy::peaks::Peaks;
 use crate::limits::Limits;
 use crate::liveness::RegionLiveness;
 use crate::lost_allotments::LossScan;
@@ -48,16 +52,50 @@ use crate::policies::Policies;
 use crate::resets::Resets;
 use crate::restore::Restore;
 use crate::retired::Retired;
+use crate::scheduled::AllScheduled;
 use crate::set_backs::SetBacks;
+use crate::split_corrections::SplitCorrections;
 use crate::standing::StandingV10;
-use crate::usage::Usage;
+use crate::usage::{Estimated, Usage};
 use crate::walks::Walks;
 use crate::windows::LedgerWindow;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::SharedMap;
 use quorate_quota::policy::RegionName;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The newest snapshot format.
+pub const SNAPSHOT_FORMAT: u8 = 15;
+
+impl Pool {
+    /// The format to declare for a snapshot of this pool: the oldest that holds all of its state.
+    #[must_use]
+    pub fn snapshot_format(&self) -> u8 {
+        // Format 15 only appends what is empty below `HOLDS_ESTIMATES`, and a reader of 14 stops before it.
+        if self.cluster.feature_level() < HOLDS_ESTIMATES { 14 } else { SNAPSHOT_FORMAT }
+    }
+
+    /// Decodes the pool from a snapshot in this `format`. `None` if the format is not supported.
+    #[must_use]
+    pub fn from_snapshot(format: u8, bytes: &[u8]) -> Option<postcard::Result<Self>> {
+        Some(match format {
+            SNAPSHOT_FORMAT => postcard::from_bytes(bytes),
+            14 => postcard::from_bytes::<PoolV14>(bytes).map(Self::from),
+            13 => postcard::from_bytes::<PoolV13>(bytes).map(Self::from),
+            12 => postcard::from_bytes::<PoolV12>(bytes).map(Self::from),
+            11 => postcard::from_bytes::<PoolV11>(bytes).map(Self::from),
+            10 => postcard::from_bytes::<PoolV10>(bytes).map(Self::from),
+            9 => postcard::from_bytes::<PoolV9>(bytes).map(Self::from),
+            8 => postcard::from_bytes::<PoolV8>(bytes).map(Self::from),
+            7 => postcard::from_bytes::<PoolV7>(bytes).map(Self::from),
+            5 => postcard::from_bytes::<PoolV5>(bytes).map(Self::from),
+            4 => postcard::from_bytes::<PoolV4>(bytes).map(Self::from),
+            _ => return None,
+        })
+    }
+}
 
 /// The fields that follow the members in every format.
 #[derive(Debug, Deserialize)]
@@ -90,7 +128,7 @@ impl From<MembersV4> for Members {
 
 /// Snapshot format 4.
 #[derive(Debug, Deserialize)]
-pub struct PoolV4 {
+struct PoolV4 {
     members: MembersV4,
     common: CommonFields,
 }
@@ -103,7 +141,7 @@ impl From<PoolV4> for Pool {
 
 /// Snapshot format 5.
 #[derive(Debug, Deserialize)]
-pub struct PoolV5 {
+struct PoolV5 {
     members: Members,
     common: CommonFields,
     feature_level: u32,
@@ -124,7 +162,7 @@ impl From<PoolV5> for Pool {
 
 /// Snapshot format 7.
 #[derive(Debug, Deserialize)]
-pub struct PoolV7 {
+struct PoolV7 {
     v5: PoolV5,
     loans: Loans,
 }
@@ -139,7 +177,7 @@ impl From<PoolV7> for Pool {
 
 /// Snapshot format 8.
 #[derive(Debug, Deserialize)]
-pub struct PoolV8 {
+struct PoolV8 {
     v7: PoolV7,
     former_ttls: FormerTtls,
 }
@@ -154,7 +192,7 @@ impl From<PoolV8> for Pool {
 
 /// Snapshot format 9.
 #[derive(Debug, Deserialize)]
-pub struct PoolV9 {
+struct PoolV9 {
     v8: PoolV8,
     datasets: Datasets,
     corrections: Corrections,
@@ -179,7 +217,7 @@ impl From<PoolV9> for Pool {
 
 /// Snapshot format 10.
 #[derive(Debug, Deserialize)]
-pub struct PoolV10 {
+struct PoolV10 {
     v9: PoolV9,
     peaks: Peaks,
     lives: BTreeMap<RegionId, RegionLiveness>,
@@ -214,7 +252,7 @@ impl From<PoolV10> for Pool {
 
 /// Snapshot format 11.
 #[derive(Debug, Deserialize)]
-pub struct PoolV11 {
+struct PoolV11 {
     cluster: Cluster,
     limits: Limits,
     ledgers: Ledgers,
@@ -232,7 +270,7 @@ impl From<PoolV11> for Pool {
 
 /// Snapshot format 12.
 #[derive(Debug, Deserialize)]
-pub struct PoolV12 {
+struct PoolV12 {
     v11: PoolV11,
     former_terms: FormerTerms,
 }
@@ -245,7 +283,7 @@ impl From<PoolV12> for Pool {
 
 /// Snapshot format 13.
 #[derive(Debug, Deserialize)]
-pub struct PoolV13 {
+struct PoolV13 {
     v12: PoolV12,
     gaps: UsageGaps,
     set_backs: SetBacks,
@@ -259,7 +297,7 @@ impl From<PoolV13> for Pool {
 
 /// Snapshot format 14.
 #[derive(Debug, Deserialize)]
-pub struct PoolV14 {
+struct PoolV14 {
     v13: PoolV13,
     books: Books,
     advances: Advances,
@@ -277,12 +315,62 @@ impl From<PoolV14> for Pool {
     }
 }
 
-impl Pool {
-    /// Serializes like [`PoolV14`], with which today's format begins.
-    pub(crate) fn v14_fields(&self) -> impl Serialize + '_ {
+/// Snapshot format 15.
+#[derive(Debug, Deserialize)]
+struct PoolV15 {
+    v14: PoolV14,
+    estimated: SharedMap<BucketId, Estimated>,
+    estimates: Estimates,
+    credit_statements: CreditStatements,
+    erasures: Erasures,
+    histories: Histories,
+    split_corrections: SplitCorrections,
+    scheduled: AllScheduled,
+}
+
+impl From<PoolV15> for Pool {
+    fn from(v15: PoolV15) -> Self {
+        let PoolV15 {
+            estimates, credit_statements, erasures, histories, split_corrections, scheduled, ..
+        } = v15;
+        let mut pool = Self {
+            estimates,
+            credit_statements,
+            erasures,
+            histories,
+            split_corrections,
+            scheduled,
+            ..v15.v14.into()
+        };
+        pool.usage.estimated = v15.estimated;
+        pool
+    }
+}
+
+impl<'de> Deserialize<'de> for Pool {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        PoolV15::deserialize(input).map(Self::from)
+    }
+}
+
+impl Serialize for Pool {
+    fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
         let Self { cluster, limits, ledgers, usage, trail, gateways, restore, former_terms, .. } = self;
-        let Self { gaps, set_backs, advances, pauses, expiries, walks, .. } = self;
+        let Self { gaps, set_backs, advances, pauses, expiries, walks, estimates, credit_statements, .. } =
+            self;
+        let Self { erasures, histories, split_corrections, scheduled, .. } = self;
         let v13 = (cluster, limits, ledgers, usage, trail, gateways, restore, former_terms, gaps, set_backs);
-        (v13, &limits.books, advances, pauses, expiries, &ledgers.noting, walks)
+        let v14 = (v13, &limits.books, advances, pauses, expiries, &ledgers.noting, walks);
+        (
+            v14,
+            &usage.estimated,
+            estimates,
+            credit_statements,
+            erasures,
+            histories,
+            split_corrections,
+            scheduled,
+        )
+            .serialize(output)
     }
 }
