@@ -39,7 +39,10 @@ fn main() {
     enter(&mut pool, 1, ops);
     println!("{} unbalanced after the loss", unbalanced(&pool));
 
-    let ops = [Op::GiveBackCounted(give_back(&pool)), Op::GiveBack(give_back(&pool))];
+    let ops = [
+        Op::GiveBack(give_back(&pool), GiveBackScope::Counted),
+        Op::GiveBack(give_back(&pool), GiveBackScope::All),
+    ];
     for (name, op) in ["the leader's give-back", "an operator's give-back"].into_iter().zip(ops) {
         let mut pool = pool.clone();
         walk(name, &mut pool, vec![op]);

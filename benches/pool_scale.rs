@@ -75,11 +75,13 @@ impl World {
             )
         };
         let regions: Vec<RegionName> = ["a", "b", "c"].map(RegionName::from).to_vec();
-        let mut ops =
-            vec![Op::RaiseFeatureLevel(FEATURE_LEVEL), Op::Found { regions, policies: vec![policy] }];
+        let mut ops = vec![
+            Op::RaiseFeatureLevel(FEATURE_LEVEL),
+            Op::Found { regions, witnesses: Vec::new(), policies: vec![policy] },
+        ];
         ops.extend((0..3).map(|i| Op::Join(Join { region: RegionId(i), previous: 0, nonce: 1 })));
         let (region, sent, length) = (RegionId(0), Micros::ZERO, LEASE_MAX);
-        ops.push(Op::NameDataset(NameDataset { region, nonce: 1, data: 1 }));
+        ops.push(Op::NameDataset { name: NameDataset { region, nonce: 1, data: 1 }, stopped_in: None });
         ops.push(Op::RenewLiveness(RenewLiveness {
             region,
             nonce: 1,
@@ -116,7 +118,11 @@ impl World {
                 seen: stamp,
                 ..LeaseRequest::default()
             };
-            Op::RequestTokens(RateRequest { request, ..RateRequest::default() }, Box::default())
+            Op::RequestTokens {
+                request: RateRequest { request, ..RateRequest::default() },
+                terms: Box::default(),
+                mix: None,
+            }
         };
         let ops = (0..BATCH).map(|i| ask((self.next + i) % self.many)).collect();
         self.next = (self.next + BATCH) % self.many;

@@ -330,7 +330,7 @@ mod tests {
     use super::*;
     use quorate_config as config;
     use quorate_pool::{
-        Entry, FEATURE_LEVEL, Join, LeaseRequest, NameDataset, Op, Pool, RateRequest, RegionId,
+        Entry, FEATURE_LEVEL, Join, LeaseRequest, LegacyOp, NameDataset, Op, Pool, RateRequest, RegionId,
         RenewLiveness, Stamp,
     };
     use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -377,12 +377,15 @@ cluster: { name: test, regions: { a: 'http://127.0.0.1:7001', b: 'http://127.0.0
         let (sent, length) = (Micros::ZERO, LEASE_MAX);
         let ops = vec![
             Op::RaiseFeatureLevel(FEATURE_LEVEL),
-            Op::Found { regions: vec!["a".into(), "b".into()], policies },
+            Op::Found { regions: vec!["a".into(), "b".into()], witnesses: Vec::new(), policies },
             Op::Join(Join { region, previous: 0, nonce }),
-            Op::NameDataset(NameDataset { region, nonce, data: 1 }),
+            Op::NameDataset { name: NameDataset { region, nonce, data: 1 }, stopped_in: None },
             Op::RenewLiveness(RenewLiveness { region, nonce, sent, length, distrusts_leases: false }),
-            Op::RequestRate(RateRequest { request, ..RateRequest::default() }),
-            Op::RequestRate(RateRequest { request: returned, ..RateRequest::default() }),
+            Op::Legacy(LegacyOp::RequestTokens(RateRequest { request, ..RateRequest::default() }, None)),
+            Op::Legacy(LegacyOp::RequestTokens(
+                RateRequest { request: returned, ..RateRequest::default() },
+                None,
+            )),
         ];
         let pool = Arc::new(LocalPool::new(Pool::default()));
         pool.apply(1, &Entry { stamp, ops });

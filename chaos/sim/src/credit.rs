@@ -32,7 +32,7 @@ use super::violation::Violation;
 use super::world::World;
 use futures::future::join_all;
 use quorate_config::policies;
-use quorate_pool::{ChangeNote, DatedTopUp, GiveBack, Op, TopUp};
+use quorate_pool::{ChangeNote, GiveBack, GiveBackScope, Op, TopUp, TopUpKind};
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::{CustomerId, CustomerTerms};
 use quorate_quota::matching::bucket_id;
@@ -212,13 +212,20 @@ async fn register(world: &World, customer: &str, offer: &Offer, terms: CustomerT
         TopUp { policy, name, customer: customer.into(), amount, id, note }
     };
     if offer.bought > 0 {
-        propose_in_background(world, 0, [Op::TopUp(Box::new(top_up(offer.bought, customer.to_owned())))]);
+        propose_in_background(
+            world,
+            0,
+            [Op::TopUp {
+                top_up: Box::new(top_up(offer.bought, customer.to_owned())),
+                kind: TopUpKind::Add,
+                expires: None,
+            }],
+        );
     }
     for (number, promotion) in offer.promotions.iter().enumerate().rev() {
         let expires = world.wall_start.unwrap_or_default() + promotion.expires;
-        let dated =
-            DatedTopUp { top_up: top_up(promotion.amount, number.to_string()), expires, takes_back: false };
-        propose_in_background(world, 0, [Op::DatedTopUp(Box::new(dated))]);
+        let top_up = Box::new(top_up(promotion.amount, number.to_string()));
+        propose_in_background(world, 0, [Op::TopUp { top_up, kind: TopUpKind::Add, expires: Some(expires) }]);
     }
 }
 
@@ -268,6 +275,6 @@ async fn give_back(conditions: &Conditions) {
         note: ChangeNote::default(),
     });
     conditions.has_given_back.set(true);
-    propose_in_background(&conditions.world, 0, [Op::GiveBack(Box::new(give))]);
+    propose_in_background(&conditions.world, 0, [Op::GiveBack(Box::new(give), GiveBackScope::All)]);
     sleep(KNOWN_AFTER).await;
 }

@@ -433,7 +433,10 @@ fn add_daemons(region: &mut Region, (time, rng): (TrueTime, &SimRng), setup: &Se
 
 fn founded_pool(regions: &[RegionName], policies: Vec<Policy>, feature_level: u32) -> Pool {
     let mut pool = Pool::default();
-    let ops = vec![Op::RaiseFeatureLevel(feature_level), Op::Found { regions: regions.to_vec(), policies }];
+    let ops = vec![
+        Op::RaiseFeatureLevel(feature_level),
+        Op::Found { regions: regions.to_vec(), witnesses: Vec::new(), policies },
+    ];
     pool.apply(0, &Entry { stamp: Stamp { term: 0, raft_time: Micros::ZERO }, ops });
     pool
 }

@@ -363,8 +363,8 @@ impl Borrower {
         self.denials.iter_mut().for_each(|denials| denials.has_asked |= asks);
         let mix = self.shared_demand(context.now).map(|(_, mix)| mix.weighted(plan.weight));
         self.refunds.send(|refund| match (self.exchange.request(plan, store, refund, context), mix) {
-            (Op::RequestTokens(request, terms), Some(mix)) => {
-                Op::RequestShare(request, Box::new((*terms, mix)))
+            (Op::RequestTokens { request, terms, .. }, Some(mix)) => {
+                Op::RequestTokens { request, terms, mix: Some(Box::new(mix)) }
             }
             (op, _) => op,
         })

@@ -84,9 +84,7 @@ impl ClockReports {
             self.readings.pop_front();
         }
         let report = ClockReport { region: me, wall_clock: wall };
-        Some(match set_backs > 0 || steady.holds_steps() && level >= COUNTS_EXACTLY {
-            true => Op::ReportSteadyClock(report, set_backs),
-            false => Op::ReportClock(report),
-        })
+        let is_steady = set_backs > 0 || steady.holds_steps() && level >= COUNTS_EXACTLY;
+        Some(Op::ReportClock { report, set_backs: is_steady.then_some(set_backs) })
     }
 }

@@ -11,7 +11,7 @@
 use super::losses::Withheld;
 use super::pace::LastOccurrence;
 use super::region::Region;
-use quorate_pool::{ChangeNote, GiveBack, Op, Pool, WithheldBy, Withholding};
+use quorate_pool::{ChangeNote, GiveBack, GiveBackScope, Op, Pool, WithheldBy, Withholding};
 use quorate_quota::amount::Micros;
 use quorate_raft::Log;
 use quorate_store::RegionStore;
@@ -69,12 +69,15 @@ fn proposal(region: &Region<impl Log, impl RegionStore>, withheld: &Withheld) ->
         let policies = Vec::from_iter(due.iter().map(|part| part.id));
         (!policies.is_empty()).then(|| Box::new(GiveBack { policies, version: pool.version(), note }))
     };
-    give(&due(&pool, withheld), "`allow_and_count`").map(Op::GiveBack).or_else(|| {
-        let is_proven =
-            |part: &&Withholding| part.is_counted && part.lasts(at) && pool.may_reconcile(part.id);
-        let proven = Vec::from_iter(withheld.parts.iter().filter(is_proven));
-        give(&proven, "the usage shows it to be unspent").map(Op::GiveBackCounted)
-    })
+    give(&due(&pool, withheld), "`allow_and_count`").map(|op| Op::GiveBack(op, GiveBackScope::All)).or_else(
+        || {
+            let is_proven =
+                |part: &&Withholding| part.is_counted && part.lasts(at) && pool.may_reconcile(part.id);
+            let proven = Vec::from_iter(withheld.parts.iter().filter(is_proven));
+            give(&proven, "the usage shows it to be unspent")
+                .map(|op| Op::GiveBack(op, GiveBackScope::Counted))
+        },
+    )
 }
 
 /// What policies with `allow_and_count` withhold, as far as it may go back now.

@@ -88,8 +88,7 @@ impl Joining {
         let is_known = pool.epoch(me).1 == session.nonce && pool.cluster().knows_dataset(me);
         let is_due = pool.cluster().can_lease() && !is_known && self.reported_data.retry(now);
         let name = NameDataset { region: me, nonce: session.nonce, data: session.dataset_id };
-        let after_stop = reported.map(|epoch| Op::NameDatasetAfterStop(name, epoch));
-        is_due.then(|| after_stop.unwrap_or(Op::NameDataset(name)))
+        is_due.then_some(Op::NameDataset { name, stopped_in: reported })
     }
 
     /// Tells the pool which windows the store and the accounts know nothing about, so that operators see what

@@ -28,8 +28,8 @@ use super::request::PROPOSE_WITHIN;
 use quorate_clock as clock;
 use quorate_limiter::Core;
 use quorate_pool::{
-    AdvanceReport, Counted, HOLDS_ESTIMATES, KEEPS_BOOKS, KEEPS_ROOM, Op, Pool, RegionId, USAGE_ROWS_MAX,
-    Usage, UsageCount, UsageReport,
+    AdvanceReport, Counted, HOLDS_ESTIMATES, KEEPS_BOOKS, KEEPS_ROOM, Op, Pool, RegionId, ReportedFrom,
+    USAGE_ROWS_MAX, Usage, UsageCount, UsageReport,
 };
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -414,12 +414,12 @@ impl UsageReports {
         let (seq, periods) = (self.seq, by_period(&region.pool(), &counts));
         let report = Box::new(UsageReport { region: me, epoch, seq, periods, complete_until: until });
         self.unconfirmed_since.get_or_insert(now);
-        let report = match about {
-            ReportedDataset::Store { gap: None, .. } => Op::ReportUsage(report),
-            ReportedDataset::Store { gap: Some(_), .. } => Op::ReportGap(report),
-            ReportedDataset::LostData(data) => Op::ReportFormerUsage(report, data),
+        let source = match about {
+            ReportedDataset::Store { gap: None, .. } => ReportedFrom::Store,
+            ReportedDataset::Store { gap: Some(_), .. } => ReportedFrom::StoreWithGap,
+            ReportedDataset::LostData(data) => ReportedFrom::LostDataset(data),
         };
-        self.hold(region, (report, &counts), session, now);
+        self.hold(region, (Op::ReportUsage(report, source), &counts), session, now);
         self.sent = Some(SentUsage { id: (epoch, seq), about, counts, read_at, sent_at: now });
     }
 
@@ -431,7 +431,8 @@ impl UsageReports {
         session: Session,
         now: Micros,
     ) {
-        let former = if let Op::ReportFormerUsage(_, data) = report { Some(data) } else { None };
+        let former =
+            if let Op::ReportUsage(_, ReportedFrom::LostDataset(data)) = report { Some(data) } else { None };
         if let Some(told) = usage_in(&report) {
             let of_store = counts.iter().filter(|count| former.is_none() && !count.label.is_empty());
             let totals = of_store.map(|count| (count.bucket, count.total));
@@ -595,7 +596,7 @@ fn is_counting(core: &Core) -> bool {
 
 fn usage_in(report: &Op) -> Option<&UsageReport> {
     match report {
-        Op::ReportUsage(told) | Op::ReportGap(told) | Op::ReportFormerUsage(told, _) => Some(told),
+        Op::ReportUsage(told, _) => Some(told),
         _ => None,
     }
 }

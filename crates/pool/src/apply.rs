@@ -29,16 +29,12 @@ pub(crate) use self::pauses::PauseList;
 
 use super::Pool;
 use super::compression;
-use super::customers::Direction;
 use super::entry::{
-    Applied, ChangeNote, ClockReport, CustomerRefusal, Entry, FoundWithWitnesses, LeaseRetention, Op,
-    PolicyOutcome, ResetRefusal, WindowLeaseRequest,
+    Applied, ChangeNote, ClockReport, CustomerRefusal, Entry, Op, PolicyOutcome, ReportedFrom, ResetRefusal,
 };
 use super::members::MemberPhase;
 use super::usage::USAGE_ROWS_MAX;
-use super::walks::GiveBackScope;
 use quorate_bugs::{Bug, planted};
-use std::collections::BTreeMap;
 
 /// The most operations applied from one entry. The pool ignores the rest, and their proposers retry.
 pub const APPLIED_OPS_MAX: usize = 16_384;
@@ -103,65 +99,39 @@ impl Pool {
             self.raise_level_for(op, applied);
         }
         match op {
-            Op::Found { regions, policies } => {
-                applied.policies = self.found(regions, &[], policies).or(applied.policies);
-                self.raise_level_for(op, applied);
-            }
-            Op::FoundWithWitnesses(FoundWithWitnesses { members, witnesses, policies }) => {
-                applied.policies = self.found(members, witnesses, policies).or(applied.policies);
+            Op::Found { regions, witnesses, policies } => {
+                applied.policies = self.found(regions, witnesses, policies).or(applied.policies);
                 self.raise_level_for(op, applied);
             }
             Op::RaiseFeatureLevel(level) => self.declare_feature_level(*level, applied),
             Op::AddWitness(add) => applied.policies = Some(self.add_witness(add)),
             Op::RenewLiveness(renewal) => self.renew_liveness(renewal),
-            Op::RequestTokens(request, terms) => self.request_rate(request, (**terms, None), applied),
-            Op::RequestShare(request, shared) => {
-                self.request_rate(request, (shared.0, Some(&shared.1)), applied)
+            Op::RequestTokens { request, terms, mix } => {
+                self.request_rate(request, (**terms, mix.as_deref()), applied)
             }
             Op::Pause(pauses) => self.pause(pauses),
-            Op::RequestRate(request) => {
-                self.request_without_incarnation(request, (LeaseRetention::default(), None), applied)
-            }
-            Op::RequestKept(request, keeping) => {
-                self.request_without_incarnation(request, (**keeping, None), applied)
-            }
-            Op::RequestTurn(request, turn) => {
-                self.request_without_incarnation(request, (turn.0, Some(turn.1)), applied)
-            }
             Op::RequestSlots(request) => self.request_slots(request, applied),
             Op::AckKept(ack) => self.ack_kept(ack),
             Op::OpenWindow(open) => self.open_short_window(open),
             Op::RequestLease(request) => self.request_timed(request, None, applied),
-            // Allotments replace window leases once all members support them.
-            Op::RequestWindowLease(_) if self.cluster.allots_quotas() => {}
-            Op::RequestWindowLease(WindowLeaseRequest { start, request }) => {
-                self.request_timed(request, Some(*start), applied)
-            }
             Op::RequestAllotment(request) => self.request_allotment(request, applied),
-            Op::NameDataset(name) => self.name_dataset(name, None),
-            Op::NameDatasetAfterStop(name, epoch) => self.name_dataset(name, Some(*epoch)),
+            Op::NameDataset { name, stopped_in } => self.name_dataset(name, *stopped_in),
             Op::DescribeDataset(describe) => self.describe_dataset(describe),
             Op::OfferDataset(offer) => self.cluster.offer_dataset(offer),
             Op::TakeOver(take_over) => self.cluster.take_over(take_over, applied),
-            Op::GiveBack(give) => applied.policies = Some(self.give_back(give, GiveBackScope::All, applied)),
-            Op::GiveBackCounted(give) => {
-                applied.policies = Some(self.give_back(give, GiveBackScope::Counted, applied))
-            }
+            Op::GiveBack(give, scope) => applied.policies = Some(self.give_back(give, *scope, applied)),
             Op::Reconcile(op) => self.reconcile(op, applied),
             Op::ReportAdvances(report) => self.report_advances(report),
             Op::ReportEstimates(report) => self.report_estimates(report),
             Op::Recounted(recounted) => self.note_recount(*recounted),
             Op::NoteOrder(order) if self.trail.has_reset(order) => {}
             Op::NoteOrder(order) => self.trail.add_reset(self.ledgers.resets.next_number(), order),
-            Op::ReportClock(report) => self.report_clock(report, applied),
-            Op::ReportSteadyClock(report, set_backs) => self.report_steady_clock(report, *set_backs, applied),
-            Op::SetBack(set_back) => applied.policies = Some(self.set_back(set_back, applied)),
-            Op::LendReserve(lend) => {
-                self.lend_reserve(lend);
-                self.request_timed(&lend.request, None, applied);
+            Op::ReportClock { report, set_backs: None } => self.report_clock(report, applied),
+            Op::ReportClock { report, set_backs: Some(count) } => {
+                self.report_steady_clock(report, *count, applied)
             }
+            Op::SetBack(set_back) => applied.policies = Some(self.set_back(set_back, applied)),
             Op::Join(op) => self.cluster.join(op, applied),
-            Op::SetPolicies(set) => self.change_policies(set, &ChangeNote::default(), applied),
             Op::ChangePolicies(set, note) => self.change_policies(set, note, applied),
             Op::FollowGateway(follow) => self.follow_gateway(follow, applied),
             Op::Compressed(bytes) => match compression::expand(bytes) {
@@ -174,42 +144,33 @@ impl Pool {
                     self.record_correction(note);
                 }
             }
-            Op::Ack(ack) => self.ack(ack, applied),
-            Op::AckAt(ack, reached) => {
-                if self.limits.policies.awaits(ack.region, ack.version) {
+            Op::Ack { ack, reached } => {
+                if let Some(reached) = reached
+                    && self.limits.policies.awaits(ack.region, ack.version)
+                {
                     self.cluster.lead.note_ack(*reached);
                 }
                 self.ack(ack, applied);
             }
             Op::AddRegion(add) => applied.policies = Some(self.add_region(add, applied)),
             Op::RemoveRegion(remove) => applied.policies = Some(self.remove_region(remove, applied)),
-            Op::ResetBucket(reset) => {
-                applied.policies = Some(reset_outcome(self.reset_bucket(reset, applied)))
-            }
-            Op::SetCustomers(set) => {
-                let outcome = self.set_customers(set, &BTreeMap::new(), applied);
-                applied.note_customers(outcome);
-            }
-            Op::ScheduleCustomers(set, scheduled) => {
+            Op::SetCustomers { set, scheduled } => {
                 let outcome = self.set_customers(set, scheduled, applied);
                 applied.note_customers(outcome);
             }
             Op::MakeDueChanges => self.make_due_changes(applied),
-            Op::TopUp(top_up) => applied.note_once(self.top_up(top_up, Direction::Add, None)),
-            Op::TakeBack(top_up) => applied.note_once(self.top_up(top_up, Direction::TakeBack, None)),
-            Op::DatedTopUp(dated) => {
-                let direction = if dated.takes_back { Direction::TakeBack } else { Direction::Add };
-                applied.note_once(self.top_up(&dated.top_up, direction, Some(dated.expires)));
-            }
+            Op::TopUp { top_up, kind, expires } => applied.note_once(self.top_up(top_up, *kind, *expires)),
             Op::Counted(counted) => self.note_counted(counted),
             Op::Restart(restart) => applied.note_once(self.restart(restart)),
             Op::Resize(all) => {
                 all.iter().for_each(|resize| applied.acknowledged |= self.resize(resize).is_some())
             }
             Op::LimitUsage(_) => {}
-            Op::ReportUsage(report) => self.report_usage(report, None, rows_max, applied),
-            Op::ReportFormerUsage(report, data) => self.report_usage(report, Some(*data), rows_max, applied),
-            Op::ReportGap(report) => self.report_gap(report, rows_max, applied),
+            Op::ReportUsage(report, source) => match *source {
+                ReportedFrom::Store => self.report_usage(report, None, rows_max, applied),
+                ReportedFrom::StoreWithGap => self.report_gap(report, rows_max, applied),
+                ReportedFrom::LostDataset(id) => self.report_usage(report, Some(id), rows_max, applied),
+            },
             Op::ReportGaps(report) => self.report_gaps(report),
             Op::EndGaps(region) => self.end_gaps(region),
             Op::TakeReset(take) => self.take_reset(take, applied),
@@ -226,6 +187,7 @@ impl Pool {
             }
             Op::ConfirmErasures(confirm) => self.confirm_erasures(confirm),
             Op::AddUsageRow(label) => self.add_usage_row(label, applied).unwrap_or_default(),
+            Op::Legacy(op) => self.apply_legacy(op, applied),
         }
     }
 
@@ -266,6 +228,6 @@ impl Applied {
     }
 }
 
-fn reset_outcome(outcome: Result<u64, ResetRefusal>) -> PolicyOutcome {
+pub(crate) fn reset_outcome(outcome: Result<u64, ResetRefusal>) -> PolicyOutcome {
     outcome.map_or_else(PolicyOutcome::NotReset, PolicyOutcome::Reset)
 }

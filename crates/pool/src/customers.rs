@@ -5,7 +5,7 @@
 //! counts.
 
 use super::audit_trail;
-use super::entry::{ChangeNote, CustomerRefusal, Restart, TopUp};
+use super::entry::{ChangeNote, CustomerRefusal, Restart, TopUp, TopUpKind};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -44,7 +44,7 @@ pub(super) struct CustomerTable {
     anchored: u64,
     /// Counts the changes that may have lowered a limit.
     reductions: u64,
-    /// The amount of each top-up, by a hash of its bucket and id: see [`Direction::signed`]. A restart has 0.
+    /// The amount of each top-up, by a hash of its bucket and id: see [`TopUpKind::signed`]. A restart has 0.
     top_ups: SharedMap<BucketId, u64>,
     /// What to drop, and from which cluster time.
     expiring: SharedMap<(Micros, Expiring), ()>,
@@ -103,14 +103,7 @@ pub enum CustomerEventKind {
     Cancelled(Box<ScheduledChange>),
 }
 
-/// What a [`TopUp`] does with its amount.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Direction {
-    Add,
-    TakeBack,
-}
-
-impl Direction {
+impl TopUpKind {
     /// The `amount`, negated in two's complement if it is taken back. No top-up is large enough to be
     /// mistaken for a negative one.
     pub(super) fn signed(self, amount: u64) -> u64 {
@@ -206,7 +199,7 @@ impl CustomerTable {
     }
 
     /// Whether this top-up has been made before.
-    pub(super) fn has_added(&self, top_up: &TopUp, direction: Direction) -> Result<bool, CustomerRefusal> {
+    pub(super) fn has_added(&self, top_up: &TopUp, direction: TopUpKind) -> Result<bool, CustomerRefusal> {
         self.remembers(receipt(top_up), direction.signed(top_up.amount))
     }
 
@@ -231,15 +224,15 @@ impl CustomerTable {
     /// Applies a top-up to the `bucket` of this `window`, at cluster time `now`.
     pub(super) fn add(
         &mut self,
-        (top_up, direction): (&TopUp, Direction),
+        (top_up, direction): (&TopUp, TopUpKind),
         (bucket, window): (BucketId, Window),
         now: Micros,
     ) {
         self.remember(receipt(top_up), direction.signed(top_up.amount), window.end.min(now + LONGEST_WINDOW));
         let before = self.customer_map.adjustment(bucket);
         let added = match direction {
-            Direction::Add => before.added.saturating_add(top_up.amount),
-            Direction::TakeBack => {
+            TopUpKind::Add => before.added.saturating_add(top_up.amount),
+            TopUpKind::TakeBack => {
                 self.note_reduction();
                 before.added.saturating_sub(top_up.amount)
             }

@@ -1,5 +1,5 @@
 //! The entries of the replicated log and their results. They are stored and sent between regions, so only
-//! append fields and variants.
+//! append fields and variants. [`Op`] itself is free to change, since `wire` encodes it.
 
 mod books;
 mod customers;
@@ -9,15 +9,18 @@ mod gaps;
 mod recovery;
 
 pub use super::legacy::loans::LendReserve;
+pub use super::legacy::ops::LegacyOp;
 pub use books::{AdvanceReport, Reconcile, Reconciled};
 pub use customers::{
-    Counted, CustomerChange, CustomerRefusal, DatedTopUp, Resize, Restart, SetCustomers, TopUp, UsageCount,
-    UsageReport,
+    Counted, CustomerChange, CustomerRefusal, ReportedFrom, Resize, Restart, SetCustomers, TopUp, TopUpKind,
+    UsageCount, UsageReport,
 };
 pub use erasures::{ConfirmErasures, Erase};
 pub use estimates::EstimateReport;
 pub use gaps::{GapReport, ReplicaFate};
-pub use recovery::{DescribeDataset, Gaps, GiveBack, OfferDataset, Recounted, SetBack, TakeOver};
+pub use recovery::{
+    DescribeDataset, Gaps, GiveBack, GiveBackScope, OfferDataset, Recounted, SetBack, TakeOver,
+};
 
 use super::demand_mix::DemandMix;
 use quorate_bugs::{Bug, planted};
@@ -59,22 +62,23 @@ impl Entry {
     /// irrevocable too.
     #[must_use]
     pub fn is_irrevocable(&self) -> bool {
-        use Op::{AckKept, DatedTopUp, Restart, SetCustomers, TakeBack, TopUp};
         let is_irrevocable = |op: &Op| {
-            matches!(op, SetCustomers(_) | Restart(_) | TopUp(_) | DatedTopUp(_) | TakeBack(_) | AckKept(_))
-                || matches!(op, Op::Erase(_) | Op::ScheduleCustomers(..) | Op::MakeDueChanges)
+            matches!(op, Op::SetCustomers { .. } | Op::Restart(_) | Op::TopUp { .. } | Op::AckKept(_))
+                || matches!(op, Op::Erase(_) | Op::MakeDueChanges)
         };
         self.ops.iter().any(is_irrevocable) && !planted(Bug::CustomersForgotten)
     }
 }
 
-/// One operation on the pool.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// One operation on the pool. `wire/ops.rs` has its encodings.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
     /// Founds the cluster. Ignored once it has members.
     Found {
-        /// In the order of their [`RegionId`]s.
+        /// All members, in the order of their [`RegionId`]s.
         regions: Vec<RegionName>,
+        /// The members that only vote. At least one member must serve callers.
+        witnesses: Vec<RegionName>,
         /// Version 1 of the policies.
         policies: Vec<Policy>,
     },
@@ -83,32 +87,35 @@ pub enum Op {
     RequestLease(LeaseRequest),
     /// A region begins a new epoch.
     Join(Join),
-    /// Replaces all policies atomically.
-    SetPolicies(SetPolicies),
     /// A region acknowledges a policy version.
-    Ack(Ack),
+    Ack {
+        ack: Ack,
+        /// The latest cluster time that the region has reached by its own clock. `None` below [`LEASES_STAY`].
+        reached: Option<Micros>,
+    },
     /// Adds a region to the cluster.
     AddRegion(AddRegion),
     /// Removes a region or witness from the cluster.
     RemoveRegion(RemoveRegion),
-    /// An operator refills a token bucket. Only earlier releases propose it.
-    ResetBucket(ResetBucket),
     /// A region takes its part of a reset.
     TakeReset(TakeReset),
-    /// A region requests, renews or returns a lease on a quota. Ignored once the pool allots quotas.
-    RequestWindowLease(WindowLeaseRequest),
     /// A member reports its wall clock.
-    ReportClock(ClockReport),
+    ReportClock {
+        report: ClockReport,
+        /// The number of set-backs that the member knows of. If set, the pool distrusts jumps in the
+        /// reports. If not, the pool believes a jump, and ignores the report once there has been a set-back.
+        set_backs: Option<u64>,
+    },
     /// Declares that all members support this feature level (see [`FEATURE_LEVEL`]).
     RaiseFeatureLevel(u32),
-    /// Founds a cluster that has witnesses.
-    FoundWithWitnesses(FoundWithWitnesses),
     /// Adds a witness to the cluster.
     AddWitness(AddRegion),
-    /// A region of 0.2.0 lends idle reserve along with a lease request.
-    LendReserve(LendReserve),
     /// A region identifies its store's data.
-    NameDataset(NameDataset),
+    NameDataset {
+        name: NameDataset,
+        /// The epoch in which the region stopped with all of its usage reported, if it did.
+        stopped_in: Option<u64>,
+    },
     /// A region requests or returns tokens of a quota.
     RequestAllotment(WindowLeaseRequest),
     /// An operator sets how many tokens a bucket has left.
@@ -123,18 +130,24 @@ pub enum Op {
     Compressed(Vec<u8>),
     /// A region renews its liveness, and with it all its leases of token buckets.
     RenewLiveness(RenewLiveness),
-    /// A [`Self::RequestTokens`] below [`NAMES_INCARNATIONS`], without a kept part or a turn.
-    RequestRate(RateRequest),
     /// Opens a window of a short quota. It precedes every other operation on that window.
     OpenWindow(OpenWindow),
-    /// A [`Self::Ack`] with the latest cluster time that the region has reached by its own reckoning.
-    AckAt(Ack, Micros),
     /// Adds, changes or removes customers, all or none.
-    SetCustomers(Box<SetCustomers>),
-    /// Raises the quota of one window's bucket.
-    TopUp(Box<TopUp>),
-    /// A region states what it has counted.
-    ReportUsage(Box<UsageReport>),
+    SetCustomers {
+        set: Box<SetCustomers>,
+        /// Replaces the scheduled changes of these customers. Each needs an `expected` revision in `set`.
+        scheduled: BTreeMap<CustomerId, Scheduled>,
+    },
+    /// Raises the quota of one window's bucket, or takes such a top-up back.
+    TopUp {
+        top_up: Box<TopUp>,
+        kind: TopUpKind,
+        /// The cluster time at which the credit expires. A repeat of the id with another date changes
+        /// nothing, and a take-back applies to the top-ups with this date.
+        expires: Option<Micros>,
+    },
+    /// A region reports the usage that it has counted.
+    ReportUsage(Box<UsageReport>, ReportedFrom),
     /// Sets the quotas of buckets whose policies take overrides.
     Resize(Vec<Resize>),
     /// A region says which windows its store knows nothing about.
@@ -144,38 +157,28 @@ pub enum Op {
     /// A standby begins a new epoch with the dataset that its member has offered.
     TakeOver(TakeOver),
     /// Gives back what quotas withhold, for an operator or by their policy.
-    GiveBack(Box<GiveBack>),
+    GiveBack(Box<GiveBack>, GiveBackScope),
     /// A region has reported its usage again, after a restore.
     Recounted(Recounted),
-    /// A [`Self::RequestRate`] for a lease with a kept part.
-    RequestKept(RateRequest, Box<LeaseRetention>),
     /// Adds an operator's order to one region to the audit trail.
     NoteOrder(Box<ResetNote>),
-    /// Lowers the top-ups of one window's bucket by this amount.
-    TakeBack(Box<TopUp>),
     /// Ends a customer's running calendar windows, and anchors new ones now.
     Restart(Box<Restart>),
     /// A region takes, resizes or returns its lease of a sliding limit.
     RequestSlots(Box<SlotRequest>),
-    /// A [`Self::RequestKept`] of a region that takes turns.
-    RequestTurn(RateRequest, Box<(LeaseRetention, TurnBooking)>),
     /// A region acknowledges that the kept parts of its standing allotments were reduced.
     AckKept(AckKept),
     /// A region takes, resizes or returns its lease of a token bucket.
-    RequestTokens(RateRequest, Box<RateTerms>),
-    /// A [`Self::ReportUsage`] from a saved copy of the counts of a lost dataset, whose id follows.
-    ReportFormerUsage(Box<UsageReport>, u64),
-    /// A [`Self::ReportUsage`] of a region whose member may have lost a part of a backlog.
-    ReportGap(Box<UsageReport>),
-    /// A [`Self::NameDataset`] of a region that had reported all its usage when it stopped, in this epoch.
-    NameDatasetAfterStop(NameDataset, u64),
+    RequestTokens {
+        request: RateRequest,
+        terms: Box<RateTerms>,
+        /// How the demand divides among classes and tenants, for a bucket with `yield` or `fair_by`.
+        mix: Option<Box<DemandMix>>,
+    },
     /// A region reports whether usage in its replicas or in a lost dataset is delivered or may be missing.
     ReportGaps(Box<GapReport>),
     /// An operator ends the gaps of this region that have no end.
     EndGaps(RegionName),
-    /// A [`Self::ReportClock`] with the number of set-backs that the member knows of. The pool distrusts
-    /// jumps in these reports.
-    ReportSteadyClock(ClockReport, u64),
     /// An operator sets cluster time back.
     SetBack(Box<SetBack>),
     /// Sets the cap on rows of usage for the report that follows in the entry.
@@ -184,14 +187,8 @@ pub enum Op {
     ReportAdvances(Box<AdvanceReport>),
     /// A region has found buckets whose books do not balance.
     Reconcile(Box<Reconcile>),
-    /// A [`Self::GiveBack`] of what the usage proves to be unspent. Buckets that a gap marks get nothing.
-    GiveBackCounted(Box<GiveBack>),
-    /// A [`Self::RequestTokens`] for a bucket with `yield` or `fair_by`.
-    RequestShare(RateRequest, Box<(RateTerms, DemandMix)>),
     /// Callers have paused these buckets. Repeating it changes nothing.
     Pause(Vec<(BucketId, Pause)>),
-    /// A [`Self::TopUp`] or [`Self::TakeBack`] of credit that expires.
-    DatedTopUp(Box<DatedTopUp>),
     /// A region says how recent its report of usage is, which comes just before it in the entry.
     Counted(Counted),
     /// Drops all that the pool has of a customer.
@@ -202,11 +199,10 @@ pub enum Op {
     AddUsageRow(Box<UsageLabel>),
     /// A region states which estimates it has opened and settled, and what their callers have told.
     ReportEstimates(Box<EstimateReport>),
-    /// A [`Self::SetCustomers`] that also replaces the scheduled changes of some of its customers. Each of
-    /// those customers needs an `expected` revision.
-    ScheduleCustomers(Box<SetCustomers>, BTreeMap<CustomerId, Scheduled>),
     /// The leader has found that scheduled changes are due. The pool goes by its own time.
     MakeDueChanges,
+    /// An operation of an earlier release that no operation of today can stand for.
+    Legacy(LegacyOp),
 }
 
 impl Op {
@@ -217,37 +213,30 @@ impl Op {
         matches!(
             self,
             Self::Found { .. }
-                | Self::FoundWithWitnesses(_)
                 | Self::AddWitness(_)
-                | Self::SetPolicies(_)
                 | Self::FollowGateway(_)
                 | Self::Compressed(_)
                 | Self::ChangePolicies(..)
                 | Self::AddRegion(_)
                 | Self::RemoveRegion(_)
-                | Self::ResetBucket(_)
                 | Self::SetBucket(_)
-                | Self::SetCustomers(_)
-                | Self::ScheduleCustomers(..)
-                | Self::TopUp(_)
-                | Self::TakeBack(_)
-                | Self::DatedTopUp(_)
+                | Self::SetCustomers { .. }
+                | Self::TopUp { .. }
                 | Self::Restart(_)
-                | Self::GiveBack(_)
-                | Self::GiveBackCounted(_)
+                | Self::GiveBack(..)
                 | Self::SetBack(_)
                 | Self::Erase(_)
+                | Self::Legacy(LegacyOp::SetPolicies(_) | LegacyOp::ResetBucket(_))
         )
     }
 
+    /// The request, if this operation asks for a lease of a token bucket.
     #[must_use]
     pub fn as_rate_request(&self) -> Option<&RateRequest> {
         match self {
-            Self::RequestTokens(request, _)
-            | Self::RequestShare(request, _)
-            | Self::RequestRate(request)
-            | Self::RequestKept(request, _)
-            | Self::RequestTurn(request, _) => Some(request),
+            Self::RequestTokens { request, .. } | Self::Legacy(LegacyOp::RequestTokens(request, _)) => {
+                Some(request)
+            }
             _ => None,
         }
     }
@@ -256,7 +245,8 @@ impl Op {
 /// The highest feature level that this build supports. A region proposes an operation only when all members
 /// support its feature level.
 ///
-/// When you extend [`Op`] or a type inside it, including policies, raise this and update `levels.rs`.
+/// When you extend [`Op`] or a type inside it, including policies, raise this and update `wire/ops.rs` or
+/// `levels.rs`.
 pub const FEATURE_LEVEL: u32 = 11;
 
 /// The feature level of the previous release. A node takes no calls or answers from a peer below it, and a
@@ -355,17 +345,6 @@ pub const SAFE_DEFAULTS: u32 = 11;
 pub const HOLDS_ESTIMATES: u32 = 11;
 /// From this feature level on, a change of a customer can have a date.
 pub(super) const SCHEDULES_CHANGES: u32 = 11;
-
-/// Founds a cluster that has witnesses. Ignored once the cluster has members.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FoundWithWitnesses {
-    /// In the order of their [`RegionId`]s.
-    pub members: Vec<RegionName>,
-    /// The members that only vote. At least one member must serve callers.
-    pub witnesses: Vec<RegionName>,
-    /// Version 1 of the policies.
-    pub policies: Vec<Policy>,
-}
 
 /// States what a region still holds of a bucket's pool, what it returns, and what it needs.
 ///

@@ -8,6 +8,7 @@ mod fair_share;
 mod free;
 mod levels;
 pub(super) mod loans;
+pub(super) mod ops;
 pub(super) mod peaks;
 pub(super) mod rate;
 mod records;
@@ -39,7 +40,7 @@ impl Pool {
     }
 
     /// Records the loan that comes with a lease request.
-    pub(super) fn lend_reserve(&mut self, LendReserve { request, rate, seen_term, until }: &LendReserve) {
+    fn lend_reserve(&mut self, LendReserve { request, rate, seen_term, until }: &LendReserve) {
         if self.cluster.leases_stay() || self.valid_window(request, None).is_err() {
             return;
         }

@@ -2,9 +2,8 @@
 
 use super::compression::expand;
 use super::entry::{
-    COUNTS_EXACTLY, HOLDS_ESTIMATES, KEEPS_BOOKS, LEASES_SLOTS, NAMES_INCARNATIONS, OVERSHOOTS_BY_DEFAULT,
-    Op, REPORTS_GAPS, SAFE_DEFAULTS, SCHEDULES_CHANGES, SERVES_THROUGH_FAULTS, SHARES_LIMITS, SUBSCRIPTIONS,
-    TAKES_TURNS,
+    COUNTS_EXACTLY, KEEPS_BOOKS, LEASES_SLOTS, OVERSHOOTS_BY_DEFAULT, Op, SAFE_DEFAULTS,
+    SERVES_THROUGH_FAULTS, SHARES_LIMITS,
 };
 use super::legacy::declared::released_level_of;
 use quorate_quota::policy::{LimitOverride, Mode, OnStoreFailure, Policy};
@@ -25,25 +24,6 @@ impl Op {
             _ => None,
         };
         change.map_or(1, |set| level_of_all(&set.policies)).max(self.feature_level())
-    }
-}
-
-/// The feature level of an operation that 0.3.0 does not know.
-pub(super) fn later_level(op: &Op) -> u32 {
-    match op {
-        Op::RequestTurn(..) => TAKES_TURNS,
-        Op::Recounted(_) | Op::RequestKept(..) | Op::NoteOrder(_) | Op::AckKept(_) => SERVES_THROUGH_FAULTS,
-        Op::RequestSlots(_) => LEASES_SLOTS,
-        Op::TakeBack(_) | Op::Restart(_) => SUBSCRIPTIONS,
-        Op::RequestTokens(..) => NAMES_INCARNATIONS,
-        Op::ReportFormerUsage(..) | Op::ReportGap(_) => REPORTS_GAPS,
-        Op::ReportAdvances(_) | Op::Reconcile(_) | Op::GiveBackCounted(_) => KEEPS_BOOKS,
-        Op::DatedTopUp(_) | Op::Counted(_) => KEEPS_BOOKS,
-        Op::RequestShare(..) | Op::Pause(_) => SHARES_LIMITS,
-        Op::Erase(_) | Op::ConfirmErasures(_) | Op::AddUsageRow(_) => SAFE_DEFAULTS,
-        Op::ReportEstimates(_) => HOLDS_ESTIMATES,
-        Op::ScheduleCustomers(..) | Op::MakeDueChanges => SCHEDULES_CHANGES,
-        _ => COUNTS_EXACTLY,
     }
 }
 

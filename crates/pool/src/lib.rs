@@ -94,14 +94,15 @@ pub use demand_mix::{
 };
 pub use entry::{
     Ack, AckKept, AddRegion, AdvanceReport, Applied, COUNTS_EXACTLY, ChangeNote, ClockReport, Counted,
-    CustomerChange, CustomerRefusal, DatedTopUp, DescribeDataset, EXPLAINS_LACKS, Entry, EstimateReport,
-    FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, GapReport, Gaps, GatewayConfig, GiveBack,
-    HOLDS_ESTIMATES, Join, KEEPS_BOOKS, KEEPS_ROOM, LEASES_STAY, LeaseRequest, LeaseRetention, LendReserve,
+    CustomerChange, CustomerRefusal, DescribeDataset, EXPLAINS_LACKS, Entry, EstimateReport, FEATURE_LEVEL,
+    FollowGateway, GapReport, Gaps, GatewayConfig, GiveBack, GiveBackScope, HOLDS_ESTIMATES, Join,
+    KEEPS_BOOKS, KEEPS_ROOM, LEASES_STAY, LeaseRequest, LeaseRetention, LegacyOp, LendReserve,
     NAMES_INCARNATIONS, NameDataset, OVERSHOOTS_BY_DEFAULT, OfferDataset, Op, OpenWindow, PEER_LEVEL_MIN,
     PolicyOutcome, RECOVERS_LOSSES, RateRequest, RateTerms, Reconcile, Reconciled, Recounted, RegionId,
-    RemoveRegion, RenewLiveness, ReplicaFate, ResetBucket, ResetNote, ResetRefusal, Resize, Restart,
-    SAFE_DEFAULTS, SERVES_THROUGH_FAULTS, SetBack, SetBucket, SetCustomers, SetPolicies, SlotRequest, Stamp,
-    StandingAsk, TakeOver, TakeReset, TopUp, TurnBooking, UsageCount, UsageReport, WindowLeaseRequest,
+    RemoveRegion, RenewLiveness, ReplicaFate, ReportedFrom, ResetBucket, ResetNote, ResetRefusal, Resize,
+    Restart, SAFE_DEFAULTS, SERVES_THROUGH_FAULTS, SetBack, SetBucket, SetCustomers, SetPolicies,
+    SlotRequest, Stamp, StandingAsk, TakeOver, TakeReset, TopUp, TopUpKind, TurnBooking, UsageCount,
+    UsageReport, WindowLeaseRequest,
 };
 pub use entry::{ConfirmErasures, Erase};
 pub use erasures::{ERASED_BUCKETS_MAX, ERASURES_MAX, ErasedNames, Erasure, Erasures};

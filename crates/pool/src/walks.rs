@@ -1,7 +1,7 @@
 //! Walks: the work on every bucket that follows a data loss or a give-back. Later entries do it in steps,
 //! since one entry for millions of buckets would outlast the leases. `apply/walks.rs` runs the steps.
 
-use super::entry::KEEPS_BOOKS;
+use super::entry::{GiveBackScope, KEEPS_BOOKS};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
@@ -31,14 +31,6 @@ pub(super) struct Walks {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Cursor {
     pub(super) after: Option<BucketId>,
-}
-
-/// Which buckets get back what they lack.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum GiveBackScope {
-    All,
-    /// Only the buckets whose usage is complete.
-    Counted,
 }
 
 /// A give-back under way.

@@ -288,7 +288,7 @@ fn commit_span(cause: &SpanLink, stamp: Stamp, operations: usize) -> Span {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate_pool::{Ack, AddRegion, FoundWithWitnesses, RegionId, SetPolicies};
+    use quorate_pool::{Ack, AddRegion, LegacyOp, RegionId, SetPolicies};
 
     fn proposal(ops: Vec<Op>) -> (Proposal, oneshot::Receiver<ProposeResult>) {
         let (reply, outcome) = oneshot::channel();
@@ -301,14 +301,15 @@ mod tests {
     }
 
     fn acks(n: usize) -> Vec<Op> {
-        vec![Op::Ack(Ack { region: RegionId(1), version: u64::MAX }); n]
+        vec![Op::Ack { ack: Ack { region: RegionId(1), version: u64::MAX }, reached: None }; n]
     }
 
     #[test]
     fn an_entry_is_limited_in_operations_and_bytes() {
         assert_eq!(check_size(&acks(OPS_MAX + 1)), Err(ProposeError::TooLarge));
         let region = "r".repeat(ENTRY_BYTES_MAX);
-        let big = Op::Found { regions: vec![region.as_str().into()], policies: vec![] };
+        let big =
+            Op::Found { regions: vec![region.as_str().into()], witnesses: Vec::new(), policies: vec![] };
         assert_eq!(check_size(&[big]), Err(ProposeError::TooLarge));
         let mut batch = Batch::default();
         batch.add(proposal(acks(OPS_MAX - 1)).0);
@@ -319,7 +320,8 @@ mod tests {
 
     #[test]
     fn an_entry_holds_at_most_one_policy_change() {
-        let set = || vec![Op::SetPolicies(SetPolicies { expected: None, policies: vec![] })];
+        let set =
+            || vec![Op::Legacy(LegacyOp::SetPolicies(SetPolicies { expected: None, policies: vec![] }))];
         let mut batch = Batch::default();
         batch.add(proposal(acks(1)).0);
         assert!(batch.fits(&proposal(set()).0));
@@ -329,8 +331,8 @@ mod tests {
         assert!(!batch.fits(&proposal(add).0));
         let witness = Op::AddWitness(AddRegion { name: "w".into(), previous: 0 });
         assert!(!batch.fits(&proposal(vec![witness]).0));
-        let found = FoundWithWitnesses { members: vec![], witnesses: vec![], policies: vec![] };
-        assert!(!batch.fits(&proposal(vec![Op::FoundWithWitnesses(found)]).0));
+        let found = Op::Found { regions: vec![], witnesses: vec![], policies: vec![] };
+        assert!(!batch.fits(&proposal(vec![found]).0));
         assert!(batch.fits(&proposal(acks(1)).0));
     }
 }

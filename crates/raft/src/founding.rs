@@ -5,7 +5,7 @@ use super::network::wire::HelloReply;
 use super::node::RaftNode;
 use super::propose::propose;
 use openraft::async_runtime::watch::WatchReceiver;
-use quorate_pool::{FoundWithWitnesses, Op, PEER_LEVEL_MIN};
+use quorate_pool::{Op, PEER_LEVEL_MIN};
 use quorate_quota::policy::Policy;
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,13 +69,8 @@ fn founding_ops(node: &RaftNode, policies: Vec<Policy>) -> Vec<Op> {
 }
 
 fn founding_op(node: &RaftNode, policies: Vec<Policy>) -> Op {
-    let members = node.voters.values().map(|voter| voter.region.clone()).collect();
-    match &*node.witnesses {
-        [] => Op::Found { regions: members, policies },
-        witnesses => {
-            Op::FoundWithWitnesses(FoundWithWitnesses { members, witnesses: witnesses.to_vec(), policies })
-        }
-    }
+    let regions = node.voters.values().map(|voter| voter.region.clone()).collect();
+    Op::Found { regions, witnesses: node.witnesses.to_vec(), policies }
 }
 
 async fn initialize(node: &RaftNode) {

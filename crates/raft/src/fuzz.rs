@@ -94,7 +94,7 @@ fn apply(batches: Vec<Vec<Op>>) {
         let regions = vec!["ap-south".into(), "eu-west".into(), "us-east".into()];
         let entry = Entry {
             stamp: Stamp { term: 1, raft_time: Micros(1) },
-            ops: vec![Op::Found { regions, policies }],
+            ops: vec![Op::Found { regions, witnesses: Vec::new(), policies }],
         };
         pool.apply(1, &entry);
         pool

@@ -173,7 +173,7 @@ mod tests {
     use openraft::EntryPayload;
     use openraft::entry::RaftEntry;
     use openraft::storage::RaftLogStorageExt;
-    use quorate_pool::{Entry, FEATURE_LEVEL, Op, SetPolicies};
+    use quorate_pool::{Entry, FEATURE_LEVEL, LegacyOp, Op, SetPolicies};
     use raft_log::codeq;
     use std::path::PathBuf;
 
@@ -182,7 +182,7 @@ mod tests {
     }
 
     fn entry(index: u64, ops: usize) -> LogEntry {
-        let op = Op::SetPolicies(SetPolicies { expected: Some(index), policies: vec![] });
+        let op = Op::Legacy(LegacyOp::SetPolicies(SetPolicies { expected: Some(index), policies: vec![] }));
         let command = Command::new(Entry { ops: vec![op; ops], ..Entry::default() });
         RaftEntry::new(log_id(index), EntryPayload::Normal(command))
     }

@@ -315,8 +315,10 @@ mod tests {
         let (_log, machine) = open(temp.path()).unwrap();
         let mut machine = machine.on_disk(Arc::clone(&disk));
         let local = machine.local();
-        let change =
-            Op::SetCustomers(Box::new(SetCustomers { changes: vec![], note: ChangeNote::default() }));
+        let change = Op::SetCustomers {
+            set: Box::new(SetCustomers { changes: vec![], note: ChangeNote::default() }),
+            scheduled: [].into(),
+        };
         let stamp = Stamp { term: leadership(&log_id(1, 2, 2).leader_id), raft_time: Micros(90) };
         let change = EntryPayload::Normal(Command::new(Entry { stamp, ops: vec![change] }));
         let entries = vec![entry(log_id(1, 2, 1), 70), RaftEntry::new(log_id(1, 2, 2), change)];

@@ -131,7 +131,9 @@ mod tests {
 
     #[test]
     fn a_command_reports_its_encoded_size() {
-        let ops = (0..9).map(|v| Op::Ack(Ack { region: RegionId(1), version: v << 20 })).collect();
+        let ops = (0..9)
+            .map(|v| Op::Ack { ack: Ack { region: RegionId(1), version: v << 20 }, reached: None })
+            .collect();
         let command = Command::new(Entry { ops, ..Entry::default() });
         let bytes = postcard::to_stdvec(&command).unwrap();
         assert_eq!(bytes.len(), command.bytes());

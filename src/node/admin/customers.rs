@@ -383,8 +383,7 @@ async fn edit(
     loop {
         let Planned { changes, scheduled, counts } = CustomerCatalog::of(daemon).plan(daemon, &edits)?;
         let set = Box::new(SetCustomers { changes, note: note(daemon, by.clone(), reason.clone()) });
-        let op =
-            if scheduled.is_empty() { Op::SetCustomers(set) } else { Op::ScheduleCustomers(set, scheduled) };
+        let op = Op::SetCustomers { set, scheduled };
         if dry_run || edits.is_empty() {
             check_level(daemon, &op).map_err(CustomerError::Apply)?;
             return Ok(CustomersChanged { dry_run, ..counts });

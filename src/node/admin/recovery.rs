@@ -6,7 +6,7 @@ use crate::node::status::bucket::policy_id;
 use crate::node::status::unbalanced::{self, Unbalanced};
 use crate::node::status::withheld::withheld_with_plans;
 use quorate_clock as clock;
-use quorate_pool::{FEATURE_LEVEL, GiveBack, Op, PEER_LEVEL_MIN, PolicyOutcome};
+use quorate_pool::{FEATURE_LEVEL, GiveBack, GiveBackScope, Op, PEER_LEVEL_MIN, PolicyOutcome};
 use quorate_raft::ProposeError;
 use quorate_server::admin::{ApplyError, GiveBackRequest};
 use quorate_server::state::{GivenBack, UpgradeStep, WithholdingState};
@@ -46,7 +46,10 @@ pub async fn give_back(daemon: &MemberDaemon, request: GiveBackRequest) -> Resul
     if dry_run || policies.is_empty() {
         return Ok(answer);
     }
-    let op = Op::GiveBack(Box::new(GiveBack { policies, version, note: note(daemon, by, reason) }));
+    let op = Op::GiveBack(
+        Box::new(GiveBack { policies, version, note: note(daemon, by, reason) }),
+        GiveBackScope::All,
+    );
     let applied =
         daemon.raft().propose(vec![op], Instant::now() + COMMIT_TIMEOUT).await.map_err(apply_error)?;
     let number = match applied.policies {

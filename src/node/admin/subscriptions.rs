@@ -6,7 +6,7 @@ use super::{dated, known_names};
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::{find_bucket, policy_id};
 use quorate_config::error::excerpt;
-use quorate_pool::{CustomerRefusal, DatedTopUp, Op, Restart, TopUp};
+use quorate_pool::{CustomerRefusal, Op, Restart, TopUp, TopUpKind};
 use quorate_quota::customers::{Customer, CustomerId};
 use quorate_quota::limit::Amount;
 use quorate_quota::matching::bucket_of;
@@ -44,13 +44,8 @@ pub(super) async fn top_up(daemon: &MemberDaemon, request: TopUpRequest) -> Resu
         id: id.clone(),
         note: note(daemon, by.clone(), reason.clone()),
     });
-    let op = match expires {
-        Some(expires) => {
-            Op::DatedTopUp(Box::new(DatedTopUp { top_up: *top_up, expires, takes_back: amount < 0 }))
-        }
-        None if amount < 0 => Op::TakeBack(top_up),
-        None => Op::TopUp(top_up),
-    };
+    let kind = if amount < 0 { TopUpKind::TakeBack } else { TopUpKind::Add };
+    let op = Op::TopUp { top_up, kind, expires };
     let outcome = commit(daemon, op, Instant::now() + COMMIT_TIMEOUT).await?;
     let repeated = outcome.map_err(|refusal| in_unit(policy, refusal))?;
     let (bucket, window) = find_bucket(daemon, &name, &values)?;

@@ -8,7 +8,8 @@ use futures::future::join_all;
 use quorate_checks::judge::history::{Action, Bill, Change};
 use quorate_checks::play::tenant_name;
 use quorate_pool::{
-    ChangeNote, GiveBack, Op, OpenWindow, PolicyOutcome, Pool, Restart, SetBucket, SetPolicies, TopUp,
+    ChangeNote, GiveBack, GiveBackScope, Op, OpenWindow, PolicyOutcome, Pool, Restart, SetBucket,
+    SetPolicies, TopUp, TopUpKind,
 };
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -67,7 +68,8 @@ impl Simulated {
                     id,
                     note,
                 });
-                if *amount < 0 { Op::TakeBack(top_up) } else { Op::TopUp(top_up) }
+                let kind = if *amount < 0 { TopUpKind::TakeBack } else { TopUpKind::Add };
+                Op::TopUp { top_up, kind, expires: None }
             }
             Change::Plan(limit) => {
                 let (revision, terms) = operator::known(&self.world, &customer);
@@ -92,7 +94,10 @@ impl Simulated {
             }
             Change::GiveBack => {
                 let version = self.world.bound.with_pool(Pool::version);
-                Op::GiveBack(Box::new(GiveBack { policies: vec![policy_id], version, note }))
+                Op::GiveBack(
+                    Box::new(GiveBack { policies: vec![policy_id], version, note }),
+                    GiveBackScope::All,
+                )
             }
         };
         Some(vec![op])

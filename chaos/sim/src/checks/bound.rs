@@ -20,7 +20,7 @@ use crate::lock::lock;
 use crate::outcome::Counts;
 use crate::violation::Violation;
 use quorate_checks::oracle::LimitVersion;
-use quorate_pool::{Entry, LeaseRecord, Op, Pool, Stamp};
+use quorate_pool::{Entry, LeaseRecord, LegacyOp, Op, Pool, Stamp};
 use quorate_quota::amount::{DRIFT_PPM, MICROS_PER_SECOND, Micros, Rate, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::Share;
@@ -386,7 +386,7 @@ impl Inner {
     /// Records policies that the same entry replaces again. They apply to the operations between the two
     /// changes.
     fn read_superseded(&mut self, now: Micros, term: u64, entry: &Entry, stamped: Micros) {
-        let changes = |op: &Op| matches!(op, Op::SetPolicies(_) | Op::ChangePolicies(..));
+        let changes = |op: &Op| matches!(op, Op::Legacy(LegacyOp::SetPolicies(_)) | Op::ChangePolicies(..));
         let Some(last) = entry.ops.iter().rposition(changes) else { return };
         for at in (0..last).filter(|at| entry.ops.get(*at).is_some_and(changes)) {
             let mut between = self.pool.clone();

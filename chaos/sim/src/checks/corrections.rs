@@ -104,7 +104,10 @@ mod tests {
         let limit = Limit::TokenBucket(TokenBucket { amount: 1, per: Unit::Second, burst: 20 });
         let (regions, policies) = (vec!["a".into(), "b".into()], vec![base_policy("p", limit, Mode::Split)]);
         let (mut pool, stamp) = (Pool::default(), Stamp { term: 1, raft_time: Micros::ZERO });
-        let ops = vec![Op::Found { regions, policies }, Op::RaiseFeatureLevel(FEATURE_LEVEL)];
+        let ops = vec![
+            Op::Found { regions, witnesses: Vec::new(), policies },
+            Op::RaiseFeatureLevel(FEATURE_LEVEL),
+        ];
         pool.apply(1, &Entry { stamp, ops });
         let policy = pool.policies().next().expect("a policy").id;
         let reset = ResetBucket { policy, bucket: BucketId([1; 16]), by: "a".into(), reason: "b".into() };

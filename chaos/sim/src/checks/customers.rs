@@ -11,7 +11,7 @@ use crate::lock::lock;
 use crate::policies::customers::{CUSTOMERS, PERMITS, POLICIES, QUOTA, RATE};
 use crate::store::spent::Spent;
 use crate::violation::Violation;
-use quorate_pool::{CustomerEventKind, Entry, MemberPhase, Op, Pool};
+use quorate_pool::{CustomerEventKind, Entry, MemberPhase, Op, Pool, TopUpKind};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{CustomerId, Customers};
@@ -219,7 +219,7 @@ impl Inner {
     fn note(&mut self, op: &Op, quota: &Policy, pool: &Pool) -> Option<()> {
         let (now, mut events) = (pool.cluster().time(pool.raft_time())?, pool.customer_events());
         match op {
-            Op::TopUp(top_up) => {
+            Op::TopUp { top_up, kind: TopUpKind::Add, expires: None } => {
                 events
                     .find(|e| matches!(&e.change, CustomerEventKind::TopUp { id, .. } if *id == top_up.id))?;
                 let window = pool.customers().window_at(quota, top_up.name, now)?;

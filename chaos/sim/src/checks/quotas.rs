@@ -13,7 +13,7 @@ use crate::lock::lock;
 use crate::policies::quotas::NAME;
 use crate::store::spent::{Fill, Spent};
 use crate::violation::Violation;
-use quorate_pool::{Entry, MemberPhase, Op, Pool, SetBucket};
+use quorate_pool::{Entry, GiveBackScope, MemberPhase, Op, Pool, SetBucket};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::limit::Period;
@@ -146,7 +146,9 @@ impl QuotaChecker {
 
     /// Allows for what an entry gives back in these `buckets`' running window. `pool` has yet to apply it.
     pub fn gives_back(&self, pool: &Pool, (term, entry): (u64, &Entry), buckets: &[BucketId]) {
-        for (index, _) in entry.ops.iter().enumerate().filter(|(_, op)| matches!(op, Op::GiveBack(_))) {
+        for (index, _) in
+            entry.ops.iter().enumerate().filter(|(_, op)| matches!(op, Op::GiveBack(_, GiveBackScope::All)))
+        {
             let mut before = pool.clone();
             before.apply(term, &Entry { stamp: entry.stamp, ops: entry.ops[..index].to_vec() });
             let Some((period, start, stated)) = stated_to_give_back(&before) else { continue };

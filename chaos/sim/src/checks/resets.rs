@@ -8,7 +8,7 @@
 
 use super::holding::Holding;
 use super::meter::show;
-use quorate_pool::{Entry, Op, Pool, ResetBucket, SetBucket};
+use quorate_pool::{Entry, LegacyOp, Op, Pool, ResetBucket, SetBucket};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::RegionName;
@@ -63,7 +63,7 @@ impl<'e> Accepted<'e> {
         };
         let accepted = entry.ops.iter().enumerate().filter_map(|(index, op)| {
             let (reset, correction) = match op {
-                Op::ResetBucket(reset) => (reset, None),
+                Op::Legacy(LegacyOp::ResetBucket(reset)) => (reset, None),
                 Op::SetBucket(set) => (&set.reset, Some(set)),
                 _ => return None,
             };

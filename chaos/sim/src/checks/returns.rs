@@ -40,7 +40,7 @@ impl Returns {
     /// Checks an entry that `pool` is about to apply.
     pub(super) fn check(&self, pool: &Pool, term: u64, entry: &Entry) -> Option<String> {
         entry.ops.iter().enumerate().find_map(|(at, op)| {
-            let Op::RequestTokens(sent, terms) = op else { return None };
+            let Op::RequestTokens { request: sent, terms, mix: None } = op else { return None };
             let request = &sent.request;
             let &(ended_at, kept) = self.ended.get(&(request.region, request.bucket))?;
             // An entry that comes late takes a region's last stamp back, so the record that it has read
@@ -53,7 +53,11 @@ impl Returns {
             let tokens_with = |returned| {
                 let (mut pool, mut sent) = (pool.clone(), sent.clone());
                 sent.request.returned = returned;
-                let ops = [&entry.ops[..at], &[Op::RequestTokens(sent, terms.clone())]].concat();
+                let ops = [
+                    &entry.ops[..at],
+                    &[Op::RequestTokens { request: sent, terms: terms.clone(), mix: None }],
+                ]
+                .concat();
                 pool.apply(term, &Entry { stamp: entry.stamp, ops });
                 let records = pool.members().filter_map(|member| pool.record(request.bucket, member.id));
                 records.map(|record| record.granted).sum::<Tokens>()

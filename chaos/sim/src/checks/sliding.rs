@@ -18,7 +18,7 @@ use crate::lock::lock;
 use crate::policies::sliding::{self, NAME, TENANT};
 use crate::store::spent::Spent;
 use crate::violation::Violation;
-use quorate_pool::{Op, Pool, RegionId};
+use quorate_pool::{GiveBackScope, Op, Pool, RegionId};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
@@ -74,7 +74,8 @@ impl Losses {
         let at = view.and_then(|view| pool.limits().given_back_at(view.id));
         let has_served = std::mem::replace(&mut self.serves, serves);
         let has_given = std::mem::replace(&mut self.given_back_at, at) < at;
-        let is_unasked = ops.iter().any(|op| matches!(op, Op::GiveBack(_)) && !is_operators_gift(op));
+        let is_unasked =
+            ops.iter().any(|op| matches!(op, Op::GiveBack(_, GiveBackScope::All)) && !is_operators_gift(op));
         let is_lawful = is_unasked && has_given && (serves || has_served) && self.open > 0;
         self.open -= usize::from(is_lawful);
         is_lawful
@@ -83,7 +84,8 @@ impl Losses {
 
 /// The simulated operator signs nothing.
 fn is_operators_gift(op: &Op) -> bool {
-    matches!(op, Op::SetBucket(_)) || matches!(op, Op::GiveBack(give) if give.note.by.is_empty())
+    matches!(op, Op::SetBucket(_))
+        || matches!(op, Op::GiveBack(give, GiveBackScope::All) if give.note.by.is_empty())
 }
 
 #[derive(Debug, Default)]

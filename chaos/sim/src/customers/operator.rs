@@ -5,7 +5,7 @@ use crate::machine::sleep;
 use crate::phase::Phase;
 use crate::policies::customers::{self, CUSTOMERS, POLICIES, QUOTA};
 use crate::world::{Effect, World};
-use quorate_pool::{ChangeNote, CustomerChange, Op, Restart, SetCustomers, TopUp};
+use quorate_pool::{ChangeNote, CustomerChange, Op, Restart, SetCustomers, TopUp, TopUpKind};
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::{CustomerId, CustomerTerms};
 use quorate_quota::limit::Amount;
@@ -62,11 +62,15 @@ pub async fn run(world: Arc<World>) {
                         .filter(|_| top_ups.is_empty() || world.rng.percent(50)),
                 );
                 let Some(last) = top_ups.last() else { continue };
-                Op::TopUp(Box::new(last.clone()))
+                Op::TopUp { top_up: Box::new(last.clone()), kind: TopUpKind::Add, expires: None }
             }
             5 => {
                 let Some(last) = top_ups.last() else { continue };
-                Op::TakeBack(Box::new(TopUp { id: format!("chargeback-{}", last.id), ..last.clone() }))
+                Op::TopUp {
+                    top_up: Box::new(TopUp { id: format!("chargeback-{}", last.id), ..last.clone() }),
+                    kind: TopUpKind::TakeBack,
+                    expires: None,
+                }
             }
             6 if name == CUSTOMERS[1] => {
                 let id = world.rng.int(0, 2).to_string();
@@ -103,7 +107,10 @@ fn anchor(world: &World) -> Option<Micros> {
 
 pub fn set(name: &str, revision: u64, terms: Option<CustomerTerms>) -> Op {
     let changes = vec![CustomerChange { name: name.into(), expected: Some(revision), terms }];
-    Op::SetCustomers(Box::new(SetCustomers { changes, note: ChangeNote::default() }))
+    Op::SetCustomers {
+        set: Box::new(SetCustomers { changes, note: ChangeNote::default() }),
+        scheduled: [].into(),
+    }
 }
 
 fn top_up(world: &World, name: &str, number: usize) -> Option<TopUp> {

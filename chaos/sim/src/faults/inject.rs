@@ -6,7 +6,7 @@ use crate::phase::Phase;
 use crate::policies::base::Target;
 use crate::policies::{buckets, sliding};
 use crate::world::{Effect, World};
-use quorate_pool::{Op, ResetBucket, SetBucket, SetPolicies};
+use quorate_pool::{LegacyOp, Op, ResetBucket, SetBucket, SetPolicies};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::Policy;
@@ -161,7 +161,11 @@ pub fn propose_policies(world: &Arc<World>, index: usize, mut next: Vec<Policy>)
             }
         });
     }
-    propose_in_background(world, index, [Op::SetPolicies(SetPolicies { expected, policies: next })]);
+    propose_in_background(
+        world,
+        index,
+        [Op::Legacy(LegacyOp::SetPolicies(SetPolicies { expected, policies: next }))],
+    );
 }
 
 /// Proposes a reset of `target` from a region, if its daemon is up and the policy exists.

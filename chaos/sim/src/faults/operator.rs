@@ -4,7 +4,7 @@ use super::inject::propose_in_background;
 use crate::machine::sleep;
 use crate::phase::Phase;
 use crate::world::{Effect, World};
-use quorate_pool::{ChangeNote, FEATURE_LEVEL, GiveBack, Op};
+use quorate_pool::{ChangeNote, FEATURE_LEVEL, GiveBack, GiveBackScope, Op};
 use quorate_quota::amount::Micros;
 use quorate_raft::Log as _;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ pub async fn give_back(world: Arc<World>) {
         let index = world.rng.index(world.regions.len());
         if let Some(give) = give.filter(|_| world.regions[index].is_up()) {
             world.record_fault(Micros::ZERO, &[index], Effect::None, "what is withheld is given back".into());
-            propose_in_background(&world, index, [Op::GiveBack(Box::new(give))]);
+            propose_in_background(&world, index, [Op::GiveBack(Box::new(give), GiveBackScope::All)]);
         }
     }
 }

@@ -12,7 +12,9 @@ use quorate_checks::play::Decision;
 use quorate_limiter::Decide as _;
 use quorate_limiter::calls::{Call, ReceiptWanted};
 use quorate_limiter::receipt::ActualCosts;
-use quorate_pool::{ChangeNote, DatedTopUp, GiveBack, Op, PolicyOutcome, Pool, TopUp, Withholding};
+use quorate_pool::{
+    ChangeNote, GiveBack, GiveBackScope, Op, PolicyOutcome, Pool, TopUp, TopUpKind, Withholding,
+};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerTerms;
@@ -122,10 +124,7 @@ impl Api for Simulated {
             id: id.into(),
             note: ChangeNote::default(),
         };
-        let op = match expires {
-            Some(expires) => Op::DatedTopUp(Box::new(DatedTopUp { top_up, expires, takes_back: false })),
-            None => Op::TopUp(Box::new(top_up)),
-        };
+        let op = Op::TopUp { top_up: Box::new(top_up), kind: TopUpKind::Add, expires };
         self.change_customers(region, op).await
     }
 
@@ -166,7 +165,9 @@ impl Api for Simulated {
         let policies =
             self.withheld().iter().filter(|part| part.can_be_given_back).map(|part| part.id).collect();
         let (version, note) = (self.world.bound.with_pool(Pool::version), ChangeNote::default());
-        self.commit(HIT, Op::GiveBack(Box::new(GiveBack { policies, version, note }))).await.map(drop)
+        self.commit(HIT, Op::GiveBack(Box::new(GiveBack { policies, version, note }), GiveBackScope::All))
+            .await
+            .map(drop)
     }
 }
 

@@ -77,7 +77,11 @@ impl Run<'_> {
         let customers = self.customers();
         for batch in customers.chunks(BATCH) {
             let set = SetCustomers { changes: batch.to_vec(), note: ChangeNote::default() };
-            propose_in_background(&world, HIT, [Op::SetCustomers(Box::new(set))]);
+            propose_in_background(
+                &world,
+                HIT,
+                [Op::SetCustomers { set: Box::new(set), scheduled: [].into() }],
+            );
             sleep(Micros::millis(2)).await;
         }
         world.time.until(START).await;

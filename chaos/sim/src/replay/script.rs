@@ -15,7 +15,9 @@ use crate::world::World;
 use anyhow::Context as _;
 use quorate_clock::{self as clock, SteadyClock};
 use quorate_config::policies::WAIT_DEFAULT;
-use quorate_pool::{ChangeNote, GiveBack, Op, Pool, SetBack, SetBucket, SetPolicies, Withholding};
+use quorate_pool::{
+    ChangeNote, GiveBack, GiveBackScope, Op, Pool, SetBack, SetBucket, SetPolicies, Withholding,
+};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::customers::CustomerTerms;
 use quorate_quota::limit::{Algorithm, Limit};
@@ -347,7 +349,7 @@ impl Script {
             (self.withheld().iter().map(|part| part.id).collect(), self.world.bound.with_pool(Pool::version));
         let give = GiveBack { policies, version, note: ChangeNote::default() };
         let _context = self.runtime.enter();
-        propose_in_background(&self.world, 0, [Op::GiveBack(Box::new(give))]);
+        propose_in_background(&self.world, 0, [Op::GiveBack(Box::new(give), GiveBackScope::All)]);
     }
 
     /// Registers the bucket's customer, for a policy whose `customer_key` is its name.

@@ -346,7 +346,11 @@ impl Exchange {
                 let request = LeaseRequest { level: request.level - plan.waiting, want, ..request };
                 let &RequestContext { held_in, keeping, .. } = context;
                 let terms = RateTerms { held_in, keeping, booking: plan.booking };
-                Op::RequestTokens(RateRequest { request, debt, refund }, Box::new(terms))
+                Op::RequestTokens {
+                    request: RateRequest { request, debt, refund },
+                    terms: Box::new(terms),
+                    mix: None,
+                }
             }
             LeaseCeiling::Quota(_) => {
                 self.held.burst = request.level.or_zero();

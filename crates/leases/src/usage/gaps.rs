@@ -8,7 +8,7 @@ use crate::pace::LastOccurrence;
 use crate::region::Region;
 use crate::request::PROPOSE_WITHIN;
 use quorate_clock as clock;
-use quorate_pool::{GAP_BUCKETS_MAX, GapCause, GapReport, Op, ReplicaFate, UsageReport};
+use quorate_pool::{GAP_BUCKETS_MAX, GapCause, GapReport, Op, ReplicaFate, ReportedFrom, UsageReport};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_raft::Log;
@@ -186,6 +186,11 @@ impl GapReports {
         let (seq, periods) = (usage.seq, by_period(&region.pool(), &counts));
         let report = UsageReport { region: me, epoch, seq, periods, complete_until: Micros::ZERO };
         usage.copies.follow(data, (epoch, seq), counts.iter().map(|count| (count.bucket, count.total)));
-        Some(ops_of(region, Op::ReportFormerUsage(Box::new(report), data), (data, &counts), None))
+        Some(ops_of(
+            region,
+            Op::ReportUsage(Box::new(report), ReportedFrom::LostDataset(data)),
+            (data, &counts),
+            None,
+        ))
     }
 }

@@ -7,7 +7,7 @@ use super::pace::{COUNTS_USUAL, keep_within_budget};
 use crate::region::Region;
 use crate::request::PROPOSE_WITHIN;
 use quorate_clock as clock;
-use quorate_pool::{Op, Recounted, UsageReport};
+use quorate_pool::{Op, Recounted, ReportedFrom, UsageReport};
 use quorate_quota::amount::Micros;
 use quorate_quota::estimates::EstimateLabel;
 use quorate_quota::usage::{AdvanceLabel, UsageLabel};
@@ -72,7 +72,7 @@ impl Recount {
         self.sent = Some(SentRecount { seq, at: now, reaches });
         let periods = by_period(&region.pool(), &counts);
         let report = UsageReport { region: me, epoch, seq, periods, complete_until: Micros::ZERO };
-        Some((Op::ReportUsage(Box::new(report)), counts))
+        Some((Op::ReportUsage(Box::new(report), ReportedFrom::Store), counts))
     }
 }
 

@@ -44,7 +44,7 @@ impl Pool {
     }
 
     /// Replaces the policies and records the change, once all members keep an audit trail.
-    pub(super) fn change_policies(&mut self, set: &SetPolicies, note: &ChangeNote, applied: &mut Applied) {
+    pub(crate) fn change_policies(&mut self, set: &SetPolicies, note: &ChangeNote, applied: &mut Applied) {
         let list =
             |policies: &Policies| policies.iter().map(|(_, policy, _)| policy.clone()).collect::<Vec<_>>();
         let before = list(&self.limits.policies);

@@ -2,10 +2,10 @@
 
 use crate::Pool;
 use crate::credit_statements::Payment;
-use crate::customers::{CUSTOMERS_MAX, CustomerEventKind, Direction, OVERRIDES_MAX};
+use crate::customers::{CUSTOMERS_MAX, CustomerEventKind, OVERRIDES_MAX};
 use crate::entry::{
     Applied, ChangeNote, CustomerChange, CustomerRefusal, KEEPS_ROOM, PolicyOutcome, Resize, SAFE_DEFAULTS,
-    SetCustomers, TopUp, UsageReport,
+    SetCustomers, TopUp, TopUpKind, UsageReport,
 };
 use crate::gaps::{End, GapCause};
 use crate::histories::HistoryChange;
@@ -216,7 +216,7 @@ impl Pool {
     pub(super) fn top_up(
         &mut self,
         top_up: &TopUp,
-        direction: Direction,
+        direction: TopUpKind,
         expires: Option<Micros>,
     ) -> Result<PolicyOutcome, CustomerRefusal> {
         let policy = self.limits.policies.policy(top_up.policy).cloned();
@@ -342,7 +342,7 @@ impl Pool {
 
 fn top_up_event(
     policy: &Policy,
-    (top_up, direction): (&TopUp, Direction),
+    (top_up, direction): (&TopUp, TopUpKind),
     expires: Option<Micros>,
 ) -> CustomerEventKind {
     let (policy, amount, id) = (Arc::clone(&policy.name), top_up.amount, top_up.id.clone());
@@ -353,8 +353,8 @@ fn top_up_event(
             id,
             expires,
         },
-        (None, Direction::Add) => CustomerEventKind::TopUp { policy, amount, id },
-        (None, Direction::TakeBack) => CustomerEventKind::TakenBack { policy, amount, id },
+        (None, TopUpKind::Add) => CustomerEventKind::TopUp { policy, amount, id },
+        (None, TopUpKind::TakeBack) => CustomerEventKind::TakenBack { policy, amount, id },
     }
 }
 
@@ -363,7 +363,7 @@ fn check_top_up(
     customer_map: &Customers,
     policy: &Policy,
     bucket: BucketId,
-    (amount, direction): (u64, Direction),
+    (amount, direction): (u64, TopUpKind),
 ) -> Result<(), CustomerRefusal> {
     let Some(limit @ Limit::Quota(quota)) = customer_map.limit(policy, bucket) else {
         return Err(CustomerRefusal::Invalid);
@@ -372,12 +372,12 @@ fn check_top_up(
         customer_map.get(CustomerId::in_bucket(bucket)).is_some_and(|known| known.terms.is_some());
     let added = customer_map.adjustment(bucket).added;
     match direction {
-        Direction::Add if quota.quota.saturating_add(amount) > limit.size_max(policy.mode) => {
+        TopUpKind::Add if quota.quota.saturating_add(amount) > limit.size_max(policy.mode) => {
             Err(CustomerRefusal::TooLarge)
         }
-        Direction::Add if quota.per == Period::Never && !is_registered => Err(CustomerRefusal::NotRegistered),
-        Direction::TakeBack if amount > added => Err(CustomerRefusal::NotAdded(added)),
-        Direction::Add | Direction::TakeBack => Ok(()),
+        TopUpKind::Add if quota.per == Period::Never && !is_registered => Err(CustomerRefusal::NotRegistered),
+        TopUpKind::TakeBack if amount > added => Err(CustomerRefusal::NotAdded(added)),
+        TopUpKind::Add | TopUpKind::TakeBack => Ok(()),
     }
 }
 

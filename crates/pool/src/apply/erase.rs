@@ -114,9 +114,7 @@ impl Pool {
             Some(Box::new(report))
         };
         Some(match op {
-            Op::ReportUsage(report) => Op::ReportUsage(usage(report)?),
-            Op::ReportGap(report) => Op::ReportGap(usage(report)?),
-            Op::ReportFormerUsage(report, data) => Op::ReportFormerUsage(usage(report)?, *data),
+            Op::ReportUsage(report, source) => Op::ReportUsage(usage(report)?, *source),
             Op::ReportAdvances(report) => {
                 let (names, mut report) =
                     (self.erasures.due_in(report.region)?, AdvanceReport::clone(report));

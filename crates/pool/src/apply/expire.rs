@@ -5,9 +5,9 @@
 //! [stages](ExpiryStage) in which it can still shrink or grow, and the balance's top-ups follow it.
 
 use crate::Pool;
-use crate::customers::{CustomerEventKind, Direction};
+use crate::customers::CustomerEventKind;
 use crate::dated::{DatedCredit, ExpiryStage};
-use crate::entry::{Applied, ChangeNote, Counted, CustomerRefusal, RegionId, TopUp};
+use crate::entry::{Applied, ChangeNote, Counted, CustomerRefusal, RegionId, TopUp, TopUpKind};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -28,7 +28,7 @@ impl Pool {
     pub(super) fn check_date(
         &self,
         (policy, bucket): (&Policy, BucketId),
-        (amount, direction): (u64, Direction),
+        (amount, direction): (u64, TopUpKind),
         expires: Option<Micros>,
         now: Micros,
     ) -> Result<(), CustomerRefusal> {
@@ -38,13 +38,13 @@ impl Pool {
         let dated = of_date.map(|part| part.amount.unsigned_abs()).fold(0, u64::saturating_add);
         let undated = self.customers().adjustment(bucket).added.saturating_sub(dated);
         Err(match (expires, direction) {
-            (None, Direction::TakeBack) if amount > undated => CustomerRefusal::NotUndated(undated),
+            (None, TopUpKind::TakeBack) if amount > undated => CustomerRefusal::NotUndated(undated),
             (None, _) => return Ok(()),
             (Some(_), _) if !policy.is_prepaid() => CustomerRefusal::NotPrepaid,
             (Some(expires), _) if expires <= now => CustomerRefusal::DatePassed,
-            (Some(_), Direction::TakeBack) if amount > dated => CustomerRefusal::NotDated(dated),
-            (Some(_), Direction::Add) if policy.keeps_usage.is_none() => CustomerRefusal::NoUsage,
-            (Some(expires), Direction::Add) if credit.is_some_and(|of| !of.has_room(expires)) => {
+            (Some(_), TopUpKind::TakeBack) if amount > dated => CustomerRefusal::NotDated(dated),
+            (Some(_), TopUpKind::Add) if policy.keeps_usage.is_none() => CustomerRefusal::NoUsage,
+            (Some(expires), TopUpKind::Add) if credit.is_some_and(|of| !of.has_room(expires)) => {
                 CustomerRefusal::TooManyDates
             }
             _ => return Ok(()),
@@ -60,7 +60,7 @@ impl Pool {
     /// Updates the `bucket`'s dated credit for a top-up. Call this after the top-up, at cluster time `now`.
     pub(super) fn date_top_up(
         &mut self,
-        (top_up, direction): (&TopUp, Direction),
+        (top_up, direction): (&TopUp, TopUpKind),
         bucket: BucketId,
         expires: Option<Micros>,
         now: Micros,
@@ -73,8 +73,8 @@ impl Pool {
                 credit
             });
             match direction {
-                Direction::Add => credit.add(expires, amount, now),
-                Direction::TakeBack => credit.take_back(expires, amount),
+                TopUpKind::Add => credit.add(expires, amount, now),
+                TopUpKind::TakeBack => credit.take_back(expires, amount),
             }
             self.expiries.put(bucket, credit);
         }

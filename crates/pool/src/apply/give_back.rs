@@ -16,14 +16,15 @@
 use crate::Pool;
 use crate::capacity::PoolCapacity;
 use crate::entry::{
-    Applied, GiveBack, PolicyOutcome, RECOVERS_LOSSES, RegionId, ResetNote, SERVES_THROUGH_FAULTS,
+    Applied, GiveBack, GiveBackScope, PolicyOutcome, RECOVERS_LOSSES, RegionId, ResetNote,
+    SERVES_THROUGH_FAULTS,
 };
 use crate::given_back::GiveBackAmount;
 use crate::ledger::Ledger;
 use crate::members::{Member, MemberPhase};
 use crate::query::withheld::Withholding;
 use crate::usage::REPAID;
-use crate::walks::{Cursor, GiveBackProgress, GiveBackScope};
+use crate::walks::{Cursor, GiveBackProgress};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;

@@ -7,8 +7,8 @@ use crate::allocate::{allotments, permits, rate, slots};
 use crate::capacity::{KnownCapacity, PoolCapacity};
 use crate::demand_mix::DemandMix;
 use crate::entry::{
-    Applied, KEEPS_BOOKS, LeaseRequest, LeaseRetention, ORDERS_CORRECTIONS, RateRequest, RateTerms,
-    RenewLiveness, SERVES_THROUGH_FAULTS, SlotRequest, TurnBooking, WindowLeaseRequest,
+    Applied, KEEPS_BOOKS, LeaseRequest, ORDERS_CORRECTIONS, RateRequest, RateTerms, RenewLiveness,
+    SERVES_THROUGH_FAULTS, SlotRequest, WindowLeaseRequest,
 };
 use crate::ledger::{Ledger, PendingCorrection, RequestingRegion};
 use crate::legacy::timed;
@@ -47,20 +47,9 @@ impl Pool {
         }
     }
 
-    /// Below feature level 8 a lease request names no incarnation, so the pool assumes that of its record.
-    pub(super) fn request_without_incarnation(
-        &mut self,
-        op: &RateRequest,
-        (keeping, booking): (LeaseRetention, Option<TurnBooking>),
-        applied: &mut Applied,
-    ) {
-        let held_in = self.record_incarnation(op.request.bucket, op.request.region);
-        self.request_rate(op, (RateTerms { held_in, keeping, booking }, None), applied);
-    }
-
     /// Answers a live region's lease request for a token bucket. The region may return its lease even if the
     /// policy no longer leases anything.
-    pub(super) fn request_rate(
+    pub(crate) fn request_rate(
         &mut self,
         op: &RateRequest,
         (terms, mix): (RateTerms, Option<&DemandMix>),
@@ -102,7 +91,7 @@ impl Pool {
         });
     }
 
-    pub(super) fn request_timed(
+    pub(crate) fn request_timed(
         &mut self,
         request: &LeaseRequest,
         start: Option<Micros>,

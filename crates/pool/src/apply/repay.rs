@@ -91,7 +91,7 @@ impl Pool {
             match op {
                 Op::RequestAllotment(op) => note(&mut std::iter::once(op.request.bucket)),
                 Op::ReportAdvances(op) => note(&mut op.counts.iter().map(|(label, _)| label.credit.bucket)),
-                Op::ReportUsage(op) | Op::ReportGap(op) | Op::ReportFormerUsage(op, _) => {
+                Op::ReportUsage(op, _) => {
                     note(&mut op.periods.iter().flat_map(|(_, counts)| counts).map(|count| count.bucket));
                 }
                 Op::Reconcile(op) => note(&mut op.buckets.iter().map(|found| found.bucket)),

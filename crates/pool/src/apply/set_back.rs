@@ -8,7 +8,8 @@
 
 use crate::Pool;
 use crate::entry::{
-    AckKept, Applied, ClockReport, DescribeDataset, Gaps, Op, PolicyOutcome, ResetNote, SetBack, UsageReport,
+    AckKept, Applied, ClockReport, DescribeDataset, Gaps, Op, PolicyOutcome, ReportedFrom, ResetNote,
+    SetBack, UsageReport,
 };
 use crate::members::MemberPhase;
 use crate::set_backs::{SetBacks, WrongTime};
@@ -99,7 +100,9 @@ impl Pool {
         let incomplete =
             |report: &UsageReport| Box::new(UsageReport { complete_until: Micros::ZERO, ..report.clone() });
         Some(match op {
-            Op::AckAt(ack, reached) if is_unaware(ack.region) => Op::AckAt(*ack, present(*reached)),
+            Op::Ack { ack, reached: Some(reached) } if is_unaware(ack.region) => {
+                Op::Ack { ack: *ack, reached: Some(present(*reached)) }
+            }
             Op::AckKept(ack) if is_unaware(ack.region) => {
                 Op::AckKept(AckKept { reached: present(ack.reached), ..*ack })
             }
@@ -107,8 +110,11 @@ impl Pool {
                 let gaps = Gaps { store: gaps.store.map(present), accounts: present(gaps.accounts), ..*gaps };
                 Op::DescribeDataset(DescribeDataset { gaps, ..*describe })
             }
-            Op::ReportUsage(report) if is_unaware(report.region) => Op::ReportUsage(incomplete(report)),
-            Op::ReportGap(report) if is_unaware(report.region) => Op::ReportGap(incomplete(report)),
+            Op::ReportUsage(report, source @ (ReportedFrom::Store | ReportedFrom::StoreWithGap))
+                if is_unaware(report.region) =>
+            {
+                Op::ReportUsage(incomplete(report), *source)
+            }
             _ => return None,
         })
     }

@@ -6,9 +6,9 @@
 
 use crate::Pool;
 use crate::books::WindowAccount;
-use crate::entry::{Applied, KEEPS_BOOKS};
+use crate::entry::{Applied, GiveBackScope, KEEPS_BOOKS};
 use crate::given_back::GiveBackAmount;
-use crate::walks::{Cursor, GiveBackBasis, GiveBackProgress, GiveBackScope, WALK_LOOKS, WALK_STEP, step};
+use crate::walks::{Cursor, GiveBackBasis, GiveBackProgress, WALK_LOOKS, WALK_STEP, step};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;

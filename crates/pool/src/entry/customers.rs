@@ -37,13 +37,11 @@ pub struct TopUp {
     pub note: ChangeNote,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DatedTopUp {
-    pub top_up: TopUp,
-    /// In cluster time. A repeat of the id with another date changes nothing.
-    pub expires: Micros,
-    /// If set, the amount is taken back from the top-ups with this date.
-    pub takes_back: bool,
+/// What a [`TopUp`] does with its amount.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TopUpKind {
+    Add,
+    TakeBack,
 }
 
 /// With the [report](UsageReport) of this epoch and number, a region has reported all that it spent before
@@ -130,6 +128,17 @@ pub enum CustomerRefusal {
         crate::ALL_SCHEDULED_MAX
     )]
     TooManyScheduled,
+}
+
+/// Where the counts of a [`UsageReport`] come from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReportedFrom {
+    /// The region's store.
+    Store,
+    /// The region's store, whose member may have lost a part of a backlog.
+    StoreWithGap,
+    /// A saved copy of the counts of the lost dataset with this id.
+    LostDataset(u64),
 }
 
 /// A region's counts of usage. They are totals of one dataset, so a repeated report changes nothing.

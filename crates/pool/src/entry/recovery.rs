@@ -62,6 +62,15 @@ pub struct GiveBack {
     pub note: ChangeNote,
 }
 
+/// Which buckets a [`GiveBack`] refills.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum GiveBackScope {
+    All,
+    /// Only those whose usage is complete, and so proves what is unspent.
+    /// Buckets that a gap marks get nothing.
+    Counted,
+}
+
 /// After a restore, a region has looked for usage in its store that the backup lacks, and has reported it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recounted {

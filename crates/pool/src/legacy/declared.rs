@@ -1,13 +1,12 @@
-//! The feature levels of released operations. In an older log, some of them raise the cluster's level.
+//! Feature levels up to that of 0.3.0. In an older log, some operations raise the cluster's level.
 
 use crate::Pool;
-use crate::entry::{Applied, ChangeNote, LEASES_STAY, LendReserve, NameDataset, Op, SetPolicies};
-use crate::levels::{later_level, level_of_all};
+use crate::entry::{Applied, ChangeNote, LEASES_STAY, NameDataset, Op};
 use quorate_quota::limit::{Limit, Period, Quota, Unit};
 use quorate_quota::policy::{Charging, Policy};
 
 /// From this feature level on, there are named costs, customers and counted usage.
-const METERS: u32 = 6;
+pub(crate) const METERS: u32 = 6;
 
 impl NameDataset {
     /// The feature level from which the pool allots quotas.
@@ -17,56 +16,6 @@ impl NameDataset {
 impl ChangeNote {
     /// The feature level from which the pool keeps an audit trail.
     pub const FEATURE_LEVEL: u32 = 5;
-}
-
-impl Op {
-    /// The feature level that this operation declares when it is applied. See also
-    /// [`Self::level_to_propose`].
-    #[must_use]
-    pub fn feature_level(&self) -> u32 {
-        match self {
-            Self::Found { policies, .. } | Self::SetPolicies(SetPolicies { policies, .. }) => {
-                level_of_all(policies)
-            }
-            Self::FoundWithWitnesses(found) => level_of_all(&found.policies).max(2),
-            Self::RequestLease(_)
-            | Self::Join(_)
-            | Self::Ack(_)
-            | Self::AddRegion(_)
-            | Self::RemoveRegion(_)
-            | Self::ResetBucket(_)
-            | Self::TakeReset(_)
-            | Self::RequestWindowLease(_)
-            | Self::ReportClock(_) => 1,
-            Self::RaiseFeatureLevel(level) => (*level).max(2),
-            Self::AddWitness(_) => 2,
-            Self::RenewLiveness(_)
-            | Self::RequestRate(_)
-            | Self::OpenWindow(_)
-            | Self::AckAt(..)
-            | Self::DescribeDataset(_)
-            | Self::OfferDataset(_)
-            | Self::TakeOver(_)
-            | Self::GiveBack(_) => LEASES_STAY,
-            Self::SetCustomers(_) | Self::TopUp(_) | Self::ReportUsage(_) | Self::Resize(_) => METERS,
-            Self::ChangePolicies(..) | Self::NoteReset(_) | Self::FollowGateway(_) | Self::Compressed(_) => {
-                ChangeNote::FEATURE_LEVEL
-            }
-            Self::LendReserve(_) => LendReserve::FEATURE_LEVEL,
-            Self::NameDataset(_) | Self::RequestAllotment(_) | Self::SetBucket(_) => {
-                NameDataset::FEATURE_LEVEL
-            }
-            _ => later_level(self),
-        }
-    }
-
-    /// Whether this operation raises the cluster to its feature level before it takes effect.
-    pub(crate) fn declares_level(&self) -> bool {
-        use Op::*;
-        matches!(self, RenewLiveness(_) | LendReserve(_) | AckAt(..) | ReportUsage(_))
-            || matches!(self, ChangePolicies(..) | FollowGateway(_) | NoteReset(_) | SetBucket(_))
-            || matches!(self, SetCustomers(_) | TopUp(_) | TakeBack(_) | Restart(_) | DatedTopUp(_))
-    }
 }
 
 impl Pool {

@@ -34,7 +34,8 @@ fn a_token_bucket_s_record_has_a_debt_and_a_claim() {
     let mut pool = cluster_at(FEATURE_LEVEL, limit(1, 100, 0));
     for (region, debt, shortfall) in [(A, 0, 100), (B, 30, 80)] {
         let (request, debt) = (asking(&pool, (region, 1), [0, -debt, shortfall]), Tokens::whole(debt));
-        let request = Op::RequestRate(RateRequest { request, debt, refund: Tokens::ZERO });
+        let request =
+            Op::Legacy(LegacyOp::RequestTokens(RateRequest { request, debt, refund: Tokens::ZERO }, None));
         apply(&mut pool, 0, vec![renewal(region, 5), request]);
     }
     let record = pool.record(BUCKET, B).unwrap();

@@ -77,7 +77,7 @@ fn an_ended_window_repays_by_its_usage_before_that_is_final() {
         assert_ne!(used(&pool), [1_000, 0]);
         let (epoch, seq) = (pool.epoch(region).0, pool.usage().last_report(region).1 + 1);
         let report = UsageReport { region, epoch, seq, periods: Vec::new(), complete_until: hour(25) };
-        at(&mut pool, 26, vec![Op::ReportUsage(Box::new(report))]);
+        at(&mut pool, 26, vec![Op::ReportUsage(Box::new(report), ReportedFrom::Store)]);
     }
     assert_eq!((used(&pool), pool.advanced_after(None).count()), ([1_000, 0], 0));
 }
@@ -85,7 +85,9 @@ fn an_ended_window_repays_by_its_usage_before_that_is_final() {
 /// Like [`report`], if credit pays for `served` too, which has used `in_other`. Its window ends at an hour.
 fn report_of_both(pool: &mut Pool, [in_quota, in_other, in_credit]: [i64; 3], ends: i64) -> [i64; 3] {
     let (mut ops, other) = (totals(pool, [in_quota, in_credit], 1_000), gaps::policies().remove(0));
-    let [Op::ReportAdvances(advances), Op::ReportUsage(usage)] = &mut ops[..] else { unreachable!() };
+    let [Op::ReportAdvances(advances), Op::ReportUsage(usage, ReportedFrom::Store)] = &mut ops[..] else {
+        unreachable!()
+    };
     let window = Window { start: hour(0), end: hour(ends) };
     let payer = Payer { policy: other.name, bucket: bucket_of(0) };
     advances.counts[0].0.quotas.push(PaidFor { payer, window, size: 1_000 });
@@ -116,7 +118,7 @@ fn a_running_quota_carries_on_what_it_could_not_repay_before_another_one_s_windo
     for region in [A, B] {
         let (epoch, seq) = (pool.epoch(region).0, pool.usage().last_report(region).1 + 1);
         let report = UsageReport { region, epoch, seq, periods: Vec::new(), complete_until: hour(13) };
-        apply(&mut pool, 1, vec![Op::ReportUsage(Box::new(report))]);
+        apply(&mut pool, 1, vec![Op::ReportUsage(Box::new(report), ReportedFrom::Store)]);
     }
     assert_eq!(used_of_all(&pool), [free, 1_000, 1_000 - free]);
     let advance = pool.advanced_after(None).next().unwrap();
@@ -157,10 +159,10 @@ fn a_loss_goes_back_without_an_operator_only_if_the_usage_is_complete() {
         let (lacking, is_complete) = difference(&pool);
         assert!(lacking > 0 && is_complete == is_recovered, "{lacking}, {is_complete}");
 
-        let ops = vec![Op::GiveBackCounted(give_back(&pool)), reconcile(&pool, 0, 0)];
+        let ops = vec![Op::GiveBack(give_back(&pool), GiveBackScope::Counted), reconcile(&pool, 0, 0)];
         apply(&mut pool, 1, ops);
         assert_eq!(difference(&pool).0, if is_recovered { 0 } else { lacking });
-        let op = Op::GiveBack(give_back(&pool));
+        let op = Op::GiveBack(give_back(&pool), GiveBackScope::All);
         apply(&mut pool, 1, vec![op]);
         assert_eq!((difference(&pool), pool.check()), ((0, true), Ok(())));
     }
@@ -170,7 +172,7 @@ fn a_loss_goes_back_without_an_operator_only_if_the_usage_is_complete() {
 fn a_refund_that_fills_a_lost_reserve_leaves_other_regions_the_same_balance() {
     let (mut pool, bucket) = (shop(), bucket_of(QUOTA));
     lose_data(&mut pool, Some(Vec::new()));
-    let op = Op::GiveBack(give_back(&pool));
+    let op = Op::GiveBack(give_back(&pool), GiveBackScope::All);
     apply(&mut pool, 1, vec![op]);
     let seen_by_b = |pool: &Pool| pool.reach(QUOTA, bucket, pool.raft_time(), B).level();
     let (before, refund) = (seen_by_b(&pool), 20);
@@ -213,7 +215,7 @@ fn an_operator_gives_back_to_a_bucket_whose_only_usage_was_lost() {
     lose_data(&mut pool, None);
     assert!(pool.lacking(QUOTA, bucket, day) > Some(Tokens(200)));
 
-    let op = Op::GiveBack(give_back(&pool));
+    let op = Op::GiveBack(give_back(&pool), GiveBackScope::All);
     apply(&mut pool, 1, vec![op]);
     assert_eq!(pool.lacking(QUOTA, bucket, day), Some(Tokens::ZERO));
 }
@@ -222,7 +224,7 @@ fn an_operator_gives_back_to_a_bucket_whose_only_usage_was_lost() {
 fn the_leader_gives_nothing_to_a_row_that_a_gap_names() {
     let mut pool = shop();
     lose_data(&mut pool, Some(vec![bucket_of(QUOTA)]));
-    let (lacking, op) = (difference(&pool).0, Op::GiveBackCounted(give_back(&pool)));
+    let (lacking, op) = (difference(&pool).0, Op::GiveBack(give_back(&pool), GiveBackScope::Counted));
     assert!(matches!(apply(&mut pool, 1, vec![op]).policies, Some(PolicyOutcome::Reset(_))));
     assert!(lacking > 0 && difference(&pool) == (lacking, false));
 }

@@ -47,7 +47,7 @@ fn a_raise_after_a_full_reset_adds_only_the_difference() {
     set(&mut pool, None, &[(A, all)]);
     assert_eq!(pool.left(), 1_000);
     let raise = SetPolicies { expected: None, policies: vec![without_reserve(1_200)] };
-    pool.apply(vec![Op::SetPolicies(raise)]);
+    pool.apply(vec![Op::Legacy(LegacyOp::SetPolicies(raise))]);
     assert_eq!(pool.left(), 1_200);
     let balance = pool.0.balance(0, BUCKET, pool.0.raft_time()).unwrap();
     assert_eq!((balance.added, balance.whole.1), (Tokens::whole(all), Tokens::whole(1_200 + all)));
@@ -60,10 +60,10 @@ fn a_raise_after_a_full_reset_adds_only_the_difference() {
 fn a_correction_allows_for_what_a_settling_change_adds() {
     let given_to = |name: &str| {
         let weights = ["r0", "r1"].map(|region| (region.into(), u32::from(region == name))).into();
-        vec![Op::SetPolicies(SetPolicies {
+        vec![Op::Legacy(LegacyOp::SetPolicies(SetPolicies {
             expected: None,
             policies: vec![Policy { weights, ..quota(1_000) }],
-        })]
+        }))]
     };
     let settle = |pool: &mut QuotaCluster| {
         pool.apply([A, B].map(|region| ack(region, pool.0.version())).to_vec());

@@ -45,7 +45,8 @@ fn a_plan_stays_while_a_customer_has_it() {
     at(&mut pool, 12, [change([("acme", None, on("pro"))])]);
     apply(&mut pool, 1, set(vec![sold("")]));
     assert_eq!(pool.version(), version);
-    let late = Op::SetPolicies(SetPolicies { expected: Some(u64::MAX), policies: Vec::new() });
+    let late =
+        Op::Legacy(LegacyOp::SetPolicies(SetPolicies { expected: Some(u64::MAX), policies: Vec::new() }));
     assert_eq!(apply(&mut pool, 1, vec![late]).policies, Some(PolicyOutcome::Conflict(version)));
     at(&mut pool, 12, [change([("acme", None, None)])]);
     apply(&mut pool, 1, set(vec![sold("")]));
@@ -137,7 +138,11 @@ fn a_region_that_loses_its_data_keeps_what_it_has_reported() {
     tell(&mut pool, 12, (A, 1), 70);
     assert_eq!(pool.usage().lost_in(first_day()), []);
     let rejoin = Op::Join(Join { region: A, previous: 1, nonce: 6 });
-    at(&mut pool, 13, [rejoin, Op::NameDataset(NameDataset { region: A, nonce: 6, data: 2 })]);
+    at(
+        &mut pool,
+        13,
+        [rejoin, Op::NameDataset { name: NameDataset { region: A, nonce: 6, data: 2 }, stopped_in: None }],
+    );
     assert_eq!(tell(&mut pool, 13, (A, 1), 4), [(74, false)]);
     assert_eq!(pool.usage().lost_in(first_day()), [quorate_fixtures::support::regions(1).remove(0)]);
     assert_eq!(pool.usage().lost_in(Window { start: hour(24), end: hour(48) }), []);
@@ -151,7 +156,8 @@ fn data_that_is_lost_after_an_orderly_stop_leaves_no_gap_unless_another_daemon_h
         for previous in 1..=joins {
             at(&mut pool, 13, [Op::Join(Join { region: A, previous, nonce: 6 })]);
         }
-        let name = Op::NameDatasetAfterStop(NameDataset { region: A, nonce: 6, data: 2 }, 1);
+        let name =
+            Op::NameDataset { name: NameDataset { region: A, nonce: 6, data: 2 }, stopped_in: Some(1) };
         assert_eq!(name.level_to_propose(), 9);
         at(&mut pool, 13, [name]);
         assert_eq!(tell(&mut pool, 13, (A, 1), 4), [(74, false)]);
@@ -165,9 +171,16 @@ fn a_copy_of_lost_data_replaces_its_total_however_often_it_is_reported() {
     tell(&mut pool, 12, (A, 1), 70);
     let lost = pool.cluster().dataset_id(A).unwrap();
     let rejoin = Op::Join(Join { region: A, previous: 1, nonce: 6 });
-    at(&mut pool, 13, [rejoin, Op::NameDataset(NameDataset { region: A, nonce: 6, data: lost + 1 })]);
+    at(
+        &mut pool,
+        13,
+        [
+            rejoin,
+            Op::NameDataset { name: NameDataset { region: A, nonce: 6, data: lost + 1 }, stopped_in: None },
+        ],
+    );
     for seq in [1, 2] {
-        let copy = Op::ReportFormerUsage(as_report(report(&pool, A, seq, 90, 0)), lost);
+        let copy = Op::ReportUsage(as_report(report(&pool, A, seq, 90, 0)), ReportedFrom::LostDataset(lost));
         at(&mut pool, 13, [copy]);
     }
     assert_eq!(tell(&mut pool, 13, (A, 3), 4), [(94, false)]);
@@ -177,7 +190,8 @@ fn a_copy_of_lost_data_replaces_its_total_however_often_it_is_reported() {
 fn a_gap_reaches_back_to_what_was_complete_and_joins_those_that_it_overlaps() {
     let mut pool = shop_at(LEVEL_OF_0_5_0);
     let mut gap = |hours, seq| {
-        let gap = Op::ReportGap(as_report(report(&pool, A, seq, 70, hours - 1)));
+        let gap =
+            Op::ReportUsage(as_report(report(&pool, A, seq, 70, hours - 1)), ReportedFrom::StoreWithGap);
         at(&mut pool, hours, [gap]);
         tell(&mut pool, hours + 1, (A, seq + 1), 70);
         pool.usage().gaps().iter().map(|gap| gap.span.start).collect::<Vec<_>>()
@@ -186,7 +200,7 @@ fn a_gap_reaches_back_to_what_was_complete_and_joins_those_that_it_overlaps() {
     assert_eq!(gap(8, 3), [Micros::ZERO], "it starts where the first ends");
     assert_eq!(gap(11, 1), [Micros::ZERO], "an overtaken report notes none");
     tell(&mut pool, 15, (A, 5), 70);
-    let late = Op::ReportGap(as_report(report(&pool, A, 6, 70, 15)));
+    let late = Op::ReportUsage(as_report(report(&pool, A, 6, 70, 15)), ReportedFrom::StoreWithGap);
     at(&mut pool, 16, [late]);
     assert_eq!(
         pool.usage().gaps().iter().map(|gap| gap.span.start).collect::<Vec<_>>(),

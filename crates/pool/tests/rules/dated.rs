@@ -35,7 +35,11 @@ impl Shop {
         report.periods.drain(..CREDIT as usize);
         report.periods[0].1[0].total = total + i64::from(region == A);
         let counted = counted.map(|until| Op::Counted(Counted { region, epoch, seq, until: hour(until) }));
-        apply(&mut self.0, 1, [Op::ReportUsage(Box::new(report))].into_iter().chain(counted).collect());
+        apply(
+            &mut self.0,
+            1,
+            [Op::ReportUsage(Box::new(report), ReportedFrom::Store)].into_iter().chain(counted).collect(),
+        );
         assert_eq!(self.0.check(), Ok(()));
     }
 
@@ -182,9 +186,10 @@ fn dates_are_checked_and_a_repeat_changes_nothing() {
     assert_eq!(shop.add("a", 10, Some(20)), Ok(()));
     shop.has(150, &[10; 15], 20);
 
-    let Op::DatedTopUp(mut of_quota) = top_up("b", 10, Some(hour(22))) else { unreachable!() };
-    of_quota.top_up.policy = QUOTA;
-    let outcome = apply(&mut shop.0, 1, vec![Op::DatedTopUp(of_quota)]).policies;
+    let mut of_quota = top_up("b", 10, Some(hour(22)));
+    let Op::TopUp { top_up, .. } = &mut of_quota else { unreachable!() };
+    top_up.policy = QUOTA;
+    let outcome = apply(&mut shop.0, 1, vec![of_quota]).policies;
     assert_eq!(outcome, Some(PolicyOutcome::Customers(Err(CustomerRefusal::NotPrepaid))));
 }
 

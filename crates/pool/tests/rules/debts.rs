@@ -14,8 +14,10 @@ fn cluster(level: u32, limit: Limit) -> Pool {
     let none = Reserve { rate: Fraction::NONE, burst: Fraction::NONE };
     let policy = Policy { limit, ..policy("p", 1, Unit::Second, 1, Mode::Strict, none) };
     let mut pool = Pool::default();
-    let mut ops =
-        vec![Op::Found { regions: regions(2), policies: vec![policy] }, Op::RaiseFeatureLevel(level)];
+    let mut ops = vec![
+        Op::Found { regions: regions(2), witnesses: Vec::new(), policies: vec![policy] },
+        Op::RaiseFeatureLevel(level),
+    ];
     ops.extend([A, B].map(|region| Op::Join(Join { region, previous: 0, nonce: 5 })));
     apply(&mut pool, 0, ops);
     report_clocks(&mut pool, 0, Micros::ZERO);
@@ -23,7 +25,12 @@ fn cluster(level: u32, limit: Limit) -> Pool {
         apply(
             &mut pool,
             0,
-            [A, B].map(|region| Op::NameDataset(NameDataset { region, nonce: 5, data: 1 })).to_vec(),
+            [A, B]
+                .map(|region| Op::NameDataset {
+                    name: NameDataset { region, nonce: 5, data: 1 },
+                    stopped_in: None,
+                })
+                .to_vec(),
         );
     }
     pool
@@ -36,7 +43,13 @@ fn quota() -> Limit {
 
 /// Both regions report this wall clock, `ms` after the last entry.
 fn report_clocks(pool: &mut Pool, ms: i64, wall_clock: Micros) {
-    apply(pool, ms, [A, B].map(|region| Op::ReportClock(ClockReport { region, wall_clock })).to_vec());
+    apply(
+        pool,
+        ms,
+        [A, B]
+            .map(|region| Op::ReportClock { report: ClockReport { region, wall_clock }, set_backs: None })
+            .to_vec(),
+    );
 }
 
 /// A region reports a debt and requests tokens to cover it.
@@ -66,7 +79,7 @@ fn report_debt(pool: &mut Pool, region: RegionId, seq: u64, debt: i64) {
             start,
             request: LeaseRequest { held_burst: record.burst, ..request },
         }),
-        true => Op::RequestWindowLease(WindowLeaseRequest { start, request }),
+        true => Op::Legacy(LegacyOp::RequestWindowLease(WindowLeaseRequest { start, request })),
         false => Op::RequestLease(request),
     };
     apply(pool, 10, vec![op]);
@@ -123,7 +136,7 @@ fn a_token_bucket_debt_shrinks_with_refill() {
     report_debt(&mut pool, A, 2, 50);
     assert!(uncovered(&pool, B) > 0);
     let reset = ResetBucket { policy: 0, bucket: BUCKET, by: String::new(), reason: String::new() };
-    apply(&mut pool, 10, vec![Op::ResetBucket(reset)]);
+    apply(&mut pool, 10, vec![Op::Legacy(LegacyOp::ResetBucket(reset))]);
     assert_eq!(uncovered(&pool, B), 0);
 }
 
@@ -143,6 +156,8 @@ fn charge_always_needs_feature_level_5() {
     let none = Reserve::default();
     let fitting = policy("p", 1, Unit::Second, 1, Mode::Strict, none);
     let always = Policy { charge: Charging::Always, ..fitting.clone() };
-    let level = |policies| Op::SetPolicies(SetPolicies { expected: None, policies }).feature_level();
+    let level = |policies| {
+        Op::Legacy(LegacyOp::SetPolicies(SetPolicies { expected: None, policies })).feature_level()
+    };
     assert_eq!((level(vec![fitting.clone()]), level(vec![fitting, always])), (1, 5));
 }

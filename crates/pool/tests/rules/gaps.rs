@@ -165,11 +165,11 @@ fn a_count_that_comes_after_its_window_is_final_marks_its_row() {
     for region in [A, B] {
         let (epoch, complete_until) = (pool.epoch(region).0, hour(25));
         let report = UsageReport { region, epoch, seq: 9, periods: Vec::new(), complete_until };
-        at(&mut pool, 26, vec![Op::ReportUsage(Box::new(report))]);
+        at(&mut pool, 26, vec![Op::ReportUsage(Box::new(report), ReportedFrom::Store)]);
     }
     let mut late = report(&pool, 12, "acme");
     late.periods[0].1[0].total = 2;
-    at(&mut pool, 27, vec![Op::ReportUsage(late)]);
+    at(&mut pool, 27, vec![Op::ReportUsage(late, ReportedFrom::Store)]);
     assert_eq!(["acme", "other"].map(|customer| marked(&pool, 12, customer)), ["served", ""]);
 }
 

@@ -42,7 +42,7 @@ fn lending() -> Pool {
     apply(&mut pool, 10, ops);
     assert_eq!(granted(&pool), Rate::per_second(80));
 
-    let op = Op::LendReserve(lend(&pool, 1, 9));
+    let op = Op::Legacy(LegacyOp::LendReserve(lend(&pool, 1, 9)));
     apply(&mut pool, 10, vec![op]);
     pool
 }
@@ -102,7 +102,7 @@ fn a_new_term_voids_a_loan_but_keeps_its_record() {
     assert!(pool.has_loans(pool.raft_time()));
     // The void loan backs no new lease, and the pool ignores a loan timed in the previous term.
     let mut ops = request_ops(&pool, LeaseRequest { held_rate: Rate::per_second(89), ..high_demand(2) });
-    ops.push(Op::LendReserve(late));
+    ops.push(Op::Legacy(LegacyOp::LendReserve(late)));
     pool.apply(2, &Entry { stamp: Stamp { term: 2, raft_time: raft_time + Micros::millis(10) }, ops });
     assert_eq!(granted(&pool), Rate::per_second(80));
     assert_eq!(pool.record(BUCKET, B).unwrap().seq, 2, "the lease request is still applied");
@@ -114,15 +114,15 @@ fn a_loan_is_clamped_in_rate_and_length() {
     let mut pool = lending();
     let more = LendReserve { rate: Rate::MAX, until: Micros::MAX, ..lend(&pool, 2, 0) };
     let old = lend(&pool, 1, 5);
-    apply(&mut pool, 10, vec![Op::LendReserve(more)]);
+    apply(&mut pool, 10, vec![Op::Legacy(LegacyOp::LendReserve(more))]);
     let end = pool.raft_time() + LOAN_LENGTH;
     assert_eq!(lent(&pool), Some(Rate::per_second(10)));
     assert!(pool.has_loans(end - Micros(1)) && !pool.has_loans(end));
-    apply(&mut pool, 10, vec![Op::LendReserve(old)]);
+    apply(&mut pool, 10, vec![Op::Legacy(LegacyOp::LendReserve(old))]);
     assert_eq!(lent(&pool), Some(Rate::per_second(10)), "a late duplicate changes nothing");
     let stale_epoch =
         LendReserve { request: LeaseRequest { epoch: 0, ..lend(&pool, 9, 1).request }, ..lend(&pool, 9, 1) };
-    apply(&mut pool, 10, vec![Op::LendReserve(stale_epoch)]);
+    apply(&mut pool, 10, vec![Op::Legacy(LegacyOp::LendReserve(stale_epoch))]);
     assert_eq!(lent(&pool), Some(Rate::per_second(10)));
 }
 

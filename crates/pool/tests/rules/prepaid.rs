@@ -49,7 +49,10 @@ fn lost_credit_is_given_back_once_whether_or_not_its_region_has_asked_again() {
     apply(
         &mut pool,
         1,
-        vec![Op::SetCustomers(Box::new(SetCustomers { changes, note: ChangeNote::default() }))],
+        vec![Op::SetCustomers {
+            set: Box::new(SetCustomers { changes, note: ChangeNote::default() }),
+            scheduled: [].into(),
+        }],
     );
     for region in [A, B] {
         ask(&mut pool, region, 1, [0, 0, 50]);

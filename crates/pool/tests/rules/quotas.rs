@@ -27,11 +27,14 @@ impl QuotaCluster {
     pub(super) fn at(feature_level: u32, policy: Policy, data: u64) -> Self {
         let mut pool = Self(Pool::default());
         pool.apply(vec![
-            Op::Found { regions: regions(2), policies: vec![policy] },
+            Op::Found { regions: regions(2), witnesses: Vec::new(), policies: vec![policy] },
             Op::RaiseFeatureLevel(feature_level),
         ]);
         for region in [A, B] {
-            pool.apply(vec![Op::ReportClock(ClockReport { region, wall_clock: NOON })]);
+            pool.apply(vec![Op::ReportClock {
+                report: ClockReport { region, wall_clock: NOON },
+                set_backs: None,
+            }]);
             pool.join(region, 1, data);
         }
         pool
@@ -47,7 +50,10 @@ impl QuotaCluster {
     pub(super) fn join(&mut self, region: RegionId, nonce: u64, data: u64) {
         let previous = self.0.epoch(region).0;
         let join = Join { region, previous, nonce };
-        self.apply(vec![Op::Join(join), Op::NameDataset(NameDataset { region, nonce, data })]);
+        self.apply(vec![
+            Op::Join(join),
+            Op::NameDataset { name: NameDataset { region, nonce, data }, stopped_in: None },
+        ]);
     }
 
     /// Requests `shortfall` tokens for a store that counts `allotted` so far. Returns the new total.
@@ -110,7 +116,10 @@ fn a_region_gets_no_allotment_until_it_has_named_its_dataset() {
     // Without this total the lease loop prepares no request either.
     assert_eq!(pool.0.allotment(BUCKET, A, 2), None);
     assert_eq!((pool.request(A, 2, 0, 200), pool.left()), (None, 1_000 - held));
-    pool.apply(vec![Op::NameDataset(NameDataset { region: A, nonce: 2, data: 1 })]);
+    pool.apply(vec![Op::NameDataset {
+        name: NameDataset { region: A, nonce: 2, data: 1 },
+        stopped_in: None,
+    }]);
     assert_eq!(pool.0.allotment(BUCKET, A, 2), Some(Tokens::whole(held)));
     assert!(pool.request(A, 3, held, 200).is_some_and(|total| total > held));
 }
@@ -180,9 +189,9 @@ fn a_reserve_returned_before_a_reduction_is_not_counted_twice() {
     let reserve = pool.0.limits().usable_reserve(0, A).unwrap().burst.floor();
     assert_eq!(pool.request(A, 1, -reserve, 0), Some(-reserve));
     let set = SetPolicies { expected: None, policies: vec![quota(100)] };
-    pool.apply(vec![Op::SetPolicies(set)]);
+    pool.apply(vec![Op::Legacy(LegacyOp::SetPolicies(set))]);
     let version = pool.0.version();
-    pool.apply([A, B].map(|region| Op::Ack(Ack { region, version })).to_vec());
+    pool.apply([A, B].map(|region| Op::Ack { ack: Ack { region, version }, reached: None }).to_vec());
     let stamp = Stamp { term: 1, raft_time: pool.0.raft_time() + Micros::seconds(70) };
     pool.0.apply(1, &Entry { stamp, ops: vec![] });
     let others = pool.0.limits().usable_reserve(0, B).unwrap().burst.floor();
@@ -221,7 +230,7 @@ fn a_reduction_overdraws_a_window_that_has_allotted_more() {
         pool.request(A, 1, 0, 30);
         assert_eq!(pool.request(A, 2, 30, 0), Some(30));
         let set = SetPolicies { expected: None, policies: vec![without_reserve(size)] };
-        pool.apply(vec![Op::SetPolicies(set)]);
+        pool.apply(vec![Op::Legacy(LegacyOp::SetPolicies(set))]);
         assert_eq!(pool.0.overdrawn_window(0, BUCKET).is_some(), is_overdrawn, "lowered to {size}");
     }
 }

@@ -36,12 +36,18 @@ pub(super) fn weighed(weights: [u32; 3], policy: Policy) -> Policy {
 }
 
 pub(super) fn clocks(wall_clock: Micros) -> Vec<Op> {
-    REGIONS.map(|region| Op::ReportClock(ClockReport { region, wall_clock })).to_vec()
+    REGIONS
+        .map(|region| Op::ReportClock { report: ClockReport { region, wall_clock }, set_backs: None })
+        .to_vec()
 }
 
 pub(super) fn cluster(level: u32, first: Policy) -> Pool {
     let mut pool = Pool::default();
-    apply(&mut pool, 0, vec![Op::Found { regions: regions(3), policies: vec![first] }]);
+    apply(
+        &mut pool,
+        0,
+        vec![Op::Found { regions: regions(3), witnesses: Vec::new(), policies: vec![first] }],
+    );
     apply(&mut pool, 0, [vec![Op::RaiseFeatureLevel(level)], clocks(NOON)].concat());
     pool
 }
@@ -174,7 +180,11 @@ fn moved(pool: &mut Pool) -> u64 {
 fn shares_do_not_move_in_a_window_that_a_region_had_reached_when_it_acknowledged() {
     let mut pool = cluster(6, weighed([1, 0, 0], split(100)));
     let version = moved(&mut pool);
-    apply(&mut pool, 1, vec![Op::AckAt(Ack { region: A, version }, MIDNIGHT + Micros::seconds(5))]);
+    apply(
+        &mut pool,
+        1,
+        vec![Op::Ack { ack: Ack { region: A, version }, reached: Some(MIDNIGHT + Micros::seconds(5)) }],
+    );
     settle(&mut pool);
     apply(&mut pool, 1, clocks(MIDNIGHT + Micros::seconds(10)));
     assert_eq!(holdings(&pool), [0, 0, 0, 0]);

@@ -19,7 +19,13 @@ pub(super) fn daily() -> Policy {
 }
 
 pub(super) fn at(pool: &mut Pool, wall_clock: Micros) {
-    apply(pool, 1, [A, B].map(|region| Op::ReportClock(ClockReport { region, wall_clock })).to_vec());
+    apply(
+        pool,
+        1,
+        [A, B]
+            .map(|region| Op::ReportClock { report: ClockReport { region, wall_clock }, set_backs: None })
+            .to_vec(),
+    );
 }
 
 pub(super) fn at_noon() -> Pool {
@@ -37,7 +43,7 @@ pub(super) fn lose_data(pool: &mut Pool, region: RegionId) {
     let (nonce, gaps) = (former + 1, Gaps { store: Some(now(pool)), ..Gaps::default() });
     let ops = vec![
         Op::Join(Join { region, previous, nonce }),
-        Op::NameDataset(NameDataset { region, nonce, data: nonce }),
+        Op::NameDataset { name: NameDataset { region, nonce, data: nonce }, stopped_in: None },
         Op::DescribeDataset(DescribeDataset { region, nonce, gaps, starts_in: None }),
     ];
     apply(pool, 1, ops);
@@ -46,7 +52,7 @@ pub(super) fn lose_data(pool: &mut Pool, region: RegionId) {
 pub(super) fn give_back(pool: &mut Pool, after_ms: i64, version: u64) -> bool {
     let give = GiveBack { policies: vec![0], version, note: ChangeNote::default() };
     matches!(
-        apply(pool, after_ms, vec![Op::GiveBack(Box::new(give))]).policies,
+        apply(pool, after_ms, vec![Op::GiveBack(Box::new(give), GiveBackScope::All)]).policies,
         Some(PolicyOutcome::Reset(_))
     )
 }

@@ -72,7 +72,7 @@ fn found(words: &[&str]) -> Pool {
     let reserve = Reserve { rate: fraction(5), burst: fraction(6) };
     let policies = vec![policy("p", u64::from(n(1)), per, u64::from(n(3)), mode, reserve)];
     let mut pool = Pool::default();
-    let ops = vec![Op::Found { regions: regions(n(0) as usize), policies }];
+    let ops = vec![Op::Found { regions: regions(n(0) as usize), witnesses: Vec::new(), policies }];
     pool.apply(1, &Entry { stamp: Stamp { term: 1, raft_time: Micros(0) }, ops });
     let division = pool.division(0).unwrap();
     let share = division.shares[0];

@@ -10,7 +10,7 @@ use quorate_quota::policy::*;
 
 fn reset(pool: &mut Pool) -> Result<u64, ResetRefusal> {
     let op = ResetBucket { policy: 0, bucket: BUCKET, by: "127.0.0.1".into(), reason: "a test".into() };
-    outcome(&apply(pool, 1, vec![Op::ResetBucket(op)]))
+    outcome(&apply(pool, 1, vec![Op::Legacy(LegacyOp::ResetBucket(op))]))
 }
 
 fn outcome(applied: &Applied) -> Result<u64, ResetRefusal> {
@@ -243,7 +243,12 @@ fn taken_resets_are_dropped_and_excess_ones_refused() {
     let mut pool = cluster(vec![limit(100, 100, 20)]);
     let op = |n: u128| {
         let (by, reason) = ("me".to_owned(), "why".to_owned());
-        Op::ResetBucket(ResetBucket { policy: 0, bucket: BucketId(n.to_be_bytes()), by, reason })
+        Op::Legacy(LegacyOp::ResetBucket(ResetBucket {
+            policy: 0,
+            bucket: BucketId(n.to_be_bytes()),
+            by,
+            reason,
+        }))
     };
     for n in 0..u128::try_from(RESETS_MAX).unwrap() {
         assert!(outcome(&apply(&mut pool, 0, vec![op(n)])).is_ok());
@@ -264,5 +269,8 @@ fn taken_resets_are_dropped_and_excess_ones_refused() {
     assert_eq!(pool.resets().count(), 1);
     let long =
         ResetBucket { policy: 0, bucket: BUCKET, by: "x".repeat(RESET_TEXT_MAX + 1), reason: "y".into() };
-    assert_eq!(outcome(&apply(&mut pool, 0, vec![Op::ResetBucket(long)])), Err(ResetRefusal::TooLong));
+    assert_eq!(
+        outcome(&apply(&mut pool, 0, vec![Op::Legacy(LegacyOp::ResetBucket(long))])),
+        Err(ResetRefusal::TooLong)
+    );
 }

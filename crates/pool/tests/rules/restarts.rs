@@ -14,7 +14,11 @@ fn rejoined(feature_level: u32) -> (Pool, LeaseRecord) {
 }
 
 fn name_data(pool: &mut Pool, data: u64) {
-    apply(pool, 0, vec![Op::NameDataset(NameDataset { region: A, nonce: 6, data })]);
+    apply(
+        pool,
+        0,
+        vec![Op::NameDataset { name: NameDataset { region: A, nonce: 6, data }, stopped_in: None }],
+    );
 }
 
 fn answer(pool: &mut Pool, request: LeaseRequest) -> LeaseRecord {

@@ -16,9 +16,14 @@ const NOON: Micros = Micros::seconds(1_709_208_000);
 
 fn cluster(policies: Vec<Policy>) -> Pool {
     let mut pool = Pool::default();
-    let mut ops = vec![Op::Found { regions: regions(3), policies }];
+    let mut ops = vec![Op::Found { regions: regions(3), witnesses: Vec::new(), policies }];
     ops.extend([A, B, C].map(|region| Op::Join(Join { region, previous: 0, nonce: 5 })));
-    ops.extend([A, B, C].map(|region| Op::ReportClock(ClockReport { region, wall_clock: NOON })));
+    ops.extend(
+        [A, B, C].map(|region| Op::ReportClock {
+            report: ClockReport { region, wall_clock: NOON },
+            set_backs: None,
+        }),
+    );
     apply(&mut pool, 1, ops);
     pool
 }
@@ -104,7 +109,14 @@ fn requests_from_the_old_cluster_are_ignored() {
     assert_eq!(new.record(BUCKET, A).cloned(), before);
     let epoch = join(&mut new, A);
     let nonce = new.epoch(A).1;
-    apply(&mut new, 1, vec![Op::NameDataset(NameDataset { region: A, nonce, data: 1 }), renewal(A, nonce)]);
+    apply(
+        &mut new,
+        1,
+        vec![
+            Op::NameDataset { name: NameDataset { region: A, nonce, data: 1 }, stopped_in: None },
+            renewal(A, nonce),
+        ],
+    );
     let fresh = rate_ops(&new, LeaseRequest { epoch, ..request(A, 1) });
     apply(&mut new, 1, fresh);
     let record = new.record(BUCKET, A).unwrap();
@@ -148,7 +160,12 @@ fn windows_begun_by_the_new_members_clocks_are_empty() {
         apply(
             &mut new,
             1,
-            [A, B, C].map(|region| Op::ReportClock(ClockReport { region, wall_clock: later })).to_vec(),
+            [A, B, C]
+                .map(|region| Op::ReportClock {
+                    report: ClockReport { region, wall_clock: later },
+                    set_backs: None,
+                })
+                .to_vec(),
         );
         apply(&mut new, 1, vec![]);
         let [withheld] = &new.withheld(later)[..] else { panic!("one quota") };
@@ -166,7 +183,11 @@ fn windows_begun_by_the_new_members_clocks_are_empty() {
             new.record(bucket, A).map_or(Tokens::ZERO, |record| record.granted)
         };
         join(&mut new, A);
-        apply(&mut new, 0, vec![Op::NameDataset(NameDataset { region: A, nonce: 6, data: 1 })]);
+        apply(
+            &mut new,
+            0,
+            vec![Op::NameDataset { name: NameDataset { region: A, nonce: 6, data: 1 }, stopped_in: None }],
+        );
         let hour = NOON + Micros::seconds(3_600);
         assert_eq!(granted(&mut new, 1, hour), Tokens::ZERO, "{mode:?}");
         apply(&mut new, 3_600_000, vec![]);
@@ -183,10 +204,10 @@ fn as_known_keeps_the_backups_remaining_quota() {
     apply(
         &mut old,
         1,
-        vec![Op::RequestWindowLease(WindowLeaseRequest {
+        vec![Op::Legacy(LegacyOp::RequestWindowLease(WindowLeaseRequest {
             start: NOON,
             request: LeaseRequest { seen, ..wants },
-        })],
+        }))],
     );
     let left = old.free(0, BUCKET, old.raft_time());
     assert!(left.is_positive() && left < Tokens::whole(63), "{left:?}");
@@ -269,7 +290,7 @@ fn an_estimate_that_the_search_after_a_restore_does_not_find_was_settled() {
         let (used, held) = row(&pool);
         let ops = vec![
             Op::Join(Join { region: A, previous: pool.epoch(A).0, nonce: 9 }),
-            Op::NameDataset(NameDataset { region: A, nonce: 9, data }),
+            Op::NameDataset { name: NameDataset { region: A, nonce: 9, data }, stopped_in: None },
             Op::Recounted(Recounted { region: A, is_whole }),
         ];
         quorate_fixtures::gaps::at(&mut pool, 14, ops);

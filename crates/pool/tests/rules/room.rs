@@ -43,7 +43,7 @@ impl Shop {
         let change =
             CustomerChange { name: name.into(), expected: None, terms: Some(CustomerTerms::default()) };
         let set = SetCustomers { changes: vec![change], note: ChangeNote::default() };
-        apply(&mut self.pool, 1, vec![Op::SetCustomers(Box::new(set))]);
+        apply(&mut self.pool, 1, vec![Op::SetCustomers { set: Box::new(set), scheduled: [].into() }]);
     }
 
     fn report(&mut self, region: RegionId, periods: Vec<(UsagePeriod, Vec<UsageCount>)>) {
@@ -52,7 +52,11 @@ impl Shop {
         let report = UsageReport { region, epoch, seq: self.seq, periods, complete_until };
         let limit =
             (self.pool.cluster().feature_level() >= KEEPS_ROOM).then_some(Op::LimitUsage(ROWS_MAX as u32));
-        apply(&mut self.pool, 1, limit.into_iter().chain([Op::ReportUsage(Box::new(report))]).collect());
+        apply(
+            &mut self.pool,
+            1,
+            limit.into_iter().chain([Op::ReportUsage(Box::new(report), ReportedFrom::Store)]).collect(),
+        );
     }
 
     fn count(&mut self, policy: &str, buckets: &[BucketId]) {
@@ -80,7 +84,9 @@ impl Shop {
         apply(
             &mut self.pool,
             1,
-            [A, B].map(|region| Op::ReportClock(ClockReport { region, wall_clock })).into(),
+            [A, B]
+                .map(|region| Op::ReportClock { report: ClockReport { region, wall_clock }, set_backs: None })
+                .into(),
         );
         [A, B].into_iter().for_each(|region| self.report(region, Vec::new()));
         assert_eq!(self.pool.usage().final_until(), midnight(self.day));

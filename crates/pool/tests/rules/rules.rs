@@ -11,13 +11,14 @@ use quorate_quota::policy::*;
 #[test]
 fn a_cluster_is_founded_once() {
     let mut pool = cluster(vec![limit(100, 100, 10)]);
-    let again = vec![Op::Found { regions: regions(3), policies: vec![] }];
+    let again = vec![Op::Found { regions: regions(3), witnesses: Vec::new(), policies: vec![] }];
     assert_eq!(apply(&mut pool, 1, again).policies, None);
     assert_eq!((pool.regions().len(), pool.version()), (2, 1));
     assert_eq!((pool.region("r1"), pool.region("r2")), (Some(B), None));
     let refused = |regions: Vec<RegionName>, policies| {
         let mut pool = Pool::default();
-        apply(&mut pool, 1, vec![Op::Found { regions, policies }]).policies == Some(PolicyOutcome::Refused)
+        apply(&mut pool, 1, vec![Op::Found { regions, witnesses: Vec::new(), policies }]).policies
+            == Some(PolicyOutcome::Refused)
     };
     assert!(refused(vec![], vec![]));
     assert!(refused(regions(65), vec![]));
@@ -29,7 +30,9 @@ fn a_cluster_is_founded_once() {
 #[test]
 fn an_unexpected_version_is_a_conflict() {
     let mut pool = cluster(vec![limit(100, 100, 10)]);
-    let set = |expected| vec![Op::SetPolicies(SetPolicies { expected, policies: vec![limit(200, 100, 10)] })];
+    let set = |expected| {
+        vec![Op::Legacy(LegacyOp::SetPolicies(SetPolicies { expected, policies: vec![limit(200, 100, 10)] }))]
+    };
     assert_eq!(apply(&mut pool, 1, set(Some(7))).policies, Some(PolicyOutcome::Conflict(1)));
     assert_eq!(apply(&mut pool, 1, set(Some(1))).policies, Some(PolicyOutcome::Set(2)));
     assert_eq!(apply(&mut pool, 1, set(Some(1))).policies, Some(PolicyOutcome::Conflict(2)));
@@ -332,7 +335,7 @@ fn malformed_op(rng: &mut Rng, pool: &Pool) -> Op {
     let region = RegionId(rng.pick(&[0, 0, 1, 1, 2, 3, u16::MAX]));
     match rng.int(0, 21) {
         0 => Op::Join(Join { region, previous: rng.pick(&[0, 1, 2, u64::MAX]), nonce: rng.bits() }),
-        1 => Op::Ack(Ack { region, version: rng.pick(&[0, 1, 2, 3, 4, u64::MAX]) }),
+        1 => Op::Ack { ack: Ack { region, version: rng.pick(&[0, 1, 2, 3, 4, u64::MAX]) }, reached: None },
         2 => {
             let mut p = limit(rng.pick(&[0, 1, 100, 1_000, u64::MAX]), rng.pick(&[0, 1, 100, u64::MAX]), 10);
             p.reserve = Reserve { rate: Fraction(rng.pick(&[0, 500_000, 1_000_000, u32::MAX])), ..p.reserve };
@@ -342,9 +345,9 @@ fn malformed_op(rng: &mut Rng, pool: &Pool) -> Op {
                 Mode::Approximate { max_overshoot: Fraction(400_000) },
             ]);
             p.weights = [("r0".into(), rng.pick(&[0, 1, u32::MAX]))].into();
-            Op::SetPolicies(SetPolicies { expected: None, policies: vec![p] })
+            Op::Legacy(LegacyOp::SetPolicies(SetPolicies { expected: None, policies: vec![p] }))
         }
-        3 => Op::Found { regions: regions(3), policies: vec![] },
+        3 => Op::Found { regions: regions(3), witnesses: Vec::new(), policies: vec![] },
         4 => {
             let name = format!("r{}", rng.int(0, 3)).as_str().into();
             Op::AddRegion(AddRegion { name, previous: rng.pick(&[0, 0, 1, 2, 3, 4, 5]) })

@@ -30,7 +30,11 @@ fn the_old_layout_goes_on_until_every_region_has_acknowledged() {
     let change = pool.layout_changes(day(1)).remove(0);
     assert_eq!((change.from, change.awaited), (day(2), vec!["r2".into()]));
 
-    apply(&mut pool, 1, vec![Op::AckAt(Ack { region: RegionId(2), version: 2 }, day(2))]);
+    apply(
+        &mut pool,
+        1,
+        vec![Op::Ack { ack: Ack { region: RegionId(2), version: 2 }, reached: Some(day(2)) }],
+    );
     assert_eq!([2, 3].map(|number| holdings(&pool, number)), [[1_140, 20, 20, 20], [0, 400, 400, 400]]);
     assert_eq!((pool.withheld(day(1)), pool.layout_changes(day(3))), (vec![], vec![]));
 }

@@ -48,7 +48,10 @@ fn operations_from_before_a_set_back_do_not_bring_the_future_back() {
     let mut pool = ten_days_ahead();
     apply(&mut pool, 0, set_back(240, 0));
     assert_eq!(apply(&mut pool, 0, set_back(240, 0)).policies, Some(PolicyOutcome::Refused));
-    let plain = [A, B].map(|region| Op::ReportClock(ClockReport { region, wall_clock: hour(252) }));
+    let plain = [A, B].map(|region| Op::ReportClock {
+        report: ClockReport { region, wall_clock: hour(252) },
+        set_backs: None,
+    });
     apply(&mut pool, 0, [&clocks(252, 0)[..], &plain].concat());
     let gaps = Gaps { store: Some(hour(252)), ..Gaps::default() };
     apply(
@@ -68,7 +71,10 @@ fn changes_under_the_wrong_time_hold_from_the_next_window() {
     apply(&mut pool, 0, set(vec![Policy { mode: Mode::Split, ..daily() }]));
     let terms = Some(CustomerTerms { anchor: Some(hour(6)), ..CustomerTerms::default() });
     let changes = vec![CustomerChange { name: "acme".into(), expected: None, terms }];
-    let anchor = Op::SetCustomers(Box::new(SetCustomers { changes, note: ChangeNote::default() }));
+    let anchor = Op::SetCustomers {
+        set: Box::new(SetCustomers { changes, note: ChangeNote::default() }),
+        scheduled: [].into(),
+    };
     apply(&mut pool, 0, [vec![ack(A, 2), ack(B, 2), anchor], clocks(252, 0)].concat());
     let seen = |pool: &Pool| {
         let modes =

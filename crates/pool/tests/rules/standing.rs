@@ -153,7 +153,11 @@ fn they_are_sized_for_the_last_override_without_top_ups_and_fit_any_later_one() 
     let mut pool = live_cluster(overridable());
     let bucket = overridable().window_bucket(BUCKET, NOON).unwrap();
     let (customer, id, note) = Default::default();
-    let top_up = Op::TopUp(Box::new(TopUp { policy: 0, name: BUCKET, customer, amount: 600, id, note }));
+    let top_up = Op::TopUp {
+        top_up: Box::new(TopUp { policy: 0, name: BUCKET, customer, amount: 600, id, note }),
+        kind: TopUpKind::Add,
+        expires: None,
+    };
     apply(
         &mut pool,
         0,
@@ -171,7 +175,7 @@ fn a_sized_policy_has_none_until_the_upgrade_is_finished() {
     let mut pool = live_cluster_at(LEASES_STAY, Policy { on_partition: None, ..overridable() });
     ask(&mut pool, A, false);
     assert_eq!(pool.ledgers().bytes(), 0);
-    let clock = Op::ReportClock(ClockReport { region: A, wall_clock: NOON });
+    let clock = Op::ReportClock { report: ClockReport { region: A, wall_clock: NOON }, set_backs: None };
     apply(&mut pool, 0, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL), clock]);
     ask(&mut pool, A, false);
     assert_eq!(next_sized(&pool, 100), [50, 0]);

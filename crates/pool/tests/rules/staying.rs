@@ -17,7 +17,9 @@ fn a_region_that_repeats_a_new_booking_keeps_its_turn() {
         live(&mut pool, 1, &[A, B]);
         for (region, seq) in [(A, 1), (B, 1), (A, 2)] {
             let mut ops = rate_ops(&pool, request(region, seq));
-            let [Op::RequestTokens(_, terms)] = &mut ops[..] else { panic!("{ops:?}") };
+            let [Op::RequestTokens { request: _, terms, mix: None }] = &mut ops[..] else {
+                panic!("{ops:?}")
+            };
             terms.booking = Some(TurnBooking::New(Micros::seconds(4)));
             apply(&mut pool, 0, ops);
         }
@@ -85,7 +87,7 @@ fn they_end_sooner_once_nobody_can_use_the_lost_data() {
     {
         let mut pool = live_cluster_of(vec![limit(100, 100, 0)], level, Micros::seconds(1_800_000_000));
         ask(&mut pool, LeaseRequest { want: WHOLE, ..request(A, 1) });
-        let named = Op::NameDataset(NameDataset { region: A, nonce: 5, data: 2 });
+        let named = Op::NameDataset { name: NameDataset { region: A, nonce: 5, data: 2 }, stopped_in: None };
         apply(&mut pool, 0, vec![Op::Join(Join { region: A, previous: 1, nonce: 5 }), named, renewal(A, 5)]);
         meanwhile.iter().for_each(|request| ask(&mut pool, request.clone()));
         quorate_fixtures::kept::lose_data(&mut pool, Micros::seconds(3));

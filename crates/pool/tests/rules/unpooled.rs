@@ -24,7 +24,7 @@ fn policies() -> Vec<Policy> {
 
 fn founded(level: u32, count: usize) -> Pool {
     let mut pool = Pool::default();
-    let found = Op::Found { regions: regions(count), policies: policies() };
+    let found = Op::Found { regions: regions(count), witnesses: Vec::new(), policies: policies() };
     apply(&mut pool, 0, vec![Op::RaiseFeatureLevel(level), found]);
     pool
 }
@@ -58,7 +58,7 @@ fn a_customer_s_own_slow_limit_brings_the_pool_back() {
         terms: Some(CustomerTerms { limits, ..CustomerTerms::default() }),
     };
     let customers = SetCustomers { changes: vec![change], note: ChangeNote::default() };
-    apply(&mut pool, 1, vec![Op::SetCustomers(Box::new(customers))]);
+    apply(&mut pool, 1, vec![Op::SetCustomers { set: Box::new(customers), scheduled: [].into() }]);
     assert_eq!(unpooled(&pool), ["quick"]);
     apply(&mut pool, 1, set(policies()));
     assert_eq!(unpooled(&pool), ["quick"]);

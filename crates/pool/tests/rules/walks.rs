@@ -68,11 +68,11 @@ fn after_loss(customers: usize) -> Pool {
 }
 
 fn by_leader(pool: &Pool) -> Vec<Op> {
-    vec![Op::GiveBackCounted(give_back(pool))]
+    vec![Op::GiveBack(give_back(pool), GiveBackScope::Counted)]
 }
 
 fn by_operator(pool: &Pool) -> Vec<Op> {
-    vec![Op::GiveBack(give_back(pool))]
+    vec![Op::GiveBack(give_back(pool), GiveBackScope::All)]
 }
 
 fn given(mut pool: Pool, ops: fn(&Pool) -> Vec<Op>) -> Pool {

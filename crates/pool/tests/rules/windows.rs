@@ -26,7 +26,7 @@ fn quota(quota: u64, reserve_percent: u32) -> Policy {
 /// Three regions that have joined but not reported their clocks.
 fn silent_cluster(policies: Vec<Policy>) -> Pool {
     let mut pool = Pool::default();
-    let mut ops = vec![Op::Found { regions: regions(3), policies }];
+    let mut ops = vec![Op::Found { regions: regions(3), witnesses: Vec::new(), policies }];
     ops.extend([A, B, C].map(|region| Op::Join(Join { region, previous: 0, nonce: 5 })));
     assert_eq!(apply(&mut pool, 0, ops).policies, Some(PolicyOutcome::Set(1)));
     pool
@@ -40,12 +40,15 @@ fn cluster(policies: Vec<Policy>) -> Pool {
 }
 
 fn clock_report(region: RegionId, wall_clock: Micros) -> Op {
-    Op::ReportClock(ClockReport { region, wall_clock })
+    Op::ReportClock { report: ClockReport { region, wall_clock }, set_backs: None }
 }
 
 fn window_ops(pool: &Pool, start: Micros, request: LeaseRequest) -> Vec<Op> {
     let seen = Stamp { term: 1, raft_time: pool.raft_time() };
-    vec![Op::RequestWindowLease(WindowLeaseRequest { start, request: LeaseRequest { seen, ..request } })]
+    vec![Op::Legacy(LegacyOp::RequestWindowLease(WindowLeaseRequest {
+        start,
+        request: LeaseRequest { seen, ..request },
+    }))]
 }
 
 /// The tokens granted to a region that has spent everything and wants `want`, or -1 if the pool refuses.

@@ -10,8 +10,8 @@ const C: RegionId = RegionId(2);
 fn found(witnesses: &[&str]) -> (Pool, Option<PolicyOutcome>) {
     let mut pool = Pool::default();
     let witnesses = witnesses.iter().map(|name| (*name).into()).collect();
-    let found = FoundWithWitnesses { members: regions(3), witnesses, policies: vec![limit(100, 100, 60)] };
-    let applied = apply(&mut pool, 1, vec![Op::FoundWithWitnesses(found)]);
+    let found = Op::Found { regions: regions(3), witnesses, policies: vec![limit(100, 100, 60)] };
+    let applied = apply(&mut pool, 1, vec![found]);
     (pool, applied.policies)
 }
 
@@ -93,8 +93,10 @@ fn adding_or_removing_a_witness_keeps_all_shares() {
 #[test]
 fn a_witness_clock_counts_for_cluster_time() {
     let (mut pool, _) = found(&["r2"]);
-    let clock_report =
-        |region, seconds| Op::ReportClock(ClockReport { region, wall_clock: Micros::seconds(seconds) });
+    let clock_report = |region, seconds| Op::ReportClock {
+        report: ClockReport { region, wall_clock: Micros::seconds(seconds) },
+        set_backs: None,
+    };
     apply(&mut pool, 1, vec![clock_report(A, 5_000)]);
     assert_eq!(pool.cluster().time(pool.raft_time()), None);
     apply(&mut pool, 0, vec![clock_report(C, 4_000)]);

@@ -22,7 +22,8 @@ fn daily(offset_h: i64) -> Vec<Policy> {
 }
 
 fn at(pool: &mut Pool, wall_clock: Micros, ops: Vec<Op>) -> Option<PolicyOutcome> {
-    let clocks = [A, B].map(|region| Op::ReportClock(ClockReport { region, wall_clock }));
+    let clocks =
+        [A, B].map(|region| Op::ReportClock { report: ClockReport { region, wall_clock }, set_backs: None });
     apply(pool, 1, [&[Op::RaiseFeatureLevel(FEATURE_LEVEL)], &clocks[..], &ops].concat()).policies
 }
 
@@ -49,7 +50,7 @@ fn a_new_zone_keeps_the_running_window_and_adds_none() {
 #[test]
 fn the_pool_allots_nothing_for_a_window_that_overlaps_the_running_one() {
     let mut pool = cluster(daily(0));
-    let data = Op::NameDataset(NameDataset { region: A, nonce: 5, data: 1 });
+    let data = Op::NameDataset { name: NameDataset { region: A, nonce: 5, data: 1 }, stopped_in: None };
     at(&mut pool, hour(16), [vec![data], set(daily(9))].concat());
     for (start, allotted) in [(15, false), (0, true)] {
         let request = LeaseRequest { shortfall: Tokens::whole(50), ..request(A, 1) };

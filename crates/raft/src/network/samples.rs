@@ -18,8 +18,8 @@ use openraft::raft::{SnapshotResponse, TransferLeaderRequest, TransferLeaderResp
 use openraft::{EntryPayload, Membership};
 use quorate_fixtures::customers;
 use quorate_pool::{
-    Ack, AckKept, AddRegion, Applied, ChangeNote, ClockReport, DescribeDataset, Entry, FollowGateway,
-    FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join, LeaseRequest, LeaseRetention, LendReserve,
+    Ack, AckKept, AddRegion, Applied, ChangeNote, ClockReport, DescribeDataset, Entry, FollowGateway, Gaps,
+    GatewayConfig, GiveBack, GiveBackScope, Join, LeaseRequest, LeaseRetention, LegacyOp, LendReserve,
     NameDataset, OfferDataset, Op, OpenWindow, PolicyOutcome, RateRequest, Recounted, RegionId, RemoveRegion,
     RenewLiveness, ResetBucket, ResetNote, ResetRefusal, SetBucket, SetPolicies, SlotRequest, Stamp,
     StandingAsk, TakeOver, TakeReset, TurnBooking, WindowLeaseRequest,
@@ -104,7 +104,10 @@ fn proposals_match_their_samples() {
     let recounted = Op::Recounted(Recounted { region: RegionId(1), is_whole: true });
     samples.check("propose-recounted", &propose(vec![recounted]));
     samples.check("propose-staying-leases", &propose(staying_leases()));
-    let ack = Op::AckAt(Ack { region: RegionId(1), version: 5 }, Micros::seconds(1_790_000_000));
+    let ack = Op::Ack {
+        ack: Ack { region: RegionId(1), version: 5 },
+        reached: Some(Micros::seconds(1_790_000_000)),
+    };
     samples.check("propose-ack-at", &propose(vec![ack]));
     samples.check("propose-recovery", &propose(recovery()));
     samples.check("propose-kept-lease", &propose(kept_lease()));
@@ -119,7 +122,8 @@ fn proposals_match_their_samples() {
     samples.check("propose-gaps", &propose(quorate_fixtures::customers::gap_ops()));
     samples.check("propose-set-back", &propose(quorate_fixtures::set_backs::ops()));
     let name = NameDataset { region: RegionId(1), nonce: 2, data: 3 };
-    samples.check("propose-dataset-after-stop", &propose(vec![Op::NameDatasetAfterStop(name, 4)]));
+    samples
+        .check("propose-dataset-after-stop", &propose(vec![Op::NameDataset { name, stopped_in: Some(4) }]));
     samples.check("propose-gap-reports", &propose(quorate_fixtures::gaps::ops()));
     samples.check("propose-books", &propose(quorate_fixtures::books::ops()));
     samples.check("propose-estimates", &propose(quorate_fixtures::estimates::ops()));
@@ -244,12 +248,16 @@ fn lease_request() -> LeaseRequest {
 /// The basic operations.
 fn ops() -> Vec<Op> {
     vec![
-        Op::Found { regions: vec!["eu-west".into(), "us-east".into()], policies: policies() },
+        Op::Found {
+            regions: vec!["eu-west".into(), "us-east".into()],
+            witnesses: Vec::new(),
+            policies: policies(),
+        },
         Op::RequestLease(lease_request()),
         Op::Join(Join { region: RegionId(1), previous: 2, nonce: 1 << 50 }),
-        Op::SetPolicies(SetPolicies { expected: Some(4), policies: policies() }),
-        Op::SetPolicies(SetPolicies { expected: None, policies: vec![] }),
-        Op::Ack(Ack { region: RegionId(1), version: 5 }),
+        Op::Legacy(LegacyOp::SetPolicies(SetPolicies { expected: Some(4), policies: policies() })),
+        Op::Legacy(LegacyOp::SetPolicies(SetPolicies { expected: None, policies: vec![] })),
+        Op::Ack { ack: Ack { region: RegionId(1), version: 5 }, reached: None },
         Op::AddRegion(AddRegion { name: "ca-west".into(), previous: 4 }),
         Op::RemoveRegion(RemoveRegion { region: RegionId(0), node: 1, presume_dead: true }),
     ]
@@ -259,7 +267,7 @@ fn ops() -> Vec<Op> {
 fn resets() -> Vec<Op> {
     let (bucket, by, reason) = (BucketId([7; 16]), "10.0.0.7".to_owned(), "ticket 4711".to_owned());
     vec![
-        Op::ResetBucket(ResetBucket { policy: 5, bucket, by, reason }),
+        Op::Legacy(LegacyOp::ResetBucket(ResetBucket { policy: 5, bucket, by, reason })),
         Op::TakeReset(TakeReset { region: RegionId(1), epoch: 3, bucket, number: 9 }),
     ]
 }
@@ -268,8 +276,11 @@ fn resets() -> Vec<Op> {
 fn windows() -> Vec<Op> {
     let start = Micros::seconds(1_790_000_000);
     vec![
-        Op::RequestWindowLease(WindowLeaseRequest { start, request: lease_request() }),
-        Op::ReportClock(ClockReport { region: RegionId(2), wall_clock: start + Micros(1) }),
+        Op::Legacy(LegacyOp::RequestWindowLease(WindowLeaseRequest { start, request: lease_request() })),
+        Op::ReportClock {
+            report: ClockReport { region: RegionId(2), wall_clock: start + Micros(1) },
+            set_backs: None,
+        },
     ]
 }
 
@@ -278,11 +289,7 @@ fn witnesses() -> Vec<Op> {
     let members = vec!["eu-west".into(), "tie".into(), "us-east".into()];
     let ops = vec![
         Op::RaiseFeatureLevel(2),
-        Op::FoundWithWitnesses(FoundWithWitnesses {
-            members,
-            witnesses: vec!["tie".into()],
-            policies: policies(),
-        }),
+        Op::Found { regions: members, witnesses: vec!["tie".into()], policies: policies() },
         Op::AddWitness(AddRegion { name: "tie".into(), previous: 4 }),
     ];
     assert!(ops.iter().all(|op| op.feature_level() == 2));
@@ -294,7 +301,12 @@ fn loans() -> Vec<Op> {
     let (rate, until) = (Rate::per_second(9), Micros::seconds(41));
     let ops = vec![
         Op::RaiseFeatureLevel(4),
-        Op::LendReserve(LendReserve { request: lease_request(), rate, until, seen_term: 65_537 }),
+        Op::Legacy(LegacyOp::LendReserve(LendReserve {
+            request: lease_request(),
+            rate,
+            until,
+            seen_term: 65_537,
+        })),
     ];
     assert_eq!(ops.iter().map(Op::feature_level).max(), Some(LendReserve::FEATURE_LEVEL));
     ops
@@ -305,7 +317,7 @@ fn allotments() -> Vec<Op> {
     let start = Micros::seconds(1_790_000_000);
     let data = NameDataset { region: RegionId(1), nonce: 77, data: 1 << 51 };
     let ops = vec![
-        Op::NameDataset(data),
+        Op::NameDataset { name: data, stopped_in: None },
         Op::RequestAllotment(WindowLeaseRequest { start, request: lease_request() }),
     ];
     assert!(ops.iter().all(|op| op.feature_level() == NameDataset::FEATURE_LEVEL));
@@ -315,7 +327,7 @@ fn allotments() -> Vec<Op> {
 fn kept_lease() -> Vec<Op> {
     let [own, all] = [2, 5].map(|n| RateAndBurst { rate: Rate::per_second(n), burst: Tokens::whole(n + 1) });
     let request = RateRequest { request: lease_request(), ..RateRequest::default() };
-    vec![Op::RequestKept(request, Box::new(LeaseRetention { own, all }))]
+    vec![Op::Legacy(LegacyOp::RequestTokens(request, Some(Box::new((LeaseRetention { own, all }, None)))))]
 }
 
 fn slots() -> Vec<Op> {
@@ -332,7 +344,12 @@ fn slots() -> Vec<Op> {
 
 fn turns() -> Vec<Op> {
     let request = || RateRequest { request: lease_request(), ..RateRequest::default() };
-    let op = |booking| Op::RequestTurn(request(), Box::new((LeaseRetention::default(), booking)));
+    let op = |booking| {
+        Op::Legacy(LegacyOp::RequestTokens(
+            request(),
+            Some(Box::new((LeaseRetention::default(), Some(booking)))),
+        ))
+    };
     vec![op(TurnBooking::New(Micros::seconds(4))), op(TurnBooking::Same)]
 }
 
@@ -344,7 +361,7 @@ fn tokens() -> Vec<Op> {
         keeping: LeaseRetention::default(),
         booking: Some(TurnBooking::Same),
     };
-    vec![Op::RequestTokens(request, Box::new(terms))]
+    vec![Op::RequestTokens { request, terms: Box::new(terms), mix: None }]
 }
 
 /// Operations of feature level 6.
@@ -359,7 +376,7 @@ fn staying_leases() -> Vec<Op> {
             length,
             distrusts_leases: true,
         }),
-        Op::RequestRate(RateRequest { request: lease_request(), debt, refund }),
+        Op::Legacy(LegacyOp::RequestTokens(RateRequest { request: lease_request(), debt, refund }, None)),
         Op::OpenWindow(OpenWindow {
             policy: 3,
             name: BucketId([8; 16]),
@@ -374,7 +391,7 @@ fn staying_leases() -> Vec<Op> {
 /// Policies of feature level 5.
 fn exemptions() -> Vec<Op> {
     let preflights = Policy { name: "preflights".into(), limit: Limit::Exempt, ..policies().remove(2) };
-    let op = Op::SetPolicies(SetPolicies { expected: Some(9), policies: vec![preflights] });
+    let op = Op::Legacy(LegacyOp::SetPolicies(SetPolicies { expected: Some(9), policies: vec![preflights] }));
     assert_eq!(op.feature_level(), 5);
     vec![op]
 }
@@ -400,7 +417,7 @@ fn recovery() -> Vec<Op> {
         Op::DescribeDataset(DescribeDataset { region, nonce, gaps, starts_in: Some(Micros::seconds(32)) }),
         Op::OfferDataset(OfferDataset { region, nonce }),
         Op::TakeOver(TakeOver { join: Join { region, previous: 2, nonce }, data: 9 }),
-        Op::GiveBack(Box::new(GiveBack { policies: vec![5, 6], version: 4, note })),
+        Op::GiveBack(Box::new(GiveBack { policies: vec![5, 6], version: 4, note }), GiveBackScope::All),
     ]
 }
 
@@ -417,7 +434,7 @@ fn limits() -> Vec<Op> {
         named("exports", Limit::Concurrent(Concurrent { permits: 3, ttl: Micros::seconds(60) })),
         Policy { matches: vec![shared], ..named("shared", Limit::Unlimited) },
     ];
-    vec![Op::SetPolicies(SetPolicies { expected: Some(9), policies })]
+    vec![Op::Legacy(LegacyOp::SetPolicies(SetPolicies { expected: Some(9), policies }))]
 }
 
 /// A policy with a group and one with a scope, each of which needs feature level 11.
@@ -434,7 +451,9 @@ fn scopes() -> Vec<Op> {
     let plain = policies().remove(0);
     let policies =
         [Policy { matches: grouped, ..plain.clone() }, Policy { scope: Some(scope.into()), ..plain }];
-    let ops = policies.map(|policy| Op::SetPolicies(SetPolicies { expected: None, policies: vec![policy] }));
+    let ops = policies.map(|policy| {
+        Op::Legacy(LegacyOp::SetPolicies(SetPolicies { expected: None, policies: vec![policy] }))
+    });
     assert_eq!(ops.each_ref().map(Op::feature_level), [11; 2]);
     ops.into()
 }
@@ -450,7 +469,9 @@ fn metering() -> Vec<Op> {
         matching(ValueMatch::SharedNetwork(network("2001:db8::/32"))),
         Policy { limit: Limit::Quota(Quota { quota: 1_000, per, algorithm }), ..plain.clone() },
     ];
-    let ops = policies.map(|policy| Op::SetPolicies(SetPolicies { expected: None, policies: vec![policy] }));
+    let ops = policies.map(|policy| {
+        Op::Legacy(LegacyOp::SetPolicies(SetPolicies { expected: None, policies: vec![policy] }))
+    });
     assert_eq!(ops.each_ref().map(Op::feature_level), [6; 4]);
     ops.into()
 }
@@ -467,7 +488,7 @@ policies:
     let mut all = quorate_config::policies::parse("p.yaml".as_ref(), text, None).unwrap();
     let states = [Pooling::Unneeded(Mode::Strict), Pooling::Since(Micros::seconds(7))];
     all.extend(states.map(|pooling| Policy { pooling, ..policies().remove(0) }));
-    vec![Op::SetPolicies(SetPolicies { expected: None, policies: all })]
+    vec![Op::Legacy(LegacyOp::SetPolicies(SetPolicies { expected: None, policies: all }))]
 }
 
 /// Policies that cover each mode, each basic match and each action on store failure.

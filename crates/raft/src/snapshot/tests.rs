@@ -3,8 +3,8 @@
 use super::*;
 use crate::types::{LeaderId, LogId};
 use quorate_pool::{
-    Ack, AddRegion, ChangeNote, ClockReport, Entry, LeaseRequest, LendReserve, NameDataset, Op, RateRequest,
-    RegionId, RenewLiveness, ResetBucket, ResetNote, SetBucket, SetPolicies, Stamp,
+    Ack, AddRegion, ChangeNote, ClockReport, Entry, LeaseRequest, LegacyOp, LendReserve, NameDataset, Op,
+    RateRequest, RegionId, RenewLiveness, ResetBucket, ResetNote, SetBucket, SetPolicies, Stamp,
 };
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -98,10 +98,15 @@ fn every_older_format_is_read() {
     assert_eq!((replayed.regions().len(), replayed.cluster().time(replayed.raft_time())), (3, None));
     let bucket = BucketId([7; 16]);
     let reset = ResetBucket { policy: 0, bucket, by: "ops".into(), reason: "ticket 4711".into() };
-    assert!(!replayed.apply(65_537, &Entry { stamp, ops: vec![Op::ResetBucket(reset)] }).refused);
+    assert!(
+        !replayed
+            .apply(65_537, &Entry { stamp, ops: vec![Op::Legacy(LegacyOp::ResetBucket(reset))] })
+            .refused
+    );
     assert_eq!(replayed.reset(&bucket).map(|reset| &*reset.by), Some("ops"));
-    let report = |region| {
-        Op::ReportClock(ClockReport { region: RegionId(region), wall_clock: Micros::seconds(1 << 30) })
+    let report = |region| Op::ReportClock {
+        report: ClockReport { region: RegionId(region), wall_clock: Micros::seconds(1 << 30) },
+        set_backs: None,
     };
     let ops = (0..3).map(report).collect();
     assert!(!replayed.apply(65_537, &Entry { stamp, ops }).refused);
@@ -119,7 +124,9 @@ fn every_older_format_is_read() {
         request: LeaseRequest { policy: 0, bucket, seq: 1, ..LeaseRequest::default() },
         ..LendReserve::default()
     };
-    assert!(!replayed.apply(65_537, &Entry { stamp, ops: vec![Op::LendReserve(loan)] }).refused);
+    assert!(
+        !replayed.apply(65_537, &Entry { stamp, ops: vec![Op::Legacy(LegacyOp::LendReserve(loan))] }).refused
+    );
     let pool = assert_is_sample(&replayed, "pool-7.snapshot", 7, 10);
     assert_eq!(pool.cluster().feature_level(), LendReserve::FEATURE_LEVEL);
 
@@ -128,9 +135,10 @@ fn every_older_format_is_read() {
         let limit = Limit::Concurrent(Concurrent { permits: 9, ttl: Micros::seconds(ttl) });
         let (name, mode) = ("workers".into(), Mode::Split);
         let permits = Policy { name, limit, mode, ..(**pool.policies().next().unwrap().policy).clone() };
-        let set = Op::SetPolicies(SetPolicies { expected: None, policies: vec![permits] });
+        let set = Op::Legacy(LegacyOp::SetPolicies(SetPolicies { expected: None, policies: vec![permits] }));
         let version = pool.version() + 1;
-        let acks = (0..3).map(|region| Op::Ack(Ack { region: RegionId(region), version }));
+        let acks =
+            (0..3).map(|region| Op::Ack { ack: Ack { region: RegionId(region), version }, reached: None });
         let stamp = Stamp { raft_time: pool.raft_time() + Micros::seconds(90), ..stamp };
         assert!(!pool.apply(65_537, &Entry { stamp, ops: [set].into_iter().chain(acks).collect() }).refused);
         let (id, raft_time) = (pool.policies().next().unwrap().id, pool.raft_time());
@@ -169,7 +177,7 @@ fn every_older_format_is_read() {
     let set = SetBucket { reset, start, left, spent: vec![(RegionId(1), 1, Tokens::ZERO)] };
     let ops = vec![
         Op::RaiseFeatureLevel(NameDataset::FEATURE_LEVEL),
-        Op::NameDataset(data),
+        Op::NameDataset { name: data, stopped_in: None },
         Op::ChangePolicies(set_policies, Box::new(note.clone())),
         Op::SetBucket(set),
         Op::NoteReset(Box::new(ResetNote { bucket: planned, left, note, ..ResetNote::default() })),
@@ -186,11 +194,14 @@ fn every_older_format_is_read() {
     for quota in [100, 1_000] {
         let per = Period::Calendar(Unit::Year);
         raised.limit = Limit::Quota(Quota { quota, per, algorithm: Algorithm::FixedWindow });
-        ops.push(Op::SetPolicies(SetPolicies { expected: None, policies: vec![raised.clone()] }));
+        ops.push(Op::Legacy(LegacyOp::SetPolicies(SetPolicies {
+            expected: None,
+            policies: vec![raised.clone()],
+        })));
     }
     let limit = Limit::TokenBucket(TokenBucket { amount: 10, per: Unit::Second, burst: 20 });
     let policies = vec![raised.clone(), Policy { name: "rate".into(), limit, calendar: None, ..raised }];
-    ops.push(Op::SetPolicies(SetPolicies { expected: None, policies }));
+    ops.push(Op::Legacy(LegacyOp::SetPolicies(SetPolicies { expected: None, policies })));
     assert!(!replayed.apply(65_537, &Entry { stamp, ops }).refused);
     let (region, leased, length) = (RegionId(1), BucketId([9; 16]), Micros::seconds(12));
     let renewal = RenewLiveness { region, nonce: 1 << 50, sent: length, length, distrusts_leases: false };
@@ -205,8 +216,10 @@ fn every_older_format_is_read() {
         seen: stamp,
         ..LeaseRequest::default()
     };
-    let ops =
-        vec![Op::RenewLiveness(renewal), Op::RequestRate(RateRequest { request, ..RateRequest::default() })];
+    let ops = vec![
+        Op::RenewLiveness(renewal),
+        Op::Legacy(LegacyOp::RequestTokens(RateRequest { request, ..RateRequest::default() }, None)),
+    ];
     assert!(!replayed.apply(65_537, &Entry { stamp, ops }).refused);
     assert_eq!(replayed.lease(leased, region).map(|lease| lease.burst), Some(want));
     assert_is_sample(&replayed, "pool-10.snapshot", 10, 13);

@@ -56,7 +56,7 @@ async fn a_member_of_the_previous_release_blocks_operations_that_it_does_not_sup
     cluster.feature_levels[1] = NEXT_LEVEL;
     cluster.start(1).await.unwrap();
     cluster.settled().await;
-    let op = Op::RequestTokens(RateRequest::default(), Box::default());
+    let op = Op::RequestTokens { request: RateRequest::default(), terms: Box::default(), mix: None };
     cluster.propose(0, vec![op], TIMEOUT).await.unwrap();
     let level = cluster.raft(0).pool().read().cluster().feature_level();
     assert_eq!(level, PEER_LEVEL_MIN, "no operation raises the level by itself");

@@ -45,7 +45,11 @@ async fn every_region_can_propose_and_applies_the_same_entries() {
     }
     // An entry that changes nothing does not wake the feed.
     assert!(timeout(Duration::from_millis(50), feed.next()).await.is_err());
-    let big = Op::Found { regions: vec!["x".repeat(2_000_000).as_str().into()], policies: vec![] };
+    let big = Op::Found {
+        regions: vec!["x".repeat(2_000_000).as_str().into()],
+        witnesses: Vec::new(),
+        policies: vec![],
+    };
     assert_eq!(cluster.propose(1, vec![big], TIMEOUT).await, Err(ProposeError::TooLarge));
 }
 
