@@ -271,7 +271,7 @@ impl MemberDaemon {
         let pool = self.raft.pool();
         let pool = pool.read();
         let nonce = pool.region(&self.config().region).map_or(0, |me| pool.epoch(me).1);
-        nonce != 0 && pool.cluster().leases_stay()
+        nonce != 0 && pool.cluster().has_liveness_leases()
     }
 
     /// True while the region has no policies only because its gateway's have not arrived.

@@ -203,7 +203,7 @@ pub async fn check_idle_leases(world: &World) -> Option<Violation> {
 }
 
 fn staying_lease<'t>(pool: &Pool, target: &'t Target, region: RegionId) -> Option<(&'t Target, LeaseRecord)> {
-    let lease = pool.lease(target.bucket, region).filter(|lease| lease.stays_in().is_some())?;
+    let lease = pool.lease(target.bucket, region).filter(|lease| lease.tied_incarnation().is_some())?;
     Some((target, lease.clone()))
 }
 

@@ -97,7 +97,7 @@ impl AbsentLevels {
                 dataset_origin,
                 now,
                 delay: IN_FLIGHT_MAX,
-                is_part_held: pool.cluster().leases_stay(),
+                is_part_held: pool.cluster().has_liveness_leases(),
             };
             let absent = known.unwrap_or_else(presumed).changed(shape, part, change);
             if let (Some(key), [level, if_moved]) = (key, absent.levels()) {
@@ -321,7 +321,7 @@ mod tests {
 
     #[tokio::test]
     async fn in_an_older_log_only_a_note_makes_absent_buckets_full() {
-        let (pool, mut levels, store) = reduced(quorate_pool::LEASES_STAY - 1).await;
+        let (pool, mut levels, store) = reduced(quorate_pool::LIVENESS_LEASES - 1).await;
         assert_eq!(tokens(&mut levels, &pool, &store), Some(5));
         let (_, key) = levels.to_note.unwrap().levels[0];
         let note = postcard::to_stdvec(&vec![(None::<InitialLevel>, key)]).unwrap();

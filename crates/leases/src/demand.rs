@@ -138,7 +138,7 @@ impl<'a> Planner<'a> {
             _ => pool.cluster().knows_dataset(me),
         };
         if !spec.is_pooled {
-            let stays = pool.lease(bucket, me).is_some_and(|record| record.stays_in().is_some());
+            let stays = pool.lease(bucket, me).is_some_and(|record| record.tied_incarnation().is_some());
             let may_return = stays && is_answered && !tracked.borrower.awaits_answer(now);
             return DemandStep { plan: may_return.then_some(return_all), ..self.rest(tracked, !stays) };
         }

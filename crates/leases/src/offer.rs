@@ -36,7 +36,7 @@ impl Offer {
         let exists = standby.is_some_and(|standby| standby.witness && standby.phase == MemberPhase::Active);
         // An offer may still be on its way. The next join withdraws it.
         Some(
-            pool.cluster().leases_stay() && (exists || self.presumes_standby)
+            pool.cluster().has_liveness_leases() && (exists || self.presumes_standby)
                 || self.offered_in == region.session(),
         )
     }

@@ -224,7 +224,7 @@ impl Policies {
             return None;
         }
         let (ack, reached) = (Ack { region: me, version }, region.core().time().reached());
-        Some(Op::Ack { ack, reached: region.pool().cluster().leases_stay().then_some(reached) })
+        Some(Op::Ack { ack, reached: region.pool().cluster().has_liveness_leases().then_some(reached) })
     }
 
     /// Acknowledges that the region has reduced its kept parts. A standby never does. Nor does a member until

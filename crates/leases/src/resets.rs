@@ -464,7 +464,7 @@ impl DueReset {
         let key = region.pool().ledger_key(self.policy, self.bucket);
         let slides = region.pool().leases_slots(self.policy);
         let has_lease =
-            |me: RegionId| region.pool().lease(key, me).is_some_and(|own| own.stays_in().is_some());
+            |me: RegionId| region.pool().lease(key, me).is_some_and(|own| own.tied_incarnation().is_some());
         if let Some(me) = region.id().filter(|me| slides || has_lease(*me)) {
             // Its record no longer shows what the region has.
             let tracked =

@@ -97,7 +97,8 @@ impl Sweep {
             (self.reductions, self.returns, self.seeks_overdrawn) =
                 (pool.customer_reductions(), returns, true);
             let may_exceed = |policy: &Policy| policy.is_sized() || policy.spares_away_regions();
-            let leased = pool.policies().filter(|view| may_exceed(view.policy) && view.policy.leases_stay());
+            let leased =
+                pool.policies().filter(|view| may_exceed(view.policy) && view.policy.has_liveness_leases());
             let mut policies: Vec<u32> = leased.map(|view| view.id).collect();
             policies.sort_unstable();
             let fitting = ShrunkPolicies { policies, changed_at: None, is_leaving: false, has_found: false };
@@ -131,7 +132,8 @@ impl Sweep {
         if version == self.version || version != pool.version() {
             return;
         }
-        let is_awaited = pool.cluster().leases_stay() && pool.unacked(version).any(|region| region == me);
+        let is_awaited =
+            pool.cluster().has_liveness_leases() && pool.unacked(version).any(|region| region == me);
         let policies = if is_awaited { pool.outdated_policies() } else { Vec::new() };
         let is_leaving = is_awaited && pool.members().any(|m| m.id == me && m.phase != MemberPhase::Active);
         let fitting =

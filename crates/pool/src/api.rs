@@ -53,7 +53,7 @@ impl Pool {
     /// The incarnation that the lease in the region's [record](Self::record) lasts for, if it is tied to one.
     #[must_use]
     pub fn record_incarnation(&self, bucket: BucketId, region: RegionId) -> Option<Incarnation> {
-        self.record(bucket, region)?.stays_in()
+        self.record(bucket, region)?.tied_incarnation()
     }
 
     /// The details of a bucket's newest reset, if that is a correction.

@@ -200,7 +200,7 @@ impl Pool {
 
     fn read_clock(&mut self, report: &ClockReport) {
         self.cluster.clocks.read(report.region, report.wall_clock, self.cluster.raft_time);
-        if self.cluster.leases_stay() {
+        if self.cluster.has_liveness_leases() {
             self.cluster.lead.note_report(report.region);
         }
         self.cluster.clocks.advance(&self.cluster.members, self.cluster.raft_time);

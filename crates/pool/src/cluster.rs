@@ -59,8 +59,11 @@ impl Cluster {
     /// Divides a policy's limit among the regions that serve. All other members get empty shares.
     pub(super) fn divide(&self, policy: &Policy) -> Option<Division> {
         let serving: Vec<RegionName> = self.members.all().filter(Member::serves).map(|m| m.name).collect();
-        let mut division =
-            if self.leases_stay() { policy.divide(&serving) } else { policy.divide_without_floor(&serving) }?;
+        let mut division = if self.has_liveness_leases() {
+            policy.divide(&serving)
+        } else {
+            policy.divide_without_floor(&serving)
+        }?;
         let mut shares = std::mem::take(&mut division.shares).into_iter();
         let spread = self.members.all().map(|member| if member.serves() { shares.next() } else { None });
         division.shares = spread.map(Option::unwrap_or_default).collect();
@@ -114,14 +117,14 @@ impl Cluster {
     /// Whether the pool needs this member's clock report to recover the time lost in the last election.
     #[must_use]
     pub fn awaits_clock(&self, member: RegionId) -> bool {
-        self.leases_stay()
+        self.has_liveness_leases()
             && self.members.phase(member) == MemberPhase::Active
             && !self.lead.has_reported(member)
     }
 
     /// The cluster time, or `None` while it may still lag by the time lost in an election.
     pub(super) fn caught_up_time(&self) -> Option<Micros> {
-        self.agreed_time().filter(|_| !self.leases_stay() || self.lead.has_caught_up(&self.members))
+        self.agreed_time().filter(|_| !self.has_liveness_leases() || self.lead.has_caught_up(&self.members))
     }
 
     /// Sets cluster time back to `now`, after which every member must report its clock again. A data loss
@@ -245,7 +248,7 @@ impl Cluster {
     /// The Raft time at which a record's lease ends, unless its region renews it or its liveness.
     #[must_use]
     pub fn lease_end(&self, record: &LeaseRecord) -> Micros {
-        let live_until = record.stays_in().map(|own| self.liveness.deadline(record.region, own));
+        let live_until = record.tied_incarnation().map(|own| self.liveness.deadline(record.region, own));
         record.expires.max(live_until.unwrap_or_default())
     }
 
@@ -267,7 +270,7 @@ impl Cluster {
     /// What the record's region can still renew or return of its lease.
     #[must_use]
     pub fn held(&self, record: &LeaseRecord) -> RateAndBurst {
-        match record.stays_in().map(|incarnation| self.liveness.fate(record.region, incarnation)) {
+        match record.tied_incarnation().map(|incarnation| self.liveness.fate(record.region, incarnation)) {
             Some(IncarnationFate::Live) => record.held(),
             Some(IncarnationFate::Kept) => record.kept,
             None if record.expires > self.raft_time && !record.is_allotment() => record.held(),

@@ -82,7 +82,7 @@ pub enum Op {
         /// Version 1 of the policies.
         policies: Vec<Policy>,
     },
-    /// A region requests, renews or returns a timed lease: of permits, or below [`LEASES_STAY`] of a token
+    /// A region requests, renews or returns a timed lease: of permits, or below [`LIVENESS_LEASES`] of a token
     /// bucket.
     RequestLease(LeaseRequest),
     /// A region begins a new epoch.
@@ -90,7 +90,7 @@ pub enum Op {
     /// A region acknowledges a policy version.
     Ack {
         ack: Ack,
-        /// The latest cluster time that the region has reached by its own clock. `None` below [`LEASES_STAY`].
+        /// The latest cluster time that the region has reached by its own clock. `None` below [`LIVENESS_LEASES`].
         reached: Option<Micros>,
     },
     /// Adds a region to the cluster.
@@ -256,7 +256,7 @@ pub const PEER_LEVEL_MIN: u32 = 10;
 
 /// From this feature level on, a lease lasts as long as its region's liveness, nobody lends reserve, and a
 /// default reserve holds a token.
-pub const LEASES_STAY: u32 = 6;
+pub const LIVENESS_LEASES: u32 = 6;
 
 /// From this feature level on, customers restart, top-ups are taken back, and starting credits stay.
 pub(super) const SUBSCRIPTIONS: u32 = 7;
@@ -484,7 +484,7 @@ pub struct WindowLeaseRequest {
     /// The start of the window, in microseconds since the Unix epoch.
     pub start: Micros,
     /// Here [`LeaseRequest::want`] is the desired level and [`LeaseRequest::level`] the present one, both
-    /// including the reserve. From [`LEASES_STAY`] on, a negative level reports a debt.
+    /// including the reserve. From [`LIVENESS_LEASES`] on, a negative level reports a debt.
     pub request: LeaseRequest,
 }
 

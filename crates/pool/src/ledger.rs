@@ -111,7 +111,7 @@ impl Ledger {
         let (now, advisory_ttl) = (self.at, capacity.division.lease);
         let is_uncounted = |r: &LeaseRecord| capacity.overlooks(r.region, now);
         // A debt outlasts the advisory fields, unless renewals repeat it.
-        let in_debt = |r: &LeaseRecord| match r.stays_in() {
+        let in_debt = |r: &LeaseRecord| match r.tied_incarnation() {
             _ if !r.has_debt() => false,
             Some(_) => r.debt_at(now, capacity).0.is_positive(),
             None => capacity.windowed,

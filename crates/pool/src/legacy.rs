@@ -41,7 +41,7 @@ impl Pool {
 
     /// Records the loan that comes with a lease request.
     fn lend_reserve(&mut self, LendReserve { request, rate, seen_term, until }: &LendReserve) {
-        if self.cluster.leases_stay() || self.valid_window(request, None).is_err() {
+        if self.cluster.has_liveness_leases() || self.valid_window(request, None).is_err() {
             return;
         }
         let is_newer = self.record(request.bucket, request.region).is_none_or(|record| {

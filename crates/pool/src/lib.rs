@@ -96,7 +96,7 @@ pub use entry::{
     Ack, AckKept, AddRegion, AdvanceReport, Applied, COUNTS_EXACTLY, ChangeNote, ClockReport, Counted,
     CustomerChange, CustomerRefusal, DescribeDataset, EXPLAINS_LACKS, Entry, EstimateReport, FEATURE_LEVEL,
     FollowGateway, GapReport, Gaps, GatewayConfig, GiveBack, GiveBackScope, HOLDS_ESTIMATES, Join,
-    KEEPS_BOOKS, KEEPS_ROOM, LEASES_STAY, LeaseRequest, LeaseRetention, LegacyOp, LendReserve,
+    KEEPS_BOOKS, KEEPS_ROOM, LIVENESS_LEASES, LeaseRequest, LeaseRetention, LegacyOp, LendReserve,
     NAMES_INCARNATIONS, NameDataset, OVERSHOOTS_BY_DEFAULT, OfferDataset, Op, OpenWindow, PEER_LEVEL_MIN,
     PolicyOutcome, RECOVERS_LOSSES, RateRequest, RateTerms, Reconcile, Reconciled, Recounted, RegionId,
     RemoveRegion, RenewLiveness, ReplicaFate, ReportedFrom, ResetBucket, ResetNote, ResetRefusal, Resize,

@@ -148,7 +148,7 @@ impl Policies {
         let is_replaced = |slot: &mut PolicySlot| {
             by_name.get(&*slot.name).is_some_and(|policy| {
                 slot.is_replaced_by(policy, acked_by_all)
-                    && !(cluster.leases_stay() && slot.had_windows_of(policy))
+                    && !(cluster.has_liveness_leases() && slot.had_windows_of(policy))
             })
         };
         self.slots.extract_if(.., is_replaced).map(|slot| slot.id).collect()
@@ -173,7 +173,9 @@ impl Policies {
                 && cluster.feature_level() >= CANCELS_REMOVALS
                 && policy.is_some_and(|policy| slot.cancel_removal(policy, cluster));
             let continues = policy.filter(|policy| {
-                returning == ReturningPolicy::Resumes && cluster.leases_stay() && slot.had_windows_of(policy)
+                returning == ReturningPolicy::Resumes
+                    && cluster.has_liveness_leases()
+                    && slot.had_windows_of(policy)
             });
             if let Some(policy) = continues {
                 slot.continue_quota(policy, cluster, self.version);
@@ -327,7 +329,7 @@ impl Policies {
         let counts: Vec<_> = counts.collect();
         self.slots.retain_mut(|slot| {
             let lifetime = slot.permit_lifetime();
-            let (alive, bucketless) = slot.forget_before(settled, cluster.leases_stay());
+            let (alive, bucketless) = slot.forget_before(settled, cluster.has_liveness_leases());
             if lifetime > slot.permit_lifetime() {
                 cleanup.former_lifetimes.push((slot.id, lifetime));
             }

@@ -96,7 +96,7 @@ pub enum LeaseTenure {
     /// entry's stamp. Zero keeps the end of the current lease.
     Timed(u32),
     /// As long as this incarnation of the region lasts.
-    Stays(Incarnation),
+    WithLiveness(Incarnation),
     /// Until the quota's window ends. [`LeaseRecord::burst`] is then the total allotted.
     Allotment(CountedReserve),
 }
@@ -180,8 +180,8 @@ impl LeaseRecord {
 
     /// The incarnation that the lease lasts for. `None` for a timed lease or an allotment.
     #[must_use]
-    pub fn stays_in(&self) -> Option<Incarnation> {
-        if let LeaseTenure::Stays(incarnation) = self.tenure { Some(incarnation) } else { None }
+    pub fn tied_incarnation(&self) -> Option<Incarnation> {
+        if let LeaseTenure::WithLiveness(incarnation) = self.tenure { Some(incarnation) } else { None }
     }
 
     /// Of a timed lease: the burst that the region should hold after reading this, at most the liability.
@@ -278,13 +278,13 @@ impl LeaseRecord {
 
     /// The Raft time at which the pool reclaims the lease, unless it is tied to an incarnation or has ended.
     pub(super) fn timed_end(&self) -> Option<Micros> {
-        (self.state.live && self.stays_in().is_none()).then_some(self.expires)
+        (self.state.live && self.tied_incarnation().is_none()).then_some(self.expires)
     }
 
     /// The Raft time at which the region's turn ends, or has ended.
     #[must_use]
     pub fn turn_end(&self) -> Option<Micros> {
-        (self.state.shortage == Shortage::Turn && self.stays_in().is_some()).then_some(self.expires)
+        (self.state.shortage == Shortage::Turn && self.tied_incarnation().is_some()).then_some(self.expires)
     }
 
     /// Whether the region's turn runs at `raft_time`, or is to come.
@@ -305,7 +305,7 @@ impl LeaseRecord {
     /// Once the lease's incarnation is over, sets a fixed expiry for the parts that do not outlast it.
     /// Idempotent.
     pub(super) fn note_liveness(&mut self, capacity: &PoolCapacity<'_>) {
-        let (lives, Some(incarnation)) = (capacity.liveness, self.stays_in()) else { return };
+        let (lives, Some(incarnation)) = (capacity.liveness, self.tied_incarnation()) else { return };
         let fate = lives.fate(self.region, incarnation);
         if fate == IncarnationFate::Live {
             return;
@@ -399,7 +399,7 @@ impl LeaseRecord {
 
     /// The Raft time from which the pool may drop this record.
     pub(super) fn obsolete_at(&self, advisory_ttl: Micros) -> Micros {
-        if self.stays_in().is_some() && self.holds_any() {
+        if self.tied_incarnation().is_some() && self.holds_any() {
             return Micros::MAX;
         }
         let orphan = self.extra.orphan().map_or(Micros(i64::MIN), |orphan| orphan.until);

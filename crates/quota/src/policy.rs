@@ -707,7 +707,7 @@ impl Policy {
     /// Whether regions hold something that ends with their liveness, unless `on_partition: keep` saves it.
     #[must_use]
     pub fn needs_liveness(&self) -> bool {
-        self.leases_stay() || self.has_standing_allotments()
+        self.has_liveness_leases() || self.has_standing_allotments()
     }
 
     /// Whether all regions together may exceed the limit by more than its burst.
@@ -741,7 +741,7 @@ impl Policy {
 
     /// Whether the policy's leases last as long as their region is live, without being renewed one by one.
     #[must_use]
-    pub fn leases_stay(&self) -> bool {
+    pub fn has_liveness_leases(&self) -> bool {
         self.leases_rate() || self.slides_over().is_some()
     }
 

@@ -38,7 +38,7 @@ impl<'a> Partition<'a> {
             OnPartition::Local => {
                 "a cut-off region serves the whole limit, less what it knows to be used".into()
             }
-            OnPartition::Keep if self.policy.leases_stay() => self.with_kept_lease(),
+            OnPartition::Keep if self.policy.has_liveness_leases() => self.with_kept_lease(),
             OnPartition::Keep if self.policy.has_standing_allotments() => self.with_kept_allotment(),
             OnPartition::Keep | OnPartition::Reserve => format!("{}; {}", self.cost(), self.prevention()),
         }
@@ -98,10 +98,10 @@ impl<'a> Partition<'a> {
             let lease = self.division.lease.ceil_seconds();
             return format!("within {lease} s a cut-off region is down to {reserve} at a time");
         }
-        if self.policy.leases_stay() && !self.least().cap().is_positive() {
+        if self.policy.has_liveness_leases() && !self.least().cap().is_positive() {
             return format!("after {liveness} s a cut-off region denies everything");
         }
-        if self.policy.leases_stay() {
+        if self.policy.has_liveness_leases() {
             return format!("after {liveness} s a cut-off region denies above {reserve}");
         }
         if self.policy.has_short_windows() {

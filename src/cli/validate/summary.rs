@@ -142,7 +142,7 @@ fn too_large(policy: &Policy, division: &Division) -> String {
         _ if policy.leases_permits() && largest < whole => {
             format!("; one region alone gets {largest}, or {whole} with `reserve: 0%` or `mode: approximate`")
         }
-        _ if !policy.leases_stay() || largest >= whole => String::new(),
+        _ if !policy.has_liveness_leases() || largest >= whole => String::new(),
         Some(_) => format!("; one region alone gets {largest}, or {whole} with `reserve: 0%`"),
         None => format!("; the largest cost is {largest}, or {whole} with `reserve: 0%`"),
     }

@@ -366,7 +366,7 @@ impl StoreServer {
         let now = state.clock.at(self.time.now());
         let lease = record.lease(match record.tenure {
             LeaseTenure::Timed(length) => LeaseEnd::At(*asked + Micros(length.into()).discount(DRIFT_PPM)),
-            LeaseTenure::Stays(incarnation) => {
+            LeaseTenure::WithLiveness(incarnation) => {
                 let liveness = pool
                     .cluster()
                     .liveness(region, record.epoch)

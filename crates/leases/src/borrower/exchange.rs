@@ -120,7 +120,7 @@ impl Exchange {
 
     pub(super) fn adopt(&mut self, record: &LeaseRecord, most: RateAndBurst, until: Micros) {
         if self.sent.is_none() {
-            let timed = record.stays_in().is_none().then_some(until);
+            let timed = record.tied_incarnation().is_none().then_some(until);
             let (rate, burst) = record.offer();
             self.held = HeldLease { rate: rate.min(most.rate), burst: burst.min(most.burst), timed };
         }
@@ -259,7 +259,7 @@ impl Exchange {
         is_lost
             && match s.kind {
                 LeaseKind::Rate | LeaseKind::Slots => {
-                    lease().is_some_and(|record| record.stays_in().is_some() && counts_more(record))
+                    lease().is_some_and(|record| record.tied_incarnation().is_some() && counts_more(record))
                 }
                 LeaseKind::Permits => lease().is_some_and(counts_more),
                 // The record need not show the returned tokens: a refund may have brought them.
@@ -473,7 +473,7 @@ impl Exchange {
                 self.held.burst = before.burst + tokens;
                 Some(record.lease(LeaseEnd::WithWindow))
             }
-            LeaseTenure::Stays(incarnation) => {
+            LeaseTenure::WithLiveness(incarnation) => {
                 let liveness = liveness.filter(|liveness| liveness.incarnation == incarnation)?;
                 self.held = HeldLease { rate, burst, timed: None };
                 // The store's fence must outlast the deadline, or a late install could add its tokens twice.

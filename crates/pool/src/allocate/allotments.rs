@@ -18,7 +18,7 @@
 
 use super::offer::{LeaseEffect, max_min, note_demand};
 use crate::capacity::PoolCapacity;
-use crate::entry::{KEEPS_BALANCES, LEASES_STAY, LeaseRequest, RegionId};
+use crate::entry::{KEEPS_BALANCES, LIVENESS_LEASES, LeaseRequest, RegionId};
 use crate::ledger::{Ledger, RequestingRegion};
 use crate::record::{CountedReserve, LeaseFlags, LeaseRecord, LeaseTenure, RecordExtension, RegionNeed};
 use quorate_bugs::{Bug, planted};
@@ -100,7 +100,7 @@ pub(crate) fn answer(
     record.set_stated_balance(if may_owe { request.level } else { request.level.or_zero() });
     record.need = match capacity.feature_level {
         KEEPS_BALANCES.. => RegionNeed::wanting(shortfall - more),
-        LEASES_STAY.. => RegionNeed::after_grant(shortfall - more, -request.level, more),
+        LIVENESS_LEASES.. => RegionNeed::after_grant(shortfall - more, -request.level, more),
         _ if request.want < Tokens::ZERO => RegionNeed::owing(-request.want),
         _ => RegionNeed::wanting(shortfall - more),
     };

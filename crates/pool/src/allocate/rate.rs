@@ -50,7 +50,7 @@ pub(crate) fn answer(
     let claims = |amount: Tokens| if sender.is_active { amount } else { Tokens::ZERO };
     let demand = if sender.is_active { request.demand } else { Rate::ZERO };
     let record = ledger.record_mut(request.region)?;
-    record.tenure = LeaseTenure::Stays(incarnation);
+    record.tenure = LeaseTenure::WithLiveness(incarnation);
     record.kept = record.kept.at_most(record.held()).at_most(keeping.own);
     (record.epoch, record.seq, record.push) = (request.epoch, request.seq, 0);
     let state = LeaseFlags { live: true, shortage: shortage(capacity, request, *debt) };
@@ -117,7 +117,7 @@ pub(crate) fn take_back(ledger: &mut Ledger, request: &LeaseRequest, since: u64)
     let is_older = |r: &LeaseRecord| r.epoch >= since && (r.epoch, r.seq) < (request.epoch, request.seq);
     let holds_nothing = (request.held_burst, request.held_rate) == Default::default();
     let record = ledger.records.iter_mut().find(|r| r.region == request.region && is_older(r));
-    let Some(record) = record.filter(|record| holds_nothing && record.stays_in().is_some()) else {
+    let Some(record) = record.filter(|record| holds_nothing && record.tied_incarnation().is_some()) else {
         return false;
     };
     (record.epoch, record.seq, record.push) = (request.epoch, request.seq, 0);
@@ -140,7 +140,7 @@ fn serve_claims(
     let (free_burst, level) = (ledger.free(capacity).1.or_zero(), ledger.level.tokens);
     let is_crowded = ledger.records.iter().any(|r| r.region != requester && is_claiming(ledger, r));
     let is_served = |record: &LeaseRecord| {
-        let is_open = record.stays_in().is_some() && is_claiming(ledger, record);
+        let is_open = record.tied_incarnation().is_some() && is_claiming(ledger, record);
         is_open && !ledger.frozen && !passed_over.contains(&record.region)
     };
     let asked = |(record, due): (&LeaseRecord, Rate)| {
@@ -244,7 +244,7 @@ pub(crate) fn awaits_share(ledger: &Ledger, record: &LeaseRecord) -> bool {
 pub(crate) fn lacks(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
     match record.tenure {
         _ if !is_claiming(ledger, record) => Tokens::ZERO,
-        LeaseTenure::Stays(_) => record.need.wanted().max(record.debt()),
+        LeaseTenure::WithLiveness(_) => record.need.wanted().max(record.debt()),
         LeaseTenure::Timed(_) if record.state.waits() => record.largest_cost,
         LeaseTenure::Timed(_) | LeaseTenure::Allotment(_) => Tokens::ZERO,
     }

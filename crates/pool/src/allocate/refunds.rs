@@ -82,7 +82,7 @@ pub(super) fn add_to_leases(
 
 /// The tokens that another region's lease can probably take.
 pub(crate) fn room(capacity: &PoolCapacity<'_>, ledger: &Ledger, record: &LeaseRecord) -> Tokens {
-    if record.stays_in().is_none() || ledger.at - record.requested_at >= INSTALLS_WITHIN {
+    if record.tied_incarnation().is_none() || ledger.at - record.requested_at >= INSTALLS_WITHIN {
         return Tokens::ZERO;
     }
     if capacity.feature_level < REFUNDS_PAY_DEBTS {

@@ -31,7 +31,7 @@ pub(crate) fn answer(
     ledger.release(capacity, request, sender)?;
     let (now, leased_before) = (ledger.at, leased(capacity, ledger));
     let record = ledger.record_mut(request.region)?;
-    record.tenure = LeaseTenure::Stays(incarnation);
+    record.tenure = LeaseTenure::WithLiveness(incarnation);
     note_request(record, capacity, (op, sender), now);
     if !sender.is_active {
         record.need = RegionNeed::default();

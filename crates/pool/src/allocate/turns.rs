@@ -94,7 +94,7 @@ pub(super) fn serve(
 }
 
 fn is_live(capacity: &PoolCapacity<'_>, record: &LeaseRecord) -> bool {
-    record.stays_in().is_some_and(|incarnation| {
+    record.tied_incarnation().is_some_and(|incarnation| {
         capacity.liveness.fate(record.region, incarnation) == IncarnationFate::Live
     })
 }

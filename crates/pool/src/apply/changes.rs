@@ -6,8 +6,8 @@
 use crate::Pool;
 use crate::cluster::Cluster;
 use crate::entry::{
-    Ack, AddRegion, Applied, COUNTS_EXACTLY, ChangeNote, LEASES_STAY, PolicyOutcome, RegionId, RemoveRegion,
-    SAFE_DEFAULTS, SETTLES_LAYOUTS_APART, SetPolicies,
+    Ack, AddRegion, Applied, COUNTS_EXACTLY, ChangeNote, LIVENESS_LEASES, PolicyOutcome, RegionId,
+    RemoveRegion, SAFE_DEFAULTS, SETTLES_LAYOUTS_APART, SetPolicies,
 };
 use crate::limits::Limits;
 use crate::members::{MemberPhase, Members, REGIONS_MAX};
@@ -84,8 +84,11 @@ impl Pool {
         let Some(policies) = calendars::continued(&self.limits.policies, &set.policies, now) else {
             return PolicyOutcome::Refused;
         };
-        let mut policies =
-            if self.cluster.leases_stay() { self.limits.policies.continued(policies) } else { policies };
+        let mut policies = if self.cluster.has_liveness_leases() {
+            self.limits.policies.continued(policies)
+        } else {
+            policies
+        };
         self.choose_pooling(&mut policies, returning);
         let is_sole = returning != ReturningPolicy::StartsEmpty
             && self.cluster.has_one_holder()
@@ -130,7 +133,7 @@ impl Pool {
     pub(crate) fn declare_feature_level(&mut self, level: u32, applied: &mut Applied) {
         let before = self.cluster.feature_level();
         self.raise_feature_level(level);
-        if before < LEASES_STAY && level >= LEASES_STAY {
+        if before < LIVENESS_LEASES && level >= LIVENESS_LEASES {
             self.add_floors(applied);
         }
         if before < COUNTS_EXACTLY && level >= COUNTS_EXACTLY {

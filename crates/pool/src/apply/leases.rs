@@ -97,8 +97,8 @@ impl Pool {
         start: Option<Micros>,
         applied: &mut Applied,
     ) {
-        if self.cluster.leases_stay()
-            && self.limits.policies.slot(request.policy).is_some_and(PolicySlot::leases_stay)
+        if self.cluster.has_liveness_leases()
+            && self.limits.policies.slot(request.policy).is_some_and(PolicySlot::has_liveness_leases)
         {
             return;
         }
@@ -128,7 +128,7 @@ impl Pool {
         };
         let policy = self.limits.policies.policy(request.policy);
         let is_budget =
-            self.cluster.leases_stay() && policy.is_some_and(|policy| !policy.has_short_windows());
+            self.cluster.has_liveness_leases() && policy.is_some_and(|policy| !policy.has_short_windows());
         let sender = self.sender(request, since);
         let of = (request.policy, request.bucket, KnownCapacity { start: Some(*start), holdings: None });
         let facts = WindowFacts {
@@ -172,8 +172,8 @@ impl Pool {
         bucket: BucketId,
         window: Option<Window>,
     ) -> Option<(PoolCapacity<'_>, &mut Ledger)> {
-        let is_short =
-            self.cluster.leases_stay() && self.limits.may_have_standing(self.limits.policies.slot(policy)?);
+        let is_short = self.cluster.has_liveness_leases()
+            && self.limits.may_have_standing(self.limits.policies.slot(policy)?);
         if let (Some(window), true, false) = (window, is_short, self.ledgers.buckets.contains_key(&bucket)) {
             self.ledgers.standing.pause(self.cluster.raft_time);
             if self.ledgers.standing.may_apply_to(policy, window) {

@@ -16,7 +16,7 @@ use quorate_quota::calendar::WALL_MAX;
 
 impl Pool {
     pub(super) fn open_short_window(&mut self, op: &OpenWindow) {
-        if self.cluster.leases_stay() {
+        if self.cluster.has_liveness_leases() {
             self.open_ledger(op);
             // The window may have ended on the way, and the region still wants more of the next.
             op.ask.and_then(|ask| self.enlarge_standing(op, &ask));

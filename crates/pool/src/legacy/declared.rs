@@ -1,7 +1,7 @@
 //! Feature levels up to that of 0.3.0. In an older log, some operations raise the cluster's level.
 
 use crate::Pool;
-use crate::entry::{Applied, ChangeNote, LEASES_STAY, NameDataset, Op};
+use crate::entry::{Applied, ChangeNote, LIVENESS_LEASES, NameDataset, Op};
 use quorate_quota::limit::{Limit, Period, Quota, Unit};
 use quorate_quota::policy::{Charging, Policy};
 
@@ -31,7 +31,7 @@ impl Pool {
 pub(crate) fn released_level_of(policy: &Policy) -> u32 {
     match policy.limit {
         // Members below level 6 refuse an overshoot above the burst.
-        _ if policy.overshoots_burst() => LEASES_STAY,
+        _ if policy.overshoots_burst() => LIVENESS_LEASES,
         // Members below level 6 cannot decode these.
         _ if policy.cost.is_some()
             || policy.is_sized()

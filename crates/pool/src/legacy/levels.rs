@@ -2,7 +2,7 @@
 
 use crate::Pool;
 use crate::cluster::Cluster;
-use crate::entry::{Applied, KEEPS_BOOKS, KEEPS_FORMER_TERMS, LEASES_STAY, NameDataset};
+use crate::entry::{Applied, KEEPS_BOOKS, KEEPS_FORMER_TERMS, LIVENESS_LEASES, NameDataset};
 use crate::legacy::peaks::RECORDS_PEAKS;
 use crate::policies::Policies;
 use crate::policies::revision::PolicyRevision;
@@ -20,8 +20,8 @@ impl Cluster {
     /// Whether leases of token buckets last as long as their region's liveness, which requires that all
     /// members support it.
     #[must_use]
-    pub fn leases_stay(&self) -> bool {
-        self.feature_level() >= LEASES_STAY
+    pub fn has_liveness_leases(&self) -> bool {
+        self.feature_level() >= LIVENESS_LEASES
     }
 }
 
@@ -30,7 +30,9 @@ impl Pool {
         if self.cluster.feature_level < RECORDS_PEAKS && level >= RECORDS_PEAKS {
             self.limits.caps.peaks.distrust(self.limits.policies.changed_quotas());
         }
-        if self.cluster.feature_level < LEASES_STAY && level >= LEASES_STAY && self.ledgers.buckets.len() > 0
+        if self.cluster.feature_level < LIVENESS_LEASES
+            && level >= LIVENESS_LEASES
+            && self.ledgers.buckets.len() > 0
         {
             // The last region of a running cluster may not have replaced its replicas yet.
             self.ledgers.standing.pause(self.cluster.raft_time);
@@ -48,7 +50,7 @@ impl Pool {
         }
     }
 
-    /// From [`LEASES_STAY`] on, a default reserve holds a token. That is a policy version of its own,
+    /// From [`LIVENESS_LEASES`] on, a default reserve holds a token. That is a policy version of its own,
     /// because the pool must shrink before the reserves grow.
     pub(crate) fn add_floors(&mut self, applied: &mut Applied) {
         let differs = |(_, policy, division): (_, &Arc<Policy>, Option<&Division>)| {
@@ -78,7 +80,7 @@ impl Policies {
 impl PolicySlot {
     /// Whether a reserve loan may be running. A revision that allows loans stays live until they have ended.
     pub(crate) fn may_lend(&self, feature_level: u32) -> bool {
-        feature_level < LEASES_STAY && self.revisions.iter().any(PolicyRevision::allows_loans)
+        feature_level < LIVENESS_LEASES && self.revisions.iter().any(PolicyRevision::allows_loans)
     }
 
     /// Whether the policy changed from a pooled token bucket to a split one, which keeps the same buckets.

@@ -49,7 +49,7 @@ impl Pool {
         }
         let present = self.cluster.members.all().filter(|member| member.phase != MemberPhase::Removed);
         let share = |member: Member| {
-            let lease = self.record(*bucket, member.id).filter(|record| record.stays_in().is_some());
+            let lease = self.record(*bucket, member.id).filter(|record| record.tied_incarnation().is_some());
             let leased = lease.map_or(Tokens::ZERO, |record| record.burst);
             (member.id, self.reserve(*policy, *bucket, member.id).cap() + leased)
         };

@@ -2,7 +2,7 @@
 
 use super::revision::{PolicyRevision, largest_reserve, smallest_reserve};
 use crate::cluster::Cluster;
-use crate::entry::{COUNTS_EXACTLY, LEASES_STAY, RegionId};
+use crate::entry::{COUNTS_EXACTLY, LIVENESS_LEASES, RegionId};
 use crate::ledger::Ledger;
 use crate::legacy::loans::LOAN_LENGTH;
 use quorate_quota::amount::{Level, Micros, Rate, Tokens};
@@ -89,9 +89,9 @@ impl PolicySlot {
         self.policy().is_some_and(|policy| policy.leases_rate())
     }
 
-    /// See [`Policy::leases_stay`].
-    pub(crate) fn leases_stay(&self) -> bool {
-        self.policy().is_some_and(|policy| policy.leases_stay())
+    /// See [`Policy::has_liveness_leases`].
+    pub(crate) fn has_liveness_leases(&self) -> bool {
+        self.policy().is_some_and(|policy| policy.has_liveness_leases())
     }
 
     /// Whether the policy in force is a quota with a pool and short windows.
@@ -108,14 +108,16 @@ impl PolicySlot {
     /// sized for.
     pub(crate) fn outdates_leases(&self) -> bool {
         // The policy's default size says nothing about its customers' sizes.
-        let now = self.division().filter(|_| self.leases_stay() && (self.is_settled() || !self.is_sized()));
+        let now =
+            self.division().filter(|_| self.has_liveness_leases() && (self.is_settled() || !self.is_sized()));
         let is_larger = |before: &Division| {
             let Some(now) = now else { return true };
             let ((rate, burst), (new_rate, new_burst)) = (before.pool(), now.pool());
             let shrinks = |(old, new): (&Share, &Share)| old.rate > new.rate || old.cap() > new.cap();
             rate > new_rate || burst > new_burst || before.shares.iter().zip(&now.shares).any(shrinks)
         };
-        let leased = self.revisions.iter().filter(|r| r.policy.as_ref().is_some_and(|p| p.leases_stay()));
+        let leased =
+            self.revisions.iter().filter(|r| r.policy.as_ref().is_some_and(|p| p.has_liveness_leases()));
         leased.filter_map(|revision| revision.division.as_ref()).any(is_larger)
     }
 
@@ -311,7 +313,7 @@ impl PolicySlot {
         self.usable = (0..acked.len()).map(usable).collect();
         let (rate, burst) = reserved(&self.revisions, acked);
         self.pool = (whole.rate - rate, whole.burst + whole.overshoot() - burst);
-        if feature_level >= LEASES_STAY && self.leases_rate() {
+        if feature_level >= LIVENESS_LEASES && self.leases_rate() {
             self.pool = self.pool_while_settling(whole.pool(), acked);
         }
         if !whole.pooled {

@@ -111,7 +111,7 @@ impl Pool {
         if self.cluster.members.phase(me) != MemberPhase::Active {
             return None;
         }
-        let slot = self.limits.policies.slot(policy).filter(|slot| slot.leases_stay())?;
+        let slot = self.limits.policies.slot(policy).filter(|slot| slot.has_liveness_leases())?;
         let percent = self.kept_percent(slot.policy()?, failovers)?;
         let (rate, burst) = self.capacity(policy, bucket, self.cluster.raft_time)?.settled();
         Some(RateAndBurst { rate: rate.or_zero().percent(percent), burst: burst.or_zero().percent(percent) })

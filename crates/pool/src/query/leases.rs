@@ -32,7 +32,7 @@ impl Pool {
         let ledgers = has_earlier.then(|| self.ledgers.buckets.iter()).into_iter().flatten();
         ledgers.filter_map(move |(bucket, ledger)| {
             let record = self.cluster.lease_in(ledger, me)?;
-            (record.epoch < epoch && record.stays_in().is_none()).then_some((*bucket, ledger.policy))
+            (record.epoch < epoch && record.tied_incarnation().is_none()).then_some((*bucket, ledger.policy))
         })
     }
 
@@ -48,7 +48,7 @@ impl Pool {
             let leases_rate =
                 || self.limits.policies.slot(ledger.policy).is_some_and(PolicySlot::leases_rate);
             let record =
-                self.cluster.lease_in(ledger, me).filter(|r| r.stays_in().is_some() || leases_rate());
+                self.cluster.lease_in(ledger, me).filter(|r| r.tied_incarnation().is_some() || leases_rate());
             let due = || self.keeping(ledger.policy, *bucket, me, failovers).own;
             let lease = record.map(|record| RateLease {
                 policy: ledger.policy,
@@ -69,8 +69,11 @@ impl Pool {
     fn is_oversized(&self, bucket: BucketId, ledger: &Ledger) -> bool {
         let capacity = self.capacity(ledger.policy, bucket, self.cluster.raft_time);
         let is_away = |region| capacity.as_ref().is_some_and(|c| c.overlooks(region, self.cluster.raft_time));
-        let (rate, burst) =
-            capacity.as_ref().filter(|c| c.slot.leases_stay()).map(|c| c.settled()).unwrap_or_default();
+        let (rate, burst) = capacity
+            .as_ref()
+            .filter(|c| c.slot.has_liveness_leases())
+            .map(|c| c.settled())
+            .unwrap_or_default();
         let leases = || ledger.records.iter().filter(|r| !is_away(r.region)).map(|r| self.cluster.held(r));
         leases().map(|r| r.rate).sum::<Rate>() > rate || leases().map(|r| r.burst).sum::<Tokens>() > burst
     }

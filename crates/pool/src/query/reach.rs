@@ -195,7 +195,7 @@ impl Viewpoint<'_> {
             _ => Tokens::ZERO,
         };
         let spare: Tokens = heard().map(|record| spare_of(record).max(possible(record))).sum();
-        let staying = heard().filter(|record| capacity.permits || record.stays_in().is_some());
+        let staying = heard().filter(|record| capacity.permits || record.tied_incarnation().is_some());
         let debts: Tokens = self.others().map(|r| r.debt_at(ledger.at, capacity).0).sum();
         let (own, debtors) = (ledger.record(self.me), self.others().filter(|record| record.has_debt()));
         let (own_rate, offered) = own.filter(is_usable).map(LeaseRecord::offer).unwrap_or_default();

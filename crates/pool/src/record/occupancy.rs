@@ -112,7 +112,9 @@ impl LeaseRecord {
     /// Shrinks the lease one window after its incarnation has ended. Until then a lease request can continue
     /// it.
     fn end_slots(&mut self, capacity: &PoolCapacity<'_>, now: Micros) {
-        let (Some(incarnation), Some(slots)) = (self.stays_in(), self.extra.slots_mut()) else { return };
+        let (Some(incarnation), Some(slots)) = (self.tied_incarnation(), self.extra.slots_mut()) else {
+            return;
+        };
         let deadline = capacity.liveness.deadline(self.region, incarnation);
         match capacity.liveness.fate(self.region, incarnation) {
             IncarnationFate::Live => return,

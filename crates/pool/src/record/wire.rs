@@ -15,7 +15,7 @@ const ENDLESS: Micros = Micros(EXACT_MAX);
 enum Tail {
     Plain,
     Orphan(OrphanedLease),
-    Stays(Option<OrphanedLease>, Incarnation),
+    WithLiveness(Option<OrphanedLease>, Incarnation),
     /// With the kept parts of the orphaned lease and of the lease.
     Keeps(Option<OrphanedLease>, Option<Incarnation>, Option<(RateAndBurst, Micros)>, RateAndBurst),
     /// With the reserve that an allotment's balance includes.
@@ -47,14 +47,16 @@ impl Serialize for LeaseRecord {
             LeaseTenure::Allotment(reserve) => {
                 (ENDLESS, reserve.tokens().map_or(plain, |tokens| Tail::Allots(orphan, tokens)))
             }
-            LeaseTenure::Stays(incarnation) => (Micros::ZERO, Tail::Stays(orphan, incarnation)),
+            LeaseTenure::WithLiveness(incarnation) => (Micros::ZERO, Tail::WithLiveness(orphan, incarnation)),
         };
-        let (of_orphan, stays_in) = (orphan.and_then(|orphan| orphan.kept), self.stays_in());
+        let (of_orphan, tied_incarnation) = (orphan.and_then(|orphan| orphan.kept), self.tied_incarnation());
         let tail = match (self.extra.slots(), self.extra.mix()) {
-            (Some(slots), _) => Tail::Slides(orphan, stays_in, of_orphan, self.kept, Box::new(slots.clone())),
-            (None, Some(mix)) => Tail::Shares(orphan, stays_in, of_orphan, self.kept, mix.clone()),
+            (Some(slots), _) => {
+                Tail::Slides(orphan, tied_incarnation, of_orphan, self.kept, Box::new(slots.clone()))
+            }
+            (None, Some(mix)) => Tail::Shares(orphan, tied_incarnation, of_orphan, self.kept, mix.clone()),
             (None, None) if of_orphan.is_none() && !self.kept.is_any() => tail,
-            (None, None) => Tail::Keeps(orphan, stays_in, of_orphan, self.kept),
+            (None, None) => Tail::Keeps(orphan, tied_incarnation, of_orphan, self.kept),
         };
         let identity = (self.region, self.state, self.push, self.epoch, self.seq);
         let amounts = (self.burst, self.rate, self.offer_or_balance, self.offer_rate, self.granted);
@@ -80,12 +82,14 @@ impl<'de> Deserialize<'de> for LeaseRecord {
             }
             Tail::Plain => (timed, None, RateAndBurst::NONE),
             Tail::Orphan(orphan) => (timed, Some(orphan), RateAndBurst::NONE),
-            Tail::Stays(orphan, incarnation) => (LeaseTenure::Stays(incarnation), orphan, RateAndBurst::NONE),
+            Tail::WithLiveness(orphan, incarnation) => {
+                (LeaseTenure::WithLiveness(incarnation), orphan, RateAndBurst::NONE)
+            }
             Tail::Keeps(orphan, incarnation, of_orphan, kept)
             | Tail::Slides(orphan, incarnation, of_orphan, kept, _)
             | Tail::Shares(orphan, incarnation, of_orphan, kept, _) => {
                 let orphan = orphan.map(|orphan| OrphanedLease { kept: of_orphan, ..orphan });
-                (incarnation.map_or(timed, LeaseTenure::Stays), orphan, kept)
+                (incarnation.map_or(timed, LeaseTenure::WithLiveness), orphan, kept)
             }
         };
         let mut extra = RecordExtension::of(orphan, None);

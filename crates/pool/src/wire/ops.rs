@@ -6,12 +6,12 @@ use crate::demand_mix::DemandMix;
 use crate::entry::{
     Ack, AckKept, AddRegion, AdvanceReport, COUNTS_EXACTLY, ChangeNote, ClockReport, ConfirmErasures,
     Counted, DescribeDataset, Erase, EstimateReport, FollowGateway, GapReport, GiveBack, GiveBackScope,
-    HOLDS_ESTIMATES, Join, KEEPS_BOOKS, LEASES_SLOTS, LEASES_STAY, LeaseRequest, LeaseRetention, LegacyOp,
-    LendReserve, NAMES_INCARNATIONS, NameDataset, OfferDataset, Op, OpenWindow, REPORTS_GAPS, RateRequest,
-    RateTerms, Reconcile, Recounted, RemoveRegion, RenewLiveness, ReportedFrom, ResetBucket, ResetNote,
-    Resize, Restart, SAFE_DEFAULTS, SCHEDULES_CHANGES, SERVES_THROUGH_FAULTS, SHARES_LIMITS, SUBSCRIPTIONS,
-    SetBack, SetBucket, SetCustomers, SetPolicies, SlotRequest, TAKES_TURNS, TakeOver, TakeReset, TopUp,
-    TopUpKind, TurnBooking, UsageReport, WindowLeaseRequest,
+    HOLDS_ESTIMATES, Join, KEEPS_BOOKS, LEASES_SLOTS, LIVENESS_LEASES, LeaseRequest, LeaseRetention,
+    LegacyOp, LendReserve, NAMES_INCARNATIONS, NameDataset, OfferDataset, Op, OpenWindow, REPORTS_GAPS,
+    RateRequest, RateTerms, Reconcile, Recounted, RemoveRegion, RenewLiveness, ReportedFrom, ResetBucket,
+    ResetNote, Resize, Restart, SAFE_DEFAULTS, SCHEDULES_CHANGES, SERVES_THROUGH_FAULTS, SHARES_LIMITS,
+    SUBSCRIPTIONS, SetBack, SetBucket, SetCustomers, SetPolicies, SlotRequest, TAKES_TURNS, TakeOver,
+    TakeReset, TopUp, TopUpKind, TurnBooking, UsageReport, WindowLeaseRequest,
 };
 use crate::legacy::declared::METERS;
 use crate::levels::level_of_all;
@@ -340,7 +340,7 @@ impl Op {
             | W::DescribeDataset(_)
             | W::OfferDataset(_)
             | W::TakeOver(_)
-            | W::GiveBack(_) => LEASES_STAY,
+            | W::GiveBack(_) => LIVENESS_LEASES,
             W::SetCustomers(_) | W::TopUp(_) | W::ReportUsage(_) | W::Resize(_) => METERS,
             W::RequestTurn(..) => TAKES_TURNS,
             W::Recounted(_) | W::RequestKept(..) | W::NoteOrder(_) | W::AckKept(_) => SERVES_THROUGH_FAULTS,

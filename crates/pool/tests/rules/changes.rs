@@ -27,7 +27,7 @@ fn lowered(mut pool: Pool) -> Pool {
     assert_eq!(in_pool(&pool), Tokens::whole(3_000));
     apply(&mut pool, 1, set(vec![per(Unit::Hour, 1, 10)]));
     // The old reserves may still be in use. Earlier levels count them against the new limit.
-    let free = Tokens::whole(if pool.cluster().leases_stay() { 6 } else { 0 });
+    let free = Tokens::whole(if pool.cluster().has_liveness_leases() { 6 } else { 0 });
     assert_eq!(pool.free(0, BUCKET, pool.raft_time()), free);
     pool
 }
@@ -68,7 +68,7 @@ fn a_request_during_a_reduction_is_served_from_the_new_pool() {
 
 #[test]
 fn a_request_for_a_timed_lease_during_a_reduction_loses_no_tokens() {
-    let mut pool = lowered(cluster_at(LEASES_STAY - 1, large()));
+    let mut pool = lowered(cluster_at(LIVENESS_LEASES - 1, large()));
     ask(&mut pool, request(A, 1));
     assert_eq!(pool.record(BUCKET, A), None);
     settle(&mut pool);

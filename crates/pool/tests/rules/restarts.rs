@@ -43,7 +43,7 @@ fn a_lease_continues_on_the_same_data() {
         let (mut pool, before) = rejoined(level);
         assert_eq!(answer(&mut pool, holding(&before)).epoch, 1, "the store's data is not identified yet");
         name_data(&mut pool, 1);
-        let is_timed = !pool.cluster().leases_stay();
+        let is_timed = !pool.cluster().has_liveness_leases();
         assert_eq!(pool.resumable_leases(A).count(), usize::from(is_timed), "level {level}");
         let after = answer(&mut pool, holding(&before));
         assert_eq!((after.epoch, after.liability(), after.offer_rate), (2, before.liability(), before.rate));
@@ -83,7 +83,7 @@ fn a_lease_is_orphaned_on_other_data() {
     for level in LEVELS {
         let (mut pool, before) = rejoined(level);
         // The region renewed its liveness for 12 s, a second ago.
-        let deadline = if pool.cluster().leases_stay() {
+        let deadline = if pool.cluster().has_liveness_leases() {
             pool.raft_time() + Micros::seconds(11)
         } else {
             before.expires

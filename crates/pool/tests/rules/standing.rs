@@ -172,7 +172,7 @@ fn they_are_sized_for_the_last_override_without_top_ups_and_fit_any_later_one() 
 
 #[test]
 fn a_sized_policy_has_none_until_the_upgrade_is_finished() {
-    let mut pool = live_cluster_at(LEASES_STAY, Policy { on_partition: None, ..overridable() });
+    let mut pool = live_cluster_at(LIVENESS_LEASES, Policy { on_partition: None, ..overridable() });
     ask(&mut pool, A, false);
     assert_eq!(pool.ledgers().bytes(), 0);
     let clock = Op::ReportClock { report: ClockReport { region: A, wall_clock: NOON }, set_backs: None };

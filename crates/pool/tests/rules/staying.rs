@@ -139,7 +139,7 @@ fn a_region_counts_what_another_holds_unspent() {
 fn the_floor_comes_with_a_version_that_settles() {
     let small = policy("p", 10, Unit::Second, 20, Mode::Strict, Reserve::default());
     let mut pool = cluster(vec![small]);
-    apply(&mut pool, 0, vec![Op::RaiseFeatureLevel(LEASES_STAY)]);
+    apply(&mut pool, 0, vec![Op::RaiseFeatureLevel(LIVENESS_LEASES)]);
     assert_eq!((pool.version(), usable(&pool, A).1), (2, 0), "the pool shrinks first");
     apply(&mut pool, 0, vec![ack(A, 2), ack(B, 2)]);
     apply(&mut pool, 11_000, Vec::new());
@@ -164,7 +164,7 @@ fn only_a_default_reserve_with_room_for_three_requests_gets_a_floor() {
 #[test]
 fn the_pool_fits_the_limit_that_holds_once_the_largest_version_has_settled() {
     let mut pool = cluster(vec![limit(1_000, 1_000, 0)]);
-    apply(&mut pool, 0, vec![Op::RaiseFeatureLevel(LEASES_STAY)]);
+    apply(&mut pool, 0, vec![Op::RaiseFeatureLevel(LIVENESS_LEASES)]);
     apply(&mut pool, 0, set(vec![limit(100, 100, 80)]));
     apply(&mut pool, 0, set(vec![limit(100, 100, 0)]));
     assert_eq!(pool.free(0, BUCKET, pool.raft_time()), Tokens::whole(20), "regions may stay at version 2");

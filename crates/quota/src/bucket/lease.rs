@@ -101,7 +101,7 @@ impl LeaseEnd {
     }
 
     #[must_use]
-    pub fn stays(self) -> bool {
+    pub fn is_tied_to_liveness(self) -> bool {
         matches!(self, Self::WithLiveness(_))
     }
 

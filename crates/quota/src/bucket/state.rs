@@ -348,8 +348,8 @@ impl Bucket {
 
     /// Whether the bucket holds leased rate or burst that lasts as long as the region's liveness.
     #[must_use]
-    pub fn has_staying_lease(&self) -> bool {
-        self.lease.is_some_and(|lease| lease.end.stays()) && self.leased() != Default::default()
+    pub fn has_liveness_lease(&self) -> bool {
+        self.lease.is_some_and(|lease| lease.end.is_tied_to_liveness()) && self.leased() != Default::default()
     }
 
     /// The bucket with a reserve that does not refill before `time`. Only the store's tests need it.
@@ -397,7 +397,7 @@ impl Bucket {
         lease.rate = lease.rate.min(hold.rate.or_zero());
         lease.kept = lease.kept.at_most(hold.kept).at_most(lease.held());
         let (burst, rate) = (lease.burst, lease.rate);
-        if (burst, rate) == Default::default() && lease.end.stays() {
+        if (burst, rate) == Default::default() && lease.end.is_tied_to_liveness() {
             // The lease is now empty, so the store need not keep the bucket for long.
             (lease.end, lease.fenced_until) = (LeaseEnd::At(lease.end.deadline()), self.advanced_to);
         }
@@ -444,8 +444,8 @@ impl Bucket {
         let already_granted =
             last.filter(|last| last.seq == lease.seq).map_or(Tokens::ZERO, |last| last.granted);
         let granted = Tokens(clamp_exact(lease.granted.0));
-        let latest_end =
-            lease.end.deadline() + if lease.end.stays() { STORED_LEASE_MAX } else { Micros::ZERO };
+        let latest_end = lease.end.deadline()
+            + if lease.end.is_tied_to_liveness() { STORED_LEASE_MAX } else { Micros::ZERO };
         let held = RateAndBurst { rate: lease.rate, burst: lease.burst }.clamped();
         self.lease = Some(InstalledLease {
             session,
@@ -455,7 +455,7 @@ impl Bucket {
             burst: held.burst,
             rate: held.rate,
             end: lease.end,
-            kept: if lease.end.stays() { held.at_most(lease.kept) } else { RateAndBurst::NONE },
+            kept: if lease.end.is_tied_to_liveness() { held.at_most(lease.kept) } else { RateAndBurst::NONE },
             kept_until: Micros::ZERO,
             fenced_until: last.map_or(latest_end, |last| last.fenced_until.max(latest_end)),
         });

@@ -9,10 +9,10 @@ use crate::bucket::{
 use crate::lease_times::{KEPT_IN_STORE, LEASE_MAX, STORED_LEASE_MAX};
 
 /// An empty reserve of 5 that never refills, with a lease of 10 at 2 a second until second 4.
-fn leased(stays_in: Option<u64>, session: u64) -> Bucket {
+fn leased(tied_incarnation: Option<u64>, session: u64) -> Bucket {
     let mut b = bucket(shape(0, 5), 0);
     let timed = lease(1, 0, 0, 4);
-    let end = stays_in.and_then(|number| live(number, 4)).map_or(timed.end, LeaseEnd::WithLiveness);
+    let end = tied_incarnation.and_then(|number| live(number, 4)).map_or(timed.end, LeaseEnd::WithLiveness);
     b.install(&Lease { end, ..timed }, session, at(0));
     b
 }
@@ -27,7 +27,9 @@ fn load(b: Bucket, liveness: Option<Liveness>, session: u64, second: i64) -> Buc
 
 #[test]
 fn a_lease_stays_only_in_its_own_incarnation() {
-    let level = |stays_in, liveness| load(leased(stays_in, SESSION), liveness, SESSION, 6).level().floor();
+    let level = |tied_incarnation, liveness| {
+        load(leased(tied_incarnation, SESSION), liveness, SESSION, 6).level().floor()
+    };
     assert_eq!(level(Some(1), live(1, 7)), 12);
     assert_eq!(level(Some(1), live(1, 6)), 5, "the liveness has lapsed");
     assert_eq!(level(Some(1), live(2, 7)), 5);
@@ -38,7 +40,7 @@ fn a_lease_stays_only_in_its_own_incarnation() {
 #[test]
 fn a_renewal_does_not_bring_back_a_lease_that_was_seen_to_end() {
     let ended = load(leased(Some(1), SESSION), live(1, 6), SESSION, 6);
-    assert!(!load(ended, live(1, 20), SESSION, 7).has_staying_lease());
+    assert!(!load(ended, live(1, 20), SESSION, 7).has_liveness_lease());
 }
 
 #[test]
@@ -46,17 +48,17 @@ fn a_lease_outlasts_a_fence_and_a_restart_but_not_its_node() {
     let mut b = leased(Some(1), SESSIONS_PER_NODE);
     b.fence(9, SESSIONS_PER_NODE, at(0));
     let restarted = load(b.clone(), None, SESSIONS_PER_NODE + 1, 1);
-    assert!(load(restarted, live(1, 20), SESSIONS_PER_NODE + 1, 10).has_staying_lease());
-    assert!(!load(b, live(1, 20), 2 * SESSIONS_PER_NODE, 10).has_staying_lease());
+    assert!(load(restarted, live(1, 20), SESSIONS_PER_NODE + 1, 10).has_liveness_lease());
+    assert!(!load(b, live(1, 20), 2 * SESSIONS_PER_NODE, 10).has_liveness_lease());
 }
 
 #[test]
 fn a_lease_ends_before_its_bucket_may_be_evicted() {
     let (b, last) = (leased(Some(1), SESSION), 4 + STORED_LEASE_MAX.0 / 1_000_000);
     let full = load(b, live(1, last + 60), SESSION, last - 1);
-    assert!(full.has_staying_lease());
+    assert!(full.has_liveness_lease());
     assert_eq!(full.keep_until(), Micros::seconds(last) + KEEP_MARGIN);
-    assert!(!load(full, live(1, last + 60), SESSION, last).has_staying_lease());
+    assert!(!load(full, live(1, last + 60), SESSION, last).has_liveness_lease());
 }
 
 #[test]

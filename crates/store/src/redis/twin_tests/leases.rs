@@ -71,9 +71,9 @@ impl Trace<'_> {
     pub(super) fn count_leases(&mut self, take: &Take, when: ClockInterval) {
         for charge in take.charges.iter().filter_map(Charge::as_bucket) {
             let stored = self.model.buckets.get(&charge.bucket);
-            let Some(stored) = stored.filter(|stored| stored.has_staying_lease()) else { continue };
+            let Some(stored) = stored.filter(|stored| stored.has_liveness_lease()) else { continue };
             let stays =
-                self.model.advanced(charge.bucket, charge.shape, charge.initial, when).has_staying_lease();
+                self.model.advanced(charge.bucket, charge.shape, charge.initial, when).has_liveness_lease();
             self.coverage.inherited += u64::from(stays && stored.lease_session() != Some(self.model.session));
             if stored.lease_burst_and_deadline().1 <= when.late {
                 let is_live = self.model.liveness.is_some_and(|live| live.until > when.late);

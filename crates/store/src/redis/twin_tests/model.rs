@@ -51,7 +51,7 @@ impl BucketModel {
             (shape.refill, shape.cap, b.held_overdraft().map(|held| (held, shape.overdraft)), moves)
         };
         let reshaped = self.buckets.get(&id).is_some_and(|stored| written(stored) != written(&after));
-        let stayed = self.buckets.get(&id).filter(|stored| stored.has_staying_lease());
+        let stayed = self.buckets.get(&id).filter(|stored| stored.has_liveness_lease());
         if changed || reshaped || stayed.is_some_and(|stored| stored.leased() != after.leased()) {
             self.buckets.insert(id, after);
         }
