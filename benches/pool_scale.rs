@@ -81,7 +81,7 @@ impl World {
         ];
         ops.extend((0..3).map(|i| Op::Join(Join { region: RegionId(i), previous: 0, nonce: 1 })));
         let (region, sent, length) = (RegionId(0), Micros::ZERO, LEASE_MAX);
-        ops.push(Op::NameDataset { name: NameDataset { region, nonce: 1, data: 1 }, stopped_in: None });
+        ops.push(Op::NameDataset { name: NameDataset { region, nonce: 1, dataset_id: 1 }, stopped_in: None });
         ops.push(Op::RenewLiveness(RenewLiveness {
             region,
             nonce: 1,

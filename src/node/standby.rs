@@ -379,7 +379,7 @@ cluster: { name: test, regions: { a: 'http://127.0.0.1:7001', b: 'http://127.0.0
             Op::RaiseFeatureLevel(FEATURE_LEVEL),
             Op::Found { regions: vec!["a".into(), "b".into()], witnesses: Vec::new(), policies },
             Op::Join(Join { region, previous: 0, nonce }),
-            Op::NameDataset { name: NameDataset { region, nonce, data: 1 }, stopped_in: None },
+            Op::NameDataset { name: NameDataset { region, nonce, dataset_id: 1 }, stopped_in: None },
             Op::RenewLiveness(RenewLiveness { region, nonce, sent, length, distrusts_leases: false }),
             Op::Legacy(LegacyOp::RequestTokens(RateRequest { request, ..RateRequest::default() }, None)),
             Op::Legacy(LegacyOp::RequestTokens(

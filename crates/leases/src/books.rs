@@ -126,7 +126,8 @@ impl Reconciler {
                 buckets.push(Reconciled { policy: found.policy, bucket: found.bucket, drift, former_drift });
             }
         }
-        (!buckets.is_empty()).then(|| Op::Reconcile(Box::new(Reconcile { region: me, data, buckets })))
+        (!buckets.is_empty())
+            .then(|| Op::Reconcile(Box::new(Reconcile { region: me, dataset_id: data, buckets })))
     }
 
     /// Schedules the return of quotas' tokens that the pool needs to repay credit. The log announces these

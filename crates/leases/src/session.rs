@@ -69,7 +69,7 @@ impl Joining {
         }
         let join = Join { region: me, previous, nonce: session.nonce };
         Some(if region.is_on_offer() {
-            Op::TakeOver(TakeOver { join, data: session.dataset_id })
+            Op::TakeOver(TakeOver { join, dataset_id: session.dataset_id })
         } else {
             Op::Join(join)
         })
@@ -87,7 +87,7 @@ impl Joining {
         let (me, session, pool) = (region.id()?, region.session()?, region.pool());
         let is_known = pool.epoch(me).1 == session.nonce && pool.cluster().knows_dataset(me);
         let is_due = pool.cluster().can_lease() && !is_known && self.reported_data.retry(now);
-        let name = NameDataset { region: me, nonce: session.nonce, data: session.dataset_id };
+        let name = NameDataset { region: me, nonce: session.nonce, dataset_id: session.dataset_id };
         is_due.then_some(Op::NameDataset { name, stopped_in: reported })
     }
 

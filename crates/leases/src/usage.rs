@@ -632,7 +632,9 @@ fn advances(
     let counts =
         Vec::from_iter(counts.iter().filter_map(|of| Some((AdvanceLabel::decode(&of.label)?, of.total))));
     let is_due = !counts.is_empty() && region.pool().cluster().feature_level() >= KEEPS_BOOKS;
-    is_due.then(|| Op::ReportAdvances(Box::new(AdvanceReport { region: me, epoch, seq, data, counts })))
+    is_due.then(|| {
+        Op::ReportAdvances(Box::new(AdvanceReport { region: me, epoch, seq, dataset_id: data, counts }))
+    })
 }
 
 /// The buckets among `counts` that a lost dataset has counted too, each with its policy's id. Empty once that

@@ -152,8 +152,8 @@ impl Cluster {
         }
     }
 
-    pub(super) fn take_over(&mut self, &TakeOver { join, data }: &TakeOver, applied: &mut Applied) {
-        if self.offered_dataset(join.region) == Some(data)
+    pub(super) fn take_over(&mut self, &TakeOver { join, dataset_id }: &TakeOver, applied: &mut Applied) {
+        if self.offered_dataset(join.region) == Some(dataset_id)
             && self.members.join(join.region, join.previous, join.nonce)
         {
             applied.joined.push(join.region);
@@ -161,63 +161,64 @@ impl Cluster {
     }
 
     pub(super) fn offer_dataset(&mut self, &OfferDataset { region, nonce }: &OfferDataset) {
-        if let Some((data, _)) = self.dataset_of(region, nonce) {
-            self.dataset_notes.offers.insert(region, data);
+        if let Some((dataset_id, _)) = self.dataset_of(region, nonce) {
+            self.dataset_notes.offers.insert(region, dataset_id);
         }
     }
 
     /// The id of the region's dataset and the first epoch with it, if `nonce` is that of the current epoch
     /// and the region has identified the dataset in that epoch.
     pub(super) fn dataset_of(&self, region: RegionId, nonce: u64) -> Option<(u64, u64)> {
-        let named = self.datasets.data(region).zip(self.data_since(region))?;
+        let named = self.datasets.dataset_id(region).zip(self.dataset_first_epoch(region))?;
         (self.members.epoch(region).1 == nonce).then_some(named)
     }
 
     /// The region's first epoch with its present dataset. `None` until it identifies that in its current
     /// epoch.
-    pub(super) fn data_since(&self, region: RegionId) -> Option<u64> {
+    pub(super) fn dataset_first_epoch(&self, region: RegionId) -> Option<u64> {
         self.datasets.first_epoch_with_data(region, self.members.epoch(region).0)
     }
 
     /// Whether the region has identified its store's data in its current epoch.
     #[must_use]
     pub fn knows_dataset(&self, region: RegionId) -> bool {
-        self.data_since(region).is_some()
+        self.dataset_first_epoch(region).is_some()
     }
 
     /// The id of the store's data that the region reported last.
     #[must_use]
     pub fn dataset_id(&self, region: RegionId) -> Option<u64> {
-        self.datasets.data(region)
+        self.datasets.dataset_id(region)
     }
 
     /// The region's data, if its standby may [take it over](super::TakeOver).
     #[must_use]
     pub fn offered_dataset(&self, region: RegionId) -> Option<u64> {
-        self.dataset_id(region).filter(|data| self.dataset_notes.offers.get(&region) == Some(data))
+        self.dataset_id(region)
+            .filter(|dataset_id| self.dataset_notes.offers.get(&region) == Some(dataset_id))
     }
 
     /// The windows that the region has reported its present dataset to lack.
     #[must_use]
     pub fn gaps(&self, region: RegionId) -> Option<Gaps> {
-        let (data, gaps) = *self.dataset_notes.gaps.get(&region)?;
-        (self.dataset_id(region) == Some(data)).then_some(gaps)
+        let (dataset_id, gaps) = *self.dataset_notes.gaps.get(&region)?;
+        (self.dataset_id(region) == Some(dataset_id)).then_some(gaps)
     }
 
-    /// The windows that the dataset `data` lacks, if it is the region's present dataset.
+    /// The windows that the dataset `dataset_id` lacks, if it is the region's present dataset.
     #[must_use]
-    pub fn gaps_of(&self, region: RegionId, data: u64) -> Option<Gaps> {
-        self.gaps(region).filter(|_| self.dataset_id(region) == Some(data))
+    pub fn gaps_of(&self, region: RegionId, dataset_id: u64) -> Option<Gaps> {
+        self.gaps(region).filter(|_| self.dataset_id(region) == Some(dataset_id))
     }
 
     /// The id of the region's dataset, unless the region is removed.
-    pub(super) fn live_data(&self, region: RegionId) -> Option<u64> {
-        self.datasets.data(region).filter(|_| self.members.phase(region) != MemberPhase::Removed)
+    pub(super) fn live_dataset_id(&self, region: RegionId) -> Option<u64> {
+        self.datasets.dataset_id(region).filter(|_| self.members.phase(region) != MemberPhase::Removed)
     }
 
     /// Whether the record is an allotment to the present dataset of a region that is not removed.
     pub(super) fn can_spend(&self, record: &LeaseRecord) -> bool {
-        let since = self.live_data(record.region).and(self.datasets.first_epoch(record.region));
+        let since = self.live_dataset_id(record.region).and(self.datasets.first_epoch(record.region));
         since.is_some_and(|since| record.is_allotment_since(since))
     }
 
@@ -279,7 +280,7 @@ impl Cluster {
     }
 
     pub(super) fn lease_in<'a>(&self, ledger: &'a Ledger, me: RegionId) -> Option<&'a LeaseRecord> {
-        let since = self.data_since(me).unwrap_or(self.members.epoch(me).0);
+        let since = self.dataset_first_epoch(me).unwrap_or(self.members.epoch(me).0);
         ledger.record(me).filter(|record| record.epoch >= since && self.held(record).is_any())
     }
 

@@ -11,7 +11,7 @@ pub(super) struct Datasets(BTreeMap<RegionId, NamedDataset>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct NamedDataset {
-    data: u64,
+    dataset_id: u64,
     /// The region's first epoch with this data.
     first_epoch: u64,
     /// The latest epoch in which the region confirmed this data.
@@ -25,9 +25,9 @@ impl Datasets {
         if nonce != report.nonce || epoch == 0 {
             return false;
         }
-        let new = NamedDataset { data: report.data, first_epoch: epoch, last_epoch: epoch };
+        let new = NamedDataset { dataset_id: report.dataset_id, first_epoch: epoch, last_epoch: epoch };
         let identity = self.0.entry(report.region).or_insert(new);
-        let is_same = identity.data == report.data || planted(Bug::AllotmentBackAfterLoss);
+        let is_same = identity.dataset_id == report.dataset_id || planted(Bug::AllotmentBackAfterLoss);
         *identity = if is_same { NamedDataset { last_epoch: epoch, ..*identity } } else { new };
         !is_same
     }
@@ -46,8 +46,8 @@ impl Datasets {
         self.0.get(&region).map(|identity| identity.first_epoch)
     }
 
-    pub(super) fn data(&self, region: RegionId) -> Option<u64> {
-        self.0.get(&region).map(|identity| identity.data)
+    pub(super) fn dataset_id(&self, region: RegionId) -> Option<u64> {
+        self.0.get(&region).map(|identity| identity.dataset_id)
     }
 }
 

@@ -531,7 +531,7 @@ pub struct NameDataset {
     /// The nonce of the [`Join`] that began the region's epoch.
     pub nonce: u64,
     /// Changes whenever the store loses data.
-    pub data: u64,
+    pub dataset_id: u64,
 }
 
 /// A reading of a member's wall clock. Cluster time is the latest time that a majority of these clocks has

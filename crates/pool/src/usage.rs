@@ -188,7 +188,10 @@ impl Usage {
     #[must_use]
     pub fn elsewhere(&self, bucket: BucketId, own: Option<UsageSource>) -> i64 {
         let totals = self.rows.get(&RowKey::of(bucket)).into_iter().flat_map(|row| &row.totals);
-        totals.filter(|(data, _)| Some(*data) != own).map(|(_, total)| *total).fold(0, i64::saturating_add)
+        totals
+            .filter(|(source, _)| Some(*source) != own)
+            .map(|(_, total)| *total)
+            .fold(0, i64::saturating_add)
     }
 
     /// What repayments have added to a bucket's row. It is negative for credit.
@@ -307,12 +310,12 @@ impl Usage {
         self.reporters.get(&region).copied().unwrap_or_default()
     }
 
-    /// Applies a report of the dataset `data` at cluster time `now`, unless a later one is applied. `limit`
+    /// Applies a report of the dataset `dataset_id` at cluster time `now`, unless a later one is applied. `limit`
     /// finds a bucket's quota.
     pub(super) fn add(
         &mut self,
         report: &UsageReport,
-        data: u64,
+        dataset_id: u64,
         now: Micros,
         mut room: UsageRoom<'_>,
         limit: impl Fn(&str, BucketId) -> Option<u64>,
@@ -325,7 +328,7 @@ impl Usage {
             for count in counts {
                 let is_past = period.window.end <= now && self.rows.get(&RowKey::of(count.bucket)).is_some();
                 let limit = limit(&period.policy, count.bucket).filter(|_| !is_past);
-                let is_kept = self.add_count(period, count, (report.region, data), limit, &mut room);
+                let is_kept = self.add_count(period, count, (report.region, dataset_id), limit, &mut room);
                 self.dropped = self.dropped.saturating_add((!is_kept).into());
             }
         }
@@ -390,14 +393,14 @@ impl Usage {
         &mut self,
         of: &UsagePeriod,
         count: &UsageCount,
-        data: UsageSource,
+        source: UsageSource,
         limit: Option<u64>,
         room: &mut UsageRoom<'_>,
     ) -> bool {
         let key = RowKey::of(count.bucket);
-        if of.window.end <= self.final_until && data.0 != REPAID.0 {
+        if of.window.end <= self.final_until && source.0 != REPAID.0 {
             // The region may only repeat what it has reported before.
-            return self.rows.get(&key).is_some_and(|row| row.totals.contains(&(data, count.total)));
+            return self.rows.get(&key).is_some_and(|row| row.totals.contains(&(source, count.total)));
         }
         let is_new = self.rows.get(&key).is_none();
         let (number, has_room) = self.place(of, count.bucket, room);
@@ -416,9 +419,9 @@ impl Usage {
         };
         let row = Arc::make_mut(self.rows.get_or_insert_cow(key, new));
         row.limit = limit.unwrap_or(row.limit);
-        row.totals.retain(|(of, _)| *of != data && !planted(Bug::UsageOfOneRegion));
+        row.totals.retain(|(of, _)| *of != source && !planted(Bug::UsageOfOneRegion));
         row.totals.reserve_exact(1);
-        row.totals.push((data, count.total));
+        row.totals.push((source, count.total));
         true
     }
 

@@ -61,7 +61,7 @@ pub(super) struct GiveBackBasis {
     pub(super) version: u64,
     pub(super) set_backs: u64,
     /// Each region's dataset.
-    pub(super) data: Vec<Option<u64>>,
+    pub(super) dataset_id: Vec<Option<u64>>,
 }
 
 impl GiveBackProgress {

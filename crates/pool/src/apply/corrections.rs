@@ -164,7 +164,7 @@ impl Pool {
             Divided::ByVersions => self.limits.capped_share(id, region, start, self.cluster.now()),
         };
         let spent = set.spent.iter().find(|(of, since, _)| (*of, *since) == (region, epoch));
-        let reported = self.cluster.data_since(region).zip(spent.map(|(.., spent)| spent.or_zero()));
+        let reported = self.cluster.dataset_first_epoch(region).zip(spent.map(|(.., spent)| spent.or_zero()));
         // Prepaid credit has its overdraft again after a loss.
         let has_lost_overdraft = capacity.feature_level >= RECOVERS_LOSSES
             && !self.cluster.has_reserve(region, start)

@@ -269,14 +269,14 @@ impl Pool {
 
     /// The id of the reporting region's dataset. `None` if the report's epoch is stale, or the region has not
     /// identified its dataset yet.
-    fn reporting_data(&self, report: &UsageReport) -> Option<u64> {
+    fn reporting_dataset_id(&self, report: &UsageReport) -> Option<u64> {
         let is_current = report.epoch == self.cluster.members.epoch(report.region).0;
         self.cluster.datasets.first_epoch_with_data(report.region, report.epoch).filter(|_| is_current)?;
-        self.cluster.datasets.data(report.region)
+        self.cluster.datasets.dataset_id(report.region)
     }
 
     pub(super) fn report_gap(&mut self, report: &UsageReport, rows_max: usize, applied: &mut Applied) {
-        if self.reporting_data(report).is_some() && self.usage.is_news(report) {
+        if self.reporting_dataset_id(report).is_some() && self.usage.is_news(report) {
             self.add_gap(report.region, GapCause::Backlog, End::Soon);
         }
         self.report_usage(report, None, rows_max, applied);
@@ -291,8 +291,11 @@ impl Pool {
         rows_max: usize,
         applied: &mut Applied,
     ) {
-        let Some(data) = self.reporting_data(report).map(|current| former.unwrap_or(current)) else { return };
-        self.note_late_counts(report, data);
+        let Some(dataset_id) = self.reporting_dataset_id(report).map(|current| former.unwrap_or(current))
+        else {
+            return;
+        };
+        self.note_late_counts(report, dataset_id);
         let counted = self.limits.policies.iter().filter(|(_, policy, _)| policy.keeps_usage.is_some());
         let counted: BTreeMap<&str, &Policy> =
             counted.map(|(_, policy, _)| (&*policy.name, &**policy)).collect();
@@ -309,7 +312,7 @@ impl Pool {
             true => UsageRoom::new(rows_max, &owner_of),
             false => UsageRoom::for_all_alike(),
         };
-        self.usage.add(&report, data, now, room, |policy, bucket| {
+        self.usage.add(&report, dataset_id, now, room, |policy, bucket| {
             quota_of(customer_map, counted.get(policy)?, bucket)
         });
         let ended = report.periods.iter().filter(|(period, _)| period.window.end <= now);

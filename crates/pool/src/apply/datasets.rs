@@ -13,7 +13,7 @@ impl Pool {
     /// the region had reported all usage, which rules out a gap only if no other daemon has joined since.
     pub(super) fn name_dataset(&mut self, name: &NameDataset, reported: Option<u64>) {
         let epoch = self.cluster.members.epoch(name.region);
-        let former = self.cluster.datasets.data(name.region).unwrap_or_default();
+        let former = self.cluster.datasets.dataset_id(name.region).unwrap_or_default();
         if self.cluster.datasets.note(name, epoch) {
             self.cluster.liveness.lose(name.region);
             if reported.is_none_or(|reported| reported.saturating_add(1) != epoch.0) {
@@ -29,8 +29,8 @@ impl Pool {
     }
 
     pub(super) fn describe_dataset(&mut self, op: &DescribeDataset) {
-        let Some((data, since)) = self.cluster.dataset_of(op.region, op.nonce) else { return };
-        self.cluster.dataset_notes.gaps.insert(op.region, (data, op.gaps));
+        let Some((dataset_id, since)) = self.cluster.dataset_of(op.region, op.nonce) else { return };
+        self.cluster.dataset_notes.gaps.insert(op.region, (dataset_id, op.gaps));
         if let Some(starts_in) = op.starts_in {
             let last = self.cluster.raft_time + stored_ttl(starts_in.or_zero());
             self.end_lost_permits(op.region, since, last);

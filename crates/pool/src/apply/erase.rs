@@ -77,7 +77,9 @@ impl Pool {
         let Some(found) = policy.and_then(|(id, _)| self.statement(id, bucket)) else { return false };
         let totals = row.totals.to_vec();
         for member in self.cluster.holders() {
-            let Some(source) = self.cluster.live_data(member.id).map(|data| (member.id, data)) else {
+            let Some(source) =
+                self.cluster.live_dataset_id(member.id).map(|dataset_id| (member.id, dataset_id))
+            else {
                 continue;
             };
             if let Some((_, total)) = totals.iter().find(|(of, _)| *of == source) {

@@ -23,7 +23,7 @@ impl Pool {
         if !self.is_current_report(report.region, (report.epoch, report.seq)) {
             return;
         }
-        let (source, now) = ((report.region, report.data), self.cluster.now().unwrap_or_default());
+        let (source, now) = ((report.region, report.dataset_id), self.cluster.now().unwrap_or_default());
         let unknown =
             |stage| KnownEstimate { source, at: now, estimate: None, told: None, booked: Vec::new(), stage };
         report.opened.iter().for_each(|(id, estimate)| self.open_estimate(*id, estimate, source));
@@ -140,8 +140,8 @@ impl Pool {
     /// Replaces what an estimate has charged its limits with the cost that its caller has reported.
     fn book_estimate(&mut self, id: BucketId, is_lapse: bool, applied: &mut Applied) {
         let Some(mut known) = self.estimates.take(id) else { return };
-        let (region, data) = known.source;
-        let is_live = self.cluster.live_data(region) == Some(data);
+        let (region, dataset_id) = known.source;
+        let is_live = self.cluster.live_dataset_id(region) == Some(dataset_id);
         if is_lapse && known.stage == EstimateStage::Restored && is_live {
             // The store has settled this restored estimate, or it would have reported it again.
             return self.release(&known);
@@ -196,7 +196,7 @@ impl Pool {
     /// Ends the `region`'s estimates from before a restore that a search of its store has not found. The
     /// store has settled those.
     pub(crate) fn release_restored_estimates(&mut self, region: RegionId) {
-        let source = self.cluster.live_data(region).map(|data| (region, data));
+        let source = self.cluster.live_dataset_id(region).map(|dataset_id| (region, dataset_id));
         let is_settled =
             |known: &KnownEstimate| known.stage == EstimateStage::Restored && Some(known.source) == source;
         for id in Vec::from_iter(self.estimates.due(region, Micros::MAX)) {

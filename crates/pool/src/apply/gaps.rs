@@ -123,8 +123,8 @@ impl Pool {
                 ReplicaFate::Delivered => self.gaps.narrow(&member.name, cause, &[]),
             }
         }
-        if let Some((data, doubted)) = &report.recovered {
-            self.gaps.narrow(&member.name, GapCause::Data(*data), doubted);
+        if let Some((dataset_id, doubted)) = &report.recovered {
+            self.gaps.narrow(&member.name, GapCause::Data(*dataset_id), doubted);
         }
         self.date_gaps();
     }
@@ -142,13 +142,13 @@ impl Pool {
         }
     }
 
-    /// Adds gaps for the counts of the dataset `data` that the table is about to refuse as too late.
-    pub(super) fn note_late_counts(&mut self, report: &UsageReport, data: u64) {
+    /// Adds gaps for the counts of the dataset `dataset_id` that the table is about to refuse as too late.
+    pub(super) fn note_late_counts(&mut self, report: &UsageReport, dataset_id: u64) {
         let is_noted = self.cluster.feature_level() >= COUNTS_EXACTLY && self.usage.is_news(report);
         let Some(member) = self.cluster.members.get(report.region).filter(|_| is_noted) else { return };
         let final_until = self.usage.final_until();
         for (period, counts) in report.periods.iter().filter(|(period, _)| period.window.end <= final_until) {
-            let source = (report.region, data);
+            let source = (report.region, dataset_id);
             let late =
                 counts.iter().filter(|count| self.usage.total_of_source(count.bucket, source) != count.total);
             let late: BTreeSet<_> = late.map(|count| count.bucket).collect();

@@ -147,7 +147,7 @@ impl Pool {
         let lost = row
             .totals
             .iter()
-            .filter(|(of, _)| of.0 != REPAID.0 && self.cluster.live_data(of.0) != Some(of.1));
+            .filter(|(of, _)| of.0 != REPAID.0 && self.cluster.live_dataset_id(of.0) != Some(of.1));
         let used = self.scale(id).tokens(lost.map(|(_, total)| *total).fold(0, i64::saturating_add));
         let ledger = self.ledger_at(id, bucket, self.cluster.raft_time);
         let allotted = ledger.map(|(capacity, ledger)| self.allotted_to_lost_data(&capacity, &ledger));

@@ -106,7 +106,7 @@ impl Pool {
         let since = match self.cluster.datasets.first_epoch_with_data(request.region, request.epoch) {
             Some(since) => since,
             // A lease in an unidentified dataset could later be mistaken for a lease in the previous dataset.
-            None if self.cluster.datasets.data(request.region).is_some() => return,
+            None if self.cluster.datasets.dataset_id(request.region).is_some() => return,
             None => request.epoch,
         };
         let sender = self.sender(request, since);

@@ -13,14 +13,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 impl Pool {
     pub(super) fn reconcile(&mut self, op: &Reconcile, applied: &mut Applied) {
-        let is_live = self.cluster.live_data(op.region) == Some(op.data);
+        let is_live = self.cluster.live_dataset_id(op.region) == Some(op.dataset_id);
         let mut may_reconcile = BTreeMap::new();
         for &Reconciled { policy, bucket, drift, former_drift } in &op.buckets {
             let Some(found) = self.statement(policy, bucket) else { continue };
             let mut tokens = Tokens::ZERO;
             // A drift applies even if usage has a gap, because the store's own count proves it.
             if is_live && drift != former_drift && former_drift == self.stated_drift(bucket, op.region) {
-                self.limits.books.set_drift(found.account(), (op.region, op.data), drift);
+                self.limits.books.set_drift(found.account(), (op.region, op.dataset_id), drift);
                 tokens += if planted(Bug::DriftGivenTwice) { drift + drift } else { drift } - former_drift;
             }
             if found.is_proven && *may_reconcile.entry(policy).or_insert_with(|| self.may_reconcile(policy)) {

@@ -36,7 +36,7 @@ impl Pool {
             let Some(corrected) = self.corrections_of(label) else { continue };
             let label = AdvanceLabel { quotas: self.after_restart(label), ..label.clone() };
             if label.window().end > self.usage.final_until() {
-                self.advances.count(label, ((report.region, report.data), *total), corrected);
+                self.advances.count(label, ((report.region, report.dataset_id), *total), corrected);
             }
         }
     }

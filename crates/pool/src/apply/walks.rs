@@ -71,8 +71,9 @@ impl Pool {
     }
 
     pub(super) fn basis(&self) -> GiveBackBasis {
-        let data = self.cluster.members.all().map(|member| self.cluster.live_data(member.id)).collect();
-        GiveBackBasis { version: self.version(), set_backs: self.set_backs.count(), data }
+        let dataset_id =
+            self.cluster.members.all().map(|member| self.cluster.live_dataset_id(member.id)).collect();
+        GiveBackBasis { version: self.version(), set_backs: self.set_backs.count(), dataset_id }
     }
 
     /// Takes a step of a give-back. Returns the give-back if that was the last.

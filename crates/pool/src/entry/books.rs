@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub struct Reconcile {
     pub region: RegionId,
     /// The id of the dataset in which the region has found the drifts.
-    pub data: u64,
+    pub dataset_id: u64,
     pub buckets: Vec<Reconciled>,
 }
 
@@ -34,7 +34,7 @@ pub struct AdvanceReport {
     pub epoch: u64,
     pub seq: u64,
     /// The id of the dataset that has counted these advances.
-    pub data: u64,
+    pub dataset_id: u64,
     /// The advances' labels, each with its total tokens.
     pub counts: Vec<(AdvanceLabel, i64)>,
 }

@@ -14,7 +14,7 @@ pub struct EstimateReport {
     pub epoch: u64,
     pub seq: u64,
     /// The id of the dataset that has counted these estimates.
-    pub data: u64,
+    pub dataset_id: u64,
     pub opened: Vec<(BucketId, OpenEstimate)>,
     /// The estimates that the store has settled. `true` means that it has not seen the estimate's check,
     /// which may yet be reported.

@@ -49,7 +49,7 @@ pub struct OfferDataset {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakeOver {
     pub join: Join,
-    pub data: u64,
+    pub dataset_id: u64,
 }
 
 /// Gives back what quotas [withhold](crate::Withholding) in their running windows.

@@ -59,7 +59,7 @@ impl Pool {
         // The ledger of an ended window is gone, and with it what other regions have got.
         self.cluster.now().filter(|now| *now < window.end)?;
         if let Some(ledger) = self.ledgers.buckets.get(&bucket) {
-            let since = self.cluster.data_since(me)?;
+            let since = self.cluster.dataset_first_epoch(me)?;
             return Some(ledger.record(me).filter(|r| r.is_unasked() && r.is_allotment_since(since))?.burst);
         }
         let standing = &self.ledgers.standing;
@@ -96,7 +96,7 @@ impl Pool {
         let used = self
             .cluster
             .dataset_id(region)
-            .map_or(0, |data| self.usage.total_of_source(bucket, (region, data)));
+            .map_or(0, |dataset_id| self.usage.total_of_source(bucket, (region, dataset_id)));
         Some(policy.scale.tokens(used) + self.stated_drift(bucket, region))
     }
 

@@ -119,8 +119,9 @@ impl Pool {
     pub fn usable_slots(&self, policy: u32, bucket: BucketId, raft_time: Micros) -> Option<Tokens> {
         let (capacity, ledger) =
             self.ledger_at(policy, bucket, raft_time).filter(|(c, _)| c.slides_over.is_some())?;
-        let is_stored =
-            |r: &&LeaseRecord| self.cluster.data_since(r.region).is_some_and(|since| r.epoch >= since);
+        let is_stored = |r: &&LeaseRecord| {
+            self.cluster.dataset_first_epoch(r.region).is_some_and(|since| r.epoch >= since)
+        };
         let stored: Tokens = ledger.records.iter().filter(is_stored).map(LeaseRecord::counted_slots).sum();
         Some(
             ledger.free(&capacity).1

@@ -28,7 +28,7 @@ impl Pool {
     /// The timed leases of the region's earlier epochs that its store still has, each with its policy.
     pub fn resumable_leases(&self, me: RegionId) -> impl Iterator<Item = (BucketId, u32)> {
         let (epoch, _) = self.cluster.members.epoch(me);
-        let has_earlier = self.cluster.data_since(me).is_some_and(|since| since < epoch);
+        let has_earlier = self.cluster.dataset_first_epoch(me).is_some_and(|since| since < epoch);
         let ledgers = has_earlier.then(|| self.ledgers.buckets.iter()).into_iter().flatten();
         ledgers.filter_map(move |(bucket, ledger)| {
             let record = self.cluster.lease_in(ledger, me)?;

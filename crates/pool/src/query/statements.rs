@@ -136,7 +136,8 @@ impl Pool {
         let (capacity, ledger) =
             self.ledger_knowing(id, bucket, self.cluster.raft_time, KnownCapacity::only(Some(window)))?;
         (capacity.division.pooled && self.limits.given_back.has_counted(id, window.start)).then_some(())?;
-        let is_lost = |(region, data): (RegionId, u64)| self.cluster.live_data(region) != Some(data);
+        let is_lost =
+            |(region, dataset_id): (RegionId, u64)| self.cluster.live_dataset_id(region) != Some(dataset_id);
         let totals = self.usage.row(bucket).into_iter().flat_map(|row| row.totals);
         let used_in_lost = totals.filter(|(of, _)| is_lost(*of)).map(|(_, total)| Tokens(*total)).sum();
         let limit = self.quota_size(policy, bucket) + self.limits.corrections.added(&bucket);
@@ -179,8 +180,8 @@ impl Pool {
     /// The drift that the region has stated for its present data.
     #[must_use]
     pub fn stated_drift(&self, bucket: BucketId, region: RegionId) -> Tokens {
-        let data = self.cluster.live_data(region);
-        data.map_or(Tokens::ZERO, |data| self.limits.books.drift(bucket, (region, data)))
+        let dataset_id = self.cluster.live_dataset_id(region);
+        dataset_id.map_or(Tokens::ZERO, |dataset_id| self.limits.books.drift(bucket, (region, dataset_id)))
     }
 
     /// Whether the rows that a gap marks may lack usage, and no operator has given back since. False for a

@@ -141,7 +141,10 @@ fn a_region_that_loses_its_data_keeps_what_it_has_reported() {
     at(
         &mut pool,
         13,
-        [rejoin, Op::NameDataset { name: NameDataset { region: A, nonce: 6, data: 2 }, stopped_in: None }],
+        [
+            rejoin,
+            Op::NameDataset { name: NameDataset { region: A, nonce: 6, dataset_id: 2 }, stopped_in: None },
+        ],
     );
     assert_eq!(tell(&mut pool, 13, (A, 1), 4), [(74, false)]);
     assert_eq!(pool.usage().lost_in(first_day()), [quorate_fixtures::support::regions(1).remove(0)]);
@@ -157,7 +160,7 @@ fn data_that_is_lost_after_an_orderly_stop_leaves_no_gap_unless_another_daemon_h
             at(&mut pool, 13, [Op::Join(Join { region: A, previous, nonce: 6 })]);
         }
         let name =
-            Op::NameDataset { name: NameDataset { region: A, nonce: 6, data: 2 }, stopped_in: Some(1) };
+            Op::NameDataset { name: NameDataset { region: A, nonce: 6, dataset_id: 2 }, stopped_in: Some(1) };
         assert_eq!(name.level_to_propose(), 9);
         at(&mut pool, 13, [name]);
         assert_eq!(tell(&mut pool, 13, (A, 1), 4), [(74, false)]);
@@ -176,7 +179,10 @@ fn a_copy_of_lost_data_replaces_its_total_however_often_it_is_reported() {
         13,
         [
             rejoin,
-            Op::NameDataset { name: NameDataset { region: A, nonce: 6, data: lost + 1 }, stopped_in: None },
+            Op::NameDataset {
+                name: NameDataset { region: A, nonce: 6, dataset_id: lost + 1 },
+                stopped_in: None,
+            },
         ],
     );
     for seq in [1, 2] {

@@ -27,7 +27,7 @@ fn cluster(level: u32, limit: Limit) -> Pool {
             0,
             [A, B]
                 .map(|region| Op::NameDataset {
-                    name: NameDataset { region, nonce: 5, data: 1 },
+                    name: NameDataset { region, nonce: 5, dataset_id: 1 },
                     stopped_in: None,
                 })
                 .to_vec(),

@@ -52,7 +52,7 @@ impl QuotaCluster {
         let join = Join { region, previous, nonce };
         self.apply(vec![
             Op::Join(join),
-            Op::NameDataset { name: NameDataset { region, nonce, data }, stopped_in: None },
+            Op::NameDataset { name: NameDataset { region, nonce, dataset_id: data }, stopped_in: None },
         ]);
     }
 
@@ -117,7 +117,7 @@ fn a_region_gets_no_allotment_until_it_has_named_its_dataset() {
     assert_eq!(pool.0.allotment(BUCKET, A, 2), None);
     assert_eq!((pool.request(A, 2, 0, 200), pool.left()), (None, 1_000 - held));
     pool.apply(vec![Op::NameDataset {
-        name: NameDataset { region: A, nonce: 2, data: 1 },
+        name: NameDataset { region: A, nonce: 2, dataset_id: 1 },
         stopped_in: None,
     }]);
     assert_eq!(pool.0.allotment(BUCKET, A, 2), Some(Tokens::whole(held)));

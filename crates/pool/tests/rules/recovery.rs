@@ -43,7 +43,7 @@ pub(super) fn lose_data(pool: &mut Pool, region: RegionId) {
     let (nonce, gaps) = (former + 1, Gaps { store: Some(now(pool)), ..Gaps::default() });
     let ops = vec![
         Op::Join(Join { region, previous, nonce }),
-        Op::NameDataset { name: NameDataset { region, nonce, data: nonce }, stopped_in: None },
+        Op::NameDataset { name: NameDataset { region, nonce, dataset_id: nonce }, stopped_in: None },
         Op::DescribeDataset(DescribeDataset { region, nonce, gaps, starts_in: None }),
     ];
     apply(pool, 1, ops);
@@ -105,7 +105,7 @@ fn a_standby_joins_only_while_the_members_data_is_on_offer() {
     let takes_over = |pool: &mut Pool, data| {
         let (previous, nonce) = pool.epoch(A);
         let join = Join { region: A, previous, nonce: nonce + 1 };
-        apply(pool, 1, vec![Op::TakeOver(TakeOver { join, data })]).joined == [A]
+        apply(pool, 1, vec![Op::TakeOver(TakeOver { join, dataset_id: data })]).joined == [A]
     };
     let offer =
         |pool: &mut Pool, nonce| apply(pool, 1, vec![Op::OfferDataset(OfferDataset { region: A, nonce })]);

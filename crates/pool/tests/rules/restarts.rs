@@ -17,7 +17,10 @@ fn name_data(pool: &mut Pool, data: u64) {
     apply(
         pool,
         0,
-        vec![Op::NameDataset { name: NameDataset { region: A, nonce: 6, data }, stopped_in: None }],
+        vec![Op::NameDataset {
+            name: NameDataset { region: A, nonce: 6, dataset_id: data },
+            stopped_in: None,
+        }],
     );
 }
 

@@ -113,7 +113,7 @@ fn requests_from_the_old_cluster_are_ignored() {
         &mut new,
         1,
         vec![
-            Op::NameDataset { name: NameDataset { region: A, nonce, data: 1 }, stopped_in: None },
+            Op::NameDataset { name: NameDataset { region: A, nonce, dataset_id: 1 }, stopped_in: None },
             renewal(A, nonce),
         ],
     );
@@ -186,7 +186,10 @@ fn windows_begun_by_the_new_members_clocks_are_empty() {
         apply(
             &mut new,
             0,
-            vec![Op::NameDataset { name: NameDataset { region: A, nonce: 6, data: 1 }, stopped_in: None }],
+            vec![Op::NameDataset {
+                name: NameDataset { region: A, nonce: 6, dataset_id: 1 },
+                stopped_in: None,
+            }],
         );
         let hour = NOON + Micros::seconds(3_600);
         assert_eq!(granted(&mut new, 1, hour), Tokens::ZERO, "{mode:?}");
@@ -290,7 +293,7 @@ fn an_estimate_that_the_search_after_a_restore_does_not_find_was_settled() {
         let (used, held) = row(&pool);
         let ops = vec![
             Op::Join(Join { region: A, previous: pool.epoch(A).0, nonce: 9 }),
-            Op::NameDataset { name: NameDataset { region: A, nonce: 9, data }, stopped_in: None },
+            Op::NameDataset { name: NameDataset { region: A, nonce: 9, dataset_id: data }, stopped_in: None },
             Op::Recounted(Recounted { region: A, is_whole }),
         ];
         quorate_fixtures::gaps::at(&mut pool, 14, ops);

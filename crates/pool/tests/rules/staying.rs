@@ -87,7 +87,8 @@ fn they_end_sooner_once_nobody_can_use_the_lost_data() {
     {
         let mut pool = live_cluster_of(vec![limit(100, 100, 0)], level, Micros::seconds(1_800_000_000));
         ask(&mut pool, LeaseRequest { want: WHOLE, ..request(A, 1) });
-        let named = Op::NameDataset { name: NameDataset { region: A, nonce: 5, data: 2 }, stopped_in: None };
+        let named =
+            Op::NameDataset { name: NameDataset { region: A, nonce: 5, dataset_id: 2 }, stopped_in: None };
         apply(&mut pool, 0, vec![Op::Join(Join { region: A, previous: 1, nonce: 5 }), named, renewal(A, 5)]);
         meanwhile.iter().for_each(|request| ask(&mut pool, request.clone()));
         quorate_fixtures::kept::lose_data(&mut pool, Micros::seconds(3));

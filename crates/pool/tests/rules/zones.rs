@@ -50,7 +50,7 @@ fn a_new_zone_keeps_the_running_window_and_adds_none() {
 #[test]
 fn the_pool_allots_nothing_for_a_window_that_overlaps_the_running_one() {
     let mut pool = cluster(daily(0));
-    let data = Op::NameDataset { name: NameDataset { region: A, nonce: 5, data: 1 }, stopped_in: None };
+    let data = Op::NameDataset { name: NameDataset { region: A, nonce: 5, dataset_id: 1 }, stopped_in: None };
     at(&mut pool, hour(16), [vec![data], set(daily(9))].concat());
     for (start, allotted) in [(15, false), (0, true)] {
         let request = LeaseRequest { shortfall: Tokens::whole(50), ..request(A, 1) };

@@ -121,7 +121,7 @@ fn proposals_match_their_samples() {
     samples.check("propose-subscriptions", &propose(quorate_fixtures::customers::subscription_ops()));
     samples.check("propose-gaps", &propose(quorate_fixtures::customers::gap_ops()));
     samples.check("propose-set-back", &propose(quorate_fixtures::set_backs::ops()));
-    let name = NameDataset { region: RegionId(1), nonce: 2, data: 3 };
+    let name = NameDataset { region: RegionId(1), nonce: 2, dataset_id: 3 };
     samples
         .check("propose-dataset-after-stop", &propose(vec![Op::NameDataset { name, stopped_in: Some(4) }]));
     samples.check("propose-gap-reports", &propose(quorate_fixtures::gaps::ops()));
@@ -315,7 +315,7 @@ fn loans() -> Vec<Op> {
 /// Operations for quota allotments.
 fn allotments() -> Vec<Op> {
     let start = Micros::seconds(1_790_000_000);
-    let data = NameDataset { region: RegionId(1), nonce: 77, data: 1 << 51 };
+    let data = NameDataset { region: RegionId(1), nonce: 77, dataset_id: 1 << 51 };
     let ops = vec![
         Op::NameDataset { name: data, stopped_in: None },
         Op::RequestAllotment(WindowLeaseRequest { start, request: lease_request() }),
@@ -416,7 +416,7 @@ fn recovery() -> Vec<Op> {
     vec![
         Op::DescribeDataset(DescribeDataset { region, nonce, gaps, starts_in: Some(Micros::seconds(32)) }),
         Op::OfferDataset(OfferDataset { region, nonce }),
-        Op::TakeOver(TakeOver { join: Join { region, previous: 2, nonce }, data: 9 }),
+        Op::TakeOver(TakeOver { join: Join { region, previous: 2, nonce }, dataset_id: 9 }),
         Op::GiveBack(Box::new(GiveBack { policies: vec![5, 6], version: 4, note }), GiveBackScope::All),
     ]
 }

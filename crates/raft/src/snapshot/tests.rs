@@ -156,7 +156,7 @@ fn every_older_format_is_read() {
     );
 
     // Format 9: a store's identity, a correction, a time zone and the audit trail.
-    let data = NameDataset { region: RegionId(1), nonce: 1 << 50, data: 7 };
+    let data = NameDataset { region: RegionId(1), nonce: 1 << 50, dataset_id: 7 };
     let limit = Limit::Quota(Quota {
         quota: 1_000,
         per: Period::Calendar(Unit::Year),
