@@ -76,7 +76,7 @@ impl Pool {
         }
         self.book_estimates(&mut applied);
         self.repay_after(ops, &mut applied);
-        self.walk_on(&mut applied);
+        self.step_walks(&mut applied);
         if self.cluster.feature_level() >= ChangeNote::FEATURE_LEVEL {
             self.trail.start(self.limits.policies.version());
         }

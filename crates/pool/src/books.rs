@@ -18,9 +18,9 @@ pub(super) struct Books {
     /// The buckets of `entries`, ordered by the end of their windows.
     ending: SharedMap<(Micros, BucketId), ()>,
     /// By policy id: the cluster time of an operator's last give-back, which accepts earlier gaps in usage.
-    vouched: BTreeMap<u32, Micros>,
+    gaps_accepted: BTreeMap<u32, Micros>,
     /// The unfinished give-backs, by policy id.
-    ahead: BTreeMap<u32, PendingGiveBack>,
+    pending: BTreeMap<u32, PendingGiveBack>,
 }
 
 /// What an unfinished give-back has added to a policy's buckets. The next one that finishes replaces it.
@@ -59,8 +59,8 @@ impl Books {
         drifts.find(|(of, _)| *of == source).map_or(Tokens::ZERO, |(_, drift)| *drift)
     }
 
-    pub(super) fn vouched_at(&self, policy: u32) -> Option<Micros> {
-        self.vouched.get(&policy).copied()
+    pub(super) fn gaps_accepted_at(&self, policy: u32) -> Option<Micros> {
+        self.gaps_accepted.get(&policy).copied()
     }
 
     pub(super) fn add(&mut self, account: WindowAccount, tokens: Tokens) {
@@ -70,22 +70,26 @@ impl Books {
     }
 
     /// What a [`PendingGiveBack`] has added to the bucket. `None` if none has reached it.
-    pub(super) fn ahead(&self, policy: u32, bucket: BucketId) -> Option<Tokens> {
-        self.ahead.get(&policy)?.buckets.get(&bucket).copied()
+    pub(super) fn pending(&self, policy: u32, bucket: BucketId) -> Option<Tokens> {
+        self.pending.get(&policy)?.buckets.get(&bucket).copied()
     }
 
-    pub(super) fn add_ahead(&mut self, WindowAccount { policy, bucket, end }: WindowAccount, tokens: Tokens) {
-        let ahead = self.ahead.entry(policy).or_default();
-        *ahead.buckets.get_or_insert_cow(bucket, Tokens::default) += tokens;
-        ahead.until = ahead.until.max(end);
+    pub(super) fn add_pending(
+        &mut self,
+        WindowAccount { policy, bucket, end }: WindowAccount,
+        tokens: Tokens,
+    ) {
+        let pending = self.pending.entry(policy).or_default();
+        *pending.buckets.get_or_insert_cow(bucket, Tokens::default) += tokens;
+        pending.until = pending.until.max(end);
     }
 
-    pub(super) fn take_ahead(&mut self, policy: u32) -> Option<PendingGiveBack> {
-        self.ahead.remove(&policy)
+    pub(super) fn take_pending(&mut self, policy: u32) -> Option<PendingGiveBack> {
+        self.pending.remove(&policy)
     }
 
-    pub(super) fn put_ahead(&mut self, policy: u32, ahead: PendingGiveBack) {
-        self.ahead.insert(policy, ahead);
+    pub(super) fn put_pending(&mut self, policy: u32, pending: PendingGiveBack) {
+        self.pending.insert(policy, pending);
     }
 
     pub(super) fn set_drift(
@@ -99,8 +103,8 @@ impl Books {
         drifts.push((source, drift));
     }
 
-    pub(super) fn vouch(&mut self, policy: u32, now: Micros) {
-        self.vouched.insert(policy, now);
+    pub(super) fn accept_gaps(&mut self, policy: u32, now: Micros) {
+        self.gaps_accepted.insert(policy, now);
     }
 
     fn entry(&mut self, WindowAccount { policy, bucket, end }: WindowAccount) -> &mut Entry {
@@ -114,20 +118,20 @@ impl Books {
     pub(super) fn drop_ended(&mut self, now: Micros) {
         let ended = self.ending.into_iter().map(|(key, ())| *key).take_while(|(end, _)| *end <= now);
         self.remove(ended.take(SWEEP_STEP).collect());
-        self.ahead.retain(|_, ahead| now < ahead.until);
+        self.pending.retain(|_, pending| now < pending.until);
     }
 
     /// Keeps only what concerns the `selected` policies.
     pub(super) fn retain(&mut self, selected: impl Fn(u32) -> bool) {
         let stays = |bucket| self.entries.get(&bucket).is_some_and(|entry| selected(entry.policy));
         self.remove(self.ending.into_iter().map(|(key, ())| *key).filter(|key| !stays(key.1)).collect());
-        self.vouched.retain(|policy, _| selected(*policy));
-        self.ahead.retain(|policy, _| selected(*policy));
+        self.gaps_accepted.retain(|policy, _| selected(*policy));
+        self.pending.retain(|policy, _| selected(*policy));
     }
 
     /// Caps the times of operators' give-backs at `now`, when cluster time is set back.
     pub(super) fn set_back(&mut self, now: Micros) {
-        self.vouched.values_mut().for_each(|at| *at = now.min(*at));
+        self.gaps_accepted.values_mut().for_each(|at| *at = now.min(*at));
     }
 
     fn remove(&mut self, keys: Vec<(Micros, BucketId)>) {

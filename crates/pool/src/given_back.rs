@@ -16,7 +16,7 @@ const KEPT_FOR_BUCKETS: Micros = Micros::seconds(86_400);
 /// The last give-back of each policy, by id, for as long as a window that it concerns is running.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct GivenBack {
-    gifts: BTreeMap<u32, GiveBackAmount>,
+    give_backs: BTreeMap<u32, GiveBackAmount>,
     /// By policy id: the cluster time at which an existing quota began to keep usage.
     counted_since: BTreeMap<u32, Micros>,
 }
@@ -53,24 +53,24 @@ impl GiveBackAmount {
 
 impl GivenBack {
     pub(super) fn of(&self, policy: u32) -> Option<&GiveBackAmount> {
-        self.gifts.get(&policy)
+        self.give_backs.get(&policy)
     }
 
     /// See [`GiveBackAmount::unused`].
     pub(super) fn unused(&self, policy: u32, bucket: BucketId) -> Tokens {
-        self.of(policy).and_then(|gift| gift.unused.get(&bucket)).copied().unwrap_or_default()
+        self.of(policy).and_then(|give_back| give_back.unused.get(&bucket)).copied().unwrap_or_default()
     }
 
-    pub(super) fn set(&mut self, policy: u32, gift: GiveBackAmount) {
-        self.gifts.insert(policy, gift);
+    pub(super) fn set(&mut self, policy: u32, give_back: GiveBackAmount) {
+        self.give_backs.insert(policy, give_back);
     }
 
     pub(super) fn take(&mut self, policy: u32) -> Option<GiveBackAmount> {
-        self.gifts.remove(&policy)
+        self.give_backs.remove(&policy)
     }
 
-    pub(super) fn keep_gifts_of(&mut self, policies: &BTreeSet<u32>) {
-        self.gifts.retain(|policy, _| policies.contains(policy));
+    pub(super) fn retain_policies(&mut self, policies: &BTreeSet<u32>) {
+        self.give_backs.retain(|policy, _| policies.contains(policy));
     }
 
     pub(super) fn start_counting(&mut self, policy: u32, now: Micros) {
@@ -85,9 +85,9 @@ impl GivenBack {
     /// Moves give-backs from after cluster time `now` to just before it, so that they precede the losses
     /// until then and can be made again.
     pub(super) fn set_back(&mut self, now: Micros) {
-        for gift in self.gifts.values_mut() {
-            gift.at = gift.at.min(now - Micros(1));
-            gift.reserves.iter_mut().for_each(|(_, until)| *until = now.min(*until));
+        for give_back in self.give_backs.values_mut() {
+            give_back.at = give_back.at.min(now - Micros(1));
+            give_back.reserves.iter_mut().for_each(|(_, until)| *until = now.min(*until));
         }
         self.counted_since.values_mut().for_each(|since| *since = now.min(*since));
     }
@@ -104,7 +104,8 @@ impl GivenBack {
             is_bucket && cluster_time < at + KEPT_FOR_BUCKETS
         };
         let keeps_buckets = feature_level >= REFILLS_MOVED_SHARES;
-        self.gifts.retain(|id, gift| runs(*id, gift.at) || keeps_buckets && is_recent(*id, gift.at));
+        self.give_backs
+            .retain(|id, give_back| runs(*id, give_back.at) || keeps_buckets && is_recent(*id, give_back.at));
         self.counted_since.retain(|id, since| runs(*id, *since));
     }
 }

@@ -46,7 +46,7 @@ pub struct Ledgers {
     pub(super) lost: LostAllotments,
     /// The running scan after a data loss. It is serialized separately, near the end of a snapshot.
     #[serde(skip)]
-    pub(super) noting: Option<LossScan>,
+    pub(super) loss_scan: Option<LossScan>,
 }
 
 impl Ledgers {
@@ -92,7 +92,7 @@ impl Ledgers {
             open.rebase(capacity, &mut ledger);
         }
         ledger.advance(capacity, raft_time);
-        self.noting.iter().for_each(|noting| noting.set_aside(capacity, &mut ledger));
+        self.loss_scan.iter().for_each(|loss_scan| loss_scan.set_aside(capacity, &mut ledger));
         ledger
     }
 
@@ -118,12 +118,12 @@ impl Ledgers {
             return None;
         }
         ledger.policy = policy;
-        if let Some(noting) = &self.noting {
-            self.lost.add_not_lacking(bucket, noting.spent_reserves(&capacity, ledger));
+        if let Some(loss_scan) = &self.loss_scan {
+            self.lost.add_accounted_for(bucket, loss_scan.spent_reserves(&capacity, ledger));
         }
         self.windows.entry(bucket).and_modify(|open| open.rebase(&capacity, ledger));
         ledger.advance(&capacity, cluster.raft_time);
-        self.noting.iter().for_each(|noting| noting.set_aside(&capacity, ledger));
+        self.loss_scan.iter().for_each(|loss_scan| loss_scan.set_aside(&capacity, ledger));
         Some((capacity, ledger))
     }
 

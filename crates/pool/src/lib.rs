@@ -140,7 +140,7 @@ pub use scheduled::{ALL_SCHEDULED_MAX, AllScheduled, NotedChanges};
 pub use set_backs::{SetBacks, WrongTime};
 pub use sole::TargetStock;
 pub use usage::{LegacyGap, NO_LIMIT, USAGE_ROWS_MAX, Usage, UsageRow};
-pub use walks::{WALK_LOOKS, WALK_STEP};
+pub use walks::{WALK_SCAN_MAX, WALK_STEP};
 pub use windows::WindowsUntil;
 pub use wire::SNAPSHOT_FORMAT;
 

@@ -56,7 +56,7 @@ pub struct Limits {
 /// A saved copy of everything that [`Limits::give_back`] changes.
 pub(super) struct BeforeGiveBack {
     shares: (Caps, PolicyLayouts, Schedules, LateRegions),
-    gifts: Vec<(u32, Option<GiveBackAmount>, Option<PendingGiveBack>)>,
+    give_backs: Vec<(u32, Option<GiveBackAmount>, Option<PendingGiveBack>)>,
 }
 
 impl Limits {
@@ -158,15 +158,17 @@ impl Limits {
             members: &cluster.members,
             feature_level: cluster.feature_level(),
         };
-        if let (Some(gift), Some(start), true) = (self.given_back.of(id), start, capacity.division.pooled) {
-            capacity.burst += gift.tokens(bucket, start, |region| self.reserve(&capacity, region));
+        if let (Some(give_back), Some(start), true) =
+            (self.given_back.of(id), start, capacity.division.pooled)
+        {
+            capacity.burst += give_back.tokens(bucket, start, |region| self.reserve(&capacity, region));
         }
         Some(capacity)
     }
 
     /// What corrections and the books have added to a bucket's pool. It may be negative.
     pub(super) fn added(&self, id: u32, bucket: BucketId) -> Tokens {
-        let booked = self.books.added(bucket) + self.books.ahead(id, bucket).unwrap_or_default();
+        let booked = self.books.added(bucket) + self.books.pending(id, bucket).unwrap_or_default();
         self.corrections.added(&bucket) + booked
     }
 
@@ -246,7 +248,7 @@ impl Limits {
     /// The cluster time at which the quota last gave back what it withheld.
     #[must_use]
     pub fn given_back_at(&self, policy: u32) -> Option<Micros> {
-        self.given_back.of(policy).map(|gift| gift.at)
+        self.given_back.of(policy).map(|give_back| give_back.at)
     }
 
     /// The largest share that the region has had of a changed quota, and in which windows.
@@ -332,23 +334,26 @@ impl Limits {
     }
 
     /// Gives back what a quota withholds of its running windows.
-    pub(super) fn give_back(&mut self, id: u32, gift: GiveBackAmount) {
+    pub(super) fn give_back(&mut self, id: u32, give_back: GiveBackAmount) {
         self.caps.give_back(id, &self.policies);
         self.layouts.give_back(id);
-        self.schedules.give_back(id, gift.at);
+        self.schedules.give_back(id, give_back.at);
         self.late_regions.forget(id);
-        self.given_back.set(id, gift);
-        self.books.take_ahead(id);
+        self.given_back.set(id, give_back);
+        self.books.take_pending(id);
     }
 
     /// Applies these give-backs on trial, until [`Self::undo_give_back`] undoes them.
-    pub(super) fn try_give_back(&mut self, gifts: Vec<(u32, GiveBackAmount)>) -> BeforeGiveBack {
+    pub(super) fn try_give_back(&mut self, give_backs: Vec<(u32, GiveBackAmount)>) -> BeforeGiveBack {
         let Self { caps, layouts, schedules, late_regions, given_back, books, .. } = self;
         let before = BeforeGiveBack {
             shares: (caps.clone(), layouts.clone(), schedules.clone(), late_regions.clone()),
-            gifts: gifts.iter().map(|(id, _)| (*id, given_back.take(*id), books.take_ahead(*id))).collect(),
+            give_backs: give_backs
+                .iter()
+                .map(|(id, _)| (*id, given_back.take(*id), books.take_pending(*id)))
+                .collect(),
         };
-        gifts.into_iter().for_each(|(id, gift)| self.give_back(id, gift));
+        give_backs.into_iter().for_each(|(id, give_back)| self.give_back(id, give_back));
         before
     }
 
@@ -356,10 +361,10 @@ impl Limits {
     pub(super) fn undo_give_back(&mut self, before: BeforeGiveBack) -> Vec<(u32, GiveBackAmount)> {
         (self.caps, self.layouts, self.schedules, self.late_regions) = before.shares;
         let mut tried = Vec::new();
-        for (id, gift, ahead) in before.gifts {
-            tried.extend(self.given_back.take(id).map(|gift| (id, gift)));
-            gift.into_iter().for_each(|gift| self.given_back.set(id, gift));
-            ahead.into_iter().for_each(|ahead| self.books.put_ahead(id, ahead));
+        for (id, give_back, pending) in before.give_backs {
+            tried.extend(self.given_back.take(id).map(|give_back| (id, give_back)));
+            give_back.into_iter().for_each(|give_back| self.given_back.set(id, give_back));
+            pending.into_iter().for_each(|pending| self.books.put_pending(id, pending));
         }
         tried
     }
@@ -368,7 +373,7 @@ impl Limits {
     /// `spared` policies keep their tokens.
     pub(super) fn exhaust(&mut self, cluster: &Cluster, spared: &BTreeSet<u32>) {
         self.caps = Caps::default();
-        self.given_back.keep_gifts_of(spared);
+        self.given_back.retain_policies(spared);
         self.schedules.start(&self.policies, &cluster.members, |_| Some(0));
         self.schedules.exhaust(|id| !spared.contains(&id));
         let is_prepaid = |id| self.policies.policy(id).is_some_and(|policy| policy.is_prepaid());

@@ -13,7 +13,7 @@ use super::ledgers::Ledgers;
 use super::limits::Limits;
 use super::policies::slot::PolicySlot;
 use super::record::{LeaseRecord, OrphanedLease};
-use super::walks::{WALK_LOOKS, step};
+use super::walks::{WALK_SCAN_MAX, step};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
@@ -25,7 +25,7 @@ pub(super) struct LostAllotments {
     worst: BTreeMap<u32, WorstShortfall>,
     /// What a bucket does not lack of the withheld tokens: its records showed them as spent, or a correction
     /// has made up for them. Only for buckets with a ledger.
-    not_lacking: LedgerMap<Tokens>,
+    accounted_for: LedgerMap<Tokens>,
 }
 
 /// The bucket that lacks the largest part of its quota.
@@ -48,17 +48,17 @@ impl LostAllotments {
         self.worst.get(&policy).is_some_and(|worst| now < worst.until)
     }
 
-    pub(super) fn not_lacking(&self, bucket: BucketId) -> Tokens {
-        self.not_lacking.get(&bucket).copied().unwrap_or_default()
+    pub(super) fn accounted_for(&self, bucket: BucketId) -> Tokens {
+        self.accounted_for.get(&bucket).copied().unwrap_or_default()
     }
 
-    pub(super) fn all_not_lacking(&self) -> impl Iterator<Item = (BucketId, Tokens)> {
-        self.not_lacking.iter().map(|(bucket, tokens)| (*bucket, *tokens))
+    pub(super) fn all_accounted_for(&self) -> impl Iterator<Item = (BucketId, Tokens)> {
+        self.accounted_for.iter().map(|(bucket, tokens)| (*bucket, *tokens))
     }
 
-    pub(super) fn add_not_lacking(&mut self, bucket: BucketId, tokens: Tokens) {
+    pub(super) fn add_accounted_for(&mut self, bucket: BucketId, tokens: Tokens) {
         if tokens.is_positive()
-            && let Some(all) = self.not_lacking.get_or_insert_with(bucket, Tokens::default)
+            && let Some(all) = self.accounted_for.get_or_insert_with(bucket, Tokens::default)
         {
             *all += tokens;
         }
@@ -71,7 +71,7 @@ impl LostAllotments {
 
     /// Forgets a bucket. Call this when its ledger is dropped.
     pub(super) fn forget(&mut self, bucket: &BucketId) {
-        self.not_lacking.remove(bucket);
+        self.accounted_for.remove(bucket);
     }
 }
 
@@ -127,21 +127,22 @@ fn keeps_losses(slot: &PolicySlot, feature_level: u32) -> bool {
 impl Ledgers {
     /// Begins to set aside what the region held in the data that it has just lost.
     pub(super) fn lose_allotments(&mut self, (limits, cluster): (&Limits, &Cluster), region: RegionId) {
-        let (most, noting) = (step(WALK_LOOKS, cluster.feature_level()), self.noting.get_or_insert_default());
+        let (most, loss_scan) =
+            (step(WALK_SCAN_MAX, cluster.feature_level()), self.loss_scan.get_or_insert_default());
         // If this step is the only one, all of the region's records are of the lost data.
         let since = cluster.datasets.first_epoch(region).filter(|_| self.buckets.len() >= most);
-        noting.since.insert(region, since.unwrap_or(u64::MAX));
-        noting.after = None;
+        loss_scan.since.insert(region, since.unwrap_or(u64::MAX));
+        loss_scan.after = None;
         self.lost.worst.clear();
-        self.note_losses((limits, cluster), most);
+        self.continue_loss_scan((limits, cluster), most);
     }
 
     /// Continues the scan for lost allotments with the next `count` ledgers.
-    pub(super) fn note_losses(&mut self, (limits, cluster): (&Limits, &Cluster), count: usize) {
-        let Some(mut noting) = self.noting.take() else { return };
+    pub(super) fn continue_loss_scan(&mut self, (limits, cluster): (&Limits, &Cluster), count: usize) {
+        let Some(mut loss_scan) = self.loss_scan.take() else { return };
         let (now, mut left) = (cluster.now().unwrap_or_default(), count);
-        for (&bucket, ledger) in self.buckets.after_mut(noting.after).take(count) {
-            (noting.after, left) = (Some(bucket), left.saturating_sub(1));
+        for (&bucket, ledger) in self.buckets.after_mut(loss_scan.after).take(count) {
+            (loss_scan.after, left) = (Some(bucket), left.saturating_sub(1));
             let slot = limits.policies.slot(ledger.policy);
             if !slot.is_some_and(|slot| keeps_losses(slot, cluster.feature_level())) {
                 continue;
@@ -150,10 +151,10 @@ impl Ledgers {
             let window = open.as_ref().map(|open| open.window);
             let start = window.map(|window| window.start);
             let Some(capacity) = limits.capacity(cluster, ledger.policy, bucket, start) else { continue };
-            self.lost.add_not_lacking(bucket, noting.spent_reserves(&capacity, ledger));
+            self.lost.add_accounted_for(bucket, loss_scan.spent_reserves(&capacity, ledger));
             open.into_iter().for_each(|open| open.rebase(&capacity, ledger));
             ledger.advance(&capacity, cluster.raft_time);
-            noting.set_aside(&capacity, ledger);
+            loss_scan.set_aside(&capacity, ledger);
             let lost: Tokens = ledger.records.iter().filter_map(|r| Some(r.extra.orphan()?.burst)).sum();
             let usual = capacity.slot.division().map_or(0, |usual| usual.burst.0);
             let tokens = lost.mul_div(usual, capacity.division.burst.0);
@@ -164,15 +165,15 @@ impl Ledgers {
                 *worst = WorstShortfall { tokens: tokens.max(worst.tokens), until: until.max(worst.until) };
             }
         }
-        self.noting = (left == 0).then_some(noting);
+        self.loss_scan = (left == 0).then_some(loss_scan);
     }
 
     /// Forgets what the policies have lost, except the `spared` ones.
     pub(super) fn forget_lost(&mut self, spared: &BTreeSet<u32>) {
         let before = std::mem::take(&mut self.lost);
-        for (bucket, tokens) in before.all_not_lacking() {
+        for (bucket, tokens) in before.all_accounted_for() {
             if self.policy_of(bucket).is_some_and(|policy| spared.contains(&policy)) {
-                self.lost.add_not_lacking(bucket, tokens);
+                self.lost.add_accounted_for(bucket, tokens);
             }
         }
         self.lost.worst = before.worst.into_iter().filter(|(policy, _)| spared.contains(policy)).collect();

@@ -73,7 +73,7 @@ impl Pool {
         if self.cluster.members.names().is_empty() || serving == 0 || members.len() > REGIONS_MAX {
             return None;
         }
-        self.ledgers.note_losses((&self.limits, &self.cluster), usize::MAX);
+        self.ledgers.continue_loss_scan((&self.limits, &self.cluster), usize::MAX);
         self.walks = Walks::default();
         self.estimates.restore();
         self.raise_feature_level(FEATURE_LEVEL);

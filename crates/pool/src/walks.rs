@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The most buckets that one step gives back to, or advances that it repays.
 pub const WALK_STEP: usize = 2_048;
 /// The most buckets that one step examines, also when it scans for lost allotments.
-pub const WALK_LOOKS: usize = 4 * WALK_STEP;
+pub const WALK_SCAN_MAX: usize = 4 * WALK_STEP;
 
 /// The size of a step. Below feature level 10, one entry does all.
 pub(super) fn step(size: usize, feature_level: u32) -> usize {
@@ -42,13 +42,13 @@ pub(super) struct GiveBackProgress {
     pub(super) basis: GiveBackBasis,
     /// The policies that get withheld tokens back, each with its
     /// [`unused`](crate::given_back::GiveBackAmount::unused) so far.
-    pub(super) gifts: BTreeMap<u32, BTreeMap<BucketId, Tokens>>,
+    pub(super) give_backs: BTreeMap<u32, BTreeMap<BucketId, Tokens>>,
     /// The policies whose books are only balanced.
-    pub(super) rest: BTreeSet<u32>,
-    /// Those of the `rest` in which a bucket had a difference.
-    pub(super) mended: BTreeSet<u32>,
+    pub(super) books_only: BTreeSet<u32>,
+    /// Those of the `books_only` in which a bucket had a difference.
+    pub(super) rebalanced: BTreeSet<u32>,
     /// The policies whose books are balanced even for buckets without a row.
-    pub(super) with_all_rows: BTreeSet<u32>,
+    pub(super) policies_with_all_rows: BTreeSet<u32>,
     /// `None` once the walk has passed the ledgers. It then goes over the rows.
     pub(super) ledgers: Option<Cursor>,
     pub(super) rows: Cursor,
@@ -66,6 +66,6 @@ pub(super) struct GiveBackBasis {
 
 impl GiveBackProgress {
     pub(super) fn concerns(&self, policy: u32) -> bool {
-        self.gifts.contains_key(&policy) || self.rest.contains(&policy)
+        self.give_backs.contains_key(&policy) || self.books_only.contains(&policy)
     }
 }

@@ -255,7 +255,7 @@ impl Pool {
     /// Clears a leaving region's demand, so that the pool pushes nothing more to it.
     fn clear_demand(&mut self, region: RegionId) {
         // Noting a loss needs the reserves that the records count.
-        self.ledgers.note_losses((&self.limits, &self.cluster), usize::MAX);
+        self.ledgers.continue_loss_scan((&self.limits, &self.cluster), usize::MAX);
         let records =
             self.ledgers.buckets.of_policies_mut(&|_| true).flat_map(|(_, ledger)| ledger.records.iter_mut());
         for record in records.filter(|record| record.region == region) {

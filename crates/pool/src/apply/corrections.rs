@@ -138,7 +138,7 @@ impl Pool {
         let left = ledger.level.tokens + gain + unspent.sum();
         self.limits.corrections.add(bucket, wanted - left);
         if self.cluster.feature_level() >= RECOVERS_LOSSES {
-            self.ledgers.lost.add_not_lacking(bucket, self.withheld_of(policy, bucket));
+            self.ledgers.lost.add_accounted_for(bucket, self.withheld_of(policy, bucket));
         }
         if self.cluster.feature_level() >= KEEPS_BOOKS {
             self.book_correction(policy, bucket);

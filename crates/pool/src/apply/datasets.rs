@@ -23,7 +23,7 @@ impl Pool {
             self.note_unknown_permits();
             if self.cluster.feature_level() >= KEEPS_BALANCES {
                 self.ledgers.lose_allotments((&self.limits, &self.cluster), name.region);
-                self.pace_walks();
+                self.schedule_next_step();
             }
         }
     }

@@ -56,25 +56,26 @@ impl Pool {
         }
         buckets.into_iter().for_each(|id| self.refill_moved_shares(id, now));
         let with_books = Vec::from_iter(self.statements().policies().filter(|_| scope == GiveBackScope::All));
-        let is_rest = |id: &u32| named.contains(id) && !given.contains(id) && self.may_reconcile(*id);
-        let rest = BTreeSet::from_iter(with_books.iter().copied().filter(is_rest));
-        if !counted.is_empty() || !rest.is_empty() {
+        let is_books_only = |id: &u32| named.contains(id) && !given.contains(id) && self.may_reconcile(*id);
+        let books_only = BTreeSet::from_iter(with_books.iter().copied().filter(is_books_only));
+        if !counted.is_empty() || !books_only.is_empty() {
             let give_back_progress = GiveBackProgress {
                 scope,
                 at: now,
-                basis: self.basis(),
-                gifts: counted.into_iter().map(|id| (id, BTreeMap::new())).collect(),
-                rest: rest.clone(),
-                mended: BTreeSet::new(),
-                with_all_rows: self.with_all_rows(with_books),
+                basis: self.give_back_basis(),
+                give_backs: counted.into_iter().map(|id| (id, BTreeMap::new())).collect(),
+                books_only: books_only.clone(),
+                rebalanced: BTreeSet::new(),
+                policies_with_all_rows: self.policies_with_all_rows(with_books),
                 ledgers: Some(Cursor::default()),
                 rows: Cursor::default(),
             };
             // A walk that goes on may yet find a difference in any of the rest.
             given.extend(
-                self.continue_give_back(give_back_progress, applied).map_or(rest, |done| done.mended),
+                self.continue_give_back(give_back_progress, applied)
+                    .map_or(books_only, |done| done.rebalanced),
             );
-            self.pace_walks();
+            self.schedule_next_step();
         }
         if given.is_empty() {
             return PolicyOutcome::Refused;
@@ -106,7 +107,7 @@ impl Pool {
     /// What a bucket must not get back beyond what its usage shows. A correction has made up for it, or a
     /// record shows a lost reserve as spent.
     fn not_to_give_back(&self, id: u32, bucket: BucketId) -> Option<Tokens> {
-        let tokens = Some(self.ledgers.lost.not_lacking(bucket)).filter(|tokens| tokens.is_positive())?;
+        let tokens = Some(self.ledgers.lost.accounted_for(bucket)).filter(|tokens| tokens.is_positive())?;
         let is_known =
             self.cluster.feature_level() >= RECOVERS_LOSSES && self.ledgers.policy_of(bucket) == Some(id);
         let goes_by_usage =

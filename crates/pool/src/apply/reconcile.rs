@@ -41,7 +41,7 @@ impl Pool {
     }
 
     /// The `policies` whose buckets all have a row of usage, unless a gap has lost all of a bucket's usage.
-    pub(super) fn with_all_rows(&self, policies: Vec<u32>) -> BTreeSet<u32> {
+    pub(super) fn policies_with_all_rows(&self, policies: Vec<u32>) -> BTreeSet<u32> {
         let crowded = if policies.is_empty() { BTreeSet::new() } else { self.usage.incomplete_policies() };
         let is_uncounted =
             |name| self.gaps.all().any(|gap| gap.cause == GapCause::Uncounted && gap.policies.contains(name));
@@ -53,13 +53,14 @@ impl Pool {
     }
 
     /// The tokens missing from a bucket that has a ledger but no row of usage.
-    pub(super) fn lacking_unreported(
+    pub(super) fn missing_without_row(
         &self,
         policy: u32,
         bucket: BucketId,
     ) -> Option<(WindowAccount, Tokens)> {
         self.usage.row(bucket).is_none().then_some(())?;
-        let window = self.ledgers.window(bucket).filter(|window| self.runs_unbroken(policy, *window))?;
+        let window =
+            self.ledgers.window(bucket).filter(|window| self.runs_without_set_back(policy, *window))?;
         Some((WindowAccount { policy, bucket, end: window.end }, self.lacking(policy, bucket, window)?))
     }
 

@@ -8,7 +8,7 @@ use crate::Pool;
 use crate::books::WindowAccount;
 use crate::entry::{Applied, GiveBackScope, KEEPS_BOOKS};
 use crate::given_back::GiveBackAmount;
-use crate::walks::{Cursor, GiveBackBasis, GiveBackProgress, WALK_LOOKS, WALK_STEP, step};
+use crate::walks::{Cursor, GiveBackBasis, GiveBackProgress, WALK_SCAN_MAX, WALK_STEP, step};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
@@ -31,7 +31,7 @@ impl Pool {
     /// Whether the pool is still noting a loss of data, or giving back. No other give-back begins meanwhile.
     #[must_use]
     pub fn is_walking(&self) -> bool {
-        self.ledgers.noting.is_some() || self.walks.give_back_progress.is_some()
+        self.ledgers.loss_scan.is_some() || self.walks.give_back_progress.is_some()
     }
 
     /// Whether a walk is under way, or quotas have yet to repay credit from what was given back to them.
@@ -41,16 +41,16 @@ impl Pool {
     }
 
     /// Runs the next step of each walk, if one is due.
-    pub(super) fn walk_on(&mut self, applied: &mut Applied) {
+    pub(super) fn step_walks(&mut self, applied: &mut Applied) {
         if self.cluster.raft_time < self.walks.next_at {
             return;
         }
-        self.ledgers.note_losses((&self.limits, &self.cluster), WALK_LOOKS);
+        self.ledgers.continue_loss_scan((&self.limits, &self.cluster), WALK_SCAN_MAX);
         if let Some(give_back_progress) = self
             .walks
             .give_back_progress
             .take()
-            .filter(|give_back_progress| give_back_progress.basis == self.basis())
+            .filter(|give_back_progress| give_back_progress.basis == self.give_back_basis())
         {
             self.continue_give_back(give_back_progress, applied);
         }
@@ -60,17 +60,17 @@ impl Pool {
             self.walks.repaying = last.map(|last| Cursor { after: Some(last) });
             self.repay_all(page, applied);
         }
-        self.pace_walks();
+        self.schedule_next_step();
     }
 
     /// Sets the time of the walks' next step. Call this after a step.
-    pub(super) fn pace_walks(&mut self) {
+    pub(super) fn schedule_next_step(&mut self) {
         if self.is_walking() || self.walks.repaying.is_some_and(|cursor| cursor.after.is_some()) {
             self.walks.next_at = self.cluster.raft_time + STEP_GAP;
         }
     }
 
-    pub(super) fn basis(&self) -> GiveBackBasis {
+    pub(super) fn give_back_basis(&self) -> GiveBackBasis {
         let dataset_id =
             self.cluster.members.all().map(|member| self.cluster.live_dataset_id(member.id)).collect();
         GiveBackBasis { version: self.version(), set_backs: self.set_backs.count(), dataset_id }
@@ -87,10 +87,10 @@ impl Pool {
             if is_last {
                 self.finish_give_back(&mut give_back_progress, &page, now);
                 applied.acknowledged |=
-                    !give_back_progress.gifts.is_empty() || !give_back_progress.mended.is_empty();
+                    !give_back_progress.give_backs.is_empty() || !give_back_progress.rebalanced.is_empty();
                 return Some(give_back_progress);
             }
-            self.give_ahead(&mut give_back_progress, &page, now);
+            self.give_back_early(&mut give_back_progress, &page, now);
         }
         self.walks.give_back_progress = Some(give_back_progress);
         None
@@ -100,17 +100,17 @@ impl Pool {
     /// bucket before it had a ledger.
     pub(super) fn give_to_corrected(&mut self, policy: u32, bucket: BucketId) {
         let Some(mut give_back_progress) =
-            self.walks.give_back_progress.take().filter(|of| of.basis == self.basis())
+            self.walks.give_back_progress.take().filter(|of| of.basis == self.give_back_basis())
         else {
             return;
         };
         // Without books, a second visit would take back what the correction has counted on.
         let is_due =
-            self.limits.books.ahead(policy, bucket).is_none() || self.statement(policy, bucket).is_some();
+            self.limits.books.pending(policy, bucket).is_none() || self.statement(policy, bucket).is_some();
         if let Some(now) =
             self.cluster.agreed_time().filter(|_| is_due && give_back_progress.concerns(policy))
         {
-            self.give_ahead(&mut give_back_progress, &[(policy, bucket)], now);
+            self.give_back_early(&mut give_back_progress, &[(policy, bucket)], now);
         }
         self.walks.give_back_progress = Some(give_back_progress);
     }
@@ -124,7 +124,8 @@ impl Pool {
     ) -> (Vec<(u32, BucketId)>, bool) {
         let policies = self.limits.policies.iter().filter(|(id, ..)| give_back_progress.concerns(*id));
         let ids: BTreeMap<&str, u32> = policies.map(|(id, policy, _)| (&*policy.name, id)).collect();
-        let [most, mut looks] = [WALK_STEP, WALK_LOOKS].map(|size| step(size, self.cluster.feature_level()));
+        let [most, mut looks] =
+            [WALK_STEP, WALK_SCAN_MAX].map(|size| step(size, self.cluster.feature_level()));
         let mut page = Vec::new();
         if ids.is_empty() {
             return (page, true);
@@ -161,32 +162,33 @@ impl Pool {
         page: &[(u32, BucketId)],
         now: Micros,
     ) {
-        let visits = self.free_page(give_back_progress, page, now);
-        for (&id, unused) in &mut give_back_progress.gifts {
-            let gift = GiveBackAmount {
+        let visits = self.free_lost_in_page(give_back_progress, page, now);
+        for (&id, unused) in &mut give_back_progress.give_backs {
+            let give_back = GiveBackAmount {
                 at: now,
                 reserves: self.lost_reserves(id, now),
                 unused: std::mem::take(unused),
             };
-            self.limits.give_back(id, gift);
+            self.limits.give_back(id, give_back);
             self.ledgers.lost.give_back(id);
             if self.leases_slots(id) {
                 self.give_back_slots(id);
             }
         }
         self.balance_page(give_back_progress, &visits);
-        if !give_back_progress.gifts.is_empty() {
+        if !give_back_progress.give_backs.is_empty() {
             // A region must return a share that has come back, if the bucket's pool has spent it.
             self.limits.customers.note_reduction();
         }
         if self.cluster.feature_level() < KEEPS_BOOKS {
             return;
         }
-        let is_given =
-            |id: &u32| give_back_progress.gifts.contains_key(id) || give_back_progress.mended.contains(id);
+        let is_given = |id: &u32| {
+            give_back_progress.give_backs.contains_key(id) || give_back_progress.rebalanced.contains(id)
+        };
         if give_back_progress.scope == GiveBackScope::All {
             for id in Vec::from_iter(self.statements().policies().filter(is_given)) {
-                self.limits.books.vouch(id, give_back_progress.at);
+                self.limits.books.accept_gaps(id, give_back_progress.at);
             }
         }
         self.walks.repaying = Some(Cursor::default());
@@ -194,14 +196,14 @@ impl Pool {
 
     /// Adds to these buckets' pools now what the give-back's last step will add. What that step will take
     /// away stays until then.
-    fn give_ahead(
+    fn give_back_early(
         &mut self,
         give_back_progress: &mut GiveBackProgress,
         page: &[(u32, BucketId)],
         now: Micros,
     ) {
-        let visits = self.free_page(give_back_progress, page, now);
-        let gifts = Vec::from_iter(give_back_progress.gifts.iter_mut().map(|(&id, unused)| {
+        let visits = self.free_lost_in_page(give_back_progress, page, now);
+        let give_backs = Vec::from_iter(give_back_progress.give_backs.iter_mut().map(|(&id, unused)| {
             (
                 id,
                 GiveBackAmount {
@@ -211,31 +213,37 @@ impl Pool {
                 },
             )
         }));
-        let former = self.limits.try_give_back(gifts);
+        let former = self.limits.try_give_back(give_backs);
         self.balance_page(give_back_progress, &visits);
         let sizes = Vec::from_iter(visits.iter().map(|visit| self.pool_size(visit.policy, visit.bucket)));
-        give_back_progress.gifts =
-            self.limits.undo_give_back(former).into_iter().map(|(id, gift)| (id, gift.unused)).collect();
+        give_back_progress.give_backs = self
+            .limits
+            .undo_give_back(former)
+            .into_iter()
+            .map(|(id, give_back)| (id, give_back.unused))
+            .collect();
         for (GiveBackBucket { policy, bucket, size, .. }, last) in visits.into_iter().zip(sizes) {
-            if give_back_progress.gifts.contains_key(&policy)
+            if give_back_progress.give_backs.contains_key(&policy)
                 && let Some(window) = self.window_of(bucket)
                 && let Some((due, present)) = size.max(last).zip(self.pool_size(policy, bucket))
             {
-                self.limits.books.add_ahead(WindowAccount { policy, bucket, end: window.end }, due - present);
+                self.limits
+                    .books
+                    .add_pending(WindowAccount { policy, bucket, end: window.end }, due - present);
             }
         }
     }
 
     /// Puts the buckets' lost allotments back into their pools, and notes their parts of the amounts to give
     /// back.
-    fn free_page(
+    fn free_lost_in_page(
         &mut self,
         give_back_progress: &mut GiveBackProgress,
         page: &[(u32, BucketId)],
         now: Micros,
     ) -> Vec<GiveBackBucket> {
         let visit = |&(policy, bucket): &(u32, BucketId)| {
-            let Some(unused) = give_back_progress.gifts.get_mut(&policy) else {
+            let Some(unused) = give_back_progress.give_backs.get_mut(&policy) else {
                 return GiveBackBucket { policy, bucket, kept: Tokens::ZERO, size: None };
             };
             let found = (give_back_progress.scope == GiveBackScope::Counted)
@@ -262,14 +270,14 @@ impl Pool {
         for &GiveBackBucket { policy, bucket, kept, .. } in visits {
             let due = match self.statement(policy, bucket) {
                 Some(found) => Some((found.account(), found.difference - kept)),
-                None if give_back_progress.with_all_rows.contains(&policy) => {
-                    self.lacking_unreported(policy, bucket)
+                None if give_back_progress.policies_with_all_rows.contains(&policy) => {
+                    self.missing_without_row(policy, bucket)
                 }
                 None => None,
             };
             if let Some((account, tokens)) = due.filter(|(_, tokens)| *tokens != Tokens::ZERO) {
                 self.limits.books.add(account, tokens);
-                give_back_progress.mended.extend(give_back_progress.rest.get(&policy));
+                give_back_progress.rebalanced.extend(give_back_progress.books_only.get(&policy));
             }
         }
     }

@@ -534,9 +534,9 @@ impl Reach {
 /// The part of a quota's window that nobody holds.
 fn withheld(pool: &Pool, capacity: &PoolCapacity<'_>, ledger: &Ledger, bucket: BucketId) -> Tokens {
     let (id, booked) = (capacity.slot.id, pool.limits.books.added(bucket));
-    let is_ahead = pool.limits.books.ahead(id, bucket).is_some();
+    let is_pending = pool.limits.books.pending(id, bucket).is_some();
     if let Some(statement) =
-        (booked != Tokens::ZERO || is_ahead).then(|| pool.statement(id, bucket)).flatten()
+        (booked != Tokens::ZERO || is_pending).then(|| pool.statement(id, bucket)).flatten()
     {
         return statement.difference.or_zero();
     }
@@ -548,9 +548,10 @@ fn withheld(pool: &Pool, capacity: &PoolCapacity<'_>, ledger: &Ledger, bucket: B
         .walks
         .give_back_progress
         .as_ref()
-        .and_then(|give_back_progress| give_back_progress.gifts.get(&id)?.get(&bucket).copied());
+        .and_then(|give_back_progress| give_back_progress.give_backs.get(&id)?.get(&bucket).copied());
     let spent = -coming.unwrap_or_else(|| pool.limits.given_back.unused(id, bucket));
-    (capacity.division.burst - held - spent.max(pool.ledgers.lost.not_lacking(bucket)) + allotments).or_zero()
+    (capacity.division.burst - held - spent.max(pool.ledgers.lost.accounted_for(bucket)) + allotments)
+        .or_zero()
 }
 
 fn is_of_lost_data(pool: &Pool, record: &LeaseRecord) -> bool {

@@ -106,9 +106,9 @@ impl Pool {
         let is_covered = gaps().all(|gap| gap.cause != GapCause::Uncounted)
             // Below this level, a correction includes what was withheld.
             && (self.cluster.feature_level() >= KEEPS_BOOKS || !self.limits.corrections.has_adjusted(&bucket));
-        (is_covered && self.runs_unbroken(id, window)).then_some(())?;
+        (is_covered && self.runs_without_set_back(id, window)).then_some(())?;
         let (difference, is_frozen) = self.difference(id, bucket, window)?;
-        let is_doubted = row.is_incomplete && self.limits.books.vouched_at(id).is_none()
+        let is_doubted = row.is_incomplete && self.limits.books.gaps_accepted_at(id).is_none()
             || gaps().any(|gap| self.leaves_doubt(id, gap));
         Some(Statement {
             policy: id,
@@ -124,7 +124,7 @@ impl Pool {
     }
 
     /// Whether a policy's `window` is running, and no set-back of cluster time concerns it.
-    pub(crate) fn runs_unbroken(&self, id: u32, window: Window) -> bool {
+    pub(crate) fn runs_without_set_back(&self, id: u32, window: Window) -> bool {
         let is_prepaid = self.limits.policies.policy(id).is_some_and(|policy| policy.is_prepaid());
         self.cluster.now().is_some_and(|now| now < window.end)
             && (is_prepaid || self.set_backs.concerning(window).next().is_none())
@@ -187,9 +187,10 @@ impl Pool {
     /// Whether the rows that a gap marks may lack usage, and no operator has given back since. False for a
     /// policy that gives back automatically, which accepts that a token may be spent twice.
     pub(crate) fn leaves_doubt(&self, id: u32, gap: &Gap) -> bool {
-        let is_vouched = gap.end().zip(self.limits.books.vouched_at(id)).is_some_and(|(end, at)| end <= at);
+        let is_accepted =
+            gap.end().zip(self.limits.books.gaps_accepted_at(id)).is_some_and(|(end, at)| end <= at);
         let policy = self.limits.policies.policy(id);
-        !is_vouched
+        !is_accepted
             && policy.is_some_and(|of| gap.policies.contains(&of.name) && !Withholding::ends_by_itself(of))
             && !planted(Bug::DoubtGivenBack)
     }
@@ -207,7 +208,7 @@ impl Pool {
 
     /// Whether nothing is under way, such as a change, a walk or a recount, that could still alter the
     /// policy's differences.
-    pub(crate) fn is_at_rest(&self, id: u32, now: Micros) -> bool {
+    pub(crate) fn is_quiescent(&self, id: u32, now: Micros) -> bool {
         let is_told = |region| match self.cluster.gaps(region) {
             Some(gaps) => gaps.store.is_none_or(|until| until < now - CLOCK_SLACK),
             None => self.cluster.dataset_id(region).is_none(),
@@ -226,7 +227,7 @@ impl Pool {
         let may_end =
             |part: Withholding| part.can_be_given_back && !part.causes.contains(&WithheldBy::Restore);
         let now = self.cluster.agreed_time();
-        now.is_some_and(|now| self.is_at_rest(id, now) && self.withholding_of(id, now).is_none_or(may_end))
+        now.is_some_and(|now| self.is_quiescent(id, now) && self.withholding_of(id, now).is_none_or(may_end))
     }
 
     /// What the policy still withholds from the buckets that gaps name, once the others have got theirs.
@@ -254,7 +255,7 @@ impl Pool {
             until: lacking.values().map(|found| found.window.end).max()?,
             calendar_until: None,
             causes: regions.into_iter().map(WithheldBy::DataLoss).collect(),
-            can_be_given_back: self.is_at_rest(id, now),
+            can_be_given_back: self.is_quiescent(id, now),
             can_ever_be_given_back: true,
             knows_usage: true,
             is_counted: false,

@@ -163,17 +163,17 @@ impl<'a> Running<'a> {
     }
 
     fn of_any_size(&self) -> Option<Withholding> {
-        self.withholding().or_else(|| self.of_larger_limits())
+        self.withholding().or_else(|| self.withholding_of_largest_limit())
     }
 
     pub(super) fn withholding(&self) -> Option<Withholding> {
-        self.sum(self.moved().into_iter().chain(self.lost()).chain(self.lost_unnoticed()).collect())
+        self.sum(self.moved().into_iter().chain(self.lost()).chain(self.lost_but_unlisted()).collect())
     }
 
     /// What is withheld from the largest limit that a customer could have. The policy's own limit may be too
     /// small to lack a token, while its customers' limits lack many. Prepaid credit has no reserves, so its
     /// size makes no difference.
-    fn of_larger_limits(&self) -> Option<Withholding> {
+    fn withholding_of_largest_limit(&self) -> Option<Withholding> {
         let Self { pool, id, policy, now, .. } = *self;
         if policy.plans.is_none() || policy.is_prepaid() || self.held.is_none() || !self.recovers_losses() {
             return None;
@@ -264,7 +264,7 @@ impl<'a> Running<'a> {
 
     /// Lost allotments that [`Self::lost`] misses: those of a region that told of its loss only after a later
     /// one was given back, and those that are less than a token of the policy's own limit.
-    fn lost_unnoticed(&self) -> Vec<WithheldPart> {
+    fn lost_but_unlisted(&self) -> Vec<WithheldPart> {
         let cluster = &self.pool.cluster;
         let is_missed = self.recovers_losses()
             && self.pool.ledgers.lost.has_any(self.id, self.now)
@@ -291,7 +291,11 @@ impl<'a> Running<'a> {
     }
 
     fn is_given_back(&self, region: RegionId) -> bool {
-        self.pool.limits.given_back.of(self.id).is_some_and(|gift| gift.has_reserve(region, self.start))
+        self.pool
+            .limits
+            .given_back
+            .of(self.id)
+            .is_some_and(|give_back| give_back.has_reserve(region, self.start))
     }
 
     /// What a region lacks since its loss at cluster time `at`. `None` if nothing is left to give back.

@@ -303,14 +303,14 @@ struct PoolV14 {
     advances: Advances,
     pauses: PauseList,
     expiries: Expiries,
-    noting: Option<LossScan>,
+    loss_scan: Option<LossScan>,
     walks: Walks,
 }
 
 impl From<PoolV14> for Pool {
-    fn from(PoolV14 { v13, books, advances, pauses, expiries, noting, walks }: PoolV14) -> Self {
+    fn from(PoolV14 { v13, books, advances, pauses, expiries, loss_scan, walks }: PoolV14) -> Self {
         let mut pool = Self { advances, pauses, expiries, walks, ..v13.into() };
-        (pool.limits.books, pool.ledgers.noting) = (books, noting);
+        (pool.limits.books, pool.ledgers.loss_scan) = (books, loss_scan);
         pool
     }
 }
@@ -360,7 +360,7 @@ impl Serialize for Pool {
             self;
         let Self { erasures, histories, split_corrections, scheduled, .. } = self;
         let v13 = (cluster, limits, ledgers, usage, trail, gateways, restore, former_terms, gaps, set_backs);
-        let v14 = (v13, &limits.books, advances, pauses, expiries, &ledgers.noting, walks);
+        let v14 = (v13, &limits.books, advances, pauses, expiries, &ledgers.loss_scan, walks);
         (
             v14,
             &usage.estimated,

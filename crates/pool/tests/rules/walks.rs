@@ -10,7 +10,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 
 /// Their ledgers are more than a step looks at.
-const MANY: usize = WALK_LOOKS * 5 / 8;
+const MANY: usize = WALK_SCAN_MAX * 5 / 8;
 /// Both pools have these first customers. The usage of every seventh is in doubt.
 const FEW: usize = 100;
 
@@ -84,7 +84,7 @@ fn given(mut pool: Pool, ops: fn(&Pool) -> Vec<Op>) -> Pool {
 #[test]
 fn no_entry_works_more_than_a_step() {
     // To give back to a bucket, the pool reads its row and its capacity up to twelve times.
-    let step = WALK_LOOKS + 12 * WALK_STEP;
+    let step = WALK_SCAN_MAX + 12 * WALK_STEP;
     for customers in [FEW, 4 * MANY] {
         let mut pool = pool_of(customers, FEATURE_LEVEL);
         let noting = lose(&mut pool, 13);
