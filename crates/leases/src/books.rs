@@ -139,7 +139,7 @@ impl Reconciler {
         borrowed: &mut Borrowed,
         now: Micros,
     ) {
-        let page = Vec::from_iter(pool.advanced_after(self.advances_after).take(PAGE));
+        let page = Vec::from_iter(pool.advance_ids_after(self.advances_after).take(PAGE));
         self.advances_after = page.get(PAGE - 1).copied();
         for held in page.into_iter().filter_map(|id| pool.must_return_for_credit(id, me)) {
             renew(region, (pool, me), borrowed, held, now);

@@ -64,7 +64,7 @@ impl Overuse {
         let ids: BTreeMap<_, _> = counted.map(|view| (&view.policy.name, view.id)).collect();
         for UsageRow { bucket, period, .. } in page {
             if let Some(&id) = ids.get(&period.policy)
-                && pool.has_untold_debt(id, (bucket, period.window), me)
+                && pool.has_unreported_debt(id, (bucket, period.window), me)
                 && let Some(demand) =
                     core.demand().get_or_insert(id, bucket, Some(period.window), Tokens::ZERO)
             {

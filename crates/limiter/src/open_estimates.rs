@@ -100,7 +100,12 @@ pub fn final_count(active: &ActivePolicies, receipt: &Receipt, actual: ActualCos
 fn count(receipt: &Receipt, (purpose, told): (&[u8], ReportedCost), ttl: Micros) -> Counter {
     let id = |purpose| count_id((receipt.id, receipt.home), receipt.windows_at, purpose);
     let window = Window { start: receipt.windows_at, end: Micros::MAX };
-    Counter { bucket: id(purpose), window, ttl, label: EstimateLabel::Told(id(&[]), told).encode().into() }
+    Counter {
+        bucket: id(purpose),
+        window,
+        ttl,
+        label: EstimateLabel::CostReported(id(&[]), told).encode().into(),
+    }
 }
 
 /// Writes the usage count of a reported cost to the store, from where it reaches the pool.

@@ -68,7 +68,7 @@ impl Pool {
         for op in ops {
             let nameless = self.without_erased(op);
             let op = nameless.as_ref().unwrap_or(op);
-            self.apply_op(self.without_future(op).as_ref().unwrap_or(op), rows_max, &mut applied);
+            self.apply_op(self.without_wrong_times(op).as_ref().unwrap_or(op), rows_max, &mut applied);
             rows_max = match op {
                 Op::LimitUsage(rows) => usize::try_from(*rows).unwrap_or(usize::MAX),
                 _ => USAGE_ROWS_MAX,
@@ -208,10 +208,10 @@ impl Pool {
 
     fn drop_ended(&mut self, applied: &mut Applied) {
         if let Some(now) = self.cluster.now() {
-            self.limits.drop_ended(&self.cluster, self.set_backs.certain(now, self.cluster.raft_time));
+            self.limits.drop_ended(&self.cluster, self.set_backs.trusted_time(now, self.cluster.raft_time));
             self.drop_retired();
         }
-        self.tidy_usage(applied);
+        self.finalize_usage(applied);
     }
 }
 

@@ -101,7 +101,7 @@ impl DatedCredit {
 
     /// Charges or refunds the parts so that their usage becomes `used`. The reporting region had earlier
     /// reported all that it spent before the cluster time `counted_until`.
-    pub(super) fn follow(&mut self, used: i64, counted_until: Micros) {
+    pub(super) fn apply_usage(&mut self, used: i64, counted_until: Micros) {
         let more = used.saturating_sub(std::mem::replace(&mut self.used, used));
         if !self.is_open() {
             self.payments.clear();
@@ -120,7 +120,7 @@ impl DatedCredit {
 
     /// Charges the parts up to `tokens` of the new usage `used`, as the final cost of estimates from cluster
     /// time `at`. The parts that were valid then pay, even if they have expired since.
-    pub(super) fn follow_estimates(&mut self, used: i64, (at, tokens): (Micros, i64)) {
+    pub(super) fn apply_estimates(&mut self, used: i64, (at, tokens): (Micros, i64)) {
         let more = used.saturating_sub(self.used).min(tokens);
         if more > 0 && self.is_open() {
             self.used = self.used.saturating_add(more);

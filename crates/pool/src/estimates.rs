@@ -46,7 +46,7 @@ pub(super) struct Estimates {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Pending {
     /// The estimates whose callers have reported a cost that must be booked.
-    pub(super) told: VecDeque<BucketId>,
+    pub(super) reported: VecDeque<BucketId>,
     /// The regions that have reported all settlements received before a cluster time.
     pub(super) heard_until: Vec<(RegionId, Micros)>,
     /// For each bucket whose estimates have ended: the time of the first check, and their tokens.
@@ -62,7 +62,7 @@ pub(super) struct KnownEstimate {
     /// `None` if the settlement was reported before the estimate.
     pub(super) estimate: Option<OpenEstimate>,
     /// The cost that the caller has reported last.
-    pub(super) told: Option<ReportedCost>,
+    pub(super) reported: Option<ReportedCost>,
     /// For each of the estimate's costs: the tokens charged so far, as `[limits, credit]`.
     pub(super) booked: Vec<[i64; 2]>,
     pub(super) stage: EstimateStage,
@@ -109,7 +109,7 @@ impl KnownEstimate {
 
     fn lapses_at(&self) -> Micros {
         let first = self.estimate.as_ref().map(|estimate| estimate.until);
-        first.max(self.told.as_ref().and_then(|told| told.until)).unwrap_or_default()
+        first.max(self.reported.as_ref().and_then(|reported| reported.until)).unwrap_or_default()
     }
 }
 
@@ -214,7 +214,11 @@ impl Estimates {
                 let ahead = (known.at - now).or_zero();
                 known.at -= ahead;
                 known.estimate.iter_mut().for_each(|estimate| estimate.until -= ahead);
-                known.told.iter_mut().flat_map(|told| &mut told.until).for_each(|until| *until -= ahead);
+                known
+                    .reported
+                    .iter_mut()
+                    .flat_map(|reported| &mut reported.until)
+                    .for_each(|until| *until -= ahead);
             });
         }
     }

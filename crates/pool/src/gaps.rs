@@ -149,7 +149,7 @@ impl Gap {
     }
 
     /// Whether the `next` gap merely continues this one.
-    fn goes_on_in(&self, next: &Self) -> bool {
+    fn is_continued_by(&self, next: &Self) -> bool {
         let is_same = self.region == next.region && self.cause == next.cause;
         match self.cause {
             GapCause::Replica(_) => is_same,
@@ -209,16 +209,16 @@ impl UsageGaps {
 
     /// Records the report's epoch and number. Returns false for a repeated or older report.
     pub(super) fn note_report(&mut self, report: &GapReport) -> bool {
-        let is_news = (report.epoch, report.seq) > self.last_report(report.region);
-        if is_news {
+        let is_newer = (report.epoch, report.seq) > self.last_report(report.region);
+        if is_newer {
             self.reporters.insert(report.region, (report.epoch, report.seq));
         }
-        is_news
+        is_newer
     }
 
     pub(super) fn add(&mut self, gap: Gap) {
         let gaps = Arc::make_mut(&mut self.gaps);
-        if let Some(earlier) = gaps.iter_mut().rfind(|earlier| earlier.goes_on_in(&gap)) {
+        if let Some(earlier) = gaps.iter_mut().rfind(|earlier| earlier.is_continued_by(&gap)) {
             return earlier.widen(&gap);
         }
         let region = Arc::clone(&gap.region);
@@ -230,10 +230,10 @@ impl UsageGaps {
         }
     }
 
-    /// Changes the gaps that `is_meant` selects, and drops those for which `change` returns false.
-    fn revise(&mut self, is_meant: impl Fn(&Gap) -> bool, change: impl Fn(&mut Gap) -> bool) {
-        if self.all().any(&is_meant) {
-            Arc::make_mut(&mut self.gaps).retain_mut(|gap| !is_meant(gap) || change(gap));
+    /// Changes the gaps that `is_selected` selects, and drops those for which `change` returns false.
+    fn revise(&mut self, is_selected: impl Fn(&Gap) -> bool, change: impl Fn(&mut Gap) -> bool) {
+        if self.all().any(&is_selected) {
+            Arc::make_mut(&mut self.gaps).retain_mut(|gap| !is_selected(gap) || change(gap));
         }
     }
 
@@ -248,17 +248,17 @@ impl UsageGaps {
 
     /// Ends the region's open gaps: all, or that of one `cause`.
     pub(super) fn end_open(&mut self, region: &str, cause: Option<GapCause>) {
-        let is_meant = |gap: &Gap| *gap.region == *region && cause.is_none_or(|cause| cause == gap.cause);
-        self.end_at(|gap| gap.is_open() && is_meant(gap), End::Soon);
+        let is_selected = |gap: &Gap| *gap.region == *region && cause.is_none_or(|cause| cause == gap.cause);
+        self.end_at(|gap| gap.is_open() && is_selected(gap), End::Soon);
     }
 
     /// Sets `now` as the end of the gaps that have ended. `now` must be a cluster time that does not lag.
-    pub(super) fn date_ends(&mut self, now: Micros) {
+    pub(super) fn set_end_times(&mut self, now: Micros) {
         self.end_at(|gap| gap.end == End::Soon, End::At(now));
     }
 
-    fn end_at(&mut self, is_meant: impl Fn(&Gap) -> bool, end: End) {
-        self.revise(is_meant, |gap| {
+    fn end_at(&mut self, is_selected: impl Fn(&Gap) -> bool, end: End) {
+        self.revise(is_selected, |gap| {
             gap.end = end;
             gap.noted_at = gap.noted_at.max(gap.end().unwrap_or_default());
             true

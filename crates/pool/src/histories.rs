@@ -64,7 +64,7 @@ impl Histories {
     ) {
         let (note_key, note) = (self.last_number.saturating_add(1), Arc::new(audit_trail::bounded(note)));
         for (customer, change) in changes {
-            if let Some(number) = self.giving_way(customer, &change) {
+            if let Some(number) = self.entry_to_replace(customer, &change) {
                 self.remove(customer, number);
             }
             self.last_number = self.last_number.saturating_add(1);
@@ -81,7 +81,7 @@ impl Histories {
 
     /// The number of the entry that `next` replaces. A repeat replaces the one before it, so that retries
     /// push nothing else out.
-    fn giving_way(&self, customer: CustomerId, next: &HistoryChange) -> Option<u64> {
+    fn entry_to_replace(&self, customer: CustomerId, next: &HistoryChange) -> Option<u64> {
         let all = Vec::from_iter(self.numbered(customer));
         let is_repeat = matches!(next, HistoryChange::Repeated(_));
         let same = all.iter().find(|(_, change)| is_repeat && *change == next);

@@ -177,7 +177,7 @@ impl Pool {
             self.release_restored_estimates(region);
         } else {
             self.lose_usage(region);
-            self.date_gaps();
+            self.set_gap_end_times();
         }
     }
 

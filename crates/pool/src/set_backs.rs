@@ -88,7 +88,7 @@ impl SetBacks {
     }
 
     /// The cluster time `now` without the jumps that are in doubt. Rows and top-ups expire by it.
-    pub(super) fn certain(&self, now: Micros, raft_time: Micros) -> Micros {
+    pub(super) fn trusted_time(&self, now: Micros, raft_time: Micros) -> Micros {
         let doubted = self.jumps.iter().filter(|jump| raft_time < jump.raft_time + DOUBTED_FOR);
         doubted.fold(now, |time, jump| time - (jump.to - jump.from))
     }

@@ -284,7 +284,7 @@ impl Usage {
     }
 
     /// Whether this report is newer than the last one applied from its region.
-    pub(super) fn is_news(&self, report: &UsageReport) -> bool {
+    pub(super) fn is_newer(&self, report: &UsageReport) -> bool {
         (report.epoch, report.seq) > self.last_report(report.region)
     }
 
@@ -320,7 +320,7 @@ impl Usage {
         mut room: UsageRoom<'_>,
         limit: impl Fn(&str, BucketId) -> Option<u64>,
     ) {
-        if !self.is_news(report) {
+        if !self.is_newer(report) {
             return;
         }
         let (before, last) = (self.reporter(report.region), (report.epoch, report.seq));
@@ -470,7 +470,7 @@ impl Usage {
 
     /// Makes final the windows that end by the cluster time `complete`, and drops what has expired at the
     /// time that is `certain`. Returns the buckets whose rows it has removed.
-    pub(super) fn tidy(&mut self, complete: Micros, certain: Micros) -> Vec<BucketId> {
+    pub(super) fn finalize_and_expire(&mut self, complete: Micros, certain: Micros) -> Vec<BucketId> {
         if self.reporters.is_empty() {
             return Vec::new();
         }

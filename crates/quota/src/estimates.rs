@@ -21,7 +21,7 @@ pub enum EstimateLabel {
     /// The label of an estimate's count if the store has received the settlement but not the check.
     Closed,
     /// The caller has reported the cost of the estimate with this id. The pool books that cost.
-    Told(BucketId, ReportedCost),
+    CostReported(BucketId, ReportedCost),
 }
 
 /// What a check has charged to fixed windows, prepaid credit and meters.

@@ -24,7 +24,7 @@ pub(super) fn report(
     for StoredCount { bucket, total, label } in counts {
         match EstimateLabel::decode(label) {
             Some(EstimateLabel::Opened(estimate)) if *total > 0 => report.opened.push((*bucket, estimate)),
-            Some(EstimateLabel::Told(id, told)) => report.told.push((id, told)),
+            Some(EstimateLabel::CostReported(id, told)) => report.told.push((id, told)),
             Some(_) => report.closed.push((*bucket, *total < 0)),
             None if label.is_empty() => report.closed.push((*bucket, false)),
             None => {}
@@ -63,7 +63,7 @@ impl EstimateBookings {
     /// The counts that can go once the log has the `reported` ones.
     pub(super) fn take_obsolete(&mut self, pool: &Pool, reported: &[StoredCount]) -> Vec<StoredCount> {
         let is_obsolete = |count: &&StoredCount| match EstimateLabel::decode(&count.label) {
-            Some(EstimateLabel::Told(_, ReportedCost { until, .. })) => {
+            Some(EstimateLabel::CostReported(_, ReportedCost { until, .. })) => {
                 until.is_some() || pool.ended_estimates() > ENDED_KEPT
             }
             _ => false,

@@ -71,7 +71,7 @@ impl DeferredCost {
     /// settlement.
     pub fn is_for_pool(&self) -> bool {
         let label = self.counter.as_ref().and_then(|counter| EstimateLabel::decode(&counter.label));
-        matches!(label, Some(EstimateLabel::Told(..)))
+        matches!(label, Some(EstimateLabel::CostReported(..)))
     }
 
     pub fn is_zero(&self) -> bool {

@@ -346,7 +346,7 @@ impl Pool {
                 if !is_alive || self.cluster.feature_level() < SAFE_DEFAULTS {
                     self.lose_usage(region);
                 }
-                self.date_gaps();
+                self.set_gap_end_times();
                 if is_alive {
                     self.cluster.members.retire(region);
                     // The region's share is zero in all remaining versions, so no ledger needs advancing.

@@ -65,7 +65,8 @@ impl Pool {
             let accounts = self.credit_statements.accounts(Some(id), None);
             let accounts = accounts.filter(|(_, of)| of.policy == policy.name).map(|(bucket, _)| bucket);
             let rows = self.usage.rows(Some(id), None).filter(|row| row.period.policy == policy.name);
-            let all = accounts.chain(rows.map(|row| row.bucket)).chain(self.only_balance(policy, id));
+            let all =
+                accounts.chain(rows.map(|row| row.bucket)).chain(self.single_balance_bucket(policy, id));
             for bucket in BTreeSet::from_iter(all) {
                 self.update_statement(policy, bucket, None);
             }
@@ -73,7 +74,7 @@ impl Pool {
     }
 
     /// The customer's bucket, if its name alone selects one. A redacted name is a hash, and selects none.
-    fn only_balance(&self, policy: &Policy, id: CustomerId) -> Option<BucketId> {
+    fn single_balance_bucket(&self, policy: &Policy, id: CustomerId) -> Option<BucketId> {
         let name = &*self.customers().get(id)?.name;
         (!Redaction::is_hash(name)).then_some(())?;
         let name = bucket_of(&Redaction::default(), policy, &policy.values_of_customer(name)?)?;

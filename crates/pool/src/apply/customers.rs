@@ -100,8 +100,8 @@ impl Pool {
 
     /// The policies with a `customer_key`.
     pub(crate) fn customer_policies(&self) -> Vec<Arc<Policy>> {
-        let sold = self.limits.policies.iter().filter(|(_, policy, _)| policy.plans.is_some());
-        sold.map(|(_, policy, _)| Arc::clone(policy)).collect()
+        let customer_policies = self.limits.policies.iter().filter(|(_, policy, _)| policy.plans.is_some());
+        customer_policies.map(|(_, policy, _)| Arc::clone(policy)).collect()
     }
 
     fn check_changes(
@@ -236,7 +236,7 @@ impl Pool {
         self.cover_debt(bucket);
         self.update_statement(&policy, bucket, None);
         self.limits.customers.add((top_up, direction), (bucket, window), now);
-        self.date_top_up((top_up, direction), bucket, expires, now);
+        self.record_dated_top_up((top_up, direction), bucket, expires, now);
         let amount = direction.signed(top_up.amount).cast_signed();
         self.update_statement(&policy, bucket, Some(Payment { amount, is_dated: expires.is_some() }));
         self.renew_usage_limits(CustomerId::in_bucket(bucket), std::slice::from_ref(&policy), now);
@@ -276,7 +276,7 @@ impl Pool {
     }
 
     pub(super) fn report_gap(&mut self, report: &UsageReport, rows_max: usize, applied: &mut Applied) {
-        if self.reporting_dataset_id(report).is_some() && self.usage.is_news(report) {
+        if self.reporting_dataset_id(report).is_some() && self.usage.is_newer(report) {
             self.add_gap(report.region, GapCause::Backlog, End::Soon);
         }
         self.report_usage(report, None, rows_max, applied);
@@ -320,18 +320,18 @@ impl Pool {
             self.apply_former_terms(count.bucket);
         }
         for count in report.periods.iter().flat_map(|(_, counts)| counts) {
-            self.follow_credit(count.bucket, Some(report.region), applied);
+            self.update_credit(count.bucket, Some(report.region), applied);
         }
-        self.tidy_usage(applied);
+        self.finalize_usage(applied);
     }
 
-    pub(super) fn tidy_usage(&mut self, applied: &mut Applied) {
-        self.date_gaps();
+    pub(super) fn finalize_usage(&mut self, applied: &mut Applied) {
+        self.set_gap_end_times();
         if let Some(now) = self.cluster.now() {
-            let certain = self.set_backs.certain(now, self.cluster.raft_time);
+            let certain = self.set_backs.trusted_time(now, self.cluster.raft_time);
             let complete = self.usage.reported_by_all(self.cluster.holders().map(|member| member.id));
             let complete = self.close_advances(complete.min(now), applied);
-            for bucket in self.usage.tidy(complete, certain) {
+            for bucket in self.usage.finalize_and_expire(complete, certain) {
                 self.former_terms.forget_row(bucket);
                 let id = CustomerId::in_bucket(bucket);
                 let is_removed = self.customers().get(id).is_none_or(|known| known.terms.is_none());

@@ -18,7 +18,7 @@ impl Pool {
             self.cluster.liveness.lose(name.region);
             if reported.is_none_or(|reported| reported.saturating_add(1) != epoch.0) {
                 self.add_gap(name.region, GapCause::Data(former), End::Soon);
-                self.date_gaps();
+                self.set_gap_end_times();
             }
             self.note_unknown_permits();
             if self.cluster.feature_level() >= KEEPS_BALANCES {

@@ -24,8 +24,14 @@ impl Pool {
             return;
         }
         let (source, now) = ((report.region, report.dataset_id), self.cluster.now().unwrap_or_default());
-        let unknown =
-            |stage| KnownEstimate { source, at: now, estimate: None, told: None, booked: Vec::new(), stage };
+        let unknown = |stage| KnownEstimate {
+            source,
+            at: now,
+            estimate: None,
+            reported: None,
+            booked: Vec::new(),
+            stage,
+        };
         report.opened.iter().for_each(|(id, estimate)| self.open_estimate(*id, estimate, source));
         for &(id, is_early) in &report.closed {
             self.close_estimate(id);
@@ -33,21 +39,21 @@ impl Pool {
                 self.estimates.put(id, unknown(EstimateStage::SettledInStore));
             }
         }
-        for (id, told) in &report.told {
+        for (id, reported) in &report.reported {
             // A repeated settlement looks the same as one whose check is still on its way.
-            if told.until.is_none() && self.estimates.get(*id).is_none() && self.estimates.make_room() {
+            if reported.until.is_none() && self.estimates.get(*id).is_none() && self.estimates.make_room() {
                 self.estimates.put(*id, unknown(EstimateStage::SettledInPool));
             }
-            self.note_told(*id, told);
+            self.note_reported_cost(*id, reported);
         }
         self.estimates.pending.heard_until.extend(report.heard_until.map(|until| (report.region, until)));
     }
 
     fn open_estimate(&mut self, id: BucketId, estimate: &OpenEstimate, source: UsageSource) {
         let is_found_again = self.awaits_recount(source.0) && self.estimates.may_have_forgotten(estimate.at);
-        let told = match self.estimates.get(id) {
-            Some(KnownEstimate { estimate: None, stage: EstimateStage::SettledInPool, told, .. }) => {
-                told.clone()
+        let reported = match self.estimates.get(id) {
+            Some(KnownEstimate { estimate: None, stage: EstimateStage::SettledInPool, reported, .. }) => {
+                reported.clone()
             }
             Some(KnownEstimate { stage: EstimateStage::Restored, .. }) => {
                 return self.estimates.change(id, |known| known.stage = EstimateStage::Open);
@@ -59,7 +65,7 @@ impl Pool {
         if !self.estimates.make_room() {
             return self.usage.note_dropped();
         }
-        self.estimates.pending.told.extend(told.is_some().then_some(id));
+        self.estimates.pending.reported.extend(reported.is_some().then_some(id));
         let mut estimate = estimate.clone();
         for cost in &mut estimate.costs {
             // A final row has refused the estimate's charge.
@@ -72,7 +78,7 @@ impl Pool {
         }
         let (at, booked) = (estimate.at, estimate.costs.iter().map(EstimatedCost::parts).collect());
         let (estimate, stage) = (Some(estimate), EstimateStage::Open);
-        self.estimates.put(id, KnownEstimate { source, at, estimate, told, booked, stage });
+        self.estimates.put(id, KnownEstimate { source, at, estimate, reported, booked, stage });
     }
 
     /// Ends an estimate that its store has settled. The store has charged the difference from the estimate,
@@ -82,28 +88,28 @@ impl Pool {
             Some(known) if known.is_open() => self.estimates.take(id).iter().for_each(|of| self.release(of)),
             Some(KnownEstimate { stage: EstimateStage::SettledInStore, .. }) | None => {}
             Some(_) => {
-                self.estimates.change(id, |known| known.told = None);
-                self.estimates.pending.told.push_back(id);
+                self.estimates.change(id, |known| known.reported = None);
+                self.estimates.pending.reported.push_back(id);
             }
         }
     }
 
-    fn note_told(&mut self, id: BucketId, told: &ReportedCost) {
+    fn note_reported_cost(&mut self, id: BucketId, reported: &ReportedCost) {
         let Some(known) = self.estimates.get(id) else { return };
-        let is_news = match known.told.as_ref().map(|earlier| earlier.until) {
+        let is_newer = match known.reported.as_ref().map(|earlier| earlier.until) {
             _ if known.stage == EstimateStage::SettledInStore => false,
-            None => known.is_open() || !self.estimates.pending.told.contains(&id),
+            None => known.is_open() || !self.estimates.pending.reported.contains(&id),
             Some(None) => false,
-            Some(Some(earlier)) => told.until.is_none_or(|until| until >= earlier),
+            Some(Some(earlier)) => reported.until.is_none_or(|until| until >= earlier),
         };
-        let is_ignored = match told.until {
+        let is_ignored = match reported.until {
             Some(_) => planted(Bug::SignOfLifeIgnored),
             None => known.stage == EstimateStage::Lapsed && planted(Bug::LateSettlementIgnored),
         };
-        if is_news && !is_ignored {
-            let must_book = told.until.is_none() || !known.is_open();
-            self.estimates.pending.told.extend(must_book.then_some(id));
-            self.estimates.change(id, |known| known.told = Some(told.clone()));
+        if is_newer && !is_ignored {
+            let must_book = reported.until.is_none() || !known.is_open();
+            self.estimates.pending.reported.extend(must_book.then_some(id));
+            self.estimates.change(id, |known| known.reported = Some(reported.clone()));
         }
     }
 
@@ -115,7 +121,7 @@ impl Pool {
             return;
         }
         let now = self.cluster.now().unwrap_or_default();
-        for id in BTreeSet::from_iter(std::mem::take(&mut self.estimates.pending.told)) {
+        for id in BTreeSet::from_iter(std::mem::take(&mut self.estimates.pending.reported)) {
             self.book_estimate(id, false, applied);
         }
         let gone = self.members().filter(|member| member.phase == MemberPhase::Removed || member.witness);
@@ -126,15 +132,15 @@ impl Pool {
             }
         }
         let ended = Vec::from_iter(self.estimates.pending.ended.keys().copied());
-        ended.iter().for_each(|bucket| self.follow_credit(*bucket, None, applied));
+        ended.iter().for_each(|bucket| self.update_credit(*bucket, None, applied));
         self.estimates.pending.ended.clear();
         if !ended.is_empty() {
             let advances = ended.iter().flat_map(|bucket| self.advances.concerning(*bucket));
             self.repay_all(BTreeSet::from_iter(advances.map(|(id, _)| id)), applied);
             // A row that is no longer held is final, so its advances must end in this entry.
-            self.tidy_usage(applied);
+            self.finalize_usage(applied);
         }
-        self.estimates.sweep(self.set_backs.certain(now, self.cluster.raft_time));
+        self.estimates.sweep(self.set_backs.trusted_time(now, self.cluster.raft_time));
     }
 
     /// Replaces what an estimate has charged its limits with the cost that its caller has reported.
@@ -146,7 +152,7 @@ impl Pool {
             // The store has settled this restored estimate, or it would have reported it again.
             return self.release(&known);
         }
-        let stage = match &known.told {
+        let stage = match &known.reported {
             None if !is_lapse => EstimateStage::SettledInStore,
             Some(ReportedCost { until: None, .. }) => EstimateStage::SettledInPool,
             _ => EstimateStage::Lapsed,
@@ -155,10 +161,10 @@ impl Pool {
         let was_lapsed = known.stage == EstimateStage::Lapsed;
         for (cost, booked) in costs.zip(&mut known.booked) {
             let running = self.in_open_windows(cost);
-            let told = known.told.as_ref().map_or(0, |told| told.of(cost));
+            let reported = known.reported.as_ref().map_or(0, |reported| reported.of(cost));
             let parts = match stage {
                 EstimateStage::SettledInStore => cost.parts(),
-                _ => self.divide(&running, *booked, told),
+                _ => self.divide(&running, *booked, reported),
             };
             self.move_cost(&running, (*booked, parts), is_live, &mut changes, applied);
             let stages = [was_lapsed, stage == EstimateStage::Lapsed];
@@ -268,13 +274,14 @@ impl Pool {
     fn divide(&self, cost: &EstimatedCost, [in_plan, in_credit]: [i64; 2], whole: i64) -> [i64; 2] {
         let more = whole.saturating_sub(in_plan).saturating_sub(in_credit);
         let [_, estimated_credit] = cost.parts();
-        let room = |quota: &Charged| match self.known_fill(&quota.to) {
+        let room = |quota: &Charged| match self.known_window_fill(&quota.to) {
             Some(fill) => fill.limit.saturating_sub(fill.spent),
             None if estimated_credit > 0 => quota.tokens.saturating_sub(in_plan),
             None => more,
         };
         let has_balance = |credit: &Charged| {
-            estimated_credit > 0 || self.known_fill(&credit.to).is_some_and(|fill| fill.spent < fill.limit)
+            estimated_credit > 0
+                || self.known_window_fill(&credit.to).is_some_and(|fill| fill.spent < fill.limit)
         };
         let of_credit = match &cost.credit {
             _ if more < 0 => more.max(in_credit.saturating_neg()),

@@ -58,7 +58,7 @@ impl Pool {
     }
 
     /// Updates the `bucket`'s dated credit for a top-up. Call this after the top-up, at cluster time `now`.
-    pub(super) fn date_top_up(
+    pub(super) fn record_dated_top_up(
         &mut self,
         (top_up, direction): (&TopUp, TopUpKind),
         bucket: BucketId,
@@ -67,9 +67,9 @@ impl Pool {
     ) {
         let amount = i64::try_from(top_up.amount).unwrap_or(i64::MAX);
         if let Some(expires) = expires {
-            let mut credit = self.followed(bucket, None).unwrap_or_else(|| {
+            let mut credit = self.credit_after_usage(bucket, None).unwrap_or_else(|| {
                 let mut credit = DatedCredit::new(top_up.policy);
-                credit.follow(self.credit_used(bucket).unwrap_or(0), now);
+                credit.apply_usage(self.credit_used(bucket).unwrap_or(0), now);
                 credit
             });
             match direction {
@@ -83,15 +83,16 @@ impl Pool {
 
     /// Updates a `bucket`'s dated credit and statement. Call this when its usage has changed, by the report
     /// of a `region` or otherwise.
-    pub(super) fn follow_credit(
+    pub(super) fn update_credit(
         &mut self,
         bucket: BucketId,
         region: Option<RegionId>,
         applied: &mut Applied,
     ) {
         if !self.expiries.is_idle() && self.expiries.get(bucket).is_some_and(DatedCredit::is_open) {
-            let followed = self.followed(bucket, region);
-            applied.acknowledged |= followed.is_some_and(|credit| self.keep_credit(bucket, credit));
+            let credit_after_usage = self.credit_after_usage(bucket, region);
+            applied.acknowledged |=
+                credit_after_usage.is_some_and(|credit| self.store_credit(bucket, credit));
         }
         self.update_statement_of_row(bucket);
     }
@@ -147,7 +148,7 @@ impl Pool {
         } else if planted(Bug::SpentCreditExpires) {
             part.unspent = part.amount;
         }
-        self.keep_credit(bucket, credit)
+        self.store_credit(bucket, credit)
     }
 
     /// Records all these expiries as one audit event, so that a promotion for every customer does not flush
@@ -175,15 +176,15 @@ impl Pool {
     /// Applies `change` to the `bucket`'s dated credit and stores the result. `change` also gets the
     /// balance's [size](Self::size_without_expiries).
     fn change_credit(&mut self, bucket: BucketId, change: impl FnOnce(&mut DatedCredit, Option<i64>)) {
-        let Some(mut credit) = self.followed(bucket, None) else { return };
+        let Some(mut credit) = self.credit_after_usage(bucket, None) else { return };
         let size = self.size_without_expiries(bucket);
         change(&mut credit, size);
-        self.keep_credit(bucket, credit);
+        self.store_credit(bucket, credit);
     }
 
     /// Stores the `bucket`'s dated `credit`, and adjusts its top-ups by what has expired. Returns whether the
     /// top-ups changed.
-    fn keep_credit(&mut self, bucket: BucketId, mut credit: DatedCredit) -> bool {
+    fn store_credit(&mut self, bucket: BucketId, mut credit: DatedCredit) -> bool {
         self.size_without_expiries(bucket).into_iter().for_each(|size| credit.fit(size));
         let returned =
             self.expiries.get(bucket).map_or(0, DatedCredit::expired).saturating_sub(credit.expired());

@@ -17,20 +17,24 @@ impl Pool {
         &mut self,
         id: CustomerId,
         next: Option<&CustomerTerms>,
-        sold: &[Arc<Policy>],
+        customer_policies: &[Arc<Policy>],
         due: Option<Micros>,
     ) {
         let terms = self.customers().get(id).and_then(|known| known.terms.as_ref());
         let amounts = |terms: Option<&CustomerTerms>| {
             terms.map(|terms| (terms.plan.clone(), terms.limits.clone())).unwrap_or_default()
         };
-        let is_counted = self.usage.size() > 0 || sold.iter().any(|policy| policy.keeps_usage.is_some());
+        let is_counted =
+            self.usage.size() > 0 || customer_policies.iter().any(|policy| policy.keeps_usage.is_some());
         if !self.former_terms.has_begun() || !is_counted || amounts(terms) == amounts(next) {
             return;
         }
         let until = due.or(self.cluster.caught_up_time()).or(self.cluster.now()).unwrap_or_default();
-        let former =
-            FormerCustomer { terms: terms.cloned(), until, used: self.used_on_calendar(id, sold, until) };
+        let former = FormerCustomer {
+            terms: terms.cloned(),
+            until,
+            used: self.used_in_anchored_windows(id, customer_policies, until),
+        };
         for row in self.usage.rows(Some(id), None) {
             if (row.is_final || row.period.window.end <= until) && self.former_terms.follows_customer(&row) {
                 self.former_terms.keep_plan(row.bucket, former.plan());
@@ -40,9 +44,15 @@ impl Pool {
     }
 
     /// What the customer has used of the windows that a restart would end `now`.
-    pub(super) fn used_on_calendar(&self, id: CustomerId, sold: &[Arc<Policy>], now: Micros) -> i64 {
+    pub(super) fn used_in_anchored_windows(
+        &self,
+        id: CustomerId,
+        customer_policies: &[Arc<Policy>],
+        now: Micros,
+    ) -> i64 {
         let is_on_calendar = |name: &Arc<str>| {
-            sold.iter()
+            customer_policies
+                .iter()
                 .any(|policy| policy.name == *name && policy.period().is_some_and(Period::follows_anchors))
         };
         let rows = self.usage.rows(Some(id), None);

@@ -103,7 +103,7 @@ impl Pool {
                 knows_customers: true,
             });
         }
-        self.date_gaps();
+        self.set_gap_end_times();
     }
 
     pub(super) fn report_gaps(&mut self, report: &GapReport) {
@@ -126,25 +126,25 @@ impl Pool {
         if let Some((dataset_id, doubted)) = &report.recovered {
             self.gaps.narrow(&member.name, GapCause::Data(*dataset_id), doubted);
         }
-        self.date_gaps();
+        self.set_gap_end_times();
     }
 
     /// Ends the region's open gaps: the operator vouches that its silent replicas have stopped.
     pub(super) fn end_gaps(&mut self, region: &str) {
         self.gaps.end_open(region, None);
-        self.date_gaps();
+        self.set_gap_end_times();
     }
 
     /// Gives an end to the gaps that wait for cluster time to catch up.
-    pub(crate) fn date_gaps(&mut self) {
+    pub(crate) fn set_gap_end_times(&mut self) {
         if let Some(now) = self.cluster.furthest_time() {
-            self.gaps.date_ends(now);
+            self.gaps.set_end_times(now);
         }
     }
 
     /// Adds gaps for the counts of the dataset `dataset_id` that the table is about to refuse as too late.
     pub(super) fn note_late_counts(&mut self, report: &UsageReport, dataset_id: u64) {
-        let is_noted = self.cluster.feature_level() >= COUNTS_EXACTLY && self.usage.is_news(report);
+        let is_noted = self.cluster.feature_level() >= COUNTS_EXACTLY && self.usage.is_newer(report);
         let Some(member) = self.cluster.members.get(report.region).filter(|_| is_noted) else { return };
         let final_until = self.usage.final_until();
         for (period, counts) in report.periods.iter().filter(|(period, _)| period.window.end <= final_until) {

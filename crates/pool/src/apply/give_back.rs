@@ -44,9 +44,9 @@ impl Pool {
         let named: BTreeSet<u32> = give.policies.iter().copied().collect();
         let mut due = self.withheld(now);
         let is_proven = |part: &Withholding| part.is_counted && self.may_reconcile(part.id);
-        let is_meant =
+        let is_selected =
             |part: &Withholding| named.contains(&part.id) && (scope == GiveBackScope::All || is_proven(part));
-        due.retain(|part| is_meant(part) && part.can_be_given_back && part.in_doubt.is_none());
+        due.retain(|part| is_selected(part) && part.can_be_given_back && part.in_doubt.is_none());
         let mut given = Vec::from_iter(due.iter().map(|part| part.id));
         let (buckets, counted): (Vec<u32>, Vec<u32>) = given
             .iter()

@@ -66,8 +66,9 @@ impl Pool {
 
     /// Adds a reset or correction to the history of its bucket's customer, if it has one.
     pub(super) fn record_correction(&mut self, reset: &ResetNote) {
-        let is_sold = self.policy_named(&reset.policy).is_some_and(|(_, policy)| policy.plans.is_some());
-        if is_sold && reset.bucket != BucketId::default() {
+        let has_customers =
+            self.policy_named(&reset.policy).is_some_and(|(_, policy)| policy.plans.is_some());
+        if has_customers && reset.bucket != BucketId::default() {
             let (policy, values) =
                 (crate::audit_trail::cut(&reset.policy), crate::audit_trail::cut(&reset.values));
             let change = HistoryChange::Corrected(Box::new(Corrected { policy, values, left: reset.left }));

@@ -144,7 +144,7 @@ impl Pool {
         let advance = self.advances.get(id).filter(|_| !planted(Bug::CreditNotRepaid))?;
         let label = advance.label.clone();
         let fill = |quota: &PaidFor| {
-            let (fill, others) = (self.fill(quota), self.advances.concerning(quota.payer.bucket));
+            let (fill, others) = (self.window_fill(quota), self.advances.concerning(quota.payer.bucket));
             let carried = others.filter(|(other, of)| of.is_carried && *other != id).map(|(_, of)| of.owed());
             let is_open = quota.window.end > complete;
             WindowFill { spent: carried.filter(|_| is_open).fold(fill.spent, i64::saturating_add), ..fill }
@@ -175,7 +175,7 @@ impl Pool {
         label.quotas.iter().take(charged).for_each(|quota| self.charge_quota(&label, quota, tokens, applied));
         let returned = if planted(Bug::RepaymentLost) { 0 } else { tokens };
         self.charge((&label, &label.credit), (endless, None), returned.saturating_neg(), applied);
-        self.follow_credit(label.credit.bucket, None, applied);
+        self.update_credit(label.credit.bucket, None, applied);
         Some(())
     }
 

@@ -100,7 +100,7 @@ impl Pool {
     /// Makes some of the changes that are due, the earliest first.
     pub(super) fn make_due_changes(&mut self, applied: &mut Applied) {
         let Some(now) = self.cluster.caught_up_time() else { return };
-        let certain = self.set_backs.certain(now, self.cluster.raft_time);
+        let certain = self.set_backs.trusted_time(now, self.cluster.raft_time);
         if certain == now {
             self.scheduled.take_early();
         }

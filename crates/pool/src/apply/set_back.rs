@@ -93,7 +93,7 @@ impl Pool {
     }
 
     /// A copy of `op` without the wrong times from before the last set-back. `None` if `op` has none.
-    pub(super) fn without_future(&self, op: &Op) -> Option<Op> {
+    pub(super) fn without_wrong_times(&self, op: &Op) -> Option<Op> {
         let now = (self.set_backs.count() > 0).then(|| self.cluster.now())??;
         let is_unaware = |region| self.set_backs.may_be_unaware(region, self.cluster.raft_time);
         let present = |time: Micros| if time > now + FAR_OFF { now } else { time };

@@ -33,7 +33,7 @@ impl Pool {
         let next =
             known.restarted(policies.iter().map(|policy| &**policy), at).ok_or(CustomerRefusal::TooSoon)?;
         self.renew_usage_limits(id, &policies, now);
-        self.former_terms.restart(id, at, self.used_on_calendar(id, &policies, now));
+        self.former_terms.restart(id, at, self.used_in_anchored_windows(id, &policies, now));
         self.limits.customers.restart(restart, next, now);
         let customer_map = self.limits.customers.customer_map();
         self.usage.cut_short(id, |period, bucket| {

@@ -19,7 +19,7 @@ pub struct EstimateReport {
     /// The estimates that the store has settled. `true` means that it has not seen the estimate's check,
     /// which may yet be reported.
     pub closed: Vec<(BucketId, bool)>,
-    pub told: Vec<(BucketId, ReportedCost)>,
+    pub reported: Vec<(BucketId, ReportedCost)>,
     /// With this report, the region has passed on all costs that callers reported before this cluster time.
     pub heard_until: Option<Micros>,
 }

@@ -103,7 +103,12 @@ impl Pool {
     /// Whether the region has used more of a running `window` than a lowered quota leaves it, and has not
     /// reported that debt.
     #[must_use]
-    pub fn has_untold_debt(&self, policy: u32, (bucket, window): (BucketId, Window), me: RegionId) -> bool {
+    pub fn has_unreported_debt(
+        &self,
+        policy: u32,
+        (bucket, window): (BucketId, Window),
+        me: RegionId,
+    ) -> bool {
         if !window.is_budget() && self.ledgers.window(bucket).is_none() {
             // It may have used a standing allotment, and usage lacks the name that opens the ledger.
             return false;

@@ -12,7 +12,7 @@ impl Pool {
     /// The dated parts of a bucket, by the usage that regions have reported.
     #[must_use]
     pub fn dated_credit(&self, bucket: BucketId) -> Option<DatedCredit> {
-        let mut credit = self.followed(bucket, None)?;
+        let mut credit = self.credit_after_usage(bucket, None)?;
         self.size_without_expiries(bucket).into_iter().for_each(|size| credit.fit(size));
         Some(credit)
     }
@@ -35,11 +35,16 @@ impl Pool {
 
     /// A copy of a bucket's dated credit, charged with its latest usage. `region` is the one that reported
     /// the new usage.
-    pub(crate) fn followed(&self, bucket: BucketId, region: Option<RegionId>) -> Option<DatedCredit> {
+    pub(crate) fn credit_after_usage(
+        &self,
+        bucket: BucketId,
+        region: Option<RegionId>,
+    ) -> Option<DatedCredit> {
         let mut credit = self.expiries.get(bucket)?.clone();
         if let Some(used) = self.credit_used(bucket) {
-            self.estimates.pending.ended.get(&bucket).inspect(|ended| credit.follow_estimates(used, **ended));
-            credit.follow(used, region.map_or(Micros::MAX, |region| self.expiries.counted_until(region)));
+            self.estimates.pending.ended.get(&bucket).inspect(|ended| credit.apply_estimates(used, **ended));
+            credit
+                .apply_usage(used, region.map_or(Micros::MAX, |region| self.expiries.counted_until(region)));
         }
         Some(credit)
     }

@@ -42,7 +42,7 @@ impl Pool {
             return Some(DueRepayments { now: advance.due(&[], i64::MAX), awaits: Vec::new() });
         }
         // Other regions may have yet to report an ended window, so it is not known to have room.
-        let fill = |quota| if has_ended(quota) { WindowFill::default() } else { self.fill(quota) };
+        let fill = |quota| if has_ended(quota) { WindowFill::default() } else { self.window_fill(quota) };
         let fills = Vec::from_iter(quotas.iter().map(fill));
         // Credit keeps what it holds for open estimates, so that its row shows them.
         let (owed, held) = (advance.owed(), self.usage.held(credit.bucket));
@@ -58,7 +58,7 @@ impl Pool {
         };
         let (mut most, mut awaits) = (settled, Vec::new());
         for payer in payers.into_iter().filter(|_| wanted < 0 || !planted(Bug::RepaidFromNothing)) {
-            let (capacity, ledger) = self.movable(payer)?;
+            let (capacity, ledger) = self.ledger_to_take_from(payer)?;
             let free = self.scale(payer.0).count(allotments::left_for(&capacity, &ledger, Some(REPAID.0)));
             most = most.min(free);
             awaits.extend((free < wanted.saturating_abs()).then_some(payer));
@@ -71,12 +71,12 @@ impl Pool {
     }
 
     /// How full a quota's window is. If that is unknown, it has no room.
-    pub(crate) fn fill(&self, quota: &PaidFor) -> WindowFill {
-        self.known_fill(quota).unwrap_or_default()
+    pub(crate) fn window_fill(&self, quota: &PaidFor) -> WindowFill {
+        self.known_window_fill(quota).unwrap_or_default()
     }
 
     /// How full a quota's window is, if that is known. An ended window has no ledger, so only usage tells.
-    pub(crate) fn known_fill(&self, PaidFor { payer, window, .. }: &PaidFor) -> Option<WindowFill> {
+    pub(crate) fn known_window_fill(&self, PaidFor { payer, window, .. }: &PaidFor) -> Option<WindowFill> {
         let ((id, policy), bucket) = (self.policy_named(&payer.policy)?, payer.bucket);
         let row = self.counts_usage(id, window.start).then(|| self.usage.row(bucket));
         if self.cluster.now() >= Some(window.end) {
@@ -89,7 +89,7 @@ impl Pool {
         }
         let limit = self.quota_size(policy, bucket) + self.limits.corrections.added(&bucket);
         let spent = row.map(|row| row.map_or(0, |row| row.used)).or_else(|| {
-            let (capacity, ledger) = self.movable((id, bucket, *window))?;
+            let (capacity, ledger) = self.ledger_to_take_from((id, bucket, *window))?;
             Some(policy.scale.count(limit - ledger.level.tokens - self.in_regions(&capacity, &ledger)))
         })?;
         Some(WindowFill { limit: policy.scale.count(limit), spent })
@@ -103,7 +103,10 @@ impl Pool {
     }
 
     /// The ledger of a running window, if tokens can be taken from its pool.
-    fn movable(&self, (policy, bucket, window): BucketInWindow) -> Option<(PoolCapacity<'_>, Ledger)> {
+    fn ledger_to_take_from(
+        &self,
+        (policy, bucket, window): BucketInWindow,
+    ) -> Option<(PoolCapacity<'_>, Ledger)> {
         // Standing allotments come out of a short window only when its ledger opens.
         let is_open = window.is_budget() || self.ledgers.window(bucket).is_some();
         let found =
@@ -137,7 +140,7 @@ impl Pool {
     }
 
     /// The [ids](AdvanceLabel::id) of the advances after the one `after`, for incremental scans.
-    pub fn advanced_after(&self, after: Option<BucketId>) -> impl Iterator<Item = BucketId> {
+    pub fn advance_ids_after(&self, after: Option<BucketId>) -> impl Iterator<Item = BucketId> {
         self.advances.after(after)
     }
 
@@ -149,7 +152,7 @@ impl Pool {
     }
 
     fn held_by(&self, (id, bucket, window): BucketInWindow, me: RegionId) -> Option<Tokens> {
-        let (capacity, ledger) = self.movable((id, bucket, window))?;
+        let (capacity, ledger) = self.ledger_to_take_from((id, bucket, window))?;
         let reserve = match self.cluster.has_reserve(me, window.start) {
             true => self.limits.reserve(&capacity, me).burst,
             false => Tokens::ZERO,

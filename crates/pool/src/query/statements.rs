@@ -209,7 +209,7 @@ impl Pool {
     /// Whether nothing is under way, such as a change, a walk or a recount, that could still alter the
     /// policy's differences.
     pub(crate) fn is_quiescent(&self, id: u32, now: Micros) -> bool {
-        let is_told = |region| match self.cluster.gaps(region) {
+        let has_reported_gaps = |region| match self.cluster.gaps(region) {
             Some(gaps) => gaps.store.is_none_or(|until| until < now - CLOCK_SLACK),
             None => self.cluster.dataset_id(region).is_none(),
         };
@@ -217,7 +217,10 @@ impl Pool {
             && self.is_settled()
             && !self.is_walking()
             && self.limits.schedule(id).is_none_or(|schedule| schedule.awaited_version().is_none())
-            && self.cluster.holders().all(|member| is_told(member.id) && !self.awaits_recount(member.id))
+            && self
+                .cluster
+                .holders()
+                .all(|member| has_reported_gaps(member.id) && !self.awaits_recount(member.id))
     }
 
     /// Whether the differences of the policy's complete rows may be given back without an operator. What a

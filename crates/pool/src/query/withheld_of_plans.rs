@@ -22,13 +22,13 @@ impl Pool {
     /// none, since its balances are the customers' own. May scan every ledger.
     #[must_use]
     pub fn withheld_of_plans(&self, all: &[Withholding], now: Micros) -> BTreeMap<u32, Vec<PlanWithholding>> {
-        let sold = all.iter().filter_map(|part| {
+        let customer_policies = all.iter().filter_map(|part| {
             let policy = self.limits.policies.policy(part.id).filter(|policy| !policy.is_prepaid())?;
             Some((part.id, policy, policy.plans.as_ref()?))
         });
-        let sold: Vec<_> = sold.collect();
-        let lost = self.largest_lost_allotments(sold.iter().map(|(id, ..)| *id), now);
-        let of_policies = sold.into_iter().map(|(id, policy, plans)| {
+        let customer_policies: Vec<_> = customer_policies.collect();
+        let lost = self.largest_lost_allotments(customer_policies.iter().map(|(id, ..)| *id), now);
+        let of_policies = customer_policies.into_iter().map(|(id, policy, plans)| {
             let of_plans = plans.amounts.iter().filter_map(|(plan, amount)| {
                 let Amount::Quota(quota) = *amount else { return None };
                 let running = Running::of(self, id, &policy.limit.resized(*amount, policy.mode)?, now)?;

@@ -79,7 +79,7 @@ fn an_ended_window_repays_by_its_usage_before_that_is_final() {
         let report = UsageReport { region, epoch, seq, periods: Vec::new(), complete_until: hour(25) };
         at(&mut pool, 26, vec![Op::ReportUsage(Box::new(report), ReportedFrom::Store)]);
     }
-    assert_eq!((used(&pool), pool.advanced_after(None).count()), ([1_000, 0], 0));
+    assert_eq!((used(&pool), pool.advance_ids_after(None).count()), ([1_000, 0], 0));
 }
 
 /// Like [`report`], if credit pays for `served` too, which has used `in_other`. Its window ends at an hour.
@@ -121,7 +121,7 @@ fn a_running_quota_carries_on_what_it_could_not_repay_before_another_one_s_windo
         apply(&mut pool, 1, vec![Op::ReportUsage(Box::new(report), ReportedFrom::Store)]);
     }
     assert_eq!(used_of_all(&pool), [free, 1_000, 1_000 - free]);
-    let advance = pool.advanced_after(None).next().unwrap();
+    let advance = pool.advance_ids_after(None).next().unwrap();
     assert_eq!(pool.must_return_for_credit(advance, B).map(|(policy, ..)| policy), Some(QUOTA));
 
     let op = reconcile(&pool, 1_000, 0);
