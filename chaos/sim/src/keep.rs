@@ -34,7 +34,9 @@ pub async fn check_kept_parts(world: &World) -> Option<Violation> {
         return None;
     }
     let failed = |message| Violation { at: world.time.now(), message };
-    if let Some(target) = world.targets.iter().find(|t| world.bound.with_pool(|pool| is_miskept(pool, t))) {
+    if let Some(target) =
+        world.targets.iter().find(|t| world.bound.with_pool(|pool| has_wrong_kept_part(pool, t)))
+    {
         return Some(failed(format!("K1: the kept parts are wrong: {}", world.describe(target))));
     }
     let (promises, began) = (cut_off(world), world.time.now());
@@ -56,7 +58,7 @@ pub async fn check_kept_parts(world: &World) -> Option<Violation> {
     world.run_until(world.time.now() + BUSY_FOR).await
 }
 
-fn is_miskept(pool: &Pool, target: &Target) -> bool {
+fn has_wrong_kept_part(pool: &Pool, target: &Target) -> bool {
     let Some(ledger) = pool.bucket(target.bucket).filter(|ledger| pool.plans_to_keep(ledger.policy)) else {
         return false;
     };
@@ -93,7 +95,8 @@ impl<'w> Promise<'w> {
             let (me, policy) = (pool.region(&region.name)?, pool.ledgers().policy_of(target.bucket)?);
             let mut lease = pool.lease(target.bucket, me)?.clone();
             // The region may be passing some of its part on to another.
-            lease.kept = lease.kept.at_most(pool.keeping(policy, target.bucket, me, Failovers::Harmless).own);
+            lease.kept =
+                lease.kept.at_most(pool.lease_retention(policy, target.bucket, me, Failovers::Harmless).own);
             Some(lease)
         })?;
         // An answer or a return may be on its way.

@@ -262,8 +262,8 @@ impl Borrower {
     /// Adds a denied caller's expected retry to the input as a queued request, until a lease request has been
     /// sent for it.
     fn with_retry<'a>(&self, s: &BorrowerInput<'a>) -> BorrowerInput<'a> {
-        let is_unasked = self.denials.as_ref().is_some_and(|denials| !denials.has_asked);
-        match self.retry(s.now).filter(|_| s.queued == Tokens::ZERO && is_unasked) {
+        let is_only_standing = self.denials.as_ref().is_some_and(|denials| !denials.has_asked);
+        match self.retry(s.now).filter(|_| s.queued == Tokens::ZERO && is_only_standing) {
             Some(Retry { cost, .. }) if cost > s.level => {
                 BorrowerInput { queued: cost, denied: cost, queued_max: cost, ..*s }
             }

@@ -41,11 +41,11 @@ pub(super) fn look(region: &Region<impl Log, impl RegionStore>) -> Option<Withhe
 pub(super) struct MoveTimes(BTreeMap<u32, Micros>);
 
 impl MoveTimes {
-    /// See [`Pool::moved_of_customers`].
+    /// See [`Pool::customer_tokens_lost_to_moves`].
     fn lacking(&mut self, pool: &Pool, now: Micros) -> Vec<(u32, Tokens, Tokens)> {
         self.0.retain(|id, _| pool.division(*id).is_some());
-        self.0.extend(pool.moving_of_customers().map(|id| (id, now)));
-        pool.moved_of_customers(now, &self.0)
+        self.0.extend(pool.customer_policies_with_moving_shares().map(|id| (id, now)));
+        pool.customer_tokens_lost_to_moves(now, &self.0)
     }
 }
 

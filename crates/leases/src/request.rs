@@ -199,7 +199,8 @@ fn store_calls(
         let tracked = borrowed.get(&bucket)?;
         let spec = specs.of(&tracked.demand)?;
         let mut shape = spec.shape;
-        let keeping = if region.core().link().is_cut_off() { Pool::keeping_most } else { Pool::keeping };
+        let keeping =
+            if region.core().link().is_cut_off() { Pool::lease_retention_max } else { Pool::lease_retention };
         let keeping = keeping(&pool, tracked.demand.policy, bucket, region.id()?, region.failovers());
         let keep = match if planted(Bug::StopAfterSending) { plan.hold.everything() } else { plan.hold } {
             LeaseCeiling::Rate(hold) | LeaseCeiling::Slots(hold) => KeptLease::Lease(ShrinkTarget {

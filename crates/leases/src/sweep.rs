@@ -216,14 +216,14 @@ fn routine(lease: &RateLease, raft_time: Micros) -> Option<MaintenanceRequest> {
     if lease.requested_at + lasts < raft_time {
         return Some(MaintenanceRequest::Return);
     }
-    (lease.is_miskept || lease.is_misstocked).then_some(MaintenanceRequest::Renew)
+    (lease.has_wrong_kept_part || lease.has_wrong_stock).then_some(MaintenanceRequest::Renew)
 }
 
 impl ShrunkPolicies {
     /// Whether a lease needs a request before the change is acknowledged. Even one that fits does: its stored
     /// bucket may hold the tokens of a larger reserve, and would still hold them if that reserve came back.
     fn is_outdated(&self, lease: &RateLease) -> bool {
-        if self.is_leaving && lease.is_miskept {
+        if self.is_leaving && lease.has_wrong_kept_part {
             return true;
         }
         (lease.is_oversized || Some(lease.requested_at) <= self.changed_at)

@@ -159,9 +159,11 @@ impl Pool {
                 applied.note_customers(outcome);
             }
             Op::MakeDueChanges => self.make_due_changes(applied),
-            Op::TopUp { top_up, kind, expires } => applied.note_once(self.top_up(top_up, *kind, *expires)),
+            Op::TopUp { top_up, kind, expires } => {
+                applied.note_idempotent(self.top_up(top_up, *kind, *expires))
+            }
             Op::Counted(counted) => self.note_counted(counted),
-            Op::Restart(restart) => applied.note_once(self.restart(restart)),
+            Op::Restart(restart) => applied.note_idempotent(self.restart(restart)),
             Op::Resize(all) => {
                 all.iter().for_each(|resize| applied.acknowledged |= self.resize(resize).is_some())
             }
@@ -217,7 +219,7 @@ impl Pool {
 
 impl Applied {
     /// Records the outcome of a top-up or restart, which happens once for each id.
-    fn note_once(&mut self, outcome: Result<PolicyOutcome, CustomerRefusal>) {
+    fn note_idempotent(&mut self, outcome: Result<PolicyOutcome, CustomerRefusal>) {
         self.acknowledged |= outcome.is_ok();
         self.policies = Some(outcome.unwrap_or_else(|refusal| PolicyOutcome::Customers(Err(refusal))));
     }

@@ -92,7 +92,7 @@ impl PoolCapacity<'_> {
 
     /// Whether the pool ignores the lease of this region because the region is away. This never holds for a
     /// quota, whose tokens may be spent, nor for permits, whose lease ends instead.
-    pub(super) fn overlooks(&self, region: RegionId, raft_time: Micros) -> bool {
+    pub(super) fn ignores_lease_of(&self, region: RegionId, raft_time: Micros) -> bool {
         !self.windowed && !self.permits && self.is_away(region, raft_time)
     }
 

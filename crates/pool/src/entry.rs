@@ -302,7 +302,7 @@ pub(super) const REPORTS_GAPS: u32 = 8;
 
 /// From this feature level on, a token bucket's record tells that requests have waited for it, and that its
 /// region has lost a lease. A record of permits tells how many of them are spare.
-pub const EXPLAINS_LACKS: u32 = 8;
+pub const EXPLAINS_SHORTAGES: u32 = 8;
 
 /// From this feature level on, a refund pays another region's debt.
 pub(super) const REFUNDS_PAY_DEBTS: u32 = 8;

@@ -5,7 +5,7 @@
 //! The same happens when a region is back whose lease the pool has not [counted](Ledger::counts).
 
 use super::capacity::PoolCapacity;
-use super::entry::{EXPLAINS_LACKS, KEEPS_BOOKS, LeaseRequest, RegionId};
+use super::entry::{EXPLAINS_SHORTAGES, KEEPS_BOOKS, LeaseRequest, RegionId};
 use super::record::{LeaseRecord, LeaseTenure, OrphanedLease, RegionNeed};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Level, Micros, Rate, Tokens};
@@ -61,7 +61,7 @@ impl Ledger {
     /// Whether the pool counts the record's lease. False if its region is away, so that the others may use
     /// it.
     pub(super) fn counts(&self, capacity: &PoolCapacity<'_>, record: &LeaseRecord) -> bool {
-        !capacity.overlooks(record.region, self.at)
+        !capacity.ignores_lease_of(record.region, self.at)
     }
 
     /// What no other region may get because of this record. For a region that is away, that is only the slots
@@ -102,14 +102,14 @@ impl Ledger {
                     record.end();
                 }
                 if let Some(orphan) = record.extra.orphan().filter(|orphan| orphan.until <= end) {
-                    let is_missed = orphan.rate.is_positive() && capacity.feature_level >= EXPLAINS_LACKS;
-                    record.extra.set_orphan(orphan.rest().or(is_missed.then(|| OrphanedLease::trace(end))));
+                    let is_missed = orphan.rate.is_positive() && capacity.feature_level >= EXPLAINS_SHORTAGES;
+                    record.extra.set_orphan(orphan.rest().or(is_missed.then(|| OrphanedLease::marker(end))));
                 }
             }
         }
         self.accrue(capacity, raft_time.max(self.at));
         let (now, advisory_ttl) = (self.at, capacity.division.lease);
-        let is_uncounted = |r: &LeaseRecord| capacity.overlooks(r.region, now);
+        let is_uncounted = |r: &LeaseRecord| capacity.ignores_lease_of(r.region, now);
         // A debt outlasts the advisory fields, unless renewals repeat it.
         let in_debt = |r: &LeaseRecord| match r.tied_incarnation() {
             _ if !r.has_debt() => false,
@@ -181,11 +181,11 @@ impl Ledger {
             record.orphan_beyond(RateAndBurst::NONE, record.expires);
             record.end();
         }
-        if capacity.feature_level >= EXPLAINS_LACKS
+        if capacity.feature_level >= EXPLAINS_SHORTAGES
             && record.forfeit_since(now).is_some()
             && record.extra.orphan().is_none()
         {
-            record.extra.set_orphan(Some(OrphanedLease::trace(record.expires.min(now))));
+            record.extra.set_orphan(Some(OrphanedLease::marker(record.expires.min(now))));
         }
         if capacity.permits
             && let Some(until) = record.adopt_permits(request)

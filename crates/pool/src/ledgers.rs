@@ -25,11 +25,11 @@ use std::collections::BTreeMap;
 pub const BUCKETS_MAX: usize = 4_000_000;
 /// The caps on ledgers from `KEEPS_ROOM` on. Beyond the first, regions request no ledger for a free user.
 /// Beyond the second, the pool refuses any.
-const WITH_ROOM: (usize, usize) = (20_000_000, 24_000_000);
+const LEDGERS_MAX: (usize, usize) = (20_000_000, 24_000_000);
 
 /// The cap on ledgers for free users, and the cap including those of customers.
-pub(super) fn counts_max(cluster: &Cluster) -> (usize, usize) {
-    if cluster.feature_level() >= KEEPS_ROOM { WITH_ROOM } else { (BUCKETS_MAX, BUCKETS_MAX) }
+pub(super) fn ledger_caps(cluster: &Cluster) -> (usize, usize) {
+    if cluster.feature_level() >= KEEPS_ROOM { LEDGERS_MAX } else { (BUCKETS_MAX, BUCKETS_MAX) }
 }
 
 /// All buckets' ledgers. A bucket without a ledger counts as unused. A ledger catches up with time and
@@ -107,7 +107,7 @@ impl Ledgers {
         let capacity = limits.capacity(cluster, policy, bucket, window.map(|window| window.start))?;
         if !self.buckets.contains_key(&bucket) {
             let is_early = cluster.feature_level() >= KEEPS_UNSPENT && capacity.slot.grants_after_settling();
-            if is_early && window.is_none() || self.buckets.len() >= counts_max(cluster).1 {
+            if is_early && window.is_none() || self.buckets.len() >= ledger_caps(cluster).1 {
                 return None;
             }
             self.windows.extend(window.map(|window| (bucket, LedgerWindow { window, pool: capacity.burst })));

@@ -94,9 +94,9 @@ pub use demand_mix::{
 };
 pub use entry::{
     Ack, AckKept, AddRegion, AdvanceReport, Applied, COUNTS_EXACTLY, ChangeNote, ClockReport, Counted,
-    CustomerChange, CustomerRefusal, DescribeDataset, EXPLAINS_LACKS, Entry, EstimateReport, FEATURE_LEVEL,
-    FollowGateway, GapReport, Gaps, GatewayConfig, GiveBack, GiveBackScope, HOLDS_ESTIMATES, Join,
-    KEEPS_BOOKS, KEEPS_ROOM, LIVENESS_LEASES, LeaseRequest, LeaseRetention, LegacyOp, LendReserve,
+    CustomerChange, CustomerRefusal, DescribeDataset, EXPLAINS_SHORTAGES, Entry, EstimateReport,
+    FEATURE_LEVEL, FollowGateway, GapReport, Gaps, GatewayConfig, GiveBack, GiveBackScope, HOLDS_ESTIMATES,
+    Join, KEEPS_BOOKS, KEEPS_ROOM, LIVENESS_LEASES, LeaseRequest, LeaseRetention, LegacyOp, LendReserve,
     NAMES_INCARNATIONS, NameDataset, OVERSHOOTS_BY_DEFAULT, OfferDataset, Op, OpenWindow, PEER_LEVEL_MIN,
     PolicyOutcome, RECOVERS_LOSSES, RateRequest, RateTerms, Reconcile, Reconciled, Recounted, RegionId,
     RemoveRegion, RenewLiveness, ReplicaFate, ReportedFrom, ResetBucket, ResetNote, ResetRefusal, Resize,
@@ -193,7 +193,7 @@ impl Pool {
     /// The number of ledgers from which regions should request no more for free users.
     #[must_use]
     pub fn ledgers_max(&self) -> usize {
-        ledgers::counts_max(&self.cluster).0
+        ledgers::ledger_caps(&self.cluster).0
     }
 
     /// Whose bucket this is, under the policy with this id.

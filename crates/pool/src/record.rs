@@ -174,7 +174,7 @@ impl LeaseRecord {
     }
 
     /// Whether this is a standing allotment, and its region has sent no lease request in the window.
-    pub(super) fn is_unasked(&self) -> bool {
+    pub(super) fn is_only_standing(&self) -> bool {
         self.is_allotment() && self.seq == 0
     }
 
@@ -340,7 +340,7 @@ impl LeaseRecord {
         if self.state.shortage == Shortage::Forfeit && self.timed_end().is_some() {
             self.expires = self.expires.min(lives.former_until(region));
         }
-        if let Some(orphan) = self.extra.orphan_mut().filter(|orphan| !orphan.is_trace()) {
+        if let Some(orphan) = self.extra.orphan_mut().filter(|orphan| !orphan.is_marker()) {
             orphan.end_by(lives.former_until(region));
         }
     }

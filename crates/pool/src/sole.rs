@@ -122,7 +122,7 @@ impl Pool {
 
     /// Whether the sole region's idle lease needs a request: a change has left the pool rate or empty burst,
     /// or the lease has refilled far beyond its stock.
-    pub(super) fn is_misstocked(&self, policy: u32, bucket: BucketId, record: &LeaseRecord) -> bool {
+    pub(super) fn has_wrong_stock(&self, policy: u32, bucket: BucketId, record: &LeaseRecord) -> bool {
         let now = self.cluster.raft_time;
         let found = self.cluster.has_one_holder().then(|| self.ledger_at(policy, bucket, now)).flatten();
         let Some((capacity, ledger)) = found.filter(|(capacity, _)| capacity.is_sole()) else { return false };

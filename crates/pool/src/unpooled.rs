@@ -78,7 +78,7 @@ impl Pool {
     /// Gives the unpooled policies their pools back. Call this before a region is added. Returns false if the
     /// policies cannot take another version.
     pub(super) fn pool_for_growth(&mut self, applied: &mut Applied) -> bool {
-        self.pool_again(|_| true, ReturningPolicy::Grows, applied)
+        self.restore_pools(|_| true, ReturningPolicy::Grows, applied)
     }
 
     /// Gives a policy its pool back if these `changes` of customers have set a slowly refilling limit for it.
@@ -90,12 +90,12 @@ impl Pool {
     ) {
         let slow: BTreeSet<&str> = changes.flat_map(|change| &change.terms).flat_map(slow_in).collect();
         if !slow.is_empty() {
-            self.pool_again(|policy| slow.contains(&*policy.name), ReturningPolicy::Resumes, applied);
+            self.restore_pools(|policy| slow.contains(&*policy.name), ReturningPolicy::Resumes, applied);
         }
     }
 
     /// Sets the policies again unchanged, if an unpooled one `needs_pool`. Returns false if that has failed.
-    fn pool_again(
+    fn restore_pools(
         &mut self,
         needs_pool: impl Fn(&Policy) -> bool,
         how: ReturningPolicy,

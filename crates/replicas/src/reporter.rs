@@ -185,9 +185,9 @@ impl<S: ReplicaLink> Reporter<'_, S> {
                 }
                 tracked.on_news(news, one);
             }
-            let is_in_vain = news.outcome == Some(LeaseOutcome::Nothing) && news.pool_level < one;
+            let was_granted_nothing = news.outcome == Some(LeaseOutcome::Nothing) && news.pool_level < one;
             if fits {
-                levels.push((news.bucket, news.pool_level, reach, is_in_vain));
+                levels.push((news.bucket, news.pool_level, reach, was_granted_nothing));
             } else {
                 ignored.insert(news.bucket);
             }

@@ -193,7 +193,7 @@ impl View {
     /// The most that waiting may bring a store that has `leased` this much capacity. In doubt, anything.
     pub fn at_best(&self, leased: Tokens) -> Tokens {
         match self.news.filter(|news| news.age < NEWS_AGE_MAX) {
-            Some(ReachReading { is_in_vain: true, reach, .. }) => {
+            Some(ReachReading { was_granted_nothing: true, reach, .. }) => {
                 reach.moving(leased, self.last_request).or_zero()
             }
             Some(ReachReading { reach, age, .. }) => {

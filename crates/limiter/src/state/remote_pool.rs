@@ -69,7 +69,7 @@ struct Cached {
     /// When the reach last changed, by the time of its arrival.
     changed_at: Micros,
     /// The lease loop got nothing, whatever other regions seem to hold.
-    is_in_vain: bool,
+    was_granted_nothing: bool,
     usage: Option<UsageElsewhere>,
     asked_at: Option<Micros>,
     /// The size of the bucket's pool at its last request.
@@ -160,7 +160,7 @@ impl RemotePool {
         Some(ReachReading {
             reach: cached.reach?,
             age: clock::now() - cached.level?.1,
-            is_in_vain: cached.is_in_vain,
+            was_granted_nothing: cached.was_granted_nothing,
         })
     }
 
@@ -229,12 +229,13 @@ impl RemotePool {
     pub fn set_levels(&self, levels: impl Iterator<Item = (BucketId, Tokens, Option<Reach>, bool)>) {
         let (mut state, now) = (lock(&self.state), clock::now());
         state.heard_at = Some(now);
-        for (bucket, level, reach, is_in_vain) in levels {
+        for (bucket, level, reach, was_granted_nothing) in levels {
             let cached = state.entry(bucket);
             if cached.reach != reach {
                 cached.changed_at = now;
             }
-            (cached.level, cached.reach, cached.is_in_vain) = (Some((level, now)), reach, is_in_vain);
+            (cached.level, cached.reach, cached.was_granted_nothing) =
+                (Some((level, now)), reach, was_granted_nothing);
         }
         drop(state);
         self.answered.notify_waiters();

@@ -92,7 +92,7 @@ pub(crate) fn answer(
     let held_by_away = held_by_away - owed;
     ledger.level.tokens += held_by_away;
     let shortfall = if sender.is_active { request.lacking() } else { Tokens::ZERO };
-    let left = left_for(capacity, ledger, Some(request.region));
+    let left = available_to(capacity, ledger, Some(request.region));
     let lacks = (wants.1 - request.level).max(shortfall);
     let more = share((ledger, capacity.scale), (request.region, left), lacks, shortfall, expects_spike);
     let record = ledger.record_mut(request.region)?;
@@ -114,7 +114,7 @@ pub(crate) fn answer(
 
 /// Takes a region's standing allotment out of a new ledger, even if that overdraws it: the region may have
 /// spent it already.
-pub(crate) fn allot_unasked(
+pub(crate) fn allot_standing(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
     (region, epoch): (RegionId, u64),
@@ -146,7 +146,7 @@ fn allot(record: &mut LeaseRecord, more: Tokens) {
 /// The pool's tokens that are available to `region` once the other regions' debts are paid. With `None`,
 /// those available for paying the debts. If a region returned its reserve and the reserve then shrank, the
 /// pool withholds the excess.
-pub(crate) fn left_for(capacity: &PoolCapacity<'_>, ledger: &Ledger, region: Option<RegionId>) -> Tokens {
+pub(crate) fn available_to(capacity: &PoolCapacity<'_>, ledger: &Ledger, region: Option<RegionId>) -> Tokens {
     let missing = |r: &LeaseRecord| {
         let (excess, debt) =
             (-(capacity.share_of(r.region).cap() + r.burst), (-r.stated_balance()).or_zero());
@@ -191,7 +191,7 @@ pub(crate) fn distribute(
     ledger: &mut Ledger,
     requester: Option<RegionId>,
 ) -> Vec<RegionId> {
-    let left = left_for(capacity, ledger, None);
+    let left = available_to(capacity, ledger, None);
     let needs: Vec<i64> = ledger.records.iter().map(|r| unmet_demand(ledger, r).0).collect();
     if ledger.frozen || needs.iter().all(|need| *need <= 0) {
         return Vec::new();

@@ -12,7 +12,7 @@ use super::{refunds, turns};
 use crate::capacity::PoolCapacity;
 use crate::demand_mix::{self, DemandMix, RegionDemand};
 use crate::entry::{
-    EXPLAINS_LACKS, KEEPS_BALANCES, LeaseRequest, PAYS_DEBTS_IN_PARTS, RateRequest, RateTerms, RegionId,
+    EXPLAINS_SHORTAGES, KEEPS_BALANCES, LeaseRequest, PAYS_DEBTS_IN_PARTS, RateRequest, RateTerms, RegionId,
 };
 use crate::ledger::{Breach, Ledger, RequestingRegion};
 use crate::record::{LeaseFlags, LeaseRecord, LeaseTenure, RegionNeed, Shortage};
@@ -36,14 +36,15 @@ pub(crate) fn answer(
 ) -> Option<LeaseEffect> {
     let RateTerms { keeping, booking, .. } = terms;
     let is_sole = capacity.is_sole() && sender.is_active;
-    let booking = booking.map(|booking| turns::meant(capacity, ledger, request.region, booking));
+    let booking =
+        booking.map(|booking| turns::deduplicate_booking(capacity, ledger, request.region, booking));
     // A lowered limit has left these tokens no room in the pool, so they go into the lease like a refund.
-    let unhoused = (ledger.level.tokens - ledger.free(capacity).1.or_zero()).or_zero();
+    let overflow = (ledger.level.tokens - ledger.free(capacity).1.or_zero()).or_zero();
     let (now, before) = (ledger.at, ledger.level.tokens);
     let released = ledger.release(capacity, request, sender)?;
-    let unhoused =
-        if is_sole { unhoused.min(before + released.returned - ledger.level.tokens) } else { Tokens::ZERO };
-    let refund = refunds::due(capacity, *refund, sender, released) + unhoused;
+    let overflow =
+        if is_sole { overflow.min(before + released.returned - ledger.level.tokens) } else { Tokens::ZERO };
+    let refund = refunds::due(capacity, *refund, sender, released) + overflow;
     let excess = refunds::add_to_pool(capacity, ledger, refund);
     let (free_before, tokens_before) = (ledger.free(capacity), ledger.level.tokens);
 
@@ -72,8 +73,8 @@ pub(crate) fn answer(
         // The requester's record shows its debt only once the grant is known.
         let is_debtor = debt.is_positive() && capacity.feature_level >= PAYS_DEBTS_IN_PARTS;
         // A sole region's store refills the rest of a request's cost, so a partial grant helps it.
-        let passed_over = passed_over(ledger, (is_debtor || is_sole).then_some(request.region));
-        serve_claims(capacity, ledger, (request.region, claims(request.want)), &passed_over)
+        let regions_to_skip = regions_to_skip(ledger, (is_debtor || is_sole).then_some(request.region));
+        serve_claims(capacity, ledger, (request.region, claims(request.want)), &regions_to_skip)
     });
     if is_sole && request.want.is_positive() && !ledger.frozen {
         let (rate, burst) = ledger.free(capacity);
@@ -108,7 +109,11 @@ pub(crate) fn answer(
 /// Whether callers wait for more than the region has. The request's level counts them as served.
 fn shortage(capacity: &PoolCapacity<'_>, request: &LeaseRequest, debt: Tokens) -> Shortage {
     let lacks = -request.level - capacity.share_of(request.region).burst;
-    if capacity.feature_level >= EXPLAINS_LACKS && lacks > debt { Shortage::Waits } else { Shortage::None }
+    if capacity.feature_level >= EXPLAINS_SHORTAGES && lacks > debt {
+        Shortage::Waits
+    } else {
+        Shortage::None
+    }
 }
 
 /// Ends the region's lease on a bucket that no longer has a pool, if the region says it holds nothing.
@@ -134,17 +139,17 @@ fn serve_claims(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
     (requester, want): (RegionId, Tokens),
-    passed_over: &[RegionId],
+    regions_to_skip: &[RegionId],
 ) -> Vec<RegionId> {
     let mut regions = vec![requester];
     let (free_burst, level) = (ledger.free(capacity).1.or_zero(), ledger.level.tokens);
     let is_crowded = ledger.records.iter().any(|r| r.region != requester && is_claiming(ledger, r));
     let is_served = |record: &LeaseRecord| {
         let is_open = record.tied_incarnation().is_some() && is_claiming(ledger, record);
-        is_open && !ledger.frozen && !passed_over.contains(&record.region)
+        is_open && !ledger.frozen && !regions_to_skip.contains(&record.region)
     };
     let asked = |(record, due): (&LeaseRecord, Rate)| {
-        let lacks = lacks(ledger, record);
+        let lacks = unmet_claim(ledger, record);
         let wanted = match record.region == requester {
             // Regions that start together each ask for half of the same free burst.
             true if is_crowded && !lacks.is_positive() => (want - record.burst).min(free_burst.percent(50)),
@@ -160,7 +165,8 @@ fn serve_claims(
     let dues = fair_rates(capacity, ledger.records.iter().map(|r| (r.region, r.region_demand())));
     let asked: Vec<i64> = ledger.records.iter().zip(dues).map(asked).collect();
     // Serve waiting callers first, and then the regions that only want spare tokens.
-    let lacked = ledger.records.iter().zip(&asked).map(|(record, asked)| lacks(ledger, record).0.min(*asked));
+    let lacked =
+        ledger.records.iter().zip(&asked).map(|(record, asked)| unmet_claim(ledger, record).0.min(*asked));
     let urgent = max_min(level.min(free_burst).0, lacked);
     let spent: Tokens = urgent.iter().copied().map(Tokens).sum();
     let bursts = max_min(
@@ -182,12 +188,12 @@ fn serve_claims(
 /// The regions to skip in this grant: they claim only tokens, and the pool cannot complete their next request
 /// once earlier claims are served. A partial grant would admit nobody there, but it does pay part of a debt.
 /// The `exempt` region is never skipped: it has a debt, or is the only region.
-fn passed_over(ledger: &Ledger, exempt: Option<RegionId>) -> Vec<RegionId> {
+fn regions_to_skip(ledger: &Ledger, exempt: Option<RegionId>) -> Vec<RegionId> {
     let mut claims: Vec<_> = ledger.records.iter().filter(|record| record.demand == Rate::ZERO).collect();
     claims.sort_by_key(|record| record.requested_at);
     let mut left = ledger.level.tokens;
     claims.retain(|record| {
-        let needs = lacks(ledger, record).min(record.largest_cost);
+        let needs = unmet_claim(ledger, record).min(record.largest_cost);
         let fits = needs <= left || record.debt().is_positive() || exempt == Some(record.region);
         left -= if fits { needs.min(left) } else { Tokens::ZERO };
         !fits
@@ -207,10 +213,10 @@ pub(super) fn lease(
     let (record, is_push) = (ledger.record_mut(region)?, region != requester);
     let rate = (rate_for(capacity, record.burst + burst) - record.rate).or_zero().min(free_rate);
     let is_awaited = is_push && record.need.wanted().min(tokens) > record.debt();
-    if is_awaited && record.state.shortage == Shortage::None && capacity.feature_level >= EXPLAINS_LACKS {
+    if is_awaited && record.state.shortage == Shortage::None && capacity.feature_level >= EXPLAINS_SHORTAGES {
         record.state.shortage = Shortage::Waits;
     }
-    let fills_reserve = is_awaited && capacity.feature_level >= EXPLAINS_LACKS;
+    let fills_reserve = is_awaited && capacity.feature_level >= EXPLAINS_SHORTAGES;
     let lacked_in_reserve = if fills_reserve { capacity.share_of(region).burst } else { Tokens::ZERO };
     grant(record, (rate, burst), tokens, lacked_in_reserve);
     record.push = record.push.saturating_add(is_push.into());
@@ -241,7 +247,7 @@ pub(crate) fn awaits_share(ledger: &Ledger, record: &LeaseRecord) -> bool {
 }
 
 /// The tokens that the record's region has recently requested and not been granted.
-pub(crate) fn lacks(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
+pub(crate) fn unmet_claim(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
     match record.tenure {
         _ if !is_claiming(ledger, record) => Tokens::ZERO,
         LeaseTenure::WithLiveness(_) => record.need.wanted().max(record.debt()),

@@ -92,7 +92,7 @@ fn note_request(
 /// Grants slots to the regions that lack them, oldest claim first. Returns the `requester` and the other
 /// regions served.
 fn serve_claims(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, requester: RegionId) -> Vec<RegionId> {
-    let claims = ledger.records.iter().filter(|record| lacks(ledger, record).is_positive());
+    let claims = ledger.records.iter().filter(|record| unmet_claim(ledger, record).is_positive());
     let mut claims: Vec<_> = claims.map(|record| (record.requested_at, record.region)).collect();
     claims.sort_unstable();
     let (now, mut regions) = (ledger.at, vec![requester]);
@@ -126,7 +126,7 @@ fn serve_claims(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, requester: Reg
 
 /// Raises the region's free slots to `want`, using only slots that no region has claimed.
 fn stock_up(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, region: RegionId, want: Tokens) {
-    let claimed: Tokens = ledger.records.iter().map(|record| lacks(ledger, record)).sum();
+    let claimed: Tokens = ledger.records.iter().map(|record| unmet_claim(ledger, record)).sum();
     let room = room(capacity, ledger, region) - claimed;
     if let Some(record) = ledger.record_mut(region).filter(|_| want.is_positive()) {
         record.burst += (want - record.free_slots()).min(room).or_zero();
@@ -170,7 +170,7 @@ pub(crate) fn owed(own: Option<&LeaseRecord>, other: &LeaseRecord) -> Tokens {
 }
 
 /// The slots that the record's region has recently requested and not been granted.
-pub(crate) fn lacks(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
+pub(crate) fn unmet_claim(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
     let is_live = record.extra.slots().is_some_and(|slots| slots.ended.is_none());
     if is_live && is_claiming(ledger, record) { record.need.wanted() } else { Tokens::ZERO }
 }

@@ -17,7 +17,7 @@ const ASKED_WITHIN: Micros = Micros::seconds(5);
 
 /// Turns a new `booking` into `Same` if the region already has a turn. A retried request repeats its booking,
 /// which would otherwise move the region back and give the time in between to another.
-pub(super) fn meant(
+pub(super) fn deduplicate_booking(
     capacity: &PoolCapacity<'_>,
     ledger: &Ledger,
     region: RegionId,
@@ -54,7 +54,7 @@ pub(crate) fn last_end(capacity: &PoolCapacity<'_>, ledger: &Ledger) -> Micros {
 
 /// The most burst for a `region` without a turn: an equal part of what the largest request of a booked region
 /// leaves. Zero if that part and the reserve cannot hold the region's own `cost`.
-pub(crate) fn burst_beside(
+pub(crate) fn burst_without_turn(
     capacity: &PoolCapacity<'_>,
     ledger: &Ledger,
     (region, cost): (RegionId, Tokens),
@@ -77,8 +77,9 @@ pub(super) fn serve(
         let has_asked = r.demand.is_positive() && ledger.at - r.requested_at < ASKED_WITHIN;
         has_asked && !r.is_booked(ledger.at) && is_live(capacity, r)
     };
-    let lacked =
-        |r: &LeaseRecord| (r.region, burst_beside(capacity, ledger, (r.region, r.largest_cost)) - r.burst);
+    let lacked = |r: &LeaseRecord| {
+        (r.region, burst_without_turn(capacity, ledger, (r.region, r.largest_cost)) - r.burst)
+    };
     let wants: Vec<_> =
         ledger.records.iter().filter(is_beside).map(lacked).chain([(holder, Tokens::MAX)]).collect();
     let mut regions = vec![requester];

@@ -1,7 +1,7 @@
 //! Applies what regions report about their stores' datasets: identity, data loss, and the end of lost leases.
 
 use crate::Pool;
-use crate::entry::{DescribeDataset, EXPLAINS_LACKS, KEEPS_BALANCES, KEEPS_BOOKS, NameDataset, RegionId};
+use crate::entry::{DescribeDataset, EXPLAINS_SHORTAGES, KEEPS_BALANCES, KEEPS_BOOKS, NameDataset, RegionId};
 use crate::gaps::{End, GapCause};
 use quorate_quota::amount::Micros;
 use quorate_quota::lease_times::stored_ttl;
@@ -54,14 +54,14 @@ impl Pool {
         if end == before || is_followed {
             return;
         }
-        let has_traces = self.cluster.feature_level() >= EXPLAINS_LACKS;
+        let has_markers = self.cluster.feature_level() >= EXPLAINS_SHORTAGES;
         // Ledgers that were advanced meanwhile have noted the later end. Permits keep their own.
         let may_keep =
             |id| self.limits.policies.policy(id).is_none_or(|p| !p.leases_permits() && p.period().is_none());
         for (_, ledger) in self.ledgers.buckets.of_policies_mut(&may_keep) {
             for record in ledger.records.iter_mut().filter(|record| record.region == region) {
                 let occupied_for = record.extra.slots().map_or(Micros::ZERO, |slots| slots.window);
-                let lease = record.extra.orphan_mut().filter(|orphan| !(has_traces && orphan.is_trace()));
+                let lease = record.extra.orphan_mut().filter(|orphan| !(has_markers && orphan.is_marker()));
                 lease.into_iter().for_each(|orphan| orphan.end_by(end + occupied_for));
             }
         }

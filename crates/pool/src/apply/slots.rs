@@ -40,12 +40,12 @@ impl Pool {
                 ledger
                     .record_mut(*region)
                     .into_iter()
-                    .for_each(|record| record.ready_slots(&capacity, since));
+                    .for_each(|record| record.prepare_corrected_slots(&capacity, since));
             }
         }
         // The regions report again once they have taken the correction. Those that cannot must not delay it.
         for record in &mut ledger.records {
-            record.forgive_slots(capacity.liveness.former_until(record.region));
+            record.free_presumed_slots(capacity.liveness.former_until(record.region));
             let target = regions.iter().zip(&targets).find(|(region, _)| **region == record.region);
             let (Some(slots), target) = (record.extra.slots_mut(), target.map(|(_, target)| *target)) else {
                 continue;
@@ -63,7 +63,7 @@ impl Pool {
         self.limits.layouts.end_former(id);
         self.ledgers.advance((&self.limits, &self.cluster), &|policy| policy == id, |capacity, ledger, _| {
             for record in &mut ledger.records {
-                record.forgive_slots(capacity.liveness.former_until(record.region));
+                record.free_presumed_slots(capacity.liveness.former_until(record.region));
             }
         });
     }

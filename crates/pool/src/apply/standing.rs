@@ -41,7 +41,7 @@ impl Pool {
             self.cluster.feature_level() >= RECOVERS_LOSSES && self.cluster.has_lost_window(region, start)
         };
         for (region, epoch, tokens) in standing {
-            allotments::allot_unasked(&capacity, ledger, (region, epoch), tokens);
+            allotments::allot_standing(&capacity, ledger, (region, epoch), tokens);
             // The region's new data takes no standing allotment here, but the lost data may have.
             if let Some(record) = ledger.record_mut(region).filter(|_| is_lost(region)) {
                 record.lose_beyond(capacity.share_of(region).burst);

@@ -23,7 +23,7 @@ impl Pool {
     pub fn allotment(&self, bucket: BucketId, region: RegionId, epoch: u64) -> Option<Tokens> {
         let since = self.cluster.datasets.first_epoch_with_data(region, epoch)?;
         let record = self.record(bucket, region).filter(|_| !planted(Bug::AllotmentBackAfterLoss));
-        let record = record.filter(|record| record.is_allotment_since(since) && !record.is_unasked());
+        let record = record.filter(|record| record.is_allotment_since(since) && !record.is_only_standing());
         Some(record.map_or(Tokens::ZERO, |record| record.burst))
     }
 
@@ -60,7 +60,9 @@ impl Pool {
         self.cluster.now().filter(|now| *now < window.end)?;
         if let Some(ledger) = self.ledgers.buckets.get(&bucket) {
             let since = self.cluster.dataset_first_epoch(me)?;
-            return Some(ledger.record(me).filter(|r| r.is_unasked() && r.is_allotment_since(since))?.burst);
+            return Some(
+                ledger.record(me).filter(|r| r.is_only_standing() && r.is_allotment_since(since))?.burst,
+            );
         }
         let standing = &self.ledgers.standing;
         match name {

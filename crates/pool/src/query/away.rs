@@ -31,7 +31,7 @@ impl Pool {
         let elsewhere = (view.elsewhere - viewpoint.away().map(unspent).sum()).or_zero();
         let held = viewpoint.held_by_away();
         viewpoint.ledger.level.tokens += held;
-        let left = allotments::left_for(&viewpoint.capacity, &viewpoint.ledger, Some(me));
+        let left = allotments::available_to(&viewpoint.capacity, &viewpoint.ledger, Some(me));
         let overdrawn = viewpoint.ledger.level.tokens < Tokens::ZERO;
         Some(QuotaView {
             left,

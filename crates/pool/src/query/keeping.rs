@@ -27,14 +27,14 @@ impl Pool {
     /// The kept parts that a lease request of this region should ask for: what the others leave, but only its
     /// share while one of them is short.
     #[must_use]
-    pub fn keeping(
+    pub fn lease_retention(
         &self,
         policy: u32,
         bucket: BucketId,
         me: RegionId,
         failovers: Failovers,
     ) -> LeaseRetention {
-        let LeaseRetention { own: room, all } = self.keeping_most(policy, bucket, me, failovers);
+        let LeaseRetention { own: room, all } = self.lease_retention_max(policy, bucket, me, failovers);
         let Some(burst) = self.share_beside_short_region((policy, bucket), me, all.burst) else {
             return LeaseRetention { own: room, all };
         };
@@ -46,7 +46,7 @@ impl Pool {
     /// The largest kept parts that the region may ask for. A region that is cut off goes by these, since
     /// nobody would get what it gave up.
     #[must_use]
-    pub fn keeping_most(
+    pub fn lease_retention_max(
         &self,
         policy: u32,
         bucket: BucketId,

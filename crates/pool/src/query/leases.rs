@@ -19,9 +19,9 @@ pub struct RateLease {
     /// The bucket's leases exceed its pool under the newest policies.
     pub is_oversized: bool,
     /// The lease's kept part is not what the policy and the regions' demand ask for.
-    pub is_miskept: bool,
+    pub has_wrong_kept_part: bool,
     /// The lease is a sole region's, and differs from its [`TargetStock`](crate::TargetStock).
-    pub is_misstocked: bool,
+    pub has_wrong_stock: bool,
 }
 
 impl Pool {
@@ -49,7 +49,7 @@ impl Pool {
                 || self.limits.policies.slot(ledger.policy).is_some_and(PolicySlot::leases_rate);
             let record =
                 self.cluster.lease_in(ledger, me).filter(|r| r.tied_incarnation().is_some() || leases_rate());
-            let due = || self.keeping(ledger.policy, *bucket, me, failovers).own;
+            let due = || self.lease_retention(ledger.policy, *bucket, me, failovers).own;
             let lease = record.map(|record| RateLease {
                 policy: ledger.policy,
                 requested_at: record.requested_at,
@@ -59,8 +59,8 @@ impl Pool {
                     .map(|slots| slots.window)
                     .filter(|_| !self.plans_to_keep(ledger.policy)),
                 is_oversized: self.is_oversized(*bucket, ledger),
-                is_misstocked: self.is_misstocked(ledger.policy, *bucket, record),
-                is_miskept: record.kept.burst != due().at_most(self.cluster.held(record)).burst,
+                has_wrong_stock: self.has_wrong_stock(ledger.policy, *bucket, record),
+                has_wrong_kept_part: record.kept.burst != due().at_most(self.cluster.held(record)).burst,
             });
             (*bucket, lease)
         })
@@ -68,7 +68,8 @@ impl Pool {
 
     fn is_oversized(&self, bucket: BucketId, ledger: &Ledger) -> bool {
         let capacity = self.capacity(ledger.policy, bucket, self.cluster.raft_time);
-        let is_away = |region| capacity.as_ref().is_some_and(|c| c.overlooks(region, self.cluster.raft_time));
+        let is_away =
+            |region| capacity.as_ref().is_some_and(|c| c.ignores_lease_of(region, self.cluster.raft_time));
         let (rate, burst) = capacity
             .as_ref()
             .filter(|c| c.slot.has_liveness_leases())

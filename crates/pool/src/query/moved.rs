@@ -27,7 +27,7 @@ struct HolderPart {
 
 impl Pool {
     /// The ids of the token buckets with customers whose shares are moving now.
-    pub fn moving_of_customers(&self) -> impl Iterator<Item = u32> {
+    pub fn customer_policies_with_moving_shares(&self) -> impl Iterator<Item = u32> {
         let is_capped = |id: &u32| self.limits.layouts().get(id).is_some_and(|of| of.is_capped(None));
         self.buckets_of_customers().map(|view| view.id).filter(is_capped)
     }
@@ -41,7 +41,7 @@ impl Pool {
     /// burst. Only buckets that were in use during the change lack those tokens, so nothing is given back.
     /// `moving_at` has, by id, the last cluster time at which the shares were moving.
     #[must_use]
-    pub fn moved_of_customers(
+    pub fn customer_tokens_lost_to_moves(
         &self,
         now: Micros,
         moving_at: &BTreeMap<u32, Micros>,

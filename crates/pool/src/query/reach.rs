@@ -92,7 +92,7 @@ pub struct ReachReading {
     pub reach: Reach,
     pub age: Micros,
     /// The lease loop's request was granted nothing, whatever other regions seem to hold.
-    pub is_in_vain: bool,
+    pub was_granted_nothing: bool,
 }
 
 /// A region's last lease request, as far as it tells which tokens are on their way.
@@ -186,7 +186,7 @@ impl Viewpoint<'_> {
         let spare_of = |record: &LeaseRecord| {
             if capacity.permits { views::spare_permits(record) } else { views::spare(ledger, record) }
         };
-        let possible = |record: &LeaseRecord| match rate::lacks(ledger, record) {
+        let possible = |record: &LeaseRecord| match rate::unmet_claim(ledger, record) {
             _ if capacity.permits => views::unused_permits(record),
             // A request that waits with a part of its cost has spent none of it.
             lacks if lacks.is_positive() && !record.has_debt() => {
@@ -240,7 +240,7 @@ impl Viewpoint<'_> {
                 // A lease has tokens only above a full reserve.
                 unseen_reserves: self.reserves_of(|record| spare_of(record).is_positive()),
                 unleased: Unleased { burst: free_burst.or_zero(), tokens: in_pool.or_zero() },
-                ..self.contest(|record| self.presumed_spent(record))
+                ..self.contested_details(|record| self.presumed_spent(record))
             },
             out_of_reach,
             out_of_reach_for,
@@ -277,7 +277,7 @@ impl Viewpoint<'_> {
     }
 
     /// Sums the tokens that the other regions' recent lease requests have left in `doubt`, as contested.
-    fn contest(&self, doubt: impl Fn(&LeaseRecord) -> Tokens) -> Details {
+    fn contested_details(&self, doubt: impl Fn(&LeaseRecord) -> Tokens) -> Details {
         let recent =
             || self.others().filter(|r| rate::is_claiming(&self.ledger, r) && doubt(r).is_positive());
         let newest = recent().map(|record| self.ledger.at - record.requested_at).min();
@@ -288,7 +288,7 @@ impl Viewpoint<'_> {
     fn of_slots(&self, view: &SlotView) -> Reach {
         let (certain, possible) = view.spare_elsewhere;
         let (level, spare) = (view.room + certain, certain + possible);
-        let details = self.contest(LeaseRecord::just_taken);
+        let details = self.contested_details(LeaseRecord::just_taken);
         Reach {
             level,
             spare,
@@ -312,7 +312,8 @@ impl Viewpoint<'_> {
         }
         let counted = pool.allotment(*bucket, *me, pool.epoch(*me).0).unwrap_or_default();
         // A ledger that is not open holds the region's standing allotment too.
-        let unasked = ledger.record(*me).filter(|own| own.is_unasked()).map_or(Tokens::ZERO, |own| own.burst);
+        let unasked =
+            ledger.record(*me).filter(|own| own.is_only_standing()).map_or(Tokens::ZERO, |own| own.burst);
         Reach {
             level: level + unasked,
             spare: (elsewhere - ledger.level.tokens).or_zero(),

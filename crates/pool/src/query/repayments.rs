@@ -59,7 +59,8 @@ impl Pool {
         let (mut most, mut awaits) = (settled, Vec::new());
         for payer in payers.into_iter().filter(|_| wanted < 0 || !planted(Bug::RepaidFromNothing)) {
             let (capacity, ledger) = self.ledger_to_take_from(payer)?;
-            let free = self.scale(payer.0).count(allotments::left_for(&capacity, &ledger, Some(REPAID.0)));
+            let free =
+                self.scale(payer.0).count(allotments::available_to(&capacity, &ledger, Some(REPAID.0)));
             most = most.min(free);
             awaits.extend((free < wanted.saturating_abs()).then_some(payer));
         }

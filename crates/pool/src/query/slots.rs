@@ -2,7 +2,7 @@
 
 use super::debts::UncoveredDebt;
 use crate::Pool;
-use crate::allocate::slots::{lacks, owed, room, saved_for_others};
+use crate::allocate::slots::{owed, room, saved_for_others, unmet_claim};
 use crate::capacity::PoolCapacity;
 use crate::entry::RegionId;
 use crate::ledger::Ledger;
@@ -191,7 +191,7 @@ impl<'a> SlotViewpoint<'a> {
             .others()
             .find(|lost| lost.region == me)
             .map_or(Tokens::ZERO, |lost| lost.counted_slots() - lost.burst);
-        let claims = || self.others().filter(|other| lacks(ledger, other).is_positive());
+        let claims = || self.others().filter(|other| unmet_claim(ledger, other).is_positive());
         let owes = claims().map(|other| owed(self.own(), other)).max().filter(|owes| owes.is_positive());
         let fair_lease = owes.map(|owes| (of_own(&LeaseRecord::counted_slots) - owes).or_zero());
         let spares = || self.others().map(|other| self.spare(other));
@@ -207,9 +207,9 @@ impl<'a> SlotViewpoint<'a> {
             spare_on_record: of_own(&|own| self.spare(own).0 + self.spare(own).1),
             level_on_record: self.own().map_or(capacity.share_of(me).burst, LeaseRecord::free_slots),
             awaited: of_own(&|own| own.extra.slots().map_or(Tokens::ZERO, |slots| slots.awaited)),
-            lacked_here: of_own(&|own| lacks(ledger, own)),
+            lacked_here: of_own(&|own| unmet_claim(ledger, own)),
             lacked_elsewhere: claims()
-                .map(|other| lacks(ledger, other))
+                .map(|other| unmet_claim(ledger, other))
                 .sum::<Tokens>()
                 .max(-ledger.free(capacity).1),
             fair_lease: fair_lease.filter(|fair| *fair < leased),

@@ -33,7 +33,7 @@ pub struct TurnsView {
     /// The pool's burst, divided equally among the regions that use it.
     pub equal_burst: Tokens,
     /// The most burst that the region may hold without a turn, while others take them.
-    pub burst_beside: Tokens,
+    pub burst_without_turn: Tokens,
 }
 
 impl Turn {
@@ -84,7 +84,7 @@ impl Pool {
             rate: rate_in_turn(&capacity, &ledger, me),
             booked_elsewhere: booked.map(|record| record.largest_cost).max(),
             equal_burst: capacity.burst.mul_div(1, i64::try_from(others).ok()?.saturating_add(1)),
-            burst_beside: turns::burst_beside(&capacity, &ledger, (me, cost)),
+            burst_without_turn: turns::burst_without_turn(&capacity, &ledger, (me, cost)),
         })
     }
 }
@@ -92,8 +92,9 @@ impl Pool {
 /// The pool's rate and the region's own, less what the regions without a turn may keep.
 fn rate_in_turn(capacity: &PoolCapacity<'_>, ledger: &Ledger, me: RegionId) -> Rate {
     let beside = ledger.records.iter().filter(|record| record.region != me && record.turn_end().is_none());
-    let kept: Tokens =
-        beside.map(|r| r.burst.min(turns::burst_beside(capacity, ledger, (r.region, r.largest_cost)))).sum();
+    let kept: Tokens = beside
+        .map(|r| r.burst.min(turns::burst_without_turn(capacity, ledger, (r.region, r.largest_cost))))
+        .sum();
     let leased = capacity.rate.mul_div((capacity.burst - kept).0, capacity.burst.0);
     (leased + capacity.share_of(me).rate).discount(DRIFT_PPM)
 }

@@ -180,7 +180,7 @@ impl Pool {
             (heard(r) - (r.burst - rate::burst_for(&capacity, *due)).or_zero()).or_zero()
         };
         let own_rate = dues.last().copied().unwrap_or_default() + capacity.share_of(me).rate;
-        let lacking = || others().filter(|r| rate::lacks(&ledger, r).is_positive());
+        let lacking = || others().filter(|r| rate::unmet_claim(&ledger, r).is_positive());
         let room = |r: &LeaseRecord| (r.largest_cost - capacity.share_of(r.region).cap() - r.burst).or_zero();
         let held = |(rate, burst): (Rate, Tokens), (r, b)| (rate + r, burst + b);
         let own_due = |dues: &[Rate]| rate::burst_for(&capacity, dues.last().copied().unwrap_or_default());
@@ -197,12 +197,12 @@ impl Pool {
             is_contended: demands().map(|(_, demand)| demand.rate).sum::<Rate>() > capacity.division.rate,
             is_met: own_rate >= demand.rate.percent(99),
             needed_elsewhere: others().zip(&dues).map(needed).sum(),
-            lacked_elsewhere: others().map(|r| rate::lacks(&ledger, r)).sum(),
+            lacked_elsewhere: others().map(|r| rate::unmet_claim(&ledger, r)).sum(),
             room_lacked_elsewhere: lacking().map(room).max().unwrap_or_default(),
             short_elsewhere: shortages().map(|(lacked, _)| lacked).sum(),
             is_shortage_vague: shortages().any(|(_, is_exact)| !is_exact),
             is_booked_elsewhere: others().any(|r| r.is_booked(ledger.at)),
-            lacked_here: own.map_or(Tokens::ZERO, |r| rate::lacks(&ledger, r)),
+            lacked_here: own.map_or(Tokens::ZERO, |r| rate::unmet_claim(&ledger, r)),
             spare_on_record: own.map_or(Tokens::ZERO, |r| spare(&ledger, r)),
         })
     }
@@ -240,10 +240,10 @@ impl Pool {
             self.members().filter(Member::serves).partition(|m| m.id == region);
         let waits =
             |r: &&LeaseRecord| r.region != region && allotments::unmet_demand(&ledger, r).is_positive();
-        let left = allotments::left_for(&capacity, &ledger, Some(region));
+        let left = allotments::available_to(&capacity, &ledger, Some(region));
         let is_budget = capacity.slot.policy().is_some_and(|policy| !policy.has_short_windows());
         let is_busy = |r: &LeaseRecord| {
-            r.region != region && !r.is_unasked() && r.demand.during(BUSY_GAP) >= r.largest_cost
+            r.region != region && !r.is_only_standing() && r.demand.during(BUSY_GAP) >= r.largest_cost
         };
         Some(QuotaView {
             is_drained: !left.is_positive()
@@ -254,7 +254,7 @@ impl Pool {
             elsewhere: others.iter().map(unspent).sum(),
             unspent_here: mine.iter().map(unspent).sum(),
             overdrawn: ledger.level.tokens < Tokens::ZERO || self.is_awaited_for_credit(bucket),
-            is_shared: ledger.records.iter().any(|r| r.region != region && !r.is_unasked()),
+            is_shared: ledger.records.iter().any(|r| r.region != region && !r.is_only_standing()),
             is_budget,
             is_prepaid: capacity.slot.policy().is_some_and(|policy| policy.is_prepaid()),
         })

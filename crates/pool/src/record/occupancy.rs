@@ -150,7 +150,7 @@ impl LeaseRecord {
 
     /// Makes the record count a correction's slots, reserve included, as those of the data that the store has
     /// had `since` an epoch.
-    pub(crate) fn ready_slots(&mut self, capacity: &PoolCapacity<'_>, since: u64) {
+    pub(crate) fn prepare_corrected_slots(&mut self, capacity: &PoolCapacity<'_>, since: u64) {
         if self.epoch < since {
             self.orphan_slots();
             let extra = std::mem::take(&mut self.extra);
@@ -162,7 +162,7 @@ impl LeaseRecord {
 
     /// Frees the slots that are only presumed occupied, at an operator's request. Stores may still use ended
     /// leases `until` this time.
-    pub(crate) fn forgive_slots(&mut self, until: Micros) {
+    pub(crate) fn free_presumed_slots(&mut self, until: Micros) {
         let Some(slots) = self.extra.slots_mut() else { return };
         if let Some((_, kept)) = slots.ended {
             slots.note_end(until - slots.window, kept.map(|_| until - slots.window));

@@ -21,21 +21,21 @@ pub struct OrphanedLease {
 impl OrphanedLease {
     /// A marker for a token bucket's lease that has ended `at` this time. It holds nothing, and explains for
     /// a while why the pool lacks tokens.
-    pub(crate) fn trace(at: Micros) -> Self {
+    pub(crate) fn marker(at: Micros) -> Self {
         Self { until: at + CATCH_UP_MAX, ..Self::default() }
     }
 
-    pub(crate) fn is_trace(&self) -> bool {
+    pub(crate) fn is_marker(&self) -> bool {
         (self.rate, self.burst) == Default::default()
     }
 
-    /// When the lease ended, if this is a [`Self::trace`].
+    /// When the lease ended, if this is a [`Self::marker`].
     pub(super) fn ended_at(self) -> Option<Micros> {
-        self.is_trace().then(|| self.until - CATCH_UP_MAX)
+        self.is_marker().then(|| self.until - CATCH_UP_MAX)
     }
 
     pub(super) fn add(&mut self, lease: RateAndBurst, until: Micros) {
-        self.until = if self.is_trace() { until } else { self.until.max(until) };
+        self.until = if self.is_marker() { until } else { self.until.max(until) };
         self.burst += lease.burst;
         self.rate += lease.rate;
     }

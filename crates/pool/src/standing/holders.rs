@@ -55,7 +55,7 @@ impl StandingHolder {
     }
 
     /// Whether every window with the former amount has ended, however long the windows have been.
-    fn has_only_tokens(&self, now: Micros) -> bool {
+    fn has_former_amount_ended(&self, now: Micros) -> bool {
         self.former_before + SHORT_WINDOW_MAX <= now
     }
 }
@@ -236,15 +236,15 @@ impl Resizing<'_> {
         sizing: &AllotmentSizing,
         active: &[RegionId],
     ) {
-        let lives_on_it = |region| {
+        let depends_on_kept_part = |region| {
             !self.is_heard(region)
                 && self.kept.has(self.name, region)
                 && self.covers.keeps(region, sizing.window)
         };
         let can_spare = |holder: &&StandingHolder| {
             let is_larger = holder.tokens.percent(50) > held;
-            holder.has_only_tokens(self.now)
-                && !lives_on_it(holder.region)
+            holder.has_former_amount_ended(self.now)
+                && !depends_on_kept_part(holder.region)
                 && (is_larger || !active.contains(&holder.region))
         };
         if let Some(&largest) = self.others(region).filter(can_spare).max_by_key(|holder| holder.tokens) {
@@ -256,7 +256,7 @@ impl Resizing<'_> {
     /// Ends the allotments that nobody has asked about since `idle_since`, and forgets what has run out.
     /// Returns whether a holder is left.
     pub(super) fn retire(&mut self, idle_since: Micros) -> bool {
-        for holder in self.holders.all.iter_mut().filter(|holder| holder.has_only_tokens(self.now)) {
+        for holder in self.holders.all.iter_mut().filter(|holder| holder.has_former_amount_ended(self.now)) {
             holder.former = Tokens::ZERO;
         }
         self.kept.forget_ended(self.name, self.now);

@@ -93,7 +93,7 @@ fn the_kept_part_of_lost_data_ends_when_the_new_data_starts() {
 fn what_is_kept_follows_the_policy_the_regions_and_the_store() {
     let kept = |pool: &Pool| {
         [Failovers::Harmless, Failovers::Strand, Failovers::Hidden]
-            .map(|failovers| pool.keeping(0, BUCKET, A, failovers).all.burst.floor())
+            .map(|failovers| pool.lease_retention(0, BUCKET, A, failovers).all.burst.floor())
     };
     for (level, on_partition, of_two, alone) in [
         (SAFE_DEFAULTS - 1, None, [0, 0, 0], [100, 50, 0]),

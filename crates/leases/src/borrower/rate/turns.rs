@@ -94,8 +94,11 @@ impl Planner<'_> {
     /// Leaves the pool to the regions that take turns.
     pub(super) fn stand_aside(&self) -> Option<LeasePlan> {
         let turns = self.turns.filter(|turns| turns.booked_elsewhere.is_some())?;
-        let (most, demand) =
-            if self.is_unused() { (Tokens::ZERO, Rate::ZERO) } else { (turns.burst_beside, self.demand) };
+        let (most, demand) = if self.is_unused() {
+            (Tokens::ZERO, Rate::ZERO)
+        } else {
+            (turns.burst_without_turn, self.demand)
+        };
         (self.burst > most).then(|| LeasePlan { demand, is_urgent: true, ..self.keep(most, Tokens::MAX) })
     }
 
