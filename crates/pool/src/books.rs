@@ -14,7 +14,7 @@ const SWEEP_STEP: usize = 16_384;
 /// Empty below feature level 10. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Books {
-    entries: SharedMap<BucketId, Entry>,
+    entries: SharedMap<BucketId, BookEntry>,
     /// The buckets of `entries`, ordered by the end of their windows.
     ending: SharedMap<(Micros, BucketId), ()>,
     /// By policy id: the cluster time of an operator's last give-back, which accepts earlier gaps in usage.
@@ -32,7 +32,7 @@ pub(super) struct PendingGiveBack {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Entry {
+struct BookEntry {
     policy: u32,
     added: Tokens,
     /// The last drift that each region has stated, with its dataset.
@@ -107,11 +107,11 @@ impl Books {
         self.gaps_accepted.insert(policy, now);
     }
 
-    fn entry(&mut self, WindowAccount { policy, bucket, end }: WindowAccount) -> &mut Entry {
+    fn entry(&mut self, WindowAccount { policy, bucket, end }: WindowAccount) -> &mut BookEntry {
         if self.entries.get(&bucket).is_none() {
             self.ending.insert_cow((end, bucket), ());
         }
-        self.entries.get_or_insert_cow(bucket, || Entry { policy, ..Entry::default() })
+        self.entries.get_or_insert_cow(bucket, || BookEntry { policy, ..BookEntry::default() })
     }
 
     /// Drops windows that have ended by cluster time `now`.

@@ -16,7 +16,7 @@ use std::borrow::Cow;
 #[derive(Clone, Debug)]
 pub(super) struct PoolCapacity<'a> {
     pub(super) slot: &'a PolicySlot,
-    pub(super) divided: Divided,
+    pub(super) divided: DivisionRule,
     /// The start of a quota's window.
     pub(super) start: Option<Micros>,
     pub(super) division: Cow<'a, Division>,
@@ -58,7 +58,7 @@ impl KnownCapacity<'_> {
 
 /// How the regions stay within a bucket's limit while the limit changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Divided {
+pub(super) enum DivisionRule {
     /// Parts shrink at once, and grow when the [version](super::policies) has settled.
     ByVersions,
     /// A [layout](quorate_quota::policy::Layout) divides any size, so sizes change at once.
@@ -67,7 +67,7 @@ pub(super) enum Divided {
 
 impl PoolCapacity<'_> {
     pub(super) fn has_layout(&self) -> bool {
-        self.divided == Divided::ByLayout
+        self.divided == DivisionRule::ByLayout
     }
 
     /// Whether leases are pure capacity, so that all free burst can be granted at once.

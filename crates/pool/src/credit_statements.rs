@@ -43,7 +43,7 @@ pub struct CreditAccount {
     /// The months with a change, by their starts.
     months: Vec<(Micros, Movements)>,
     /// The balance's totals at its last change.
-    totals: Totals,
+    totals: CreditTotals,
 }
 
 /// What has changed a balance in one month. A refund makes a later month's spending smaller.
@@ -73,7 +73,7 @@ pub struct CreditMonth {
 
 /// A balance's totals over its whole life.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Totals {
+pub(super) struct CreditTotals {
     /// The sum of starting credit, top-ups and corrections.
     pub(super) given: i64,
     pub(super) spent: i64,
@@ -84,7 +84,7 @@ pub(super) struct Totals {
 
 /// A top-up. The amount is negative if it is taken back.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Payment {
+pub(super) struct TopUpAmount {
     pub(super) amount: i64,
     pub(super) is_dated: bool,
 }
@@ -95,7 +95,11 @@ fn add(sum: &mut i64, more: i64) {
 
 impl Movements {
     /// The movements that lead from the totals `before` to `after`. The payment is one of their causes.
-    fn between(before: Totals, after: Totals, Payment { amount, is_dated }: Payment) -> Self {
+    fn between(
+        before: CreditTotals,
+        after: CreditTotals,
+        TopUpAmount { amount, is_dated }: TopUpAmount,
+    ) -> Self {
         let unexplained = after.given.saturating_sub(before.given).saturating_sub(amount);
         let expired = after.expired.saturating_sub(before.expired);
         let dated = before.dated.saturating_add(if is_dated { amount } else { 0 });
@@ -175,7 +179,7 @@ impl CreditStatements {
         }
     }
 
-    /// What a bucket had been [given](Totals::given) at its last change.
+    /// What a bucket had been [given](CreditTotals::given) at its last change.
     pub(super) fn given(&self, bucket: BucketId) -> i64 {
         self.accounts.get(&key(bucket)).map_or(0, |account| account.totals.given)
     }
@@ -186,8 +190,8 @@ impl CreditStatements {
         &mut self,
         (policy, bucket): (&Arc<str>, BucketId),
         customer: &str,
-        totals: Totals,
-        payment: Option<Payment>,
+        totals: CreditTotals,
+        payment: Option<TopUpAmount>,
         now: Micros,
     ) {
         let known = self.accounts.get(&key(bucket)).map(|account| account.totals);

@@ -39,12 +39,12 @@ pub(super) struct Estimates {
     bookings: SharedMap<u64, Arc<EstimateBooking>>,
     last_booking: u64,
     #[serde(skip)]
-    pub(super) pending: Pending,
+    pub(super) pending: PendingBookings,
 }
 
 /// What is left to do once an entry's reports of usage are applied. It is empty between entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Pending {
+pub(super) struct PendingBookings {
     /// The estimates whose callers have reported a cost that must be booked.
     pub(super) reported: VecDeque<BucketId>,
     /// The regions that have reported all settlements received before a cluster time.

@@ -5,7 +5,7 @@
 //! data. The lost permits then stay in use for up to the longest `ttl` that callers received, which may be an
 //! older policy's.
 
-use super::policies::Cleanup;
+use super::policies::SettleCleanup;
 use quorate_quota::amount::Micros;
 use quorate_quota::lease_times::stored_ttl;
 use quorate_quota::limit::TTL_MAX;
@@ -29,7 +29,7 @@ struct FormerTtl {
 
 impl FormerTtls {
     /// Records the lifetimes that no region issues after `raft_time`.
-    pub(super) fn settled(&mut self, cleanup: &Cleanup, raft_time: Micros) {
+    pub(super) fn settled(&mut self, cleanup: &SettleCleanup, raft_time: Micros) {
         self.sweep(raft_time);
         for (policy, lifetime) in &cleanup.former_lifetimes {
             let former = self.0.entry(*policy).or_default();

@@ -53,7 +53,7 @@ pub struct Gap {
     pub cause: GapCause,
     /// The cluster time until which the region's reports were complete, or zero if they never were.
     pub start: Micros,
-    pub(super) end: End,
+    pub(super) end: GapEnd,
     /// The cluster time at which the gap was last updated.
     pub(super) noted_at: Micros,
     pub policies: GapPolicies,
@@ -81,7 +81,7 @@ pub enum GapCause {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum End {
+pub(super) enum GapEnd {
     At(Micros),
     /// The gap has ended, but has no end time yet: cluster time may still lag after an election or an outage.
     Soon,
@@ -120,13 +120,13 @@ impl Gap {
     /// The cluster time at which the gap ended, or `None` until that is known.
     #[must_use]
     pub fn end(&self) -> Option<Micros> {
-        if let End::At(end) = self.end { Some(end) } else { None }
+        if let GapEnd::At(end) = self.end { Some(end) } else { None }
     }
 
     /// Whether the gap lasts until a silent replica is heard from, or an operator ends it.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        self.end == End::Unknown
+        self.end == GapEnd::Unknown
     }
 
     fn overlaps(&self, window: Window) -> bool {
@@ -137,9 +137,9 @@ impl Gap {
     fn widen(&mut self, other: &Self) {
         self.cause = if self.cause == other.cause { self.cause } else { GapCause::Other };
         self.end = match (self.end, other.end) {
-            (End::At(own), End::At(other)) => End::At(own.max(other)),
-            (End::Unknown, _) | (_, End::Unknown) => End::Unknown,
-            (End::Soon, _) | (_, End::Soon) => End::Soon,
+            (GapEnd::At(own), GapEnd::At(other)) => GapEnd::At(own.max(other)),
+            (GapEnd::Unknown, _) | (_, GapEnd::Unknown) => GapEnd::Unknown,
+            (GapEnd::Soon, _) | (_, GapEnd::Soon) => GapEnd::Soon,
         };
         (self.start, self.noted_at) = (self.start.min(other.start), self.noted_at.max(other.noted_at));
         self.policies = self.policies.union(&other.policies);
@@ -249,15 +249,15 @@ impl UsageGaps {
     /// Ends the region's open gaps: all, or that of one `cause`.
     pub(super) fn end_open(&mut self, region: &str, cause: Option<GapCause>) {
         let is_selected = |gap: &Gap| *gap.region == *region && cause.is_none_or(|cause| cause == gap.cause);
-        self.end_at(|gap| gap.is_open() && is_selected(gap), End::Soon);
+        self.end_at(|gap| gap.is_open() && is_selected(gap), GapEnd::Soon);
     }
 
     /// Sets `now` as the end of the gaps that have ended. `now` must be a cluster time that does not lag.
     pub(super) fn set_end_times(&mut self, now: Micros) {
-        self.end_at(|gap| gap.end == End::Soon, End::At(now));
+        self.end_at(|gap| gap.end == GapEnd::Soon, GapEnd::At(now));
     }
 
-    fn end_at(&mut self, is_selected: impl Fn(&Gap) -> bool, end: End) {
+    fn end_at(&mut self, is_selected: impl Fn(&Gap) -> bool, end: GapEnd) {
         self.revise(is_selected, |gap| {
             gap.end = end;
             gap.noted_at = gap.noted_at.max(gap.end().unwrap_or_default());
@@ -269,7 +269,7 @@ impl UsageGaps {
     pub(super) fn set_back(&mut self, now: Micros) {
         for gap in Arc::make_mut(&mut self.gaps) {
             (gap.start, gap.noted_at) = (gap.start.min(now), gap.noted_at.min(now));
-            gap.end = gap.end().map_or(gap.end, |end| End::At(end.min(now)));
+            gap.end = gap.end().map_or(gap.end, |end| GapEnd::At(end.min(now)));
         }
         Arc::make_mut(&mut self.former).values_mut().for_each(|until| *until = now.min(*until));
         let newcomers = self.newcomers.clone();

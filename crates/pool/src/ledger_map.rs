@@ -17,7 +17,7 @@ use std::sync::Arc;
 type ShardKey = u16;
 
 /// Leaves, indexed by the next four bits of a bucket id. An empty leaf is `None`.
-type Shard<T> = [Option<Arc<Leaf<T>>>; LEAVES];
+type LedgerShard<T> = [Option<Arc<Leaf<T>>>; LEAVES];
 
 const LEAVES: usize = 16;
 
@@ -25,7 +25,7 @@ const LEAVES: usize = 16;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct LedgerMap<T = Ledger> {
     /// No shard is empty.
-    shards: BTreeMap<ShardKey, Arc<Shard<T>>>,
+    shards: BTreeMap<ShardKey, Arc<LedgerShard<T>>>,
     len: usize,
 }
 

@@ -122,7 +122,7 @@ pub use query::debts::UncoveredDebt;
 pub use query::keeping::Failovers;
 pub use query::leases::RateLease;
 pub use query::preview::ChangePreview;
-pub use query::reach::{Details, LastRequest, Reach, ReachReading, Unleased};
+pub use query::reach::{LastRequest, Reach, ReachDetails, ReachReading, Unleased};
 pub use query::schedules::LayoutChange;
 pub use query::slots::{SlotProspect, SlotView};
 pub use query::statements::{Statement, Statements};

@@ -2,7 +2,7 @@
 
 use super::books::{Books, PendingGiveBack};
 use super::calendars::LateRegions;
-use super::capacity::{Divided, KnownCapacity, PoolCapacity};
+use super::capacity::{DivisionRule, KnownCapacity, PoolCapacity};
 use super::cluster::Cluster;
 use super::corrections::Corrections;
 use super::customers::CustomerTable;
@@ -16,7 +16,7 @@ use super::policies::Policies;
 use super::policies::slot::PolicySlot;
 use super::retired::Retired;
 use super::schedules::Schedules;
-use super::standing::Revision;
+use super::standing::DivisionVersion;
 use super::windows::WindowsUntil;
 use super::{calendars, customers, windows};
 use quorate_bugs::{Bug, planted};
@@ -123,20 +123,20 @@ impl Limits {
             self.entitled(slot, &self.limit(policy, bucket), None).or_else(|| Some(usual.clone()))
         };
         let (divided, division, (rate, burst)) = if is_newest && !slot.is_sized() {
-            (Divided::ByLayout, Cow::Borrowed(usual), usual.pool())
+            (DivisionRule::ByLayout, Cow::Borrowed(usual), usual.pool())
         } else if let Some(own) = at_once() {
             let pool = own.pool();
-            (Divided::ByLayout, Cow::Owned(own), pool)
+            (DivisionRule::ByLayout, Cow::Owned(own), pool)
         } else if let Some((division, burst)) = holdings {
-            (Divided::ByLayout, Cow::Borrowed(division), (division.pool().0, burst))
+            (DivisionRule::ByLayout, Cow::Borrowed(division), (division.pool().0, burst))
         } else if let Some(own) = policy.and_then(|p| self.holdings(slot, &self.limit(p, bucket), start)) {
-            (Divided::ByLayout, Cow::Owned(own.division), own.pool)
+            (DivisionRule::ByLayout, Cow::Owned(own.division), own.pool)
         } else {
             let burst = start.map_or(slot.pool.1, |start| self.caps.pool_in(slot, start));
-            (Divided::ByVersions, Cow::Borrowed(usual), (slot.pool.0, burst))
+            (DivisionRule::ByVersions, Cow::Borrowed(usual), (slot.pool.0, burst))
         };
         // A ledger keeps its window even if its policy is removed.
-        let windowed = slot.has_windows() || start.is_some() && divided == Divided::ByVersions;
+        let windowed = slot.has_windows() || start.is_some() && divided == DivisionRule::ByVersions;
         let permits = policy.is_some_and(|policy| policy.leases_permits());
         let mut capacity = PoolCapacity {
             slot,
@@ -175,8 +175,8 @@ impl Limits {
     /// What a region may use of the bucket that has this `capacity`.
     pub(super) fn reserve(&self, capacity: &PoolCapacity<'_>, region: RegionId) -> Share {
         match capacity.divided {
-            Divided::ByLayout => capacity.share_of(region),
-            Divided::ByVersions => {
+            DivisionRule::ByLayout => capacity.share_of(region),
+            DivisionRule::ByVersions => {
                 self.caps.share_in(capacity.slot, capacity.start.unwrap_or(Micros::MAX), region)
             }
         }
@@ -229,7 +229,7 @@ impl Limits {
 
     /// The revision whose standing allotments regions may use in this window, if any. A change of the policy
     /// ends them all, and may leave the windows that have begun less than the pool's share.
-    pub(super) fn standing_revision(&self, slot: &PolicySlot, window: Window) -> Option<Revision> {
+    pub(super) fn standing_revision(&self, slot: &PolicySlot, window: Window) -> Option<DivisionVersion> {
         let is_capped = self.caps.capped_before(slot.id).is_some_and(|before| window.start < before);
         let is_newest =
             self.schedules.of(slot).map_or(!slot.is_sized(), |schedule| schedule.is_newest(window.start));

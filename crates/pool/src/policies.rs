@@ -23,7 +23,7 @@ use self::slot::PolicySlot;
 use super::cluster::Cluster;
 use super::entry::RegionId;
 use super::legacy::loans::LOAN_LENGTH;
-use super::sole::Changed;
+use super::sole::SoleRegionChange;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Rate, Scale, TOKENS_MAX, Tokens};
 use quorate_quota::bucket::InitialLevel;
@@ -93,7 +93,7 @@ pub(super) enum ReturningPolicy {
 
 /// The cleanup that remains after versions settle.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Cleanup {
+pub(super) struct SettleCleanup {
     /// Some version has settled.
     pub(super) has_settled: bool,
     /// The sorted ids of policies whose ledgers must be dropped.
@@ -203,7 +203,11 @@ impl Policies {
     /// Completes [`Self::set`] where one region serves. The policies with the sorted ids in `moved` start
     /// anew, and those that are `resized` have their shares at once. The version waits for no lease that is
     /// tied to liveness, since the region resizes those before it acknowledges.
-    pub(super) fn change_for_sole_region(&mut self, Changed { moved, resized }: &Changed, cluster: &Cluster) {
+    pub(super) fn change_for_sole_region(
+        &mut self,
+        SoleRegionChange { moved, resized }: &SoleRegionChange,
+        cluster: &Cluster,
+    ) {
         for slot in &mut self.slots {
             if moved.binary_search(&slot.id).is_ok() {
                 slot.revisions = Vec::from_iter(slot.revisions.pop());
@@ -312,8 +316,8 @@ impl Policies {
     }
 
     /// Settles all versions that are ready, which may raise the usable reserves.
-    pub(super) fn settle(&mut self, cluster: &Cluster) -> Cleanup {
-        let mut cleanup = Cleanup::default();
+    pub(super) fn settle(&mut self, cluster: &Cluster) -> SettleCleanup {
+        let mut cleanup = SettleCleanup::default();
         let mut acked_by_all = self.acked.iter().copied().min().unwrap_or(0);
         if planted(Bug::RaiseUnacknowledged) {
             acked_by_all = u64::MAX;

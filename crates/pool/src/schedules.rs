@@ -31,13 +31,13 @@ const LAYOUTS_MANY: usize = 32;
 pub(super) struct Schedules {
     /// The schedules by policy id, one for each period. Another period has other buckets, and a former one
     /// may return.
-    quotas: BTreeMap<u32, Vec<Scheduled>>,
+    quotas: BTreeMap<u32, Vec<QuotaSchedule>>,
     /// False only if no schedule has a proposal.
     has_proposals: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Scheduled {
+struct QuotaSchedule {
     schedule: Schedule,
     /// The policy's quota, as it was last in force with this period.
     quota: Quota,
@@ -53,7 +53,7 @@ impl Schedules {
         Some(&self.find(slot.id, slot.policy()?)?.schedule)
     }
 
-    fn find(&self, id: u32, policy: &Policy) -> Option<&Scheduled> {
+    fn find(&self, id: u32, policy: &Policy) -> Option<&QuotaSchedule> {
         self.quotas.get(&id)?.iter().find(|known| Some(known.quota.per) == policy.period())
     }
 
@@ -98,7 +98,7 @@ impl Schedules {
                 None => Schedule::new(layout_of(policy, members)),
             };
             let lowered_from = (largest > quota.quota).then_some((largest, WindowsUntil::Unsettled));
-            let scheduled = Scheduled { schedule, quota, lowered_from, dormant: None };
+            let scheduled = QuotaSchedule { schedule, quota, lowered_from, dormant: None };
             self.quotas.entry(slot.id).or_default().push(scheduled);
         }
     }
@@ -141,7 +141,7 @@ impl Schedules {
         // A region that has missed a change of time zone has spent in the place of later windows.
         let furthest =
             |id| cluster.holders().filter_map(|m| late_regions.until(id, m.id)).chain([reached?]).max();
-        for (id, Scheduled { schedule, .. }, in_force) in self.all_mut(policies) {
+        for (id, QuotaSchedule { schedule, .. }, in_force) in self.all_mut(policies) {
             let Some((policy, version)) = in_force.zip(schedule.awaited_version()) else { continue };
             if let Some(furthest) = furthest(id).filter(|_| policies.unacked(version).next().is_none()) {
                 schedule.postpone(boundary(policy, schedule, last_start(furthest)));
@@ -192,7 +192,7 @@ impl Schedules {
     fn all_mut<'a>(
         &'a mut self,
         policies: &'a Policies,
-    ) -> impl Iterator<Item = (u32, &'a mut Scheduled, Option<&'a Policy>)> {
+    ) -> impl Iterator<Item = (u32, &'a mut QuotaSchedule, Option<&'a Policy>)> {
         self.quotas.iter_mut().flat_map(move |(id, all)| {
             all.iter_mut().map(move |known| {
                 let policy = policies.policy(*id).map(|policy| &**policy);

@@ -45,7 +45,7 @@ pub struct TargetStock {
 
 /// The sorted ids of the token buckets and sliding limits that a change in a sole region concerns.
 #[derive(Debug, Default)]
-pub(super) struct Changed {
+pub(super) struct SoleRegionChange {
     /// Capacity moves between reserve and pool.
     pub(super) moved: Vec<u32>,
     /// No capacity moves between reserve and pool.
@@ -151,10 +151,10 @@ impl Pool {
 
     /// Gives each of the `next` policies its count of moves, and a sliding limit the name of its counts.
     /// Nothing counts as changed unless the change `is_sole`.
-    pub(super) fn count_moves(&self, next: &mut [Policy], is_sole: bool) -> Changed {
+    pub(super) fn count_moves(&self, next: &mut [Policy], is_sole: bool) -> SoleRegionChange {
         let in_force: BTreeMap<&str, (u32, &Policy)> =
             self.limits.policies.iter().map(|(id, policy, _)| (&*policy.name, (id, &**policy))).collect();
-        let mut changed = Changed::default();
+        let mut changed = SoleRegionChange::default();
         for policy in next {
             let found = in_force.get(&*policy.name).copied();
             policy.moves = found.map_or(0, |(_, before)| before.moves);

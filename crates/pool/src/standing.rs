@@ -22,7 +22,7 @@ mod kept;
 
 use super::entry::{AckKept, RegionId, StandingAsk};
 use super::ledger_map::LedgerMap;
-use holders::{Holders, Resizing};
+use holders::{BucketResizer, Holders};
 use kept::{KeptParts, kept_cover};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
@@ -33,7 +33,7 @@ use quorate_quota::policy::SHORT_WINDOW_MAX;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-pub(super) use holders::{AllotmentSizing, Revision};
+pub(super) use holders::{AllotmentSizing, DivisionVersion};
 
 /// No cover moves on for this long after a request that could not name its bucket.
 const PAUSE: Micros = Micros::seconds(600);
@@ -134,7 +134,7 @@ impl StandingAllotments {
     pub(super) fn usable(
         &self,
         (name, window): (BucketId, Window),
-        (revision, pool): (Revision, Tokens),
+        (revision, pool): (DivisionVersion, Tokens),
         me: RegionId,
     ) -> Tokens {
         let Some(held) = self.buckets.get(&name).and_then(|holders| holders.held(revision, me)) else {
@@ -165,7 +165,7 @@ impl StandingAllotments {
             self.buckets.get_or_insert_with(name, Holders::default)
         };
         let Some(holders) = holders else { return };
-        let mut bucket = Resizing { name, holders, kept: &mut self.kept, covers: &self.covers, now };
+        let mut bucket = BucketResizer { name, holders, kept: &mut self.kept, covers: &self.covers, now };
         bucket.revise(sizing.revision);
         bucket.enlarge(ask, sizing, active);
     }
@@ -173,7 +173,7 @@ impl StandingAllotments {
     /// Lets a bucket's allotments follow its limit and its policy. Without a `sizing` they end.
     pub(super) fn fit(&mut self, name: BucketId, sizing: Option<AllotmentSizing>, now: Micros) {
         let Some(holders) = self.buckets.get_mut(&name) else { return };
-        let mut bucket = Resizing { name, holders, kept: &mut self.kept, covers: &self.covers, now };
+        let mut bucket = BucketResizer { name, holders, kept: &mut self.kept, covers: &self.covers, now };
         let Some(sizing) = sizing else { return bucket.end(|_| true) };
         bucket.revise(sizing.revision);
         bucket.fit(&sizing);
@@ -182,7 +182,7 @@ impl StandingAllotments {
     /// Ends all allotments of a region that leaves.
     pub(super) fn end_all_of(&mut self, region: RegionId, now: Micros) {
         for (&name, holders) in self.buckets.after_mut(None) {
-            Resizing { name, holders, kept: &mut self.kept, covers: &self.covers, now }
+            BucketResizer { name, holders, kept: &mut self.kept, covers: &self.covers, now }
                 .end(|of| of == region);
         }
     }
@@ -200,12 +200,13 @@ impl StandingAllotments {
     }
 
     /// Visits the next `count` buckets, and drops those that `retain` refuses.
-    fn walk(&mut self, count: usize, now: Micros, mut retain: impl FnMut(&mut Resizing<'_>) -> bool) {
+    fn walk(&mut self, count: usize, now: Micros, mut retain: impl FnMut(&mut BucketResizer<'_>) -> bool) {
         let (mut last, mut empty) = (None, Vec::new());
         let after = self.sweep_after.filter(|_| self.buckets.after(self.sweep_after).next().is_some());
         for ((&name, holders), left) in self.buckets.after_mut(after).zip((0..count).rev()) {
             last = (left == 0).then_some(name);
-            if !retain(&mut Resizing { name, holders, kept: &mut self.kept, covers: &self.covers, now }) {
+            if !retain(&mut BucketResizer { name, holders, kept: &mut self.kept, covers: &self.covers, now })
+            {
                 empty.push(name);
             }
         }

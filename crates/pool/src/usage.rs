@@ -8,7 +8,7 @@ mod held;
 mod room;
 mod set_back;
 
-pub(super) use self::held::Estimated;
+pub(super) use self::held::EstimateTotals;
 pub(super) use self::room::{RowOwner, UsageRoom};
 use super::entry::{RegionId, UsageCount, UsageReport};
 use quorate_bugs::{Bug, planted};
@@ -60,9 +60,9 @@ impl RowKey {
 /// The table of usage. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
-    rows: SharedMap<RowKey, Arc<Row>>,
+    rows: SharedMap<RowKey, Arc<StoredRow>>,
     /// The periods (one policy in one window), by number. A row whose period is gone waits for the sweep.
-    periods: SharedMap<u64, Period>,
+    periods: SharedMap<u64, PeriodRows>,
     numbers: SharedMap<room::PeriodKey, u64>,
     /// The periods' numbers, by the time until which they are kept. With anchors, each customer may have its
     /// own period.
@@ -78,11 +78,11 @@ pub struct Usage {
     dropped: u64,
     /// Open and lapsed estimates, by bucket. They are serialized separately, at the end of a snapshot.
     #[serde(skip)]
-    pub(super) estimated: SharedMap<BucketId, Estimated>,
+    pub(super) estimated: SharedMap<BucketId, EstimateTotals>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Row {
+struct StoredRow {
     period: u64,
     values: Values,
     /// See [`UsageRow::limit`].
@@ -91,7 +91,7 @@ struct Row {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Period {
+struct PeriodRows {
     of: UsagePeriod,
     rows: usize,
     /// The table had no room for some of this period's rows.
@@ -232,7 +232,7 @@ impl Usage {
         self.view(bucket, self.rows.get(&RowKey::of(bucket))?)
     }
 
-    fn view<'a>(&'a self, bucket: BucketId, row: &'a Row) -> Option<UsageRow<'a>> {
+    fn view<'a>(&'a self, bucket: BucketId, row: &'a StoredRow) -> Option<UsageRow<'a>> {
         crate::probes::note_work();
         let period = self.periods.get(&row.period)?;
         let used = row.totals.iter().map(|(_, total)| *total).fold(0, i64::saturating_add);
@@ -415,7 +415,12 @@ impl Usage {
         }
         period.rows = period.rows.saturating_add(is_new.into());
         let new = || {
-            Arc::new(Row { period: number, values: count.values.clone(), limit: 0, totals: SmallVec::new() })
+            Arc::new(StoredRow {
+                period: number,
+                values: count.values.clone(),
+                limit: 0,
+                totals: SmallVec::new(),
+            })
         };
         let row = Arc::make_mut(self.rows.get_or_insert_cow(key, new));
         row.limit = limit.unwrap_or(row.limit);
@@ -433,14 +438,14 @@ impl Usage {
         self.revision = self.revision.saturating_add(1);
         self.numbers.insert_cow(key, self.revision);
         self.expiring.insert_cow((of.kept_until(), self.revision), ());
-        self.periods.insert_cow(self.revision, Period { of: of.clone(), rows: 0, is_incomplete: false });
+        self.periods.insert_cow(self.revision, PeriodRows { of: of.clone(), rows: 0, is_incomplete: false });
         self.revision
     }
 
     /// Drops a period, and returns the number of its rows.
     fn drop_period(&mut self, number: u64) -> usize {
         let Some(key) = self.key_of(number) else { return 0 };
-        let Some(Period { of, rows, .. }) = self.periods.remove_cow(&number) else { return 0 };
+        let Some(PeriodRows { of, rows, .. }) = self.periods.remove_cow(&number) else { return 0 };
         self.expiring.remove_cow(&(of.kept_until(), number));
         self.numbers.remove_cow(&key);
         self.orphans = self.orphans.saturating_add(rows);

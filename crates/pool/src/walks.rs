@@ -25,11 +25,11 @@ pub(super) struct Walks {
     pub(super) next_at: Micros,
     pub(super) give_back_progress: Option<GiveBackProgress>,
     /// The walk over the advances, which follows a give-back.
-    pub(super) repaying: Option<Cursor>,
+    pub(super) repaying: Option<WalkCursor>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Cursor {
+pub(super) struct WalkCursor {
     pub(super) after: Option<BucketId>,
 }
 
@@ -50,8 +50,8 @@ pub(super) struct GiveBackProgress {
     /// The policies whose books are balanced even for buckets without a row.
     pub(super) policies_with_all_rows: BTreeSet<u32>,
     /// `None` once the walk has passed the ledgers. It then goes over the rows.
-    pub(super) ledgers: Option<Cursor>,
-    pub(super) rows: Cursor,
+    pub(super) ledgers: Option<WalkCursor>,
+    pub(super) rows: WalkCursor,
 }
 
 /// The state that a give-back began with. It stops if any of this changes, since it would then give what

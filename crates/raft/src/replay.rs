@@ -33,13 +33,13 @@ pub(super) enum SnapshotBenefit {
 
 #[derive(Debug, Default)]
 pub(super) struct Replay {
-    log: Mutex<Measured>,
+    log: Mutex<ReplayCost>,
     /// Notified while a snapshot's benefit is more than `Little`.
     pub(super) has_grown: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Measured {
+struct ReplayCost {
     /// The time spent applying the entries since the last snapshot.
     time: Micros,
     bytes: usize,
@@ -50,7 +50,7 @@ struct Measured {
     beyond_kept: Option<u64>,
 }
 
-impl Measured {
+impl ReplayCost {
     fn saving(&self) -> SnapshotBenefit {
         let read = READ_TIME.mul_div(i64::try_from(self.items).unwrap_or(i64::MAX), 1).max(REPLAY_MIN);
         if self.bytes > LOG_BYTES_MAX || self.time >= read.mul_div(BUSY_FACTOR, 1) {
@@ -99,7 +99,7 @@ impl Replay {
         self.log().beyond_kept
     }
 
-    fn log(&self) -> MutexGuard<'_, Measured> {
+    fn log(&self) -> MutexGuard<'_, ReplayCost> {
         self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -14,7 +14,7 @@ use quorate_limiter::denial_log::{DenialHandover, HandoverDetails};
 use quorate_limiter::faults::{FailOpens, Losses};
 use quorate_limiter::meter::{Decisions, MeterReading};
 use quorate_limiter::shares::{Overloads, ShareReport, Totals};
-use quorate_pool::{Details, Reach, Resize, SlotProspect, Turn, Unleased};
+use quorate_pool::{Reach, ReachDetails, Resize, SlotProspect, Turn, Unleased};
 use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
@@ -227,13 +227,13 @@ pub(super) struct NewsBatch {
     /// The [`Reach::turn`] of each of `buckets`.
     pub turns: Vec<Option<Turn>>,
     /// The [`Reach::details`] of each of `buckets`.
-    pub details: Vec<Details>,
-    /// The [`Details::unseen_reserves`] of each of `buckets`.
+    pub details: Vec<ReachDetails>,
+    /// The [`ReachDetails::unseen_reserves`] of each of `buckets`.
     pub unseen_reserves: Vec<Tokens>,
     /// The [`Policy::moves`](quorate_quota::policy::Policy::moves) of each of `buckets`, as the pool has
     /// them.
     pub moves: Vec<Option<u32>>,
-    /// The [`Details::unleased`] of each of `buckets`.
+    /// The [`ReachDetails::unleased`] of each of `buckets`.
     pub unleased: Vec<Unleased>,
     /// The region's totals for each policy and bucket with `fair_by` that the replica has reported.
     pub totals: Vec<(u32, BucketId, Arc<Totals>)>,

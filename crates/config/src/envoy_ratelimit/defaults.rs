@@ -33,10 +33,10 @@ const ENTRIES_MAX: usize = 1_000;
 /// The entries of a defaults file. The first entry that matches a policy applies. A policy that matches none
 /// is `strict`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Defaults(Vec<Entry>);
+pub struct Defaults(Vec<DefaultsEntry>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Entry {
+struct DefaultsEntry {
     domain: String,
     name: String,
     /// A policy without name, domain, match and limit.
@@ -107,7 +107,7 @@ fn entries(
     root: &yaml::YamlNode,
     regions: Option<&[RegionName]>,
     errors: &mut Diagnostics,
-) -> Option<Vec<Entry>> {
+) -> Option<Vec<DefaultsEntry>> {
     let top = Mapping::of(root, "", &["defaults"], errors)?;
     let list = top.require("defaults", "write `defaults: [{ domain: \"*\", mode: strict }]`", errors)?;
     let items = decode::items(list, "defaults", errors)?;
@@ -124,8 +124,8 @@ fn entries(
         let quota_mode = fields.read_or("quota_mode", false, errors, decode::boolean);
         let settings = policies::read_settings(&fields, regions, errors)?;
         let sets_charge = fields.get("charge").is_some();
-        Some(Entry { domain: domain?, name: name?, settings, sets_charge, quota_mode: quota_mode? })
+        Some(DefaultsEntry { domain: domain?, name: name?, settings, sets_charge, quota_mode: quota_mode? })
     };
-    let entries: Vec<Option<Entry>> = items.iter().map(entry).collect();
+    let entries: Vec<Option<DefaultsEntry>> = items.iter().map(entry).collect();
     entries.into_iter().collect()
 }

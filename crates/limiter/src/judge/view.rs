@@ -3,7 +3,7 @@
 use super::funds::ExpectedLease;
 use crate::charge::ChargeKind;
 use crate::line::{Line, Waited};
-use quorate_pool::{Details, LastRequest, Reach, ReachReading, SlotProspect, UncoveredDebt};
+use quorate_pool::{LastRequest, Reach, ReachDetails, ReachReading, SlotProspect, UncoveredDebt};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::lease_times::LEASE_MAX;
 use quorate_quota::policy::Fraction;
@@ -159,7 +159,7 @@ impl View {
         self.level.and(self.reach())
     }
 
-    /// See [`Details::unseen_reserves`]. Without news they are presumed unspent, like the pool.
+    /// See [`ReachDetails::unseen_reserves`]. Without news they are presumed unspent, like the pool.
     pub fn unseen_reserves(&self, line: &Line<'_>) -> Tokens {
         let all = || (line.size() - line.share().burst - line.policy.pool_capacity).or_zero();
         self.reach().map_or_else(all, |reach| reach.details().unseen_reserves)
@@ -182,7 +182,7 @@ impl View {
     /// tokens spends them, unless another limit denies it or it could not wait.
     fn contested(&self, line: &Line<'_>) -> Tokens {
         let ReachReading { reach, age, .. } = self.news.unwrap_or_default();
-        let Details { contested, contested_since, .. } = reach.details();
+        let ReachDetails { contested, contested_since, .. } = reach.details();
         let waits = line.policy.wait() > self.lease_time;
         let has_waited = line.slides() && line.waited != Waited::Not && waits;
         let may_be_left = line.slides() || self.is_stacked || !waits;

@@ -19,7 +19,7 @@
 
 use crate::Pool;
 use crate::allocate::allotments;
-use crate::capacity::{Divided, PoolCapacity};
+use crate::capacity::{DivisionRule, PoolCapacity};
 use crate::corrections::Correction;
 use crate::entry::{
     Applied, COUNTS_EXACTLY, KEEPS_BOOKS, ORDERS_CORRECTIONS, RECOVERS_LOSSES, RegionId, ResetBucket,
@@ -160,8 +160,8 @@ impl Pool {
     fn quota_holder(&self, set: &SetBucket, capacity: &PoolCapacity<'_>, region: RegionId) -> QuotaHolder {
         let (id, start, epoch) = (set.reset.policy, set.start.unwrap_or_default(), self.epoch(region).0);
         let (share, reserve) = match capacity.divided {
-            Divided::ByLayout => (capacity.share_of(region), capacity.share_of(region).cap()),
-            Divided::ByVersions => self.limits.capped_share(id, region, start, self.cluster.now()),
+            DivisionRule::ByLayout => (capacity.share_of(region), capacity.share_of(region).cap()),
+            DivisionRule::ByVersions => self.limits.capped_share(id, region, start, self.cluster.now()),
         };
         let spent = set.spent.iter().find(|(of, since, _)| (*of, *since) == (region, epoch));
         let reported = self.cluster.dataset_first_epoch(region).zip(spent.map(|(.., spent)| spent.or_zero()));

@@ -1,7 +1,7 @@
 //! Updates the [statements of credit](crate::credit_statements) when balances change.
 
 use crate::Pool;
-use crate::credit_statements::{CreditStatements, Payment, Totals};
+use crate::credit_statements::{CreditStatements, CreditTotals, TopUpAmount};
 use crate::entry::HOLDS_ESTIMATES;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
@@ -28,7 +28,12 @@ impl Pool {
 
     /// Updates the statement of the `policy`'s `bucket`. Call this whenever the balance may have changed, and
     /// both before and after a `payment`.
-    pub(super) fn update_statement(&mut self, policy: &Policy, bucket: BucketId, payment: Option<Payment>) {
+    pub(super) fn update_statement(
+        &mut self,
+        policy: &Policy,
+        bucket: BucketId,
+        payment: Option<TopUpAmount>,
+    ) {
         let is_kept = has_statements(policy) && self.cluster.feature_level() >= HOLDS_ESTIMATES;
         let Some(now) = self.cluster.now().filter(|_| is_kept) else { return };
         let credit = self.expiries.get(bucket);
@@ -44,7 +49,7 @@ impl Pool {
             // A removed customer's credit stays unchanged until the customer is registered again.
             None => self.credit_statements.given(bucket).saturating_add(payment.unwrap_or_default().amount),
         };
-        let totals = Totals { given, spent: self.credit_used(bucket).unwrap_or(0), expired, dated };
+        let totals = CreditTotals { given, spent: self.credit_used(bucket).unwrap_or(0), expired, dated };
         let known = self.limits.customers.customer_map().get(CustomerId::in_bucket(bucket));
         let customer = known.map_or("", |known| &known.name);
         self.credit_statements.update((&policy.name, bucket), customer, totals, payment, now);

@@ -1,13 +1,13 @@
 //! Changes customers, tops their buckets up, and adds the regions' counts of usage.
 
 use crate::Pool;
-use crate::credit_statements::Payment;
+use crate::credit_statements::TopUpAmount;
 use crate::customers::{CUSTOMERS_MAX, CustomerEventKind, OVERRIDES_MAX};
 use crate::entry::{
     Applied, ChangeNote, CustomerChange, CustomerRefusal, KEEPS_ROOM, PolicyOutcome, Resize, SAFE_DEFAULTS,
     SetCustomers, TopUp, TopUpKind, UsageReport,
 };
-use crate::gaps::{End, GapCause};
+use crate::gaps::{GapCause, GapEnd};
 use crate::histories::HistoryChange;
 use crate::resets::RESET_TEXT_MAX;
 use crate::usage::{NO_LIMIT, RowOwner, UsageRoom};
@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// A validated change of a customer.
-pub(super) struct Edit {
+pub(super) struct ValidatedChange {
     pub change: CustomerChange,
     pub note: Arc<ChangeNote>,
     /// The time for which the change was scheduled, if it was.
@@ -50,7 +50,7 @@ impl Pool {
             let given = scheduled.get(&CustomerId::of(&change.name));
             let events = self.reschedule(change, given, &note);
             let rescheduled = (given.is_some() || !events.is_empty()).then_some(events);
-            Edit { change: change.clone(), note: Arc::clone(&note), due: None, rescheduled }
+            ValidatedChange { change: change.clone(), note: Arc::clone(&note), due: None, rescheduled }
         };
         let edits = Vec::from_iter(set.changes.iter().map(edit));
         self.make_edits(&edits, now.unwrap_or_default(), applied);
@@ -58,7 +58,7 @@ impl Pool {
     }
 
     /// Applies and records the `edits` at cluster time `now`. No two may concern the same customer.
-    pub(super) fn make_edits(&mut self, edits: &[Edit], now: Micros, applied: &mut Applied) {
+    pub(super) fn make_edits(&mut self, edits: &[ValidatedChange], now: Micros, applied: &mut Applied) {
         let (policies, reductions) = (self.customer_policies(), self.customer_reductions());
         for together in edits.chunk_by(|a, b| a.note == b.note) {
             let made = together.iter().map(|edit| (edit, self.make_edit(edit, &policies, now)));
@@ -84,8 +84,13 @@ impl Pool {
     }
 
     /// Applies one edit. Returns the entries for the customer's history.
-    fn make_edit(&mut self, edit: &Edit, policies: &[Arc<Policy>], now: Micros) -> Vec<CustomerEventKind> {
-        let Edit { change, due, rescheduled, .. } = edit;
+    fn make_edit(
+        &mut self,
+        edit: &ValidatedChange,
+        policies: &[Arc<Policy>],
+        now: Micros,
+    ) -> Vec<CustomerEventKind> {
+        let ValidatedChange { change, due, rescheduled, .. } = edit;
         let is_changed = self.change_customer(change, policies, now, *due);
         if !is_changed
             && rescheduled.is_some()
@@ -238,7 +243,7 @@ impl Pool {
         self.limits.customers.add((top_up, direction), (bucket, window), now);
         self.record_dated_top_up((top_up, direction), bucket, expires, now);
         let amount = direction.signed(top_up.amount).cast_signed();
-        self.update_statement(&policy, bucket, Some(Payment { amount, is_dated: expires.is_some() }));
+        self.update_statement(&policy, bucket, Some(TopUpAmount { amount, is_dated: expires.is_some() }));
         self.renew_usage_limits(CustomerId::in_bucket(bucket), std::slice::from_ref(&policy), now);
         self.record_change(&top_up.customer, change, &top_up.note);
         Ok(PolicyOutcome::Customers(Ok(self.customers().revision())))
@@ -277,7 +282,7 @@ impl Pool {
 
     pub(super) fn report_gap(&mut self, report: &UsageReport, rows_max: usize, applied: &mut Applied) {
         if self.reporting_dataset_id(report).is_some() && self.usage.is_newer(report) {
-            self.add_gap(report.region, GapCause::Backlog, End::Soon);
+            self.add_gap(report.region, GapCause::Backlog, GapEnd::Soon);
         }
         self.report_usage(report, None, rows_max, applied);
     }

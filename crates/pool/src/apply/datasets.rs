@@ -2,7 +2,7 @@
 
 use crate::Pool;
 use crate::entry::{DescribeDataset, EXPLAINS_SHORTAGES, KEEPS_BALANCES, KEEPS_BOOKS, NameDataset, RegionId};
-use crate::gaps::{End, GapCause};
+use crate::gaps::{GapCause, GapEnd};
 use quorate_quota::amount::Micros;
 use quorate_quota::lease_times::stored_ttl;
 use quorate_quota::policy::Policy;
@@ -17,7 +17,7 @@ impl Pool {
         if self.cluster.datasets.note(name, epoch) {
             self.cluster.liveness.lose(name.region);
             if reported.is_none_or(|reported| reported.saturating_add(1) != epoch.0) {
-                self.add_gap(name.region, GapCause::Data(former), End::Soon);
+                self.add_gap(name.region, GapCause::Data(former), GapEnd::Soon);
                 self.set_gap_end_times();
             }
             self.note_unknown_permits();

@@ -2,7 +2,7 @@
 
 use crate::Pool;
 use crate::entry::{COUNTS_EXACTLY, GapReport, RegionId, ReplicaFate, SAFE_DEFAULTS, UsageReport};
-use crate::gaps::{End, GAP_BUCKETS_MAX, Gap, GapCause, GapPolicies, UsageLocation};
+use crate::gaps::{GAP_BUCKETS_MAX, Gap, GapCause, GapEnd, GapPolicies, UsageLocation};
 use quorate_quota::amount::Micros;
 use quorate_quota::calendar::WALL_MAX;
 use quorate_quota::policy::{OnStoreFailure, Policy};
@@ -19,11 +19,11 @@ impl UsageLocation {
 impl Pool {
     /// Notes that the region's unreported usage is gone.
     pub(crate) fn lose_usage(&mut self, region: RegionId) {
-        self.add_gap(region, GapCause::Other, End::Soon);
+        self.add_gap(region, GapCause::Other, GapEnd::Soon);
     }
 
     /// Adds a gap from where the region's reports were last complete.
-    pub(super) fn add_gap(&mut self, region: RegionId, cause: GapCause, end: End) {
+    pub(super) fn add_gap(&mut self, region: RegionId, cause: GapCause, end: GapEnd) {
         let Some(member) = self.cluster.members.get(region).filter(|member| !member.witness) else { return };
         if self.cluster.feature_level() < COUNTS_EXACTLY {
             if self.policies_in(UsageLocation::Store).next().is_some() {
@@ -96,7 +96,7 @@ impl Pool {
                 region: Arc::clone(&member.name),
                 cause: GapCause::Uncounted,
                 start,
-                end: End::Soon,
+                end: GapEnd::Soon,
                 noted_at,
                 policies: GapPolicies::Only([Arc::clone(&next.name)].into()),
                 buckets: None,
@@ -115,9 +115,9 @@ impl Pool {
         for (entry, fate) in &report.replicas {
             let cause = GapCause::Replica(*entry);
             match fate {
-                ReplicaFate::Silent => self.add_gap(report.region, cause, End::Unknown),
+                ReplicaFate::Silent => self.add_gap(report.region, cause, GapEnd::Unknown),
                 ReplicaFate::Ended => {
-                    self.add_gap(report.region, cause, End::Soon);
+                    self.add_gap(report.region, cause, GapEnd::Soon);
                     self.gaps.end_open(&member.name, Some(cause));
                 }
                 ReplicaFate::Delivered => self.gaps.narrow(&member.name, cause, &[]),
@@ -157,7 +157,7 @@ impl Pool {
                     region: Arc::clone(&member.name),
                     cause: GapCause::Late,
                     start: period.window.start,
-                    end: End::At(period.window.end - Micros(1)),
+                    end: GapEnd::At(period.window.end - Micros(1)),
                     noted_at: self.cluster.now().unwrap_or_default(),
                     policies: GapPolicies::Only([Arc::clone(&period.policy)].into()),
                     buckets: Some(late).filter(|late| late.len() <= GAP_BUCKETS_MAX),

@@ -24,7 +24,7 @@ use crate::ledger::Ledger;
 use crate::members::{Member, MemberPhase};
 use crate::query::withheld::Withholding;
 use crate::usage::REPAID;
-use crate::walks::{Cursor, GiveBackProgress};
+use crate::walks::{GiveBackProgress, WalkCursor};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -67,8 +67,8 @@ impl Pool {
                 books_only: books_only.clone(),
                 rebalanced: BTreeSet::new(),
                 policies_with_all_rows: self.policies_with_all_rows(with_books),
-                ledgers: Some(Cursor::default()),
-                rows: Cursor::default(),
+                ledgers: Some(WalkCursor::default()),
+                rows: WalkCursor::default(),
             };
             // A walk that goes on may yet find a difference in any of the rest.
             given.extend(

@@ -3,7 +3,7 @@
 //! Unlike an expiry of credit, making them takes an operation of its own, since a change of anchor must be
 //! [irrevocable](crate::Entry::is_irrevocable).
 
-use super::customers::Edit;
+use super::customers::ValidatedChange;
 use crate::Pool;
 use crate::customers::CustomerEventKind;
 use crate::entry::{Applied, ChangeNote, CustomerChange, CustomerRefusal};
@@ -111,7 +111,7 @@ impl Pool {
     }
 
     /// Removes the customer's next scheduled change, which is `due` at this time, and returns it as an edit.
-    fn take_due(&mut self, id: CustomerId, due: Micros, is_in_doubt: bool) -> Option<Edit> {
+    fn take_due(&mut self, id: CustomerId, due: Micros, is_in_doubt: bool) -> Option<ValidatedChange> {
         let known = Arc::clone(self.scheduled.of(id)?);
         let customer = self.customers().get(id)?;
         let (name, mut terms) = (customer.name.to_string(), customer.terms.clone()?);
@@ -134,7 +134,7 @@ impl Pool {
             CustomerChange { name, expected: None, terms: Some(terms) },
             ChangeNote { at: due, reason, ..note },
         );
-        Some(Edit { change, note: Arc::new(note), due: Some(due), rescheduled: Some(Vec::new()) })
+        Some(ValidatedChange { change, note: Arc::new(note), due: Some(due), rescheduled: Some(Vec::new()) })
     }
 
     /// Undoes the changes that a wrong clock made due, and schedules them again, when cluster time is set
@@ -150,7 +150,7 @@ impl Pool {
             if now < early.last_due && plans.all(|plan| offered.contains(plan)) {
                 self.scheduled.put(*id, Arc::clone(&early.changes));
                 let change = CustomerChange { name, expected: None, terms: Some(early.terms.clone()) };
-                edits.push(Edit {
+                edits.push(ValidatedChange {
                     change,
                     note: Arc::clone(&note),
                     due: None,

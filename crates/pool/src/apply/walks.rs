@@ -8,7 +8,7 @@ use crate::Pool;
 use crate::books::WindowAccount;
 use crate::entry::{Applied, GiveBackScope, KEEPS_BOOKS};
 use crate::given_back::GiveBackAmount;
-use crate::walks::{Cursor, GiveBackBasis, GiveBackProgress, WALK_SCAN_MAX, WALK_STEP, step};
+use crate::walks::{GiveBackBasis, GiveBackProgress, WALK_SCAN_MAX, WALK_STEP, WalkCursor, step};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
@@ -54,10 +54,10 @@ impl Pool {
         {
             self.continue_give_back(give_back_progress, applied);
         }
-        if let Some(Cursor { after }) = self.walks.repaying {
+        if let Some(WalkCursor { after }) = self.walks.repaying {
             let page = Vec::from_iter(self.advances.after(after).take(WALK_STEP));
             let last = page.last().copied().filter(|_| page.len() == WALK_STEP);
-            self.walks.repaying = last.map(|last| Cursor { after: Some(last) });
+            self.walks.repaying = last.map(|last| WalkCursor { after: Some(last) });
             self.repay_all(page, applied);
         }
         self.schedule_next_step();
@@ -134,13 +134,13 @@ impl Pool {
             looks = looks.saturating_sub(1);
             looks == 0 || page.len() >= most
         };
-        if let Some(Cursor { after }) = give_back_progress.ledgers.take() {
+        if let Some(WalkCursor { after }) = give_back_progress.ledgers.take() {
             for (bucket, id) in self.ledgers.buckets_after(after) {
                 let has_row =
                     || self.usage.row(bucket).is_some_and(|row| ids.get(&*row.period.policy) == Some(&id));
                 page.extend((give_back_progress.concerns(id) && !has_row()).then_some((id, bucket)));
                 if is_full(&page) {
-                    give_back_progress.ledgers = Some(Cursor { after: Some(bucket) });
+                    give_back_progress.ledgers = Some(WalkCursor { after: Some(bucket) });
                     return (page, false);
                 }
             }
@@ -191,7 +191,7 @@ impl Pool {
                 self.limits.books.accept_gaps(id, give_back_progress.at);
             }
         }
-        self.walks.repaying = Some(Cursor::default());
+        self.walks.repaying = Some(WalkCursor::default());
     }
 
     /// Adds to these buckets' pools now what the give-back's last step will add. What that step will take

@@ -33,26 +33,26 @@ const STEPS_MAX: usize = 64;
 
 /// The quotas that have changed during a running window, by policy id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Peaks(BTreeMap<u32, History>);
+pub(crate) struct Peaks(BTreeMap<u32, PeakHistory>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct History {
+struct PeakHistory {
     /// The history concerns windows that start before this cluster time. `Micros::MAX` until the change
     /// settles.
     before: Micros,
     /// The holdings, from the largest quota down to the one in force. Empty if some change went unrecorded.
-    steps: Vec<Holdings>,
+    steps: Vec<PeakHoldings>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Holdings {
+struct PeakHoldings {
     /// The quota with its overshoot. The holders have at most this in all.
     whole: Tokens,
     /// The pool's part, and then each region's.
     parts: Vec<Tokens>,
 }
 
-impl Holdings {
+impl PeakHoldings {
     fn of(division: &Division) -> Self {
         let reserves = || division.shares.iter().map(Share::cap);
         let rest = division.burst + division.overshoot() - reserves().sum();
@@ -86,12 +86,12 @@ impl Holdings {
     }
 }
 
-impl History {
+impl PeakHistory {
     const UNRECORDED: Self = Self { before: Micros::MAX, steps: Vec::new() };
 
     /// Records a change to `division`. Returns whether every holder gets all of its share.
     fn step(&mut self, division: &Division) -> bool {
-        let target = Holdings::of(division);
+        let target = PeakHoldings::of(division);
         let larger = self.steps.iter().take_while(|step| step.whole > target.whole).count();
         if larger >= STEPS_MAX {
             *self = Self::UNRECORDED;
@@ -110,10 +110,10 @@ impl Peaks {
     pub(super) fn hand_over(&mut self, slot: &PolicySlot, layout: &Layout) -> Option<u64> {
         let (policy, now) = slot.policy().zip(slot.division())?;
         let Some(history) = self.0.get(&slot.id) else { return Some(0) };
-        let quota_of = |step: &Holdings| {
+        let quota_of = |step: &PeakHoldings| {
             let quota = step.whole.mul_div(now.burst.0.max(1), (now.burst + now.overshoot()).0.max(1));
             let quota = policy.scale.count(quota).unsigned_abs();
-            let whole = Holdings::of(
+            let whole = PeakHoldings::of(
                 &layout.divide(&policy.limit.resized(Amount::Quota(quota), policy.mode)?, policy.scale)?,
             );
             // The layouts of a sized policy have a record of their own.
@@ -140,7 +140,7 @@ impl Peaks {
     pub(crate) fn give_back(&mut self, policy: u32, windows: &mut WindowCaps, policies: &Policies) {
         let is_settled = windows.capped_before(policy).is_some_and(|before| before != Micros::MAX);
         let Some((_, division)) = policies.quota(policy).filter(|_| is_settled) else { return };
-        let whole = Holdings::of(division);
+        let whole = PeakHoldings::of(division);
         let Some(history) = self.0.get_mut(&policy).filter(|history| !history.steps.is_empty()) else {
             self.0.remove(&policy);
             return windows.lift_caps(policy);
@@ -154,7 +154,7 @@ impl Peaks {
 
     /// Notes that holders of these quotas may have had more in a running window than the record shows.
     pub(crate) fn distrust(&mut self, policies: impl Iterator<Item = u32>) {
-        self.0.extend(policies.map(|id| (id, History::UNRECORDED)));
+        self.0.extend(policies.map(|id| (id, PeakHistory::UNRECORDED)));
     }
 
     /// Records a change of policies or members at cluster time `now`. Returns the quotas whose running
@@ -193,8 +193,8 @@ impl Peaks {
         self.close_ended(was.id, &was.policy, windows, now);
         let is_capped = windows.capped_before(was.id).is_some();
         let history = self.0.entry(was.id).or_insert_with(|| match is_capped {
-            true => History::UNRECORDED,
-            false => History { before: Micros::MAX, steps: vec![Holdings::of(&was.division)] },
+            true => PeakHistory::UNRECORDED,
+            false => PeakHistory { before: Micros::MAX, steps: vec![PeakHoldings::of(&was.division)] },
         });
         history.before = Micros::MAX;
         let Some((policy, division)) = policies.quota(was.id) else { return true };
@@ -223,7 +223,7 @@ impl Peaks {
             let capped = |(share, holder): (&Share, usize)| {
                 share.capped_by(&Share { burst: held.part(holder), ..Share::default() })
             };
-            let pool = held.part(0).min(Holdings::of(division).part(0));
+            let pool = held.part(0).min(PeakHoldings::of(division).part(0));
             windows.replace_caps(*id, division.shares.iter().zip(1..).map(capped).collect(), pool);
         }
     }

@@ -1,6 +1,6 @@
 //! Predicts what a change of policies does to running windows, on a copy of the pool without its ledgers.
 
-use super::withheld::Running;
+use super::withheld::RunningLimit;
 use crate::Pool;
 use crate::entry::{Ack, Applied, ChangeNote, PolicyOutcome, SetPolicies};
 use crate::policies::{ReturningPolicy, VERSIONS_MAX};
@@ -40,7 +40,8 @@ impl ChangePreview {
             pool.settle(applied);
         }
         let settled_at = now + (pool.cluster.raft_time - set_at);
-        let counted = Running::all(&pool, settled_at).filter_map(|limit| limit.sum(vec![limit.moved()?]));
+        let counted =
+            RunningLimit::all(&pool, settled_at).filter_map(|limit| limit.sum(vec![limit.moved()?]));
         let mut buckets = pool.withheld_by_moves(settled_at);
         buckets.retain(|part| part.until - settled_at > SHORT_WINDOW_MAX);
         (counted.chain(buckets).collect(), pool.layout_changes(now))

@@ -50,12 +50,12 @@ pub struct Reach {
     #[serde(skip)]
     turn: Option<Turn>,
     #[serde(skip)]
-    details: Details,
+    details: ReachDetails,
 }
 
 /// The part of a [`Reach`] that members send to their replicas in a field of its own.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Details {
+pub struct ReachDetails {
     /// Other regions hold some of a token bucket's rate.
     pub is_leased_elsewhere: bool,
     /// What counts as spent because requests in other regions have asked for it. Another limit may deny them.
@@ -233,7 +233,7 @@ impl Viewpoint<'_> {
             room,
             is_reset: false,
             turn: Turn::of(capacity, ledger, self.me),
-            details: Details {
+            details: ReachDetails {
                 is_leased_elsewhere: self.others().any(|record| record.rate.is_positive()),
                 stranded: self.others().filter(is_usable).filter(is_out_of_touch).map(in_doubt).sum(),
                 debtor_reserve: debtors.map(|r| capacity.share_of(r.region).burst).max().unwrap_or_default(),
@@ -277,12 +277,12 @@ impl Viewpoint<'_> {
     }
 
     /// Sums the tokens that the other regions' recent lease requests have left in `doubt`, as contested.
-    fn contested_details(&self, doubt: impl Fn(&LeaseRecord) -> Tokens) -> Details {
+    fn contested_details(&self, doubt: impl Fn(&LeaseRecord) -> Tokens) -> ReachDetails {
         let recent =
             || self.others().filter(|r| rate::is_claiming(&self.ledger, r) && doubt(r).is_positive());
         let newest = recent().map(|record| self.ledger.at - record.requested_at).min();
         let (contested, contested_since) = (recent().map(&doubt).sum(), newest.unwrap_or_default());
-        Details { contested, contested_since, ..Details::default() }
+        ReachDetails { contested, contested_since, ..ReachDetails::default() }
     }
 
     fn of_slots(&self, view: &SlotView) -> Reach {
@@ -320,11 +320,11 @@ impl Viewpoint<'_> {
             elsewhere,
             counted: counted + unasked,
             out_of_reach: withheld(pool, &self.capacity, ledger, *bucket) + self.reserves_in_doubt(),
-            details: Details {
+            details: ReachDetails {
                 corrected: pool.limits.corrections.added(bucket),
                 allotted_to_lost: pool.allotted_to_lost_data(&self.capacity, ledger),
                 unseen_reserves,
-                ..Details::default()
+                ..ReachDetails::default()
             },
             ..Reach::default()
         }
@@ -448,7 +448,7 @@ impl Reach {
     }
 
     #[must_use]
-    pub fn details(self) -> Details {
+    pub fn details(self) -> ReachDetails {
         self.details
     }
 
@@ -471,7 +471,7 @@ impl Reach {
     }
 
     #[must_use]
-    pub fn with(self, turn: Option<Turn>, details: Details) -> Self {
+    pub fn with(self, turn: Option<Turn>, details: ReachDetails) -> Self {
         Self { turn, details, ..self }
     }
 

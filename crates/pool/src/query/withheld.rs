@@ -84,7 +84,7 @@ pub(super) struct WithheldPart {
 }
 
 /// One size of a quota or counted limit, in its oldest running window.
-pub(super) struct Running<'a> {
+pub(super) struct RunningLimit<'a> {
     pool: &'a Pool,
     id: u32,
     policy: &'a Policy,
@@ -101,9 +101,9 @@ impl Pool {
     /// What each quota withholds at cluster time `now`, in the order of the policies. Token buckets follow.
     #[must_use]
     pub fn withheld(&self, now: Micros) -> Vec<Withholding> {
-        let quotas = Running::all(self, now).filter(|limit| limit.policy.permits().is_none());
+        let quotas = RunningLimit::all(self, now).filter(|limit| limit.policy.permits().is_none());
         let of_quota =
-            |quota: Running<'_>| quota.of_any_size().or_else(|| self.withheld_in_doubt(quota.id, now));
+            |quota: RunningLimit<'_>| quota.of_any_size().or_else(|| self.withheld_in_doubt(quota.id, now));
         let all = quotas.filter_map(of_quota).chain(self.withheld_by_moves(now));
         all.map(|part| Withholding {
             can_be_given_back: part.can_be_given_back && !self.is_walking(),
@@ -114,11 +114,11 @@ impl Pool {
 
     /// What one quota withholds from all its buckets.
     pub(super) fn withholding_of(&self, id: u32, now: Micros) -> Option<Withholding> {
-        Running::of(self, id, &self.limits.policies.policy(id)?.limit, now)?.of_any_size()
+        RunningLimit::of(self, id, &self.limits.policies.policy(id)?.limit, now)?.of_any_size()
     }
 }
 
-impl<'a> Running<'a> {
+impl<'a> RunningLimit<'a> {
     pub(super) fn all(pool: &'a Pool, now: Micros) -> impl Iterator<Item = Self> {
         pool.policies().filter_map(move |view| Self::of(pool, view.id, &view.policy.limit, now))
     }

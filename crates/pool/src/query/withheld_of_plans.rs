@@ -1,6 +1,6 @@
 //! Finds what the customers of each plan lack of a quota that withholds tokens.
 
-use super::withheld::{Running, Withholding};
+use super::withheld::{RunningLimit, Withholding};
 use crate::Pool;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::limit::Amount;
@@ -31,7 +31,7 @@ impl Pool {
         let of_policies = customer_policies.into_iter().map(|(id, policy, plans)| {
             let of_plans = plans.amounts.iter().filter_map(|(plan, amount)| {
                 let Amount::Quota(quota) = *amount else { return None };
-                let running = Running::of(self, id, &policy.limit.resized(*amount, policy.mode)?, now)?;
+                let running = RunningLimit::of(self, id, &policy.limit.resized(*amount, policy.mode)?, now)?;
                 let of_all = running.withholding().map_or(Tokens::ZERO, |part| part.tokens);
                 let allotted = lost.get(&id).and_then(|sizes| sizes.get(&quota)).copied().unwrap_or_default();
                 let (tokens, whole) = (of_all + allotted, running.whole());

@@ -12,7 +12,7 @@ const ENDLESS: Micros = Micros(EXACT_MAX);
 
 /// The first two variants encode like an `Option` of the orphaned lease.
 #[derive(Serialize, Deserialize)]
-enum Tail {
+enum RecordTail {
     Plain,
     Orphan(OrphanedLease),
     WithLiveness(Option<OrphanedLease>, Incarnation),
@@ -41,22 +41,26 @@ enum Tail {
 impl Serialize for LeaseRecord {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let orphan = self.extra.orphan();
-        let plain = orphan.map_or(Tail::Plain, Tail::Orphan);
+        let plain = orphan.map_or(RecordTail::Plain, RecordTail::Orphan);
         let (length, tail) = match self.tenure {
             LeaseTenure::Timed(length) => (Micros(length.into()), plain),
             LeaseTenure::Allotment(reserve) => {
-                (ENDLESS, reserve.tokens().map_or(plain, |tokens| Tail::Allots(orphan, tokens)))
+                (ENDLESS, reserve.tokens().map_or(plain, |tokens| RecordTail::Allots(orphan, tokens)))
             }
-            LeaseTenure::WithLiveness(incarnation) => (Micros::ZERO, Tail::WithLiveness(orphan, incarnation)),
+            LeaseTenure::WithLiveness(incarnation) => {
+                (Micros::ZERO, RecordTail::WithLiveness(orphan, incarnation))
+            }
         };
         let (of_orphan, tied_incarnation) = (orphan.and_then(|orphan| orphan.kept), self.tied_incarnation());
         let tail = match (self.extra.slots(), self.extra.mix()) {
             (Some(slots), _) => {
-                Tail::Slides(orphan, tied_incarnation, of_orphan, self.kept, Box::new(slots.clone()))
+                RecordTail::Slides(orphan, tied_incarnation, of_orphan, self.kept, Box::new(slots.clone()))
             }
-            (None, Some(mix)) => Tail::Shares(orphan, tied_incarnation, of_orphan, self.kept, mix.clone()),
+            (None, Some(mix)) => {
+                RecordTail::Shares(orphan, tied_incarnation, of_orphan, self.kept, mix.clone())
+            }
             (None, None) if of_orphan.is_none() && !self.kept.is_any() => tail,
-            (None, None) => Tail::Keeps(orphan, tied_incarnation, of_orphan, self.kept),
+            (None, None) => RecordTail::Keeps(orphan, tied_incarnation, of_orphan, self.kept),
         };
         let identity = (self.region, self.state, self.push, self.epoch, self.seq);
         let amounts = (self.burst, self.rate, self.offer_or_balance, self.offer_rate, self.granted);
@@ -77,25 +81,25 @@ impl<'de> Deserialize<'de> for LeaseRecord {
             LeaseTenure::timed(length)
         };
         let (tenure, orphan, kept) = match tail {
-            Tail::Allots(orphan, reserve) => {
+            RecordTail::Allots(orphan, reserve) => {
                 (LeaseTenure::Allotment(CountedReserve::of(reserve)), orphan, RateAndBurst::NONE)
             }
-            Tail::Plain => (timed, None, RateAndBurst::NONE),
-            Tail::Orphan(orphan) => (timed, Some(orphan), RateAndBurst::NONE),
-            Tail::WithLiveness(orphan, incarnation) => {
+            RecordTail::Plain => (timed, None, RateAndBurst::NONE),
+            RecordTail::Orphan(orphan) => (timed, Some(orphan), RateAndBurst::NONE),
+            RecordTail::WithLiveness(orphan, incarnation) => {
                 (LeaseTenure::WithLiveness(incarnation), orphan, RateAndBurst::NONE)
             }
-            Tail::Keeps(orphan, incarnation, of_orphan, kept)
-            | Tail::Slides(orphan, incarnation, of_orphan, kept, _)
-            | Tail::Shares(orphan, incarnation, of_orphan, kept, _) => {
+            RecordTail::Keeps(orphan, incarnation, of_orphan, kept)
+            | RecordTail::Slides(orphan, incarnation, of_orphan, kept, _)
+            | RecordTail::Shares(orphan, incarnation, of_orphan, kept, _) => {
                 let orphan = orphan.map(|orphan| OrphanedLease { kept: of_orphan, ..orphan });
                 (incarnation.map_or(timed, LeaseTenure::WithLiveness), orphan, kept)
             }
         };
         let mut extra = RecordExtension::of(orphan, None);
         match tail {
-            Tail::Slides(.., slots) => extra.set_slots(Some(*slots)),
-            Tail::Shares(.., mix) => extra.set_mix(Some(mix)),
+            RecordTail::Slides(.., slots) => extra.set_slots(Some(*slots)),
+            RecordTail::Shares(.., mix) => extra.set_mix(Some(mix)),
             _ => {}
         }
         Ok(Self {

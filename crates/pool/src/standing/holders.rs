@@ -20,13 +20,13 @@ const HELD_MAX_PERCENT: i64 = 75;
 const BRIEF_WINDOW_MAX: Micros = Micros::seconds(2);
 
 /// A policy's id, and the version since which its limit is divided as it is.
-pub(crate) type Revision = (u32, u64);
+pub(crate) type DivisionVersion = (u32, u64);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Holders {
     /// The revision that the allotments were sized for. Under another they still count, but no region uses
     /// them.
-    revision: Revision,
+    revision: DivisionVersion,
     all: SmallVec<[StandingHolder; 1]>,
 }
 
@@ -63,7 +63,7 @@ impl StandingHolder {
 /// What a bucket's standing allotments are sized for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AllotmentSizing {
-    pub(crate) revision: Revision,
+    pub(crate) revision: DivisionVersion,
     /// The pool's part of each window. `None` if only the next request can tell.
     pub(crate) pool: Option<Tokens>,
     pub(crate) scale: Scale,
@@ -96,7 +96,7 @@ impl Holders {
     }
 
     /// The region's standing allotment. `None` unless it has one under this `revision`.
-    pub(super) fn held(&self, revision: Revision, region: RegionId) -> Option<Tokens> {
+    pub(super) fn held(&self, revision: DivisionVersion, region: RegionId) -> Option<Tokens> {
         let own = self.all.iter().find(|holder| holder.region == region)?;
         (self.revision == revision).then_some(own.tokens)
     }
@@ -104,7 +104,7 @@ impl Holders {
 
 /// One bucket, while it changes at cluster time `now`. A kept part never exceeds its holder's tokens, and
 /// the holder stays as long as the part counts.
-pub(super) struct Resizing<'a> {
+pub(super) struct BucketResizer<'a> {
     pub(super) name: BucketId,
     pub(super) holders: &'a mut Holders,
     pub(super) kept: &'a mut KeptParts,
@@ -112,7 +112,7 @@ pub(super) struct Resizing<'a> {
     pub(super) now: Micros,
 }
 
-impl Resizing<'_> {
+impl BucketResizer<'_> {
     /// Lowers each allotment to what `most` says, in the order in which the regions came.
     fn reduce(&mut self, mut most: impl FnMut(&StandingHolder) -> Tokens) {
         let bucket = (self.holders.policy(), self.name);
@@ -128,7 +128,7 @@ impl Resizing<'_> {
     }
 
     /// Ends the allotments of another revision.
-    pub(super) fn revise(&mut self, revision: Revision) {
+    pub(super) fn revise(&mut self, revision: DivisionVersion) {
         if std::mem::replace(&mut self.holders.revision, revision) != revision {
             self.end(|_| true);
         }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// The estimates of one bucket. Amounts are whole tokens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Estimated {
+pub(crate) struct EstimateTotals {
     /// How many estimates are open.
     open: i64,
     pub(super) held: i64,
@@ -51,13 +51,13 @@ impl Usage {
         self.dropped = self.dropped.saturating_add(1);
     }
 
-    pub(super) fn change_estimated(&mut self, bucket: BucketId, change: impl FnOnce(&mut Estimated)) {
+    pub(super) fn change_estimated(&mut self, bucket: BucketId, change: impl FnOnce(&mut EstimateTotals)) {
         let before = self.estimated.get(&bucket).copied().unwrap_or_default();
         let mut after = before;
         change(&mut after);
         if after != before {
             self.revision = self.revision.saturating_add(1);
-            match after == Estimated::default() {
+            match after == EstimateTotals::default() {
                 true => self.estimated.remove_cow(&bucket),
                 false => self.estimated.insert_cow(bucket, after),
             };

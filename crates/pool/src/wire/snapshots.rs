@@ -56,7 +56,7 @@ use crate::scheduled::AllScheduled;
 use crate::set_backs::SetBacks;
 use crate::split_corrections::SplitCorrections;
 use crate::standing::StandingV10;
-use crate::usage::{Estimated, Usage};
+use crate::usage::{EstimateTotals, Usage};
 use crate::walks::Walks;
 use crate::windows::LedgerWindow;
 use quorate_quota::amount::Micros;
@@ -319,7 +319,7 @@ impl From<PoolV14> for Pool {
 #[derive(Debug, Deserialize)]
 struct PoolV15 {
     v14: PoolV14,
-    estimated: SharedMap<BucketId, Estimated>,
+    estimated: SharedMap<BucketId, EstimateTotals>,
     estimates: Estimates,
     credit_statements: CreditStatements,
     erasures: Erasures,

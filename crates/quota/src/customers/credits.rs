@@ -32,10 +32,10 @@ pub enum CreditOwner {
 /// The starting credits that customers keep after an offer was lowered, by the name of the prepaid policy.
 /// Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeptCredits(Arc<BTreeMap<Arc<str>, OfPolicy>>);
+pub struct KeptCredits(Arc<BTreeMap<Arc<str>, PolicyCredits>>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct OfPolicy {
+struct PolicyCredits {
     /// Each plan's former starting credits: oldest first, and each smaller than the one before.
     offers: SharedMap<Plan, Vec<FormerOffer>>,
     customers: SharedMap<CustomerId, u64>,
@@ -111,13 +111,13 @@ impl KeptCredits {
     pub(super) fn set_offers(&mut self, other: &Self) {
         let merged = other.0.iter().map(|(policy, kept)| {
             let customers = self.0.get(policy).map(|own| own.customers.clone()).unwrap_or_default();
-            (Arc::clone(policy), OfPolicy { offers: kept.offers.clone(), customers })
+            (Arc::clone(policy), PolicyCredits { offers: kept.offers.clone(), customers })
         });
         self.0 = Arc::new(merged.collect());
     }
 }
 
-impl OfPolicy {
+impl PolicyCredits {
     fn own(&self, id: CustomerId) -> u64 {
         self.customers.get(&id).copied().unwrap_or(0)
     }

@@ -6,7 +6,7 @@ use super::request::{
     CHARGES_MAX, ChargeLimit, Descriptor, Matched, MatchedCharge, MatchedPrice, Request, Subject, value_of,
 };
 use super::role::PolicyRole;
-use super::rule::{Choice, ChosenRule, Rule, priced};
+use super::rule::{ChosenRule, ChosenRules, Rule, priced};
 use super::validate::RequestError;
 use crate::amount::Scale;
 use crate::limit::TokenBucket;
@@ -155,7 +155,7 @@ impl<'a> Charges<'a> {
         if readings::count(entries) == 1 {
             return self.add_attributes(entries, (cost, index));
         }
-        let (mut common, mut found) = (None::<Choice<'a>>, Vec::<(MatchedCharge, Option<u32>)>::new());
+        let (mut common, mut found) = (None::<ChosenRules<'a>>, Vec::<(MatchedCharge, Option<u32>)>::new());
         let mut exemption = None;
         for reading in readings::each(entries) {
             let choice = self.domain.for_attributes(&reading);
@@ -196,7 +196,7 @@ impl<'a> Charges<'a> {
     /// Finishes one descriptor or set of attributes, and notes it as unmatched if it added no charge.
     /// `before` is the number of charges of the earlier parts.
     #[inline]
-    fn end_part(&mut self, choice: Choice<'a>, before: usize, (_, index): DescriptorCost) {
+    fn end_part(&mut self, choice: ChosenRules<'a>, before: usize, (_, index): DescriptorCost) {
         if self.matched.charges.len() == before {
             self.matched.unmatched.push(index);
             self.matched.is_excepted |= choice.is_excepted;

@@ -1,7 +1,7 @@
 //! Evaluates all conditions of a domain at once.
 //!
 //! Each distinct [`Clause`] gets a number. A request's values are looked up once, which gives its *facts*:
-//! the numbers of the clauses that hold. A [`Table`] then finds the conditions that those fulfil.
+//! the numbers of the clauses that hold. A [`ConditionTable`] then finds the conditions that those fulfil.
 
 use super::values::{RouteIndex, ValueIndex};
 use crate::policy::{Clause, Condition, Pattern, loose_path};
@@ -105,18 +105,18 @@ impl Clauses {
 
 /// A map from conditions to `T`. Each is filed under one of its clauses.
 #[derive(Clone, Debug)]
-pub(super) struct Table<T>(AHashMap<ClauseId, Vec<Row<T>>>);
+pub(super) struct ConditionTable<T>(AHashMap<ClauseId, Vec<ConditionRow<T>>>);
 
 /// All clauses of one condition, and its value.
-type Row<T> = (Box<[ClauseId]>, T);
+type ConditionRow<T> = (Box<[ClauseId]>, T);
 
-impl<T> Default for Table<T> {
+impl<T> Default for ConditionTable<T> {
     fn default() -> Self {
         Self(AHashMap::new())
     }
 }
 
-impl<T: Copy> Table<T> {
+impl<T: Copy> ConditionTable<T> {
     pub(super) fn insert(&mut self, clauses: &mut Clauses, any_of: &[Condition], value: T) {
         for Condition(all) in any_of {
             let ids: Box<[ClauseId]> = all.iter().map(|clause| clauses.id(clause)).collect();

@@ -42,7 +42,7 @@ impl Matcher {
     ) -> Result<Vec<PolicyReason>, RequestError> {
         let own = Vec::from_iter(policies.iter().copied().filter(|(_, of)| *of.domain == *request.domain));
         let matched = self.charges(request)?;
-        let case = Case { request, parts: parts(request), audience };
+        let case = ExplainedRequest { request, parts: parts(request), audience };
         let fits = Vec::from_iter(own.iter().map(|(_, policy)| case.fit(policy, selecting(policy, &own))));
         let is_charged = |id: u32| matched.charges.iter().any(|charge| charge.policy() == Some(id));
         let exempting = own.iter().find(|(id, policy)| policy.limit == Limit::Exempt && is_charged(*id));
@@ -113,13 +113,13 @@ fn parts<'a>(request: &Request<'a>) -> Vec<ExplainedDescriptor<'a>> {
     }
 }
 
-struct Case<'a> {
+struct ExplainedRequest<'a> {
     request: &'a Request<'a>,
     parts: Vec<ExplainedDescriptor<'a>>,
     audience: Audience,
 }
 
-impl Case<'_> {
+impl ExplainedRequest<'_> {
     /// Whether a part of the request fits the `policy`, with the conditions of the `selecting` one. If none
     /// does, the reason of the part that comes closest.
     fn fit(&self, policy: &Policy, selecting: &Policy) -> Result<(), String> {

@@ -1,9 +1,9 @@
 //! The index of one domain's policies: a trie for descriptors, and a lookup by key for attributes.
 
-use super::conditions::{ClauseId, Clauses, Table};
+use super::conditions::{ClauseId, Clauses, ConditionTable};
 use super::gateway::GatewayTree;
 use super::role::Roles;
-use super::rule::{Choice, Rule};
+use super::rule::{ChosenRules, Rule};
 use super::values::ValueIndex;
 use crate::policy::{KeyMatch, Policy, Scope, ValueMatch};
 use ahash::AHashMap;
@@ -34,7 +34,7 @@ pub(super) struct DomainIndex {
 #[derive(Clone, Debug, Default)]
 struct Candidates {
     without_only: Vec<usize>,
-    by_only: Table<usize>,
+    by_only: ConditionTable<usize>,
 }
 
 /// The state after matching a prefix of a descriptor's entries.
@@ -103,7 +103,7 @@ impl DomainIndex {
         &self,
         entries: &[(&str, &str)],
         value_of: impl Fn(&str) -> Option<&'v str>,
-    ) -> Choice<'_> {
+    ) -> ChosenRules<'_> {
         self.choose(value_of, |facts, choice| {
             let mut open = self.roles;
             let _ = self.root.visit(entries, &mut |candidates| {
@@ -124,7 +124,7 @@ impl DomainIndex {
 
     /// The rules that match `attributes`, in policy order.
     #[inline]
-    pub(super) fn for_attributes(&self, attributes: &[(&str, &str)]) -> Choice<'_> {
+    pub(super) fn for_attributes(&self, attributes: &[(&str, &str)]) -> ChosenRules<'_> {
         self.choose(
             |key| super::request::value_of(attributes, key),
             |facts, choice| {
@@ -149,10 +149,10 @@ impl DomainIndex {
     fn choose<'s, 'v>(
         &'s self,
         value_of: impl Fn(&str) -> Option<&'v str>,
-        fill: impl Fn(&[ClauseId], &mut Choice<'s>),
-    ) -> Choice<'s> {
+        fill: impl Fn(&[ClauseId], &mut ChosenRules<'s>),
+    ) -> ChosenRules<'s> {
         let under = |facts: &[ClauseId]| {
-            let mut choice = Choice::default();
+            let mut choice = ChosenRules::default();
             fill(facts, &mut choice);
             choice.drop_replaced();
             choice

@@ -6,20 +6,20 @@
 /// The most readings of one request.
 pub const READINGS_MAX: usize = 32;
 
-type Entry<'a> = (&'a str, &'a str);
+type KeyValue<'a> = (&'a str, &'a str);
 
-fn by_key<'e, 'a>(entries: &'e [Entry<'a>]) -> impl Iterator<Item = &'e [Entry<'a>]> {
+fn by_key<'e, 'a>(entries: &'e [KeyValue<'a>]) -> impl Iterator<Item = &'e [KeyValue<'a>]> {
     entries.chunk_by(|a, b| a.0 == b.0)
 }
 
-pub(super) fn count(entries: &[Entry<'_>]) -> usize {
+pub(super) fn count(entries: &[KeyValue<'_>]) -> usize {
     by_key(entries).fold(1, |count, values| count.saturating_mul(values.len()))
 }
 
-pub(super) fn each<'a>(entries: &[Entry<'a>]) -> impl Iterator<Item = Vec<Entry<'a>>> {
+pub(super) fn each<'a>(entries: &[KeyValue<'a>]) -> impl Iterator<Item = Vec<KeyValue<'a>>> {
     // The number of a reading has one digit for each key, which selects its value.
     (0..count(entries).min(READINGS_MAX)).map(move |mut number| {
-        let value = |values: &[Entry<'a>]| {
+        let value = |values: &[KeyValue<'a>]| {
             let digit = number.checked_rem(values.len())?;
             number = number.checked_div(values.len())?;
             values.get(digit).copied()

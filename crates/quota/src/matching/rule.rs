@@ -1,6 +1,6 @@
 //! One policy, compiled for matching, and the choice among those that fit a request.
 
-use super::conditions::{ClauseId, Clauses, Table};
+use super::conditions::{ClauseId, Clauses, ConditionTable};
 use super::ids::{LastCustomer, grouped_bucket_id, policy_bucket_id};
 use super::request::{COST_MAX, ChargeLimit, MatchedCharge, value_of};
 use super::role::PolicyRole;
@@ -26,9 +26,9 @@ pub(super) struct Rule {
     pub(super) role: PolicyRole,
     exempts: bool,
     pub(super) gives_way: bool,
-    except: Table<()>,
+    except: ConditionTable<()>,
     /// Each price with its place in the list.
-    prices: Table<(usize, u32)>,
+    prices: ConditionTable<(usize, u32)>,
     /// The ids of the policies that this rule replaces.
     replaces: Vec<u32>,
 }
@@ -39,7 +39,8 @@ impl Rule {
         (scope, replaces): (&Scope, Vec<u32>),
         clauses: &mut Clauses,
     ) -> Self {
-        let (role, mut except, mut prices) = (PolicyRole::of(policy), Table::default(), Table::default());
+        let (role, mut except, mut prices) =
+            (PolicyRole::of(policy), ConditionTable::default(), ConditionTable::default());
         except.insert(clauses, &scope.except, ());
         for (place, price) in scope.prices.iter().enumerate() {
             prices.insert(clauses, &price.when, (place, price.cost));
@@ -120,7 +121,7 @@ pub(super) type ChosenRule<'r> = (&'r Rule, Option<u32>);
 
 /// The rules that apply to a descriptor, or to attributes.
 #[derive(Default)]
-pub(super) struct Choice<'r> {
+pub(super) struct ChosenRules<'r> {
     /// The rules to charge, without exempting rules and those that another rule of this choice replaces.
     pub(super) rules: SmallVec<[ChosenRule<'r>; 4]>,
     /// The first rule that exempts the request.
@@ -131,7 +132,7 @@ pub(super) struct Choice<'r> {
     pub(super) is_excepted: bool,
 }
 
-impl<'r> Choice<'r> {
+impl<'r> ChosenRules<'r> {
     #[inline]
     pub(super) fn add(&mut self, rule: &'r Rule, facts: &[ClauseId]) {
         if rule.exempts {

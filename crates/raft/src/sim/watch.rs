@@ -15,7 +15,7 @@ impl Watch for FairWatch {
     type Ref<'a, T: Send + 'a> = RwLockReadGuard<'a, T>;
 
     fn channel<T: Send + Sync>(init: T) -> (Sender<T>, Receiver<T>) {
-        let state = State { version: 0, senders: 1, receivers: 1, waiting: Vec::new() };
+        let state = WatchState { version: 0, senders: 1, receivers: 1, waiting: Vec::new() };
         let shared = Arc::new(Shared { value: RwLock::new(init), state: Mutex::new(state) });
         (Sender(Arc::clone(&shared)), Receiver { shared, seen: 0 })
     }
@@ -24,11 +24,11 @@ impl Watch for FairWatch {
 #[derive(Debug)]
 struct Shared<T> {
     value: RwLock<T>,
-    state: Mutex<State>,
+    state: Mutex<WatchState>,
 }
 
 #[derive(Debug)]
-struct State {
+struct WatchState {
     version: u64,
     senders: usize,
     receivers: usize,
@@ -44,11 +44,11 @@ impl<T> Shared<T> {
         self.value.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, WatchState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn update_and_wake(&self, change: impl FnOnce(&mut State)) {
+    fn update_and_wake(&self, change: impl FnOnce(&mut WatchState)) {
         let waiting = {
             let mut state = self.state();
             change(&mut state);
