@@ -137,7 +137,7 @@ fn anchor(text: &str, before: Option<&CustomerTerms>, catalogue: &Catalogue) -> 
 
 /// Parses a time. One without an offset is in the policies' time zone.
 fn in_zone(text: &str, catalogue: &Catalogue) -> Result<Micros, ValueError> {
-    time(text).map(|time| if has_offset(text) { time } else { catalogue.zone.first_shows(time).or_zero() })
+    time(text).map(|time| if has_offset(text) { time } else { catalogue.zone.local_to_unix(time).or_zero() })
 }
 
 /// A customer's own limits, by policy.

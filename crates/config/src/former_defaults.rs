@@ -43,7 +43,7 @@ pub fn warn(root: &YamlNode, config: &Config, is_upgrading: bool, warnings: &mut
             "give commands such as `quorate status` --token-file",
         );
     }
-    if let Some(names) = with_changed_default(config) {
+    if let Some(names) = policies_with_changed_default(config) {
         let problem =
             format!("warning: after `quorate upgrade finish`, `on_partition` is `keep` for {names}");
         let hint = "to leave a cut-off region only its reserve, write `on_partition: reserve`";
@@ -69,7 +69,7 @@ fn closed_listeners(root: &YamlNode, config: &Config, is_upgrading: bool) -> Opt
 }
 
 /// Names the policies that leave `on_partition` unset, and so are affected by its changed default.
-fn with_changed_default(config: &Config) -> Option<String> {
+fn policies_with_changed_default(config: &Config) -> Option<String> {
     let file =
         config.policies.as_deref().filter(|file| file.is_file() && config.cluster.serving().len() > 1)?;
     let policies = policies::load(file, None).ok()?;

@@ -148,7 +148,7 @@ fn quota(fields: &Mapping<'_>, errors: &mut Diagnostics) -> Option<Quota> {
 }
 
 /// Reports an error and returns false if the algorithm does not support the quota's period.
-fn check_algorithm(quota: &Quota, per_mark: &Position, errors: &mut Diagnostics) -> bool {
+fn check_algorithm(quota: &Quota, per_position: &Position, errors: &mut Diagnostics) -> bool {
     let name = quota.algorithm.name();
     let length = match quota.per {
         Period::Calendar(Unit::Month) => "30d",
@@ -162,7 +162,7 @@ fn check_algorithm(quota: &Quota, per_mark: &Position, errors: &mut Diagnostics)
     let problem =
         format!("a {} of the calendar has no fixed length for `algorithm: {name}` to slide", quota.per);
     errors.push(
-        per_mark,
+        per_position,
         problem,
         format!("the nearest that has: `per: {length}`, or `algorithm: fixed_window`"),
     );

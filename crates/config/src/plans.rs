@@ -51,7 +51,7 @@ pub(super) fn check_spelling(policies: &[YamlNode], errors: &mut Diagnostics) {
         let Value::Map(plans) = &plans.value else { continue };
         let own: BTreeSet<&str> = plans.iter().map(|(key, _)| key.name.as_str()).collect();
         for (key, _) in plans {
-            let first = *spellings.entry(letters(&key.name)).or_insert(key);
+            let first = *spellings.entry(normalized_name(&key.name)).or_insert(key);
             if !own.contains(first.name.as_str()) {
                 let (name, other, place) = (excerpt(&key.name), excerpt(&first.name), &first.position);
                 let problem = format!("the plan {name} is spelt {other} on {place}");
@@ -62,7 +62,7 @@ pub(super) fn check_spelling(policies: &[YamlNode], errors: &mut Diagnostics) {
 }
 
 /// A plan's name in lower case, without `-`, `_` and spaces.
-pub(super) fn letters(name: &str) -> String {
+pub(super) fn normalized_name(name: &str) -> String {
     name.to_lowercase().replace(['-', '_', ' '], "")
 }
 

@@ -252,7 +252,7 @@ impl RegionReader<'_> {
         let Some(node) = top.get("cluster") else {
             cluster::check_absent(top, role, self.errors);
             let region = self.region(top, None);
-            let alone = || Some(cluster::of_one(region.clone()?, listen?.peer, role?));
+            let alone = || Some(cluster::single_region(region.clone()?, listen?.peer, role?));
             return (region.clone(), alone());
         };
         let is_replica = role == Some(Role::Replica);

@@ -18,7 +18,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// Reads `yield`, `fair_by` and `pause_max` into a `policy` that has a limit.
 pub(super) fn read(fields: &Mapping<'_>, policy: Policy, errors: &mut Diagnostics) -> Option<Policy> {
     let yields = fields.get("yield").map_or(Some(Vec::new()), |list| yields(list, &policy, errors));
-    let fair_by = fields.read_or("fair_by", None, errors, |text| free_key(text, &policy).map(Some));
+    let fair_by = fields.read_or("fair_by", None, errors, |text| varying_key(text, &policy).map(Some));
     let pause_max = fields.read_or("pause_max", None, errors, |text| {
         decode::duration(text, PAUSE_MIN, PAUSE_MAX).map(|time| Some(Micros::from_duration(time)))
     });
@@ -56,7 +56,7 @@ fn one_yield(node: &YamlNode, policy: &Policy, errors: &mut Diagnostics) -> Opti
     let fields = Mapping::of(node, "yield", &["key", "value", "leave"], errors)?;
     let key = fields
         .require("key", "name the attribute that tells such requests, such as `key: class`", errors)
-        .and_then(|_| fields.read("key", errors, |text| free_key(text, policy)));
+        .and_then(|_| fields.read("key", errors, |text| varying_key(text, policy)));
     let value = fields.read_or("value", ValueMatch::Any, errors, decode::value_match);
     let leave = fields.read_or("leave", LEAVE_DEFAULT, errors, |text| match decode::percent(text)? {
         leave if (LEAVE_MIN..=LEAVE_MAX).contains(&leave) => Ok(leave),
@@ -66,7 +66,7 @@ fn one_yield(node: &YamlNode, policy: &Policy, errors: &mut Diagnostics) -> Opti
 }
 
 /// Parses an attribute key whose value must be able to differ between the requests of one bucket.
-fn free_key(text: &str, policy: &Policy) -> Result<Arc<str>, ValueError> {
+fn varying_key(text: &str, policy: &Policy) -> Result<Arc<str>, ValueError> {
     let key = decode::plain(text, KEY_BYTES_MAX)?;
     let shares = |value: &ValueMatch| value.shared_as().is_some() || value.group().is_some();
     if policy.matches.iter().any(|matched| *matched.key == *key && !shares(&matched.value)) {

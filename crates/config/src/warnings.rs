@@ -178,9 +178,9 @@ fn similar_plans<'a, P: Copy>(policies: impl Iterator<Item = Vec<(&'a str, P)>>)
             if earlier.contains_key(name) || earlier.len() >= COMPARED_MAX {
                 continue;
             }
-            let letters = super::plans::letters(name);
+            let letters = super::plans::normalized_name(name);
             let is_here = |other: &str| plans.iter().any(|(name, _)| *name == other);
-            let similar = earlier.iter().find(|(other, its)| is_slip(its, &letters) && !is_here(other));
+            let similar = earlier.iter().find(|(other, its)| is_typo(its, &letters) && !is_here(other));
             if let Some((other, _)) = similar {
                 found.push((format!("{} and {} are two plans", excerpt(name), excerpt(other)), place));
             }
@@ -192,7 +192,7 @@ fn similar_plans<'a, P: Copy>(policies: impl Iterator<Item = Vec<(&'a str, P)>>)
 
 /// Whether two names differ by one missing letter or two swapped ones. Short or numbered names do not count,
 /// since they differ that little on purpose.
-fn is_slip(a: &str, b: &str) -> bool {
+fn is_typo(a: &str, b: &str) -> bool {
     let is_word = |name: &str| name.len() >= 5 && name.chars().all(char::is_alphabetic);
     is_word(a) && is_word(b) && strsim::osa_distance(a, b) == 1 && strsim::hamming(a, b) != Ok(1)
 }

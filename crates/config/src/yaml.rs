@@ -122,7 +122,7 @@ pub fn documents(file: &Path, text: &str) -> Result<Vec<YamlNode>, Diagnostics> 
         Ok(all) => Ok(all.into_iter().map(|raw| without_extensions(raw.node(text))).collect()),
         Err(error) => {
             let error = error.without_snippet();
-            let position = error.location().map_or(Position::START, |l| mark_of(&l));
+            let position = error.location().map_or(Position::START, |l| position_of(&l));
             let problem = error.render_with_formatter(&UserMessageFormatter);
             let problem = problem.lines().next().unwrap_or_default().trim();
             let (problem, hint) = explain(strip_location(problem), &position, text);
@@ -190,7 +190,7 @@ fn strip_location(problem: &str) -> &str {
     problem.split_once(" at line ").map_or(problem, |(before, _)| before)
 }
 
-fn mark_of(location: &serde_saphyr::Location) -> Position {
+fn position_of(location: &serde_saphyr::Location) -> Position {
     Position::At { line: location.line().max(1), column: location.column().max(1) }
 }
 
@@ -212,7 +212,7 @@ impl Raw {
     fn node(self, text: &str) -> YamlNode {
         let Spanned { value, referenced, defined } = self.0;
         // An alias takes its location from its use, and its text from its anchor.
-        let position = mark_of(if referenced.line() == 0 { &defined } else { &referenced });
+        let position = position_of(if referenced.line() == 0 { &defined } else { &referenced });
         let value = match value {
             RawValue::Null => Value::Null,
             RawValue::Text(text) => Value::Text(text),

@@ -73,7 +73,7 @@ impl Matcher {
                 |(id, of): (u32, &Policy)| [Some(id), of.then.as_ref().and_then(named).map(|of| of.0)];
             let replaces = replaced.flat_map(with_credit).flatten().collect();
             let domain = domains.entry(Arc::clone(&policy.domain)).or_default();
-            domain.add((id, policy), selecting(policy, &all).scope(), replaces);
+            domain.add((id, policy), scope_owner(policy, &all).scope(), replaces);
         }
         Self { domains, redaction: Redaction::default() }
     }
@@ -117,7 +117,7 @@ impl Matcher {
 
 /// The policy whose conditions and prices apply to `policy`. That is `policy` itself, except that prepaid
 /// credit uses those of the quotas that it pays for, which all agree.
-fn selecting<'p>(policy: &'p Policy, all: &[(u32, &'p Policy)]) -> &'p Policy {
+fn scope_owner<'p>(policy: &'p Policy, all: &[(u32, &'p Policy)]) -> &'p Policy {
     let quotas = if policy.is_prepaid() { all } else { &[] };
     quotas
         .iter()

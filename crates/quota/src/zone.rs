@@ -125,8 +125,8 @@ impl Zone {
 
     /// The Unix time at which local clocks first show `local`, or pass over it.
     #[must_use]
-    pub fn first_shows(&self, local: Micros) -> Micros {
-        first_shows(local, |at| {
+    pub fn local_to_unix(&self, local: Micros) -> Micros {
+        local_to_unix(local, |at| {
             let (offset_s, next_s) = self.offset_at(at.0.div_euclid(MICROS_PER_SECOND));
             (Micros::seconds(offset_s), Micros(next_s.saturating_mul(MICROS_PER_SECOND)))
         })
@@ -155,18 +155,18 @@ impl Zone {
             let offset_s = if length_s < DAY_S { offset_s.rem_euclid(length_s) } else { offset_s };
             (Micros::seconds(offset_s), Micros(next_s.saturating_mul(MICROS_PER_SECOND)))
         };
-        let first_shows = |local| first_shows(local, offset_at);
+        let local_to_unix = |local| local_to_unix(local, offset_at);
         let local = window_at(wall + offset_at(wall).0);
-        match first_shows(local.end) {
-            end if wall < end => Window { start: first_shows(local.start), end },
+        match local_to_unix(local.end) {
+            end if wall < end => Window { start: local_to_unix(local.start), end },
             // Clocks were set back across a boundary.
-            start => Window { start, end: first_shows(window_at(local.end).end) },
+            start => Window { start, end: local_to_unix(window_at(local.end).end) },
         }
     }
 }
 
 /// When clocks first show `local`. `offset_at` gives their offset at a Unix time, and when it next changes.
-fn first_shows(local: Micros, offset_at: impl Fn(Micros) -> (Micros, Micros)) -> Micros {
+fn local_to_unix(local: Micros, offset_at: impl Fn(Micros) -> (Micros, Micros)) -> Micros {
     let mut from = local - Micros::seconds(OFFSET_MAX_S);
     loop {
         let (offset, next) = offset_at(from);

@@ -144,7 +144,7 @@ impl Disk {
     }
 
     /// Waits until a restart would find the entry `index` committed, or the node stops.
-    pub async fn holds_commit(&self, index: u64) {
+    pub async fn wait_for_synced_commit(&self, index: u64) {
         let (mut synced, mut states) = (self.commit_synced.subscribe(), self.state.subscribe());
         while self.commit_held() < index && self.retries() {
             tokio::select! {

@@ -13,13 +13,13 @@ use tokio::time::{Instant, sleep};
 /// The file that holds the last [revision](quorate_pool::Erasures::revision) of erasures whose names are
 /// known to be gone from the folder.
 const FILE: &str = "erased";
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Other regions get this long to confirm an erasure, and to fetch entries before those are purged.
 const GRACE: Duration = Duration::from_secs(2);
 /// How long one attempt waits for each of its steps.
 const STEP_WITHIN: Duration = Duration::from_secs(10);
 /// The next attempt waits for as long as the last one took, up to this. Many erasures thus share one.
-const REST_MAX: Duration = Duration::from_secs(20);
+const PAUSE_MAX: Duration = Duration::from_secs(20);
 
 /// Replaces the log and the snapshots after each erasure, also after one that this node has missed.
 pub(super) async fn drop_erased_names(node: Arc<RaftNode>, log: LogStore) {
@@ -29,7 +29,7 @@ pub(super) async fn drop_erased_names(node: Arc<RaftNode>, log: LogStore) {
     let revision = || node.local.pool().read().erasures().revision();
     let mut is_failing = false;
     loop {
-        sleep(LOOK_INTERVAL).await;
+        sleep(CHECK_INTERVAL).await;
         if revision() <= clean {
             continue;
         }
@@ -45,7 +45,7 @@ pub(super) async fn drop_erased_names(node: Arc<RaftNode>, log: LogStore) {
             }
             Err(_) => {}
         }
-        sleep(began.elapsed().min(REST_MAX)).await;
+        sleep(began.elapsed().min(PAUSE_MAX)).await;
     }
 }
 
@@ -63,11 +63,11 @@ async fn replace_files(node: &RaftNode, log: &LogStore, revision: u64) -> io::Re
             node.raft.trigger().snapshot().await.map_err(io::Error::other)?;
             let _ = wait().metrics(|now| has_reached(now.snapshot), "a snapshot").await;
         }
-        sleep(LOOK_INTERVAL / 10).await;
+        sleep(CHECK_INTERVAL / 10).await;
     }
     while !has_reached(log.purged()) {
         node.raft.trigger().purge_log(index).await.map_err(io::Error::other)?;
-        sleep(LOOK_INTERVAL / 10).await;
+        sleep(CHECK_INTERVAL / 10).await;
     }
     log.sync().await?;
 

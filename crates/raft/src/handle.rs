@@ -243,7 +243,7 @@ impl Raft {
 
     /// Takes a snapshot if the next start would otherwise replay for long. Gives up after `within`.
     pub async fn prepare_restart(&self, within: std::time::Duration) {
-        if self.node.local.replay.saving() > SnapshotBenefit::Little {
+        if self.node.local.replay.benefit() > SnapshotBenefit::Little {
             maintenance::take_snapshot(&self.node, within).await;
         }
     }

@@ -25,11 +25,11 @@ const MEMBERSHIP_REFRESH_PINGS: u64 = 5;
 const SAVE_WATERMARKS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The log is busy if applying it takes [`BUSY_TIME`] of this interval.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const BUSY_TIME: Duration = Duration::from_millis(50);
 const SNAPSHOT_WITHIN: Duration = Duration::from_secs(120);
 /// While the log is busy, the next snapshot waits for twice the time of the last one, up to this.
-const REST_MAX: Duration = Duration::from_secs(60);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 pub(super) async fn save_watermarks(node: Arc<RaftNode>) {
     loop {
@@ -44,13 +44,13 @@ pub(super) async fn take_snapshots(node: Arc<RaftNode>) {
     let replay = &node.local.replay;
     let (mut was_busy, mut rests_until) = (false, Instant::now());
     loop {
-        if replay.saving() == SnapshotBenefit::Little {
+        if replay.benefit() == SnapshotBenefit::Little {
             replay.has_grown.notified().await;
         }
         let before = replay.time();
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
         let is_busy = (replay.time() - before).to_duration() >= BUSY_TIME;
-        let is_due = match replay.saving() {
+        let is_due = match replay.benefit() {
             SnapshotBenefit::Little => false,
             SnapshotBenefit::Some => was_busy && !is_busy,
             SnapshotBenefit::Much => !is_busy || Instant::now() >= rests_until,
@@ -59,19 +59,19 @@ pub(super) async fn take_snapshots(node: Arc<RaftNode>) {
         if is_due {
             let began = Instant::now();
             take_snapshot(&node, SNAPSHOT_WITHIN).await;
-            (was_busy, rests_until) = (is_busy, Instant::now() + (began.elapsed() * 2).min(REST_MAX));
+            (was_busy, rests_until) = (is_busy, Instant::now() + (began.elapsed() * 2).min(PAUSE_MAX));
         }
     }
 }
 
 /// Takes a snapshot and shortens the log, unless that needs longer than `within`.
 pub(super) async fn take_snapshot(node: &RaftNode, within: Duration) {
-    let (raft, beyond_kept) = (&node.raft, node.local.replay.beyond_kept());
+    let (raft, purge_up_to) = (&node.raft, node.local.replay.purge_up_to());
     let before = raft.metrics().borrow_watched().snapshot;
     // These fail only if the node is stopping, or its disk is.
     let _ = raft.trigger().snapshot().await;
     let taken = raft.wait(Some(within)).metrics(|now| now.snapshot != before, "a snapshot").await;
-    if let Some(index) = beyond_kept.filter(|_| taken.is_ok()) {
+    if let Some(index) = purge_up_to.filter(|_| taken.is_ok()) {
         let _ = raft.trigger().purge_log(index).await;
     }
 }

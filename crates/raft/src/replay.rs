@@ -47,11 +47,11 @@ struct ReplayCost {
     items: usize,
     /// The last index and the bytes of the newest runs of entries, oldest first.
     runs: VecDeque<(u64, usize)>,
-    beyond_kept: Option<u64>,
+    purge_up_to: Option<u64>,
 }
 
 impl ReplayCost {
-    fn saving(&self) -> SnapshotBenefit {
+    fn benefit(&self) -> SnapshotBenefit {
         let read = READ_TIME.mul_div(i64::try_from(self.items).unwrap_or(i64::MAX), 1).max(REPLAY_MIN);
         if self.bytes > LOG_BYTES_MAX || self.time >= read.mul_div(BUSY_FACTOR, 1) {
             SnapshotBenefit::Much
@@ -73,9 +73,9 @@ impl Replay {
             None => log.runs.push_back((index, bytes)),
         }
         while log.runs.iter().map(|(_, run)| run).sum::<usize>() > KEPT_BYTES_MAX {
-            log.beyond_kept = log.runs.pop_front().map(|(last, _)| last);
+            log.purge_up_to = log.runs.pop_front().map(|(last, _)| last);
         }
-        if log.saving() > SnapshotBenefit::Little {
+        if log.benefit() > SnapshotBenefit::Little {
             self.has_grown.notify_one();
         }
     }
@@ -90,13 +90,13 @@ impl Replay {
         self.log().time
     }
 
-    pub(super) fn saving(&self) -> SnapshotBenefit {
-        self.log().saving()
+    pub(super) fn benefit(&self) -> SnapshotBenefit {
+        self.log().benefit()
     }
 
     /// The last entry that is too far back to keep beside a snapshot.
-    pub(super) fn beyond_kept(&self) -> Option<u64> {
-        self.log().beyond_kept
+    pub(super) fn purge_up_to(&self) -> Option<u64> {
+        self.log().purge_up_to
     }
 
     fn log(&self) -> MutexGuard<'_, ReplayCost> {
@@ -110,16 +110,16 @@ mod tests {
 
     #[test]
     fn a_larger_pool_is_saved_after_a_longer_replay() {
-        let saving = |millis, items| {
+        let benefit = |millis, items| {
             let replay = Replay::default();
             replay.add((1, 100), Micros::millis(millis), items);
-            replay.saving()
+            replay.benefit()
         };
         assert_eq!(
-            [200, 300, 1_000].map(|ms| saving(ms, 10)),
+            [200, 300, 1_000].map(|ms| benefit(ms, 10)),
             [SnapshotBenefit::Little, SnapshotBenefit::Some, SnapshotBenefit::Much]
         );
-        let large = [900, 1_000, 4_000].map(|ms| saving(ms, 1_000_000));
+        let large = [900, 1_000, 4_000].map(|ms| benefit(ms, 1_000_000));
         assert_eq!(large, [SnapshotBenefit::Little, SnapshotBenefit::Some, SnapshotBenefit::Much]);
     }
 
@@ -127,10 +127,10 @@ mod tests {
     fn large_entries_need_a_snapshot_and_few_of_them_stay() {
         let replay = Replay::default();
         (1..=16).for_each(|index| replay.add((index, RUN_BYTES), Micros::ZERO, 0));
-        assert_eq!((replay.saving(), replay.beyond_kept()), (SnapshotBenefit::Little, None));
+        assert_eq!((replay.benefit(), replay.purge_up_to()), (SnapshotBenefit::Little, None));
         (17..=65).for_each(|index| replay.add((index, RUN_BYTES), Micros::ZERO, 0));
-        assert_eq!((replay.saving(), replay.beyond_kept()), (SnapshotBenefit::Much, Some(49)));
+        assert_eq!((replay.benefit(), replay.purge_up_to()), (SnapshotBenefit::Much, Some(49)));
         replay.clear();
-        assert_eq!((replay.saving(), replay.beyond_kept()), (SnapshotBenefit::Little, Some(49)));
+        assert_eq!((replay.benefit(), replay.purge_up_to()), (SnapshotBenefit::Little, Some(49)));
     }
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// How long the voters are compared.
-const TRIAL: Duration = Duration::from_secs(3);
+const COMPARE_FOR: Duration = Duration::from_secs(3);
 /// Each voter waits this much longer than the one before it, so that they do not name two successors at once.
 const STAGGER: Duration = Duration::from_secs(2);
 const PING_GAP: Duration = Duration::from_millis(50);
@@ -40,8 +40,8 @@ pub(super) async fn replace(node: &RaftNode) -> Result<Option<(RegionName, Regio
     let before_me = others.iter().filter(|(id, _)| *id != leader && *id < me).count();
     sleep(STAGGER * u32::try_from(before_me).unwrap_or(0)).await;
 
-    let trials = join_all(others.into_iter().map(|(id, region)| try_out(node, id, region))).await;
-    let is_stalling = trials.iter().any(|trial| trial.node == leader && trial.stalled >= TRIAL / 2);
+    let trials = join_all(others.into_iter().map(|(id, region)| measure_pings(node, id, region))).await;
+    let is_stalling = trials.iter().any(|trial| trial.node == leader && trial.stalled >= COMPARE_FOR / 2);
     let still_leads = node.leader().is_some_and(|(now, _)| now == leader);
     let prompt = trials.into_iter().filter(|trial| trial.stalled.is_zero());
     let Some(next) = prompt.min_by_key(|trial| trial.slowest).filter(|_| is_stalling && still_leads) else {
@@ -57,10 +57,10 @@ fn voters(node: &RaftNode) -> Vec<(u64, RegionName)> {
     members.voter_ids().filter_map(|id| Some((id, members.get_node(&id)?.region.clone()))).collect()
 }
 
-async fn try_out(node: &RaftNode, id: u64, region: RegionName) -> PingResults {
-    let (peer, until) = (node.client.peers.get(&region), Instant::now() + TRIAL);
+async fn measure_pings(node: &RaftNode, id: u64, region: RegionName) -> PingResults {
+    let (peer, until) = (node.client.peers.get(&region), Instant::now() + COMPARE_FOR);
     let mut trial = PingResults { node: id, region, stalled: Duration::ZERO, slowest: Duration::ZERO };
-    let Some(peer) = peer else { return PingResults { stalled: TRIAL, ..trial } };
+    let Some(peer) = peer else { return PingResults { stalled: COMPARE_FOR, ..trial } };
     while Instant::now() < until {
         let sent = Instant::now();
         let has_failed = node.client.hello(&peer, node.voters_digest).await.is_err();

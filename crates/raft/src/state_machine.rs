@@ -126,7 +126,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 EntryPayload::Blank => Response::default(),
                 EntryPayload::Normal(command) => {
                     if command.entry().is_irrevocable() {
-                        self.disk.holds_commit(entry.log_id.index).await;
+                        self.disk.wait_for_synced_commit(entry.log_id.index).await;
                     }
                     let began = clock::now();
                     let applied = self.local.apply(leadership(&leader), command.entry());

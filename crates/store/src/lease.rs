@@ -60,7 +60,7 @@ impl Prepare {
     ) -> Prepared {
         let Shrunk { returned, burst, rate } = match self.keep {
             KeptLease::Lease(hold) => {
-                let shrunk = bucket.shrink(bucket.holdable(hold, when));
+                let shrunk = bucket.shrink(bucket.effective_target(hold, when));
                 bucket.fence(self.seq, session, when);
                 shrunk
             }

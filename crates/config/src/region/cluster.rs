@@ -16,7 +16,7 @@ const CLUSTER: &[&str] = &["name", "regions", "witnesses", "rtt_max"];
 const RTT_MAX_DEFAULT: Duration = Duration::from_millis(250);
 
 /// The cluster of a file without `cluster`: only this `region`, which listens at `peer`.
-pub(super) fn of_one(region: RegionName, peer: SocketAddr, role: Role) -> Cluster {
+pub(super) fn single_region(region: RegionName, peer: SocketAddr, role: Role) -> Cluster {
     let url = PeerUrl { tls: false, host: peer.ip().to_string().into(), port: peer.port() };
     Cluster {
         name: CLUSTER_DEFAULT.into(),

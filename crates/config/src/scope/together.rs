@@ -35,7 +35,7 @@ pub(crate) fn check(nodes: &[YamlNode], policies: &[Option<Policy>], errors: &mu
             }
         }
     }
-    let in_circle = in_a_circle(&all, &by_name).filter(|_| is_valid);
+    let in_circle = find_cycle(&all, &by_name).filter(|_| is_valid);
     if let Some((node, policy)) = nodes.iter().zip(&all).find(|(_, policy)| Some(&*policy.name) == in_circle)
     {
         let problem = format!(
@@ -77,7 +77,7 @@ fn fault_of(policy: &Policy, other: &Policy, with_credit: &[&Policy]) -> Option<
 }
 
 /// The name of a policy that replaces itself through a cycle of `replaces`, if there is one.
-fn in_a_circle<'p>(all: &[&'p Policy], by_name: &ByName<'p>) -> Option<&'p str> {
+fn find_cycle<'p>(all: &[&'p Policy], by_name: &ByName<'p>) -> Option<&'p str> {
     let (mut done, mut on_path) = (HashSet::new(), HashSet::new());
     // Each policy is on the stack twice: to enter it, and to leave it.
     let mut stack = Vec::from_iter(all.iter().rev().map(|policy| (*policy, true)));

@@ -131,7 +131,7 @@ impl AboveFloor {
                 .time_for(cost + (self.floor.after(time).tokens(self.size, cost) - self.outside).or_zero())
         };
         let (mut early, mut late) = (Micros::ZERO, with_floor_after(Micros::ZERO)?);
-        while self.floor.sinks() && late - early > RETRY_STEP.max(late.percent(1)) {
+        while self.floor.decays() && late - early > RETRY_STEP.max(late.percent(1)) {
             let middle = (early + late).percent(50);
             *if with_floor_after(middle).is_some_and(|time| time <= middle) {
                 &mut late

@@ -373,7 +373,7 @@ impl Bucket {
     /// The shrink target that applies at `when`. Once the lease's deadline has passed, `hold` is capped to
     /// its kept part.
     #[must_use]
-    pub fn holdable(&self, hold: ShrinkTarget, when: ClockInterval) -> ShrinkTarget {
+    pub fn effective_target(&self, hold: ShrinkTarget, when: ClockInterval) -> ShrinkTarget {
         match self.lease.is_some_and(|lease| lease.end.deadline() <= when.late) {
             true => ShrinkTarget {
                 burst: hold.burst.min(hold.kept.burst),

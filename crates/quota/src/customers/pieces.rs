@@ -83,15 +83,15 @@ impl Customers {
     }
 
     #[must_use]
-    pub fn outline(&self) -> CustomersHeader {
+    pub fn header(&self) -> CustomersHeader {
         CustomersHeader { revision: self.revision, offers: self.credits.without_own() }
     }
 
     /// Takes the header of another `Customers`, as the first step of copying it. The copy is complete once
     /// all pieces that differ are set.
-    pub fn set_outline(&mut self, outline: &CustomersHeader) {
-        (self.revision, self.journal) = (outline.revision, SharedMap::default());
-        self.credits.set_offers(&outline.offers);
+    pub fn set_header(&mut self, header: &CustomersHeader) {
+        (self.revision, self.journal) = (header.revision, SharedMap::default());
+        self.credits.set_offers(&header.offers);
     }
 
     /// Replaces one piece with `content`. Unchanged entries keep their memory, which clones of the map share.
@@ -179,7 +179,7 @@ mod tests {
             let changes = customer_map.last_changes_since(earlier.revision());
             let named: Vec<usize> = changes.iter().filter_map(|change| cut.piece_of(change)).collect();
             for (mut copy, differing) in [(earlier, named), (stranger, (0..pieces).collect())] {
-                copy.set_outline(&customer_map.outline());
+                copy.set_header(&customer_map.header());
                 differing
                     .into_iter()
                     .for_each(|piece| copy.set_piece(cut, piece, customer_map.piece(cut, piece)));

@@ -141,7 +141,7 @@ impl Scheduled {
     #[must_use]
     pub fn of(changes: Vec<ScheduledChange>, terms: &mut CustomerTerms) -> Self {
         let mut scheduled = Self { changes, hidden: Vec::new() };
-        *terms = scheduled.cover(std::mem::take(terms));
+        *terms = scheduled.apply_running(std::mem::take(terms));
         scheduled
     }
 
@@ -222,7 +222,7 @@ impl Scheduled {
             });
         }
         self.changes.push(change);
-        *terms = self.cover(lasting);
+        *terms = self.apply_running(lasting);
     }
 
     /// Removes the change with this `id` from the schedule, and returns whether it existed. A running change
@@ -233,7 +233,7 @@ impl Scheduled {
         if change.is_running() {
             self.make_lasting(index, &change.settings, &mut lasting);
         }
-        self.cover(lasting);
+        self.apply_running(lasting);
         true
     }
 
@@ -252,7 +252,7 @@ impl Scheduled {
         if made.until.is_none() {
             self.make_lasting(index, &made.settings, &mut lasting);
         }
-        *terms = self.cover(lasting);
+        *terms = self.apply_running(lasting);
         Some(made)
     }
 
@@ -295,7 +295,7 @@ impl Scheduled {
     }
 
     /// Returns the terms that the running changes make of the `lasting` ones, and notes what they hide.
-    fn cover(&mut self, mut lasting: CustomerTerms) -> CustomerTerms {
+    fn apply_running(&mut self, mut lasting: CustomerTerms) -> CustomerTerms {
         self.hidden = sorted(self.running().map(|field| field.value_in(&lasting)).collect());
         self.running().for_each(|setting| setting.apply(&mut lasting));
         self.tidy();

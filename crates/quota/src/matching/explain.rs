@@ -4,7 +4,7 @@
 
 use super::index::matches_attributes;
 use super::request::{Matched, Request, Subject, value_of};
-use super::{Matcher, RequestError, readings, selecting};
+use super::{Matcher, RequestError, readings, scope_owner};
 use crate::limit::Limit;
 use crate::policy::{Clause, Condition, KeyMatch, Pattern, Policy};
 use std::sync::Arc;
@@ -43,12 +43,12 @@ impl Matcher {
         let own = Vec::from_iter(policies.iter().copied().filter(|(_, of)| *of.domain == *request.domain));
         let matched = self.charges(request)?;
         let case = ExplainedRequest { request, parts: parts(request), audience };
-        let fits = Vec::from_iter(own.iter().map(|(_, policy)| case.fit(policy, selecting(policy, &own))));
+        let fits = Vec::from_iter(own.iter().map(|(_, policy)| case.fit(policy, scope_owner(policy, &own))));
         let is_charged = |id: u32| matched.charges.iter().any(|charge| charge.policy() == Some(id));
         let exempting = own.iter().find(|(id, policy)| policy.limit == Limit::Exempt && is_charged(*id));
         let fitting = || own.iter().zip(&fits).filter(|(_, fit)| fit.is_ok()).map(|((_, policy), _)| *policy);
         let reason = |(&(id, policy), fit): (&(u32, &Policy), &Result<(), String>)| {
-            let name = &selecting(policy, &own).name;
+            let name = &scope_owner(policy, &own).name;
             let replacing = || fitting().find(|other| !other.shadow && other.scope().replaces.contains(name));
             let text = match (fit, exempting) {
                 _ if is_charged(id) => {
@@ -120,16 +120,16 @@ struct ExplainedRequest<'a> {
 }
 
 impl ExplainedRequest<'_> {
-    /// Whether a part of the request fits the `policy`, with the conditions of the `selecting` one. If none
+    /// Whether a part of the request fits the `policy`, with the conditions of the `scope_owner` one. If none
     /// does, the reason of the part that comes closest.
-    fn fit(&self, policy: &Policy, selecting: &Policy) -> Result<(), String> {
+    fn fit(&self, policy: &Policy, scope_owner: &Policy) -> Result<(), String> {
         let mut closest = None;
         for part in &self.parts {
             let (stage, why) = match self.missed_match(policy, part) {
                 Some(miss) => miss,
-                None => match self.missed_condition(selecting, part) {
-                    Some(why) if selecting.name == policy.name => (3, why),
-                    Some(why) => (3, format!("it pays for `{}`, whose {why}", selecting.name)),
+                None => match self.missed_condition(scope_owner, part) {
+                    Some(why) if scope_owner.name == policy.name => (3, why),
+                    Some(why) => (3, format!("it pays for `{}`, whose {why}", scope_owner.name)),
                     None => return Ok(()),
                 },
             };

@@ -121,13 +121,13 @@ impl fmt::Display for Pattern {
 impl fmt::Display for Clause {
     /// Formats as `method is POST or PUT`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} is {}", self.key, some_of(&self.patterns, " or "))
+        write!(f, "{} is {}", self.key, join_first_few(&self.patterns, " or "))
     }
 }
 
 impl fmt::Display for Condition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&some_of(&self.0, " and "))
+        f.write_str(&join_first_few(&self.0, " and "))
     }
 }
 
@@ -135,10 +135,10 @@ impl fmt::Display for Scope {
     /// Formats as `only if method is POST; replaces anonymous`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let parts = [
-            ("only if", some_of(&self.only, ", or ")),
-            ("except if", some_of(&self.except, ", or ")),
-            ("replaces", some_of(&self.replaces, ", ")),
-            ("costs", some_of(&self.prices, "; ")),
+            ("only if", join_first_few(&self.only, ", or ")),
+            ("except if", join_first_few(&self.except, ", or ")),
+            ("replaces", join_first_few(&self.replaces, ", ")),
+            ("costs", join_first_few(&self.prices, "; ")),
         ];
         let parts = parts.iter().filter(|(_, text)| !text.is_empty());
         f.write_str(&Vec::from_iter(parts.map(|(word, text)| format!("{word} {text}"))).join("; "))
@@ -147,12 +147,12 @@ impl fmt::Display for Scope {
 
 impl fmt::Display for Price {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} if {}", self.cost, some_of(&self.when, ", or "))
+        write!(f, "{} if {}", self.cost, join_first_few(&self.when, ", or "))
     }
 }
 
 /// Joins the first few `items`, and counts the others.
-fn some_of(items: &[impl fmt::Display], separator: &str) -> String {
+fn join_first_few(items: &[impl fmt::Display], separator: &str) -> String {
     const SHOWN: usize = 4;
     let more = items.len().checked_sub(SHOWN).filter(|more| *more > 0).map(|more| format!("{more} more"));
     Vec::from_iter(items.iter().take(SHOWN).map(ToString::to_string).chain(more)).join(separator)

@@ -158,7 +158,7 @@ impl Floor {
 
     /// Whether the floor falls over time, as the tenant's recent use decays.
     #[must_use]
-    pub fn sinks(self) -> bool {
+    pub fn decays(self) -> bool {
         self.recent > 0
     }
 

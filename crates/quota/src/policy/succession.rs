@@ -59,7 +59,7 @@ impl Policy {
 pub fn share_counts(policies: &mut [Policy], known: impl Fn(&str) -> Option<Option<Arc<str>>>) {
     let mut rules: Vec<&mut Policy> =
         policies.iter_mut().filter(|policy| policy.plain_path().is_some()).collect();
-    rules.sort_by_cached_key(|policy| policy.plain_path().map(narrowness));
+    rules.sort_by_cached_key(|policy| policy.plain_path().map(specificity));
     // The rules so far that match several values, by their keys.
     let mut wide = BTreeMap::<_, Vec<&Policy>>::new();
     for policy in rules {
@@ -70,7 +70,7 @@ pub fn share_counts(policies: &mut [Policy], known: impl Fn(&str) -> Option<Opti
             other.period() == policy.period()
                 && other.plain_path().unwrap_or_default().iter().zip(path).all(covers)
         };
-        let is_wide = narrowness(path).iter().any(|rank| *rank < EXACT);
+        let is_wide = specificity(path).iter().any(|rank| *rank < EXACT);
         let inherited = || alike.iter().rev().find(is_wider).map(|wider| Arc::clone(wider.counting_name()));
         policy.counted_as = known(&policy.name).unwrap_or_else(inherited);
         if is_wide {
@@ -83,7 +83,7 @@ const EXACT: u8 = 2;
 
 /// Ranks a rule's path by specificity. Of the rules that match a descriptor, the one with the greatest rank
 /// applies.
-fn narrowness(path: &[GatewayLevel]) -> Vec<u8> {
+fn specificity(path: &[GatewayLevel]) -> Vec<u8> {
     let rank = |level: &GatewayLevel| {
         if level.has_wildcard() {
             1

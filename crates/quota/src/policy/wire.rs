@@ -35,7 +35,7 @@ enum Tail {
     Metered(bool, Extension, Metering),
     Partitioned(bool, Extension, Metering, OnPartition),
     Moved(bool, Extension, Metering, Option<OnPartition>, u32),
-    Sold(bool, Extension, Metering, Option<OnPartition>, u32, Level9Fields),
+    Level9(bool, Extension, Metering, Option<OnPartition>, u32, Level9Fields),
     Shared(bool, Extension, Metering, Option<OnPartition>, u32, Level9Fields, Arc<Sharing>),
     Worded(
         bool,
@@ -91,23 +91,23 @@ impl From<Policy> for WirePolicy {
         let Policy { cost, plans, keeps_usage, scale, counted_as, .. } = policy;
         let extension = Extension { charge, calendar, gateway };
         let metering = Metering { cost, plans, keeps_usage, scale, takes_overrides, counted_as };
-        let selling = Level9Fields { then: policy.then, meter: policy.meter, pooling: policy.pooling };
+        let level9 = Level9Fields { then: policy.then, meter: policy.meter, pooling: policy.pooling };
         let (moves, is_regional) = (policy.moves, policy.limit_override == Some(LimitOverride::Regional));
         let tail = match (policy.on_partition, (policy.sharing, policy.wording), policy.scope) {
             (chosen, extras, Some(scope)) => {
-                Tail::Scoped(shadow, extension, metering, chosen, moves, selling, extras, scope, is_regional)
+                Tail::Scoped(shadow, extension, metering, chosen, moves, level9, extras, scope, is_regional)
             }
             (chosen, extras, _) if is_regional => {
-                Tail::Regional(shadow, extension, metering, chosen, moves, selling, extras)
+                Tail::Regional(shadow, extension, metering, chosen, moves, level9, extras)
             }
             (chosen, (sharing, Some(wording)), _) => {
-                Tail::Worded(shadow, extension, metering, chosen, moves, selling, sharing, wording)
+                Tail::Worded(shadow, extension, metering, chosen, moves, level9, sharing, wording)
             }
             (chosen, (Some(sharing), _), _) => {
-                Tail::Shared(shadow, extension, metering, chosen, moves, selling, sharing)
+                Tail::Shared(shadow, extension, metering, chosen, moves, level9, sharing)
             }
-            (chosen, ..) if selling != Level9Fields::default() => {
-                Tail::Sold(shadow, extension, metering, chosen, moves, selling)
+            (chosen, ..) if level9 != Level9Fields::default() => {
+                Tail::Level9(shadow, extension, metering, chosen, moves, level9)
             }
             (chosen, ..) if moves > 0 => Tail::Moved(shadow, extension, metering, chosen, moves),
             (Some(on_partition), ..) => Tail::Partitioned(shadow, extension, metering, on_partition),
@@ -124,7 +124,7 @@ impl From<WirePolicy> for Policy {
     fn from(wire: WirePolicy) -> Self {
         let WirePolicy { name, domain, matches, limit, mode, reserve, weights, wait, on_store_failure, tail } =
             wire;
-        let (mut moves, mut selling, mut sharing, mut wording, mut scope) = Default::default();
+        let (mut moves, mut level9, mut sharing, mut wording, mut scope) = Default::default();
         let regional =
             matches!(tail, Tail::Regional(..) | Tail::Scoped(.., true)).then_some(LimitOverride::Regional);
         let (shadow, extension, metering, on_partition) = match tail {
@@ -139,28 +139,28 @@ impl From<WirePolicy> for Policy {
                 moves = count;
                 (shadow, extension, metering, chosen)
             }
-            Tail::Sold(shadow, extension, metering, chosen, count, sold) => {
-                (moves, selling) = (count, sold);
+            Tail::Level9(shadow, extension, metering, chosen, count, sold) => {
+                (moves, level9) = (count, sold);
                 (shadow, extension, metering, chosen)
             }
             Tail::Shared(shadow, extension, metering, chosen, count, sold, shared) => {
-                (moves, selling, sharing) = (count, sold, Some(shared));
+                (moves, level9, sharing) = (count, sold, Some(shared));
                 (shadow, extension, metering, chosen)
             }
             Tail::Worded(shadow, extension, metering, chosen, count, sold, shared, worded) => {
-                (moves, selling, sharing, wording) = (count, sold, shared, Some(worded));
+                (moves, level9, sharing, wording) = (count, sold, shared, Some(worded));
                 (shadow, extension, metering, chosen)
             }
             Tail::Regional(shadow, extension, metering, chosen, count, sold, extras) => {
-                (moves, selling, (sharing, wording)) = (count, sold, extras);
+                (moves, level9, (sharing, wording)) = (count, sold, extras);
                 (shadow, extension, metering, chosen)
             }
             Tail::Scoped(shadow, extension, metering, chosen, count, sold, extras, scoped, _) => {
-                (moves, selling, (sharing, wording), scope) = (count, sold, extras, Some(scoped));
+                (moves, level9, (sharing, wording), scope) = (count, sold, extras, Some(scoped));
                 (shadow, extension, metering, chosen)
             }
         };
-        let Level9Fields { then, meter, pooling } = selling;
+        let Level9Fields { then, meter, pooling } = level9;
         let Extension { charge, calendar, gateway } = extension;
         let Metering { cost, plans, keeps_usage, scale, takes_overrides, counted_as } = metering;
         Self {

@@ -120,7 +120,9 @@ impl RaftNetworkV2<TypeConfig> for PeerRpc {
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let reply: wire::HeartbeatReply =
             self.call(RPCTypes::AppendEntries, path::APPEND, &request, option.hard_ttl()).await?;
-        reply.answering(&request).ok_or_else(|| NetworkError::from_string("a conflict with no entry").into())
+        reply
+            .into_result(&request)
+            .ok_or_else(|| NetworkError::from_string("a conflict with no entry").into())
     }
 
     fn stream_append<'s, S>(

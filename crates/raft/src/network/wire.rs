@@ -214,7 +214,7 @@ impl From<AppendResult<TypeConfig>> for HeartbeatReply {
 impl HeartbeatReply {
     /// Converts this reply into openraft's result for `request`. `None` for a conflict with a request that
     /// names no previous entry.
-    pub fn answering(self, request: &AppendRequest) -> Option<AppendResult<TypeConfig>> {
+    pub fn into_result(self, request: &AppendRequest) -> Option<AppendResult<TypeConfig>> {
         Some(match self {
             Self::Success => Ok(request.last_log_id()),
             Self::PartialSuccess(matching) => Ok(matching),

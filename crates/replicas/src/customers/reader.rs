@@ -86,7 +86,7 @@ impl Reader {
         if self.digests.len() != index.digests.len() {
             self.digests = vec![None; index.digests.len()];
         }
-        self.customer_map.set_outline(&index.outline);
+        self.customer_map.set_header(&index.outline);
         (self.session, self.has_changed) = (None, true);
         for (piece, (known, listed)) in self.digests.iter_mut().zip(&index.digests).enumerate() {
             if *known == Some(*listed) {

@@ -142,7 +142,7 @@ impl Writer {
             stale.pop();
         }
         let digests = self.digests.iter().map(|digest| digest.unwrap_or_default()).collect();
-        let index = Index { session: self.session.nonce, outline: customer_map.outline(), digests };
+        let index = Index { session: self.session.nonce, outline: customer_map.header(), digests };
         store.write_customers_part(self.session, CustomersPart::Index, encode(&index)).await?;
         let now = clock::now();
         self.indexed = Some((customer_map.revision(), now));

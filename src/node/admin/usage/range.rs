@@ -29,7 +29,7 @@ impl Rule {
     /// Whether the `query` selects this `window` of a policy in this `zone`.
     pub fn selects(self, query: &UsageQuery, window: Window, zone: Option<&Zone>) -> bool {
         let in_zone = |time: Option<Micros>, is_local: bool| match zone.filter(|_| is_local) {
-            Some(zone) => time.map(|time| zone.first_shows(time)),
+            Some(zone) => time.map(|time| zone.local_to_unix(time)),
             None => time,
         };
         let (from, to) = (in_zone(query.from, query.are_local[0]), in_zone(query.to, query.are_local[1]));

@@ -28,7 +28,7 @@ local function shrink(bucket, burst, lease_rate, tokens, kept_burst, kept_rate)
     return 0
   end
   if bucket.deadline <= late then
-    burst, lease_rate = min(burst, kept_burst), min(lease_rate, kept_rate) -- see Bucket::holdable
+    burst, lease_rate = min(burst, kept_burst), min(lease_rate, kept_rate) -- see Bucket::effective_target
   end
   if tokens < 0 then
     tokens = -1 - tokens
