@@ -55,7 +55,7 @@ async fn logs_of_0_7_0_give_the_pool_that_it_computed() {
     replay_release("0.7.0", 10, 51..58).await;
 }
 
-/// `added` numbers the variants of `Op` that the release added for its feature `level`.
+/// `added` numbers the variants of `WireOp` that the release added for its feature `level`.
 async fn replay_release(version: &str, level: u32, added: Range<u8>) {
     let (mut recorded, mut compared) = (BTreeSet::new(), 0);
     let restored = (version >= "0.4.0").then_some("restored");

@@ -24,7 +24,7 @@ pub(super) fn report(
     for StoredCount { bucket, total, label } in counts {
         match EstimateLabel::decode(label) {
             Some(EstimateLabel::Opened(estimate)) if *total > 0 => report.opened.push((*bucket, estimate)),
-            Some(EstimateLabel::CostReported(id, told)) => report.told.push((id, told)),
+            Some(EstimateLabel::CostReported(id, told)) => report.reported.push((id, told)),
             Some(_) => report.closed.push((*bucket, *total < 0)),
             None if label.is_empty() => report.closed.push((*bucket, false)),
             None => {}

@@ -63,11 +63,11 @@ impl Case<'_> {
             _ if books.exceeds_next_share(self.cost()) || books.needs_top_up(self.cost()) => None,
             _ => self.latest_fit(self.cost()).map(|latest| latest + AGREE_WITHIN),
         };
-        let was_granted_nothing = is_known
+        let is_in_vain = is_known
             && said.retry.is_some()
             && self.cost() > books.largest_cost()
             && !(books.may_be_alone() || self.missing.is_positive());
         let of_pause = books.bucket.pause_breach(books.call, said, is_known.then(fits_in).flatten());
-        of_pause.or_else(|| breach(was_granted_nothing, Rule::RetryInVain, || "it can never pass".into()))
+        of_pause.or_else(|| breach(is_in_vain, Rule::RetryInVain, || "it can never pass".into()))
     }
 }
