@@ -39,7 +39,7 @@ impl RedisUrl {
         self.expose().starts_with("rediss")
     }
 
-    /// Whether it names a Redis Cluster.
+    /// Whether the URL names a Redis Cluster.
     #[must_use]
     pub fn is_cluster(&self) -> bool {
         self.expose().split_once("://").is_some_and(|(scheme, _)| scheme.ends_with("-cluster"))

@@ -170,7 +170,7 @@ fn warn_of_similar_plans(root: &YamlNode, warnings: &mut Diagnostics) {
 /// so a policy that spells it differently applies the free limit. `policies` gives each policy's plan names
 /// with their positions.
 fn similar_plans<'a, P: Copy>(policies: impl Iterator<Item = Vec<(&'a str, P)>>) -> Vec<(String, P)> {
-    /// Further names are not compared.
+    /// The most plan names that are compared with each other.
     const COMPARED_MAX: usize = 1_000;
     let (mut earlier, mut found) = (BTreeMap::<&str, String>::new(), Vec::new());
     for plans in policies {

@@ -25,6 +25,8 @@ pub(super) struct Advances {
     ending: SharedMap<(Micros, BucketId), ()>,
 }
 
+/// The costs that one prepaid credit has paid in place of its quotas in one set of windows, and how much is
+/// repaid.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Advance {
     /// The label of the advance's first count, without the quotas whose windows are closed.
@@ -35,8 +37,8 @@ pub(super) struct Advance {
     pub(super) is_carried: bool,
 }
 
-/// What credit has paid while the quotas had these `sizes`. Amounts are whole tokens, and the lists of quotas
-/// follow the label's order.
+/// The part of an advance that credit paid while its quotas had these `sizes`. Amounts are whole tokens, and
+/// each list has one value for each quota, in the label's order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct AdvancePart {
     sizes: Vec<i64>,
@@ -47,10 +49,12 @@ struct AdvancePart {
 }
 
 impl AdvancePart {
+    /// The tokens that credit has paid and the quotas have not repaid.
     fn owed(&self) -> i64 {
         self.totals.iter().fold(self.repaid.saturating_neg(), |sum, (_, total)| sum.saturating_add(*total))
     }
 
+    /// How many tokens every one of the quotas could still take on, within its size at the time.
     fn room(&self, fills: &[WindowFill]) -> i64 {
         let room = |((fill, size), corrected): ((&WindowFill, &i64), &i64)| {
             fill.limit.min(size.saturating_add(*corrected)).saturating_sub(fill.spent)
@@ -67,8 +71,8 @@ pub(super) struct WindowFill {
     pub(super) spent: i64,
 }
 
-/// What goes back to credit, for each part of an advance. It is negative if refunds have returned to credit
-/// what the quotas had repaid.
+/// The tokens that quotas repay to credit, for each part of an advance. An amount is negative if refunds have
+/// returned to credit what the quotas had repaid.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Repayment(Vec<i64>);
 
@@ -83,7 +87,8 @@ impl Advance {
         self.parts.iter().map(AdvancePart::owed).fold(0, i64::saturating_add)
     }
 
-    /// What quotas with these `fills` should repay now. No more than `most` tokens move in either direction.
+    /// The repayment that is due now, given how full each quota's window is (`fills`). No more than `most`
+    /// tokens move in either direction.
     pub(super) fn due(&self, fills: &[WindowFill], most: i64) -> Repayment {
         let owed = self.owed();
         if owed < 0 {
@@ -154,7 +159,8 @@ impl Advances {
         all.filter(move |(_, advance)| advance.buckets().any(|of| of == bucket))
     }
 
-    /// The ids whose first windows end after a cluster time, each with that end, the earliest first.
+    /// The advances whose first window ends after the cluster `time`, as pairs of that end and the advance's
+    /// id, the earliest first.
     pub(super) fn ending_after(&self, time: Micros) -> impl Iterator<Item = (Micros, BucketId)> {
         self.ending.range((time + Micros(1), BucketId([0; 16]))..).map(|(key, ())| *key)
     }

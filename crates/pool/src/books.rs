@@ -23,7 +23,8 @@ pub(super) struct Books {
     pending: BTreeMap<u32, PendingGiveBack>,
 }
 
-/// What an unfinished give-back has added to a policy's buckets. The next one that finishes replaces it.
+/// The tokens that an unfinished give-back has added early to a policy's buckets. They are dropped when a
+/// give-back finishes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PendingGiveBack {
     buckets: SharedMap<BucketId, Tokens>,
@@ -31,6 +32,7 @@ pub(super) struct PendingGiveBack {
     until: Micros,
 }
 
+/// What the books hold for one bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct BookEntry {
     policy: u32,
@@ -48,12 +50,13 @@ pub(super) struct WindowAccount {
 }
 
 impl Books {
-    /// What the bucket's pool has beyond its part of the limit. It may be negative.
+    /// The tokens that were added to the bucket's pool to balance its books. May be negative.
     pub(super) fn added(&self, bucket: BucketId) -> Tokens {
         self.entries.get(&bucket).map_or(Tokens::ZERO, |entry| entry.added)
     }
 
-    /// What this dataset has taken from its bucket beyond the usage that it has counted.
+    /// The drift: the tokens that the dataset `source` has taken from the bucket beyond the usage that it has
+    /// counted.
     pub(super) fn drift(&self, bucket: BucketId, source: UsageSource) -> Tokens {
         let mut drifts = self.entries.get(&bucket).into_iter().flat_map(|entry| &entry.drifts);
         drifts.find(|(of, _)| *of == source).map_or(Tokens::ZERO, |(_, drift)| *drift)
@@ -103,6 +106,7 @@ impl Books {
         drifts.push((source, drift));
     }
 
+    /// Records that an operator's give-back at cluster time `now` accepts the policy's earlier gaps in usage.
     pub(super) fn accept_gaps(&mut self, policy: u32, now: Micros) {
         self.gaps_accepted.insert(policy, now);
     }
@@ -121,7 +125,7 @@ impl Books {
         self.pending.retain(|_, pending| now < pending.until);
     }
 
-    /// Keeps only what concerns the `selected` policies.
+    /// Drops the entries of all but the `selected` policies.
     pub(super) fn retain(&mut self, selected: impl Fn(u32) -> bool) {
         let stays = |bucket| self.entries.get(&bucket).is_some_and(|entry| selected(entry.policy));
         self.remove(self.ending.into_iter().map(|(key, ())| *key).filter(|key| !stays(key.1)).collect());

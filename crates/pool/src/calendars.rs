@@ -27,7 +27,8 @@ impl LateRegions {
         self.0.get(&(policy, region)).copied()
     }
 
-    /// Notes the changes that `ack` confirms too late. Call it before `policies` records `ack`.
+    /// Marks the region as late for each change of time zone that its `ack` confirms too late. Call it before
+    /// `policies` records `ack`.
     pub(super) fn note(&mut self, policies: &Policies, ack: &Ack, cluster_time: Option<Micros>) {
         for (id, policy, _) in policies.iter() {
             let (Some(period), Some(now)) = (policy.period(), cluster_time) else { continue };
@@ -65,8 +66,8 @@ pub(super) fn is_late(policies: &Policies, policy: &Policy, region: RegionId, no
     })
 }
 
-/// The policies `next`, each on a calendar that continues the one in force. Returns `None` if a zone changes
-/// while a region is late for its previous change.
+/// Gives each of the `next` policies a calendar that continues the calendar in force without a gap or
+/// overlap. Returns `None` if a zone changes while a region is late for its previous change.
 pub(super) fn continued(policies: &Policies, next: &[Policy], now: Option<Micros>) -> Option<Vec<Policy>> {
     let in_force: BTreeMap<&str, &Policy> = policies.latest().map(|policy| (&*policy.name, policy)).collect();
     let continued = |policy: &Policy| {

@@ -39,7 +39,8 @@ pub(super) struct PoolCapacity<'a> {
     pub(super) feature_level: u32,
 }
 
-/// What a request has already computed about its bucket's capacity.
+/// The parts of a bucket's capacity that a request has already computed, so that the pool need not do so
+/// again.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KnownCapacity<'a> {
     /// The start of a quota's window. The pool's clock may still be in the one before.
@@ -49,7 +50,7 @@ pub struct KnownCapacity<'a> {
 }
 
 impl KnownCapacity<'_> {
-    /// Knows only the bucket's `window`, if it has one.
+    /// A value with only the bucket's `window`, if it has one, and no holdings.
     #[must_use]
     pub fn only(window: Option<Window>) -> Self {
         Self { start: window.map(|window| window.start), holdings: None }

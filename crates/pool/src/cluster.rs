@@ -205,7 +205,7 @@ impl Cluster {
         (self.dataset_id(region) == Some(dataset_id)).then_some(gaps)
     }
 
-    /// The windows that the dataset `dataset_id` lacks, if it is the region's present dataset.
+    /// The windows that the dataset with this id lacks, if it is the region's present dataset.
     #[must_use]
     pub fn gaps_of(&self, region: RegionId, dataset_id: u64) -> Option<Gaps> {
         self.gaps(region).filter(|_| self.dataset_id(region) == Some(dataset_id))

@@ -26,7 +26,7 @@ pub(super) struct WallClocks {
     readings: Vec<Option<ClockSample>>,
     /// The highest cluster time so far, or `None` until a majority has reported.
     reached: Option<Micros>,
-    /// The anchor for [`Self::unpaused_at`].
+    /// The sample from which [`Self::unpaused_at`] extrapolates.
     unpaused: ClockSample,
 }
 

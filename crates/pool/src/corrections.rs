@@ -18,6 +18,7 @@ pub struct Correction {
     pub left: Option<Tokens>,
 }
 
+/// Each bucket's newest correction, and what corrections have added to running windows.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Corrections {
     /// The signed adjustment to each corrected window's total.

@@ -46,7 +46,7 @@ pub(super) struct CustomerTable {
     reductions: u64,
     /// The amount of each top-up, by a hash of its bucket and id: see [`TopUpKind::signed`]. A restart has 0.
     top_ups: SharedMap<BucketId, u64>,
-    /// What to drop, and from which cluster time.
+    /// The entries that will expire, ordered by the cluster time from which they are dropped.
     expiring: SharedMap<(Micros, Expiring), ()>,
     events: VecDeque<Arc<CustomerEvent>>,
 }
@@ -63,7 +63,7 @@ enum Expiring {
 pub struct CustomerEvent {
     /// The customers' revision after this event.
     pub revision: u64,
-    /// The first of the customers that changed together, and their number.
+    /// The name of the first of the customers that changed together. `count` says how many there were.
     pub customer: String,
     pub count: u64,
     pub change: CustomerEventKind,
@@ -262,7 +262,8 @@ impl CustomerTable {
         }
     }
 
-    /// Drops some of what has expired by cluster time `now`. That changes no quota and no window.
+    /// Drops some of what has expired by cluster time `now`. Dropping those entries changes no quota and no
+    /// window.
     pub(super) fn sweep(&mut self, now: Micros) {
         let expired = self.expiring.into_iter().map(|(key, ())| *key).take_while(|(at, _)| *at <= now);
         for key in expired.take(SWEEP_STEP).collect::<Vec<_>>() {

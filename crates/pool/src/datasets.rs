@@ -32,8 +32,8 @@ impl Datasets {
         !is_same
     }
 
-    /// The first epoch in which the store had the data that it has in `epoch`. `None` until the region
-    /// reports in `epoch`.
+    /// The region's first epoch with the dataset that it has in `epoch`. `None` until the region has named
+    /// its dataset in `epoch`.
     pub(super) fn first_epoch_with_data(&self, region: RegionId, epoch: u64) -> Option<u64> {
         self.0
             .get(&region)
@@ -51,7 +51,8 @@ impl Datasets {
     }
 }
 
-/// What the regions have said about their data. Each note names the dataset that it is about.
+/// What the regions have reported about their datasets: the windows that each lacks, and which are on offer
+/// to a standby. Each entry has the dataset's id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DatasetNotes {
     pub(super) gaps: BTreeMap<RegionId, (u64, Gaps)>,

@@ -55,7 +55,7 @@ pub struct DatedCredit {
     /// The dates of the parts that have paid, each with its tokens, the last payment last. `None` is the
     /// credit without a date.
     payments: Vec<(Option<Micros>, i64)>,
-    /// What has expired of the parts that are no longer remembered.
+    /// The expired tokens of the old parts that have been dropped from `parts`.
     forgotten: i64,
 }
 
@@ -131,8 +131,8 @@ impl DatedCredit {
         }
     }
 
-    /// Keeps the valid parts within the balance, which would have this `size` without any expiry. So they pay
-    /// a debt, and what is taken back beyond the credit without a date.
+    /// Reduces the unexpired parts until they fit within the balance, whose size would be `size` if nothing
+    /// had expired. They thus pay for a debt, and for a take-back that exceeds the undated credit.
     pub(super) fn fit(&mut self, size: i64) {
         let excess = unspent(self.valid()).saturating_sub(self.balance(size).max(0));
         self.spend(excess, |part| part.stage == ExpiryStage::Valid);
@@ -187,7 +187,7 @@ impl DatedCredit {
         }
     }
 
-    /// Takes `tokens` from the parts that `may_pay`. Returns what they lack.
+    /// Takes `tokens` from the parts that `may_pay`. Returns the tokens that they could not cover.
     fn spend(&mut self, mut tokens: i64, may_pay: impl Fn(&DatedPart) -> bool) -> i64 {
         let mut order = Vec::from_iter(self.parts.iter_mut().filter(|part| may_pay(part)));
         if planted(Bug::LatestExpirySpentFirst) {
@@ -207,8 +207,8 @@ impl DatedCredit {
         tokens
     }
 
-    /// Keeps a place among the payments for what the part that `expires` now will pay late. The refund of a
-    /// later request must not undo that.
+    /// Adds an empty payment for the part that `expires` now. Usage that is reported late adds to this
+    /// payment, so the refund of a later request cannot undo it.
     pub(super) fn mark_expiry(&mut self, expires: Micros) {
         self.payments.push((Some(expires), 0));
     }

@@ -13,10 +13,10 @@ use std::sync::Arc;
 /// The most parts of one mix.
 pub const MIX_PARTS_MAX: usize = 64;
 
-/// What a bucket's requests have asked for since the lease loop last looked.
+/// The demand on a shared bucket since the lease loop last sampled it.
 #[derive(Clone, Debug, Default)]
 pub struct ShareSample {
-    /// By the rank of the class.
+    /// The demand of each class, indexed by its rank.
     pub classes: Vec<ClassSample>,
     /// The lowest floor, in tokens, that a request which did not fit had to leave in the store.
     pub kept_back: Option<Tokens>,
@@ -88,7 +88,7 @@ impl DemandMix {
 }
 
 impl RegionDemand<'_> {
-    /// The demand of each part. Together they have no more than the region.
+    /// The demand of each class and tenant. The sum is at most the region's demand.
     fn parts(self) -> impl Iterator<Item = (Class, Tenants, Rate)> {
         let parts = self.mix.map(DemandMix::parts).unwrap_or_default();
         let all = parts.iter().map(|one| i64::from(one.part.0)).fold(0, i64::saturating_add);

@@ -82,15 +82,16 @@ pub enum Op {
         /// Version 1 of the policies.
         policies: Vec<Policy>,
     },
-    /// A region requests, renews or returns a timed lease: of permits, or below [`LIVENESS_LEASES`] of a token
-    /// bucket.
+    /// A region requests, renews or returns a timed lease: of permits, or below [`LIVENESS_LEASES`] of a
+    /// token bucket.
     RequestLease(LeaseRequest),
     /// A region begins a new epoch.
     Join(Join),
     /// A region acknowledges a policy version.
     Ack {
         ack: Ack,
-        /// The latest cluster time that the region has reached by its own clock. `None` below [`LIVENESS_LEASES`].
+        /// The latest cluster time that the region has reached by its own clock. `None` below
+        /// [`LIVENESS_LEASES`].
         reached: Option<Micros>,
     },
     /// Adds a region to the cluster.
@@ -150,7 +151,7 @@ pub enum Op {
     ReportUsage(Box<UsageReport>, ReportedFrom),
     /// Sets the quotas of buckets whose policies take overrides.
     Resize(Vec<Resize>),
-    /// A region says which windows its store knows nothing about.
+    /// A region reports the windows whose spending its store has lost.
     DescribeDataset(DescribeDataset),
     /// A member lets its standby take over by itself.
     OfferDataset(OfferDataset),
@@ -183,23 +184,24 @@ pub enum Op {
     SetBack(Box<SetBack>),
     /// Sets the cap on rows of usage for the report that follows in the entry.
     LimitUsage(u32),
-    /// A region states what credit has paid in quotas' place.
+    /// A region reports the advances: the costs that prepaid credit has paid in place of quotas.
     ReportAdvances(Box<AdvanceReport>),
     /// A region has found buckets whose books do not balance.
     Reconcile(Box<Reconcile>),
     /// Callers have paused these buckets. Repeating it changes nothing.
     Pause(Vec<(BucketId, Pause)>),
-    /// A region says how recent its report of usage is, which comes just before it in the entry.
+    /// A region says until when its usage is complete. Its report of usage precedes this in the entry.
     Counted(Counted),
-    /// Drops all that the pool has of a customer.
+    /// Erases all data that the pool has about a customer.
     Erase(Box<Erase>),
     /// A region has erased customers from its store. Its report of usage comes just before it in the entry.
     ConfirmErasures(ConfirmErasures),
     /// Gives the bucket that was corrected just before it in the entry a row of usage, if it has none.
     AddUsageRow(Box<UsageLabel>),
-    /// A region states which estimates it has opened and settled, and what their callers have told.
+    /// A region reports the estimates that it has opened and settled, and the costs that callers have
+    /// reported.
     ReportEstimates(Box<EstimateReport>),
-    /// The leader has found that scheduled changes are due. The pool goes by its own time.
+    /// Applies the scheduled changes of customers that are due by cluster time. The leader proposes it.
     MakeDueChanges,
     /// An operation of an earlier release that no operation of today can stand for.
     Legacy(LegacyOp),
@@ -261,16 +263,18 @@ pub const LIVENESS_LEASES: u32 = 6;
 /// From this feature level on, customers restart, top-ups are taken back, and starting credits stay.
 pub(super) const SUBSCRIPTIONS: u32 = 7;
 
-/// From this feature level on, policies choose what a partition costs them.
+/// From this feature level on, policies choose how regions serve during a partition (`on_partition`).
 pub const SERVES_THROUGH_FAULTS: u32 = 7;
 
 /// From this feature level on, regions take turns with a token bucket that is too small to divide.
 pub(super) const TAKES_TURNS: u32 = 7;
 
-/// From this feature level on, a lease record has its region's balance, which follows the quota's size.
+/// From this feature level on, a lease record stores its region's balance, and adjusts it when the quota's
+/// size changes.
 pub(super) const KEEPS_BALANCES: u32 = 7;
 
-/// From this feature level on, a window keeps the layout that it began with.
+/// From this feature level on, a quota's window keeps the layout (mode, reserve and weights) that it began
+/// with.
 pub(super) const SCHEDULES_LAYOUTS: u32 = 7;
 
 /// From this feature level on, regions lease the slots of sliding limits.
@@ -320,13 +324,14 @@ pub(super) const KEEPS_FULLER_LEDGERS: u32 = 8;
 /// From this feature level on, `max_overshoot` has a default.
 pub const OVERSHOOTS_BY_DEFAULT: u32 = 8;
 
-/// The feature level from which one region counts like a plain counter, and permits can be `approximate`.
+/// The feature level from which a cluster with one serving region counts as exactly as a plain counter, and
+/// permits can be `approximate`.
 pub const COUNTS_EXACTLY: u32 = 9;
 
 /// From this feature level on, the pool counts a correction's slots before their region has occupied them.
 pub(super) const COUNTS_CORRECTED_SLOTS: u32 = 9;
 
-/// From this feature level on, a region that books a turn twice has one, and keeps its place.
+/// From this feature level on, a region that repeats a booking keeps its turn, and does not get a second one.
 pub(super) const BOOKS_ONCE: u32 = 9;
 
 /// From this feature level on, the caps on usage and ledgers can be raised, and spare registered customers.
@@ -422,8 +427,9 @@ pub struct RateRequest {
 /// The incarnation, kept part and turn that accompany a [`RateRequest`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RateTerms {
-    /// The incarnation of the region's record, as its local pool had it before the prepare step. That record
-    /// covers the returned tokens on their way, and one of a later incarnation does not.
+    /// The incarnation of the lease that the request returns tokens from, read from the local pool before the
+    /// store's prepare step. The pool accepts the tokens only if the region's record still has this
+    /// incarnation.
     pub held_in: Option<Incarnation>,
     pub keeping: LeaseRetention,
     /// A request without a booking gives the region's turn up.
@@ -501,7 +507,7 @@ pub struct OpenWindow {
     pub ask: Option<StandingAsk>,
 }
 
-/// A region has run low in a window, and wants more in the following ones. Advisory.
+/// A region's request for a larger standing allotment, because it has run low in a window. Advisory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StandingAsk {
     pub region: RegionId,
@@ -511,9 +517,10 @@ pub struct StandingAsk {
     pub saves_memory: bool,
 }
 
-/// Frees what the pool has taken from the kept parts of a region's standing allotments. The entry is
-/// [irrevocable](Entry::is_irrevocable), and a member acknowledges only the reductions before such an entry.
-/// So it sends two, and no restart takes it back.
+/// A region acknowledges that the kept parts of its standing allotments were reduced, which frees the
+/// difference. The entry is [irrevocable](Entry::is_irrevocable), and a member acknowledges only the
+/// reductions before such an entry. So it sends two: the first makes the reductions survive any restart, and
+/// the second acknowledges them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AckKept {
     pub region: RegionId,
@@ -582,7 +589,7 @@ impl ChangeNote {
     }
 }
 
-/// A reset or correction as operators read it.
+/// The audit trail's entry for a reset or correction.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResetNote {
     /// The policy's name.

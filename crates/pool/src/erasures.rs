@@ -16,7 +16,8 @@ use std::sync::Arc;
 pub const ERASURES_MAX: usize = 100_000;
 /// The most buckets that one erasure lists.
 pub const ERASED_BUCKETS_MAX: usize = 16_384;
-/// How long an erasure stays on the list for members that are down. Their denials last a shorter time.
+/// How long an erasure stays on the list for members that are down. That is longer than members keep their
+/// records of denials.
 const LISTED_FOR: Micros = Micros::seconds(40 * 86_400);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +49,8 @@ impl Erasures {
         self.last
     }
 
-    /// Grows with each erasure and each confirmation. The log before that may have an erased name.
+    /// A number that grows with each erasure and each confirmation. Log entries from before its last change
+    /// may contain an erased name.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.revision

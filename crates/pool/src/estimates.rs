@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// The most estimates, open or not. Ended ones make room first.
+/// The most estimates that the pool keeps, open or ended. To make room, it forgets ended ones.
 pub const ESTIMATES_MAX: usize = 1_000_000;
 /// The most estimates that one entry lets lapse for a region, or forgets.
 pub(super) const STEP: usize = 1_024;
@@ -42,7 +42,7 @@ pub(super) struct Estimates {
     pub(super) pending: PendingBookings,
 }
 
-/// What is left to do once an entry's reports of usage are applied. It is empty between entries.
+/// The work on estimates that waits until an entry's reports of usage are applied. Empty between entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct PendingBookings {
     /// The estimates whose callers have reported a cost that must be booked.
@@ -68,6 +68,7 @@ pub(super) struct KnownEstimate {
     pub(super) stage: EstimateStage,
 }
 
+/// Whether an estimate is open, or how it has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum EstimateStage {
     Open,
@@ -78,7 +79,7 @@ pub(super) enum EstimateStage {
     SettledInStore,
 }
 
-/// The pool has replaced an estimate's charges with others.
+/// A record that the pool has replaced an estimate's charges, after a lapse or a reported cost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EstimateBooking {
     pub region: RegionId,
@@ -90,7 +91,7 @@ pub struct EstimateBooking {
     pub changes: Vec<BookedChange>,
 }
 
-/// What a booking has changed of one bucket.
+/// The change that an [`EstimateBooking`] has made to one bucket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BookedChange {
     pub payer: Payer,
@@ -98,7 +99,7 @@ pub struct BookedChange {
     pub name: BucketId,
     /// Whole tokens. They are negative if they were given back.
     pub tokens: i64,
-    /// The window runs and has no pool, so the region must change its bucket itself.
+    /// The window is running and has no pool, so the region must apply the change to its own store.
     pub is_for_store: bool,
 }
 

@@ -68,7 +68,7 @@ impl FormerTerms {
         self.since.is_some_and(|since| since < row.period.window.end)
     }
 
-    /// Whether the row still goes by its customer's present plan.
+    /// Whether the row of usage still shows its customer's present plan.
     pub(super) fn follows_customer(&self, row: &UsageRow<'_>) -> bool {
         self.covers(row) && self.plans.get(&row.bucket).is_none()
     }
@@ -88,7 +88,8 @@ impl FormerTerms {
         }
     }
 
-    /// Lets the rows whose windows run again at cluster time `now` follow their customers again.
+    /// Handles a set-back of cluster time to `now`: rows whose windows are running again show their
+    /// customer's present plan again.
     pub(super) fn set_back(&mut self, now: Micros, usage: &Usage) {
         self.since = self.since.map(|since| since.min(now));
         let (plans, changes) = (self.plans.clone(), self.changes.clone());

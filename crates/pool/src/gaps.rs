@@ -19,7 +19,7 @@ use std::sync::Arc;
 const GAPS_MAX: usize = 1_024;
 /// A gap that concerns more buckets than this marks all rows of its policies.
 pub const GAP_BUCKETS_MAX: usize = 512;
-/// The most changed policies that are remembered.
+/// The most policies that are remembered as having stopped counting usage.
 const FORMER_MAX: usize = 4_096;
 /// A customer who registers later than this after a gap has no window that the gap overlaps.
 const LONGEST_WINDOW: Micros = Micros::seconds(367 * 86_400);
@@ -63,10 +63,10 @@ pub struct Gap {
     pub(super) knows_customers: bool,
 }
 
-/// What was lost.
+/// The cause of a gap: which usage was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GapCause {
-    /// This dataset of the region's store.
+    /// The region's store has lost the dataset with this id.
     Data(u64),
     /// A member's backlog, or a part of it.
     Backlog,
@@ -74,12 +74,13 @@ pub enum GapCause {
     Replica(u64),
     /// Counts that came after their window was final.
     Late,
-    /// Anything that the region had not reported.
+    /// Any other loss of usage that the region had not reported.
     Other,
-    /// What was spent while a policy's `usage` was taken away.
+    /// Spending that was not counted, because the policy had no `usage` at the time.
     Uncounted,
 }
 
+/// When a gap has ended, as far as that is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum GapEnd {
     At(Micros),
@@ -284,7 +285,7 @@ impl UsageGaps {
         former.map(|((name, _), _)| name)
     }
 
-    /// When the policy has last stopped counting usage.
+    /// The cluster time at which the policy last stopped counting usage.
     pub(super) fn counted_until(&self, policy: &Arc<str>) -> Option<Micros> {
         self.former.get(&(Arc::clone(policy), UsageLocation::Store)).copied()
     }

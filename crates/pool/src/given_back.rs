@@ -21,14 +21,15 @@ pub(super) struct GivenBack {
     counted_since: BTreeMap<u32, Micros>,
 }
 
+/// What one give-back adds to the pools of a policy's buckets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct GiveBackAmount {
     /// The cluster time of the give-back.
     pub(super) at: Micros,
     /// The regions whose lost reserves the pool gets. Each applies to the windows that began by its time.
     pub(super) reserves: Vec<(RegionId, Micros)>,
-    /// For buckets with usage: what lost stores had been allotted, less what they had used. Negative too for
-    /// those that a correction has filled.
+    /// For buckets with usage: what lost stores had been allotted, less what they had used. The amount is
+    /// also negative for a bucket that a correction has refilled.
     pub(super) unused: BTreeMap<BucketId, Tokens>,
 }
 
@@ -45,7 +46,8 @@ impl GiveBackAmount {
         self.unused.get(&bucket).copied().unwrap_or_default() + lost.map(|(of, _)| reserve(*of).burst).sum()
     }
 
-    /// Whether the pool has the region's reserve in the window that begins at `start`.
+    /// Whether this give-back adds the region's lost reserve to the pool of the window that begins at
+    /// `start`.
     pub(super) fn has_reserve(&self, region: RegionId, start: Micros) -> bool {
         self.reserves.iter().any(|(of, until)| *of == region && start <= *until)
     }
@@ -92,7 +94,7 @@ impl GivenBack {
         self.counted_since.values_mut().for_each(|since| *since = now.min(*since));
     }
 
-    /// Drops what concerns no running window.
+    /// Drops the give-backs, and the start times of counting, that concern no running window.
     pub(super) fn drop_ended(&mut self, policies: &Policies, cluster_time: Micros, feature_level: u32) {
         let runs = |id: u32, at: Micros| {
             let policy = policies.slot(id).and_then(PolicySlot::latest_policy);

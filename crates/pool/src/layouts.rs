@@ -79,12 +79,12 @@ impl PolicyLayouts {
         self.0.iter_mut().filter(|(id, _)| of_policy(**id)).for_each(|(_, layouts)| layouts.exhaust());
     }
 
-    /// Lets the policy's buckets without a window have the whole of its layout.
+    /// Ends the former layouts for the policy's buckets without a window, so that they get their full shares.
     pub(super) fn end_former(&mut self, policy: u32) {
         self.0.entry(policy).and_modify(|layouts| layouts.settle(Micros::ZERO, Micros::ZERO));
     }
 
-    /// Lets the policy's running windows have the whole of its layout.
+    /// Ends the former layouts for the policy's running windows, so that they get their full shares.
     pub(super) fn give_back(&mut self, policy: u32) {
         self.0.entry(policy).and_modify(|layouts| layouts.forget_before(Micros::MAX - Micros(1)));
     }

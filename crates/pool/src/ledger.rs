@@ -64,8 +64,8 @@ impl Ledger {
         !capacity.ignores_lease_of(record.region, self.at)
     }
 
-    /// What no other region may get because of this record. For a region that is away, that is only the slots
-    /// that it is known to occupy.
+    /// The rate and burst that this record withholds from other regions. For a region that is away, only the
+    /// slots that it is known to occupy.
     pub(super) fn liability(&self, capacity: &PoolCapacity<'_>, record: &LeaseRecord) -> (Rate, Tokens) {
         if self.counts(capacity, record) { record.liability() } else { (Rate::ZERO, record.occupied()) }
     }
@@ -203,8 +203,9 @@ impl Ledger {
         // Returned tokens cannot exceed the released burst, so a duplicate that outlives its tombstone adds
         // nothing.
         let most = if planted(Bug::TombstoneDroppedEarly) { Tokens::MAX } else { record.burst - held };
-        // The pool refills the burst of a lease that has ended. What a delayed request has been granted since
-        // must not pass for that burst, and carry the old tokens back or hold unread ones.
+        // The pool has refilled the burst of a lease that has ended, so a delayed request for that lease
+        // returns no tokens and keeps no unread ones. Otherwise burst that was granted since would be
+        // mistaken for the old burst.
         let (sent_back, room) =
             if sender.is_for_ended_lease { Default::default() } else { (request.returned.or_zero(), held) };
         let all = match sender.correction {

@@ -44,7 +44,8 @@ pub struct Ledgers {
     pub(super) standing: StandingAllotments,
     pub(super) resets: Resets,
     pub(super) lost: LostAllotments,
-    /// The running scan after a data loss. It is serialized separately, near the end of a snapshot.
+    /// The scan for lost allotments that follows a data loss, while it runs. It is serialized separately,
+    /// near the end of a snapshot.
     #[serde(skip)]
     pub(super) loss_scan: Option<LossScan>,
 }

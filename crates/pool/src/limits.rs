@@ -48,7 +48,8 @@ pub struct Limits {
     pub(super) given_back: GivenBack,
     pub(super) caps: Caps,
     pub(super) loans: Loans,
-    /// What was added to balance the books. It is serialized separately, near the end of a snapshot.
+    /// The tokens that were added to buckets to balance their books. Serialized separately, near the end of a
+    /// snapshot.
     #[serde(skip)]
     pub(super) books: Books,
 }
@@ -60,8 +61,9 @@ pub(super) struct BeforeGiveBack {
 }
 
 impl Limits {
-    /// What each holder may spend of a bucket with this `limit`, and why not more. A quota's bucket is in the
-    /// window that begins at `start`. `None` unless a layout divides the policy.
+    /// What the pool and each region may spend of a bucket with this `limit`, and why that may be less than
+    /// the limit. A quota's bucket is in the window that begins at `start`. `None` unless a layout divides
+    /// the policy.
     pub(super) fn holdings(
         &self,
         slot: &PolicySlot,
@@ -188,7 +190,7 @@ impl Limits {
     pub fn usable_reserve(&self, policy: u32, region: RegionId) -> Option<Share> {
         let slot = self.policies.slot(policy)?;
         match slot.is_sized() || self.schedules.of(slot).is_some() {
-            // Its layouts guard the buckets.
+            // The policy's layouts cap each bucket, so the region may use its whole share here.
             true => slot.division()?.shares.get(usize::from(region.0)).copied(),
             false => slot.usable(region),
         }
@@ -311,7 +313,7 @@ impl Limits {
         self.layouts.settle_windows(&self.policies, furthest);
     }
 
-    /// Drops what concerns no window that runs at cluster time `now`.
+    /// Drops the state that concerns only windows that have ended by cluster time `now`.
     pub(super) fn drop_ended(&mut self, cluster: &Cluster, now: Micros) {
         self.caps.drop_ended(&self.policies, now);
         self.late_regions.sweep(&self.policies, now);
@@ -324,7 +326,7 @@ impl Limits {
         self.schedules.decide(&self.policies, &self.late_regions, cluster);
     }
 
-    /// Moves what was to happen after cluster time `now` to that time.
+    /// Handles a set-back of cluster time: lowers every stored time that is after `now` to `now`.
     pub(super) fn set_back(&mut self, now: Micros) {
         self.schedules.set_back(now);
         self.late_regions.set_back(now);
@@ -343,7 +345,7 @@ impl Limits {
         self.books.take_pending(id);
     }
 
-    /// Applies these give-backs on trial, until [`Self::undo_give_back`] undoes them.
+    /// Applies these give-backs tentatively, until [`Self::undo_give_back`] undoes them.
     pub(super) fn try_give_back(&mut self, give_backs: Vec<(u32, GiveBackAmount)>) -> BeforeGiveBack {
         let Self { caps, layouts, schedules, late_regions, given_back, books, .. } = self;
         let before = BeforeGiveBack {

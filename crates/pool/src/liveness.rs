@@ -46,7 +46,7 @@ impl IncarnationRun {
     }
 }
 
-/// What has become of the leases of one incarnation.
+/// Whether the leases of one incarnation are still valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum IncarnationFate {
     Live,
@@ -58,6 +58,7 @@ pub(super) enum IncarnationFate {
     },
 }
 
+/// One region's current incarnation and its deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RegionLiveness {
     incarnation: Incarnation,

@@ -19,26 +19,28 @@ use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// A summary of the allotments that stores have lost.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LostAllotments {
     /// By policy id, so that telling what is withheld needs no scan of the ledgers.
     worst: BTreeMap<u32, WorstShortfall>,
-    /// What a bucket does not lack of the withheld tokens: its records showed them as spent, or a correction
-    /// has made up for them. Only for buckets with a ledger.
+    /// For each bucket, the withheld tokens that are accounted for, and so are not given back: its records
+    /// showed them as spent, or a correction has replaced them. Only for buckets with a ledger.
     accounted_for: LedgerMap<Tokens>,
 }
 
 /// The bucket that lacks the largest part of its quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct WorstShortfall {
-    /// The lost tokens, scaled to a bucket of the policy's own size.
+    /// The lost tokens, scaled to a bucket with the policy's default limit.
     tokens: Tokens,
     /// The cluster time at which the last window with a loss ends.
     until: Micros,
 }
 
 impl LostAllotments {
-    /// The most that a bucket of the policy's own size lacks at cluster time `now`.
+    /// The most lost allotments of any of the policy's buckets at cluster time `now`, scaled to the policy's
+    /// default limit.
     pub(super) fn of(&self, policy: u32, now: Micros) -> Tokens {
         self.worst.get(&policy).filter(|worst| now < worst.until).map_or(Tokens::ZERO, |worst| worst.tokens)
     }
@@ -75,8 +77,8 @@ impl LostAllotments {
     }
 }
 
-/// A walk over the ledgers that sets aside what lost data held. A ledger that is read or used before the walk
-/// gets there is treated then, and treating it again changes nothing.
+/// A scan of all ledgers that sets aside the allotments of lost datasets. A ledger that is read or used
+/// before the scan reaches it is processed at that moment. Processing it again changes nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LossScan {
     /// The regions that have lost data, each with the first epoch of its new data.
@@ -89,8 +91,8 @@ impl LossScan {
         self.since.get(&record.region).is_some_and(|since| record.epoch < *since)
     }
 
-    /// What the lost records of a quota with long windows show as spent of their reserves. Below feature
-    /// level 8, that includes what they had returned.
+    /// The reserve tokens that the records of lost datasets show as spent, for a quota with long windows.
+    /// Below feature level 8, that includes what they had returned.
     pub(super) fn spent_reserves(&self, capacity: &PoolCapacity<'_>, ledger: &Ledger) -> Tokens {
         let keeps_returns = capacity.feature_level >= RECOVERS_LOSSES;
         let spent = |record: &LeaseRecord| {
@@ -100,6 +102,7 @@ impl LossScan {
         ledger.records.iter().filter(|of| self.is_lost(of) && is_budget(capacity.slot)).map(spent).sum()
     }
 
+    /// Moves the unspent allotments of lost datasets in this ledger to the records' endless orphans.
     pub(super) fn set_aside(&self, capacity: &PoolCapacity<'_>, ledger: &mut Ledger) {
         if !keeps_losses(capacity.slot, capacity.feature_level) {
             return;
@@ -116,16 +119,18 @@ impl LossScan {
     }
 }
 
+/// Whether the policy is a quota with long windows.
 fn is_budget(slot: &PolicySlot) -> bool {
     slot.policy().is_some_and(|policy| policy.period().is_some() && !policy.has_short_windows())
 }
 
+/// Whether the pool remembers this policy's lost allotments, so that they can be given back.
 fn keeps_losses(slot: &PolicySlot, feature_level: u32) -> bool {
     is_budget(slot) || feature_level >= RECOVERS_LOSSES && slot.policy().is_some_and(|p| p.period().is_some())
 }
 
 impl Ledgers {
-    /// Begins to set aside what the region held in the data that it has just lost.
+    /// Starts the scan that sets aside the allotments of the dataset that the region has just lost.
     pub(super) fn lose_allotments(&mut self, (limits, cluster): (&Limits, &Cluster), region: RegionId) {
         let (most, loss_scan) =
             (step(WALK_SCAN_MAX, cluster.feature_level()), self.loss_scan.get_or_insert_default());
@@ -168,7 +173,7 @@ impl Ledgers {
         self.loss_scan = (left == 0).then_some(loss_scan);
     }
 
-    /// Forgets what the policies have lost, except the `spared` ones.
+    /// Forgets the lost allotments of all but the `spared` policies.
     pub(super) fn forget_lost(&mut self, spared: &BTreeSet<u32>) {
         let before = std::mem::take(&mut self.lost);
         for (bucket, tokens) in before.all_accounted_for() {

@@ -50,7 +50,7 @@ pub fn offer_or_balance(record: &LeaseRecord) -> Tokens {
     record.offer_or_balance
 }
 
-/// Whether a row of usage still goes by its customer's present plan.
+/// Whether a row of usage still shows its customer's present plan.
 #[must_use]
 pub fn follows_customer(pool: &Pool, row: &UsageRow<'_>) -> bool {
     pool.former_terms.follows_customer(row)

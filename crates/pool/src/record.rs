@@ -66,7 +66,7 @@ pub struct LeaseRecord {
     pub extra: RecordExtension,
 }
 
-/// What a region wants.
+/// A region's unmet demand, in tokens or burst. Below feature level 7, a negative value is a debt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct RegionNeed(pub(super) Tokens);
@@ -89,13 +89,13 @@ impl RegionNeed {
     }
 }
 
-/// How long a region may keep what a record grants.
+/// How long the lease in a record lasts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseTenure {
     /// For this many microseconds. The region counts from before it sent the request, the pool from the
     /// entry's stamp. Zero keeps the end of the current lease.
     Timed(u32),
-    /// As long as this incarnation of the region lasts.
+    /// As long as the region stays live in this incarnation.
     WithLiveness(Incarnation),
     /// Until the quota's window ends. [`LeaseRecord::burst`] is then the total allotted.
     Allotment(CountedReserve),
@@ -127,7 +127,8 @@ pub struct LeaseFlags {
 pub enum Shortage {
     #[default]
     None,
-    /// Callers have waited for the answer, which counts them as served. Timed: the pool had too few tokens.
+    /// Callers were waiting for this lease, and the record counts them as served. For a timed lease: the pool
+    /// had too few tokens.
     Waits,
     /// The lease ends with its incarnation, so nobody knows whether its tokens were spent.
     Forfeit,
@@ -334,7 +335,8 @@ impl LeaseRecord {
         (self.tenure, self.offer_or_balance, self.expires) = (LeaseTenure::default(), self.burst, until);
     }
 
-    /// Ends what a token bucket's region can no longer return, by the end that the pool knows now.
+    /// Shortens a token bucket's forfeited and orphaned leases to the time by which the region's former
+    /// leases are now known to have ended.
     pub(super) fn end_with_former_data(&mut self, capacity: &PoolCapacity<'_>) {
         let (lives, region) = (capacity.liveness, self.region);
         if self.state.shortage == Shortage::Forfeit && self.timed_end().is_some() {

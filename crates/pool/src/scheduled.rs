@@ -1,4 +1,4 @@
-//! The customers' scheduled changes, and who is due next.
+//! The customers' scheduled changes, with an index by the time when they are due.
 
 use super::entry::ChangeNote;
 use quorate_quota::amount::Micros;
@@ -31,7 +31,7 @@ pub struct AllScheduled {
     early: SharedMap<CustomerId, Arc<BeforeEarlyChanges>>,
 }
 
-/// A customer before changes that a wrong clock may have brought on.
+/// A customer's state before scheduled changes that a wrong clock may have triggered early.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct BeforeEarlyChanges {
     pub terms: CustomerTerms,

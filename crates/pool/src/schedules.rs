@@ -24,7 +24,8 @@ const FIRST_NOTICE: Micros = Micros::seconds(5);
 /// regions always know a window's layout.
 const DECIDED_AHEAD: Micros = Micros::seconds(2);
 const POSTPONED_BY: Micros = Micros::seconds(30);
-/// Beyond this many layouts, customers with an anchor wait for the calendar too. That limits their number.
+/// Once a schedule has this many layouts, a new one begins only with a calendar window, even for customers
+/// with an anchor. That limits the number of layouts.
 const LAYOUTS_MANY: usize = 32;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +37,7 @@ pub(super) struct Schedules {
     has_proposals: bool,
 }
 
+/// The schedule of one policy's windows of one period.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct QuotaSchedule {
     schedule: Schedule,
@@ -155,7 +157,7 @@ impl Schedules {
         self.note_proposals();
     }
 
-    /// Drops what concerns no window that runs at cluster time `now`.
+    /// Drops the state that concerns only windows that have ended by cluster time `now`.
     pub(super) fn drop_ended(&mut self, policies: &Policies, now: Micros, furthest: Option<Micros>) {
         let settled = match furthest {
             Some(time) if policies.is_settled() => WindowsUntil::Before(last_start(time) + Micros(1)),

@@ -9,7 +9,7 @@ use quorate_quota::policy::RegionName;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// For this much Raft time after a jump, what it would expire is kept.
+/// How long a jump of cluster time stays in doubt, in Raft time. Meanwhile the jump makes no data expire.
 const DOUBTED_FOR: Micros = Micros::seconds(7 * 86_400);
 /// A clock that is wrong at boot also jumps by the time of the reboot, which is at most this.
 const REBOOT_MAX: Micros = Micros::seconds(600);
@@ -17,14 +17,14 @@ const REBOOT_MAX: Micros = Micros::seconds(600);
 const IN_FLIGHT_MAX: Micros = Micros::seconds(30);
 /// A region's replicas hear of a set-back within this time after its member.
 const REPLICAS_WITHIN: Micros = Micros::seconds(2);
-/// The most jumps, and the most wrong times.
+/// The most jumps that are remembered, and also the most spans of wrong time.
 const KEPT_MAX: usize = 64;
 
 /// The jumps and set-backs of cluster time. Empty below feature level 9.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetBacks {
     count: u64,
-    /// Oldest first, as are the wrong times.
+    /// The jumps of cluster time, oldest first. `wrong_times` has the same order.
     jumps: Vec<ClockJump>,
     wrong_times: Vec<WrongTime>,
     /// The Raft time until which a region's operations may name times from before the last set-back.
@@ -50,7 +50,7 @@ pub struct WrongTime {
 }
 
 impl WrongTime {
-    /// Whether the window may lack usage, or have that of another.
+    /// Whether the wrong time may have moved usage into or out of this window.
     #[must_use]
     pub fn concerns(&self, window: Window) -> bool {
         let overlaps = |span: Window| span.start < window.end && window.start <= span.end;

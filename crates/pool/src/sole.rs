@@ -22,8 +22,8 @@ use quorate_quota::limit::Limit;
 use quorate_quota::policy::{Division, Mode, Policy, Pooling};
 use std::collections::BTreeMap;
 
-/// Data loss destroys a lease's tokens. So of a slow bucket the region stocks only this part, or
-/// [`STOCK_REQUESTS`].
+/// The percentage of a slow bucket's pool that the sole region holds as tokens, but at least
+/// [`STOCK_REQUESTS`] requests. It is small because data loss destroys a lease's tokens.
 const STOCK_PERCENT: i64 = 2;
 const STOCK_REQUESTS: i64 = 2;
 /// The sole region returns tokens once it has this part of the pool above its target stock.
@@ -37,7 +37,7 @@ const FILL_MAX: Micros = Micros::seconds(60);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TargetStock {
     pub usual: Tokens,
-    /// Above this, an idle region returns the rest.
+    /// An idle region that has more tokens than this returns the surplus.
     pub most: Tokens,
     /// The pool has rate or empty burst, which belong in the lease.
     pub is_incomplete: bool,
@@ -57,7 +57,7 @@ pub(super) fn has_one_holder(members: &Members, feature_level: u32) -> bool {
 }
 
 impl Cluster {
-    /// Whether one region has all shares of every limit, and is treated so.
+    /// Whether exactly one region may hold shares, and the feature level has the special rules for that case.
     #[must_use]
     pub fn has_one_holder(&self) -> bool {
         has_one_holder(&self.members, self.feature_level())

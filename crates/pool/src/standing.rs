@@ -35,7 +35,7 @@ use std::collections::BTreeMap;
 
 pub(super) use holders::{AllotmentSizing, DivisionVersion};
 
-/// No cover moves on for this long after a request that could not name its bucket.
+/// How long all covers stop advancing after a lease request that did not name its bucket.
 const PAUSE: Micros = Micros::seconds(600);
 /// The time for one sweep of all buckets, and the most that one step reads.
 const SWEEP_TIME: Micros = Micros::seconds(600);
@@ -122,7 +122,8 @@ impl StandingAllotments {
         all.map(covered).filter(|(_, tokens)| tokens.is_positive())
     }
 
-    /// What applies to the window, of an allotment and its kept part.
+    /// The standing tokens that the region may use in the window: the `whole` allotment within its cover, the
+    /// `kept` part for an hour beyond, and then none.
     fn covered(&self, region: RegionId, window: Window, (whole, kept): (Tokens, Tokens)) -> Tokens {
         if self.covers.reach(region, window) {
             return whole;

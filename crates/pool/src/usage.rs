@@ -24,10 +24,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// The most rows of all policies together, unless a report brings [another limit](super::Op::LimitUsage).
-/// Customers have room beyond it.
+/// The most rows of usage for all policies together, unless a report brings [another
+/// limit](super::Op::LimitUsage). Customers have room beyond it.
 pub const USAGE_ROWS_MAX: usize = 4_000_000;
-/// The limit in the rows of a meter.
+/// The value of `limit` in the rows of a meter, which has no limit.
 pub const NO_LIMIT: u64 = u64::MAX;
 /// The most rows or periods that one sweep looks at.
 const SWEEP_STEP: usize = 16_384;
@@ -69,6 +69,7 @@ pub struct Usage {
     expiring: SharedMap<(Micros, u64), ()>,
     /// Grows with every change, and numbers the periods.
     revision: u64,
+    /// The number of rows whose period has been dropped, and that wait for the sweep.
     orphans: usize,
     sweep_after: Option<RowKey>,
     reporters: BTreeMap<RegionId, Reporter>,
@@ -90,6 +91,7 @@ struct StoredRow {
     totals: SmallVec<[(UsageSource, i64); 1]>,
 }
 
+/// One policy's window in the table, with the number of its rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct PeriodRows {
     of: UsagePeriod,
@@ -98,6 +100,7 @@ struct PeriodRows {
     is_incomplete: bool,
 }
 
+/// How far one region has reported its usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Reporter {
     /// The epoch and number of the region's last report.
@@ -123,7 +126,7 @@ pub struct UsageRow<'a> {
     pub used: i64,
     /// The part of `used` that open estimates account for.
     pub held: i64,
-    /// What estimates have given back when they lapsed.
+    /// The tokens that were refunded because estimates lapsed.
     pub abandoned: i64,
     /// Each dataset's part of `used`.
     pub totals: &'a [(UsageSource, i64)],
@@ -310,8 +313,8 @@ impl Usage {
         self.reporters.get(&region).copied().unwrap_or_default()
     }
 
-    /// Applies a report of the dataset `dataset_id` at cluster time `now`, unless a later one is applied. `limit`
-    /// finds a bucket's quota.
+    /// Applies a report of the dataset with this id at cluster time `now`, unless a later one is applied.
+    /// `limit` finds a bucket's quota.
     pub(super) fn add(
         &mut self,
         report: &UsageReport,

@@ -7,12 +7,12 @@ use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The most buckets that one step gives back to, or advances that it repays.
+/// The most buckets that one step of a give-back refills, and the most advances that one step repays.
 pub const WALK_STEP: usize = 2_048;
 /// The most buckets that one step examines, also when it scans for lost allotments.
 pub const WALK_SCAN_MAX: usize = 4 * WALK_STEP;
 
-/// The size of a step. Below feature level 10, one entry does all.
+/// The number of items in one step of a walk: `size`, or unlimited below feature level 10.
 pub(super) fn step(size: usize, feature_level: u32) -> usize {
     if feature_level >= KEEPS_BOOKS { size } else { usize::MAX }
 }
@@ -28,6 +28,7 @@ pub(super) struct Walks {
     pub(super) repaying: Option<WalkCursor>,
 }
 
+/// The position of a walk: it resumes after this bucket, or at the start for `None`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct WalkCursor {
     pub(super) after: Option<BucketId>,
@@ -43,9 +44,9 @@ pub(super) struct GiveBackProgress {
     /// The policies that get withheld tokens back, each with its
     /// [`unused`](crate::given_back::GiveBackAmount::unused) so far.
     pub(super) give_backs: BTreeMap<u32, BTreeMap<BucketId, Tokens>>,
-    /// The policies whose books are only balanced.
+    /// The policies that get no withheld tokens back, and only have their books balanced.
     pub(super) books_only: BTreeSet<u32>,
-    /// Those of the `books_only` in which a bucket had a difference.
+    /// The `books_only` policies in which the walk has found and corrected a difference.
     pub(super) rebalanced: BTreeSet<u32>,
     /// The policies whose books are balanced even for buckets without a row.
     pub(super) policies_with_all_rows: BTreeSet<u32>,
@@ -54,13 +55,13 @@ pub(super) struct GiveBackProgress {
     pub(super) rows: WalkCursor,
 }
 
-/// The state that a give-back began with. It stops if any of this changes, since it would then give what
-/// nobody has asked for.
+/// The state of the cluster when a give-back began. The give-back stops if any of it changes, since it would
+/// otherwise return tokens that nobody has approved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct GiveBackBasis {
     pub(super) version: u64,
     pub(super) set_backs: u64,
-    /// Each region's dataset.
+    /// The id of each region's dataset.
     pub(super) dataset_id: Vec<Option<u64>>,
 }
 

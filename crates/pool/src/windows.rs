@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 /// A region may start a window this long before the pool does.
 const EARLY_START_MAX: Micros = Micros::seconds(1);
-/// No window lasts longer than this part of its period's shortest, even one that bridges two anchors.
+/// The longest window, in percent of its period's shortest. This includes windows that bridge two anchors.
 pub(super) const WINDOW_MAX_PERCENT: i64 = 250;
 
 /// A window that has a ledger.
@@ -48,7 +48,7 @@ pub(super) fn last_start(cluster_time: Micros) -> Micros {
     cluster_time + EARLY_START_MAX
 }
 
-/// When all windows of a quota have ended that a region may be using at this cluster time.
+/// The time by which every window of the quota that a region may be using at `cluster_time` has ended.
 pub(super) fn last_end(policy: &Policy, cluster_time: Micros) -> Option<Micros> {
     let (period, start) = (policy.period()?, last_start(cluster_time));
     let end = policy.window_at(start)?.end;

@@ -24,7 +24,8 @@ pub enum EstimateLabel {
     CostReported(BucketId, ReportedCost),
 }
 
-/// What a check has charged to fixed windows, prepaid credit and meters.
+/// An estimated cost that a check has charged to fixed windows, prepaid credit and meters, and that is not
+/// settled yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenEstimate {
     /// The cluster time of the check.
@@ -36,7 +37,7 @@ pub struct OpenEstimate {
     pub costs: Vec<EstimatedCost>,
 }
 
-/// One cost of a request, and who has paid it.
+/// One cost of a request, with the buckets that were charged for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EstimatedCost {
     /// The buckets charged: one limit or meter, or all quotas that name one credit. Each has paid the same
@@ -74,7 +75,7 @@ impl EstimatedCost {
         self.limits.iter().chain(&self.credit)
     }
 
-    /// What the limits and the credit have paid.
+    /// The tokens paid, as `[by each limit, by the credit]`.
     #[must_use]
     pub fn parts(&self) -> [i64; 2] {
         [self.limits.first(), self.credit.as_ref()].map(|payer| payer.map_or(0, |payer| payer.tokens))

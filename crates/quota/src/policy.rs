@@ -208,7 +208,7 @@ impl ValueMatch {
         }
     }
 
-    /// What stands for all matching values in their bucket's id, if they share one.
+    /// The text that replaces a matching value in the bucket's id, if all matching values share one bucket.
     #[must_use]
     pub fn shared_as(&self) -> Option<&str> {
         match self {
@@ -218,7 +218,7 @@ impl ValueMatch {
         }
     }
 
-    /// What stands for this `value` in its bucket's id.
+    /// The text that represents this `value` in its bucket's id.
     #[must_use]
     pub fn bucket_value<'a>(&'a self, value: &'a str) -> Cow<'a, str> {
         let of_group = self.group().and_then(|group| group.name_of_value(value));
@@ -347,7 +347,7 @@ impl OnStoreFailure {
 /// The part of a pool that all regions together may keep under [`OnPartition::Keep`], if several serve.
 pub const KEPT_PERCENT: i64 = 50;
 
-/// What a region has of a pooled limit while it reaches no majority.
+/// How much of a pooled limit a region may use while it reaches no majority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OnPartition {
     /// The region has only its reserve and its allotments.
@@ -535,7 +535,8 @@ impl Policy {
         self.calendar.as_ref()?.change.as_ref()
     }
 
-    /// The policy without what it has kept of earlier versions, for comparison with one from a file.
+    /// The policy without the state that it has inherited from earlier versions, for comparison with a policy
+    /// from a file.
     #[must_use]
     pub fn as_written(&self) -> Self {
         let calendar = self.zone().map(|zone| Arc::new(Calendar { zone: zone.clone(), change: None }));
@@ -566,7 +567,8 @@ impl Policy {
         self.permits().is_some() && self.mode != Mode::Split
     }
 
-    /// What a region that is cut off has of this limit. The default is `keep` wherever that is valid.
+    /// The effective `on_partition`: how much of this limit a region that is cut off may use. The default is
+    /// `keep` wherever that is valid.
     #[must_use]
     pub fn in_partition(&self) -> OnPartition {
         let default = || if self.needs_liveness() { OnPartition::Keep } else { OnPartition::Reserve };
@@ -663,7 +665,8 @@ impl Policy {
         self.plans.as_deref().map(|plans| &*plans.customer_key)
     }
 
-    /// Whether each bucket may have its limit in a size of its own. A [`Layout`] then divides it.
+    /// Whether the limit's size can differ between buckets, as with customers' plans. A [`Layout`] then
+    /// divides each bucket's limit.
     #[must_use]
     pub fn is_sized(&self) -> bool {
         self.plans.is_some() || self.scale == Scale::Whole

@@ -69,7 +69,7 @@ pub struct AdvanceLabel {
     pub values: Values,
 }
 
-/// A quota in whose place credit has paid.
+/// One window of a quota in whose place prepaid credit has paid.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PaidFor {
     pub payer: Payer,
@@ -106,7 +106,7 @@ impl AdvanceLabel {
         joint_id(self.quotas.iter().map(|quota| quota.payer.bucket))
     }
 
-    /// The time that all the quotas' windows share.
+    /// The span of time in which all the quotas' windows overlap.
     #[must_use]
     pub fn window(&self) -> Window {
         let shared = |a: Window, b: Window| Window { start: a.start.max(b.start), end: a.end.min(b.end) };

@@ -138,7 +138,8 @@ impl Disk {
         *self.commit_synced.borrow()
     }
 
-    /// At least every value that [`Self::commit_synced`] has returned for this directory, in any process.
+    /// An upper bound on every commit index that [`Self::commit_synced`] has returned for this directory, in
+    /// any process.
     pub fn commit_held(&self) -> u64 {
         self.commit_synced().max(self.commit_at_open())
     }

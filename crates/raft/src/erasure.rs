@@ -18,7 +18,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const GRACE: Duration = Duration::from_secs(2);
 /// How long one attempt waits for each of its steps.
 const STEP_WITHIN: Duration = Duration::from_secs(10);
-/// The next attempt waits for as long as the last one took, up to this. Many erasures thus share one.
+/// The longest pause between attempts. The pause lasts as long as the last attempt took, so that many
+/// erasures share one attempt.
 const PAUSE_MAX: Duration = Duration::from_secs(20);
 
 /// Replaces the log and the snapshots after each erasure, also after one that this node has missed.

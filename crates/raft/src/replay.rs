@@ -22,7 +22,7 @@ const READ_TIME: Micros = Micros(1);
 /// While the log stays busy, a replay may take this many times as long as reading a snapshot.
 const BUSY_FACTOR: i64 = 4;
 
-/// How much a snapshot would save a restart.
+/// How much of a restart's replay a snapshot would save now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SnapshotBenefit {
     Little,
@@ -31,6 +31,7 @@ pub(super) enum SnapshotBenefit {
     Much,
 }
 
+/// Tracks how long a restart would take to replay the log since the last snapshot.
 #[derive(Debug, Default)]
 pub(super) struct Replay {
     log: Mutex<ReplayCost>,
@@ -94,7 +95,8 @@ impl Replay {
         self.log().benefit()
     }
 
-    /// The last entry that is too far back to keep beside a snapshot.
+    /// The index of the newest entry that should be purged once a snapshot covers it, to stay within
+    /// [`KEPT_BYTES_MAX`].
     pub(super) fn purge_up_to(&self) -> Option<u64> {
         self.log().purge_up_to
     }

@@ -65,7 +65,7 @@ pub enum Action {
     },
 }
 
-/// A request, and what must become of each repeat.
+/// A test's request, how often it is repeated, and the result expected each time.
 #[derive(Clone, Debug)]
 pub struct Ask {
     pub request: Request,
@@ -88,13 +88,13 @@ pub enum Request {
 #[derive(Clone, Debug, Default)]
 pub struct Expected {
     pub is_allowed: Option<bool>,
-    /// Each of these denies.
+    /// The policies that must each deny the request.
     pub by: BTreeSet<Arc<str>>,
-    /// Just these shadows would deny.
+    /// Exactly these shadow policies must be the ones that would deny.
     pub would_deny: Option<BTreeSet<Arc<str>>>,
-    /// Just these apply.
+    /// Exactly these policies must apply to the request.
     pub policies: Option<BTreeSet<Arc<str>>>,
-    /// What these have left after the last repeat.
+    /// The tokens that each of these policies must have left after the last repeat.
     pub remaining: Vec<(Arc<str>, u64)>,
 }
 

@@ -39,7 +39,7 @@ const SPIKE_USUAL_PERCENT: i64 = 12;
 /// A spike allotment covers at least this many requests, if the ceiling allows.
 const SPIKE_REQUESTS_MIN: i64 = 64;
 
-/// What the pool knows of a request's window.
+/// The facts about a quota's window that decide how much one lease request is allotted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WindowFacts {
     /// The quota has long windows, so a region gets no more than it asks for.
@@ -82,7 +82,8 @@ pub(crate) fn answer(
     let wants = if sender.is_active { (request.demand, request.want) } else { Default::default() };
     note_demand(record, capacity, now, wants.0, Tokens::ZERO, request.largest_cost);
     ledger.level.tokens += counted - held;
-    // Below feature level 8, the record has just forgotten what lost data had returned of its reserve.
+    // Below feature level 8, the new record no longer counts the reserve that a lost dataset had returned, so
+    // the level may be too high.
     ledger.clip(capacity);
     let owed = if planted(Bug::AwayTokensAllottedTwice) {
         ledger.level.tokens.min(Tokens::ZERO)
@@ -134,6 +135,7 @@ fn tenure(capacity: &PoolCapacity<'_>, region: RegionId, has_reserve: bool) -> L
     LeaseTenure::Allotment(if follows { reserve } else { CountedReserve::NONE })
 }
 
+/// Adds `more` tokens to the record's allotment.
 fn allot(record: &mut LeaseRecord, more: Tokens) {
     record.burst += more;
     record.set_stated_balance(record.stated_balance() + more);

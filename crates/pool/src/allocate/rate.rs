@@ -38,7 +38,8 @@ pub(crate) fn answer(
     let is_sole = capacity.is_sole() && sender.is_active;
     let booking =
         booking.map(|booking| turns::deduplicate_booking(capacity, ledger, request.region, booking));
-    // A lowered limit has left these tokens no room in the pool, so they go into the lease like a refund.
+    // After a limit is lowered, the pool's level may exceed its free burst. That overflow goes into the lease
+    // like a refund.
     let overflow = (ledger.level.tokens - ledger.free(capacity).1.or_zero()).or_zero();
     let (now, before) = (ledger.at, ledger.level.tokens);
     let released = ledger.release(capacity, request, sender)?;
@@ -154,7 +155,7 @@ fn serve_claims(
             // Regions that start together each ask for half of the same free burst.
             true if is_crowded && !lacks.is_positive() => (want - record.burst).min(free_burst.percent(50)),
             true => (want - record.burst).max(lacks.min(level)),
-            // More requests have come to wait since the claim.
+            // Grant more than was claimed, since further requests have probably queued up since.
             false => {
                 (lacks + lacks).max(if lacks.is_positive() { level.percent(50) } else { lacks }).min(level)
             }

@@ -30,6 +30,7 @@ pub(super) fn due(
     own + if reaches_leases(capacity.feature_level) { released.kept } else { Tokens::ZERO }
 }
 
+/// Whether refunds that do not fit in the pool are granted to leases.
 pub(crate) fn reaches_leases(feature_level: u32) -> bool {
     feature_level >= SERVES_THROUGH_FAULTS && !planted(Bug::RefundOnlyToPool)
 }
@@ -61,7 +62,8 @@ pub(super) fn add_to_leases(
     let others = ledger.records.iter().filter(|r| r.region != request.region);
     let mut rooms: Vec<_> =
         own.into_iter().chain(others.map(|r| (r.region, room(capacity, ledger, r)))).collect();
-    // The level counts waiting requests as served, but they make room only after the install.
+    // Serve the requester last if requests wait there: its level counts them as served, but they free room in
+    // its bucket only after the lease is installed.
     rooms.sort_by_key(|(region, _)| *region == request.region && request.shortfall.is_positive());
     for (region, room) in rooms {
         let tokens = room.min(left);
@@ -80,7 +82,7 @@ pub(super) fn add_to_leases(
     }
 }
 
-/// The tokens that another region's lease can probably take.
+/// How many refunded tokens another region's lease probably has room for.
 pub(crate) fn room(capacity: &PoolCapacity<'_>, ledger: &Ledger, record: &LeaseRecord) -> Tokens {
     if record.tied_incarnation().is_none() || ledger.at - record.requested_at >= INSTALLS_WITHIN {
         return Tokens::ZERO;

@@ -62,7 +62,8 @@ fn note_request(
     (record.requested_at, record.demand, record.largest_cost) = (now, request.demand, request.largest_cost);
     record.kept = record.kept.at_most(record.held()).at_most(op.keeping.own);
     record.need = RegionNeed::wanting(request.shortfall);
-    // The store's span allows for a fast clock, which the Raft clock never is.
+    // The store lengthens its spans to allow for a fast clock. The Raft clock never runs fast, so take that
+    // margin out.
     let on_raft_clock =
         |time: Micros| now + time.mul_div(1_000_000, DRIFT_PPM.saturating_add(1_000_000)) + Micros(1);
     let is_starved = op.is_denying && (request.shortfall.is_positive() || before.starved_since.is_some());
@@ -100,13 +101,14 @@ fn serve_claims(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, requester: Reg
         let room = room(capacity, ledger, region);
         let Some(record) = ledger.record_mut(region) else { continue };
         let wanted = record.need.wanted();
-        // A part of a request would serve nobody. One that is charged already waits only for its debt.
+        // Grant nothing unless it completes a request. A request that is already charged needs only its debt
+        // paid.
         let free = record.free_slots();
         let is_in_debt = free + capacity.share_of(region).overdraft < Tokens::ZERO;
         if room < wanted.min(if is_in_debt { -free } else { record.largest_cost - free }).max(Tokens(1)) {
             continue;
         }
-        // More requests have come to wait since an earlier claim.
+        // Grant another region more than it claimed, since further requests have probably queued up there.
         let more = if region == requester { wanted } else { wanted.max(room.percent(50)) }.min(room);
         record.burst += more;
         record.need.meet(more);

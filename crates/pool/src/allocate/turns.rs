@@ -27,7 +27,7 @@ pub(super) fn deduplicate_booking(
     if has_turn && capacity.feature_level >= BOOKS_ONCE { TurnBooking::Same } else { booking }
 }
 
-/// Notes the booking of a region whose record has just been renewed.
+/// Books the region's turn behind all others. Call this after its record has been renewed.
 pub(super) fn book(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, region: RegionId, booking: TurnBooking) {
     let begins = last_end(capacity, ledger);
     let Some(record) = ledger.record_mut(region) else { return };

@@ -20,6 +20,7 @@ use quorate_quota::policy::{Policy, RegionName};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Pool {
+    /// Founds the cluster. Returns `None`, and changes nothing, if it already has members.
     pub(super) fn found(
         &mut self,
         regions: &[RegionName],
@@ -130,6 +131,7 @@ impl Pool {
         PolicyOutcome::Set(self.version())
     }
 
+    /// Raises the feature level, and converts the state that the new level treats differently.
     pub(crate) fn declare_feature_level(&mut self, level: u32, applied: &mut Applied) {
         let before = self.cluster.feature_level();
         self.raise_feature_level(level);
@@ -254,7 +256,7 @@ impl Pool {
 
     /// Clears a leaving region's demand, so that the pool pushes nothing more to it.
     fn clear_demand(&mut self, region: RegionId) {
-        // Noting a loss needs the reserves that the records count.
+        // Finish the scan for lost allotments first: it needs the reserves that are about to be cleared.
         self.ledgers.continue_loss_scan((&self.limits, &self.cluster), usize::MAX);
         let records =
             self.ledgers.buckets.of_policies_mut(&|_| true).flat_map(|(_, ledger)| ledger.records.iter_mut());
@@ -279,8 +281,8 @@ impl Pool {
         applied.acknowledged = true;
     }
 
-    /// Ends the former layouts of the buckets without a window. Counts outlast them by their span, but pooled
-    /// permits have delayed the settling already.
+    /// Ends the former layouts of the buckets without a window. A counted limit keeps its former layout for
+    /// one more span. Pooled permits do not, since they have delayed the settling already.
     fn settle_layouts(&mut self) {
         if !self.limits.layouts.awaits_time() {
             return;

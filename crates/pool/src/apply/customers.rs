@@ -201,8 +201,8 @@ impl Pool {
         true
     }
 
-    /// Forgets when a removed customer was registered, unless it still has rows of usage. That time decides
-    /// which gaps mark the rows.
+    /// Forgets the registration time of a removed customer, unless it still has rows of usage. The
+    /// registration time decides which gaps mark those rows.
     fn forget_newcomer(&mut self, id: CustomerId) {
         if self.cluster.feature_level() < SAFE_DEFAULTS || self.usage.rows(Some(id), None).next().is_none() {
             self.gaps.forget_customer(id);
@@ -280,6 +280,7 @@ impl Pool {
         self.cluster.datasets.dataset_id(report.region)
     }
 
+    /// Records a gap for a member's lost backlog, and then applies its report of usage.
     pub(super) fn report_gap(&mut self, report: &UsageReport, rows_max: usize, applied: &mut Applied) {
         if self.reporting_dataset_id(report).is_some() && self.usage.is_newer(report) {
             self.add_gap(report.region, GapCause::Backlog, GapEnd::Soon);
@@ -330,6 +331,7 @@ impl Pool {
         self.finalize_usage(applied);
     }
 
+    /// Makes final the windows that all regions have reported, and drops expired rows of usage.
     pub(super) fn finalize_usage(&mut self, applied: &mut Applied) {
         self.set_gap_end_times();
         if let Some(now) = self.cluster.now() {

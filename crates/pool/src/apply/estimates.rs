@@ -40,7 +40,8 @@ impl Pool {
             }
         }
         for (id, reported) in &report.reported {
-            // A repeated settlement looks the same as one whose check is still on its way.
+            // Remember the settlement of an unknown estimate: it may be a repeat, but its check may also be
+            // still on its way.
             if reported.until.is_none() && self.estimates.get(*id).is_none() && self.estimates.make_room() {
                 self.estimates.put(*id, unknown(EstimateStage::SettledInPool));
             }
@@ -68,7 +69,8 @@ impl Pool {
         self.estimates.pending.reported.extend(reported.is_some().then_some(id));
         let mut estimate = estimate.clone();
         for cost in &mut estimate.costs {
-            // A final row has refused the estimate's charge.
+            // The estimate's window is final, so its row has refused the charge. Use the running window
+            // instead.
             if cost.payers().any(|payer| payer.to.window.end <= self.usage.final_until()) {
                 *cost = self.in_open_windows(cost);
             }
@@ -113,8 +115,8 @@ impl Pool {
         }
     }
 
-    /// Books the reported costs and the lapsed estimates. Call this after an entry's operations, so that the
-    /// rows of usage include the estimates.
+    /// Charges the costs that callers have reported, and ends the estimates that have lapsed. Call this after
+    /// an entry's operations, so that the rows of usage include the estimates.
     pub(super) fn book_estimates(&mut self, applied: &mut Applied) {
         let mut heard = std::mem::take(&mut self.estimates.pending.heard_until);
         if self.estimates.is_empty() && self.estimates.pending.ended.is_empty() {
@@ -226,8 +228,8 @@ impl Pool {
         (*first, *sum) = (at.min(*first), sum.saturating_add(tokens));
     }
 
-    /// Updates the rows' `abandoned`: the tokens by which lapsed estimates are charged less than estimated.
-    /// `parts` and `is_lapsed` each have the value before and after a booking.
+    /// Updates `abandoned` in the rows of usage: the tokens by which lapsed estimates are charged less than
+    /// estimated. `parts` and `is_lapsed` each have the value before and after a booking.
     fn note_abandoned(&mut self, cost: &EstimatedCost, parts: [[i64; 2]; 2], is_lapsed: [bool; 2]) {
         let ([before, after], [was, is]) = (parts, is_lapsed);
         for (payer, (before, after)) in cost.payers().zip(each_part(cost, before).zip(each_part(cost, after)))
@@ -312,7 +314,7 @@ impl Pool {
             let (PaidFor { payer, window, size }, mut tokens) = (&charged.to, after.saturating_sub(before));
             let Some((id, policy)) = self.policy_named(&payer.policy) else { continue };
             if charged.tokens == 0 && policy.keeps_usage.is_some() {
-                // This window may stand in for a final one, and have less to give back.
+                // This running window may replace a final one. Never refund more than it has used.
                 let used = self.usage.row(payer.bucket).map_or(0, |row| row.used);
                 tokens = tokens.max(used.saturating_neg().min(0));
             }

@@ -142,7 +142,7 @@ impl Pool {
         }
     }
 
-    /// Adds gaps for the counts of the dataset `dataset_id` that the table is about to refuse as too late.
+    /// Adds gaps for this dataset's counts that the table is about to refuse as too late.
     pub(super) fn note_late_counts(&mut self, report: &UsageReport, dataset_id: u64) {
         let is_noted = self.cluster.feature_level() >= COUNTS_EXACTLY && self.usage.is_newer(report);
         let Some(member) = self.cluster.members.get(report.region).filter(|_| is_noted) else { return };

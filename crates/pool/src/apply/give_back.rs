@@ -70,7 +70,8 @@ impl Pool {
                 ledgers: Some(WalkCursor::default()),
                 rows: WalkCursor::default(),
             };
-            // A walk that goes on may yet find a difference in any of the rest.
+            // If the walk needs further steps, it may yet find a difference in any of the `books_only`
+            // policies, so name them all.
             given.extend(
                 self.continue_give_back(give_back_progress, applied)
                     .map_or(books_only, |done| done.rebalanced),
@@ -97,15 +98,15 @@ impl Pool {
         self.limits.given_back.set(id, GiveBackAmount { at: now, ..GiveBackAmount::default() });
     }
 
-    /// A bucket's part of [`GiveBackAmount::unused`]. Call this after returning its lost allotments to the
-    /// pool.
+    /// The tokens that a give-back adds to this bucket's pool for lost data (see [`GiveBackAmount::unused`]).
+    /// Call this after returning its lost allotments to the pool.
     pub(super) fn unused_of(&self, id: u32, bucket: BucketId, now: Micros) -> Tokens {
         let unused = self.unused_in_lost_data(id, bucket, now).unwrap_or_default();
         self.not_to_give_back(id, bucket).map_or(unused, |tokens| unused.min(-tokens))
     }
 
-    /// What a bucket must not get back beyond what its usage shows. A correction has made up for it, or a
-    /// record shows a lost reserve as spent.
+    /// The withheld tokens that a bucket must not get back, although its usage does not show them as spent: a
+    /// correction has replaced them, or a lease record shows the lost reserve as spent.
     fn not_to_give_back(&self, id: u32, bucket: BucketId) -> Option<Tokens> {
         let tokens = Some(self.ledgers.lost.accounted_for(bucket)).filter(|tokens| tokens.is_positive())?;
         let is_known =
@@ -128,6 +129,7 @@ impl Pool {
         lost.chain(self.gone_with_credit(policy).map(|member| (member.id, now))).collect()
     }
 
+    /// Whether the policy is prepaid credit whose lost tokens the pool remembers for a give-back.
     pub(crate) fn keeps_lost_credit(&self, policy: u32) -> bool {
         let policy = self.limits.policies.policy(policy);
         self.cluster.feature_level() >= SERVES_THROUGH_FAULTS
@@ -159,7 +161,7 @@ impl Pool {
         Some(if is_whole { unused } else { unused.min(Tokens::ZERO) })
     }
 
-    /// What has left a bucket's pool for stores that have since lost their data.
+    /// The tokens that a bucket's pool has allotted to stores that have since lost their data.
     pub(crate) fn allotted_to_lost_data(&self, capacity: &PoolCapacity<'_>, ledger: &Ledger) -> Tokens {
         let live = ledger.records.iter().filter(|record| self.cluster.can_spend(record));
         capacity.burst - ledger.level.tokens - live.map(|record| record.burst).sum()

@@ -76,7 +76,8 @@ impl Pool {
         }
     }
 
-    /// Gives a bucket that has just been corrected a row, so that a search for low balances finds it.
+    /// Creates a row of usage for a bucket that has just been corrected, so that a search for low balances
+    /// finds it.
     pub(super) fn add_usage_row(&mut self, label: &UsageLabel, applied: &Applied) -> Option<()> {
         let is_corrected = matches!(applied.policies, Some(PolicyOutcome::Reset(_)));
         (is_corrected && self.usage.row(label.bucket).is_none()).then_some(())?;
@@ -95,7 +96,8 @@ impl Pool {
         let window = self.limits.open_window(&self.cluster, id, bucket, set.start).ok()??;
         let (whole, scale) = (self.quota_size(policy, bucket), policy.scale);
         let wanted = set.left.map_or(whole, |left| left.or_zero().min(whole));
-        // Stores are ahead of the row, and their buckets include earlier corrections.
+        // Prefer the stores' figures, which are newer than the row of usage. They include earlier
+        // corrections.
         let spent = if set.spent.len() == self.cluster.holders().count() {
             let in_stores: Tokens = set.spent.iter().map(|(.., spent)| *spent).sum();
             scale.count(in_stores).saturating_add(self.split_corrections.added(bucket))

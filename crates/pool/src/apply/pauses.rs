@@ -12,6 +12,7 @@ const AHEAD_MAX: Micros = Micros::seconds(2);
 /// Pauses that have ended are dropped this often.
 const SWEEP_EVERY: Micros = Micros::seconds(10);
 
+/// The paused buckets, with a revision by which daemons notice changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PauseList {
     all: Pauses,
@@ -61,7 +62,7 @@ impl Pool {
         self.pauses.change(|name, pause| (!names.in_text(name, &pause.values)).then_some(pause.until));
     }
 
-    /// Keeps the time that is left of each pause, while cluster time is set back `by` this much.
+    /// Moves each pause's end back `by` as much as cluster time, so that its remaining length stays the same.
     pub(super) fn set_pauses_back(&mut self, by: Micros) {
         self.pauses.change(|_, pause| Some(pause.until - by));
     }

@@ -116,8 +116,8 @@ impl Pool {
         self.transfer(id, &due.now, applied)
     }
 
-    /// Closes the windows of advances that all regions have reported by the cluster time `complete`. Returns
-    /// the time until which that is done.
+    /// Closes the advances' windows that end by the cluster time `complete`, until which all regions have
+    /// reported their usage. Returns the time until which all such windows are closed.
     pub(super) fn close_advances(&mut self, complete: Micros, applied: &mut Applied) -> Micros {
         let ended = |pool: &Self| {
             let all = pool.advances.ending_after(Micros::ZERO).take_while(|(end, _)| *end <= complete);

@@ -18,7 +18,8 @@ impl Pool {
     pub(super) fn open_short_window(&mut self, op: &OpenWindow) {
         if self.cluster.has_liveness_leases() {
             self.open_ledger(op);
-            // The window may have ended on the way, and the region still wants more of the next.
+            // Enlarge even if the window has ended while the request travelled: the region still wants more
+            // in the next one.
             op.ask.and_then(|ask| self.enlarge_standing(op, &ask));
         }
     }
@@ -96,8 +97,8 @@ impl Pool {
         self.cluster.feature_level() >= SERVES_THROUGH_FAULTS
     }
 
-    /// What sizes a bucket's standing allotments, or `None` if the policy has none. Later windows will have
-    /// no top-up, but probably the override of the window that a region has `asked_in`.
+    /// The inputs for sizing a bucket's standing allotments, or `None` if the policy has none. Later windows
+    /// will have no top-up, but probably the override of the window that a region has `asked_in`.
     fn sizing(&self, id: u32, name: BucketId, asked_in: Option<Micros>) -> Option<AllotmentSizing> {
         let slot = self.limits.policies.slot(id).filter(|slot| slot.has_standing_allotments())?;
         let (policy, customer_map) = (slot.policy()?, self.customers());
@@ -112,7 +113,7 @@ impl Pool {
             revision: (id, slot.divided_since()),
             pool: (asked_in.is_some() || !policy.takes_overrides()).then_some(pool),
             scale: policy.scale,
-            // What a failover undoes or strands ends with its window.
+            // A failover is harmless here: whatever it undoes or strands ends with the short window.
             kept_percent: self.kept_percent(policy, Failovers::Harmless).unwrap_or(0),
             shares_kept: self.cluster.feature_level() >= SHARES_KEPT_PARTS,
             window,

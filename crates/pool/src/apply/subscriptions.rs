@@ -51,8 +51,8 @@ impl Pool {
         Ok(PolicyOutcome::Customers(Ok(self.customers().revision())))
     }
 
-    /// The report with each count in its window as it is now. A store labels a count once, so it goes on
-    /// stating the end that the window had before a restart.
+    /// A copy of the report in which restarts of customers have shortened the counts' windows. A store labels
+    /// a count once, so it goes on stating the end that the window had before a restart.
     pub(super) fn with_restarts<'r>(
         &self,
         report: &'r UsageReport,

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 /// The Raft time between two steps, which leaves the log to other work.
 const STEP_GAP: Micros = Micros::millis(100);
 
-/// A bucket that a step gives back to.
+/// One bucket that a step of a give-back visits.
 struct GiveBackBucket {
     policy: u32,
     bucket: BucketId,
@@ -28,7 +28,8 @@ struct GiveBackBucket {
 }
 
 impl Pool {
-    /// Whether the pool is still noting a loss of data, or giving back. No other give-back begins meanwhile.
+    /// Whether the scan after a data loss, or a give-back, is still running. No other give-back begins
+    /// meanwhile.
     #[must_use]
     pub fn is_walking(&self) -> bool {
         self.ledgers.loss_scan.is_some() || self.walks.give_back_progress.is_some()
@@ -115,8 +116,8 @@ impl Pool {
         self.walks.give_back_progress = Some(give_back_progress);
     }
 
-    /// The buckets of the next step with their policies, and whether they are the last. Those without a row
-    /// come first, so that a bucket is not missed if it gets one meanwhile.
+    /// The buckets of a give-back's next step with their policies, and whether that step is the last. Buckets
+    /// without a row of usage come first, so that none is missed by getting a row meanwhile.
     fn next_page(
         &self,
         give_back_progress: &mut GiveBackProgress,
@@ -194,8 +195,8 @@ impl Pool {
         self.walks.repaying = Some(WalkCursor::default());
     }
 
-    /// Adds to these buckets' pools now what the give-back's last step will add. What that step will take
-    /// away stays until then.
+    /// Adds to these buckets' pools now what the give-back's last step will add. Reductions wait for the last
+    /// step.
     fn give_back_early(
         &mut self,
         give_back_progress: &mut GiveBackProgress,
@@ -234,8 +235,8 @@ impl Pool {
         }
     }
 
-    /// Puts the buckets' lost allotments back into their pools, and notes their parts of the amounts to give
-    /// back.
+    /// Puts the buckets' lost allotments back into their pools, and records how much each bucket is to be
+    /// given back.
     fn free_lost_in_page(
         &mut self,
         give_back_progress: &mut GiveBackProgress,

@@ -15,6 +15,7 @@ pub struct Reconcile {
     pub buckets: Vec<Reconciled>,
 }
 
+/// One bucket whose books a region wants balanced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reconciled {
     /// The [policy's id](crate::PolicyView::id).
@@ -22,7 +23,7 @@ pub struct Reconciled {
     pub bucket: BucketId,
     /// What the region's store has taken from the bucket beyond the usage that it has counted.
     pub drift: Tokens,
-    /// The drift that the pool knew of. If it has heard of another since, that stays.
+    /// The drift that the pool had on record. The new `drift` applies only if that is unchanged.
     pub former_drift: Tokens,
 }
 

@@ -23,6 +23,7 @@ pub struct CustomerChange {
     pub terms: Option<CustomerTerms>,
 }
 
+/// An operator's purchase of more tokens for one customer's bucket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopUp {
     /// The [policy's id](crate::PolicyView::id).
@@ -54,6 +55,7 @@ pub struct Counted {
     pub until: Micros,
 }
 
+/// Ends a customer's running calendar windows, and starts new ones now.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restart {
     pub customer: String,
@@ -62,7 +64,7 @@ pub struct Restart {
     pub note: ChangeNote,
 }
 
-/// A limit override has brought another quota for one window's bucket.
+/// Sets the quota of one window's bucket to that of a request's limit override.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resize {
     pub policy: u32,

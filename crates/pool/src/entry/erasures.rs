@@ -6,6 +6,7 @@ use quorate_quota::customers::CustomerId;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
+/// Erases a customer, who is named only by a hash.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Erase {
     pub customer: CustomerId,

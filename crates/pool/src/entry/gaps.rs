@@ -1,9 +1,10 @@
-//! The operation by which a member tells what it has learnt about usage that may be missing.
+//! The operation by which a member reports whether usage that was in doubt is lost or has been delivered.
 
 use super::RegionId;
 use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 
+/// A member's news about usage that may be missing from its region's reports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GapReport {
     pub region: RegionId,

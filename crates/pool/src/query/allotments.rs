@@ -10,9 +10,9 @@ use quorate_quota::calendar::Window;
 /// A region's standing allotment in one window, until it sends a lease request there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StandingAllotment {
-    /// What the region's store may add to the window's bucket.
+    /// The tokens that the region's store may add to the window's bucket.
     pub usable: Tokens,
-    /// The most that it may have added.
+    /// The most tokens that the store may have added, which is what the pool counts.
     pub counted: Tokens,
 }
 
@@ -27,8 +27,8 @@ impl Pool {
         Some(record.map_or(Tokens::ZERO, |record| record.burst))
     }
 
-    /// The region's standing allotment of `bucket`, which is the bucket `name` in this `window`. The limit
-    /// that the region goes by leaves the `pool` this much.
+    /// The region's standing allotment of `bucket`, which is the bucket `name` in this `window`. `pool` is
+    /// the pool's part of the limit, as the region knows that limit.
     #[must_use]
     pub fn standing(
         &self,
@@ -112,7 +112,8 @@ impl Pool {
         me: RegionId,
     ) -> bool {
         if !window.is_budget() && self.ledgers.window(bucket).is_none() {
-            // It may have used a standing allotment, and usage lacks the name that opens the ledger.
+            // The region may have used a standing allotment. Opening the ledger needs the bucket's id without
+            // a window, which usage does not have.
             return false;
         }
         let Some(used) = self.reported_use(policy, (bucket, window.start), me) else { return false };

@@ -17,7 +17,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// What a change of policies must not take from customers.
+/// Why a change of policies is refused: it would remove something that customers rely on.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NeededByCustomers {
     #[error(
@@ -120,7 +120,7 @@ impl Pool {
         moved.next().map(|policy| NeededByCustomers::Zone(Arc::clone(&policy.name)))
     }
 
-    /// What the tokens of a policy's buckets count.
+    /// The unit in which the policy's buckets count tokens: whole tokens or millionths.
     #[must_use]
     pub fn scale(&self, policy: u32) -> Scale {
         let policy = self.limits.policies.slot(policy).and_then(PolicySlot::latest_policy);

@@ -1,4 +1,4 @@
-//! What a balance has of [dated credit](crate::dated).
+//! Reads the parts of a prepaid balance that [expire at a date](crate::dated).
 
 use crate::Pool;
 use crate::dated::{DatedCredit, ExpiryStage};
@@ -22,8 +22,8 @@ impl Pool {
         self.expiries.of_customer(customer).filter_map(|(bucket, _)| self.dated_credit(bucket))
     }
 
-    /// Whether an expiry of credit needs the region to report all that it spent `until` this time. An idle
-    /// log has few entries, so an expiry that is due by then waits for such a report too.
+    /// Whether an expiry of credit waits for the region to report all its spending `until` this cluster time.
+    /// An idle log has few entries, so an expiry that is due by then waits for such a report too.
     #[must_use]
     pub fn awaits_count(&self, region: RegionId, until: Micros) -> bool {
         let after = self.expiries.counted_until(region) + Micros(1);
@@ -49,7 +49,8 @@ impl Pool {
         Some(credit)
     }
 
-    /// A credit's settled usage, counting what it has got back twice as already charged again.
+    /// The settled usage of prepaid credit. Tokens that came back twice, by a repayment and a refund, count
+    /// as already charged again.
     pub(crate) fn credit_used(&self, bucket: BucketId) -> Option<i64> {
         let overpaid = self.advances.concerning(bucket).map(|(_, advance)| advance.overpaid());
         let row = self.usage.row(bucket)?;

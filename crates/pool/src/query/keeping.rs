@@ -12,7 +12,7 @@ use quorate_quota::bucket::{BucketId, RateAndBurst};
 use quorate_quota::policy::{KEPT_PERCENT, OnPartition, Policy};
 use shares::RegionPart;
 
-/// What a failover of a region's store does to kept parts.
+/// How a failover of a region's store affects kept parts: the parts of leases that outlast its liveness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failovers {
     /// Kept parts end with the leases, or there are no failovers.
@@ -24,8 +24,8 @@ pub enum Failovers {
 }
 
 impl Pool {
-    /// The kept parts that a lease request of this region should ask for: what the others leave, but only its
-    /// share while one of them is short.
+    /// How much of its lease the region should ask to keep in a partition: all that the other regions leave,
+    /// but only its fair share while another region has too little.
     #[must_use]
     pub fn lease_retention(
         &self,
@@ -43,8 +43,8 @@ impl Pool {
         LeaseRetention { own, all: all.less(room.less(own)) }
     }
 
-    /// The largest kept parts that the region may ask for. A region that is cut off goes by these, since
-    /// nobody would get what it gave up.
+    /// The largest kept parts that the region may ask for. A region that is cut off uses these, since nobody
+    /// would get what it gave up.
     #[must_use]
     pub fn lease_retention_max(
         &self,
@@ -62,7 +62,8 @@ impl Pool {
         LeaseRetention { own, all }
     }
 
-    /// The region's share of the burst that `all` keep. `None` unless another region is short of its own.
+    /// The region's fair share of the burst that `all` regions together keep. `None` unless another region
+    /// keeps less than its share.
     fn share_beside_short_region(
         &self,
         (policy, bucket): (u32, BucketId),

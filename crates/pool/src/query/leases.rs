@@ -18,7 +18,7 @@ pub struct RateLease {
     pub unkept_window: Option<Micros>,
     /// The bucket's leases exceed its pool under the newest policies.
     pub is_oversized: bool,
-    /// The lease's kept part is not what the policy and the regions' demand ask for.
+    /// The lease's kept part differs from what the policy and the regions' demand call for.
     pub has_wrong_kept_part: bool,
     /// The lease is a sole region's, and differs from its [`TargetStock`](crate::TargetStock).
     pub has_wrong_stock: bool,

@@ -21,7 +21,7 @@ use std::cmp::Ordering;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reach {
     level: Tokens,
-    /// What other regions can spare.
+    /// The tokens that other regions can spare.
     spare: Tokens,
     /// The tokens in the pool plus the most that other regions may return, less their debts.
     elsewhere: Tokens,
@@ -31,7 +31,7 @@ pub struct Reach {
     counted: Tokens,
     /// For a token bucket: the region's last request that the pool has answered, and the tokens granted.
     granted: Option<(u64, Tokens)>,
-    /// What a token bucket's pool and the other regions' leases could take of a refund.
+    /// How many refunded tokens a token bucket's pool and the other regions' leases have room for.
     room: Tokens,
     /// A reset or correction may have tokens on their way to the region.
     is_reset: bool,
@@ -58,7 +58,8 @@ pub struct Reach {
 pub struct ReachDetails {
     /// Other regions hold some of a token bucket's rate.
     pub is_leased_elsewhere: bool,
-    /// What counts as spent because requests in other regions have asked for it. Another limit may deny them.
+    /// The tokens that count as spent because requests in other regions have asked for them. Another limit
+    /// may still deny those requests.
     pub contested: Tokens,
     /// The time since the last request for the `contested` tokens.
     pub contested_since: Micros,
@@ -91,25 +92,26 @@ pub struct Unleased {
 pub struct ReachReading {
     pub reach: Reach,
     pub age: Micros,
-    /// The lease loop's request was granted nothing, whatever other regions seem to hold.
+    /// The lease loop's last request got no tokens, although other regions may seem to hold some.
     pub was_granted_nothing: bool,
 }
 
-/// A region's last lease request, as far as it tells which tokens are on their way.
+/// The figures of a region's last lease request that tell which tokens are in transit between store and pool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LastRequest {
     pub seq: u64,
     /// The burst that the store had leased when the request left.
     pub leased: Tokens,
     pub returned: Tokens,
-    /// What earlier requests have returned whose answers were still to come.
+    /// The tokens returned by earlier requests that were still unanswered.
     pub returned_before: Tokens,
     /// The `seq` of the record that the region had read, and the tokens granted in it by then.
     pub read: (u64, Tokens),
 }
 
 impl LastRequest {
-    /// What the answer may bring: the tokens returned, and those of the present record that are unread.
+    /// The most tokens that the answer to this request may bring: those that it returned, and those that the
+    /// present record has granted and the region has not read.
     fn may_bring(self, answered: u64, granted: Tokens) -> Tokens {
         let (seq, read) = self.read;
         match seq.cmp(&answered) {
@@ -344,9 +346,9 @@ impl Viewpoint<'_> {
         self.pool.reported_use(self.capacity.slot.id, (self.bucket, start), region)
     }
 
-    /// The least and the most that another region has of the window. It spends up to
-    /// its reserve without a lease request, which only its usage shows. The pool goes by the best guess of
-    /// what a region has that is away.
+    /// The least and the most unspent tokens that another region has in the window. A region spends its
+    /// reserve without a lease request, and only its usage shows that. For a region that is away, both values
+    /// are the best guess.
     pub(super) fn balance_of(&self, region: RegionId) -> (Tokens, Tokens) {
         let (pool, record) = (self.pool, self.ledger.record(region));
         let start = self.capacity.start.unwrap_or_default();
@@ -401,8 +403,8 @@ impl Reach {
         self.with_lease() - allotted
     }
 
-    /// The balance with the region's allotment or leased burst. It stays the same while full burst moves
-    /// between the pool and the store, so it fits any answer of the store.
+    /// The balance with the region's allotment or leased burst. The sum stays the same while full burst moves
+    /// between the pool and the store, so it is valid beside a store's answer of any age.
     #[must_use]
     pub fn with_lease(self) -> Tokens {
         self.balance() + self.counted
@@ -422,20 +424,20 @@ impl Reach {
         self.counted
     }
 
-    /// What a token bucket's pool and the other regions' leases are known to lack.
+    /// The tokens that are known to be spent from a token bucket's pool and from the other regions' leases.
     #[must_use]
     pub fn used(self) -> Tokens {
         self.room
     }
 
-    /// What a token bucket could take of a refund, outside a store that has `leased` this much capacity.
-    /// Burst that is on its way counts unless the region's `last` request shows that it has tokens.
+    /// How many refunded tokens a token bucket has room for, outside a store that has `leased` this much
+    /// capacity. Burst that is on its way counts unless the region's `last` request shows that it has tokens.
     #[must_use]
     pub fn room(self, leased: Tokens, last: LastRequest) -> Tokens {
         self.room + (self.counted - leased - self.moving(leased, last)).or_zero()
     }
 
-    /// The part of [`Self::beyond`] that is on its way.
+    /// The part of [`Self::beyond`] that is in transit between the pool and the region's store.
     #[must_use]
     pub fn moving(self, leased: Tokens, last: LastRequest) -> Tokens {
         self.beyond(leased, last) - self.elsewhere
@@ -475,7 +477,8 @@ impl Reach {
         Self { turn, details, ..self }
     }
 
-    /// This reach for a region that claims other regions' tokens only if they can spare at `least` this many.
+    /// Removes other regions' spare tokens, and the refill, from this reach if fewer than `least` are spare.
+    /// The region claims none then.
     #[must_use]
     pub fn claiming(self, least: Tokens) -> Self {
         if self.spare >= least {
@@ -502,15 +505,15 @@ impl Reach {
         }
     }
 
-    /// This reach after the most refill that `time` can bring.
+    /// This reach as it would be `time` later, at the highest rate of refill.
     #[must_use]
     pub fn after(self, time: Micros) -> Self {
         Self { elsewhere: self.elsewhere + self.refill.during(time), ..self }
     }
 
-    /// The tokens beyond those of a store that has `leased` this much capacity. What the pool counts beyond
-    /// that is on its way, to the store or back. A token bucket's burst may travel back empty, so its tokens
-    /// follow from the region's `last` request.
+    /// The tokens outside a store that has `leased` this much capacity. Any further capacity that the pool
+    /// counts for the region is in transit, to the store or back. A token bucket's burst may travel back
+    /// empty, so its tokens follow from the region's `last` request.
     #[must_use]
     pub fn beyond(self, leased: Tokens, last: LastRequest) -> Tokens {
         let moving = self.counted - leased;
@@ -524,8 +527,8 @@ impl Reach {
         self.elsewhere + tokens
     }
 
-    /// The most that waiting may bring a store that has `leased` this much. Unbounded while a correction is
-    /// on its way.
+    /// The most tokens that a store with this `leased` capacity could get by waiting. Unbounded while a
+    /// correction is on its way.
     #[must_use]
     pub fn at_best(self, leased: Tokens, last: LastRequest) -> Tokens {
         if self.is_reset { Tokens::MAX } else { self.elsewhere.max(self.beyond(leased, last)) }

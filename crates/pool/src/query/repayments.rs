@@ -15,11 +15,11 @@ use quorate_quota::calendar::Window;
 use quorate_quota::policy::Policy;
 use quorate_quota::usage::{AdvanceLabel, PaidFor};
 
-/// What moves between quotas and their credit now.
+/// The repayment that quotas can make to their credit now, and what holds up the rest.
 #[derive(Debug)]
 pub(crate) struct DueRepayments {
     pub(crate) now: Repayment,
-    /// The buckets of which the regions must return their tokens, so that more can move.
+    /// The buckets whose tokens the regions must return before more can be repaid.
     pub(crate) awaits: Vec<BucketInWindow>,
 }
 
@@ -71,7 +71,7 @@ impl Pool {
         Some((self.policy_named(&quota.payer.policy)?.0, quota.payer.bucket, quota.window))
     }
 
-    /// How full a quota's window is. If that is unknown, it has no room.
+    /// The limit and spending of a quota's window. An unknown window counts as having no room.
     pub(crate) fn window_fill(&self, quota: &PaidFor) -> WindowFill {
         self.known_window_fill(quota).unwrap_or_default()
     }

@@ -11,10 +11,11 @@ use quorate_quota::amount::{DRIFT_PPM, Micros, Tokens};
 use quorate_quota::bucket::{BucketId, Forecast};
 use serde::{Deserialize, Serialize};
 
-/// Requests that wait have their slots this long after their claim.
+/// Waiting requests are presumed to have taken their slots this long after their region claimed them.
 const TAKEN_WITHIN: Micros = Micros::millis(500);
 
-/// A forecast is late by its way to the pool, and a local pool by the way back.
+/// How stale a forecast may be: the time that it takes to reach the leader, and then another region's copy of
+/// the pool.
 const SEEN_WITHIN: Micros = Micros::millis(250);
 
 /// In windows this brief, a region that yields to another may itself be next when the slots free.
@@ -28,7 +29,7 @@ pub struct SlotView {
     pub whole: Tokens,
     /// The region's lease, as far as its store can still use it.
     pub leased: Tokens,
-    /// What the pool still counts of a lease that has ended.
+    /// The slots that the pool still counts for the region's lease although it has ended.
     pub ended: Tokens,
     /// What a lease request would add to the lease at once. Negative if regions have occupied more than the
     /// limit.
@@ -36,7 +37,7 @@ pub struct SlotView {
     /// The leases of all other regions, and the largest of them.
     pub leased_elsewhere: Tokens,
     pub largest_elsewhere: Tokens,
-    /// The free slots that other regions would return, and those that may be free too.
+    /// The slots that other regions could return, as (certainly free, possibly free).
     pub spare_elsewhere: (Tokens, Tokens),
     /// The slots that other regions think this one can spare, the certain and the possible together.
     pub spare_on_record: Tokens,
@@ -175,7 +176,8 @@ impl<'a> SlotViewpoint<'a> {
             _ => self.ledger.at + SEEN_WITHIN,
         };
         let early = slots.forecast.occupied_at(self.ledger.at) - slots.forecast.occupied_at(horizon);
-        // A guess must not deny a request. But where a region is starved, no slot stays free.
+        // Slots that are only guessed to be taken count as possibly free, so that a guess denies no request.
+        // But while a region is starved, no slot stays free.
         let mut all = self.ledger.records.iter().filter_map(|record| record.extra.slots());
         let is_contended = all.any(|slots| slots.starved_since.is_some());
         let guessed = if is_contended { Tokens::ZERO } else { record.just_taken() };
@@ -232,8 +234,8 @@ impl<'a> SlotViewpoint<'a> {
         ahead.map(|(at, tokens)| (true_time(at - self.ledger.at), tokens)).collect::<Vec<_>>().into()
     }
 
-    /// When another region's slots come into reach. Those of its reserve never do, and those beyond its lease
-    /// are first saved for starved regions.
+    /// When the slots that another region occupies become available for leasing. Slots of its reserve never
+    /// do, and slots beyond its lease are first saved for starved regions.
     fn gains_from(&self, record: &LeaseRecord) -> Forecast {
         let out_of_reach = if self.answers_claims(record) { self.spare(record).0 } else { record.burst };
         let is_counted = self.ledger.counts(self.capacity, record);

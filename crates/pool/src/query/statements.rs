@@ -38,9 +38,9 @@ pub struct Statement {
     pub window: Window,
     pub limit: Tokens,
     pub used: Tokens,
-    /// What operators have set or reset.
+    /// The tokens that operators' corrections and resets have added.
     pub corrected: Tokens,
-    /// What the tenant lacks, or if negative has too much.
+    /// The tokens that the tenant is missing according to the books. Negative if it has too many.
     pub difference: Tokens,
     /// No gap can have left the usage too low, so it is exact.
     pub is_complete: bool,
@@ -160,7 +160,7 @@ impl Pool {
         policy.scale.tokens(i64::try_from(quota).unwrap_or(i64::MAX))
     }
 
-    /// What the pool has, and what the present datasets have or have counted as used.
+    /// The tokens in the pool, plus those that the regions' present datasets hold or have counted as used.
     fn held(&self, capacity: &PoolCapacity<'_>, ledger: &Ledger, bucket: BucketId) -> Tokens {
         let allotted = ledger.records.iter().filter(|record| self.cluster.can_spend(record));
         let drifts = self.cluster.holders().map(|member| self.stated_drift(bucket, member.id));
@@ -233,7 +233,8 @@ impl Pool {
         now.is_some_and(|now| self.is_quiescent(id, now) && self.withholding_of(id, now).is_none_or(may_end))
     }
 
-    /// What the policy still withholds from the buckets that gaps name, once the others have got theirs.
+    /// What the policy still withholds from the buckets that gaps in usage name, after all other buckets have
+    /// got their tokens back.
     pub(super) fn withheld_in_doubt(&self, id: u32, now: Micros) -> Option<Withholding> {
         (self.cluster.feature_level() >= KEEPS_BOOKS).then_some(())?;
         let policy = self.limits.policies.policy(id).filter(|policy| keeps_books(policy))?;

@@ -1,4 +1,4 @@
-//! What a region sees of the [turns] with a token bucket.
+//! A region's view of the [turns] in which regions use a small token bucket.
 
 use crate::Pool;
 use crate::allocate::turns;

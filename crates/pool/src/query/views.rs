@@ -30,7 +30,7 @@ pub struct RateView {
     /// The burst of this region's fair share of what neither orphaned leases nor regions that seem
     /// partitioned hold.
     pub due_of_rest: Tokens,
-    /// Another region has asked lately.
+    /// Another region has recently sent a lease request for this bucket.
     pub is_shared: bool,
     /// The demand of all regions exceeds the pool's rate.
     pub is_contended: bool,
@@ -93,7 +93,8 @@ pub struct QuotaView {
 /// A bucket's permits as a region sees them when deciding whether to request or return some.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PermitsView {
-    /// The region's permits that were unused at its last request, and those of them that others count on.
+    /// The region's permits that were unused at its last request. `spare` is the part that other regions
+    /// count on getting.
     pub unused: Tokens,
     pub spare: Tokens,
     /// Unleased permits.
@@ -135,7 +136,7 @@ fn attainable_rates(
     rate::fair_rates(&PoolCapacity { rate: capacity.rate - kept, ..capacity.clone() }, demands.chain([me]))
 }
 
-/// A region that uses all of its rate says so more often than this.
+/// How long a reported demand is trusted. A region that uses all of its rate reports more often than this.
 pub(super) const DEMAND_KNOWN_FOR: Micros = Micros::seconds(5);
 /// A region is busy if its requests come at least this often.
 const BUSY_GAP: Micros = Micros::seconds(1);

@@ -19,7 +19,7 @@ pub struct Withholding {
     /// See [`PolicyView::id`](crate::PolicyView::id).
     pub id: u32,
     pub policy: Arc<str>,
-    /// The most that a bucket of the policy's own size lacks, besides allotments that were lost.
+    /// The most that a bucket with the policy's default limit lacks, not counting lost allotments.
     pub tokens: Tokens,
     /// The most that a bucket lacks because of lost allotments. Together with `tokens`, at most `whole`.
     pub allotted: Tokens,
@@ -37,12 +37,12 @@ pub struct Withholding {
     pub can_be_given_back: bool,
     /// False for sliding limits in `split`.
     pub can_ever_be_given_back: bool,
-    /// Giving it back deducts each bucket's reported usage.
+    /// The policy keeps usage, so a give-back deducts what each bucket has reported as used.
     pub knows_usage: bool,
     /// The usage proves what nearly all buckets have spent, so they can get the rest without an operator.
     pub is_counted: bool,
-    /// Set if only a few buckets lack something, because a gap marks them: how many, and the sum. `allotted`
-    /// and `whole` are then those of the one that lacks the most.
+    /// Set if only the buckets that a gap in usage marks still lack tokens: their number, and the sum of
+    /// those tokens. `allotted` and `whole` then describe the bucket that lacks the most.
     pub in_doubt: Option<(usize, Tokens)>,
 }
 
@@ -66,6 +66,7 @@ impl Withholding {
     }
 }
 
+/// Why tokens are withheld.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WithheldBy {
     /// The region's store has lost its data.
@@ -83,7 +84,8 @@ pub(super) struct WithheldPart {
     at: WindowsUntil,
 }
 
-/// One size of a quota or counted limit, in its oldest running window.
+/// A quota or counted limit of one size, with its oldest running window. It computes what that window
+/// withholds.
 pub(super) struct RunningLimit<'a> {
     pool: &'a Pool,
     id: u32,
@@ -93,7 +95,7 @@ pub(super) struct RunningLimit<'a> {
     /// `None` if each bucket has windows of its own.
     end: Option<Micros>,
     entitled: Division,
-    /// What the holders have of a quota instead, and in which windows.
+    /// What the pool and the regions actually have in place of `entitled`, and in which windows.
     held: Option<(Holdings, WindowsUntil)>,
 }
 
@@ -279,7 +281,8 @@ impl<'a> RunningLimit<'a> {
         if is_missed { self.gaps().map(part).collect() } else { Vec::new() }
     }
 
-    /// What went with stores that lack a part of the window, and the prepaid credit of removed regions.
+    /// The tokens that are withheld because a store has lost a part of the window, or a removed region held
+    /// prepaid credit.
     fn lost(&self) -> impl Iterator<Item = WithheldPart> {
         let lost = self
             .gaps()

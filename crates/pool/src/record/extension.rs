@@ -58,7 +58,8 @@ impl RecordExtension {
         self.change(|parts| parts.slots = slots.map(Box::new));
     }
 
-    /// Advisory: whose demand the record's is, if the bucket has `yield` or `fair_by`.
+    /// Advisory: how the record's demand divides among classes and tenants, if the bucket has `yield` or
+    /// `fair_by`.
     pub(crate) fn mix(&self) -> Option<&DemandMix> {
         self.0.as_ref()?.mix.as_ref()
     }

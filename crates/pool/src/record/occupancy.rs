@@ -16,7 +16,8 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{Forecast, RateAndBurst};
 use serde::{Deserialize, Serialize};
 
-/// A region reports sooner than this what became of the slots that requests waited for.
+/// How long the cost of waiting requests stays on record. By then the region has reported what became of
+/// them.
 const AWAITED_FOR: Micros = Micros::seconds(3);
 /// Slots that free in the pool are saved this long for a starved region. Its caller may round its wait up to
 /// a second.

@@ -46,7 +46,7 @@ impl OrphanedLease {
         self.kept = Some((kept.plus(more), kept_until.max(until)));
     }
 
-    /// What is left after [`Self::until`].
+    /// The kept part of this orphaned lease, which remains after [`Self::until`].
     pub(crate) fn rest(&self) -> Option<Self> {
         self.kept.map(|(RateAndBurst { rate, burst }, until)| Self { burst, rate, until, kept: None })
     }

@@ -15,13 +15,14 @@ use smallvec::SmallVec;
 /// All regions together hold at most this part of the pool. The rest serves a request that lands elsewhere,
 /// and a tenant whose region is lost.
 const HELD_MAX_PERCENT: i64 = 75;
-/// A region whose requests wait may hold all of windows this brief, if it is alone. They leave no time to
-/// ask, and end with its cover if it is lost.
+/// In windows up to this long, the only active region may hold the whole pool if its requests wait. Such
+/// windows leave no time for a lease request, and the allotment ends with the cover if the region is lost.
 const BRIEF_WINDOW_MAX: Micros = Micros::seconds(2);
 
 /// A policy's id, and the version since which its limit is divided as it is.
 pub(crate) type DivisionVersion = (u32, u64);
 
+/// The regions that have a standing allotment of one bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Holders {
     /// The revision that the allotments were sized for. Under another they still count, but no region uses
@@ -60,7 +61,7 @@ impl StandingHolder {
     }
 }
 
-/// What a bucket's standing allotments are sized for.
+/// The inputs for sizing one bucket's standing allotments.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AllotmentSizing {
     pub(crate) revision: DivisionVersion,
@@ -102,8 +103,8 @@ impl Holders {
     }
 }
 
-/// One bucket, while it changes at cluster time `now`. A kept part never exceeds its holder's tokens, and
-/// the holder stays as long as the part counts.
+/// Resizes the standing allotments of one bucket at cluster time `now`. A kept part never exceeds its
+/// holder's tokens, and the holder stays as long as the part counts.
 pub(super) struct BucketResizer<'a> {
     pub(super) name: BucketId,
     pub(super) holders: &'a mut Holders,
@@ -113,7 +114,8 @@ pub(super) struct BucketResizer<'a> {
 }
 
 impl BucketResizer<'_> {
-    /// Lowers each allotment to what `most` says, in the order in which the regions came.
+    /// Caps each region's allotment at the amount that `most` returns, in the order in which the regions
+    /// first asked.
     fn reduce(&mut self, mut most: impl FnMut(&StandingHolder) -> Tokens) {
         let bucket = (self.holders.policy(), self.name);
         for holder in &mut self.holders.all {
@@ -229,7 +231,8 @@ impl BucketResizer<'_> {
         }
     }
 
-    /// Halves the largest allotment that can be spared, for a region that has `held` too little.
+    /// Halves the largest allotment that another region can spare, to make room for the `region` that holds
+    /// only `held`.
     fn make_room(
         &mut self,
         (region, held): (RegionId, Tokens),

@@ -35,6 +35,7 @@ pub(super) struct KeptParts {
     policies: BTreeSet<u32>,
 }
 
+/// The part of one region's standing allotment that outlasts its cover.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct KeptPart {
     region: RegionId,

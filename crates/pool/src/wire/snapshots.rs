@@ -7,7 +7,7 @@
 //! | 7 | reserve loans |
 //! | 8 | former permit lifetimes |
 //! | 9 | store identities, corrections, the audit trail, time zones, gateways |
-//! | 10 | liveness, leases that stay, standing allotments, changed quotas' holdings, the regions' lead, customers, usage, what was lost and given back |
+//! | 10 | liveness, leases tied to it, standing allotments, changed quotas' holdings, the regions' lead, customers, usage, what was lost and given back |
 //! | 11 | kept parts, lost allotments, schedules; from here on part by part |
 //! | 12 | customers' former terms |
 //! | 13 | gaps that name their policies; jumps and set-backs of cluster time |

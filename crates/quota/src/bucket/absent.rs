@@ -77,7 +77,7 @@ impl DatasetOrigin {
 pub struct ReserveChangedAt {
     /// When a larger capacity, and the rate that comes with it, took effect.
     pub raised: Micros,
-    /// When any other change of the rate took effect, if that is known.
+    /// When the limit last changed, if that is known: see [`AbsentBucket::Changed`].
     pub changed: Option<Micros>,
 }
 

@@ -19,7 +19,8 @@ pub struct AbsentLevel {
     shape: ReserveShape,
     part: Fraction,
     level: Option<InitialLevel>,
-    /// The level without the refill at former rates. It replaces `level` when `part` falls.
+    /// The level of absent buckets if their refill at former rates does not count. It replaces `level` when
+    /// the region's `part` of the rate falls.
     if_moved: Option<InitialLevel>,
 }
 

@@ -1,8 +1,8 @@
 //! Leases and allotments as a bucket holds them.
 //!
-//! A lease of a token bucket *stays*: whenever the store reads the bucket, it moves the lease's deadline to
-//! that of the region's [`Liveness`]. So one write renews all leases. At that deadline a lease shrinks to its
-//! *kept part*, which lasts until the region has been silent for an hour.
+//! A lease of a token bucket is *tied to liveness*: whenever the store reads the bucket, it moves the lease's
+//! deadline to that of the region's [`Liveness`]. So one write renews all leases. At that deadline a lease
+//! shrinks to its *kept part*, which lasts until the region has been silent for an hour.
 //!
 //! An allotment is a region's tokens of a quota window. Each token exists once per window, so the region may
 //! spend them until the window ends, unless it returns them. Unlike a lease, an allotment does not expire.
@@ -77,8 +77,7 @@ impl Liveness {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseEnd {
     At(Micros),
-    /// The lease lasts until this liveness deadline, or a later deadline of the same incarnation. Such a
-    /// lease is said to *stay*.
+    /// The lease lasts until this liveness deadline, or a later deadline of the same incarnation.
     WithLiveness(Liveness),
     /// An allotment lasts as long as its bucket, which expires with the window.
     WithWindow,
@@ -203,7 +202,7 @@ pub struct Shrunk {
     pub rate: Rate,
 }
 
-/// What a token bucket keeps when it shrinks its lease.
+/// Upper bounds on the rate, burst and tokens that a token bucket keeps when it shrinks its lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ShrinkTarget {
     /// The most leased burst to keep.
@@ -220,7 +219,7 @@ pub struct ShrinkTarget {
 }
 
 impl ShrinkTarget {
-    /// Gives up nothing.
+    /// The target that keeps the whole lease and all tokens.
     pub const ALL: Self = Self {
         burst: Tokens::MAX,
         rate: Rate::MAX,

@@ -13,13 +13,13 @@ use super::state::Bucket;
 use crate::amount::Tokens;
 
 impl Bucket {
-    /// The most that requests can take, with all of the overdraft that the bucket holds.
+    /// The most tokens that requests can take from the bucket, including the overdraft that it holds.
     #[must_use]
     pub fn spendable(&self) -> Tokens {
         self.level.tokens - self.missing
     }
 
-    /// The overdraft that a store notes with the bucket, if it notes any.
+    /// The held overdraft that a store writes with the bucket. `None` if it writes none.
     #[must_use]
     pub fn held_overdraft(&self) -> Option<Tokens> {
         (self.shape.refills() && self.shape.overdraft.is_positive())
@@ -43,7 +43,8 @@ impl Bucket {
         held.min(next.overdraft)
     }
 
-    /// The inverse of [`Self::release_overdraft`]. What exceeds the room for own tokens is held too.
+    /// The inverse of [`Self::release_overdraft`]. Tokens beyond the capacity for the region's own tokens
+    /// become held overdraft too.
     pub(super) fn restore_overdraft(&mut self, held: Tokens) {
         if self.shape.refills() {
             self.missing = (self.shape.overdraft - held).min(self.cap() - self.level.tokens).or_zero();

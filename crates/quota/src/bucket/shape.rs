@@ -96,7 +96,7 @@ impl ReserveShape {
         Self { moves, ..self }
     }
 
-    /// The shape under which a store keeps the lease of a sliding limit, apart from its log.
+    /// The shape under which a store keeps a sliding limit's lease, which it stores separately from the log.
     #[must_use]
     pub fn of_lease_alone(&self) -> Self {
         Self::default().after(CapacityMoves { count: self.moves.count, ..CapacityMoves::default() })

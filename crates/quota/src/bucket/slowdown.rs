@@ -37,7 +37,8 @@ impl Slowdowns {
         self.0.is_empty()
     }
 
-    /// How much longer a store must keep a bucket that it has written with this `level`, `rate` and `cap`.
+    /// How much longer a store must keep a bucket that it wrote with this `level`, `rate` and `cap`, for the
+    /// slower rate to fill it.
     #[must_use]
     pub fn lifetime(&self, level: Tokens, rate: Rate, cap: Tokens) -> Option<Micros> {
         let (rate, burst) = self.0.get(&(rate, cap))?;

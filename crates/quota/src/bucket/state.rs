@@ -199,8 +199,8 @@ impl Bucket {
     ///
     /// A larger capacity and its rate count from [`ReserveChangedAt::raised`], when absent buckets begin to
     /// refill to it. Otherwise a tenant would have less for having called shortly before the change. A
-    /// running lease has been advanced through all of that time already. Until a change whose time is known,
-    /// the bucket gains no more by that than the capacity has.
+    /// running lease has been advanced through all of that time already. If the time of the change is known,
+    /// the bucket then holds at most what its former rate gave it, plus the growth of the capacity.
     pub fn advance(
         &mut self,
         (shape, since): (ReserveShape, ReserveChangedAt),
@@ -299,7 +299,7 @@ impl Bucket {
         self.refill(rate, leased_rate, until, cap);
     }
 
-    /// Refills up to `until` at both rates.
+    /// Refills the bucket up to the time `until`, at the reserve's rate plus the leased rate.
     fn refill(&mut self, reserve: Rate, leased_rate: Rate, until: Micros, cap: Tokens) {
         self.level.accrue(rate_sum(reserve, leased_rate), until - self.advanced_to, cap);
         self.advanced_to = self.advanced_to.max(until);

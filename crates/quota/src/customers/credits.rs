@@ -41,6 +41,7 @@ struct PolicyCredits {
     customers: SharedMap<CustomerId, u64>,
 }
 
+/// A starting credit that a plan offered before it was lowered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct FormerOffer {
     /// The offer applies to customers whose entry has this revision or an earlier one.

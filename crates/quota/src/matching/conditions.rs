@@ -26,7 +26,7 @@ struct KeyClauses {
     exact: Patterns,
     /// The patterns of paths, for their [loose form](loose_path).
     loose: Patterns,
-    /// Whether any pattern differs from its loose form.
+    /// Whether any pattern of a path differs from its [loose form](loose_path).
     has_loosened: bool,
 }
 

@@ -120,8 +120,8 @@ struct ExplainedRequest<'a> {
 }
 
 impl ExplainedRequest<'_> {
-    /// Whether a part of the request fits the `policy`, with the conditions of the `scope_owner` one. If none
-    /// does, the reason of the part that comes closest.
+    /// Whether a part of the request fits the `policy`, under the conditions of the policy `scope_owner`. If
+    /// none does, the reason of the part that comes closest.
     fn fit(&self, policy: &Policy, scope_owner: &Policy) -> Result<(), String> {
         let mut closest = None;
         for part in &self.parts {
@@ -138,7 +138,7 @@ impl ExplainedRequest<'_> {
         Err(closest.map(|(_, why)| why).unwrap_or_default())
     }
 
-    /// How far the part gets in the policy's `match`, and what stops it.
+    /// How far this part of the request gets through the policy's `match`, and the reason why it fails there.
     fn missed_match(&self, policy: &Policy, part: &ExplainedDescriptor<'_>) -> Option<(u8, String)> {
         let differs = |wanted: &KeyMatch| match self.audience {
             Audience::Operator => (2, format!("`match` wants {wanted}")),

@@ -26,7 +26,7 @@ pub(super) struct DomainIndex {
     clauses: Clauses,
     /// The roles of the policies in the trie.
     roles: Roles,
-    /// The names of the costs that its policies charge.
+    /// The names of the costs that the domain's policies charge.
     costs: HashSet<Arc<str>>,
 }
 

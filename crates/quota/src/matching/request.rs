@@ -110,8 +110,8 @@ pub struct Descriptor<'a> {
 }
 
 impl<'a> Descriptor<'a> {
-    /// The entries after [`WHOLE_REQUEST`], if it begins so. They match as [readings](Subject::Readings) do,
-    /// and its own limit is ignored.
+    /// The descriptor's entries after [`WHOLE_REQUEST`], if that is its first entry. They match as
+    /// [readings](Subject::Readings) do, and the descriptor's own limit is ignored.
     #[must_use]
     pub fn whole_request(&self) -> Option<&'a [(&'a str, &'a str)]> {
         self.entries.strip_prefix(&[WHOLE_REQUEST])
@@ -135,7 +135,8 @@ pub struct Matched {
     /// The charges that descriptors' own limits have replaced, for policies with usage or customers. They
     /// limit nothing, but their usage counts, and their customer may be suspended.
     pub replaced: Vec<MatchedCharge>,
-    /// A policy that has not [given way](crate::policy::Policy::gives_way) to a descriptor's own limit.
+    /// The id of a policy that still applies although a descriptor has its own limit, because it does not
+    /// [give way](crate::policy::Policy::gives_way).
     pub unreplaced: Option<u32>,
     /// The prices by which charges were multiplied. A settlement multiplies the true cost likewise.
     pub prices: Vec<MatchedPrice>,

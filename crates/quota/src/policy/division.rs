@@ -42,8 +42,9 @@ pub struct Share {
     pub overdraft: Tokens,
 }
 
-/// The part of a `split` quota's share that replicas may spend without an account, in a window of this
-/// `length`. Losing the rest of a short window costs less than asking the member about every bucket.
+/// The part of a `split` quota's share that replicas may spend before the member has recorded it in an
+/// account, in a window of this `length`. Losing the rest of a short window costs less than asking the member
+/// about every bucket.
 #[must_use]
 pub fn advance(share: Tokens, length: Micros, scale: Scale) -> Tokens {
     const PERCENT: i64 = 10;

@@ -107,7 +107,7 @@ impl WindowLayout {
             || !self.is_pooled() && newest.weights().any(|(member, _)| self.is_absent(member))
     }
 
-    /// This layout with nothing withheld, among the regions of `newest`.
+    /// A copy of this layout that withholds nothing, and divides the limit among the regions of `newest`.
     fn made_whole(&self, newest: &Self) -> Self {
         let regions = if self.has_other_regions(newest) { newest } else { self };
         let layout = Layout { weights: regions.layout.weights.clone(), ..self.layout };

@@ -13,7 +13,7 @@ pub struct Scope {
     pub only: Vec<Condition>,
     /// The policy does not count a request for which one of these conditions holds.
     pub except: Vec<Condition>,
-    /// The policies that do not apply to this one's requests.
+    /// The names of the policies that do not apply to a request that this policy counts.
     pub replaces: Vec<Arc<str>>,
     /// The first price whose condition holds multiplies the request's cost.
     pub prices: Vec<Price>,
@@ -52,7 +52,7 @@ impl Scope {
     pub const ALL: &'static Self =
         &Self { only: Vec::new(), except: Vec::new(), replaces: Vec::new(), prices: Vec::new() };
 
-    /// The keys that its conditions read, with repeats.
+    /// The keys that the scope's conditions read, with repeats.
     pub fn keys(&self) -> impl Iterator<Item = &Arc<str>> {
         let prices = self.prices.iter().flat_map(|price| &price.when);
         self.only.iter().chain(&self.except).chain(prices).flat_map(|all| &all.0).map(|clause| &clause.key)

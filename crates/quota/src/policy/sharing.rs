@@ -12,7 +12,8 @@ use std::sync::Arc;
 
 /// The most entries in a policy's `yield`.
 pub const YIELDS_MAX: usize = 8;
-/// What a yielding request leaves, unless the policy says otherwise.
+/// The fraction of the burst that a yielding request must leave in the bucket, unless the policy says
+/// otherwise.
 pub const LEAVE_DEFAULT: Fraction = Fraction::percent(30);
 /// The half-life of a tenant's recent use, as a fraction of the time in which the bucket fills: ln 2 / 2. A
 /// tenant that takes all of the rate then has half of the burst as its recent use.
@@ -44,7 +45,7 @@ pub struct Yield {
 pub struct Class(pub u8);
 
 impl Class {
-    /// The requests that yield to nobody.
+    /// The highest priority: requests that match no entry of `yield`.
     pub const LIVE: Self = Self(0);
 }
 
@@ -79,7 +80,7 @@ impl Sharing {
         !self.yields.is_empty() || self.fair_by.is_some()
     }
 
-    /// The keys that tell a request's class and tenant.
+    /// The keys whose values determine a request's class and tenant.
     pub fn keys(&self) -> impl Iterator<Item = &Arc<str>> {
         self.yields.iter().map(|rule| &rule.when.key).chain(&self.fair_by)
     }

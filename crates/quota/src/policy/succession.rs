@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 impl Policy {
-    /// Whether its buckets can only count whole tokens.
+    /// Whether the policy's buckets must count whole tokens instead of millionths.
     #[must_use]
     pub fn needs_whole_scale(&self) -> bool {
         let is_large = matches!(self.limit, Limit::Quota(quota) if quota.quota > TOKENS_MAX.unsigned_abs());
@@ -31,14 +31,14 @@ impl Policy {
         if is_same && !self.needs_whole_scale() { Self { scale: before.scale, ..self } } else { self }
     }
 
-    /// The name that its buckets' ids are derived from.
+    /// The name that the ids of the policy's buckets are derived from.
     #[must_use]
     pub fn bucket_name(&self) -> Arc<str> {
         let of_slots = |window: Micros| format!("{}\0{}", self.counting_name(), window.0).into();
         self.slides_over().map_or_else(|| Arc::clone(self.counting_name()), of_slots)
     }
 
-    /// The name of the policy whose counts it uses.
+    /// The name of the policy whose counts this policy uses.
     #[must_use]
     pub fn counting_name(&self) -> &Arc<str> {
         self.counted_as.as_ref().unwrap_or(&self.name)

@@ -30,7 +30,7 @@ pub enum Reason {
     Suspended,
     /// The tokens count as spent, because data was lost or shares have moved.
     Withheld,
-    /// The bucket has the cost, but keeps it for other classes or tenants.
+    /// The bucket has enough tokens, but reserves them for other classes or tenants.
     Yielded,
     /// A caller has stopped the bucket for a time.
     Paused,
@@ -97,7 +97,7 @@ pub struct LimitVerdict {
     pub remaining: u64,
     /// Nothing could count the bucket, so `remaining` and `reset` mean nothing. Headers leave them out.
     pub is_count_unknown: bool,
-    /// What all regions have used of the window, if the policy counts usage.
+    /// The tokens that all regions have used in the window, if the policy counts usage.
     pub used: Option<i64>,
     /// The whole tokens of a refund that the bucket had no room for.
     pub not_refunded: u64,
@@ -127,7 +127,7 @@ pub struct LimitVerdict {
     pub payment: Option<Payment>,
 }
 
-/// What a quota, or the credit behind it, has paid of a request.
+/// The part of a request's cost that a quota, or its prepaid credit, has paid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Payment {
     /// The whole tokens paid. Negative for a refund.
@@ -231,7 +231,8 @@ impl LimitVerdict {
         }
     }
 
-    /// What was left for the request, unless nothing has counted it, or a pause or suspension hides it.
+    /// The tokens that were left for the request. `None` if nothing has counted them, or a pause or
+    /// suspension hides them.
     #[must_use]
     pub fn known_remaining(&self) -> Option<u64> {
         let is_hidden = self.is_count_unknown || matches!(self.reason, Reason::Paused | Reason::Suspended);

@@ -187,7 +187,7 @@ fn every_older_format_is_read() {
     assert!(pool.cluster().knows_dataset(RegionId(1)));
     assert_eq!(pool.correction(&planned).and_then(|correction| correction.left), left);
 
-    // Format 10: the holdings of a raised quota, a liveness, and a lease that stays.
+    // Format 10: the holdings of a raised quota, a liveness, and a lease that is tied to it.
     let mut raised =
         Policy { name: "trial".into(), ..(**replayed.policies().next().unwrap().policy).clone() };
     let mut ops = vec![Op::RaiseFeatureLevel(6)];

@@ -9,9 +9,9 @@ use std::cmp::Reverse;
 
 /// A reported demand counts for this long. A busy region repeats it twice as often.
 const DEMAND_LASTS: Micros = Micros::seconds(10);
-/// A region needs this much of its demand.
+/// A region's need is this percentage of its demand, which leaves it some headroom.
 const HEADROOM_PERCENT: i64 = 125;
-/// Each region is due this part of an even share, since light demand goes unreported.
+/// Each region gets at least this percentage of an even share, since light demand goes unreported.
 const UNREPORTED_PERCENT: i64 = 50;
 /// Kept parts move only for a region that has less than this part of its share.
 const SHORT_PERCENT: i64 = 80;
@@ -19,7 +19,7 @@ const SHORT_PERCENT: i64 = 80;
 /// One region's amounts when kept parts are divided. All are bursts, or slots.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RegionPart {
-    /// What the region should keep.
+    /// The kept part that the region should have.
     pub(super) due: Tokens,
     kept: Tokens,
     /// The region's lease, which no kept part exceeds.

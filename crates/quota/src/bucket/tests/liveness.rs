@@ -1,4 +1,4 @@
-//! Tests of leases that stay.
+//! Tests of leases that are tied to liveness.
 
 use super::{FULL, SESSION, at, bucket, lease, shape};
 use crate::amount::{Micros, Rate, Tokens};

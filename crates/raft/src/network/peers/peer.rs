@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// A running peer calls more often than this.
+/// A peer that has not called for this long counts as silent. A running peer calls more often.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
 
 /// Another region.
