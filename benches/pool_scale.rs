@@ -12,7 +12,6 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::lease_times::LEASE_MAX;
 use quorate_quota::limit::{Limit, TokenBucket, Unit};
 use quorate_quota::policy::*;
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// The daemon's allocator, which determines the size of ledgers in memory.
@@ -70,37 +69,19 @@ impl World {
             name: "p".into(),
             domain: "bench".into(),
             matches: vec![KeyMatch { key: "k".into(), value: ValueMatch::Any }],
-            limit: Limit::TokenBucket(TokenBucket { amount: 100, per: Unit::Second, burst: 100 }),
-            mode: Mode::Strict,
-            reserve: Reserve::default(),
-            weights: BTreeMap::new(),
-            charge: Charging::Fitting,
-            wait: Micros::ZERO,
-            on_store_failure: OnStoreFailure::Deny,
-            shadow: false,
-            calendar: None,
-            gateway: None,
-            cost: None,
-            plans: None,
-            keeps_usage: None,
-            scale: Default::default(),
-            limit_override: None,
-            counted_as: None,
-            moves: 0,
-            then: None,
-            meter: None,
-            pooling: Default::default(),
-            sharing: None,
-            wording: None,
-            scope: None,
-            on_partition: None,
+            ..Policy::new(
+                Limit::TokenBucket(TokenBucket { amount: 100, per: Unit::Second, burst: 100 }),
+                Mode::Strict,
+            )
         };
         let regions: Vec<RegionName> = ["a", "b", "c"].map(RegionName::from).to_vec();
-        let mut ops =
-            vec![Op::RaiseFeatureLevel(FEATURE_LEVEL), Op::Found { regions, policies: vec![policy] }];
+        let mut ops = vec![
+            Op::RaiseFeatureLevel(FEATURE_LEVEL),
+            Op::Found { regions, witnesses: Vec::new(), policies: vec![policy] },
+        ];
         ops.extend((0..3).map(|i| Op::Join(Join { region: RegionId(i), previous: 0, nonce: 1 })));
         let (region, sent, length) = (RegionId(0), Micros::ZERO, LEASE_MAX);
-        ops.push(Op::NameDataset(NameDataset { region, nonce: 1, data: 1 }));
+        ops.push(Op::NameDataset { name: NameDataset { region, nonce: 1, dataset_id: 1 }, stopped_in: None });
         ops.push(Op::RenewLiveness(RenewLiveness {
             region,
             nonce: 1,
@@ -137,7 +118,11 @@ impl World {
                 seen: stamp,
                 ..LeaseRequest::default()
             };
-            Op::RequestTokens(RateRequest { request, ..RateRequest::default() }, Box::default())
+            Op::RequestTokens {
+                request: RateRequest { request, ..RateRequest::default() },
+                terms: Box::default(),
+                mix: None,
+            }
         };
         let ops = (0..BATCH).map(|i| ask((self.next + i) % self.many)).collect();
         self.next = (self.next + BATCH) % self.many;

@@ -267,8 +267,8 @@ impl Borrower {
     /// Adds a denied caller's expected retry to the input as a queued request, until a lease request has been
     /// sent for it.
     fn with_retry<'a>(&self, state: &BorrowerInput<'a>) -> BorrowerInput<'a> {
-        let is_unasked = self.denials.as_ref().is_some_and(|denials| !denials.has_asked);
-        match self.retry(state.now).filter(|_| state.queued == Tokens::ZERO && is_unasked) {
+        let is_only_standing = self.denials.as_ref().is_some_and(|denials| !denials.has_asked);
+        match self.retry(state.now).filter(|_| state.queued == Tokens::ZERO && is_only_standing) {
             Some(ExpectedRetry { cost, .. }) if cost > state.level => {
                 BorrowerInput { queued: cost, denied: cost, queued_max: cost, ..*state }
             }
@@ -373,8 +373,8 @@ impl Borrower {
         self.denials.iter_mut().for_each(|denials| denials.has_asked |= asks);
         let mix = self.shared_demand(context.now).map(|(_, mix)| mix.weighted(plan.weight));
         self.refunds.send(|refund| match (self.exchange.request(plan, store, refund, context), mix) {
-            (Op::RequestTokens(request, terms), Some(mix)) => {
-                Op::RequestShare(request, Box::new((*terms, mix)))
+            (Op::RequestTokens { request, terms, .. }, Some(mix)) => {
+                Op::RequestTokens { request, terms, mix: Some(Box::new(mix)) }
             }
             (op, _) => op,
         })

@@ -9,7 +9,7 @@
 //! The pool refuses a proposal that finds nothing to give back, so it is safe to repeat.
 
 use super::losses::Withheld;
-use quorate_pool::{ChangeNote, GiveBack, Op, Pool, WithheldBy, Withholding};
+use quorate_pool::{ChangeNote, GiveBack, GiveBackScope, Op, Pool, WithheldBy, Withholding};
 use quorate_quota::amount::Micros;
 use quorate_raft::Log;
 use quorate_region::Region;
@@ -71,12 +71,15 @@ fn proposal(region: &Region<impl Log, impl RegionStore>, withheld: &Withheld) ->
         let policies = Vec::from_iter(due.iter().map(|part| part.id));
         (!policies.is_empty()).then(|| Box::new(GiveBack { policies, version: pool.version(), note }))
     };
-    give(&due(&pool, withheld), "`allow_and_count`").map(Op::GiveBack).or_else(|| {
-        let is_proven =
-            |part: &&Withholding| part.is_counted && part.lasts(at) && pool.may_reconcile(part.id);
-        let proven = Vec::from_iter(withheld.parts.iter().filter(is_proven));
-        give(&proven, "the usage shows it to be unspent").map(Op::GiveBackCounted)
-    })
+    give(&due(&pool, withheld), "`allow_and_count`").map(|op| Op::GiveBack(op, GiveBackScope::All)).or_else(
+        || {
+            let is_proven =
+                |part: &&Withholding| part.is_counted && part.lasts(at) && pool.may_reconcile(part.id);
+            let proven = Vec::from_iter(withheld.parts.iter().filter(is_proven));
+            give(&proven, "the usage shows it to be unspent")
+                .map(|op| Op::GiveBack(op, GiveBackScope::Counted))
+        },
+    )
 }
 
 /// What policies with `allow_and_count` withhold, as far as it may go back now.

@@ -103,7 +103,8 @@ impl Sweep {
             (self.reductions, self.region_returns, self.seeks_overdrawn) =
                 (pool.customer_reductions(), returns, true);
             let may_exceed = |policy: &Policy| policy.is_sized() || policy.spares_away_regions();
-            let leased = pool.policies().filter(|view| may_exceed(view.policy) && view.policy.leases_stay());
+            let leased =
+                pool.policies().filter(|view| may_exceed(view.policy) && view.policy.has_liveness_leases());
             let mut policies: Vec<u32> = leased.map(|view| view.id).collect();
             policies.sort_unstable();
             let fitting = ShrunkPolicies { policies, changed_at: None, is_leaving: false, has_found: false };
@@ -137,7 +138,8 @@ impl Sweep {
         if version == self.version || version != pool.version() {
             return;
         }
-        let is_awaited = pool.cluster().leases_stay() && pool.unacked(version).any(|region| region == me);
+        let is_awaited =
+            pool.cluster().has_liveness_leases() && pool.unacked(version).any(|region| region == me);
         let policies = if is_awaited { pool.outdated_policies() } else { Vec::new() };
         let is_leaving = is_awaited && pool.members().any(|m| m.id == me && m.phase != MemberPhase::Active);
         let fitting =
@@ -220,14 +222,14 @@ fn routine_maintenance(lease: &RateLease, raft_time: Micros) -> Option<Maintenan
     if lease.requested_at + lasts < raft_time {
         return Some(MaintenanceRequest::Return);
     }
-    (lease.is_miskept || lease.is_misstocked).then_some(MaintenanceRequest::Renew)
+    (lease.has_wrong_kept_part || lease.has_wrong_stock).then_some(MaintenanceRequest::Renew)
 }
 
 impl ShrunkPolicies {
     /// Whether a lease needs a request before the change is acknowledged. Even one that fits does: its stored
     /// bucket may hold the tokens of a larger reserve, and would still hold them if that reserve came back.
     fn is_outdated(&self, lease: &RateLease) -> bool {
-        if self.is_leaving && lease.is_miskept {
+        if self.is_leaving && lease.has_wrong_kept_part {
             return true;
         }
         (lease.is_oversized || Some(lease.requested_at) <= self.changed_at)

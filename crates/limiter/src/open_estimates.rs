@@ -105,7 +105,7 @@ fn count(receipt: &Receipt, (purpose, reported): (&[u8], ReportedCost), ttl: Mic
         bucket: id(purpose),
         window,
         ttl,
-        label: EstimateLabel::Told(id(&[]), reported).encode().into(),
+        label: EstimateLabel::CostReported(id(&[]), reported).encode().into(),
     }
 }
 

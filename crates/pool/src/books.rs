@@ -14,16 +14,17 @@ const SWEEP_STEP: usize = 16_384;
 /// Empty below feature level 10. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Books {
-    entries: SharedMap<BucketId, Entry>,
+    entries: SharedMap<BucketId, BookEntry>,
     /// The buckets of `entries`, ordered by the end of their windows.
     ending: SharedMap<(Micros, BucketId), ()>,
     /// By policy id: the cluster time of an operator's last give-back, which accepts earlier gaps in usage.
-    vouched: BTreeMap<u32, Micros>,
+    gaps_accepted: BTreeMap<u32, Micros>,
     /// The unfinished give-backs, by policy id.
-    ahead: BTreeMap<u32, PendingGiveBack>,
+    pending: BTreeMap<u32, PendingGiveBack>,
 }
 
-/// What an unfinished give-back has added to a policy's buckets. The next one that finishes replaces it.
+/// The tokens that an unfinished give-back has added early to a policy's buckets. They are dropped when a
+/// give-back finishes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PendingGiveBack {
     buckets: SharedMap<BucketId, Tokens>,
@@ -31,8 +32,9 @@ pub(super) struct PendingGiveBack {
     until: Micros,
 }
 
+/// What the books hold for one bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Entry {
+struct BookEntry {
     policy: u32,
     added: Tokens,
     /// The last drift that each region has stated, with its dataset.
@@ -48,19 +50,20 @@ pub(super) struct WindowAccount {
 }
 
 impl Books {
-    /// What the bucket's pool has beyond its part of the limit. It may be negative.
+    /// The tokens that were added to the bucket's pool to balance its books. May be negative.
     pub(super) fn added(&self, bucket: BucketId) -> Tokens {
         self.entries.get(&bucket).map_or(Tokens::ZERO, |entry| entry.added)
     }
 
-    /// What this dataset has taken from its bucket beyond the usage that it has counted.
+    /// The drift: the tokens that the dataset `source` has taken from the bucket beyond the usage that it has
+    /// counted.
     pub(super) fn drift(&self, bucket: BucketId, source: UsageSource) -> Tokens {
         let mut drifts = self.entries.get(&bucket).into_iter().flat_map(|entry| &entry.drifts);
         drifts.find(|(of, _)| *of == source).map_or(Tokens::ZERO, |(_, drift)| *drift)
     }
 
-    pub(super) fn vouched_at(&self, policy: u32) -> Option<Micros> {
-        self.vouched.get(&policy).copied()
+    pub(super) fn gaps_accepted_at(&self, policy: u32) -> Option<Micros> {
+        self.gaps_accepted.get(&policy).copied()
     }
 
     pub(super) fn add(&mut self, account: WindowAccount, tokens: Tokens) {
@@ -70,22 +73,26 @@ impl Books {
     }
 
     /// What a [`PendingGiveBack`] has added to the bucket. `None` if none has reached it.
-    pub(super) fn ahead(&self, policy: u32, bucket: BucketId) -> Option<Tokens> {
-        self.ahead.get(&policy)?.buckets.get(&bucket).copied()
+    pub(super) fn pending(&self, policy: u32, bucket: BucketId) -> Option<Tokens> {
+        self.pending.get(&policy)?.buckets.get(&bucket).copied()
     }
 
-    pub(super) fn add_ahead(&mut self, WindowAccount { policy, bucket, end }: WindowAccount, tokens: Tokens) {
-        let ahead = self.ahead.entry(policy).or_default();
-        *ahead.buckets.get_or_insert_cow(bucket, Tokens::default) += tokens;
-        ahead.until = ahead.until.max(end);
+    pub(super) fn add_pending(
+        &mut self,
+        WindowAccount { policy, bucket, end }: WindowAccount,
+        tokens: Tokens,
+    ) {
+        let pending = self.pending.entry(policy).or_default();
+        *pending.buckets.get_or_insert_cow(bucket, Tokens::default) += tokens;
+        pending.until = pending.until.max(end);
     }
 
-    pub(super) fn take_ahead(&mut self, policy: u32) -> Option<PendingGiveBack> {
-        self.ahead.remove(&policy)
+    pub(super) fn take_pending(&mut self, policy: u32) -> Option<PendingGiveBack> {
+        self.pending.remove(&policy)
     }
 
-    pub(super) fn put_ahead(&mut self, policy: u32, ahead: PendingGiveBack) {
-        self.ahead.insert(policy, ahead);
+    pub(super) fn put_pending(&mut self, policy: u32, pending: PendingGiveBack) {
+        self.pending.insert(policy, pending);
     }
 
     pub(super) fn set_drift(
@@ -99,35 +106,36 @@ impl Books {
         drifts.push((source, drift));
     }
 
-    pub(super) fn vouch(&mut self, policy: u32, now: Micros) {
-        self.vouched.insert(policy, now);
+    /// Records that an operator's give-back at cluster time `now` accepts the policy's earlier gaps in usage.
+    pub(super) fn accept_gaps(&mut self, policy: u32, now: Micros) {
+        self.gaps_accepted.insert(policy, now);
     }
 
-    fn entry(&mut self, WindowAccount { policy, bucket, end }: WindowAccount) -> &mut Entry {
+    fn entry(&mut self, WindowAccount { policy, bucket, end }: WindowAccount) -> &mut BookEntry {
         if self.entries.get(&bucket).is_none() {
             self.ending.insert_cow((end, bucket), ());
         }
-        self.entries.get_or_insert_cow(bucket, || Entry { policy, ..Entry::default() })
+        self.entries.get_or_insert_cow(bucket, || BookEntry { policy, ..BookEntry::default() })
     }
 
     /// Drops windows that have ended by cluster time `now`.
     pub(super) fn drop_ended(&mut self, now: Micros) {
         let ended = self.ending.into_iter().map(|(key, ())| *key).take_while(|(end, _)| *end <= now);
         self.remove(ended.take(SWEEP_STEP).collect());
-        self.ahead.retain(|_, ahead| now < ahead.until);
+        self.pending.retain(|_, pending| now < pending.until);
     }
 
-    /// Keeps only what concerns the `selected` policies.
+    /// Drops the entries of all but the `selected` policies.
     pub(super) fn retain(&mut self, selected: impl Fn(u32) -> bool) {
         let stays = |bucket| self.entries.get(&bucket).is_some_and(|entry| selected(entry.policy));
         self.remove(self.ending.into_iter().map(|(key, ())| *key).filter(|key| !stays(key.1)).collect());
-        self.vouched.retain(|policy, _| selected(*policy));
-        self.ahead.retain(|policy, _| selected(*policy));
+        self.gaps_accepted.retain(|policy, _| selected(*policy));
+        self.pending.retain(|policy, _| selected(*policy));
     }
 
     /// Caps the times of operators' give-backs at `now`, when cluster time is set back.
     pub(super) fn set_back(&mut self, now: Micros) {
-        self.vouched.values_mut().for_each(|at| *at = now.min(*at));
+        self.gaps_accepted.values_mut().for_each(|at| *at = now.min(*at));
     }
 
     fn remove(&mut self, keys: Vec<(Micros, BucketId)>) {

@@ -16,7 +16,7 @@ use std::borrow::Cow;
 #[derive(Clone, Debug)]
 pub(super) struct PoolCapacity<'a> {
     pub(super) slot: &'a PolicySlot,
-    pub(super) divided: Divided,
+    pub(super) divided: DivisionRule,
     /// The start of a quota's window.
     pub(super) start: Option<Micros>,
     pub(super) division: Cow<'a, Division>,
@@ -39,7 +39,8 @@ pub(super) struct PoolCapacity<'a> {
     pub(super) feature_level: u32,
 }
 
-/// What a request has already computed about its bucket's capacity.
+/// The parts of a bucket's capacity that a request has already computed, so that the pool need not do so
+/// again.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KnownCapacity<'a> {
     /// The start of a quota's window. The pool's clock may still be in the one before.
@@ -49,7 +50,7 @@ pub struct KnownCapacity<'a> {
 }
 
 impl KnownCapacity<'_> {
-    /// Knows only the bucket's `window`, if it has one.
+    /// A value with only the bucket's `window`, if it has one, and no holdings.
     #[must_use]
     pub fn only(window: Option<Window>) -> Self {
         Self { start: window.map(|window| window.start), holdings: None }
@@ -58,7 +59,7 @@ impl KnownCapacity<'_> {
 
 /// How the regions stay within a bucket's limit while the limit changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Divided {
+pub(super) enum DivisionRule {
     /// Parts shrink at once, and grow when the [version](super::policies) has settled.
     ByVersions,
     /// A [layout](quorate_quota::policy::Layout) divides any size, so sizes change at once.
@@ -67,7 +68,7 @@ pub(super) enum Divided {
 
 impl PoolCapacity<'_> {
     pub(super) fn has_layout(&self) -> bool {
-        self.divided == Divided::ByLayout
+        self.divided == DivisionRule::ByLayout
     }
 
     /// Whether leases are pure capacity, so that all free burst can be granted at once.
@@ -92,7 +93,7 @@ impl PoolCapacity<'_> {
 
     /// Whether the pool ignores the lease of this region because the region is away. This never holds for a
     /// quota, whose tokens may be spent, nor for permits, whose lease ends instead.
-    pub(super) fn overlooks(&self, region: RegionId, raft_time: Micros) -> bool {
+    pub(super) fn ignores_lease_of(&self, region: RegionId, raft_time: Micros) -> bool {
         !self.windowed && !self.permits && self.is_away(region, raft_time)
     }
 

@@ -11,7 +11,7 @@ pub(super) struct Datasets(BTreeMap<RegionId, NamedDataset>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct NamedDataset {
-    data: u64,
+    dataset_id: u64,
     /// The region's first epoch with this data.
     first_epoch: u64,
     /// The latest epoch in which the region confirmed this data.
@@ -25,15 +25,15 @@ impl Datasets {
         if nonce != report.nonce || epoch == 0 {
             return false;
         }
-        let new = NamedDataset { data: report.data, first_epoch: epoch, last_epoch: epoch };
+        let new = NamedDataset { dataset_id: report.dataset_id, first_epoch: epoch, last_epoch: epoch };
         let identity = self.0.entry(report.region).or_insert(new);
-        let is_same = identity.data == report.data || planted(Bug::AllotmentBackAfterLoss);
+        let is_same = identity.dataset_id == report.dataset_id || planted(Bug::AllotmentBackAfterLoss);
         *identity = if is_same { NamedDataset { last_epoch: epoch, ..*identity } } else { new };
         !is_same
     }
 
-    /// The first epoch in which the store had the data that it has in `epoch`. `None` until the region
-    /// reports in `epoch`.
+    /// The region's first epoch with the dataset that it has in `epoch`. `None` until the region has named
+    /// its dataset in `epoch`.
     pub(super) fn first_epoch_with_data(&self, region: RegionId, epoch: u64) -> Option<u64> {
         self.0
             .get(&region)
@@ -46,12 +46,13 @@ impl Datasets {
         self.0.get(&region).map(|identity| identity.first_epoch)
     }
 
-    pub(super) fn data(&self, region: RegionId) -> Option<u64> {
-        self.0.get(&region).map(|identity| identity.data)
+    pub(super) fn dataset_id(&self, region: RegionId) -> Option<u64> {
+        self.0.get(&region).map(|identity| identity.dataset_id)
     }
 }
 
-/// What the regions have said about their data. Each note names the dataset that it is about.
+/// What the regions have reported about their datasets: the windows that each lacks, and which are on offer
+/// to a standby. Each entry has the dataset's id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DatasetNotes {
     pub(super) gaps: BTreeMap<RegionId, (u64, Gaps)>,

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// The most estimates, open or not. Ended ones make room first.
+/// The most estimates that the pool keeps, open or ended. To make room, it forgets ended ones.
 pub const ESTIMATES_MAX: usize = 1_000_000;
 /// The most estimates that one entry lets lapse for a region, or forgets.
 pub(super) const STEP: usize = 1_024;
@@ -39,14 +39,14 @@ pub(super) struct Estimates {
     bookings: SharedMap<u64, Arc<EstimateBooking>>,
     last_booking: u64,
     #[serde(skip)]
-    pub(super) pending: Pending,
+    pub(super) pending: PendingBookings,
 }
 
-/// What is left to do once an entry's reports of usage are applied. It is empty between entries.
+/// The work on estimates that waits until an entry's reports of usage are applied. Empty between entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Pending {
+pub(super) struct PendingBookings {
     /// The estimates whose callers have reported a cost that must be booked.
-    pub(super) told: VecDeque<BucketId>,
+    pub(super) reported: VecDeque<BucketId>,
     /// The regions that have reported all settlements received before a cluster time.
     pub(super) heard_until: Vec<(RegionId, Micros)>,
     /// For each bucket whose estimates have ended: the time of the first check, and their tokens.
@@ -62,12 +62,13 @@ pub(super) struct KnownEstimate {
     /// `None` if the settlement was reported before the estimate.
     pub(super) estimate: Option<OpenEstimate>,
     /// The cost that the caller has reported last.
-    pub(super) told: Option<ReportedCost>,
+    pub(super) reported: Option<ReportedCost>,
     /// For each of the estimate's costs: the tokens charged so far, as `[limits, credit]`.
     pub(super) booked: Vec<[i64; 2]>,
     pub(super) stage: EstimateStage,
 }
 
+/// Whether an estimate is open, or how it has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum EstimateStage {
     Open,
@@ -78,7 +79,7 @@ pub(super) enum EstimateStage {
     SettledInStore,
 }
 
-/// The pool has replaced an estimate's charges with others.
+/// A record that the pool has replaced an estimate's charges, after a lapse or a reported cost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EstimateBooking {
     pub region: RegionId,
@@ -90,7 +91,7 @@ pub struct EstimateBooking {
     pub changes: Vec<BookedChange>,
 }
 
-/// What a booking has changed of one bucket.
+/// The change that an [`EstimateBooking`] has made to one bucket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BookedChange {
     pub payer: Payer,
@@ -98,7 +99,7 @@ pub struct BookedChange {
     pub name: BucketId,
     /// Whole tokens. They are negative if they were given back.
     pub tokens: i64,
-    /// The window runs and has no pool, so the region must change its bucket itself.
+    /// The window is running and has no pool, so the region must apply the change to its own store.
     pub is_for_store: bool,
 }
 
@@ -109,7 +110,7 @@ impl KnownEstimate {
 
     fn lapses_at(&self) -> Micros {
         let first = self.estimate.as_ref().map(|estimate| estimate.until);
-        first.max(self.told.as_ref().and_then(|told| told.until)).unwrap_or_default()
+        first.max(self.reported.as_ref().and_then(|reported| reported.until)).unwrap_or_default()
     }
 }
 
@@ -214,7 +215,11 @@ impl Estimates {
                 let ahead = (known.at - now).or_zero();
                 known.at -= ahead;
                 known.estimate.iter_mut().for_each(|estimate| estimate.until -= ahead);
-                known.told.iter_mut().flat_map(|told| &mut told.until).for_each(|until| *until -= ahead);
+                known
+                    .reported
+                    .iter_mut()
+                    .flat_map(|reported| &mut reported.until)
+                    .for_each(|until| *until -= ahead);
             });
         }
     }

@@ -19,7 +19,7 @@ use std::sync::Arc;
 const GAPS_MAX: usize = 1_024;
 /// A gap that concerns more buckets than this marks all rows of its policies.
 pub const GAP_BUCKETS_MAX: usize = 512;
-/// The most changed policies that are remembered.
+/// The most policies that are remembered as having stopped counting usage.
 const FORMER_MAX: usize = 4_096;
 /// A customer who registers later than this after a gap has no window that the gap overlaps.
 const LONGEST_WINDOW: Micros = Micros::seconds(367 * 86_400);
@@ -53,7 +53,7 @@ pub struct Gap {
     pub cause: GapCause,
     /// The cluster time until which the region's reports were complete, or zero if they never were.
     pub start: Micros,
-    pub(super) end: End,
+    pub(super) end: GapEnd,
     /// The cluster time at which the gap was last updated.
     pub(super) noted_at: Micros,
     pub policies: GapPolicies,
@@ -63,10 +63,10 @@ pub struct Gap {
     pub(super) knows_customers: bool,
 }
 
-/// What was lost.
+/// The cause of a gap: which usage was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GapCause {
-    /// This dataset of the region's store.
+    /// The region's store has lost the dataset with this id.
     Data(u64),
     /// A member's backlog, or a part of it.
     Backlog,
@@ -74,14 +74,15 @@ pub enum GapCause {
     Replica(u64),
     /// Counts that came after their window was final.
     Late,
-    /// Anything that the region had not reported.
+    /// Any other loss of usage that the region had not reported.
     Other,
-    /// What was spent while a policy's `usage` was taken away.
+    /// Spending that was not counted, because the policy had no `usage` at the time.
     Uncounted,
 }
 
+/// When a gap has ended, as far as that is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum End {
+pub(super) enum GapEnd {
     At(Micros),
     /// The gap has ended, but has no end time yet: cluster time may still lag after an election or an outage.
     Soon,
@@ -120,13 +121,13 @@ impl Gap {
     /// The cluster time at which the gap ended, or `None` until that is known.
     #[must_use]
     pub fn end(&self) -> Option<Micros> {
-        if let End::At(end) = self.end { Some(end) } else { None }
+        if let GapEnd::At(end) = self.end { Some(end) } else { None }
     }
 
     /// Whether the gap lasts until a silent replica is heard from, or an operator ends it.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        self.end == End::Unknown
+        self.end == GapEnd::Unknown
     }
 
     fn overlaps(&self, window: Window) -> bool {
@@ -137,9 +138,9 @@ impl Gap {
     fn widen(&mut self, other: &Self) {
         self.cause = if self.cause == other.cause { self.cause } else { GapCause::Other };
         self.end = match (self.end, other.end) {
-            (End::At(own), End::At(other)) => End::At(own.max(other)),
-            (End::Unknown, _) | (_, End::Unknown) => End::Unknown,
-            (End::Soon, _) | (_, End::Soon) => End::Soon,
+            (GapEnd::At(own), GapEnd::At(other)) => GapEnd::At(own.max(other)),
+            (GapEnd::Unknown, _) | (_, GapEnd::Unknown) => GapEnd::Unknown,
+            (GapEnd::Soon, _) | (_, GapEnd::Soon) => GapEnd::Soon,
         };
         (self.start, self.noted_at) = (self.start.min(other.start), self.noted_at.max(other.noted_at));
         self.policies = self.policies.union(&other.policies);
@@ -149,7 +150,7 @@ impl Gap {
     }
 
     /// Whether the `next` gap merely continues this one.
-    fn goes_on_in(&self, next: &Self) -> bool {
+    fn is_continued_by(&self, next: &Self) -> bool {
         let is_same = self.region == next.region && self.cause == next.cause;
         match self.cause {
             GapCause::Replica(_) => is_same,
@@ -209,16 +210,16 @@ impl UsageGaps {
 
     /// Records the report's epoch and number. Returns false for a repeated or older report.
     pub(super) fn note_report(&mut self, report: &GapReport) -> bool {
-        let is_news = (report.epoch, report.seq) > self.last_report(report.region);
-        if is_news {
+        let is_newer = (report.epoch, report.seq) > self.last_report(report.region);
+        if is_newer {
             self.reporters.insert(report.region, (report.epoch, report.seq));
         }
-        is_news
+        is_newer
     }
 
     pub(super) fn add(&mut self, gap: Gap) {
         let gaps = Arc::make_mut(&mut self.gaps);
-        if let Some(earlier) = gaps.iter_mut().rfind(|earlier| earlier.goes_on_in(&gap)) {
+        if let Some(earlier) = gaps.iter_mut().rfind(|earlier| earlier.is_continued_by(&gap)) {
             return earlier.widen(&gap);
         }
         let region = Arc::clone(&gap.region);
@@ -230,10 +231,10 @@ impl UsageGaps {
         }
     }
 
-    /// Changes the gaps that `is_meant` selects, and drops those for which `change` returns false.
-    fn revise(&mut self, is_meant: impl Fn(&Gap) -> bool, change: impl Fn(&mut Gap) -> bool) {
-        if self.all().any(&is_meant) {
-            Arc::make_mut(&mut self.gaps).retain_mut(|gap| !is_meant(gap) || change(gap));
+    /// Changes the gaps that `is_selected` selects, and drops those for which `change` returns false.
+    fn revise(&mut self, is_selected: impl Fn(&Gap) -> bool, change: impl Fn(&mut Gap) -> bool) {
+        if self.all().any(&is_selected) {
+            Arc::make_mut(&mut self.gaps).retain_mut(|gap| !is_selected(gap) || change(gap));
         }
     }
 
@@ -248,17 +249,17 @@ impl UsageGaps {
 
     /// Ends the region's open gaps: all, or that of one `cause`.
     pub(super) fn end_open(&mut self, region: &str, cause: Option<GapCause>) {
-        let is_meant = |gap: &Gap| *gap.region == *region && cause.is_none_or(|cause| cause == gap.cause);
-        self.end_at(|gap| gap.is_open() && is_meant(gap), End::Soon);
+        let is_selected = |gap: &Gap| *gap.region == *region && cause.is_none_or(|cause| cause == gap.cause);
+        self.end_at(|gap| gap.is_open() && is_selected(gap), GapEnd::Soon);
     }
 
     /// Sets `now` as the end of the gaps that have ended. `now` must be a cluster time that does not lag.
-    pub(super) fn date_ends(&mut self, now: Micros) {
-        self.end_at(|gap| gap.end == End::Soon, End::At(now));
+    pub(super) fn set_end_times(&mut self, now: Micros) {
+        self.end_at(|gap| gap.end == GapEnd::Soon, GapEnd::At(now));
     }
 
-    fn end_at(&mut self, is_meant: impl Fn(&Gap) -> bool, end: End) {
-        self.revise(is_meant, |gap| {
+    fn end_at(&mut self, is_selected: impl Fn(&Gap) -> bool, end: GapEnd) {
+        self.revise(is_selected, |gap| {
             gap.end = end;
             gap.noted_at = gap.noted_at.max(gap.end().unwrap_or_default());
             true
@@ -269,7 +270,7 @@ impl UsageGaps {
     pub(super) fn set_back(&mut self, now: Micros) {
         for gap in Arc::make_mut(&mut self.gaps) {
             (gap.start, gap.noted_at) = (gap.start.min(now), gap.noted_at.min(now));
-            gap.end = gap.end().map_or(gap.end, |end| End::At(end.min(now)));
+            gap.end = gap.end().map_or(gap.end, |end| GapEnd::At(end.min(now)));
         }
         Arc::make_mut(&mut self.former).values_mut().for_each(|until| *until = now.min(*until));
         let newcomers = self.newcomers.clone();
@@ -284,7 +285,7 @@ impl UsageGaps {
         former.map(|((name, _), _)| name)
     }
 
-    /// When the policy has last stopped counting usage.
+    /// The cluster time at which the policy last stopped counting usage.
     pub(super) fn counted_until(&self, policy: &Arc<str>) -> Option<Micros> {
         self.former.get(&(Arc::clone(policy), UsageLocation::Store)).copied()
     }

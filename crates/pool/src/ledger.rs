@@ -5,7 +5,7 @@
 //! The same happens when a region is back whose lease the pool has not [counted](Ledger::counts).
 
 use super::capacity::PoolCapacity;
-use super::entry::{EXPLAINS_LACKS, KEEPS_BOOKS, LeaseRequest, RegionId};
+use super::entry::{EXPLAINS_SHORTAGES, KEEPS_BOOKS, LeaseRequest, RegionId};
 use super::record::{LeaseRecord, LeaseTenure, OrphanedLease, RegionNeed};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Level, Micros, Rate, Tokens};
@@ -61,11 +61,11 @@ impl Ledger {
     /// Whether the pool counts the record's lease. False if its region is away, so that the others may use
     /// it.
     pub(super) fn counts(&self, capacity: &PoolCapacity<'_>, record: &LeaseRecord) -> bool {
-        !capacity.overlooks(record.region, self.at)
+        !capacity.ignores_lease_of(record.region, self.at)
     }
 
-    /// What no other region may get because of this record. For a region that is away, that is only the slots
-    /// that it is known to occupy.
+    /// The rate and burst that this record withholds from other regions. For a region that is away, only the
+    /// slots that it is known to occupy.
     pub(super) fn liability(&self, capacity: &PoolCapacity<'_>, record: &LeaseRecord) -> (Rate, Tokens) {
         if self.counts(capacity, record) { record.liability() } else { (Rate::ZERO, record.occupied()) }
     }
@@ -102,16 +102,16 @@ impl Ledger {
                     record.end();
                 }
                 if let Some(orphan) = record.extra.orphan().filter(|orphan| orphan.until <= end) {
-                    let is_missed = orphan.rate.is_positive() && capacity.feature_level >= EXPLAINS_LACKS;
-                    record.extra.set_orphan(orphan.rest().or(is_missed.then(|| OrphanedLease::trace(end))));
+                    let is_missed = orphan.rate.is_positive() && capacity.feature_level >= EXPLAINS_SHORTAGES;
+                    record.extra.set_orphan(orphan.rest().or(is_missed.then(|| OrphanedLease::marker(end))));
                 }
             }
         }
         self.accrue(capacity, raft_time.max(self.at));
         let (now, advisory_ttl) = (self.at, capacity.division.lease);
-        let is_uncounted = |r: &LeaseRecord| capacity.overlooks(r.region, now);
+        let is_uncounted = |r: &LeaseRecord| capacity.ignores_lease_of(r.region, now);
         // A debt outlasts the advisory fields, unless renewals repeat it.
-        let in_debt = |r: &LeaseRecord| match r.stays_in() {
+        let in_debt = |r: &LeaseRecord| match r.tied_incarnation() {
             _ if !r.has_debt() => false,
             Some(_) => r.debt_at(now, capacity).0.is_positive(),
             None => capacity.windowed,
@@ -181,11 +181,11 @@ impl Ledger {
             record.orphan_beyond(RateAndBurst::NONE, record.expires);
             record.end();
         }
-        if capacity.feature_level >= EXPLAINS_LACKS
+        if capacity.feature_level >= EXPLAINS_SHORTAGES
             && record.forfeit_since(now).is_some()
             && record.extra.orphan().is_none()
         {
-            record.extra.set_orphan(Some(OrphanedLease::trace(record.expires.min(now))));
+            record.extra.set_orphan(Some(OrphanedLease::marker(record.expires.min(now))));
         }
         if capacity.permits
             && let Some(until) = record.adopt_permits(request)
@@ -203,8 +203,9 @@ impl Ledger {
         // Returned tokens cannot exceed the released burst, so a duplicate that outlives its tombstone adds
         // nothing.
         let most = if planted(Bug::TombstoneDroppedEarly) { Tokens::MAX } else { record.burst - held };
-        // The pool refills the burst of a lease that has ended. What a delayed request has been granted since
-        // must not pass for that burst, and carry the old tokens back or hold unread ones.
+        // The pool has refilled the burst of a lease that has ended, so a delayed request for that lease
+        // returns no tokens and keeps no unread ones. Otherwise burst that was granted since would be
+        // mistaken for the old burst.
         let (sent_back, room) =
             if sender.is_for_ended_lease { Default::default() } else { (request.returned.or_zero(), held) };
         let all = match sender.correction {

@@ -25,11 +25,11 @@ use std::collections::BTreeMap;
 pub const BUCKETS_MAX: usize = 4_000_000;
 /// The caps on ledgers from `KEEPS_ROOM` on. Beyond the first, regions request no ledger for a free user.
 /// Beyond the second, the pool refuses any.
-const WITH_ROOM: (usize, usize) = (20_000_000, 24_000_000);
+const LEDGERS_MAX: (usize, usize) = (20_000_000, 24_000_000);
 
 /// The cap on ledgers for free users, and the cap including those of customers.
-pub(super) fn counts_max(cluster: &Cluster) -> (usize, usize) {
-    if cluster.feature_level() >= KEEPS_ROOM { WITH_ROOM } else { (BUCKETS_MAX, BUCKETS_MAX) }
+pub(super) fn ledger_caps(cluster: &Cluster) -> (usize, usize) {
+    if cluster.feature_level() >= KEEPS_ROOM { LEDGERS_MAX } else { (BUCKETS_MAX, BUCKETS_MAX) }
 }
 
 /// All buckets' ledgers. A bucket without a ledger counts as unused. A ledger catches up with time and
@@ -44,9 +44,10 @@ pub struct Ledgers {
     pub(super) standing: StandingAllotments,
     pub(super) resets: Resets,
     pub(super) lost: LostAllotments,
-    /// The running scan after a data loss. It is serialized separately, near the end of a snapshot.
+    /// The scan for lost allotments that follows a data loss, while it runs. It is serialized separately,
+    /// near the end of a snapshot.
     #[serde(skip)]
-    pub(super) noting: Option<LossScan>,
+    pub(super) loss_scan: Option<LossScan>,
 }
 
 impl Ledgers {
@@ -92,7 +93,7 @@ impl Ledgers {
             open.rebase(capacity, &mut ledger);
         }
         ledger.advance(capacity, raft_time);
-        self.noting.iter().for_each(|noting| noting.set_aside(capacity, &mut ledger));
+        self.loss_scan.iter().for_each(|loss_scan| loss_scan.set_aside(capacity, &mut ledger));
         ledger
     }
 
@@ -107,7 +108,7 @@ impl Ledgers {
         let capacity = limits.capacity(cluster, policy, bucket, window.map(|window| window.start))?;
         if !self.buckets.contains_key(&bucket) {
             let is_early = cluster.feature_level() >= KEEPS_UNSPENT && capacity.slot.grants_after_settling();
-            if is_early && window.is_none() || self.buckets.len() >= counts_max(cluster).1 {
+            if is_early && window.is_none() || self.buckets.len() >= ledger_caps(cluster).1 {
                 return None;
             }
             self.windows.extend(window.map(|window| (bucket, LedgerWindow { window, pool: capacity.burst })));
@@ -118,12 +119,12 @@ impl Ledgers {
             return None;
         }
         ledger.policy = policy;
-        if let Some(noting) = &self.noting {
-            self.lost.add_not_lacking(bucket, noting.spent_reserves(&capacity, ledger));
+        if let Some(loss_scan) = &self.loss_scan {
+            self.lost.add_accounted_for(bucket, loss_scan.spent_reserves(&capacity, ledger));
         }
         self.windows.entry(bucket).and_modify(|open| open.rebase(&capacity, ledger));
         ledger.advance(&capacity, cluster.raft_time);
-        self.noting.iter().for_each(|noting| noting.set_aside(&capacity, ledger));
+        self.loss_scan.iter().for_each(|loss_scan| loss_scan.set_aside(&capacity, ledger));
         Some((capacity, ledger))
     }
 

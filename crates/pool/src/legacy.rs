@@ -5,10 +5,10 @@ pub(super) mod caps;
 pub(super) mod contention;
 pub(super) mod declared;
 mod fair_share;
-pub(super) mod formats;
 mod free;
 mod levels;
 pub(super) mod loans;
+pub(super) mod ops;
 pub(super) mod peaks;
 pub(super) mod rate;
 mod records;
@@ -40,8 +40,8 @@ impl Pool {
     }
 
     /// Records the loan that comes with a lease request.
-    pub(super) fn lend_reserve(&mut self, LendReserve { request, rate, seen_term, until }: &LendReserve) {
-        if self.cluster.leases_stay() || self.valid_window(request, None).is_err() {
+    fn lend_reserve(&mut self, LendReserve { request, rate, seen_term, until }: &LendReserve) {
+        if self.cluster.has_liveness_leases() || self.valid_window(request, None).is_err() {
             return;
         }
         let is_newer = self.record(request.bucket, request.region).is_none_or(|record| {

@@ -13,7 +13,8 @@
 //! | [`Ledgers`] | what each holder has | `ledger`, `record`, `windows`, `standing`, `resets`, `lost_allotments` |
 //!
 //! A part reads only those above it. `apply` and `restore` change them, `allocate` answers a lease request
-//! against one ledger, and `api` and `query` read. `legacy` has what only earlier releases wrote.
+//! against one ledger, and `api` and `query` read. `wire` converts stored forms to today's types, and
+//! `legacy` applies what only earlier releases wrote.
 #![deny(clippy::float_arithmetic, clippy::arithmetic_side_effects, clippy::as_conversions)]
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects, clippy::as_conversions, clippy::unwrap_used))]
@@ -75,6 +76,7 @@ mod unpooled;
 mod usage;
 mod walks;
 mod windows;
+mod wire;
 
 pub use apply::APPLIED_OPS_MAX;
 pub use audit_trail::{AuditTrail, CHANGES_KEPT, RecordedChange};
@@ -92,14 +94,15 @@ pub use demand_mix::{
 };
 pub use entry::{
     Ack, AckKept, AddRegion, AdvanceReport, Applied, COUNTS_EXACTLY, ChangeNote, ClockReport, Counted,
-    CustomerChange, CustomerRefusal, DatedTopUp, DescribeDataset, EXPLAINS_LACKS, Entry, EstimateReport,
-    FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, GapReport, Gaps, GatewayConfig, GiveBack,
-    HOLDS_ESTIMATES, Join, KEEPS_BOOKS, KEEPS_ROOM, LEASES_STAY, LeaseRequest, LeaseRetention, LendReserve,
+    CustomerChange, CustomerRefusal, DescribeDataset, EXPLAINS_SHORTAGES, Entry, EstimateReport,
+    FEATURE_LEVEL, FollowGateway, GapReport, Gaps, GatewayConfig, GiveBack, GiveBackScope, HOLDS_ESTIMATES,
+    Join, KEEPS_BOOKS, KEEPS_ROOM, LIVENESS_LEASES, LeaseRequest, LeaseRetention, LegacyOp, LendReserve,
     NAMES_INCARNATIONS, NameDataset, OVERSHOOTS_BY_DEFAULT, OfferDataset, Op, OpenWindow, PEER_LEVEL_MIN,
     PolicyOutcome, RECOVERS_LOSSES, RateRequest, RateTerms, Reconcile, Reconciled, Recounted, RegionId,
-    RemoveRegion, RenewLiveness, ReplicaFate, ResetBucket, ResetNote, ResetRefusal, Resize, Restart,
-    SAFE_DEFAULTS, SERVES_THROUGH_FAULTS, SetBack, SetBucket, SetCustomers, SetPolicies, SlotRequest, Stamp,
-    StandingAsk, TakeOver, TakeReset, TopUp, TurnBooking, UsageCount, UsageReport, WindowLeaseRequest,
+    RemoveRegion, RenewLiveness, ReplicaFate, ReportedFrom, ResetBucket, ResetNote, ResetRefusal, Resize,
+    Restart, SAFE_DEFAULTS, SERVES_THROUGH_FAULTS, SetBack, SetBucket, SetCustomers, SetPolicies,
+    SlotRequest, Stamp, StandingAsk, TakeOver, TakeReset, TopUp, TopUpKind, TurnBooking, UsageCount,
+    UsageReport, WindowLeaseRequest,
 };
 pub use entry::{ConfirmErasures, Erase};
 pub use erasures::{ERASED_BUCKETS_MAX, ERASURES_MAX, ErasedNames, Erasure, Erasures};
@@ -109,9 +112,6 @@ pub use gaps::{GAP_BUCKETS_MAX, Gap, GapCause, GapPolicies, UsageGaps};
 pub use histories::{Corrected, HISTORY_MAX, HistoryChange};
 pub use ledger::Breach;
 pub use ledgers::{BUCKETS_MAX, Ledgers};
-pub use legacy::formats::{
-    PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10, PoolV11, PoolV12, PoolV13, PoolV14,
-};
 pub use limits::Limits;
 pub use members::{Member, MemberPhase, NAMES_MAX, NODE_IDS, REGIONS_MAX};
 pub use policies::{POLICIES_MAX, PolicyView, VERSIONS_MAX};
@@ -122,7 +122,7 @@ pub use query::debts::UncoveredDebt;
 pub use query::keeping::Failovers;
 pub use query::leases::RateLease;
 pub use query::preview::ChangePreview;
-pub use query::reach::{Details, LastRequest, Reach, ReachReading, Unleased};
+pub use query::reach::{LastRequest, Reach, ReachDetails, ReachReading, Unleased};
 pub use query::schedules::LayoutChange;
 pub use query::slots::{SlotProspect, SlotView};
 pub use query::statements::{Statement, Statements};
@@ -140,8 +140,9 @@ pub use scheduled::{ALL_SCHEDULED_MAX, AllScheduled, NotedChanges};
 pub use set_backs::{SetBacks, WrongTime};
 pub use sole::TargetStock;
 pub use usage::{LegacyGap, NO_LIMIT, USAGE_ROWS_MAX, Usage, UsageRow};
-pub use walks::{WALK_LOOKS, WALK_STEP};
+pub use walks::{WALK_SCAN_MAX, WALK_STEP};
 pub use windows::WindowsUntil;
+pub use wire::SNAPSHOT_FORMAT;
 
 use advances::Advances;
 use apply::PauseList;
@@ -149,18 +150,16 @@ use expiries::Expiries;
 use histories::Histories;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::{SharedMap, Tenant};
+use quorate_quota::customers::Tenant;
 use restore::Restore;
-use serde::{Deserialize, Serialize, Serializer};
 use split_corrections::SplitCorrections;
 use walks::Walks;
 
 /// One copy of the cluster's replicated state. Only [`Pool::apply`] changes that of a running cluster.
 ///
 /// Snapshots serialize this struct field by field. Any change to its layout, or to a nested type, needs a new
-/// snapshot format (see `legacy::formats`).
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(from = "Stored")]
+/// snapshot format (see `wire::snapshots`).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pool {
     cluster: Cluster,
     limits: Limits,
@@ -184,35 +183,6 @@ pub struct Pool {
     scheduled: AllScheduled,
 }
 
-type Stored = (PoolV14, OfMoney, OfCustomers);
-type OfMoney = (SharedMap<BucketId, usage::Estimated>, estimates::Estimates, CreditStatements);
-type OfCustomers = (Erasures, Histories, SplitCorrections, AllScheduled);
-
-impl Serialize for Pool {
-    fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
-        let of_money = (&self.usage.estimated, &self.estimates, &self.credit_statements);
-        let of_customers = (&self.erasures, &self.histories, &self.split_corrections, &self.scheduled);
-        (self.v14_fields(), of_money, of_customers).serialize(output)
-    }
-}
-
-impl From<Stored> for Pool {
-    fn from((v14, of_money, (erasures, histories, split_corrections, scheduled)): Stored) -> Self {
-        let (estimated, estimates, credit_statements) = of_money;
-        let mut pool = Self {
-            estimates,
-            credit_statements,
-            erasures,
-            histories,
-            split_corrections,
-            scheduled,
-            ..v14.into()
-        };
-        pool.usage.estimated = estimated;
-        pool
-    }
-}
-
 impl Pool {
     /// The number of ledgers, customers and rows of usage, which make up nearly all of a snapshot.
     #[must_use]
@@ -223,7 +193,7 @@ impl Pool {
     /// The number of ledgers from which regions should request no more for free users.
     #[must_use]
     pub fn ledgers_max(&self) -> usize {
-        ledgers::counts_max(&self.cluster).0
+        ledgers::ledger_caps(&self.cluster).0
     }
 
     /// Whose bucket this is, under the policy with this id.

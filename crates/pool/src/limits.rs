@@ -2,7 +2,7 @@
 
 use super::books::{Books, PendingGiveBack};
 use super::calendars::LateRegions;
-use super::capacity::{Divided, KnownCapacity, PoolCapacity};
+use super::capacity::{DivisionRule, KnownCapacity, PoolCapacity};
 use super::cluster::Cluster;
 use super::corrections::Corrections;
 use super::customers::CustomerTable;
@@ -16,7 +16,7 @@ use super::policies::Policies;
 use super::policies::slot::PolicySlot;
 use super::retired::Retired;
 use super::schedules::Schedules;
-use super::standing::Revision;
+use super::standing::DivisionVersion;
 use super::windows::WindowsUntil;
 use super::{calendars, customers, windows};
 use quorate_bugs::{Bug, planted};
@@ -48,7 +48,8 @@ pub struct Limits {
     pub(super) given_back: GivenBack,
     pub(super) caps: Caps,
     pub(super) loans: Loans,
-    /// What was added to balance the books. It is serialized separately, near the end of a snapshot.
+    /// The tokens that were added to buckets to balance their books. Serialized separately, near the end of a
+    /// snapshot.
     #[serde(skip)]
     pub(super) books: Books,
 }
@@ -56,12 +57,13 @@ pub struct Limits {
 /// A saved copy of everything that [`Limits::give_back`] changes.
 pub(super) struct BeforeGiveBack {
     shares: (Caps, PolicyLayouts, Schedules, LateRegions),
-    gifts: Vec<(u32, Option<GiveBackAmount>, Option<PendingGiveBack>)>,
+    give_backs: Vec<(u32, Option<GiveBackAmount>, Option<PendingGiveBack>)>,
 }
 
 impl Limits {
-    /// What each holder may spend of a bucket with this `limit`, and why not more. A quota's bucket is in the
-    /// window that begins at `start`. `None` unless a layout divides the policy.
+    /// What the pool and each region may spend of a bucket with this `limit`, and why that may be less than
+    /// the limit. A quota's bucket is in the window that begins at `start`. `None` unless a layout divides
+    /// the policy.
     pub(super) fn holdings(
         &self,
         slot: &PolicySlot,
@@ -123,20 +125,20 @@ impl Limits {
             self.entitled(slot, &self.limit(policy, bucket), None).or_else(|| Some(usual.clone()))
         };
         let (divided, division, (rate, burst)) = if is_newest && !slot.is_sized() {
-            (Divided::ByLayout, Cow::Borrowed(usual), usual.pool())
+            (DivisionRule::ByLayout, Cow::Borrowed(usual), usual.pool())
         } else if let Some(own) = at_once() {
             let pool = own.pool();
-            (Divided::ByLayout, Cow::Owned(own), pool)
+            (DivisionRule::ByLayout, Cow::Owned(own), pool)
         } else if let Some((division, burst)) = holdings {
-            (Divided::ByLayout, Cow::Borrowed(division), (division.pool().0, burst))
+            (DivisionRule::ByLayout, Cow::Borrowed(division), (division.pool().0, burst))
         } else if let Some(own) = policy.and_then(|p| self.holdings(slot, &self.limit(p, bucket), start)) {
-            (Divided::ByLayout, Cow::Owned(own.division), own.pool)
+            (DivisionRule::ByLayout, Cow::Owned(own.division), own.pool)
         } else {
             let burst = start.map_or(slot.pool.1, |start| self.caps.pool_in(slot, start));
-            (Divided::ByVersions, Cow::Borrowed(usual), (slot.pool.0, burst))
+            (DivisionRule::ByVersions, Cow::Borrowed(usual), (slot.pool.0, burst))
         };
         // A ledger keeps its window even if its policy is removed.
-        let windowed = slot.has_windows() || start.is_some() && divided == Divided::ByVersions;
+        let windowed = slot.has_windows() || start.is_some() && divided == DivisionRule::ByVersions;
         let permits = policy.is_some_and(|policy| policy.leases_permits());
         let mut capacity = PoolCapacity {
             slot,
@@ -158,23 +160,25 @@ impl Limits {
             members: &cluster.members,
             feature_level: cluster.feature_level(),
         };
-        if let (Some(gift), Some(start), true) = (self.given_back.of(id), start, capacity.division.pooled) {
-            capacity.burst += gift.tokens(bucket, start, |region| self.reserve(&capacity, region));
+        if let (Some(give_back), Some(start), true) =
+            (self.given_back.of(id), start, capacity.division.pooled)
+        {
+            capacity.burst += give_back.tokens(bucket, start, |region| self.reserve(&capacity, region));
         }
         Some(capacity)
     }
 
     /// What corrections and the books have added to a bucket's pool. It may be negative.
     pub(super) fn added(&self, id: u32, bucket: BucketId) -> Tokens {
-        let booked = self.books.added(bucket) + self.books.ahead(id, bucket).unwrap_or_default();
+        let booked = self.books.added(bucket) + self.books.pending(id, bucket).unwrap_or_default();
         self.corrections.added(&bucket) + booked
     }
 
     /// What a region may use of the bucket that has this `capacity`.
     pub(super) fn reserve(&self, capacity: &PoolCapacity<'_>, region: RegionId) -> Share {
         match capacity.divided {
-            Divided::ByLayout => capacity.share_of(region),
-            Divided::ByVersions => {
+            DivisionRule::ByLayout => capacity.share_of(region),
+            DivisionRule::ByVersions => {
                 self.caps.share_in(capacity.slot, capacity.start.unwrap_or(Micros::MAX), region)
             }
         }
@@ -186,7 +190,7 @@ impl Limits {
     pub fn usable_reserve(&self, policy: u32, region: RegionId) -> Option<Share> {
         let slot = self.policies.slot(policy)?;
         match slot.is_sized() || self.schedules.of(slot).is_some() {
-            // Its layouts guard the buckets.
+            // The policy's layouts cap each bucket, so the region may use its whole share here.
             true => slot.division()?.shares.get(usize::from(region.0)).copied(),
             false => slot.usable(region),
         }
@@ -227,7 +231,7 @@ impl Limits {
 
     /// The revision whose standing allotments regions may use in this window, if any. A change of the policy
     /// ends them all, and may leave the windows that have begun less than the pool's share.
-    pub(super) fn standing_revision(&self, slot: &PolicySlot, window: Window) -> Option<Revision> {
+    pub(super) fn standing_revision(&self, slot: &PolicySlot, window: Window) -> Option<DivisionVersion> {
         let is_capped = self.caps.capped_before(slot.id).is_some_and(|before| window.start < before);
         let is_newest =
             self.schedules.of(slot).map_or(!slot.is_sized(), |schedule| schedule.is_newest(window.start));
@@ -246,7 +250,7 @@ impl Limits {
     /// The cluster time at which the quota last gave back what it withheld.
     #[must_use]
     pub fn given_back_at(&self, policy: u32) -> Option<Micros> {
-        self.given_back.of(policy).map(|gift| gift.at)
+        self.given_back.of(policy).map(|give_back| give_back.at)
     }
 
     /// The largest share that the region has had of a changed quota, and in which windows.
@@ -309,7 +313,7 @@ impl Limits {
         self.layouts.settle_windows(&self.policies, furthest);
     }
 
-    /// Drops what concerns no window that runs at cluster time `now`.
+    /// Drops the state that concerns only windows that have ended by cluster time `now`.
     pub(super) fn drop_ended(&mut self, cluster: &Cluster, now: Micros) {
         self.caps.drop_ended(&self.policies, now);
         self.late_regions.sweep(&self.policies, now);
@@ -322,7 +326,7 @@ impl Limits {
         self.schedules.decide(&self.policies, &self.late_regions, cluster);
     }
 
-    /// Moves what was to happen after cluster time `now` to that time.
+    /// Handles a set-back of cluster time: lowers every stored time that is after `now` to `now`.
     pub(super) fn set_back(&mut self, now: Micros) {
         self.schedules.set_back(now);
         self.late_regions.set_back(now);
@@ -332,23 +336,26 @@ impl Limits {
     }
 
     /// Gives back what a quota withholds of its running windows.
-    pub(super) fn give_back(&mut self, id: u32, gift: GiveBackAmount) {
+    pub(super) fn give_back(&mut self, id: u32, give_back: GiveBackAmount) {
         self.caps.give_back(id, &self.policies);
         self.layouts.give_back(id);
-        self.schedules.give_back(id, gift.at);
+        self.schedules.give_back(id, give_back.at);
         self.late_regions.forget(id);
-        self.given_back.set(id, gift);
-        self.books.take_ahead(id);
+        self.given_back.set(id, give_back);
+        self.books.take_pending(id);
     }
 
-    /// Applies these give-backs on trial, until [`Self::undo_give_back`] undoes them.
-    pub(super) fn try_give_back(&mut self, gifts: Vec<(u32, GiveBackAmount)>) -> BeforeGiveBack {
+    /// Applies these give-backs tentatively, until [`Self::undo_give_back`] undoes them.
+    pub(super) fn try_give_back(&mut self, give_backs: Vec<(u32, GiveBackAmount)>) -> BeforeGiveBack {
         let Self { caps, layouts, schedules, late_regions, given_back, books, .. } = self;
         let before = BeforeGiveBack {
             shares: (caps.clone(), layouts.clone(), schedules.clone(), late_regions.clone()),
-            gifts: gifts.iter().map(|(id, _)| (*id, given_back.take(*id), books.take_ahead(*id))).collect(),
+            give_backs: give_backs
+                .iter()
+                .map(|(id, _)| (*id, given_back.take(*id), books.take_pending(*id)))
+                .collect(),
         };
-        gifts.into_iter().for_each(|(id, gift)| self.give_back(id, gift));
+        give_backs.into_iter().for_each(|(id, give_back)| self.give_back(id, give_back));
         before
     }
 
@@ -356,10 +363,10 @@ impl Limits {
     pub(super) fn undo_give_back(&mut self, before: BeforeGiveBack) -> Vec<(u32, GiveBackAmount)> {
         (self.caps, self.layouts, self.schedules, self.late_regions) = before.shares;
         let mut tried = Vec::new();
-        for (id, gift, ahead) in before.gifts {
-            tried.extend(self.given_back.take(id).map(|gift| (id, gift)));
-            gift.into_iter().for_each(|gift| self.given_back.set(id, gift));
-            ahead.into_iter().for_each(|ahead| self.books.put_ahead(id, ahead));
+        for (id, give_back, pending) in before.give_backs {
+            tried.extend(self.given_back.take(id).map(|give_back| (id, give_back)));
+            give_back.into_iter().for_each(|give_back| self.given_back.set(id, give_back));
+            pending.into_iter().for_each(|pending| self.books.put_pending(id, pending));
         }
         tried
     }
@@ -368,7 +375,7 @@ impl Limits {
     /// `spared` policies keep their tokens.
     pub(super) fn exhaust(&mut self, cluster: &Cluster, spared: &BTreeSet<u32>) {
         self.caps = Caps::default();
-        self.given_back.keep_gifts_of(spared);
+        self.given_back.retain_policies(spared);
         self.schedules.start(&self.policies, &cluster.members, |_| Some(0));
         self.schedules.exhaust(|id| !spared.contains(&id));
         let is_prepaid = |id| self.policies.policy(id).is_some_and(|policy| policy.is_prepaid());

@@ -13,32 +13,34 @@ use super::ledgers::Ledgers;
 use super::limits::Limits;
 use super::policies::slot::PolicySlot;
 use super::record::{LeaseRecord, OrphanedLease};
-use super::walks::{WALK_LOOKS, step};
+use super::walks::{WALK_SCAN_MAX, step};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// A summary of the allotments that stores have lost.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LostAllotments {
     /// By policy id, so that telling what is withheld needs no scan of the ledgers.
     worst: BTreeMap<u32, WorstShortfall>,
-    /// What a bucket does not lack of the withheld tokens: its records showed them as spent, or a correction
-    /// has made up for them. Only for buckets with a ledger.
-    not_lacking: LedgerMap<Tokens>,
+    /// For each bucket, the withheld tokens that are accounted for, and so are not given back: its records
+    /// showed them as spent, or a correction has replaced them. Only for buckets with a ledger.
+    accounted_for: LedgerMap<Tokens>,
 }
 
 /// The bucket that lacks the largest part of its quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct WorstShortfall {
-    /// The lost tokens, scaled to a bucket of the policy's own size.
+    /// The lost tokens, scaled to a bucket with the policy's default limit.
     tokens: Tokens,
     /// The cluster time at which the last window with a loss ends.
     until: Micros,
 }
 
 impl LostAllotments {
-    /// The most that a bucket of the policy's own size lacks at cluster time `now`.
+    /// The most lost allotments of any of the policy's buckets at cluster time `now`, scaled to the policy's
+    /// default limit.
     pub(super) fn of(&self, policy: u32, now: Micros) -> Tokens {
         self.worst.get(&policy).filter(|worst| now < worst.until).map_or(Tokens::ZERO, |worst| worst.tokens)
     }
@@ -48,17 +50,17 @@ impl LostAllotments {
         self.worst.get(&policy).is_some_and(|worst| now < worst.until)
     }
 
-    pub(super) fn not_lacking(&self, bucket: BucketId) -> Tokens {
-        self.not_lacking.get(&bucket).copied().unwrap_or_default()
+    pub(super) fn accounted_for(&self, bucket: BucketId) -> Tokens {
+        self.accounted_for.get(&bucket).copied().unwrap_or_default()
     }
 
-    pub(super) fn all_not_lacking(&self) -> impl Iterator<Item = (BucketId, Tokens)> {
-        self.not_lacking.iter().map(|(bucket, tokens)| (*bucket, *tokens))
+    pub(super) fn all_accounted_for(&self) -> impl Iterator<Item = (BucketId, Tokens)> {
+        self.accounted_for.iter().map(|(bucket, tokens)| (*bucket, *tokens))
     }
 
-    pub(super) fn add_not_lacking(&mut self, bucket: BucketId, tokens: Tokens) {
+    pub(super) fn add_accounted_for(&mut self, bucket: BucketId, tokens: Tokens) {
         if tokens.is_positive()
-            && let Some(all) = self.not_lacking.get_or_insert_with(bucket, Tokens::default)
+            && let Some(all) = self.accounted_for.get_or_insert_with(bucket, Tokens::default)
         {
             *all += tokens;
         }
@@ -71,12 +73,12 @@ impl LostAllotments {
 
     /// Forgets a bucket. Call this when its ledger is dropped.
     pub(super) fn forget(&mut self, bucket: &BucketId) {
-        self.not_lacking.remove(bucket);
+        self.accounted_for.remove(bucket);
     }
 }
 
-/// A walk over the ledgers that sets aside what lost data held. A ledger that is read or used before the walk
-/// gets there is treated then, and treating it again changes nothing.
+/// A scan of all ledgers that sets aside the allotments of lost datasets. A ledger that is read or used
+/// before the scan reaches it is processed at that moment. Processing it again changes nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LossScan {
     /// The regions that have lost data, each with the first epoch of its new data.
@@ -89,8 +91,8 @@ impl LossScan {
         self.since.get(&record.region).is_some_and(|since| record.epoch < *since)
     }
 
-    /// What the lost records of a quota with long windows show as spent of their reserves. Below feature
-    /// level 8, that includes what they had returned.
+    /// The reserve tokens that the records of lost datasets show as spent, for a quota with long windows.
+    /// Below feature level 8, that includes what they had returned.
     pub(super) fn spent_reserves(&self, capacity: &PoolCapacity<'_>, ledger: &Ledger) -> Tokens {
         let keeps_returns = capacity.feature_level >= RECOVERS_LOSSES;
         let spent = |record: &LeaseRecord| {
@@ -100,6 +102,7 @@ impl LossScan {
         ledger.records.iter().filter(|of| self.is_lost(of) && is_budget(capacity.slot)).map(spent).sum()
     }
 
+    /// Moves the unspent allotments of lost datasets in this ledger to the records' endless orphans.
     pub(super) fn set_aside(&self, capacity: &PoolCapacity<'_>, ledger: &mut Ledger) {
         if !keeps_losses(capacity.slot, capacity.feature_level) {
             return;
@@ -116,32 +119,35 @@ impl LossScan {
     }
 }
 
+/// Whether the policy is a quota with long windows.
 fn is_budget(slot: &PolicySlot) -> bool {
     slot.policy().is_some_and(|policy| policy.period().is_some() && !policy.has_short_windows())
 }
 
+/// Whether the pool remembers this policy's lost allotments, so that they can be given back.
 fn keeps_losses(slot: &PolicySlot, feature_level: u32) -> bool {
     is_budget(slot) || feature_level >= RECOVERS_LOSSES && slot.policy().is_some_and(|p| p.period().is_some())
 }
 
 impl Ledgers {
-    /// Begins to set aside what the region held in the data that it has just lost.
+    /// Starts the scan that sets aside the allotments of the dataset that the region has just lost.
     pub(super) fn lose_allotments(&mut self, (limits, cluster): (&Limits, &Cluster), region: RegionId) {
-        let (most, noting) = (step(WALK_LOOKS, cluster.feature_level()), self.noting.get_or_insert_default());
+        let (most, loss_scan) =
+            (step(WALK_SCAN_MAX, cluster.feature_level()), self.loss_scan.get_or_insert_default());
         // If this step is the only one, all of the region's records are of the lost data.
         let since = cluster.datasets.first_epoch(region).filter(|_| self.buckets.len() >= most);
-        noting.since.insert(region, since.unwrap_or(u64::MAX));
-        noting.after = None;
+        loss_scan.since.insert(region, since.unwrap_or(u64::MAX));
+        loss_scan.after = None;
         self.lost.worst.clear();
-        self.note_losses((limits, cluster), most);
+        self.continue_loss_scan((limits, cluster), most);
     }
 
     /// Continues the scan for lost allotments with the next `count` ledgers.
-    pub(super) fn note_losses(&mut self, (limits, cluster): (&Limits, &Cluster), count: usize) {
-        let Some(mut noting) = self.noting.take() else { return };
+    pub(super) fn continue_loss_scan(&mut self, (limits, cluster): (&Limits, &Cluster), count: usize) {
+        let Some(mut loss_scan) = self.loss_scan.take() else { return };
         let (now, mut left) = (cluster.now().unwrap_or_default(), count);
-        for (&bucket, ledger) in self.buckets.after_mut(noting.after).take(count) {
-            (noting.after, left) = (Some(bucket), left.saturating_sub(1));
+        for (&bucket, ledger) in self.buckets.after_mut(loss_scan.after).take(count) {
+            (loss_scan.after, left) = (Some(bucket), left.saturating_sub(1));
             let slot = limits.policies.slot(ledger.policy);
             if !slot.is_some_and(|slot| keeps_losses(slot, cluster.feature_level())) {
                 continue;
@@ -150,10 +156,10 @@ impl Ledgers {
             let window = open.as_ref().map(|open| open.window);
             let start = window.map(|window| window.start);
             let Some(capacity) = limits.capacity(cluster, ledger.policy, bucket, start) else { continue };
-            self.lost.add_not_lacking(bucket, noting.spent_reserves(&capacity, ledger));
+            self.lost.add_accounted_for(bucket, loss_scan.spent_reserves(&capacity, ledger));
             open.into_iter().for_each(|open| open.rebase(&capacity, ledger));
             ledger.advance(&capacity, cluster.raft_time);
-            noting.set_aside(&capacity, ledger);
+            loss_scan.set_aside(&capacity, ledger);
             let lost: Tokens = ledger.records.iter().filter_map(|r| Some(r.extra.orphan()?.burst)).sum();
             let usual = capacity.slot.division().map_or(0, |usual| usual.burst.0);
             let tokens = lost.mul_div(usual, capacity.division.burst.0);
@@ -164,15 +170,15 @@ impl Ledgers {
                 *worst = WorstShortfall { tokens: tokens.max(worst.tokens), until: until.max(worst.until) };
             }
         }
-        self.noting = (left == 0).then_some(noting);
+        self.loss_scan = (left == 0).then_some(loss_scan);
     }
 
-    /// Forgets what the policies have lost, except the `spared` ones.
+    /// Forgets the lost allotments of all but the `spared` policies.
     pub(super) fn forget_lost(&mut self, spared: &BTreeSet<u32>) {
         let before = std::mem::take(&mut self.lost);
-        for (bucket, tokens) in before.all_not_lacking() {
+        for (bucket, tokens) in before.all_accounted_for() {
             if self.policy_of(bucket).is_some_and(|policy| spared.contains(&policy)) {
-                self.lost.add_not_lacking(bucket, tokens);
+                self.lost.add_accounted_for(bucket, tokens);
             }
         }
         self.lost.worst = before.worst.into_iter().filter(|(policy, _)| spared.contains(policy)).collect();

@@ -66,7 +66,7 @@ pub struct LeaseRecord {
     pub extra: RecordExtension,
 }
 
-/// What a region wants.
+/// A region's unmet demand, in tokens or burst. Below feature level 7, a negative value is a debt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct RegionNeed(pub(super) Tokens);
@@ -89,14 +89,14 @@ impl RegionNeed {
     }
 }
 
-/// How long a region may keep what a record grants.
+/// How long the lease in a record lasts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseTenure {
     /// For this many microseconds. The region counts from before it sent the request, the pool from the
     /// entry's stamp. Zero keeps the end of the current lease.
     Timed(u32),
-    /// As long as this incarnation of the region lasts.
-    Stays(Incarnation),
+    /// As long as the region stays live in this incarnation.
+    WithLiveness(Incarnation),
     /// Until the quota's window ends. [`LeaseRecord::burst`] is then the total allotted.
     Allotment(CountedReserve),
 }
@@ -127,7 +127,8 @@ pub struct LeaseFlags {
 pub enum Shortage {
     #[default]
     None,
-    /// Callers have waited for the answer, which counts them as served. Timed: the pool had too few tokens.
+    /// Callers were waiting for this lease, and the record counts them as served. For a timed lease: the pool
+    /// had too few tokens.
     Waits,
     /// The lease ends with its incarnation, so nobody knows whether its tokens were spent.
     Forfeit,
@@ -174,14 +175,14 @@ impl LeaseRecord {
     }
 
     /// Whether this is a standing allotment, and its region has sent no lease request in the window.
-    pub(super) fn is_unasked(&self) -> bool {
+    pub(super) fn is_only_standing(&self) -> bool {
         self.is_allotment() && self.seq == 0
     }
 
     /// The incarnation that the lease lasts for. `None` for a timed lease or an allotment.
     #[must_use]
-    pub fn stays_in(&self) -> Option<Incarnation> {
-        if let LeaseTenure::Stays(incarnation) = self.tenure { Some(incarnation) } else { None }
+    pub fn tied_incarnation(&self) -> Option<Incarnation> {
+        if let LeaseTenure::WithLiveness(incarnation) = self.tenure { Some(incarnation) } else { None }
     }
 
     /// Of a timed lease: the burst that the region should hold after reading this, at most the liability.
@@ -278,13 +279,13 @@ impl LeaseRecord {
 
     /// The Raft time at which the pool reclaims the lease, unless it is tied to an incarnation or has ended.
     pub(super) fn timed_end(&self) -> Option<Micros> {
-        (self.state.live && self.stays_in().is_none()).then_some(self.expires)
+        (self.state.live && self.tied_incarnation().is_none()).then_some(self.expires)
     }
 
     /// The Raft time at which the region's turn ends, or has ended.
     #[must_use]
     pub fn turn_end(&self) -> Option<Micros> {
-        (self.state.shortage == Shortage::Turn && self.stays_in().is_some()).then_some(self.expires)
+        (self.state.shortage == Shortage::Turn && self.tied_incarnation().is_some()).then_some(self.expires)
     }
 
     /// Whether the region's turn runs at `raft_time`, or is to come.
@@ -305,7 +306,7 @@ impl LeaseRecord {
     /// Once the lease's incarnation is over, sets a fixed expiry for the parts that do not outlast it.
     /// Idempotent.
     pub(super) fn note_liveness(&mut self, capacity: &PoolCapacity<'_>) {
-        let (lives, Some(incarnation)) = (capacity.liveness, self.stays_in()) else { return };
+        let (lives, Some(incarnation)) = (capacity.liveness, self.tied_incarnation()) else { return };
         let fate = lives.fate(self.region, incarnation);
         if fate == IncarnationFate::Live {
             return;
@@ -334,13 +335,14 @@ impl LeaseRecord {
         (self.tenure, self.offer_or_balance, self.expires) = (LeaseTenure::default(), self.burst, until);
     }
 
-    /// Ends what a token bucket's region can no longer return, by the end that the pool knows now.
+    /// Shortens a token bucket's forfeited and orphaned leases to the time by which the region's former
+    /// leases are now known to have ended.
     pub(super) fn end_with_former_data(&mut self, capacity: &PoolCapacity<'_>) {
         let (lives, region) = (capacity.liveness, self.region);
         if self.state.shortage == Shortage::Forfeit && self.timed_end().is_some() {
             self.expires = self.expires.min(lives.former_until(region));
         }
-        if let Some(orphan) = self.extra.orphan_mut().filter(|orphan| !orphan.is_trace()) {
+        if let Some(orphan) = self.extra.orphan_mut().filter(|orphan| !orphan.is_marker()) {
             orphan.end_by(lives.former_until(region));
         }
     }
@@ -399,7 +401,7 @@ impl LeaseRecord {
 
     /// The Raft time from which the pool may drop this record.
     pub(super) fn obsolete_at(&self, advisory_ttl: Micros) -> Micros {
-        if self.stays_in().is_some() && self.holds_any() {
+        if self.tied_incarnation().is_some() && self.holds_any() {
             return Micros::MAX;
         }
         let orphan = self.extra.orphan().map_or(Micros(i64::MIN), |orphan| orphan.until);

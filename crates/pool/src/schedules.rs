@@ -24,20 +24,22 @@ const FIRST_NOTICE: Micros = Micros::seconds(5);
 /// regions always know a window's layout.
 const DECIDED_AHEAD: Micros = Micros::seconds(2);
 const POSTPONED_BY: Micros = Micros::seconds(30);
-/// Beyond this many layouts, customers with an anchor wait for the calendar too. That limits their number.
+/// Once a schedule has this many layouts, a new one begins only with a calendar window, even for customers
+/// with an anchor. That limits the number of layouts.
 const LAYOUTS_MANY: usize = 32;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Schedules {
     /// The schedules by policy id, one for each period. Another period has other buckets, and a former one
     /// may return.
-    quotas: BTreeMap<u32, Vec<Scheduled>>,
+    quotas: BTreeMap<u32, Vec<QuotaSchedule>>,
     /// False only if no schedule has a proposal.
     has_proposals: bool,
 }
 
+/// The schedule of one policy's windows of one period.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Scheduled {
+struct QuotaSchedule {
     schedule: Schedule,
     /// The policy's quota, as it was last in force with this period.
     quota: Quota,
@@ -53,7 +55,7 @@ impl Schedules {
         Some(&self.find(slot.id, slot.policy()?)?.schedule)
     }
 
-    fn find(&self, id: u32, policy: &Policy) -> Option<&Scheduled> {
+    fn find(&self, id: u32, policy: &Policy) -> Option<&QuotaSchedule> {
         self.quotas.get(&id)?.iter().find(|known| Some(known.quota.per) == policy.period())
     }
 
@@ -98,7 +100,7 @@ impl Schedules {
                 None => Schedule::new(layout_of(policy, members)),
             };
             let lowered_from = (largest > quota.quota).then_some((largest, WindowsUntil::Unsettled));
-            let scheduled = Scheduled { schedule, quota, lowered_from, dormant: None };
+            let scheduled = QuotaSchedule { schedule, quota, lowered_from, dormant: None };
             self.quotas.entry(slot.id).or_default().push(scheduled);
         }
     }
@@ -141,7 +143,7 @@ impl Schedules {
         // A region that has missed a change of time zone has spent in the place of later windows.
         let furthest =
             |id| cluster.holders().filter_map(|m| late_regions.until(id, m.id)).chain([reached?]).max();
-        for (id, Scheduled { schedule, .. }, in_force) in self.all_mut(policies) {
+        for (id, QuotaSchedule { schedule, .. }, in_force) in self.all_mut(policies) {
             let Some((policy, version)) = in_force.zip(schedule.awaited_version()) else { continue };
             if let Some(furthest) = furthest(id).filter(|_| policies.unacked(version).next().is_none()) {
                 schedule.postpone(boundary(policy, schedule, last_start(furthest)));
@@ -155,7 +157,7 @@ impl Schedules {
         self.note_proposals();
     }
 
-    /// Drops what concerns no window that runs at cluster time `now`.
+    /// Drops the state that concerns only windows that have ended by cluster time `now`.
     pub(super) fn drop_ended(&mut self, policies: &Policies, now: Micros, furthest: Option<Micros>) {
         let settled = match furthest {
             Some(time) if policies.is_settled() => WindowsUntil::Before(last_start(time) + Micros(1)),
@@ -192,7 +194,7 @@ impl Schedules {
     fn all_mut<'a>(
         &'a mut self,
         policies: &'a Policies,
-    ) -> impl Iterator<Item = (u32, &'a mut Scheduled, Option<&'a Policy>)> {
+    ) -> impl Iterator<Item = (u32, &'a mut QuotaSchedule, Option<&'a Policy>)> {
         self.quotas.iter_mut().flat_map(move |(id, all)| {
             all.iter_mut().map(move |known| {
                 let policy = policies.policy(*id).map(|policy| &**policy);

@@ -22,8 +22,8 @@ use quorate_quota::limit::Limit;
 use quorate_quota::policy::{Division, Mode, Policy, Pooling};
 use std::collections::BTreeMap;
 
-/// Data loss destroys a lease's tokens. So of a slow bucket the region stocks only this part, or
-/// [`STOCK_REQUESTS`].
+/// The percentage of a slow bucket's pool that the sole region holds as tokens, but at least
+/// [`STOCK_REQUESTS`] requests. It is small because data loss destroys a lease's tokens.
 const STOCK_PERCENT: i64 = 2;
 const STOCK_REQUESTS: i64 = 2;
 /// The sole region returns tokens once it has this part of the pool above its target stock.
@@ -37,7 +37,7 @@ const FILL_MAX: Micros = Micros::seconds(60);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TargetStock {
     pub usual: Tokens,
-    /// Above this, an idle region returns the rest.
+    /// An idle region that has more tokens than this returns the surplus.
     pub most: Tokens,
     /// The pool has rate or empty burst, which belong in the lease.
     pub is_incomplete: bool,
@@ -45,7 +45,7 @@ pub struct TargetStock {
 
 /// The sorted ids of the token buckets and sliding limits that a change in a sole region concerns.
 #[derive(Debug, Default)]
-pub(super) struct Changed {
+pub(super) struct SoleRegionChange {
     /// Capacity moves between reserve and pool.
     pub(super) moved: Vec<u32>,
     /// No capacity moves between reserve and pool.
@@ -57,7 +57,7 @@ pub(super) fn has_one_holder(members: &Members, feature_level: u32) -> bool {
 }
 
 impl Cluster {
-    /// Whether one region has all shares of every limit, and is treated so.
+    /// Whether exactly one region may hold shares, and the feature level has the special rules for that case.
     #[must_use]
     pub fn has_one_holder(&self) -> bool {
         has_one_holder(&self.members, self.feature_level())
@@ -122,7 +122,7 @@ impl Pool {
 
     /// Whether the sole region's idle lease needs a request: a change has left the pool rate or empty burst,
     /// or the lease has refilled far beyond its stock.
-    pub(super) fn is_misstocked(&self, policy: u32, bucket: BucketId, record: &LeaseRecord) -> bool {
+    pub(super) fn has_wrong_stock(&self, policy: u32, bucket: BucketId, record: &LeaseRecord) -> bool {
         let now = self.cluster.raft_time;
         let found = self.cluster.has_one_holder().then(|| self.ledger_at(policy, bucket, now)).flatten();
         let Some((capacity, ledger)) = found.filter(|(capacity, _)| capacity.is_sole()) else { return false };
@@ -151,10 +151,10 @@ impl Pool {
 
     /// Gives each of the `next` policies its count of moves, and a sliding limit the name of its counts.
     /// Nothing counts as changed unless the change `is_sole`.
-    pub(super) fn count_moves(&self, next: &mut [Policy], is_sole: bool) -> Changed {
+    pub(super) fn count_moves(&self, next: &mut [Policy], is_sole: bool) -> SoleRegionChange {
         let in_force: BTreeMap<&str, (u32, &Policy)> =
             self.limits.policies.iter().map(|(id, policy, _)| (&*policy.name, (id, &**policy))).collect();
-        let mut changed = Changed::default();
+        let mut changed = SoleRegionChange::default();
         for policy in next {
             let found = in_force.get(&*policy.name).copied();
             policy.moves = found.map_or(0, |(_, before)| before.moves);

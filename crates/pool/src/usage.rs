@@ -8,7 +8,7 @@ mod held;
 mod room;
 mod set_back;
 
-pub(super) use self::held::Estimated;
+pub(super) use self::held::EstimateTotals;
 pub(super) use self::room::{RowOwner, UsageRoom};
 use super::entry::{RegionId, UsageCount, UsageReport};
 use quorate_bugs::{Bug, planted};
@@ -24,10 +24,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// The most rows of all policies together, unless a report brings [another limit](super::Op::LimitUsage).
-/// Customers have room beyond it.
+/// The most rows of usage for all policies together, unless a report brings [another
+/// limit](super::Op::LimitUsage). Customers have room beyond it.
 pub const USAGE_ROWS_MAX: usize = 4_000_000;
-/// The limit in the rows of a meter.
+/// The value of `limit` in the rows of a meter, which has no limit.
 pub const NO_LIMIT: u64 = u64::MAX;
 /// The most rows or periods that one sweep looks at.
 const SWEEP_STEP: usize = 16_384;
@@ -60,15 +60,16 @@ impl RowKey {
 /// The table of usage. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
-    rows: SharedMap<RowKey, Arc<Row>>,
+    rows: SharedMap<RowKey, Arc<StoredRow>>,
     /// The periods (one policy in one window), by number. A row whose period is gone waits for the sweep.
-    periods: SharedMap<u64, Period>,
+    periods: SharedMap<u64, PeriodRows>,
     numbers: SharedMap<room::PeriodKey, u64>,
     /// The periods' numbers, by the time until which they are kept. With anchors, each customer may have its
     /// own period.
     expiring: SharedMap<(Micros, u64), ()>,
     /// Grows with every change, and numbers the periods.
     revision: u64,
+    /// The number of rows whose period has been dropped, and that wait for the sweep.
     orphans: usize,
     sweep_after: Option<RowKey>,
     reporters: BTreeMap<RegionId, Reporter>,
@@ -78,11 +79,11 @@ pub struct Usage {
     dropped: u64,
     /// Open and lapsed estimates, by bucket. They are serialized separately, at the end of a snapshot.
     #[serde(skip)]
-    pub(super) estimated: SharedMap<BucketId, Estimated>,
+    pub(super) estimated: SharedMap<BucketId, EstimateTotals>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Row {
+struct StoredRow {
     period: u64,
     values: Values,
     /// See [`UsageRow::limit`].
@@ -90,14 +91,16 @@ struct Row {
     totals: SmallVec<[(UsageSource, i64); 1]>,
 }
 
+/// One policy's window in the table, with the number of its rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Period {
+struct PeriodRows {
     of: UsagePeriod,
     rows: usize,
     /// The table had no room for some of this period's rows.
     is_incomplete: bool,
 }
 
+/// How far one region has reported its usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Reporter {
     /// The epoch and number of the region's last report.
@@ -123,7 +126,7 @@ pub struct UsageRow<'a> {
     pub used: i64,
     /// The part of `used` that open estimates account for.
     pub held: i64,
-    /// What estimates have given back when they lapsed.
+    /// The tokens that were refunded because estimates lapsed.
     pub abandoned: i64,
     /// Each dataset's part of `used`.
     pub totals: &'a [(UsageSource, i64)],
@@ -188,7 +191,10 @@ impl Usage {
     #[must_use]
     pub fn elsewhere(&self, bucket: BucketId, own: Option<UsageSource>) -> i64 {
         let totals = self.rows.get(&RowKey::of(bucket)).into_iter().flat_map(|row| &row.totals);
-        totals.filter(|(data, _)| Some(*data) != own).map(|(_, total)| *total).fold(0, i64::saturating_add)
+        totals
+            .filter(|(source, _)| Some(*source) != own)
+            .map(|(_, total)| *total)
+            .fold(0, i64::saturating_add)
     }
 
     /// What repayments have added to a bucket's row. It is negative for credit.
@@ -229,7 +235,7 @@ impl Usage {
         self.view(bucket, self.rows.get(&RowKey::of(bucket))?)
     }
 
-    fn view<'a>(&'a self, bucket: BucketId, row: &'a Row) -> Option<UsageRow<'a>> {
+    fn view<'a>(&'a self, bucket: BucketId, row: &'a StoredRow) -> Option<UsageRow<'a>> {
         crate::probes::note_work();
         let period = self.periods.get(&row.period)?;
         let used = row.totals.iter().map(|(_, total)| *total).fold(0, i64::saturating_add);
@@ -281,7 +287,7 @@ impl Usage {
     }
 
     /// Whether this report is newer than the last one applied from its region.
-    pub(super) fn is_news(&self, report: &UsageReport) -> bool {
+    pub(super) fn is_newer(&self, report: &UsageReport) -> bool {
         (report.epoch, report.seq) > self.last_report(report.region)
     }
 
@@ -307,17 +313,17 @@ impl Usage {
         self.reporters.get(&region).copied().unwrap_or_default()
     }
 
-    /// Applies a report of the dataset `data` at cluster time `now`, unless a later one is applied. `limit`
-    /// finds a bucket's quota.
+    /// Applies a report of the dataset with this id at cluster time `now`, unless a later one is applied.
+    /// `limit` finds a bucket's quota.
     pub(super) fn add(
         &mut self,
         report: &UsageReport,
-        data: u64,
+        dataset_id: u64,
         now: Micros,
         mut room: UsageRoom<'_>,
         limit: impl Fn(&str, BucketId) -> Option<u64>,
     ) {
-        if !self.is_news(report) {
+        if !self.is_newer(report) {
             return;
         }
         let (before, last) = (self.reporter(report.region), (report.epoch, report.seq));
@@ -325,7 +331,7 @@ impl Usage {
             for count in counts {
                 let is_past = period.window.end <= now && self.rows.get(&RowKey::of(count.bucket)).is_some();
                 let limit = limit(&period.policy, count.bucket).filter(|_| !is_past);
-                let is_kept = self.add_count(period, count, (report.region, data), limit, &mut room);
+                let is_kept = self.add_count(period, count, (report.region, dataset_id), limit, &mut room);
                 self.dropped = self.dropped.saturating_add((!is_kept).into());
             }
         }
@@ -390,14 +396,14 @@ impl Usage {
         &mut self,
         of: &UsagePeriod,
         count: &UsageCount,
-        data: UsageSource,
+        source: UsageSource,
         limit: Option<u64>,
         room: &mut UsageRoom<'_>,
     ) -> bool {
         let key = RowKey::of(count.bucket);
-        if of.window.end <= self.final_until && data.0 != REPAID.0 {
+        if of.window.end <= self.final_until && source.0 != REPAID.0 {
             // The region may only repeat what it has reported before.
-            return self.rows.get(&key).is_some_and(|row| row.totals.contains(&(data, count.total)));
+            return self.rows.get(&key).is_some_and(|row| row.totals.contains(&(source, count.total)));
         }
         let is_new = self.rows.get(&key).is_none();
         let (number, has_room) = self.place(of, count.bucket, room);
@@ -412,13 +418,18 @@ impl Usage {
         }
         period.rows = period.rows.saturating_add(is_new.into());
         let new = || {
-            Arc::new(Row { period: number, values: count.values.clone(), limit: 0, totals: SmallVec::new() })
+            Arc::new(StoredRow {
+                period: number,
+                values: count.values.clone(),
+                limit: 0,
+                totals: SmallVec::new(),
+            })
         };
         let row = Arc::make_mut(self.rows.get_or_insert_cow(key, new));
         row.limit = limit.unwrap_or(row.limit);
-        row.totals.retain(|(of, _)| *of != data && !planted(Bug::UsageOfOneRegion));
+        row.totals.retain(|(of, _)| *of != source && !planted(Bug::UsageOfOneRegion));
         row.totals.reserve_exact(1);
-        row.totals.push((data, count.total));
+        row.totals.push((source, count.total));
         true
     }
 
@@ -430,14 +441,14 @@ impl Usage {
         self.revision = self.revision.saturating_add(1);
         self.numbers.insert_cow(key, self.revision);
         self.expiring.insert_cow((of.kept_until(), self.revision), ());
-        self.periods.insert_cow(self.revision, Period { of: of.clone(), rows: 0, is_incomplete: false });
+        self.periods.insert_cow(self.revision, PeriodRows { of: of.clone(), rows: 0, is_incomplete: false });
         self.revision
     }
 
     /// Drops a period, and returns the number of its rows.
     fn drop_period(&mut self, number: u64) -> usize {
         let Some(key) = self.key_of(number) else { return 0 };
-        let Some(Period { of, rows, .. }) = self.periods.remove_cow(&number) else { return 0 };
+        let Some(PeriodRows { of, rows, .. }) = self.periods.remove_cow(&number) else { return 0 };
         self.expiring.remove_cow(&(of.kept_until(), number));
         self.numbers.remove_cow(&key);
         self.orphans = self.orphans.saturating_add(rows);
@@ -467,7 +478,7 @@ impl Usage {
 
     /// Makes final the windows that end by the cluster time `complete`, and drops what has expired at the
     /// time that is `certain`. Returns the buckets whose rows it has removed.
-    pub(super) fn tidy(&mut self, complete: Micros, certain: Micros) -> Vec<BucketId> {
+    pub(super) fn finalize_and_expire(&mut self, complete: Micros, certain: Micros) -> Vec<BucketId> {
         if self.reporters.is_empty() {
             return Vec::new();
         }

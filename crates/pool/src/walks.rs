@@ -1,18 +1,18 @@
 //! Walks: the work on every bucket that follows a data loss or a give-back. Later entries do it in steps,
 //! since one entry for millions of buckets would outlast the leases. `apply/walks.rs` runs the steps.
 
-use super::entry::KEEPS_BOOKS;
+use super::entry::{GiveBackScope, KEEPS_BOOKS};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The most buckets that one step gives back to, or advances that it repays.
+/// The most buckets that one step of a give-back refills, and the most advances that one step repays.
 pub const WALK_STEP: usize = 2_048;
 /// The most buckets that one step examines, also when it scans for lost allotments.
-pub const WALK_LOOKS: usize = 4 * WALK_STEP;
+pub const WALK_SCAN_MAX: usize = 4 * WALK_STEP;
 
-/// The size of a step. Below feature level 10, one entry does all.
+/// The number of items in one step of a walk: `size`, or unlimited below feature level 10.
 pub(super) fn step(size: usize, feature_level: u32) -> usize {
     if feature_level >= KEEPS_BOOKS { size } else { usize::MAX }
 }
@@ -25,20 +25,13 @@ pub(super) struct Walks {
     pub(super) next_at: Micros,
     pub(super) give_back_progress: Option<GiveBackProgress>,
     /// The walk over the advances, which follows a give-back.
-    pub(super) repaying: Option<Cursor>,
+    pub(super) repaying: Option<WalkCursor>,
 }
 
+/// The position of a walk: it resumes after this bucket, or at the start for `None`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Cursor {
+pub(super) struct WalkCursor {
     pub(super) after: Option<BucketId>,
-}
-
-/// Which buckets get back what they lack.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum GiveBackScope {
-    All,
-    /// Only the buckets whose usage is complete.
-    Counted,
 }
 
 /// A give-back under way.
@@ -50,30 +43,30 @@ pub(super) struct GiveBackProgress {
     pub(super) basis: GiveBackBasis,
     /// The policies that get withheld tokens back, each with its
     /// [`unused`](crate::given_back::GiveBackAmount::unused) so far.
-    pub(super) gifts: BTreeMap<u32, BTreeMap<BucketId, Tokens>>,
-    /// The policies whose books are only balanced.
-    pub(super) rest: BTreeSet<u32>,
-    /// Those of the `rest` in which a bucket had a difference.
-    pub(super) mended: BTreeSet<u32>,
+    pub(super) give_backs: BTreeMap<u32, BTreeMap<BucketId, Tokens>>,
+    /// The policies that get no withheld tokens back, and only have their books balanced.
+    pub(super) books_only: BTreeSet<u32>,
+    /// The `books_only` policies in which the walk has found and corrected a difference.
+    pub(super) rebalanced: BTreeSet<u32>,
     /// The policies whose books are balanced even for buckets without a row.
-    pub(super) with_all_rows: BTreeSet<u32>,
+    pub(super) policies_with_all_rows: BTreeSet<u32>,
     /// `None` once the walk has passed the ledgers. It then goes over the rows.
-    pub(super) ledgers: Option<Cursor>,
-    pub(super) rows: Cursor,
+    pub(super) ledgers: Option<WalkCursor>,
+    pub(super) rows: WalkCursor,
 }
 
-/// The state that a give-back began with. It stops if any of this changes, since it would then give what
-/// nobody has asked for.
+/// The state of the cluster when a give-back began. The give-back stops if any of it changes, since it would
+/// otherwise return tokens that nobody has approved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct GiveBackBasis {
     pub(super) version: u64,
     pub(super) set_backs: u64,
-    /// Each region's dataset.
-    pub(super) data: Vec<Option<u64>>,
+    /// The id of each region's dataset.
+    pub(super) dataset_id: Vec<Option<u64>>,
 }
 
 impl GiveBackProgress {
     pub(super) fn concerns(&self, policy: u32) -> bool {
-        self.gifts.contains_key(&policy) || self.rest.contains(&policy)
+        self.give_backs.contains_key(&policy) || self.books_only.contains(&policy)
     }
 }

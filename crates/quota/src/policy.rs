@@ -208,7 +208,7 @@ impl ValueMatch {
         }
     }
 
-    /// What stands for all matching values in their bucket's id, if they share one.
+    /// The text that replaces a matching value in the bucket's id, if all matching values share one bucket.
     #[must_use]
     pub fn shared_as(&self) -> Option<&str> {
         match self {
@@ -218,7 +218,7 @@ impl ValueMatch {
         }
     }
 
-    /// What stands for this `value` in its bucket's id.
+    /// The text that represents this `value` in its bucket's id.
     #[must_use]
     pub fn bucket_value<'a>(&'a self, value: &'a str) -> Cow<'a, str> {
         let of_group = self.group().and_then(|group| group.name_of_value(value));
@@ -347,7 +347,7 @@ impl OnStoreFailure {
 /// The part of a pool that all regions together may keep under [`OnPartition::Keep`], if several serve.
 pub const KEPT_PERCENT: i64 = 50;
 
-/// What a region has of a pooled limit while it reaches no majority.
+/// How much of a pooled limit a region may use while it reaches no majority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OnPartition {
     /// The region has only its reserve and its allotments.
@@ -383,6 +383,41 @@ pub enum Charging {
 }
 
 impl Policy {
+    /// A policy with no name, domain or keys, and with every option off. It never waits for a lease, and
+    /// denies when the store fails. Set further fields with `Policy { name, ..Policy::new(limit, mode) }`.
+    #[must_use]
+    pub fn new(limit: Limit, mode: Mode) -> Self {
+        Self {
+            name: "".into(),
+            domain: "".into(),
+            matches: Vec::new(),
+            limit,
+            mode,
+            reserve: Reserve::default(),
+            weights: BTreeMap::new(),
+            charge: Charging::Fitting,
+            wait: Micros::ZERO,
+            on_store_failure: OnStoreFailure::Deny,
+            shadow: false,
+            calendar: None,
+            gateway: None,
+            cost: None,
+            plans: None,
+            keeps_usage: None,
+            scale: Scale::default(),
+            limit_override: None,
+            counted_as: None,
+            moves: 0,
+            then: None,
+            meter: None,
+            pooling: Pooling::default(),
+            sharing: None,
+            wording: None,
+            scope: None,
+            on_partition: None,
+        }
+    }
+
     /// The mode for responses and metrics. Policies without a limit report `unlimited` or `exempt`.
     #[must_use]
     pub const fn mode_name(&self) -> &'static str {
@@ -500,7 +535,8 @@ impl Policy {
         self.calendar.as_ref()?.change.as_ref()
     }
 
-    /// The policy without what it has kept of earlier versions, for comparison with one from a file.
+    /// The policy without the state that it has inherited from earlier versions, for comparison with a policy
+    /// from a file.
     #[must_use]
     pub fn as_written(&self) -> Self {
         let calendar = self.zone().map(|zone| Arc::new(Calendar { zone: zone.clone(), change: None }));
@@ -531,7 +567,8 @@ impl Policy {
         self.permits().is_some() && self.mode != Mode::Split
     }
 
-    /// What a region that is cut off has of this limit. The default is `keep` wherever that is valid.
+    /// The effective `on_partition`: how much of this limit a region that is cut off may use. The default is
+    /// `keep` wherever that is valid.
     #[must_use]
     pub fn in_partition(&self) -> OnPartition {
         let default = || if self.needs_liveness() { OnPartition::Keep } else { OnPartition::Reserve };
@@ -628,7 +665,8 @@ impl Policy {
         self.plans.as_deref().map(|plans| &*plans.customer_key)
     }
 
-    /// Whether each bucket may have its limit in a size of its own. A [`Layout`] then divides it.
+    /// Whether the limit's size can differ between buckets, as with customers' plans. A [`Layout`] then
+    /// divides each bucket's limit.
     #[must_use]
     pub fn is_sized(&self) -> bool {
         self.plans.is_some() || self.scale == Scale::Whole
@@ -672,7 +710,7 @@ impl Policy {
     /// Whether regions hold something that ends with their liveness, unless `on_partition: keep` saves it.
     #[must_use]
     pub fn needs_liveness(&self) -> bool {
-        self.leases_stay() || self.has_standing_allotments()
+        self.has_liveness_leases() || self.has_standing_allotments()
     }
 
     /// Whether all regions together may exceed the limit by more than its burst.
@@ -706,7 +744,7 @@ impl Policy {
 
     /// Whether the policy's leases last as long as their region is live, without being renewed one by one.
     #[must_use]
-    pub fn leases_stay(&self) -> bool {
+    pub fn has_liveness_leases(&self) -> bool {
         self.leases_rate() || self.slides_over().is_some()
     }
 

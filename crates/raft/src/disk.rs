@@ -138,13 +138,14 @@ impl Disk {
         *self.commit_synced.borrow()
     }
 
-    /// At least every value that [`Self::commit_synced`] has returned for this directory, in any process.
+    /// An upper bound on every commit index that [`Self::commit_synced`] has returned for this directory, in
+    /// any process.
     pub fn commit_held(&self) -> u64 {
         self.commit_synced().max(self.commit_at_open())
     }
 
     /// Waits until a restart would find the entry `index` committed, or the node stops.
-    pub async fn holds_commit(&self, index: u64) {
+    pub async fn wait_for_synced_commit(&self, index: u64) {
         let (mut synced, mut states) = (self.commit_synced.subscribe(), self.state.subscribe());
         while self.commit_held() < index && self.retries() {
             tokio::select! {

@@ -5,7 +5,7 @@ use super::network::wire::HelloReply;
 use super::node::RaftNode;
 use super::propose::propose;
 use openraft::async_runtime::watch::WatchReceiver;
-use quorate_pool::{FoundWithWitnesses, Op, PEER_LEVEL_MIN};
+use quorate_pool::{Op, PEER_LEVEL_MIN};
 use quorate_quota::policy::Policy;
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,9 +57,9 @@ async fn until_leader(node: &RaftNode) {
     }
 }
 
-/// The operations that found the cluster, at the highest feature level that no member has announced to be
-/// below, or at that of the policies. A member that is still down, or too old, can then join only with that
-/// level. Until it does, the others need not run by older rules.
+/// The operations that found the cluster. Its feature level is the lowest that any member has announced, or
+/// the level that the policies need if that is higher. A member that is still down, or too old, does not
+/// count: it can join only once it supports that level.
 fn founding_ops(node: &RaftNode, policies: Vec<Policy>) -> Vec<Op> {
     let peers = &node.client.peers;
     let announced = peers.all().into_iter().filter_map(|peer| peer.feature_level());
@@ -69,13 +69,8 @@ fn founding_ops(node: &RaftNode, policies: Vec<Policy>) -> Vec<Op> {
 }
 
 fn founding_op(node: &RaftNode, policies: Vec<Policy>) -> Op {
-    let members = node.voters.values().map(|voter| voter.region.clone()).collect();
-    match &*node.witnesses {
-        [] => Op::Found { regions: members, policies },
-        witnesses => {
-            Op::FoundWithWitnesses(FoundWithWitnesses { members, witnesses: witnesses.to_vec(), policies })
-        }
-    }
+    let regions = node.voters.values().map(|voter| voter.region.clone()).collect();
+    Op::Found { regions, witnesses: node.witnesses.to_vec(), policies }
 }
 
 async fn initialize(node: &RaftNode) {

@@ -22,7 +22,7 @@ const READ_TIME: Micros = Micros(1);
 /// While the log stays busy, a replay may take this many times as long as reading a snapshot.
 const BUSY_FACTOR: i64 = 4;
 
-/// How much a snapshot would save a restart.
+/// How much of a restart's replay a snapshot would save now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SnapshotBenefit {
     Little,
@@ -31,15 +31,16 @@ pub(super) enum SnapshotBenefit {
     Much,
 }
 
+/// Tracks how long a restart would take to replay the log since the last snapshot.
 #[derive(Debug, Default)]
 pub(super) struct Replay {
-    log: Mutex<Measured>,
+    log: Mutex<ReplayCost>,
     /// Notified while a snapshot's benefit is more than `Little`.
     pub(super) has_grown: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Measured {
+struct ReplayCost {
     /// The time spent applying the entries since the last snapshot.
     time: Micros,
     bytes: usize,
@@ -47,11 +48,11 @@ struct Measured {
     items: usize,
     /// The last index and the bytes of the newest runs of entries, oldest first.
     runs: VecDeque<(u64, usize)>,
-    beyond_kept: Option<u64>,
+    purge_up_to: Option<u64>,
 }
 
-impl Measured {
-    fn saving(&self) -> SnapshotBenefit {
+impl ReplayCost {
+    fn benefit(&self) -> SnapshotBenefit {
         let read = READ_TIME.mul_div(i64::try_from(self.items).unwrap_or(i64::MAX), 1).max(REPLAY_MIN);
         if self.bytes > LOG_BYTES_MAX || self.time >= read.mul_div(BUSY_FACTOR, 1) {
             SnapshotBenefit::Much
@@ -73,9 +74,9 @@ impl Replay {
             None => log.runs.push_back((index, bytes)),
         }
         while log.runs.iter().map(|(_, run)| run).sum::<usize>() > KEPT_BYTES_MAX {
-            log.beyond_kept = log.runs.pop_front().map(|(last, _)| last);
+            log.purge_up_to = log.runs.pop_front().map(|(last, _)| last);
         }
-        if log.saving() > SnapshotBenefit::Little {
+        if log.benefit() > SnapshotBenefit::Little {
             self.has_grown.notify_one();
         }
     }
@@ -90,16 +91,17 @@ impl Replay {
         self.log().time
     }
 
-    pub(super) fn saving(&self) -> SnapshotBenefit {
-        self.log().saving()
+    pub(super) fn benefit(&self) -> SnapshotBenefit {
+        self.log().benefit()
     }
 
-    /// The last entry that is too far back to keep beside a snapshot.
-    pub(super) fn beyond_kept(&self) -> Option<u64> {
-        self.log().beyond_kept
+    /// The index of the newest entry that should be purged once a snapshot covers it, to stay within
+    /// [`KEPT_BYTES_MAX`].
+    pub(super) fn purge_up_to(&self) -> Option<u64> {
+        self.log().purge_up_to
     }
 
-    fn log(&self) -> MutexGuard<'_, Measured> {
+    fn log(&self) -> MutexGuard<'_, ReplayCost> {
         self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -110,16 +112,16 @@ mod tests {
 
     #[test]
     fn a_larger_pool_is_saved_after_a_longer_replay() {
-        let saving = |millis, items| {
+        let benefit = |millis, items| {
             let replay = Replay::default();
             replay.add((1, 100), Micros::millis(millis), items);
-            replay.saving()
+            replay.benefit()
         };
         assert_eq!(
-            [200, 300, 1_000].map(|ms| saving(ms, 10)),
+            [200, 300, 1_000].map(|ms| benefit(ms, 10)),
             [SnapshotBenefit::Little, SnapshotBenefit::Some, SnapshotBenefit::Much]
         );
-        let large = [900, 1_000, 4_000].map(|ms| saving(ms, 1_000_000));
+        let large = [900, 1_000, 4_000].map(|ms| benefit(ms, 1_000_000));
         assert_eq!(large, [SnapshotBenefit::Little, SnapshotBenefit::Some, SnapshotBenefit::Much]);
     }
 
@@ -127,10 +129,10 @@ mod tests {
     fn large_entries_need_a_snapshot_and_few_of_them_stay() {
         let replay = Replay::default();
         (1..=16).for_each(|index| replay.add((index, RUN_BYTES), Micros::ZERO, 0));
-        assert_eq!((replay.saving(), replay.beyond_kept()), (SnapshotBenefit::Little, None));
+        assert_eq!((replay.benefit(), replay.purge_up_to()), (SnapshotBenefit::Little, None));
         (17..=65).for_each(|index| replay.add((index, RUN_BYTES), Micros::ZERO, 0));
-        assert_eq!((replay.saving(), replay.beyond_kept()), (SnapshotBenefit::Much, Some(49)));
+        assert_eq!((replay.benefit(), replay.purge_up_to()), (SnapshotBenefit::Much, Some(49)));
         replay.clear();
-        assert_eq!((replay.saving(), replay.beyond_kept()), (SnapshotBenefit::Little, Some(49)));
+        assert_eq!((replay.benefit(), replay.purge_up_to()), (SnapshotBenefit::Little, Some(49)));
     }
 }

@@ -189,9 +189,9 @@ impl<S: ReplicaLink> Reporter<'_, S> {
                 }
                 tracked.on_news(news, one);
             }
-            let brought_nothing = news.outcome == Some(LeaseOutcome::Nothing) && news.pool_level < one;
+            let was_granted_nothing = news.outcome == Some(LeaseOutcome::Nothing) && news.pool_level < one;
             if fits {
-                levels.push((news.bucket, news.pool_level, reach, brought_nothing));
+                levels.push((news.bucket, news.pool_level, reach, was_granted_nothing));
             } else {
                 ignored.insert(news.bucket);
             }

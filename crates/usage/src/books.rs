@@ -148,7 +148,7 @@ impl Reconciler {
             }
         }
         (!buckets.is_empty())
-            .then(|| Op::Reconcile(Box::new(Reconcile { region: me, data: dataset_id, buckets })))
+            .then(|| Op::Reconcile(Box::new(Reconcile { region: me, dataset_id: data: dataset_id, buckets })))
     }
 
     /// Schedules the return of quotas' tokens that the pool needs to repay credit. The log announces these
@@ -160,7 +160,7 @@ impl Reconciler {
         leases: &mut impl Leases,
         now: Micros,
     ) {
-        let page = Vec::from_iter(pool.advanced_after(self.advances_after).take(PAGE));
+        let page = Vec::from_iter(pool.advance_ids_after(self.advances_after).take(PAGE));
         self.advances_after = page.get(PAGE - 1).copied();
         for held in page.into_iter().filter_map(|id| pool.must_return_for_credit(id, me)) {
             renew(region, (pool, me), leases, held, now);

@@ -26,8 +26,8 @@ use self::recount::Recount;
 use quorate_clock as clock;
 use quorate_limiter::Core;
 use quorate_pool::{
-    AdvanceReport, Counted, HOLDS_ESTIMATES, KEEPS_BOOKS, KEEPS_ROOM, Op, Pool, RegionId, USAGE_ROWS_MAX,
-    Usage, UsageCount, UsageReport,
+    AdvanceReport, Counted, HOLDS_ESTIMATES, KEEPS_BOOKS, KEEPS_ROOM, Op, Pool, RegionId, ReportedFrom,
+    USAGE_ROWS_MAX, Usage, UsageCount, UsageReport,
 };
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -441,12 +441,12 @@ impl UsageReports {
         let (seq, periods) = (self.seq, by_period(&region.pool(), &counts));
         let report = Box::new(UsageReport { region: me, epoch, seq, periods, complete_until: until });
         self.unconfirmed_since.get_or_insert(now);
-        let report = match dataset {
-            ReportedDataset::Store { gap: None, .. } => Op::ReportUsage(report),
-            ReportedDataset::Store { gap: Some(_), .. } => Op::ReportGap(report),
-            ReportedDataset::LostDataset(dataset_id) => Op::ReportFormerUsage(report, dataset_id),
+        let source = match dataset {
+            ReportedDataset::Store { gap: None, .. } => ReportedFrom::Store,
+            ReportedDataset::Store { gap: Some(_), .. } => ReportedFrom::StoreWithGap,
+            ReportedDataset::LostDataset(dataset_id) => ReportedFrom::LostDataset(dataset_id),
         };
-        self.hold_until_on_disk(region, (report, &counts), session, now);
+        self.hold_until_on_disk(region, (Op::ReportUsage(report, source), &counts), session, now);
         self.sent = Some(SentUsage { id: (epoch, seq), dataset, counts, read_at, sent_at: now });
     }
 
@@ -458,7 +458,8 @@ impl UsageReports {
         session: Session,
         now: Micros,
     ) {
-        let former = if let Op::ReportFormerUsage(_, dataset_id) = report { Some(dataset_id) } else { None };
+        let former =
+            if let Op::ReportUsage(_, ReportedFrom::LostDataset(dataset_id)) = report { Some(dataset_id) } else { None };
         if let Some(usage_report) = usage_in(&report) {
             let of_store = counts.iter().filter(|count| former.is_none() && !count.label.is_empty());
             let totals = of_store.map(|count| (count.bucket, count.total));
@@ -632,9 +633,7 @@ fn is_counting(core: &Core) -> bool {
 
 fn usage_in(report: &Op) -> Option<&UsageReport> {
     match report {
-        Op::ReportUsage(usage_report)
-        | Op::ReportGap(usage_report)
-        | Op::ReportFormerUsage(usage_report, _) => Some(usage_report),
+        Op::ReportUsage(usage_report, _) => Some(usage_report),
         _ => None,
     }
 }
@@ -673,7 +672,7 @@ fn advances(
         Vec::from_iter(counts.iter().filter_map(|of| Some((AdvanceLabel::decode(&of.label)?, of.total))));
     let is_due = !counts.is_empty() && region.pool().cluster().feature_level() >= KEEPS_BOOKS;
     is_due.then(|| {
-        Op::ReportAdvances(Box::new(AdvanceReport { region: me, epoch, seq, data: dataset_id, counts }))
+        Op::ReportAdvances(Box::new(AdvanceReport { region: me, epoch, seq, dataset_id: data: dataset_id, counts }))
     })
 }
 

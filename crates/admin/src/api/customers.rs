@@ -395,8 +395,7 @@ async fn edit(
     loop {
         let PlannedEdits { changes, scheduled, counts } = CustomerCatalog::of(admin).plan(admin, &edits)?;
         let set = Box::new(SetCustomers { changes, note: audit_note(admin, by.clone(), reason.clone()) });
-        let op =
-            if scheduled.is_empty() { Op::SetCustomers(set) } else { Op::ScheduleCustomers(set, scheduled) };
+        let op = Op::SetCustomers { set, scheduled };
         if dry_run || edits.is_empty() {
             check_feature_level(admin, &op).map_err(CustomerError::Apply)?;
             return Ok(CustomersChanged { dry_run, ..counts });

@@ -6,7 +6,7 @@ use crate::status::bucket::policy_id;
 use crate::status::unbalanced::{self, Unbalanced};
 use crate::status::withheld::withheld_with_plans;
 use quorate_clock as clock;
-use quorate_pool::{FEATURE_LEVEL, GiveBack, Op, PEER_LEVEL_MIN, PolicyOutcome};
+use quorate_pool::{FEATURE_LEVEL, GiveBack, GiveBackScope, Op, PEER_LEVEL_MIN, PolicyOutcome};
 use quorate_raft::ProposeError;
 use quorate_server::admin::{ApplyError, GiveBackRequest};
 use quorate_server::state::{GivenBack, UpgradeStep, WithholdingState};
@@ -46,7 +46,10 @@ pub async fn give_back(admin: &Admin, request: GiveBackRequest) -> Result<GivenB
     if dry_run || policies.is_empty() {
         return Ok(answer);
     }
-    let op = Op::GiveBack(Box::new(GiveBack { policies, version, note: audit_note(admin, by, reason) }));
+    let op = Op::GiveBack(
+        Box::new(GiveBack { policies, version, note: audit_note(admin, by, reason) }),
+        GiveBackScope::All,
+    );
     let applied =
         admin.raft().propose(vec![op], Instant::now() + COMMIT_TIMEOUT).await.map_err(apply_error)?;
     let number = match applied.policies {

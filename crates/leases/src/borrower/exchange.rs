@@ -126,7 +126,7 @@ impl LeaseExchange {
     /// See [`Borrower::adopt`](super::Borrower::adopt).
     pub(super) fn adopt(&mut self, record: &LeaseRecord, most: RateAndBurst, until: Micros) {
         if self.sent.is_none() {
-            let timed = record.stays_in().is_none().then_some(until);
+            let timed = record.tied_incarnation().is_none().then_some(until);
             let (rate, burst) = record.offer();
             self.held = HeldLease { rate: rate.min(most.rate), burst: burst.min(most.burst), timed };
         }
@@ -270,7 +270,7 @@ impl LeaseExchange {
         is_lost
             && match state.kind {
                 LeaseKind::Rate | LeaseKind::Slots => {
-                    lease().is_some_and(|record| record.stays_in().is_some() && counts_more(record))
+                    lease().is_some_and(|record| record.tied_incarnation().is_some() && counts_more(record))
                 }
                 LeaseKind::Permits => lease().is_some_and(counts_more),
                 // The record need not show the returned tokens: a refund may have brought them.
@@ -361,7 +361,11 @@ impl LeaseExchange {
                 let request = LeaseRequest { level: request.level - plan.waiting, want, ..request };
                 let &RequestContext { held_in, keeping, .. } = context;
                 let terms = RateTerms { held_in, keeping, booking: plan.booking };
-                Op::RequestTokens(RateRequest { request, debt, refund }, Box::new(terms))
+                Op::RequestTokens {
+                    request: RateRequest { request, debt, refund },
+                    terms: Box::new(terms),
+                    mix: None,
+                }
             }
             LeaseCeiling::Quota(_) => {
                 self.held.burst = request.level.or_zero();
@@ -486,7 +490,7 @@ impl LeaseExchange {
                 self.held.burst = before.burst + tokens;
                 Some(record.lease(LeaseEnd::WithWindow))
             }
-            LeaseTenure::Stays(incarnation) => {
+            LeaseTenure::WithLiveness(incarnation) => {
                 let liveness = liveness.filter(|liveness| liveness.incarnation == incarnation)?;
                 self.held = HeldLease { rate, burst, timed: None };
                 // The store's fence must outlast the deadline, or a late install could add its tokens twice.

@@ -3,7 +3,7 @@
 use super::funds::ExpectedLease;
 use crate::charge::ChargeKind;
 use crate::line::{Line, Waited};
-use quorate_pool::{Details, LastRequest, Reach, ReachReading, SlotProspect, UncoveredDebt};
+use quorate_pool::{LastRequest, Reach, ReachDetails, ReachReading, SlotProspect, UncoveredDebt};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::lease_times::LEASE_MAX;
 use quorate_quota::policy::Fraction;
@@ -163,7 +163,7 @@ impl View {
         self.level.and(self.reach())
     }
 
-    /// See [`Details::unseen_reserves`]. Without a reading of the reach they are presumed unspent, like the
+    /// See [`ReachDetails::unseen_reserves`]. Without a reading of the reach they are presumed unspent, like the
     /// pool.
     pub fn unseen_elsewhere(&self, line: &Line<'_>) -> Tokens {
         let all = || (line.size() - line.share().burst - line.policy.pool_capacity).or_zero();
@@ -188,7 +188,7 @@ impl View {
     /// waited for elsewhere.
     fn contested(&self, line: &Line<'_>) -> Tokens {
         let ReachReading { reach, age, .. } = self.reach_reading.unwrap_or_default();
-        let Details { contested, contested_since, .. } = reach.details();
+        let ReachDetails { contested, contested_since, .. } = reach.details();
         let waits = line.policy.wait() > self.lease_time;
         let has_waited = line.slides() && line.waited != Waited::Not && waits;
         let may_be_left = line.slides() || self.has_other_limits || !waits;
@@ -200,7 +200,7 @@ impl View {
     /// Unbounded without a recent reading.
     pub fn most_from_waiting(&self, leased: Tokens) -> Tokens {
         match self.reach_reading.filter(|reading| reading.age < READING_AGE_MAX) {
-            Some(ReachReading { is_in_vain: true, reach, .. }) => {
+            Some(ReachReading { was_granted_nothing: true, reach, .. }) => {
                 reach.moving(leased, self.last_request).or_zero()
             }
             Some(ReachReading { reach, age, .. }) => {

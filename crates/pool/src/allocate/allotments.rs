@@ -18,7 +18,7 @@
 
 use super::offer::{LeaseEffect, max_min, note_demand};
 use crate::capacity::PoolCapacity;
-use crate::entry::{KEEPS_BALANCES, LEASES_STAY, LeaseRequest, RegionId};
+use crate::entry::{KEEPS_BALANCES, LIVENESS_LEASES, LeaseRequest, RegionId};
 use crate::ledger::{Ledger, RequestingRegion};
 use crate::record::{CountedReserve, LeaseFlags, LeaseRecord, LeaseTenure, RecordExtension, RegionNeed};
 use quorate_bugs::{Bug, planted};
@@ -39,7 +39,7 @@ const SPIKE_USUAL_PERCENT: i64 = 12;
 /// A spike allotment covers at least this many requests, if the ceiling allows.
 const SPIKE_REQUESTS_MIN: i64 = 64;
 
-/// What the pool knows of a request's window.
+/// The facts about a quota's window that decide how much one lease request is allotted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WindowFacts {
     /// The quota has long windows, so a region gets no more than it asks for.
@@ -82,7 +82,8 @@ pub(crate) fn answer(
     let wants = if sender.is_active { (request.demand, request.want) } else { Default::default() };
     note_demand(record, capacity, now, wants.0, Tokens::ZERO, request.largest_cost);
     ledger.level.tokens += counted - held;
-    // Below feature level 8, the record has just forgotten what lost data had returned of its reserve.
+    // Below feature level 8, the new record no longer counts the reserve that a lost dataset had returned, so
+    // the level may be too high.
     ledger.clip(capacity);
     let owed = if planted(Bug::AwayTokensAllottedTwice) {
         ledger.level.tokens.min(Tokens::ZERO)
@@ -92,7 +93,7 @@ pub(crate) fn answer(
     let held_by_away = held_by_away - owed;
     ledger.level.tokens += held_by_away;
     let shortfall = if sender.is_active { request.lacking() } else { Tokens::ZERO };
-    let left = left_for(capacity, ledger, Some(request.region));
+    let left = available_to(capacity, ledger, Some(request.region));
     let lacks = (wants.1 - request.level).max(shortfall);
     let more = share((ledger, capacity.scale), (request.region, left), lacks, shortfall, expects_spike);
     let record = ledger.record_mut(request.region)?;
@@ -100,7 +101,7 @@ pub(crate) fn answer(
     record.set_stated_balance(if may_owe { request.level } else { request.level.or_zero() });
     record.need = match capacity.feature_level {
         KEEPS_BALANCES.. => RegionNeed::wanting(shortfall - more),
-        LEASES_STAY.. => RegionNeed::after_grant(shortfall - more, -request.level, more),
+        LIVENESS_LEASES.. => RegionNeed::after_grant(shortfall - more, -request.level, more),
         _ if request.want < Tokens::ZERO => RegionNeed::owing(-request.want),
         _ => RegionNeed::wanting(shortfall - more),
     };
@@ -114,7 +115,7 @@ pub(crate) fn answer(
 
 /// Takes a region's standing allotment out of a new ledger, even if that overdraws it: the region may have
 /// spent it already.
-pub(crate) fn allot_unasked(
+pub(crate) fn allot_standing(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
     (region, epoch): (RegionId, u64),
@@ -134,6 +135,7 @@ fn tenure(capacity: &PoolCapacity<'_>, region: RegionId, has_reserve: bool) -> L
     LeaseTenure::Allotment(if follows { reserve } else { CountedReserve::NONE })
 }
 
+/// Adds `more` tokens to the record's allotment.
 fn allot(record: &mut LeaseRecord, more: Tokens) {
     record.burst += more;
     record.set_stated_balance(record.stated_balance() + more);
@@ -146,7 +148,7 @@ fn allot(record: &mut LeaseRecord, more: Tokens) {
 /// The pool's tokens that are available to `region` once the other regions' debts are paid. With `None`,
 /// those available for paying the debts. If a region returned its reserve and the reserve then shrank, the
 /// pool withholds the excess.
-pub(crate) fn left_for(capacity: &PoolCapacity<'_>, ledger: &Ledger, region: Option<RegionId>) -> Tokens {
+pub(crate) fn available_to(capacity: &PoolCapacity<'_>, ledger: &Ledger, region: Option<RegionId>) -> Tokens {
     let missing = |r: &LeaseRecord| {
         let (excess, debt) =
             (-(capacity.share_of(r.region).cap() + r.burst), (-r.stated_balance()).or_zero());
@@ -191,7 +193,7 @@ pub(crate) fn distribute(
     ledger: &mut Ledger,
     requester: Option<RegionId>,
 ) -> Vec<RegionId> {
-    let left = left_for(capacity, ledger, None);
+    let left = available_to(capacity, ledger, None);
     let needs: Vec<i64> = ledger.records.iter().map(|r| unmet_demand(ledger, r).0).collect();
     if ledger.frozen || needs.iter().all(|need| *need <= 0) {
         return Vec::new();

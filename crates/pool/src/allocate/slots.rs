@@ -31,7 +31,7 @@ pub(crate) fn answer(
     ledger.release(capacity, request, sender)?;
     let (now, leased_before) = (ledger.at, leased(capacity, ledger));
     let record = ledger.record_mut(request.region)?;
-    record.tenure = LeaseTenure::Stays(incarnation);
+    record.tenure = LeaseTenure::WithLiveness(incarnation);
     note_request(record, capacity, (op, sender), now);
     if !sender.is_active {
         record.need = RegionNeed::default();
@@ -62,7 +62,8 @@ fn note_request(
     (record.requested_at, record.demand, record.largest_cost) = (now, request.demand, request.largest_cost);
     record.kept = record.kept.at_most(record.held()).at_most(op.keeping.own);
     record.need = RegionNeed::wanting(request.shortfall);
-    // The store's span allows for a fast clock, which the Raft clock never is.
+    // The store lengthens its spans to allow for a fast clock. The Raft clock never runs fast, so take that
+    // margin out.
     let on_raft_clock =
         |time: Micros| now + time.mul_div(1_000_000, DRIFT_PPM.saturating_add(1_000_000)) + Micros(1);
     let is_starved = op.is_denying && (request.shortfall.is_positive() || before.starved_since.is_some());
@@ -92,7 +93,7 @@ fn note_request(
 /// Grants slots to the regions that lack them, oldest claim first. Returns the `requester` and the other
 /// regions served.
 fn serve_claims(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, requester: RegionId) -> Vec<RegionId> {
-    let claims = ledger.records.iter().filter(|record| lacks(ledger, record).is_positive());
+    let claims = ledger.records.iter().filter(|record| unmet_claim(ledger, record).is_positive());
     let mut claims: Vec<_> = claims.map(|record| (record.requested_at, record.region)).collect();
     claims.sort_unstable();
     let (now, mut regions) = (ledger.at, vec![requester]);
@@ -100,13 +101,14 @@ fn serve_claims(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, requester: Reg
         let room = room(capacity, ledger, region);
         let Some(record) = ledger.record_mut(region) else { continue };
         let wanted = record.need.wanted();
-        // A part of a request would serve nobody. One that is charged already waits only for its debt.
+        // Grant nothing unless it completes a request. A request that is already charged needs only its debt
+        // paid.
         let free = record.free_slots();
         let is_in_debt = free + capacity.share_of(region).overdraft < Tokens::ZERO;
         if room < wanted.min(if is_in_debt { -free } else { record.largest_cost - free }).max(Tokens(1)) {
             continue;
         }
-        // More requests have come to wait since an earlier claim.
+        // Grant another region more than it claimed, since further requests have probably queued up there.
         let more = if region == requester { wanted } else { wanted.max(room.percent(50)) }.min(room);
         record.burst += more;
         record.need.meet(more);
@@ -126,7 +128,7 @@ fn serve_claims(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, requester: Reg
 
 /// Raises the region's free slots to `want`, using only slots that no region has claimed.
 fn stock_up(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, region: RegionId, want: Tokens) {
-    let claimed: Tokens = ledger.records.iter().map(|record| lacks(ledger, record)).sum();
+    let claimed: Tokens = ledger.records.iter().map(|record| unmet_claim(ledger, record)).sum();
     let room = room(capacity, ledger, region) - claimed;
     if let Some(record) = ledger.record_mut(region).filter(|_| want.is_positive()) {
         record.burst += (want - record.free_slots()).min(room).or_zero();
@@ -170,7 +172,7 @@ pub(crate) fn owed(own: Option<&LeaseRecord>, other: &LeaseRecord) -> Tokens {
 }
 
 /// The slots that the record's region has recently requested and not been granted.
-pub(crate) fn lacks(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
+pub(crate) fn unmet_claim(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
     let is_live = record.extra.slots().is_some_and(|slots| slots.ended.is_none());
     if is_live && is_claiming(ledger, record) { record.need.wanted() } else { Tokens::ZERO }
 }

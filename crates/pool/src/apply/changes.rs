@@ -6,8 +6,8 @@
 use crate::Pool;
 use crate::cluster::Cluster;
 use crate::entry::{
-    Ack, AddRegion, Applied, COUNTS_EXACTLY, ChangeNote, LEASES_STAY, PolicyOutcome, RegionId, RemoveRegion,
-    SAFE_DEFAULTS, SETTLES_LAYOUTS_APART, SetPolicies,
+    Ack, AddRegion, Applied, COUNTS_EXACTLY, ChangeNote, LIVENESS_LEASES, PolicyOutcome, RegionId,
+    RemoveRegion, SAFE_DEFAULTS, SETTLES_LAYOUTS_APART, SetPolicies,
 };
 use crate::limits::Limits;
 use crate::members::{MemberPhase, Members, REGIONS_MAX};
@@ -20,6 +20,7 @@ use quorate_quota::policy::{Policy, RegionName};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Pool {
+    /// Founds the cluster. Returns `None`, and changes nothing, if it already has members.
     pub(super) fn found(
         &mut self,
         regions: &[RegionName],
@@ -44,7 +45,7 @@ impl Pool {
     }
 
     /// Replaces the policies and records the change, once all members keep an audit trail.
-    pub(super) fn change_policies(&mut self, set: &SetPolicies, note: &ChangeNote, applied: &mut Applied) {
+    pub(crate) fn change_policies(&mut self, set: &SetPolicies, note: &ChangeNote, applied: &mut Applied) {
         let list =
             |policies: &Policies| policies.iter().map(|(_, policy, _)| policy.clone()).collect::<Vec<_>>();
         let before = list(&self.limits.policies);
@@ -84,8 +85,11 @@ impl Pool {
         let Some(policies) = calendars::continued(&self.limits.policies, &set.policies, now) else {
             return PolicyOutcome::Refused;
         };
-        let mut policies =
-            if self.cluster.leases_stay() { self.limits.policies.continued(policies) } else { policies };
+        let mut policies = if self.cluster.has_liveness_leases() {
+            self.limits.policies.continued(policies)
+        } else {
+            policies
+        };
         self.choose_pooling(&mut policies, returning);
         let is_sole = returning != ReturningPolicy::StartsEmpty
             && self.cluster.has_one_holder()
@@ -127,10 +131,11 @@ impl Pool {
         PolicyOutcome::Set(self.version())
     }
 
+    /// Raises the feature level, and converts the state that the new level treats differently.
     pub(crate) fn declare_feature_level(&mut self, level: u32, applied: &mut Applied) {
         let before = self.cluster.feature_level();
         self.raise_feature_level(level);
-        if before < LEASES_STAY && level >= LEASES_STAY {
+        if before < LIVENESS_LEASES && level >= LIVENESS_LEASES {
             self.add_floors(applied);
         }
         if before < COUNTS_EXACTLY && level >= COUNTS_EXACTLY {
@@ -251,8 +256,8 @@ impl Pool {
 
     /// Clears a leaving region's demand, so that the pool pushes nothing more to it.
     fn clear_demand(&mut self, region: RegionId) {
-        // Noting a loss needs the reserves that the records count.
-        self.ledgers.note_losses((&self.limits, &self.cluster), usize::MAX);
+        // Finish the scan for lost allotments first: it needs the reserves that are about to be cleared.
+        self.ledgers.continue_loss_scan((&self.limits, &self.cluster), usize::MAX);
         let records =
             self.ledgers.buckets.of_policies_mut(&|_| true).flat_map(|(_, ledger)| ledger.records.iter_mut());
         for record in records.filter(|record| record.region == region) {
@@ -276,8 +281,8 @@ impl Pool {
         applied.acknowledged = true;
     }
 
-    /// Ends the former layouts of the buckets without a window. Counts outlast them by their span, but pooled
-    /// permits have delayed the settling already.
+    /// Ends the former layouts of the buckets without a window. A counted limit keeps its former layout for
+    /// one more span. Pooled permits do not, since they have delayed the settling already.
     fn settle_layouts(&mut self) {
         if !self.limits.layouts.awaits_time() {
             return;
@@ -343,7 +348,7 @@ impl Pool {
                 if !is_alive || self.cluster.feature_level() < SAFE_DEFAULTS {
                     self.lose_usage(region);
                 }
-                self.date_gaps();
+                self.set_gap_end_times();
                 if is_alive {
                     self.cluster.members.retire(region);
                     // The region's share is zero in all remaining versions, so no ledger needs advancing.

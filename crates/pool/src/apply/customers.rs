@@ -1,13 +1,13 @@
 //! Changes customers, tops their buckets up, and adds the regions' counts of usage.
 
 use crate::Pool;
-use crate::credit_statements::Payment;
-use crate::customers::{CUSTOMERS_MAX, CustomerEventKind, Direction, OVERRIDES_MAX};
+use crate::credit_statements::TopUpAmount;
+use crate::customers::{CUSTOMERS_MAX, CustomerEventKind, OVERRIDES_MAX};
 use crate::entry::{
     Applied, ChangeNote, CustomerChange, CustomerRefusal, KEEPS_ROOM, PolicyOutcome, Resize, SAFE_DEFAULTS,
-    SetCustomers, TopUp, UsageReport,
+    SetCustomers, TopUp, TopUpKind, UsageReport,
 };
-use crate::gaps::{End, GapCause};
+use crate::gaps::{GapCause, GapEnd};
 use crate::histories::HistoryChange;
 use crate::resets::RESET_TEXT_MAX;
 use crate::usage::{NO_LIMIT, RowOwner, UsageRoom};
@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// A validated change of a customer.
-pub(super) struct Edit {
+pub(super) struct ValidatedChange {
     pub change: CustomerChange,
     pub note: Arc<ChangeNote>,
     /// The time for which the change was scheduled, if it was.
@@ -50,7 +50,7 @@ impl Pool {
             let given = scheduled.get(&CustomerId::of(&change.name));
             let events = self.reschedule(change, given, &note);
             let rescheduled = (given.is_some() || !events.is_empty()).then_some(events);
-            Edit { change: change.clone(), note: Arc::clone(&note), due: None, rescheduled }
+            ValidatedChange { change: change.clone(), note: Arc::clone(&note), due: None, rescheduled }
         };
         let edits = Vec::from_iter(set.changes.iter().map(edit));
         self.make_edits(&edits, now.unwrap_or_default(), applied);
@@ -58,7 +58,7 @@ impl Pool {
     }
 
     /// Applies and records the `edits` at cluster time `now`. No two may concern the same customer.
-    pub(super) fn make_edits(&mut self, edits: &[Edit], now: Micros, applied: &mut Applied) {
+    pub(super) fn make_edits(&mut self, edits: &[ValidatedChange], now: Micros, applied: &mut Applied) {
         let (policies, reductions) = (self.customer_policies(), self.customer_reductions());
         for together in edits.chunk_by(|a, b| a.note == b.note) {
             let made = together.iter().map(|edit| (edit, self.make_edit(edit, &policies, now)));
@@ -84,8 +84,13 @@ impl Pool {
     }
 
     /// Applies one edit. Returns the entries for the customer's history.
-    fn make_edit(&mut self, edit: &Edit, policies: &[Arc<Policy>], now: Micros) -> Vec<CustomerEventKind> {
-        let Edit { change, due, rescheduled, .. } = edit;
+    fn make_edit(
+        &mut self,
+        edit: &ValidatedChange,
+        policies: &[Arc<Policy>],
+        now: Micros,
+    ) -> Vec<CustomerEventKind> {
+        let ValidatedChange { change, due, rescheduled, .. } = edit;
         let is_changed = self.change_customer(change, policies, now, *due);
         if !is_changed
             && rescheduled.is_some()
@@ -100,8 +105,8 @@ impl Pool {
 
     /// The policies with a `customer_key`.
     pub(crate) fn customer_policies(&self) -> Vec<Arc<Policy>> {
-        let sold = self.limits.policies.iter().filter(|(_, policy, _)| policy.plans.is_some());
-        sold.map(|(_, policy, _)| Arc::clone(policy)).collect()
+        let customer_policies = self.limits.policies.iter().filter(|(_, policy, _)| policy.plans.is_some());
+        customer_policies.map(|(_, policy, _)| Arc::clone(policy)).collect()
     }
 
     fn check_changes(
@@ -196,8 +201,8 @@ impl Pool {
         true
     }
 
-    /// Forgets when a removed customer was registered, unless it still has rows of usage. That time decides
-    /// which gaps mark the rows.
+    /// Forgets the registration time of a removed customer, unless it still has rows of usage. The
+    /// registration time decides which gaps mark those rows.
     fn forget_newcomer(&mut self, id: CustomerId) {
         if self.cluster.feature_level() < SAFE_DEFAULTS || self.usage.rows(Some(id), None).next().is_none() {
             self.gaps.forget_customer(id);
@@ -216,7 +221,7 @@ impl Pool {
     pub(super) fn top_up(
         &mut self,
         top_up: &TopUp,
-        direction: Direction,
+        direction: TopUpKind,
         expires: Option<Micros>,
     ) -> Result<PolicyOutcome, CustomerRefusal> {
         let policy = self.limits.policies.policy(top_up.policy).cloned();
@@ -236,9 +241,9 @@ impl Pool {
         self.cover_debt(bucket);
         self.update_statement(&policy, bucket, None);
         self.limits.customers.add((top_up, direction), (bucket, window), now);
-        self.date_top_up((top_up, direction), bucket, expires, now);
+        self.record_dated_top_up((top_up, direction), bucket, expires, now);
         let amount = direction.signed(top_up.amount).cast_signed();
-        self.update_statement(&policy, bucket, Some(Payment { amount, is_dated: expires.is_some() }));
+        self.update_statement(&policy, bucket, Some(TopUpAmount { amount, is_dated: expires.is_some() }));
         self.renew_usage_limits(CustomerId::in_bucket(bucket), std::slice::from_ref(&policy), now);
         self.record_change(&top_up.customer, change, &top_up.note);
         Ok(PolicyOutcome::Customers(Ok(self.customers().revision())))
@@ -269,15 +274,16 @@ impl Pool {
 
     /// The id of the reporting region's dataset. `None` if the report's epoch is stale, or the region has not
     /// identified its dataset yet.
-    fn reporting_data(&self, report: &UsageReport) -> Option<u64> {
+    fn reporting_dataset_id(&self, report: &UsageReport) -> Option<u64> {
         let is_current = report.epoch == self.cluster.members.epoch(report.region).0;
         self.cluster.datasets.first_epoch_with_data(report.region, report.epoch).filter(|_| is_current)?;
-        self.cluster.datasets.data(report.region)
+        self.cluster.datasets.dataset_id(report.region)
     }
 
+    /// Records a gap for a member's lost backlog, and then applies its report of usage.
     pub(super) fn report_gap(&mut self, report: &UsageReport, rows_max: usize, applied: &mut Applied) {
-        if self.reporting_data(report).is_some() && self.usage.is_news(report) {
-            self.add_gap(report.region, GapCause::Backlog, End::Soon);
+        if self.reporting_dataset_id(report).is_some() && self.usage.is_newer(report) {
+            self.add_gap(report.region, GapCause::Backlog, GapEnd::Soon);
         }
         self.report_usage(report, None, rows_max, applied);
     }
@@ -291,8 +297,11 @@ impl Pool {
         rows_max: usize,
         applied: &mut Applied,
     ) {
-        let Some(data) = self.reporting_data(report).map(|current| former.unwrap_or(current)) else { return };
-        self.note_late_counts(report, data);
+        let Some(dataset_id) = self.reporting_dataset_id(report).map(|current| former.unwrap_or(current))
+        else {
+            return;
+        };
+        self.note_late_counts(report, dataset_id);
         let counted = self.limits.policies.iter().filter(|(_, policy, _)| policy.keeps_usage.is_some());
         let counted: BTreeMap<&str, &Policy> =
             counted.map(|(_, policy, _)| (&*policy.name, &**policy)).collect();
@@ -309,7 +318,7 @@ impl Pool {
             true => UsageRoom::new(rows_max, &owner_of),
             false => UsageRoom::for_all_alike(),
         };
-        self.usage.add(&report, data, now, room, |policy, bucket| {
+        self.usage.add(&report, dataset_id, now, room, |policy, bucket| {
             quota_of(customer_map, counted.get(policy)?, bucket)
         });
         let ended = report.periods.iter().filter(|(period, _)| period.window.end <= now);
@@ -317,18 +326,19 @@ impl Pool {
             self.apply_former_terms(count.bucket);
         }
         for count in report.periods.iter().flat_map(|(_, counts)| counts) {
-            self.follow_credit(count.bucket, Some(report.region), applied);
+            self.update_credit(count.bucket, Some(report.region), applied);
         }
-        self.tidy_usage(applied);
+        self.finalize_usage(applied);
     }
 
-    pub(super) fn tidy_usage(&mut self, applied: &mut Applied) {
-        self.date_gaps();
+    /// Makes final the windows that all regions have reported, and drops expired rows of usage.
+    pub(super) fn finalize_usage(&mut self, applied: &mut Applied) {
+        self.set_gap_end_times();
         if let Some(now) = self.cluster.now() {
-            let certain = self.set_backs.certain(now, self.cluster.raft_time);
+            let certain = self.set_backs.trusted_time(now, self.cluster.raft_time);
             let complete = self.usage.reported_by_all(self.cluster.holders().map(|member| member.id));
             let complete = self.close_advances(complete.min(now), applied);
-            for bucket in self.usage.tidy(complete, certain) {
+            for bucket in self.usage.finalize_and_expire(complete, certain) {
                 self.former_terms.forget_row(bucket);
                 let id = CustomerId::in_bucket(bucket);
                 let is_removed = self.customers().get(id).is_none_or(|known| known.terms.is_none());
@@ -342,7 +352,7 @@ impl Pool {
 
 fn top_up_event(
     policy: &Policy,
-    (top_up, direction): (&TopUp, Direction),
+    (top_up, direction): (&TopUp, TopUpKind),
     expires: Option<Micros>,
 ) -> CustomerEventKind {
     let (policy, amount, id) = (Arc::clone(&policy.name), top_up.amount, top_up.id.clone());
@@ -353,8 +363,8 @@ fn top_up_event(
             id,
             expires,
         },
-        (None, Direction::Add) => CustomerEventKind::TopUp { policy, amount, id },
-        (None, Direction::TakeBack) => CustomerEventKind::TakenBack { policy, amount, id },
+        (None, TopUpKind::Add) => CustomerEventKind::TopUp { policy, amount, id },
+        (None, TopUpKind::TakeBack) => CustomerEventKind::TakenBack { policy, amount, id },
     }
 }
 
@@ -363,7 +373,7 @@ fn check_top_up(
     customer_map: &Customers,
     policy: &Policy,
     bucket: BucketId,
-    (amount, direction): (u64, Direction),
+    (amount, direction): (u64, TopUpKind),
 ) -> Result<(), CustomerRefusal> {
     let Some(limit @ Limit::Quota(quota)) = customer_map.limit(policy, bucket) else {
         return Err(CustomerRefusal::Invalid);
@@ -372,12 +382,12 @@ fn check_top_up(
         customer_map.get(CustomerId::in_bucket(bucket)).is_some_and(|known| known.terms.is_some());
     let added = customer_map.adjustment(bucket).added;
     match direction {
-        Direction::Add if quota.quota.saturating_add(amount) > limit.size_max(policy.mode) => {
+        TopUpKind::Add if quota.quota.saturating_add(amount) > limit.size_max(policy.mode) => {
             Err(CustomerRefusal::TooLarge)
         }
-        Direction::Add if quota.per == Period::Never && !is_registered => Err(CustomerRefusal::NotRegistered),
-        Direction::TakeBack if amount > added => Err(CustomerRefusal::NotAdded(added)),
-        Direction::Add | Direction::TakeBack => Ok(()),
+        TopUpKind::Add if quota.per == Period::Never && !is_registered => Err(CustomerRefusal::NotRegistered),
+        TopUpKind::TakeBack if amount > added => Err(CustomerRefusal::NotAdded(added)),
+        TopUpKind::Add | TopUpKind::TakeBack => Ok(()),
     }
 }
 

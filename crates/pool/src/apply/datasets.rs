@@ -1,8 +1,8 @@
 //! Applies what regions report about their stores' datasets: identity, data loss, and the end of lost leases.
 
 use crate::Pool;
-use crate::entry::{DescribeDataset, EXPLAINS_LACKS, KEEPS_BALANCES, KEEPS_BOOKS, NameDataset, RegionId};
-use crate::gaps::{End, GapCause};
+use crate::entry::{DescribeDataset, EXPLAINS_SHORTAGES, KEEPS_BALANCES, KEEPS_BOOKS, NameDataset, RegionId};
+use crate::gaps::{GapCause, GapEnd};
 use quorate_quota::amount::Micros;
 use quorate_quota::lease_times::stored_ttl;
 use quorate_quota::policy::Policy;
@@ -13,24 +13,24 @@ impl Pool {
     /// the region had reported all usage, which rules out a gap only if no other daemon has joined since.
     pub(super) fn name_dataset(&mut self, name: &NameDataset, reported: Option<u64>) {
         let epoch = self.cluster.members.epoch(name.region);
-        let former = self.cluster.datasets.data(name.region).unwrap_or_default();
+        let former = self.cluster.datasets.dataset_id(name.region).unwrap_or_default();
         if self.cluster.datasets.note(name, epoch) {
             self.cluster.liveness.lose(name.region);
             if reported.is_none_or(|reported| reported.saturating_add(1) != epoch.0) {
-                self.add_gap(name.region, GapCause::Data(former), End::Soon);
-                self.date_gaps();
+                self.add_gap(name.region, GapCause::Data(former), GapEnd::Soon);
+                self.set_gap_end_times();
             }
             self.note_unknown_permits();
             if self.cluster.feature_level() >= KEEPS_BALANCES {
                 self.ledgers.lose_allotments((&self.limits, &self.cluster), name.region);
-                self.pace_walks();
+                self.schedule_next_step();
             }
         }
     }
 
     pub(super) fn describe_dataset(&mut self, op: &DescribeDataset) {
-        let Some((data, since)) = self.cluster.dataset_of(op.region, op.nonce) else { return };
-        self.cluster.dataset_notes.gaps.insert(op.region, (data, op.gaps));
+        let Some((dataset_id, since)) = self.cluster.dataset_of(op.region, op.nonce) else { return };
+        self.cluster.dataset_notes.gaps.insert(op.region, (dataset_id, op.gaps));
         if let Some(starts_in) = op.starts_in {
             let last = self.cluster.raft_time + stored_ttl(starts_in.or_zero());
             self.end_lost_permits(op.region, since, last);
@@ -54,14 +54,14 @@ impl Pool {
         if end == before || is_followed {
             return;
         }
-        let has_traces = self.cluster.feature_level() >= EXPLAINS_LACKS;
+        let has_markers = self.cluster.feature_level() >= EXPLAINS_SHORTAGES;
         // Ledgers that were advanced meanwhile have noted the later end. Permits keep their own.
         let may_keep =
             |id| self.limits.policies.policy(id).is_none_or(|p| !p.leases_permits() && p.period().is_none());
         for (_, ledger) in self.ledgers.buckets.of_policies_mut(&may_keep) {
             for record in ledger.records.iter_mut().filter(|record| record.region == region) {
                 let occupied_for = record.extra.slots().map_or(Micros::ZERO, |slots| slots.window);
-                let lease = record.extra.orphan_mut().filter(|orphan| !(has_traces && orphan.is_trace()));
+                let lease = record.extra.orphan_mut().filter(|orphan| !(has_markers && orphan.is_marker()));
                 lease.into_iter().for_each(|orphan| orphan.end_by(end + occupied_for));
             }
         }

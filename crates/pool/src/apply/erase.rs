@@ -77,7 +77,9 @@ impl Pool {
         let Some(found) = policy.and_then(|(id, _)| self.statement(id, bucket)) else { return false };
         let totals = row.totals.to_vec();
         for member in self.cluster.holders() {
-            let Some(source) = self.cluster.live_data(member.id).map(|data| (member.id, data)) else {
+            let Some(source) =
+                self.cluster.live_dataset_id(member.id).map(|dataset_id| (member.id, dataset_id))
+            else {
                 continue;
             };
             if let Some((_, total)) = totals.iter().find(|(of, _)| *of == source) {
@@ -114,9 +116,7 @@ impl Pool {
             Some(Box::new(report))
         };
         Some(match op {
-            Op::ReportUsage(report) => Op::ReportUsage(usage(report)?),
-            Op::ReportGap(report) => Op::ReportGap(usage(report)?),
-            Op::ReportFormerUsage(report, data) => Op::ReportFormerUsage(usage(report)?, *data),
+            Op::ReportUsage(report, source) => Op::ReportUsage(usage(report)?, *source),
             Op::ReportAdvances(report) => {
                 let (names, mut report) =
                     (self.erasures.due_in(report.region)?, AdvanceReport::clone(report));

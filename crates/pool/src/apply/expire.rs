@@ -5,9 +5,9 @@
 //! [stages](ExpiryStage) in which it can still shrink or grow, and the balance's top-ups follow it.
 
 use crate::Pool;
-use crate::customers::{CustomerEventKind, Direction};
+use crate::customers::CustomerEventKind;
 use crate::dated::{DatedCredit, ExpiryStage};
-use crate::entry::{Applied, ChangeNote, Counted, CustomerRefusal, RegionId, TopUp};
+use crate::entry::{Applied, ChangeNote, Counted, CustomerRefusal, RegionId, TopUp, TopUpKind};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -28,7 +28,7 @@ impl Pool {
     pub(super) fn check_date(
         &self,
         (policy, bucket): (&Policy, BucketId),
-        (amount, direction): (u64, Direction),
+        (amount, direction): (u64, TopUpKind),
         expires: Option<Micros>,
         now: Micros,
     ) -> Result<(), CustomerRefusal> {
@@ -38,13 +38,13 @@ impl Pool {
         let dated = of_date.map(|part| part.amount.unsigned_abs()).fold(0, u64::saturating_add);
         let undated = self.customers().adjustment(bucket).added.saturating_sub(dated);
         Err(match (expires, direction) {
-            (None, Direction::TakeBack) if amount > undated => CustomerRefusal::NotUndated(undated),
+            (None, TopUpKind::TakeBack) if amount > undated => CustomerRefusal::NotUndated(undated),
             (None, _) => return Ok(()),
             (Some(_), _) if !policy.is_prepaid() => CustomerRefusal::NotPrepaid,
             (Some(expires), _) if expires <= now => CustomerRefusal::DatePassed,
-            (Some(_), Direction::TakeBack) if amount > dated => CustomerRefusal::NotDated(dated),
-            (Some(_), Direction::Add) if policy.keeps_usage.is_none() => CustomerRefusal::NoUsage,
-            (Some(expires), Direction::Add) if credit.is_some_and(|of| !of.has_room(expires)) => {
+            (Some(_), TopUpKind::TakeBack) if amount > dated => CustomerRefusal::NotDated(dated),
+            (Some(_), TopUpKind::Add) if policy.keeps_usage.is_none() => CustomerRefusal::NoUsage,
+            (Some(expires), TopUpKind::Add) if credit.is_some_and(|of| !of.has_room(expires)) => {
                 CustomerRefusal::TooManyDates
             }
             _ => return Ok(()),
@@ -58,23 +58,23 @@ impl Pool {
     }
 
     /// Updates the `bucket`'s dated credit for a top-up. Call this after the top-up, at cluster time `now`.
-    pub(super) fn date_top_up(
+    pub(super) fn record_dated_top_up(
         &mut self,
-        (top_up, direction): (&TopUp, Direction),
+        (top_up, direction): (&TopUp, TopUpKind),
         bucket: BucketId,
         expires: Option<Micros>,
         now: Micros,
     ) {
         let amount = i64::try_from(top_up.amount).unwrap_or(i64::MAX);
         if let Some(expires) = expires {
-            let mut credit = self.followed(bucket, None).unwrap_or_else(|| {
+            let mut credit = self.credit_after_usage(bucket, None).unwrap_or_else(|| {
                 let mut credit = DatedCredit::new(top_up.policy);
-                credit.follow(self.credit_used(bucket).unwrap_or(0), now);
+                credit.apply_usage(self.credit_used(bucket).unwrap_or(0), now);
                 credit
             });
             match direction {
-                Direction::Add => credit.add(expires, amount, now),
-                Direction::TakeBack => credit.take_back(expires, amount),
+                TopUpKind::Add => credit.add(expires, amount, now),
+                TopUpKind::TakeBack => credit.take_back(expires, amount),
             }
             self.expiries.put(bucket, credit);
         }
@@ -83,15 +83,16 @@ impl Pool {
 
     /// Updates a `bucket`'s dated credit and statement. Call this when its usage has changed, by the report
     /// of a `region` or otherwise.
-    pub(super) fn follow_credit(
+    pub(super) fn update_credit(
         &mut self,
         bucket: BucketId,
         region: Option<RegionId>,
         applied: &mut Applied,
     ) {
         if !self.expiries.is_idle() && self.expiries.get(bucket).is_some_and(DatedCredit::is_open) {
-            let followed = self.followed(bucket, region);
-            applied.acknowledged |= followed.is_some_and(|credit| self.keep_credit(bucket, credit));
+            let credit_after_usage = self.credit_after_usage(bucket, region);
+            applied.acknowledged |=
+                credit_after_usage.is_some_and(|credit| self.store_credit(bucket, credit));
         }
         self.update_statement_of_row(bucket);
     }
@@ -147,7 +148,7 @@ impl Pool {
         } else if planted(Bug::SpentCreditExpires) {
             part.unspent = part.amount;
         }
-        self.keep_credit(bucket, credit)
+        self.store_credit(bucket, credit)
     }
 
     /// Records all these expiries as one audit event, so that a promotion for every customer does not flush
@@ -175,15 +176,15 @@ impl Pool {
     /// Applies `change` to the `bucket`'s dated credit and stores the result. `change` also gets the
     /// balance's [size](Self::size_without_expiries).
     fn change_credit(&mut self, bucket: BucketId, change: impl FnOnce(&mut DatedCredit, Option<i64>)) {
-        let Some(mut credit) = self.followed(bucket, None) else { return };
+        let Some(mut credit) = self.credit_after_usage(bucket, None) else { return };
         let size = self.size_without_expiries(bucket);
         change(&mut credit, size);
-        self.keep_credit(bucket, credit);
+        self.store_credit(bucket, credit);
     }
 
     /// Stores the `bucket`'s dated `credit`, and adjusts its top-ups by what has expired. Returns whether the
     /// top-ups changed.
-    fn keep_credit(&mut self, bucket: BucketId, mut credit: DatedCredit) -> bool {
+    fn store_credit(&mut self, bucket: BucketId, mut credit: DatedCredit) -> bool {
         self.size_without_expiries(bucket).into_iter().for_each(|size| credit.fit(size));
         let returned =
             self.expiries.get(bucket).map_or(0, DatedCredit::expired).saturating_sub(credit.expired());

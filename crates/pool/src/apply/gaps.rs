@@ -2,7 +2,7 @@
 
 use crate::Pool;
 use crate::entry::{COUNTS_EXACTLY, GapReport, RegionId, ReplicaFate, SAFE_DEFAULTS, UsageReport};
-use crate::gaps::{End, GAP_BUCKETS_MAX, Gap, GapCause, GapPolicies, UsageLocation};
+use crate::gaps::{GAP_BUCKETS_MAX, Gap, GapCause, GapEnd, GapPolicies, UsageLocation};
 use quorate_quota::amount::Micros;
 use quorate_quota::calendar::WALL_MAX;
 use quorate_quota::policy::{OnStoreFailure, Policy};
@@ -19,11 +19,11 @@ impl UsageLocation {
 impl Pool {
     /// Notes that the region's unreported usage is gone.
     pub(crate) fn lose_usage(&mut self, region: RegionId) {
-        self.add_gap(region, GapCause::Other, End::Soon);
+        self.add_gap(region, GapCause::Other, GapEnd::Soon);
     }
 
     /// Adds a gap from where the region's reports were last complete.
-    pub(super) fn add_gap(&mut self, region: RegionId, cause: GapCause, end: End) {
+    pub(super) fn add_gap(&mut self, region: RegionId, cause: GapCause, end: GapEnd) {
         let Some(member) = self.cluster.members.get(region).filter(|member| !member.witness) else { return };
         if self.cluster.feature_level() < COUNTS_EXACTLY {
             if self.policies_in(UsageLocation::Store).next().is_some() {
@@ -96,14 +96,14 @@ impl Pool {
                 region: Arc::clone(&member.name),
                 cause: GapCause::Uncounted,
                 start,
-                end: End::Soon,
+                end: GapEnd::Soon,
                 noted_at,
                 policies: GapPolicies::Only([Arc::clone(&next.name)].into()),
                 buckets: None,
                 knows_customers: true,
             });
         }
-        self.date_gaps();
+        self.set_gap_end_times();
     }
 
     pub(super) fn report_gaps(&mut self, report: &GapReport) {
@@ -115,40 +115,40 @@ impl Pool {
         for (entry, fate) in &report.replicas {
             let cause = GapCause::Replica(*entry);
             match fate {
-                ReplicaFate::Silent => self.add_gap(report.region, cause, End::Unknown),
+                ReplicaFate::Silent => self.add_gap(report.region, cause, GapEnd::Unknown),
                 ReplicaFate::Ended => {
-                    self.add_gap(report.region, cause, End::Soon);
+                    self.add_gap(report.region, cause, GapEnd::Soon);
                     self.gaps.end_open(&member.name, Some(cause));
                 }
                 ReplicaFate::Delivered => self.gaps.narrow(&member.name, cause, &[]),
             }
         }
-        if let Some((data, doubted)) = &report.recovered {
-            self.gaps.narrow(&member.name, GapCause::Data(*data), doubted);
+        if let Some((dataset_id, doubted)) = &report.recovered {
+            self.gaps.narrow(&member.name, GapCause::Data(*dataset_id), doubted);
         }
-        self.date_gaps();
+        self.set_gap_end_times();
     }
 
     /// Ends the region's open gaps: the operator vouches that its silent replicas have stopped.
     pub(super) fn end_gaps(&mut self, region: &str) {
         self.gaps.end_open(region, None);
-        self.date_gaps();
+        self.set_gap_end_times();
     }
 
     /// Gives an end to the gaps that wait for cluster time to catch up.
-    pub(crate) fn date_gaps(&mut self) {
+    pub(crate) fn set_gap_end_times(&mut self) {
         if let Some(now) = self.cluster.furthest_time() {
-            self.gaps.date_ends(now);
+            self.gaps.set_end_times(now);
         }
     }
 
-    /// Adds gaps for the counts of the dataset `data` that the table is about to refuse as too late.
-    pub(super) fn note_late_counts(&mut self, report: &UsageReport, data: u64) {
-        let is_noted = self.cluster.feature_level() >= COUNTS_EXACTLY && self.usage.is_news(report);
+    /// Adds gaps for this dataset's counts that the table is about to refuse as too late.
+    pub(super) fn note_late_counts(&mut self, report: &UsageReport, dataset_id: u64) {
+        let is_noted = self.cluster.feature_level() >= COUNTS_EXACTLY && self.usage.is_newer(report);
         let Some(member) = self.cluster.members.get(report.region).filter(|_| is_noted) else { return };
         let final_until = self.usage.final_until();
         for (period, counts) in report.periods.iter().filter(|(period, _)| period.window.end <= final_until) {
-            let source = (report.region, data);
+            let source = (report.region, dataset_id);
             let late =
                 counts.iter().filter(|count| self.usage.total_of_source(count.bucket, source) != count.total);
             let late: BTreeSet<_> = late.map(|count| count.bucket).collect();
@@ -157,7 +157,7 @@ impl Pool {
                     region: Arc::clone(&member.name),
                     cause: GapCause::Late,
                     start: period.window.start,
-                    end: End::At(period.window.end - Micros(1)),
+                    end: GapEnd::At(period.window.end - Micros(1)),
                     noted_at: self.cluster.now().unwrap_or_default(),
                     policies: GapPolicies::Only([Arc::clone(&period.policy)].into()),
                     buckets: Some(late).filter(|late| late.len() <= GAP_BUCKETS_MAX),

@@ -16,14 +16,15 @@
 use crate::Pool;
 use crate::capacity::PoolCapacity;
 use crate::entry::{
-    Applied, GiveBack, PolicyOutcome, RECOVERS_LOSSES, RegionId, ResetNote, SERVES_THROUGH_FAULTS,
+    Applied, GiveBack, GiveBackScope, PolicyOutcome, RECOVERS_LOSSES, RegionId, ResetNote,
+    SERVES_THROUGH_FAULTS,
 };
 use crate::given_back::GiveBackAmount;
 use crate::ledger::Ledger;
 use crate::members::{Member, MemberPhase};
 use crate::query::withheld::Withholding;
 use crate::usage::REPAID;
-use crate::walks::{Cursor, GiveBackProgress, GiveBackScope};
+use crate::walks::{GiveBackProgress, WalkCursor};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -43,9 +44,9 @@ impl Pool {
         let named: BTreeSet<u32> = give.policies.iter().copied().collect();
         let mut due = self.withheld(now);
         let is_proven = |part: &Withholding| part.is_counted && self.may_reconcile(part.id);
-        let is_meant =
+        let is_selected =
             |part: &Withholding| named.contains(&part.id) && (scope == GiveBackScope::All || is_proven(part));
-        due.retain(|part| is_meant(part) && part.can_be_given_back && part.in_doubt.is_none());
+        due.retain(|part| is_selected(part) && part.can_be_given_back && part.in_doubt.is_none());
         let mut given = Vec::from_iter(due.iter().map(|part| part.id));
         let (buckets, counted): (Vec<u32>, Vec<u32>) = given
             .iter()
@@ -55,25 +56,27 @@ impl Pool {
         }
         buckets.into_iter().for_each(|id| self.refill_moved_shares(id, now));
         let with_books = Vec::from_iter(self.statements().policies().filter(|_| scope == GiveBackScope::All));
-        let is_rest = |id: &u32| named.contains(id) && !given.contains(id) && self.may_reconcile(*id);
-        let rest = BTreeSet::from_iter(with_books.iter().copied().filter(is_rest));
-        if !counted.is_empty() || !rest.is_empty() {
+        let is_books_only = |id: &u32| named.contains(id) && !given.contains(id) && self.may_reconcile(*id);
+        let books_only = BTreeSet::from_iter(with_books.iter().copied().filter(is_books_only));
+        if !counted.is_empty() || !books_only.is_empty() {
             let give_back_progress = GiveBackProgress {
                 scope,
                 at: now,
-                basis: self.basis(),
-                gifts: counted.into_iter().map(|id| (id, BTreeMap::new())).collect(),
-                rest: rest.clone(),
-                mended: BTreeSet::new(),
-                with_all_rows: self.with_all_rows(with_books),
-                ledgers: Some(Cursor::default()),
-                rows: Cursor::default(),
+                basis: self.give_back_basis(),
+                give_backs: counted.into_iter().map(|id| (id, BTreeMap::new())).collect(),
+                books_only: books_only.clone(),
+                rebalanced: BTreeSet::new(),
+                policies_with_all_rows: self.policies_with_all_rows(with_books),
+                ledgers: Some(WalkCursor::default()),
+                rows: WalkCursor::default(),
             };
-            // A walk that goes on may yet find a difference in any of the rest.
+            // If the walk needs further steps, it may yet find a difference in any of the `books_only`
+            // policies, so name them all.
             given.extend(
-                self.continue_give_back(give_back_progress, applied).map_or(rest, |done| done.mended),
+                self.continue_give_back(give_back_progress, applied)
+                    .map_or(books_only, |done| done.rebalanced),
             );
-            self.pace_walks();
+            self.schedule_next_step();
         }
         if given.is_empty() {
             return PolicyOutcome::Refused;
@@ -95,17 +98,17 @@ impl Pool {
         self.limits.given_back.set(id, GiveBackAmount { at: now, ..GiveBackAmount::default() });
     }
 
-    /// A bucket's part of [`GiveBackAmount::unused`]. Call this after returning its lost allotments to the
-    /// pool.
+    /// The tokens that a give-back adds to this bucket's pool for lost data (see [`GiveBackAmount::unused`]).
+    /// Call this after returning its lost allotments to the pool.
     pub(super) fn unused_of(&self, id: u32, bucket: BucketId, now: Micros) -> Tokens {
         let unused = self.unused_in_lost_data(id, bucket, now).unwrap_or_default();
         self.not_to_give_back(id, bucket).map_or(unused, |tokens| unused.min(-tokens))
     }
 
-    /// What a bucket must not get back beyond what its usage shows. A correction has made up for it, or a
-    /// record shows a lost reserve as spent.
+    /// The withheld tokens that a bucket must not get back, although its usage does not show them as spent: a
+    /// correction has replaced them, or a lease record shows the lost reserve as spent.
     fn not_to_give_back(&self, id: u32, bucket: BucketId) -> Option<Tokens> {
-        let tokens = Some(self.ledgers.lost.not_lacking(bucket)).filter(|tokens| tokens.is_positive())?;
+        let tokens = Some(self.ledgers.lost.accounted_for(bucket)).filter(|tokens| tokens.is_positive())?;
         let is_known =
             self.cluster.feature_level() >= RECOVERS_LOSSES && self.ledgers.policy_of(bucket) == Some(id);
         let goes_by_usage =
@@ -126,6 +129,7 @@ impl Pool {
         lost.chain(self.gone_with_credit(policy).map(|member| (member.id, now))).collect()
     }
 
+    /// Whether the policy is prepaid credit whose lost tokens the pool remembers for a give-back.
     pub(crate) fn keeps_lost_credit(&self, policy: u32) -> bool {
         let policy = self.limits.policies.policy(policy);
         self.cluster.feature_level() >= SERVES_THROUGH_FAULTS
@@ -146,7 +150,7 @@ impl Pool {
         let lost = row
             .totals
             .iter()
-            .filter(|(of, _)| of.0 != REPAID.0 && self.cluster.live_data(of.0) != Some(of.1));
+            .filter(|(of, _)| of.0 != REPAID.0 && self.cluster.live_dataset_id(of.0) != Some(of.1));
         let used = self.scale(id).tokens(lost.map(|(_, total)| *total).fold(0, i64::saturating_add));
         let ledger = self.ledger_at(id, bucket, self.cluster.raft_time);
         let allotted = ledger.map(|(capacity, ledger)| self.allotted_to_lost_data(&capacity, &ledger));
@@ -157,7 +161,7 @@ impl Pool {
         Some(if is_whole { unused } else { unused.min(Tokens::ZERO) })
     }
 
-    /// What has left a bucket's pool for stores that have since lost their data.
+    /// The tokens that a bucket's pool has allotted to stores that have since lost their data.
     pub(crate) fn allotted_to_lost_data(&self, capacity: &PoolCapacity<'_>, ledger: &Ledger) -> Tokens {
         let live = ledger.records.iter().filter(|record| self.cluster.can_spend(record));
         capacity.burst - ledger.level.tokens - live.map(|record| record.burst).sum()

@@ -7,8 +7,8 @@ use crate::allocate::{allotments, permits, rate, slots};
 use crate::capacity::{KnownCapacity, PoolCapacity};
 use crate::demand_mix::DemandMix;
 use crate::entry::{
-    Applied, KEEPS_BOOKS, LeaseRequest, LeaseRetention, ORDERS_CORRECTIONS, RateRequest, RateTerms,
-    RenewLiveness, SERVES_THROUGH_FAULTS, SlotRequest, TurnBooking, WindowLeaseRequest,
+    Applied, KEEPS_BOOKS, LeaseRequest, ORDERS_CORRECTIONS, RateRequest, RateTerms, RenewLiveness,
+    SERVES_THROUGH_FAULTS, SlotRequest, WindowLeaseRequest,
 };
 use crate::ledger::{Ledger, PendingCorrection, RequestingRegion};
 use crate::legacy::timed;
@@ -47,20 +47,9 @@ impl Pool {
         }
     }
 
-    /// Below feature level 8 a lease request names no incarnation, so the pool assumes that of its record.
-    pub(super) fn request_without_incarnation(
-        &mut self,
-        op: &RateRequest,
-        (keeping, booking): (LeaseRetention, Option<TurnBooking>),
-        applied: &mut Applied,
-    ) {
-        let held_in = self.record_incarnation(op.request.bucket, op.request.region);
-        self.request_rate(op, (RateTerms { held_in, keeping, booking }, None), applied);
-    }
-
     /// Answers a live region's lease request for a token bucket. The region may return its lease even if the
     /// policy no longer leases anything.
-    pub(super) fn request_rate(
+    pub(crate) fn request_rate(
         &mut self,
         op: &RateRequest,
         (terms, mix): (RateTerms, Option<&DemandMix>),
@@ -102,14 +91,14 @@ impl Pool {
         });
     }
 
-    pub(super) fn request_timed(
+    pub(crate) fn request_timed(
         &mut self,
         request: &LeaseRequest,
         start: Option<Micros>,
         applied: &mut Applied,
     ) {
-        if self.cluster.leases_stay()
-            && self.limits.policies.slot(request.policy).is_some_and(PolicySlot::leases_stay)
+        if self.cluster.has_liveness_leases()
+            && self.limits.policies.slot(request.policy).is_some_and(PolicySlot::has_liveness_leases)
         {
             return;
         }
@@ -117,7 +106,7 @@ impl Pool {
         let since = match self.cluster.datasets.first_epoch_with_data(request.region, request.epoch) {
             Some(since) => since,
             // A lease in an unidentified dataset could later be mistaken for a lease in the previous dataset.
-            None if self.cluster.datasets.data(request.region).is_some() => return,
+            None if self.cluster.datasets.dataset_id(request.region).is_some() => return,
             None => request.epoch,
         };
         let sender = self.sender(request, since);
@@ -139,7 +128,7 @@ impl Pool {
         };
         let policy = self.limits.policies.policy(request.policy);
         let is_budget =
-            self.cluster.leases_stay() && policy.is_some_and(|policy| !policy.has_short_windows());
+            self.cluster.has_liveness_leases() && policy.is_some_and(|policy| !policy.has_short_windows());
         let sender = self.sender(request, since);
         let of = (request.policy, request.bucket, KnownCapacity { start: Some(*start), holdings: None });
         let facts = WindowFacts {
@@ -183,8 +172,8 @@ impl Pool {
         bucket: BucketId,
         window: Option<Window>,
     ) -> Option<(PoolCapacity<'_>, &mut Ledger)> {
-        let is_short =
-            self.cluster.leases_stay() && self.limits.may_have_standing(self.limits.policies.slot(policy)?);
+        let is_short = self.cluster.has_liveness_leases()
+            && self.limits.may_have_standing(self.limits.policies.slot(policy)?);
         if let (Some(window), true, false) = (window, is_short, self.ledgers.buckets.contains_key(&bucket)) {
             self.ledgers.standing.pause(self.cluster.raft_time);
             if self.ledgers.standing.may_apply_to(policy, window) {

@@ -13,14 +13,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 impl Pool {
     pub(super) fn reconcile(&mut self, op: &Reconcile, applied: &mut Applied) {
-        let is_live = self.cluster.live_data(op.region) == Some(op.data);
+        let is_live = self.cluster.live_dataset_id(op.region) == Some(op.dataset_id);
         let mut may_reconcile = BTreeMap::new();
         for &Reconciled { policy, bucket, drift, former_drift } in &op.buckets {
             let Some(found) = self.statement(policy, bucket) else { continue };
             let mut tokens = Tokens::ZERO;
             // A drift applies even if usage has a gap, because the store's own count proves it.
             if is_live && drift != former_drift && former_drift == self.stated_drift(bucket, op.region) {
-                self.limits.books.set_drift(found.account(), (op.region, op.data), drift);
+                self.limits.books.set_drift(found.account(), (op.region, op.dataset_id), drift);
                 tokens += if planted(Bug::DriftGivenTwice) { drift + drift } else { drift } - former_drift;
             }
             if found.is_proven && *may_reconcile.entry(policy).or_insert_with(|| self.may_reconcile(policy)) {
@@ -41,7 +41,7 @@ impl Pool {
     }
 
     /// The `policies` whose buckets all have a row of usage, unless a gap has lost all of a bucket's usage.
-    pub(super) fn with_all_rows(&self, policies: Vec<u32>) -> BTreeSet<u32> {
+    pub(super) fn policies_with_all_rows(&self, policies: Vec<u32>) -> BTreeSet<u32> {
         let crowded = if policies.is_empty() { BTreeSet::new() } else { self.usage.incomplete_policies() };
         let is_uncounted =
             |name| self.gaps.all().any(|gap| gap.cause == GapCause::Uncounted && gap.policies.contains(name));
@@ -53,13 +53,14 @@ impl Pool {
     }
 
     /// The tokens missing from a bucket that has a ledger but no row of usage.
-    pub(super) fn lacking_unreported(
+    pub(super) fn missing_without_row(
         &self,
         policy: u32,
         bucket: BucketId,
     ) -> Option<(WindowAccount, Tokens)> {
         self.usage.row(bucket).is_none().then_some(())?;
-        let window = self.ledgers.window(bucket).filter(|window| self.runs_unbroken(policy, *window))?;
+        let window =
+            self.ledgers.window(bucket).filter(|window| self.runs_without_set_back(policy, *window))?;
         Some((WindowAccount { policy, bucket, end: window.end }, self.lacking(policy, bucket, window)?))
     }
 

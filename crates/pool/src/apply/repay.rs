@@ -36,7 +36,7 @@ impl Pool {
             let Some(corrected) = self.corrections_of(label) else { continue };
             let label = AdvanceLabel { quotas: self.after_restart(label), ..label.clone() };
             if label.window().end > self.usage.final_until() {
-                self.advances.count(label, ((report.region, report.data), *total), corrected);
+                self.advances.count(label, ((report.region, report.dataset_id), *total), corrected);
             }
         }
     }
@@ -91,7 +91,7 @@ impl Pool {
             match op {
                 Op::RequestAllotment(op) => note(&mut std::iter::once(op.request.bucket)),
                 Op::ReportAdvances(op) => note(&mut op.counts.iter().map(|(label, _)| label.credit.bucket)),
-                Op::ReportUsage(op) | Op::ReportGap(op) | Op::ReportFormerUsage(op, _) => {
+                Op::ReportUsage(op, _) => {
                     note(&mut op.periods.iter().flat_map(|(_, counts)| counts).map(|count| count.bucket));
                 }
                 Op::Reconcile(op) => note(&mut op.buckets.iter().map(|found| found.bucket)),
@@ -116,8 +116,8 @@ impl Pool {
         self.transfer(id, &due.now, applied)
     }
 
-    /// Closes the windows of advances that all regions have reported by the cluster time `complete`. Returns
-    /// the time until which that is done.
+    /// Closes the advances' windows that end by the cluster time `complete`, until which all regions have
+    /// reported their usage. Returns the time until which all such windows are closed.
     pub(super) fn close_advances(&mut self, complete: Micros, applied: &mut Applied) -> Micros {
         let ended = |pool: &Self| {
             let all = pool.advances.ending_after(Micros::ZERO).take_while(|(end, _)| *end <= complete);
@@ -144,7 +144,7 @@ impl Pool {
         let advance = self.advances.get(id).filter(|_| !planted(Bug::CreditNotRepaid))?;
         let label = advance.label.clone();
         let fill = |quota: &PaidFor| {
-            let (fill, others) = (self.fill(quota), self.advances.concerning(quota.payer.bucket));
+            let (fill, others) = (self.window_fill(quota), self.advances.concerning(quota.payer.bucket));
             let carried = others.filter(|(other, of)| of.is_carried && *other != id).map(|(_, of)| of.owed());
             let is_open = quota.window.end > complete;
             WindowFill { spent: carried.filter(|_| is_open).fold(fill.spent, i64::saturating_add), ..fill }
@@ -175,7 +175,7 @@ impl Pool {
         label.quotas.iter().take(charged).for_each(|quota| self.charge_quota(&label, quota, tokens, applied));
         let returned = if planted(Bug::RepaymentLost) { 0 } else { tokens };
         self.charge((&label, &label.credit), (endless, None), returned.saturating_neg(), applied);
-        self.follow_credit(label.credit.bucket, None, applied);
+        self.update_credit(label.credit.bucket, None, applied);
         Some(())
     }
 

@@ -8,7 +8,8 @@
 
 use crate::Pool;
 use crate::entry::{
-    AckKept, Applied, ClockReport, DescribeDataset, Gaps, Op, PolicyOutcome, ResetNote, SetBack, UsageReport,
+    AckKept, Applied, ClockReport, DescribeDataset, Gaps, Op, PolicyOutcome, ReportedFrom, ResetNote,
+    SetBack, UsageReport,
 };
 use crate::members::MemberPhase;
 use crate::set_backs::{SetBacks, WrongTime};
@@ -92,14 +93,16 @@ impl Pool {
     }
 
     /// A copy of `op` without the wrong times from before the last set-back. `None` if `op` has none.
-    pub(super) fn without_future(&self, op: &Op) -> Option<Op> {
+    pub(super) fn without_wrong_times(&self, op: &Op) -> Option<Op> {
         let now = (self.set_backs.count() > 0).then(|| self.cluster.now())??;
         let is_unaware = |region| self.set_backs.may_be_unaware(region, self.cluster.raft_time);
         let present = |time: Micros| if time > now + FAR_OFF { now } else { time };
         let incomplete =
             |report: &UsageReport| Box::new(UsageReport { complete_until: Micros::ZERO, ..report.clone() });
         Some(match op {
-            Op::AckAt(ack, reached) if is_unaware(ack.region) => Op::AckAt(*ack, present(*reached)),
+            Op::Ack { ack, reached: Some(reached) } if is_unaware(ack.region) => {
+                Op::Ack { ack: *ack, reached: Some(present(*reached)) }
+            }
             Op::AckKept(ack) if is_unaware(ack.region) => {
                 Op::AckKept(AckKept { reached: present(ack.reached), ..*ack })
             }
@@ -107,8 +110,11 @@ impl Pool {
                 let gaps = Gaps { store: gaps.store.map(present), accounts: present(gaps.accounts), ..*gaps };
                 Op::DescribeDataset(DescribeDataset { gaps, ..*describe })
             }
-            Op::ReportUsage(report) if is_unaware(report.region) => Op::ReportUsage(incomplete(report)),
-            Op::ReportGap(report) if is_unaware(report.region) => Op::ReportGap(incomplete(report)),
+            Op::ReportUsage(report, source @ (ReportedFrom::Store | ReportedFrom::StoreWithGap))
+                if is_unaware(report.region) =>
+            {
+                Op::ReportUsage(incomplete(report), *source)
+            }
             _ => return None,
         })
     }

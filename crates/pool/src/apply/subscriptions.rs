@@ -33,7 +33,7 @@ impl Pool {
         let next =
             known.restarted(policies.iter().map(|policy| &**policy), at).ok_or(CustomerRefusal::TooSoon)?;
         self.renew_usage_limits(id, &policies, now);
-        self.former_terms.restart(id, at, self.used_on_calendar(id, &policies, now));
+        self.former_terms.restart(id, at, self.used_in_anchored_windows(id, &policies, now));
         self.limits.customers.restart(restart, next, now);
         let customer_map = self.limits.customers.customer_map();
         self.usage.cut_short(id, |period, bucket| {
@@ -51,8 +51,8 @@ impl Pool {
         Ok(PolicyOutcome::Customers(Ok(self.customers().revision())))
     }
 
-    /// The report with each count in its window as it is now. A store labels a count once, so it goes on
-    /// stating the end that the window had before a restart.
+    /// A copy of the report in which restarts of customers have shortened the counts' windows. A store labels
+    /// a count once, so it goes on stating the end that the window had before a restart.
     pub(super) fn with_restarts<'r>(
         &self,
         report: &'r UsageReport,

@@ -11,10 +11,11 @@ use serde::{Deserialize, Serialize};
 pub struct Reconcile {
     pub region: RegionId,
     /// The id of the dataset in which the region has found the drifts.
-    pub data: u64,
+    pub dataset_id: u64,
     pub buckets: Vec<Reconciled>,
 }
 
+/// One bucket whose books a region wants balanced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reconciled {
     /// The [policy's id](crate::PolicyView::id).
@@ -22,7 +23,7 @@ pub struct Reconciled {
     pub bucket: BucketId,
     /// What the region's store has taken from the bucket beyond the usage that it has counted.
     pub drift: Tokens,
-    /// The drift that the pool knew of. If it has heard of another since, that stays.
+    /// The drift that the pool had on record. The new `drift` applies only if that is unchanged.
     pub former_drift: Tokens,
 }
 
@@ -34,7 +35,7 @@ pub struct AdvanceReport {
     pub epoch: u64,
     pub seq: u64,
     /// The id of the dataset that has counted these advances.
-    pub data: u64,
+    pub dataset_id: u64,
     /// The advances' labels, each with its total tokens.
     pub counts: Vec<(AdvanceLabel, i64)>,
 }

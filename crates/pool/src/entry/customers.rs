@@ -23,6 +23,7 @@ pub struct CustomerChange {
     pub terms: Option<CustomerTerms>,
 }
 
+/// An operator's purchase of more tokens for one customer's bucket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopUp {
     /// The [policy's id](crate::PolicyView::id).
@@ -37,13 +38,11 @@ pub struct TopUp {
     pub note: ChangeNote,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DatedTopUp {
-    pub top_up: TopUp,
-    /// In cluster time. A repeat of the id with another date changes nothing.
-    pub expires: Micros,
-    /// If set, the amount is taken back from the top-ups with this date.
-    pub takes_back: bool,
+/// What a [`TopUp`] does with its amount.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TopUpKind {
+    Add,
+    TakeBack,
 }
 
 /// With the [report](UsageReport) of this epoch and number, a region has reported all that it spent before
@@ -56,6 +55,7 @@ pub struct Counted {
     pub until: Micros,
 }
 
+/// Ends a customer's running calendar windows, and starts new ones now.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restart {
     pub customer: String,
@@ -64,7 +64,7 @@ pub struct Restart {
     pub note: ChangeNote,
 }
 
-/// A limit override has brought another quota for one window's bucket.
+/// Sets the quota of one window's bucket to that of a request's limit override.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resize {
     pub policy: u32,
@@ -130,6 +130,17 @@ pub enum CustomerRefusal {
         crate::ALL_SCHEDULED_MAX
     )]
     TooManyScheduled,
+}
+
+/// Where the counts of a [`UsageReport`] come from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReportedFrom {
+    /// The region's store.
+    Store,
+    /// The region's store, whose member may have lost a part of a backlog.
+    StoreWithGap,
+    /// A saved copy of the counts of the lost dataset with this id.
+    LostDataset(u64),
 }
 
 /// A region's counts of usage. They are totals of one dataset, so a repeated report changes nothing.

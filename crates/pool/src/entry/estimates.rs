@@ -14,12 +14,12 @@ pub struct EstimateReport {
     pub epoch: u64,
     pub seq: u64,
     /// The id of the dataset that has counted these estimates.
-    pub data: u64,
+    pub dataset_id: u64,
     pub opened: Vec<(BucketId, OpenEstimate)>,
     /// The estimates that the store has settled. `true` means that it has not seen the estimate's check,
     /// which may yet be reported.
     pub closed: Vec<(BucketId, bool)>,
-    pub told: Vec<(BucketId, ReportedCost)>,
+    pub reported: Vec<(BucketId, ReportedCost)>,
     /// With this report, the region has passed on all costs that callers reported before this cluster time.
     pub heard_until: Option<Micros>,
 }

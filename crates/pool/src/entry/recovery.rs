@@ -49,7 +49,7 @@ pub struct OfferDataset {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakeOver {
     pub join: Join,
-    pub data: u64,
+    pub dataset_id: u64,
 }
 
 /// Gives back what quotas [withhold](crate::Withholding) in their running windows.
@@ -60,6 +60,15 @@ pub struct GiveBack {
     /// The version of the policies that the proposer has seen. If another is in force, nothing changes.
     pub version: u64,
     pub note: ChangeNote,
+}
+
+/// Which buckets a [`GiveBack`] refills.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum GiveBackScope {
+    All,
+    /// Only those whose usage is complete, and so proves what is unspent.
+    /// Buckets that a gap marks get nothing.
+    Counted,
 }
 
 /// After a restore, a region has looked for usage in its store that the backup lacks, and has reported it.

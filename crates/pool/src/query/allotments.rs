@@ -10,9 +10,9 @@ use quorate_quota::calendar::Window;
 /// A region's standing allotment in one window, until it sends a lease request there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StandingAllotment {
-    /// What the region's store may add to the window's bucket.
+    /// The tokens that the region's store may add to the window's bucket.
     pub usable: Tokens,
-    /// The most that it may have added.
+    /// The most tokens that the store may have added, which is what the pool counts.
     pub counted: Tokens,
 }
 
@@ -23,12 +23,12 @@ impl Pool {
     pub fn allotment(&self, bucket: BucketId, region: RegionId, epoch: u64) -> Option<Tokens> {
         let since = self.cluster.datasets.first_epoch_with_data(region, epoch)?;
         let record = self.record(bucket, region).filter(|_| !planted(Bug::AllotmentBackAfterLoss));
-        let record = record.filter(|record| record.is_allotment_since(since) && !record.is_unasked());
+        let record = record.filter(|record| record.is_allotment_since(since) && !record.is_only_standing());
         Some(record.map_or(Tokens::ZERO, |record| record.burst))
     }
 
-    /// The region's standing allotment of `bucket`, which is the bucket `name` in this `window`. The limit
-    /// that the region goes by leaves the `pool` this much.
+    /// The region's standing allotment of `bucket`, which is the bucket `name` in this `window`. `pool` is
+    /// the pool's part of the limit, as the region knows that limit.
     #[must_use]
     pub fn standing(
         &self,
@@ -59,8 +59,10 @@ impl Pool {
         // The ledger of an ended window is gone, and with it what other regions have got.
         self.cluster.now().filter(|now| *now < window.end)?;
         if let Some(ledger) = self.ledgers.buckets.get(&bucket) {
-            let since = self.cluster.data_since(me)?;
-            return Some(ledger.record(me).filter(|r| r.is_unasked() && r.is_allotment_since(since))?.burst);
+            let since = self.cluster.dataset_first_epoch(me)?;
+            return Some(
+                ledger.record(me).filter(|r| r.is_only_standing() && r.is_allotment_since(since))?.burst,
+            );
         }
         let standing = &self.ledgers.standing;
         match name {
@@ -96,16 +98,22 @@ impl Pool {
         let used = self
             .cluster
             .dataset_id(region)
-            .map_or(0, |data| self.usage.total_of_source(bucket, (region, data)));
+            .map_or(0, |dataset_id| self.usage.total_of_source(bucket, (region, dataset_id)));
         Some(policy.scale.tokens(used) + self.stated_drift(bucket, region))
     }
 
     /// Whether the region has used more of a running `window` than a lowered quota leaves it, and has not
     /// reported that debt.
     #[must_use]
-    pub fn has_untold_debt(&self, policy: u32, (bucket, window): (BucketId, Window), me: RegionId) -> bool {
+    pub fn has_unreported_debt(
+        &self,
+        policy: u32,
+        (bucket, window): (BucketId, Window),
+        me: RegionId,
+    ) -> bool {
         if !window.is_budget() && self.ledgers.window(bucket).is_none() {
-            // It may have used a standing allotment, and usage lacks the name that opens the ledger.
+            // The region may have used a standing allotment. Opening the ledger needs the bucket's id without
+            // a window, which usage does not have.
             return false;
         }
         let Some(used) = self.reported_use(policy, (bucket, window.start), me) else { return false };

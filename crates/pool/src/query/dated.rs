@@ -1,4 +1,4 @@
-//! What a balance has of [dated credit](crate::dated).
+//! Reads the parts of a prepaid balance that [expire at a date](crate::dated).
 
 use crate::Pool;
 use crate::dated::{DatedCredit, ExpiryStage};
@@ -12,7 +12,7 @@ impl Pool {
     /// The dated parts of a bucket, by the usage that regions have reported.
     #[must_use]
     pub fn dated_credit(&self, bucket: BucketId) -> Option<DatedCredit> {
-        let mut credit = self.followed(bucket, None)?;
+        let mut credit = self.credit_after_usage(bucket, None)?;
         self.size_without_expiries(bucket).into_iter().for_each(|size| credit.fit(size));
         Some(credit)
     }
@@ -22,8 +22,8 @@ impl Pool {
         self.expiries.of_customer(customer).filter_map(|(bucket, _)| self.dated_credit(bucket))
     }
 
-    /// Whether an expiry of credit needs the region to report all that it spent `until` this time. An idle
-    /// log has few entries, so an expiry that is due by then waits for such a report too.
+    /// Whether an expiry of credit waits for the region to report all its spending `until` this cluster time.
+    /// An idle log has few entries, so an expiry that is due by then waits for such a report too.
     #[must_use]
     pub fn awaits_count(&self, region: RegionId, until: Micros) -> bool {
         let after = self.expiries.counted_until(region) + Micros(1);
@@ -35,16 +35,22 @@ impl Pool {
 
     /// A copy of a bucket's dated credit, charged with its latest usage. `region` is the one that reported
     /// the new usage.
-    pub(crate) fn followed(&self, bucket: BucketId, region: Option<RegionId>) -> Option<DatedCredit> {
+    pub(crate) fn credit_after_usage(
+        &self,
+        bucket: BucketId,
+        region: Option<RegionId>,
+    ) -> Option<DatedCredit> {
         let mut credit = self.expiries.get(bucket)?.clone();
         if let Some(used) = self.credit_used(bucket) {
-            self.estimates.pending.ended.get(&bucket).inspect(|ended| credit.follow_estimates(used, **ended));
-            credit.follow(used, region.map_or(Micros::MAX, |region| self.expiries.counted_until(region)));
+            self.estimates.pending.ended.get(&bucket).inspect(|ended| credit.apply_estimates(used, **ended));
+            credit
+                .apply_usage(used, region.map_or(Micros::MAX, |region| self.expiries.counted_until(region)));
         }
         Some(credit)
     }
 
-    /// A credit's settled usage, counting what it has got back twice as already charged again.
+    /// The settled usage of prepaid credit. Tokens that came back twice, by a repayment and a refund, count
+    /// as already charged again.
     pub(crate) fn credit_used(&self, bucket: BucketId) -> Option<i64> {
         let overpaid = self.advances.concerning(bucket).map(|(_, advance)| advance.overpaid());
         let row = self.usage.row(bucket)?;

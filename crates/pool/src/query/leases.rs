@@ -18,21 +18,21 @@ pub struct RateLease {
     pub unkept_window: Option<Micros>,
     /// The bucket's leases exceed its pool under the newest policies.
     pub is_oversized: bool,
-    /// The lease's kept part is not what the policy and the regions' demand ask for.
-    pub is_miskept: bool,
+    /// The lease's kept part differs from what the policy and the regions' demand call for.
+    pub has_wrong_kept_part: bool,
     /// The lease is a sole region's, and differs from its [`TargetStock`](crate::TargetStock).
-    pub is_misstocked: bool,
+    pub has_wrong_stock: bool,
 }
 
 impl Pool {
     /// The timed leases of the region's earlier epochs that its store still has, each with its policy.
     pub fn resumable_leases(&self, me: RegionId) -> impl Iterator<Item = (BucketId, u32)> {
         let (epoch, _) = self.cluster.members.epoch(me);
-        let has_earlier = self.cluster.data_since(me).is_some_and(|since| since < epoch);
+        let has_earlier = self.cluster.dataset_first_epoch(me).is_some_and(|since| since < epoch);
         let ledgers = has_earlier.then(|| self.ledgers.buckets.iter()).into_iter().flatten();
         ledgers.filter_map(move |(bucket, ledger)| {
             let record = self.cluster.lease_in(ledger, me)?;
-            (record.epoch < epoch && record.stays_in().is_none()).then_some((*bucket, ledger.policy))
+            (record.epoch < epoch && record.tied_incarnation().is_none()).then_some((*bucket, ledger.policy))
         })
     }
 
@@ -48,8 +48,8 @@ impl Pool {
             let leases_rate =
                 || self.limits.policies.slot(ledger.policy).is_some_and(PolicySlot::leases_rate);
             let record =
-                self.cluster.lease_in(ledger, me).filter(|r| r.stays_in().is_some() || leases_rate());
-            let due = || self.keeping(ledger.policy, *bucket, me, failovers).own;
+                self.cluster.lease_in(ledger, me).filter(|r| r.tied_incarnation().is_some() || leases_rate());
+            let due = || self.lease_retention(ledger.policy, *bucket, me, failovers).own;
             let lease = record.map(|record| RateLease {
                 policy: ledger.policy,
                 requested_at: record.requested_at,
@@ -59,8 +59,8 @@ impl Pool {
                     .map(|slots| slots.window)
                     .filter(|_| !self.plans_to_keep(ledger.policy)),
                 is_oversized: self.is_oversized(*bucket, ledger),
-                is_misstocked: self.is_misstocked(ledger.policy, *bucket, record),
-                is_miskept: record.kept.burst != due().at_most(self.cluster.held(record)).burst,
+                has_wrong_stock: self.has_wrong_stock(ledger.policy, *bucket, record),
+                has_wrong_kept_part: record.kept.burst != due().at_most(self.cluster.held(record)).burst,
             });
             (*bucket, lease)
         })
@@ -68,9 +68,13 @@ impl Pool {
 
     fn is_oversized(&self, bucket: BucketId, ledger: &Ledger) -> bool {
         let capacity = self.capacity(ledger.policy, bucket, self.cluster.raft_time);
-        let is_away = |region| capacity.as_ref().is_some_and(|c| c.overlooks(region, self.cluster.raft_time));
-        let (rate, burst) =
-            capacity.as_ref().filter(|c| c.slot.leases_stay()).map(|c| c.settled()).unwrap_or_default();
+        let is_away =
+            |region| capacity.as_ref().is_some_and(|c| c.ignores_lease_of(region, self.cluster.raft_time));
+        let (rate, burst) = capacity
+            .as_ref()
+            .filter(|c| c.slot.has_liveness_leases())
+            .map(|c| c.settled())
+            .unwrap_or_default();
         let leases = || ledger.records.iter().filter(|r| !is_away(r.region)).map(|r| self.cluster.held(r));
         leases().map(|r| r.rate).sum::<Rate>() > rate || leases().map(|r| r.burst).sum::<Tokens>() > burst
     }

@@ -21,7 +21,7 @@ use std::cmp::Ordering;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reach {
     level: Tokens,
-    /// What other regions can spare.
+    /// The tokens that other regions can spare.
     spare: Tokens,
     /// The tokens in the pool plus the most that other regions may return, less their debts.
     elsewhere: Tokens,
@@ -31,7 +31,7 @@ pub struct Reach {
     counted: Tokens,
     /// For a token bucket: the region's last request that the pool has answered, and the tokens granted.
     granted: Option<(u64, Tokens)>,
-    /// What a token bucket's pool and the other regions' leases could take of a refund.
+    /// How many refunded tokens a token bucket's pool and the other regions' leases have room for.
     room: Tokens,
     /// A reset or correction may have tokens on their way to the region.
     is_reset: bool,
@@ -50,15 +50,16 @@ pub struct Reach {
     #[serde(skip)]
     turn: Option<Turn>,
     #[serde(skip)]
-    details: Details,
+    details: ReachDetails,
 }
 
 /// The part of a [`Reach`] that members send to their replicas in a field of its own.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Details {
+pub struct ReachDetails {
     /// Other regions hold some of a token bucket's rate.
     pub is_leased_elsewhere: bool,
-    /// What counts as spent because requests in other regions have asked for it. Another limit may deny them.
+    /// The tokens that count as spent because requests in other regions have asked for them. Another limit
+    /// may still deny those requests.
     pub contested: Tokens,
     /// The time since the last request for the `contested` tokens.
     pub contested_since: Micros,
@@ -91,25 +92,26 @@ pub struct Unleased {
 pub struct ReachReading {
     pub reach: Reach,
     pub age: Micros,
-    /// The lease loop's request was granted nothing, whatever other regions seem to hold.
-    pub is_in_vain: bool,
+    /// The lease loop's last request got no tokens, although other regions may seem to hold some.
+    pub was_granted_nothing: bool,
 }
 
-/// A region's last lease request, as far as it tells which tokens are on their way.
+/// The figures of a region's last lease request that tell which tokens are in transit between store and pool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LastRequest {
     pub seq: u64,
     /// The burst that the store had leased when the request left.
     pub leased: Tokens,
     pub returned: Tokens,
-    /// What earlier requests have returned whose answers were still to come.
+    /// The tokens returned by earlier requests that were still unanswered.
     pub returned_before: Tokens,
     /// The `seq` of the record that the region had read, and the tokens granted in it by then.
     pub read: (u64, Tokens),
 }
 
 impl LastRequest {
-    /// What the answer may bring: the tokens returned, and those of the present record that are unread.
+    /// The most tokens that the answer to this request may bring: those that it returned, and those that the
+    /// present record has granted and the region has not read.
     fn may_bring(self, answered: u64, granted: Tokens) -> Tokens {
         let (seq, read) = self.read;
         match seq.cmp(&answered) {
@@ -186,7 +188,7 @@ impl Viewpoint<'_> {
         let spare_of = |record: &LeaseRecord| {
             if capacity.permits { views::spare_permits(record) } else { views::spare(ledger, record) }
         };
-        let possible = |record: &LeaseRecord| match rate::lacks(ledger, record) {
+        let possible = |record: &LeaseRecord| match rate::unmet_claim(ledger, record) {
             _ if capacity.permits => views::unused_permits(record),
             // A request that waits with a part of its cost has spent none of it.
             lacks if lacks.is_positive() && !record.has_debt() => {
@@ -195,7 +197,7 @@ impl Viewpoint<'_> {
             _ => Tokens::ZERO,
         };
         let spare: Tokens = heard().map(|record| spare_of(record).max(possible(record))).sum();
-        let staying = heard().filter(|record| capacity.permits || record.stays_in().is_some());
+        let staying = heard().filter(|record| capacity.permits || record.tied_incarnation().is_some());
         let debts: Tokens = self.others().map(|r| r.debt_at(ledger.at, capacity).0).sum();
         let (own, debtors) = (ledger.record(self.me), self.others().filter(|record| record.has_debt()));
         let (own_rate, offered) = own.filter(is_usable).map(LeaseRecord::offer).unwrap_or_default();
@@ -236,14 +238,14 @@ impl Viewpoint<'_> {
             room,
             is_reset: false,
             turn: Turn::of(capacity, ledger, self.me),
-            details: Details {
+            details: ReachDetails {
                 is_leased_elsewhere: self.others().any(|record| record.rate.is_positive()),
                 stranded: self.others().filter(is_usable).filter(is_out_of_touch).map(in_doubt).sum(),
                 debtor_reserve: debtors.map(|r| capacity.share_of(r.region).burst).max().unwrap_or_default(),
                 // A lease has tokens only above a full reserve.
                 unseen_reserves: self.reserves_of(|record| spare_of(record).is_positive()),
                 unleased: Unleased { burst: free_burst.or_zero(), tokens: in_pool.or_zero() },
-                ..self.contest(|record| self.presumed_spent(record))
+                ..self.contested_details(|record| self.presumed_spent(record))
             },
             out_of_reach,
             out_of_reach_for,
@@ -280,18 +282,18 @@ impl Viewpoint<'_> {
     }
 
     /// Sums the tokens that the other regions' recent lease requests have left in `doubt`, as contested.
-    fn contest(&self, doubt: impl Fn(&LeaseRecord) -> Tokens) -> Details {
+    fn contested_details(&self, doubt: impl Fn(&LeaseRecord) -> Tokens) -> ReachDetails {
         let recent =
             || self.others().filter(|r| rate::is_claiming(&self.ledger, r) && doubt(r).is_positive());
         let newest = recent().map(|record| self.ledger.at - record.requested_at).min();
         let (contested, contested_since) = (recent().map(&doubt).sum(), newest.unwrap_or_default());
-        Details { contested, contested_since, ..Details::default() }
+        ReachDetails { contested, contested_since, ..ReachDetails::default() }
     }
 
     fn of_slots(&self, view: &SlotView) -> Reach {
         let (certain, possible) = view.spare_elsewhere;
         let (level, spare) = (view.room + certain, certain + possible);
-        let details = self.contest(LeaseRecord::just_taken);
+        let details = self.contested_details(LeaseRecord::just_taken);
         Reach {
             level,
             spare,
@@ -315,18 +317,19 @@ impl Viewpoint<'_> {
         }
         let counted = pool.allotment(*bucket, *me, pool.epoch(*me).0).unwrap_or_default();
         // A ledger that is not open holds the region's standing allotment too.
-        let unasked = ledger.record(*me).filter(|own| own.is_unasked()).map_or(Tokens::ZERO, |own| own.burst);
+        let unasked =
+            ledger.record(*me).filter(|own| own.is_only_standing()).map_or(Tokens::ZERO, |own| own.burst);
         Reach {
             level: level + unasked,
             spare: (elsewhere - ledger.level.tokens).or_zero(),
             elsewhere,
             counted: counted + unasked,
             out_of_reach: withheld(pool, &self.capacity, ledger, *bucket) + self.reserves_in_doubt(),
-            details: Details {
+            details: ReachDetails {
                 corrected: pool.limits.corrections.added(bucket),
                 allotted_to_lost: pool.allotted_to_lost_data(&self.capacity, ledger),
                 unseen_reserves,
-                ..Details::default()
+                ..ReachDetails::default()
             },
             ..Reach::default()
         }
@@ -346,9 +349,9 @@ impl Viewpoint<'_> {
         self.pool.reported_use(self.capacity.slot.id, (self.bucket, start), region)
     }
 
-    /// The least and the most that another region has of the window. It spends up to
-    /// its reserve without a lease request, which only its usage shows. The pool goes by the best guess of
-    /// what a region has that is away.
+    /// The least and the most unspent tokens that another region has in the window. A region spends its
+    /// reserve without a lease request, and only its usage shows that. For a region that is away, both values
+    /// are the best guess.
     pub(super) fn balance_of(&self, region: RegionId) -> (Tokens, Tokens) {
         let (pool, record) = (self.pool, self.ledger.record(region));
         let start = self.capacity.start.unwrap_or_default();
@@ -403,8 +406,8 @@ impl Reach {
         self.with_lease() - allotted
     }
 
-    /// The balance with the region's allotment or leased burst. It stays the same while full burst moves
-    /// between the pool and the store, so it fits any answer of the store.
+    /// The balance with the region's allotment or leased burst. The sum stays the same while full burst moves
+    /// between the pool and the store, so it is valid beside a store's answer of any age.
     #[must_use]
     pub fn with_lease(self) -> Tokens {
         self.balance() + self.counted
@@ -424,20 +427,20 @@ impl Reach {
         self.counted
     }
 
-    /// What a token bucket's pool and the other regions' leases are known to lack.
+    /// The tokens that are known to be spent from a token bucket's pool and from the other regions' leases.
     #[must_use]
     pub fn used(self) -> Tokens {
         self.room
     }
 
-    /// What a token bucket could take of a refund, outside a store that has `leased` this much capacity.
-    /// Burst that is on its way counts unless the region's `last` request shows that it has tokens.
+    /// How many refunded tokens a token bucket has room for, outside a store that has `leased` this much
+    /// capacity. Burst that is on its way counts unless the region's `last` request shows that it has tokens.
     #[must_use]
     pub fn room(self, leased: Tokens, last: LastRequest) -> Tokens {
         self.room + (self.counted - leased - self.moving(leased, last)).or_zero()
     }
 
-    /// The part of [`Self::beyond`] that is on its way.
+    /// The part of [`Self::beyond`] that is in transit between the pool and the region's store.
     #[must_use]
     pub fn moving(self, leased: Tokens, last: LastRequest) -> Tokens {
         self.beyond(leased, last) - self.elsewhere
@@ -450,7 +453,7 @@ impl Reach {
     }
 
     #[must_use]
-    pub fn details(self) -> Details {
+    pub fn details(self) -> ReachDetails {
         self.details
     }
 
@@ -473,11 +476,12 @@ impl Reach {
     }
 
     #[must_use]
-    pub fn with(self, turn: Option<Turn>, details: Details) -> Self {
+    pub fn with(self, turn: Option<Turn>, details: ReachDetails) -> Self {
         Self { turn, details, ..self }
     }
 
-    /// This reach for a region that claims other regions' tokens only if they can spare at `least` this many.
+    /// Removes other regions' spare tokens, and the refill, from this reach if fewer than `least` are spare.
+    /// The region claims none then.
     #[must_use]
     pub fn claiming(self, least: Tokens) -> Self {
         if self.spare >= least {
@@ -504,15 +508,15 @@ impl Reach {
         }
     }
 
-    /// This reach after the most refill that `time` can bring.
+    /// This reach as it would be `time` later, at the highest rate of refill.
     #[must_use]
     pub fn after(self, time: Micros) -> Self {
         Self { elsewhere: self.elsewhere + self.refill.during(time), ..self }
     }
 
-    /// The tokens beyond those of a store that has `leased` this much capacity. What the pool counts beyond
-    /// that is on its way, to the store or back. A token bucket's burst may travel back empty, so its tokens
-    /// follow from the region's `last` request.
+    /// The tokens outside a store that has `leased` this much capacity. Any further capacity that the pool
+    /// counts for the region is in transit, to the store or back. A token bucket's burst may travel back
+    /// empty, so its tokens follow from the region's `last` request.
     #[must_use]
     pub fn beyond(self, leased: Tokens, last: LastRequest) -> Tokens {
         let moving = self.counted - leased;
@@ -526,8 +530,8 @@ impl Reach {
         self.elsewhere + tokens
     }
 
-    /// The most that waiting may bring a store that has `leased` this much. Unbounded while a correction is
-    /// on its way.
+    /// The most tokens that a store with this `leased` capacity could get by waiting. Unbounded while a
+    /// correction is on its way.
     #[must_use]
     pub fn at_best(self, leased: Tokens, last: LastRequest) -> Tokens {
         if self.is_reset { Tokens::MAX } else { self.elsewhere.max(self.beyond(leased, last)) }
@@ -537,9 +541,9 @@ impl Reach {
 /// The part of a quota's window that nobody holds.
 fn withheld(pool: &Pool, capacity: &PoolCapacity<'_>, ledger: &Ledger, bucket: BucketId) -> Tokens {
     let (id, booked) = (capacity.slot.id, pool.limits.books.added(bucket));
-    let is_ahead = pool.limits.books.ahead(id, bucket).is_some();
+    let is_pending = pool.limits.books.pending(id, bucket).is_some();
     if let Some(statement) =
-        (booked != Tokens::ZERO || is_ahead).then(|| pool.statement(id, bucket)).flatten()
+        (booked != Tokens::ZERO || is_pending).then(|| pool.statement(id, bucket)).flatten()
     {
         return statement.difference.or_zero();
     }
@@ -551,9 +555,10 @@ fn withheld(pool: &Pool, capacity: &PoolCapacity<'_>, ledger: &Ledger, bucket: B
         .walks
         .give_back_progress
         .as_ref()
-        .and_then(|give_back_progress| give_back_progress.gifts.get(&id)?.get(&bucket).copied());
+        .and_then(|give_back_progress| give_back_progress.give_backs.get(&id)?.get(&bucket).copied());
     let spent = -coming.unwrap_or_else(|| pool.limits.given_back.unused(id, bucket));
-    (capacity.division.burst - held - spent.max(pool.ledgers.lost.not_lacking(bucket)) + allotments).or_zero()
+    (capacity.division.burst - held - spent.max(pool.ledgers.lost.accounted_for(bucket)) + allotments)
+        .or_zero()
 }
 
 fn is_of_lost_data(pool: &Pool, record: &LeaseRecord) -> bool {

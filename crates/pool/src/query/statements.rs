@@ -38,9 +38,9 @@ pub struct Statement {
     pub window: Window,
     pub limit: Tokens,
     pub used: Tokens,
-    /// What operators have set or reset.
+    /// The tokens that operators' corrections and resets have added.
     pub corrected: Tokens,
-    /// What the tenant lacks, or if negative has too much.
+    /// The tokens that the tenant is missing according to the books. Negative if it has too many.
     pub difference: Tokens,
     /// No gap can have left the usage too low, so it is exact.
     pub is_complete: bool,
@@ -106,9 +106,9 @@ impl Pool {
         let is_covered = gaps().all(|gap| gap.cause != GapCause::Uncounted)
             // Below this level, a correction includes what was withheld.
             && (self.cluster.feature_level() >= KEEPS_BOOKS || !self.limits.corrections.has_adjusted(&bucket));
-        (is_covered && self.runs_unbroken(id, window)).then_some(())?;
+        (is_covered && self.runs_without_set_back(id, window)).then_some(())?;
         let (difference, is_frozen) = self.difference(id, bucket, window)?;
-        let is_doubted = row.is_incomplete && self.limits.books.vouched_at(id).is_none()
+        let is_doubted = row.is_incomplete && self.limits.books.gaps_accepted_at(id).is_none()
             || gaps().any(|gap| self.leaves_doubt(id, gap));
         Some(Statement {
             policy: id,
@@ -124,7 +124,7 @@ impl Pool {
     }
 
     /// Whether a policy's `window` is running, and no set-back of cluster time concerns it.
-    pub(crate) fn runs_unbroken(&self, id: u32, window: Window) -> bool {
+    pub(crate) fn runs_without_set_back(&self, id: u32, window: Window) -> bool {
         let is_prepaid = self.limits.policies.policy(id).is_some_and(|policy| policy.is_prepaid());
         self.cluster.now().is_some_and(|now| now < window.end)
             && (is_prepaid || self.set_backs.concerning(window).next().is_none())
@@ -136,7 +136,8 @@ impl Pool {
         let (capacity, ledger) =
             self.ledger_knowing(id, bucket, self.cluster.raft_time, KnownCapacity::only(Some(window)))?;
         (capacity.division.pooled && self.limits.given_back.has_counted(id, window.start)).then_some(())?;
-        let is_lost = |(region, data): (RegionId, u64)| self.cluster.live_data(region) != Some(data);
+        let is_lost =
+            |(region, dataset_id): (RegionId, u64)| self.cluster.live_dataset_id(region) != Some(dataset_id);
         let totals = self.usage.row(bucket).into_iter().flat_map(|row| row.totals);
         let used_in_lost = totals.filter(|(of, _)| is_lost(*of)).map(|(_, total)| Tokens(*total)).sum();
         let limit = self.quota_size(policy, bucket) + self.limits.corrections.added(&bucket);
@@ -159,7 +160,7 @@ impl Pool {
         policy.scale.tokens(i64::try_from(quota).unwrap_or(i64::MAX))
     }
 
-    /// What the pool has, and what the present datasets have or have counted as used.
+    /// The tokens in the pool, plus those that the regions' present datasets hold or have counted as used.
     fn held(&self, capacity: &PoolCapacity<'_>, ledger: &Ledger, bucket: BucketId) -> Tokens {
         let allotted = ledger.records.iter().filter(|record| self.cluster.can_spend(record));
         let drifts = self.cluster.holders().map(|member| self.stated_drift(bucket, member.id));
@@ -179,16 +180,17 @@ impl Pool {
     /// The drift that the region has stated for its present data.
     #[must_use]
     pub fn stated_drift(&self, bucket: BucketId, region: RegionId) -> Tokens {
-        let data = self.cluster.live_data(region);
-        data.map_or(Tokens::ZERO, |data| self.limits.books.drift(bucket, (region, data)))
+        let dataset_id = self.cluster.live_dataset_id(region);
+        dataset_id.map_or(Tokens::ZERO, |dataset_id| self.limits.books.drift(bucket, (region, dataset_id)))
     }
 
     /// Whether the rows that a gap marks may lack usage, and no operator has given back since. False for a
     /// policy that gives back automatically, which accepts that a token may be spent twice.
     pub(crate) fn leaves_doubt(&self, id: u32, gap: &Gap) -> bool {
-        let is_vouched = gap.end().zip(self.limits.books.vouched_at(id)).is_some_and(|(end, at)| end <= at);
+        let is_accepted =
+            gap.end().zip(self.limits.books.gaps_accepted_at(id)).is_some_and(|(end, at)| end <= at);
         let policy = self.limits.policies.policy(id);
-        !is_vouched
+        !is_accepted
             && policy.is_some_and(|of| gap.policies.contains(&of.name) && !Withholding::ends_by_itself(of))
             && !planted(Bug::DoubtGivenBack)
     }
@@ -206,8 +208,8 @@ impl Pool {
 
     /// Whether nothing is under way, such as a change, a walk or a recount, that could still alter the
     /// policy's differences.
-    pub(crate) fn is_at_rest(&self, id: u32, now: Micros) -> bool {
-        let is_told = |region| match self.cluster.gaps(region) {
+    pub(crate) fn is_quiescent(&self, id: u32, now: Micros) -> bool {
+        let has_reported_gaps = |region| match self.cluster.gaps(region) {
             Some(gaps) => gaps.store.is_none_or(|until| until < now - CLOCK_SLACK),
             None => self.cluster.dataset_id(region).is_none(),
         };
@@ -215,7 +217,10 @@ impl Pool {
             && self.is_settled()
             && !self.is_walking()
             && self.limits.schedule(id).is_none_or(|schedule| schedule.awaited_version().is_none())
-            && self.cluster.holders().all(|member| is_told(member.id) && !self.awaits_recount(member.id))
+            && self
+                .cluster
+                .holders()
+                .all(|member| has_reported_gaps(member.id) && !self.awaits_recount(member.id))
     }
 
     /// Whether the differences of the policy's complete rows may be given back without an operator. What a
@@ -225,10 +230,11 @@ impl Pool {
         let may_end =
             |part: Withholding| part.can_be_given_back && !part.causes.contains(&WithheldBy::Restore);
         let now = self.cluster.agreed_time();
-        now.is_some_and(|now| self.is_at_rest(id, now) && self.withholding_of(id, now).is_none_or(may_end))
+        now.is_some_and(|now| self.is_quiescent(id, now) && self.withholding_of(id, now).is_none_or(may_end))
     }
 
-    /// What the policy still withholds from the buckets that gaps name, once the others have got theirs.
+    /// What the policy still withholds from the buckets that gaps in usage name, after all other buckets have
+    /// got their tokens back.
     pub(super) fn withheld_in_doubt(&self, id: u32, now: Micros) -> Option<Withholding> {
         (self.cluster.feature_level() >= KEEPS_BOOKS).then_some(())?;
         let policy = self.limits.policies.policy(id).filter(|policy| keeps_books(policy))?;
@@ -253,7 +259,7 @@ impl Pool {
             until: lacking.values().map(|found| found.window.end).max()?,
             calendar_until: None,
             causes: regions.into_iter().map(WithheldBy::DataLoss).collect(),
-            can_be_given_back: self.is_at_rest(id, now),
+            can_be_given_back: self.is_quiescent(id, now),
             can_ever_be_given_back: true,
             knows_usage: true,
             is_counted: false,

@@ -19,7 +19,7 @@ pub struct Withholding {
     /// See [`PolicyView::id`](crate::PolicyView::id).
     pub id: u32,
     pub policy: Arc<str>,
-    /// The most that a bucket of the policy's own size lacks, besides allotments that were lost.
+    /// The most that a bucket with the policy's default limit lacks, not counting lost allotments.
     pub tokens: Tokens,
     /// The most that a bucket lacks because of lost allotments. Together with `tokens`, at most `whole`.
     pub allotted: Tokens,
@@ -37,12 +37,12 @@ pub struct Withholding {
     pub can_be_given_back: bool,
     /// False for sliding limits in `split`.
     pub can_ever_be_given_back: bool,
-    /// Giving it back deducts each bucket's reported usage.
+    /// The policy keeps usage, so a give-back deducts what each bucket has reported as used.
     pub knows_usage: bool,
     /// The usage proves what nearly all buckets have spent, so they can get the rest without an operator.
     pub is_counted: bool,
-    /// Set if only a few buckets lack something, because a gap marks them: how many, and the sum. `allotted`
-    /// and `whole` are then those of the one that lacks the most.
+    /// Set if only the buckets that a gap in usage marks still lack tokens: their number, and the sum of
+    /// those tokens. `allotted` and `whole` then describe the bucket that lacks the most.
     pub in_doubt: Option<(usize, Tokens)>,
 }
 
@@ -66,6 +66,7 @@ impl Withholding {
     }
 }
 
+/// Why tokens are withheld.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WithheldBy {
     /// The region's store has lost its data.
@@ -83,8 +84,9 @@ pub(super) struct WithheldPart {
     at: WindowsUntil,
 }
 
-/// One size of a quota or counted limit, in its oldest running window.
-pub(super) struct Running<'a> {
+/// A quota or counted limit of one size, with its oldest running window. It computes what that window
+/// withholds.
+pub(super) struct RunningLimit<'a> {
     pool: &'a Pool,
     id: u32,
     policy: &'a Policy,
@@ -93,7 +95,7 @@ pub(super) struct Running<'a> {
     /// `None` if each bucket has windows of its own.
     end: Option<Micros>,
     entitled: Division,
-    /// What the holders have of a quota instead, and in which windows.
+    /// What the pool and the regions actually have in place of `entitled`, and in which windows.
     held: Option<(Holdings, WindowsUntil)>,
 }
 
@@ -101,9 +103,9 @@ impl Pool {
     /// What each quota withholds at cluster time `now`, in the order of the policies. Token buckets follow.
     #[must_use]
     pub fn withheld(&self, now: Micros) -> Vec<Withholding> {
-        let quotas = Running::all(self, now).filter(|limit| limit.policy.permits().is_none());
+        let quotas = RunningLimit::all(self, now).filter(|limit| limit.policy.permits().is_none());
         let of_quota =
-            |quota: Running<'_>| quota.of_any_size().or_else(|| self.withheld_in_doubt(quota.id, now));
+            |quota: RunningLimit<'_>| quota.of_any_size().or_else(|| self.withheld_in_doubt(quota.id, now));
         let all = quotas.filter_map(of_quota).chain(self.withheld_by_moves(now));
         all.map(|part| Withholding {
             can_be_given_back: part.can_be_given_back && !self.is_walking(),
@@ -114,11 +116,11 @@ impl Pool {
 
     /// What one quota withholds from all its buckets.
     pub(super) fn withholding_of(&self, id: u32, now: Micros) -> Option<Withholding> {
-        Running::of(self, id, &self.limits.policies.policy(id)?.limit, now)?.of_any_size()
+        RunningLimit::of(self, id, &self.limits.policies.policy(id)?.limit, now)?.of_any_size()
     }
 }
 
-impl<'a> Running<'a> {
+impl<'a> RunningLimit<'a> {
     pub(super) fn all(pool: &'a Pool, now: Micros) -> impl Iterator<Item = Self> {
         pool.policies().filter_map(move |view| Self::of(pool, view.id, &view.policy.limit, now))
     }
@@ -163,17 +165,17 @@ impl<'a> Running<'a> {
     }
 
     fn of_any_size(&self) -> Option<Withholding> {
-        self.withholding().or_else(|| self.of_larger_limits())
+        self.withholding().or_else(|| self.withholding_of_largest_limit())
     }
 
     pub(super) fn withholding(&self) -> Option<Withholding> {
-        self.sum(self.moved().into_iter().chain(self.lost()).chain(self.lost_unnoticed()).collect())
+        self.sum(self.moved().into_iter().chain(self.lost()).chain(self.lost_but_unlisted()).collect())
     }
 
     /// What is withheld from the largest limit that a customer could have. The policy's own limit may be too
     /// small to lack a token, while its customers' limits lack many. Prepaid credit has no reserves, so its
     /// size makes no difference.
-    fn of_larger_limits(&self) -> Option<Withholding> {
+    fn withholding_of_largest_limit(&self) -> Option<Withholding> {
         let Self { pool, id, policy, now, .. } = *self;
         if policy.plans.is_none() || policy.is_prepaid() || self.held.is_none() || !self.recovers_losses() {
             return None;
@@ -264,7 +266,7 @@ impl<'a> Running<'a> {
 
     /// Lost allotments that [`Self::lost`] misses: those of a region that told of its loss only after a later
     /// one was given back, and those that are less than a token of the policy's own limit.
-    fn lost_unnoticed(&self) -> Vec<WithheldPart> {
+    fn lost_but_unlisted(&self) -> Vec<WithheldPart> {
         let cluster = &self.pool.cluster;
         let is_missed = self.recovers_losses()
             && self.pool.ledgers.lost.has_any(self.id, self.now)
@@ -279,7 +281,8 @@ impl<'a> Running<'a> {
         if is_missed { self.gaps().map(part).collect() } else { Vec::new() }
     }
 
-    /// What went with stores that lack a part of the window, and the prepaid credit of removed regions.
+    /// The tokens that are withheld because a store has lost a part of the window, or a removed region held
+    /// prepaid credit.
     fn lost(&self) -> impl Iterator<Item = WithheldPart> {
         let lost = self
             .gaps()
@@ -291,7 +294,11 @@ impl<'a> Running<'a> {
     }
 
     fn is_given_back(&self, region: RegionId) -> bool {
-        self.pool.limits.given_back.of(self.id).is_some_and(|gift| gift.has_reserve(region, self.start))
+        self.pool
+            .limits
+            .given_back
+            .of(self.id)
+            .is_some_and(|give_back| give_back.has_reserve(region, self.start))
     }
 
     /// What a region lacks since its loss at cluster time `at`. `None` if nothing is left to give back.

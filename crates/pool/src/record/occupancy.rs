@@ -16,7 +16,8 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{Forecast, RateAndBurst};
 use serde::{Deserialize, Serialize};
 
-/// A region reports sooner than this what became of the slots that requests waited for.
+/// How long the cost of waiting requests stays on record. By then the region has reported what became of
+/// them.
 const AWAITED_FOR: Micros = Micros::seconds(3);
 /// Slots that free in the pool are saved this long for a starved region. Its caller may round its wait up to
 /// a second.
@@ -112,7 +113,9 @@ impl LeaseRecord {
     /// Shrinks the lease one window after its incarnation has ended. Until then a lease request can continue
     /// it.
     fn end_slots(&mut self, capacity: &PoolCapacity<'_>, now: Micros) {
-        let (Some(incarnation), Some(slots)) = (self.stays_in(), self.extra.slots_mut()) else { return };
+        let (Some(incarnation), Some(slots)) = (self.tied_incarnation(), self.extra.slots_mut()) else {
+            return;
+        };
         let deadline = capacity.liveness.deadline(self.region, incarnation);
         match capacity.liveness.fate(self.region, incarnation) {
             IncarnationFate::Live => return,
@@ -148,7 +151,7 @@ impl LeaseRecord {
 
     /// Makes the record count a correction's slots, reserve included, as those of the data that the store has
     /// had `since` an epoch.
-    pub(crate) fn ready_slots(&mut self, capacity: &PoolCapacity<'_>, since: u64) {
+    pub(crate) fn prepare_corrected_slots(&mut self, capacity: &PoolCapacity<'_>, since: u64) {
         if self.epoch < since {
             self.orphan_slots();
             let extra = std::mem::take(&mut self.extra);
@@ -160,7 +163,7 @@ impl LeaseRecord {
 
     /// Frees the slots that are only presumed occupied, at an operator's request. Stores may still use ended
     /// leases `until` this time.
-    pub(crate) fn forgive_slots(&mut self, until: Micros) {
+    pub(crate) fn free_presumed_slots(&mut self, until: Micros) {
         let Some(slots) = self.extra.slots_mut() else { return };
         if let Some((_, kept)) = slots.ended {
             slots.note_end(until - slots.window, kept.map(|_| until - slots.window));

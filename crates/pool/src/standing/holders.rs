@@ -15,18 +15,19 @@ use smallvec::SmallVec;
 /// All regions together hold at most this part of the pool. The rest serves a request that lands elsewhere,
 /// and a tenant whose region is lost.
 const HELD_MAX_PERCENT: i64 = 75;
-/// A region whose requests wait may hold all of windows this brief, if it is alone. They leave no time to
-/// ask, and end with its cover if it is lost.
+/// In windows up to this long, the only active region may hold the whole pool if its requests wait. Such
+/// windows leave no time for a lease request, and the allotment ends with the cover if the region is lost.
 const BRIEF_WINDOW_MAX: Micros = Micros::seconds(2);
 
 /// A policy's id, and the version since which its limit is divided as it is.
-pub(crate) type Revision = (u32, u64);
+pub(crate) type DivisionVersion = (u32, u64);
 
+/// The regions that have a standing allotment of one bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Holders {
     /// The revision that the allotments were sized for. Under another they still count, but no region uses
     /// them.
-    revision: Revision,
+    revision: DivisionVersion,
     all: SmallVec<[StandingHolder; 1]>,
 }
 
@@ -55,15 +56,15 @@ impl StandingHolder {
     }
 
     /// Whether every window with the former amount has ended, however long the windows have been.
-    fn has_only_tokens(&self, now: Micros) -> bool {
+    fn has_former_amount_ended(&self, now: Micros) -> bool {
         self.former_before + SHORT_WINDOW_MAX <= now
     }
 }
 
-/// What a bucket's standing allotments are sized for.
+/// The inputs for sizing one bucket's standing allotments.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AllotmentSizing {
-    pub(crate) revision: Revision,
+    pub(crate) revision: DivisionVersion,
     /// The pool's part of each window. `None` if only the next request can tell.
     pub(crate) pool: Option<Tokens>,
     pub(crate) scale: Scale,
@@ -96,15 +97,15 @@ impl Holders {
     }
 
     /// The region's standing allotment. `None` unless it has one under this `revision`.
-    pub(super) fn held(&self, revision: Revision, region: RegionId) -> Option<Tokens> {
+    pub(super) fn held(&self, revision: DivisionVersion, region: RegionId) -> Option<Tokens> {
         let own = self.all.iter().find(|holder| holder.region == region)?;
         (self.revision == revision).then_some(own.tokens)
     }
 }
 
-/// One bucket, while it changes at cluster time `now`. A kept part never exceeds its holder's tokens, and
-/// the holder stays as long as the part counts.
-pub(super) struct Resizing<'a> {
+/// Resizes the standing allotments of one bucket at cluster time `now`. A kept part never exceeds its
+/// holder's tokens, and the holder stays as long as the part counts.
+pub(super) struct BucketResizer<'a> {
     pub(super) name: BucketId,
     pub(super) holders: &'a mut Holders,
     pub(super) kept: &'a mut KeptParts,
@@ -112,8 +113,9 @@ pub(super) struct Resizing<'a> {
     pub(super) now: Micros,
 }
 
-impl Resizing<'_> {
-    /// Lowers each allotment to what `most` says, in the order in which the regions came.
+impl BucketResizer<'_> {
+    /// Caps each region's allotment at the amount that `most` returns, in the order in which the regions
+    /// first asked.
     fn reduce(&mut self, mut most: impl FnMut(&StandingHolder) -> Tokens) {
         let bucket = (self.holders.policy(), self.name);
         for holder in &mut self.holders.all {
@@ -128,7 +130,7 @@ impl Resizing<'_> {
     }
 
     /// Ends the allotments of another revision.
-    pub(super) fn revise(&mut self, revision: Revision) {
+    pub(super) fn revise(&mut self, revision: DivisionVersion) {
         if std::mem::replace(&mut self.holders.revision, revision) != revision {
             self.end(|_| true);
         }
@@ -229,22 +231,23 @@ impl Resizing<'_> {
         }
     }
 
-    /// Halves the largest allotment that can be spared, for a region that has `held` too little.
+    /// Halves the largest allotment that another region can spare, to make room for the `region` that holds
+    /// only `held`.
     fn make_room(
         &mut self,
         (region, held): (RegionId, Tokens),
         sizing: &AllotmentSizing,
         active: &[RegionId],
     ) {
-        let lives_on_it = |region| {
+        let depends_on_kept_part = |region| {
             !self.is_heard(region)
                 && self.kept.has(self.name, region)
                 && self.covers.keeps(region, sizing.window)
         };
         let can_spare = |holder: &&StandingHolder| {
             let is_larger = holder.tokens.percent(50) > held;
-            holder.has_only_tokens(self.now)
-                && !lives_on_it(holder.region)
+            holder.has_former_amount_ended(self.now)
+                && !depends_on_kept_part(holder.region)
                 && (is_larger || !active.contains(&holder.region))
         };
         if let Some(&largest) = self.others(region).filter(can_spare).max_by_key(|holder| holder.tokens) {
@@ -256,7 +259,7 @@ impl Resizing<'_> {
     /// Ends the allotments that nobody has asked about since `idle_since`, and forgets what has run out.
     /// Returns whether a holder is left.
     pub(super) fn retire(&mut self, idle_since: Micros) -> bool {
-        for holder in self.holders.all.iter_mut().filter(|holder| holder.has_only_tokens(self.now)) {
+        for holder in self.holders.all.iter_mut().filter(|holder| holder.has_former_amount_ended(self.now)) {
             holder.former = Tokens::ZERO;
         }
         self.kept.forget_ended(self.name, self.now);

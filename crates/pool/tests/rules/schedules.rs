@@ -30,7 +30,11 @@ fn the_old_layout_goes_on_until_every_region_has_acknowledged() {
     let change = pool.layout_changes(day(1)).remove(0);
     assert_eq!((change.from, change.awaited), (day(2), vec!["r2".into()]));
 
-    apply(&mut pool, 1, vec![Op::AckAt(Ack { region: RegionId(2), version: 2 }, day(2))]);
+    apply(
+        &mut pool,
+        1,
+        vec![Op::Ack { ack: Ack { region: RegionId(2), version: 2 }, reached: Some(day(2)) }],
+    );
     assert_eq!([2, 3].map(|number| holdings(&pool, number)), [[1_140, 20, 20, 20], [0, 400, 400, 400]]);
     assert_eq!((pool.withheld(day(1)), pool.layout_changes(day(3))), (vec![], vec![]));
 }
@@ -56,7 +60,7 @@ fn a_region_that_joins_or_dies_moves_shares_only_if_they_are_given_back() {
 
 #[test]
 fn a_window_that_was_capped_before_the_upgrade_keeps_its_caps() {
-    let mut pool = cluster(LEASES_STAY, quota(1_200));
+    let mut pool = cluster(LIVENESS_LEASES, quota(1_200));
     apply(&mut pool, 1, set(vec![weighed([2, 1, 1], split(1_200))]));
     settle(&mut pool);
     apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)]);
@@ -68,7 +72,7 @@ fn a_window_that_was_capped_before_the_upgrade_keeps_its_caps() {
 #[test]
 fn a_window_whose_size_alone_changed_before_the_upgrade_keeps_its_layout() {
     for size in [120, 12_000] {
-        let mut pool = cluster(LEASES_STAY, quota(size));
+        let mut pool = cluster(LIVENESS_LEASES, quota(size));
         apply(&mut pool, 1, set(vec![quota(1_200)]));
         settle(&mut pool);
         apply(&mut pool, 1, [vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)], set(vec![split(1_200)])].concat());

@@ -17,7 +17,9 @@ fn a_region_that_repeats_a_new_booking_keeps_its_turn() {
         live(&mut pool, 1, &[A, B]);
         for (region, seq) in [(A, 1), (B, 1), (A, 2)] {
             let mut ops = rate_ops(&pool, request(region, seq));
-            let [Op::RequestTokens(_, terms)] = &mut ops[..] else { panic!("{ops:?}") };
+            let [Op::RequestTokens { request: _, terms, mix: None }] = &mut ops[..] else {
+                panic!("{ops:?}")
+            };
             terms.booking = Some(TurnBooking::New(Micros::seconds(4)));
             apply(&mut pool, 0, ops);
         }
@@ -85,7 +87,8 @@ fn they_end_sooner_once_nobody_can_use_the_lost_data() {
     {
         let mut pool = live_cluster_of(vec![limit(100, 100, 0)], level, Micros::seconds(1_800_000_000));
         ask(&mut pool, LeaseRequest { want: WHOLE, ..request(A, 1) });
-        let named = Op::NameDataset(NameDataset { region: A, nonce: 5, data: 2 });
+        let named =
+            Op::NameDataset { name: NameDataset { region: A, nonce: 5, dataset_id: 2 }, stopped_in: None };
         apply(&mut pool, 0, vec![Op::Join(Join { region: A, previous: 1, nonce: 5 }), named, renewal(A, 5)]);
         meanwhile.iter().for_each(|request| ask(&mut pool, request.clone()));
         quorate_fixtures::kept::lose_data(&mut pool, Micros::seconds(3));
@@ -137,7 +140,7 @@ fn a_region_counts_what_another_holds_unspent() {
 fn the_floor_comes_with_a_version_that_settles() {
     let small = policy("p", 10, Unit::Second, 20, Mode::Strict, Reserve::default());
     let mut pool = cluster(vec![small]);
-    apply(&mut pool, 0, vec![Op::RaiseFeatureLevel(LEASES_STAY)]);
+    apply(&mut pool, 0, vec![Op::RaiseFeatureLevel(LIVENESS_LEASES)]);
     assert_eq!((pool.version(), usable(&pool, A).1), (2, 0), "the pool shrinks first");
     apply(&mut pool, 0, vec![ack(A, 2), ack(B, 2)]);
     apply(&mut pool, 11_000, Vec::new());
@@ -162,7 +165,7 @@ fn only_a_default_reserve_with_room_for_three_requests_gets_a_floor() {
 #[test]
 fn the_pool_fits_the_limit_that_holds_once_the_largest_version_has_settled() {
     let mut pool = cluster(vec![limit(1_000, 1_000, 0)]);
-    apply(&mut pool, 0, vec![Op::RaiseFeatureLevel(LEASES_STAY)]);
+    apply(&mut pool, 0, vec![Op::RaiseFeatureLevel(LIVENESS_LEASES)]);
     apply(&mut pool, 0, set(vec![limit(100, 100, 80)]));
     apply(&mut pool, 0, set(vec![limit(100, 100, 0)]));
     assert_eq!(pool.free(0, BUCKET, pool.raft_time()), Tokens::whole(20), "regions may stay at version 2");

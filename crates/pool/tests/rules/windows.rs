@@ -26,7 +26,7 @@ fn quota(quota: u64, reserve_percent: u32) -> Policy {
 /// Three regions that have joined but not reported their clocks.
 fn silent_cluster(policies: Vec<Policy>) -> Pool {
     let mut pool = Pool::default();
-    let mut ops = vec![Op::Found { regions: regions(3), policies }];
+    let mut ops = vec![Op::Found { regions: regions(3), witnesses: Vec::new(), policies }];
     ops.extend([A, B, C].map(|region| Op::Join(Join { region, previous: 0, nonce: 5 })));
     assert_eq!(apply(&mut pool, 0, ops).policies, Some(PolicyOutcome::Set(1)));
     pool
@@ -40,12 +40,15 @@ fn cluster(policies: Vec<Policy>) -> Pool {
 }
 
 fn clock_report(region: RegionId, wall_clock: Micros) -> Op {
-    Op::ReportClock(ClockReport { region, wall_clock })
+    Op::ReportClock { report: ClockReport { region, wall_clock }, set_backs: None }
 }
 
 fn window_ops(pool: &Pool, start: Micros, request: LeaseRequest) -> Vec<Op> {
     let seen = Stamp { term: 1, raft_time: pool.raft_time() };
-    vec![Op::RequestWindowLease(WindowLeaseRequest { start, request: LeaseRequest { seen, ..request } })]
+    vec![Op::Legacy(LegacyOp::RequestWindowLease(WindowLeaseRequest {
+        start,
+        request: LeaseRequest { seen, ..request },
+    }))]
 }
 
 /// The tokens granted to a region that has spent everything and wants `want`, or -1 if the pool refuses.
@@ -265,9 +268,13 @@ fn a_quota_that_returns_in_another_mode_goes_on_unless_the_last_release_removed_
             pool.limits().capped_reserve(id, B, None).is_some(),
         )
     };
-    assert_eq!(share_after(LEASES_STAY, &[A, B, C]), (1, true), "B keeps its reserve, and no more");
-    assert_eq!(share_after(LEASES_STAY - 1, &[A, B, C]), (20, false));
-    assert_eq!(share_after(LEASES_STAY - 1, &[A, B]), (0, true), "C may still spend under the old policy");
+    assert_eq!(share_after(LIVENESS_LEASES, &[A, B, C]), (1, true), "B keeps its reserve, and no more");
+    assert_eq!(share_after(LIVENESS_LEASES - 1, &[A, B, C]), (20, false));
+    assert_eq!(
+        share_after(LIVENESS_LEASES - 1, &[A, B]),
+        (0, true),
+        "C may still spend under the old policy"
+    );
 }
 
 #[test]
@@ -354,7 +361,7 @@ fn the_pool_knows_whether_a_capped_quota_has_had_a_pool() {
     let add = |name: &str| vec![Op::AddRegion(AddRegion { name: name.into(), previous: 0 })];
     let split = || vec![Policy { mode: Mode::Split, ..quota(90, 50) }];
     let mut pool = cluster(split());
-    apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(LEASES_STAY)]);
+    apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(LIVENESS_LEASES)]);
     apply(&mut pool, 1, add("r3"));
     assert!(pool.limits().was_never_pooled(0));
     for change in [set(vec![quota(90, 50)]), set(split()), add("r4")] {

@@ -199,8 +199,8 @@ impl Bucket {
     ///
     /// A larger capacity and its rate count from [`ReserveChangedAt::raised`], when absent buckets begin to
     /// refill to it. Otherwise a tenant would have less for having called shortly before the change. A
-    /// running lease has been advanced through all of that time already. Until a change whose time is known,
-    /// the bucket gains no more by that than the capacity has.
+    /// running lease has been advanced through all of that time already. If the time of the change is known,
+    /// the bucket then holds at most what its former rate gave it, plus the growth of the capacity.
     pub fn advance(
         &mut self,
         (shape, since): (ReserveShape, ReserveChangedAt),
@@ -299,7 +299,7 @@ impl Bucket {
         self.refill(rate, leased_rate, until, cap);
     }
 
-    /// Refills up to `until` at both rates.
+    /// Refills the bucket up to the time `until`, at the reserve's rate plus the leased rate.
     fn refill(&mut self, reserve: Rate, leased_rate: Rate, until: Micros, cap: Tokens) {
         self.level.accrue(rate_sum(reserve, leased_rate), until - self.advanced_to, cap);
         self.advanced_to = self.advanced_to.max(until);
@@ -348,8 +348,8 @@ impl Bucket {
 
     /// Whether the bucket holds leased rate or burst that lasts as long as the region's liveness.
     #[must_use]
-    pub fn has_staying_lease(&self) -> bool {
-        self.lease.is_some_and(|lease| lease.end.stays()) && self.leased() != Default::default()
+    pub fn has_liveness_lease(&self) -> bool {
+        self.lease.is_some_and(|lease| lease.end.is_tied_to_liveness()) && self.leased() != Default::default()
     }
 
     /// The bucket with a reserve that does not refill before `time`. Only the store's tests need it.
@@ -373,7 +373,7 @@ impl Bucket {
     /// The shrink target that applies at `when`. Once the lease's deadline has passed, `hold` is capped to
     /// its kept part.
     #[must_use]
-    pub fn holdable(&self, hold: ShrinkTarget, when: ClockInterval) -> ShrinkTarget {
+    pub fn effective_target(&self, hold: ShrinkTarget, when: ClockInterval) -> ShrinkTarget {
         match self.lease.is_some_and(|lease| lease.end.deadline() <= when.late) {
             true => ShrinkTarget {
                 burst: hold.burst.min(hold.kept.burst),
@@ -397,7 +397,7 @@ impl Bucket {
         lease.rate = lease.rate.min(hold.rate.or_zero());
         lease.kept = lease.kept.at_most(hold.kept).at_most(lease.held());
         let (burst, rate) = (lease.burst, lease.rate);
-        if (burst, rate) == Default::default() && lease.end.stays() {
+        if (burst, rate) == Default::default() && lease.end.is_tied_to_liveness() {
             // The lease is now empty, so the store need not keep the bucket for long.
             (lease.end, lease.fenced_until) = (LeaseEnd::At(lease.end.deadline()), self.advanced_to);
         }
@@ -444,8 +444,8 @@ impl Bucket {
         let already_granted =
             last.filter(|last| last.seq == lease.seq).map_or(Tokens::ZERO, |last| last.granted);
         let granted = Tokens(clamp_exact(lease.granted.0));
-        let latest_end =
-            lease.end.deadline() + if lease.end.stays() { STORED_LEASE_MAX } else { Micros::ZERO };
+        let latest_end = lease.end.deadline()
+            + if lease.end.is_tied_to_liveness() { STORED_LEASE_MAX } else { Micros::ZERO };
         let held = RateAndBurst { rate: lease.rate, burst: lease.burst }.clamped();
         self.lease = Some(InstalledLease {
             session,
@@ -455,7 +455,7 @@ impl Bucket {
             burst: held.burst,
             rate: held.rate,
             end: lease.end,
-            kept: if lease.end.stays() { held.at_most(lease.kept) } else { RateAndBurst::NONE },
+            kept: if lease.end.is_tied_to_liveness() { held.at_most(lease.kept) } else { RateAndBurst::NONE },
             kept_until: Micros::ZERO,
             fenced_until: last.map_or(latest_end, |last| last.fenced_until.max(latest_end)),
         });

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 impl Policy {
-    /// Whether its buckets can only count whole tokens.
+    /// Whether the policy's buckets must count whole tokens instead of millionths.
     #[must_use]
     pub fn needs_whole_scale(&self) -> bool {
         let is_large = matches!(self.limit, Limit::Quota(quota) if quota.quota > TOKENS_MAX.unsigned_abs());
@@ -31,14 +31,14 @@ impl Policy {
         if is_same && !self.needs_whole_scale() { Self { scale: before.scale, ..self } } else { self }
     }
 
-    /// The name that its buckets' ids are derived from.
+    /// The name that the ids of the policy's buckets are derived from.
     #[must_use]
     pub fn bucket_name(&self) -> Arc<str> {
         let of_slots = |window: Micros| format!("{}\0{}", self.counting_name(), window.0).into();
         self.slides_over().map_or_else(|| Arc::clone(self.counting_name()), of_slots)
     }
 
-    /// The name of the policy whose counts it uses.
+    /// The name of the policy whose counts this policy uses.
     #[must_use]
     pub fn counting_name(&self) -> &Arc<str> {
         self.counted_as.as_ref().unwrap_or(&self.name)
@@ -59,7 +59,7 @@ impl Policy {
 pub fn share_counts(policies: &mut [Policy], known: impl Fn(&str) -> Option<Option<Arc<str>>>) {
     let mut rules: Vec<&mut Policy> =
         policies.iter_mut().filter(|policy| policy.plain_path().is_some()).collect();
-    rules.sort_by_cached_key(|policy| policy.plain_path().map(narrowness));
+    rules.sort_by_cached_key(|policy| policy.plain_path().map(specificity));
     // The rules so far that match several values, by their keys.
     let mut wide = BTreeMap::<_, Vec<&Policy>>::new();
     for policy in rules {
@@ -70,7 +70,7 @@ pub fn share_counts(policies: &mut [Policy], known: impl Fn(&str) -> Option<Opti
             other.period() == policy.period()
                 && other.plain_path().unwrap_or_default().iter().zip(path).all(covers)
         };
-        let is_wide = narrowness(path).iter().any(|rank| *rank < EXACT);
+        let is_wide = specificity(path).iter().any(|rank| *rank < EXACT);
         let inherited = || alike.iter().rev().find(is_wider).map(|wider| Arc::clone(wider.counting_name()));
         policy.counted_as = known(&policy.name).unwrap_or_else(inherited);
         if is_wide {
@@ -83,7 +83,7 @@ const EXACT: u8 = 2;
 
 /// Ranks a rule's path by specificity. Of the rules that match a descriptor, the one with the greatest rank
 /// applies.
-fn narrowness(path: &[GatewayLevel]) -> Vec<u8> {
+fn specificity(path: &[GatewayLevel]) -> Vec<u8> {
     let rank = |level: &GatewayLevel| {
         if level.has_wildcard() {
             1

@@ -3,8 +3,8 @@
 use super::*;
 use crate::types::{LeaderId, LogId};
 use quorate_pool::{
-    Ack, AddRegion, ChangeNote, ClockReport, Entry, LeaseRequest, LendReserve, NameDataset, Op, RateRequest,
-    RegionId, RenewLiveness, ResetBucket, ResetNote, SetBucket, SetPolicies, Stamp,
+    Ack, AddRegion, ChangeNote, ClockReport, Entry, LeaseRequest, LegacyOp, LendReserve, NameDataset, Op,
+    RateRequest, RegionId, RenewLiveness, ResetBucket, ResetNote, SetBucket, SetPolicies, Stamp,
 };
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -60,7 +60,7 @@ fn corruption_and_truncation_are_detected() {
 fn a_newer_snapshot_is_not_called_damaged_and_no_older_one_takes_its_place() {
     let (mut raised, stamp) = (pool(9), Stamp { term: 7, raft_time: Micros(9) });
     raised.apply(7, &Entry { stamp, ops: vec![Op::RaiseFeatureLevel(FEATURE_LEVEL + 1)] });
-    for (newer, format) in [(raised, FORMAT), (pool(9), FORMAT + 1)] {
+    for (newer, format) in [(raised, SNAPSHOT_FORMAT), (pool(9), SNAPSHOT_FORMAT + 1)] {
         let temp = tempfile::tempdir().unwrap();
         let dir = SnapshotDir::open(temp.path().to_owned()).unwrap();
         dir.write(&meta(3), &pool(3)).unwrap();
@@ -98,10 +98,15 @@ fn every_older_format_is_read() {
     assert_eq!((replayed.regions().len(), replayed.cluster().time(replayed.raft_time())), (3, None));
     let bucket = BucketId([7; 16]);
     let reset = ResetBucket { policy: 0, bucket, by: "ops".into(), reason: "ticket 4711".into() };
-    assert!(!replayed.apply(65_537, &Entry { stamp, ops: vec![Op::ResetBucket(reset)] }).refused);
+    assert!(
+        !replayed
+            .apply(65_537, &Entry { stamp, ops: vec![Op::Legacy(LegacyOp::ResetBucket(reset))] })
+            .refused
+    );
     assert_eq!(replayed.reset(&bucket).map(|reset| &*reset.by), Some("ops"));
-    let report = |region| {
-        Op::ReportClock(ClockReport { region: RegionId(region), wall_clock: Micros::seconds(1 << 30) })
+    let report = |region| Op::ReportClock {
+        report: ClockReport { region: RegionId(region), wall_clock: Micros::seconds(1 << 30) },
+        set_backs: None,
     };
     let ops = (0..3).map(report).collect();
     assert!(!replayed.apply(65_537, &Entry { stamp, ops }).refused);
@@ -119,7 +124,9 @@ fn every_older_format_is_read() {
         request: LeaseRequest { policy: 0, bucket, seq: 1, ..LeaseRequest::default() },
         ..LendReserve::default()
     };
-    assert!(!replayed.apply(65_537, &Entry { stamp, ops: vec![Op::LendReserve(loan)] }).refused);
+    assert!(
+        !replayed.apply(65_537, &Entry { stamp, ops: vec![Op::Legacy(LegacyOp::LendReserve(loan))] }).refused
+    );
     let pool = assert_is_sample(&replayed, "pool-7.snapshot", 7, 10);
     assert_eq!(pool.cluster().feature_level(), LendReserve::FEATURE_LEVEL);
 
@@ -128,9 +135,10 @@ fn every_older_format_is_read() {
         let limit = Limit::Concurrent(Concurrent { permits: 9, ttl: Micros::seconds(ttl) });
         let (name, mode) = ("workers".into(), Mode::Split);
         let permits = Policy { name, limit, mode, ..(**pool.policies().next().unwrap().policy).clone() };
-        let set = Op::SetPolicies(SetPolicies { expected: None, policies: vec![permits] });
+        let set = Op::Legacy(LegacyOp::SetPolicies(SetPolicies { expected: None, policies: vec![permits] }));
         let version = pool.version() + 1;
-        let acks = (0..3).map(|region| Op::Ack(Ack { region: RegionId(region), version }));
+        let acks =
+            (0..3).map(|region| Op::Ack { ack: Ack { region: RegionId(region), version }, reached: None });
         let stamp = Stamp { raft_time: pool.raft_time() + Micros::seconds(90), ..stamp };
         assert!(!pool.apply(65_537, &Entry { stamp, ops: [set].into_iter().chain(acks).collect() }).refused);
         let (id, raft_time) = (pool.policies().next().unwrap().id, pool.raft_time());
@@ -148,7 +156,7 @@ fn every_older_format_is_read() {
     );
 
     // Format 9: a store's identity, a correction, a time zone and the audit trail.
-    let data = NameDataset { region: RegionId(1), nonce: 1 << 50, data: 7 };
+    let data = NameDataset { region: RegionId(1), nonce: 1 << 50, dataset_id: 7 };
     let limit = Limit::Quota(Quota {
         quota: 1_000,
         per: Period::Calendar(Unit::Year),
@@ -169,7 +177,7 @@ fn every_older_format_is_read() {
     let set = SetBucket { reset, start, left, spent: vec![(RegionId(1), 1, Tokens::ZERO)] };
     let ops = vec![
         Op::RaiseFeatureLevel(NameDataset::FEATURE_LEVEL),
-        Op::NameDataset(data),
+        Op::NameDataset { name: data, stopped_in: None },
         Op::ChangePolicies(set_policies, Box::new(note.clone())),
         Op::SetBucket(set),
         Op::NoteReset(Box::new(ResetNote { bucket: planned, left, note, ..ResetNote::default() })),
@@ -179,18 +187,21 @@ fn every_older_format_is_read() {
     assert!(pool.cluster().knows_dataset(RegionId(1)));
     assert_eq!(pool.correction(&planned).and_then(|correction| correction.left), left);
 
-    // Format 10: the holdings of a raised quota, a liveness, and a lease that stays.
+    // Format 10: the holdings of a raised quota, a liveness, and a lease that is tied to it.
     let mut raised =
         Policy { name: "trial".into(), ..(**replayed.policies().next().unwrap().policy).clone() };
     let mut ops = vec![Op::RaiseFeatureLevel(6)];
     for quota in [100, 1_000] {
         let per = Period::Calendar(Unit::Year);
         raised.limit = Limit::Quota(Quota { quota, per, algorithm: Algorithm::FixedWindow });
-        ops.push(Op::SetPolicies(SetPolicies { expected: None, policies: vec![raised.clone()] }));
+        ops.push(Op::Legacy(LegacyOp::SetPolicies(SetPolicies {
+            expected: None,
+            policies: vec![raised.clone()],
+        })));
     }
     let limit = Limit::TokenBucket(TokenBucket { amount: 10, per: Unit::Second, burst: 20 });
     let policies = vec![raised.clone(), Policy { name: "rate".into(), limit, calendar: None, ..raised }];
-    ops.push(Op::SetPolicies(SetPolicies { expected: None, policies }));
+    ops.push(Op::Legacy(LegacyOp::SetPolicies(SetPolicies { expected: None, policies })));
     assert!(!replayed.apply(65_537, &Entry { stamp, ops }).refused);
     let (region, leased, length) = (RegionId(1), BucketId([9; 16]), Micros::seconds(12));
     let renewal = RenewLiveness { region, nonce: 1 << 50, sent: length, length, distrusts_leases: false };
@@ -205,8 +216,10 @@ fn every_older_format_is_read() {
         seen: stamp,
         ..LeaseRequest::default()
     };
-    let ops =
-        vec![Op::RenewLiveness(renewal), Op::RequestRate(RateRequest { request, ..RateRequest::default() })];
+    let ops = vec![
+        Op::RenewLiveness(renewal),
+        Op::Legacy(LegacyOp::RequestTokens(RateRequest { request, ..RateRequest::default() }, None)),
+    ];
     assert!(!replayed.apply(65_537, &Entry { stamp, ops }).refused);
     assert_eq!(replayed.lease(leased, region).map(|lease| lease.burst), Some(want));
     assert_is_sample(&replayed, "pool-10.snapshot", 10, 13);
@@ -285,7 +298,7 @@ fn the_last_release_can_read_a_snapshot_until_the_upgrade_is_finished() {
 fn estimates_statements_and_erasures_match_their_sample() {
     let shop = quorate_fixtures::estimates::shop_with_estimates();
     let frozen = sample("pool-15.snapshot", || written(&shop, 20));
-    assert_eq!(frozen[MAGIC.len()], FORMAT);
+    assert_eq!(frozen[MAGIC.len()], SNAPSHOT_FORMAT);
     assert_eq!((decode(&frozen).unwrap().1, written(&shop, 20)), (shop, frozen));
 }
 

@@ -144,7 +144,7 @@ impl CustomersWriter {
             stale.pop();
         }
         let digests = self.digests.iter().map(|digest| digest.unwrap_or_default()).collect();
-        let index = PieceIndex { session: self.session.nonce, outline: customer_map.outline(), digests };
+        let index = PieceIndex { session: self.session.nonce, outline: customer_map.header(), digests };
         store.write_customers_part(self.session, CustomersPart::Index, encode(&index)).await?;
         let now = clock::now();
         self.indexed = Some((customer_map.revision(), now));

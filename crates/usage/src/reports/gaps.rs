@@ -6,7 +6,7 @@ use super::of_replicas::ReplicaUsage;
 use super::pace::{COUNTS_MAX, keep_within_budget};
 use super::{ReportId, UsageReports, by_period, ops_with_report};
 use quorate_clock as clock;
-use quorate_pool::{GAP_BUCKETS_MAX, GapCause, GapReport, Op, ReplicaFate, UsageReport};
+use quorate_pool::{GAP_BUCKETS_MAX, GapCause, GapReport, Op, ReplicaFate, ReportedFrom, UsageReport};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_raft::Log;
@@ -190,7 +190,7 @@ impl GapReports {
         usage.copies.follow(dataset_id, (epoch, seq), counts.iter().map(|count| (count.bucket, count.total)));
         Some(ops_with_report(
             region,
-            Op::ReportFormerUsage(Box::new(report), dataset_id),
+            Op::ReportUsage(Box::new(report), ReportedFrom::LostDataset(dataset_id)),
             (dataset_id, &counts),
             None,
         ))

@@ -101,8 +101,11 @@ impl RatePlanner<'_> {
     /// Shrinks the lease while other regions take turns and this one does not.
     pub(super) fn yield_to_turns(&self) -> Option<LeasePlan> {
         let turns = self.turns.filter(|turns| turns.booked_elsewhere.is_some())?;
-        let (most, demand) =
-            if self.is_unused() { (Tokens::ZERO, Rate::ZERO) } else { (turns.burst_beside, self.demand) };
+        let (most, demand) = if self.is_unused() {
+            (Tokens::ZERO, Rate::ZERO)
+        } else {
+            (turns.burst_without_turn, self.demand)
+        };
         (self.burst > most).then(|| LeasePlan { demand, is_urgent: true, ..self.keep(most, Tokens::MAX) })
     }
 
