@@ -147,8 +147,7 @@ impl Reconciler {
                 });
             }
         }
-        (!buckets.is_empty())
-            .then(|| Op::Reconcile(Box::new(Reconcile { region: me, dataset_id: data: dataset_id, buckets })))
+        (!buckets.is_empty()).then(|| Op::Reconcile(Box::new(Reconcile { region: me, dataset_id, buckets })))
     }
 
     /// Schedules the return of quotas' tokens that the pool needs to repay credit. The log announces these

@@ -458,8 +458,11 @@ impl UsageReports {
         session: Session,
         now: Micros,
     ) {
-        let former =
-            if let Op::ReportUsage(_, ReportedFrom::LostDataset(dataset_id)) = report { Some(dataset_id) } else { None };
+        let former = if let Op::ReportUsage(_, ReportedFrom::LostDataset(dataset_id)) = report {
+            Some(dataset_id)
+        } else {
+            None
+        };
         if let Some(usage_report) = usage_in(&report) {
             let of_store = counts.iter().filter(|count| former.is_none() && !count.label.is_empty());
             let totals = of_store.map(|count| (count.bucket, count.total));
@@ -671,9 +674,7 @@ fn advances(
     let counts =
         Vec::from_iter(counts.iter().filter_map(|of| Some((AdvanceLabel::decode(&of.label)?, of.total))));
     let is_due = !counts.is_empty() && region.pool().cluster().feature_level() >= KEEPS_BOOKS;
-    is_due.then(|| {
-        Op::ReportAdvances(Box::new(AdvanceReport { region: me, epoch, seq, dataset_id: data: dataset_id, counts }))
-    })
+    is_due.then(|| Op::ReportAdvances(Box::new(AdvanceReport { region: me, epoch, seq, dataset_id, counts })))
 }
 
 /// The buckets among `counts` that a lost dataset has counted too, each with its policy's id. Empty once that

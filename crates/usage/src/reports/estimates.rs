@@ -20,7 +20,7 @@ pub(super) fn report(
     counts: &[StoredCount],
     heard_until: Option<Micros>,
 ) -> Option<EstimateReport> {
-    let empty = EstimateReport { region, epoch, seq, dataset_id: data: dataset_id, ..EstimateReport::default() };
+    let empty = EstimateReport { region, epoch, seq, dataset_id, ..EstimateReport::default() };
     let mut report = EstimateReport { heard_until, ..empty.clone() };
     for StoredCount { bucket, total, label } in counts {
         match EstimateLabel::decode(label) {

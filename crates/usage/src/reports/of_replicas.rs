@@ -129,7 +129,8 @@ impl ReplicaUsage {
             .charging
             .range((dataset_id, 0)..=(dataset_id, u64::MAX))
             .filter(|(_, until)| **until > after);
-        let of = |replica| state.answers.get(replica).filter(|answers| answers.dataset_id == dataset_id).cloned();
+        let of =
+            |replica| state.answers.get(replica).filter(|answers| answers.dataset_id == dataset_id).cloned();
         charging.map(|((_, replica), _)| of(replica)).collect()
     }
 
