@@ -13,8 +13,6 @@
 //! | `fail_open` | keeps the orders of `quorate fail-open` in force |
 //! | `clocks` | compares the regions' wall clocks with cluster time |
 //! | `hot`, `metrics` | export the busiest buckets and parts of the status as metrics |
-//!
-//! Its lines are logged under `quorate::node`, and those of `api` under `quorate::node::admin`.
 
 mod api;
 mod clocks;

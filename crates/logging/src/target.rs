@@ -1,15 +1,7 @@
 //! Turns a module's path into its log target, at compile time.
 
-/// The start of a module's path, and what replaces it in the target. The first row that matches applies. All
-/// but the last keep the targets that operators filter by for code that has since moved.
-const PREFIXES: &[(&str, &str)] = &[
-    ("quorate_admin::api", "quorate::node::admin"),
-    ("quorate_admin", "quorate::node"),
-    ("quorate::node::saved_clock", "quorate::node::clocks::file"),
-    ("quorate::node::installation::folder_record", "quorate::node::installation::memo"),
-    ("quorate::node::saved_time", "quorate::node::horizon"),
-    ("quorate_", "quorate::"),
-];
+/// The prefix of every crate's name, and the whole name of the top crate.
+const PRODUCT: &str = "quorate";
 
 /// The target of the calling module.
 #[doc(hidden)]
@@ -23,39 +15,27 @@ macro_rules! target {
     };
 }
 
-const fn starts_with(text: &[u8], prefix: &[u8]) -> bool {
-    let mut at = 0;
-    while at < prefix.len() && at < text.len() && text[at] == prefix[at] {
-        at += 1;
-    }
-    at == prefix.len()
-}
-
-/// The target in two parts: the replacement of the module's prefix, and the rest of its path.
-const fn parts(module: &str) -> (&'static [u8], &[u8]) {
-    let (module, mut rows) = (module.as_bytes(), PREFIXES);
-    while let [(prefix, replacement), later @ ..] = rows {
-        if starts_with(module, prefix.as_bytes()) {
-            return (replacement.as_bytes(), module.split_at(prefix.len()).1);
-        }
-        rows = later;
-    }
-    (&[], module)
+const fn is_in_lower_crate(module: &str) -> bool {
+    module.len() > PRODUCT.len() && module.as_bytes()[PRODUCT.len()] == b'_'
 }
 
 #[must_use]
 pub const fn length(module: &str) -> usize {
-    let (head, tail) = parts(module);
-    head.len() + tail.len()
+    module.len() + is_in_lower_crate(module) as usize
 }
 
-/// The module's target. `LENGTH` must be its [`length`].
+/// The module's path, with `::` in place of the `_` after the product's name.
 #[must_use]
 pub const fn bytes<const LENGTH: usize>(module: &str) -> [u8; LENGTH] {
-    let (mut target, (head, tail)) = ([0; LENGTH], parts(module));
-    let (start, end) = target.split_at_mut(head.len());
-    start.copy_from_slice(head);
-    end.copy_from_slice(tail);
+    let mut target = [b':'; LENGTH];
+    if is_in_lower_crate(module) {
+        let (product, rest) = module.as_bytes().split_at(PRODUCT.len());
+        let (start, end) = target.split_at_mut(PRODUCT.len());
+        start.copy_from_slice(product);
+        end.split_at_mut("::".len()).1.copy_from_slice(rest.split_at("_".len()).1);
+    } else {
+        target.copy_from_slice(module.as_bytes());
+    }
     target
 }
 
@@ -63,7 +43,7 @@ pub const fn bytes<const LENGTH: usize>(module: &str) -> [u8; LENGTH] {
 pub const fn text(bytes: &[u8]) -> &str {
     match str::from_utf8(bytes) {
         Ok(text) => text,
-        Err(_) => "quorate",
+        Err(_) => PRODUCT,
     }
 }
 
@@ -75,15 +55,6 @@ mod tests {
     fn a_crate_looks_like_a_module_of_the_daemon() {
         assert_eq!(crate::target!(), "quorate::logging::target::tests");
         assert_eq!(text(&bytes::<{ length("quorate_raft") }>("quorate_raft")), "quorate::raft");
-    }
-
-    #[test]
-    fn the_admin_crate_logs_under_node() {
-        const API: &str = "quorate_admin::api::policies";
-        const STATUS: &str = "quorate_admin::status::refresh";
-        const _: () = assert!(starts_with(&bytes::<{ length(API) }>(API), b"quorate::node::admin::policies"));
-        assert_eq!(text(&bytes::<{ length(API) }>(API)), "quorate::node::admin::policies");
-        assert_eq!(text(&bytes::<{ length(STATUS) }>(STATUS)), "quorate::node::status::refresh");
     }
 
     #[test]

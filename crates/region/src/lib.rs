@@ -17,8 +17,6 @@ use quorate_raft::{Log, PoolGuard, SharedPool};
 use quorate_store::{RegionStore, Session};
 use std::sync::Arc;
 
-/// The log target. Operators filter by it, so it differs from the module's name.
-const LOG_TARGET: &str = "quorate::leases::region";
 
 /// The region's log, store, limiter and identity. Only the lease loop itself changes this; its parts read it.
 pub struct Region<L, S> {
@@ -156,7 +154,6 @@ impl<L: Log, S: RegionStore> Region<L, S> {
         }
         if id.is_none() {
             quorate_logging::warn!(
-                target: LOG_TARGET,
                 region = %self.name,
                 "the region has left the cluster and now denies all requests"
             );

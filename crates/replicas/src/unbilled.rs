@@ -25,8 +25,6 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::time::sleep;
 
-/// The log target. Operators filter by it, so it differs from the module's name.
-const LOG_TARGET: &str = "quorate::replicas::roll";
 
 /// A replica whose watermark is this old is late, and keeps windows from becoming final.
 const LATE_AFTER: Micros = Micros::seconds(3);
@@ -262,13 +260,13 @@ impl LastStatus {
 fn log(fate: ReplicaFate) {
     match fate {
         ReplicaFate::Silent => {
-            quorate_logging::warn!(target: LOG_TARGET, "a replica is silent or behind, and may hold usage that Redis lacks")
+            quorate_logging::warn!("a replica is silent or behind, and may hold usage that Redis lacks")
         }
         ReplicaFate::Ended => {
-            quorate_logging::warn!(target: LOG_TARGET, "a replica has ended, and usage may have gone with it")
+            quorate_logging::warn!("a replica has ended, and usage may have gone with it")
         }
         ReplicaFate::Delivered => {
-            quorate_logging::info!(target: LOG_TARGET, "a replica that was silent has lost no usage")
+            quorate_logging::info!("a replica that was silent has lost no usage")
         }
     }
 }

@@ -29,8 +29,6 @@ use quorate_store::RegionStore;
 use quorate_telemetry::metrics::PolicyLabel;
 use std::collections::BTreeMap;
 
-/// The log target. Operators filter by it, so it differs from the module's name.
-const LOG_TARGET: &str = "quorate::leases::books";
 
 /// The most rows of usage that one step reads, and the most suspect buckets.
 const PAGE: usize = 256;
@@ -286,7 +284,6 @@ fn log_correction(
     region.core().metrics().books_mended.inc();
     let policy = &*row.period.policy;
     quorate_logging::info!(
-        target: LOG_TARGET,
         policy,
         values,
         tokens,

@@ -45,8 +45,6 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The log target. Operators filter by it, so it differs from the module's name.
-const LOG_TARGET: &str = "quorate::leases::usage";
 
 /// The longest that a report waits for the copies on disk to record it. After a crash, the copies are usable
 /// only if they know of every report that was sent.
@@ -229,7 +227,7 @@ impl UsageReports {
     fn keep_result(&mut self, call_result: Result<StoreCallResult, StoreError>) {
         self.call_result = call_result
             .inspect_err(
-                |error| quorate_logging::debug!(target: LOG_TARGET, %error, "a call for usage has failed"),
+                |error| quorate_logging::debug!(%error, "a call for usage has failed"),
             )
             .ok();
     }
@@ -613,7 +611,6 @@ impl UsageReports {
         if dropped > 0 {
             metrics.usage_dropped.inc_by(dropped);
             quorate_logging::error!(
-                target: LOG_TARGET,
                 dropped,
                 "usage is lost: its table is full, or a count came after its window was final"
             );

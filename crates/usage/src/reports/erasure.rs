@@ -11,8 +11,6 @@ use quorate_region::Region;
 use quorate_store::{CountPage, CountStatus, KeyCursor, RegionStore, Session, StoreError, StoredCount};
 use tokio::task::JoinSet;
 
-/// The log target. Operators filter by it, so it differs from the module's name.
-const LOG_TARGET: &str = "quorate::leases::usage::erasure";
 
 /// The time before a search that has failed or come too early begins again.
 const SEARCH_AGAIN_AFTER: Micros = Micros::seconds(2);
@@ -62,7 +60,7 @@ impl UsageReports {
             let search = result.ok().and_then(|searched| {
                 searched
                     .inspect_err(
-                        |error| quorate_logging::debug!(target: LOG_TARGET, %error, "an erasure must wait"),
+                        |error| quorate_logging::debug!(%error, "an erasure must wait"),
                     )
                     .ok()
             });
@@ -122,7 +120,6 @@ async fn delete(
     while let Some(from) = cursor {
         let CountPage::Found { mut counts, next, .. } = store.find_counts(from).await? else {
             quorate_logging::warn!(
-                target: LOG_TARGET,
                 "Redis refuses SCAN, so an erasure deletes only counts that had a row of usage; allow SCAN"
             );
             let count = |bucket| StoredCount { bucket, total: 0, label: Bytes::new() };

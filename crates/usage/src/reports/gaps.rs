@@ -17,8 +17,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// The log target. Operators filter by it, so it differs from the module's name.
-const LOG_TARGET: &str = "quorate::leases::usage::gaps";
 
 /// The most replicas whose fates one report carries.
 const FATES_MAX: usize = 256;
@@ -62,7 +60,6 @@ impl GapReports {
             self.totals.step(region, &self.replicas, now).await
         {
             quorate_logging::info!(
-                target: LOG_TARGET,
                 counts = counts.len(),
                 "the daemons remember the usage that Redis has lost"
             );

@@ -14,8 +14,6 @@ use quorate_region::Region;
 use quorate_region::pace::PROPOSE_WITHIN;
 use quorate_store::{CountPage, KeyCursor, RegionStore, StoredCount};
 
-/// The log target. Operators filter by it, so it differs from the module's name.
-const LOG_TARGET: &str = "quorate::leases::usage::recount";
 
 /// How long one search may hold up the lease loop.
 const SEARCH_MAX: Micros = Micros::millis(100);
@@ -95,12 +93,11 @@ async fn search(
         let page = store.find_counts(cursor).await;
         let page = page
             .inspect_err(
-                |error| quorate_logging::debug!(target: LOG_TARGET, %error, "usage cannot be searched yet"),
+                |error| quorate_logging::debug!(%error, "usage cannot be searched yet"),
             )
             .ok()?;
         let CountPage::Found { counts, next, dropped_until } = page else {
             quorate_logging::warn!(
-                target: LOG_TARGET,
                 "Redis refuses SCAN, so usage since the snapshot is reported again only for buckets that are used again"
             );
             return Some((lacking, RecountCursor::End { is_whole: false }));
